@@ -133,7 +133,8 @@ impl OperatorConnection {
         if let Some(held) = held {
             held.renew_if_due(&route).await;
         }
-        let client = OperatorClient::new(channel.clone()).max_decoding_message_size(limits::MESSAGE_BYTES);
+        let client =
+            OperatorClient::new(channel.clone()).max_decoding_message_size(limits::OPERATOR_REPLY_BYTES);
         let access = AccessClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES);
         Ok(Self { client, access, url: url.clone() })
     }

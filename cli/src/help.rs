@@ -119,6 +119,9 @@ starling run forget ward-1 --worker hospital-a --yes --watch
 starling run export ward-1 --out model.safetensors
 starling run export ward-1 --best --out best.safetensors
 starling run export ward-1 --peft adapter
+[run report]
+starling run report ward-1
+starling run report ward-1 --out report.html --force
 [run plot]
 starling run plot ward-1 --out progress.svg
 [rule]

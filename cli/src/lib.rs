@@ -12,6 +12,7 @@ mod bench;
 mod ca;
 mod client;
 mod compare;
+mod compute_metrics;
 mod config;
 mod coordinator;
 mod daemon;
@@ -94,6 +95,9 @@ enum Command {
     Simulate(simulate::SimulateArgs),
     Compare(compare::CompareArgs),
     Evaluate(evaluate::EvaluateArgs),
+    /// Computes figures from score counts, for the Python package
+    #[command(hide = true)]
+    ComputeMetrics,
     Predict(predict::PredictArgs),
     Generate(pretrained::GenerateArgs),
     Adapter(pretrained::AdapterArgs),
@@ -153,6 +157,7 @@ pub fn main() -> ExitCode {
         }
         Command::Compare(args) => compare::main(&args),
         Command::Evaluate(args) => evaluate::main(&args),
+        Command::ComputeMetrics => compute_metrics::main(),
         Command::Predict(args) => predict::main(&args),
         Command::Generate(args) => pretrained::generate(args),
         Command::Adapter(args) => pretrained::adapter(&args),

@@ -1,8 +1,12 @@
 //! Live progress of a run: a bar for its rounds on a terminal, plain lines anywhere else.
 
 use crate::{events, exit::CommandError, output, run::LoggedEvent, table};
+use algorithms::evaluation::EvaluationSummary;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use proto::event::RunEvent;
+use proto::{
+    event::{RunEvent, read_summary},
+    v1::RunSummary,
+};
 use std::{io::IsTerminal, time::Duration};
 
 /// The progress display of a running run.
@@ -13,6 +17,7 @@ pub(crate) struct ProgressDisplay {
     cohort: usize,
     counted: usize,
     result: String,
+    formatter: events::EventFormatter,
     /// Whether the events of an undisturbed round are printed.
     prints_rounds: bool,
 }
@@ -29,7 +34,19 @@ impl ProgressDisplay {
         if visible {
             bar.enable_steady_tick(Duration::from_millis(250));
         }
-        Self { bar, cohort: 0, counted: 0, result: String::new(), prints_rounds: true }
+        Self {
+            bar,
+            cohort: 0,
+            counted: 0,
+            result: String::new(),
+            formatter: events::EventFormatter::default(),
+            prints_rounds: true,
+        }
+    }
+
+    /// Adapts the printed lines to the kind of run.
+    pub(crate) fn set_run(&mut self, run: &RunSummary) {
+        self.formatter = events::EventFormatter::new(run);
     }
 
     /// Prepares for an analysis, which has an unknown number of short rounds. Only the bar shows those.
@@ -59,6 +76,10 @@ impl ProgressDisplay {
 
     /// Updates the bar for an event.
     pub(crate) fn event(&mut self, event: &RunEvent) {
+        self.update(event, None);
+    }
+
+    fn update(&mut self, event: &RunEvent, summary: Option<&EvaluationSummary>) {
         match event {
             RunEvent::RoundOpened { cohort, .. } => (self.cohort, self.counted) = (cohort.len(), 0),
             RunEvent::UpdateApplied { .. } => self.counted += 1,
@@ -68,25 +89,21 @@ impl ProgressDisplay {
             RunEvent::RoundShort { substitutes, .. } => self.cohort += substitutes.len(),
             RunEvent::RoundCommitted { round, .. } => self.bar.set_position(round + 1),
             RunEvent::RoundMetrics { metrics } => {
-                let named = metrics.eval_metrics.iter().next();
-                self.result = match (metrics.eval_accuracy, named, metrics.train_loss) {
-                    (Some(accuracy), ..) => format!("accuracy {}", crate::table::percent(accuracy)),
-                    (None, Some((name, value)), _) => format!("{name} {value:.4}"),
-                    (None, None, Some(loss)) => format!("train loss {loss:.4}"),
-                    (None, None, None) => String::new(),
-                };
+                self.result = events::headline(metrics, summary).unwrap_or_default();
             }
             RunEvent::Waiting { .. } => return self.bar.set_message("waiting for workers"),
             RunEvent::Paused {} => return self.bar.set_message("paused"),
             _ => {}
         }
-        self.bar.set_message(format!("updates {}/{}  {}", self.counted, self.cohort, self.result));
+        // A private run may hide its cohort.
+        let updates = (self.cohort > 0).then(|| format!("updates {}/{}  ", self.counted, self.cohort));
+        self.bar.set_message(updates.unwrap_or_default() + &self.result);
     }
 
     /// Prints an event and updates the bar.
     pub(crate) fn show(&mut self, logged: &LoggedEvent) -> Result<(), CommandError> {
         if let Some(event) = &logged.event {
-            self.event(event);
+            self.update(event, read_summary(&logged.body["metrics"]).as_ref());
             let is_routine = matches!(
                 event,
                 RunEvent::RoundOpened { .. }
@@ -99,7 +116,11 @@ impl ProgressDisplay {
                 return Ok(());
             }
         }
-        self.line(&logged.line())
+        let text = logged
+            .event
+            .as_ref()
+            .map_or_else(|| logged.line(), |event| self.formatter.line(event, &logged.body));
+        self.line(&text)
     }
 
     /// Removes the bar.
@@ -111,6 +132,9 @@ impl ProgressDisplay {
 impl LoggedEvent {
     /// Describes the event in one line. Events of an unknown kind are shown as raw JSON.
     pub(crate) fn line(&self) -> String {
-        self.event.as_ref().map_or_else(|| self.body.to_string(), events::line)
+        self.event.as_ref().map_or_else(
+            || self.body.to_string(),
+            |event| events::EventFormatter::default().line(event, &self.body),
+        )
     }
 }

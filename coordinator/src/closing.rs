@@ -5,7 +5,7 @@
 
 pub use crate::compat::in_closing::*;
 use crate::{keep_centres, machine::AcceptedUpdate, store::RunRecord};
-use algorithms::{Algorithm, MODEL, RoundMetadata, Vectors};
+use algorithms::{Algorithm, MODEL, RoundMetadata, Vectors, custom::RoundContext};
 use privacy::metrics::NoisyMetrics;
 use proto::{digest::Digest, event::RoundMetrics, spec::RunSpec};
 use std::collections::BTreeMap;
@@ -46,7 +46,9 @@ pub fn close_round<E>(
 
 /// Computes the next server vectors. For an elementwise algorithm, the arguments may be slices of the vectors.
 pub(crate) fn step_server(spec: &RunSpec, server: &mut Vectors, means: &Vectors, closing: &ClosingRound<'_>) {
-    let mut step = |server: &mut Vectors| closing.algorithm.apply(server, means, &closing.facts);
+    let bound = closing.algorithm.for_round(RoundContext::server(spec.seed, closing.round));
+    let algorithm = bound.as_deref().unwrap_or(closing.algorithm);
+    let mut step = |server: &mut Vectors| algorithm.apply(server, means, &closing.facts);
     match spec.download {
         Some(format) => format.round_step(server, &mut step),
         None => step(server),

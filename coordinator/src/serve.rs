@@ -336,7 +336,7 @@ fn router(
         .max_encoding_message_size(limits::MESSAGE_BYTES);
     let operator = OperatorServer::new(service.clone())
         .max_decoding_message_size(limits::MESSAGE_BYTES)
-        .max_encoding_message_size(limits::MESSAGE_BYTES);
+        .max_encoding_message_size(limits::OPERATOR_REPLY_BYTES);
     Ok(Server::builder()
         .initial_stream_window_size(limits::WINDOW_BYTES)
         .initial_connection_window_size(limits::WINDOW_BYTES)

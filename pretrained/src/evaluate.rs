@@ -103,6 +103,20 @@ pub(crate) fn totals(
     Ok(totals)
 }
 
+/// Returns a classifier's logits for each example, and the labels.
+pub(crate) fn classify(
+    model: &Model,
+    values: &[f32],
+    checkpoint: &Checkpoint,
+    items: &[&Item],
+) -> Result<(Vec<Vec<f32>>, Vec<u32>)> {
+    let mut logits = Vec::new();
+    for batch in items.chunks(BATCH) {
+        logits.extend(model.logits(values, &dataset::examples(batch.iter().copied(), checkpoint)?)?);
+    }
+    Ok((logits, items.iter().map(|item| item.label()).collect()))
+}
+
 /// Warns if a classifier gives the same class for all of its inputs.
 pub(crate) fn warn_if_constant<'a>(logits: impl ExactSizeIterator<Item = &'a Vec<f32>>, classes: &[String]) {
     let count = logits.len();
@@ -123,13 +137,7 @@ fn evaluate_classifier(
     json: bool,
 ) -> Result<()> {
     let names = &trained.checkpoint.settings.classes;
-    let mut logits = Vec::new();
-    for batch in items.chunks(BATCH) {
-        logits.extend(
-            model.logits(&trained.values, &dataset::examples(batch.iter().copied(), &trained.checkpoint)?)?,
-        );
-    }
-    let labels: Vec<u32> = items.iter().map(|item| item.label()).collect();
+    let (logits, labels) = classify(model, &trained.values, &trained.checkpoint, items)?;
     if labels.iter().any(|label| *label != labels[0]) {
         warn_if_constant(logits.iter(), names);
     }

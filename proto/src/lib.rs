@@ -24,6 +24,7 @@ pub mod pacing;
 pub mod peers;
 pub mod reason;
 pub mod reflection;
+pub mod score_sums;
 pub mod secure;
 
 pub use crate::compat::in_root::*;
@@ -125,6 +126,7 @@ pub const ADDED_CAPABILITIES: &[&str] = &[
     analysis::SCREENING,
     RUN_EPSILON,
     NOISE_POST_PROCESSING,
+    score_sums::CAPABILITY,
 ];
 /// Optional features that this build supports. The length is part of the type, so new ones go into
 /// [`ADDED_CAPABILITIES`].

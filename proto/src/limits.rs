@@ -12,6 +12,8 @@ pub const FRAME_BYTES: u32 = CHUNK_BYTES as u32 + 1024;
 pub const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// Largest single message: a chunk with its envelope, a run file, a list of workers.
 pub const MESSAGE_BYTES: usize = 4 * 1024 * 1024;
+/// Maximum size of a reply to an operator, which can hold hundreds of metrics for each round of a run.
+pub const OPERATOR_REPLY_BYTES: usize = 256 * 1024 * 1024;
 /// Largest specification that can be signed. An offer must fit both the signed and the completed
 /// specification.
 pub const SIGNED_SPEC_BYTES: usize = 1024 * 1024;

@@ -1,7 +1,48 @@
 //! Converts a model's custom metrics to and from their protobuf form.
 
-use crate::v1::{EvaluationReport, MetricFunction, NamedMetric};
-use algorithms::evaluation::{Metric, MetricError, MetricTransform, Metrics};
+use crate::{
+    limits::MESSAGE_BYTES,
+    v1::{EvaluationReport, MetricFunction, NamedMetric},
+};
+use algorithms::evaluation::{ACCURACY, LOSS, Metric, MetricError, MetricTransform, Metrics, Omission};
+
+/// The most non-empty histogram bins in one report.
+const BINS_MAX: usize = 100_000;
+
+/// Encodes an evaluation report with all of its current fields.
+pub fn encode_current(report: &impl prost::Message) -> Vec<u8> {
+    report.encode_to_vec()
+}
+
+/// Returns the field `metric_extras` of a report.
+pub fn write_extras(metrics: &Metrics) -> String {
+    let text =
+        metrics.extras(BINS_MAX).and_then(|extras| serde_json::to_string(&extras).ok()).unwrap_or_default();
+    if text.len() < MESSAGE_BYTES / 4 * 3 {
+        return text;
+    }
+    // Only the sites' own values fit, which `write` includes.
+    let mut smaller = read(&write(metrics)).0;
+    for (source, ..) in
+        metrics.figures().filter(|(source, ..)| metrics.get(source).is_none() || metrics.is_site_mean(source))
+    {
+        match smaller.get(source) {
+            Some(_) => smaller.mark_site_mean(source),
+            None => smaller.omit(source, Omission::TooMany),
+        }
+    }
+    metrics.omitted().for_each(|(name, reason)| smaller.omit(name, reason));
+    write_extras(&smaller)
+}
+
+/// Adds the field `metric_extras` of a report to its metrics.
+pub fn read_extras(metrics: &mut Metrics, text: &str) {
+    match serde_json::from_str(text) {
+        Ok(extras) => metrics.extend(extras),
+        Err(_) if text.is_empty() => {}
+        Err(_) => metrics.omit(algorithms::evaluation::MAIN_SCORES, Omission::Mismatch),
+    }
+}
 
 /// Encodes an evaluation report as protobuf.
 pub fn encode_report(report: &EvaluationReport) -> Vec<u8> {
@@ -21,7 +62,14 @@ pub fn write(metrics: &Metrics) -> Vec<NamedMetric> {
         }
         .into(),
     };
-    metrics.iter().map(named).collect()
+    // An older coordinator cannot pool scores, so it gets the site's own value. It also reads only 64 metrics.
+    let own_values = metrics.scores().filter_map(|(name, counts)| {
+        let value = counts.figures(name).into_iter().find(|(figure, _)| figure == name)?.1?;
+        Some(named((name, &Metric::new(value * counts.rows(), counts.rows()))))
+    });
+    let mut all: Vec<NamedMetric> = metrics.iter().map(named).chain(own_values).collect();
+    all.sort_by_key(|metric| ![LOSS, ACCURACY].contains(&metric.name.as_str()));
+    all
 }
 
 /// Returns the valid metrics of a report, and the error for the first invalid one, if any.

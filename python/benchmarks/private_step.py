@@ -1,10 +1,11 @@
-"""Time of a DP-SGD step through the program, compared with the same step in Opacus.
+"""CPU time of a DP-SGD step through the program, compared with the same step in Opacus.
 
 Needs `pip install opacus transformers peft` and the program on the path: ``python python/benchmarks/private_step.py``.
 
 Both run on one thread and take turns: after each step through the program, Opacus takes a step on the records that the
 program sampled. A step through the program lasts from its first request to the first request of the next step, so it
-includes sampling, loading, clipping, noise and the update. Prints the median ratio of the times, and its range.
+includes sampling, loading, clipping, noise and the update. The CPU time of both the program and Python is counted.
+Prints the median ratio of the times, and its range.
 """
 
 from __future__ import annotations
@@ -35,6 +36,14 @@ RECORDS, TOKENS, VOCABULARY = 1000, 64, 3000
 CLIP_NORM, NOISE_MULTIPLIER, LR = 1.0, 1.0, 0.01
 # Steps that are not timed, because both sides allocate memory in them.
 WARM_UP = 1
+
+
+def cpu_time() -> float:
+    """Seconds of CPU time that this process and its running children have used."""
+    children = [int(pid) for file in Path("/proc/self/task").glob("*/children") for pid in file.read_text().split()]
+    assert children, "expected the program among the children of this process"
+    # This is the clock that `clock_getcpuclockid` returns on Linux.
+    return time.process_time() + sum(time.clock_gettime(~pid << 3 | 2) for pid in children)
 
 
 def lora() -> nn.Module:
@@ -98,7 +107,7 @@ class Opacus:
 
 WORKLOADS = {
     "lenet": Workload(lenet, image_scores, images, expected_batch=64, steps=31),
-    "cnn": Workload(cnn, image_scores, images, expected_batch=32, steps=7),
+    "cnn": Workload(cnn, image_scores, images, expected_batch=32, steps=21),
     "lora": Workload(lora, text_scores, texts, expected_batch=16, steps=7),
 }
 
@@ -120,15 +129,15 @@ class Timed(Torch):
     def batches(self, client: int | None, batches: list[list[int]], seed: int) -> None:
         if seed != self._step_seed:  # All groups of a step have the same seed.
             if self._sampled:
-                self.times.append((time.perf_counter() - self._started, self._opacus_step()))
-            self._step_seed, self._sampled, self._started = seed, [], time.perf_counter()
+                self.times.append((cpu_time() - self._started, self._opacus_step()))
+            self._step_seed, self._sampled, self._started = seed, [], cpu_time()
         self._sampled += batches[0]
         super().batches(client, batches, seed)
 
     def _opacus_step(self) -> float:
-        started = time.perf_counter()
+        started = cpu_time()
         self._opacus.step(self._records[torch.tensor(self._sampled)])
-        return time.perf_counter() - started
+        return cpu_time() - started
 
 
 def measure(workload: Workload, ghost: bool) -> list[tuple[float, float]]:

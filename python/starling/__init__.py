@@ -12,6 +12,7 @@ from starling.local_federation import LocalFederation
 from starling.model import Failure, Model, Tensor, Unsupported
 from starling.report import Report
 from starling.results import plot
+from starling.scores import Scores, SiteMean
 
 __all__ = [
     "Client",
@@ -21,6 +22,8 @@ __all__ = [
     "Model",
     "Report",
     "Run",
+    "Scores",
+    "SiteMean",
     "StarlingError",
     "Tensor",
     "Unsupported",

@@ -33,7 +33,7 @@ EXHAUSTED = 3
 # Seconds between two checks of the timeout while no event arrives.
 POLL_INTERVAL = 0.2
 # Events that explain why a run does not advance, or why its result may be poor.
-WARNINGS = ("alert", "run_refused", "update_rejected", "worker_declined", "quarantined")
+WARNINGS = ("alert", "run_refused", "update_rejected", "worker_declined", "quarantined", "metric_missing")
 
 
 @dataclass(frozen=True)
@@ -230,7 +230,7 @@ class Client:
         return Path(to)
 
     def report(self, run: Run | str) -> Report:
-        """Downloads the result of a finished analysis.
+        """Downloads the result of a finished analysis. For an HTML page about any run, use `export_report`.
 
         Args:
             run: The run, whose settings have an `analysis` section.
@@ -240,6 +240,20 @@ class Client:
         """
         with tempfile.TemporaryDirectory() as folder:
             return Report.read(self.export(run, Path(folder, "report.json")))
+
+    def export_report(self, run: Run | str, to: str | os.PathLike[str] | None = None, *, force: bool = False) -> Path:
+        """Writes a run's results, plots, sites, privacy cost and settings as one self-contained HTML page.
+
+        Args:
+            run: The run, which may be in any state and may be an analysis.
+            to: The file to write. The default is the run's ID with `.html`, in the current folder.
+            force: Whether to overwrite an existing file.
+
+        Returns:
+            The path of the file.
+        """
+        flags = {"to": None if to is None else Path(to), "force": force}
+        return Path(self._call(["run", "report"], flags, _id(run))[0]["file"])
 
     def export_adapter(self, run: Run | str, to: str | os.PathLike[str], model: Any, *, best: bool = False) -> Path:
         """Writes the result of a LoRA run to a folder that `PeftModel.from_pretrained` loads.
@@ -329,7 +343,12 @@ def _print_warning(event: Event, printed: set[str]) -> None:
     if event.get("event") in WARNINGS:
         # An alert's detail is a whole sentence that names its worker.
         keys = ("detail", "remedy") if event["event"] == "alert" else ("event", "worker", "detail")
-        parts = (event.get(key) for key in keys)
+        parts = [event.get(key) for key in keys]
+        if event["event"] == "metric_missing":
+            parts = [
+                f"the metric `{event['metric']}` was not reported, so it cannot select a model or stop the run; "
+                f"the metrics are {', '.join(event['measured'])}"
+            ]
         if (text := ": ".join(str(part) for part in parts if part)) not in printed:
             printed.add(text)
             print("warning:", text, file=sys.stderr)

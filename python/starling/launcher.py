@@ -142,8 +142,9 @@ def simulate(
     """Trains with simulated clients on this machine, like `starling simulate RUN --clients N`.
 
     With a custom model, this process trains the clients one after another. Ctrl-C stops the script, and running the
-    script again resumes the simulation. A finished simulation is not repeated even if the model's code has changed, so
-    choose a new `out` after a change.
+    script again resumes the simulation. A finished simulation returns its stored results. It is an error if `out` holds
+    a simulation with other settings, other tensors or other PyTorch layers. Other changes to your code or its data are
+    not detected, so choose a new `out` after them.
 
     Args:
         model: The model to train, or `None` if the run file specifies a built-in model.
@@ -172,6 +173,9 @@ def simulate(
         >>> history = starling.simulate(model, "run.toml", clients=10, out="baseline")  # doctest: +SKIP
         >>> accuracy = history[-1]["accuracy"]  # doctest: +SKIP
     """
+    if model is not None and SOCKET not in os.environ and (problem := model._simulation_problem()):
+        print(f"error: {problem}", file=sys.stderr)
+        raise ExitError(problem)
     callbacks, folder = RoundCallbacks(on_round), DEFAULT_OUT if out is None else out
     with run_file(run) as file, closing(MetricsFollower(folder, callbacks)) as follower:
         command = ["starling", "simulate", file, *to_arguments({"clients": clients, "out": out, **flags})]

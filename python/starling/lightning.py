@@ -10,54 +10,65 @@ from __future__ import annotations
 import importlib
 import inspect
 import math
-import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 from starling.extras import needs_extra
-from starling.model import Unsupported
+from starling.model import Metric, Options, Unsupported
+from starling.training_metrics import quote_names
 from starling.wire import Json
 
 with needs_extra("lightning"):
+    from torch import nn
     from torch.utils.data import DataLoader, RandomSampler, SequentialSampler, Subset
 
     from starling.torch.attributes import override_attributes
     from starling.torch.batch_stream import BatchStream, SizedStreamView, StreamView, length
     from starling.torch.record_counting import BatchRecords
+    from starling.torch.trainer_callbacks import UnsupportedTrainer
+    from starling.torch.trainer_logged_metrics import LoggedMetrics
     from starling.torch.trainer_model import TrainerModel
+    from starling.torch.trainer_module_state import ModuleAttributes
 
 if TYPE_CHECKING:
     from lightning import LightningDataModule, LightningModule, Trainer
 
 __all__ = ["LightningModel", "federate"]
 
-# Hooks that run only once, because they may split the data at random or create layers.
-SETUP_HOOKS = ("prepare_data", "setup", "configure_model", "teardown")
+# Hooks that run only once, because they may split the data at random or create layers or callbacks.
+SETUP_HOOKS = ("prepare_data", "setup", "configure_model", "configure_callbacks", "teardown")
+# Names under which a module logs the training loss, which the run reports itself.
+TRAINING_LOSS = ("loss", "train_loss", "train/loss")
 
 
 def federate(
-    trainer: Trainer,
-    module: LightningModule,
+    trainer: Trainer | Callable[[Options], tuple[Any, ...]],
+    module: LightningModule | None = None,
     train_dataloaders: Any = None,
     val_dataloaders: Any = None,
     datamodule: LightningDataModule | None = None,
     *,
     examples: int | None = None,
     **flags: Any,
-) -> None:
+) -> Trainer | None:
     """Replaces `trainer.fit(module, ...)`: trains as a federated worker until the run ends.
 
     Afterwards, `module` holds the run's final model. Under `torchrun`, all ranks together count as one worker.
 
     Args:
-        trainer: The trainer. Its `max_epochs` or `max_steps` is the length of one round.
+        trainer: The trainer. Its `max_epochs` or `max_steps` is the length of one round. Alternatively, a function
+            that takes the run's `[model.options]` and returns the positional arguments, such as
+            `(trainer, module, loader)`.
         module: The module to train.
         train_dataloaders: One loader of training data, or a data module. By default, the module provides the loader.
         val_dataloaders: One loader of validation data. The values that `validation_step` logs are the run's metrics.
         datamodule: A data module that provides both loaders.
         examples: The number of training examples. Required if the training data set has no length.
         **flags: Flags of `starling worker`, as for `starling.work`. `until_done` is true by default.
+
+    Returns:
+        The trainer of the last run, with the module as `lightning_module`, or `None` if the function was never called.
 
     Raises:
         ValueError: If the trainer uses a feature that cannot be federated.
@@ -67,14 +78,16 @@ def federate(
         >>> from starling.lightning import federate
         >>> federate(trainer, module, loader, name="site-3", coordinator="https://example.org:7077")  # doctest: +SKIP
     """
-    LightningModel(trainer, module, train_dataloaders, val_dataloaders, datamodule, examples=examples)._federate(flags)
+    model = LightningModel(trainer, module, train_dataloaders, val_dataloaders, datamodule, examples=examples)
+    last: Trainer | None = model._federate(flags)
+    return last
 
 
 class LightningModel(TrainerModel):
     """Wraps a Lightning trainer as a model for `starling.simulate`, which partitions its data among the clients.
 
     Args:
-        trainer: The trainer, as for `federate`.
+        trainer: The trainer or a function that builds it, as for `federate`.
         module: The module to train.
         train_dataloaders: One loader of training data, or a data module. By default, the module provides the loader.
         val_dataloaders: One loader of validation data.
@@ -93,41 +106,69 @@ class LightningModel(TrainerModel):
 
     def __init__(
         self,
-        trainer: Trainer,
-        module: LightningModule,
+        trainer: Trainer | Callable[[Options], tuple[Any, ...]],
+        module: LightningModule | None = None,
         train_dataloaders: Any = None,
         val_dataloaders: Any = None,
         datamodule: LightningDataModule | None = None,
         *,
         examples: int | None = None,
     ) -> None:
-        self._trainer: Any = trainer
+        others = module, train_dataloaders, val_dataloaders, datamodule
+        if callable(trainer) and any(argument is not None for argument in others):
+            raise ValueError("a trainer factory was given with a module or data; return them from the factory instead")
+        self._attributes: ModuleAttributes | None = None
+        super().__init__(trainer if callable(trainer) else (trainer, *others), examples)
+
+    def _begin_run(self) -> None:
+        super()._begin_run()
+        if self._attributes is not None:
+            self._attributes.reset()
+
+    def _attach(self, source: Any) -> nn.Module:
+        if not (isinstance(source, tuple) and 2 <= len(source) <= 5 and isinstance(source[1], nn.Module)):
+            raise UnsupportedTrainer(
+                "expected a trainer, a module and its data; a factory returns them as `(trainer, module, loader)`"
+            )
+        module: nn.Module = source[1]
+        trainer = self._trainer = source[0]
+        train_dataloaders, val_dataloaders, datamodule = (*source, None, None, None)[2:5]
         # The two distributions of Lightning do not accept each other's classes.
         names = {kind.__module__.partition(".")[0] for kind in type(trainer).__mro__}
         self._pl = importlib.import_module("pytorch_lightning" if "pytorch_lightning" in names else "lightning.pytorch")
         if isinstance(train_dataloaders, self._pl.LightningDataModule):
             train_dataloaders, datamodule = None, train_dataloaders
         if datamodule is not None and (train_dataloaders is not None or val_dataloaders is not None):
-            raise ValueError("both a data module and data loaders were given; pass only one of them")
+            raise UnsupportedTrainer("both a data module and data loaders were given; pass only one of them")
         _check_supported(self._trainer)
         self._datamodule = datamodule
         self._hook_owners: list[Any] = [module] if datamodule is None else [datamodule, module]
         self._set_up(module)
         self._loader = self._find_loader(train_dataloaders, "train_dataloader")
         if self._loader is None:
-            raise ValueError("there is no training data; pass a data loader or a data module")
+            raise UnsupportedTrainer("there is no training data; pass a data loader or a data module")
         can_validate = self._overrides(module, "validation_step") and trainer.limit_val_batches != 0
         self._val_loader = self._find_loader(val_dataloaders, "val_dataloader") if can_validate else None
         if self._val_loader is not None and length(_dataset(self._val_loader)) is None:
-            raise ValueError("the validation data has no length, which weights its metrics; pass an indexable data set")
+            raise UnsupportedTrainer(
+                "the validation data has no length, which weights its metrics; pass an indexable data set"
+            )
         test = None if self._val_loader is None else _dataset(self._val_loader)
-        super().__init__(module, _dataset(self._loader), test, examples)
+        if trainer.max_steps != -1 and self._accumulation_schedule() is not None:
+            raise UnsupportedTrainer(
+                "`GradientAccumulationScheduler` cannot be federated with `max_steps`; set `max_epochs` instead"
+            )
+        self._set_parts(module, _dataset(self._loader), test, trainer.callbacks)
+        ignored = set(vars(self._pl.LightningModule()))
+        self._attributes = ModuleAttributes(getattr(module, "_orig_mod", module), ignored, self._warn)
+        return module
 
     def _set_up(self, module: Any) -> None:
         """Runs the setup hooks in Lightning's order, so that the data and all layers exist before the first round."""
         trainer = self._trainer
         trainer.strategy.connect(module)
         trainer._data_connector.attach_data(module, datamodule=self._datamodule)
+        trainer._callback_connector._attach_model_callbacks()
         trainer.strategy.setup_environment()
         trainer._data_connector.prepare_data()
         trainer.strategy.barrier()
@@ -144,7 +185,9 @@ class LightningModel(TrainerModel):
         if isinstance(loader, list | tuple) and len(loader) == 1:
             loader = loader[0]
         if isinstance(loader, list | tuple | dict | self._pl.utilities.CombinedLoader):
-            raise ValueError(f"several loaders as `{hook}` cannot be federated; combine their data sets in one loader")
+            raise UnsupportedTrainer(
+                f"several loaders as `{hook}` cannot be federated; combine their data sets in one loader"
+            )
         return loader
 
     def _train_loader(self, indices: Sequence[int] | None) -> Any:
@@ -162,22 +205,41 @@ class LightningModel(TrainerModel):
             stack.enter_context(override_attributes(self._hook_owners[0], **sources))
             return method(self.module, datamodule=self._datamodule, **options)
 
+    def _accumulation_schedule(self) -> Any:
+        kind = self._pl.callbacks.GradientAccumulationScheduler
+        return next((callback for callback in self._trainer.callbacks if isinstance(callback, kind)), None)
+
+    def _count_steps(self, epochs: range, batches: int | None) -> int | None:
+        """Returns the number of optimiser steps in these epochs, if their number of batches is known."""
+        if batches is None:
+            return None
+        if (schedule := self._accumulation_schedule()) is None:
+            return len(epochs) * math.ceil(batches / int(self._trainer.accumulate_grad_batches))
+        return sum(math.ceil(batches / schedule.get_accumulate_grad_batches(epoch)) for epoch in epochs)
+
     def _run_trainer(self, stream: BatchStream, settings: Json, cleanup: ExitStack) -> None:
         trainer, loop = self._trainer, self._trainer.fit_loop
+        if self.client is not None and self._attributes is not None:
+            cleanup.enter_context(self._attributes.selected(self.client))
         is_automatic = self._hook_owners[-1].automatic_optimization
         epochs, batches = _round_length(trainer, stream.epoch_length)
-        steps = None if batches is None else epochs * math.ceil(batches / trainer.accumulate_grad_batches)
-        earlier = {"epoch": settings["round"] * epochs, "step": None if steps is None else settings["round"] * steps}
+        first_epoch = settings["round"] * epochs
+        steps = self._count_steps(range(first_epoch, first_epoch + epochs), batches)
+        earlier = {"epoch": first_epoch, "step": self._count_steps(range(first_epoch), batches)}
 
         # Presents the round as a part of one long `fit`.
         max_steps = steps * settings["rounds"] if steps and is_automatic and trainer.max_steps != -1 else -1
         cleanup.enter_context(override_attributes(loop, max_epochs=epochs * settings["rounds"], min_epochs=None))
         cleanup.enter_context(override_attributes(loop.epoch_loop, max_steps=max_steps, min_steps=None))
         cleanup.enter_context(override_attributes(trainer, limit_train_batches=1.0, should_stop=False))
-        for counter in (loop.epoch_progress.current, loop.epoch_progress.total):
-            counter.ready = counter.started = counter.processed = counter.completed = earlier["epoch"]
-        optimizer_steps = loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total
-        optimizer_steps.ready = optimizer_steps.completed = earlier["step"] or 0
+        # `GradientAccumulationScheduler` changes this value, and refuses to start from a changed one.
+        cleanup.enter_context(override_attributes(trainer, accumulate_grad_batches=trainer.accumulate_grad_batches))
+        progress = dict(self._trainer_state.progress)
+        if batches is not None:
+            progress |= {"batches": first_epoch * batches, "logger_step": earlier["step"]}
+            if is_automatic:
+                progress["global_step"] = earlier["step"]
+        _set_counters(loop, first_epoch, **progress)
 
         def resume() -> None:
             schedulers = []
@@ -186,20 +248,43 @@ class LightningModel(TrainerModel):
                 schedulers.append((config.scheduler, earlier[config.interval] if is_regular else None))
             self._resume(trainer.optimizers, schedulers, settings, cleanup)
 
-        callback = _round_callback(self._pl.Callback, self, stream, resume, earlier["epoch"] + epochs, steps)
+        callback = _round_callback(self._pl.Callback, self, stream, resume, first_epoch + epochs, steps)
         trainer.callbacks.append(callback)
         cleanup.callback(lambda: trainer.callbacks.remove(callback))
         loader = StreamView(stream, is_endless=False) if batches is None else SizedStreamView(stream, batches)
         self._call(trainer.fit, {"train_dataloader": loader, "val_dataloader": self._val_loader})
         trainer.num_sanity_val_steps = 0  # The first round has checked the validation loop.
+        self._trainer_state.progress = {
+            "global_step": trainer.global_step,
+            "batches": loop.epoch_loop.batch_progress.total.ready,
+            "logger_step": loop.epoch_loop._batches_that_stepped,
+        }
         self.steps = callback.steps
         self.loss = float(callback.loss_sum) / callback.losses if callback.losses else None
+        results = loop.epoch_loop._results.values()
+        logged = {part.meta.name: part for part in results if part.meta.name not in TRAINING_LOSS}
+        if logged and self._ranks.is_leader:
+            self._warn(
+                f"the training metrics {quote_names(logged)} are not reported, because the number of records behind "
+                "them is unknown; the run reports the training loss and the values that validation logs"
+            )
 
-    def _validate(self, indices: Sequence[int] | None) -> tuple[Mapping[str, float], int]:
+    def _before_validation_batch(self, _trainer: Any, _module: Any, _batch: Any, index: int) -> None:
+        if index == 0:
+            self._scored.compare()
+
+    def _validate(self, indices: Sequence[int] | None) -> Mapping[str, Metric]:
         loader = _restrict(self._val_loader, indices)
         loaders = {"val_dataloader": _WholeLoader(loader)}
-        (logged,) = self._call(self._trainer.validate, loaders, verbose=False) or [{}]
-        return _without_prefixes(logged), len(_dataset(loader))
+        # This callback is the last one, so it sees any weights that the others have swapped in.
+        check = self._pl.callbacks.LambdaCallback(on_validation_batch_start=self._before_validation_batch)
+        trainer, logged = self._trainer, LoggedMetrics(getattr(self.module, "_orig_mod", self.module))
+        with override_attributes(trainer, callbacks=[*trainer.callbacks, check]), logged.recording():
+            self._call(trainer.validate, loaders, verbose=False)
+        rows = len(_dataset(loader))
+        if batch_size := getattr(loader, "batch_size", None):  # `limit_val_batches` or a sampler may skip records.
+            rows = min(length(getattr(loader, "sampler", None)) or rows, rows, trainer.num_val_batches[0] * batch_size)
+        return logged.metrics(trainer.callback_metrics, rows)
 
 
 class _WholeLoader:
@@ -241,6 +326,7 @@ def _round_callback(
             accumulated.append([] if is_skipped else records)
             if (index + 1) % trainer.accumulate_grad_batches == 0 or trainer.is_last_batch:
                 self.steps += 1
+                model._correct_step()
                 while accumulated:
                     model._records.add(accumulated.pop())
                 if not model.report_progress(self.steps, total_steps):
@@ -251,6 +337,20 @@ def _round_callback(
                 trainer.should_stop = True
 
     return RoundCallback()
+
+
+def _set_counters(loop: Any, epoch: int, global_step: int = 0, batches: int = 0, logger_step: int = 0) -> None:
+    """Sets the counters of a fit loop, which otherwise continue from the previous client or run."""
+    inner = loop.epoch_loop
+    for counter, value in [
+        (loop.epoch_progress.current, epoch),
+        (loop.epoch_progress.total, epoch),
+        (inner.batch_progress.total, batches),
+        (inner.automatic_optimization.optim_progress.optimizer.step.total, global_step),
+        (inner.manual_optimization.optim_step_progress.total, global_step),
+    ]:
+        counter.load_state_dict(dict.fromkeys(counter.state_dict(), value))
+    inner._batches_that_stepped = logger_step
 
 
 def _round_length(trainer: Any, loader_length: int | None) -> tuple[int, int | None]:
@@ -268,21 +368,14 @@ def _round_length(trainer: Any, loader_length: int | None) -> tuple[int, int | N
     return epochs or 1, batches
 
 
-def _without_prefixes(metrics: Mapping[str, float]) -> dict[str, float]:
-    """Renames `val_loss` to `loss` and so on, unless two metrics would get the same name."""
-    renamed = dict(metrics)
-    for name in metrics:
-        if (short := re.sub(r"^val(id|idation)?[_/]", "", name)) not in renamed:
-            renamed[short] = renamed.pop(name)
-    return renamed
-
-
 def _restrict(loader: Any, indices: Sequence[int] | None) -> Any:
     """Returns a loader like `loader` for the examples with these indices."""
     if indices is None:
         return loader
-    is_plain = type(loader) is DataLoader and loader.batch_size is not None
-    if not is_plain or type(loader.sampler) not in (RandomSampler, SequentialSampler):
+    # A subclass that only chooses other arguments, as MONAI's does, loads like its base class.
+    methods = ("__iter__", "__len__", "_get_iterator")
+    is_plain = all(getattr(type(loader), name, None) is getattr(DataLoader, name) for name in methods)
+    if not is_plain or loader.batch_size is None or type(loader.sampler) not in (RandomSampler, SequentialSampler):
         raise Unsupported("a partition needs a plain `DataLoader` with `batch_size` and without a custom sampler")
     kept = ("batch_size", "collate_fn", "drop_last", "num_workers", "pin_memory", "worker_init_fn")
     options = {name: getattr(loader, name) for name in kept}
@@ -303,16 +396,18 @@ def _check_supported(trainer: Any) -> None:
     strategy = trainer.strategy
     kinds = {kind.__name__ for kind in type(strategy).__mro__}
     if not kinds & {"SingleDeviceStrategy", "DDPStrategy"} or "DeepSpeedStrategy" in kinds:
-        raise ValueError(
+        raise UnsupportedTrainer(
             f"`{type(strategy).__name__}` cannot be federated; "
             'use `strategy="ddp"`, or a custom loop with `fully_shard` and `starling.torch.rounds`'
         )
     if "DDPStrategy" in kinds and not strategy.cluster_environment.creates_processes_externally:
-        raise ValueError(
+        raise UnsupportedTrainer(
             f"the trainer would start its own processes for {trainer.num_devices} devices; "
             f"start the script with `torchrun --nproc-per-node {trainer.num_devices}`, or pass `devices=1`"
         )
     if (trainer.max_epochs or -1) < 1 and trainer.max_steps < 1:
-        raise ValueError("the trainer has no limit; set `max_epochs` or `max_steps` to the length of one round")
+        raise UnsupportedTrainer("the trainer has no limit; set `max_epochs` or `max_steps` to the length of one round")
     if trainer.reload_dataloaders_every_n_epochs:
-        raise ValueError("`reload_dataloaders_every_n_epochs` cannot be federated; use one loader for the whole run")
+        raise UnsupportedTrainer(
+            "`reload_dataloaders_every_n_epochs` cannot be federated; use one loader for the whole run"
+        )

@@ -51,12 +51,15 @@ class TensorBoardLogger:
 
 
 class MLflowLogger:
-    """Records the metrics in a new MLflow run. It needs `pip install "./python[mlflow]"`.
+    """Records the metrics in an MLflow run. It needs `pip install "./python[mlflow]"`.
 
-    In a `with` block, the run ends as finished, failed or killed, depending on how the block ends.
+    Inside `mlflow.start_run()`, the logger uses that run and leaves it open, unless an argument names another
+    experiment, run or server. Otherwise it creates a run. In a `with` block, that run ends as finished, failed or
+    killed, depending on how the block ends.
 
     Args:
-        experiment: The name of the experiment, which is created if necessary.
+        experiment: The name of the experiment, which is created if necessary. The default is the active experiment,
+            from `mlflow.set_experiment` or MLflow's environment variables, or else `starling`.
         run_name: The name of the run. MLflow generates one by default.
         tracking_uri: The tracking server or database. The default is MLflow's, which `MLFLOW_TRACKING_URI` sets.
         params: Settings to record as parameters. The keys of nested dictionaries are joined with dots.
@@ -72,32 +75,47 @@ class MLflowLogger:
 
     def __init__(
         self,
-        experiment: str = "starling",
+        experiment: str | None = None,
         *,
         run_name: str | None = None,
         tracking_uri: str | None = None,
         params: Mapping[str, Any] | None = None,
     ) -> None:
         with needs_extra("mlflow"):
-            from mlflow import MlflowClient
-        self._client = MlflowClient(tracking_uri)
-        existing = self._client.get_experiment_by_name(experiment)
-        experiment_id = existing.experiment_id if existing else self._client.create_experiment(experiment)
-        self.run_id: str = self._client.create_run(experiment_id, run_name=run_name).info.run_id
+            import mlflow
+        self._client = mlflow.MlflowClient(tracking_uri)
+        # The IDs of the active run and experiment mean nothing on another server.
+        is_active_server = tracking_uri is None or tracking_uri == mlflow.get_tracking_uri()
+        run: Any = mlflow.active_run() if is_active_server else None
+        experiment_id = None
+        if experiment is None and is_active_server:
+            # `mlflow.set_experiment` also sets this variable.
+            experiment_id = run.info.experiment_id if run else os.getenv("MLFLOW_EXPERIMENT_ID")
+        if not experiment_id:
+            experiment_id = self._experiment_id(experiment or os.getenv("MLFLOW_EXPERIMENT_NAME") or "starling")
+        self._owns_run = False
+        if run is None or run.info.experiment_id != experiment_id or run_name not in (None, run.info.run_name):
+            run, self._owns_run = self._client.create_run(experiment_id, run_name=run_name), True
+        self.run_id: str = run.info.run_id
         for key, value in flatten_keys(params or {}).items():
             self._client.log_param(self.run_id, key, value)
+
+    def _experiment_id(self, name: str) -> str:
+        existing = self._client.get_experiment_by_name(name)
+        return str(existing.experiment_id if existing else self._client.create_experiment(name))
 
     def __call__(self, metrics: Round) -> None:
         for name, value in _values(metrics).items():
             self._client.log_metric(self.run_id, name, value, step=int(metrics["round"]))
 
     def close(self, status: str = "FINISHED") -> None:
-        """Ends the MLflow run.
+        """Ends the MLflow run, if this logger created it.
 
         Args:
             status: `"FINISHED"`, `"FAILED"` or `"KILLED"`.
         """
-        self._client.set_terminated(self.run_id, status)
+        if self._owns_run:
+            self._client.set_terminated(self.run_id, status)
 
     def __enter__(self) -> MLflowLogger:
         return self

@@ -10,9 +10,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import IO, Any, Literal, NamedTuple
 
+from starling.run_context import RunContext
+from starling.scores import Omitted, Scores, SiteMean
+
 Options = dict[str, Any]
 # `(sum, count)`, optionally with a function that is applied to the ratio after the sums of all workers are added.
-Metric = tuple[float, float] | tuple[float, float, Literal["sqrt", "exp"]]
+Ratio = tuple[float, float] | tuple[float, float, Literal["sqrt", "exp"]]
+Metric = Ratio | Scores | SiteMean | Omitted
 # Reports the number of steps completed so far. Raises `Cancelled` if the round has ended for this worker.
 Report = Callable[[int], None]
 
@@ -106,11 +110,22 @@ class Model(ABC):
         ['batches', 'gradient']
     """
 
+    # Replaced before `open`, `fit` and `evaluate`.
+    _run_context = RunContext()
+
+    def _architecture(self) -> str | None:
+        """Returns a fingerprint of the open model's layers, by which a simulation notices that the model changed."""
+        return None
+
     @property
     def can(self) -> Sequence[str]:
         """The names of the optional methods that this model implements."""
         optional = ("batches", "gradient", "clipped_gradient", "run", "fit", "evaluate", "sample")
         return [name for name in optional if getattr(type(self), name) is not getattr(Model, name)]
+
+    def _simulation_problem(self) -> str | None:
+        """Returns why no run file can simulate this model, or `None`."""
+        return None
 
     def check_servable(self) -> None:  # noqa: B027
         """Runs before `work` or `simulate` starts the binary.
@@ -349,7 +364,7 @@ class Model(ABC):
 
         Returns:
             Each metric by name, as `(sum, count)`. An optional third element, `"sqrt"` or `"exp"`, is applied after the
-            sums of all workers have been added and divided.
+            sums of all workers have been added and divided. A metric can also be `Scores` or a `SiteMean`.
 
         Raises:
             Unsupported: If the model cannot be evaluated on this split.

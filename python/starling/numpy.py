@@ -9,26 +9,41 @@ from __future__ import annotations
 import copy
 import os
 import pickle
-import random
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from numbers import Integral
 from typing import IO, Any, NamedTuple, Protocol, TypeVar
 
 from starling.extras import needs_extra
 from starling.heartbeat import heartbeat
 from starling.model import Failure, Metric, Model, Options, Report, Tensor, Unsupported
+from starling.scores import Omitted, Scores, SiteMean
 from starling.threads import TorchThreads
+from starling.training_metrics import TrainingMetrics, quote_names
+from starling.wire import fit_response
 
 with needs_extra("numpy"):
     import numpy as np
 
     from starling.array_layout import ArrayLayout, Arrays
+    from starling.evaluation_check import (
+        LocalWeightSample,
+        altered_weights,
+        are_equal,
+        evaluate_at,
+        random_state_restored,
+        report_ignored_weights,
+    )
 
 __all__ = ["FitConfig", "NumPy", "NumPyModel"]
 
 METHODS = ("get_weights", "set_weights", "fit", "evaluate")
+FIT_KEYS = ("examples", "loss", "steps", "records_used", "metrics")
+ONE_SITE = (
+    "this model holds one site's data, which cannot be partitioned; simulate `NumPy(per_client=…)`, "
+    "or give `Flower` a function as its `node_config`"
+)
 Self = TypeVar("Self", bound="NumPy")
 
 
@@ -99,14 +114,16 @@ class NumPyModel(Protocol):
         Returns:
             A mapping with `examples`, the number of training examples, and optionally `loss`, `steps` and
             `records_used`. The last is the number of distinct records that this call trained on. Without it, the
-            worker cannot check the update against the site's `policy.min_records`.
+            worker cannot check the update against the site's `policy.min_records`. The optional `metrics` maps names
+            to numbers or lists, which the run reports as `train_NAME` if the sites evaluate that round.
         """
 
     def evaluate(self) -> Mapping[str, Metric]:
         """Evaluates on the local held-out data.
 
         Returns:
-            Each metric by name, as `(sum, count)`. The mapping is empty if there is no held-out data.
+            Each metric by name, as `(sum, count)`, `starling.Scores` or `starling.SiteMean`. The mapping is empty if
+            there is no held-out data. The weights must stay as `set_weights` left them.
         """
 
 
@@ -122,7 +139,10 @@ class NumPy(Model):
             of one client. A simulation needs this. A real worker selects its client with `as_client`.
         examples: The number of training examples, or a function of the client index that returns it.
         buffers: Name patterns, such as `"array_3"` or `"*.scale"`, of statistics that are averaged separately from the
-            algorithm. Integer arrays and arrays with the usual names of BatchNorm statistics are always buffers.
+            algorithm. Integer arrays and arrays with the usual names of BatchNorm statistics are always buffers. By
+            default, unnamed BatchNorm statistics are detected unless the algorithm only averages. `[]` disables that.
+        verify: Whether to check that `evaluate` uses the weights that it receives. The check calls `evaluate` with
+            other weights, and only if the model still holds its locally trained weights after `set_weights`.
 
     Raises:
         TypeError: Unless exactly one of `model` and `per_client` is given, or if the model lacks a method.
@@ -142,7 +162,8 @@ class NumPy(Model):
         *,
         per_client: Callable[[int, Options], NumPyModel] | None = None,
         examples: int | Callable[[int], int] | None = None,
-        buffers: Sequence[str] = (),
+        buffers: Sequence[str] | None = None,
+        verify: bool = True,
     ) -> None:
         if (model is None) == (per_client is None):
             raise TypeError("expected either `model` or `per_client`")
@@ -150,7 +171,7 @@ class NumPy(Model):
         self._instance = None if model is None or is_factory else _checked(model)
         self._factory: Any = model if is_factory else None
         self._per_client, self._given_examples = per_client, examples
-        self._buffers = [buffers] if isinstance(buffers, str) else list(buffers)
+        self._buffers = None if buffers is None else [buffers] if isinstance(buffers, str) else list(buffers)
         self._own_client: int | None = None
         self._options: Options = {}
         self._models: dict[int, NumPyModel] = {}
@@ -159,6 +180,14 @@ class NumPy(Model):
         # The pickled state of a model object before its first run.
         self._initial_state: bytes | None = None
         self._has_trained = self._has_noted_state = False
+        # Each client's metrics at the initial weights.
+        self._initial_metrics: dict[int, Mapping[str, Metric]] = {}
+        self._verify = verify
+        # The weights of each client's last round, until its evaluation has been verified.
+        self._local_weights: dict[int, LocalWeightSample] = {}
+        self._verified: set[int] = set()
+        self._messages: set[tuple[str | None, str]] = set()
+        self._training_metrics = TrainingMetrics(self._warn)
         self._threads = TorchThreads()
         # The client and the seed of the next local run.
         self._next: tuple[int | None, int] = (None, 0)
@@ -174,6 +203,7 @@ class NumPy(Model):
         """
         selected = copy.copy(self)
         selected._own_client = number
+        selected._training_metrics = TrainingMetrics(selected._warn)
         return selected
 
     def load(self, file: str | os.PathLike[str], options: Options | None = None) -> Any:
@@ -195,6 +225,9 @@ class NumPy(Model):
 
     def open(self, options: Options, seed: int, threads: int) -> Sequence[Tensor]:
         self._options, self._models, self._counts = options, {}, {}
+        self._initial_metrics, self._local_weights, self._verified = {}, {}, set()
+        if self._run_context.worker is None:  # Simulations have no ID that would keep their rounds apart.
+            self._training_metrics = TrainingMetrics(self._warn)
         model: Any = self._model(self._own_client or 0)
         self._threads.set(threads)  # Building the model may have imported PyTorch.
         # A model object still holds the weights and state of the previous run, which depend on this site's data.
@@ -205,7 +238,11 @@ class NumPy(Model):
             model.set_state(pickle.loads(self._initial_state))
         elif self._has_trained and self._reuses_object():
             self._note_state("this model object has trained in another run")
-        self._layout = ArrayLayout(self._initial, self._buffers)
+        self._layout = ArrayLayout(self._initial, self._buffers, self._run_context)
+        if inferred := ", ".join(self._layout.inferred):
+            self._warn(f"{inferred} are averaged as BatchNorm statistics; pass `buffers=` to choose others", "note")
+        if self._layout.ambiguous and not self._run_context.only_averages:
+            self._warn_of_variances(self._layout.ambiguous, "this algorithm can make them negative")
         return self._layout.tensors
 
     def save_state(self, file: IO[bytes]) -> None:
@@ -221,10 +258,25 @@ class NumPy(Model):
 
     def close(self) -> None:
         self._threads.restore()
+        self._messages = set()
 
     def _reuses_object(self) -> bool:
         """Returns whether every run trains the same object."""
         return self._instance is not None
+
+    def _warn(self, text: str, level: str = "warning") -> None:
+        """Prints a message once per run. It stays at the site."""
+        # A worker opens the model before it knows the run's ID, so a note about the model is printed only once.
+        if (key := (None if level == "note" else self._run_context.run, text)) not in self._messages:
+            self._messages.add(key)
+            print(f"{level}: {text}", file=sys.stderr)
+
+    def _warn_of_variances(self, statistics: Mapping[str, str], problem: str) -> None:
+        names = [name for variance, mean in statistics.items() for name in (mean, variance)]
+        self._warn(
+            f"the values of {quote_names(statistics)} may be BatchNorm variances, and {problem}; if they are, pass "
+            f"`buffers={[*self._layout.inferred, *names]}`, and otherwise `buffers={self._layout.inferred}`"
+        )
 
     def _note_state(self, event: str) -> None:
         if not self._has_noted_state:
@@ -242,7 +294,7 @@ class NumPy(Model):
     def examples(self, client: int | None) -> tuple[int, int]:
         index = self._index(client)
         if index not in self._counts:
-            with _random_state_restored():
+            with random_state_restored():
                 self._counts[index] = self._count(index)
         return self._counts[index]
 
@@ -263,6 +315,9 @@ class NumPy(Model):
             )
         self._layout.write(model.get_weights(), self._vector)
         self._has_trained = True
+        if self._verify and self._index(client) not in self._verified:
+            self._local_weights[self._index(client)] = LocalWeightSample(self._vector)
+        self._keep_training_metrics(result, round, client)
         loss, steps = result.get("loss"), result.get("steps")
         return {
             "steps": None if steps is None else int(steps),
@@ -273,18 +328,63 @@ class NumPy(Model):
     def evaluate(self, client: int | None, split: str, examples: Sequence[int] | None) -> Mapping[str, Metric]:
         if split != "held_out" or examples is not None:
             raise Unsupported("a NumPy model is evaluated only on all of its held-out data")
-        return _metrics(self._loaded(client))
+        return self._training_metrics.add_to(self._verified_metrics(client), self._run_context, self._index(client))
+
+    def _verified_metrics(self, client: int | None) -> Mapping[str, Metric]:
+        """Evaluates the global weights. Raises `Failure` if the model scored others."""
+        model = self._loaded(client)
+        metrics = dict(_metrics(model))
+        if metrics and (name := self._layout.first_changed(model.get_weights(), self._vector)):
+            raise Failure(
+                f"the model did not score the global weights, because `{name}` differs from them after `evaluate`; "
+                "`set_weights` must load every array, and `evaluate` must not train or update statistics",
+                "model",
+            )
+        index = self._index(client)
+        sample = self._local_weights.get(index)
+        if metrics and sample and (is_held := sample.is_held_by(model, self._vector)) is not None:
+            if is_held:
+                try:
+                    self._check_uses_weights(model, metrics, self._initial_metrics[index])
+                finally:
+                    self._loaded(client)
+            self._verified.add(index)
+            del self._local_weights[index]
+        return metrics
+
+    def _check_uses_weights(
+        self, model: NumPyModel, metrics: Mapping[str, Metric], initial: Mapping[str, Metric]
+    ) -> None:
+        """Compares the metrics of the global weights with those of altered weights and of the initial ones."""
+        altered = altered_weights(self._layout.read(self._vector))
+        # A copy keeps a correct model's counters and generators unchanged. Equal results prove nothing, because the
+        # copy's closures still refer to the original.
+        with suppress(Failure), random_state_restored():
+            if not are_equal(metrics, evaluate_at(copy_for_counting(model), altered)):
+                return
+        if all(are_equal(metrics, evaluate_at(model, other)) for other in (altered, copy.deepcopy(self._initial))):
+            report_ignored_weights("`evaluate`", self._warn, follows_training=not are_equal(initial, metrics))
+
+    def _keep_training_metrics(self, result: Mapping[str, Any], round: int, client: int | None) -> None:
+        if unknown := {key: value for key, value in result.items() if key not in FIT_KEYS}:
+            self._warn(f"`fit` returned the unknown keys {quote_names(unknown)}; put training metrics under `metrics`")
+        metrics, count = result.get("metrics", {}), _example_count(result)
+        if not isinstance(metrics, Mapping):
+            raise Failure('`fit` must return its `metrics` by name, as in `"metrics": {"accuracy": 0.9}`', "model")
+        used = fit_response({"records_used": result.get("records_used")}).get("records_used", count)
+        examples, held_out = self.examples(client)
+        records, index = min(count, used, examples), self._index(client)
+        self._training_metrics.record(self._run_context, round, index, metrics, records=records, held_out=held_out)
+
+    def _simulation_problem(self) -> str | None:
+        return ONE_SITE if self._per_client is None or self._own_client is not None else None
 
     def _index(self, client: int | None) -> int:
         """Returns the index of the data to use for a simulated client, or for this worker if `client` is `None`."""
         if client is None and self._per_client is not None and self._own_client is None:
             raise Unsupported("this model has data for several clients; select one with `as_client`")
-        if client is not None and (self._per_client is None or self._own_client is not None):
-            raise Failure(
-                "this model holds one site's data, which cannot be partitioned; simulate `NumPy(per_client=…)`, "
-                "or give `Flower` a function as its `node_config`",
-                "data",
-            )
+        if client is not None and self._simulation_problem():
+            raise Failure(ONE_SITE, "data")
         return (self._own_client or 0) if client is None else client
 
     def _build(self, index: int, options: Options) -> NumPyModel:
@@ -299,7 +399,11 @@ class NumPy(Model):
 
     def _loaded(self, client: int | None) -> NumPyModel:
         model = self._model(self._index(client))
-        model.set_weights(self._layout.read(self._vector))
+        weights = self._layout.read(self._vector)
+        self._layout.check_variances(weights)
+        if negative := self._layout.negative_candidates(weights):
+            self._warn_of_variances(negative, "some are negative in the run's model")
+        model.set_weights(weights)
         return model
 
     def _spare(self, index: int) -> NumPyModel:
@@ -310,9 +414,9 @@ class NumPy(Model):
         given = self._given_examples
         model = self._spare(index) if given is None else self._model(index)
         model.set_weights(copy.deepcopy(self._initial))
-        metrics = _metrics(model)
+        metrics = self._initial_metrics[index] = _metrics(model)
         # The loss is measured on every example, while another metric may count only some of them.
-        test = metrics["loss"][1] if "loss" in metrics else max((metric[1] for metric in metrics.values()), default=0)
+        test = _rows(metrics.get("loss")) or max(map(_rows, metrics.values()), default=0)
         if given is None:
             return _example_count(model.fit(FitConfig(0, 0.01, 0, self._options))), int(test)
         return int(given(index) if callable(given) else given), int(test)
@@ -348,21 +452,17 @@ def _example_count(result: object) -> int:
 def _metrics(model: NumPyModel) -> Mapping[str, Metric]:
     metrics = model.evaluate()
     if not isinstance(metrics, Mapping) or not all(
-        isinstance(metric, tuple | list) and len(metric) in (2, 3) for metric in metrics.values()
+        isinstance(metric, Scores | SiteMean | Omitted) or (isinstance(metric, tuple | list) and len(metric) in (2, 3))
+        for metric in metrics.values()
     ):
-        raise Failure('`evaluate` must return each metric as `(sum, count)`, as in `{"loss": (loss * n, n)}`', "model")
+        text = '`evaluate` must return each metric as `(sum, count)`, as in `{"loss": (loss * n, n)}`'
+        raise Failure(f"{text}, or as `starling.Scores` or `starling.SiteMean`", "model")
     return metrics
 
 
-@contextmanager
-def _random_state_restored() -> Iterator[None]:
-    """Restores the global random generators after the block, so that counting does not change a seeded script."""
-    torch = sys.modules.get("torch")
-    python_state, numpy_state, torch_state = random.getstate(), np.random.get_state(), torch and torch.get_rng_state()
-    try:
-        yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)
-        if torch is not None:
-            torch.set_rng_state(torch_state)
+def _rows(metric: Metric | None) -> float:
+    if metric is None or isinstance(metric, Omitted):
+        return 0
+    if isinstance(metric, Scores):
+        return metric.rows
+    return metric.count if isinstance(metric, SiteMean) else metric[1]

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO
@@ -169,8 +170,14 @@ def flatten_metrics(line: Mapping[str, object]) -> Round:
         "loss": line.get(f"{source}_loss"),
         "accuracy": line.get(f"{source}_accuracy"),
         "epsilon": line.get("epsilon"),
-        **(named if isinstance(named, dict) else {}),
     }
+    for name, value in named.items() if isinstance(named, dict) else ():
+        key = name
+        while key in found:
+            key = f"eval/{key}"
+        if key != name:
+            warnings.warn(f"`{name}` is a built-in field, so the model's metric is named `{key}`", stacklevel=1)
+        found[key] = value
     return {name: value for name, value in found.items() if isinstance(value, int | float)}
 
 

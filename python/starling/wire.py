@@ -24,7 +24,9 @@ from numbers import Real
 from typing import IO, Any
 
 from starling.errors import ErrorLog, ExitError, summarise
+from starling.metric_encoding import encode_metrics
 from starling.model import Cancelled, Failure, Model, Unsupported
+from starling.run_context import RunContext
 
 PROTOCOL = 1
 LARGEST_FRAME = 64 << 20
@@ -186,6 +188,8 @@ class Responder:
 
     def _handle(self, request: Json) -> Json:
         model, client = self._model, request.get("client")
+        if "context" in request:
+            model._run_context = RunContext.from_json(request["context"])
         match request.get("ask"):
             case "hello":
                 return _handshake(model, request["protocol"])
@@ -201,6 +205,7 @@ class Responder:
                     "frozen": [list(part) for part in model.frozen()],
                     "can": list(model.can),
                     **({"fixed_buffers": fixed} if (fixed := list(model.fixed_buffers())) else {}),
+                    **({"architecture": layers} if (layers := model._architecture()) else {}),
                     **({"keeps_state": True} if model.keeps_state else {}),
                     **({"resumes_adam": True} if model.resumes_adam else {}),
                 }
@@ -255,12 +260,7 @@ class Responder:
                 report = self.report_progress if request.get("progress") else self._check_cancelled
                 return fit_response(model.fit(request["round"], request["lr"], report))
             case "evaluate":
-                metrics = model.evaluate(client, request["split"], request.get("examples"))
-                return {
-                    "metrics": {
-                        name: [finite(ratio[0]), finite(ratio[1]), *ratio[2:]] for name, ratio in metrics.items()
-                    }
-                }
+                return encode_metrics(model.evaluate(client, request["split"], request.get("examples")))
             case unknown:
                 raise Unsupported(f"this version of the Python package does not support the request `{unknown}`")
 

@@ -162,7 +162,7 @@ def test_a_finished_simulation_loads_its_model_without_training_again(site):
             net.bias.data += own.client
             local_runs += 1
     assert local_runs == 2 and [net.bias.item() for net in nets] == [0.5, 0.5]
-    with pytest.raises(starling.Failure, match="belongs to another model"):
+    with pytest.raises(starling.StarlingError, match="another architecture"):
         list(simulated_rounds(Own(Classifier(), DATA), simulation(1), clients=2, out="out"))
 
 

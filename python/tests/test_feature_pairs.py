@@ -58,6 +58,8 @@ NEWLY_ALLOWED = {
     "local_gaussian + median": "13ad1ebb20ace64f",
     "dp_sgd + compression": "2f94bd0662d9da4c",
     "dp_sgd + median": "62081693cf58e3b6",
+    "dp_sgd + federated_evaluation": "ad9ce5fe6875745e",
+    "secure + federated_evaluation": "19461bf6a03fcf0e",
     "peers + bf16": "22114a95fadb027c",
     "peers + attack": "4b1c80999a694f68",
     "peers + clipped-gossip": "f93b398a98fcf0ce",
@@ -76,7 +78,7 @@ def pairs():
                 # These mechanisms sample the cohort themselves.
                 sample = {"kind": "poisson", "rate": 0.999 if first in DISTRIBUTED else 0.7}
                 run = merged(run, {"cohort.size": None, "privacy.sampling": sample})
-            if first == "dp_sgd" and second in ("compression", "median"):
+            if first == "dp_sgd" and second in ("compression", "median", "federated_evaluation"):
                 # DP-SGD does not use this key, which is an error in a file that no release accepted.
                 run = merged(run, {"local.batch": None})
             yield f"{first} + {second}", run

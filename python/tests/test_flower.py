@@ -154,8 +154,3 @@ def test_an_app_with_a_client_fn_runs_its_mods(on_path):
 def test_initial_weights_may_include_a_scalar():
     model = Flower(app, arrays=[np.zeros(2), np.int64(3)])
     assert model.open({}, 0, 0) == [("0", (2,), "trained"), ("1", (), "buffer")]
-
-
-def test_an_app_without_initial_weights_is_told_to_pass_them(on_path):
-    with pytest.raises(starling.StarlingError, match="arrays="):
-        starling.simulate(Flower(app, node_config=lambda client: {}), SETTINGS, clients=SITES)

@@ -1,5 +1,6 @@
 """Per-round callbacks, and the loggers with the real TensorBoard and MLflow libraries."""
 
+import mlflow
 import pytest
 from mlflow import MlflowClient
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
@@ -38,6 +39,21 @@ def test_both_loggers_record_every_round(on_path, tmp_path, monkeypatch):
     with pytest.raises(KeyError), MLflowLogger("digits", tracking_uri=uri) as tracker:
         raise KeyError
     assert client.get_run(tracker.run_id).info.status == "FAILED"
+
+
+def test_mlflow_s_active_experiment_and_run_are_used(tmp_path, monkeypatch):
+    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", (tmp_path / "mlruns").as_uri())
+    monkeypatch.setenv("MLFLOW_EXPERIMENT_ID", "0")  # Removes the value from `set_experiment` after the test.
+    experiment = mlflow.set_experiment("active").experiment_id
+    assert mlflow.get_run(MLflowLogger().run_id).info.experiment_id == experiment
+    with mlflow.start_run() as active:
+        with MLflowLogger() as logger:
+            logger({"round": 0, "loss": 0.5})
+        run = mlflow.get_run(active.info.run_id)
+        assert (run.info.status, run.data.metrics) == ("RUNNING", {"loss": 0.5})
+        for other in ({"experiment": "b"}, {"run_name": "b"}, {"tracking_uri": (tmp_path / "b").as_uri()}):
+            assert MLflowLogger(**other).run_id != active.info.run_id
 
 
 def test_a_callback_runs_during_a_simulation_and_can_stop_it(on_path):

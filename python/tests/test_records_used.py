@@ -84,7 +84,7 @@ def test_a_round_across_two_shuffles_counts_their_common_records_once():
 def test_batches_without_an_optimiser_step_do_not_count():
     class Stop(TrainerCallback):
         def on_substep_end(self, args, state, control, **_):
-            control.should_training_stop = state.global_step == 1
+            control.should_training_stop = state.global_step % 3 == 1
 
     trainer = hugging_face(Classifier(), trainer={"callbacks": [Stop()]}, max_steps=3, gradient_accumulation_steps=2)
     assert reported(HuggingFaceModel(trainer), 2) == [8, 8]

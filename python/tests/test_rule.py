@@ -225,7 +225,8 @@ MISTAKES = {
 
 
 def test_helper_names_are_free_if_the_similar_method_is_defined():
-    compile_rule(rule(finish=lambda self, run, got, own: ({"delta": run.delta}, {}), finished=lambda self: 1, _plan=id))
+    methods = {"finish": lambda self, run, got, own: self.finished(run, got, own), "finished": Rule.finish, "_plan": id}
+    assert compile_rule(rule(**methods)) == compile_rule(rule())
 
 
 @pytest.mark.parametrize("text", MISTAKES)

@@ -16,11 +16,18 @@ from torch.utils.data import default_collate
 from models import loss
 from standin import Binary, Refused
 from starling import Model, Tensor
-from starling.torch import Torch, clipping
+from starling.torch import Torch, clipping, ghost_clipping
 
 # Small enough to clip every gradient, so that each record contributes exactly this much.
 CLIP = 1e-3
 RECORDS = 16
+
+
+@pytest.fixture(autouse=True, params=["full gradients", "ghost clipping"])
+def clipping_method(request, monkeypatch):
+    """The layers of these models are otherwise too small for ghost clipping."""
+    if request.param == "ghost clipping":
+        monkeypatch.setattr(ghost_clipping, "FACTORED_MIN", 0)
 
 
 class Private:

@@ -18,7 +18,7 @@ def hugging_face(net, data=RECORDS, trainer=None, batch=4, **arguments):
 
 def lightning_trainer(package=lightning, **arguments):
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
-    return package.Trainer(accelerator="cpu", enable_model_summary=False, **quiet, **arguments)
+    return package.Trainer(accelerator="cpu", enable_model_summary=False, **{**quiet, **arguments})
 
 
 def lightning_module(schedule="step", package=lightning):

@@ -1,7 +1,9 @@
 """Tests what Chromium displays of a real federation. Start them with run.sh."""
 
+import json
 import shutil
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 from urllib.parse import urljoin
 
@@ -163,6 +165,11 @@ def test_an_evaluation_run_shows_its_sites(federation: Federation, page: Page) -
     screenshot(page, "evaluation")
     assert [row["site"] for row in table(page, "sites")] == ["east", "north"]
     expect(page.locator("figure")).to_have_count(0)
+    assert "evaluated: [3 sites, " in federation.command("run", "watch", run)
+    open_report(federation, page, run)
+    screenshot(page, "evaluation-report")
+    expect(page.locator(".roc")).to_have_count(3)
+    expect(page.locator("#progress")).to_have_count(0)
 
 
 def test_alerts_name_the_worker_and_the_remedy(federation: Federation, page: Page) -> None:
@@ -185,3 +192,43 @@ def test_pages_fit_a_narrow_screen(federation: Federation, page: Page) -> None:
     for name, path in [("overview", ""), ("run", "runs/fast-1"), ("compare", "compare"), ("workers", "workers")]:
         page.goto(f"{federation.url}/{path}")
         screenshot(page, f"narrow-{name}")
+
+
+def open_report(federation: Federation, page: Page, run: str) -> None:
+    """Write a run's report and open the file, which must not load anything else."""
+    federation.command("run", "report", run, "--force")
+    requests: list[str] = []
+    page.on("request", lambda request: requests.append(request.url))
+    page.goto((federation.folder / f"{run}.html").as_uri())
+    assert requests == [page.url]
+    expect(page.locator("script, [href], [src]")).to_have_count(0)
+
+
+def test_a_report_draws_the_pooled_curves(federation: Federation, page: Page) -> None:
+    open_report(federation, page, "slow-2")
+    screenshot(page, "report")
+    record = json.loads(federation.command("run", "show", "slow-2", "--json"))["metrics"][-1]
+    curves = record["evaluation"]["curves"]
+    expect(page.locator(".roc", has_text=MARKUP)).to_have_count(1)
+    for plot, curve in zip(page.locator(".roc").all(), curves["roc"], strict=True):
+        low, high = curve["interval"]
+        expect(plot).to_contain_text("no interval" if curve["auroc"] > 0.99999 else f"({low:.4f} to {high:.4f})")
+        left, top, side = (float(plot.locator("rect").get_attribute(key) or "") for key in ["x", "y", "width"])
+        points = plot.locator(".curve").evaluate("line => [...line.points].map(point => [point.x, point.y])")
+        rates = [((x - left) / side, 1 - (y - top) / side) for x, y in points]
+        area = sum((x1 - x0) * (y0 + y1) / 2 for (x0, y0), (x1, y1) in pairwise(rates))
+        assert area == pytest.approx(curve["auroc"], abs=0.005)
+    expect(page.locator(".calibration .interval")).to_have_count(len(curves["calibration"]))
+    assert [row["site"] for row in table(page, "sites")] == ["east", "north"]
+    rounds = {row["site"]: row["rounds with an update"] for row in table(page, "participation")}
+    assert rounds == {"east": "12", "north": "12", "south": "12"}
+
+
+def test_a_report_fits_a_phone_and_a_sheet_of_paper(federation: Federation, page: Page) -> None:
+    open_report(federation, page, "slow-2")
+    page.set_viewport_size({"width": 400, "height": 800})
+    screenshot(page, "narrow-report")
+    # A4 without its margins. Paper cannot scroll, so a wide table would widen the page.
+    page.set_viewport_size({"width": 680, "height": 1000})
+    page.emulate_media(media="print")
+    screenshot(page, "printed-report")

@@ -271,6 +271,8 @@ pub(crate) fn parse(message: CoordinatorMessage) -> Result<Option<CoordinatorCom
         },
         Body::Refusal(m) => CoordinatorCommand::Refusal { code: m.code(), detail: m.detail },
         Body::Heartbeat(_) => CoordinatorCommand::Heartbeat,
+        // The connection answers this itself.
+        Body::SumScores(_) => return Ok(None),
         Body::Offer(m) => CoordinatorCommand::Offer(Box::new(RunOffer {
             run: run("offer", &m.run)?,
             spec: RunSpec::from_json(&m.spec).map_err(|error| error.to_string()),
@@ -446,6 +448,17 @@ pub fn report(run: &RunId, round: u64, evaluated: WorkerEvaluation, by_name: boo
         by_name,
         withheld: String::new(),
     }
+}
+
+/// Like [`report`], with the fields that the released message lacks.
+pub(crate) fn current_report(
+    run: &RunId,
+    round: u64,
+    evaluated: WorkerEvaluation,
+    by_name: bool,
+) -> proto::current::EvaluationReport {
+    let metric_extras = proto::metrics::write_extras(&evaluated.shared.metrics);
+    proto::current::EvaluationReport { metric_extras, ..report(run, round, evaluated, by_name).into() }
 }
 
 /// Builds the upload header for a pending update.

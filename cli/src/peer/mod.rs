@@ -59,6 +59,9 @@ struct PeerDaemonArgs {
     /// Writes the final model to this file whenever a run finishes
     #[arg(long, value_name = "FILE")]
     final_model: Option<PathBuf>,
+    /// Makes the final model readable at this new path, as a link if `final_model` is set; the Python package uses it
+    #[arg(long, value_name = "FILE")]
+    final_model_link: Option<PathBuf>,
     #[command(flatten)]
     daemon: DaemonArgs,
 }
@@ -173,7 +176,8 @@ fn serve(args: &PeerDaemonArgs) -> Result<(), CommandError> {
     let layers = args.daemon.layers()?.flag("run", args.run.as_ref()).flag("listen", args.listen);
     let layers = layers.flag("weights", args.weights.as_ref()).flag("final_model", args.final_model.as_ref());
     let layers = layers.flag("until_done", args.until_done.then_some(true));
-    let config = configure(&layers)?;
+    let mut config = configure(&layers)?;
+    crate::worker::final_model_link::apply(args.final_model_link.as_deref(), &mut config.final_model)?;
     let (_, spec) = read_spec(&config.run)?;
     RunPlan::compile(spec.clone(), Target::Peer)
         .map_err(|error| locate(&config.run, CommandError::usage(error)))?;

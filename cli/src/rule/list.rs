@@ -76,7 +76,7 @@ const FEATURES: [RunFeature; 13] = [
         lines: "[personal]\ntensors=['*.bias']" },
     RunFeature { label: "partial participation", name: "partial_cohorts", meaning: "cohorts that contain only some of the workers", within: None,
         lines: "[cohort]\nfraction=0.5" },
-    RunFeature { label: "custom loops", name: OWN_LOOP, meaning: "a user-defined training loop", within: None,
+    RunFeature { label: "custom loops", name: OWN_LOOP, meaning: "a user-defined training loop (Lightning and Hugging Face trainers also support FedProx and SCAFFOLD)", within: None,
         lines: "" },
 ];
 

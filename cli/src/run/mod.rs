@@ -5,6 +5,7 @@ mod delete;
 pub(crate) mod export;
 mod follow;
 mod forget;
+mod html_report;
 mod report;
 pub(crate) mod signing;
 mod status;
@@ -204,6 +205,7 @@ enum RunSubcommand {
         #[command(flatten)]
         report: report::ReportArgs,
     },
+    Report(html_report::HtmlReportArgs),
     /// Plots accuracy and loss by round as SVG.
     ///
     /// JSON fields: run, rounds, file.
@@ -252,6 +254,7 @@ async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
             let wanted = ExportSelection { run: &one.run, average: average.as_deref(), best, report: false };
             save(&one, wanted, &output, &report).await
         }
+        RunSubcommand::Report(args) => html_report::write(args).await,
         RunSubcommand::Plot { one, output } => draw(&one, &output).await,
     }
 }
@@ -368,9 +371,19 @@ async fn save(
     to.to.iter().try_for_each(|file| output::refuse_existing(file, to.force))?;
     to.peft.iter().try_for_each(|folder| refuse_existing_adapter(folder, to.force))?;
     let mut operator = OperatorConnection::connect(&one.remote.target).await?;
-    if report.is_used()
-        || operator.show(&one.run).await?.summary.is_some_and(|run| run.algorithm == ALGORITHM)
+    let detail = operator.show(&one.run).await?;
+    if wanted.best
+        && detail
+            .metrics
+            .iter()
+            .filter_map(|line| proto::event::read_summary(&serde_json::from_str(line).ok()?))
+            .any(|summary| summary.noised)
     {
+        output::note(
+            "note: the best round was chosen by a noised metric, so its value is optimistic; `starling run report` shows the noise",
+        );
+    }
+    if report.is_used() || detail.summary.is_some_and(|run| run.algorithm == ALGORITHM) {
         let is_plain = wanted.average.is_none() && !wanted.best && to.peft.is_none();
         let file = to.to.as_ref().filter(|_| is_plain).ok_or_else(|| {
             CommandError::usage("an analysis has one result; leave `--average`, `--best` and `--peft` out")

@@ -33,7 +33,10 @@ impl ReportArgs {
 }
 
 /// Returns the run's id and its report.
-async fn download(operator: &mut OperatorConnection, run: &str) -> Result<(String, Report), CommandError> {
+pub(super) async fn download(
+    operator: &mut OperatorConnection,
+    run: &str,
+) -> Result<(String, Report), CommandError> {
     let wanted = ExportSelection { run, average: None, best: false, report: true };
     let (header, vector) = fetch(operator, wanted, None).await?;
     let bytes = proto::analysis::unpack(&vector).map_err(damaged)?;

@@ -1,6 +1,6 @@
 //! `starling run watch`: streams a run's events. The exit code reports how the run ended.
 
-use super::follow::{RunNotice, follow, run_outcome};
+use super::follow::{LoggedEvent, RunNotice, follow, run_outcome};
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     exit::{CommandError, FailureCode},
@@ -14,13 +14,14 @@ pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(
     let detail = OperatorConnection::connect(&remote.target).await?.show(run).await?;
     let summary = detail.summary.unwrap_or_default();
     // Follow the ID, because a second run may take the same name in the meantime.
-    let id = if summary.id.is_empty() { run.to_owned() } else { summary.id };
+    let id = if summary.id.is_empty() { run.to_owned() } else { summary.id.clone() };
     let is_analysis = summary.algorithm == proto::analysis::ALGORITHM;
     let mut board = ProgressDisplay::new(summary.rounds, 0, !remote.json);
+    board.set_run(&summary);
     if is_analysis {
         board.omit_routine_events();
     }
-    let show = |seen: RunNotice<'_>| match seen {
+    let mut show = |seen: RunNotice<'_>| match seen {
         RunNotice::Event(logged) if remote.json => output::line(logged.json()),
         RunNotice::Event(logged) => board.show(logged),
         RunNotice::Lost(why) => {
@@ -39,9 +40,17 @@ pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(
             Ok(())
         }
     };
+    let mut has_rounds = summary.committed > 0;
+    let observe = |seen: RunNotice<'_>| {
+        has_rounds |= matches!(
+            seen,
+            RunNotice::Event(LoggedEvent { event: Some(RunEvent::RoundCommitted { .. }), .. })
+        );
+        show(seen)
+    };
     let ended = tokio::select! {
         biased;
-        ended = follow(&remote.target, &id, from, show) => ended,
+        ended = follow(&remote.target, &id, from, observe) => ended,
         _ = tokio::signal::ctrl_c() => {
             let text = format!("no longer watching; run {id} continues (`starling run watch {id}`)");
             Err(CommandError::new(FailureCode::Interrupted, text))
@@ -50,25 +59,27 @@ pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(
     board.finish();
     let ended = ended?;
     if is_analysis {
-        analysis_outcome(
+        outcome_without_model(
             &id,
             &ended,
             RunSpec::from_json(&detail.spec).is_ok_and(|spec| spec.pipeline().is_private()),
         )?;
         return super::report::print(&id, remote).await;
     }
-    run_outcome(&id, &ended)?;
-    if summary.algorithm == crate::describe::EVALUATION_ONLY && !remote.json {
+    let is_evaluation = summary.algorithm == crate::describe::EVALUATION_ONLY;
+    if has_rounds { run_outcome(&id, &ended) } else { outcome_without_model(&id, &ended, false) }?;
+    if is_evaluation && !remote.json {
         super::status::print_evaluation(&id, remote).await?;
     }
     Ok(())
 }
 
-/// Like [`run_outcome`], for an analysis. It leaves no model from which another run could start.
-fn analysis_outcome(run: &str, last: &RunEvent, is_private: bool) -> Result<(), CommandError> {
+/// Like [`run_outcome`], for an analysis or a run without a committed round. Neither leaves a model from which
+/// another run could start. The sites of a private analysis keep the answers that they were charged for.
+fn outcome_without_model(run: &str, last: &RunEvent, is_private_analysis: bool) -> Result<(), CommandError> {
     match last {
         RunEvent::Failed { reason } if !reason.contains("`starling run ") => {
-            let advice = if is_private {
+            let advice = if is_private_analysis && !reason.contains("no site was charged") {
                 format!(
                     "if a site can fix the cause, `starling run resume {run}` reuses the answers that were paid for, but a new \
                      submission is charged again"

@@ -164,6 +164,13 @@ fn report_plans(sweep: &Sweep) -> Result<(), CommandError> {
         let plan =
             RunPlan::from_validated(trial.spec.clone(), Target::Simulator).map_err(CommandError::usage)?;
         let unused = plan.warnings().into_iter().map(|unused| format!("warning: {unused}"));
+        let direction = plan
+            .spec()
+            .evaluation
+            .best
+            .iter()
+            .filter_map(algorithms::evaluation::BestMetric::direction_warning);
+        let unused = unused.chain(direction.map(|text| format!("warning: {text}")));
         for message in unused.chain(plan.weighting_note().map(|note| format!("note: {note}"))) {
             *counts.entry(message).or_default() += 1;
         }

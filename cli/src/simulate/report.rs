@@ -2,6 +2,7 @@
 
 use super::peers;
 use crate::{exit::CommandError, output, table};
+use algorithms::evaluation::{ACCURACY, EvaluationSummary, LOSS};
 use experiments::{
     by_class::{ClassReport, ONLY_PREDICTED_CLASS, macro_average},
     sweep::clients,
@@ -76,7 +77,12 @@ fn text(summary: &Value) -> String {
         let worst = worst.or_else(|| percent(&accuracy["worst_decile"]))?;
         Some(format!("{mean} on average, {worst} for the worst 10 %"))
     };
-    let named = summary["eval_metrics"].as_object().into_iter().flatten();
+    let best = || {
+        let best = &summary["best"];
+        let noised = if summary["federated"]["noised"] == true { ", noised" } else { "" };
+        Some(table::best(best["round"].as_u64()?, best["metric"].as_str()?, best["value"].as_f64()?) + noised)
+    };
+    let named = named_figures(summary);
     let before = [
         ("accuracy", percent(&summary["accuracy"])),
         ("best accuracy", percent(&summary["best_accuracy"])),
@@ -85,6 +91,8 @@ fn text(summary: &Value) -> String {
     let after = [
         ("calibration error", calibration()),
         ("clients", clients()),
+        ("best", best()),
+        ("stopped", word("stopped")),
         ("epsilon", number(&summary["epsilon"])),
         ("traffic", Some(format!("{} down, {} up (virtual)", bytes("bytes_down"), bytes("bytes_up")))),
         ("time", Some(format!("{}, memory at most {}", time(summary), bytes("peak_bytes")))),
@@ -96,11 +104,31 @@ fn text(summary: &Value) -> String {
     let classes: Vec<ClassReport> = serde_json::from_value(summary["by_class"].clone()).unwrap_or_default();
     let classes = class_lines(&classes);
     let of_clients = clients::summary_lines(summary);
-    let all = before.into_iter().chain(named.map(|(name, value)| (name.as_str(), number(value))));
+    let all = before.into_iter().chain(named.iter().map(|(name, text)| (name.as_str(), Some(text.clone()))));
     let all = all.chain(classes.iter().map(|(name, text)| (name.as_str(), Some(text.clone()))));
     let all =
         all.chain(of_clients.iter().map(|(name, text)| (name.as_str(), Some(text.clone())))).chain(after);
     table::pairs(&all.filter_map(|(name, value)| Some((name, value?))).collect::<Vec<_>>())
+}
+
+/// Formats the model's own metrics, or the figures of the last federated evaluation with their coverage.
+fn named_figures(summary: &Value) -> Vec<(String, String)> {
+    let Ok(federated) = serde_json::from_value::<EvaluationSummary>(summary["federated"].clone()) else {
+        let named = summary["eval_metrics"].as_object().into_iter().flatten();
+        return named
+            .filter_map(|(name, value)| Some((page::display_name(name), format!("{:.4}", value.as_f64()?))))
+            .collect();
+    };
+    let figures = federated.figures.iter().map(|(name, figure)| {
+        let name = if [LOSS, ACCURACY].contains(&name.as_str()) {
+            format!("clients' {name}")
+        } else {
+            page::display_name(name)
+        };
+        let noise = figure.noise_std.map_or_else(String::new, |noise| format!(" ± {noise:.4}"));
+        (name, format!("{:.4}{noise} ({})", figure.value, federated.label(figure)))
+    });
+    figures.collect()
 }
 
 /// Returns one line per class if there are few classes, and otherwise one line of means.

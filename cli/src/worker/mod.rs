@@ -2,6 +2,7 @@
 
 mod approval;
 mod devices;
+pub(crate) mod final_model_link;
 mod history;
 pub(crate) mod parent;
 mod results;
@@ -47,6 +48,9 @@ struct WorkerDaemonArgs {
     /// Writes the final model to this file whenever a run finishes, personalised if the run has such a model
     #[arg(long, value_name = "FILE")]
     final_model: Option<std::path::PathBuf>,
+    /// Makes the final model readable at this new path, as a link if `final_model` is set; the Python package uses it
+    #[arg(long, value_name = "FILE")]
+    final_model_link: Option<std::path::PathBuf>,
     #[command(flatten)]
     daemon: DaemonArgs,
 }
@@ -187,6 +191,7 @@ fn serve(args: &WorkerDaemonArgs) -> Result<(), CommandError> {
     let layers = args.daemon.layers()?.flag("coordinator", args.coordinator.as_ref());
     let layers = layers.flag("final_model", args.final_model.as_ref());
     let mut config = configure(&layers.flag("until_done", args.until_done.then_some(true)))?;
+    final_model_link::apply(args.final_model_link.as_deref(), &mut config.final_model)?;
     tracing::info!(name = %config.name, coordinator = config.coordinator, "starting");
     missing_data::warn(&config.datasets);
     let stop = CancellationToken::new();

@@ -8,7 +8,9 @@ use std::{fmt::Write, fs, path::Path, process};
 fn commands() -> Vec<(String, Command)> {
     fn visit(path: &str, command: &Command, all: &mut Vec<(String, Command)>) {
         all.push((path.to_owned(), command.clone()));
-        for child in command.get_subcommands().filter(|child| child.get_name() != "help") {
+        for child in
+            command.get_subcommands().filter(|child| child.get_name() != "help" && !child.is_hide_set())
+        {
             visit(&format!("{path} {}", child.get_name()), child, all);
         }
     }
@@ -222,8 +224,11 @@ fn render_command(path: &str, command: &mut Command) -> String {
         let summary = escape(&child.get_about().map(ToString::to_string).unwrap_or_default());
         format!("* [`{name}`](#{}-{name}): {summary}.", path.replace(' ', "-"))
     };
-    let children: Vec<_> =
-        command.get_subcommands().filter(|child| child.get_name() != "help").map(link).collect();
+    let children: Vec<_> = command
+        .get_subcommands()
+        .filter(|child| child.get_name() != "help" && !child.is_hide_set())
+        .map(link)
+        .collect();
     let shown = command.get_arguments().filter(|arg| !arg.is_hide_set() && arg.get_id() != "help");
     let arguments: Vec<_> = shown.map(render_argument).collect();
     for (title, items) in [("Commands", children), ("Arguments", arguments)] {

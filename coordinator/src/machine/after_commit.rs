@@ -1,8 +1,22 @@
 //! The steps after a commit: notifying the cohort, federated evaluation, early stopping, and the choice of the
 //! next phase.
 
-use super::{Action, MachineTimer, MemberState, RoundMachine, RunOutcome, RunPhase, WorkerReport};
-use proto::{digest::Digest, event::RunEvent, v1::AbandonReason};
+use super::{
+    Action, MachineTimer, MemberState, Millis, RoundMachine, RunOutcome, RunPhase, WorkerReport,
+    score_sums::ScoreSums,
+};
+use algorithms::evaluation::{EvaluationSummary, SitePanel, TRAIN_LOSS};
+use privacy::NoisePlan;
+use proto::{
+    alert::AlertKind,
+    digest::Digest,
+    event::RoundMetrics,
+    event::RunEvent,
+    score_sums::{SumPlan, SumReport},
+    spec::{EvaluationSpec, RunSpec, SpecError},
+    v1::AbandonReason,
+    v1::RunAlert,
+};
 
 impl RoundMachine {
     /// Changes the number of rounds, for an analysis that turns out to be complete. Call before
@@ -97,10 +111,112 @@ impl RoundMachine {
     }
 
     pub(super) fn close_evaluation(&mut self, out: &mut Vec<Action>) {
-        if let Some(found) = self.evaluation.finish() {
+        self.request_masked_vectors(out);
+        if let Some((found, mut summary)) = self.evaluation.finish(self.rules.min_workers) {
+            let figure = self
+                .rules
+                .criteria
+                .as_ref()
+                .and_then(|criteria| criteria.best.find(|name| summary.figures.get(name)));
+            summary.selection_panel = figure.map(|figure| figure.coverage.panel);
+            self.evaluation.summary = Some((self.open.round - 1, summary));
             out.push(Action::FederatedDone { round: self.open.round - 1, found: Box::new(found) });
             self.advance(out);
         }
+    }
+
+    /// Makes evaluations use masked or noised sums if the run needs them. `noise` is the plan of a private run.
+    ///
+    /// # Errors
+    /// Fails if `noise` does not cover the run's evaluations.
+    pub fn with_score_sums(mut self, spec: &RunSpec, noise: Option<&NoisePlan>) -> Result<Self, SpecError> {
+        self.evaluation.sums = ScoreSums::new(spec, noise)?.map(Box::new);
+        Ok(self)
+    }
+
+    /// Returns the plan of a masked sum that is being collected. While there is one, [`Action::Evaluate`] asks for a
+    /// site's vector.
+    pub fn sum_plan(&self) -> Option<&SumPlan> {
+        self.evaluation.sums.as_ref()?.plan()
+    }
+
+    /// Like [`Self::handle`], for a site's offer or vector.
+    pub fn handle_sum_report(
+        &mut self,
+        worker: &str,
+        round: u64,
+        report: SumReport,
+        now: Millis,
+    ) -> Vec<Action> {
+        self.now = now;
+        let mut out = Vec::new();
+        if self.phase == RunPhase::Evaluating
+            && round == self.open.round - 1
+            && self.evaluation.awaiting.contains(worker)
+            && self.evaluation.sums.as_mut().is_some_and(|sums| sums.add(worker, report))
+        {
+            self.evaluate_without(worker, &mut out);
+        }
+        out
+    }
+
+    /// Starts the second step of a masked evaluation once no offer is pending.
+    fn request_masked_vectors(&mut self, out: &mut Vec<Action>) {
+        let at = self.now + self.rules.evaluation_ms;
+        let sums = self.evaluation.sums.as_mut().filter(|_| self.evaluation.awaiting.is_empty());
+        if let Some(sites) = sums.and_then(|sums| sums.choose_sites(&self.rules, &self.roster, at)) {
+            let round = self.open.round - 1;
+            out.extend(sites.iter().map(|site| Action::Evaluate { worker: site.clone(), round }));
+            out.push(Action::Arm { token: MachineTimer::Evaluation { round }, at });
+            self.evaluation.awaiting = sites;
+        }
+    }
+
+    /// Sets when a total that comes from one site is shown.
+    #[must_use]
+    pub fn with_single_site_totals(mut self, rule: super::SingleSiteTotals) -> Self {
+        self.evaluation.single_site_totals = rule;
+        self
+    }
+
+    /// Returns the summary of a round's federated evaluation, until the next one ends.
+    pub fn evaluation_summary(&self, round: u64) -> Option<&EvaluationSummary> {
+        self.evaluation
+            .summary
+            .as_ref()
+            .filter(|(evaluated, _)| *evaluated == round)
+            .map(|(_, summary)| summary)
+    }
+
+    /// Returns the value with which a round competes for the best model, and any warning to publish. A round whose sites are
+    /// not comparable has no value, and its summary gets a note.
+    pub fn selection_score(
+        &mut self,
+        evaluation: &EvaluationSpec,
+        line: &RoundMetrics,
+        summary: Option<&mut EvaluationSummary>,
+    ) -> (Option<f64>, Option<RunEvent>) {
+        let Some(value) = line.selection_metric(evaluation) else {
+            let warning = line.missing_metric(evaluation).filter(|_| !self.evaluation.is_missing_reported);
+            self.evaluation.is_missing_reported |= warning.is_some();
+            return (None, warning);
+        };
+        let panel = if evaluation.best.as_ref().is_some_and(|best| best.metric == TRAIN_LOSS) {
+            // Sampled cohorts differ by design.
+            let is_sampled = self.rules.size.is_some()
+                || self.rules.fraction.or(self.rules.rate).is_some_and(|share| share < 1.0);
+            (!is_sampled && !self.pace.is_buffered()).then(|| SitePanel::from_count(line.participants))
+        } else {
+            summary.as_ref().and_then(|summary| summary.selection_panel)
+        };
+        let (competes, note) =
+            panel.map_or((true, None), |panel| self.evaluation.selection.admit(line.round, panel));
+        if let Some(summary) = summary {
+            summary.notes.extend(note.clone().filter(|note| !summary.notes.contains(note)));
+        }
+        let warning =
+            note.map(|note| RunEvent::Alert { alert: RunAlert::new(AlertKind::MetricMissing, "", note, "") });
+        (competes.then_some(value), warning)
     }
 
     /// Records a round's value of the selection metric, or `None` if it has no value.

@@ -12,8 +12,8 @@
 
 use super::{Action, roster::WorkerRoster};
 use algorithms::evaluation::{
-    ACCURACY, ClientSpread, EarlyStopping, EvaluationDetails, LOSS, MetricGoal, Metrics, ModelSelection,
-    PooledEvaluation, SelectionCriteria,
+    ACCURACY, ClientSpread, Coverage, EarlyStopping, EvaluationDetails, EvaluationSummary, LOSS, MetricGoal,
+    MetricPool, Metrics, ModelSelection, PooledEvaluation, SelectionCriteria, coverage,
 };
 use proto::event::{self, ClientScores, PersonalScores, WorkerScores};
 use serde::{Deserialize, Serialize};
@@ -156,11 +156,34 @@ fn worker_scores(
     if let Some(details) = details {
         tally.add(details);
     }
-    let auc = tally.areas();
+    let (confusion, auc) = match EvaluationSummary::new(named, |_| Coverage::default()).curves {
+        Some(curves) => (curves.confusion.clone(), curves.areas()),
+        None => (tally.confusion(), tally.areas()),
+    };
     // AUC exists only for few classes, so in that case the confusion matrix is small enough for every metrics
     // record.
-    let confusion = tally.confusion().filter(|_| !auc.is_empty());
+    let confusion = confusion.filter(|_| !auc.is_empty());
     (!metrics.is_empty()).then_some(WorkerScores { metrics, confusion, auc })
+}
+
+/// When a total that comes from one site is shown although its owner has not set `tells_scores`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SingleSiteTotals {
+    /// Always. Simulated clients have no owners.
+    Shown,
+    /// Only if the run has no other site, so that the owner could not expect a pooled result.
+    #[default]
+    ShownIfAlone,
+    /// Never.
+    Withheld,
+}
+
+impl SingleSiteTotals {
+    /// Returns the rule of a real run. Selecting one site by name must not reveal its scores.
+    pub(crate) fn for_run(spec: &proto::spec::RunSpec) -> Self {
+        if spec.cohort.workers.is_some() { Self::Withheld } else { Self::ShownIfAlone }
+    }
 }
 
 /// The reports received so far in one evaluation.
@@ -168,12 +191,17 @@ fn worker_scores(
 pub(super) struct EvaluationReports {
     shared: BTreeMap<String, PredictionTotals>,
     personal: BTreeMap<String, PredictionTotals>,
-    metrics: BTreeMap<String, Metrics>,
+    pool: MetricPool,
+    /// Each worker's own values of the custom metrics.
+    values: BTreeMap<String, BTreeMap<String, f64>>,
     tally: PooledEvaluation,
+    /// The predictions of each worker in `tally`.
+    tallied: BTreeMap<String, u64>,
     by_worker: BTreeMap<String, WorkerScores>,
     reported: usize,
     without_details: usize,
     missing: BTreeMap<String, MissingScores>,
+    shows_single_site: bool,
 }
 
 impl EvaluationReports {
@@ -183,47 +211,69 @@ impl EvaluationReports {
             self.missing.insert(worker.to_owned(), MissingScores::Invalid);
             return;
         }
-        let details = details.filter(|told| told.is_consistent(shared.predictions, shared.correct));
         if shared.predictions == 0 && metrics.is_empty() {
-            self.missing
-                .insert(worker.to_owned(), withheld.map_or(MissingScores::Empty, MissingScores::Withheld));
-        } else {
-            self.missing.remove(worker);
-            self.reported += 1;
-            self.without_details += usize::from(details.is_none());
+            let omitted = metrics.omitted().next().map(|(_, reason)| format!("its metrics are {reason}"));
+            self.missing.insert(
+                worker.to_owned(),
+                withheld.or(omitted).map_or(MissingScores::Empty, MissingScores::Withheld),
+            );
+            return;
         }
+        let details = details.filter(|told| told.is_consistent(shared.predictions, shared.correct));
+        self.missing.remove(worker);
+        self.reported += 1;
+        self.without_details += usize::from(details.is_none() && metrics.scores().next().is_none());
         if by_name && let Some(scores) = worker_scores(shared, &metrics, details.as_deref()) {
             self.by_worker.insert(worker.to_owned(), scores);
         }
         self.shared.insert(worker.to_owned(), shared);
-        if !metrics.is_empty() {
-            self.metrics.insert(worker.to_owned(), metrics);
-        }
+        // With few sites, a spread shows one site's value. The figures that scores add by default therefore have none.
+        let named = metrics.figures().filter(|(source, name, _)| source == name);
+        self.values
+            .insert(worker.to_owned(), named.filter_map(|(_, name, value)| Some((name, value?))).collect());
+        self.pool.add(
+            worker,
+            shared.predictions,
+            metrics.with_totals(shared.predictions, shared.correct, shared.loss_sum),
+        );
         if let Some(personal) = personal.filter(PredictionTotals::is_possible) {
             self.personal.insert(worker.to_owned(), personal);
         }
         if let Some(details) = details {
             self.tally.add(&details);
+            self.tallied.insert(worker.to_owned(), shared.predictions);
         }
     }
 
-    fn findings(&self) -> FederatedEvaluation {
-        let mut metrics = Metrics::default();
-        self.metrics.values().for_each(|of_worker| metrics.add(of_worker));
-        let spread = |name: &str| {
-            let values = self.metrics.values().filter_map(|of_worker| of_worker.value(name)).collect();
+    /// Returns whether a total over these workers may be shown.
+    fn may_show(&self, mut workers: impl Iterator<Item = impl AsRef<str>>) -> bool {
+        match (workers.next(), workers.next()) {
+            (Some(only), None) => self.shows_single_site || self.by_worker.contains_key(only.as_ref()),
+            _ => true,
+        }
+    }
+
+    fn findings(&self) -> (FederatedEvaluation, EvaluationSummary) {
+        let (metrics, mut summary) =
+            self.pool.finish(self.reported + self.missing.len(), |site| self.may_show([site].iter()));
+        let spread = |name: &String| {
+            let own = self.values.iter().filter_map(|(worker, values)| Some((worker, *values.get(name)?)));
+            let (workers, values): (Vec<_>, _) = own.unzip();
             let spread = match MetricGoal::for_metric(name) {
                 MetricGoal::Min => ClientSpread::from_losses(values),
                 MetricGoal::Max => ClientSpread::from_scores(values),
             };
-            Some((name.to_owned(), spread?))
+            Some((name.clone(), spread.filter(|_| self.may_show(workers.iter()))?))
         };
-        let spreads = metrics.iter().filter_map(|(name, _)| spread(name)).collect();
-        // If the custom metrics include only one of loss and accuracy, the other is unknown.
-        let both = metrics.get(LOSS).is_some() == metrics.get(ACCURACY).is_some();
-        let clients = self.clients().filter(|_| both).map(Box::new);
-        FederatedEvaluation {
-            sums: self.sums(),
+        let spreads = summary.figures.keys().filter_map(spread).collect();
+        // The totals of a worker that lacks loss or accuracy have 0 in its place.
+        let sites =
+            |name| metrics.get(name).and(summary.figures.get(name)).map(|figure| figure.coverage.sites);
+        let has_both =
+            sites(LOSS).is_some() && metrics.value(ACCURACY) <= Some(1.0) && sites(LOSS) == sites(ACCURACY);
+        let clients = has_both.then(|| self.clients(&mut summary)).flatten().map(Box::new);
+        let found = FederatedEvaluation {
+            sums: if metrics.has_scores() { self.sums() } else { PredictionTotals::default() },
             clients,
             metrics,
             spreads,
@@ -231,7 +281,8 @@ impl EvaluationReports {
             reported: self.reported,
             without_details: self.without_details,
             missing: self.missing.clone(),
-        }
+        };
+        (found, summary)
     }
 
     /// Sums the reports in name order, so that the result does not depend on the order of arrival.
@@ -239,16 +290,29 @@ impl EvaluationReports {
         self.shared.values().fold(PredictionTotals::default(), PredictionTotals::plus)
     }
 
-    fn clients(&self) -> Option<ClientScores> {
+    /// Returns the spread across workers and the per-class results, whose coverage it adds to `summary`.
+    fn clients(&self, summary: &mut EvaluationSummary) -> Option<ClientScores> {
         let (accuracy, loss) = spreads(&self.shared)?;
-        Some(ClientScores {
-            accuracy,
-            loss,
-            personal: personal(&self.personal),
-            calibration: self.tally.calibration(),
-            confusion: self.tally.confusion(),
-            auc: self.tally.areas(),
-        })
+        let personal = personal(&self.personal).filter(|_| self.may_show(self.personal.keys()));
+        let mut clients =
+            ClientScores { accuracy, loss, personal, calibration: None, confusion: None, auc: Vec::new() };
+        if !self.may_show(self.tallied.keys()) {
+            summary.notes.push("per-class results are withheld, because only one site sent them".to_owned());
+        } else if !self.tallied.is_empty() {
+            (clients.calibration, clients.confusion, clients.auc) =
+                (self.tally.calibration(), self.tally.confusion(), self.tally.areas());
+            let sites: Vec<_> = self.tallied.iter().map(|(site, rows)| (site.as_str(), *rows)).collect();
+            summary.per_class = Some(coverage(&sites));
+        }
+        // Scores have finer bins than details, but older workers send only details.
+        if let Some(curves) = summary.curves.as_ref().filter(|curves| curves.confusion.is_some())
+            && let Some(figure) = summary.figures.get(&curves.figure)
+            && figure.coverage.sites >= self.tallied.len()
+        {
+            (clients.confusion, clients.auc) = (curves.confusion.clone(), curves.areas());
+            summary.per_class = Some(figure.coverage);
+        }
+        Some(clients)
     }
 }
 
@@ -272,6 +336,9 @@ pub(super) struct EvaluationState {
     /// The reports of the current evaluation. Empty between evaluations.
     #[serde(skip)]
     reports: EvaluationReports,
+    /// Takes the place of `reports` in a run with masks or noise.
+    #[serde(skip)]
+    pub(super) sums: Option<Box<super::score_sums::ScoreSums>>,
     /// Workers whose reports are pending.
     pub(super) awaiting: BTreeSet<String>,
     /// The best-round selection, based on the rounds evaluated so far.
@@ -280,6 +347,17 @@ pub(super) struct EvaluationState {
     /// Whether workers must evaluate the last committed round again.
     #[serde(default)]
     pub(super) unevaluated: bool,
+    /// The round and the summary of the latest evaluation.
+    #[serde(skip)]
+    pub(super) summary: Option<(u64, EvaluationSummary)>,
+    #[serde(skip)]
+    pub(super) single_site_totals: SingleSiteTotals,
+    /// Whether an evaluation has found more than one worker in the run.
+    #[serde(skip)]
+    has_several_sites: bool,
+    /// Whether the absence of the selection metric has been reported.
+    #[serde(skip)]
+    pub(super) is_missing_reported: bool,
 }
 
 impl EvaluationState {
@@ -298,6 +376,10 @@ impl EvaluationState {
     ) {
         let missing = workers.iter().map(|worker| (worker.clone(), MissingScores::NoReport)).collect();
         self.reports = EvaluationReports { missing, ..EvaluationReports::default() };
+        if let Some(sums) = &mut self.sums {
+            sums.begin(&workers);
+        }
+        self.has_several_sites |= workers.len() > 1 || roster.lost().next().is_some();
         self.awaiting = workers.into_iter().collect();
         for worker in self.awaiting.iter().filter(|worker| roster.is_connected(worker)) {
             out.push(Action::Evaluate { worker: worker.clone(), round });
@@ -308,14 +390,25 @@ impl EvaluationState {
     pub(super) fn report(&mut self, worker: &str, report: WorkerReport) -> bool {
         let was_awaited = self.awaiting.remove(worker);
         if was_awaited {
-            self.reports.add(worker, report);
+            match &mut self.sums {
+                Some(sums) => sums.withhold(worker, report),
+                None => self.reports.add(worker, report),
+            }
         }
         was_awaited
     }
 
     /// Returns the combined result once no report is pending.
-    pub(super) fn finish(&mut self) -> Option<FederatedEvaluation> {
-        self.awaiting.is_empty().then(|| std::mem::take(&mut self.reports).findings())
+    pub(super) fn finish(&mut self, min_workers: usize) -> Option<(FederatedEvaluation, EvaluationSummary)> {
+        self.reports.shows_single_site = match self.single_site_totals {
+            SingleSiteTotals::Shown => true,
+            SingleSiteTotals::ShownIfAlone => min_workers <= 1 && !self.has_several_sites,
+            SingleSiteTotals::Withheld => false,
+        };
+        self.awaiting.is_empty().then(|| match &mut self.sums {
+            Some(sums) => sums.finish(self.reports.shows_single_site),
+            None => std::mem::take(&mut self.reports).findings(),
+        })
     }
 
     /// Returns the reason for early stopping, if the metric has not improved for long enough.
@@ -360,7 +453,9 @@ mod tests {
             reports.add(worker, WorkerReport { shared, personal, details, ..WorkerReport::default() });
         }
         assert_eq!(reports.sums(), of(40, 35, 23.0), "an impossible report does not count");
-        let clients = reports.clients().unwrap();
+        assert_eq!(reports.findings().0.clients.unwrap().personal, None, "it is the score of one site");
+        reports.shows_single_site = true;
+        let clients = reports.findings().0.clients.unwrap();
         assert_eq!(
             (clients.accuracy.clients, clients.accuracy.mean, clients.accuracy.worst_decile),
             (2, 0.75, 0.5)
@@ -371,7 +466,7 @@ mod tests {
         assert_eq!((personal.accuracy.clients, personal.mean_accuracy, personal.mean_loss), (1, 0.9, 0.1));
         let confusion = clients.confusion.unwrap();
         assert_eq!((confusion.classes, confusion.counts), (2, vec![35, 0, 5, 0]));
-        assert_eq!(EvaluationReports::default().clients(), None);
+        assert_eq!(EvaluationReports::default().findings().0.clients, None);
     }
 
     #[test]
@@ -384,7 +479,11 @@ mod tests {
         state.report("old", WorkerReport::default());
         state.report("policy", WorkerReport { withheld: Some("no".to_owned()), ..WorkerReport::default() });
         state.awaiting.clear();
-        let found = state.finish().unwrap();
+        let (found, summary) = state.finish(1).unwrap();
+        assert!(
+            summary.figures.is_empty() && found.sums.predictions == 0,
+            "the totals are those of one site"
+        );
         assert_eq!((found.reported, found.without_details), (1, 1));
         let withheld = MissingScores::Withheld("no".to_owned());
         let reasons = [MissingScores::Invalid, MissingScores::Empty, withheld, MissingScores::NoReport];
@@ -400,7 +499,7 @@ mod tests {
         let metrics = BTreeMap::from([("accuracy".to_owned(), 0.75), ("loss".to_owned(), 0.5)]);
         let expected =
             BTreeMap::from([("open".to_owned(), WorkerScores { metrics, ..WorkerScores::default() })]);
-        assert_eq!(reports.findings().by_worker, expected);
+        assert_eq!(reports.findings().0.by_worker, expected);
     }
 
     /// Three workers report. The second makes no prediction that counts towards accuracy.
@@ -416,10 +515,10 @@ mod tests {
             for (name, sum, weight) in named {
                 metrics.insert(name, Metric::new(sum, weight)).unwrap();
             }
-            reports.add(worker, WorkerReport { shared: of(8, 0, 1.0), metrics, ..WorkerReport::default() });
+            reports.add(worker, WorkerReport { metrics, ..WorkerReport::default() });
         }
         let mut line = event::RoundMetrics::new(0, Digest([0; 32]));
-        reports.findings().write_metrics(&mut line);
+        reports.findings().0.write_metrics(&mut line);
         assert_eq!((line.federated_loss, line.federated_accuracy), (Some(0.75), None));
         assert_eq!(line.clients, None, "without an accuracy there is none of each worker");
         assert_eq!(line.eval_metrics.keys().collect::<Vec<_>>(), ["auc"]);

@@ -53,6 +53,9 @@ impl RoundMachine {
             self.open.left_out.remove(worker);
             self.unmasking().request_from_helper(worker, out);
         }
+        if self.evaluation.sums.as_mut().is_some_and(|sums| sums.discard_offer(worker)) {
+            self.evaluation.awaiting.insert(worker.to_owned());
+        }
         if self.phase == RunPhase::Evaluating && self.evaluation.awaiting.contains(worker) {
             out.push(Action::Evaluate { worker: worker.to_owned(), round: self.open.round - 1 });
         }

@@ -30,6 +30,7 @@ mod attempts;
 mod evaluation;
 mod initial_model;
 mod lifecycle;
+mod noised_totals;
 mod objections;
 mod open_round;
 mod relay_sum;
@@ -37,6 +38,7 @@ mod roster;
 mod sampling;
 mod schedule;
 mod schema_negotiation;
+mod score_sums;
 mod secrets;
 mod secure;
 mod settings;
@@ -49,7 +51,7 @@ mod tests;
 mod types;
 
 pub use crate::compat::in_machine::*;
-pub use evaluation::{FederatedEvaluation, MissingScores, PredictionTotals, WorkerReport};
+pub use evaluation::{FederatedEvaluation, MissingScores, PredictionTotals, SingleSiteTotals, WorkerReport};
 pub use initial_model::ModelSearch;
 pub(crate) use open_round::masked_updates_needed;
 pub use sampling::{WorkerProfile, needs_profiles};
@@ -605,7 +607,8 @@ impl RoundMachine {
             }
             MachineTimer::Introductions | MachineTimer::Approvals => {}
             MachineTimer::Evaluation { round } => {
-                if self.phase == RunPhase::Evaluating && round + 1 == self.open.round {
+                let is_early = self.evaluation.sums.as_ref().is_some_and(|sums| sums.has_time_left(self.now));
+                if self.phase == RunPhase::Evaluating && round + 1 == self.open.round && !is_early {
                     self.evaluation.awaiting.clear();
                     self.close_evaluation(out);
                 }

@@ -174,6 +174,7 @@ impl Relay {
             | Body::Model(_)
             | Body::Introduce(_)
             | Body::Mask(_)
+            | Body::SumScores(_)
             | Body::Close(_)
             | Body::Open(_) => None,
         };

@@ -37,7 +37,7 @@ use super::{
 };
 use crate::{
     access::{audit, audit::AuditNote},
-    machine::{Action, Event, MachineTimer, RoundMachine, RunOutcome, UploadDecision},
+    machine::{Action, Event, MachineTimer, RoundMachine, RunOutcome, SingleSiteTotals, UploadDecision},
     memory,
     private::{PrivateAggregator, RoundSecret},
     status,
@@ -92,6 +92,12 @@ pub(crate) struct RunActor {
     commands: mpsc::Receiver<ActorCommand>,
 }
 
+fn new_machine(record: &RunRecord, shared: &SharedRun) -> Result<RoundMachine, SpecError> {
+    RoundMachine::new(record.machine_settings(), record.restored())
+        .with_single_site_totals(SingleSiteTotals::for_run(&record.spec))
+        .with_score_sums(&record.spec, shared.privacy.mechanism().map(PrivateAggregator::plan))
+}
+
 impl RunActor {
     /// Creates the actor and handle of a stored run. `mechanism` is present if the run is private.
     pub(crate) fn new(
@@ -100,7 +106,7 @@ impl RunActor {
         mechanism: Option<Arc<PrivateAggregator>>,
     ) -> Result<(Self, RunHandle), InitialModelError> {
         let shared = Arc::new(SharedRun::new(&record, PrivacyPolicy::new(mechanism), &parts.config)?);
-        let machine = RoundMachine::new(record.machine_settings(), record.restored());
+        let machine = new_machine(&record, &shared)?;
         let next_sequence = parts.store.next_sequence(&record.id)?;
         let (results, commands) = mpsc::channel(super::QUEUE);
         let actor = Self {
@@ -220,6 +226,7 @@ impl RunActor {
             ActorCommand::Introduced { worker, introduction } => {
                 self.handle_keys(&worker, &introduction).await;
             }
+            ActorCommand::ScoreSum { worker, round, report } => self.add_sums(&worker, round, report).await,
             ActorCommand::Unfit { worker, why } => {
                 self.display.note_ineligible(&worker, why);
                 self.flush();
@@ -291,6 +298,11 @@ impl RunActor {
         ControlFlow::Continue(())
     }
 
+    async fn add_sums(&mut self, worker: &str, round: u64, report: proto::score_sums::SumReport) {
+        let actions = self.machine.handle_sum_report(worker, round, report, self.parts.clock.now());
+        self.perform(actions).await;
+    }
+
     pub(super) async fn handle(&mut self, event: Event) {
         let actions = self.decide(event);
         self.perform(actions).await;
@@ -347,18 +359,16 @@ impl RunActor {
                     let run = self.shared.id.clone();
                     self.send(&worker, Body::Closed(v1::RoundClosed { run, round, included }));
                 }
-                Action::Evaluate { worker, round } => {
-                    let mut request = messages::evaluation_request(&self.shared, &self.record, round);
-                    if self.shared.plan.pipeline().is_evaluation()
-                        && !self.parts.fleet.has_capability(&worker, proto::EVALUATION_ONLY)
-                    {
-                        request.spec = messages::spec_for_older_evaluator(&self.shared);
-                    }
-                    self.send(&worker, Body::Evaluate(request));
-                }
+                Action::Evaluate { worker, round } => super::evaluation::request(self, &worker, round),
                 Action::FederatedDone { round, found } => {
-                    self.alerts.federated =
-                        missing_metrics::explain_federated(&self.shared.spec, &self.machine, &found);
+                    let summary = self.machine.evaluation_summary(round).cloned().unwrap_or_default();
+                    self.store_summary(round, &summary);
+                    self.alerts.federated = missing_metrics::explain_federated(
+                        &self.shared.spec,
+                        &self.machine,
+                        &found,
+                        &summary,
+                    );
                     self.metrics.record_federated(round, *found);
                     due.extend(self.publish_metrics());
                     self.store_federated_scores(round);
@@ -452,7 +462,7 @@ impl RunActor {
     /// Replaces the record and rebuilds the machine from it. The caller must persist the record.
     pub(super) fn reload(&mut self, record: RunRecord) -> Result<(), SpecError> {
         self.shared = Arc::new(SharedRun::new(&record, self.shared.privacy.clone(), &self.parts.config)?);
-        self.machine = RoundMachine::new(record.machine_settings(), record.restored());
+        self.machine = new_machine(&record, &self.shared)?;
         self.timers.clear();
         // All workers must send their keys again.
         self.introductions = KeyExchange::default();

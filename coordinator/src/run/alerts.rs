@@ -153,7 +153,8 @@ pub(super) fn track_pause(record: &mut RunRecord, machine: &mut RoundMachine) {
 
 fn identity(alert: &RunAlert) -> (String, String, String) {
     // Several different alerts may concern the whole run.
-    let subject = if alert.worker.is_empty() { &alert.remedy } else { &alert.worker };
+    let subject =
+        [&alert.worker, &alert.remedy].into_iter().find(|text| !text.is_empty()).unwrap_or(&alert.detail);
     (alert.kind.clone(), subject.clone(), alert.other_run.clone())
 }
 

@@ -81,7 +81,13 @@ impl SiteConfirmations {
     }
 
     /// Decides whether the first round may open with `sites` as its candidates.
-    pub(super) fn decide(&self, sites: &[String], rules: &MachineSettings, now: Millis) -> StartDecision {
+    pub(super) fn decide(
+        &self,
+        sites: &[String],
+        spec: &proto::spec::RunSpec,
+        rules: &MachineSettings,
+        now: Millis,
+    ) -> StartDecision {
         let (mut pending, mut declined, mut confirmed) = (Vec::new(), Vec::new(), 0);
         for site in sites {
             match self.reply(site) {
@@ -95,7 +101,9 @@ impl SiteConfirmations {
         let needed = if excludes {
             confirmed
         } else {
-            needed_confirmations(sites.len(), rules).max(rules.min_workers)
+            // Released run files train without the sites that decline. None of them has `run_epsilon`.
+            let is_strict = serde_json::json!(spec.privacy).get(proto::RUN_EPSILON).is_some();
+            needed_confirmations(sites.len(), rules).max(if is_strict { rules.min_workers } else { 0 })
         };
         if let Some((site, why)) = declined.first() {
             if rules.fixed_members {
@@ -157,12 +165,16 @@ mod tests {
                 );
             }
         }
-        confirmations.decide(&sites, &MachineSettings::from(&RunSpec::from_toml(&text).unwrap()), now)
+        let spec = RunSpec::from_toml(&text).unwrap();
+        confirmations.decide(&sites, &spec, &MachineSettings::from(&spec), now)
     }
 
     #[test]
     fn training_starts_only_if_the_confirmed_sites_can_finish_a_round() {
-        assert!(matches!(decide("cohort.min_workers = 3", "++-", 0), StartDecision::Fail(_)));
+        let private = "cohort.min_workers = 3\n[privacy]\nunit = 'client'\nadjacency = 'replace_one'\n\
+            mechanism = 'local_gaussian'\nsampling.kind = 'everyone'\nclip_norm = 1.0\ndelta = 1e-5\n";
+        assert!(matches!(decide(&format!("{private}run_epsilon = 1.0"), "++-", 0), StartDecision::Fail(_)));
+        assert!(matches!(decide(&format!("{private}epsilon = 1.0"), "++-", 0), StartDecision::Start { .. }));
         let two = "cohort = { min_workers = 2, min_updates = 2 }";
         assert_eq!(decide(two, "++-", 0), StartDecision::Start { without: Vec::new() });
         assert!(matches!(decide(two, "+--", 0), StartDecision::Fail(_)));

@@ -175,6 +175,9 @@ impl RunDisplay {
         });
         let mut detail =
             status::detail(self.summary(), record, machine, &metrics, &self.progress, &self.rejections);
+        if record.spec.evaluation.federated {
+            crate::store::evaluations::attach(store, &record.id, &metrics, &mut detail.metrics);
+        }
         detail.alerts.clone_from(&self.alerts.borrow());
         if hidden {
             detail.cohort.clear();

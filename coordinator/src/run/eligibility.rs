@@ -6,6 +6,7 @@ use proto::spec::{
     ExternalModel, ModelSpec, RunSpec, SpecError,
     plan::{RunPlan, Target},
     pretrained::is_pretrained,
+    private_evaluation::is_protected,
 };
 
 /// Why a worker cannot take part in a run.
@@ -47,6 +48,7 @@ pub(crate) fn check_eligibility(
     let needed = [
         (serde_json::json!(spec.privacy).get(proto::RUN_EPSILON).is_some(), proto::RUN_EPSILON),
         (pipeline.post_processes_noise(), proto::NOISE_POST_PROCESSING),
+        (is_protected(spec) || needs_pooled_scores(spec), proto::score_sums::CAPABILITY),
         (pipeline.is_analysis(), proto::analysis::CAPABILITY),
         (is_pretrained(spec), proto::PRETRAINED),
         (spec.algorithm.uses(proto::DILOCO), proto::DILOCO),
@@ -69,10 +71,26 @@ pub(crate) fn check_eligibility(
             "its version of starling cannot use [privacy] with [compression] or [combiner]; upgrade it"
                 .into(),
         )),
+        Some((_, proto::score_sums::CAPABILITY)) => {
+            let feature = if is_protected(spec) {
+                "`evaluation.federated` with [secure] or [privacy]"
+            } else {
+                "pooled scores"
+            };
+            Err(Ineligibility::Lacks(format!("its version of starling cannot use {feature}; upgrade it")))
+        }
         Some((_, feature)) => {
             Err(Ineligibility::Lacks(format!("its version of starling has no `{feature}`; upgrade it")))
         }
     }
+}
+
+/// Returns whether the run uses scores in a way that older workers reject.
+fn needs_pooled_scores(spec: &RunSpec) -> bool {
+    let selects = |name| spec.evaluation.best.as_ref().is_some_and(|best| best.metric == name);
+    spec.evaluation.details
+        && (spec.external().is_some()
+            || algorithms::evaluation::ScoreMetric::standard().any(|(name, _)| selects(name)))
 }
 
 /// Returns whether a worker offers the run's custom model, or else has its data set.
@@ -103,6 +121,11 @@ pub(crate) fn check_relay(spec: &RunSpec, offers: &WorkerOffers) -> Result<(), S
         let detail = "the relay's version of starling does not support secure aggregation; upgrade the relay, or \
             connect its workers directly to the coordinator";
         return Err(SpecError::new("secure", detail));
+    }
+    if is_protected(spec) && !has_capability(offers, proto::score_sums::RELAYED) {
+        let detail =
+            "the relay's version of starling does not forward masked or noised metrics; upgrade the relay";
+        return Err(SpecError::new("evaluation.federated", detail));
     }
     Ok(())
 }

@@ -144,7 +144,7 @@ impl RunActor {
                 confirmation::request(messages::assignment(&self.shared, &self.record, 0, None, timeout));
             fleet.send(site, CoordinatorMessage { body: Some(Body::Assignment(request)) });
         }
-        match self.confirmations.decide(&sites, self.machine.rules(), now) {
+        match self.confirmations.decide(&sites, &self.shared.spec, self.machine.rules(), now) {
             StartDecision::Wait(reason) => return Some(reason),
             StartDecision::Fail(reason) => self.handle(Event::Failed { reason }).await,
             StartDecision::Start { without } => {

@@ -10,6 +10,7 @@ use crate::{
     service::no_evaluation_warning,
     store::{RunRecord, Store},
 };
+use algorithms::evaluation::EvaluationSummary;
 use proto::{
     alert::AlertKind,
     spec::{ModelSpec, RunSpec},
@@ -58,6 +59,7 @@ pub(super) fn explain_federated(
     spec: &RunSpec,
     machine: &RoundMachine,
     found: &FederatedEvaluation,
+    summary: &EvaluationSummary,
 ) -> Vec<RunAlert> {
     let mut alerts = Vec::new();
     if found.reported == 0 && found.missing.is_empty() {
@@ -74,6 +76,7 @@ pub(super) fn explain_federated(
         );
         alerts.push(alert("", detail, ""));
     }
+    alerts.extend(summary.notes.iter().map(|note| alert("", note, "")));
     alerts.extend(found.missing.iter().map(|(worker, why)| {
         let timeout;
         let (cause, remedy) = match why {
@@ -108,6 +111,11 @@ pub(super) fn require_scores(
         return outcome;
     }
     // Read the stored metrics, because the coordinator may have restarted since the evaluation.
+    if crate::store::evaluations::read(store, &record.id, 0)
+        .is_some_and(|summary| !summary.figures.is_empty())
+    {
+        return outcome;
+    }
     let problem = match store.last_metrics(&record.id, 1) {
         Ok(lines) if lines.iter().any(proto::event::RoundMetrics::has_federated_scores) => return outcome,
         Ok(_) => {

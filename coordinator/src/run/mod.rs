@@ -24,6 +24,7 @@ mod display;
 mod eligibility;
 mod empty_update;
 mod ending;
+mod evaluation;
 mod event_log;
 pub(crate) mod final_model;
 mod joining;
@@ -114,6 +115,8 @@ pub(crate) enum ActorCommand {
     Deliver { upload: Box<Contribution>, reply: oneshot::Sender<UploadDecision> },
     /// Asks whether a relay may upload the sum of these workers' updates.
     OfferSum { workers: Vec<String>, round: u64, reply: oneshot::Sender<UploadDecision> },
+    /// A worker's offer or vector in a masked or noised evaluation.
+    ScoreSum { worker: String, round: u64, report: proto::score_sums::SumReport },
     /// Keys of a worker in a run with secure aggregation.
     Introduced { worker: String, introduction: Box<Introduction> },
     /// A worker's answer to the offer of the run.

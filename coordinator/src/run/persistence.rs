@@ -13,7 +13,8 @@ use crate::{
 use std::sync::Arc;
 
 /// Charges a round to the ledger before it is assigned, because sites that add their own noise are charged even if the
-/// round is never committed. The commit does not charge it again. Returns `None` if the coordinator stops first.
+/// round is never committed. The commit does not charge it again. All evaluations are charged with the first round.
+/// Returns `None` if the coordinator stops first.
 pub(super) async fn charge_open_round(
     parts: &RunContext,
     shared: &Arc<SharedRun>,
@@ -22,7 +23,18 @@ pub(super) async fn charge_open_round(
 ) -> Option<ReleaseOutcome> {
     let charge = shared.privacy.payment(&shared.spec.data.name, round, false)?;
     let (context, record) = (BlockingContext::new(parts, shared), Box::new(record.clone()));
-    let write = move || context.retry(|| context.store.release(&record, &[], None, &charge));
+    let evaluated = shared
+        .privacy
+        .mechanism()
+        .filter(|aggregator| round == 0 && aggregator.plan().evaluations().is_some());
+    let evaluations = evaluated.map(|aggregator| super::payment(aggregator, &shared.spec.data.name, 0));
+    let write = move || {
+        let release = |charge| context.retry(|| context.store.release(&record, &[], None, charge));
+        match evaluations.as_ref().map(release) {
+            None | Some(Some(ReleaseOutcome::Done { .. })) => release(&charge),
+            Some(failed) => failed,
+        }
+    };
     tokio::task::spawn_blocking(write).await.ok()?
 }
 

@@ -312,13 +312,25 @@ impl RunActor {
         if self.machine.selection().is_none() {
             return Vec::new();
         }
-        if let Some(missing) = line.missing_metric_event(&self.shared.spec.evaluation) {
-            self.publish(missing);
+        let stored = || crate::store::evaluations::read(&self.parts.store, &self.shared.id, line.round);
+        let mut summary = self.machine.evaluation_summary(line.round).cloned().or_else(stored);
+        let (value, warning) =
+            self.machine.selection_score(&self.shared.spec.evaluation, line, summary.as_mut());
+        if let Some(warning) = warning {
+            self.publish(warning);
+            summary.inspect(|summary| self.store_summary(line.round, summary));
         }
-        let value = line.selection_metric(&self.shared.spec.evaluation);
         let actions = self.decide(Event::Judged { round: line.round, value });
         line.best = self.machine.best();
         actions
+    }
+
+    pub(super) fn store_summary(&self, round: u64, summary: &algorithms::evaluation::EvaluationSummary) {
+        if let Err(error) =
+            crate::store::evaluations::save(&self.parts.store, &self.shared.id, round, summary)
+        {
+            tracing::error!(%error, "an evaluation cannot be written");
+        }
     }
 
     /// Stores a round's federated scores while its central evaluation is pending, so that a restart need not

@@ -38,10 +38,11 @@ pub(super) fn check(spec: &RunSpec, host: &dyn ModelHost) -> Result<(), Status> 
     )))
 }
 
-/// Returns whether federated evaluation is allowed. It is not covered by a privacy budget, and it would
-/// reveal the per-worker results that `[secure]` hides.
+/// Returns whether federated evaluation is allowed. Its noise protects records, and not whole sites.
 fn allows_federated_evaluation(spec: &RunSpec) -> bool {
-    !spec.pipeline().hides_site_metrics()
+    spec.privacy.as_ref().is_none_or(|privacy| {
+        privacy.unit() == privacy::PrivacyUnit::Record && privacy.participation().is_none()
+    })
 }
 
 /// Returns a warning if the run file relies on central evaluation but the coordinator cannot evaluate the
@@ -133,7 +134,7 @@ mod tests {
             assert_eq!(warning_for(false, &format!("[evaluation]\n{decided}\n")), None, "{decided}");
         }
         let masked = warning_for(false, "[secure]\n").unwrap();
-        assert!(masked.contains("[data.ward]") && !masked.contains("federated"), "{masked}");
+        assert!(masked.contains("[data.ward]") && masked.contains("federated"), "{masked}");
     }
 
     #[test]
@@ -146,11 +147,6 @@ mod tests {
         let note = no_evaluation_warning(&spec(""), &Data(false)).unwrap();
         assert!(
             note.contains("does not query model providers") && note.contains("`federated = true`"),
-            "{note}"
-        );
-        let note = no_evaluation_warning(&spec("[secure]\n"), &Data(false)).unwrap();
-        assert!(
-            note.ends_with("does not query model providers, and workers are not asked to evaluate it"),
             "{note}"
         );
         let refused = check(&spec("[evaluation]\nbest='accuracy'\n"), &Data(false)).unwrap_err();

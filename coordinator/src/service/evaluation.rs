@@ -1,11 +1,31 @@
 //! Decodes a worker's evaluation report. The state machine checks whether its values are plausible.
 
-use crate::machine::{PredictionTotals, WorkerReport};
+use crate::{
+    machine::{Event, PredictionTotals, WorkerReport},
+    run::ActorCommand,
+};
 use algorithms::evaluation::{ConfidenceBin, ConfusionCell, EvaluationDetails, ScoreBin};
-use proto::v1::{self, CalibrationPart, EvaluationReport, PersonalScores};
+use proto::{
+    current::EvaluationReport,
+    score_sums::SumReport,
+    v1::{self, CalibrationPart, PersonalScores},
+};
+
+/// Converts a report to the command for its run.
+pub(super) fn command(worker: String, report: EvaluationReport) -> ActorCommand {
+    let round = report.round;
+    if let Ok(offer) = serde_json::from_str(&report.sum_offer) {
+        ActorCommand::ScoreSum { worker, round, report: SumReport::Offer(offer) }
+    } else if report.sums.is_empty() {
+        let report = decode_report(&worker, report);
+        ActorCommand::Machine(Event::Evaluated { worker, round, report })
+    } else {
+        ActorCommand::ScoreSum { worker, round, report: SumReport::Vector(report.sums, report.by_name) }
+    }
+}
 
 /// Converts a protobuf report to the state machine's type.
-pub(super) fn decode_report(worker: &str, report: EvaluationReport) -> WorkerReport {
+fn decode_report(worker: &str, report: EvaluationReport) -> WorkerReport {
     let EvaluationReport {
         round,
         predictions,
@@ -18,9 +38,11 @@ pub(super) fn decode_report(worker: &str, report: EvaluationReport) -> WorkerRep
         scores,
         by_name,
         withheld,
+        metric_extras,
         ..
     } = report;
-    let (metrics, fault) = proto::metrics::read(&metrics);
+    let (mut metrics, fault) = proto::metrics::read(&metrics);
+    proto::metrics::read_extras(&mut metrics, &metric_extras);
     if let Some(error) = fault {
         tracing::warn!(worker, round, %error, "a metric is left out");
     }

@@ -70,7 +70,9 @@ pub(super) fn save_new_run(
     let saved = match aggregator {
         None => store.save(record, events, None).map(|()| None),
         Some(aggregator) => {
-            let payment = payment(aggregator, &record.spec.data.name, 0);
+            let mut payment = payment(aggregator, &record.spec.data.name, 0);
+            // Evaluations are charged with the first round, so that a run which the sites decline costs nothing.
+            payment.event.take_if(|_| aggregator.plan().evaluations().is_some());
             store.release(record, events, None, &payment).map(Some)
         }
     };

@@ -300,7 +300,15 @@ async fn follow(
         while from < next {
             let store = Arc::clone(store);
             let id = run.shared.id.clone();
-            let page = tokio::task::spawn_blocking(move || store.events(&id, from, PAGE)).await;
+            let page = tokio::task::spawn_blocking(move || {
+                let encode = |stored: crate::store::StoredEvent| Event {
+                    sequence: stored.sequence,
+                    time_ms: stored.time_ms,
+                    body: crate::store::evaluations::event_json(&store, &id, &stored.event),
+                };
+                store.events(&id, from, PAGE).map(|page| page.into_iter().map(encode).collect::<Vec<_>>())
+            })
+            .await;
             let events = match page {
                 Ok(Ok(events)) if !events.is_empty() => events,
                 Ok(Ok(_)) => break,
@@ -313,8 +321,6 @@ async fn follow(
             };
             for event in events {
                 from = event.sequence + 1;
-                let body = serde_json::to_string(&event.event).unwrap_or_default();
-                let event = Event { sequence: event.sequence, time_ms: event.time_ms, body };
                 if sender.send(Ok(event)).await.is_err() {
                     return;
                 }

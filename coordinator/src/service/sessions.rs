@@ -319,13 +319,7 @@ async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBod
             };
             (decline.run, ActorCommand::Machine(event))
         }
-        WorkerBody::Evaluation(report) => {
-            let run = report.run.clone();
-            let round = report.round;
-            let report = super::evaluation::decode_report(&worker, report);
-            let event = Event::Evaluated { worker, round, report };
-            (run, ActorCommand::Machine(event))
-        }
+        WorkerBody::Evaluation(report) => (report.run.clone(), super::evaluation::command(worker, report)),
         WorkerBody::Description(description) => {
             (description.run, ActorCommand::Machine(Event::Described { worker, text: description.sites }))
         }

@@ -95,6 +95,9 @@ pub(super) async fn submit(
     notes.extend(plan.cohort_warnings(connected.max(plan.fewest_workers())));
     // A run that starts from another one has now inherited its schema.
     let by_schema = record.spec.data.schema.iter().flat_map(|schema| unused_with_schema(plan.spec(), schema));
+    notes.extend(
+        record.spec.evaluation.best.iter().filter_map(algorithms::evaluation::BestMetric::direction_warning),
+    );
     notes.extend(plan.warnings().into_iter().chain(by_schema).map(|unused| unused.to_string()));
     let summary = start_run(service, record, aggregator)?;
     service.parts.access.audit(audit_note(peer, AuditAction::Submitted, summary.id.as_str()));

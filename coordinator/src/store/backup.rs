@@ -66,6 +66,7 @@ impl StoreSnapshot {
         copying.table(RUNS)?;
         copying.table(EVENTS)?;
         copying.table(METRICS)?;
+        copying.table(super::evaluations::EVALUATIONS)?;
         copying.table(META)?;
         copying.table(QUARANTINE)?;
         access::copy(&copying)?;

@@ -57,7 +57,7 @@ impl Store {
         };
         let mut account = self.budget_account(journal)?;
         // A new run must not take the steps that active runs have paid for.
-        if !journal.has_run(&record.id) {
+        if journal.rounds(&record.id) == 0 {
             let runs = self.runs()?;
             let mut rests =
                 runs.iter().filter(|run| !run.has_ended()).filter_map(|run| rest_of_started(journal, run));

@@ -82,7 +82,7 @@ pub(crate) fn delete_run_rows(
         || tombstones(store)?.iter().any(|run| is_origin(&run.origin));
     let tombstone = Tombstone::new(record, has_descendant);
     transaction.open_table(RUNS)?.remove(id)?;
-    for table in [EVENTS, METRICS] {
+    for table in [EVENTS, METRICS, super::evaluations::EVALUATIONS] {
         transaction.open_table(table)?.retain_in((id, 0)..=(id, u64::MAX), |_, _| false)?;
     }
     transaction.open_table(DELETED)?.insert(id, encode(&tombstone).as_slice())?;

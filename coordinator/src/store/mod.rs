@@ -16,6 +16,7 @@ mod chunk_pool;
 mod damage;
 mod deletion;
 mod directory;
+pub(crate) mod evaluations;
 mod handle;
 mod history;
 mod incarnations;
@@ -174,6 +175,7 @@ impl Store {
             transaction.open_table(RUNS)?;
             transaction.open_table(EVENTS)?;
             transaction.open_table(METRICS)?;
+            transaction.open_table(evaluations::EVALUATIONS)?;
             transaction.open_table(QUARANTINE)?;
             access::prepare(&transaction)?;
             ledger::prepare(&transaction)?;

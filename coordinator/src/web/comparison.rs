@@ -7,6 +7,7 @@ use axum::{
     http::{StatusCode, Uri},
 };
 use page::{
+    RunEvaluations,
     html::{self, MAX_COMPARED_RUNS},
     http, json,
     view::RunView,
@@ -17,18 +18,21 @@ const DEFAULT_RUNS: usize = 4;
 
 pub(super) async fn html_page(State(data): DashboardState, uri: Uri) -> HttpResponse {
     let candidates: Vec<String> = data.newest().iter().take(RUNS).map(|run| run.shared.id.clone()).collect();
-    respond(&data, &uri, |runs| http::html(html::compare(runs, &candidates))).await
+    respond(&data, &uri, |runs, evaluations| {
+        http::html(html::compare_with_coverage(runs, &candidates, evaluations))
+    })
+    .await
 }
 
 pub(super) async fn json_page(State(data): DashboardState, uri: Uri) -> HttpResponse {
-    respond(&data, &uri, |runs| http::json(&json::comparison(runs))).await
+    respond(&data, &uri, |runs, _| http::json(&json::comparison(runs))).await
 }
 
 /// Renders the selected runs, or an error if one is unknown or there are too many.
 async fn respond(
     data: &DashboardData,
     uri: &Uri,
-    render: impl FnOnce(&[RunView]) -> HttpResponse,
+    render: impl FnOnce(&[RunView], &[RunEvaluations]) -> HttpResponse,
 ) -> HttpResponse {
     let mut selected: Vec<RunHandle> = Vec::new();
     if uri.query().is_none() {
@@ -45,5 +49,6 @@ async fn respond(
             format!("{} runs are selected. Go back and select at most {MAX_COMPARED_RUNS}.", selected.len());
         return http::failure(StatusCode::BAD_REQUEST, &why);
     }
-    render(&data.all(&selected).await)
+    let runs = data.all(&selected).await;
+    render(&runs, &data.latest_evaluations(&runs).await)
 }

@@ -5,20 +5,21 @@ use crate::{
     disk,
     run::RunHandle,
     service::CoordinatorService,
-    store::{StoredEvent, read_report},
+    store::{Store, evaluations, read_report},
 };
 use futures::{StreamExt, stream};
 use page::{
-    events,
+    RunEvaluations,
+    events::EventFormatter,
     process::ResourceUsage,
     view::{
         CertificateExpiry, CoordinatorView, ListPage, LogEntry, OperationalMetrics, RunDetailView, RunView,
         WorkerCounts, WorkerListView,
     },
 };
-use proto::v1::{RunState, WorkerSummary};
+use proto::v1::{RunState, RunSummary, WorkerSummary};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
@@ -157,17 +158,43 @@ impl DashboardData {
         }
         let from = run.events.saturating_sub(events);
         let store = Arc::clone(&self.service.parts.store);
-        let id = handle.shared.id.clone();
-        let read = move || {
-            Ok((store.last_metrics(&id, LINES)?, store.events_within(&id, from, events as usize, LOG_BYTES)?))
-        };
+        let summary = run.summary.clone();
+        let read =
+            move || Ok((store.last_metrics(&summary.id, LINES)?, read_log(&store, &summary, from, events)?));
         let read = blocking(read).await;
         Some(read.map(|(metrics, events)| RunDetailView {
             run,
             spec: serde_json::from_str(&handle.shared.spec.to_json()).unwrap_or_default(),
             metrics,
-            events: events.iter().map(line).collect(),
+            events,
         }))
+    }
+
+    /// Reads the evaluation summaries of a run's latest evaluation and of `rounds`.
+    async fn evaluations(&self, run: &RunView, mut rounds: BTreeSet<u64>) -> RunEvaluations {
+        let Some(latest) = &run.evaluation else { return RunEvaluations::default() };
+        // The view is cached, so a later summary would not match its values.
+        rounds.retain(|round| *round < latest.round);
+        rounds.insert(latest.round);
+        let (store, id) = (Arc::clone(&self.service.parts.store), run.summary.id.clone());
+        let read = move |round| Some((round, evaluations::read(&store, &id, round)?));
+        blocking(move || Ok(rounds.into_iter().filter_map(read).collect())).await.unwrap_or_default()
+    }
+
+    /// Reads the evaluation summaries that a run's page needs.
+    pub(super) async fn detail_evaluations(&self, detail: &RunDetailView) -> RunEvaluations {
+        let best = detail.run.summary.best.as_ref().map(|best| best.round);
+        let rounds = detail.metrics.iter().map(|record| record.round).chain(best).collect();
+        self.evaluations(&detail.run, rounds).await
+    }
+
+    /// Reads the summary of each run's latest evaluation.
+    pub(super) async fn latest_evaluations(&self, runs: &[RunView]) -> Vec<RunEvaluations> {
+        let mut all = Vec::new();
+        for run in runs {
+            all.push(self.evaluations(run, BTreeSet::new()).await);
+        }
+        all
     }
 
     /// Returns one page of a run's log, starting at `from` or else ending at the newest event.
@@ -181,9 +208,9 @@ impl DashboardData {
         let run = self.run_view(&handle).await;
         let from = from.unwrap_or_else(|| run.events.saturating_sub(size));
         let store = Arc::clone(&self.service.parts.store);
-        let id = handle.shared.id.clone();
-        let read = blocking(move || store.events_within(&id, from, size as usize, LOG_BYTES)).await;
-        Some(read.map(|events| (run, from, events.iter().map(line).collect())))
+        let summary = run.summary.clone();
+        let read = blocking(move || read_log(&store, &summary, from, size)).await;
+        Some(read.map(|events| (run, from, events)))
     }
 
     /// Returns one page of workers: quarantined first, then connected, then the rest. Listing takes the lock
@@ -225,11 +252,22 @@ async fn blocking<T: Send + 'static>(
     read.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
-fn line(event: &StoredEvent) -> LogEntry {
-    LogEntry {
-        sequence: event.sequence,
-        time_ms: event.time_ms,
-        text: events::line(&event.event),
-        body: serde_json::to_value(&event.event).unwrap_or_default(),
-    }
+fn read_log(
+    store: &Store,
+    run: &RunSummary,
+    from: u64,
+    size: u64,
+) -> Result<Vec<LogEntry>, crate::StoreError> {
+    let mut formatter = EventFormatter::new(run);
+    let entries = store.events_within(&run.id, from, size as usize, LOG_BYTES)?.into_iter().map(|stored| {
+        let body =
+            serde_json::from_str(&evaluations::event_json(store, &run.id, &stored.event)).unwrap_or_default();
+        LogEntry {
+            sequence: stored.sequence,
+            time_ms: stored.time_ms,
+            text: formatter.line(&stored.event, &body),
+            body,
+        }
+    });
+    Ok(entries.collect())
 }

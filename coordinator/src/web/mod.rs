@@ -86,7 +86,8 @@ fn part(uri: &Uri) -> usize {
 
 async fn overview(State(looks): DashboardState, uri: Uri) -> HttpResponse {
     let runs = looks.runs_page(part(&uri), RUNS).await;
-    http::html(html::overview(&looks.site(), &runs))
+    let evaluations = looks.latest_evaluations(&runs.items).await;
+    http::html(html::overview_with_coverage(&looks.site(), &runs, &evaluations))
 }
 
 async fn runs_json(State(looks): DashboardState, uri: Uri) -> HttpResponse {
@@ -108,8 +109,12 @@ async fn run(State(looks): DashboardState, Path(name): Path<String>) -> HttpResp
     match looks.detail(id, EVENTS).await {
         None => no_run(id),
         Some(Err(error)) => http::failure(StatusCode::INTERNAL_SERVER_ERROR, &error),
-        Some(Ok(detail)) if is_json => http::json(&json::detail(&detail)),
-        Some(Ok(detail)) => http::html(html::detail(&detail)),
+        Some(Ok(detail)) if is_json => {
+            http::json(&json::detail_with_coverage(&detail, &looks.detail_evaluations(&detail).await))
+        }
+        Some(Ok(detail)) => {
+            http::html(html::detail_with_coverage(&detail, &looks.detail_evaluations(&detail).await))
+        }
     }
 }
 

@@ -62,7 +62,11 @@ impl CachedRun {
             if let Some(error) = error {
                 tracing::warn!(run = run.summary.id, %error, "the page cannot read the store");
             }
-            run.copy_history(newest.as_ref().unwrap_or(&history));
+            let shown = newest.as_ref().unwrap_or(&history);
+            run.copy_history(shown);
+            if handle.shared.spec.evaluation.federated {
+                run.evaluation = shown.last_scored();
+            }
             run.privacy = guarantee.as_ref().map(|(_, privacy)| privacy.clone());
             (self.history, self.promise) = (history, guarantee);
         }

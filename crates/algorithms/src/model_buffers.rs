@@ -13,6 +13,7 @@
 pub use crate::compat::in_model_buffers::*;
 use crate::{
     Algorithm, Finished, LocalRun, RoundMetadata, Scalar, Vectors,
+    custom::RoundContext,
     fold::{ELEMENT_MAX, Fold, Scale, Weighting},
 };
 use std::sync::{Arc, Mutex, PoisonError};
@@ -91,6 +92,10 @@ fn with_buffers(names: &'static [&'static str]) -> &'static [&'static str] {
 impl<S: Scalar> Algorithm<S> for BufferAggregation<S> {
     fn base(&self) -> Option<&dyn Algorithm<S>> {
         Some(self.base.as_ref())
+    }
+
+    fn for_round(&self, context: RoundContext) -> Option<Box<dyn Algorithm<S>>> {
+        Some(Box::new(Self::new(self.base.for_round(context)?, self.tensors.clone())))
     }
 
     fn server_vectors(&self) -> &'static [&'static str] {

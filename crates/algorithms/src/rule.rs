@@ -280,6 +280,11 @@ pub trait Algorithm<S: Scalar = f32>: Send + Sync + std::fmt::Debug {
     fn base(&self) -> Option<&dyn Algorithm<S>> {
         None
     }
+    /// Returns the algorithm to use in place of this one for one participant's round, if it reads the round
+    /// number or seeded noise. A wrapper that accepts custom algorithms must wrap the result of its base.
+    fn for_round(&self, _context: custom::RoundContext) -> Option<Box<dyn Algorithm<S>>> {
+        None
+    }
     /// Returns the names of the server vectors other than the model. [`Self::length_of`] gives their lengths.
     fn server_vectors(&self) -> &'static [&'static str] {
         self.base().map_or(&[], Algorithm::server_vectors)

@@ -17,6 +17,7 @@
 
 pub mod closing;
 mod compat;
+mod complete_sum;
 mod hash;
 mod helper;
 mod key_text;

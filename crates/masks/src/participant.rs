@@ -215,6 +215,19 @@ impl Participant {
         &self.record
     }
 
+    /// Returns the masks for a sum that needs every member of `group`, and the keys of new workers to persist first. The
+    /// group's task must contain a nonce that this worker uses for only one vector.
+    ///
+    /// # Errors
+    /// Fails if the group breaks the owner's policy, or lacks this worker's keys.
+    pub fn mask_complete_sum(
+        &self,
+        group: &MaskingGroup,
+    ) -> Result<(crate::Masks, BTreeMap<String, Digest>), ProtocolRefusal> {
+        let newcomers = self.owner.check(group, GroupMembership::find(group, &self.identity)?.index)?;
+        Ok((crate::complete_sum::masks(group, &self.identity)?, newcomers))
+    }
+
     /// Processes an event and returns the actions to perform.
     pub fn handle(&mut self, event: ParticipantEvent) -> Vec<ParticipantAction> {
         if self.is_over {

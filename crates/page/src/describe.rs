@@ -1,16 +1,19 @@
 //! Formats runs and workers as text and as the documented `--json` output.
 
 use crate::{
+    RunEvaluations,
+    figures::{TRAFFIC_COLUMNS, traffic_cells},
+    metric_names::{best_metric, display_name, ranked},
     scores,
     table::{self, or_dash, percent},
 };
+use algorithms::evaluation::{ACCURACY, LOSS};
 use proto::{
     event::RoundMetrics,
     spec::RunSpec,
     v1::{BestRound, ModelOffer, RunAlert, RunDetail, RunState, RunSummary, WorkerSummary},
 };
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
 
 /// Maximum number of custom metrics shown as table columns. `--json` includes all of them.
 const NAMED: usize = 6;
@@ -144,8 +147,15 @@ pub fn run_table(runs: &[RunSummary]) -> String {
 
 /// Formats per-round metrics as a table.
 pub fn metrics_table(metrics: &[RoundMetrics]) -> String {
-    let named: BTreeSet<&str> =
-        metrics.iter().flat_map(|line| line.eval_metrics.keys().map(String::as_str)).take(NAMED).collect();
+    rounds_table(metrics, &RunEvaluations::default())
+}
+
+fn rounds_table(metrics: &[RoundMetrics], evaluations: &RunEvaluations) -> String {
+    let all = ranked(
+        metrics.iter().flat_map(|line| line.eval_metrics.keys()),
+        metrics.iter().find_map(best_metric),
+    );
+    let named = &all[..all.len().min(NAMED)];
     let rows: Vec<Vec<String>> = metrics
         .iter()
         .map(|line| {
@@ -156,30 +166,29 @@ pub fn metrics_table(metrics: &[RoundMetrics]) -> String {
                 or_dash(line.eval_loss.or(line.federated_loss), |loss| format!("{loss:.4}")),
                 or_dash(line.train_loss, |loss| format!("{loss:.4}")),
                 or_dash(line.epsilon, |epsilon| format!("{epsilon:.4}")),
-                line.participants.to_string(),
-                line.rejected.to_string(),
-                format!("{:.2}", line.seconds),
-                table::bytes(line.bytes_down),
-                table::bytes(line.bytes_up),
             ];
             let value = |name: &&str| or_dash(line.eval_metrics.get(*name), |value| format!("{value:.4}"));
-            known.into_iter().chain(named.iter().map(value)).collect()
+            known.into_iter().chain(traffic_cells(line)).chain(named.iter().map(value)).collect()
         })
         .collect();
-    let heading = [
-        "round",
-        "accuracy",
-        "worst 10 %",
-        "loss",
-        "train loss",
-        "ε",
-        "updates",
-        "rejected",
-        "seconds",
-        "down",
-        "up",
-    ];
-    table::table(&heading.into_iter().chain(named.iter().copied()).collect::<Vec<_>>(), &rows)
+    let labels: Vec<String> = named.iter().copied().map(display_name).collect();
+    let mut heading = vec!["round", "accuracy", "worst 10 %", "loss", "train loss", "ε"];
+    heading.extend(TRAFFIC_COLUMNS);
+    heading.extend(labels.iter().map(String::as_str));
+    let mut text = table::table(&heading, &rows);
+    let figures = || [ACCURACY, LOSS].into_iter().chain(named.iter().copied());
+    let coverage: Vec<(u64, String)> = metrics
+        .iter()
+        .filter_map(|line| Some((line.round, evaluations.row_label(line.round, figures())?)))
+        .collect();
+    text.extend(coverage.chunk_by(|a, b| a.1 == b.1).map(|alike| match alike {
+        [(first, label), .., (last, _)] => format!("\nrounds {first} to {last} cover {label}"),
+        _ => format!("\nround {} covers {}", alike[0].0, alike[0].1),
+    }));
+    if !evaluations.is_empty() && metrics.iter().any(|line| line.eval_loss.or(line.eval_accuracy).is_some()) {
+        text.push_str("\naccuracy and loss are from the coordinator's held-out set, so the coverage does not apply to them");
+    }
+    scores::with_omitted(text, all.len(), NAMED)
 }
 
 /// Formats a run's details as text.
@@ -187,6 +196,7 @@ pub fn detail_text(detail: &RunDetail) -> String {
     let run = detail.summary.clone().unwrap_or_default();
     let digest = if run.model_digest.is_empty() { "–".into() } else { run.model_digest.clone() };
     let metrics = parse_metrics(&detail.metrics);
+    let evaluations = RunEvaluations::parse(&detail.metrics);
     let is_analysis = is_analysis(&run);
     let rounds = format!("{} committed{}", committed_rounds(&run, " of "), void(&detail.spec, &metrics));
     let result =
@@ -208,7 +218,7 @@ pub fn detail_text(detail: &RunDetail) -> String {
             ("model", run.model),
             ("data", run.data),
             ("digest", digest),
-            ("best", or_dash(run.best, |best| table::best(best.round, &best.metric, best.value))),
+            ("best", or_dash(run.best, |best| evaluations.describe_best(&best))),
         ]);
     }
     fields.extend(queries(&detail.spec, &metrics).map(|text| ("queries", text)));
@@ -236,18 +246,18 @@ pub fn detail_text(detail: &RunDetail) -> String {
         section(table::table(&["rejected because", "updates"], &counts.collect::<Vec<_>>()));
     }
     if !metrics.is_empty() && !is_analysis {
-        section(metrics_table(&metrics));
+        section(rounds_table(&metrics, &evaluations));
     }
-    score_sections(detail).into_iter().for_each(section);
+    scores::tables(&metrics, &evaluations, &scores::class_names(&detail.spec)).into_iter().for_each(section);
     text
 }
 
 /// Formats the per-worker and per-class results of a run's latest federated evaluation.
 pub fn score_sections(detail: &RunDetail) -> Vec<String> {
-    let schema = RunSpec::from_json(&detail.spec).ok().and_then(|spec| spec.data.schema);
     scores::tables(
         &parse_metrics(&detail.metrics),
-        &schema.map(|schema| schema.classes()).unwrap_or_default(),
+        &RunEvaluations::parse(&detail.metrics),
+        &scores::class_names(&detail.spec),
     )
 }
 
@@ -255,6 +265,9 @@ pub fn score_sections(detail: &RunDetail) -> Vec<String> {
 fn queries(spec: &str, metrics: &[RoundMetrics]) -> Option<String> {
     let spec = RunSpec::from_json(spec).ok()?;
     let price = spec.queries()?;
+    if metrics.iter().any(crate::figures::hides_participation) {
+        return Some("hidden, like the number of updates".to_owned());
+    }
     let update = spec.queries_of_update()?;
     let updates: u64 = metrics.iter().map(|line| line.participants as u64).sum();
     let asked = metrics.iter().try_fold(0_u64, |sum, line| {
@@ -266,10 +279,13 @@ fn queries(spec: &str, metrics: &[RoundMetrics]) -> Option<String> {
 
 /// Describes how many rounds were void, which only happens with secure aggregation. Returns an empty string
 /// if a private run hides its participant counts.
-fn void(spec: &str, metrics: &[RoundMetrics]) -> String {
+pub(crate) fn void(spec: &str, metrics: &[RoundMetrics]) -> String {
     let empty = metrics.iter().filter(|line| line.participants == 0).count();
     let shows_void_rounds = RunSpec::from_json(spec).is_ok_and(|spec| {
-        empty > 0 && spec.pipeline().is_masked() && (!spec.pipeline().is_private() || empty < metrics.len())
+        empty > 0
+            && !spec.pipeline().is_evaluation()
+            && spec.pipeline().is_masked()
+            && (!spec.pipeline().is_private() || empty < metrics.len())
     });
     if shows_void_rounds { format!(", {empty} of them void (model unchanged)") } else { String::new() }
 }
@@ -277,7 +293,7 @@ fn void(spec: &str, metrics: &[RoundMetrics]) -> String {
 /// Returns a short explanation of secure aggregation, if the run uses it.
 pub(crate) fn secure(spec: &str) -> Option<String> {
     let spec = RunSpec::from_json(spec).ok().filter(|spec| spec.pipeline().is_masked())?;
-    if spec.pipeline().is_analysis() {
+    if spec.pipeline().is_analysis() || spec.pipeline().is_evaluation() {
         return Some("yes: the coordinator gets only sums over all sites".to_owned());
     }
     let least = spec.required_updates();

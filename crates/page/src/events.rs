@@ -1,8 +1,67 @@
 //! Formats run events as human-readable log lines.
 
 pub use crate::compat::in_events::*;
-use crate::table::{self, bytes, percent, pluralise as count};
-use proto::event::{BestRound, ClientSpread, RoundMetrics, RunEvent};
+use crate::{
+    describe::EVALUATION_ONLY,
+    figures::{best_label, label, with_label},
+    metric_names::{best_metric, display_name},
+    metrics_line::metrics_line,
+    plot::PlotPoint,
+    series::Unit,
+    table::{self, pluralise as count},
+};
+use algorithms::evaluation::EvaluationSummary;
+use proto::{
+    event::{BestRound, RoundMetrics, RunEvent, read_summary},
+    v1::RunSummary,
+};
+use serde_json::Value;
+
+/// Formats the events of one run in order, with the sites and rows behind each federated figure.
+#[derive(Debug, Default)]
+pub struct EventFormatter {
+    is_evaluation_only: bool,
+    /// The coverage of the best round's metric, which the final event does not carry.
+    best_coverage: Option<String>,
+}
+
+impl EventFormatter {
+    /// Creates a formatter for a run.
+    pub fn new(run: &RunSummary) -> Self {
+        Self { is_evaluation_only: run.algorithm == EVALUATION_ONLY, best_coverage: None }
+    }
+
+    /// Formats the next event. `body` is the event as the coordinator publishes it.
+    pub fn line(&mut self, event: &RunEvent, body: &Value) -> String {
+        match event {
+            RunEvent::RoundMetrics { metrics } => {
+                let summary = read_summary(&body["metrics"]);
+                if let Some(best) = metrics.best.as_ref().filter(|best| best.round == metrics.round) {
+                    self.best_coverage =
+                        summary.as_ref().and_then(|summary| best_label(summary, &best.metric));
+                }
+                metrics_line(metrics, summary.as_ref(), self.is_evaluation_only)
+            }
+            RunEvent::Finished { best: Some(_), .. } => {
+                with_label(line(event), self.best_coverage.as_deref())
+            }
+            _ => line(event),
+        }
+    }
+}
+
+/// Formats the most important figure of a round, for a progress bar.
+pub fn headline(record: &RoundMetrics, summary: Option<&EvaluationSummary>) -> Option<String> {
+    let point = PlotPoint::from(record);
+    let Some((name, value)) = point.main_score(best_metric(record)) else {
+        return record.train_loss.map(|loss| format!("train loss {loss:.4}"));
+    };
+    let coverage = summary.filter(|_| !point.is_central(name)).and_then(|summary| label(summary, name));
+    Some(with_label(
+        format!("{} {}", display_name(name), Unit::from_name(name).format(value)),
+        coverage.as_deref(),
+    ))
+}
 
 /// Formats an event as one line of text.
 pub fn line(event: &RunEvent) -> String {
@@ -23,7 +82,10 @@ pub fn line(event: &RunEvent) -> String {
         RunEvent::Alert { alert } => alert.message(),
         RunEvent::Paused {} => "paused".into(),
         RunEvent::Resumed { round } => format!("round {round}: resumed"),
-        RunEvent::RoundMetrics { metrics } => metrics_line(metrics),
+        RunEvent::RoundMetrics { metrics } => {
+            let is_untrained = metrics.round == 0 && metrics.participants == 0 && metrics.epsilon.is_none();
+            metrics_line(metrics, None, is_untrained && metrics.has_federated_scores())
+        }
         RunEvent::Finished { rounds, model_digest, reason, best } => {
             let early =
                 reason.as_ref().map_or_else(String::new, |reason| format!("; stopped early: {reason}"));
@@ -48,6 +110,15 @@ pub fn line(event: &RunEvent) -> String {
         ),
         RunEvent::RoundVoid { round, reason } => {
             format!("round {round}: void, the model stays as it was: {reason}")
+        }
+        RunEvent::RoundOpened { round, cohort, deadline_s } if cohort.is_empty() => {
+            format!("round {round}: participants hidden for privacy, deadline {deadline_s} s")
+        }
+        RunEvent::RoundCommitted { round, participants, model_digest } => {
+            let digest: String = model_digest.to_string().chars().take(12).collect();
+            // Zero means that the count is hidden, or that another event reports a void round.
+            let updates = (*participants > 0).then(|| format!(" with {}", count(*participants, "update")));
+            format!("round {round}: committed{}, model {digest}", updates.unwrap_or_default())
         }
         _ => round_line(event),
     }
@@ -144,10 +215,6 @@ fn round_line(event: &RunEvent) -> String {
             };
             format!("round {round}: deadline passed with {updates} of {needed} updates; {more}")
         }
-        RunEvent::RoundCommitted { round, participants, model_digest } => {
-            let digest: String = model_digest.to_string().chars().take(12).collect();
-            format!("round {round}: committed with {}, model {digest}", count(*participants, "update"))
-        }
         RunEvent::StatesReset { round, reason } => {
             format!("round {round}: every worker begins with an empty client state, since {reason}")
         }
@@ -171,64 +238,10 @@ fn round_line(event: &RunEvent) -> String {
     }
 }
 
-fn metrics_line(metrics: &RoundMetrics) -> String {
-    let mut parts = Vec::new();
-    let mut add =
-        |name: &str, value: Option<String>| parts.extend(value.map(|value| format!("{name} {value}")));
-    let loss = |loss: f64| format!("{loss:.4}");
-    add("accuracy", metrics.eval_accuracy.map(percent));
-    add("loss", metrics.eval_loss.map(loss));
-    for (name, scores) in &metrics.averages {
-        add(&format!("{name} accuracy"), scores.eval_accuracy.map(percent));
-        add(&format!("{name} loss"), scores.eval_loss.map(loss));
-    }
-    add("workers' accuracy", metrics.federated_accuracy.map(percent));
-    add("workers' loss", metrics.federated_loss.map(loss));
-    if let Some(clients) = &metrics.clients {
-        add("worst 10 %:", Some(percent(clients.accuracy.worst_decile)));
-        add("personal accuracy", clients.personal.as_ref().map(|own| percent(own.mean_accuracy)));
-        add("calibration error", clients.calibration.map(|c| format!("{:.4}", c.ece)));
-        add("AUC", mean_auc(&clients.auc).map(|area| format!("{area:.4}")));
-    }
-    for (name, value) in &metrics.eval_metrics {
-        add(name, Some(named(*value, metrics.client_metrics.get(name))));
-    }
-    add("train loss", metrics.train_loss.map(loss));
-    add("ε", metrics.epsilon.map(|epsilon| format!("{epsilon:.4}")));
-    if metrics.best.as_ref().is_some_and(|best| best.round == metrics.round) {
-        parts.push("best so far".to_owned());
-    }
-    // Runs that hide their participants have no federated evaluation, so this is an evaluation-only run.
-    if metrics.participants == 0 && metrics.has_federated_scores() {
-        return format!("evaluated: {}", parts.join(", "));
-    }
-    parts.push(count(metrics.participants, "update"));
-    if let Some(asynchronous) = &metrics.asynchronous {
-        let mean = asynchronous.mean_staleness;
-        let most = asynchronous.max_staleness;
-        parts.push(format!(
-            "staleness {mean:.1} (at most {most}), {:.2} updates/s",
-            asynchronous.updates_per_s
-        ));
-    }
-    if metrics.rejected > 0 {
-        parts.push(format!("{} rejected", metrics.rejected));
-    }
-    parts.push(format!("{:.1} s", metrics.seconds));
-    parts.push(format!("{} down, {} up", bytes(metrics.bytes_down), bytes(metrics.bytes_up)));
-    format!("round {}: {}", metrics.round, parts.join(", "))
-}
-
 /// Returns the mean AUC of the classes that have one. With two classes, both have the same AUC.
 pub fn mean_auc(areas: &[Option<f64>]) -> Option<f64> {
     let known: Vec<f64> = areas.iter().copied().flatten().collect();
     (!known.is_empty()).then(|| known.iter().sum::<f64>() / known.len() as f64)
-}
-
-/// Formats a custom metric, with its value for the worst 10 % of workers if known.
-fn named(value: f64, workers: Option<&ClientSpread>) -> String {
-    let worst = |spread: &ClientSpread| format!(" (worst 10 %: {:.4})", spread.worst_decile);
-    format!("{value:.4}{}", workers.map_or_else(String::new, worst))
 }
 
 fn because(reason: &str, detail: &str) -> String {
@@ -258,7 +271,11 @@ fn prediction_target(predicts: &str, classes: &[String]) -> String {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use proto::{digest::Digest, event::AverageMetrics, spec::EvaluationSpec};
+    use proto::{
+        digest::Digest,
+        event::{AverageMetrics, ClientSpread},
+        spec::EvaluationSpec,
+    };
     use std::collections::BTreeMap;
 
     /// Returns the metrics of a typical successful round.

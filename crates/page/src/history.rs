@@ -33,6 +33,7 @@ pub struct MetricsHistory {
     totals: RunTotals,
     last: Option<Arc<RoundMetrics>>,
     evaluation: Option<Arc<RoundMetrics>>,
+    scored: Option<Arc<RoundMetrics>>,
 }
 
 impl Default for MetricsHistory {
@@ -45,6 +46,7 @@ impl Default for MetricsHistory {
             totals: RunTotals::default(),
             last: None,
             evaluation: None,
+            scored: None,
         }
     }
 }
@@ -62,6 +64,9 @@ impl MetricsHistory {
         self.last = Some(Arc::new(line.clone()));
         if has_worker_scores(line) {
             self.evaluation.clone_from(&self.last);
+        }
+        if has_worker_scores(line) || !line.eval_metrics.is_empty() {
+            self.scored.clone_from(&self.last);
         }
         let point = PlotPoint::from(line);
         match self.points.last_mut() {
@@ -105,6 +110,11 @@ impl MetricsHistory {
     /// Returns the latest metrics record that holds a federated evaluation.
     pub fn evaluation(&self) -> Option<Arc<RoundMetrics>> {
         self.evaluation.clone()
+    }
+
+    /// Returns the latest record with the workers' scores or custom metrics. A masked evaluation may have only the latter.
+    pub fn last_scored(&self) -> Option<Arc<RoundMetrics>> {
+        self.scored.clone()
     }
 }
 

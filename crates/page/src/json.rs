@@ -1,9 +1,11 @@
 //! JSON for runs, workers and events, with the same field names as the command line's `--json`.
 
 use crate::{
+    RunEvaluations,
     describe::{run_json, worker_json},
     view::{CohortView, ListPage, LogEntry, RunDetailView, RunView, WorkerListView},
 };
+use proto::event::{RoundMetrics, SummarisedRecord};
 use serde_json::{Value, json};
 
 /// Returns one page of runs as an object with `runs`, `page` and `pages`.
@@ -42,11 +44,19 @@ fn cohort(cohort: &CohortView) -> Value {
 /// `evaluation` (the latest record with a federated evaluation), `report` (the result of an analysis) and
 /// `log` (latest events).
 pub fn detail(detail: &RunDetailView) -> Value {
+    detail_with_coverage(detail, &RunEvaluations::default())
+}
+
+/// Like [`detail`]. The records in `metrics` and `evaluation` get their summaries, as in `run watch --json`.
+pub fn detail_with_coverage(detail: &RunDetailView, evaluations: &RunEvaluations) -> Value {
+    let summarised = |record: &RoundMetrics| {
+        json!(SummarisedRecord::new(record, evaluations.get(record.round).cloned(), false))
+    };
     let mut all = run(&detail.run);
     all["spec"] = crate::describe::shown_spec(detail.spec.clone());
-    all["metrics"] = json!(detail.metrics);
+    all["metrics"] = detail.metrics.iter().map(summarised).collect();
     all["curve"] = json!(detail.run.points);
-    all["evaluation"] = json!(detail.run.evaluation.as_deref());
+    all["evaluation"] = json!(detail.run.evaluation.as_deref().map(summarised));
     all["report"] = json!(detail.run.report.as_ref().map(analyses::Report::exported));
     all["log"] = detail.events.iter().map(line).collect();
     all

@@ -1,17 +1,17 @@
 //! Plots a run's accuracy, loss and ε against rounds as SVG. Rounds are numbered from 0, as in tables and logs.
 
 pub use crate::compat::in_plot::*;
+use crate::metric_names::{SHOWN, best_metric, display_name, find_best, ranked};
+use algorithms::evaluation::{ACCURACY, LOSS, TRAIN_LOSS};
 use plotters::{coord::Shift, prelude::*};
 use proto::event::RoundMetrics;
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 const WIDTH: u32 = 900;
 const PANEL_HEIGHT: u32 = 320;
 /// Width and height of a plot on the dashboard.
 const CHART_SIZE: (u32, u32) = (530, 270);
-/// Maximum number of custom metrics to plot, chosen in name order.
-const NAMED: usize = 8;
 /// Maximum number of points for which a curve shows markers.
 const DOTS: usize = 100;
 /// Colour of axes and text.
@@ -50,7 +50,7 @@ pub struct PlotPoint {
     pub train_loss: Option<f64>,
     /// Total ε of all releases from the data set.
     pub epsilon: Option<f64>,
-    /// The first few custom metrics, in name order.
+    /// The most important custom metrics. In a run's view, the latest point with any has all of them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub eval_metrics: BTreeMap<String, f64>,
 }
@@ -69,22 +69,35 @@ impl From<&RoundMetrics> for PlotPoint {
             federated_loss: finite(line.federated_loss),
             train_loss: finite(line.train_loss),
             epsilon: finite(line.epsilon),
-            eval_metrics: line
-                .eval_metrics
-                .iter()
-                .take(NAMED)
-                .map(|(name, value)| (name.clone(), *value))
+            eval_metrics: ranked(line.eval_metrics.keys(), best_metric(line))
+                .into_iter()
+                .take(SHOWN)
+                .map(|name| (name.to_owned(), line.eval_metrics[name]))
                 .collect(),
         }
     }
 }
 
 impl PlotPoint {
-    /// Returns the name and value of the main metric: accuracy if there is one, or else the first custom
-    /// metric.
+    /// Returns the name and value of the main metric: accuracy if there is one, or else the most important
+    /// custom metric.
     pub fn score(&self) -> Option<(&str, f64)> {
-        let accuracy = self.eval_accuracy.or(self.federated_accuracy).map(|accuracy| ("accuracy", accuracy));
-        accuracy.or_else(|| self.eval_metrics.first_key_value().map(|(name, value)| (name.as_str(), *value)))
+        self.main_score(None)
+    }
+
+    /// Like [`Self::score`], but prefers the custom metric that selects the `best` round.
+    pub(crate) fn main_score(&self, best: Option<&str>) -> Option<(&str, f64)> {
+        let custom =
+            |name: &str| self.eval_metrics.get_key_value(name).map(|(name, value)| (name.as_str(), *value));
+        let accuracy = self.eval_accuracy.or(self.federated_accuracy).map(|accuracy| (ACCURACY, accuracy));
+        let best = best.filter(|best| *best != TRAIN_LOSS).and_then(|best| find_best(best, custom));
+        best.or(accuracy).or_else(|| custom(ranked(self.eval_metrics.keys(), None).first()?))
+    }
+
+    /// Returns whether `name` is an accuracy or loss that the coordinator measured. A display with room for one value
+    /// prefers it to that of the workers.
+    pub(crate) fn is_central(&self, name: &str) -> bool {
+        (name == ACCURACY && self.eval_accuracy.is_some()) || (name == LOSS && self.eval_loss.is_some())
     }
 }
 
@@ -111,7 +124,11 @@ pub(crate) struct Curve<'a> {
 /// # Errors
 /// If no round has a value that could be drawn.
 pub fn svg(title: &str, metrics: &[RoundMetrics]) -> Result<String, PlotError> {
-    svg_from_points(title, &metrics.iter().map(PlotPoint::from).collect::<Vec<_>>())
+    let names = ranked(
+        metrics.iter().flat_map(|line| line.eval_metrics.keys()),
+        metrics.iter().find_map(best_metric),
+    );
+    draw_points(title, &metrics.iter().map(PlotPoint::from).collect::<Vec<_>>(), &names)
 }
 
 /// Draws points that have already been extracted from a run's metrics.
@@ -119,6 +136,11 @@ pub fn svg(title: &str, metrics: &[RoundMetrics]) -> Result<String, PlotError> {
 /// # Errors
 /// As for [`svg`].
 pub fn svg_from_points(title: &str, points: &[PlotPoint]) -> Result<String, PlotError> {
+    draw_points(title, points, &ranked(points.iter().flat_map(|point| point.eval_metrics.keys()), None))
+}
+
+/// Draws the built-in metrics and the first few of `custom`.
+fn draw_points(title: &str, points: &[PlotPoint], custom: &[&str]) -> Result<String, PlotError> {
     let curve = |name, colour, value: fn(&PlotPoint) -> Option<f64>, unit: f64| {
         let points = points.iter().filter_map(|point| Some((point.round, value(point)? * unit)));
         Curve { name, colour, points: points.collect() }
@@ -135,7 +157,13 @@ pub fn svg_from_points(title: &str, points: &[PlotPoint]) -> Result<String, Plot
         curve("training loss", ORANGE, |point| point.train_loss, 1.0),
     ];
     let epsilon = [curve("total ε of the data set", ORANGE, |point| point.epsilon, 1.0)];
-    let named = named(points);
+    // Each custom metric gets its own panel, because their units differ.
+    let labels: Vec<String> = custom.iter().take(SHOWN).map(|name| display_name(name)).collect();
+    let named = custom.iter().zip(&labels).map(|(key, name)| {
+        let value = |point: &PlotPoint| Some((point.round, *point.eval_metrics.get(*key)?));
+        Curve { name, colour: BLUE, points: points.iter().filter_map(value).collect() }
+    });
+    let named: Vec<Curve<'_>> = named.collect();
     let panels = [("accuracy, %", &accuracy[..]), ("loss", &loss[..]), ("ε", &epsilon[..])];
     let panels: Vec<(&str, &[Curve<'_>])> = panels
         .into_iter()
@@ -146,19 +174,11 @@ pub fn svg_from_points(title: &str, points: &[PlotPoint]) -> Result<String, Plot
         return Err(PlotError::Nothing(title.to_owned()));
     }
     let mut text = String::new();
-    draw(&mut text, title, &panels).map_err(|error| PlotError::Library(error.to_string()))?;
+    let omitted = (custom.len() > SHOWN)
+        .then(|| format!("{SHOWN} of {} metrics; the JSON records have all", custom.len()));
+    draw(&mut text, &crate::figures::with_label(title.to_owned(), omitted.as_deref()), &panels)
+        .map_err(|error| PlotError::Library(error.to_string()))?;
     Ok(text)
-}
-
-/// Returns one curve per custom metric. Each gets its own panel, because their units differ.
-fn named(points: &[PlotPoint]) -> Vec<Curve<'_>> {
-    let names: BTreeSet<&str> =
-        points.iter().flat_map(|point| point.eval_metrics.keys().map(String::as_str)).collect();
-    let curve = |name| {
-        let value = |point: &PlotPoint| Some((point.round, *point.eval_metrics.get(name)?));
-        Curve { name, colour: BLUE, points: points.iter().filter_map(value).collect() }
-    };
-    names.into_iter().take(NAMED).map(curve).collect()
 }
 
 /// Draws one plot without a title or a legend.

@@ -1,13 +1,24 @@
-//! Formats the latest federated evaluation as tables: per-class metrics, and the scores of workers that
-//! agreed to be named.
+//! Formats the latest federated evaluation as tables: its figures, per-class metrics, and the scores of workers
+//! that agreed to be named.
 
 use crate::{
+    RunEvaluations,
+    figures::{displayed_figures, label},
+    metric_names::{SHOWN, best_metric, display_name, omitted_note, ranked},
     single_class::{class_name, only_predicted_class, single_class_warning},
     table::{or_dash, percent, table},
 };
-use proto::event::{RoundMetrics, WorkerScores};
-use std::collections::{BTreeMap, BTreeSet};
+use algorithms::evaluation::EvaluationSummary;
+use proto::{
+    event::{RoundMetrics, WorkerScores},
+    spec::RunSpec,
+};
+use std::collections::BTreeMap;
 
+/// Maximum number of custom metrics in the table of figures.
+const FIGURES: usize = 20;
+/// Maximum number of metric columns in a table of sites: accuracy, loss and the custom metrics.
+pub(crate) const SITE_COLUMNS: usize = SHOWN + 2;
 /// Maximum number of classes for which per-class rows are shown.
 const CLASSES: usize = 20;
 /// Row label for the aggregate of all workers. It is not a valid worker name.
@@ -15,53 +26,121 @@ const ALL: &str = "(all)";
 
 /// Returns the tables for the last round that workers evaluated. Classes without an entry in `names` are
 /// numbered.
-pub(crate) fn tables(metrics: &[RoundMetrics], names: &[String]) -> Vec<String> {
-    let Some(line) = metrics.iter().rev().find(|line| has_worker_scores(line)) else { return Vec::new() };
+pub(crate) fn tables(
+    metrics: &[RoundMetrics],
+    evaluations: &RunEvaluations,
+    names: &[String],
+) -> Vec<String> {
+    let latest = evaluations.latest().map(|(round, _)| round);
+    let Some(line) = metrics.iter().rfind(|line| has_worker_scores(line) || Some(line.round) == latest)
+    else {
+        return Vec::new();
+    };
+    let summary = evaluations.get(line.round);
     let heading = format!("worker, round {}", line.round);
-    let all = line.clients.as_ref().map(|clients| WorkerScores {
-        metrics: BTreeMap::new(),
-        confusion: clients.confusion.clone(),
-        auc: clients.auc.clone(),
-    });
+    let (all, coverage) = class_totals(line, summary).unzip();
+    let coverage =
+        coverage.flatten().map_or_else(String::new, |coverage| format!("{ALL} covers {coverage}\n"));
     let named = line.by_worker.iter().map(|(worker, scores)| (worker.as_str(), scores));
     let score_sources = all.iter().map(|scores| (ALL, scores)).chain(named);
     let classes: Vec<Vec<String>> =
         score_sources.flat_map(|(worker, scores)| class_rows(worker, scores, names)).collect();
     let columns = [&heading, "class", "examples", "sensitivity", "specificity", "precision", "F1", "AUC"];
-    let by_class = (!classes.is_empty()).then(|| table(&columns, &classes));
-    let confusion = all.as_ref().and_then(|all| all.confusion.as_ref());
-    let only = confusion.and_then(|confusion| only_predicted_class(confusion.classes, &confusion.counts));
-    let warning = only.map(|class| single_class_warning(&class_name(names, class)));
-    let tables =
-        worker_table(&heading, &line.by_worker).into_iter().chain(unnamed_note(line)).chain(by_class);
-    tables.chain(warning).collect()
+    let by_class = (!classes.is_empty()).then(|| coverage + &table(&columns, &classes));
+    let warning = all.and_then(|all| constant_prediction_warning(&all, names));
+    let figures = summary.map(|summary| figure_table(line, summary));
+    [figures, worker_table(&heading, line), unnamed_note(line, summary), by_class, warning]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+/// Returns the class names in a run's JSON settings, if it has a schema.
+pub(crate) fn class_names(spec: &str) -> Vec<String> {
+    let schema = RunSpec::from_json(spec).ok().and_then(|spec| spec.data.schema);
+    schema.map(|schema| schema.classes()).unwrap_or_default()
+}
+
+/// Returns the pooled per-class results and their coverage. A masked evaluation has them only in its curves.
+pub(crate) fn class_totals(
+    line: &RoundMetrics,
+    summary: Option<&EvaluationSummary>,
+) -> Option<(WorkerScores, Option<String>)> {
+    let (confusion, auc, coverage) = if let Some(clients) = &line.clients
+        && let Some(confusion) = &clients.confusion
+    {
+        (
+            confusion,
+            clients.auc.clone(),
+            summary.and_then(|summary| Some(summary.describe(summary.per_class?))),
+        )
+    } else {
+        let curves = summary?.curves.as_ref()?;
+        (curves.confusion.as_ref()?, curves.areas(), label(summary?, &curves.figure))
+    };
+    Some((WorkerScores { metrics: BTreeMap::new(), confusion: Some(confusion.clone()), auc }, coverage))
+}
+
+/// Returns a warning if the model predicts one class for all examples.
+pub(crate) fn constant_prediction_warning(scores: &WorkerScores, names: &[String]) -> Option<String> {
+    let confusion = scores.confusion.as_ref()?;
+    let class = only_predicted_class(confusion.classes, &confusion.counts)?;
+    Some(single_class_warning(&class_name(names, class)))
+}
+
+/// Appends a line that counts the metrics beyond `shown`.
+pub(crate) fn with_omitted(table: String, total: usize, shown: usize) -> String {
+    table + &omitted_note(total, shown, "metrics").map_or_else(String::new, |note| format!("\n{note}"))
+}
+
+fn figure_table(line: &RoundMetrics, summary: &EvaluationSummary) -> String {
+    let rows = displayed_figures(line, Some(summary), FIGURES).into_iter().map(|figure| {
+        vec![
+            figure.name,
+            figure.value,
+            or_dash(figure.worst, String::from),
+            or_dash(figure.coverage, String::from),
+        ]
+    });
+    let heading = format!("figure, round {}", line.round);
+    let text = table(&[&heading, "value", "worst 10 %", "coverage"], &rows.collect::<Vec<_>>());
+    with_omitted(text, line.eval_metrics.len(), FIGURES)
 }
 
 /// Returns whether a metrics record holds the results of a federated evaluation.
 pub(crate) fn has_worker_scores(line: &RoundMetrics) -> bool {
-    line.clients.is_some() || !line.client_metrics.is_empty() || !line.by_worker.is_empty()
+    line.clients.is_some() || line.has_federated_scores() || !line.by_worker.is_empty()
 }
 
 /// Explains why some workers that reported scores have no row.
-pub(crate) fn unnamed_note(line: &RoundMetrics) -> Option<String> {
+pub(crate) fn unnamed_note(line: &RoundMetrics, summary: Option<&EvaluationSummary>) -> Option<String> {
+    if line.by_worker.is_empty() && summary.is_some_and(|summary| summary.masked || summary.noised) {
+        return Some("Secure and private evaluations have no results by site".to_owned());
+    }
     let spreads = line.clients.iter().map(|clients| &clients.accuracy).chain(line.client_metrics.values());
     let reported = spreads.map(|spread| spread.clients).max()?;
     let unnamed = reported.saturating_sub(line.by_worker.len());
     (unnamed > 0).then(|| {
-        format!("{unnamed} of {reported} workers appear only in the totals, because their owners have not set `tells_scores = true`")
+        format!("{unnamed} of {reported} workers appear only in the totals and the worst 10 %, because their owners have not set `tells_scores = true`")
     })
 }
 
-fn worker_table(heading: &str, workers: &BTreeMap<String, WorkerScores>) -> Option<String> {
-    let names: BTreeSet<&str> =
-        workers.values().flat_map(|scores| scores.metrics.keys()).map(String::as_str).collect();
+/// Returns the metrics of the named sites, most important first.
+pub(crate) fn site_metrics(line: &RoundMetrics) -> Vec<&str> {
+    ranked(line.by_worker.values().flat_map(|scores| scores.metrics.keys()), best_metric(line))
+}
+
+fn worker_table(heading: &str, line: &RoundMetrics) -> Option<String> {
+    let names = site_metrics(line);
+    let shown = || names.iter().copied().take(SITE_COLUMNS);
     let row = |(worker, scores): (&String, &WorkerScores)| {
-        let value = |name: &&str| or_dash(scores.metrics.get(*name), |value| format!("{value:.4}"));
-        std::iter::once(worker.clone()).chain(names.iter().map(value)).collect()
+        let value = |name: &str| or_dash(scores.metrics.get(name), |value| format!("{value:.4}"));
+        std::iter::once(worker.clone()).chain(shown().map(value)).collect()
     };
-    let rows: Vec<Vec<String>> = workers.iter().map(row).collect();
-    let columns: Vec<&str> = std::iter::once(heading).chain(names.iter().copied()).collect();
-    (!rows.is_empty()).then(|| table(&columns, &rows))
+    let rows: Vec<Vec<String>> = line.by_worker.iter().map(row).collect();
+    let labels: Vec<String> = shown().map(display_name).collect();
+    let columns: Vec<&str> = std::iter::once(heading).chain(labels.iter().map(String::as_str)).collect();
+    (!rows.is_empty()).then(|| with_omitted(table(&columns, &rows), names.len(), SITE_COLUMNS))
 }
 
 fn class_rows(worker: &str, scores: &WorkerScores, names: &[String]) -> Vec<Vec<String>> {

@@ -40,7 +40,13 @@ fn is_number(cell: &str) -> bool {
 
 /// Formats the best round and its metric value.
 pub fn best(round: u64, metric: &str, value: f64) -> String {
-    let value = if metric == "accuracy" { percent(value) } else { format!("{value:.4}") };
+    let value = if metric == "accuracy" {
+        percent(value)
+    } else if (f64::MIN_POSITIVE..5e-5).contains(&value.abs()) {
+        format!("{value:.2e}")
+    } else {
+        format!("{value:.4}")
+    };
     format!("round {round}, {metric} {value}")
 }
 

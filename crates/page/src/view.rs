@@ -170,6 +170,15 @@ impl RunView {
         self.totals = history.totals();
         self.last = history.last().cloned();
         self.evaluation = history.evaluation();
+        let latest = self.points.iter_mut().rfind(|point| !point.eval_metrics.is_empty());
+        if let Some((point, record)) = latest.zip(history.last_scored()) {
+            point.eval_metrics.extend(record.eval_metrics.clone());
+        }
+    }
+
+    /// Returns the metric that selects the best round.
+    pub(crate) fn best_metric(&self) -> Option<&str> {
+        self.summary.best.as_ref().map(|best| best.metric.as_str())
     }
 }
 

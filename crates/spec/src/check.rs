@@ -99,6 +99,7 @@ impl RunSpec {
         self.name.parse::<RunId>().map_err(|error| SpecError::new("name", error.to_string()))?;
         require(self.name.len() <= 48, "name", || "expected at most 48 characters".into())?;
         crate::person_bound::check(self)?;
+        crate::private_evaluation::check(self)?;
         if let Some(settings) = &self.analysis {
             analysis::check(self, settings)?;
             worker_selection::check(self)?;
@@ -163,7 +164,7 @@ impl RunSpec {
     /// # Errors
     /// Names what the algorithm needs inside the loop, and lists the algorithms that work with any loop.
     pub fn check_custom_loop(&self) -> Result<(), SpecError> {
-        external::check_custom_loop(self)
+        external::check_custom_loop(self, false)
     }
 
     /// Returns the gossip configuration of a decentralised run, or the error in its run file.

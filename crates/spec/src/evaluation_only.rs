@@ -24,13 +24,10 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     require(!matches!(spec.model, ModelSpec::Flat { .. }), KEY, || {
         "a `flat` model has no loss and no accuracy; choose another model".into()
     })?;
-    for (key, is_set) in [("privacy", spec.privacy.is_some()), ("secure", spec.secure.is_some())] {
-        require(!is_set, key, || {
-            "this section protects only updates, and an evaluation-only run sends each worker's scores unprotected; \
-             remove the section, or let each site run `starling evaluate`"
-                .into()
-        })?;
-    }
+    require(spec.privacy.is_none(), "privacy", || {
+        "noised evaluation takes a share of a training run's budget, and this run trains nothing; use [secure] instead, or \
+         let each site run `starling evaluate`".into()
+    })?;
     let training_keys = [
         ("algorithm", !spec.algorithm.is_default()),
         ("personal", spec.personal.is_some()),
@@ -43,6 +40,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
         ("cohort.fraction", cohort.fraction.is_some()),
         ("cohort.size", cohort.size.is_some()),
         ("evaluation.best", evaluation.best.is_some()),
+        ("secure.bits", spec.secure.is_some_and(|secure| secure.bits != 64)),
     ];
     let unused: Vec<&str> = training_keys.iter().filter(|(_, is_set)| *is_set).map(|(key, _)| *key).collect();
     require(unused.is_empty(), KEY, || {
@@ -72,7 +70,7 @@ mod tests {
             (RUN.replace("federated=true", ""), "set `federated = true`"),
             (RUN.replace("kind='linear'", "kind='flat',parameters=3"), "`flat`"),
             (format!("{RUN}every=0"), "disables evaluation"),
-            (format!("{RUN}[secure]"), "protects only updates"),
+            (format!("{RUN}[secure]\nbits=32"), "remove `secure.bits`"),
             (
                 format!("{RUN}[algorithm]\nkind='ditto'\n[cohort]\nsize=2"),
                 "remove `algorithm`, `cohort.size`",

@@ -46,6 +46,9 @@ pub struct ExternalModel {
 }
 
 impl ExternalModel {
+    /// The capability of a custom training loop that applies FedProx's proximal term and SCAFFOLD's correction.
+    pub const CORRECTED_FIT: &str = "corrected_fit";
+
     /// Returns the seed that a model's process gets for a run's seed. It is below 2^52, so that every language reads
     /// it exactly.
     pub fn seed(run_seed: u64) -> u64 {
@@ -85,9 +88,6 @@ pub(super) fn check(spec: &RunSpec, model: &ExternalModel) -> Result<(), SpecErr
     }
     require(!spec.data.augment, "data.augment", || {
         "a custom model's dataset does its own augmentation; leave the key out".into()
-    })?;
-    require(!spec.evaluation.details, "evaluation.details", || {
-        "a custom model defines its own metrics; leave the key out".into()
     })
 }
 
@@ -119,11 +119,12 @@ pub(super) fn check_abilities(spec: &RunSpec, can: &[String]) -> Result<(), Spec
     require(answers("fit"), "model.name", || {
         "the workers' model of this name can be evaluated, but not trained".into()
     })?;
-    check_custom_loop(spec)
+    check_custom_loop(spec, answers(ExternalModel::CORRECTED_FIT))
 }
 
-/// Checks that workers with a custom training loop can take part in the run.
-pub(super) fn check_custom_loop(spec: &RunSpec) -> Result<(), SpecError> {
+/// Checks that workers with a custom training loop can take part in the run. `can_correct` is whether the loop has
+/// the capability [`ExternalModel::CORRECTED_FIT`].
+pub(super) fn check_custom_loop(spec: &RunSpec, can_correct: bool) -> Result<(), SpecError> {
     require(spec.local.optimizer.is_plain(), "local.optimizer", || {
         "a custom training loop uses its own optimizer; leave the key out".into()
     })?;
@@ -135,23 +136,24 @@ pub(super) fn check_custom_loop(spec: &RunSpec) -> Result<(), SpecError> {
         })?;
     }
     if spec.mode == RunMode::Decentralised {
-        return peer_algorithm::check_custom_loop(spec);
+        return peer_algorithm::check_custom_loop(spec, can_correct);
     }
     let algorithm = spec.algorithm.make()?;
     // Inspect the formulas of a custom algorithm, because its correction may be zero at the probed values.
     let corrects = spec.algorithm.program().is_some_and(|program| program.corrects_steps());
-    let reason = local_step_requirement(algorithm.as_ref()).or(corrects.then_some(CORRECTS));
+    let reason = local_step_requirement(algorithm.as_ref(), can_correct).or(corrects.then_some(CORRECTS));
     let Some(reason) = reason else { return Ok(()) };
     let kind = &spec.algorithm.kind;
     let detail = format!(
         "`{kind}` {reason}, which a custom training loop does not support; use a model that provides \
-         gradients (`starling.torch.Torch`), or one of {CUSTOM_LOOP_ALGORITHMS}"
+         gradients (`starling.torch.Torch`), or one of {CUSTOM_LOOP_ALGORITHMS}; Lightning and Hugging Face \
+         trainers also support fedprox and scaffold"
     );
     Err(SpecError::new("algorithm.kind", detail))
 }
 
 /// Returns what the algorithm needs from local training beyond plain SGD, by probing its first two rounds.
-fn local_step_requirement(algorithm: &dyn Algorithm) -> Option<&'static str> {
+fn local_step_requirement(algorithm: &dyn Algorithm, can_correct: bool) -> Option<&'static str> {
     if algorithm.effort().is_some() {
         return Some("trains a second model for each worker");
     }
@@ -163,14 +165,14 @@ fn local_step_requirement(algorithm: &dyn Algorithm) -> Option<&'static str> {
     };
     let first = received(0.0);
     let second = received(1.0);
-    plan_requirement(&algorithm.plan(&first, &Vectors::new())).or_else(|| {
+    plan_requirement(&algorithm.plan(&first, &Vectors::new()), can_correct).or_else(|| {
         let run = LocalRun::new(Arc::clone(&first[MODEL]), vec![0.5], 1, 0.1);
         let state = algorithm.finish(run, &first, &Vectors::new()).next;
-        plan_requirement(&algorithm.plan(&second, &state))
+        plan_requirement(&algorithm.plan(&second, &state), can_correct)
     })
 }
 
-fn plan_requirement(plan: &LocalPlan) -> Option<&'static str> {
+fn plan_requirement(plan: &LocalPlan, can_correct: bool) -> Option<&'static str> {
     let LocalPlan { probe, update, offset: _, start_loss, frozen: _, grad_scale, shift, prox, adam_state } =
         plan;
     if adam_state.is_some() {
@@ -185,7 +187,13 @@ fn plan_requirement(plan: &LocalPlan) -> Option<&'static str> {
     if !matches!(update, LocalUpdateRule::Sgd) {
         return Some("has its own local update rule");
     }
-    (*grad_scale != 1.0 || shift.is_some() || *prox != 0.0).then_some(CORRECTS)
+    let is_supported = match (shift.is_some(), *prox != 0.0) {
+        (false, false) => true,
+        // This shift is a dual variable, which belongs in the gradient. A loop applies a shift to the weights.
+        (true, true) => false,
+        _ => can_correct,
+    };
+    (*grad_scale != 1.0 || !is_supported).then_some(CORRECTS)
 }
 
 #[cfg(test)]
@@ -217,6 +225,13 @@ mod tests {
         let scaffold = "[algorithm]\nkind='scaffold'\n";
         can(scaffold, &["evaluate", "gradient"]).unwrap();
         can("", &["fit"]).unwrap();
+        for (kind, is_supported) in
+            [("scaffold", true), ("fedprox", true), ("feddyn", false), ("fedcm", false)]
+        {
+            let outcome =
+                can(&format!("[algorithm]\nkind='{kind}'\n"), &["fit", ExternalModel::CORRECTED_FIT]);
+            assert_eq!(outcome.is_ok(), is_supported, "{kind}");
+        }
         assert!(can(scaffold, &["fit"]).unwrap_err().contains("corrects each local step"));
         assert!(can("", &["evaluate"]).unwrap_err().contains("not trained"));
         let private = "[local]\nsteps=2\n[privacy]\nunit='record'\nadjacency='zero_out'\nmechanism='dp_sgd'\n\

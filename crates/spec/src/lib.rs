@@ -51,6 +51,7 @@ mod prediction_target;
 pub mod pretrained;
 mod printable;
 mod private;
+pub mod private_evaluation;
 mod private_peers;
 pub mod schema;
 pub mod secure;
@@ -387,16 +388,18 @@ pub struct EvaluationSpec {
     pub every: u64,
     /// Evaluates on the coordinator's held-out set, if it has one for this dataset. Default: `true`.
     pub central: bool,
-    /// Evaluates on the workers' held-out sets. Default: `false`.
+    /// Evaluates on the workers' held-out sets. Their sums are masked under `[secure]`, and noised under `dp_sgd`.
+    /// Default: `false`.
     pub federated: bool,
     /// Evaluates the model given by `run submit --from` or `--weights`, without training it. Requires `federated`
     /// and `rounds = 1`. Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schemars(!skip_serializing_if)]
     pub only: bool,
-    /// Makes workers also report a confusion matrix and the sums needed for calibration error and ROC AUC.
-    /// This reveals to the coordinator how many held-out examples of each class a worker has, and roughly how
-    /// they score. Requires `federated`. Default: `false`.
+    /// Makes workers also report a confusion matrix and the sums needed for AUROC, average precision and calibration.
+    /// This reveals to the coordinator how many held-out examples of each class a worker has, and how
+    /// they score. A Python model reports them whenever it returns scores and targets.
+    /// Requires `federated`. Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schemars(!skip_serializing_if)]
     pub details: bool,

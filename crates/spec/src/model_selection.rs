@@ -5,7 +5,9 @@ use super::{
     EvaluationSpec, ModelSpec, RunSpec, SpecError, check::require, nearest,
     prediction_target::REGRESSION_METRICS,
 };
-use algorithms::evaluation::{ACCURACY, BestMetric, EarlyStopping, LOSS, TRAIN_LOSS, is_metric_name};
+use algorithms::evaluation::{
+    ACCURACY, BestMetric, EarlyStopping, LOSS, ScoreMetric, TRAIN_LOSS, is_metric_name,
+};
 use serde::{
     Deserialize, Deserializer,
     de::{Error, MapAccess, Visitor, value::MapAccessDeserializer},
@@ -81,7 +83,7 @@ pub(super) fn check_best(spec: &RunSpec) -> Result<(), SpecError> {
     check_measured(spec, metric)?;
     require(*every > 0, BEST, || "no round is evaluated; give `every` a value above 0".into())?;
     require(*central || *federated, BEST, || {
-        if spec.privacy.is_some() {
+        if spec.pipeline().noise().is_some_and(|noise| noise != crate::plan::Noise::Records) {
             format!(
                 "the privacy budget does not cover workers' evaluation metrics; measure `{metric}` on \
                  the coordinator's held-out set with `central = true`"
@@ -104,11 +106,22 @@ fn check_measured(spec: &RunSpec, metric: &str) -> Result<(), SpecError> {
             Err(SpecError::new(BEST, "a `flat` model has no loss and no accuracy; leave the key out"))
         }
         _ if may_be_number && REGRESSION_METRICS.contains(&metric) => Ok(()),
+        _ if ScoreMetric::standard().any(|(name, _)| name == metric) => {
+            require(spec.evaluation.details, BEST, || {
+                format!(
+                    "`{metric}` of a built-in model comes from the workers' score histograms; set `federated = true` and `details = true`"
+                )
+            })
+        }
         _ => require(known.contains(&metric), BEST, || {
-            let meant = nearest::nearest(metric, known)
-                .map_or_else(String::new, |near| format!("did you mean `{near}`? "));
+            let unprefixed = BestMetric { metric: metric.to_owned(), goal: None }
+                .find(|name| known.into_iter().find(|known| *known == name));
+            let meant = unprefixed
+                .or_else(|| nearest::nearest(metric, known))
+                .map_or_else(|| ". ".to_owned(), |near| format!("; did you mean `{near}`? "));
             format!(
-                "a built-in model does not measure `{metric}`; {meant}It measures `loss` and `accuracy`, and for regression `mae`, `rmse` and `r2`"
+                "a built-in model does not measure `{metric}`{meant}It measures `loss` and `accuracy`, and for regression `mae`, `rmse` and `r2`. \
+                 With `details = true` it also measures `auroc`, `average_precision`, `f1`, `calibration_error` and `brier`"
             )
         }),
     }
@@ -160,10 +173,10 @@ mod tests {
             (RUN, "best={metric='loss',goal='mni'}", "did you mean `min`"),
             (RUN, "best={metric=''}", "1 to 64 letters"),
             (RUN, "best={metric='acuracy'}", "did you mean `accuracy`"),
-            (RUN, "best={metric='f1'}", "a built-in model does not measure `f1`"),
+            (RUN, "best={metric='dice'}", "a built-in model does not measure `dice`"),
             (
                 RUN,
-                "best='f1'",
+                "best='dice'",
                 "It measures `loss` and `accuracy`, and for regression `mae`, `rmse` and `r2`",
             ),
             (RUN, "best=3", "expected the name of a metric, e.g. \"loss\""),

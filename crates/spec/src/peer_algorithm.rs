@@ -110,7 +110,7 @@ pub(super) fn check_custom_algorithm(spec: &RunSpec, program: &PeerProgram) -> R
 }
 
 /// Checks that the algorithm needs only the final weights of a local run, which is all that a custom loop provides.
-pub(super) fn check_custom_loop(spec: &RunSpec) -> Result<(), SpecError> {
+pub(super) fn check_custom_loop(spec: &RunSpec, can_correct: bool) -> Result<(), SpecError> {
     let MixingSpec { config, local, own, .. } = spec.mixing()?;
     let corrects = matches!(config.method, MixingMethod::Momentum { .. } | MixingMethod::Tracking);
     for (applies, key, reason) in [
@@ -123,7 +123,7 @@ pub(super) fn check_custom_loop(spec: &RunSpec) -> Result<(), SpecError> {
         (spec.peer_outer_optimizer().is_some(), "kind", "keeps the state of its own AdamW optimiser"),
         (local.rho != 0.0, "rho", "with `rho` above 0 takes two gradients in each step"),
         (local.momentum != 0.0, "momentum", "with `momentum` above 0 has its own local update rule"),
-        (local.prox != 0.0, "prox", "with `prox` above 0 corrects each local step"),
+        (local.prox != 0.0 && !can_correct, "prox", "with `prox` above 0 corrects each local step"),
     ] {
         require(!applies, &format!("algorithm.{key}"), || {
             format!(

@@ -129,7 +129,12 @@ mod tests {
             (STEPS, "data={name='d'}", "data={name='d',augment=true}", "data.augment"),
             (STEPS, "{kind='linear'}", "{kind='flat',parameters=3}", "model.kind"),
             (STEPS, "[algorithm]", "[cohort]\npopulation=9\n[algorithm]", "cohort.population"),
-            (STEPS, "[algorithm]", "[evaluation]\nfederated=true\n[algorithm]", "evaluation.federated"),
+            (
+                STEPS,
+                "[algorithm]",
+                "[evaluation]\nfederated=true\nbudget_share=1.0\n[algorithm]",
+                "evaluation.budget_share",
+            ),
             (STEPS, "kind='fedavg'", "kind='fedavg'\nweighting='examples'", "algorithm.weighting"),
             (STEPS, "kind='poisson',rate=0.1", "kind='fixed_size',population=9,sample=2", "privacy.sampling"),
             (&local, "'fedavg'", "'scaffold'", "algorithm.kind"),

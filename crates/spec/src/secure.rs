@@ -174,7 +174,6 @@ mod tests {
             ("[secure]\n[combiner]\nkind='median'", "combiner: "),
             ("[secure]\n[combiner]\nkind='norm-bounded'\nbound=1.0", "combiner: "),
             ("[secure]\n[async]\nkind='fedbuff'", "async: "),
-            ("[secure]\n[evaluation]\nfederated=true", "evaluation.federated: "),
             ("[secure]\n[compression]\nkind='f16'", "only `random-k`"),
             (
                 "[secure]\n[compression]\nkind='random-k'\nratio=0.1\n[personal]\ntensors=['*']",

@@ -10,7 +10,8 @@ use super::{
     update_warnings::BufferUpdate,
 };
 use algorithms::{
-    Algorithm, Vectors, compress::UploadCodec, model_buffers::BUFFERS, personal::PersonalLayers,
+    Algorithm, Vectors, compress::UploadCodec, custom::RoundContext, model_buffers::BUFFERS,
+    personal::PersonalLayers,
 };
 use privacy::{ClipNorm, sampler::ReleaseKey};
 use spec::RunSpec;
@@ -115,9 +116,12 @@ impl ClientRound<'_> {
         seen: &mut dyn FnMut(&[f32]),
     ) -> Result<ClientUpdate, TrainError> {
         let Self { spec, algorithm, own, privacy, .. } = *self;
+        let bound = algorithm.for_round(RoundContext::client(spec.seed, privacy.round, self.client));
+        let algorithm = bound.as_deref().unwrap_or(algorithm);
         let current = algorithm.overlaps().then(|| overlap::without_stale_start(state, privacy.round));
         let state = current.as_ref().unwrap_or(state);
-        let LocalRunResults { result, down, kept } = self.train(received, state, train);
+        let LocalRunResults { result, down, kept } =
+            ClientRound { algorithm, ..*self }.train(received, state, train);
         let reported = self.reported_metadata(result.as_ref().ok());
         let own_loss = result.as_ref().ok().map(|run| run.loss);
         let buffers = result.as_ref().ok().and_then(|trained| trained.run.carried.get(BUFFERS).cloned());

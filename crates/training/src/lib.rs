@@ -4,6 +4,7 @@
 //! with the real sessions, client state and transfers.
 
 mod black_box;
+mod bounded_evaluation;
 mod client_round;
 mod compat;
 mod dataset_cache;
@@ -29,11 +30,12 @@ mod upload_privacy;
 
 pub use crate::compat::in_root::*;
 pub use algorithms::compress::packing_seed;
+pub use bounded_evaluation::measure_bounded;
 pub use client_round::{ClientRound, ClientUpdate, ReportedMetadata, UploadPrivacy};
 pub use dataset_cache::{DataShard, TrainerResources};
 pub use dp_sgd::{ClippedGradients, EngineRecords, NoisySteps, RecordBound};
 pub use engine_trainer::{EngineTrainer, local_run, model_for, scores, steps_due};
-pub use evaluation_details::details;
+pub use evaluation_details::{DetailedResult, details, measure_in_detail};
 pub use evaluation_result::EvaluationResult;
 pub use integer_encoding::{RoundScale, answer_integers, integers};
 pub use local_runs::{LocalRunFn, buffers, personal_model, steps_of_round};
@@ -269,6 +271,10 @@ pub trait Train: Send {
         None
     }
 
+    /// Announces the round whose model the current job evaluates, so that a custom model can add that round's training
+    /// metrics.
+    fn set_evaluated_round(&mut self, _round: u64) {}
+
     /// Returns the columns or fields that the run reads from this worker's data, with the label last. Returns `None`
     /// if they are unknown, or if the data have no named columns or cannot be read.
     fn columns_used(&mut self, _spec: &RunSpec) -> Option<Vec<String>> {
@@ -319,6 +325,29 @@ pub trait Train: Send {
         report: ProgressCallback<'_>,
     ) -> Result<EvaluationResult, TrainError> {
         self.evaluate(job, report).map(EvaluationResult::from)
+    }
+
+    /// Evaluates each held-out record or person separately, and returns the sums of `layout` without noise.
+    ///
+    /// # Errors
+    /// Fails if the trainer cannot do that, has no held-out data, or `report` cancels.
+    fn measure_bounded(
+        &mut self,
+        _job: &EvaluateJob,
+        _layout: &algorithms::evaluation::BoundedLayout,
+        _report: ProgressCallback<'_>,
+    ) -> Result<Vec<i64>, TrainError> {
+        Err(TrainError::Model(
+            "this trainer cannot evaluate single records, which a private run needs".to_owned(),
+        ))
+    }
+
+    /// Combines [`Self::measure`] and [`Self::details`]. A classifier may add its scores to the metrics.
+    ///
+    /// # Errors
+    /// Same as [`Self::evaluate`].
+    fn measure_in_detail(&mut self, job: &EvaluateJob, report: ProgressCallback<'_>) -> DetailedResult {
+        Ok((self.measure(job, report)?, self.details(job, report)?))
     }
 
     /// Computes the confusion matrix and calibration on the held-out examples. The result is empty if they do

@@ -13,6 +13,7 @@ use crate::{
     evaluate, output,
     records::ReadMode,
 };
+use algorithms::evaluation::{MAIN_SCORES, ScoreCounts, assess_logits};
 use clipping::Clipping;
 use connection::{Connection, SharedVectors};
 use data::{DataSource, Split};
@@ -346,12 +347,17 @@ impl Session {
 
     fn evaluate(&self, split: Split, indices: Option<Vec<usize>>) -> Result<Value> {
         let indices = indices.unwrap_or_else(|| (0..self.items(split).len()).collect());
-        let totals = evaluate::totals(
-            &self.model,
-            &self.weights()?,
-            &self.checkpoint,
-            &self.select(split, &indices)?,
-        )?;
+        let (weights, items) = (self.weights()?, self.select(split, &indices)?);
+        let classes = self.checkpoint.settings.classes.len();
+        if let Some(mut counts) = ScoreCounts::for_classes(classes).filter(|_| !items.is_empty()) {
+            let (logits, labels) = evaluate::classify(&self.model, &weights, &self.checkpoint, &items)?;
+            let logits = logits.concat();
+            counts.push_logits(&logits, &labels);
+            let totals = assess_logits(&logits, &labels, classes, 1);
+            let metrics = json!({"loss": [totals.loss_sum, totals.predictions], "accuracy": [totals.correct, totals.predictions]});
+            return Ok(json!({"metrics": metrics, "extras": {"scores": {MAIN_SCORES: counts}}}));
+        }
+        let totals = evaluate::totals(&self.model, &weights, &self.checkpoint, &items)?;
         let mut metrics =
             json!({"loss": [totals.loss, totals.targets], "accuracy": [totals.correct, totals.targets]});
         if !self.checkpoint.settings.task.is_classification() {

@@ -37,6 +37,12 @@ const MAX_CACHED: usize = 4096;
 /// Shares by budget and schedule. Every round checks all schedules of its ledger, and each needs Fourier transforms.
 static SHARES: Mutex<BTreeMap<String, f64>> = Mutex::new(BTreeMap::new());
 
+/// Returns the μ of the Gaussian releases that fit an unused budget together with `schedule`.
+pub(crate) fn spare_mu(budget: PrivacyBudget, schedule: &PrivacyLedger) -> f64 {
+    let filter = GaussianFilter::new(budget);
+    filter.mu * (1.0 - MIN_SHARE - filter.share(schedule)).max(0.0).sqrt()
+}
+
 /// The filter of one budget.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct GaussianFilter {

@@ -13,6 +13,7 @@ mod gate_rule;
 mod gaussian_filter;
 
 pub use advice::round_up;
+pub(crate) use gaussian_filter::spare_mu;
 
 use crate::{
     LedgerError, Mechanism, PrivacyBudget, PrivacyEvent, PrivacyLedger, PrivacyUnit, accountants::gaussian,

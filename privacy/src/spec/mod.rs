@@ -3,11 +3,13 @@
 //!
 //! [`PrivacySpec::plan`] computes the noise, the grid and the ledger events for a specific run.
 
+mod evaluations;
 mod plan;
 
 #[allow(deprecated, reason = "programs that use it")]
 pub use crate::compat::Plan;
 pub use crate::compat::in_spec::*;
+pub use evaluations::EvaluationNoise;
 pub use plan::{NoisePlan, PlanError, RunDimensions};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

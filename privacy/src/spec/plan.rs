@@ -90,15 +90,29 @@ impl PrivacySpec {
     /// Fails if the combination of settings is unsupported, the modulus is too small, or no noise achieves
     /// the target ε.
     pub fn plan(&self, dimensions: RunDimensions) -> Result<NoisePlan, PlanError> {
+        self.plan_after(dimensions, None)
+    }
+
+    /// Computes the plan of a run whose guarantee also covers `evaluations`.
+    pub(super) fn plan_after(
+        &self,
+        dimensions: RunDimensions,
+        evaluations: Option<PrivacyEvent>,
+    ) -> Result<NoisePlan, PlanError> {
         let grid = QuantisationGrid::new(self.clip_norm, dimensions.parameters)?;
+        let whole_run = |z| {
+            let mut ledger = self.ledger(z, grid, dimensions)?;
+            evaluations.iter().try_for_each(|event| ledger.record(event.clone()))?;
+            Ok::<_, CalibrationError>(ledger)
+        };
         let noise_multiplier = match self.noise {
             NoiseLevel::Multiplier(multiplier) => multiplier,
             NoiseLevel::Epsilon(epsilon) => {
                 let budget = PrivacyBudget::new(epsilon, self.delta)?;
-                calibrate::noise(budget, self.calibration_accountant(), |z| self.ledger(z, grid, dimensions))?
+                calibrate::noise(budget, self.calibration_accountant(), whole_run)?
             }
         };
-        let ledger = self.ledger(noise_multiplier, grid, dimensions)?;
+        let ledger = whole_run(noise_multiplier)?;
         let whole = self.report(&ledger)?;
         let left =
             self.metrics.map_or(Ok(noise_multiplier), |metrics| metrics.update_noise(noise_multiplier))?;
@@ -120,7 +134,7 @@ impl PrivacySpec {
             noise_multiplier,
             update_noise,
             grid,
-            before,
+            before: before.or(evaluations),
             each_round,
             own,
             strategy,
@@ -136,7 +150,7 @@ impl PrivacySpec {
         if self.stop == StopRule::Filter { Some(crate::Accountant::Rdp) } else { self.accountant }
     }
 
-    fn report(&self, ledger: &PrivacyLedger) -> Result<EpsilonReport, PlanError> {
+    pub(super) fn report(&self, ledger: &PrivacyLedger) -> Result<EpsilonReport, PlanError> {
         let Some(accountant) = self.calibration_accountant() else {
             return Ok(report::epsilon(ledger, self.delta, 1));
         };
@@ -156,7 +170,7 @@ impl PrivacySpec {
         Ok(BudgetGate { budget, rule })
     }
 
-    fn ledger(
+    pub(super) fn ledger(
         &self,
         z: NoiseMultiplier,
         grid: QuantisationGrid,

@@ -28,19 +28,24 @@ impl RoundMetrics {
     /// the run uses it, and otherwise from the coordinator's evaluation. Returns `None` if the round was not
     /// evaluated or `best` is not set.
     pub fn selection_metric(&self, evaluation: &EvaluationSpec) -> Option<f64> {
-        match (evaluation.best.as_ref()?.metric.as_str(), evaluation.federated) {
+        evaluation.best.as_ref()?.find(|name| match (name, evaluation.federated) {
             (TRAIN_LOSS, _) => self.train_loss,
             (LOSS, true) => self.federated_loss,
             (LOSS, false) => self.eval_loss,
             (ACCURACY, true) => self.federated_accuracy,
             (ACCURACY, false) => self.eval_accuracy,
             (name, _) => self.eval_metrics.get(name).copied(),
-        }
+        })
     }
 
     /// Returns a warning event if this is the first evaluation and it lacks the metric named by `best`.
     /// Either the name is misspelt or the model does not report that metric.
     pub fn missing_metric_event(&self, evaluation: &EvaluationSpec) -> Option<RunEvent> {
+        self.missing_metric(evaluation).filter(|_| self.round < evaluation.every)
+    }
+
+    /// Returns a warning event if this round has metrics, but not the one named by `best`.
+    pub fn missing_metric(&self, evaluation: &EvaluationSpec) -> Option<RunEvent> {
         let metric = &evaluation.best.as_ref()?.metric;
         let usual = if evaluation.federated {
             [(LOSS, self.federated_loss), (ACCURACY, self.federated_accuracy)]
@@ -49,11 +54,8 @@ impl RoundMetrics {
         };
         let usual = usual.into_iter().filter_map(|(name, value)| value.map(|_| name.to_owned()));
         let measured: Vec<String> = usual.chain(self.eval_metrics.keys().cloned()).collect();
-        let is_missing = metric != TRAIN_LOSS && !measured.is_empty() && !measured.contains(metric);
-        (self.round < evaluation.every && is_missing).then(|| RunEvent::MetricMissing {
-            round: self.round,
-            metric: metric.clone(),
-            measured,
-        })
+        let is_missing =
+            metric != TRAIN_LOSS && !measured.is_empty() && self.selection_metric(evaluation).is_none();
+        is_missing.then(|| RunEvent::MetricMissing { round: self.round, metric: metric.clone(), measured })
     }
 }

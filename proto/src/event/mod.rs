@@ -1,9 +1,11 @@
 //! The event log of a run. It is the authoritative record that operators, tools and metrics all read.
 
 mod best;
+mod summary;
 
 pub use crate::compat::in_event::*;
 pub use best::BestRound;
+pub use summary::{SummarisedRecord, read_summary};
 
 use crate::{digest::Digest, v1::RunAlert};
 pub use algorithms::evaluation::ClientSpread;

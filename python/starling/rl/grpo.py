@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import copy
 import os
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from statistics import fmean
@@ -98,7 +97,6 @@ class GRPO(Adapter):
         self._states: dict[int | None, dict[str, Any]] = {}
         self._request: Mapping[str, Any] = {}
         self._lr_scale: float | None = None
-        self._warnings: set[str] = set()
         super().__init__(module, DataSets(train, test), LoaderSettings(list, {}), None, test_batch=1, device=device)
 
     @property
@@ -224,8 +222,3 @@ class GRPO(Adapter):
                 "all rewards within each group of a round were equal, so there was nothing to learn from; check the "
                 "reward function, `max_new_tokens` and the difficulty of the prompts"
             )
-
-    def _warn(self, text: str) -> None:
-        if text not in self._warnings:
-            self._warnings.add(text)
-            print(f"warning: {text}", file=sys.stderr)

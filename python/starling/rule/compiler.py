@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import difflib
 import hashlib
 import sys
 from collections.abc import Callable, Iterable, Mapping
@@ -11,7 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from starling.rule.formula import Formula, RuleError, Symbol
+from starling.rule.formula import ROUND_NUMBER, Formula, RuleError, Symbol
+from starling.rule.trace_checks import checked_trace
 
 # The name of the model among the server's vectors.
 MODEL = "w"
@@ -20,7 +20,14 @@ METHODS = ("plan", "step", "finish", "folds", "apply")
 # The attribute that `@live` sets on `apply`. It holds the names of the vectors returned in addition to the model.
 LIVE = "starling_live"
 # The scalar attributes of the `run` and `round` arguments.
-RUN, ROUND = ("steps", "lr"), ("share", "included", "population")
+RUN, ROUND = ("steps", "lr"), ("share", "included", "population", "number")
+
+
+class _Default(str):
+    """A default value that can be distinguished from the same text in an argument."""
+
+
+HERE: Any = _Default("here")
 
 
 @dataclass
@@ -35,9 +42,9 @@ class Plan:
         prox: The coefficient of the proximal term, as in FedProx.
         scale: A factor that is applied to the gradient before clipping.
         offset: A vector that is added to the received model before the first step.
-        probe: Where `g` is evaluated. `"here"` uses the current weights. `"ascent"` uses `w + rho * g / norm(g)`, as in
-            SAM. `"merged"` uses `(1 - merge) * g + merge * g2`, where `g2` is the gradient at `w + rho * g`, as in
-            FedSpeed.
+        probe: Where `g` is evaluated. The default, `"here"`, uses the current weights. `"ascent"` uses
+            `w + rho * g / norm(g)`, as in SAM. `"merged"` uses `(1 - merge) * g + merge * g2`, where `g2` is the
+            gradient at `w + rho * g`, as in FedSpeed.
         rho: The size of the ascent step for `"ascent"` and `"merged"`.
         merge: The weight of the second gradient for `"merged"`.
         show: Weight vectors, by name, that the loss of a custom model can use as reference models. See the `loss`
@@ -55,7 +62,7 @@ class Plan:
     prox: Any = 0.0
     scale: Any = 1.0
     offset: Any = None
-    probe: Literal["here", "ascent", "merged"] = "here"
+    probe: Literal["here", "ascent", "merged"] = HERE
     rho: Any = 0.0
     merge: Any = 1.0
     show: Mapping[str, Any] = field(default_factory=dict)
@@ -68,7 +75,7 @@ class Rule:
 
     State needs no declaration. The server stores the vectors that `apply` returns, and each client stores the second
     dictionary that `finish` returns. A server vector is sent to the clients if a method reads it as `got.NAME`. All
-    state starts at zero unless `begin` gives another value.
+    state starts at zero unless `begin` gives another value. `got.round` is the round number, from 0.
 
     To replace the local optimiser, define a method `step(self, at, g, run, got, own)` that returns the vectors after
     one local step, including the weights `w`. `at.w` holds the current weights. Any other `at.NAME` is zero in a
@@ -138,8 +145,8 @@ class Rule:
         Args:
             server: The server's vectors. `server.w` is the global model.
             mean: The mean over clients of each uploaded vector, and of each expression from `folds`.
-            round: The scalars `included` (the number of aggregated clients), `population` (the number of all clients)
-                and `share` (the fraction that was aggregated).
+            round: The scalars `included` (the number of aggregated clients), `population` (the number of all clients),
+                `share` (the fraction that was aggregated) and `number` (the round number, from 0).
 
         Returns:
             The server's new vectors by name, including the model `w`.
@@ -163,6 +170,8 @@ class SymbolNamespace:
             raise AttributeError(name)
         if self._of == "run" and name == "delta":
             return self.end - self.start
+        if name == "round" and name in self._numbers:
+            return self._formula.node(False, "number", ROUND_NUMBER)
         self._read.add(name)
         is_number = name in self._numbers
         return self._formula.node(not is_number, "number" if is_number else "vector", f"{self._of}.{name}")
@@ -176,19 +185,6 @@ def hyperparameters(rule: object) -> dict[str, float]:
     names = {name for base in type(rule).__mro__ for name in vars(base)} | set(vars(rule))
     values = {name: getattr(rule, name) for name in sorted(names) if not name.startswith("_")}
     return {name: float(value) for name, value in values.items() if type(value) in (int, float)}
-
-
-def reject_misspelt_methods(rule: object, root: type, methods: tuple[str, ...]) -> None:
-    """Rejects a method whose name is close to that of a method of `root` which the rule has not overridden."""
-    kind = type(rule)
-    free = [name for name in methods if getattr(kind, name) is getattr(root, name)]
-    own = {
-        name for base in kind.__mro__ if issubclass(base, root) for name, value in vars(base).items() if callable(value)
-    }
-    for name in sorted(name for name in own - set(methods) if not name.startswith("_")):
-        if near := difflib.get_close_matches(name, free, 1, 0.75):
-            text = f"no rule has a method `{name}`, did you mean `{near[0]}`? Names of helpers begin with `_`"
-            raise RuleError(text)
 
 
 def compile_rule(rule: Rule) -> dict[str, Any]:
@@ -212,20 +208,19 @@ def compile_rule(rule: Rule) -> dict[str, Any]:
         >>> compile_rule(Damped())["keys"]
         {'server_lr': 0.5}
     """
-    return _RuleCompiler(rule).compile()
+    return checked_trace(rule, Rule, METHODS, lambda: _RuleCompiler(rule).compile())
 
 
 def trace_method(rule: object, formula: Formula, method: str, *given: Any) -> Any:
     """Calls a method with symbolic hyperparameters, so that one compiled rule serves every trial of a sweep."""
+    if hasattr(getattr(rule, method), LIVE):
+        raise RuleError(f"`{method}` is always traced; `@live` is only for the `apply` method of a Rule")
     bound = copy.copy(rule)
     vars(bound).update({name: formula.node(False, "number", f"key.{name}") for name in hyperparameters(rule)})
     before = dict(vars(bound))
     try:
         made = getattr(bound, method)(*given)
     except TypeError as error:
-        if "ufunc" in str(error):
-            text = "NumPy's functions cannot act on symbolic vectors; use those of starling.rule, such as `sqrt`"
-            raise RuleError(text) from error
         if "Plan.__init__" in str(error):
             text = f"{str(error).partition('() ')[2]}; a Plan has {', '.join(vars(Plan()))}"
             raise RuleError(text) from error
@@ -256,19 +251,28 @@ class _RuleCompiler:
         self.got: set[str] = set()
         self.own: set[str] = set()
         self.carried: list[str] = []
+        self.got_numbers: tuple[str, ...] = ("round",)
 
     def compile(self) -> dict[str, Any]:
         rule = self.rule
-        reject_misspelt_methods(rule, Rule, METHODS)
+        if callable(rule.begin):
+            raise RuleError("`begin` is a method only in a PeerRule; expected initial values, such as {'v': 1e-6}")
         if rule.weighting not in ("examples", "uniform"):
             raise RuleError(f"`weighting` is {rule.weighting!r}, expected 'examples' or 'uniform'")
+        apply, read, vectors = self._apply()
+        if "round" in vectors:  # A server vector of that name takes precedence over the round number.
+            self.got_numbers = ()
         parts = self._plan()
         if rule.step is not None:
             parts["step"] = self._step()
         parts["finish"], up = self._finish()
         folds = self._folds(up)
-        parts["apply"], read, vectors = self._apply([fold["into"] for fold in folds])
-        folds = [fold for fold in folds if fold["into"] in read]
+        parts["apply"] = apply
+        if read is not None:
+            means = [fold["into"] for fold in folds]
+            check_names("mean", read, means)
+            self._reject_unused_folds(means[len(up) :], read)
+            folds = [fold for fold in folds if fold["into"] in read]
         if idle := sorted(set(up) - {fold["from"] for fold in folds}):
             raise RuleError(f"`finish` sends `{idle[0]}`, but `apply` does not read `mean.{idle[0]}`")
         check_names("got", self.got, [MODEL, *vectors])
@@ -284,11 +288,17 @@ class _RuleCompiler:
             **({} if (text := source_digest(rule)) is None else {"code": text}),
         }
 
+    def _reject_unused_folds(self, means: list[str], read: set[str]) -> None:
+        # A subclass that replaces `apply` need not read the means that it inherits.
+        latest = next(vars(base) for base in type(self.rule).__mro__ if vars(base).keys() & {"folds", "apply"})
+        if means and read.isdisjoint(means) and "folds" in latest:
+            raise RuleError(f"`folds` would have no effect, because `apply` does not read `mean.{means[0]}`")
+
     def _call(self, formula: Formula, method: str, *given: Any) -> Any:
         return trace_method(self.rule, formula, method, *given)
 
     def _client_arguments(self, formula: Formula) -> tuple[SymbolNamespace, SymbolNamespace]:
-        got, own = SymbolNamespace(formula, "got"), SymbolNamespace(formula, "own")
+        got, own = SymbolNamespace(formula, "got", self.got_numbers), SymbolNamespace(formula, "own")
         # All methods share these sets, so that they collect the reads of the whole rule.
         vars(got)["_read"], vars(own)["_read"] = self.got, self.own
         return got, own
@@ -308,9 +318,14 @@ class _RuleCompiler:
             out[name] = formula.to_symbol(value)
             if out[name].is_vector != (usual is None):
                 raise RuleError(f"`{name}` of the plan must be a {'vector' if usual is None else 'number'}")
+        if plan.probe is HERE and (unused := out.keys() & {"rho", "merge"}):
+            raise RuleError(
+                f'`{max(unused)}` of the plan has no effect without `probe`; add `probe="ascent"` for SAM, '
+                '`probe="merged"` for FedSpeed, or `probe="here"` for no ascent step'
+            )
         shown = returned_vectors(formula, "plan", plan.show)
         out |= {f"show.{name}": vector for name, vector in shown.items()}
-        return {"plan": formula.serialise(out=out), "probe": plan.probe}
+        return {"plan": formula.serialise(out=out), "probe": str(plan.probe)}
 
     def _step(self) -> dict[str, Any]:
         formula = Formula()
@@ -344,12 +359,13 @@ class _RuleCompiler:
         own = [{"into": name, "from": name, "over": "one"} for name in sorted(up)]
         return own + [_match_mean(formula, run, name, value, up) for name, value in means.items()]
 
-    def _apply(self, means: list[str]) -> tuple[dict[str, Any], set[str], list[str]]:
+    def _apply(self) -> tuple[dict[str, Any], set[str] | None, list[str]]:
+        """Returns the formulas, the means that they read (`None` for all), and the server's vectors."""
         formula = Formula()
         if (names := getattr(type(self.rule).apply, LIVE, None)) is not None:
             # A subprocess computes a `@live` step, so the formula only reads its results.
             after = {name: formula.node(True, "vector", f"next.{name}") for name in (MODEL, *names)}
-            return formula.serialise(out=after), set(means), sorted(names)
+            return formula.serialise(out=after), None, sorted(names)
         server, mean, facts = (
             SymbolNamespace(formula, "server"),
             SymbolNamespace(formula, "mean"),
@@ -357,7 +373,6 @@ class _RuleCompiler:
         )
         moved = returned_vectors(formula, "apply", self._call(formula, "apply", server, mean, facts), MODEL)
         check_names("round", facts._read, ROUND)
-        check_names("mean", mean._read, means)
         check_names("server", server._read, [MODEL, *moved])
         return formula.serialise(out=moved), mean._read, sorted(set(moved) - {MODEL})
 

@@ -5,12 +5,32 @@ Vectors are `f32` and scalars are `f64`. A scalar is rounded to `f32` when it is
 
 from __future__ import annotations
 
+import itertools
 import math
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NoReturn
 
 NOT_KNOWN_YET = "depends on a value that is known only when the rule runs; use where(condition, a, b)"
+# The name of the round number among a formula's inputs.
+ROUND_NUMBER = "round.number"
+FUNCTIONS = ("sqrt", "sign", "maximum", "minimum", "where", "dot", "norm", "normal_like", "uniform_like")
+_CLIP = "minimum(maximum(x, low), high)"
+_REPLACEMENTS = {"clip": _CLIP, "clamp": _CLIP, "square": "x**2", "zeros_like": "0 * x", "@": "dot(x, y)"}
+# NumPy calls these ufuncs for an operator that has one of its scalars on the left.
+_REFLECTED = {
+    "add": "__radd__",
+    "subtract": "__rsub__",
+    "multiply": "__rmul__",
+    "divide": "__rtruediv__",
+    "power": "__rpow__",
+    "less": "__gt__",
+    "less_equal": "__ge__",
+    "greater": "__lt__",
+    "greater_equal": "__le__",
+    "equal": "__eq__",
+    "not_equal": "__ne__",
+}
 
 
 class RuleError(Exception):
@@ -27,10 +47,33 @@ class RuleError(Exception):
     """
 
 
+class _UnsupportedAttributeError(RuleError, AttributeError):
+    """Also an `AttributeError`, so that `hasattr` works on a symbol."""
+
+
+def unsupported(name: str, kind: type[RuleError] = RuleError) -> RuleError:
+    """Returns the error for a function, attribute or operator that formulas do not have."""
+    replacement = _REPLACEMENTS.get(name.rpartition(".")[2])
+    advice = f"; write `{replacement}`" if replacement else ""
+    return kind(
+        f"`{name}` is not supported in a formula{advice}. Formulas have + - * /, comparisons, `abs` and powers of "
+        f"numbers. For functions, use those of starling.rule: {', '.join(FUNCTIONS)}"
+    )
+
+
+def _refuse(name: str) -> Callable[..., NoReturn]:
+    def method(*args: Any, **kwargs: Any) -> NoReturn:
+        raise unsupported(name)
+
+    return method
+
+
 class Formula:
     """The expression graph of one traced method. Identical operations share a node."""
 
-    def __init__(self) -> None:
+    def __init__(self, noise_streams: Iterator[int] | None = None) -> None:
+        # Numbers the noise vectors. Graphs that will be merged must share it.
+        self.noise_streams = noise_streams or itertools.count()
         self.nodes: list[list[Any]] = []
         self.are_vectors: list[bool] = []
         self._known: dict[tuple[str, ...], int] = {}
@@ -79,9 +122,6 @@ LEAVES = ("vector", "number", "constant")
 
 class Symbol:
     """A symbolic vector or scalar: a node of a `Formula`."""
-
-    __array_ufunc__ = None  # Makes NumPy defer to the operators of this class.
-    __hash__ = None  # type: ignore[assignment]
 
     def __init__(self, formula: Formula, at: int) -> None:
         self.formula, self.at = formula, at
@@ -165,6 +205,9 @@ class Symbol:
     def __bool__(self) -> NoReturn:
         raise RuleError(f"`if` {NOT_KNOWN_YET}")
 
+    def __hash__(self) -> NoReturn:
+        raise RuleError(f"a look-up in a set or a dictionary {NOT_KNOWN_YET}")
+
     def __index__(self) -> NoReturn:
         raise RuleError(f"`range` or an index {NOT_KNOWN_YET}")
 
@@ -174,14 +217,39 @@ class Symbol:
     def __iter__(self) -> NoReturn:
         raise RuleError("a symbolic vector cannot be iterated; use operations on the whole vector")
 
-    __getitem__ = __len__ = __array__ = None
+    def __getattr__(self, name: str) -> NoReturn:
+        raise unsupported(f"x.{name}", _UnsupportedAttributeError)
+
+    def __array_ufunc__(self, ufunc: Any, method: str, *inputs: Any, **kwargs: Any) -> Any:
+        name, left = ufunc.__name__, inputs[0]
+        if name not in _REFLECTED or method != "__call__" or kwargs or isinstance(left, Symbol):
+            raise unsupported(f"numpy.{name}")
+        return getattr(self, _REFLECTED[name])(left.item() if getattr(left, "ndim", None) == 0 else left)
+
+    def __array_function__(self, function: Any, *args: Any) -> NoReturn:
+        raise unsupported(f"{function.__module__}.{function.__name__}")
+
+    @classmethod
+    def __torch_function__(cls, function: Any, *args: Any, **kwargs: Any) -> NoReturn:
+        raise unsupported(f"torch.{function.__name__}")
+
+    __array__ = _refuse("numpy.asarray")
+    __getitem__ = __setitem__ = _refuse("x[index]")
+    __len__ = _refuse("len")
+    __round__ = _refuse("round")
+    __mod__ = __rmod__ = _refuse("%")
+    __floordiv__ = __rfloordiv__ = _refuse("//")
+    __matmul__ = __rmatmul__ = _refuse("@")
+    __and__ = __rand__ = _refuse("&")
+    __or__ = __ror__ = _refuse("|")
+    __invert__ = _refuse("~")
 
 
 def _symbol(values: Iterable[Any]) -> Symbol | None:
     return next((value for value in values if isinstance(value, Symbol)), None)
 
 
-def _array_library(*values: Any) -> Any:
+def array_library(*values: Any) -> Any:
     """Returns the `torch` or `numpy` module if one of the values belongs to it, or else `None`."""
     roots = {type(value).__module__.partition(".")[0] for value in values}
     return next((sys.modules[root] for root in ("torch", "numpy") if root in roots), None)
@@ -207,7 +275,7 @@ def where(condition: Any, x: Any, y: Any) -> Any:
     """
     if (symbol := _symbol((condition, x, y))) is not None:
         return symbol.formula.to_symbol(condition)._operation("where", x, y)
-    library = _array_library(condition, x, y)
+    library = array_library(condition, x, y)
     if library is None:
         return x if condition else y
     return library.where(condition != 0, x, y)
@@ -267,7 +335,7 @@ def sqrt(x: Any) -> Any:
     """
     if isinstance(x, Symbol):
         return x._operation("sqrt")
-    return (_array_library(x) or math).sqrt(x)
+    return (array_library(x) or math).sqrt(x)
 
 
 def sign(x: Any) -> Any:

@@ -6,6 +6,7 @@ produces the computation that a peer performs between two exchanges.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -14,11 +15,11 @@ from starling.rule.compiler import (
     SymbolNamespace,
     check_names,
     hyperparameters,
-    reject_misspelt_methods,
     returned_vectors,
     trace_method,
 )
-from starling.rule.formula import LEAVES, Formula, RuleError, Symbol
+from starling.rule.formula import LEAVES, ROUND_NUMBER, Formula, RuleError, Symbol
+from starling.rule.trace_checks import checked_trace
 
 # The name of the model among a peer's vectors.
 MODEL = "x"
@@ -35,6 +36,11 @@ class PeerOperations:
     def lr(self) -> Any:
         """The learning rate."""
         return self._formula.node(False, "number", "do.lr")
+
+    @property
+    def round(self) -> Any:
+        """The round number, from 0."""
+        return self._formula.node(False, "number", ROUND_NUMBER)
 
     def mix(self, x: Any) -> Any:
         """Returns the average of `x` over this peer and its neighbours, using the topology's mixing weights."""
@@ -70,6 +76,7 @@ class PeerRule:
     * `do.train(v)` is the result of the local steps that start at `v`.
     * `do.gradient(v)` is the mean gradient of those steps. With `local.steps = 1`, it is the gradient at `v`.
     * `do.lr` is the learning rate.
+    * `do.round` is the round number, from 0.
 
     Example:
         >>> from starling.rule import PeerRule
@@ -141,8 +148,7 @@ def compile_peer_rule(rule: PeerRule) -> dict[str, Any]:
         >>> sorted(compile_peer_rule(PeerRule()))
         ['first', 'keys', 'name', 'next']
     """
-    reject_misspelt_methods(rule, PeerRule, ("begin", "round"))
-    return _PeerCompiler(rule).compile()
+    return checked_trace(rule, PeerRule, ("begin", "round"), lambda: _PeerCompiler(rule).compile())
 
 
 class _PeerCompiler:
@@ -150,6 +156,7 @@ class _PeerCompiler:
 
     def __init__(self, rule: PeerRule) -> None:
         self.rule = rule
+        self.noise_streams = itertools.count()
         self.round, self.begin = self._trace("round"), self._trace("begin")
         self._check()
         nodes = self.round.formula.nodes
@@ -176,7 +183,7 @@ class _PeerCompiler:
         self.kept = {at: f"k{number}" for number, at in enumerate(sorted(kept), 1)}
 
     def _trace(self, method: str) -> _TracedMethod:
-        formula = Formula()
+        formula = Formula(self.noise_streams)
         own = SymbolNamespace(formula, "own")
         outs = returned_vectors(formula, method, trace_method(self.rule, formula, method, own, PeerOperations(formula)))
         ends = {name: end.at for name, end in outs.items()}
@@ -227,6 +234,9 @@ class _PeerCompiler:
         formula, read = Formula(), self.round
         places = {at: formula.node(True, "vector", f"mixed.{name}") for at, name in self.names.items()}
         places |= {at: formula.node(True, "vector", f"kept.{name}") for at, name in self.kept.items()}
+        for at, node in enumerate(read.formula.nodes):
+            if node == ["number", ROUND_NUMBER]:  # The part after an exchange is computed in the next round.
+                places[at] = formula.node(False, "number", ROUND_NUMBER) - 1
         trained = None
         if self.trains_late:
             trained = self._train(formula, places)
@@ -261,7 +271,7 @@ class _PeerCompiler:
     ) -> None:
         """Substitutes the given vectors for the `own.NAME` inputs of a traced method."""
         for at, (op, *operands) in enumerate(read.formula.nodes):
-            if op == "vector":
+            if op == "vector" and operands[0].startswith("own."):
                 name = operands[0].removeprefix("own.")
                 places[at] = own[name] if name in own else formula.node(True, "vector", "zeros")
 

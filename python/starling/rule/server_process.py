@@ -12,10 +12,11 @@ import sys
 import traceback
 from collections.abc import Callable, Mapping
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from starling.rule.compiler import LIVE, Rule, source_digest
 from starling.rule.formula import RuleError
+from starling.rule.noise import IN_LIVE_STEP
 from starling.wire import Connection, Json
 
 Method = TypeVar("Method", bound=Callable[..., Mapping[str, Any]])
@@ -85,6 +86,7 @@ def _map_vectors(request: Json, connection: Connection) -> dict[str, Any]:
 
 
 def _handle(rule: Rule, request: Json, parts: Mapping[str, Any]) -> Json:
+    token = IN_LIVE_STEP.set(True)
     try:
         _apply(rule, request, parts)
     except RuleError as error:
@@ -92,7 +94,17 @@ def _handle(rule: Rule, request: Json, parts: Mapping[str, Any]) -> Json:
     except Exception as error:
         traceback.print_exc()
         return {"error": {"kind": "rule", "text": f"`apply` failed: {type(error).__name__}: {error}"}}
+    finally:
+        IN_LIVE_STEP.reset(token)
     return {}
+
+
+class _LiveRound(SimpleNamespace):
+    """The `round` argument of a `@live` step."""
+
+    @property
+    def number(self) -> NoReturn:
+        raise RuleError("`round.number` is only for formulas; a `@live` step can count its calls in a server vector")
 
 
 def _apply(rule: Rule, request: Json, parts: Mapping[str, Any]) -> None:
@@ -105,7 +117,7 @@ def _apply(rule: Rule, request: Json, parts: Mapping[str, Any]) -> None:
         of, name = part.split(".", 1)
         groups[of][name] = vector
     server, mean = (SimpleNamespace(**group) for group in groups.values())
-    moved = rule.apply(server, mean, SimpleNamespace(**request["round"]))
+    moved = rule.apply(server, mean, _LiveRound(**request["round"]))
     now = vars(rule)
     if now.keys() != before.keys() or any(now[name] is not before[name] for name in now):
         raise RuleError("`apply` changed `self`, which would be lost in a restart; return the state as a vector")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -9,8 +10,11 @@ from torch import nn
 
 from starling.model import Metric, Model, Options, Tensor, Unsupported
 from starling.threads import TorchThreads
+from starling.torch.architecture import architecture_fingerprint
 from starling.torch.data import Batches, BatchReader, DataSets, LoaderSettings, seed_generators
+from starling.torch.local_copies import LocalCopies
 from starling.torch.metrics import evaluate_batches
+from starling.torch.scored_weights import ScoredWeights
 from starling.torch.weights import Weights
 
 MakeModule = Callable[[Options], nn.Module]
@@ -41,6 +45,8 @@ class Adapter(Model):
         test_batch: int,
         device: str | None = None,
     ) -> None:
+        self._local_copies = LocalCopies()
+        self._warnings: set[str] = set()
         self._data, self._loading, self._measure = data, loading, measure
         self._test_reader = BatchReader(loading)
         self._test_batch, self._device = test_batch, device
@@ -69,6 +75,9 @@ class Adapter(Model):
             self.weights.watch_fixed_state()
         self._is_serving = True
         return self.weights.tensors()
+
+    def _architecture(self) -> str:
+        return architecture_fingerprint(self.module)
 
     def frozen(self) -> Sequence[tuple[str, str]]:
         return self.weights.fingerprints()
@@ -124,12 +133,31 @@ class Adapter(Model):
 
     def evaluate(self, client: int | None, split: str, examples: Sequence[int] | None = None) -> Mapping[str, Metric]:
         self.weights.load()
-        return self._evaluate_module(client, split, examples)
+        return self._evaluate_verified(client, split, examples)
 
     def close(self) -> None:
         self._test_reader.close()
         self._is_serving = False
         self._threads.restore()
+        self._warnings = set()
+
+    def _warn(self, text: str) -> None:
+        """Prints a warning once. It stays at the site."""
+        if text not in self._warnings:
+            self._warnings.add(text)
+            print(f"warning: {text}", file=sys.stderr)
+
+    def _evaluate_verified(
+        self, client: int | None, split: str, examples: Sequence[int] | None
+    ) -> Mapping[str, Metric]:
+        """Evaluates the module, and raises `Failure` unless the metrics describe its current weights."""
+        names = [*self.weights.names, *self.weights.buffer_names]
+        self._scored = ScoredWeights(self.module, names, self._local_copies, self._warn)
+        try:
+            with self._scored.verified():
+                return self._evaluate_module(client, split, examples)
+        finally:
+            del self._scored  # Frees a copy of the weights.
 
     def _evaluate_module(
         self, client: int | None, split: str, examples: Sequence[int] | None = None

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sized
 from typing import Any
 
 from starling.torch.data import preserve_generators, seed_generators
+from starling.torch.monai_seeds import MonaiGenerators
 from starling.torch.record_counting import BatchRecords, start_epoch
 
 
@@ -65,6 +66,7 @@ class BatchStream:
                 set_epoch(epoch)
         with preserve_generators():
             seed_generators(self._seed + epoch)
+            MonaiGenerators(getattr(self.loader, "dataset", self.loader)).seed(self._seed + epoch)
             return start_epoch(self.loader)
 
 

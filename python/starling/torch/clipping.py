@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from starling.model import Unsupported
 from starling.torch.data import map_leaves, seed_generators
+from starling.torch.ghost_clipping import NotFactorable, OuterProducts, candidate_weights
 from starling.torch.reachable import Reachable, generator_state, reseed
 from starling.torch.records import Record, clone_batch, signature
 from starling.torch.state import Backup, Snapshot
@@ -59,7 +60,7 @@ class Clipper:
             total.zero_()
         self.added = 0
 
-    def add(self, gradients: list[Tensor], losses: Tensor) -> list[bool]:
+    def add(self, gradients: Sequence[Tensor | OuterProducts], losses: Tensor) -> list[bool]:
         """Adds the records whose loss and gradient are finite, and returns which ones they are."""
         flattened = [_flatten(gradient, total) for gradient, total in zip(gradients, self._sums, strict=True)]
         squares = torch.stack([_squared_norms(rows) for rows, _ in flattened])
@@ -70,7 +71,9 @@ class Clipper:
             flattened, squares = [(rows[is_finite], total) for rows, total in flattened], squares[:, is_finite]
         factors = (self._norm / (squares.sqrt() + 1e-12)).clamp(max=1).float().unbind()
         for (rows, total), layer in zip(flattened, self._layer_of, strict=True):
-            if len(rows) == 1:
+            if isinstance(rows, OuterProducts):
+                rows.add_to(total, factors[layer])
+            elif len(rows) == 1:
                 total.addcmul_(rows.view(total.shape), factors[layer][0])
             elif rows.device.type == "cpu":
                 total.add_((factors[layer] @ rows).view(total.shape))
@@ -90,6 +93,8 @@ class RecordGradients:
         self._module: nn.Module = getattr(module, "_orig_mod", module)
         self._loss, self._user_loss = loss, user_loss
         self._backup: Backup | None = None
+        # Indices of the parameters that use ghost clipping, or `None` until the model has been probed.
+        self._factored: frozenset[int] | None = None
         # Signatures and branches on which `vmap` has reproduced a backward pass, and signatures on which it has failed.
         self._verified: set[tuple[str, tuple[bool, ...]]] = set()
         self._sequential: set[str] = set()
@@ -109,8 +114,6 @@ class RecordGradients:
         """
         self._parameters = [p for p in self._module.parameters() if p.requires_grad]
         self._device = self._parameters[0].device
-        scalars = min(AT_ONCE_MAX, CPU_AT_ONCE_MAX) if self._device.type == "cpu" else AT_ONCE_MAX
-        self._group_max = max(1, scalars // sum(p.numel() for p in self._parameters))
         found, weights = Reachable([self._module, self._user_loss]), [*self._parameters, *buffers]
         self._generators = found.generators
         backup = self._backup = self._backup or Backup(found, exclude=weights)
@@ -142,16 +145,38 @@ class RecordGradients:
             else:
                 groups.setdefault(signature(record.batch), []).append(record)
         for shapes, group in groups.items():
-            parts = -(-len(group) // self._group_max)
-            for part in range(parts):
-                self._add_group(shapes, group[part::parts], clipper)
+            if shapes is not None and len(group) >= GROUP_MIN:
+                self._probe_factors(group[0])
+            self._add_in_parts(shapes, group, clipper)
+
+    @property
+    def _group_max(self) -> int:
+        scalars = min(AT_ONCE_MAX, CPU_AT_ONCE_MAX) if self._device.type == "cpu" else AT_ONCE_MAX
+        factored = self._factored or ()
+        return max(
+            1, scalars // sum(sum(p.shape) if i in factored else p.numel() for i, p in enumerate(self._parameters))
+        )
+
+    def _probe_factors(self, record: Record) -> None:
+        """Chooses the weights for ghost clipping on one record, because a whole group may not fit in memory."""
+        if self._factored is None:
+            self._factored = candidate_weights(self._module)
+            if self._factored and (self._group_max < GROUP_MIN or isinstance(self._try_vmap([record]), str)):
+                self._factored = frozenset()
+
+    def _add_in_parts(self, shapes: str | None, records: list[Record], clipper: Clipper) -> None:
+        parts = -(-len(records) // self._group_max)
+        for part in range(parts):
+            self._add_group(shapes, records[part::parts], clipper)
 
     def _add_group(self, shapes: str | None, records: list[Record], clipper: Clipper) -> None:
         if shapes is None or shapes in self._sequential or len(records) < GROUP_MIN:
             self._add_sequentially(records, clipper)
             return
-        found = self._try_vmap(records)
-        if isinstance(found, list):
+        found = self._try_vmap(records) if len(records) <= self._group_max else None
+        if found is None:  # Fewer weights use ghost clipping now, so groups may have to be smaller.
+            self._add_in_parts(shapes, records, clipper)
+        elif isinstance(found, list):
             for outcome in (False, True):
                 self._add_group(shapes, [r for r, o in zip(records, found, strict=True) if o == outcome], clipper)
         elif isinstance(found, str):
@@ -164,14 +189,22 @@ class RecordGradients:
         else:
             self._add_sequentially(records, clipper)
 
-    def _try_vmap(self, records: list[Record]) -> GroupGradients | list[bool] | str:
-        """Returns the gradients, or the branch of each record if they diverge, or the text of an error."""
+    def _try_vmap(self, records: list[Record]) -> GroupGradients | list[bool] | str | None:
+        """Returns the gradients, or the branch of each record if they diverge, or the text of an error.
+
+        Returns `None` after excluding weights from ghost clipping.
+        """
+        factored = self._factored or frozenset()
         states = [generator_state(generator) for generator in self._generators]
         try:
-            found = group_gradients(self._module, self._loss, records)
+            found = group_gradients(self._module, self._loss, records, factored)
             if states != [generator_state(generator) for generator in self._generators]:
                 return "the model uses its own random generator, which would give all records the same numbers"
             return found
+        except NotFactorable as excluded:
+            self._factored = factored - excluded.indices
+            self._verified.clear()
+            return None
         except Divergence as divergence:
             return divergence.outcomes
         except Exception as error:
@@ -185,9 +218,9 @@ class RecordGradients:
             return True
         for position, record in enumerate(records):
             alone = self._backward(record._replace(batch=clone_batch(record.batch)))
-            if alone is None or not 0 < _norm(alone.gradients) < torch.inf:
+            if alone is None or not 0 < _norm(alone.record(0)) < torch.inf:
                 continue
-            if self._agree(alone.gradients, [gradient[position] for gradient in found.gradients]):
+            if self._agree(alone.record(0), found.record(position)):
                 self._verified.add((shapes, found.branches))
                 return True
             self._disable_vmap(shapes, "`vmap` and a plain backward pass give different gradients")
@@ -215,11 +248,11 @@ class RecordGradients:
         if self.passed_trial:
             return self._backward_once(record)
         first = self._backward_once(record, keep_batch=True)
-        if first is None or not 0 < _norm(first.gradients) < torch.inf:
+        if first is None or not 0 < _norm(first.record(0)) < torch.inf:
             return first
         self._provoke_leaks(record)
         second = self._backward_once(record)
-        if second is None or not self._agree(first.gradients, second.gradients):
+        if second is None or not self._agree(first.record(0), second.record(0)):
             raise Unsupported(
                 "the same record gives two different gradients, or fails when it is repeated, so `dp_sgd` cannot bound "
                 "a record's influence; keep the state of the model and the loss in attributes of the module, and draw "
@@ -237,8 +270,10 @@ class RecordGradients:
         if self._device.type == "cpu":  # On a GPU, a value out of range can disable the process.
             outlier = record._replace(batch=map_leaves(clone_batch(record.batch), enlarge))
             self._backward_once(outlier, quiet=True)
-        if self._group_max >= GROUP_MIN and signature(record.batch) is not None:
-            self._try_vmap([record] * GROUP_MIN)
+        if signature(record.batch) is not None:
+            self._probe_factors(record)
+            if self._group_max >= GROUP_MIN:
+                self._try_vmap([record] * GROUP_MIN)
 
     def _backward_once(self, record: Record, keep_batch: bool = False, quiet: bool = False) -> GroupGradients | None:
         reseed(self._generators, record.seed)
@@ -269,19 +304,24 @@ class RecordGradients:
             traceback.print_exception(error)
 
 
-def _flatten(gradients: Tensor, total: Tensor) -> tuple[Tensor, Tensor]:
+def _flatten(gradients: Tensor | OuterProducts, total: Tensor) -> tuple[Tensor | OuterProducts, Tensor]:
     """Returns the gradients as float32 rows, and `total` with its dimensions in the same order.
 
     Dimensions are ordered as in memory, because the gradient of a linear layer is transposed and a copy is slow.
     """
+    if isinstance(gradients, OuterProducts):
+        return gradients, total
     if not gradients.is_contiguous():
-        order = sorted(range(total.ndim), key=lambda dimension: -gradients.stride(dimension + 1))
+        strides = gradients.stride()
+        order = sorted(range(total.ndim), key=lambda dimension: -strides[dimension + 1])
         gradients, total = gradients.permute(0, *(dimension + 1 for dimension in order)), total.permute(order)
     return gradients.reshape(len(gradients), total.numel()).float(), total
 
 
-def _squared_norms(rows: Tensor) -> Tensor:
+def _squared_norms(rows: Tensor | OuterProducts) -> Tensor:
     """Squared norm of each row in float64, with an error that does not grow with the length of the rows."""
+    if isinstance(rows, OuterProducts):
+        return rows.squared_norms()
     length = rows.size(1)
     if rows.numel() > 16 * NORM_BLOCK and length > NORM_BLOCK:
         blocks = length // NORM_BLOCK

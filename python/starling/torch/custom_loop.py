@@ -87,10 +87,10 @@ class Own(Adapter):
         test_batch: int = 256,
         **loader: Any,
     ) -> None:
-        is_data = callable(examples) or hasattr(examples, "__len__")
-        self._count = None if is_data else cast(int, examples)
-        data = DataSets(cast(Data, examples) if is_data else (), test)
-        super().__init__(unwrap(module), data, LoaderSettings(collate_fn, loader), measure, test_batch=test_batch)
+        self._count, data = data_sets(examples, test)
+        self._full_copy: FullCopy | None = None
+        source = unwrap(module) if isinstance(module, nn.Module) else module  # `TrainerModel` may pass a factory.
+        super().__init__(source, data, LoaderSettings(collate_fn, loader), measure, test_batch=test_batch)
         self.steps: int | None = None
         self.loss: float | None = None
         self._state, self._train = LoopState(state), train
@@ -201,7 +201,7 @@ class Own(Adapter):
     def evaluate(self, client: int | None, split: str, examples: Sequence[int] | None = None) -> Mapping[str, Metric]:
         self._ranks.forward("evaluate", client, split, examples)
         self._load_global_weights()
-        return self._evaluate_module(client, split, examples)
+        return self._evaluate_verified(client, split, examples)
 
     @property
     def keeps_state(self) -> bool:
@@ -273,7 +273,7 @@ class Own(Adapter):
         """Prepares the module and the loop's state for a `fit` request, and yields the settings for the loop."""
         self._ranks.forward("fit", request)
         self._request, self._report = request, report if request.get("progress") else None
-        self._state.select(request.get("client"))
+        self._state.select(request.get("client"), request.get("round", 0))
         self.begin()
         steps = 0
 
@@ -283,7 +283,7 @@ class Own(Adapter):
             self._after_optimizer_step(optimizer, steps)
 
         try:
-            with register_optimizer_step_post_hook(after_step):
+            with register_optimizer_step_post_hook(after_step), self._local_copies.watching(self.module):
                 yield {key: value for key, value in request.items() if key not in INTERNAL_KEYS}
         finally:
             if self._request is request:  # A later loop may already use the model.
@@ -370,6 +370,13 @@ class Own(Adapter):
                     "layers inside the loop",
                     "model",
                 )
+
+
+def data_sets(examples: int | Data, test: Data | None) -> tuple[int | None, DataSets]:
+    """Returns the number of training examples if only that is known, and the data sets."""
+    if callable(examples) or hasattr(examples, "__len__"):
+        return None, DataSets(cast(Data, examples), test)
+    return cast(int, examples), DataSets((), test)
 
 
 def select(data: Any, indices: Sequence[int] | None) -> Any:

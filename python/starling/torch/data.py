@@ -28,6 +28,7 @@ from torch.utils.data import (
 )
 
 from starling.model import Failure, Unsupported
+from starling.torch.monai_seeds import MonaiGenerators
 from starling.torch.state import DataState
 
 # A data set, or a function from a simulated client's index to its data set. Any indexable object with a length works.
@@ -94,6 +95,9 @@ class IsolatedLoaderSettings(LoaderSettings):
 class BatchDataset(Dataset[Any]):
     """A data set whose items are whole batches, indexed by `BatchSpec`. Each loader process has a copy."""
 
+    # Found on first use, in the process that loads.
+    _monai: MonaiGenerators | None = None
+
     def __init__(self, data: Any, collate: Collate) -> None:
         self.data, self._collate = data, collate
         # Whether a batch can be gathered without creating a tensor for each example.
@@ -107,6 +111,8 @@ class BatchDataset(Dataset[Any]):
             return [tensor.index_select(0, numbers.to(tensor.device)) for tensor in self.data.tensors]
         with torch.random.fork_rng(devices=[]):
             seed_generators(seed)
+            self._monai = self._monai or MonaiGenerators(self.data, self._collate)
+            self._monai.seed(seed)
             try:
                 return self._batch(examples, seed)
             except Failure as failure:

@@ -18,7 +18,7 @@ class FinalModelFile:
     """The file for the final model, and the flags that make the binary write it.
 
     Attributes:
-        flags: The user's flags, with `final_model` added if the command accepts it.
+        flags: The user's flags, with one added that asks for the final model.
     """
 
     def __init__(self, command: Sequence[str], flags: Mapping[str, Any], temporary_folder: str) -> None:
@@ -29,19 +29,26 @@ class FinalModelFile:
             path = os.environ.get(FINAL_MODEL)
         elif is_simulation:
             path = Path(flags.get("out") or DEFAULT_OUT, "model.safetensors")
-        elif flags.get("final_model") or _accepts_flag(command):
-            path = self.flags["final_model"] = flags.get("final_model") or Path(temporary_folder, "final.safetensors")
+        elif flags.get("final_model"):
+            path = flags["final_model"]
+        elif flag := _supported_flag(command):
+            path = self.flags[flag] = Path(temporary_folder, "final.safetensors")
+        self._has_trained = False
         self._path = None if path is None else Path(path)
         # A finished simulation is not repeated, so its existing file is the result.
         self._outdated = None if is_simulation else self._version()
 
     def mark_outdated(self) -> None:
         """Notes that a round starts, so an existing file belongs to an earlier run."""
-        self._outdated = self._version()
+        self._outdated, self._has_trained = self._version(), True
 
     def current_path(self) -> Path | None:
         """Returns the file's path, if it was written after the last round started."""
-        return None if self._version() in (None, self._outdated) else self._path
+        if self._path is None or self._version() in (None, self._outdated):
+            return None
+        # The link may lead to a file that an earlier run left at the site's `final_model`.
+        is_unverified = "final_model_link" in self.flags and not self._has_trained
+        return None if is_unverified and self._path.stat().st_mtime_ns < self._path.lstat().st_mtime_ns else self._path
 
     def _version(self) -> tuple[int, int] | None:
         if self._path is None or not self._path.exists():
@@ -50,9 +57,12 @@ class FinalModelFile:
         return status.st_ino, status.st_mtime_ns
 
 
-def _accepts_flag(command: Sequence[str]) -> bool:
-    """Returns whether the command has `--final-model`, which older binaries reject."""
+def _supported_flag(command: Sequence[str]) -> str | None:
+    """Returns the flag that asks for the final model. Only the link leaves a configured `final_model` in effect."""
     if not {"worker", "peer"} & set(command[1:]):
-        return False
+        return None
     help_command = [find_binary(command[0]), *command[1:], "--help"]
-    return b"--final-model" in subprocess.run(help_command, stdin=subprocess.DEVNULL, capture_output=True).stdout
+    text = subprocess.run(help_command, stdin=subprocess.DEVNULL, capture_output=True).stdout
+    if b"--final-model-link" in text:
+        return "final_model_link"
+    return "final_model" if b"--final-model" in text else None

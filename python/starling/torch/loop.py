@@ -18,6 +18,7 @@ from starling.settings import RunSettings, run_file
 from starling.torch.custom_loop import Own
 from starling.torch.final_model import FinalModelFile
 from starling.torch.ranks import Ranks
+from starling.torch.scored_weights import WrongWeights
 from starling.wire import Json, Responder
 
 __all__ = ["Own", "rounds", "simulated_rounds"]
@@ -164,7 +165,7 @@ def _run_follower(own: Own) -> Generator[Json, None, Path | None]:
                     yield settings
                 own.finish()
             case "open" | "evaluate":
-                with suppress(Unsupported):  # Rank 0 reports it.
+                with suppress(Unsupported, WrongWeights):  # Rank 0 reports it.
                     getattr(own, request)(*arguments)
             case "save_state":
                 own.save_state(io.BytesIO())

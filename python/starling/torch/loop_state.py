@@ -44,10 +44,17 @@ class LoopState:
         else:
             self.restore(self._initial)
 
-    def select(self, client: int | None) -> None:
+    def select(self, client: int | None, round: int = 0) -> None:
         """Switches to the state of a simulated client."""
         if client is None or client == self._client:
             return
+        if self._client is None and round > 0 and self._objects:
+            print(
+                f"warning: the simulation continues at round {round} without the clients' local state, such as their "
+                "optimisers and positions in the data, so its results may differ from those of an uninterrupted one; "
+                "choose a new `out` to start again",
+                file=sys.stderr,
+            )
         if self._client is not None and self._initial is not None:
             self._others[self._client] = self.serialise()
             self.restore(self._others.pop(client, self._initial))

@@ -7,18 +7,23 @@ square error or a perplexity.
 
 from __future__ import annotations
 
+import json
 import math
+import subprocess
 from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
 import torch
 from torch import nn
 
+from starling.launcher import find_binary
+from starling.metric_encoding import encode_metrics
 from starling.model import Failure, Metric
+from starling.scores import Omitted, Scores, SiteMean
 from starling.torch.data import Batches, BatchReader, CollateFailure, preserve_generators, seed_generators
 from starling.torch.modes import preserve_modes
 
-# Takes a batch and its number of examples, and returns each metric by name as `(sum, count)`.
+# Takes a batch and its number of examples, and returns each metric by name as `(sum, count)` or `Scores`.
 MeasureBatch = Callable[[Any, int], Mapping[str, Any]]
 Transform = Literal["sqrt", "exp"]
 
@@ -29,12 +34,16 @@ class MetricSums:
     def __init__(self) -> None:
         self._sums: dict[str, tuple[float, float]] = {}
         self._transforms: dict[str, Transform] = {}
+        self._scores: dict[str, Scores] = {}
 
     def add(self, measured: Mapping[str, Any]) -> None:
         """Adds the result of `measure` for one batch."""
         for name, ratio in measured.items():
+            if isinstance(ratio, Scores):
+                self._scores[name] = self._scores[name] + ratio if name in self._scores else ratio
+                continue
             if not isinstance(ratio, tuple | list) or len(ratio) not in (2, 3):
-                raise Failure(f"`measure` did not return a pair for `{name}`; expected (sum, count)")
+                raise Failure(f"`measure` did not return a pair for `{name}`; expected (sum, count) or `Scores`")
             if len(ratio) == 3:
                 if ratio[2] not in ("sqrt", "exp"):
                     raise Failure(f"the third element of `{name}` is {ratio[2]!r}; expected 'sqrt' or 'exp'")
@@ -43,11 +52,12 @@ class MetricSums:
             self._sums[name] = (total + float(ratio[0]), weight + float(ratio[1]))
 
     def metrics(self) -> dict[str, Metric]:
-        """Returns the sum, the count and the optional transform of each metric."""
-        return {
+        """Returns the sum, the count and the optional transform of each metric, or its scores."""
+        sums: dict[str, Metric] = {
             name: (total, weight, self._transforms[name]) if name in self._transforms else (total, weight)
             for name, (total, weight) in self._sums.items()
         }
+        return {**sums, **self._scores}
 
 
 def evaluate_batches(
@@ -81,8 +91,20 @@ def evaluate_batches(
 
 
 def means(metrics: Mapping[str, Metric]) -> dict[str, float]:
-    """Returns the final value of each metric: the sum divided by the count, then transformed."""
-    return {name: _mean(*ratio) for name, ratio in metrics.items()}
+    """Returns the final value of each figure at this site."""
+    found: dict[str, float] = {}
+    scores: dict[str, Scores] = {}
+    for name, metric in metrics.items():
+        if isinstance(metric, Scores):
+            scores[name] = metric
+        elif isinstance(metric, SiteMean):
+            found[name] = float(metric.value)
+        elif not isinstance(metric, Omitted):
+            found[name] = _mean(*metric)
+    if scores:
+        command = [find_binary("starling"), "compute-metrics"]
+        found.update(json.loads(subprocess.check_output(command, input=json.dumps(encode_metrics(scores)), text=True)))
+    return found
 
 
 def format_metrics(found: Mapping[str, float]) -> str:

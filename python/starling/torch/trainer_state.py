@@ -20,20 +20,25 @@ class TrainerState:
 
     Attributes:
         position: The position in the `BatchStream`.
+        progress: The framework's counters and logs that cannot be derived from the round number.
+        highest_rates: The highest learning rate so far of each parameter group, counted across the optimisers.
     """
 
     def __init__(self) -> None:
         self.position = (0, 0)
+        self.progress: dict[str, Any] = {}
+        self.highest_rates: dict[int, float] = {}
         # The states of the optimisers, followed by those of the schedulers.
         self._saved: list[dict[str, Any]] = []
         # The objects of the last round with their first states, because a user may supply the same ones every time.
         self._objects: list[tuple[Any, dict[str, Any]]] = []
 
     def state_dict(self) -> dict[str, Any]:
-        return {"position": self.position, "saved": self._saved}
+        return {"position": self.position, "progress": self.progress, "saved": self._saved, "rates": self.highest_rates}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.position, self._saved = state["position"], state["saved"]
+        self.position, self.progress, self._saved = state["position"], state["progress"], state["saved"]
+        self.highest_rates = state.get("rates", {})
 
     def resume(self, optimizers: Sequence[Optimizer], schedulers: Sequence[tuple[Any, int | None]]) -> None:
         """Continues the previous round with these objects.
@@ -44,6 +49,7 @@ class TrainerState:
         objects = [*optimizers, *(scheduler for scheduler, _ in schedulers)]
         self._objects = [(part, self._rewind(part)) for part in objects]
         first_rates = [[copy.copy(group["lr"]) for group in optimizer.param_groups] for optimizer in optimizers]
+        self.relative_rates(optimizers)
         can_replay = bool(schedulers) and all(steps is not None for _, steps in schedulers)
         if self._saved:
             for part, state in zip(optimizers if can_replay else objects, self._saved, strict=not can_replay):
@@ -59,6 +65,16 @@ class TrainerState:
                 for scheduler, steps in schedulers:
                     if step < (steps or 0):
                         scheduler.step()
+                self.relative_rates(optimizers)
+
+    def relative_rates(self, optimizers: Sequence[Optimizer]) -> list[tuple[dict[str, Any], float]]:
+        """Updates `highest_rates`, and returns each parameter group with its rate as a fraction of the highest."""
+        fractions = []
+        for index, group in enumerate(group for optimizer in optimizers for group in optimizer.param_groups):
+            rate = float(group["lr"] or 0)
+            highest = self.highest_rates[index] = max(rate, self.highest_rates.get(index, 0.0))
+            fractions.append((group, rate / highest if highest else 0.0))
+        return fractions
 
     def suspend(self) -> None:
         """Saves the state of the objects that were passed to `resume`."""

@@ -18,6 +18,7 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
 from starling.torch.data import map_leaves
+from starling.torch.ghost_clipping import LinearFactors, OuterProducts
 from starling.torch.records import Record, tensors_of
 
 Loss = Callable[[Any, Any], Tensor]
@@ -29,9 +30,13 @@ _SIGNATURES = {f: inspect.signature(f) for f in (*_DROPOUTS, F.cross_entropy, F.
 class GroupGradients(NamedTuple):
     """Gradients and losses with one row per record, and the outcomes of the conditions that the model tested."""
 
-    gradients: list[Tensor]
+    gradients: list[Tensor | OuterProducts]
     losses: Tensor
     branches: tuple[bool, ...]
+
+    def record(self, position: int) -> list[Tensor]:
+        """Returns the gradient of one record."""
+        return [g[position] if isinstance(g, Tensor) else g.record(position) for g in self.gradients]
 
 
 class Divergence(BaseException):
@@ -42,10 +47,15 @@ class Divergence(BaseException):
         self.outcomes = outcomes
 
 
-def group_gradients(module: nn.Module, loss: Loss, records: Sequence[Record]) -> GroupGradients:
+def group_gradients(
+    module: nn.Module, loss: Loss, records: Sequence[Record], factored: frozenset[int] = frozenset()
+) -> GroupGradients:
     """Computes the gradients of records that have the same signature.
 
+    `factored` holds the indices of the trainable parameters whose gradients are returned as `OuterProducts`.
+
     Raises:
+        NotFactorable: If some of those gradients do not have that form.
         Divergence: If the group has to be split.
         Exception: If `vmap` cannot run the model, or one of the records is invalid.
     """
@@ -53,24 +63,32 @@ def group_gradients(module: nn.Module, loss: Loss, records: Sequence[Record]) ->
     whole = _ModuleWithLoss(module, loss)
     parameters = {name: p.detach() for name, p in whole.named_parameters() if p.requires_grad}
     device = next(iter(parameters.values())).device
-    mode = _PerRecordMode([record.seed for record in records], device)
+    factors = LinearFactors({index: p for index, p in enumerate(parameters.values()) if index in factored})
+    variables = [p.new_zeros(len(p)) if index in factored else p for index, p in enumerate(parameters.values())]
+    mode = _PerRecordMode([record.seed for record in records], device, factors)
 
-    def record_loss(parameters: dict[str, Tensor], tensors: list[Tensor], position: Tensor) -> Any:
+    def record_loss(variables: list[Tensor], tensors: list[Tensor], position: Tensor) -> Any:
         remaining = iter(tensors)
         batch = map_leaves(records[0].batch, lambda leaf: None if leaf is None else next(remaining))
         mode.position = position
+        factors.start_forward({index: variables[index] for index in factored})
+        weights = {name: factors.weights.get(index, variables[index]) for index, name in enumerate(parameters)}
         with mode:
-            return torch.func.functional_call(whole, parameters, (batch,))
+            return torch.func.functional_call(whole, weights, (batch,)), factors.finish_forward()
 
     stacked = [torch.stack(parts) for parts in zip(*(tensors_of(record.batch) for record in records), strict=True)]
-    each = torch.func.vmap(torch.func.grad_and_value(record_loss), in_dims=(None, 0, 0), randomness="error")
+    each = torch.func.vmap(
+        torch.func.grad_and_value(record_loss, has_aux=True), in_dims=(None, 0, 0), randomness="error"
+    )
     generators = _python_generator_states()
-    gradients, losses = each(parameters, stacked, torch.arange(len(records), device=device))
+    gradients, (losses, inputs) = each(variables, stacked, torch.arange(len(records), device=device))
     if _python_generator_states() != generators:
         raise RuntimeError("the loss draws from `random` or NumPy, which would give all records the same numbers")
+    factors.reject_other_uses(losses)
     if losses.requires_grad:
         raise RuntimeError("the loss holds a reference to a parameter instead of reading it from the module")
-    return GroupGradients(list(gradients.values()), losses, tuple(mode.branches))
+    gradients = [OuterProducts(g, inputs[index]) if index in factored else g for index, g in enumerate(gradients)]
+    return GroupGradients(gradients, losses, tuple(mode.branches))
 
 
 class IndexChecks(TorchFunctionMode):
@@ -95,9 +113,9 @@ class _PerRecordMode(IndexChecks):
     # The record's position in the group, as a tensor that `vmap` maps over.
     position: Tensor
 
-    def __init__(self, seeds: list[int], device: torch.device) -> None:
+    def __init__(self, seeds: list[int], device: torch.device, factors: LinearFactors) -> None:
         super().__init__()
-        self._seeds, self._device = seeds, device
+        self._seeds, self._device, self._factors = seeds, device, factors
         self._generator_states: list[Tensor] = []
         self.branches: list[bool] = []
 
@@ -108,6 +126,8 @@ class _PerRecordMode(IndexChecks):
         if func is Tensor.__bool__:
             self.branches.append(self._truth(args[0]))
             return self.branches[-1]
+        if func is F.linear:
+            return self._factors.linear(*args, **kwargs)
         if func in _DROPOUTS:
             return self._dropout(func, **_arguments(func, args, kwargs))
         if func is F.scaled_dot_product_attention and (args[4] if len(args) > 4 else kwargs.get("dropout_p")):

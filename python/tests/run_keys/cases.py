@@ -298,6 +298,9 @@ def evaluation():
     yield Case("evaluation.only", True, {**FEDERATED, "rounds": 1, "evaluation.only": False})
     yield from table("evaluation", FEDERATED, details=True, matched=True)
     yield Case("evaluation.federated", True, {"evaluation.every": 0}, when="never")
+    noised = {**RECORDS, **FEDERATED, "local.batch": None, "privacy.noise_multiplier": 0.1}
+    yield from table("evaluation", noised, budget_share=0.4, bounds={"loss": [0, 1]})
+    yield Case("evaluation.classes", 19, {**noised, "evaluation.details": True}, fails=True)
     waits = MACHINE + "federated_evaluation_sums_reports_and_does_not_wait_for_ever"
     yield Case("evaluation.deadline_s", 99, FEDERATED, shown_by=waits, shown_in=TRAINING + EVALUATIONS)
     yield Case("evaluation.deadline_s", 99, {"evaluation.federated": False}, when="not-federated")

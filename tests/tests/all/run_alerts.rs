@@ -137,7 +137,8 @@ async fn withheld_scores_are_explained_once_as_far_as_each_policy_allows() {
     let run = federation.operator.submit(&format!("{PARTITIONED}{keys}")).await;
     let events = federation.operator.wait_until_finished(&run).await;
     let alerts = alerts_in(&events);
-    let [classes, guarded, small] = alerts[..] else { panic!("{events:#?}") };
+    let [classes, single, partial, guarded, small] = alerts[..] else { panic!("{events:#?}") };
+    assert!(single.detail.contains("tells_scores") && partial.detail.contains("policy.min_records"));
     assert!(
         classes.detail.starts_with("per-class results leave out 1 of 1 workers") && classes.worker.is_empty()
     );

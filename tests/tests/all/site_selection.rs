@@ -115,7 +115,13 @@ async fn an_older_worker_evaluates_without_seeing_the_new_keys_also_after_a_coor
     let mut federation = federation.crash_coordinator().await;
     let (worker, second) = request(&federation).await;
     assert_eq!(first, second);
-    let report = v1::EvaluationReport { run: run.clone(), predictions: 4, correct: 3, ..Default::default() };
+    let report = v1::EvaluationReport {
+        run: run.clone(),
+        predictions: 4,
+        correct: 3,
+        by_name: true,
+        ..Default::default()
+    };
     worker.send_message(WorkerBody::Evaluation(report)).await;
     federation.operator.wait_until_finished(&run).await;
     assert_eq!(federation.operator.metrics(&run).await[0].federated_accuracy, Some(0.75));

@@ -1,6 +1,8 @@
 //! Opens and reads the session's gRPC stream, and converts outgoing messages to protobuf.
 
-use super::{TaggedEvent, private_runs::PrivateRunLog, rollback_detection::RoundHistory};
+use super::{
+    TaggedEvent, masked_scores::ScoreMasker, private_runs::PrivateRunLog, rollback_detection::RoundHistory,
+};
 use crate::site::data_description::DescribableDatasets;
 use crate::{
     Config,
@@ -23,18 +25,24 @@ use std::sync::{
 use tokio::{sync::mpsc, task::spawn_blocking};
 use tokio_stream::wrappers::ReceiverStream;
 
+/// What a connection needs for the messages that it answers without the session's state machine.
+pub(super) struct DirectReplies {
+    pub(super) out: mpsc::WeakSender<WorkerMessage>,
+    pub(super) score_masker: Option<ScoreMasker>,
+}
+
 /// Runs one connection until it ends, then reports the loss. Sets `is_arriving` whenever part of a message
 /// arrives.
 pub(super) async fn run_connection(
     route: CoordinatorRoute,
     queue: mpsc::Receiver<WorkerMessage>,
-    out: mpsc::WeakSender<WorkerMessage>,
+    replies: DirectReplies,
     events: mpsc::Sender<TaggedEvent>,
     round_history: Arc<RoundHistory>,
     is_arriving: Arc<AtomicBool>,
     id: u64,
 ) {
-    let why = match read_session(&route, queue, &out, &events, &round_history, &is_arriving, id).await {
+    let why = match read_session(&route, queue, replies, &events, &round_history, &is_arriving, id).await {
         Ok(()) => "the coordinator closed the session".to_owned(),
         Err(why) => why,
     };
@@ -44,7 +52,7 @@ pub(super) async fn run_connection(
 async fn read_session(
     route: &CoordinatorRoute,
     queue: mpsc::Receiver<WorkerMessage>,
-    out: &mpsc::WeakSender<WorkerMessage>,
+    DirectReplies { out, mut score_masker }: DirectReplies,
     events: &mpsc::Sender<TaggedEvent>,
     round_history: &Arc<RoundHistory>,
     is_arriving: &Arc<AtomicBool>,
@@ -76,6 +84,11 @@ async fn read_session(
                     let _ = out.send(WorkerMessage { body: Some(Body::Releases(report)) }).await;
                 }
             }
+        }
+        if let (Some(current::coordinator_message::Body::SumScores(request)), Some(masker)) =
+            (&message.body, &mut score_masker)
+        {
+            masker.answer(request).await;
         }
         let command = match message::parse(message) {
             Ok(Some(command)) => command,

@@ -83,7 +83,8 @@ impl JobChannel {
         let Some((_, withheld)) = public_reason(ended) else { return };
         tracing::warn!(%run, round, detail = withheld, "cannot evaluate, reporting no predictions");
         let empty = message::report(run, round, WorkerEvaluation::default(), false);
-        self.send_unchecked(Body::Evaluation(v1::EvaluationReport { withheld, ..empty }), cancel).await;
+        self.send_unchecked(Body::Evaluation(v1::EvaluationReport { withheld, ..empty }.into()), cancel)
+            .await;
     }
 
     pub(super) fn reporter(

@@ -10,6 +10,7 @@ mod credentials;
 mod health;
 mod job_channel;
 mod jobs;
+mod masked_scores;
 mod private_runs;
 mod progress;
 mod rollback_detection;
@@ -172,13 +173,10 @@ async fn run_until(
     let history = Arc::clone(&round_history);
     let tables = jobs::AnalysedTables::new(&config, move || history.history());
     let trainer = BlockingTrainer::new(trainer, states, account, results, tables);
-    let jobs = JobRunner::new(
-        &config,
-        job_channel::JobChannel::new(SessionWatch(listening)),
-        trainer,
-        descriptions,
-        masking,
-    );
+    let channel = job_channel::JobChannel::new(SessionWatch(listening));
+    let score_masker =
+        masking.clone().map(|masking| masked_scores::ScoreMasker { masking, line: channel.clone() });
+    let jobs = JobRunner::new(&config, channel, trainer, descriptions, masking);
     tasks.spawn(jobs.serve(received, events.clone()));
     let mut driver = SessionDriver {
         config,
@@ -192,6 +190,7 @@ async fn run_until(
         events,
         orders,
         secure,
+        score_masker,
         consent,
         tasks,
         connection: None,
@@ -231,6 +230,7 @@ struct SessionDriver {
     orders: mpsc::Sender<JobRequest>,
     /// Queue for secure aggregation work. `None` if the worker cannot mask.
     secure: Option<SecureWorkSender>,
+    score_masker: Option<masked_scores::ScoreMasker>,
     /// Queue for consent work. `None` if the owner requires neither approval nor a signature.
     consent: Option<mpsc::Sender<ConsentWork>>,
     tasks: JoinSet<()>,
@@ -383,7 +383,7 @@ impl SessionDriver {
         let task = self.tasks.spawn(connection::run_connection(
             self.credentials.route.clone(),
             queue,
-            out.downgrade(),
+            connection::DirectReplies { out: out.downgrade(), score_masker: self.score_masker.clone() },
             self.events.clone(),
             Arc::clone(&self.round_history),
             Arc::clone(&is_arriving),

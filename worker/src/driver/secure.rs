@@ -4,7 +4,7 @@
 //! One task answers the coordinator. Jobs share its keys and commitments, and wait for it to accept their
 //! round's masking group before they send an update.
 
-use super::rollback_detection::RoundHistory;
+use super::{masked_scores::PendingScores, rollback_detection::RoundHistory};
 use crate::site::JobError;
 use crate::{
     config::Config,
@@ -21,7 +21,7 @@ use proto::{
 };
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -36,8 +36,9 @@ const STEPS: usize = 64;
 type GroupDecisions = BTreeMap<RunId, (u64, bool)>;
 
 /// A job's handle to the secure aggregation keys and commitments.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(super) struct MaskingHandle {
+    offered: Arc<Mutex<BTreeMap<RunId, Arc<PendingScores>>>>,
     rounds: Arc<Mutex<SecureRounds>>,
     met: watch::Receiver<GroupDecisions>,
 }
@@ -76,7 +77,11 @@ pub(super) fn open(
         steps,
         pieces,
     };
-    Ok(Some((MaskingHandle { rounds, met }, SecureWorkSender { met: announced, steps: orders }, desk)))
+    Ok(Some((
+        MaskingHandle { offered: Arc::default(), rounds, met },
+        SecureWorkSender { met: announced, steps: orders },
+        desk,
+    )))
 }
 
 impl SecureWorkSender {
@@ -92,6 +97,11 @@ impl SecureWorkSender {
 }
 
 impl MaskingHandle {
+    /// Locks the latest evaluation result of each run.
+    pub(super) fn offered_scores(&self) -> MutexGuard<'_, BTreeMap<RunId, Arc<PendingScores>>> {
+        self.offered.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Runs `work` with the keys and commitments on a blocking thread.
     pub(super) async fn with_rounds<T: Send + 'static>(
         &self,

@@ -87,6 +87,15 @@ impl Train for BufferedTrainer {
         Ok(self.measure(job, report)?.scores)
     }
 
+    fn measure_in_detail(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+    ) -> training::DetailedResult {
+        let (model, buffers) = split(&job.model, self.trained);
+        self.trainer.measure_in_detail(&EvaluateJob { spec: Arc::clone(&job.spec), model, buffers }, report)
+    }
+
     fn measure(
         &mut self,
         job: &EvaluateJob,

@@ -316,6 +316,14 @@ impl Train for SiteTrainer {
         Ok(self.measure(job, report)?.scores)
     }
 
+    fn measure_in_detail(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+    ) -> training::DetailedResult {
+        self.0.within_time_limit(report, |report| lock(&self.0.trainer).measure_in_detail(job, report))
+    }
+
     fn measure(
         &mut self,
         job: &EvaluateJob,

@@ -6,6 +6,7 @@
 //! STATE_DIR/secure/RUN.key        mask key, kept until the run ends
 //! STATE_DIR/secure/RUN.record     last upload and last vote, kept permanently
 //! STATE_DIR/secure/RUN.noised     masking group of each update with a noise share, kept permanently
+//! STATE_DIR/secure/evaluated      sites with which each model was evaluated: see `evaluated_models`
 //! STATE_DIR/secure/models         models that the worker has trained: see `models`
 //! ```
 //!

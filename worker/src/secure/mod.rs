@@ -5,6 +5,7 @@
 //! `rounds` (protocol steps and persistence), `key_folder` (files and their retention), [`KnownWorkers`] (other
 //! workers' keys) and `models` (detection of repeated models).
 
+mod evaluated_models;
 mod integrity;
 mod key_folder;
 mod known_workers;
@@ -20,7 +21,7 @@ pub use key_folder::KeyFileError;
 pub use known_workers::{KnownWorker, KnownWorkers, TrustError};
 pub use rounds::{SecureAggregationError, SecureRounds};
 pub use settings::SecureConfig;
-pub(crate) use settings::{NO_SECRET, admit, admit_analysis, admit_evaluation};
+pub(crate) use settings::{NO_SECRET, admit, admit_analysis};
 
 use masks::{Fingerprint, WorkerSigningKey};
 use proto::names::RunId;

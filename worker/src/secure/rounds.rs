@@ -6,6 +6,7 @@
 
 use super::{
     SecureConfig,
+    evaluated_models::EvaluatedModels,
     key_folder::{KeyFileError, KeyFolder},
     known_workers::KnownWorkers,
     trained_models::TrainedModels,
@@ -81,6 +82,7 @@ pub struct SecureRounds {
     folder: KeyFolder,
     coworkers: KnownWorkers,
     models: TrainedModels,
+    evaluated: EvaluatedModels,
     groups: BTreeMap<RunId, MaskingGroup>,
     /// History id of the current coordinator.
     history: u64,
@@ -107,6 +109,7 @@ impl SecureRounds {
             folder,
             coworkers: KnownWorkers::new(state_dir),
             models: TrainedModels::new(state_dir),
+            evaluated: EvaluatedModels::new(state_dir),
             groups: BTreeMap::new(),
             history: 0,
             last_warning: String::new(),
@@ -244,6 +247,26 @@ impl SecureRounds {
             Some(ParticipantAction::Upload { masked, .. }) => Ok(*masked),
             _ => Err(ProtocolRefusal::NoCircle { round }.into()),
         }
+    }
+
+    /// Returns the masks for the metrics of `model`, after committing to the group's sites. Returns `None` if the model or
+    /// the round already has another sum.
+    pub(crate) fn mask_scores(
+        &self,
+        run: &RunId,
+        group: &MaskingGroup,
+        model: &proto::digest::Digest,
+    ) -> Result<Option<masks::Masks>, SecureAggregationError> {
+        let names = group.members().iter().map(|member| Ok(member.worker.parse::<WorkerName>()?.to_string()));
+        let sites = names.collect::<Result<Vec<_>, SecureAggregationError>>()?.join(" ");
+        let participant = self.participant(run)?.ok_or(SecureAggregationError::NoKey)?;
+        let (masks, newcomers) =
+            participant.mask_complete_sum(group).map_err(|refusal| self.explain(group, refusal.into()))?;
+        if !newcomers.is_empty() {
+            self.perform(run, vec![ParticipantAction::Remember(newcomers)], None)?;
+        }
+        let round = format!("{} {run} {}", self.history, group.terms().round);
+        Ok(self.evaluated.commit(&[[round, model.to_string()], [model.to_string(), sites]])?.then_some(masks))
     }
 
     /// Records what a round sums, and warns the owner if its difference from an earlier sum may expose one site.

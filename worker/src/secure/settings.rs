@@ -124,16 +124,6 @@ fn check_shares(spec: &RunSpec, SecureConfig { least, .. }: &SecureConfig) -> Re
     ))
 }
 
-/// Checks whether the worker may evaluate a model for a run. Secure runs may not, because a crafted model
-/// could query the data and scores are not masked.
-pub(crate) fn admit_evaluation(spec: &RunSpec, secure: Option<&SecureConfig>) -> Result<(), String> {
-    admit(spec, secure)?;
-    if !spec.pipeline().is_masked() {
-        return Ok(());
-    }
-    Err("the run has [secure], so this worker evaluates no model for it: its scores would be revealed individually".into())
-}
-
 fn default_least() -> usize {
     3
 }
@@ -199,13 +189,6 @@ mod tests {
         assert_eq!(with(4), Ok(()));
         let error = with(5).unwrap_err();
         assert!(error.contains("a sum of 5 updates") && error.contains("`secure.least` is 5"), "{error}");
-    }
-
-    #[test]
-    fn no_model_is_scored_for_a_secure_run() {
-        assert!(admit_evaluation(&run("[secure]"), Some(&secure())).is_err());
-        assert!(admit_evaluation(&run(""), Some(&secure())).is_err());
-        assert_eq!(admit_evaluation(&run(""), None), Ok(()));
     }
 
     #[test]

@@ -27,7 +27,7 @@ use proto::{
         plan::{RunPlan, Target},
         schema::MIN_REPORTED_ROWS,
     },
-    v1::{self, DeclineReason},
+    v1::DeclineReason,
 };
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::task::spawn_blocking;
@@ -92,8 +92,8 @@ impl PendingDisclosure {
     }
 
     /// Describes the release of an evaluation report.
-    pub(crate) fn scores(report: &v1::EvaluationReport) -> Self {
-        let v1::EvaluationReport { predictions, correct, loss_sum, .. } = report;
+    pub(crate) fn scores(report: &proto::current::EvaluationReport) -> Self {
+        let proto::current::EvaluationReport { predictions, correct, loss_sum, .. } = report;
         let mut parts = vec![format!("{predictions} predictions, {correct} correct, summed loss {loss_sum}")];
         parts.extend(report.metrics.iter().map(|metric| metric.name.clone()));
         let others = [
@@ -103,10 +103,16 @@ impl PendingDisclosure {
             (!report.scores.is_empty(), "score histograms"),
         ];
         parts.extend(others.into_iter().filter(|(is_sent, _)| *is_sent).map(|(_, name)| name.to_owned()));
-        let encoded = proto::metrics::encode_report(report);
+        let encoded = proto::metrics::encode_current(report);
         let text = Some(parts.join("; "));
         let digest = Digest::hash(&encoded);
         Self { kind: DisclosureKind::Scores, bytes: encoded.len() as u64, digest, spent: None, text }
+    }
+
+    /// Describes the release of a report with an offer, or with masked or noised sums.
+    pub(crate) fn score_sums(report: &proto::current::EvaluationReport, spent: Option<PrivacySpent>) -> Self {
+        let encoded = proto::metrics::encode_current(report);
+        Self::vectors(DisclosureKind::Scores, encoded.len() as u64, Digest::hash(&encoded), spent)
     }
 
     /// Adds a description of the content for the owner.
@@ -142,6 +148,14 @@ impl DisclosureGateway {
     ) -> Result<JobPermit, JobError> {
         let AdmittedJob { submitter } = admit_on(self.target, &self.config, run, spec, kind)
             .map_err(|refusal| JobError::Declined(refusal.reason, refusal.detail))?;
+        let is_planned =
+            round < spec.rounds && algorithms::evaluation::is_due(spec.evaluation.every, round, spec.rounds);
+        if kind == JobKind::Evaluation && spec.pipeline().hides_site_metrics() && !is_planned {
+            return Err(JobError::Declined(
+                DeclineReason::Spec,
+                format!("the run file has no evaluation after round {round}"),
+            ));
+        }
         let is_in_round = matches!(kind, JobKind::Training | JobKind::Evaluation);
         let policy = self.config.effective_policy();
         // Only the answers of an analysis are checked again after pooling.
@@ -188,6 +202,10 @@ impl JobPermit {
 
     pub(crate) fn allows(&self, figure: &Figure) -> bool {
         self.check(std::slice::from_ref(figure)).is_ok()
+    }
+
+    pub(crate) fn allows_score_histograms(&self) -> bool {
+        self.config.effective_policy().added_keys().score_histograms
     }
 
     /// Applies the owner's policy to figures. The message does not reveal their counts.
@@ -279,7 +297,7 @@ impl JobPermit {
             submitter: self.submitter.clone(),
             bytes,
             digest,
-            masked: matches!(kind, DisclosureKind::Update | DisclosureKind::Answer)
+            masked: matches!(kind, DisclosureKind::Update | DisclosureKind::Answer | DisclosureKind::Scores)
                 && self.plan.pipeline().is_masked(),
             epsilon: spent.map(|spent| spent.epsilon),
             delta: spent.map(|spent| spent.delta),

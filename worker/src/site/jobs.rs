@@ -35,11 +35,30 @@ pub(crate) fn load_data(
         && let Some(people) = trainer.count_records(spec, split)?
     {
         match split {
-            Split::Train => permit.check(&[Figure::total(TRAINING_RECORDS, people)])?,
+            Split::Train => permit.check(&training_figures(spec, people))?,
             Split::Test => drop(scores::check_held_out(permit, people)?),
         }
     }
     Ok(length)
+}
+
+fn is_dp_sgd(spec: &RunSpec) -> bool {
+    spec.pipeline().noise() == Some(spec::plan::Noise::Records)
+}
+
+/// Returns the counts behind an update that are known before training.
+fn training_figures(spec: &RunSpec, people: u64) -> Vec<Figure> {
+    let mut figures = vec![Figure::total(TRAINING_RECORDS, people)];
+    if let Some(privacy) = spec.privacy.as_ref().filter(|_| is_dp_sgd(spec))
+        && let Sampling::Poisson { rate } | Sampling::TruncatedPoisson { rate, .. } = privacy.sampling()
+    {
+        let share = 1.0 - (1.0 - rate.get()).powf(spec.local.steps.unwrap_or(1).into());
+        figures.push(Figure::total(
+            "records in an average round's samples",
+            (share * people as f64).round() as u64,
+        ));
+    }
+    figures
 }
 
 /// Describes an update and checks it, before it is stored or charged. `examples` is the size of the training data as the
@@ -53,19 +72,10 @@ pub(crate) fn describe_update(
     let spec = permit.plan.spec();
     // A failure to count must not decide whether a noised update is sent.
     let people = trainer.count_records(spec, Split::Train).ok().flatten().unwrap_or(examples);
-    let mut contents = Contents::new(vec![Figure::total(TRAINING_RECORDS, people)]);
+    let mut contents = Contents::new(training_figures(spec, people));
     contents.columns = trainer.columns_used(spec);
-    if let Some(privacy) =
-        spec.privacy.as_ref().filter(|_| spec.pipeline().noise() == Some(spec::plan::Noise::Records))
-    {
-        // The sample of DP-SGD is secret, so only its expected size may decide anything.
-        if let Sampling::Poisson { rate } | Sampling::TruncatedPoisson { rate, .. } = privacy.sampling() {
-            let share = 1.0 - (1.0 - rate.get()).powf(spec.local.steps.unwrap_or(1).into());
-            contents.figures.push(Figure::total(
-                "records expected in a round's samples",
-                (share * people as f64).round() as u64,
-            ));
-        }
+    if is_dp_sgd(spec) {
+        // The sample is secret, so only its expected size may decide anything.
     } else if examples == 0 && spec.charges_workers() {
         return Ok(Contents::without_figures("training failed, so the update is noise alone"));
     } else if let Some(used) = used {
@@ -80,7 +90,7 @@ pub(crate) fn describe_update(
 /// Returns whether a failed local run is sent as an update of zero, which noise on the whole update then covers.
 pub(crate) fn is_covered_by_noise(spec: &RunSpec, error: &TrainError) -> bool {
     let is_covered = spec.charges_workers()
-        && spec.pipeline().noise() != Some(spec::plan::Noise::Records)
+        && !is_dp_sgd(spec)
         && matches!(error, TrainError::Data(_) | TrainError::Source { .. } | TrainError::Training(_));
     if is_covered {
         tracing::warn!(%error, "training failed, so this round's update is noise alone");

@@ -15,6 +15,7 @@ pub(crate) mod gateway;
 pub(crate) mod jobs;
 pub mod ledger;
 pub(crate) mod limits;
+pub(crate) mod noised_scores;
 pub(crate) mod people;
 pub mod policy;
 pub(crate) mod privacy_account;

@@ -90,7 +90,7 @@ impl PrivacyAccount {
         let Some(plan) = self.plan(run, length)? else { return Ok(()) };
         check_noise(&self.config, &plan)?;
         let cost = RunCost::new(&self.config, id.as_str(), round, run.spec(), &plan);
-        self.budgets.reserve(&cost, super::unix_time())?;
+        self.budgets.reserve_run(&cost, &plan, super::unix_time())?;
         Ok(self.budgets.admit_round(&cost.round)?)
     }
 
@@ -106,8 +106,40 @@ impl PrivacyAccount {
     ) -> Result<Option<PrivacySpent>, JobError> {
         let Some(plan) = self.plan(run, length)? else { return Ok(None) };
         let cost = RunCost::new(&self.config, id.as_str(), round, run.spec(), &plan);
-        self.budgets.record(&cost, &digest.to_string(), super::unix_time())?;
+        self.record(&cost, digest)?;
         Ok(self.spent(run.spec()))
+    }
+
+    /// Charges the release with this digest, unless it is already charged.
+    pub(super) fn record(&mut self, cost: &RunCost, digest: Digest) -> Result<(), JobError> {
+        Ok(self.budgets.record(cost, &digest.to_string(), super::unix_time())?)
+    }
+
+    /// Returns the run's plan and the cost of its evaluation after `round`.
+    pub(super) fn evaluation_cost(
+        &mut self,
+        id: &RunId,
+        round: u64,
+        run: &RunPlan,
+        length: usize,
+    ) -> Result<(Arc<PrivacyPlan>, RunCost), JobError> {
+        let unplanned = || LedgerError::refused("the run's privacy guarantee covers no evaluation");
+        let plan = self.plan(run, length)?.ok_or_else(unplanned)?;
+        check_noise(&self.config, &plan)?;
+        let cost = RunCost::new(&self.config, id.as_str(), round, run.spec(), &plan)
+            .evaluations(&plan)
+            .ok_or_else(unplanned)?;
+        Ok((plan, cost))
+    }
+
+    /// Checks that an evaluation with new noise fits the budget.
+    pub(super) fn admit_evaluation(&mut self, cost: &RunCost) -> Result<(), JobError> {
+        self.budgets.reserve(cost, super::unix_time())?;
+        Ok(self.budgets.admit_round(&cost.round)?)
+    }
+
+    pub(super) fn state_dir(&self) -> &std::path::Path {
+        &self.config.state_dir
     }
 
     /// Returns the total of a private run's ledger so far.
@@ -125,6 +157,17 @@ impl PrivacyAccount {
 
 /// Rejects noise that is too weak to stand in for the site's minimum number of records.
 pub(super) fn check_noise(config: &Config, plan: &PrivacyPlan) -> Result<(), LedgerError> {
+    // Withholding a small class instead would reveal that it is small.
+    if plan
+        .numbers()
+        .evaluations()
+        .is_some_and(|event| !config.effective_policy().is_evaluation_exempt(event))
+    {
+        return Err(LedgerError::refused(
+            "the run's evaluations have too little noise to hide small counts at this site (`policy.max_exempt_epsilon`); \
+             lower the run's ε or `evaluation.budget_share`",
+        ));
+    }
     let multiplier = plan.numbers().noise_multiplier.get();
     if multiplier < MIN_NOISE_MULTIPLIER && config.effective_policy().min_records > 1 {
         return Err(LedgerError::Refused(format!(

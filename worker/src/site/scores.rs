@@ -1,12 +1,25 @@
 //! Describes a site's held-out scores, and removes each part that the policy withholds.
 
 use super::{JobError, description::Contents, gateway::JobPermit};
-use algorithms::evaluation::{EvaluationDetails, Metrics};
+use algorithms::evaluation::{ACCURACY, EvaluationDetails, LOSS, Omission};
 use analyses::disclosure::Figure;
 use data::Split;
 use proto::v1::DeclineReason;
 use std::collections::BTreeMap;
-use training::{EvaluationResult, Train, WorkerEvaluation};
+use training::{EvaluateJob, EvaluationResult, ProgressCallback, Train, TrainError, WorkerEvaluation};
+
+/// Evaluates a model, with details if the run asks for them.
+pub(crate) fn measure(
+    trainer: &mut dyn Train,
+    job: &EvaluateJob,
+    report: ProgressCallback<'_>,
+) -> Result<(EvaluationResult, Option<EvaluationDetails>), TrainError> {
+    if !job.spec.evaluation.details {
+        return Ok((trainer.measure(job, report)?, None));
+    }
+    let (result, details) = trainer.measure_in_detail(job, report)?;
+    Ok((result, Some(details).filter(|details| *details != EvaluationDetails::default())))
+}
 
 /// Fails if a site has too few held-out records. The message has no number, because even the minimum would bound the
 /// count.
@@ -34,6 +47,7 @@ pub(crate) fn disclosable(
     let spec = permit.plan.spec();
     // A count may be of tokens or of repeated rows, so the number of held-out people also bounds it.
     let counts = shared.metrics.iter().map(|(_, metric)| metric.weight.ceil() as u64);
+    let counts = counts.chain(shared.metrics.scores().map(|(_, counts)| counts.rows() as u64));
     let largest = counts.fold(shared.scores.predictions, u64::max);
     let people = trainer.count_records(spec, Split::Test)?.unwrap_or(largest).min(largest);
     let mut contents = Contents::new(vec![check_held_out(permit, people)?]);
@@ -51,16 +65,35 @@ pub(crate) fn disclosable(
         }
         is_allowed
     };
-    let mut metrics = Metrics::default();
+    let has_classes = details.is_some() || shared.metrics.scores().next().is_some();
+    let per_class =
+        if has_classes { trainer.held_out_per_class(spec)?.unwrap_or_default() } else { Vec::new() };
+    let rarest = per_class.into_iter().filter(|count| *count > 0).min().unwrap_or(u64::MAX);
+    let allows_histograms = permit.allows_score_histograms();
+    let mut withheld = Vec::new();
     for (name, metric) in shared.metrics.iter() {
-        if keep(&format!("metric `{name}`"), metric.weight.ceil() as u64) {
-            metrics
-                .insert(name, *metric)
-                .map_err(|error| JobError::Failed(DeclineReason::Training, error.to_string()))?;
-        }
+        withheld.extend((!keep(&format!("metric `{name}`"), metric.rows(0))).then_some(name));
+    }
+    let mut lacks_histograms = details.is_some() && !allows_histograms;
+    for (name, counts) in shared.metrics.scores() {
+        let has_bins = !counts.calibration.is_empty();
+        let part = if has_bins { "score histograms and confusion matrix" } else { "confusion matrix" };
+        let is_refused = has_bins && !allows_histograms;
+        lacks_histograms |= is_refused;
+        withheld.extend(
+            (is_refused || !keep(&format!("{part} of `{name}`"), counts.smallest_class().min(rarest)))
+                .then_some(name),
+        );
+    }
+    let mut metrics = shared.metrics.clone();
+    metrics.retain(|name| !withheld.contains(&name));
+    metrics.retain_omitted(|name, rows| keep(&format!("name of metric `{name}`"), rows));
+    if !withheld.is_empty() || metrics.omitted().count() < shared.metrics.omitted().count() {
+        metrics.omit("", Omission::Policy);
     }
     // The scores repeat a named loss and accuracy.
-    if (shared.metrics.has_scores() && metrics != shared.metrics)
+    if withheld.contains(&LOSS)
+        || withheld.contains(&ACCURACY)
         || !keep("loss and accuracy", shared.scores.predictions)
     {
         shared = EvaluationResult::from(metrics);
@@ -68,17 +101,20 @@ pub(crate) fn disclosable(
         shared.metrics = metrics;
     }
     let personal = personal.filter(|scores| keep("scores of the personal model", scores.predictions));
-    let per_class = if details.is_some() { trainer.held_out_per_class(spec)? } else { None };
-    let details = details
-        .filter(|details| keep("per-class results", smallest_class(details, per_class.unwrap_or_default())));
+    let details = details.filter(|details| {
+        allows_histograms && keep("per-class results", smallest_class(details).min(rarest))
+    });
+    contents.notes.extend(
+        lacks_histograms.then(|| "withheld: score histograms (`policy.score_histograms`)".to_owned()),
+    );
     Ok((WorkerEvaluation { shared, personal, details }, contents))
 }
 
 /// Returns the size of the smallest class that occurs.
-fn smallest_class(details: &EvaluationDetails, people_per_class: Vec<u64>) -> u64 {
+fn smallest_class(details: &EvaluationDetails) -> u64 {
     let mut by_class: BTreeMap<u32, u64> = BTreeMap::new();
     for cell in &details.confusion {
         *by_class.entry(cell.label).or_default() += cell.count;
     }
-    by_class.into_values().chain(people_per_class).filter(|&count| count > 0).min().unwrap_or(0)
+    by_class.into_values().filter(|&count| count > 0).min().unwrap_or(0)
 }

@@ -278,6 +278,10 @@ impl Train for Trainers {
         lock(&self.pool).release_run(run);
     }
 
+    fn set_evaluated_round(&mut self, round: u64) {
+        lock(&self.pool).custom.values_mut().for_each(|custom| custom.set_evaluated_round(round));
+    }
+
     fn held_out_per_class(&mut self, spec: &RunSpec) -> Result<Option<Vec<u64>>, TrainError> {
         self.with(spec, |trainer| trainer.held_out_per_class(spec))
     }
@@ -343,6 +347,23 @@ impl Train for Trainers {
         report: ProgressCallback<'_>,
     ) -> Result<EvaluationResult, TrainError> {
         self.with(&job.spec, |trainer| trainer.measure(job, report))
+    }
+
+    fn measure_bounded(
+        &mut self,
+        job: &EvaluateJob,
+        layout: &algorithms::evaluation::BoundedLayout,
+        report: ProgressCallback<'_>,
+    ) -> Result<Vec<i64>, TrainError> {
+        self.with(&job.spec, |trainer| trainer.measure_bounded(job, layout, report))
+    }
+
+    fn measure_in_detail(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+    ) -> training::DetailedResult {
+        self.with(&job.spec, |trainer| trainer.measure_in_detail(job, report))
     }
 
     fn details(

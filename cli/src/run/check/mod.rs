@@ -244,6 +244,7 @@ fn warnings(plan: &RunPlan, text: &str, run: &CheckedRun) -> Vec<Warning> {
         .filter(|unused| unused.key().strip_prefix("model.").is_none_or(is_written))
         .chain(by_schema)
         .map(|unused| unused.to_string())
+        .chain(spec.evaluation.best.iter().filter_map(algorithms::evaluation::BestMetric::direction_warning))
         .chain(by_count.unwrap_or_default());
     let unused = messages.map(|message| Warning {
         key: message.split(':').next().map(str::to_owned),

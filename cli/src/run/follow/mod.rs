@@ -148,9 +148,7 @@ async fn listen(
         }
         Err(status) => return Err(operator.run_failure(run, &status).await),
     };
-    // Older coordinators do not send the length.
-    let length = reply.metadata().get(LOG_LENGTH_HEADER);
-    let length: Option<u64> = length.and_then(|length| length.to_str().ok()?.parse().ok());
+    let length = log_length(&reply);
     if start > 0 && length.is_some_and(|length| cursor.is_beyond(length)) {
         return Ok(StreamOutcome::Replay);
     }
@@ -209,6 +207,11 @@ async fn listen(
         }
         (None, Err(status)) => Err(operator.run_failure(run, &status).await),
     }
+}
+
+/// Returns the number of events in the log when a stream began. Older coordinators do not send it.
+pub(super) fn log_length<Stream>(reply: &tonic::Response<Stream>) -> Option<u64> {
+    reply.metadata().get(LOG_LENGTH_HEADER)?.to_str().ok()?.parse().ok()
 }
 
 /// Reports that the events from `sequence` on no longer exist, and continues there.

@@ -4,6 +4,7 @@
 mod asynchronous;
 mod eligibility;
 mod fixed_members;
+mod score_sums;
 mod secure;
 mod selection;
 mod snapshot;
@@ -472,7 +473,10 @@ fn federated_evaluation_sums_reports_and_does_not_wait_for_ever() {
     let report = |worker: &str, correct| Event::Evaluated {
         worker: worker.into(),
         round: 0,
-        report: PredictionTotals { predictions: 10, correct, loss_sum: 2.0 }.into(),
+        report: WorkerReport {
+            by_name: true,
+            ..PredictionTotals { predictions: 10, correct, loss_sum: 2.0 }.into()
+        },
     };
     scenario.at(3, report("a", 5));
     scenario.at(3, report("a", 5));
@@ -589,7 +593,8 @@ fn impossible_evaluations_do_not_overflow() {
     scenario.at(2, Event::Committed { round: 0, digest: DIGEST });
     let mut last = Vec::new();
     for (worker, predictions, loss_sum) in [("a", u64::MAX, 1.0), ("b", 4, f64::MAX), ("c", 4, 2.0)] {
-        let report = PredictionTotals { predictions, correct: 1, loss_sum }.into();
+        let report =
+            WorkerReport { by_name: true, ..PredictionTotals { predictions, correct: 1, loss_sum }.into() };
         last = scenario.at(3, Event::Evaluated { worker: worker.into(), round: 0, report });
     }
     let sums = PredictionTotals { predictions: 4, correct: 1, loss_sum: 2.0 };

@@ -1,6 +1,7 @@
 //! Tests of best-round selection and early stopping, in virtual time.
 
 use crate::machine::{
+    WorkerReport,
     tests::{DIGEST, assigned, rules},
     *,
 };
@@ -80,7 +81,11 @@ fn an_interrupted_evaluation_is_repeated_by_reconnecting_workers() {
     let asked = machine.handle(Event::Joined { worker: "a".into() }, 10);
     assert_eq!(asked, [Action::Evaluate { worker: "a".into(), round: 0 }]);
     let report = PredictionTotals { predictions: 4, correct: 3, loss_sum: 1.0 };
-    let evaluated = Event::Evaluated { worker: "a".into(), round: 0, report: report.into() };
+    let evaluated = Event::Evaluated {
+        worker: "a".into(),
+        round: 0,
+        report: WorkerReport { by_name: true, ..report.into() },
+    };
     assert!(machine.handle(evaluated, 20).is_empty(), "`b` may come back");
     let given_up = Event::Timer(MachineTimer::Rejoin { worker: "b".into(), since: 0 });
     let done = machine.handle(given_up, 3_000);

@@ -118,6 +118,7 @@ impl PrivateAggregator {
     ) -> Result<(), AdmissionError> {
         let Some((event, each)) = self.total_cost(rounds) else { return Ok(()) };
         let mut ledger = journal.ledger().clone();
+        self.uncharged_evaluations(journal, active).try_for_each(|event| ledger.record(event))?;
         let mut reserved = Vec::new();
         for run in active {
             let Some((rest, each)) = run.rest(journal).zip(run.aggregator.plan().each_round.as_ref()) else {
@@ -164,6 +165,9 @@ impl PrivateAggregator {
         let (Some(spent), Some((whole, each))) = (account.charged(), self.total_cost(rounds)) else {
             return Ok(());
         };
+        self.uncharged_evaluations(journal, active)
+            .try_for_each(|event| account.add(event))
+            .map_err(|error| error.to_string())?;
         let mut active = active.to_vec();
         active.sort_by_key(|other| !journal.has_run(other.run));
         let mut used = vec![format!("the ledger of `{}` holds ε = {}", journal.dataset(), round_up(spent))];
@@ -189,13 +193,28 @@ impl PrivateAggregator {
         };
         let mut ledger = journal.ledger().clone();
         let before = epsilon(&ledger);
-        ledger.record(event).ok()?;
+        self.uncharged_evaluations(journal, &[])
+            .chain([event])
+            .try_for_each(|event| ledger.record(event))
+            .ok()?;
         Some(epsilon(&ledger) - before).filter(|epsilon| epsilon.is_finite())
     }
 
-    /// Returns the cost of the whole run, and the cost of one round unless all rounds are charged in advance.
+    /// Iterates over the cost of this run's evaluations, and of those of the active runs that have not started.
+    fn uncharged_evaluations(
+        &self,
+        journal: &PrivacyJournal,
+        active: &[ActiveRun<'_>],
+    ) -> impl Iterator<Item = PrivacyEvent> {
+        let waiting = active.iter().filter(|other| !journal.has_run(other.run));
+        waiting
+            .filter_map(|other| other.aggregator.plan().evaluations().cloned())
+            .chain(self.plan().evaluations().cloned())
+    }
+
+    /// Returns the cost of all training, and the cost of one round unless all rounds are charged in advance.
     fn total_cost(&self, rounds: u64) -> Option<(PrivacyEvent, Option<&PrivacyEvent>)> {
-        if let Some(before) = &self.plan().before {
+        if let (Some(before), None) = (&self.plan().before, &self.plan().each_round) {
             return Some((before.clone(), None));
         }
         let each = self.plan().each_round.as_ref()?;

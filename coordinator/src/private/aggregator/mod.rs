@@ -202,7 +202,7 @@ impl PrivateAggregator {
     ) -> Result<Option<Self>, SpecError> {
         let Some(privacy) = &spec.privacy else { return Ok(None) };
         let shapes = algorithm.map_or_else(Vec::new, |algorithm| algorithm.upload(length));
-        let plan = privacy.plan(dimensions).map_err(|error| SpecError::new("privacy", error.to_string()))?;
+        let plan = proto::spec::private_evaluation::noise_plan(spec, privacy, dimensions)?;
         Ok(Some(Self {
             spec: privacy.clone(),
             plan,

@@ -144,6 +144,19 @@ pub(super) fn write_formulas(
     Ok(())
 }
 
+/// Explains the noise vectors, if there are any, so that a site owner does not mistake them for protection.
+pub(super) fn write_noise_notice<'a>(
+    f: &mut fmt::Formatter<'_>,
+    methods: impl IntoIterator<Item = &'a Formulas>,
+) -> fmt::Result {
+    if !methods.into_iter().any(Formulas::has_noise) {
+        return Ok(());
+    }
+    let notice =
+        "normal.N and uniform.N can be recomputed from the run's seed, so they are not differential privacy";
+    writeln!(f, "{:<10} {notice}", "noise")
+}
+
 fn line(f: &mut fmt::Formatter<'_>, title: &str, name: &str, text: &str) -> fmt::Result {
     writeln!(f, "{title:<10} {name} = {text}")
 }
@@ -193,6 +206,6 @@ impl fmt::Display for AlgorithmProgram {
         for (name, value) in &self.begin {
             line(f, "begins", name, &value.to_string())?;
         }
-        Ok(())
+        write_noise_notice(f, self.methods())
     }
 }

@@ -5,7 +5,10 @@
 //! Numbers are `f64` and are rounded when combined with a vector. Every sum has a fixed order and powers come
 //! from `libm`, so results are bit-identical on every machine.
 
-use super::error::FormulaError;
+use super::{
+    error::FormulaError,
+    round_inputs::{Noise, is_round_input},
+};
 use crate::Scalar;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -251,7 +254,8 @@ impl<S> std::fmt::Debug for FormulaInputs<'_, '_, S> {
 
 impl Formulas {
     /// Validates the formulas: operations use only earlier results, stay within the size limits, and read
-    /// only the given `vectors` and `numbers`. Returns whether each operation yields a vector.
+    /// only the given `vectors` and `numbers`, the round number and seeded noise. Returns whether each
+    /// operation yields a vector.
     ///
     /// # Errors
     /// The error names the invalid operation or the unknown input.
@@ -261,6 +265,7 @@ impl Formulas {
         }
         for (at, node) in self.nodes.iter().enumerate() {
             match node {
+                _ if is_round_input(node) => {}
                 FormulaNode::Vector(name) if !vectors.contains(name) => {
                     return Err(FormulaError::Vector(name.clone()));
                 }
@@ -396,7 +401,9 @@ impl<'a, 'p, S: Scalar> FormulaEvaluator<'a, 'p, S> {
     fn new(formulas: &'p Formulas, inputs: &FormulaInputs<'a, '_, S>, length: usize) -> Self {
         let source = |(at, node): (usize, &FormulaNode)| match (inputs.instead.get(&at), node) {
             (Some(vector), _) => Some(VectorSource::Given(vector)),
-            (None, FormulaNode::Vector(name)) => Some((inputs.vector)(name)),
+            (None, FormulaNode::Vector(name)) if Noise::from_node(node).is_none() => {
+                Some((inputs.vector)(name))
+            }
             _ => None,
         };
         Self {
@@ -445,6 +452,11 @@ impl<'a, 'p, S: Scalar> FormulaEvaluator<'a, 'p, S> {
             match &self.formulas.nodes[*at] {
                 FormulaNode::Each(op, operands) if self.sources[*at].is_none() => {
                     op.block(out, pad_operands(operands).map(operand));
+                }
+                node if self.sources[*at].is_none()
+                    && let Some(noise) = Noise::from_node(node) =>
+                {
+                    noise.fill(low, out);
                 }
                 _ => each(out, operand(*at), Operand::One(S::ZERO), |value, _| value),
             }

@@ -16,6 +16,7 @@ mod external_step;
 mod formula;
 mod peer;
 mod program;
+mod round_inputs;
 
 pub use crate::compat::in_custom::*;
 pub use error::{FormulaError, ProgramError, ProgramFault, ServerStepError};
@@ -23,6 +24,7 @@ pub use external_step::{ServerStep, ServerStepInput};
 pub use formula::{ElementwiseOp, FormulaInputs, FormulaNode, Formulas, VectorSource};
 pub use peer::{PeerProgram, PeerResult, PeerStep, PeerVectors, TrainingOutput, is_for_peers, peer_program};
 pub use program::{AlgorithmProgram, MeanDivisor, MeanSpec, ProbeKind};
+pub use round_inputs::RoundContext;
 
 use crate::{
     Algorithm, Finished, LocalRun, MODEL, ParamError, Params, RoundMetadata, Scalar, Vectors,
@@ -188,7 +190,7 @@ impl<S: Scalar> CustomStep<S> {
             _ => key(&self.keys, name),
         };
         let inputs = FormulaInputs { vector: &vector, number: &number, instead: BTreeMap::new() };
-        self.formulas.compute(&outs, carried, &inputs, grad.len());
+        self.formulas.for_step(metadata.number).compute(&outs, carried, &inputs, grad.len());
     }
 }
 
@@ -210,7 +212,11 @@ fn plain_step() -> Formulas {
     }
 }
 
+/// Looks up a hyperparameter. Formulas that are not bound to a round, as during validation, are in round 0.
 fn key(keys: &BTreeMap<String, f64>, name: &str) -> f64 {
+    if name == round_inputs::ROUND_NUMBER {
+        return 0.0;
+    }
     name.strip_prefix("key.").and_then(|name| keys.get(name)).copied().unwrap_or(f64::NAN)
 }
 
@@ -291,6 +297,12 @@ impl CustomAlgorithm {
 }
 
 impl<S: Scalar> Algorithm<S> for CustomAlgorithm {
+    fn for_round(&self, context: RoundContext) -> Option<Box<dyn Algorithm<S>>> {
+        let program = self.program.depends_on_round().then(|| self.program.for_round(context))?;
+        let step = program.step.clone().map(Arc::new);
+        Some(Box::new(Self { program, step, folds: self.folds.clone(), ..*self }))
+    }
+
     fn server_vectors(&self) -> &'static [&'static str] {
         self.server
     }

@@ -296,6 +296,6 @@ impl fmt::Display for PeerProgram {
             };
             writeln!(f, "{title:<10} trained = {task}")?;
         }
-        Ok(())
+        display::write_noise_notice(f, [&self.first.formulas, &self.next.formulas])
     }
 }

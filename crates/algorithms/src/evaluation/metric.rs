@@ -1,16 +1,14 @@
 //! Named metrics that a model reports.
 //!
 //! Each metric is a sum and a weight. The workers' sums and weights are added and divided once, which is
-//! exact for means (loss, MAE, MSE) and for ratios of counts (precision, recall, F1). For a metric that is
-//! not a ratio of sums, such as AUC, each worker reports its local value with weight 1. Only the mean over
-//! workers and the worst decile are then available, not the pooled value.
+//! exact for means (loss, MAE, MSE) and for ratios of counts (precision, recall, F1). Figures that are not
+//! a ratio of sums, such as AUROC, come from [`super::ScoreCounts`].
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 /// Maximum number of metrics in one evaluation.
-pub const METRICS_MAX: usize = 64;
+pub const METRICS_MAX: usize = 512;
 /// Maximum length of a metric name, in characters.
 pub const NAME_MAX: usize = 64;
 /// Name of the mean loss, which every built-in model measures.
@@ -22,8 +20,6 @@ pub const TRAIN_LOSS: &str = "train_loss";
 
 /// Largest sum or weight that one worker may report, so that totals stay finite.
 const SUM_MAX: f64 = 1e30;
-/// Metrics for which smaller is better, unless the run file overrides the goal.
-const ERRORS: [&str; 6] = [LOSS, TRAIN_LOSS, "mae", "mse", "rmse", "perplexity"];
 
 /// A transform applied to `sum / weight`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,7 +68,17 @@ impl Metric {
         Some(value).filter(|value| value.is_finite())
     }
 
-    fn is_valid(&self) -> bool {
+    /// Returns the rows behind the metric, at a site that made `predictions` predictions (0 if unknown). A weight that is
+    /// not a count, such as a variance, stands for all of them.
+    pub fn rows(&self, predictions: u64) -> u64 {
+        match predictions {
+            0 => self.weight.ceil() as u64,
+            _ if self.weight.fract() > 0.0 => predictions,
+            _ => predictions.min(self.weight as u64),
+        }
+    }
+
+    pub(super) fn is_valid(&self) -> bool {
         self.sum.abs() <= SUM_MAX && self.weight > 0.0 && self.weight <= SUM_MAX
     }
 }
@@ -94,7 +100,7 @@ pub enum MetricError {
         weight: f64,
     },
     /// The model reports too many metrics.
-    #[error("metric `{0}`: an evaluation has at most 64 metrics")]
+    #[error("metric `{0}`: an evaluation has at most 512 metrics")]
     Many(String),
 }
 
@@ -102,79 +108,6 @@ pub enum MetricError {
 pub fn is_metric_name(name: &str) -> bool {
     let known = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | '/');
     (1..=NAME_MAX).contains(&name.len()) && name.chars().all(known)
-}
-
-/// A validated map of at most [`METRICS_MAX`] metrics. Each has a valid name, a finite sum and a weight
-/// above 0.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct Metrics(BTreeMap<String, Metric>);
-
-impl Metrics {
-    /// Adds a metric, replacing any metric of the same name.
-    ///
-    /// # Errors
-    /// If the name, sum or weight is invalid, or the map is full.
-    pub fn insert(&mut self, name: &str, metric: Metric) -> Result<(), MetricError> {
-        if !is_metric_name(name) {
-            return Err(MetricError::Name(name.chars().take(NAME_MAX).collect()));
-        }
-        if !metric.is_valid() {
-            let Metric { sum, weight, .. } = metric;
-            return Err(MetricError::Value { name: name.to_owned(), sum, weight });
-        }
-        if self.0.len() >= METRICS_MAX && !self.0.contains_key(name) {
-            return Err(MetricError::Many(name.to_owned()));
-        }
-        self.0.insert(name.to_owned(), metric);
-        Ok(())
-    }
-
-    /// Adds another worker's sums and weights. Skips a metric whose transform differs, and new metrics beyond
-    /// the limit.
-    pub fn add(&mut self, other: &Self) {
-        for (name, more) in &other.0 {
-            let full = self.0.len() >= METRICS_MAX;
-            match self.0.get_mut(name) {
-                Some(metric) if metric.function == more.function => {
-                    metric.sum += more.sum;
-                    metric.weight += more.weight;
-                }
-                None if !full => drop(self.0.insert(name.clone(), *more)),
-                Some(_) | None => {}
-            }
-        }
-    }
-
-    /// Returns the metric called `name`.
-    pub fn get(&self, name: &str) -> Option<&Metric> {
-        self.0.get(name)
-    }
-
-    /// Returns the value of the metric called `name`, or `None` if it is missing or not finite.
-    pub fn value(&self, name: &str) -> Option<f64> {
-        self.get(name)?.value()
-    }
-
-    /// Iterates over the metrics in name order.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &Metric)> {
-        self.0.iter().map(|(name, metric)| (name.as_str(), metric))
-    }
-
-    /// Returns the values of all metrics except loss and accuracy.
-    pub fn others(&self) -> BTreeMap<String, f64> {
-        let others = self.iter().filter(|(name, _)| ![LOSS, ACCURACY].contains(name));
-        others.filter_map(|(name, metric)| Some((name.to_owned(), metric.value()?))).collect()
-    }
-
-    /// Returns whether there are no metrics.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Returns whether loss or accuracy is present. If so, this map is the only source for both.
-    pub fn has_scores(&self) -> bool {
-        [LOSS, ACCURACY].iter().any(|name| self.0.contains_key(*name))
-    }
 }
 
 /// The direction in which a metric improves.
@@ -188,10 +121,9 @@ pub enum MetricGoal {
 }
 
 impl MetricGoal {
-    /// Returns the default goal for a metric name. `loss`, `train_loss`, `mae`, `mse`, `rmse` and
-    /// `perplexity` are minimised, and all others are maximised.
+    /// Returns the goal that [`Self::from_name`] finds, and otherwise [`Self::Max`].
     pub fn for_metric(name: &str) -> Self {
-        if ERRORS.contains(&name) { Self::Min } else { Self::Max }
+        Self::from_name(name).unwrap_or(Self::Max)
     }
 
     /// Returns the improvement of `value` over `than`, which is negative if `value` is worse.
@@ -206,6 +138,7 @@ impl MetricGoal {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::evaluation::Metrics;
 
     fn of(named: &[(&str, Metric)]) -> Metrics {
         let mut metrics = Metrics::default();

@@ -3,28 +3,49 @@
 //! Everything is computed from logits and labels. Clients report additive summaries ([`EvaluationDetails`], summed in a
 //! [`PooledEvaluation`]), so the coordinator gets the pooled results without any prediction leaving a client.
 
+mod bounded_layout;
 mod by_class;
 mod calibration;
 mod distribution;
 mod logits;
 mod metric;
+mod metric_names;
+mod metrics;
+mod omission;
+mod pooling;
+mod score_counts;
+mod score_curves;
 mod score_histograms;
+mod score_metric;
 mod selection;
+mod site_panel;
+mod sum_layout;
+mod summary;
 mod totals;
 
 pub use crate::compat::in_evaluation::*;
 #[allow(deprecated, reason = "programs that use it")]
 pub use crate::compat::{Part, read};
+pub use bounded_layout::BoundedLayout;
 pub use by_class::{ClassMetrics, auc};
 pub use calibration::{CalibrationEstimate, CalibrationSample, bins_for};
 pub use distribution::{ClientSpread, expected_accuracies, local_accuracies};
 pub use logits::assess_logits;
 pub use metric::{
-    ACCURACY, LOSS, METRICS_MAX, Metric, MetricError, MetricGoal, MetricTransform, Metrics, NAME_MAX,
-    TRAIN_LOSS, is_metric_name,
+    ACCURACY, LOSS, METRICS_MAX, Metric, MetricError, MetricGoal, MetricTransform, NAME_MAX, TRAIN_LOSS,
+    is_metric_name,
 };
+pub use metrics::{MetricExtras, Metrics};
+pub use omission::Omission;
+pub use pooling::{MetricPool, coverage};
+pub use score_counts::{CALIBRATION_BINS, RESOLUTION_MAX, ScoreCounts, ScoreTask};
+pub use score_curves::{CalibrationPoint, RocCurve, ScoreCurves};
 pub use score_histograms::{RANKED, SCORES, ScoreBin, ScoreHistograms};
+pub use score_metric::{MAIN_SCORES, ScoreMetric};
 pub use selection::{BestMetric, EarlyStopping, ModelSelection, RoundScore, SelectionCriteria, is_due};
+pub use site_panel::SitePanel;
+pub use sum_layout::SumLayout;
+pub use summary::{Coverage, EvaluationSummary, FigureKind, PooledFigure};
 pub use totals::{CLASSES, ConfidenceBin, ConfusionCell, EvaluationDetails, PARTS, PooledEvaluation};
 
 use serde::{Deserialize, Serialize};

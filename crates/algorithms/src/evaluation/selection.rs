@@ -4,7 +4,7 @@
 //! stopping compares against a separate reference: the value that last reset the patience counter. Small
 //! gains therefore add up until they count as an improvement.
 
-use super::MetricGoal;
+use super::{MetricGoal, SitePanel, metric_names::without_split_prefix};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 pub struct BestMetric {
     /// Name of the metric.
     pub metric: String,
-    /// Whether to minimise (`min`) or maximise (`max`) the metric. Default: `min` for `loss`, `train_loss`,
-    /// `mae`, `mse`, `rmse` and `perplexity`, otherwise `max`.
+    /// Whether to minimise (`min`) or maximise (`max`) the metric. Default: `min` for names of losses
+    /// and errors, such as `val_loss`, `rmse` and `hd95`, otherwise `max`. An unknown name gives a warning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub goal: Option<MetricGoal>,
 }
@@ -24,6 +24,22 @@ impl BestMetric {
     /// Returns the direction in which the metric improves.
     pub fn goal(&self) -> MetricGoal {
         self.goal.unwrap_or_else(|| MetricGoal::for_metric(&self.metric))
+    }
+
+    /// Returns a warning if neither `goal` nor the name gives the direction.
+    pub fn direction_warning(&self) -> Option<String> {
+        let Self { metric, goal } = self;
+        goal.or_else(|| MetricGoal::from_name(metric)).is_none().then(|| {
+            format!(
+                "evaluation.best: the name `{metric}` does not show whether larger or smaller is better, so it is maximised; \
+                 write `best = {{ metric = \"{metric}\", goal = \"min\" }}` or `goal = \"max\"`"
+            )
+        })
+    }
+
+    /// Looks the metric up by its name, or else without a prefix such as `val_`, which the adapters of trainers remove.
+    pub fn find<T>(&self, get: impl Fn(&str) -> Option<T>) -> Option<T> {
+        get(&self.metric).or_else(|| get(without_split_prefix(&self.metric)))
     }
 }
 
@@ -74,6 +90,9 @@ pub struct ModelSelection {
     idle: u64,
     /// The first round whose result has not been recorded.
     next: u64,
+    /// The sites behind `best` and `mark`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    panel: Option<SitePanel>,
 }
 
 impl ModelSelection {
@@ -95,6 +114,35 @@ impl ModelSelection {
     /// Returns whether a round's model must be kept, because it is the best or its result is still pending.
     pub fn needs(&self, round: u64) -> bool {
         round >= self.next || self.best.is_some_and(|best| best.round == round)
+    }
+
+    /// Decides whether a round's value competes with earlier ones, before it is recorded. A round with more sites than the
+    /// best one restarts the selection. Returns the decision, with an explanation unless the sites are comparable.
+    pub fn admit(&mut self, round: u64, panel: SitePanel) -> (bool, Option<String>) {
+        if round < self.next {
+            return (false, None);
+        }
+        let known = *self.panel.get_or_insert(panel);
+        let (before, now) = (known.sites(), panel.sites());
+        if known.is_comparable(&panel) {
+            (true, None)
+        } else if now > before {
+            *self = Self { panel: Some(panel), ..Self::from_round(self.next) };
+            let note = format!(
+                "the selection of the best model and early stopping start again at round {round}, because its metric covers {now} sites instead of {before}"
+            );
+            (true, Some(note))
+        } else {
+            let sites = if now == before {
+                "other sites than".to_owned()
+            } else {
+                format!("{now} instead of the {before} sites of")
+            };
+            let note = format!(
+                "round {round} does not compete for the best model or count towards early stopping, because its metric covers {sites} the best round"
+            );
+            (false, Some(note))
+        }
     }
 
     /// Records the next round's result. A round without a value was not evaluated and affects neither the
@@ -154,6 +202,34 @@ mod tests {
             selection.should_stop(criteria)
         });
         (selection, over)
+    }
+
+    #[test]
+    fn only_rounds_with_comparable_sites_compete() {
+        let best = BestMetric { metric: "accuracy".to_owned(), goal: None };
+        let criteria = SelectionCriteria { best, stop: Some(EarlyStopping { after: 1, by: 0.0 }), every: 1 };
+        let mut selection = ModelSelection::default();
+        // The sites, their value and the best round afterwards. The last two rounds are samples of many sites.
+        let rounds = [
+            (0..1, 0.9, 0),
+            (0..2, 0.5, 1),
+            (0..1, 0.9, 1),
+            (1..3, 0.1, 1),
+            (0..2, 0.6, 4),
+            (0..50, 0.4, 5),
+            (20..60, 0.5, 6),
+        ];
+        for (round, (sites, value, expected)) in (0..).zip(rounds) {
+            let names: Vec<String> = sites.map(|site: u32| site.to_string()).collect();
+            let sites: Vec<_> = names.iter().map(|name| (name.as_str(), 10)).collect();
+            let (competes, _) = selection.admit(round, SitePanel::new(&sites));
+            selection.record(round, competes.then_some(value), &criteria);
+            selection = serde_json::from_value(serde_json::to_value(&selection).unwrap()).unwrap();
+            assert_eq!(
+                (selection.best().unwrap().round, selection.should_stop(&criteria)),
+                (expected, false)
+            );
+        }
     }
 
     #[test]

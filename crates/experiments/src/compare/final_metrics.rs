@@ -10,6 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of classes for which per-class columns are shown.
 const CLASSES: usize = 3;
+/// The columns of a CSV file that are neither metrics nor settings.
+const CSV_COLUMNS: [&str; 7] =
+    ["label", "seed", "rounds_to_target", "bytes_to_target", "seconds_to_target", "difference", "p"];
 
 /// A final metric of a run. Variants are in column order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -137,17 +140,23 @@ pub(super) fn final_metrics(run: &FinishedRun, last: usize) -> BTreeMap<FinalMet
     let few = run.classes.iter().filter(|_| run.classes.len() <= CLASSES);
     let sensitivities =
         few.map(|class| (FinalMetric::Sensitivity(class.name.clone()), class.rates.sensitivity));
+    let at_end = run.clients.iter().map(|(&key, &value)| (FinalMetric::AtEnd(key), Some(value)));
+    let built_in: Vec<_> = known.into_iter().chain(at_end).chain(sensitivities).collect();
+    // A model's metric must not take the JSON key or the CSV column of a built-in one.
+    let distinct = |name: &String| {
+        let is_taken = built_in.iter().any(|(metric, value)| value.is_some() && metric.key() == *name);
+        if is_taken || CSV_COLUMNS.contains(&name.as_str()) { format!("eval/{name}") } else { name.clone() }
+    };
     let names: BTreeSet<&String> = lines.iter().flat_map(|line| line.named.keys()).collect();
     let named = names.into_iter().map(|name| {
         let value = last_of(lines, last, |line| line.named.get(name).copied());
-        (FinalMetric::Named(name.clone()), value)
+        (FinalMetric::Named(distinct(name)), value)
     });
     let names: BTreeSet<&String> = lines.iter().flat_map(|line| line.named_worst.keys()).collect();
     let worst = names.into_iter().map(|name| {
         let value = last_of(lines, last, |line| line.named_worst.get(name).copied());
-        (FinalMetric::NamedWorst(name.clone()), value)
+        (FinalMetric::NamedWorst(distinct(name)), value)
     });
-    let at_end = run.clients.iter().map(|(&key, &value)| (FinalMetric::AtEnd(key), Some(value)));
-    let all = known.into_iter().chain(at_end).chain(sensitivities).chain(named).chain(worst);
+    let all = built_in.iter().cloned().chain(named).chain(worst);
     all.filter_map(|(measure, value)| Some((measure, value?))).collect()
 }

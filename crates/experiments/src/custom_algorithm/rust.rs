@@ -19,6 +19,9 @@ pub fn generate(program: &AlgorithmProgram) -> Result<String, String> {
     if program.step.is_some() {
         return by_hand("a `step`");
     }
+    if program.depends_on_round() {
+        return by_hand("a formula with seeded noise or the round number");
+    }
     let parts = [&program.plan, &program.finish, &program.apply];
     if parts.iter().any(|part| part.nodes.iter().any(|node| matches!(node, FormulaNode::Dot(..)))) {
         return by_hand("a `dot` or a `norm`");

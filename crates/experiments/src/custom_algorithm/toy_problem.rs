@@ -5,7 +5,7 @@
 
 use algorithms::{
     Algorithm, MODEL, Params, RoundMetadata, Vectors,
-    custom::{AlgorithmProgram, NAME},
+    custom::{AlgorithmProgram, NAME, RoundContext},
     fold::{Fold, Weighting},
     initial_server_state,
     local::{LocalSteps, StepSettings},
@@ -156,15 +156,19 @@ impl ToyFederation {
         let mean: Vectors<f64> = self.algorithm.folds().into_iter().map(mean).collect();
         let population = EXAMPLES.len();
         let metadata = RoundMetadata { included: cohort.len(), population, population_before: population };
-        self.algorithm.apply(&mut self.server, &mean, &metadata);
+        let bound = self.algorithm.for_round(RoundContext::server(0, self.rounds as u64));
+        bound.as_ref().unwrap_or(&self.algorithm).apply(&mut self.server, &mean, &metadata);
     }
 
     /// Trains one client for a round. Returns its upload as the server receives it.
     fn client(&mut self, client: usize) -> Vectors<f64> {
+        let bound =
+            self.algorithm.for_round(RoundContext::client(0, self.rounds as u64, &client.to_string()));
+        let algorithm = bound.as_ref().unwrap_or(&self.algorithm);
         let down = &self.server;
         let state = &self.clients[client];
         let size = StepSettings { lr: LR, weight_decay: 0.0, clip: None, compat: false };
-        let mut steps = LocalSteps::new(&down[MODEL], &self.algorithm.plan(down, state), size);
+        let mut steps = LocalSteps::new(&down[MODEL], &algorithm.plan(down, state), size);
         for _ in 0..STEPS {
             let done: Result<(), Infallible> = steps.step(|w, gradient| {
                 for ((g, w), (curvature, minimum)) in gradient.iter_mut().zip(w).zip(&PARABOLAS[client]) {
@@ -175,12 +179,12 @@ impl ToyFederation {
             let Ok(()) = done;
         }
         let run = steps.finish();
-        let finished = self.algorithm.finish(run.clone(), down, state);
+        let finished = algorithm.finish(run.clone(), down, state);
         let arrives = |(name, vector): (String, Arc<Vec<f64>>)| {
             (name, Arc::new(vector.iter().map(|value| value * self.read).collect()))
         };
         let read: Vectors<f64> = finished.upload.into_iter().map(arrives).collect();
-        self.clients[client] = self.algorithm.keep(&run, &read, down, state).unwrap_or(finished.next);
+        self.clients[client] = algorithm.keep(&run, &read, down, state).unwrap_or(finished.next);
         read
     }
 

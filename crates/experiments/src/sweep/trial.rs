@@ -97,6 +97,12 @@ pub(super) fn run(
     if let Some(digest) = data::partition_file_digest(point.spec.data.partition.as_ref()) {
         identity["division"] = json!(digest);
     }
+    if let Some((_, info)) = own.as_deref()
+        && let Some(model) = info.spec.external()
+    {
+        let parts = json!([model.tensors, model.buffers, model.frozen, info.architecture()]);
+        identity["architecture"] = json!(blake3::hash(parts.to_string().as_bytes()).to_hex().as_str());
+    }
     let is_new = !folder.join(POINT).exists();
     if let Some(summary) = claim(folder, &identity)? {
         // A process that was killed just after writing the summary leaves its state behind.
@@ -251,12 +257,17 @@ fn claim(folder: &Path, identity: &Value) -> Result<Option<Value>, ExperimentErr
     }
     let known: Value = serde_json::from_str(&storage::read_text(&file)?).map_err(damaged)?;
     let mut identity = identity.clone();
-    for key in ["data", "context", "division", "label"] {
+    for key in ["data", "context", "division", "label", "architecture"] {
         if known.get(key).is_none() {
             // Older versions did not record these keys. The `table` key is not exempt, because those versions
             // read tables differently.
             identity.as_object_mut().and_then(|identity| identity.remove(key));
         }
+    }
+    if known["spec"] == identity["spec"] && known["architecture"] != identity["architecture"] {
+        return Err(refuse(
+            "holds a simulation of a model with another architecture or other frozen weights (delete it to rerun this trial)",
+        ));
     }
     if known != identity {
         return Err(refuse(
@@ -279,6 +290,7 @@ fn train_with_progress(
 ) -> Result<(SimulationOutcome, u64), ExperimentError> {
     let mut board = (how.progress)(setup.spec.rounds, how.quiet);
     let mut resumed = 0;
+    let mut alerts = std::collections::BTreeSet::new();
     let mut watch = |notice: SimulationEvent<'_>| match notice {
         SimulationEvent::Started { rounds } => {
             resumed = rounds;
@@ -295,7 +307,9 @@ fn train_with_progress(
                     | RunEvent::MetricMissing { .. }
                     | RunEvent::Quarantined { .. }
             );
-            if is_notable && !how.quiet {
+            let is_new_alert =
+                matches!(event, RunEvent::Alert { alert } if alerts.insert(alert.detail.clone()));
+            if (is_notable || is_new_alert) && !how.quiet {
                 board.note(&describe_event(event));
             }
         }
@@ -388,6 +402,13 @@ fn results(
         "peak_bytes": process::peak_memory(std::process::id()), "model_file": path("model.safetensors"),
         "metrics_file": path("metrics.jsonl"), "plot_file": plot.map(|_| path("plot.svg")),
     });
+    // The released type of a record has no field for coverage, so it is read from the file.
+    let records = std::fs::read_to_string(path("metrics.jsonl")).unwrap_or_default();
+    if let Some(last) =
+        records.lines().rev().find_map(|line| proto::event::read_summary(&serde_json::from_str(line).ok()?))
+    {
+        summary["federated"] = json!(last);
+    }
     clients::add_to_summary(&mut summary, &outcome.clients);
     Ok(summary)
 }

@@ -1,6 +1,6 @@
 //! The result of an analysis on its run's page.
 
-use super::inline_svg;
+use super::{alerts::with_code, inline_svg};
 use analyses::{Report, report::DisplayTable};
 use maud::{Markup, html};
 
@@ -16,7 +16,7 @@ pub(super) fn report_section(report: &Report) -> Markup {
                 @if index > 0 { h2 { (table.title) } }
                 (result_table(table))
             }
-            @for note in report.display_notes() { p class="dim" { (note) } }
+            @for note in report.display_notes() { p class="dim" { (with_code(&note)) } }
             @if let Some(svg) = report.to_svg() { figure { (inline_svg(&svg)) } }
         }
     }
@@ -31,6 +31,6 @@ fn result_table(table: &DisplayTable) -> Markup {
                 tr { @for (column, cell) in row.iter().enumerate() { td class=(class(column)) { (cell) } } }
             }
         } }
-        @if table.rows.len() > ROWS { p class="dim" { (table.rows.len() - ROWS) " more rows are in the run's JSON." } }
+        @if table.rows.len() > ROWS { p class="dim" { (table.rows.len() - ROWS) " more rows are in the file that " code { "starling run export" } " writes." } }
     }
 }

@@ -1,8 +1,10 @@
 //! The dashboard's plots. Titles and legends are HTML, so long names wrap and never cover a curve.
 
-use super::inline_svg;
+use super::{inline_svg, results::omitted};
 use crate::{
-    plot::{self, Curve, PALETTE, PlotPoint},
+    RunEvaluations,
+    metric_names::SHOWN,
+    plot::{self, Curve, PALETTE},
     series::{self, Metric, Unit},
     view::RunView,
 };
@@ -10,28 +12,31 @@ use maud::{Markup, html};
 use plotters::style::RGBColor;
 
 /// Plots one run: its accuracies together, its losses together, and every other metric alone.
-pub(super) fn run_charts(points: &[PlotPoint]) -> Markup {
-    let metrics = series::measured(&points.iter());
+pub(super) fn run_charts(run: &RunView, evaluations: &RunEvaluations) -> Markup {
+    let runs = std::slice::from_ref(run);
+    let metrics = series::run_metrics(runs);
     let groups = metrics.chunk_by(|a, b| a.unit == b.unit && a.unit != Unit::Other);
     html! {
         div class="charts" {
             @for group in groups {
                 @let curves = group.iter().zip(PALETTE).map(|(metric, colour)| Curve {
-                    name: metric.name,
+                    name: &metric.name,
                     colour,
-                    points: metric.curve(points),
+                    points: metric.curve(&run.points),
                 });
-                (figure(group_title(&group[0]), &curves.collect::<Vec<_>>()))
+                @let coverage: Vec<_> = group.iter().map(|metric| evaluations.curve_label(metric.figure?)).collect();
+                (figure(group_title(&group[0]), &curves.collect::<Vec<_>>(), &coverage))
             }
         }
+        (omitted(series::custom_names(runs).len(), SHOWN, "metrics"))
     }
 }
 
-fn group_title<'a>(metric: &Metric<'a>) -> &'a str {
+fn group_title<'a>(metric: &'a Metric<'_>) -> &'a str {
     match metric.unit {
         Unit::Accuracy => "accuracy, %",
         Unit::Loss => "loss",
-        Unit::Other => metric.name,
+        Unit::Other => &metric.name,
     }
 }
 
@@ -47,13 +52,13 @@ pub(super) fn overlay_charts(metrics: &[Metric<'_>], runs: &[RunView]) -> Markup
                 });
                 @let curves: Vec<_> = curves.filter(|curve| !curve.points.is_empty()).collect();
                 @let unit = if metric.unit == Unit::Accuracy { ", %" } else { "" };
-                (figure(&format!("{}{unit}", metric.name), &curves))
+                (figure(&format!("{}{unit}", metric.name), &curves, &[]))
             }
         }
     }
 }
 
-fn figure(title: &str, curves: &[Curve<'_>]) -> Markup {
+fn figure(title: &str, curves: &[Curve<'_>], coverage: &[Option<String>]) -> Markup {
     html! {
         figure {
             figcaption { (title) }
@@ -61,7 +66,11 @@ fn figure(title: &str, curves: &[Curve<'_>]) -> Markup {
                 Ok(svg) => { (inline_svg(&svg)) }
                 Err(error) => { p class="bad" { (error.to_string()) } }
             }
-            ul class="legend" { @for curve in curves { li { (swatch(curve.colour)) (curve.name) } } }
+            ul class="legend" {
+                @for (index, curve) in curves.iter().enumerate() {
+                    li { (swatch(curve.colour)) (curve.name) @if let Some(Some(label)) = coverage.get(index) { small { (label) } } }
+                }
+            }
         }
     }
 }

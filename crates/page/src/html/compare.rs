@@ -2,10 +2,11 @@
 
 use super::{
     charts::{overlay_charts, swatch},
-    document, navigation,
+    document, metric_heading, navigation,
+    results::omitted,
     runs::state_label,
 };
-use crate::{plot::PALETTE, series, table::or_dash, view::RunView};
+use crate::{RunEvaluations, metric_names::SHOWN, plot::PALETTE, series, table::or_dash, view::RunView};
 use maud::{Markup, html};
 
 /// Maximum number of runs in one comparison. Each needs a distinct colour.
@@ -14,8 +15,17 @@ pub const MAX_COMPARED_RUNS: usize = PALETTE.len();
 /// Renders a comparison of at most [`MAX_COMPARED_RUNS`] runs. `candidates` holds the ids of the runs that the
 /// form offers in addition. The page does not refresh itself, because that would reset the form.
 pub fn compare(runs: &[RunView], candidates: &[String]) -> String {
+    compare_with_coverage(runs, candidates, &[])
+}
+
+/// Like [`compare`], with the coverage of federated figures. `evaluations` is in the order of `runs`.
+pub fn compare_with_coverage(
+    runs: &[RunView],
+    candidates: &[String],
+    evaluations: &[RunEvaluations],
+) -> String {
     let runs = &runs[..runs.len().min(MAX_COMPARED_RUNS)];
-    let metrics = series::measured(&runs.iter().flat_map(|run| &run.points));
+    let metrics = series::run_metrics(runs);
     let body = html! {
         (navigation("./", &html! {}))
         h1 { "Compare runs" }
@@ -25,11 +35,14 @@ pub fn compare(runs: &[RunView], candidates: &[String]) -> String {
             div class="scroll" { table id="latest" {
                 tr {
                     th { "run" } th { "state" } th { "algorithm" } th class="n" { "rounds" }
-                    @for metric in &metrics { th class="n" { (metric.name) } }
+                    @for metric in &metrics { (metric_heading(&metric.name)) }
                 }
-                @for (run, colour) in runs.iter().zip(PALETTE) {
+                @for (index, (run, colour)) in runs.iter().zip(PALETTE).enumerate() {
                     @let summary = &run.summary;
-                    tr {
+                    @let coverage = evaluations.get(index).and_then(|known| {
+                        known.row_label(known.latest()?.0, metrics.iter().filter_map(|metric| metric.figure))
+                    });
+                    tr class=[coverage.is_some().then_some("continued")] {
                         td class="id" { (swatch(colour)) a href=(format!("./runs/{}", summary.id)) { (summary.id) } }
                         td { (state_label(summary.state)) } td { (summary.algorithm) }
                         td class="n" { (crate::describe::committed_rounds(summary, " of ")) }
@@ -37,8 +50,12 @@ pub fn compare(runs: &[RunView], candidates: &[String]) -> String {
                             td class="n" { (or_dash(metric.latest(&run.points), |value| metric.unit.format(value))) }
                         }
                     }
+                    @if let Some(coverage) = coverage {
+                        tr { td {} td class="coverage" colspan=(metrics.len() + 3) { "workers' coverage: " (coverage) } }
+                    }
                 }
             } }
+            (omitted(series::custom_names(runs).len(), SHOWN, "metrics"))
             h2 { "Curves" }
             @if metrics.is_empty() { p class="dim" { "These runs have no metrics yet." } }
             (overlay_charts(&metrics, runs))

@@ -8,17 +8,19 @@ mod analysis;
 mod charts;
 mod compare;
 mod peers;
+mod report;
 mod results;
 mod run;
 mod runs;
 mod workers;
 
 pub use crate::compat::in_html::*;
-pub use compare::{MAX_COMPARED_RUNS, compare};
+pub use compare::{MAX_COMPARED_RUNS, compare, compare_with_coverage};
 pub use peers::peers;
+pub use report::RunReport;
 pub use results::site_results;
-pub use run::{detail, log};
-pub use runs::overview;
+pub use run::{detail, detail_with_coverage, log};
+pub use runs::{overview, overview_with_coverage};
 pub use workers::workers;
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
@@ -45,11 +47,18 @@ figure{margin:0}figcaption{font-weight:600;overflow-wrap:anywhere}figure svg{dis
 .swatch{display:inline-block;width:1rem;height:4px;margin-right:.4rem;vertical-align:middle}
 .alerts{list-style:none;margin:.3rem 0 .8rem;padding:.4rem .8rem;background:#fdf5e6;border-left:3px solid #d66c14;overflow-wrap:anywhere}
 td .alerts{margin:.2rem 0}.alerts li+li{margin-top:.3rem}code{font-size:13px;background:#0000000d;padding:0 .2rem}
+small{display:block;color:#6a6f78;white-space:normal}td small{min-width:6.5rem}td.coverage{min-width:9rem;color:#6a6f78}
+#rounds,#latest{font-size:13px}#rounds :is(th,td),#latest :is(th,td){padding-inline:.35rem}
 label{display:inline-block;margin:0 1rem .4rem 0}form p{margin:0 0 .4rem}button{font:inherit;padding:.15rem .8rem}
 ";
 
 /// Wraps `body` in a complete HTML document.
 pub(crate) fn document(title: &str, refresh: bool, body: &Markup) -> String {
+    styled_document(title, refresh, "", body)
+}
+
+/// Like [`document`], with additional style rules.
+fn styled_document(title: &str, refresh: bool, style: &'static str, body: &Markup) -> String {
     let page = html! {
         (DOCTYPE)
         html lang="en" {
@@ -58,7 +67,7 @@ pub(crate) fn document(title: &str, refresh: bool, body: &Markup) -> String {
                 meta name="viewport" content="width=device-width,initial-scale=1";
                 @if refresh { meta http-equiv="refresh" content=(REFRESH_S); }
                 title { (title) " · Starling" }
-                style { (PreEscaped(STYLE)) }
+                style { (PreEscaped(STYLE)) (PreEscaped(style)) }
             }
             body { (body) }
         }
@@ -88,6 +97,11 @@ pub(crate) fn error_page_at(path: &str, title: &str, why: &str) -> String {
     let root = format!("./{}", "../".repeat(path.matches('/').count().saturating_sub(1)));
     let body = html! { h1 { (title) } p { (alerts::with_code(why)) } p { a href=(root) { "Back to the overview" } } };
     document(title, false, &body)
+}
+
+/// Renders the heading of a metric's column, which may wrap between the words of its name.
+fn metric_heading(name: &str) -> Markup {
+    html! { th class="n" { @for (index, word) in name.split_inclusive(['_', '/']).enumerate() { @if index > 0 { wbr; } (word) } } }
 }
 
 /// Renders a progress bar for `done` out of `total`.

@@ -1,41 +1,88 @@
-//! Per-site and per-class results of a run's latest federated evaluation.
+//! The figures, per-site and per-class results of an evaluation. A page with several gives their IDs an `id_prefix`.
 //!
 //! A metrics record names only the sites whose owners allow it, so everything in it may be shown.
 
-use super::{alerts::with_code, document, navigation};
+use super::{alerts::with_code, document, metric_heading, navigation};
 use crate::{
-    scores::unnamed_note,
+    RunEvaluations,
+    figures::{central_figures, displayed_figures},
+    metric_names::{display_name, omitted_note},
+    scores::{
+        SITE_COLUMNS, class_names, class_totals, constant_prediction_warning, site_metrics, unnamed_note,
+    },
     series::Unit,
+    single_class::class_name,
     table::{count, or_dash, percent},
     view::RunDetailView,
 };
+use algorithms::evaluation::EvaluationSummary;
 use maud::{Markup, html};
-use proto::{
-    event::{RoundMetrics, WorkerScores},
-    spec::RunSpec,
-};
-use std::collections::{BTreeMap, BTreeSet};
+use proto::event::{RoundMetrics, WorkerScores};
 
 /// Maximum number of rows in a table. The run's JSON has all of them.
 const ROWS: usize = 200;
-/// Maximum number of metric columns in the table of sites.
-const COLUMNS: usize = 12;
+/// Maximum number of custom metrics in the dashboard's table of figures.
+const FIGURES: usize = 20;
 /// Maximum number of classes for which the confusion matrix is shown.
 const MATRIX_CLASSES: usize = 20;
 
 /// Renders the results sections of a run's page.
-pub(super) fn result_sections(detail: &RunDetailView) -> Markup {
+pub(super) fn result_sections(detail: &RunDetailView, evaluations: &RunEvaluations) -> Markup {
     let Some(record) = detail.run.evaluation.as_deref() else { return html! {} };
-    let totals = record.clients.as_ref().map(|clients| WorkerScores {
-        metrics: BTreeMap::new(),
-        confusion: clients.confusion.clone(),
-        auc: clients.auc.clone(),
-    });
+    let summary = evaluations.get(record.round);
     html! {
-        h2 { "Results by site, round " (record.round) }
-        @if !record.by_worker.is_empty() { (site_table(&detail.run.summary.id, record)) }
-        @if let Some(note) = unnamed_note(record) { p class="dim" { (with_code(&note)) "." } }
-        @if let Some(totals) = &totals { (class_sections(totals, record.round, &detail.spec)) }
+        @if summary.is_some() { h2 { "Results, round " (record.round) } (figure_table(record, summary, true, FIGURES)) }
+        (site_section(record, summary, Some(&detail.run.summary.id), ""))
+        @if let Some((totals, coverage)) = class_totals(record, summary) {
+            (class_sections(&totals, coverage.as_deref(), record.round, &class_names(&detail.spec.to_string()), ""))
+        }
+    }
+}
+
+/// Renders the figures of a round, with at most `limit` custom metrics.
+pub(super) fn figure_table(
+    record: &RoundMetrics,
+    summary: Option<&EvaluationSummary>,
+    is_federated: bool,
+    limit: usize,
+) -> Markup {
+    const CENTRAL: &str = "the coordinator's held-out set";
+    let source = if is_federated { "not recorded" } else { CENTRAL };
+    let figures = displayed_figures(record, summary, limit);
+    let has_worst = figures.iter().any(|figure| figure.worst.is_some());
+    let has_noise =
+        summary.is_some_and(|summary| summary.figures.values().any(|figure| figure.noise_std.is_some()));
+    html! {
+        div class="scroll" { table class="narrow figures" {
+            tr { th { "figure" } th class="n" { "value" } @if has_worst { th class="n" { "worst 10 % of sites" } } th { "coverage" } }
+            @for figure in &figures {
+                tr {
+                    td { (figure.name) } td class="n" { (figure.value) }
+                    @if has_worst { td class="n" { (figure.worst.as_deref().unwrap_or("–")) } }
+                    td class="coverage" { (figure.coverage.as_deref().unwrap_or(source)) }
+                }
+            }
+            @for (name, value) in central_figures(record) {
+                tr { td { (name) } td class="n" { (value) } @if has_worst { td class="n" { "–" } } td class="coverage" { (CENTRAL) } }
+            }
+        } }
+        @if has_noise { p class="dim" { "± gives the standard deviation of the privacy noise, where it is known." } }
+        (omitted(record.eval_metrics.len(), limit, "metrics"))
+    }
+}
+
+/// Renders the results of the sites that allow it. With `linked_run`, each name links to the site's dashboard page.
+pub(super) fn site_section(
+    record: &RoundMetrics,
+    summary: Option<&EvaluationSummary>,
+    linked_run: Option<&str>,
+    id_prefix: &str,
+) -> Markup {
+    let note = unnamed_note(record, summary);
+    html! {
+        @if note.is_some() || !record.by_worker.is_empty() { h2 { "Results by site, round " (record.round) } }
+        @if !record.by_worker.is_empty() { (site_table(record, linked_run, id_prefix)) }
+        @if let Some(note) = note { p class="dim" { (with_code(&note)) "." } }
     }
 }
 
@@ -50,52 +97,52 @@ pub fn site_results(detail: &RunDetailView, worker: &str) -> Option<String> {
         h1 { (title) }
         dl {
             dt { "round" } dd { (record.round) }
-            @for (name, value) in &scores.metrics { dt { (name) } dd { (format_score(name, *value)) } }
+            @for (name, value) in &scores.metrics { dt { (display_name(name)) } dd { (Unit::from_name(name).format(*value)) } }
         }
-        (class_sections(scores, record.round, &detail.spec))
+        (class_sections(scores, None, record.round, &class_names(&detail.spec.to_string()), ""))
     };
     Some(document(&title, false, &body))
 }
 
-fn format_score(name: &str, value: f64) -> String {
-    (if name == "accuracy" { Unit::Accuracy } else { Unit::Other }).format(value)
-}
-
-fn site_table(run: &str, record: &RoundMetrics) -> Markup {
-    let sites = || record.by_worker.iter().take(ROWS);
-    let names: BTreeSet<&String> = sites().flat_map(|(_, scores)| scores.metrics.keys()).collect();
-    let mut columns: Vec<&String> = names.into_iter().collect();
-    columns.sort_by_key(|name| !matches!(name.as_str(), "accuracy" | "loss"));
+fn site_table(record: &RoundMetrics, linked_run: Option<&str>, id_prefix: &str) -> Markup {
+    let columns = site_metrics(record);
     html! {
-        div class="scroll" { table id="sites" class="narrow" {
-            tr { th { "site" } @for name in columns.iter().take(COLUMNS) { th class="n" { (name) } } }
-            @for (worker, scores) in sites() {
+        div class="scroll" { table id=(format!("{id_prefix}sites")) class="narrow" {
+            tr { th { "site" } @for name in columns.iter().take(SITE_COLUMNS) { (metric_heading(&display_name(name))) } }
+            @for (worker, scores) in record.by_worker.iter().take(ROWS) {
                 tr {
-                    td class="id" { a href=(format!("./{run}/site?name={worker}")) { (worker) } }
-                    @for name in columns.iter().take(COLUMNS) {
-                        td class="n" { (or_dash(scores.metrics.get(*name), |value| format_score(name, *value))) }
+                    td class="id" { @if let Some(run) = linked_run { a href=(format!("./{run}/site?name={worker}")) { (worker) } } @else { (worker) } }
+                    @for name in columns.iter().take(SITE_COLUMNS) {
+                        td class="n" { (or_dash(scores.metrics.get(*name), |value| Unit::from_name(name).format(*value))) }
                     }
                 }
             }
         } }
         (omitted(record.by_worker.len(), ROWS, "sites"))
-        (omitted(columns.len(), COLUMNS, "metrics"))
+        (omitted(columns.len(), SITE_COLUMNS, "metrics"))
     }
 }
 
-fn omitted(total: usize, shown: usize, noun: &str) -> Markup {
-    html! { @if total > shown { p class="dim" { "The run's JSON has " (total - shown) " more " (noun) "." } } }
+/// Says how many items are left out, if any are.
+pub(super) fn omitted(total: usize, shown: usize, plural: &str) -> Markup {
+    html! { @if let Some(note) = omitted_note(total, shown, plural) { p class="dim" { (with_code(&note)) "." } } }
 }
 
-/// Renders per-class metrics and the confusion matrix. Classes are numbered if the run has no schema.
-fn class_sections(scores: &WorkerScores, round: u64, spec: &serde_json::Value) -> Markup {
+/// Renders per-class metrics and the confusion matrix. Classes without an entry in `names` are numbered.
+pub(super) fn class_sections(
+    scores: &WorkerScores,
+    coverage: Option<&str>,
+    round: u64,
+    names: &[String],
+    id_prefix: &str,
+) -> Markup {
     let Some(confusion) = &scores.confusion else { return html! {} };
-    let schema = RunSpec::from_json(&spec.to_string()).ok().and_then(|spec| spec.data.schema);
-    let names = schema.map(|schema| schema.classes()).unwrap_or_default();
-    let name = |class: usize| names.get(class).cloned().unwrap_or_else(|| class.to_string());
+    let name = |class: usize| class_name(names, class);
     html! {
         h2 { "Results by class, round " (round) }
-        div class="scroll" { table id="classes" class="narrow" {
+        @if let Some(coverage) = coverage { p class="dim" { "These cover " (coverage) "." } }
+        @if let Some(warning) = constant_prediction_warning(scores, names) { p class="bad" { (with_code(&warning)) } }
+        div class="scroll" { table id=(format!("{id_prefix}classes")) class="narrow" {
             tr {
                 th { "class" }
                 @for column in ["examples", "sensitivity", "specificity", "precision", "F1", "AUC"] { th class="n" { (column) } }
@@ -113,7 +160,7 @@ fn class_sections(scores: &WorkerScores, round: u64, spec: &serde_json::Value) -
         (omitted(confusion.classes, ROWS, "classes"))
         @if confusion.classes <= MATRIX_CLASSES {
             h2 { "Confusion matrix" }
-            div class="scroll" { table id="confusion" class="matrix" {
+            div class="scroll" { table id=(format!("{id_prefix}confusion")) class="matrix" {
                 tr { th class="dim" { "label ↓ prediction →" } @for class in 0..confusion.classes { th class="n" { (name(class)) } } }
                 @for label in 0..confusion.classes { tr { th { (name(label)) } (matrix_row(confusion.row(label), label)) } }
             } }

@@ -4,14 +4,17 @@ use super::{
     alerts::{alert_list, with_code},
     analysis::report_section,
     charts::run_charts,
-    document, navigation, progress_bar,
-    results::result_sections,
+    document, metric_heading, navigation, progress_bar,
+    results::{omitted, result_sections},
     runs::{cohort_summary, state_label},
 };
 use crate::{
+    RunEvaluations,
+    figures::{TRAFFIC_COLUMNS, traffic_cells, with_label},
+    metric_names::{SHOWN, best_metric, ranked},
     plot::PlotPoint,
     series,
-    table::{best, bytes, instant, or_dash},
+    table::{bytes, instant, or_dash},
     view::{LogEntry, PrivacyView, RunDetailView, RunView},
 };
 use maud::{Markup, html};
@@ -22,6 +25,11 @@ const NEWEST_EVENTS: usize = 10;
 
 /// Renders the detail page of a run.
 pub fn detail(detail: &RunDetailView) -> String {
+    detail_with_coverage(detail, &RunEvaluations::default())
+}
+
+/// Like [`detail`], with the coverage of federated figures.
+pub fn detail_with_coverage(detail: &RunDetailView, evaluations: &RunEvaluations) -> String {
     let run = &detail.run;
     let id = &run.summary.id;
     let links = html! {
@@ -30,16 +38,16 @@ pub fn detail(detail: &RunDetailView) -> String {
         a href=(format!("./{id}.json")) { "JSON" }
     };
     // A run that only evaluates has one round, which the tables show better than a plot.
-    let has_curves = run.summary.rounds != 1 && !series::measured(&run.points.iter()).is_empty();
+    let has_curves = run.summary.rounds != 1 && !series::run_metrics(std::slice::from_ref(run)).is_empty();
     let body = html! {
         (navigation("../", &links))
         h1 { (id) }
         (alert_list(&run.alerts, usize::MAX, "../"))
-        (summary_section(run, &detail.spec))
+        (summary_section(run, &detail.spec, evaluations))
         @if let Some(report) = &run.report { (report_section(report)) }
         @if let Some(privacy) = &run.privacy { (privacy_section(privacy, &detail.spec["privacy"])) }
-        @if has_curves { h2 { "Curves" } (run_charts(&run.points)) }
-        (result_sections(detail))
+        @if has_curves { h2 { "Curves" } (run_charts(run, evaluations)) }
+        (result_sections(detail, evaluations))
         (members(run))
         @if !run.rejections.is_empty() {
             h2 { "Rejected updates" }
@@ -49,7 +57,7 @@ pub fn detail(detail: &RunDetailView) -> String {
                 @for (reason, count) in &run.rejections { tr { td { (reason) } td class="n" { (count) } } }
             }
         }
-        @if !detail.metrics.is_empty() { h2 { "Newest rounds" } (rounds(&detail.metrics)) }
+        @if !detail.metrics.is_empty() { h2 { "Newest rounds" } (rounds(&detail.metrics, evaluations, TRAFFIC_COLUMNS.len())) }
         h2 { "Newest events" }
         (lines(&detail.events[detail.events.len().saturating_sub(NEWEST_EVENTS)..]))
         p { a href=(format!("./{id}/log")) { "All events" } }
@@ -80,7 +88,7 @@ fn is_active(run: &RunView) -> bool {
     matches!(run.summary.state(), RunState::Waiting | RunState::Running | RunState::Paused)
 }
 
-fn summary_section(run: &RunView, spec: &serde_json::Value) -> Markup {
+fn summary_section(run: &RunView, spec: &serde_json::Value, evaluations: &RunEvaluations) -> Markup {
     let summary = &run.summary;
     html! {
         dl {
@@ -88,11 +96,14 @@ fn summary_section(run: &RunView, spec: &serde_json::Value) -> Markup {
             dt { "rounds" } dd { (crate::describe::committed_rounds(summary, " of ")) " committed" (progress_bar(summary.committed, summary.rounds)) }
             @if let Some(round) = run.cohort.round { dt { "round" } dd { (round) " is open" } }
             @if !run.cohort.states.is_empty() || run.cohort.hidden { dt { "cohort" } dd { (cohort_summary(run)) } }
-            @for metric in series::measured(&run.points.iter()) {
-                dt { (metric.name) } dd { (or_dash(metric.latest(&run.points), |value| metric.unit.format(value))) }
+            @for metric in series::run_metrics(std::slice::from_ref(run)) {
+                @let value = or_dash(metric.latest(&run.points), |value| metric.unit.format(value));
+                dt { (metric.name) } dd { (with_label(value, metric.latest_label(evaluations).as_deref())) }
             }
-            dt { "bytes" } dd { (bytes(run.totals.bytes_down)) " down, " (bytes(run.totals.bytes_up)) " up" }
-            dt { "rejected" } dd { (run.totals.rejected) " updates" }
+            @if !run.cohort.hidden {
+                dt { "bytes" } dd { (bytes(run.totals.bytes_down)) " down, " (bytes(run.totals.bytes_up)) " up" }
+                dt { "rejected" } dd { (run.totals.rejected) " updates" }
+            }
             @if spec["analysis"].is_object() {
                 dt { "analysis" } dd { (summary.model) ", data " (summary.data) }
             } @else {
@@ -103,7 +114,7 @@ fn summary_section(run: &RunView, spec: &serde_json::Value) -> Markup {
                 dt { "void" } dd { (run.void_rounds.unwrap_or_default()) " rounds since the coordinator started" }
             }
             @if let Some(found) = &summary.best {
-                dt { "best" } dd { (best(found.round, &found.metric, found.value)) }
+                dt { "best" } dd { (evaluations.describe_best(found)) }
             }
             @if !crate::describe::is_analysis(summary) {
                 dt { "model digest" } dd { (if summary.model_digest.is_empty() { "–" } else { &summary.model_digest }) }
@@ -144,7 +155,7 @@ fn privacy_section(privacy: &PrivacyView, section: &serde_json::Value) -> Markup
 }
 
 /// Returns a value as it is spelled in run files.
-fn plain(value: impl serde::Serialize) -> String {
+pub(super) fn plain(value: impl serde::Serialize) -> String {
     let value = serde_json::to_value(value).unwrap_or_default();
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
@@ -167,15 +178,22 @@ fn members(run: &RunView) -> Markup {
     }
 }
 
-fn rounds(records: &[RoundMetrics]) -> Markup {
+/// Renders a table of rounds, with the first `traffic` of the [`TRAFFIC_COLUMNS`].
+pub(super) fn rounds(records: &[RoundMetrics], evaluations: &RunEvaluations, traffic: usize) -> Markup {
     let points: Vec<PlotPoint> = records.iter().map(PlotPoint::from).collect();
-    let metrics = series::measured(&points.iter());
+    let custom = ranked(
+        records.iter().flat_map(|record| record.eval_metrics.keys()),
+        records.iter().find_map(best_metric),
+    );
+    let metrics = series::measured(&points.iter(), &custom);
+    let coverage = |round| evaluations.row_label(round, metrics.iter().filter_map(|metric| metric.figure));
     html! {
         div class="scroll" { table id="rounds" {
             tr {
                 th class="n" { "round" }
-                @for metric in &metrics { th class="n" { (metric.name) } }
-                @for name in ["updates", "rejected", "seconds", "down", "up"] { th class="n" { (name) } }
+                @for metric in &metrics { (metric_heading(&metric.name)) }
+                @if !evaluations.is_empty() { th { "workers' coverage" } }
+                @for name in &TRAFFIC_COLUMNS[..traffic] { th class="n" { (name) } }
             }
             @for (record, point) in records.iter().zip(&points).rev() {
                 tr {
@@ -183,12 +201,12 @@ fn rounds(records: &[RoundMetrics]) -> Markup {
                     @for metric in &metrics {
                         td class="n" { (or_dash(metric.value(point), |value| metric.unit.format(value))) }
                     }
-                    td class="n" { (record.participants) } td class="n" { (record.rejected) }
-                    td class="n" { (format!("{:.2}", record.seconds)) }
-                    td class="n" { (bytes(record.bytes_down)) } td class="n" { (bytes(record.bytes_up)) }
+                    @if !evaluations.is_empty() { td class="coverage" { (or_dash(coverage(record.round), String::from)) } }
+                    @for cell in traffic_cells(record).into_iter().take(traffic) { td class="n" { (cell) } }
                 }
             }
         } }
+        (omitted(custom.len(), SHOWN, "metrics"))
     }
 }
 

@@ -5,11 +5,14 @@ use super::{
     document, navigation, pagination, progress_bar,
 };
 use crate::{
+    RunEvaluations,
     describe::state,
+    metric_names::display_name,
     plot::PlotPoint,
     table::{bytes, percent},
     view::{CoordinatorView, ListPage, RunView},
 };
+use algorithms::evaluation::{ACCURACY, LOSS};
 use maud::{Markup, html};
 
 /// Maximum number of alerts per run. The run's page lists all of them.
@@ -17,6 +20,15 @@ const ALERTS: usize = 3;
 
 /// Renders the overview page.
 pub fn overview(site: &CoordinatorView, runs: &ListPage<RunView>) -> String {
+    overview_with_coverage(site, runs, &[])
+}
+
+/// Like [`overview`], with the coverage of federated figures. `evaluations` is in the order of `runs`.
+pub fn overview_with_coverage(
+    site: &CoordinatorView,
+    runs: &ListPage<RunView>,
+    evaluations: &[RunEvaluations],
+) -> String {
     let body = html! {
         (navigation("./", &html! { a href="./runs.json" { "JSON" } }))
         h1 { "Coordinator" }
@@ -25,7 +37,7 @@ pub fn overview(site: &CoordinatorView, runs: &ListPage<RunView>) -> String {
         @if runs.items.is_empty() {
             p class="dim" { "No runs yet: " code { "starling run submit FILE" } }
         } @else {
-            div class="scroll" { (table(&runs.items)) }
+            div class="scroll" { (table(&runs.items, evaluations)) }
             (pagination("./", runs.page, runs.pages))
         }
     };
@@ -51,7 +63,7 @@ fn health(site: &CoordinatorView) -> Markup {
     }
 }
 
-fn table(runs: &[RunView]) -> Markup {
+fn table(runs: &[RunView], evaluations: &[RunEvaluations]) -> Markup {
     html! {
         table id="runs" {
             tr {
@@ -59,21 +71,28 @@ fn table(runs: &[RunView]) -> Markup {
                 @for name in ["accuracy", "loss", "ε", "rejected", "down", "up"] { th class="n" { (name) } }
                 th { "over rounds" }
             }
-            @for run in runs { (row(run)) }
+            @for (index, run) in runs.iter().enumerate() { (row(run, evaluations.get(index))) }
         }
     }
 }
 
-fn row(run: &RunView) -> Markup {
+fn row(run: &RunView, evaluations: Option<&RunEvaluations>) -> Markup {
     let summary = &run.summary;
     let last = run.last.as_ref();
     let shown = |value: Option<String>| value.unwrap_or_else(|| "–".to_owned());
-    let newest = |of: fn(&PlotPoint) -> Option<f64>| run.points.iter().rev().find_map(of);
-    let score = run.points.iter().rev().find_map(PlotPoint::score).map(|(name, value)| match name {
-        "accuracy" => percent(value),
-        name => format!("{name} {value:.4}"),
+    let count = |text: String| shown((!run.cohort.hidden).then_some(text));
+    let coverage =
+        |point: &PlotPoint, name: &str| evaluations.filter(|_| !point.is_central(name))?.latest_label(name);
+    let score = run.points.iter().rev().find_map(|point| {
+        let (name, value) = point.main_score(run.best_metric())?;
+        let text =
+            if name == ACCURACY { percent(value) } else { format!("{} {value:.4}", display_name(name)) };
+        Some((text, coverage(point, name)))
     });
-    let loss = newest(|point| point.eval_loss.or(point.federated_loss).or(point.train_loss));
+    let loss = run.points.iter().rev().find_map(|point| {
+        let loss = point.eval_loss.or(point.federated_loss).or(point.train_loss)?;
+        Some((format!("{loss:.4}"), point.federated_loss.and_then(|_| coverage(point, LOSS))))
+    });
     let epsilon = run.privacy.as_ref().map_or(last.and_then(|line| line.epsilon), |privacy| privacy.epsilon);
     let has_notes = !summary.reason.is_empty() || !run.alerts.is_empty();
     html! {
@@ -82,13 +101,14 @@ fn row(run: &RunView) -> Markup {
             td { (state_label(summary.state)) }
             td class="id" { (crate::describe::committed_rounds(summary, " of ")) (progress_bar(summary.committed, summary.rounds)) }
             td { (cohort_summary(run)) }
-            td class="n" { (shown(score)) }
-            td class="n" { (shown(loss.map(|loss| format!("{loss:.4}")))) }
+            @for (value, label) in [score.unzip(), loss.unzip()] {
+                td class="n" { (shown(value)) @if let Some(label) = label.flatten() { small { (label) } } }
+            }
             td class="n" { (shown(epsilon.map(|epsilon| format!("{epsilon:.4}")))) }
-            td class="n" { (run.totals.rejected) }
-            td class="n" { (bytes(run.totals.bytes_down)) }
-            td class="n" { (bytes(run.totals.bytes_up)) }
-            td { (spark(&run.points)) }
+            td class="n" { (count(run.totals.rejected.to_string())) }
+            td class="n" { (count(bytes(run.totals.bytes_down))) }
+            td class="n" { (count(bytes(run.totals.bytes_up))) }
+            td { (spark(&run.points, run.best_metric())) }
         }
         @if has_notes {
             tr { td colspan="11" class="w" {
@@ -126,9 +146,9 @@ pub(super) fn cohort_summary(run: &RunView) -> Markup {
 
 /// Renders a sparkline. The y-axis runs from 0 to 1 for accuracy, and from 0 to the maximum for other
 /// metrics.
-fn spark(points: &[PlotPoint]) -> Markup {
-    let newest = points.iter().rev().find_map(PlotPoint::score);
-    let scores = points.iter().filter_map(|point| Some((point.round as f64, point.score()?)));
+fn spark(points: &[PlotPoint], best: Option<&str>) -> Markup {
+    let newest = points.iter().rev().find_map(|point| point.main_score(best));
+    let scores = points.iter().filter_map(|point| Some((point.round as f64, point.main_score(best)?)));
     let same = scores.filter(|(_, (name, _))| newest.is_some_and(|(of, _)| of == *name));
     let values: Vec<(f64, f64)> = same.map(|(round, (_, value))| (round, value)).collect();
     let most = values.iter().map(|(_, value)| *value).fold(f64::MIN_POSITIVE, f64::max);

@@ -40,6 +40,7 @@ pub struct CustomModelInfo {
     pub test: Dataset,
     /// Layout of the per-client data sets, if the model provides them.
     natural: Option<PerClientData>,
+    architecture: Option<String>,
 }
 
 /// Layout of the concatenated per-client data sets.
@@ -113,6 +114,7 @@ impl CustomModelPool {
                 train,
                 test: Dataset::from_labels(vec![0; held_out]),
                 natural,
+                architecture: model.architecture().map(str::to_owned),
             })
         })
     }
@@ -157,6 +159,18 @@ impl CustomModelPool {
         Ok(all.into())
     }
 
+    /// Returns the bounded sums of a client's held-out records.
+    pub(super) fn measure_bounded(
+        &self,
+        job: &EvaluateJob,
+        data: ClientData<'_>,
+        layout: &algorithms::evaluation::BoundedLayout,
+    ) -> Result<Vec<i64>, TrainError> {
+        self.lend(|process| {
+            process.measure_client_bounded(job, data, layout, &mut |_| ControlFlow::Continue(()))
+        })
+    }
+
     /// Evaluates a model on one client's own held-out data set.
     pub(super) fn evaluate_client(
         &self,
@@ -169,6 +183,11 @@ impl CustomModelPool {
 }
 
 impl CustomModelInfo {
+    /// Returns the model's fingerprint of its layers, if it reports one.
+    pub fn architecture(&self) -> Option<&str> {
+        self.architecture.as_deref()
+    }
+
     /// Returns true if each client has its own data set.
     pub(super) fn has_own_data(&self) -> bool {
         self.natural.is_some()

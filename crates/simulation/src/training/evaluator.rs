@@ -29,7 +29,10 @@ use std::{
     ops::ControlFlow,
     sync::{Arc, Mutex, PoisonError},
 };
-use training::{EvaluateJob, EvaluationResult, EvaluationScores, buffers, details, measure, personal_model};
+use training::{
+    EvaluateJob, EvaluationResult, EvaluationScores, TrainError, buffers, measure, measure_bounded,
+    measure_in_detail, objective::ClientData, personal_model,
+};
 
 /// Evaluates models on held-out data.
 #[derive(Debug)]
@@ -177,6 +180,29 @@ impl Evaluator<'_> {
         parallel_map(self.threads, asked.len(), run_evaluation)
     }
 
+    /// Returns a client's sums for a private evaluation, without noise.
+    pub(super) fn measure_bounded(
+        &self,
+        server: &Vectors,
+        client: usize,
+        layout: &evaluation::BoundedLayout,
+    ) -> Result<Vec<i64>, TrainError> {
+        let shard = self
+            .held_out
+            .map(|shards| shards.shard(client))
+            .ok_or_else(|| TrainError::Data("it has no held-out records".to_owned()))?;
+        let examples = self.shares.with_client_noise(client, shard);
+        let Some((processes, own)) = self.trained_by else {
+            return measure_bounded(self.model, &examples, &server[MODEL], layout, &mut |_| {
+                ControlFlow::Continue(())
+            });
+        };
+        let rows = (!own.has_own_data()).then(|| examples.rows());
+        let data =
+            ClientData { name: "", number: own.has_own_data().then_some(client), examples: rows.as_deref() };
+        processes.measure_bounded(&self.committed_model(server), data, layout)
+    }
+
     fn evaluate_client(&self, server: &Vectors, client: usize, examples: &Dataset) -> WorkerReport {
         let go = &mut |_| ControlFlow::Continue(());
         let mut run_evaluation = |job: &EvaluateJob| match self.trained_by {
@@ -185,16 +211,24 @@ impl Evaluator<'_> {
             Some((processes, own)) => processes.evaluate(own, job, Some(&examples.rows())),
         };
         let w = &server[MODEL];
-        let EvaluationResult { scores: shared, metrics } =
-            run_evaluation(&self.committed_model(server)).unwrap_or_default();
+        let detailed = (self.spec.evaluation.details && self.trained_by.is_none())
+            .then(|| measure_in_detail(self.model, examples, w, &mut |_| ControlFlow::Continue(())));
+        let measured = match detailed {
+            Some(detailed) => detailed.map(|(result, details)| (result, Some(Box::new(details)))),
+            None => run_evaluation(&self.committed_model(server)).map(|result| (result, None)),
+        };
+        let (EvaluationResult { scores: shared, metrics }, details) = match measured {
+            Ok(measured) => measured,
+            Err(error) => {
+                return WorkerReport { withheld: Some(error.to_string()), ..WorkerReport::default() };
+            }
+        };
         let personal = self.personal(server, client).and_then(|own| run_evaluation(&own).ok());
-        let reported_details =
-            self.spec.evaluation.details.then(|| details(self.model, examples, w, go).ok());
         WorkerReport {
             shared: sums(shared),
             metrics,
             personal: personal.map(|own| sums(own.scores)),
-            details: reported_details.flatten().map(Box::new),
+            details,
             ..WorkerReport::default()
         }
     }

@@ -2,6 +2,8 @@
 //! drops the records of the rounds that it repeats.
 
 use super::SimulationError;
+use algorithms::evaluation::EvaluationSummary;
+use proto::event::SummarisedRecord;
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
     fs::File,
@@ -46,7 +48,16 @@ impl<L: Serialize + DeserializeOwned> MetricsFile<L> {
 
     /// Appends a record.
     pub(crate) fn append(&mut self, line: L) -> Result<(), SimulationError> {
-        let written = serde_json::to_string(&line)
+        self.append_with_summary(line, None)
+    }
+
+    /// Appends a record with the summary of its federated evaluation.
+    pub(crate) fn append_with_summary(
+        &mut self,
+        line: L,
+        summary: Option<EvaluationSummary>,
+    ) -> Result<(), SimulationError> {
+        let written = serde_json::to_string(&SummarisedRecord::new(&line, summary, false))
             .map_err(std::io::Error::from)
             .and_then(|text| self.file.write_all(format!("{text}\n").as_bytes()));
         written.map_err(|error| SimulationError::file(&self.path, error))?;

@@ -13,6 +13,7 @@ const FILE: &str = "secret";
 /// Stream ids for the server's and the clients' randomness within a round.
 const SERVER: u32 = 0;
 const CLIENTS: u32 = 1;
+const EVALUATIONS: u32 = 2;
 
 /// Returns the noise key of a zero-based client in one round of a simulation with reproducible noise. Tests use it to
 /// give real workers the same noise. It provides no privacy.
@@ -70,6 +71,11 @@ impl Secrets {
     /// Derives a client's key for a round.
     pub(super) fn client(&self, client: usize, round: u64) -> NoiseKey {
         NoiseKey::new(self.bits(round, CLIENTS, client as u32))
+    }
+
+    /// Derives a client's key for the evaluation after a round.
+    pub(super) fn evaluation(&self, client: usize, round: u64) -> NoiseKey {
+        NoiseKey::new(self.bits(round, EVALUATIONS, client as u32))
     }
 
     fn bits(&self, round: u64, kind: u32, of: u32) -> [u8; 32] {

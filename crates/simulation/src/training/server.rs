@@ -71,6 +71,8 @@ pub(super) struct SimulatedCoordinator<'a> {
     pub(super) folder: PathBuf,
     pub(super) ledger: Option<SimulatedLedger<'a>>,
     pub(super) secrets: &'a Secrets,
+    /// The plan of a run whose clients add noise.
+    pub(super) noise_plan: Option<&'a privacy::NoisePlan>,
     pub(super) metrics: MetricsFile<SimulatedRoundMetrics>,
     pub(super) bytes: (u64, u64),
     /// Clients that were put into quarantine since the last checkpoint.
@@ -249,6 +251,7 @@ impl SimulationResources {
                 .map(|mechanism| SimulatedLedger::open(mechanism, &setup.folder, &record))
                 .transpose()?,
             secrets: &self.secrets,
+            noise_plan: self.privacy_plan.as_deref().map(PrivacyPlan::numbers),
             metrics: MetricsFile::open(&setup.folder, record.round)?,
             record,
             bytes: (0, 0),

@@ -23,6 +23,9 @@ pub(crate) const ENTRY: &str = "$added";
 /// The dotted path of each key in [`AddedKeys`].
 pub(crate) const PATHS: &[&str] = &[
     "privacy.rows_per_person",
+    crate::private_evaluation::SHARE,
+    crate::private_evaluation::BOUNDS,
+    crate::private_evaluation::CLASSES,
     #[cfg(test)]
     "cohort.example",
 ];
@@ -37,6 +40,17 @@ pub struct AddedKeys {
     /// noise at every site grows in proportion. Default: 1.
     #[serde(rename = "privacy.rows_per_person", skip_serializing_if = "Option::is_none")]
     pub(crate) rows_per_person: Option<u32>,
+    /// For federated evaluation with `dp_sgd`, the fraction of the run's privacy cost that all evaluations together use, from
+    /// 0.01 to 0.5. Default: 0.2.
+    #[serde(rename = "evaluation.budget_share", skip_serializing_if = "Option::is_none")]
+    pub(crate) budget_share: Option<f64>,
+    /// For federated evaluation with `dp_sgd`, the means that sites send, each with the range to which one record's value is
+    /// clipped. Default: `{ loss = [0, 5], accuracy = [0, 1] }`.
+    #[serde(rename = "evaluation.bounds", skip_serializing_if = "Option::is_none")]
+    pub(crate) bounds: Option<std::collections::BTreeMap<String, [f64; 2]>>,
+    /// For `details` with `dp_sgd`, the number of classes, from 2 to 20. Default: that of `[data.schema]`.
+    #[serde(rename = "evaluation.classes", skip_serializing_if = "Option::is_none")]
+    pub(crate) classes: Option<usize>,
     #[cfg(test)]
     #[serde(rename = "cohort.example", skip_serializing_if = "Option::is_none")]
     example: Option<u32>,

@@ -119,6 +119,7 @@ impl RunPlan {
         let plan = Self::from_validated(spec, target)?;
         let is_new = plan.pipeline.post_processes_noise()
             || plan.is_new_to_peers()
+            || crate::private_evaluation::is_protected(&plan.spec)
             || plan.added != AddedKeys::default();
         match is_new.then(|| unused::on_every_target(&plan)).into_iter().flatten().next() {
             Some(unused) => Err(unused.into()),

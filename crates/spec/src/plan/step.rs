@@ -78,6 +78,8 @@ pub(super) enum Property {
     SecretCohort,
     /// A site may report its own loss, size and scores.
     SiteMetrics,
+    /// Sums over a site's held-out records can be released within the run's guarantee.
+    HeldOutSums,
     /// An update may be weighted by its site's number of examples.
     ExampleWeights,
     /// A worker can train a round before it is assigned, and discard the result at no cost.

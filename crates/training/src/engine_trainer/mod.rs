@@ -3,7 +3,10 @@
 //! Shuffling and augmentation derive from the run seed, round, worker and epoch. A worker that restarts
 //! during a round therefore uploads the same bytes.
 
+mod batch_scores;
 mod flat_model;
+
+pub use batch_scores::scores;
 
 use super::{
     EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalResult, ProgressCallback,
@@ -12,7 +15,6 @@ use super::{
     dataset_cache::DatasetCache,
     details,
     device::TrainerDevice,
-    device::scores_on_device,
     dp_sgd::{EngineRecords, run_dp_sgd},
     measure,
     memory::{self, Workload},
@@ -160,6 +162,19 @@ impl EngineTrainer {
         }
         Ok(&self.model.as_ref().expect("was just built").model)
     }
+
+    fn on_held_out<T: Default>(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+        evaluate: impl Fn(&Model, &Dataset, &[f32], ProgressCallback<'_>) -> Result<T, TrainError>,
+    ) -> Result<T, TrainError> {
+        if let ModelSpec::Flat { .. } = job.spec.model {
+            return Ok(T::default());
+        }
+        let examples = self.load(&job.spec, Split::Test)?;
+        evaluate(self.model(&job.spec, &examples)?, &examples, &job.model, report)
+    }
 }
 
 /// A cached model and the settings that it was built from.
@@ -206,36 +221,6 @@ pub fn local_run(
         return Ok(train_flat_model(job, worker, Vec::new()));
     }
     TrainingLoop { model, examples, job, worker }.run(report)
-}
-
-/// Computes the loss and the number of correct predictions of `w`, one batch at a time.
-///
-/// # Errors
-/// Fails if the model does not match the examples or `report` cancels.
-pub fn scores(
-    model: &Model,
-    examples: &Dataset,
-    w: &[f32],
-    report: ProgressCallback<'_>,
-) -> Result<EvaluationScores, TrainError> {
-    if let Some(scores) = scores_on_device(model, examples, w, report) {
-        return scores;
-    }
-    let mut scores = EvaluationScores::default();
-    let indices: Vec<usize> = (0..examples.len()).collect();
-    for batch in indices.chunks(EVALUATION_BATCH) {
-        let at = StepProgress { done: batch[0] as u64, due: examples.len() as u64 };
-        let part = examples.batch(batch, None);
-        let outcome = query_with_retries(model, at, report, || model.evaluate(w, &part))?;
-        scores.predictions += outcome.predictions;
-        scores.correct += outcome.correct;
-        scores.loss_sum += outcome.loss * outcome.predictions as f64;
-        let done = batch.last().map_or(0, |last| *last as u64 + 1);
-        if report(StepProgress { done, due: examples.len() as u64 }).is_break() {
-            return Err(TrainError::Cancelled);
-        }
-    }
-    Ok(scores)
 }
 
 impl Train for EngineTrainer {
@@ -355,12 +340,7 @@ impl Train for EngineTrainer {
         job: &EvaluateJob,
         report: ProgressCallback<'_>,
     ) -> Result<EvaluationScores, TrainError> {
-        if let ModelSpec::Flat { .. } = job.spec.model {
-            return Ok(EvaluationScores::default());
-        }
-        let examples = self.load(&job.spec, Split::Test)?;
-        let model = self.model(&job.spec, &examples)?;
-        scores(model, &examples, &job.model, report)
+        self.on_held_out(job, report, scores)
     }
 
     fn measure(
@@ -368,12 +348,7 @@ impl Train for EngineTrainer {
         job: &EvaluateJob,
         report: ProgressCallback<'_>,
     ) -> Result<EvaluationResult, TrainError> {
-        if let ModelSpec::Flat { .. } = job.spec.model {
-            return Ok(EvaluationResult::default());
-        }
-        let examples = self.load(&job.spec, Split::Test)?;
-        let model = self.model(&job.spec, &examples)?;
-        measure(model, &examples, &job.model, report)
+        self.on_held_out(job, report, measure)
     }
 
     fn details(
@@ -381,12 +356,26 @@ impl Train for EngineTrainer {
         job: &EvaluateJob,
         report: ProgressCallback<'_>,
     ) -> Result<EvaluationDetails, TrainError> {
-        if let ModelSpec::Flat { .. } = job.spec.model {
-            return Ok(EvaluationDetails::default());
-        }
-        let examples = self.load(&job.spec, Split::Test)?;
-        let model = self.model(&job.spec, &examples)?;
-        details(model, &examples, &job.model, report)
+        self.on_held_out(job, report, details)
+    }
+
+    fn measure_bounded(
+        &mut self,
+        job: &EvaluateJob,
+        layout: &algorithms::evaluation::BoundedLayout,
+        report: ProgressCallback<'_>,
+    ) -> Result<Vec<i64>, TrainError> {
+        self.on_held_out(job, report, |model, examples, w, report| {
+            crate::measure_bounded(model, examples, w, layout, report)
+        })
+    }
+
+    fn measure_in_detail(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+    ) -> crate::DetailedResult {
+        self.on_held_out(job, report, crate::measure_in_detail)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::{
     ClientData, CustomLoopRound, FitRequest, FitResult, Objective, ObjectiveError, PlannedSteps,
-    PlannedStepsResult, RunMemory,
+    PlannedStepsResult, RunMemory, capability_names,
     micro_batches::{MicroBatches, StepRequest, gradient_of_parts},
     trainer::AttemptError,
     used_records::UsedRecords,
@@ -231,11 +231,17 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
         Ok(CountedRun { result: finished(job, run, self.examples, loss)?, records_used: Some(used.count()) })
     }
 
-    /// Runs the model's custom training loop. The algorithm only sets the initial weights and uses the final
-    /// ones.
+    /// Runs the model's custom training loop. The algorithm sets the initial weights and any step correction, and
+    /// uses the final weights.
     pub(super) fn fit(mut self, report: ProgressCallback<'_>) -> Result<CountedRun, AttemptError> {
         let job = self.job;
-        job.spec.check_custom_loop().map_err(|error| TrainError::Model(error.to_string()))?;
+        let supported = if self.objective.corrects_steps() {
+            job.spec.check_abilities(&capability_names(&*self.objective))
+        } else {
+            job.spec.check_custom_loop()
+        };
+        supported.map_err(|error| TrainError::Model(error.to_string()))?;
+        self.objective.set_step_correction(job.plan.prox, job.plan.shift.as_deref().map(Vec::as_slice))?;
         let start = self.start();
         let total_steps = steps_due(&job.spec, job.round, self.epoch_length);
         let batches = self.batches(total_steps)?;
@@ -248,12 +254,24 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
         let FitResult { steps, loss } = self.objective.fit_with_progress(&mut end, round, report)?;
         let run = LocalRun::new(Arc::new(start), end, steps.unwrap_or(total_steps).max(1), job.lr);
         if loss.is_some_and(|loss| !loss.is_finite()) {
-            return Err(diverged(job, "the loss", run.steps).into());
+            return Err(custom_loop_diverged(job, "the loss").into());
+        }
+        if !algorithms::is_finite(&run.end) {
+            return Err(custom_loop_diverged(job, "a weight").into());
         }
         let result = finished(job, run, self.examples, loss.unwrap_or(f64::NAN))?;
         // The loop is free to ignore the announced batches.
         Ok(CountedRun { result, records_used: self.objective.records_used() })
     }
+}
+
+/// Names no step and no learning rate, because only the custom loop knows them.
+fn custom_loop_diverged(job: &TrainJob, what: &str) -> TrainError {
+    TrainError::Training(format!(
+        "{what} became infinite or not a number in round {}; check the data for missing values, and try a smaller \
+         learning rate, gradient clipping in the model's own training code, or standardised inputs and targets",
+        job.round
+    ))
 }
 
 /// Returns the seed for an epoch's batches. It is below 2^52, so that a process in any language can represent

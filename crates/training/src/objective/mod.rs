@@ -11,6 +11,7 @@ mod planned_steps;
 mod pretrained;
 mod private_steps;
 mod process;
+mod run_context;
 mod saved_state;
 mod tensor_order;
 mod trainer;
@@ -21,7 +22,10 @@ pub use crate::compat::in_objective::*;
 pub use candle::{CandleObjective, ExampleCounts};
 pub use planned_steps::{PlannedSteps, PlannedStepsResult};
 pub use pretrained::{check_pretrained_data, find_pretrained_binary, pretrained_command, serve_pretrained};
-pub use process::{ModelProcess, ProcessCommand, ServerProcess, SharedVector, wait_until_closed};
+pub use process::{
+    ModelProcess, ProcessCommand, ServerProcess, SharedVector, metrics::parse_evaluation, wait_until_closed,
+};
+pub use run_context::RunContext;
 pub use saved_state::SavedModelState;
 pub use trainer::ObjectiveTrainer;
 
@@ -87,6 +91,13 @@ impl ModelCapabilities {
         ];
         all.into_iter().filter(|(can, _)| *can).map(|(_, name)| name.to_owned()).collect()
     }
+}
+
+/// Returns the protocol names of everything that a model supports.
+fn capability_names(objective: &impl Objective) -> Vec<String> {
+    let mut names = objective.abilities().names();
+    names.extend(objective.corrects_steps().then(|| ExternalModel::CORRECTED_FIT.to_owned()));
+    names
 }
 
 /// Mini-batch of a local run.
@@ -354,6 +365,20 @@ pub trait Objective: Send {
     /// and the model multiplies its own rates by this factor.
     fn set_lr_scale(&mut self, _scale: Option<f64>) {}
 
+    /// Returns whether the model's custom training loop implements [`Self::set_step_correction`].
+    fn corrects_steps(&self) -> bool {
+        false
+    }
+
+    /// Sets the corrections for the next [`Self::fit`]. The loop adds `prox · (w − w₀)` to each gradient. After each step
+    /// that it counts, it subtracts `lr · shift` from the weights, where `lr` is the rate of the request.
+    ///
+    /// # Errors
+    /// Fails if the model's process has exited.
+    fn set_step_correction(&mut self, _prox: f32, _shift: Option<&[f32]>) -> Result<(), ObjectiveError> {
+        Ok(())
+    }
+
     /// Returns whether the open model carries state between rounds, and implements [`Self::save_state`].
     fn keeps_state(&self) -> bool {
         false
@@ -401,6 +426,9 @@ pub trait Objective: Send {
     fn records_used(&self) -> Option<u64> {
         None
     }
+
+    /// Announces the worker and the run that the following calls belong to.
+    fn set_run_context(&mut self, _context: RunContext) {}
 
     /// Returns the columns that the open model reads from its data, with the label last, or `None` if they are unknown.
     fn columns_used(&mut self) -> Option<Vec<String>> {

@@ -1,7 +1,8 @@
 //! Serves the jobs of a custom model: opens it for a run, restores its state, and retries if its process exits.
 
 use super::{
-    ClientData, ModelTensors, Objective, ObjectiveError, SavedModelState, TensorInfo,
+    ClientData, ModelTensors, Objective, ObjectiveError, RunContext, SavedModelState, TensorInfo,
+    capability_names,
     local_run::{CountedRun, ObjectiveRun, thread_limit},
     private_steps::PrivateRecords,
 };
@@ -36,6 +37,8 @@ pub struct ObjectiveTrainer<O> {
     opened: Option<OpenModel>,
     /// Id of the run that the last job belonged to.
     run: Option<String>,
+    /// The round whose model the current job evaluates.
+    evaluated_round: Option<u64>,
     /// The model's state after the last completed local run of each run. A peer's only run has no id.
     states: BTreeMap<Option<String>, SavedModelState>,
     /// Distinct records in the last local run.
@@ -72,6 +75,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
             share: None,
             opened: None,
             run: None,
+            evaluated_round: None,
             states: BTreeMap::new(),
             records_used: None,
         }
@@ -92,6 +96,8 @@ impl<O: Objective> ObjectiveTrainer<O> {
             let text = "this worker trains only custom models; expected `model.kind = \"external\"`";
             TrainError::Model(text.into())
         })?;
+        let context = RunContext::new(&self.worker, self.run.as_deref(), spec, self.evaluated_round);
+        self.objective.set_run_context(context);
         let is_open = self.objective.is_open()
             && self.opened.as_ref().is_some_and(|open| open.asked == *asked && open.seed == spec.seed);
         if !is_open {
@@ -99,7 +105,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
             let anatomy = self.objective.open(asked, spec.seed)?;
             // In a federated run, the coordinator compares the capabilities before it assigns a round.
             if spec.pipeline().is_gossip() {
-                let can = self.objective.abilities().names();
+                let can = capability_names(&self.objective);
                 spec.check_abilities(&can).map_err(|error| TrainError::Model(error.to_string()))?;
             }
             self.opened = Some(OpenModel {
@@ -292,8 +298,34 @@ impl<O: Objective> ObjectiveTrainer<O> {
             {
                 Ok(EvaluationResult::default())
             }
+            // Like a built-in model, a pretrained one reports scores only on request.
+            Ok(mut metrics) if spec::pretrained::is_pretrained(&job.spec) && !job.spec.evaluation.details => {
+                metrics.take_scores();
+                Ok(metrics.into())
+            }
             result => Ok(result?.into()),
         }
+    }
+
+    /// Like [`Train::measure_bounded`], for a client's held-out examples.
+    ///
+    /// # Errors
+    /// Fails if the examples cannot be counted, or `report` cancels.
+    pub fn measure_client_bounded(
+        &mut self,
+        job: &EvaluateJob,
+        client: ClientData<'_>,
+        layout: &algorithms::evaluation::BoundedLayout,
+        report: ProgressCallback<'_>,
+    ) -> Result<Vec<i64>, TrainError> {
+        self.open_model(&job.spec)?;
+        let rows = match client.examples {
+            Some(rows) => rows.to_vec(),
+            None => (0..self.objective.examples(client.number, Split::Test)?).collect(),
+        };
+        crate::bounded_evaluation::sum_people(rows.chunks(1), layout, report, |row| {
+            self.measure_client(job, ClientData { examples: Some(row), ..client })
+        })
     }
 
     /// Sets the open model's buffers for a client. If none are given, a worker keeps those from its last run.
@@ -362,15 +394,20 @@ impl From<ObjectiveError> for TrainError {
 
 impl<O: Objective> Train for ObjectiveTrainer<O> {
     fn offers(&self) -> Vec<OfferedModel> {
-        vec![OfferedModel { name: self.name.clone(), can: self.objective.abilities().names() }]
+        vec![OfferedModel { name: self.name.clone(), can: capability_names(&self.objective) }]
     }
 
     fn begin_job(&mut self, run: &str, _spec: &RunSpec) -> Result<(), TrainError> {
+        self.evaluated_round = None;
         if self.run.as_deref() != Some(run) {
             self.opened = None;
             self.run = Some(run.to_owned());
         }
         Ok(())
+    }
+
+    fn set_evaluated_round(&mut self, round: u64) {
+        self.evaluated_round = Some(round);
     }
 
     fn release_run(&mut self, run: &str) {
@@ -452,6 +489,21 @@ impl<O: Objective> Train for ObjectiveTrainer<O> {
         report: ProgressCallback<'_>,
     ) -> Result<EvaluationScores, TrainError> {
         Ok(self.measure(job, report)?.scores)
+    }
+
+    fn measure_bounded(
+        &mut self,
+        job: &EvaluateJob,
+        layout: &algorithms::evaluation::BoundedLayout,
+        report: ProgressCallback<'_>,
+    ) -> Result<Vec<i64>, TrainError> {
+        let name = self.worker.clone();
+        self.measure_client_bounded(
+            job,
+            ClientData { name: &name, number: None, examples: None },
+            layout,
+            report,
+        )
     }
 
     fn measure(

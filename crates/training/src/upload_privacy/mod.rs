@@ -59,8 +59,7 @@ impl PrivacyPlan {
         let Some(privacy) = spec.privacy.as_ref().filter(|_| spec.charges_workers()) else {
             return Ok(None);
         };
-        let numbers =
-            privacy.plan(dimensions).map_err(|error| SpecError::new("privacy", error.to_string()))?;
+        let numbers = spec::private_evaluation::noise_plan(spec, privacy, dimensions)?;
         Ok(Some(Self {
             spec: privacy.clone(),
             numbers,

@@ -16,6 +16,7 @@ use crate::{
     results::{ModelVectors, ResultRecorder, ResultsError, SiteMetrics},
     site::{
         jobs::{self, begin_job},
+        noised_scores::{ChargedSums, NoisedEvaluation},
         scores, spec_error,
     },
 };
@@ -394,13 +395,8 @@ impl BlockingTrainer {
     ) -> Result<(WorkerEvaluation, Contents), JobError> {
         self.run_blocking(move |context| {
             let report = &mut |_| check_cancelled(&cancel);
-            let shared = context.trainer.acquire().measure(&job, report)?;
-            let details = job
-                .spec
-                .evaluation
-                .details
-                .then(|| context.trainer.acquire().details(&job, report))
-                .transpose()?;
+            context.trainer.acquire().set_evaluated_round(round);
+            let (shared, details) = scores::measure(context.trainer.acquire(), &job, report)?;
             let personal = match context.personal(&permit.run, &job)? {
                 None => None,
                 Some(job) => Some(context.trainer.acquire().measure(&job, report)?),
@@ -411,6 +407,23 @@ impl BlockingTrainer {
             let evaluation =
                 WorkerEvaluation { shared, personal: personal.map(|result| result.scores), details };
             scores::disclosable(context.trainer.acquire(), &permit, evaluation)
+        })
+        .await
+    }
+
+    /// Evaluates the committed model of a private run, and charges the result.
+    pub(super) async fn evaluate_with_noise(
+        &mut self,
+        request: NoisedEvaluation,
+        cancel: CancellationToken,
+    ) -> Result<ChargedSums, JobError> {
+        self.run_blocking(move |JobContext { trainer, account, results, .. }| {
+            request.run(trainer.acquire(), account, &mut |_| check_cancelled(&cancel), |exact| {
+                results.record(
+                    &request.permit.run,
+                    &SiteMetrics::from_evaluation(request.round, &exact.into(), None),
+                );
+            })
         })
         .await
     }

@@ -13,6 +13,7 @@ mod local_round;
 mod lookahead;
 mod masked_upload;
 mod run_setup;
+mod score_sums;
 
 use super::{TaggedEvent, job_channel::JobChannel, progress::ProgressReporter, secure::MaskingHandle};
 use crate::{
@@ -157,6 +158,9 @@ impl JobRunner {
                 JobSpec::Forget { run, finished } => {
                     self.cache.forget(&run);
                     self.faulty.remove(&run);
+                    if let Some(masking) = &self.masking {
+                        masking.offered_scores().remove(&run);
+                    }
                     self.reported.remove(&run);
                     self.trainer.forget(run, finished).await;
                 }
@@ -452,11 +456,17 @@ impl JobRunner {
     ) -> Result<Checked<Body>, JobError> {
         let EvaluationAssignment { run, round, spec, .. } = order;
         let permit = self.gateway.admit(run, *round, spec, JobKind::Evaluation)?;
+        if spec.pipeline().hides_site_metrics() {
+            return match score_sums::evaluate(self, order, &permit, cancel).await {
+                Ok(report) => Ok(report),
+                Err(error) => Err(permit.disclose(error).await),
+            };
+        }
         let (scores, contents) = match self.evaluate(order, &permit, cancel).await {
             Ok(scores) => scores,
             Err(error) => return Err(permit.disclose(error).await),
         };
-        let report = message::report(run, *round, scores, self.tells_scores);
+        let report = message::current_report(run, *round, scores, self.tells_scores);
         tracing::info!(%run, round, predictions = report.predictions, correct = report.correct, "evaluated");
         let disclosure = PendingDisclosure::scores(&report);
         permit.release(Body::Evaluation(report), disclosure, contents).await
@@ -468,6 +478,20 @@ impl JobRunner {
         permit: &JobPermit,
         cancel: &CancellationToken,
     ) -> Result<(WorkerEvaluation, Contents), JobError> {
+        let job = self.evaluation_job(order, permit, cancel).await?;
+        limits::with_time_limit(self.policy.round_seconds, cancel, |token| {
+            self.trainer.evaluate(permit.clone(), order.round, job, token)
+        })
+        .await
+    }
+
+    /// Loads the held-out data and downloads the model.
+    async fn evaluation_job(
+        &mut self,
+        order: &EvaluationAssignment,
+        permit: &JobPermit,
+        cancel: &CancellationToken,
+    ) -> Result<EvaluateJob, JobError> {
         let length = self.trainer.load_data(permit, Split::Test).await?;
         check_length(&order.model, length)?;
         for vector in [&order.model].into_iter().chain(&order.packed).chain(&order.buffers) {
@@ -478,11 +502,7 @@ impl JobRunner {
         let spec = &order.spec;
         let model = self.fetch_model(run, round, spec, &order.model, order.packed.as_ref(), cancel).await?;
         let buffers = self.fetch_buffers(order, cancel).await?;
-        let job = EvaluateJob { spec: Arc::clone(&order.spec), model, buffers };
-        limits::with_time_limit(self.policy.round_seconds, cancel, |token| {
-            self.trainer.evaluate(permit.clone(), round, job, token)
-        })
-        .await
+        Ok(EvaluateJob { spec: Arc::clone(&order.spec), model, buffers })
     }
 
     /// Downloads the buffers of the model to evaluate, if it has any.

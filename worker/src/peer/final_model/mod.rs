@@ -245,7 +245,10 @@ async fn evaluate(
         let job = EvaluateJob { spec: Arc::clone(&site.spec), model, buffers: None };
         let report =
             &mut |_| if stop.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
-        let scores = (site.spec.evaluation.every > 0).then(|| evaluator.measure(&job, report)).transpose()?;
+        let scores = (site.spec.evaluation.every > 0)
+            .then(|| crate::site::scores::measure(evaluator.as_mut(), &job, report))
+            .transpose()?
+            .map(|(scores, _)| scores);
         let scores = scores
             .filter(|scores| *scores != EvaluationResult::default() && scores.scores.loss_sum.is_finite());
         let scores = scores
@@ -259,7 +262,7 @@ async fn evaluate(
         (Ok(permit), Err(failure)) => Err(permit.disclose(failure).await),
         (Ok(permit), Ok((scores, contents))) => {
             let sums = SiteScores::from(&scores.shared);
-            let report = message::report(&active.run.id, round, scores, false);
+            let report = message::current_report(&active.run.id, round, scores, false);
             permit.release(sums, PendingDisclosure::scores(&report), contents).await.map(Checked::into_inner)
         }
     };

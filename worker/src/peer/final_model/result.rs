@@ -1,11 +1,14 @@
 //! The result of a decentralised run: its final model, who contributed to it, and its pooled metrics.
 
-use crate::{peer::host::listed, results::SiteMetrics};
-use algorithms::evaluation::{Metric, MetricTransform, Metrics};
+use crate::peer::host::listed;
+use algorithms::evaluation::{EvaluationSummary, Metric, MetricExtras, MetricPool, MetricTransform, Metrics};
 use proto::{digest::Digest, spec::escape_control_characters};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use training::{EvaluationResult, EvaluationScores};
+
+/// The most non-empty histogram bins that a member sends. Every notice repeats them.
+const BINS_MAX: usize = 20_000;
 
 /// How much one member has trained.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -37,7 +40,12 @@ pub(in crate::peer) struct FinalModel {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum SiteScores {
-    Sums { scores: EvaluationScores, metrics: BTreeMap<String, (f64, f64, MetricTransform)> },
+    Sums {
+        scores: EvaluationScores,
+        metrics: BTreeMap<String, (f64, f64, MetricTransform)>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        extras: Option<MetricExtras>,
+    },
     Withheld(String),
 }
 
@@ -47,7 +55,11 @@ impl From<&EvaluationResult> for SiteScores {
             .metrics
             .iter()
             .map(|(name, metric)| (name.to_owned(), (metric.sum, metric.weight, metric.function)));
-        Self::Sums { scores: result.scores, metrics: metrics.collect() }
+        Self::Sums {
+            scores: result.scores,
+            metrics: metrics.collect(),
+            extras: result.metrics.extras(BINS_MAX),
+        }
     }
 }
 
@@ -59,16 +71,19 @@ pub(super) struct PooledMetrics {
     sites: BTreeSet<String>,
     /// The reason for each site that is not included.
     withheld: BTreeMap<String, String>,
+    /// The coverage of each figure.
+    #[serde(default)]
+    evaluation: EvaluationSummary,
 }
 
 impl PooledMetrics {
     /// Adds up the sites' sums in the order of their names.
     pub(super) fn new(sites: &BTreeMap<String, SiteScores>) -> Self {
-        let (mut pooled, mut total) = (Self::default(), EvaluationResult::default());
+        let (mut pooled, mut pool) = (Self::default(), MetricPool::default());
         for (site, scores) in sites {
             match scores {
                 SiteScores::Withheld(reason) => drop(pooled.withheld.insert(site.clone(), reason.clone())),
-                SiteScores::Sums { scores, metrics } => {
+                SiteScores::Sums { scores, metrics, extras } => {
                     let mut named = Metrics::default();
                     let read = metrics.iter().try_for_each(|(name, &(sum, weight, function))| {
                         named.insert(name, Metric { sum, weight, function })
@@ -77,19 +92,29 @@ impl PooledMetrics {
                         pooled.withheld.insert(site.clone(), error.to_string());
                         continue;
                     }
-                    total.metrics.add(&named);
-                    total.scores.predictions = total.scores.predictions.saturating_add(scores.predictions);
-                    total.scores.correct = total.scores.correct.saturating_add(scores.correct);
-                    total.scores.loss_sum += scores.loss_sum;
+                    named.extend(extras.clone().unwrap_or_default());
+                    pool.add(
+                        site,
+                        scores.predictions,
+                        named.with_totals(scores.predictions, scores.correct, scores.loss_sum),
+                    );
+                    pooled.predictions = pooled.predictions.saturating_add(scores.predictions);
                     pooled.sites.insert(site.clone());
                 }
             }
         }
-        Self {
-            predictions: total.scores.predictions,
-            metrics: SiteMetrics::from_evaluation(0, &total, None).shared,
-            ..pooled
-        }
+        // Members receive each other's sums, so no total is hidden from them.
+        let (totals, mut evaluation) = pool.finish(sites.len(), |_| true);
+        evaluation.curves = None;
+        Self { metrics: totals.values(), evaluation, ..pooled }
+    }
+
+    fn without_small_pools(mut self) -> Self {
+        let is_large =
+            |name: &String| self.evaluation.figures.get(name).is_none_or(|figure| figure.coverage.sites > 2);
+        self.metrics.retain(|name, _| is_large(name));
+        self.evaluation.figures.retain(|name, _| self.metrics.contains_key(name));
+        if self.sites.len() > 2 { self } else { Self::default() }
     }
 }
 
@@ -107,12 +132,7 @@ impl RunResult {
 
     /// Returns the result for a reader who is not a member. The metrics of one or two sites could reveal a site's own.
     pub(in crate::peer) fn without_small_pools(self) -> Self {
-        Self {
-            pooled: self
-                .pooled
-                .map(|pooled| if pooled.sites.len() > 2 { pooled } else { PooledMetrics::default() }),
-            ..self
-        }
+        Self { pooled: self.pooled.map(PooledMetrics::without_small_pools), ..self }
     }
 
     /// Returns every way in which the result differs from that of all members in all `rounds`.
@@ -161,6 +181,7 @@ impl RunResult {
                     .iter()
                     .map(|(name, reason)| format!("the pooled metrics lack `{name}`: {reason}")),
             );
+            warnings.extend(pooled.evaluation.notes.iter().cloned());
         }
         warnings.iter().map(|warning| escape_control_characters(warning)).collect()
     }
@@ -175,6 +196,7 @@ mod tests {
         let site = |predictions, correct, loss_sum, squares| SiteScores::Sums {
             scores: EvaluationScores { predictions, correct, loss_sum },
             metrics: [("rmse".to_owned(), (squares, predictions as f64, MetricTransform::Sqrt))].into(),
+            extras: None,
         };
         let sites = [
             ("a", site(10, 10, 1.0, 10.0)),

@@ -12,7 +12,7 @@ pub(super) use state::release_from_quarantine;
 pub use validation::UpdateStatus;
 
 use super::{CustomPeerRound, PeerRound, WireFormat, answer, difference_seed};
-use algorithms::LocalRun;
+use algorithms::{LocalRun, custom::RoundContext};
 use gossip::machine::{CustomRequest, TrainRequest, TrainResult};
 use spec::{MixingSpec, RunSpec};
 use state::StepState;
@@ -106,6 +106,7 @@ impl<'a> PeerStep<'a> {
                 let program = self.mixing.own.as_ref();
                 let program =
                     program.ok_or_else(|| TrainError::Training("the run has no formulas".into()))?;
+                let program = &program.for_round(RoundContext::client(spec.seed, round, self.name));
                 let custom = CustomPeerRound { program, request: &request, spec, round };
                 let start = custom.start();
                 let ValidatedRun { run, loss, rejection } =

@@ -12,6 +12,7 @@ use spec::{
     ColumnSelection, ExternalModel, PartitionSpec, RunSpec,
     plan::{RunPlan, Target},
     pretrained::is_pretrained,
+    private_evaluation::PrivateEvaluation,
 };
 
 /// Kinds of job that a coordinator can ask for.
@@ -292,17 +293,19 @@ fn check_initial_weights(config: &Config, spec: &RunSpec) -> Result<(), JobRefus
     Err(JobRefusal::new(DeclineReason::Privacy, detail))
 }
 
-/// Checks an evaluation job. Data with a privacy budget never passes, because private runs have no federated
-/// evaluation.
+/// Checks an evaluation job. In a private run, only noised sums may leave.
 fn check_evaluation(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
     if spec.pipeline().is_gossip() {
         return require(spec.evaluation.every > 0 && !spec.pipeline().is_private(), || {
             "the run is private or has no evaluation, so scores stay at each site".to_owned()
         });
     }
-    let masked = secure::admit_evaluation(spec, config.secure.as_ref());
-    masked.map_err(|why| JobRefusal::new(DeclineReason::Secure, why))?;
-    require(spec.evaluation.federated && !spec.pipeline().is_private(), || {
+    let noised = PrivateEvaluation::from_spec(spec);
+    let has_histograms = noised.as_ref().is_some_and(|noised| noised.layout.has_scores());
+    require(!has_histograms || config.effective_policy().added_keys().score_histograms, || {
+        "its site's policy withholds score histograms (`policy.score_histograms`); remove `evaluation.details`".to_owned()
+    })?;
+    require(spec.evaluation.federated && (noised.is_some() || !spec.pipeline().is_private()), || {
         "the run file does not set `evaluation.federated`, so this worker sends no scores".to_owned()
     })
 }

@@ -62,6 +62,19 @@ impl RunCost {
             is_custom: spec.external().is_some() && !spec::pretrained::is_pretrained(spec),
         }
     }
+
+    /// Returns the cost of the same run's evaluations. They are reserved and charged like a run of their own.
+    pub(crate) fn evaluations(&self, plan: &PrivacyPlan) -> Option<Self> {
+        let mut event = plan.numbers().evaluations()?.clone();
+        let rounds = std::mem::replace(&mut event.count, std::num::NonZeroU64::MIN).get();
+        let round = PrivacyCharge { run: evaluations_name(&self.round.run), event, ..self.round.clone() };
+        Some(Self { round, rounds, ..*self })
+    }
+}
+
+/// Returns the name of a run's evaluations in the ledger, which is not a valid run id.
+fn evaluations_name(run: &str) -> String {
+    format!("{run}/evaluation")
 }
 
 /// A worker's ledgers with their budgets and reservations.
@@ -143,6 +156,36 @@ impl PrivacyBudgets {
     pub fn reserve(&mut self, cost: &RunCost, now: u64) -> Result<(), LedgerError> {
         let plan = self.plan_with(cost, now)?;
         self.save_plan(&cost.round.dataset, plan)
+    }
+
+    /// Reserves budget for both the rounds and the evaluations of a run, or for neither.
+    pub(crate) fn reserve_run(
+        &mut self,
+        cost: &RunCost,
+        privacy: &PrivacyPlan,
+        now: u64,
+    ) -> Result<(), LedgerError> {
+        let plan = self.plan_with_run(cost, privacy, now)?;
+        self.save_plan(&cost.round.dataset, plan)
+    }
+
+    fn plan_with_run(
+        &mut self,
+        cost: &RunCost,
+        privacy: &PrivacyPlan,
+        now: u64,
+    ) -> Result<LedgerPlan, LedgerError> {
+        let plan = self.plan_with(cost, now)?;
+        let Some(evaluations) = cost.evaluations(privacy) else { return Ok(plan) };
+        let stored = self.plans.clone();
+        self.plans.ledgers.insert(cost.round.dataset.clone(), plan);
+        let both = self.plan_with(&evaluations, now);
+        self.plans = stored;
+        both.map_err(|error| {
+            LedgerError::Refused(format!(
+                "the run's training fits, but its evaluations do not, so lower the run's ε: {error}"
+            ))
+        })
     }
 
     /// Returns the ledger's plan with a reservation for this run.
@@ -248,6 +291,7 @@ impl PrivacyBudgets {
         let mut plans = self.plans.clone();
         for plan in plans.ledgers.values_mut() {
             plan.reservations.remove(run);
+            plan.reservations.remove(&evaluations_name(run));
         }
         if plans == self.plans { Ok(()) } else { self.save(plans) }
     }

@@ -52,21 +52,25 @@ pub(crate) fn preview(
     let round = &cost.round;
     let mut budgets = PrivacyBudgets::load(&config, PrivacyLedgers::open(&config.state_dir)?.into_dry_run())?;
     let refusal = check_noise(&config, &plan)
-        .and_then(|()| budgets.plan_with(&cost, unix_time()))
+        .and_then(|()| budgets.plan_with_run(&cost, &plan, unix_time()))
         .err()
         .map(|error| error.to_string());
 
     let budget = config.budgets.get(&round.dataset).copied();
     let delta = budget.map_or(plan.spec().delta(), PrivacyBudget::delta);
     let mut alone = PrivacyLedger::new(round.unit, round.adjacency);
-    if let Some(whole) = round.event.repeated(cost.rounds) {
+    let costs = [Some(cost.clone()), cost.evaluations(&plan)];
+    for whole in costs.iter().flatten().filter_map(|cost| cost.round.event.repeated(cost.rounds)) {
         alone.record(whole).map_err(LedgerError::refused)?;
     }
     let (mut spent, mut total_after) = (f64::INFINITY, f64::INFINITY);
     if let Ok((journal, stored)) = budgets.ledger_for(round) {
         let mut account = stored.account(&journal);
         spent = total(&account, delta);
-        if let Some(rest) = round.event.repeated(cost.rounds.saturating_sub(journal.rounds(run))) {
+        let rest = |cost: &RunCost| {
+            cost.round.event.repeated(cost.rounds.saturating_sub(journal.rounds(&cost.round.run)))
+        };
+        for rest in costs.iter().flatten().filter_map(rest) {
             account.add(rest).map_err(LedgerError::refused)?;
         }
         total_after = total(&account, delta);

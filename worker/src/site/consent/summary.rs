@@ -15,6 +15,7 @@ use proto::spec::{
     ColumnSelection, ModelSpec, RunSpec,
     plan::{RunPlan, Target},
     pretrained::is_pretrained,
+    private_evaluation::{PrivateEvaluation, noise_plan},
     schema::SchemaContent,
 };
 
@@ -255,8 +256,17 @@ fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>) -> Vec<Stri
         lines.push("Progress reports with step counts, which reveal the number of records.".to_owned());
     }
     lines.extend(charge);
-    if asks_for_scores(spec) && !spec.pipeline().is_masked() && budget.is_none() {
+    if asks_for_scores(spec) && (spec.pipeline().is_private() || budget.is_none()) {
         lines.push(scores(config, spec));
+        if spec.external().is_some()
+            && !spec.pipeline().hides_site_metrics()
+            && !spec::pretrained::is_pretrained(spec)
+        {
+            lines.push(
+                "With those scores, any metrics that a Flower or NumPy model measured in training."
+                    .to_owned(),
+            );
+        }
     }
     if let Some(provider) = spec.provider() {
         lines
@@ -360,21 +370,44 @@ fn epsilon_of_multiplier(spec: &RunSpec, privacy: &PrivacySpec) -> Option<f64> {
         return None;
     }
     let plan = RunPlan::from_validated(spec.clone(), Target::for_mode(spec.mode)).ok()?;
-    Some(privacy.plan(plan.privacy_dimensions(1)).ok()?.whole.epsilon)
+    Some(noise_plan(spec, privacy, plan.privacy_dimensions(1)).ok()?.whole.epsilon)
 }
 
 fn scores(config: &Config, spec: &RunSpec) -> String {
-    let details = if spec.evaluation.details {
-        ", a confusion matrix and histograms of the model's outputs"
+    let details = if !config.effective_policy().added_keys().score_histograms {
+        ""
+    } else if spec.evaluation.details {
+        ", a confusion matrix and histograms of the model's outputs, in which a bin can hold one record (`policy.score_histograms`)"
+    } else if spec.external().is_some() && !spec::pretrained::is_pretrained(spec) {
+        ", with histograms by class if the model returns scores, in which a bin can hold one record (`policy.score_histograms`)"
     } else {
         ""
     };
-    let shown = if config.tells_scores { " They are shown under this worker's name." } else { "" };
+    let shown = if spec.pipeline().is_masked() {
+        &format!(
+            " They are masked: the coordinator sees the names of the metrics, and only sums over at least {} sites.",
+            spec.required_updates()
+        )
+    } else if config.tells_scores && !spec.pipeline().is_private() {
+        " They are shown under this worker's name."
+    } else {
+        ""
+    };
     let when = match spec.evaluation.every {
         _ if spec.pipeline().is_evaluation() => "once".to_owned(),
         1 => "after every round".to_owned(),
         every => format!("every {every} rounds and after the last"),
     };
+    if let Some(PrivateEvaluation { layout, share, count: evaluations, .. }) =
+        PrivateEvaluation::from_spec(spec)
+    {
+        return format!(
+            "Scores on your held-out records, with noise, {when}: {}. The run's ε includes {}, for up to {:.0}% of its privacy cost.{shown}",
+            layout.describe(),
+            count(evaluations.get(), "evaluation"),
+            100.0 * share
+        );
+    }
     format!(
         "Scores on your held-out records, without noise, {when}: their number, loss and metrics{details}.{shown}"
     )

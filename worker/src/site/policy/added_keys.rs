@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// The entry of [`SitePolicy::models`] whose `data` holds the added keys as JSON.
 const ENTRY: &str = "$added";
-const KEYS: &[&str] = &["exact_analysis_data", "max_exempt_epsilon", "compare_analyses"];
+const KEYS: &[&str] = &["exact_analysis_data", "max_exempt_epsilon", "compare_analyses", "score_histograms"];
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -24,11 +24,19 @@ pub(crate) struct AddedPolicyKeys {
     /// Declines an exact analysis whose rows differ from those of an earlier one by fewer than `min_records`. Defaults to
     /// true.
     pub(crate) compare_analyses: bool,
+    /// Lets an evaluation send histograms of a classifier's scores by class, from which AUROC and calibration are pooled.
+    /// A bin can hold a single record, so a reader who knows that record's inputs can learn its class. Defaults to true.
+    pub(crate) score_histograms: bool,
 }
 
 impl Default for AddedPolicyKeys {
     fn default() -> Self {
-        Self { exact_analysis_data: Vec::new(), max_exempt_epsilon: 10.0, compare_analyses: true }
+        Self {
+            exact_analysis_data: Vec::new(),
+            max_exempt_epsilon: 10.0,
+            compare_analyses: true,
+            score_histograms: true,
+        }
     }
 }
 

@@ -12,6 +12,13 @@ use proto::spec::RunSpec;
 const DELTA: f64 = 1e-5;
 
 impl SitePolicy {
+    /// Returns whether the noise of a run's evaluations replaces `min_records` for their classes and groups.
+    pub(crate) fn is_evaluation_exempt(&self, evaluations: &PrivacyEvent) -> bool {
+        let Mechanism::Gaussian { noise_multiplier } = evaluations.mechanism else { return false };
+        let mu = gaussian::Mu::new((evaluations.count.get() as f64).sqrt() / noise_multiplier.get());
+        self.min_records <= 1 || mu.is_ok_and(|mu| mu.delta(self.added_keys().max_exempt_epsilon) <= DELTA)
+    }
+
     /// Returns whether noise that this site adds replaces `min_records` in a run.
     ///
     /// The limit concerns the whole run. An ε at another δ is converted as that of one Gaussian release.

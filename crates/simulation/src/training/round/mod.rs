@@ -4,6 +4,7 @@
 mod async_checkpoint;
 mod delivery;
 mod schedule;
+mod score_sums;
 
 pub(super) use async_checkpoint::AsyncCheckpoint;
 
@@ -31,7 +32,7 @@ use proto::{
 };
 use schedule::{EventSchedule, PendingUpdate};
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     thread,
 };
@@ -134,6 +135,8 @@ struct EventLoop<'a, 'w> {
     absent: &'a ExcludedClients,
     due: VecDeque<Action>,
     evaluating: Vec<(String, u64)>,
+    /// Each client's result in a masked or noised evaluation, or why it has none.
+    site_sums: BTreeMap<String, Result<proto::score_sums::SiteSums, String>>,
     /// Metrics of the committed round, which clients may still have to evaluate.
     line: Option<SimulatedRoundMetrics>,
     ended: Option<RunOutcome>,
@@ -163,7 +166,8 @@ impl<'a, 'w> EventLoop<'a, 'w> {
             // Wait for all clients to join. Otherwise the first assignments would favour the first names.
             (rules.min_workers, restored.members) = (present, BTreeSet::new());
         }
-        let mut machine = RoundMachine::new(rules, restored);
+        let mut machine = RoundMachine::new(rules, restored)
+            .with_single_site_totals(coordinator::machine::SingleSiteTotals::Shown);
         machine.set_label_histograms(server.shares.label_shares(server.spec.as_ref()));
         Self {
             server,
@@ -173,6 +177,7 @@ impl<'a, 'w> EventLoop<'a, 'w> {
             absent,
             due: VecDeque::new(),
             evaluating: Vec::new(),
+            site_sums: BTreeMap::new(),
             line: None,
             ended: None,
             pace,
@@ -180,6 +185,7 @@ impl<'a, 'w> EventLoop<'a, 'w> {
     }
 
     fn go(mut self, paused: Option<AsyncCheckpoint>) -> Result<SimulationOutcome, SimulationError> {
+        self.machine = self.machine.with_score_sums(&self.server.spec, self.server.noise_plan)?;
         (self.watch)(SimulationEvent::Started { rounds: self.server.record.round });
         match paused {
             Some(paused) => self.machine = paused.resume(&mut self.server, &mut self.agenda),
@@ -267,7 +273,11 @@ impl<'a, 'w> EventLoop<'a, 'w> {
                 self.perform(action)?;
             }
             if !self.evaluating.is_empty() {
-                self.evaluate();
+                if self.server.plan.pipeline().hides_site_metrics() {
+                    self.evaluate_for_sum()?;
+                } else {
+                    self.evaluate();
+                }
             } else if *self.machine.phase() == RunPhase::Judging && self.line.is_some() {
                 self.publish_line()?;
             } else {
@@ -413,6 +423,21 @@ impl<'a, 'w> EventLoop<'a, 'w> {
 
     fn federated(&mut self, found: FederatedEvaluation) -> Step {
         if let Some(line) = &mut self.line {
+            let notes = self
+                .machine
+                .evaluation_summary(line.metrics.round)
+                .into_iter()
+                .flat_map(|summary| summary.notes.clone());
+            let failure = found.missing.iter().find_map(|(client, why)| match why {
+                coordinator::machine::MissingScores::Withheld(reason) => {
+                    Some(format!("client `{client}` reported no scores: {reason}"))
+                }
+                _ => None,
+            });
+            for note in notes.chain(failure) {
+                let alert = proto::v1::RunAlert::new(proto::alert::AlertKind::MetricMissing, "", note, "");
+                (self.watch)(SimulationEvent::Event(&proto::event::RunEvent::Alert { alert }));
+            }
             found.write_metrics(&mut line.metrics);
         }
         self.publish_line()
@@ -420,19 +445,25 @@ impl<'a, 'w> EventLoop<'a, 'w> {
 
     fn publish_line(&mut self) -> Step {
         let Some(mut line) = self.line.take() else { return Ok(()) };
+        let mut summary = self.machine.evaluation_summary(line.metrics.round).cloned();
         if self.machine.selection().is_some() {
-            self.update_best(&mut line);
+            self.update_best(&mut line, summary.as_mut());
         }
         (self.watch)(SimulationEvent::Round(&line));
-        self.server.metrics.append(line)
+        self.server.metrics.append_with_summary(line, summary)
     }
 
     /// Reports the round's selection metric to the state machine, which tracks the best round.
-    fn update_best(&mut self, line: &mut SimulatedRoundMetrics) {
+    fn update_best(
+        &mut self,
+        line: &mut SimulatedRoundMetrics,
+        summary: Option<&mut algorithms::evaluation::EvaluationSummary>,
+    ) {
         let round = line.metrics.round;
-        let value = line.metrics.selection_metric(&self.server.spec.evaluation);
-        if let Some(missing) = line.metrics.missing_metric_event(&self.server.spec.evaluation) {
-            (self.watch)(SimulationEvent::Event(&missing));
+        let (value, warning) =
+            self.machine.selection_score(&self.server.spec.evaluation, &line.metrics, summary);
+        if let Some(warning) = warning {
+            (self.watch)(SimulationEvent::Event(&warning));
         }
         let actions = self.decide(Event::Judged { round, value });
         self.due.extend(actions);

@@ -58,7 +58,7 @@ fn inspection(spec: &RunSpec, steps: &mut Steps) {
     if spec.evaluation.federated {
         let step = steps.add(Aggregate, "evaluation.federated", "federated evaluation");
         let remedy = "evaluate on the coordinator's held-out set, or use `starling evaluate` at each site";
-        step.needs(Property::SiteMetrics, "reveals each worker's metrics").not_built().remedy(remedy);
+        step.needs(Property::HeldOutSums, "adds only enough noise to hide one record").not_built().remedy("use `dp_sgd`, evaluate on the coordinator's held-out set, or use `starling evaluate` at each site");
         step.needs(Property::SynchronousRounds, "pauses all workers").not_built().remedy(remedy);
     }
 }

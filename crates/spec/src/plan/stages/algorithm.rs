@@ -130,6 +130,7 @@ fn rounds(spec: &RunSpec, algorithm: &dyn Algorithm, step: &mut Step) {
         }
     }
     let has_external_step = spec.algorithm.program().is_some_and(|program| program.has_external_step());
+    let depends_on_round = spec.algorithm.program().is_some_and(|program| program.depends_on_round());
     for (applies, reason) in [
         (
             algorithm.has_client_state() || algorithm.effort().is_some(),
@@ -137,6 +138,7 @@ fn rounds(spec: &RunSpec, algorithm: &dyn Algorithm, step: &mut Step) {
         ),
         (algorithm.upload(2) != [("delta", 2)], "uploads more than a model delta"),
         (has_external_step, "runs its server step in a subprocess, once per synchronous round"),
+        (depends_on_round, "reads the round number, or noise that is seeded by it"),
     ] {
         if applies {
             step.needs(Property::SynchronousRounds, reason).not_built().at("async");

@@ -26,6 +26,7 @@ pub(super) fn declare(spec: &RunSpec, steps: &mut Steps) {
         clip.needs(Property::PerRecordGradients, "clips the gradient of each example once per sampled batch");
     } else {
         clip.describe(format!("each update to norm {norm}"));
+        clip.removes(Property::HeldOutSums, "must hide a whole site");
         clip.removes(Property::Unperturbed, "clips and noises whole updates");
     }
     if noise == Noise::Shares {

@@ -3,6 +3,8 @@
 use super::ProcessCommand;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::{
+    env,
+    ffi::OsStr,
     io,
     os::{
         fd::OwnedFd,
@@ -22,6 +24,16 @@ const SOCKET: &str = "STARLING_MODEL_SOCKET";
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Prefixes of the environment variables that hold or locate Starling's credentials.
+const CREDENTIALS: [&str; 6] = [
+    "STARLING__TOKEN",
+    "STARLING__SECURE",
+    "STARLING__IDENTITY",
+    "STARLING__TLS",
+    "STARLING_IDENTITY",
+    "STARLING_SIGNING_KEY",
+];
+
 /// A child process that runs in its own process group.
 #[derive(Debug)]
 pub(super) struct ChildProcess(Child);
@@ -36,6 +48,9 @@ impl ChildProcess {
         let (ours, theirs) = UnixStream::pair()?;
         let (program, arguments) = command.command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
         let mut process = std::process::Command::new(program);
+        for (name, _) in env::vars_os().filter(|(name, _)| is_credential(name)) {
+            process.env_remove(name);
+        }
         process.args(arguments).envs(&command.env).env(SOCKET, "stdin").process_group(0);
         process.stdin(Stdio::from(OwnedFd::from(theirs)));
         if let Some(dir) = &command.dir {
@@ -93,6 +108,12 @@ impl Drop for ChildProcess {
         // Data loader processes may have outlived their parent.
         let _ = kill_process_group(group, Signal::KILL);
     }
+}
+
+/// Ignores case, as the configuration does when it reads the environment.
+fn is_credential(variable: &OsStr) -> bool {
+    let name = variable.to_string_lossy().to_ascii_uppercase();
+    CREDENTIALS.iter().any(|prefix| name.starts_with(prefix))
 }
 
 fn describe(status: ExitStatus, log_hint: &str) -> String {

@@ -1,7 +1,8 @@
-//! Parses the named metrics that a model's process reports. Each has a sum, a weight and an optional
-//! function.
+//! Parses the metrics that a model's process reports.
 
-use algorithms::evaluation::{Metric, MetricTransform, Metrics};
+use super::responses::field;
+use crate::objective::ObjectiveError;
+use algorithms::evaluation::{ACCURACY, LOSS, Metric, MetricExtras, MetricTransform, Metrics, Omission};
 use serde::Deserialize;
 use serde_json::Value;
 use std::{
@@ -9,28 +10,35 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-/// Parses the reported metrics. Those that cannot be aggregated are skipped with a warning.
-pub(super) fn parse_metrics(model: &str, reported: &BTreeMap<String, Vec<Value>>) -> Metrics {
+/// Parses the answer to an `evaluate` request. Metrics that cannot be aggregated are recorded as left out.
+///
+/// # Errors
+/// Fails if the answer has another structure.
+pub fn parse_evaluation(answer: &Value) -> Result<Metrics, ObjectiveError> {
+    let mut reported = Vec::from_iter(field::<BTreeMap<String, Vec<Value>>>(answer, "metrics")?);
+    // If there are too many, those of single classes such as `dice/7` give way first.
+    reported.sort_by_key(|(name, _)| {
+        (![LOSS, ACCURACY].contains(&name.as_str()), name.ends_with(|c: char| c.is_ascii_digit()), name.len())
+    });
     let mut metrics = Metrics::default();
-    for (name, parts) in reported {
-        let function = match parts.get(2).map(MetricTransform::deserialize) {
-            None => MetricTransform::None,
-            Some(Ok(function)) => function,
-            Some(Err(_)) => {
-                let function = &parts[2];
-                warn_once(format!(
-                    "metric `{name}` is left out: {function} is not a known function, expected `sqrt` or `exp`"
-                ));
-                continue;
-            }
-        };
+    for (name, parts) in &reported {
         // JSON has no infinity, so `null` represents a non-finite sum.
         let number = |at: usize| parts.get(at).and_then(Value::as_f64).unwrap_or(f64::NAN);
-        if let Err(error) = metrics.insert(name, Metric::new(number(0), number(1)).with(function)) {
-            warn_once(format!("a metric of model `{model}` is left out: {error}"));
+        if let Ok(function) = parts.get(2).map_or(Ok(MetricTransform::None), MetricTransform::deserialize) {
+            metrics.insert_or_omit(name, Metric::new(number(0), number(1)).with(function));
+        } else {
+            warn_once(format!(
+                "metric `{name}` is left out: {} is not a known function, expected `sqrt` or `exp`",
+                parts[2]
+            ));
+            metrics.omit(name, Omission::Unsupported);
         }
     }
-    metrics
+    metrics.extend(field::<Option<MetricExtras>>(answer, "extras")?.unwrap_or_default());
+    for (name, reason) in metrics.omitted().filter(|(_, reason)| *reason != Omission::Unsupported).take(4) {
+        warn_once(format!("metric `{name}` is {reason}"));
+    }
+    Ok(metrics)
 }
 
 /// Logs a warning that simulations show too, unless it is one of the most recent ones.
@@ -56,7 +64,8 @@ mod tests {
             "loss": [3.0, 4], "rmse": [9, 1, "sqrt"], "perplexity": [0, 2, "exp"], "none": [1, 0],
             "infinite": [null, 4], "odd": [1, 1, "cube"], "short": [1], "a b": [1, 1],
         });
-        let metrics = parse_metrics("cnn", &serde_json::from_value(reported).unwrap());
+        let metrics = parse_evaluation(&json!({"metrics": reported})).unwrap();
+        assert_eq!(metrics.omitted().count(), 5);
         let values: Vec<_> = metrics.iter().map(|(name, metric)| (name, metric.value().unwrap())).collect();
         assert_eq!(values, [("loss", 0.75), ("perplexity", 1.0), ("rmse", 3.0)]);
     }

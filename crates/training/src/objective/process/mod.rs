@@ -5,20 +5,24 @@
 //! implements the other end.
 
 mod child;
+mod command;
 mod connection;
+mod context;
 mod custom_loop;
-mod metrics;
+pub(super) mod metrics;
 mod responses;
 mod server_step;
 mod shared_memory;
 
+pub use command::ProcessCommand;
 pub use connection::wait_until_closed;
 pub use server_step::ServerProcess;
 pub use shared_memory::SharedVector;
 
 use super::{
     ClientData, CustomLoopRound, FitRequest, FitResult, MiniBatch, ModelCapabilities, ModelTensors,
-    Objective, ObjectiveError, PlannedSteps, PlannedStepsResult, RunMemory, SavedModelState, TensorInfo,
+    Objective, ObjectiveError, PlannedSteps, PlannedStepsResult, RunContext, RunMemory, SavedModelState,
+    TensorInfo,
     planned_steps::PlanMessage,
     tensor_order::{TensorOrder, copy_in, copy_out},
 };
@@ -26,34 +30,19 @@ use crate::{ProgressCallback, RecordBound, StepProgress, memory::check_custom_mo
 use algorithms::{Vectors, custom::intern_names, evaluation::Metrics};
 use child::ChildProcess;
 use connection::ProcessConnection;
+use context::with_context;
+use custom_loop::StepCorrection;
 use data::Split;
 use responses::{abilities, field, parse_tensors};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use shared_memory::SharedMemory;
+use shared_memory::{SharedMemory, new_memory};
 use spec::ExternalModel;
-use std::{collections::BTreeMap, fs::File, io, os::unix::net::UnixStream, path::PathBuf};
+use std::{fs::File, io, os::unix::net::UnixStream};
 
 /// Range of protocol versions that the worker supports.
 const PROTOCOL: [u32; 2] = [1, 1];
 /// Maximum number of consecutive process exits without a completed step.
 const MAX_CONSECUTIVE_EXITS: u32 = 3;
-
-/// Command that starts the process of a custom model, or of a custom algorithm's server step.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct ProcessCommand {
-    /// The executable, followed by its arguments.
-    pub command: Vec<String>,
-    /// Working directory of the process. Defaults to that of the parent process.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(extend("format" = "path"))]
-    pub dir: Option<PathBuf>,
-    /// Environment variables to set in addition to the inherited ones.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub env: BTreeMap<String, String>,
-}
 
 /// A process that serves a custom model. It is either a child process, which is restarted if it exits, or the
 /// parent process that started Starling.
@@ -62,6 +51,7 @@ pub struct ModelProcess {
     name: String,
     command: Option<ProcessCommand>,
     threads: usize,
+    context: RunContext,
     live: Option<ConnectedProcess>,
     /// Capabilities that the most recent process reported.
     abilities: ModelCapabilities,
@@ -73,6 +63,8 @@ pub struct ModelProcess {
     lr_scale: Option<f64>,
     /// Distinct records in the last round of a custom loop, if the process reported them.
     records_used: Option<u64>,
+    /// The correction for the next round of a custom loop, or `None` if the process cannot apply one.
+    correction: Option<StepCorrection>,
 }
 
 #[derive(Debug)]
@@ -93,6 +85,7 @@ struct OpenProcessModel {
     keeps_state: bool,
     resumes_adam: bool,
     names_columns: bool,
+    architecture: Option<String>,
     memory: SharedMemory,
     arrangement: TensorOrder,
     /// Order of the buffers, which follow the trainable tensors.
@@ -153,18 +146,21 @@ impl ModelProcess {
             name: name.to_owned(),
             command,
             threads,
+            context: RunContext::default(),
             live: None,
             abilities,
             deaths: 0,
             memory_limit: u64::MAX,
             lr_scale: None,
             records_used: None,
+            correction: None,
         }
     }
 
     fn handshake(&mut self) -> Result<(), ObjectiveError> {
         let answer = self.request(&json!({"ask": "hello", "protocol": PROTOCOL}))?;
         self.abilities = abilities(&answer)?;
+        self.correction = StepCorrection::from_handshake(&answer)?;
         Ok(())
     }
 
@@ -198,7 +194,7 @@ impl ModelProcess {
         let Some(live) = &mut self.live else {
             return Err(ObjectiveError::Model(format!("the process of model `{}` is gone", self.name)));
         };
-        let answered = live.line.request(question, None);
+        let answered = live.line.request(&with_context(question, &self.context), None);
         self.check_response(answered)
     }
 
@@ -310,13 +306,6 @@ impl Drop for ConnectedProcess {
     }
 }
 
-fn new_memory(scalars: usize, others: Vec<&'static str>) -> Result<SharedMemory, ObjectiveError> {
-    let vectors = 2 + others.len();
-    SharedMemory::new(scalars, others).map_err(|error| {
-        ObjectiveError::Model(format!("no memory for {vectors} vectors of {scalars} scalars: {error}"))
-    })
-}
-
 fn split_name(split: Split) -> &'static str {
     if split == Split::Train { "train" } else { "held_out" }
 }
@@ -358,6 +347,7 @@ impl Objective for ModelProcess {
                 keeps_state,
                 resumes_adam: answer["resumes_adam"] == true,
                 names_columns: answer["names_columns"] == true,
+                architecture: answer["architecture"].as_str().map(str::to_owned),
                 memory,
                 arrangement,
                 buffers,
@@ -478,7 +468,7 @@ impl Objective for ModelProcess {
         let question =
             json!({"ask": "evaluate", "client": number, "split": split_name(split), "examples": examples});
         let answer = self.request(&question)?;
-        Ok(metrics::parse_metrics(&self.name, &field(&answer, "metrics")?))
+        metrics::parse_evaluation(&answer)
     }
 
     fn threads(&self) -> Option<usize> {
@@ -538,6 +528,14 @@ impl Objective for ModelProcess {
         self.lr_scale = scale;
     }
 
+    fn corrects_steps(&self) -> bool {
+        self.correction.is_some()
+    }
+
+    fn set_step_correction(&mut self, prox: f32, shift: Option<&[f32]>) -> Result<(), ObjectiveError> {
+        self.share_correction(prox, shift)
+    }
+
     fn resumes_adam(&self) -> bool {
         self.live.as_ref().and_then(|live| live.model.as_ref()).is_some_and(|model| model.resumes_adam)
     }
@@ -569,6 +567,10 @@ impl Objective for ModelProcess {
 
     fn records_used(&self) -> Option<u64> {
         self.records_used
+    }
+
+    fn set_run_context(&mut self, context: RunContext) {
+        self.context = if self.command.is_some() { context.for_child_process() } else { context };
     }
 
     fn columns_used(&mut self) -> Option<Vec<String>> {

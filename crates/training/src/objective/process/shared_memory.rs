@@ -1,6 +1,7 @@
 //! Shares the weights, the gradient and the plan's vectors with a model's process through a memory-mapped
 //! file.
 
+use crate::objective::ObjectiveError;
 use memmap2::{MmapMut, MmapOptions, MmapRaw};
 use std::{
     fs::File,
@@ -25,6 +26,13 @@ pub(super) struct SharedMemory {
     /// Second mapping of the file, lent to local runs. It stays mapped so that no other vector can reuse its
     /// address.
     lent: Option<Arc<MmapRaw>>,
+}
+
+pub(super) fn new_memory(scalars: usize, others: Vec<&'static str>) -> Result<SharedMemory, ObjectiveError> {
+    let vectors = 2 + others.len();
+    SharedMemory::new(scalars, others).map_err(|error| {
+        ObjectiveError::Model(format!("no memory for {vectors} vectors of {scalars} scalars: {error}"))
+    })
 }
 
 impl SharedMemory {

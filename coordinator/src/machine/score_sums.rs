@@ -1,0 +1,249 @@
+//! Collects an evaluation whose sites send masked or noised vectors.
+//!
+//! A masked evaluation has two steps. Sites that fail, withhold their metrics or are late in the first are left out. The
+//! second step needs every remaining site, and is never repeated without one of them: a late vector would complete a second
+//! sum, and the difference would be that site's metrics.
+
+use super::{
+    FederatedEvaluation, MachineSettings, Millis, MissingScores, WorkerReport, noised_totals::NoisedTotals,
+    roster::WorkerRoster,
+};
+use algorithms::evaluation::{
+    Coverage, EvaluationSummary, Metrics, Omission, RESOLUTION_MAX, SitePanel, SumLayout,
+};
+use privacy::NoisePlan;
+use proto::{
+    score_sums::{ScoreOffer, SumPlan, SumReport},
+    spec::{RunSpec, SpecError, private_evaluation},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The settings and the progress of a run's masked or noised evaluations.
+#[derive(Debug, Clone)]
+pub(super) struct ScoreSums {
+    is_masked: bool,
+    noised: Option<NoisedTotals>,
+    current: Collection,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Collection {
+    offers: BTreeMap<String, ScoreOffer>,
+    /// The plan of the second step, and its deadline.
+    plan: Option<(SumPlan, Millis)>,
+    sum: Vec<i64>,
+    /// The sites in `sum`, and whether their own scores may be shown.
+    added: BTreeMap<String, bool>,
+    missing: BTreeMap<String, MissingScores>,
+    asked: usize,
+}
+
+impl ScoreSums {
+    /// Returns `None` if the run's sites send plain reports.
+    pub(super) fn new(spec: &RunSpec, noise: Option<&NoisePlan>) -> Result<Option<Self>, SpecError> {
+        let settings = private_evaluation::PrivateEvaluation::from_spec(spec).zip(noise);
+        let noised = settings.map(|(settings, plan)| NoisedTotals::new(settings, plan)).transpose()?;
+        let sums = Self { is_masked: spec.pipeline().is_masked(), noised, current: Collection::default() };
+        Ok(private_evaluation::is_protected(spec).then_some(sums))
+    }
+
+    pub(super) fn plan(&self) -> Option<&SumPlan> {
+        self.current.plan.as_ref().map(|(plan, _)| plan)
+    }
+
+    pub(super) fn begin(&mut self, workers: &[String]) {
+        let missing = workers.iter().map(|worker| (worker.clone(), MissingScores::NoReport)).collect();
+        self.current = Collection { missing, asked: workers.len(), ..Collection::default() };
+    }
+
+    /// Records a report without a vector. Scores that are neither masked nor noised are ignored.
+    pub(super) fn withhold(&mut self, worker: &str, report: WorkerReport) {
+        self.current.missing.insert(
+            worker.to_owned(),
+            report.withheld.map_or(MissingScores::Invalid, MissingScores::Withheld),
+        );
+    }
+
+    /// Returns whether a timer belongs to the first step although the second has started.
+    pub(super) fn has_time_left(&self, now: Millis) -> bool {
+        self.current.plan.as_ref().is_some_and(|(_, deadline)| now < *deadline)
+    }
+
+    /// Records a site's message. Returns false if it belongs to the other step.
+    pub(super) fn add(&mut self, worker: &str, report: SumReport) -> bool {
+        let Collection { offers, plan, sum, added, missing, .. } = &mut self.current;
+        let awaits_offers = self.is_masked && plan.is_none();
+        let exact = plan.as_ref().map(|(plan, _)| plan.layout.length());
+        let length = self.noised.as_ref().map(NoisedTotals::length).or(exact).unwrap_or(0) + 1;
+        match report {
+            SumReport::Offer(_) if !awaits_offers => return false,
+            SumReport::Vector(..) if awaits_offers => return false,
+            SumReport::Offer(offer) if offer.layout.is_valid() => {
+                missing.remove(worker);
+                offers.insert(worker.to_owned(), offer);
+            }
+            SumReport::Vector(vector, by_name) if vector.len() == length => {
+                missing.remove(worker);
+                sum.resize(length, 0);
+                sum.iter_mut().zip(vector).for_each(|(sum, value)| *sum = sum.wrapping_add(value));
+                added.insert(worker.to_owned(), by_name);
+            }
+            _ => drop(missing.insert(worker.to_owned(), MissingScores::Invalid)),
+        }
+        true
+    }
+
+    /// Discards the offer of a site that has reconnected in the first step, because a restart loses the result behind it.
+    /// Returns whether the site must be asked again.
+    pub(super) fn discard_offer(&mut self, worker: &str) -> bool {
+        let had_offer = self.current.plan.is_none() && self.current.offers.remove(worker).is_some();
+        self.current.missing.extend(had_offer.then(|| (worker.to_owned(), MissingScores::NoReport)));
+        had_offer
+    }
+
+    /// Ends the first step of a masked evaluation. Returns the sites of the second, if enough have a metric in common.
+    pub(super) fn choose_sites(
+        &mut self,
+        rules: &MachineSettings,
+        roster: &WorkerRoster,
+        deadline: Millis,
+    ) -> Option<BTreeSet<String>> {
+        let Self { is_masked: true, noised, current: current @ Collection { plan: None, .. } } = self else {
+            return None;
+        };
+        let gone = current.offers.extract_if(.., |site, _| !roster.is_connected(site));
+        current.missing.extend(gone.map(|(site, _)| (site, MissingScores::NoReport)));
+        let offers: BTreeMap<_, _> =
+            current.offers.iter().map(|(site, offer)| (site.as_str(), &offer.layout)).collect();
+        let (best, needed) = (rules.criteria.as_ref().map(|criteria| &criteria.best), rules.min_updates);
+        let (sites, layout) = match noised {
+            Some(_) => {
+                (offers.len() >= needed).then(|| (offers.into_keys().collect(), SumLayout::default()))?
+            }
+            None => SumLayout::agree(&offers, best, needed)?,
+        };
+        let mut plan = SumPlan::default();
+        plan.layout = layout;
+        for &site in &sites {
+            plan.nonces.insert(site.to_owned(), current.offers[site].nonce);
+            current.missing.insert(site.to_owned(), MissingScores::NoReport);
+        }
+        current.plan = Some((plan, deadline));
+        Some(sites.into_iter().map(str::to_owned).collect())
+    }
+
+    /// Ends the evaluation.
+    pub(super) fn finish(&mut self, shows_single_site: bool) -> (FederatedEvaluation, EvaluationSummary) {
+        let current = std::mem::take(&mut self.current);
+        let (metrics, mut summary) = self.decode(&current, shows_single_site).unwrap_or_else(|reason| {
+            let mut summary = EvaluationSummary::default();
+            summary.notes.push(format!("the sites' metrics are missing, because {reason}"));
+            (Metrics::default(), summary)
+        });
+        (summary.sites_asked, summary.masked, summary.noised) =
+            (current.asked, self.is_masked, self.noised.is_some());
+        if current.added.len() <= 100 {
+            summary.sites = current.added.keys().cloned().collect();
+        }
+        current.explain_gaps(&metrics, &mut summary);
+        let reported = current.asked - current.missing.len();
+        (
+            FederatedEvaluation {
+                metrics,
+                reported,
+                missing: current.missing,
+                ..FederatedEvaluation::default()
+            },
+            summary,
+        )
+    }
+
+    fn decode(
+        &self,
+        current: &Collection,
+        shows_single_site: bool,
+    ) -> Result<(Metrics, EvaluationSummary), &'static str> {
+        let Collection { plan, sum, added, .. } = current;
+        match plan {
+            None if self.is_masked => {
+                return Err(
+                    "too few sites answered with a metric in common; a masked sum needs as many sites as a round does (`cohort.min_updates`, normally at least 3)",
+                );
+            }
+            Some((plan, _)) if added.len() < plan.nonces.len() => {
+                return Err(
+                    "a site of the masked sum did not send its part, and a second sum without it could reveal its metrics",
+                );
+            }
+            None if !shows_single_site && added.values().eq([&false]) => {
+                return Err(
+                    "a total from one site is that site's own score, and its owner has not set `tells_scores = true`",
+                );
+            }
+            _ => {}
+        }
+        let (&check, sum) = sum.split_last().ok_or("no site sent any")?;
+        if check != 0 {
+            return Err("their masks do not cancel; check that all sites have the same `secure.secret`");
+        }
+        let panel = SitePanel::new(&added.keys().map(|site| (site.as_str(), 0)).collect::<Vec<_>>());
+        if let Some(noised) = &self.noised {
+            return Ok(noised.decode(sum, panel));
+        }
+        let (predictions, totals) =
+            plan.as_ref().map(|(plan, _)| plan.layout.decode(sum)).unwrap_or_default();
+        let mut summary = summarise(&totals, predictions, panel);
+        let has_ties =
+            summary.curves.iter().flat_map(|curves| &curves.roc).any(|curve| curve.tie_margin > 0.002);
+        let sufficient = if has_ties { RESOLUTION_MAX } else { RESOLUTION_MAX - 2 };
+        if totals.scores().any(|(_, counts)| !counts.histograms.is_empty() && counts.resolution < sufficient)
+        {
+            summary.notes.push("score histograms were coarsened to fit one message, so AUROC and average precision may be off by more than 0.002".to_owned());
+        }
+        Ok((totals, summary))
+    }
+}
+
+impl Collection {
+    /// Notes the metrics and the number of sites that were offered but are not in the sum.
+    fn explain_gaps(&self, totals: &Metrics, summary: &mut EvaluationSummary) {
+        // `omit` limits the names, and makes them printable.
+        let mut all = totals.clone();
+        self.offers
+            .values()
+            .flat_map(|offer| &offer.omitted)
+            .for_each(|(name, reason)| all.omit(name, *reason));
+        for reason in all.omitted().map(|(_, reason)| reason).collect::<BTreeSet<_>>() {
+            let names = all.omitted().filter(|(_, other)| *other == reason).map(|(name, _)| name.to_owned());
+            match reason {
+                Omission::Policy => summary.notes.push(format!("some metrics are {reason}")),
+                _ => summary.note(&names.collect::<Vec<_>>(), &reason.to_string()),
+            }
+        }
+        let Some((plan, _)) = &self.plan else { return };
+        let offered: BTreeSet<_> =
+            self.offers.values().flat_map(|offer| offer.layout.names()).cloned().collect();
+        summary.note(
+            &Vec::from_iter(&offered - &plan.layout.names().cloned().collect()),
+            "left out, because a masked sum holds only the metrics that all of its sites report in the same form and that fit one message",
+        );
+        // The sites are not named, because that could show which of them has a rare class.
+        if plan.nonces.len() < self.offers.len() {
+            summary.notes.push(format!(
+                "the masked sum covers only the {} of {} answering sites that report its main metric",
+                plan.nonces.len(),
+                self.offers.len()
+            ));
+        }
+    }
+}
+
+/// Summarises totals that all come from the sites of `panel`.
+pub(super) fn summarise(totals: &Metrics, predictions: u64, panel: SitePanel) -> EvaluationSummary {
+    EvaluationSummary::new(totals, |name| {
+        let scored = || {
+            totals.scores().find(|(known, _)| *known == name).map_or(0, |(_, counts)| counts.rows() as u64)
+        };
+        Coverage::new(panel, totals.get(name).map_or_else(scored, |metric| metric.rows(predictions)))
+    })
+}

@@ -1,0 +1,69 @@
+//! The two steps of a masked evaluation, with sites that are late, leave or restart.
+
+use super::*;
+use algorithms::evaluation::Metrics;
+use proto::{
+    score_sums::{SiteSums, SumReport},
+    spec::RunSpec,
+};
+
+const DEADLINE: Event = Event::Timer(MachineTimer::Evaluation { round: 0 });
+
+/// Starts an evaluation of the sites `a` to `d`, each step of which may take a second.
+fn start() -> Scenario {
+    let run = "name='r'\nrounds=1\nmodel.kind='linear'\ndata.name='d'\nsecure={}\ncohort.min_workers=4\n\
+               evaluation={only=true,federated=true,deadline_s=1}";
+    let spec = RunSpec::from_toml(run).unwrap();
+    let mut scenario = Scenario::new(MachineSettings::from(&spec));
+    scenario.machine = scenario.machine.with_score_sums(&spec, None).unwrap();
+    scenario.join(0, &["a", "b", "c", "d"]);
+    scenario.at(0, Event::Committed { round: 0, digest: DIGEST });
+    scenario
+}
+
+/// Lets sites answer the current step.
+fn answer(scenario: &mut Scenario, now: Millis, sites: &str) {
+    let sums = SiteSums::from_totals(Metrics::default(), (10, 5, 2.0), None);
+    let report = match scenario.machine.sum_plan() {
+        Some(plan) => SumReport::Vector(sums.vector(plan).unwrap(), false),
+        None => SumReport::Offer(sums.offer(DIGEST)),
+    };
+    for site in sites.split(' ') {
+        scenario.machine.handle_sum_report(site, 0, report.clone(), now);
+    }
+}
+
+fn rows(scenario: &Scenario) -> Option<u64> {
+    scenario.machine.evaluation_summary(0).unwrap().figures.get("loss").map(|figure| figure.coverage.rows)
+}
+
+#[test]
+fn a_site_that_is_late_with_its_offer_is_left_out() {
+    let mut scenario = start();
+    answer(&mut scenario, 1, "a b c");
+    scenario.at(1_000, DEADLINE);
+    answer(&mut scenario, 1_001, "d a a b c");
+    assert_eq!(rows(&scenario), Some(30));
+}
+
+#[test]
+fn a_restarted_site_offers_again_and_the_second_step_has_its_own_deadline() {
+    let mut scenario = start();
+    answer(&mut scenario, 1, "a");
+    scenario.at(2, Event::Left { worker: "a".into() });
+    assert!(scenario.join(3, &["a"]).contains(&Action::Evaluate { worker: "a".into(), round: 0 }));
+    answer(&mut scenario, 999, "b c d a");
+    scenario.at(1_000, DEADLINE);
+    answer(&mut scenario, 1_001, "a b c d");
+    assert_eq!(rows(&scenario), Some(40));
+}
+
+#[test]
+fn a_sum_is_never_repeated_without_one_of_its_sites() {
+    let mut scenario = start();
+    answer(&mut scenario, 1, "a b c d");
+    answer(&mut scenario, 2, "a b c");
+    let actions = scenario.at(3, Event::Left { worker: "d".into() });
+    assert!(!actions.iter().any(|action| matches!(action, Action::Evaluate { .. })));
+    assert_eq!(rows(&scenario), None);
+}

@@ -1,0 +1,64 @@
+//! The summaries of federated evaluations, which operators receive as the key `evaluation` of a metrics record.
+
+use super::{Store, StoreError, decode, encode};
+use algorithms::evaluation::EvaluationSummary;
+use proto::{
+    event::{RoundMetrics, RunEvent, SummarisedRecord},
+    limits::MESSAGE_BYTES,
+};
+use redb::{Durability, TableDefinition};
+
+pub(super) const EVALUATIONS: TableDefinition<(&str, u64), &[u8]> = TableDefinition::new("evaluations");
+
+/// Writes a round's summary. Like its metrics, it becomes durable with the next commit.
+pub(crate) fn save(
+    store: &Store,
+    run: &str,
+    round: u64,
+    summary: &EvaluationSummary,
+) -> Result<(), StoreError> {
+    let mut transaction = store.database.begin_write()?;
+    transaction.set_durability(Durability::None)?;
+    transaction.open_table(EVALUATIONS)?.insert((run, round), encode(summary).as_slice())?;
+    Ok(transaction.commit()?)
+}
+
+/// Reads a round's summary. Rounds of older releases have none, and an error is logged.
+pub(crate) fn read(store: &Store, run: &str, round: u64) -> Option<EvaluationSummary> {
+    let read = || -> Result<_, StoreError> {
+        let row = store.database.begin_read()?.open_table(EVALUATIONS)?.get((run, round))?;
+        row.map(|row| decode("evaluation", row.value())).transpose()
+    };
+    read().inspect_err(|error| tracing::error!(%error, "an evaluation cannot be read")).ok().flatten()
+}
+
+/// Serialises an event for operators.
+pub(crate) fn event_json(store: &Store, run: &str, event: &RunEvent) -> String {
+    if let RunEvent::RoundMetrics { metrics } = event
+        && let Some(summary) = read(store, run, metrics.round)
+    {
+        let metrics = SummarisedRecord::new(metrics, Some(summary), false);
+        return serde_json::json!({"event": "round_metrics", "metrics": metrics}).to_string();
+    }
+    serde_json::to_string(event).unwrap_or_default()
+}
+
+/// Adds summaries to the serialised `lines`. The best and the last evaluated round get theirs with curves. The others get
+/// theirs, newest first, while the reply stays within the message size that older clients accept.
+pub(crate) fn attach(store: &Store, run: &str, lines: &[RoundMetrics], texts: &mut [String]) {
+    let best = lines.iter().rev().find_map(|line| Some(line.best.as_ref()?.round));
+    let mut bytes: usize = texts.iter().map(String::len).sum();
+    let mut is_last = true;
+    for (line, text) in lines.iter().zip(texts).rev() {
+        let has_curves = is_last || best == Some(line.round);
+        if (has_curves || bytes < MESSAGE_BYTES / 4 * 3)
+            && let Some(summary) = read(store, run, line.round)
+        {
+            is_last &= summary.figures.is_empty();
+            bytes -= text.len();
+            *text = serde_json::to_string(&SummarisedRecord::new(line, Some(summary), has_curves))
+                .unwrap_or_default();
+            bytes += text.len();
+        }
+    }
+}

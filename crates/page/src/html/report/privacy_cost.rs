@@ -1,0 +1,73 @@
+//! The protections of a run, and its cost according to the coordinator's ledger.
+
+use super::RunReport;
+use crate::{
+    describe::{is_analysis, secure},
+    html::run::plain,
+};
+use maud::{Markup, html};
+use privacy::{
+    PrivacyJournal, PrivacyLedger, PrivacySpec, accountants, budget::BudgetStatus, journal::JournalEntry,
+};
+use proto::{current::LedgerList, spec::RunSpec};
+
+pub(super) fn section(report: &RunReport) -> Markup {
+    let spec = RunSpec::from_json(&report.detail.spec);
+    html! {
+        section id="privacy" {
+            h2 { "Privacy" }
+            @match &spec {
+                Err(error) => { p class="bad" { "This version cannot interpret the run's settings: " (error.to_string()) } }
+                Ok(spec) => {
+                    dl {
+                        dt { "secure aggregation" } dd { (secure(&report.detail.spec).as_deref().unwrap_or("no")) }
+                        dt { "differential privacy" }
+                        @if let Some(privacy) = &spec.privacy { (guarantee(report, privacy)) } @else { dd { "no: the results have no formal privacy guarantee" } }
+                    }
+                    @if spec.pipeline().is_private() {
+                        p class="dim" {
+                            "These costs come from the coordinator's ledger. Each site's own ledger shows what that site was charged."
+                            @if report.is_training() { " The ε of this run does not cover its initial weights or the coordinator's held-out set." }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn guarantee(report: &RunReport, privacy: &PrivacySpec) -> Markup {
+    let run = &report.run.summary;
+    let ledgers = report.ledgers.as_ref();
+    let at_delta = |epsilon: f64| format!("{epsilon:.4} at δ = {:e}", privacy.delta());
+    let spent = ledgers.and_then(|ledgers| run_epsilon(ledgers, &run.id, privacy));
+    let budget = ledgers
+        .and_then(|ledgers| serde_json::from_str::<BudgetStatus>(ledgers.budgets.get(&run.data)?).ok());
+    html! {
+        // The mechanism in the settings of an analysis is only a placeholder.
+        dd { "yes" @if !is_analysis(run) { ": " (plain(privacy.mechanism())) } }
+        dt { "unit" } dd { (plain(&report.spec["privacy"]["unit"])) ", with " (plain(privacy.adjacency())) " adjacency" }
+        dt { "ε of this run" } dd id="run-epsilon" { (spent.map_or_else(|| "unknown: the ledger could not be read".to_owned(), at_delta)) }
+        @if let Some(total) = report.records.iter().rev().find_map(|record| record.epsilon) {
+            dt { "ε of the data set" } dd id="total-epsilon" { (at_delta(total)) ", for all runs up to this run's latest round" }
+        }
+        @if let Some(BudgetStatus { epsilon, delta, charged, .. }) = budget {
+            dt { "budget" } dd { (format!("{:.4} of {epsilon} charged at δ = {delta:e}, at the time of writing", charged.unwrap_or(f64::INFINITY))) }
+        }
+    }
+}
+
+/// Composes the releases of one run, including those before a reset of the ledger.
+fn run_epsilon(ledgers: &LedgerList, id: &str, privacy: &PrivacySpec) -> Option<f64> {
+    let mut releases = PrivacyLedger::new(privacy.unit(), privacy.adjacency());
+    for ledger in &ledgers.ledgers {
+        for entry in PrivacyJournal::parse(&ledger.journal).ok()?.entries() {
+            if let JournalEntry::Released { run, event, .. } = entry
+                && run == id
+            {
+                releases.record(event.clone()).ok()?;
+            }
+        }
+    }
+    Some(accountants::report::epsilon(&releases, privacy.delta(), 1).epsilon)
+}

@@ -1,0 +1,119 @@
+//! ROC and calibration plots with their 95 % intervals.
+
+use crate::{figures::label, html::alerts::with_code, single_class::class_name};
+use algorithms::evaluation::{EvaluationSummary, RANKED, RocCurve, ScoreCurves, ScoreTask};
+use maud::{Markup, html};
+
+/// The position and size of the unit square, in the units of the view box.
+const LEFT: f64 = 46.0;
+const TOP: f64 = 8.0;
+const SIDE: f64 = 240.0;
+const COLOUR: &str = "#1f64b4";
+
+const WITHOUT_CURVES: &str = "This round has no ROC or calibration plot. These need a classifier whose sites send score \
+    histograms: set `evaluation.federated`, and either set `evaluation.details` or return `starling.Scores` from a Python model.";
+
+pub(super) fn section(summary: Option<&EvaluationSummary>, names: &[String]) -> Markup {
+    let Some((summary, curves)) = summary.and_then(|summary| Some((summary, summary.curves.as_ref()?)))
+    else {
+        return html! { p class="dim" { (with_code(WITHOUT_CURVES)) } };
+    };
+    html! {
+        h2 { "ROC and calibration" }
+        @if let Some(coverage) = label(summary, &curves.figure) { p class="dim" { "The scores behind " code { (curves.figure) } ": " (coverage) "." } }
+        div class="squares" {
+            @for curve in &curves.roc { (roc(curve, &class_name(names, curve.class))) }
+            @if !curves.calibration.is_empty() { (calibration(curves, names)) }
+        }
+        p class="dim" {
+            "Bands and bars are pointwise 95 % Wilson intervals. The interval of an AUROC uses DeLong's method. "
+            "All of them treat rows as independent, so they are too narrow if one person has several rows."
+            @if curves.task != ScoreTask::Binary { " Each ROC curve compares one class with the rest." }
+            " A class needs positive and negative rows to have a curve."
+            @if curves.roc.len() == RANKED { " Only the first " (RANKED) " such classes are drawn." }
+            @if curves.calibration.is_empty() { " The model sent no calibration sums with these scores." }
+        }
+        @if summary.noised {
+            p class="alerts" { "These curves come from noised counts. Their intervals cover sampling only, not the privacy noise, so the true uncertainty is larger." }
+        }
+    }
+}
+
+fn roc(curve: &RocCurve, class: &str) -> Markup {
+    let edge = |column: usize| curve.points.iter().map(move |point| (point[0], point[column]));
+    let marks = html! {
+        polygon class="interval" points=(points(edge(3).chain(edge(2).rev()))) fill=(COLOUR) fill-opacity="0.2" {}
+        polyline class="curve" points=(points(edge(1))) fill="none" stroke=(COLOUR) stroke-width="2" {}
+    };
+    html! {
+        figure class="roc" {
+            figcaption {
+                "ROC, class " (class)
+                small {
+                    (format!("AUROC {:.4}", curve.auroc))
+                    // With separated classes the estimated variance is zero, which does not mean certainty.
+                    @if let Some([low, high]) = curve.interval.filter(|[low, high]| high - low > 1e-6) {
+                        (format!(" ({low:.4} to {high:.4})"))
+                    } @else { " (no interval)" }
+                }
+                small { (format!("{:.0} positive and {:.0} negative rows", curve.positives, curve.negatives)) }
+            }
+            (unit_square("false positive rate", "true positive rate", &marks))
+        }
+    }
+}
+
+fn calibration(curves: &ScoreCurves, names: &[String]) -> Markup {
+    let bins = &curves.calibration;
+    let subject = match curves.task {
+        ScoreTask::Binary => format!("Probability of class {}", class_name(names, 1)),
+        ScoreTask::Multiclass => "Probability of the most likely class".to_owned(),
+        _ => "Probabilities of all labels".to_owned(),
+    };
+    let marks = html! {
+        polyline points=(points(bins.iter().map(|bin| (bin.predicted, bin.observed)))) fill="none" stroke=(COLOUR) {}
+        @for bin in bins {
+            polyline class="interval" points=(points(bin.interval.map(|end| (bin.predicted, end)))) stroke=(COLOUR) stroke-width="3" stroke-opacity="0.4" {}
+            circle cx=(x(bin.predicted)) cy=(y(bin.observed)) r="3.5" fill=(COLOUR) {
+                title { (format!("{:.0} rows: predicted {:.3}, observed {:.3}", bin.rows, bin.predicted, bin.observed)) }
+            }
+        }
+    };
+    html! {
+        figure class="calibration" {
+            figcaption { "Calibration" small { (subject) } small { "Bins of width 0.1" } }
+            (unit_square("mean predicted probability", "observed frequency", &marks))
+        }
+    }
+}
+
+/// Draws `marks` over axes from 0 to 1 and the diagonal.
+fn unit_square(x_label: &str, y_label: &str, marks: &Markup) -> Markup {
+    html! {
+        svg viewBox="0 0 300 290" role="img" aria-label=(format!("{y_label} against {x_label}")) font-size="12" fill="#3c4048" text-anchor="middle" {
+            @for tick in [0.0, 0.2, 0.4, 0.6, 0.8, 1.0] {
+                polyline points=(points([(tick, 0.0), (tick, 1.0)])) stroke="#e2e4e8" {}
+                polyline points=(points([(0.0, tick), (1.0, tick)])) stroke="#e2e4e8" {}
+                text x=(x(tick)) y=(y(0.0)) dy="16" { (format!("{tick:.1}")) }
+                text x=(x(0.0)) y=(y(tick)) dx="-16" dy="4" { (format!("{tick:.1}")) }
+            }
+            rect x=(LEFT) y=(TOP) width=(SIDE) height=(SIDE) fill="none" stroke="#6a6f78" {}
+            polyline points=(points([(0.0, 0.0), (1.0, 1.0)])) stroke="#6a6f78" stroke-dasharray="4" {}
+            text x=(x(0.5)) y=(y(0.0)) dy="34" { (x_label) }
+            text transform=(format!("translate(11 {}) rotate(-90)", y(0.5))) { (y_label) }
+            (marks)
+        }
+    }
+}
+
+fn x(value: f64) -> String {
+    format!("{:.1}", LEFT + SIDE * value)
+}
+
+fn y(value: f64) -> String {
+    format!("{:.1}", TOP + SIDE * (1.0 - value))
+}
+
+fn points(values: impl IntoIterator<Item = (f64, f64)>) -> String {
+    values.into_iter().map(|(across, up)| format!("{},{}", x(across), y(up))).collect::<Vec<_>>().join(" ")
+}

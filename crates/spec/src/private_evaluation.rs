@@ -1,0 +1,161 @@
+//! Federated evaluation in a run with `[secure]` or `[privacy]`: its keys, its metrics and its share of the budget.
+
+use crate::{AddedKeys, RunSpec, SpecError, check::require, plan::Noise};
+use algorithms::evaluation::{
+    ACCURACY, BoundedLayout, LOSS, MAIN_SCORES, ScoreMetric, TRAIN_LOSS, is_metric_name,
+};
+use privacy::{NoisePlan, PrivacySpec, RunDimensions, spec::EvaluationNoise};
+use std::num::NonZeroU64;
+
+pub(crate) const SHARE: &str = "evaluation.budget_share";
+pub(crate) const BOUNDS: &str = "evaluation.bounds";
+pub(crate) const CLASSES: &str = "evaluation.classes";
+const DEFAULT_SHARE: f64 = 0.2;
+const BOUNDS_MAX: usize = 32;
+const CLASSES_MAX: usize = 20;
+
+/// Returns whether sites send their metrics as masked or noised sums.
+pub fn is_protected(spec: &RunSpec) -> bool {
+    let pipeline = spec.pipeline();
+    spec.evaluation.federated
+        && spec.evaluation.every > 0
+        && pipeline.hides_site_metrics()
+        && !pipeline.is_gossip()
+}
+
+/// The settings of a private run's federated evaluation.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct PrivateEvaluation {
+    /// The metrics and their bounds.
+    pub layout: BoundedLayout,
+    /// Number of evaluations in the whole run.
+    pub count: NonZeroU64,
+    /// Their fraction of the run's privacy cost.
+    pub share: f64,
+}
+
+impl PrivateEvaluation {
+    /// Returns the settings, or `None` if the sites of this run send no noised metrics.
+    pub fn from_spec(spec: &RunSpec) -> Option<Self> {
+        if !is_protected(spec) || spec.pipeline().noise() != Some(Noise::Records) {
+            return None;
+        }
+        let keys = AddedKeys::from_spec(spec).ok()?;
+        let is_regression = spec.data.schema.as_ref().is_some_and(|schema| schema.quantity().is_some());
+        let ranges = keys.bounds.unwrap_or_else(|| {
+            let accuracy = (!is_regression).then(|| (ACCURACY.to_owned(), [0.0, 1.0]));
+            accuracy.into_iter().chain([(LOSS.to_owned(), [0.0, 5.0])]).collect()
+        });
+        let classes = keys.classes.or_else(|| schema_classes(spec));
+        Some(Self {
+            layout: BoundedLayout::new(
+                ranges,
+                classes.filter(|classes| spec.evaluation.details && *classes <= CLASSES_MAX),
+            ),
+            count: NonZeroU64::new(spec.rounds.div_ceil(spec.evaluation.every))?,
+            share: keys.budget_share.unwrap_or(DEFAULT_SHARE),
+        })
+    }
+
+    /// Returns the noise of one site under the run's [`noise_plan`].
+    ///
+    /// # Errors
+    /// Fails if the noise exceeds the sampler's range.
+    pub fn noise(&self, plan: &NoisePlan) -> Result<EvaluationNoise, SpecError> {
+        EvaluationNoise::new(plan, self.layout.sensitivity())
+            .map_err(|error| SpecError::new(SHARE, error.to_string()))
+    }
+}
+
+fn schema_classes(spec: &RunSpec) -> Option<usize> {
+    spec.data.schema.as_ref().map(|schema| schema.classes().len())
+}
+
+/// Calibrates the noise of a run, including that of its evaluations.
+///
+/// # Errors
+/// Fails if no noise meets the guarantee, or no theorem covers the settings.
+pub fn noise_plan(
+    spec: &RunSpec,
+    privacy: &PrivacySpec,
+    dimensions: RunDimensions,
+) -> Result<NoisePlan, SpecError> {
+    let refusal = |error: privacy::PlanError| SpecError::new("privacy", error.to_string());
+    let Some(evaluation) = PrivateEvaluation::from_spec(spec) else {
+        return privacy.plan(dimensions).map_err(refusal);
+    };
+    let plan =
+        privacy.plan_with_evaluations(dimensions, evaluation.count, evaluation.share).map_err(refusal)?;
+    evaluation.noise(&plan)?;
+    Ok(plan)
+}
+
+pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
+    let AddedKeys { budget_share, bounds, classes, .. } = AddedKeys::from_spec(spec)?;
+    let Some(PrivateEvaluation { layout, share, .. }) = PrivateEvaluation::from_spec(spec) else {
+        let keys =
+            [(SHARE, budget_share.is_some()), (BOUNDS, bounds.is_some()), (CLASSES, classes.is_some())];
+        return keys.into_iter().try_for_each(|(key, is_set)| {
+            require(!is_set, key, || "applies only to `evaluation.federated` in a run with `dp_sgd` and a coordinator; remove the key".into())
+        });
+    };
+    require((0.01..=0.5).contains(&share), SHARE, || format!("is {share}, expected 0.01 to 0.5"))?;
+    require(
+        spec.privacy.as_ref().and_then(PrivacySpec::participation).is_none(),
+        "evaluation.federated",
+        || {
+            "every site is charged for every evaluation, which `privacy.participation` does not limit; remove one of the two".into()
+        },
+    )?;
+    require(!spec.evaluation.matched, "evaluation.matched", || {
+        "one training record would affect which records are held out, which the noise does not cover; remove the key".into()
+    })?;
+    for (name, [low, high]) in bounds.iter().flatten() {
+        require(
+            is_metric_name(name) && name != MAIN_SCORES && low < high && low.abs().max(high.abs()) <= 1e15,
+            BOUNDS,
+            || {
+                format!(
+                    "{name:?} has the range [{low}, {high}]; expected a metric's name with its lowest and highest value, as in `loss = [0, 5]`"
+                )
+            },
+        )?;
+        require(
+            spec.external().is_some() || [LOSS, ACCURACY, "mae"].contains(&name.as_str()),
+            BOUNDS,
+            || {
+                format!(
+                    "a built-in model has no `{name}` that is a mean over records; expected `loss`, `accuracy` or `mae`"
+                )
+            },
+        )?;
+    }
+    require(classes.is_none() || spec.evaluation.details, CLASSES, || {
+        "applies only to scores; set `details = true`, too".into()
+    })?;
+    require(classes.zip(schema_classes(spec)).is_none_or(|(given, known)| given == known), CLASSES, || {
+        "differs from the number of classes in `[data.schema]`; remove the key".into()
+    })?;
+    require(layout.has_scores() == spec.evaluation.details, "evaluation.details", || {
+        format!(
+            "a private run needs the number of classes in advance, from 2 to {CLASSES_MAX}; set `{CLASSES}`, or remove `details`"
+        )
+    })?;
+    require((1..=BOUNDS_MAX).contains(&layout.names().count()), BOUNDS, || {
+        format!("expected 1 to {BOUNDS_MAX} metrics")
+    })?;
+    let Some(best) = spec.evaluation.best.as_ref().filter(|best| best.metric != TRAIN_LOSS) else {
+        return Ok(());
+    };
+    let is_sent = |wanted: &str| {
+        layout.names().any(|name| name == wanted)
+            || (layout.has_scores() && ScoreMetric::standard().any(|(name, _)| name == wanted))
+    };
+    require(best.find(|wanted| is_sent(wanted).then_some(())).is_some(), "evaluation.best", || {
+        format!(
+            "the sites of this private run do not send {:?}; give its range in `{BOUNDS}`, or set `details = true` for a figure such as `auroc`",
+            best.metric
+        )
+    })
+}

@@ -1,0 +1,125 @@
+//! The messages of a masked or noised evaluation, and a site's side of them. Workers and the simulator share this module.
+//!
+//! With masks, a site answers an evaluation request with a [`ScoreOffer`], and the [`SumPlan`] that follows with a vector.
+//! With noise alone, it sends the vector at once.
+
+use crate::digest::Digest;
+use algorithms::evaluation::{Metric, Metrics, Omission, SumLayout};
+use masks::{KeyAnnouncement, MaskingGroup, ProtocolRefusal, RoundParameters, WordWidth};
+use serde::{Deserialize, Serialize};
+use spec::RunSpec;
+use std::collections::BTreeMap;
+
+/// Worker capability required by runs that combine `evaluation.federated` with `[secure]` or `[privacy]`.
+pub const CAPABILITY: &str = "evaluation-sums";
+/// Capability that a relay adds to those of its workers if it forwards these messages.
+pub const RELAYED: &str = "relayed-evaluation-sums";
+
+/// What a site can contribute to a masked sum. It contains no values.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ScoreOffer {
+    /// The site's metrics. Empty in a private run, whose run file fixes them.
+    pub layout: SumLayout,
+    /// The metrics that the site leaves out.
+    pub omitted: BTreeMap<String, Omission>,
+    /// A random value that the site uses for only this result.
+    pub nonce: Digest,
+}
+
+/// The sites and the metrics of a masked sum.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SumPlan {
+    /// The metrics that all of the sites have offered.
+    pub layout: SumLayout,
+    /// The nonce of each site, by name.
+    pub nonces: BTreeMap<String, Digest>,
+}
+
+impl SumPlan {
+    /// Builds the masking group. Its id covers the plan and `task`, so masks cancel only among sites that agree on both.
+    ///
+    /// # Errors
+    /// Fails unless `members` are valid keys of exactly the plan's sites.
+    pub fn masking_group(
+        &self,
+        run: &str,
+        round: u64,
+        task: Digest,
+        length: usize,
+        members: Vec<KeyAnnouncement>,
+    ) -> Result<MaskingGroup, ProtocolRefusal> {
+        if !members.iter().map(|member| &member.worker).eq(self.nonces.keys()) {
+            return Err(ProtocolRefusal::NoCircle { round });
+        }
+        let terms = RoundParameters {
+            run: run.to_owned(),
+            round,
+            task: Digest::hash(serde_json::json!([task, self]).to_string().as_bytes()).0,
+            width: WordWidth::Bits64,
+            length: length as u64,
+            min_updates: members.len(),
+        };
+        MaskingGroup::new(terms, members)
+    }
+}
+
+/// Returns the digest of what a site is asked to evaluate. `model` covers the weights and the buffers.
+pub fn task_digest(spec: &RunSpec, round: u64, model: Digest) -> Digest {
+    Digest::hash(format!("{round} {model} {}", spec.to_json()).as_bytes())
+}
+
+/// A site's result, before it is masked.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub enum SiteSums {
+    /// The number of predictions and the metrics.
+    Exact(u64, Metrics),
+    /// Bounded sums with this site's noise.
+    Noised(Vec<i64>),
+}
+
+impl SiteSums {
+    /// Combines metrics with the `(predictions, correct, loss sum)` of the global and of the personal model.
+    pub fn from_totals(metrics: Metrics, shared: (u64, u64, f64), personal: Option<(u64, u64, f64)>) -> Self {
+        let mut metrics = metrics.with_totals(shared.0, shared.1, shared.2);
+        if let Some((predictions, correct, loss)) = personal {
+            for (name, sum) in [("loss", loss), ("accuracy", correct as f64)] {
+                if metrics.get(name).is_some() {
+                    metrics.insert_or_omit(&format!("personal/{name}"), Metric::new(sum, predictions as f64));
+                }
+            }
+        }
+        Self::Exact(shared.0, metrics)
+    }
+
+    /// Describes the result without its values.
+    pub fn offer(&self, nonce: Digest) -> ScoreOffer {
+        let Self::Exact(_, metrics) = self else {
+            return ScoreOffer { layout: SumLayout::default(), omitted: BTreeMap::new(), nonce };
+        };
+        let omitted = metrics.omitted().map(|(name, reason)| (name.to_owned(), reason)).collect();
+        ScoreOffer { layout: SumLayout::from_metrics(metrics), omitted, nonce }
+    }
+
+    /// Returns the vector to send, or `None` if the site did not offer the plan's metrics. The vector ends in a 0, whose
+    /// sum shows whether the masks have cancelled.
+    pub fn vector(&self, plan: &SumPlan) -> Option<Vec<i64>> {
+        let values = match self {
+            Self::Exact(predictions, metrics) => plan.layout.encode(*predictions, metrics)?,
+            Self::Noised(sums) => sums.clone(),
+        };
+        Some(values.into_iter().chain([0]).collect())
+    }
+}
+
+/// A site's message in a masked or noised evaluation.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub enum SumReport {
+    /// The first step of a masked sum.
+    Offer(ScoreOffer),
+    /// A vector, and whether the site's owner allows its own scores to be shown.
+    Vector(Vec<i64>, bool),
+}
