@@ -10,6 +10,8 @@ FROM rust:1.95-slim-bookworm AS build
 ARG PROFILE=release
 # The binaries in the image. Without starling-pretrained the build is faster, and pretrained models are declined.
 ARG BINARIES="starling starling-pretrained"
+# The Cargo features of `starling`. `connectors` adds the SQLite and PostgreSQL drivers.
+ARG FEATURES=connectors
 # The build identifier that `--version` prints. The default is a hash of the sources.
 ARG STARLING_BUILD
 WORKDIR /source
@@ -18,6 +20,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/source/target \
     for binary in $BINARIES; do \
         cargo build --profile "$PROFILE" --locked -p "$binary" \
+            --features "$([ "$binary" != starling ] || echo "$FEATURES")" \
         && strip -o "/usr/local/bin/$binary" "target/$PROFILE/$binary" || exit; \
     done
 

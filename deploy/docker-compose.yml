@@ -32,7 +32,10 @@ services:
     build:
       context: ..
       dockerfile: deploy/Dockerfile
-      args: { PROFILE: "${STARLING_PROFILE:-quick}", BINARIES: "${STARLING_BINARIES:-starling}" }
+      args:
+        PROFILE: "${STARLING_PROFILE:-quick}"
+        BINARIES: "${STARLING_BINARIES:-starling}"
+        FEATURES: "${STARLING_FEATURES:-}"
     entrypoint:
       - sh
       - -ec

@@ -205,7 +205,7 @@ mutant "leak: a record without a finite gradient fails the job" crates/training/
 mutant "leak: diverged training fails the job" crates/training/src/upload_privacy/mod.rs \
     's/matches!\(self, Self::Noised\(..\) \| /matches!(self, /' "$differs" two_tables
 # These two leaks have separate tests, because they depend on a single cell only through timing, or not at all.
-mutant "leak: the text of a failure" worker/src/site/gateway.rs 's/if self.config.hides_failures\(\)/if false/' \
+mutant "leak: the text of a failure" worker/src/site/gateway.rs 's/if self.hides_failures/if false/' \
     'the_same_sentence' tests every_failure_leaves
 mutant "leak: step counts in progress reports" $jobs/mod.rs 's/hides_site_metrics\(\);/is_masked();/' \
     'counts_no_steps' tests progress_of_a_private_run

@@ -18,6 +18,6 @@ export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 2))}
 [ "${STARLING_NIGHTLY:-}" != 1 ] || export NEXTEST_PROFILE=nightly
 
 status=0
-cargo nextest run --locked --tests --run-ignored only -- "${filters[@]}" "$@" || status=$?
+cargo nextest run --locked --features connectors --tests --run-ignored only -- "${filters[@]}" "$@" || status=$?
 printf 'ignored: %s\n' "${ignored[@]}"
 exit "$status"

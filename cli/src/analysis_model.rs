@@ -100,11 +100,33 @@ pub(crate) fn predict(
 }
 
 /// Runs `starling evaluate` on every row that has an outcome and a prediction.
-pub(crate) fn evaluate(model: &Predictor, args: &EvaluateArgs) -> Result<(), CommandError> {
+pub(crate) fn evaluate(model: &Predictor, file: &[u8], args: &EvaluateArgs) -> Result<(), CommandError> {
+    if model.predicts_hazard() {
+        return Err(data_error(
+            "a Cox model predicts relative hazards, which cannot be compared with a column: use `starling predict`, \
+             or read the concordance in the run's result",
+        ));
+    }
     let (data, keys) = args.whole_table()?;
+    let transformation = model.outcome_transformation().map_err(data_error)?;
+    let observed = transformation.as_ref().map_or(std::slice::from_ref(model.outcome()), Predictor::inputs);
+    let columns: Vec<&str> =
+        model.inputs().iter().chain(observed).map(|column| column.name.as_str()).collect();
+    let keys = crate::model_cohort::for_evaluation(file, &columns, keys)?;
     let (table, inputs) = read_table(model, data, &keys)?;
     let outputs = model.outputs(&inputs);
-    let outcomes = table.labels().map_err(data_error)?;
+    let outcomes = match &transformation {
+        Some(transformation) => {
+            let known =
+                |value: f64| if model.width() == 1 || matches!(value, 0.0 | 1.0) { value } else { f64::NAN };
+            transformation
+                .predict(&read_table(transformation, data, &keys)?.1)
+                .into_iter()
+                .map(known)
+                .collect()
+        }
+        None => table.labels().map_err(data_error)?,
+    };
     let is_usable = |(outputs, outcome): &(&[f64], &f64)| outputs[0].is_finite() && outcome.is_finite();
     let (rows, labels): (Vec<&[f64]>, Vec<f64>) =
         outputs.chunks_exact(model.width()).zip(&outcomes).filter(is_usable).unzip();

@@ -35,6 +35,25 @@ impl<'a> ReportFile<'a> {
         }
     }
 
+    /// Returns the report from which to write this file: that of the analysis `name`, or else the whole one.
+    pub(crate) fn select(self, report: Report, name: Option<&str>) -> Result<Report, CommandError> {
+        let mut parts = analyses::report::standalone_parts(&report);
+        let names = parts.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ");
+        let position = match name {
+            None if parts.is_empty() || matches!(self, Self::Json | Self::Csv(Some(_))) => return Ok(report),
+            None if parts.len() == 1 => Ok(0),
+            None => Err(format!("the run has several analyses; choose one of {names} with --analysis")),
+            Some(_) if parts.is_empty() => {
+                Err("the run has no named analyses; leave --analysis out".to_owned())
+            }
+            Some(name) => {
+                let found = parts.iter().position(|(known, _)| known == name);
+                found.ok_or_else(|| format!("the run has no analysis `{name}`; use one of {names}"))
+            }
+        };
+        Ok(parts.swap_remove(position.map_err(CommandError::usage)?).1)
+    }
+
     /// Returns the file's contents, or an error if this report has no such part.
     pub(crate) fn render(self, report: &Report) -> Result<String, CommandError> {
         let lacks =

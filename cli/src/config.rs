@@ -23,6 +23,20 @@ struct FileText<'a> {
     text: String,
 }
 
+impl FileText<'_> {
+    /// Describes a syntax error. The line is quoted unless it could hold SQL or a database's credentials.
+    fn syntax_error(&self, error: &toml::de::Error) -> String {
+        let has_database =
+            self.text.lines().any(|line| !line.trim_start().starts_with('#') && line.contains("sql"));
+        match error.span().and_then(|span| self.text.get(..span.start)).filter(|_| has_database) {
+            Some(before) => {
+                format!("TOML parse error at line {}: {}", before.split('\n').count(), error.message())
+            }
+            None => error.to_string(),
+        }
+    }
+}
+
 impl Provider for FileText<'_> {
     fn metadata(&self) -> Metadata {
         Metadata::from("TOML file", self.file)
@@ -30,7 +44,7 @@ impl Provider for FileText<'_> {
 
     fn data(&self) -> Result<Map<Profile, Dict>, figment::Error> {
         // Use the same TOML parser as for run files, to avoid depending on figment's.
-        let keys: Dict = toml::from_str(&self.text).map_err(|error| error.to_string())?;
+        let keys: Dict = toml::from_str(&self.text).map_err(|error| self.syntax_error(&error))?;
         Ok(Profile::Default.collect(keys))
     }
 }
@@ -76,6 +90,15 @@ impl ConfigLayers {
             return Ok(::worker::peer::review_config(&self.flag("run", Some("")).extract()?));
         }
         self.extract().map(::worker::Settings::into_released)
+    }
+
+    /// Returns the data sets of a worker, peer or coordinator.
+    pub(crate) fn datasets(
+        &self,
+    ) -> Result<std::collections::BTreeMap<String, data::DataSource>, CommandError> {
+        self.0
+            .extract_inner(if self.0.contains("datasets") { "datasets" } else { "data" })
+            .map_err(|error| self.failure(error, &[]))
     }
 
     /// Returns the folder of a peer's ledgers, if it is not the state directory.

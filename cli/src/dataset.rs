@@ -23,8 +23,11 @@ const SHOWN: usize = 5;
 /// examples per natural client, or null), seconds, digest (with --digest).
 #[derive(Debug, clap::Args)]
 pub(crate) struct DataArgs {
-    /// Data file or folder
+    /// Data file or folder, or with --config the name of a data set
     data: PathBuf,
+    /// Reads the data set from the configuration of a worker, peer or coordinator
+    #[arg(long, value_name = "FILE", conflicts_with = "keys")]
+    config: Option<PathBuf>,
     #[command(flatten)]
     reading: ReadOptionArgs,
     /// Height and width to resize images to, if their sizes differ
@@ -44,15 +47,10 @@ pub(crate) struct DataArgs {
 /// Runs `starling data`.
 pub(crate) fn main(args: &DataArgs) -> Result<(), CommandError> {
     let started = Instant::now();
-    let path = args.data.canonicalize().map_err(|error| {
-        CommandError::new(FailureCode::NotFound, format!("{}: {error}", args.data.display()))
-    })?;
-    let unreadable = |error: data::DataError| CommandError::new(FailureCode::Data, error);
-    let (name, source) = data::detect(&path).map_err(unreadable)?;
+    let (name, source) = source(args)?;
     let run =
         DataSpec { size: args.size.map(ImageSize::Square), sequence: args.sequence, ..DataSpec::default() };
-    let TrainTestSplit { train, test, notes } =
-        source.with_keys(&args.reading.keys()?).load_both(&run).map_err(unreadable)?;
+    let TrainTestSplit { train, test, notes } = source.load_both(&run).map_err(unreadable)?;
     let digest = args.digest.then(|| [train.digest(), test.digest(), train.context_digest()].concat());
     let clients = clients(&train);
     let seconds = started.elapsed().as_secs_f64();
@@ -75,6 +73,30 @@ pub(crate) fn main(args: &DataArgs) -> Result<(), CommandError> {
     pairs.extend(digest.map(|digest| ("digest", digest)));
     pairs.push(("time", format!("{seconds:.1} s")));
     output::line(format!("{name}: {line}\n{}", table::pairs(&pairs)))
+}
+
+fn source(args: &DataArgs) -> Result<(String, data::DataSource), CommandError> {
+    let given = args.data.display().to_string();
+    if let Some(file) = &args.config {
+        let mut sources = crate::config::ConfigLayers::read(file)?.datasets()?;
+        return sources.remove_entry(&given).ok_or_else(|| {
+            let known = sources.into_keys().collect::<Vec<_>>().join(", ");
+            CommandError::new(
+                FailureCode::NotFound,
+                format!("{} has no data set `{given}`; it has {known}", file.display()),
+            )
+        });
+    }
+    let path = args
+        .data
+        .canonicalize()
+        .map_err(|error| CommandError::new(FailureCode::NotFound, format!("{given}: {error}")))?;
+    let (name, source) = data::detect(&path).map_err(unreadable)?;
+    Ok((name, source.with_keys(&args.reading.keys()?)))
+}
+
+fn unreadable(error: data::DataError) -> CommandError {
+    CommandError::new(FailureCode::Data, error)
 }
 
 /// Returns the name and example count of each natural client.

@@ -195,7 +195,7 @@ pub(crate) fn main(args: &EvaluateArgs) -> Result<(), CommandError> {
         )));
     }
     if let Some(model) = analysis_model::parse(&args.model, &bytes)? {
-        return analysis_model::evaluate(&model, args);
+        return analysis_model::evaluate(&model, &bytes, args);
     }
     let mut spec = given.map_or_else(|| embedded_spec(&args.model, &bytes), Ok)?;
     warn_if_untrained(&bytes);
@@ -208,6 +208,10 @@ pub(crate) fn main(args: &EvaluateArgs) -> Result<(), CommandError> {
     } else if reads_text && spec.data.schema.is_none() {
         // Use the fixed vocabulary, regardless of the characters in this text.
         spec.data.schema = Some(TextSchema::plain().into());
+    }
+    let cohort = crate::model_cohort::stored(&bytes)?;
+    if !cohort.is_empty() {
+        spec = cohort.attach_to(spec);
     }
     let mut library = DatasetCache::new(&args.data, args.examples, args.reading.keys()?, output::note);
     let data = if args.rows.training {

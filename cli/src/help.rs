@@ -80,6 +80,7 @@ starling run list
 starling run export ward-1 --out model.safetensors
 [run check]
 starling run check run.toml
+starling run check run.toml --sites
 starling run check run.toml --data patients.csv --workers 5 --target relay
 starling run check run.toml --parameters 1200000 --ledger ward.jsonl --strict --json
 [run submit]
@@ -256,6 +257,7 @@ starling schema site-a.json site-b.json >> run.toml
 starling schema ward.csv --template >> run.toml
 [data]
 starling data ward.csv --read label=ill
+starling data patients --config worker.toml
 starling data images --size 64 --json
 [bench]
 starling bench round --workers 2,10 --parameters 1M

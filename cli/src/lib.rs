@@ -32,6 +32,7 @@ mod log;
 pub mod loopback;
 mod manual;
 mod missing_data;
+mod model_cohort;
 mod model_host;
 mod output;
 mod peer;

@@ -54,6 +54,11 @@ pub(crate) fn init(args: &LogArgs) -> Result<(), CommandError> {
     let filter = EnvFilter::builder()
         .parse(&args.log)
         .map_err(|error| CommandError::usage(format!("--log `{}`: {error}", args.log)))?;
+    // These modules of the PostgreSQL driver log the text of each query.
+    let filter = ["tokio_postgres::prepare=off", "tokio_postgres::simple_query=off"]
+        .into_iter()
+        .flat_map(str::parse)
+        .fold(filter, EnvFilter::add_directive);
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     let started = match args.log_format {
         LogFormat::Text => {

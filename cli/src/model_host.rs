@@ -23,7 +23,7 @@ use training::{
 const PRIVATE_SCHEMA: &str = "A private run on tables needs `[data.schema]` in the run file: \
                               `starling schema TABLE --template >> run.toml` adds one to fill in";
 
-/// A cache key: the data set name, the text sequence length and the run's schema.
+/// A cache key: the data set name, the text sequence length, and the run's schema and expressions.
 type DatasetCacheKey = (String, usize, String);
 
 /// Opens and evaluates models with this machine's engine.
@@ -113,11 +113,14 @@ impl EngineHost {
         let name = &spec.data.name;
         let Some(source) = self.sources.get(name) else { return Ok(None) };
         let load = || {
-            let data = source.load_for(&spec.data, Split::Test);
+            let data = source
+                .for_central_evaluation(spec)
+                .and_then(|source| source.load_for(&spec.data, Split::Test));
             data.map(Arc::new).map_err(|error| format!("data set `{name}`: {error}"))
         };
         let schema = spec.data.schema.as_ref().map(Schema::to_json).unwrap_or_default();
-        cached(&self.held_out, (name.clone(), spec.data.sequence, schema), load).map(Some)
+        let form = format!("{schema} {:?}", spec::Cohort::for_run(spec));
+        cached(&self.held_out, (name.clone(), spec.data.sequence, form), load).map(Some)
     }
 }
 

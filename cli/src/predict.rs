@@ -3,7 +3,7 @@
 use crate::{
     analysis_model,
     exit::{CommandError, FailureCode},
-    output,
+    model_cohort, output,
     pretrained::{BaseModelArgs, is_pretrained_file, read_options},
     provider::ProviderSourceArgs,
     read_options::ReadOptionArgs,
@@ -28,8 +28,8 @@ pub(crate) const PREDICTION: &str = "prediction";
 /// The model file specifies the input columns and their scaling. Columns are matched by name, in any order
 /// and CSV dialect, and no label column is needed.
 ///
-/// The model may also be the JSON file of a `trees` or `glm` analysis. A `glm` gives no prediction for a row with a
-/// missing value.
+/// The model may also be the JSON file of a `trees`, `glm` or `cox` analysis. A Cox model predicts a relative hazard.
+/// A regression gives no prediction for a row with a missing value.
 ///
 /// The output is the input table with a `prediction` column and, for classification, the probability of each
 /// class. It keeps the input's separator and decimal mark. For images, each row starts with `file`. For text,
@@ -105,7 +105,9 @@ pub(crate) fn main(args: &PredictArgs) -> Result<(), CommandError> {
     }
     args.base.refuse()?;
     if let Some(model) = analysis_model::parse(path, &bytes)? {
-        return write(args, &analysis_model::predict(&model, &args.data, &args.reading.keys()?, args.json)?);
+        let inputs: Vec<&str> = model.inputs().iter().map(|column| column.name.as_str()).collect();
+        let keys = model_cohort::for_prediction(&bytes, &inputs, args.reading.keys()?)?;
+        return write(args, &analysis_model::predict(&model, &args.data, &keys, args.json)?);
     }
     let damaged =
         |error: &dyn std::fmt::Display| CommandError::new(FailureCode::Data, format!("{file}: {error}"));
@@ -121,7 +123,12 @@ pub(crate) fn main(args: &PredictArgs) -> Result<(), CommandError> {
     let noted = notes.get("sequence").and_then(|text| text.parse().ok());
     let noted = noted.filter(|sequence| (1..=SEQUENCE_MAX as u32).contains(sequence));
     let sequence = args.sequence.or(noted).map_or(DataSpec::default().sequence, |sequence| sequence as usize);
-    let rows = InferenceData::read(&args.data, &args.reading.keys()?, &schema, sequence)
+    let inputs = match schema.content() {
+        SchemaContent::Table(table) => table.columns.iter().map(|column| column.name.as_str()).collect(),
+        SchemaContent::Images(_) | SchemaContent::Text(_) => Vec::new(),
+    };
+    let keys = model_cohort::for_prediction(&bytes, &inputs, args.reading.keys()?)?;
+    let rows = InferenceData::read(&args.data, &keys, &schema, sequence)
         .map_err(|error| CommandError::new(FailureCode::Data, error))?;
     if let Some(line) = rows.inputs().summary() {
         output::note(data::format_summary(line, &[]));

@@ -9,9 +9,19 @@ pub(crate) struct ReadOptionArgs {
     /// Sets a reading option, with the keys of a worker's [data.NAME]. For tables, e.g. `label=ill`,
     /// `types=zip:category`, `decimal=,` or `key=hospital` (the column that identifies each row's client). For text, e.g.
     /// `encoding=windows-1251`. For images in `A/B/*`, `key=none` (A is the class) or `key=client` (B is the
-    /// class)
+    /// class). `@FILE` reads options from a TOML file, such as each simulated site's `[sites.NAME.variables]`
     #[arg(long = "read", value_name = "KEY=VALUE")]
     keys: Vec<String>,
+}
+
+/// Sets an option. The last value wins, except that mappings are never dropped.
+fn insert(table: &mut toml::Table, key: &str, value: toml::Value) -> Result<(), CommandError> {
+    if table.insert(key.to_owned(), value).is_some() && ["variables", "sites"].contains(&key) {
+        return Err(CommandError::usage(format!(
+            "--read: `{key}` is set twice; put all mappings in one place"
+        )));
+    }
+    Ok(())
 }
 
 impl ReadOptionArgs {
@@ -19,6 +29,15 @@ impl ReadOptionArgs {
     pub(crate) fn keys(&self) -> Result<TableOptions, CommandError> {
         let mut table = toml::Table::new();
         for text in &self.keys {
+            if let Some(path) = text.strip_prefix('@') {
+                let invalid =
+                    |error: &dyn std::fmt::Display| CommandError::usage(format!("--read {text}: {error}"));
+                let file = std::fs::read_to_string(path).map_err(|error| invalid(&error))?;
+                for (key, value) in file.parse::<toml::Table>().map_err(|error| invalid(&error))? {
+                    insert(&mut table, &key, value)?;
+                }
+                continue;
+            }
             let wrong = || CommandError::usage(format!("--read {text}: expected KEY=VALUE, e.g. label=ill"));
             let (key, value) = text.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or_else(wrong)?;
             let key = key.trim();
@@ -43,7 +62,7 @@ impl ReadOptionArgs {
                 }
                 (_, read) => read.unwrap_or_else(|| value.into()),
             };
-            table.insert(key.to_owned(), value);
+            insert(&mut table, key, value)?;
         }
         table.try_into().map_err(|error: toml::de::Error| {
             CommandError::usage(format!("--read: {}", proto::nearest::explain(error.message())))

@@ -68,17 +68,26 @@ pub(crate) fn read_without_members(file: &Path) -> Result<String, CommandError> 
     }
 }
 
-/// Replaces the path in `analysis.model` with the contents of that file, so that the sites receive the model with the run
+/// Replaces the path in the `model` of each `thresholds` analysis with the contents of that file, so that the sites receive the model with the run
 /// file. The path is relative to the run file. Any other text is returned unchanged.
 pub(crate) fn inline_analysis_model(file: &Path, text: String) -> Result<String, CommandError> {
     let Ok(mut table) = text.parse::<toml::Table>() else { return Ok(text) };
-    match table.get_mut("analysis").and_then(|analysis| analysis.get_mut("model")) {
-        Some(toml::Value::String(model)) if !model.trim_start().starts_with('{') => {
+    let mut is_changed = false;
+    let analyses = table.iter_mut().flat_map(|(key, section)| match (key.as_str(), section) {
+        ("analysis", only) => vec![only],
+        ("analyses", toml::Value::Table(named)) => named.iter_mut().map(|(_, analysis)| analysis).collect(),
+        _ => Vec::new(),
+    });
+    for analysis in analyses {
+        if analysis.get("kind").and_then(toml::Value::as_str) == Some("thresholds")
+            && let Some(toml::Value::String(model)) = analysis.get_mut("model")
+            && !model.trim_start().starts_with('{')
+        {
             *model = output::read_settings(&file.with_file_name("").join(&*model))?;
-            toml::to_string(&table).map_err(CommandError::internal)
+            is_changed = true;
         }
-        _ => Ok(text),
     }
+    if is_changed { toml::to_string(&table).map_err(CommandError::internal) } else { Ok(text) }
 }
 
 /// Adds the file and the line to an error that names one of the run file's keys. Other errors are unchanged.

@@ -207,6 +207,18 @@ impl Fleet {
         workers.iter().filter(|(_, known)| known.session.is_some()).map(|(name, _)| name.clone()).collect()
     }
 
+    /// Returns the number of a worker's session, if it is connected.
+    pub(crate) fn session_number(&self, worker: &str) -> Option<u64> {
+        Some(lock(&self.workers).get(worker)?.session.as_ref()?.number)
+    }
+
+    /// Returns each worker that a run selects, with its latest offers and whether it is connected.
+    pub(crate) fn known_offers(&self, spec: &RunSpec) -> Vec<(String, WorkerOffers, bool)> {
+        let workers = lock(&self.workers);
+        let chosen = workers.iter().filter(|(name, _)| spec.cohort.selects(name));
+        chosen.map(|(name, known)| (name.clone(), known.offers.clone(), known.session.is_some())).collect()
+    }
+
     /// Notifies the active runs that a worker connected or disconnected. A run for which the worker lacks a
     /// capability receives the reason instead.
     pub(crate) async fn notify_runs(&self, worker: &str, session: &Session, joined: bool) {
@@ -291,6 +303,18 @@ impl Fleet {
             .filter(|(_, offers)| run::has_data_or_model(spec, offers))
             .filter_map(|(name, offers)| Some((name.clone(), offers.share.filter(|share| share.of > 0)?)))
             .collect()
+    }
+
+    /// Returns the digest that a worker announced for the header of a `csv` data set.
+    pub(crate) fn csv_header(&self, worker: &str, dataset: &str) -> Option<String> {
+        let (workers, prefix) = (lock(&self.workers), proto::csv_header::capability_prefix(dataset));
+        workers
+            .get(worker)?
+            .offers
+            .capabilities
+            .iter()
+            .find_map(|name| name.strip_prefix(&prefix))
+            .map(Into::into)
     }
 
     /// Returns the `[share]` setting that a worker reported in its latest session.

@@ -224,6 +224,7 @@ async fn serve_until(
         submission: Arc::default(),
         arrivals: Arc::default(),
         compared: Arc::default(),
+        checks: Arc::default(),
         relay,
     };
     resume_runs(&service)?;

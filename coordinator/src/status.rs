@@ -2,7 +2,7 @@
 
 use crate::{
     Clock,
-    machine::{MemberState, RoundMachine, RunOutcome, RunPhase},
+    machine::{MemberState, RoundMachine, RunOutcome, RunPhase, declines::SiteDeclines},
     store::{RunRecord, StoredRunState},
 };
 use page::{table, view::CohortView};
@@ -115,8 +115,11 @@ fn waiting_reason(record: &RunRecord, machine: &RoundMachine, unfit: &BTreeMap<S
         if !asked.is_empty() {
             return format!("waiting for {} to describe their data", asked.join(", "));
         }
-        if let Some((worker, why)) = negotiation.refusal() {
-            return format!("worker `{worker}` cannot describe its data: {why}");
+        let refusals = negotiation.refusals();
+        if !refusals.is_empty() {
+            let verb =
+                if refusals.len() == 1 { "cannot describe its data" } else { "cannot describe the data" };
+            return SiteDeclines::from(refusals.clone()).describe("worker", verb, "");
         }
     }
     let model = record.spec.external().map(|model| &model.name);
@@ -135,8 +138,11 @@ fn waiting_reason(record: &RunRecord, machine: &RoundMachine, unfit: &BTreeMap<S
         let deadline_s = machine.rules().deadline_ms / 1_000;
         return format!("waiting up to {deadline_s} s for workers of {run}: {}", missing.join(", "));
     }
-    if let Some((worker, why)) = unfit.first_key_value() {
-        return format!("{few}: worker `{worker}` cannot take part: {why}");
+    if !unfit.is_empty() {
+        return format!(
+            "{few}: {}",
+            SiteDeclines::from(unfit.clone()).describe("worker", "cannot take part", "")
+        );
     }
     let Some(name) = model else {
         return if record.spec.pipeline().is_private() && !record.spec.pipeline().is_analysis() {
@@ -176,8 +182,8 @@ fn describe_missing_workers(machine: &RoundMachine) -> String {
 }
 
 fn model_name(record: &RunRecord) -> String {
-    if let Some(settings) = &record.spec.analysis {
-        return settings.kind().to_string();
+    if let Some(study) = proto::spec::study(&record.spec) {
+        return study.kind_names();
     }
     if let Some(model) = record.spec.external() {
         let pretrained = model.pretrained().map(|model| format!("{} (pretrained)", model.base));

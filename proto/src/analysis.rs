@@ -14,6 +14,14 @@ pub const SCREENING: &str = "analysis-screening";
 /// Name of an empty vector in each question of an exact analysis. It shows that the coordinator can read counts of people.
 /// Unlike a capability of the session, it passes through every relay.
 pub const COUNTS_PEOPLE: &str = "counts-people";
+/// Capability of a worker that supports named analyses, expressions, declared variables and size rounds.
+pub const STUDIES: &str = "studies";
+/// Capability of a worker whose size limits apply to the pooled counts of a masked analysis.
+pub const POOLED_LIMITS: &str = "pooled-limits";
+/// Name of an empty vector that asks for a site's counts instead of an answer to the question.
+pub const SIZE_REQUEST: &str = "size-request";
+/// Name of the vector with the sums of those counts, as packed 64-bit integers.
+pub const POOLED_COUNTS: &str = "pooled-counts";
 /// The `algorithm` in the summary of an analysis. Its `model` is the kind of analysis.
 pub const ALGORITHM: &str = "analysis";
 /// Name of the vector of 64-bit integers in an answer.
@@ -49,6 +57,11 @@ pub fn unpack(vector: &[f32]) -> Result<&[u8], MalformedVector> {
         .ok()
         .and_then(|length| rest.get(..length))
         .ok_or(MalformedVector)
+}
+
+/// Returns whether the sites receive the stored vector with this name, in addition to a question's body.
+pub fn accompanies_question(name: &str) -> bool {
+    name.starts_with(BLOCK_PREFIX) || [COUNTS_PEOPLE, SIZE_REQUEST, POOLED_COUNTS].contains(&name)
 }
 
 /// Returns the vectors of a question. The names of its blocks sort in their order.

@@ -11,6 +11,7 @@ pub mod build_info;
 pub mod chunk;
 mod compat;
 pub mod confirmation;
+pub mod csv_header;
 pub mod digest;
 pub mod download;
 pub mod event;
@@ -26,6 +27,7 @@ pub mod reason;
 pub mod reflection;
 pub mod score_sums;
 pub mod secure;
+pub mod site_check;
 
 pub use crate::compat::in_root::*;
 pub use spec::{self, names, nearest};
@@ -124,6 +126,7 @@ pub const ADDED_CAPABILITIES: &[&str] = &[
     DILOCO,
     analysis::CAPABILITY,
     analysis::SCREENING,
+    analysis::STUDIES,
     RUN_EPSILON,
     NOISE_POST_PROCESSING,
     score_sums::CAPABILITY,

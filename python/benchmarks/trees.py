@@ -15,11 +15,11 @@ import argparse
 import json
 import os
 import statistics
-import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
+
+from processes import measure
 
 # The data is handled in subprocesses, because a child's peak memory starts at that of its parent.
 GENERATE = """
@@ -58,18 +58,6 @@ name = "trees"
 data.name = "table"
 analysis = {{ kind = "trees", outcome = "ill", count = 100, rate = 0.1, depth = {depth}, bins = {bins} }}
 """
-
-
-def measure(command: list[object]) -> tuple[list[float], str]:
-    """Runs a command. Returns its wall time, CPU time and peak memory in megabytes, and its output."""
-    started = time.perf_counter()
-    with subprocess.Popen([str(part) for part in command], stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None
-        output = process.stdout.read()
-        _, status, usage = os.wait4(process.pid, 0)
-    if status:
-        sys.exit(f"{command[0]} failed")
-    return [time.perf_counter() - started, usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024 / 1e6], output
 
 
 def compare(folder: Path, rows: int, args: argparse.Namespace) -> None:

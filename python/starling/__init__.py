@@ -13,6 +13,7 @@ from starling.model import Failure, Model, Tensor, Unsupported
 from starling.report import Report
 from starling.results import plot
 from starling.scores import Scores, SiteMean
+from starling.site_check import SiteCheck
 
 __all__ = [
     "Client",
@@ -23,6 +24,7 @@ __all__ = [
     "Report",
     "Run",
     "Scores",
+    "SiteCheck",
     "SiteMean",
     "StarlingError",
     "Tensor",

@@ -25,6 +25,7 @@ from starling.launcher import describe_exit, find_binary, shell_exit_code, to_ar
 from starling.report import Report
 from starling.results import OnRound, Round, RoundCallbacks, flatten_metrics
 from starling.settings import RunSettings, run_file
+from starling.site_check import SiteCheck
 
 RunState = Literal["waiting", "running", "paused", "finished", "cancelled", "failed", "exhausted", "unknown"]
 Event = dict[str, Any]
@@ -113,6 +114,37 @@ class Client:
         flags = {"weights": weights, "from": from_run and _id(from_run), "signing_key": signing_key}
         with run_file(settings) as file:
             return _parse_run(self._call(["run", "submit"], flags, file)[0])
+
+    def check_sites(
+        self,
+        settings: RunSettings,
+        *,
+        timeout: int | None = None,
+        weights: str | os.PathLike[str] | None = None,
+        signing_key: str | os.PathLike[str] | None = None,
+        request_approval: bool = False,
+    ) -> SiteCheck:
+        """Lists every site's problems with a run, without starting it or charging a budget.
+
+        Args:
+            settings: The path of a run file, or a dictionary with the same structure.
+            timeout: The seconds that a site has for each of its one or two replies. The default is 60.
+            weights: A safetensors file with the initial weights, whose schema the run would use.
+            signing_key: A key from `starling run key create`, for sites that accept only signed runs.
+            request_approval: Whether to ask owners who approve each run to approve this check of their rows.
+
+        Returns:
+            The findings. A problem at a site does not raise an exception.
+        """
+        self._wait_for_workers()
+        flags = {"timeout": timeout, "weights": weights, "signing_key": signing_key}
+        with run_file(settings) as file:
+            command = self._command(["run", "check", "--sites"], {**flags, "request_approval": request_approval}, file)
+            ended = subprocess.run([find_binary("starling"), *command], stdin=subprocess.DEVNULL, capture_output=True)
+        if not ended.stdout:
+            raise command_error(ended.returncode, ended.stderr.decode(errors="replace"))
+        found = json.loads(ended.stdout)["site_check"]
+        return SiteCheck(found["id"], found["status"], found["sites"], found["findings"])
 
     def list_runs(self) -> list[Run]:
         """Lists the coordinator's runs.
@@ -210,6 +242,7 @@ class Client:
         force: bool = False,
         table: str | None = None,
         model: bool = False,
+        analysis: str | None = None,
     ) -> Path:
         """Writes the latest model of a run to a safetensors file, or the result of an analysis.
 
@@ -221,19 +254,20 @@ class Client:
             force: Whether to overwrite an existing file.
             table: For an analysis, the table to write as CSV. The default is the main table.
             model: For an analysis, whether to write the fitted regression or trees instead of the result.
+            analysis: For a run with several analyses, the name of the one to write.
 
         Returns:
             The path of the file.
         """
         flags = {"to": Path(to), "best": best, "average": average, "force": force, "table": table, "model": model}
-        self._call(["run", "export"], flags, _id(run))
+        self._call(["run", "export"], {**flags, "analysis": analysis}, _id(run))
         return Path(to)
 
     def report(self, run: Run | str) -> Report:
         """Downloads the result of a finished analysis. For an HTML page about any run, use `export_report`.
 
         Args:
-            run: The run, whose settings have an `analysis` section.
+            run: The run, whose settings have an `analysis` or `analyses` section.
 
         Returns:
             The result, with tables that `pandas.DataFrame` accepts.
@@ -281,6 +315,9 @@ class Client:
 
     def _call(self, words: Sequence[str], flags: Mapping[str, Any], *operands: str) -> list[dict[str, Any]]:
         return [json.loads(line) for line in run_binary(self._command(words, flags, *operands)).splitlines()]
+
+    def _wait_for_workers(self) -> None:
+        """Waits for the workers that this client has started, if there are any."""
 
     def _check_processes(self) -> None:
         """Raises if waiting for a run is pointless. Only a client that owns the federation's processes can know."""

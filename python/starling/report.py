@@ -6,6 +6,7 @@ import json
 import os
 from dataclasses import dataclass, field, fields
 from pathlib import Path
+from typing import Any
 
 # One row of a table, by column name.
 Record = dict[str, str | int | float | None]
@@ -26,6 +27,8 @@ class Report:
         rows_left_out: The number of rows that were left out because of missing values.
         tables: Each table by name, as a list of rows. The main table is the first.
         notes: Sentences that a reader needs to interpret the result.
+        analyses: For a run with `[analyses.NAME]`, the result of each analysis by name. `tables` then has all their
+            tables, as `NAME.TABLE`.
 
     Example:
         >>> import pandas as pd  # doctest: +SKIP
@@ -40,6 +43,13 @@ class Report:
     rows_left_out: int | None
     tables: dict[str, list[Record]] = field(repr=False)
     notes: list[str]
+    analyses: dict[str, Report] = field(default_factory=dict, repr=False)
+
+    @classmethod
+    def _from_json(cls, content: dict[str, Any]) -> Report:
+        shared = {known.name: content[known.name] for known in fields(cls) if known.name != "analyses"}
+        named = content.get("analyses", {})
+        return cls(**shared, analyses={name: cls._from_json(named[name]) for name in named})
 
     @classmethod
     def read(cls, path: str | os.PathLike[str]) -> Report:
@@ -56,8 +66,7 @@ class Report:
         """
         file = Path(path, "report.json") if Path(path).is_dir() else Path(path)
         try:
-            content = json.loads(file.read_bytes())
-            return cls(**{known.name: content[known.name] for known in fields(cls)})
+            return cls._from_json(json.loads(file.read_bytes()))
         except (KeyError, TypeError, ValueError) as error:
             hint = "export one with `starling run export RUN --to report.json`"
             raise ValueError(f"{file} is not the result of an analysis; {hint}") from error

@@ -35,7 +35,7 @@ def build(folder, program):
     shutil.copytree(PACKAGE, project / "python", ignore=shutil.ignore_patterns("__pycache__", ".*_cache"))
     (project / "cli/src").mkdir(parents=True)
     package = 'name = "starling"\nversion = "0.1.0"\n'
-    (project / "cli/Cargo.toml").write_text(f'[package]\n{package}edition = "2024"\n')
+    (project / "cli/Cargo.toml").write_text(f'[package]\n{package}edition = "2024"\n[features]\nconnectors = []\n')
     (project / "cli/Cargo.lock").write_text(f"version = 4\n\n[[package]]\n{package}")
     hands_over = f"std::process::Command::new({json.dumps(str(program))}).args(std::env::args_os().skip(1))"
     use = "use std::os::unix::process::CommandExt;"

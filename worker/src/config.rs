@@ -305,7 +305,7 @@ impl Config {
     pub fn resources(&self) -> TrainerResources {
         TrainerResources {
             worker: self.name.to_string(),
-            datasets: self.datasets.clone(),
+            datasets: crate::snapshots::redirected(self).datasets,
             share: self.share,
             threads: self.training_threads(),
             device: self.device,

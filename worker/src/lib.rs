@@ -31,6 +31,7 @@ pub mod provider;
 pub mod secure;
 pub mod session;
 mod site;
+mod snapshots;
 mod trainers;
 pub mod transfer;
 

@@ -35,6 +35,8 @@ pub struct PretrainedConfig {
 pub(crate) struct PretrainedSite {
     config: Option<PretrainedConfig>,
     datasets: BTreeMap<String, DataSource>,
+    /// The names of the data sets that are database queries, whose rows differ between runs.
+    pub(crate) queries: Vec<String>,
     device: DeviceSelection,
     threads: usize,
 }
@@ -43,7 +45,13 @@ impl PretrainedSite {
     pub(crate) fn new(config: &Config) -> Self {
         Self {
             config: config.pretrained.clone(),
-            datasets: config.datasets.clone(),
+            datasets: crate::snapshots::redirected(config).datasets,
+            queries: config
+                .datasets
+                .iter()
+                .filter(|(_, source)| data::DatabaseSource::from_source(source).is_some())
+                .map(|(name, _)| name.clone())
+                .collect(),
             device: config.device,
             threads: config.training_threads(),
         }

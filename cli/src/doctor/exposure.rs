@@ -59,10 +59,18 @@ fn check_shared_files(report: &mut DoctorReport, config: &Config) {
     };
     for (name, source) in config.datasets.iter().filter(|(name, _)| config.budgets.contains_key(*name)) {
         let own = files(source);
+        let database = ::data::DatabaseSource::from_source(source);
         for (other, source) in config.datasets.iter().filter(|(other, _)| *other != name) {
-            if files(source).iter().any(|a| own.iter().any(|b| a.starts_with(b) || b.starts_with(a))) {
+            let shares_server = database
+                .as_ref()
+                .zip(::data::DatabaseSource::from_source(source))
+                .is_some_and(|(own, other)| own.shares_server_with(&other));
+            if shares_server
+                || files(source).iter().any(|a| own.iter().any(|b| a.starts_with(b) || b.starts_with(a)))
+            {
+                let place = if shares_server { "database" } else { "file" };
                 let detail = format!(
-                    "data set `{other}` reads the same file, and this budget does not cover its runs"
+                    "data set `{other}` reads the same {place}, and this budget does not cover its runs"
                 );
                 report.warn(
                     &format!("budget `{name}`"),
@@ -151,6 +159,15 @@ fn exposure(config: &Config, policy: &SitePolicy, ledger: &str, dataset: Option<
         if !policy.analyses.is_empty() {
             let kinds: Vec<String> = policy.analyses.iter().map(ToString::to_string).collect();
             sentences.push(format!("These analyses get exact sums over the records: {}.", kinds.join(", ")));
+        }
+        if policy.allows_expressions() && columns(source).is_some() {
+            sentences.push("Runs can select rows with expressions (`policy.expressions`).".to_owned());
+        }
+        if policy.pools_counts() {
+            sentences.push(
+                "Masked analyses rely on the coordinator's totals for their size limits (`policy.counts`)."
+                    .to_owned(),
+            );
         }
         sentences.extend(columns(source));
     }

@@ -19,24 +19,36 @@ pub(super) fn schema(generator: &mut SchemaGenerator) -> Value {
     insert_added_keys::<AddedKeys>(&mut analysis, generator);
     for key in key_names(&analysis) {
         let description = match key.as_str() {
-            "analysis" => json!("Statistics, a regression or boosted trees over the sites' tables."),
-            "data" => json!("The dataset. Only `name`, `schema` and `predicts` apply."),
+            "analysis" => json!(
+                "Statistics, a regression or boosted trees over the sites' tables. Set either this key or `analyses`."
+            ),
+            "data" => json!(
+                "The dataset. Only `name`, `schema`, `predicts`, `variables`, `where` and `derive` apply."
+            ),
             "privacy" => json!("Differential privacy for each record. Default: no differential privacy."),
             _ => training["properties"][&key]["description"].clone(),
         };
         merge(&mut analysis["properties"][&key], &json!({ "description": description }));
     }
     remove(&mut training["properties"], "analysis");
+    remove(&mut training["properties"], "analyses");
+    analysis["properties"]["analyses"]["additionalProperties"] =
+        json!({ "$ref": "#/definitions/AnalysisSettings" });
+    analysis["if"] = json!({ "required": ["analyses"] });
+    analysis["else"] = json!({ "required": ["analysis"] });
     training["title"] = json!("Training and evaluation");
     training["description"] = json!("A run file without `[analysis]` trains or evaluates a model.");
     analysis["title"] = json!("Analyses");
-    analysis["description"] = json!("A run file with `[analysis]` has no `rounds` and no `[model]`.");
+    analysis["description"] =
+        json!("A run file with `[analysis]` or `[analyses.NAME]` has no `rounds` and no `[model]`.");
 
     let algorithms = algorithms(generator);
     let topologies = kinds::topologies(generator);
     let pretrained = kinds::with_kind("pretrained", inline::<PretrainedModel>(generator));
+    let analyses = analyses::study::Study::kind_schemas(generator);
     let definitions = generator.definitions_mut();
     definitions["AlgorithmSpec"]["oneOf"] = algorithms;
+    definitions["AnalysisSettings"]["oneOf"] = analyses.into();
     definitions["TopologySpec"]["oneOf"] = topologies.into();
     definitions["ModelSpec"]["oneOf"].as_array_mut().expect("an enum").push(pretrained);
     definitions["AnalysisPrivacy"]["title"] = json!("Privacy of an analysis");

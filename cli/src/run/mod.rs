@@ -224,7 +224,7 @@ pub(crate) fn main(args: RunArgs) -> Result<(), CommandError> {
 
 async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
     match what {
-        RunSubcommand::Check(args) => check::main(&args),
+        RunSubcommand::Check(args) => check::main(&args).await,
         RunSubcommand::Submit { file, watch, weights, from, signing_key, remote } => {
             let begins = match (weights, from) {
                 (Some(file), _) => InitialWeightsSource::File(file),
@@ -286,12 +286,7 @@ async fn submit(
         InitialWeightsSource::Run(run) => Some(First::Run(run)),
         InitialWeightsSource::File(file) => {
             let weights::InitialWeightsFile { model, schema } = weights::read(&file)?;
-            if spec.data.schema.is_none() && spec.external().is_none() && schema.is_some() {
-                // Keep the schema that these weights were trained with, so that their inputs keep their
-                // meaning.
-                spec.data.schema = schema;
-                text = toml::to_string(&spec).map_err(CommandError::internal)?;
-            }
+            adopt_schema_of_weights(&mut text, &mut spec, schema)?;
             let digest = upload::upload_weights(&mut operator, model, !remote.json).await?;
             Some(First::Weights(digest))
         }
@@ -305,14 +300,27 @@ async fn submit(
     run.notes.iter().for_each(|note| output::note(format!("note: {note}")));
     if remote.json {
         output::line(describe::run_json(&run))?;
-    } else if let Some(settings) = &spec.analysis {
-        output::line(format!("submitted {}: `{}` analysis", run.id, settings.kind()))?;
+    } else if let Some(study) = spec::study(&spec) {
+        output::line(format!("submitted {}: `{}` analysis", run.id, study.kind_names()))?;
     } else if spec.pipeline().is_evaluation() {
         output::line(format!("submitted {}: evaluation without training", run.id))?;
     } else {
         output::line(format!("submitted {}: {} rounds of {}", run.id, run.rounds, run.algorithm))?;
     }
     Ok(run.id)
+}
+
+/// Keeps the schema that initial weights were trained with, so that their inputs keep their meaning.
+fn adopt_schema_of_weights(
+    text: &mut String,
+    spec: &mut RunSpec,
+    schema: Option<spec::schema::Schema>,
+) -> Result<(), CommandError> {
+    if spec.data.schema.is_none() && spec.external().is_none() && schema.is_some() {
+        spec.data.schema = schema;
+        *text = toml::to_string(spec).map_err(CommandError::internal)?;
+    }
+    Ok(())
 }
 
 async fn show(one: &RunSelector) -> Result<(), CommandError> {

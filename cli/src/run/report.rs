@@ -23,12 +23,15 @@ pub(super) struct ReportArgs {
     /// For an analysis, the table to write as CSV [default: the first]
     #[arg(long, value_name = "NAME", conflicts_with_all = ["model", "average", "best", "peft"])]
     table: Option<String>,
+    /// For a run with `[analyses.NAME]`, the analysis to export [default: all of them, as JSON]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["average", "best", "peft"])]
+    analysis: Option<String>,
 }
 
 impl ReportArgs {
     /// Returns whether any of these flags is given.
     pub(super) fn is_used(&self) -> bool {
-        self.model || self.table.is_some()
+        self.model || self.table.is_some() || self.analysis.is_some()
     }
 }
 
@@ -63,6 +66,7 @@ pub(super) async fn export(
     let (run, report) = download(operator, &one.run).await?;
     let part =
         if args.model { ReportFile::Model } else { ReportFile::from_extension(to, args.table.as_deref())? };
+    let report = part.select(report, args.analysis.as_deref())?;
     output::write_file(to, replace, &[part.render(&report)?.as_bytes()])?;
     if one.remote.json {
         return output::line(json!({ "run": run, "analysis": report.kind, "file": to }));

@@ -134,11 +134,14 @@ pub(crate) fn signature(run_file: &RunSpec, key: &SigningKey) -> v1::RunSignatur
     v1::RunSignature { signature: key.sign(&spec), key: key.public().to_string(), spec }
 }
 
+/// Returns whether the server does not know a call. With TLS, an older coordinator denies such a call.
+pub(super) fn is_unknown_call(status: &Status) -> bool {
+    status.code() == tonic::Code::Unimplemented
+        || (status.code() == tonic::Code::PermissionDenied && status.message().contains("nothing is served"))
+}
+
 fn failure(operator: &OperatorConnection, status: &Status) -> CommandError {
-    // With TLS, an older coordinator denies a call that it does not know.
-    let is_unknown = status.code() == tonic::Code::Unimplemented
-        || (status.code() == tonic::Code::PermissionDenied && status.message().contains("nothing is served"));
-    if !is_unknown {
+    if !is_unknown_call(status) {
         return operator.failure(status);
     }
     CommandError::new(

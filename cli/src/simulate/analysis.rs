@@ -11,7 +11,9 @@ use analyses::Report;
 use data::DataSource;
 use experiments::sweep::{DataArg, Sweep, Trial, trial_folder};
 use serde_json::json;
-use simulation::analysis::{AnalysisFailure, AnalysisOptions, SimulatedAnalysis, simulate};
+use simulation::analysis::{
+    AnalysisFailure, AnalysisOptions, SimulatedAnalysis, SimulatedPolicy, simulate_with_policy,
+};
 use std::{fs, io::ErrorKind, path::Path, time::Instant};
 
 const FILES: [(&str, ReportFile<'_>); 4] = [
@@ -54,7 +56,7 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<(), Co
     let options = AnalysisOptions { sites: *clients, reproducible_noise: args.reproducible_noise };
     let started = Instant::now();
     let SimulatedAnalysis { report, rounds, epsilon } =
-        simulate(spec, &source, options).map_err(|failure| match failure {
+        simulate_with_policy(spec, &source, options, policy(args)?).map_err(|failure| match failure {
             AnalysisFailure::Spec(_) => locate(&args.file, CommandError::usage(failure)),
             AnalysisFailure::Data(_) => CommandError::new(FailureCode::Data, failure),
             AnalysisFailure::Failed(_) => CommandError::new(FailureCode::Failed, failure),
@@ -82,6 +84,14 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<(), Co
     ))
 }
 
+fn policy(args: &SimulateArgs) -> Result<SimulatedPolicy, CommandError> {
+    let keys = args.policy.iter().map(|setting| {
+        let (key, value) = setting.split_once('=').unwrap_or((setting, ""));
+        (key, serde_json::from_str(value).unwrap_or_else(|_| json!(value)))
+    });
+    serde_json::from_value(keys.collect()).map_err(|error| CommandError::usage(format!("--policy: {error}")))
+}
+
 /// Finds the tables that `--data` gives for the data set `name`.
 fn source(args: &SimulateArgs, name: &str) -> Result<DataSource, CommandError> {
     let find = |name: Option<&str>| args.data.iter().find(|data| data.name() == name).map(DataArg::path);
@@ -94,22 +104,30 @@ fn source(args: &SimulateArgs, name: &str) -> Result<DataSource, CommandError> {
     Ok(source.with_keys(&args.reading.keys()?))
 }
 
-/// Writes the files that the report has, and removes the others, which an earlier analysis may have left.
-fn write_files(report: &Report, folder: &Path) -> Result<Vec<&'static str>, CommandError> {
+/// Writes the files that the report has, and removes the others, which an earlier analysis may have left. Each named
+/// analysis gets a folder.
+fn write_files(report: &Report, folder: &Path) -> Result<Vec<String>, CommandError> {
     let cannot =
         |error| CommandError::new(FailureCode::Create, format!("cannot write {}: {error}", folder.display()));
     fs::create_dir_all(folder).map_err(cannot)?;
     let mut written = Vec::new();
+    let named = analyses::report::standalone_parts(report);
     for (name, part) in FILES {
         let file = folder.join(name);
-        if let Ok(text) = part.render(report) {
+        if (named.is_empty() || part == ReportFile::Json)
+            && let Ok(text) = part.render(report)
+        {
             output::write_file(&file, true, &[text.as_bytes()])?;
-            written.push(name);
+            written.push(name.to_owned());
         } else if let Some(error) =
             fs::remove_file(&file).err().filter(|error| error.kind() != ErrorKind::NotFound)
         {
             return Err(cannot(error));
         }
+    }
+    for (name, part) in &named {
+        write_files(part, &folder.join(name))?;
+        written.push(format!("{name}/"));
     }
     Ok(written)
 }

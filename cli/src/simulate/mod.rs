@@ -70,6 +70,9 @@ pub(crate) struct SimulateArgs {
     data: Vec<DataArg>,
     #[command(flatten)]
     reading: ReadOptionArgs,
+    /// Sets a size limit at every site of an analysis: counts=pooled or rows_per_parameter=N; can be repeated
+    #[arg(long, value_name = "KEY=VALUE")]
+    policy: Vec<String>,
     /// Command that trains a custom model, e.g. "python client.py"
     #[arg(long, value_name = "COMMAND")]
     model: Option<String>,
@@ -195,6 +198,9 @@ pub(crate) fn main(args: &SimulateArgs) -> Result<(), CommandError> {
     report_plans(&sweep)?;
     if sweep.points.iter().any(|point| point.spec.pipeline().is_analysis()) {
         return analysis::main(args, &sweep);
+    }
+    if !args.policy.is_empty() {
+        return Err(CommandError::usage("--policy applies only to an analysis; leave it out"));
     }
     sweep.resolve_partition_files(&args.file);
     if args.list {

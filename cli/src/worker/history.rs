@@ -15,7 +15,7 @@ const COLUMNS_SHOWN: usize = 24;
 ///
 /// JSON fields (one object per disclosure): time, coordinator, run, round, kind, data, columns, run_file,
 /// run_file_path, statistics_path, submitter, bytes, digest, masked, epsilon, delta, budget, remaining, message,
-/// person_column, people, notes.
+/// person_column, people, notes, expressions, analyses.
 #[derive(Debug, clap::Args)]
 pub(super) struct HistoryArgs {
     /// Shows only this run, by its id or its name
@@ -79,6 +79,8 @@ fn as_json(log: &DisclosureLog, entry: &DisclosureEntry, description: &Descripti
     object["person_column"] = json!(description.person_column);
     object["people"] = json!(description.people);
     object["notes"] = json!(description.notes);
+    object["expressions"] = json!(description.expressions);
+    object["analyses"] = json!(description.analyses);
     object["budget"] = json!(budget);
     object["remaining"] = json!(remaining);
     object["run_file_path"] = json!(path(&disclosure.run_file));
@@ -111,8 +113,15 @@ fn content(entry: &Disclosure, description: &Description) -> String {
         Some((shown, others @ [_, ..])) => format!("{} and {} more columns", shown.join(", "), others.len()),
         _ => columns.join(", "),
     });
-    let parts: Vec<&str> =
-        entry.message.iter().chain(&columns).chain(&description.notes).map(String::as_str).collect();
+    let parts: Vec<&str> = entry
+        .message
+        .iter()
+        .chain(&columns)
+        .chain(&description.analyses)
+        .chain(&description.expressions)
+        .chain(&description.notes)
+        .map(String::as_str)
+        .collect();
     parts.join("; ")
 }
 
@@ -129,6 +138,7 @@ fn row(entry: &DisclosureEntry, description: &Description) -> Vec<String> {
         DisclosureKind::Update => "update",
         DisclosureKind::Answer => "answer",
         DisclosureKind::Scores => "scores",
+        DisclosureKind::Failure if proto::site_check::is_check_id(&entry.run) => "check",
         DisclosureKind::Failure => "failure",
     };
     let noise = entry

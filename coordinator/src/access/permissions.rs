@@ -33,6 +33,7 @@ const RULES: &[(&str, AllowedCallers)] = &[
     ("/starling.v1.Operator/SubmitRun", OPERATORS),
     ("/starling.v1.Operator/SubmitRunFrom", OPERATORS),
     ("/starling.v1.Operator/SubmitSignedRun", OPERATORS),
+    ("/starling.v1.Operator/CheckSites", OPERATORS),
     ("/starling.v1.Operator/SignRun", OPERATORS),
     ("/starling.v1.Operator/OfferWeights", OPERATORS),
     ("/starling.v1.Operator/ExtendRun", OPERATORS),

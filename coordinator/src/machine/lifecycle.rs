@@ -22,6 +22,7 @@ use proto::{
 impl RoundMachine {
     pub(super) fn joined(&mut self, worker: &str, out: &mut Vec<Action>) {
         let was_lost = self.roster.connect(worker);
+        self.open.declines.remove(worker);
         if let Some(search) = &mut self.search {
             search.ask_again(worker, out);
         }
@@ -242,11 +243,8 @@ impl RoundMachine {
             || self.census.as_ref().is_some_and(|census| census.asked().any(|asked| asked == worker));
         if decline.ends_analysis(&self.rules) && (is_asked() || self.awaits(worker, round)) {
             out.push(decline.published(worker, round));
-            let reason = format!(
-                "site `{worker}` declined, and an analysis needs all of its sites: {}",
-                decline.detail
-            );
-            return self.interrupt_analysis(reason, out);
+            self.open.declines.start_waiting(self.now, out);
+            return self.open.declines.insert(worker, &decline.detail);
         }
         if self.search.as_mut().is_some_and(|search| search.record_decline(worker, decline, out)) {
             self.open_if_waiting(out);
@@ -265,6 +263,21 @@ impl RoundMachine {
             self.note_refusal(worker, &decline.detail);
             out.push(decline.published(worker, round));
             self.try_close(out);
+        }
+    }
+
+    /// Stops an analysis that a site has declined, once the other sites have replied or have had time to.
+    pub(super) fn stop_if_declined(&mut self, out: &mut Vec<Action>) {
+        if self.open.declines.is_empty() {
+            return;
+        }
+        let declines = std::mem::take(&mut self.open.declines);
+        let is_silent = |site: &&str| self.is_waiting_for(site) && !declines.contains(site);
+        let silent: Vec<&str> = self.connected().map(String::as_str).filter(is_silent).collect();
+        if !silent.is_empty() && !declines.is_overdue(self.now) {
+            self.open.declines = declines;
+        } else if matches!(self.phase, RunPhase::Waiting | RunPhase::Training) {
+            self.interrupt_analysis(declines.analysis_failure(&silent), out);
         }
     }
 
@@ -443,7 +456,8 @@ impl RoundMachine {
 
     /// Ends schema negotiation if every worker that was asked has answered.
     pub(super) fn close_schema_negotiation(&mut self, out: &mut Vec<Action>) {
-        if let Some(negotiation) = self.census.as_mut().filter(|_| self.phase == RunPhase::Waiting) {
+        let may_close = self.phase == RunPhase::Waiting && self.open.declines.is_empty();
+        if let Some(negotiation) = self.census.as_mut().filter(|_| may_close) {
             negotiation.close(self.rules.min_workers, out);
         }
     }

@@ -27,6 +27,7 @@
 
 mod after_commit;
 mod attempts;
+pub(crate) mod declines;
 mod evaluation;
 mod initial_model;
 mod lifecycle;
@@ -243,6 +244,7 @@ impl RoundMachine {
             Event::Command(command) => self.command(command, &mut out),
             Event::Quarantine { worker, on } => self.set_quarantine(&worker, on, &mut out),
         }
+        self.stop_if_declined(&mut out);
         out
     }
 

@@ -5,8 +5,8 @@
 
 use super::{
     AcceptedUpdate, Action, MachineSettings, MachineTimer, MemberState, Millis, RoundOpening, RunPhase,
-    UpdateRejection, UpdateStats, UploadDecision, objections::MaskingObjections, roster::WorkerRoster,
-    schedule::RoundSchedule, secrets::RoundSecrets, stragglers::ProgressTracker,
+    UpdateRejection, UpdateStats, UploadDecision, declines::SiteDeclines, objections::MaskingObjections,
+    roster::WorkerRoster, schedule::RoundSchedule, secrets::RoundSecrets, stragglers::ProgressTracker,
 };
 use masks::GroupSizes;
 use proto::{event::RunEvent, v1::RejectReason};
@@ -70,9 +70,15 @@ pub(super) struct OpenRound {
     pub(super) shortfalls: u32,
     /// The number of updates rejected in this round.
     pub(super) rejected: usize,
-    /// The last worker that declined or was rejected, with the reason.
+    /// The round, the name and the reason of the last worker that declined or was rejected.
     #[serde(skip)]
-    refusal: Option<String>,
+    refusal: Option<(u64, String, String)>,
+    /// The other workers that declined that round or were rejected in it.
+    #[serde(skip)]
+    other_refusals: SiteDeclines,
+    /// The sites that have declined an analysis. It stops once the others have replied.
+    #[serde(skip)]
+    pub(super) declines: SiteDeclines,
     pub(super) opened_at: Millis,
     pub(super) deadline_at: Millis,
     #[serde(flatten)]
@@ -94,12 +100,21 @@ impl OpenRound {
 
     /// Records why a worker declined or was rejected.
     pub(super) fn note_refusal(&mut self, worker: &str, detail: &str) {
-        self.refusal = Some(format!("; the last one was `{worker}`: {detail}"));
+        match self.refusal.replace((self.round, worker.to_owned(), detail.to_owned())) {
+            Some((round, other, why)) if round == self.round => self.other_refusals.insert(&other, &why),
+            _ => self.other_refusals = SiteDeclines::default(),
+        }
+        self.other_refusals.remove(worker);
     }
 
-    /// Returns the last recorded reason, formatted as a suffix for a failure message.
-    pub(super) fn last_refusal(&self) -> &str {
-        self.refusal.as_deref().unwrap_or_default()
+    /// Returns the last recorded reason and the others of its round, formatted as a suffix for a failure message.
+    pub(super) fn last_refusal(&self) -> String {
+        let others = self.other_refusals.describe("worker", "also failed", "");
+        let separator = if others.is_empty() { "" } else { "; " };
+        self.refusal
+            .as_ref()
+            .map(|(_, worker, detail)| format!("; the last one was `{worker}`: {detail}{separator}{others}"))
+            .unwrap_or_default()
     }
 
     /// Returns the state to persist for an open round, or for an abandoned round whose secret or group must

@@ -36,6 +36,11 @@ impl SchemaNegotiation {
         self.refused.iter().next().map(|(worker, why)| (worker.as_str(), why.as_str()))
     }
 
+    /// Returns all workers that declined, each with its reason.
+    pub(crate) fn refusals(&self) -> &BTreeMap<String, String> {
+        &self.refused
+    }
+
     fn knows(&self, worker: &str) -> bool {
         self.asked.contains(worker)
             || self.descriptions.contains_key(worker)

@@ -175,6 +175,7 @@ impl Relay {
             | Body::Introduce(_)
             | Body::Mask(_)
             | Body::SumScores(_)
+            | Body::Check(_)
             | Body::Close(_)
             | Body::Open(_) => None,
         };

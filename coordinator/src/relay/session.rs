@@ -71,11 +71,17 @@ impl Relay {
             let why = format!("`{}` is a relay, and cannot be the upstream of another relay", self.name);
             return Err((ErrorCode::Forbidden, why));
         }
-        let relayed =
-            [RELAYED, RELAYED_OFFERS, RELAYED_MASKS, RELAYED_RELEASE_REPORTS, proto::score_sums::RELAYED]
-                .map(str::to_owned)
-                .into_iter()
-                .chain(hello.capabilities.iter().cloned());
+        let relayed = [
+            RELAYED,
+            RELAYED_OFFERS,
+            RELAYED_MASKS,
+            RELAYED_RELEASE_REPORTS,
+            proto::score_sums::RELAYED,
+            proto::site_check::RELAYED,
+        ]
+        .map(str::to_owned)
+        .into_iter()
+        .chain(hello.capabilities.iter().cloned());
         let hello = Hello { capabilities: relayed.collect(), ..hello.clone() };
         let absent = |why: &str| {
             let text = format!("relay `{}` cannot reach the coordinator: {why}", self.name);

@@ -169,7 +169,11 @@ fn exclusion(worker: &str, cause: &str, remedy: impl Into<String>) -> RunAlert {
 
 fn decline_alert(run: &SharedRun, worker: &str, detail: &str) -> RunAlert {
     if !detail.starts_with(LOST_STATE) {
-        let remedy = "it takes part again when its owner has fixed the cause and restarted it";
+        let remedy = if run.spec.pipeline().is_analysis() {
+            "this concerns only this run, and the worker still serves others; fix the cause in the run file or at the site"
+        } else {
+            "this concerns only this run, which it rejoins when its owner has fixed the cause and restarted it"
+        };
         return exclusion(worker, &format!("it declined its last round ({detail})"), remedy);
     }
     let id = &run.id;

@@ -4,7 +4,7 @@
 //! Otherwise some sites would be charged for a run that cannot have a result. Nothing here is stored, because confirming
 //! again costs nothing.
 
-use crate::machine::{MachineSettings, Millis, masked_updates_needed};
+use crate::machine::{MachineSettings, Millis, declines::SiteDeclines, masked_updates_needed};
 use algorithms::cohort;
 use proto::v1::DeclineReason;
 use std::collections::BTreeMap;
@@ -88,11 +88,11 @@ impl SiteConfirmations {
         rules: &MachineSettings,
         now: Millis,
     ) -> StartDecision {
-        let (mut pending, mut declined, mut confirmed) = (Vec::new(), Vec::new(), 0);
+        let (mut pending, mut declined, mut confirmed) = (Vec::new(), BTreeMap::new(), 0);
         for site in sites {
             match self.reply(site) {
                 Some(SiteReply::Confirmed) => confirmed += 1,
-                Some(SiteReply::Declined(why)) => declined.push((site, why)),
+                Some(SiteReply::Declined(why)) => drop(declined.insert(site.clone(), why.clone())),
                 Some(SiteReply::Pending) | None => pending.push(site.as_str()),
             }
         }
@@ -105,22 +105,26 @@ impl SiteConfirmations {
             let is_strict = serde_json::json!(spec.privacy).get(proto::RUN_EPSILON).is_some();
             needed_confirmations(sites.len(), rules).max(if is_strict { rules.min_workers } else { 0 })
         };
-        if let Some((site, why)) = declined.first() {
+        let is_overdue = self.deadline.is_some_and(|deadline| now >= deadline);
+        if !declined.is_empty() {
+            let declines = SiteDeclines::from(declined.clone());
             if rules.fixed_members {
-                return StartDecision::Fail(format!(
-                    "site `{site}` declined, and an analysis needs all of its sites: {why}; no site was charged"
-                ));
+                let reason = format!("{}; no site was charged", declines.analysis_failure(&pending));
+                return if pending.is_empty() || is_overdue {
+                    StartDecision::Fail(reason)
+                } else {
+                    StartDecision::Wait(reason)
+                };
             }
             if pending.is_empty() && confirmed < needed {
                 return StartDecision::Fail(format!(
-                    "too few sites confirmed the run ({confirmed}, but `[cohort]` needs {needed}), so no site was charged; site \
-                     `{site}` declined: {why}"
+                    "too few sites confirmed the run ({confirmed}, but `[cohort]` needs {needed}), so no site was charged; {}",
+                    declines.describe("site", "declined", "")
                 ));
             }
         }
-        let is_overdue = self.deadline.is_some_and(|deadline| now >= deadline);
         if pending.is_empty() || (is_overdue && confirmed >= needed) {
-            let without = declined.into_iter().filter(|_| excludes).map(|(site, _)| site.clone());
+            let without = declined.into_keys().filter(|_| excludes);
             return StartDecision::Start { without: without.collect() };
         }
         let more = if pending.len() > NAMED { " and others" } else { "" };

@@ -28,6 +28,16 @@ pub(crate) fn check_eligibility(
     if run.without.contains(worker) || !spec.cohort.selects(worker) {
         return Err(Ineligibility::Stranger);
     }
+    check_offers(&run.plan, run.packing.is_some(), offers)
+}
+
+/// Like [`check_eligibility`], for a worker that the run file selects. `is_packed` is whether uploads are encoded.
+pub(crate) fn check_offers(
+    plan: &RunPlan,
+    is_packed: bool,
+    offers: &WorkerOffers,
+) -> Result<(), Ineligibility> {
+    let spec: &RunSpec = plan.spec();
     if !has_data_or_model(spec, offers) {
         let (what, name) = spec
             .external()
@@ -43,22 +53,23 @@ pub(crate) fn check_eligibility(
     if let Some(Err(error)) = spec.external().and_then(|model| check_model_offer(spec, model, offers)) {
         return Err(Ineligibility::Lacks(error.detail));
     }
-    check_relay(&run.spec, offers).map_err(|error| Ineligibility::Lacks(error.detail))?;
-    let pipeline = run.plan.pipeline();
+    check_relay(spec, offers).map_err(|error| Ineligibility::Lacks(error.detail))?;
+    let pipeline = plan.pipeline();
     let needed = [
         (serde_json::json!(spec.privacy).get(proto::RUN_EPSILON).is_some(), proto::RUN_EPSILON),
         (pipeline.post_processes_noise(), proto::NOISE_POST_PROCESSING),
         (is_protected(spec) || needs_pooled_scores(spec), proto::score_sums::CAPABILITY),
+        (defines_study(spec), proto::analysis::STUDIES),
         (pipeline.is_analysis(), proto::analysis::CAPABILITY),
         (is_pretrained(spec), proto::PRETRAINED),
         (spec.algorithm.uses(proto::DILOCO), proto::DILOCO),
-        (!run.has_model(), proto::FIRST_WEIGHTS),
-        (run.spec.data.schema.is_some(), proto::SCHEMA),
-        (run.spec.algorithm.is_custom(), proto::OWN_RULES),
+        (spec.external().is_some_and(|model| model.tensors.is_empty()), proto::FIRST_WEIGHTS),
+        (spec.data.schema.is_some(), proto::SCHEMA),
+        (spec.algorithm.is_custom(), proto::OWN_RULES),
         (spec.secure.and_then(|secure| secure.range).is_some(), proto::NARROW_SUMS),
         (pipeline.is_masked() && pipeline.compression().is_some(), proto::COMMON_PLACES),
-        (run.packing.is_some(), proto::COMPRESSION),
-        (run.packing.is_some() && run.spec.has_personal_tensors(), proto::PERSONAL_PARTS),
+        (is_packed, proto::COMPRESSION),
+        (is_packed && spec.has_personal_tensors(), proto::PERSONAL_PARTS),
     ];
     if pipeline.is_masked() && !has_capability(offers, proto::MASKS) {
         let why = "the run uses secure aggregation, but the worker lacks the federation's secret or runs an \
@@ -79,10 +90,21 @@ pub(crate) fn check_eligibility(
             };
             Err(Ineligibility::Lacks(format!("its version of starling cannot use {feature}; upgrade it")))
         }
+        Some((_, proto::analysis::STUDIES)) => Err(Ineligibility::Lacks(
+            "its version of starling cannot use this run's filters, variables or analyses; upgrade it".into(),
+        )),
         Some((_, feature)) => {
             Err(Ineligibility::Lacks(format!("its version of starling has no `{feature}`; upgrade it")))
         }
     }
+}
+
+/// Returns whether the run defines its rows, variables or analyses with keys that older workers reject.
+fn defines_study(spec: &RunSpec) -> bool {
+    let keys = serde_json::json!(spec);
+    ["/analyses", "/data/where", "/data/derive", "/data/variables"]
+        .iter()
+        .any(|key| keys.pointer(key).is_some())
 }
 
 /// Returns whether the run uses scores in a way that older workers reject.

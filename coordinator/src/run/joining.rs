@@ -172,7 +172,15 @@ impl RunActor {
     /// complete.
     async fn join(&mut self, worker: String) {
         let is_member = self.machine.members().contains(&worker);
-        if let Err(why) = self.shards.claim(&worker, self.parts.fleet.share(&worker), is_member) {
+        let header = self.csv_headers.claim(&self.parts, &self.record, &worker);
+        // Only a newcomer to a model that has been trained is certain to be the one with the wrong columns.
+        if let (Err(reason), true) = (&header, is_member || self.record.round == 0) {
+            self.csv_headers.clear();
+            return self.handle(Event::Failed { reason: reason.clone() }).await;
+        }
+        if let Err(why) =
+            header.and_then(|()| self.shards.claim(&worker, self.parts.fleet.share(&worker), is_member))
+        {
             self.mark_ineligible(&worker, why);
             self.dismiss(&worker, None).await;
             return self.handle(Event::Withdrawn { worker }).await;

@@ -26,9 +26,7 @@ pub(crate) fn assigned_vectors<'a>(
             algorithm.recalled().iter().filter_map(|(name, alias)| Some((*alias, *earlier?.get(*name)?))),
         );
     } else {
-        let blocks = record.vectors.iter().filter(|(name, _)| {
-            name.starts_with(proto::analysis::BLOCK_PREFIX) || *name == proto::analysis::COUNTS_PEOPLE
-        });
+        let blocks = record.vectors.iter().filter(|(name, _)| proto::analysis::accompanies_question(name));
         vectors.extend(blocks.map(|(name, digest)| (name.as_str(), *digest)));
     }
     vectors

@@ -53,7 +53,7 @@ pub(crate) use busy_workers::WorkerQueues;
 pub(crate) use context::RunContext;
 pub(crate) use deletion::{DeletionError, DeletionRequest};
 pub(crate) use eligibility::{
-    Ineligibility, check_eligibility, check_model_offer, check_relay, has_data_or_model,
+    Ineligibility, check_eligibility, check_model_offer, check_offers, check_relay, has_data_or_model,
 };
 pub(crate) use privacy_policy::payment;
 pub(crate) use reset::check_reset;

@@ -430,7 +430,16 @@ impl RunActor {
             super::alerts::permanent(&self.record)
         };
         self.record.fix_masking_group();
+        let had_members = !self.record.members.is_empty();
         self.record.sync_from_machine(&self.machine, false);
+        if !had_members {
+            crate::store::request_sizes(&mut self.record, &|worker, name| {
+                self.parts.fleet.has_capability(worker, name)
+            });
+            if let Some(progress) = &self.record.analysis {
+                self.shared.answer_length.store(progress.answer_length, Ordering::Relaxed);
+            }
+        }
         let events = self.log.take_unwritten();
         save(&self.parts, &self.record, &events, None).await;
         self.announce();

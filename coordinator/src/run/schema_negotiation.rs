@@ -7,19 +7,50 @@ use crate::{
 };
 use proto::{
     alert::AlertKind,
+    csv_header,
     event::RunEvent,
     model::{InitialModelData, ModelParts},
     spec::{
         RunSpec, SpecError,
         plan::unused_with_schema,
         schema::{
-            NegotiatedSchema, SITE_DIFFERENCE, Schema, SiteDescription, merge_sent_descriptions,
-            merge_valid_descriptions, placeholder_label,
+            NegotiatedSchema, SITE_DIFFERENCE, Schema, SiteDescription, merge_valid_descriptions,
+            negotiate_for_run, placeholder_label,
         },
     },
     v1::RunAlert,
 };
 use std::{collections::BTreeMap, sync::Arc};
+
+/// The header digests of the workers that have joined a run without a schema.
+#[derive(Debug, Default)]
+pub(super) struct CsvHeaders(BTreeMap<String, String>);
+
+impl CsvHeaders {
+    /// Registers the header of a joining worker. Fails if it differs from that of the others.
+    pub(super) fn claim(
+        &mut self,
+        parts: &RunContext,
+        record: &RunRecord,
+        worker: &str,
+    ) -> Result<(), String> {
+        let dataset = &record.spec.data.name;
+        let applies =
+            record.has_model() && !record.has_ended() && csv_header::reads_by_position(&record.spec);
+        let Some(digest) = parts.fleet.csv_header(worker, dataset).filter(|_| applies) else { return Ok(()) };
+        if let Some((other, _)) = self.0.iter().find(|(other, theirs)| *other != worker && **theirs != digest)
+        {
+            return Err(csv_header::mismatch(dataset, other, worker));
+        }
+        self.0.insert(worker.to_owned(), digest);
+        Ok(())
+    }
+
+    /// Forgets all headers, so that the run can be resumed after a repair.
+    pub(super) fn clear(&mut self) {
+        self.0.clear();
+    }
+}
 
 /// Returns a new record for a run that has not started, or `None` if the record stays. The new record has no
 /// model if all workers with the data can describe it. If one cannot, the model is built from the
@@ -70,11 +101,13 @@ pub(super) async fn negotiate(
     descriptions: BTreeMap<String, String>,
 ) -> Result<(RunRecord, Vec<String>), String> {
     let founders = descriptions.keys().cloned().collect();
-    let agreed = tokio::task::spawn_blocking(move || merge_sent_descriptions(descriptions))
+    let spec = record.spec.clone();
+    let agreed = tokio::task::spawn_blocking(move || negotiate_for_run(&spec, descriptions))
         .await
         .map_err(|error| error.to_string())?;
-    let NegotiatedSchema { schema, mut notes } = agreed
-        .map_err(|why| format!("the sites' data `{}` do not fit together: {why}", record.spec.data.name))?;
+    let NegotiatedSchema { schema, mut notes } = agreed.map_err(|why| {
+        format!("the sites' data `{}` do not fit together: {}", record.spec.data.name, why.join("; "))
+    })?;
     let mut record = record.clone();
     record.history.founders = founders;
     notes.extend(unused_with_schema(&record.spec, &schema).iter().map(|unused| format!("warning: {unused}")));

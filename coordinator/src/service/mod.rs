@@ -18,6 +18,7 @@ mod routes;
 mod server_step;
 mod sessions;
 mod signature;
+mod site_check;
 mod submit;
 mod unlearning;
 mod upload;
@@ -56,6 +57,7 @@ pub(crate) struct CoordinatorService {
     pub(crate) arrivals: Arc<InitialModelUploads>,
     /// For each run, the round up to which workers' claims have been checked for a rollback.
     pub(crate) compared: Arc<std::sync::Mutex<BTreeMap<String, u64>>>,
+    pub(crate) checks: Arc<site_check::PendingChecks>,
     /// Present if this process is a relay for an upstream coordinator.
     pub(crate) relay: Option<Arc<Relay>>,
 }

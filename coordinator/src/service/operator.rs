@@ -12,6 +12,7 @@ use super::{
     peer_of,
     rollback::override_reconciliation,
     signature::sign,
+    site_check::check_sites,
     submit::{extend, resume_failed, submit},
     unlearning::forget,
     weights::receive_from_operator,
@@ -73,6 +74,14 @@ impl Operator for CoordinatorService {
         };
         let first = run.first.map_or(Ok(InitialWeights::Own), InitialWeights::read)?;
         submit(self, &peer, &run.spec, first, Some(signature)).await.map(Response::new)
+    }
+
+    async fn check_sites(
+        &self,
+        request: Request<current::CheckSitesRequest>,
+    ) -> Result<Response<current::SiteCheckReport>, Status> {
+        let peer = peer_of(&request)?;
+        check_sites(self, &peer, request.into_inner()).await.map(Response::new)
     }
 
     async fn sign_run(&self, request: Request<v1::SignRunRequest>) -> Result<Response<RunSummary>, Status> {

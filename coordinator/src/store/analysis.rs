@@ -8,7 +8,10 @@ use algorithms::{MODEL, Vectors};
 use analyses::{Report, State, Step};
 use privacy::{NoisePlan, PrivacySpec};
 use proto::{
-    analysis::{COUNTS_PEOPLE, MalformedVector, pack, parse_question, question_vectors, unpack},
+    analysis::{
+        COUNTS_PEOPLE, MalformedVector, POOLED_COUNTS, SIZE_REQUEST, pack, parse_question, question_vectors,
+        unpack,
+    },
     digest::Digest,
     spec::{PlannedAnalysis, SpecError},
 };
@@ -19,7 +22,7 @@ use std::collections::BTreeMap;
 const RETAINED: &str = "retained";
 /// Start of the note about skipped screening questions.
 const NOT_SCREENED: &str =
-    "The result may reveal an outlier. The check for that needs an upgrade of these workers";
+    "The result may reveal an outlier. That check and other diagnostics need an upgrade of these workers";
 
 /// The progress of an analysis whose schema is known.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,7 +82,12 @@ impl AnalysisCheckpoint {
         let plan = plan.map_err(|error| error.to_string())?;
         let state = parse_state(server).map_err(|error| error.to_string())?;
         let mut earlier = record.analysis.clone().unwrap_or_default();
-        let mut step = plan.analysis.step(&state, sum);
+        let (mut step, totals) = if record.vectors.contains_key(SIZE_REQUEST) {
+            let totals: Vec<u8> = sum.iter().flat_map(|total| total.to_le_bytes()).collect();
+            (Ok(Step::Ask(state)), Some(pack(&totals)))
+        } else {
+            (plan.analysis.step(&state, sum), server.get(POOLED_COUNTS).cloned())
+        };
         while let Ok(Step::Ask(next)) = &step
             && !outdated.is_empty()
             && plan.analysis.is_screening(&next.question)
@@ -95,13 +103,18 @@ impl AnalysisCheckpoint {
             Step::Ask(_) if record.round + 1 >= plan.round_limit => {
                 Err(format!("the analysis has no result after its limit of {} rounds", plan.round_limit))
             }
-            Step::Ask(next) => Self::asking(&plan, &next, earlier).map_err(|error| error.to_string()),
+            Step::Ask(next) => {
+                let mut next = Self::asking(&plan, &next, earlier).map_err(|error| error.to_string())?;
+                next.vectors.extend(totals.map(|totals| (POOLED_COUNTS.to_owned(), totals)));
+                Ok(next)
+            }
             Step::Done(report) => {
                 let (sites, privacy) =
                     (record.members.iter().cloned().collect(), record.spec.privacy.as_ref().zip(noise));
                 let (skipped, notes): (Vec<_>, _) =
                     earlier.notes.into_iter().partition(|note| note.starts_with(NOT_SCREENED));
-                let mut report = complete_report(*report, sites, notes, privacy);
+                let mut report =
+                    complete_report(proto::spec::with_labels(&record.spec, *report), sites, notes, privacy);
                 report.notes.extend(skipped);
                 report.notes.extend(
                     earlier.excluded.iter().map(|(site, why)| format!("Site {site} is not included: {why}.")),

@@ -27,6 +27,7 @@ mod reconciliation;
 mod record;
 mod rollback;
 mod secure;
+mod size_round;
 mod slices;
 mod vector_io;
 
@@ -52,6 +53,7 @@ pub use record::{ModelFile, RunRecord, StoredEvent, StoredRunState};
 pub(crate) use rollback::{ClaimContext, is_new_claim, record_claim, run_number};
 pub use rollback::{MissingRounds, RoundsClaim, charge_missing_rounds, detect_rollback, missing};
 pub use secure::{SecureState, StoredMaskedSet};
+pub(crate) use size_round::request_sizes;
 pub(crate) use slices::{SliceReader, SliceWriter};
 
 use crate::access::audit::AuditNote;

@@ -4,7 +4,11 @@ use std::{any::Any, fmt::Debug, sync::Arc};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::{AnalysisError, Column, Columns, Report, SiteRules, columns::same_name, disclosure::Figure};
+use crate::{
+    AnalysisError, Column, Columns, Report, SiteRules,
+    columns::{same_column, same_name},
+    disclosure::Figure,
+};
 
 /// The most that one row adds to the magnitude of one word of an answer, at a site without a person column.
 pub const ROW_BOUND: i64 = 1 << 30;
@@ -23,6 +27,11 @@ pub trait Analysis: Debug + Send + Sync {
     /// Returns bounds that hold for the whole analysis. A site refuses to go beyond them.
     fn limits(&self) -> Limits;
 
+    /// Returns the named analyses that this one combines, if the run has any. They read the same rows.
+    fn parts(&self) -> Vec<(&str, &dyn Analysis)> {
+        Vec::new()
+    }
+
     /// Returns the state of the first round.
     fn start(&self) -> State;
 
@@ -39,6 +48,16 @@ pub trait Analysis: Debug + Send + Sync {
     /// Validates a site's rows, and describes the figures that its answers contain.
     fn figures(&self, rows: &Columns) -> Result<Vec<Figure>, AnalysisError> {
         Ok(vec![Figure::total("usable rows", rows.count(|_| true).people())])
+    }
+
+    /// Describes the figures of one answer that depend on its question, such as weights from a fitted model.
+    fn question_figures(
+        &self,
+        _question: &Question,
+        _rows: &Columns,
+        _cache: &mut Cache,
+    ) -> Result<Vec<Figure>, AnalysisError> {
+        Ok(Vec::new())
     }
 
     /// Returns whether each row enters the result. `rows` must have passed [`Self::check_site`].
@@ -86,6 +105,7 @@ impl Context {
     /// Returns the index of the column that the setting `key` names. Case and punctuation are ignored.
     pub fn find(&self, key: &'static str, name: &str) -> Result<usize, AnalysisError> {
         let exact = self.columns.iter().position(|column| column.name == name);
+        let exact = exact.or_else(|| self.columns.iter().position(|column| same_column(&column.name, name)));
         exact.or_else(|| self.columns.iter().position(|column| same_name(&column.name, name))).ok_or_else(
             || {
                 let known = crate::settings::quoted_list(self.columns.iter().map(|column| &column.name));
@@ -190,6 +210,17 @@ impl Cache {
         self.0.take_if(|value| !value.is::<T>());
         let value = self.0.get_or_insert_with(|| Box::new(create()));
         value.downcast_mut().expect("a value of another type was just removed")
+    }
+
+    /// Like [`Self::get_or_insert_with`], for a value whose creation can fail. A failure is not cached.
+    pub(crate) fn get_or_try_insert_with<T: Any + Send>(
+        &mut self,
+        create: impl FnOnce() -> Result<T, AnalysisError>,
+    ) -> Result<&mut T, AnalysisError> {
+        match self.get_or_insert_with(|| None) {
+            Some(value) => Ok(value),
+            empty => Ok(empty.insert(create()?)),
+        }
     }
 }
 

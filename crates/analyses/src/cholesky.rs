@@ -1,7 +1,7 @@
 //! The Cholesky factorisation of a symmetric matrix, which also identifies linearly dependent columns.
 
 /// The lower triangular factor of a positive definite matrix, by rows.
-#[derive(Debug)]
+#[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Cholesky(Vec<Vec<f64>>);
 
 /// The first column that is a linear combination of earlier ones.
@@ -42,15 +42,14 @@ impl Cholesky {
         solved
     }
 
-    fn backward(&self, mut vector: Vec<f64>) -> Vec<f64> {
-        for (index, row) in self.0.iter().enumerate().rev() {
-            let solved = vector[index] / row[index];
-            vector[index] = solved;
-            for (value, weight) in vector[..index].iter_mut().zip(row) {
-                *value -= weight * solved;
-            }
-        }
-        vector
+    /// Returns L⁻ᵀv for the factor L.
+    pub(crate) fn backward(&self, vector: Vec<f64>) -> Vec<f64> {
+        back_substitute(&self.0, vector)
+    }
+
+    /// Returns Lᵀv.
+    pub(crate) fn multiply_transposed(&self, vector: &[f64]) -> Vec<f64> {
+        multiply_transposed(&self.0, vector)
     }
 
     /// Returns A⁻¹v.
@@ -63,6 +62,25 @@ impl Cholesky {
         let solved = self.forward(vector);
         dot(&solved, &solved)
     }
+}
+
+/// Returns L⁻ᵀv for a lower triangular matrix L that is given by rows.
+pub(crate) fn back_substitute(lower: &[Vec<f64>], mut vector: Vec<f64>) -> Vec<f64> {
+    for (index, row) in lower.iter().enumerate().rev() {
+        let solved = vector[index] / row[index];
+        vector[index] = solved;
+        for (value, weight) in vector[..index].iter_mut().zip(row) {
+            *value -= weight * solved;
+        }
+    }
+    vector
+}
+
+/// Returns Lᵀv for a lower triangular matrix L that is given by rows.
+pub(crate) fn multiply_transposed(lower: &[Vec<f64>], vector: &[f64]) -> Vec<f64> {
+    let element =
+        |column: usize| lower.iter().zip(vector).skip(column).map(|(row, value)| row[column] * value).sum();
+    (0..vector.len()).map(element).collect()
 }
 
 /// Returns the dot product over the shorter length, summed from left to right.

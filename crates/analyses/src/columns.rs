@@ -89,6 +89,17 @@ pub(crate) fn same_name(a: &str, b: &str) -> bool {
     words(a) == words(b)
 }
 
+/// Returns the symbols that change the meaning of a column name, as in `cd4%`, `lymph#` and `er-`.
+pub fn name_symbols(name: &str) -> String {
+    let minus = name.trim_end().ends_with('-').then_some('-');
+    name.chars().filter(|c| "%#+<>".contains(*c)).chain(minus).collect()
+}
+
+/// Like [`same_name`], but tells `cd4` from `cd4%`.
+pub(crate) fn same_column(a: &str, b: &str) -> bool {
+    same_name(a, b) && name_symbols(a) == name_symbols(b)
+}
+
 /// One site's values in one column.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Values {
@@ -122,12 +133,19 @@ impl Values {
     }
 }
 
+/// Columns that only group a site's rows, such as clusters: a hash for each row, by the column's name in the run file.
+///
+/// They are kept apart from the agreed columns, so that no schema lists them and no analysis can sum them.
+pub type Identifiers = std::collections::BTreeMap<String, Vec<u64>>;
+
 /// All rows of one site, stored by column.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Columns {
     values: Vec<Values>,
     rows: usize,
+    identifiers: Identifiers,
     pub(crate) people: Option<People>,
+    pub(crate) exclusions: Vec<crate::cohort::Exclusion>,
 }
 
 impl Columns {
@@ -153,7 +171,7 @@ impl Columns {
                 return Err(AnalysisError::Rows(format!("column `{name}` does not match the run's schema")));
             }
         }
-        Ok(Self { values, rows, people: None })
+        Ok(Self { values, rows, identifiers: Identifiers::new(), people: None, exclusions: Vec::new() })
     }
 
     /// Identifies the person of each row, so that the disclosure rules of exact analyses count people.
@@ -165,9 +183,31 @@ impl Columns {
         Ok(self)
     }
 
+    /// Records what the run's filters excluded, for the report.
+    #[must_use]
+    pub fn with_exclusions(self, exclusions: Vec<crate::cohort::Exclusion>) -> Self {
+        Self { exclusions, ..self }
+    }
+
     /// Returns the person of each row, if the site has a person column.
     pub fn people(&self) -> Option<&[u64]> {
         self.people.as_ref().map(|people| people.ids.as_slice())
+    }
+
+    /// Adds the columns of [`crate::study::Study::identifier_columns`].
+    pub fn with_identifiers(mut self, identifiers: Identifiers) -> Result<Self, AnalysisError> {
+        if let Some((name, _)) = identifiers.iter().find(|(_, hashes)| hashes.len() != self.rows()) {
+            return Err(AnalysisError::Rows(format!("column `{name}` does not match the other columns")));
+        }
+        self.identifiers = identifiers;
+        Ok(self)
+    }
+
+    pub(crate) fn identifiers(&self, name: &str) -> Result<&[u64], AnalysisError> {
+        let found = self.identifiers.get(name).map(Vec::as_slice).or((self.rows() == 0).then_some(&[]));
+        found.ok_or_else(|| {
+            AnalysisError::Rows(format!("the site's rows lack the identifiers of column `{name}`"))
+        })
     }
 
     /// Does the same as [`Self::new`] for levels that are given as numbers. NaN is a missing value, and a negative
@@ -195,6 +235,20 @@ impl Columns {
         &self.values
     }
 
+    /// Returns the table with one more numeric column.
+    pub(crate) fn with_numbers(&self, numbers: Vec<f64>) -> Self {
+        let mut extended = self.clone();
+        extended.values.push(Values::Numbers(numbers));
+        extended
+    }
+
+    /// Returns a table of the given columns, in the given order.
+    pub(crate) fn select_columns(&self, columns: &[usize]) -> Self {
+        let mut selected = self.clone();
+        selected.values = columns.iter().filter_map(|&column| self.values.get(column).cloned()).collect();
+        selected
+    }
+
     /// Returns a table of the given rows, in the given order.
     #[must_use]
     pub fn select_rows(&self, rows: &[usize]) -> Self {
@@ -205,6 +259,11 @@ impl Columns {
         let values: Vec<Values> = self.values.iter().map(select).collect();
         let people =
             self.people().map(|ids| People::new(rows.iter().map(|&row| ids[row]).collect(), &values));
-        Self { values, rows: rows.len(), people }
+        let identifiers = self
+            .identifiers
+            .iter()
+            .map(|(name, all)| (name.clone(), rows.iter().map(|&row| all[row]).collect()))
+            .collect();
+        Self { values, rows: rows.len(), identifiers, people, exclusions: self.exclusions.clone() }
     }
 }

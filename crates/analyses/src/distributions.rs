@@ -16,10 +16,15 @@ pub(crate) fn student_two_sided(t: f64, degrees: f64) -> f64 {
     if degrees > 1e8 || !t.is_finite() {
         return normal_two_sided(t);
     }
-    let (a, b) = (degrees / 2.0, 0.5);
-    let (x, complement) = (degrees / (degrees + t * t), t * t / (degrees + t * t));
+    f_tail(t * t, 1, degrees)
+}
+
+/// Returns P(F > f) for the F distribution with `count` and `degrees` degrees of freedom.
+pub(crate) fn f_tail(f: f64, count: usize, degrees: f64) -> f64 {
+    let (a, b, squares) = (degrees / 2.0, count as f64 / 2.0, f * count as f64);
+    let (x, complement) = (degrees / (degrees + squares), squares / (degrees + squares));
     let log_beta = libm::lgamma(a) + libm::lgamma(b) - libm::lgamma(a + b);
-    let factor = libm::exp(b * libm::log(complement) - a * libm::log1p(t * t / degrees) - log_beta);
+    let factor = libm::exp(b * libm::log(complement) - a * libm::log1p(squares / degrees) - log_beta);
     if x < (a + 1.0) / (a + b + 2.0) {
         factor / (a * beta_fraction(a, b, x))
     } else {

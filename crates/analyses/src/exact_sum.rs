@@ -55,6 +55,23 @@ impl<const N: usize> ExactSum<N> {
         answer.extend(propagate_carries(self.0.map(i128::from)).map(|limb| limb as i64));
     }
 
+    pub(crate) fn total(&self) -> f64 {
+        Self::value(&self.0)
+    }
+
+    /// Appends `M` sums to an answer. Each item has one term of each sum, which must be in range.
+    pub(crate) fn write_totals<const M: usize>(items: impl Iterator<Item = [f64; M]>, answer: &mut Vec<i64>) {
+        let mut sums = [Self::ZERO; M];
+        for terms in items {
+            for (sum, term) in sums.iter_mut().zip(terms) {
+                sum.add(term);
+            }
+        }
+        for sum in sums {
+            sum.write(answer);
+        }
+    }
+
     /// Returns the value of `N` words that were summed over sites.
     pub(crate) fn value(words: &[i64]) -> f64 {
         let limbs = propagate_carries::<N>(std::array::from_fn(|index| i128::from(words[index])));
@@ -63,6 +80,43 @@ impl<const N: usize> ExactSum<N> {
         let units =
             magnitude.iter().rev().fold(0.0, |high, &limb| high * f64::from(1 << LIMB_BITS) + limb as f64);
         sign as f64 * libm::scalbn(units, -Self::FRACTION_BITS)
+    }
+}
+
+impl NarrowSum {
+    /// Adds the products of two slices of equal length. The result is that of [`Self::add`] for each product.
+    ///
+    /// Each product is split into a multiple of 2^-20 and a rest. Adding a large constant moves each part into the low bits of
+    /// a mantissa, and those bits are summed as integers in a loop that vectorises.
+    pub(crate) fn add_products(&mut self, left: &[f64], right: &[f64]) -> bool {
+        const UNIT: f64 = 1.0 / (1_u64 << 60) as f64;
+        // The last bits of these are worth 2^-20 and 2^-60.
+        const COARSE: f64 = 1.5 * (1_u64 << 32) as f64;
+        const FINE: f64 = 1.5 / 256.0;
+        let terms = || left.iter().zip(right).map(|(a, b)| a * b);
+        let (mut coarse, mut fine, mut changed_bits) = (0_u64, 0_u64, 0);
+        for term in terms() {
+            let high = term + COARSE;
+            let rest = term - (high - COARSE);
+            let low = rest + FINE;
+            // `add` truncates, so rounding away from zero is undone.
+            let excess = if (low - FINE - rest) * term > 0.0 { UNIT.copysign(term) } else { 0.0 };
+            coarse = coarse.wrapping_add(high.to_bits());
+            fine = fine.wrapping_add((low - excess).to_bits());
+            changed_bits |= high.to_bits() ^ COARSE.to_bits();
+        }
+        // A large term changes the exponent, and more terms could overflow.
+        let count = terms().len() as u64;
+        if changed_bits >> 52 != 0 || count > 1 << 11 {
+            return terms().filter(|&term| !self.add(term)).count() == 0;
+        }
+        let units =
+            |sum: u64, zero: f64| i128::from(sum.wrapping_sub(zero.to_bits().wrapping_mul(count)) as i64);
+        let limbs = propagate_carries([(units(coarse, COARSE) << 40) + units(fine, FINE), 0, 0, 0]);
+        for (total, limb) in self.0.iter_mut().zip(limbs) {
+            *total += limb as i64;
+        }
+        true
     }
 }
 
@@ -133,6 +187,21 @@ mod tests {
         let largest = libm::scalbn(1.0, 60).next_down();
         for term in [largest, -largest] {
             assert_eq!(NarrowSum::value(&words::<4>(&[term, term])), 2.0 * term);
+        }
+    }
+
+    #[test]
+    fn a_block_of_products_has_the_same_words_as_its_terms() {
+        for exponent in -70..40 {
+            let left: Vec<f64> =
+                (0..259).map(|i| libm::scalbn(libm::sin(f64::from(i)), exponent - i % 9)).collect();
+            let right: Vec<f64> = (0..259).map(|i| f64::from(i % 7) - 2.0).collect();
+            let (mut sum, mut written) = (NarrowSum::ZERO, Vec::new());
+            assert!(sum.add_products(&left, &right));
+            sum.write(&mut written);
+            let terms: Vec<f64> = left.iter().zip(&right).map(|(a, b)| a * b).collect();
+            assert_eq!(written, words::<4>(&terms), "{exponent}");
+            assert!(!sum.add_products(&[1.0, f64::NAN, 1.0, 1.0], &[1.0; 4]));
         }
     }
 

@@ -9,35 +9,45 @@
 
 mod analysis;
 mod cholesky;
+pub mod cohort;
 mod columns;
 mod count;
 pub mod cox;
+mod cumulative_incidence;
 pub mod describe;
 pub mod disclosure;
 mod distributions;
 mod eigen;
 mod error;
 mod exact_sum;
+mod formula;
 pub mod glm;
 pub mod kaplan_meier;
+mod meta_analysis;
 mod nearly_constant;
 mod noised;
 mod people;
 mod predictor;
 pub mod private;
+mod propensity;
+mod refit;
 mod regression;
 pub mod report;
 mod rounding;
 mod settings;
+pub mod site_comparison;
+pub mod study;
 pub mod thresholds;
+mod time_grid;
 pub mod trees;
+mod validation;
 mod variables;
 
 pub use analysis::{
     Analysis, Cache, Context, Limits, MAX_ANSWER_WORDS, MAX_ROWS, Question, ROW_BOUND, RecordPrivacy, State,
     Step, run_locally, word_bound,
 };
-pub use columns::{Column, ColumnKind, Columns, MISSING, UNLISTED, Values};
+pub use columns::{Column, ColumnKind, Columns, Identifiers, MISSING, UNLISTED, Values, name_symbols};
 pub use disclosure::SiteRules;
 pub use error::AnalysisError;
 pub use predictor::{Predictor, RegressionErrors};

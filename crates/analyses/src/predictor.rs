@@ -2,11 +2,12 @@
 
 use crate::{
     AnalysisError, Column, ColumnKind, Columns, MISSING, UNLISTED, Values,
+    cox::CoxModel,
     glm::{Family, GlmModel},
     trees::xgboost::TreeModel,
 };
 
-/// An exported model of either kind.
+/// An exported model of any kind.
 #[derive(Debug, Clone)]
 pub struct Predictor {
     inputs: Vec<Column>,
@@ -18,6 +19,7 @@ pub struct Predictor {
 enum FittedModel {
     Trees(TreeModel),
     Glm(GlmModel),
+    Cox(CoxModel),
 }
 
 /// The errors of numeric predictions.
@@ -59,7 +61,7 @@ impl Predictor {
         #[derive(serde::Deserialize)]
         struct Keys {
             learner: Option<serde::de::IgnoredAny>,
-            format: Option<serde::de::IgnoredAny>,
+            format: Option<serde_json::Value>,
         }
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         let keys: Keys =
@@ -74,14 +76,23 @@ impl Predictor {
                 "it holds neither trees nor a regression: write the model with `starling run export --model`";
             return Err(AnalysisError::Model(problem.to_owned()));
         }
-        let model = GlmModel::from_json(text)?;
+        if keys.format.is_some_and(|format| format == CoxModel::FORMAT) {
+            let model = CoxModel::from_json(text)?;
+            let kind = ColumnKind::Number { mean: 0.0, std: 1.0, unit: None };
+            let outcome = Column { name: "relative_hazard".to_owned(), kind };
+            return Ok(Self { inputs: model.columns(), outcome, model: FittedModel::Cox(model) });
+        }
+        GlmModel::from_json(text).map(Self::from_glm)
+    }
+
+    fn from_glm(model: GlmModel) -> Self {
         let kind = match model.classes() {
             [] => ColumnKind::Number { mean: 0.0, std: 1.0, unit: None },
             classes if classes == ["no", "yes"] => ColumnKind::YesNo,
             classes => ColumnKind::Category { levels: classes.to_vec() },
         };
         let outcome = Column { name: model.outcome.clone(), kind };
-        Ok(Self { inputs: model.columns(), outcome, model: FittedModel::Glm(model) })
+        Self { inputs: model.columns(), outcome, model: FittedModel::Glm(model) }
     }
 
     /// Returns the columns that the model reads.
@@ -92,6 +103,18 @@ impl Predictor {
     /// Returns the predicted column. Its levels are the classes.
     pub fn outcome(&self) -> &Column {
         &self.outcome
+    }
+
+    /// Returns a model that computes a transformed outcome, such as `log(y)`, or `None` if the outcome is a column. Fails for
+    /// a model with binomial totals.
+    pub fn outcome_transformation(&self) -> Result<Option<Self>, AnalysisError> {
+        let FittedModel::Glm(model) = &self.model else { return Ok(None) };
+        Ok(model.outcome_transformation()?.map(Self::from_glm))
+    }
+
+    /// Returns whether this is a Cox model. It predicts a relative hazard, which no table holds as an outcome.
+    pub fn predicts_hazard(&self) -> bool {
+        matches!(self.model, FittedModel::Cox(_))
     }
 
     /// Returns the number of values for each row: one for each class, or one for a numeric outcome.
@@ -113,6 +136,7 @@ impl Predictor {
                 model.predict(rows).into_iter().flat_map(logits).collect()
             }
             FittedModel::Glm(model) => model.predict(rows),
+            FittedModel::Cox(model) => model.predict(rows),
         }
     }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Analysis, AnalysisError, Context, MAX_ANSWER_WORDS,
-    columns::same_name,
+    columns::same_column,
     cox::{self, CoxSettings},
     describe::{self, DescribeSettings},
     glm::{self, GlmSettings},
@@ -86,7 +86,7 @@ pub(crate) trait KindSettings {
 }
 
 impl AnalysisSettings {
-    fn inner(&self) -> &dyn KindSettings {
+    pub(crate) fn inner(&self) -> &dyn KindSettings {
         match self {
             Self::Describe(settings) => settings,
             Self::Glm(settings) => settings,
@@ -111,20 +111,13 @@ impl AnalysisSettings {
 
     /// Checks everything that does not depend on the agreed columns.
     pub fn validate(&self) -> Result<(), AnalysisError> {
-        if !(1..=1_000_000).contains(&self.min_count()) {
-            let problem = format!("is {}, expected 1 to 1000000", self.min_count());
-            return Err(AnalysisError::setting("min_count", problem));
-        }
+        check_limits(self)?;
         let named = self.inner().named_columns();
-        if named.len() > MAX_NAMED_COLUMNS {
-            let problem = format!("names {} columns, but the limit is {MAX_NAMED_COLUMNS}", named.len());
-            return Err(AnalysisError::setting("columns", problem));
-        }
         for (index, &(key, name)) in named.iter().enumerate() {
             if name.trim().is_empty() {
                 return Err(AnalysisError::setting(key, "is empty, expected the name of a column"));
             }
-            if let Some((first, _)) = named[..index].iter().find(|(_, other)| same_name(name, other)) {
+            if let Some((first, _)) = named[..index].iter().find(|(_, other)| same_column(name, other)) {
                 let problem = format!("column `{name}` is already used in `{first}`: name it only once");
                 return Err(AnalysisError::setting(key, problem));
             }
@@ -192,18 +185,36 @@ impl AnalysisSettings {
             Self::Trees(settings) => trees::build(settings, context),
             Self::Thresholds(settings) => thresholds::build(settings, context),
         }?;
-        let words = analysis.limits().answer_words;
-        if words > MAX_ANSWER_WORDS {
-            let problem = format!(
-                "an answer could have {words} values, but the limit is {MAX_ANSWER_WORDS}: list fewer columns"
-            );
-            return Err(AnalysisError::setting("columns", problem));
-        }
-        Ok(analysis)
+        check_answer_size(analysis)
     }
 }
 
 const MAX_NAMED_COLUMNS: usize = 1_000;
+
+/// Checks the limits that all kinds share.
+pub(crate) fn check_limits(settings: &dyn KindSettings) -> Result<(), AnalysisError> {
+    if !(1..=1_000_000).contains(&settings.min_count()) {
+        let problem = format!("is {}, expected 1 to 1000000", settings.min_count());
+        return Err(AnalysisError::setting("min_count", problem));
+    }
+    let named = settings.named_columns();
+    if named.len() > MAX_NAMED_COLUMNS {
+        let problem = format!("names {} columns, but the limit is {MAX_NAMED_COLUMNS}", named.len());
+        return Err(AnalysisError::setting("columns", problem));
+    }
+    Ok(())
+}
+
+pub(crate) fn check_answer_size(analysis: Box<dyn Analysis>) -> Result<Box<dyn Analysis>, AnalysisError> {
+    let words = analysis.limits().answer_words;
+    if words > MAX_ANSWER_WORDS {
+        let problem = format!(
+            "an answer could have {words} values, but the limit is {MAX_ANSWER_WORDS}: list fewer columns"
+        );
+        return Err(AnalysisError::setting("columns", problem));
+    }
+    Ok(analysis)
+}
 
 pub(crate) fn default_min_count() -> u64 {
     5

@@ -46,6 +46,12 @@ impl Variable {
         Ok(Self { index, name: column.name.clone(), reading })
     }
 
+    /// Reads the categorical column `index` as 0 for the level `code` and 1 for any other.
+    pub(crate) fn other_levels(context: &Context, index: usize, code: usize) -> Self {
+        let numbers = (0..context.columns[index].levels().len()).map(|level| f64::from(level != code));
+        Self { reading: Reading::Levels(numbers.collect()), ..Self::indicator(context, index, code) }
+    }
+
     /// Reads the categorical column `index` as 1 for the level `code` and 0 for any other.
     pub(crate) fn indicator(context: &Context, index: usize, code: usize) -> Self {
         let column = &context.columns[index];
@@ -58,7 +64,13 @@ impl Variable {
         let index = context.find("event", name)?;
         let levels = context.columns[index].levels();
         let Some(value) = value else {
-            return Self::numeric(context, "event", name).map_err(|_| {
+            let is_binary = |event: &Self| match &event.reading {
+                Reading::Levels(codes) if context.privacy.is_none() => {
+                    codes.iter().all(|code| [0.0, 1.0].contains(code))
+                }
+                _ => true,
+            };
+            return Self::numeric(context, "event", name).ok().filter(is_binary).ok_or_else(|| {
                 let values = quoted_list(&levels);
                 let problem =
                     format!("column `{name}` has the values {values}: set it to the one for an event");
@@ -95,7 +107,7 @@ impl Variable {
         if (0..rows.rows()).any(|row| rows.values()[self.index].is_unlisted(row)) {
             return Err(AnalysisError::Rows(format!(
                 "column `{}` has a value that is not in the schema, which omits values that are rare at every \
-                 site: list all of its values in [data.schema]",
+                 site: list all of its values in [data.variables] or [data.schema]",
                 self.name
             )));
         }
@@ -129,20 +141,25 @@ pub(crate) fn find_level(
     if levels.is_empty() {
         return Err(not_categorical(key, &column.name));
     }
+    if let Some(exact) = levels.iter().position(|known| *known == level) {
+        return Ok(exact);
+    }
     let wanted = level.trim().to_lowercase();
     let wanted = match (&column.kind, wanted.as_str()) {
         (ColumnKind::YesNo, "0" | "false") => "no",
         (ColumnKind::YesNo, "1" | "true") => "yes",
         (_, other) => other,
     };
-    levels.iter().position(|known| known.to_lowercase() == wanted).ok_or_else(|| {
+    let mut similar = (0..levels.len()).filter(|code| levels[*code].to_lowercase() == wanted);
+    similar.next().filter(|_| similar.next().is_none()).ok_or_else(|| {
         let (name, known) = (&column.name, quoted_list(&levels));
         AnalysisError::setting(key, format!("column `{name}` has no value `{level}`: use one of {known}"))
     })
 }
 
 fn not_categorical(key: &'static str, name: &str) -> AnalysisError {
-    let problem = format!("column `{name}` is numeric: declare it as a category in [data.schema]");
+    let problem =
+        format!("column `{name}` is numeric: declare it as a category in [data.variables] or [data.schema]");
     AnalysisError::setting(key, problem)
 }
 
@@ -151,6 +168,8 @@ fn not_categorical(key: &'static str, name: &str) -> AnalysisError {
 pub(crate) struct Survival {
     pub(crate) time: Variable,
     pub(crate) event: Variable,
+    /// The note that states `event_value` in a report, if it is set.
+    pub(crate) event_note: Option<String>,
 }
 
 impl Survival {
@@ -161,7 +180,9 @@ impl Survival {
         event_value: Option<&str>,
     ) -> Result<Self, AnalysisError> {
         let time = Variable::numeric(context, "time", time)?;
-        Ok(Self { time, event: Variable::event(context, event, event_value)? })
+        let event_note = event_value
+            .map(|value| format!("An event is {event} = {value}. Other values count as censored."));
+        Ok(Self { time, event: Variable::event(context, event, event_value)?, event_note })
     }
 
     pub(crate) fn validate(&self, rows: &Columns) -> Result<(), AnalysisError> {

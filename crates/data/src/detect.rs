@@ -137,6 +137,7 @@ fn file_source(path: &Path) -> Result<Option<(String, DataSource)>, DataError> {
         (TableFormat::Text | TableFormat::Json, _) if ends(path, "json") && !head.is_json_table() => {
             return Ok(Some((stem(path), DataSource::Leaf { path: path.to_owned() })));
         }
+        (TableFormat::Foreign(format), _) if format.is_database() => true,
         (TableFormat::Foreign(format), _) | (TableFormat::Text, Some(format)) => {
             return Err(format.error(path));
         }

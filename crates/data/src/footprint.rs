@@ -166,7 +166,7 @@ impl TableSize {
             let text = cells.saturating_mul(PARQUET_CELL).max(size);
             return Some(Self { rows, text, words: rows, is_read_whole: true });
         }
-        if !matches!(format, TableFormat::Text | TableFormat::Json) {
+        if !matches!(format, TableFormat::Text | TableFormat::Json | TableFormat::Snapshot) {
             let (rows, text) = crate::table::measure_converted(path, keys)?;
             return Some(Self {
                 rows,

@@ -26,6 +26,8 @@ enum Conversion {
     Images(&'static str),
     /// A compressed file or archive.
     Unpack,
+    /// A database, which needs a query.
+    Query,
 }
 
 const fn table(
@@ -52,7 +54,12 @@ static FORMATS: [ForeignFormat; 12] = [
         &[(0, b"ARROW1\0\0"), (0, b"FEA1\0")],
         "pandas.read_feather",
     ),
-    table("SQLite", &["sqlite", "sqlite3"], &[(0, b"SQLite format 3\0")], "pandas.read_sql"),
+    ForeignFormat {
+        name: "SQLite",
+        endings: &["sqlite", "sqlite3"],
+        signatures: &[(0, b"SQLite format 3\0")],
+        conversion: Conversion::Query,
+    },
     table("HDF5", &["h5", "hdf5"], &[(0, b"\x89HDF\r\n")], "pandas.read_hdf or h5py"),
     table("ARFF", &["arff"], &[(0, b"@relation "), (0, b"@RELATION ")], "scipy.io.arff.loadarff"),
     table(
@@ -112,6 +119,11 @@ impl ForeignFormat {
         FORMATS.iter().find(|format| format.endings.iter().any(matches))
     }
 
+    /// Whether a file of this format can be read with a query.
+    pub(crate) fn is_database(&self) -> bool {
+        self.conversion == Conversion::Query
+    }
+
     /// Returns the message for a file of this format.
     pub(crate) fn refusal(&self) -> String {
         const CUSTOM: &str = "or load it in a custom model (see docs/guides/models.md)";
@@ -123,6 +135,11 @@ impl ForeignFormat {
                 format!(
                     "convert it to PNG images in one folder per class, for example with {package}, {CUSTOM}"
                 )
+            }
+            Conversion::Query => {
+                return "is an SQLite database: set `query`, or pass `--read \"query=SELECT ...\"` (see \
+                        docs/guides/databases.md)"
+                    .to_owned();
             }
             Conversion::Unpack => "unpack it, or convert it to gzip or ZIP".to_owned(),
         };

@@ -10,6 +10,7 @@ pub mod raw;
 mod alphabet;
 mod augment;
 mod blank;
+mod database;
 mod dataset;
 mod detect;
 mod digits;
@@ -39,6 +40,7 @@ use spec::DataSpec;
 use spec::schema::{ImageSchema, Schema, SchemaContent};
 
 pub use crate::compat::in_root::*;
+pub use database::{DatabaseSource, QueryError};
 pub use dataset::{ClientKeys, Dataset, Normalisation};
 pub use detect::{detect, detect_plain};
 pub use disclosure::{DataDescription, DescriptionHistory, RowFingerprint, describe_site};
@@ -54,11 +56,17 @@ pub use partition::{
 pub use people::{bound_contributions, group_by_person, several_clients_warning};
 pub use random::{Rng, epoch_order, stream};
 pub use source::{DataSource, FolderKey, TextKey, TrainTestSplit};
-pub use table::{AnalysisTables, TableColumns, without_class_name};
+pub use table::{
+    AnalysisTables, CohortRows, SelectedData, TableColumns, header_problems, uses_built_in_site, with_cohort,
+    without_class_name,
+};
 pub use table::{
     ColumnType, DateOrder, InferenceTable, ParsedTable, PredictionCell, PredictionTarget, RawTable,
     TableDescriptions, TableOptions, TableReadError, TableSource, TypedTable, escape_formula, format_summary,
     holds_json_records, unescape_formula,
+};
+pub use table::{
+    TableProblem, check_declared_variables, csv_header_digest, declared_schema, with_declared_types,
 };
 
 /// The storage types behind a data set, for backends that keep a copy in GPU memory.

@@ -38,6 +38,7 @@ use spec::schema::{
 /// Features and text are never augmented.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
+#[schemars(transform = crate::database::add_sql_kind)]
 pub enum DataSource {
     /// CIFAR-10 or CIFAR-100 in the binary version: a folder with `data_batch_1.bin` … `test_batch.bin`
     /// (10 classes), or with `train.bin` and `test.bin` (100 classes, fine labels).
@@ -80,6 +81,7 @@ pub enum DataSource {
     },
     /// A CSV, spreadsheet or Parquet table that may contain categories, missing values and dates. The run's
     /// schema determines the columns, classes and scaling.
+    #[serde(alias = "sql")]
     Table(TableSource),
     /// A text file for next-character prediction, using the alphabet of the run's schema. Without a schema,
     /// the alphabet is line feed, printable ASCII and one token for all other characters.
@@ -214,7 +216,10 @@ impl DataSource {
     #[must_use]
     pub fn with_keys(self, keys: &TableOptions) -> Self {
         match self {
-            Self::Table(table) => Self::Table(TableSource { keys: keys.clone(), ..table }),
+            Self::Table(TableSource { path, test, .. }) => {
+                let test = test.or_else(|| keys.added().database.test_query.map(|_| path.clone()));
+                Self::Table(TableSource { path, test, keys: keys.clone() })
+            }
             Self::Text { path, key, encoding } => {
                 Self::Text { path, key, encoding: keys.encoding.clone().or(encoding) }
             }
@@ -432,6 +437,9 @@ impl DataSource {
     /// Returns the files and folders that must exist for the source to load.
     pub fn paths(&self) -> Vec<&Path> {
         match self {
+            _ if crate::DatabaseSource::from_source(self).is_some_and(|database| database.is_server()) => {
+                Vec::new()
+            }
             Self::Table(TableSource { path, test, .. }) | Self::Csv { path, test, .. } => {
                 std::iter::once(path).chain(test).map(PathBuf::as_path).collect()
             }

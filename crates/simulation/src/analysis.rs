@@ -2,18 +2,24 @@
 //! real federation, so the report is the same, apart from the noise of a private run.
 
 use crate::secure::check_members;
-use analyses::{Report, SiteRules, State, Step};
-use coordinator::{AnswerSum, adopt_schema, merge_descriptions, store::complete_report};
+use analyses::{
+    Report, SiteRules, State, Step,
+    disclosure::{CountScope, ROWS_PER_PARAMETER, RowSelection, SiteLimits, SizeLayout},
+};
+use coordinator::{AnswerSum, adopt_schema, store::complete_report};
 use data::{AnalysisTables, DataError, DataSource, resident::KeyColumn};
 use privacy::sampler::NoiseKey;
 use proto::spec::{
     ColumnSelection, PlannedAnalysis, RunSpec, SpecError,
     plan::{RunPlan, Target},
-    schema::NegotiatedSchema,
+    schema::{DeclaredVariables, NegotiatedSchema, SITE_DIFFERENCE, negotiate_sites_for_run},
 };
 use rayon::prelude::*;
-use std::sync::{Arc, Mutex, PoisonError};
-use training::{LocalNoise, PrivacyPlan, SiteAnalysis, TrainError, generate_key};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+};
+use training::{LocalNoise, PooledCounts, PrivacyPlan, SiteAnalysis, TrainError, generate_key};
 
 /// Why a simulated analysis has no result.
 #[derive(Debug, thiserror::Error)]
@@ -38,6 +44,40 @@ pub struct AnalysisOptions {
     pub reproducible_noise: bool,
 }
 
+/// The keys of `[policy]` that a simulation can give to all of its sites.
+#[derive(Debug, Clone, Copy, serde::Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct SimulatedPolicy {
+    counts: CountScope,
+    rows_per_parameter: f64,
+}
+
+impl Default for SimulatedPolicy {
+    fn default() -> Self {
+        Self { counts: CountScope::Site, rows_per_parameter: ROWS_PER_PARAMETER }
+    }
+}
+
+impl SimulatedPolicy {
+    /// Returns the size limits that secure aggregation does not lift. The run's `min_count` stands for `min_records`.
+    fn limits(self, spec: &RunSpec) -> Result<SiteLimits, SpecError> {
+        if self.counts == CountScope::Pooled && !spec.pipeline().is_masked() {
+            return Err(SpecError::new("secure", "only a masked analysis has pooled counts; add [secure]"));
+        }
+        if self.rows_per_parameter < 1.0 {
+            return Err(SpecError::new(
+                "policy.rows_per_parameter",
+                format!("is {}, expected at least 1", self.rows_per_parameter),
+            ));
+        }
+        let min_count = proto::spec::study(spec).map_or(1, |study| study.min_count());
+        let mut limits = SiteLimits::new(SiteRules { min_count, allows_small_counts: true });
+        (limits.counts, limits.rows_per_parameter) = (self.counts, self.rows_per_parameter);
+        limits.reveals_site = proto::spec::analyses_site(spec);
+        Ok(limits)
+    }
+}
+
 /// The outcome of a simulated analysis.
 #[derive(Debug)]
 pub struct SimulatedAnalysis {
@@ -58,12 +98,33 @@ pub fn simulate(
     source: &DataSource,
     options: AnalysisOptions,
 ) -> Result<SimulatedAnalysis, AnalysisFailure> {
-    let tables = AnalysisTables::open(source)?;
+    simulate_with_policy(spec, source, options, SimulatedPolicy::default())
+}
+
+/// Like [`simulate`], at sites that all have `policy`.
+///
+/// # Errors
+/// The same as for [`simulate`].
+pub fn simulate_with_policy(
+    spec: &RunSpec,
+    source: &DataSource,
+    options: AnalysisOptions,
+    policy: SimulatedPolicy,
+) -> Result<SimulatedAnalysis, AnalysisFailure> {
+    let limits = policy.limits(spec)?;
+    let tables = AnalysisTables::open(&source.for_run(spec, None)?)?;
+    if options.sites.is_some() && tables.has_built_in_site() {
+        return Err(AnalysisFailure::Failed(
+            "`site` has no meaning in a random split: give one table per site, or `--read key=COLUMN`"
+                .to_owned(),
+        ));
+    }
     let (spec, mut notes) = with_schema(spec, &tables)?;
     let mut sites = tables.sites()?;
     let people = tables.people()?;
+    let identifiers = tables.identifiers(&spec)?;
     if let Some(count) = options.sites {
-        sites = match &people {
+        sites = match identifiers.values().next().or(people.as_ref()) {
             Some(people) => random_sites_by_person(people, count, spec.seed)?,
             None => random_sites(sites.of.len(), count, spec.seed)?,
         };
@@ -72,24 +133,29 @@ pub fn simulate(
         people.iter().flatten().copied().zip(sites.of.iter().copied()),
     ));
     let people = split(Vec::from_iter(people), &sites).into_iter().map(|mut column| column.pop());
+    let people = people
+        .zip(split_clusters(identifiers, &sites, &mut notes))
+        .map(|(people, identifiers)| RowIdentities { people, identifiers });
     let run = RunPlan::from_validated(spec, Target::Simulator)?;
     let spec = run.spec();
     check_members(&run, sites.names.len())?;
     let privacy = PrivacyPlan::from_plan(&run, 0)?.map(Arc::new);
     let noise = privacy.as_ref().map(|privacy| privacy.numbers().noise_multiplier);
     let plan = Arc::new(PlannedAnalysis::for_sums(spec, noise, sites.names.len())?);
+    let mut exclusions = tables.cohort().exclusions_by_site(&sites.names).into_iter();
+    notes.extend(unreported_warnings(spec, &plan, &tables, &notes));
     let values = split(tables.into_columns(&plan.columns)?.values, &sites);
     let KeyColumn { mut names, .. } = sites;
-    // A simulation has no site policies, so it applies only the rules that secure aggregation cannot lift.
-    let min_count = spec.analysis.as_ref().map_or(1, analyses::AnalysisSettings::min_count);
-    let rules = SiteRules { min_count, allows_small_counts: true };
     let open = |((name, values), people): ((&String, _), _)| {
-        open_site(spec, &plan, values, people, &rules).map_err(|error| refusal(name, &error))
+        open_site(spec, &plan, values, people, limits, exclusions.next().unwrap_or_default())
+            .map_err(|error| refusal(name, &error))
     };
     let mut sites: Vec<SiteAnalysis> =
         names.iter().zip(values).zip(people).map(open).collect::<Result<_, _>>()?;
+    let has_size_round = limits.counts == CountScope::Pooled && privacy.is_none();
+    check_limits(&mut sites, &names, has_size_round.then(|| plan.size_layout(spec)).transpose()?.as_ref())?;
     let mut state = plan.analysis.start();
-    for round in 0..plan.round_limit {
+    for round in u64::from(has_size_round)..plan.round_limit {
         let noise = |site: usize| {
             let seeded = || {
                 NoiseKey::new(*blake3::hash(format!("{} {round} {site}", spec.seed).as_bytes()).as_bytes())
@@ -110,7 +176,7 @@ pub fn simulate(
                 let privacy = privacy.as_ref().map(|privacy| (privacy.spec(), privacy.numbers()));
                 let epsilon = privacy.map(|(_, noise)| noise.whole.epsilon);
                 return Ok(SimulatedAnalysis {
-                    report: complete_report(*report, names, notes, privacy),
+                    report: complete_report(proto::spec::with_labels(spec, *report), names, notes, privacy),
                     rounds: round + 1,
                     epsilon,
                 });
@@ -123,18 +189,72 @@ pub fn simulate(
     )))
 }
 
+/// Returns each site's identifiers, and warns about clusters that may span sites.
+fn split_clusters(
+    all: analyses::Identifiers,
+    sites: &KeyColumn,
+    notes: &mut Vec<String>,
+) -> Vec<analyses::Identifiers> {
+    let (names, columns): (Vec<String>, Vec<Vec<u64>>) = all.into_iter().unzip();
+    for (name, hashes) in names.iter().zip(&columns) {
+        if data::several_clients_warning(hashes.iter().copied().zip(sites.of.iter().copied())).is_some() {
+            notes.push(format!(
+                "warning: several sites have the same values of `{name}`, which count as separate clusters. If they \
+                 are the same clusters, the standard errors are wrong"
+            ));
+        }
+    }
+    split(columns, sites).into_iter().map(|columns| names.iter().cloned().zip(columns).collect()).collect()
+}
+
+/// The person and the clusters that each of a site's rows belongs to.
+struct RowIdentities {
+    people: Option<Vec<u64>>,
+    identifiers: analyses::Identifiers,
+}
+
 /// Prepares a site's rows. A private analysis bounds the rows of each person, and an exact one counts people.
 fn open_site(
     spec: &RunSpec,
     plan: &Arc<PlannedAnalysis>,
     mut values: Vec<Vec<f64>>,
-    mut people: Option<Vec<u64>>,
-    rules: &SiteRules,
+    RowIdentities { mut people, identifiers }: RowIdentities,
+    limits: SiteLimits,
+    exclusions: Vec<analyses::cohort::Exclusion>,
 ) -> Result<SiteAnalysis, TrainError> {
     if let Some(people) = people.take_if(|_| spec.pipeline().is_private()) {
         data::bound_contributions(&mut values, &people, proto::spec::rows_per_person(spec));
     }
-    SiteAnalysis::with_people(Arc::clone(plan), values, people, rules)
+    let rows = SiteAnalysis::columns(plan, values, people, identifiers)?.with_exclusions(exclusions);
+    SiteAnalysis::open(spec, Arc::clone(plan), rows, RowSelection::default(), limits)
+}
+
+/// Runs the size round if there is a `layout`, and applies each site's limits. An error names all sites that refuse.
+fn check_limits(
+    sites: &mut [SiteAnalysis],
+    names: &[String],
+    layout: Option<&SizeLayout>,
+) -> Result<(), AnalysisFailure> {
+    let mut totals = AnswerSum::default();
+    for (site, layout) in sites.iter().zip(layout.into_iter().cycle()) {
+        totals.add(layout.answer(site.audit()), layout.words()).map_err(AnalysisFailure::Failed)?;
+    }
+    let totals = totals.into_integers();
+    let pooled = layout.map_or(PooledCounts::Unavailable, |layout| PooledCounts::Known(layout, &totals));
+    let mut refusals: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (site, name) in sites.iter_mut().zip(names) {
+        if let Err(error) = site.check(pooled) {
+            refusals.entry(error.to_string()).or_default().push(format!("`{}`", name.escape_debug()));
+        }
+    }
+    let line = |(why, names): (&String, &Vec<String>)| {
+        format!("site{} {} cannot answer: {why}", if names.len() == 1 { "" } else { "s" }, names.join(", "))
+    };
+    let mut lines: Vec<String> = refusals.iter().map(line).collect();
+    if lines.iter().any(|line| line.contains("`policy.")) {
+        lines.push("to simulate such a policy, add `--policy KEY=VALUE`".to_owned());
+    }
+    if lines.is_empty() { Ok(()) } else { Err(AnalysisFailure::Failed(lines.join("; "))) }
 }
 
 fn refusal(site: &str, error: &TrainError) -> AnalysisFailure {
@@ -166,12 +286,32 @@ fn with_schema(spec: &RunSpec, tables: &AnalysisTables) -> Result<(RunSpec, Vec<
     let Some(selection) = ColumnSelection::for_run(&spec).filter(|_| spec.asks_for_schema()) else {
         return Ok((spec, Vec::new()));
     };
-    let NegotiatedSchema { schema, notes } =
-        merge_descriptions(tables.describe(&selection)?).map_err(|conflicts| {
-            AnalysisFailure::Failed(format!("the sites' tables do not fit together: {conflicts}"))
+    let NegotiatedSchema { schema, notes } = negotiate_sites_for_run(&spec, tables.describe(&selection)?)
+        .map_err(|conflicts| {
+            AnalysisFailure::Failed(format!(
+                "the sites' tables do not fit together: {}",
+                conflicts.join("; ")
+            ))
         })?;
     adopt_schema(&mut spec, schema, &notes)?;
     Ok((spec, notes))
+}
+
+/// Returns the warnings that real sites would only log, for the columns that are neither declared nor in `notes`.
+fn unreported_warnings(
+    spec: &RunSpec,
+    plan: &PlannedAnalysis,
+    tables: &AnalysisTables,
+    notes: &[String],
+) -> Vec<String> {
+    let declared = DeclaredVariables::from_spec(spec);
+    let mut columns = if plan.context.privacy.is_none() { plan.columns.clone() } else { Vec::new() };
+    columns.retain(|column| {
+        let start = format!("{SITE_DIFFERENCE}{} at ", column.name);
+        declared.get(&column.name).is_none_or(|variable| variable.values().is_empty())
+            && !notes.iter().any(|note| note.starts_with(&start))
+    });
+    tables.local_warnings(&columns)
 }
 
 /// Assigns the rows to `count` sites of nearly equal size.

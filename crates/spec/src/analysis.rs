@@ -9,13 +9,15 @@ use super::{
     RunSpec, SecureSpec, SpecError, UpdateValidationSpec,
     added_keys::{self, AddedKeys, WithAddedKeys},
     check::require,
-    schema::{Column, ColumnKind, SchemaContent, normalise_name, placeholder_label},
+    schema::{
+        Column, ColumnKind, DeclaredVariables, SchemaContent, is_same_name, normalise_name, placeholder_label,
+    },
 };
-use analyses::{Analysis, AnalysisError, AnalysisSettings, Context, RecordPrivacy, glm::Family};
+use analyses::{Analysis, AnalysisError, AnalysisSettings, Context, RecordPrivacy, study::Study};
 use privacy::{Adjacency, NoiseMultiplier, PrivacySpec, Sampling, spec::MechanismKind};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, de::Error};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 /// `rounds` of an analysis without privacy. The actual limit depends on the schema, which may not be known yet.
 const UNLIMITED_ROUNDS: u64 = 10_000_000;
@@ -63,7 +65,9 @@ struct AnalysisFile {
     seed: u64,
     #[serde(deserialize_with = "data_with_optional_label")]
     data: DataSpec,
-    analysis: AnalysisSettings,
+    #[serde(default)]
+    #[schemars(with = "Option<AnalysisSettings>")]
+    analysis: Option<Map<String, Value>>,
     #[serde(default)]
     cohort: CohortSpec,
     secure: Option<SecureSpec>,
@@ -120,11 +124,12 @@ fn data_with_optional_label<'de, D: Deserializer<'de>>(from: D) -> Result<DataSp
     serde_json::from_value(data).map_err(D::Error::custom)
 }
 
-impl From<AnalysisFile> for RunSpec {
-    fn from(file: AnalysisFile) -> Self {
-        let AnalysisFile { name, seed, data, analysis, cohort, secure, privacy } = file;
-        let releases = analysis.private_releases().filter(|_| privacy.is_some());
-        Self {
+impl AnalysisFile {
+    fn into_spec(self, analysis: AnalysisSettings, added: &AddedKeys) -> RunSpec {
+        let Self { name, seed, data, cohort, secure, privacy, .. } = self;
+        let study = || added.analyses.as_ref().map_or_else(|| Ok(analysis.clone().into()), Study::parse);
+        let releases = privacy.as_ref().and_then(|_| study().ok()?.private_releases());
+        added.attach_to(RunSpec {
             name,
             mode: RunMode::Federated,
             rounds: releases.map_or(UNLIMITED_ROUNDS, u64::from),
@@ -149,7 +154,7 @@ impl From<AnalysisFile> for RunSpec {
             secure,
             asynchronous: None,
             topology: None,
-        }
+        })
     }
 }
 
@@ -158,16 +163,30 @@ impl From<AnalysisFile> for RunSpec {
 /// # Errors
 /// Fails if the text is not TOML, or has an unknown key or a value of the wrong type.
 pub fn parse_run_file(text: &str) -> Result<RunSpec, toml::de::Error> {
+    let spec = parse_sections(text)?;
+    crate::study::parse(&spec).map_err(toml::de::Error::custom)?;
+    Ok(spec)
+}
+
+/// Like [`parse_run_file`], but leaves the keys of each analysis to [`check`], whose errors locate them.
+pub(super) fn parse_sections(text: &str) -> Result<RunSpec, toml::de::Error> {
     #[derive(Deserialize)]
     struct Probe {
         analysis: Option<serde::de::IgnoredAny>,
+        analyses: Option<serde::de::IgnoredAny>,
     }
-    if toml::from_str::<Probe>(text).is_ok_and(|probe| probe.analysis.is_some()) {
-        toml::from_str(text)
-            .map(|WithAddedKeys(file, added): WithAddedKeys<AnalysisFile>| added.attach_to(file.into()))
+    if toml::from_str::<Probe>(text).is_ok_and(|probe| probe.analysis.or(probe.analyses).is_some()) {
+        toml::from_str(text).and_then(analysis_spec)
     } else {
         toml::from_str(text)
     }
+}
+
+fn analysis_spec(
+    WithAddedKeys(mut file, mut added): WithAddedKeys<AnalysisFile>,
+) -> Result<RunSpec, toml::de::Error> {
+    let analysis = crate::study::store(file.analysis.take(), &mut added).map_err(toml::de::Error::custom)?;
+    Ok(file.into_spec(analysis, &added))
 }
 
 /// Reduces the JSON of an analysis to the keys that its run file can have. A training run is left unchanged.
@@ -175,6 +194,7 @@ pub fn remove_training_keys(spec: &mut Value) {
     if !spec["analysis"].is_object() {
         return;
     }
+    crate::study::restore_sections(spec);
     let has_label = spec["data"]["schema"]["label"]["name"] != placeholder_label().name;
     let mut retain = |section: &str, is_kept: &dyn Fn(&str) -> bool| {
         if let Some(Value::Object(keys)) = spec.pointer_mut(section) {
@@ -190,16 +210,16 @@ pub fn remove_training_keys(spec: &mut Value) {
     });
 }
 
-pub(super) fn check(spec: &RunSpec, settings: &AnalysisSettings) -> Result<(), SpecError> {
-    settings.validate()?;
+pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
+    let (Some(study), Some(settings)) = (crate::study::parse(spec)?, &spec.analysis) else { return Ok(()) };
+    study.validate()?;
     check_unused_keys(spec)?;
     if let Some(privacy) = &spec.privacy {
-        check_privacy(spec, settings, privacy)?;
+        check_privacy(spec, &study, privacy)?;
     }
     let RunSpec { name, seed, data, cohort, secure, privacy, .. } = spec.clone();
-    let expected =
-        RunSpec::from(AnalysisFile { name, seed, data, analysis: settings.clone(), cohort, secure, privacy });
-    require(*spec == AddedKeys::from_spec(spec)?.attach_to(expected), "analysis", || {
+    let file = AnalysisFile { name, seed, data, analysis: None, cohort, secure, privacy };
+    require(*spec == file.into_spec(settings.clone(), &AddedKeys::from_spec(spec)?), "analysis", || {
         "an analysis has no training settings; remove them".into()
     })?;
     if spec.data.schema.is_some() {
@@ -238,16 +258,12 @@ fn check_unused_keys(spec: &RunSpec) -> Result<(), SpecError> {
     })
 }
 
-fn check_privacy(
-    spec: &RunSpec,
-    settings: &AnalysisSettings,
-    privacy: &PrivacySpec,
-) -> Result<(), SpecError> {
-    if let Some(problem) = settings.privacy_refusal() {
+fn check_privacy(spec: &RunSpec, study: &Study, privacy: &PrivacySpec) -> Result<(), SpecError> {
+    if let Some(problem) = study.privacy_refusal() {
         return Err(SpecError::new("privacy", problem));
     }
     require(spec.data.schema.is_some(), "data.schema", || {
-        "a private analysis cannot measure its columns; declare their ranges and values (`starling schema DATA \
+        "a private analysis cannot measure its columns; declare their ranges and values in `[data.variables]` or here (`starling schema DATA \
          --template` prints a schema to fill in)"
             .into()
     })?;
@@ -262,40 +278,32 @@ fn check_privacy(
 
 impl From<AnalysisError> for SpecError {
     fn from(error: AnalysisError) -> Self {
-        match error {
-            AnalysisError::Setting { key, problem } => Self::new(&format!("analysis.{key}"), problem),
-            other => Self::new("analysis", other.to_string()),
-        }
+        analyses::study::StudyError::new("", error).into()
     }
 }
 
 impl ColumnSelection {
     /// Returns the columns that a run's analysis needs, or `None` for a training run.
     pub fn for_run(spec: &RunSpec) -> Option<Self> {
-        let settings = spec.analysis.as_ref()?;
-        // As a category, a binary column may have any two codes.
-        let binary = match settings {
-            AnalysisSettings::Glm(glm) if glm.family == Family::Logistic => Some(&glm.outcome),
-            AnalysisSettings::Cox(cox) => Some(&cox.event),
-            AnalysisSettings::KaplanMeier(curves) => Some(&curves.event),
-            _ => None,
-        };
-        let mut groups = settings.categorical_columns();
-        groups.extend(binary.map(String::as_str));
-        let target = settings.outcome().filter(|_| matches!(settings, AnalysisSettings::Trees(_)));
+        let study = crate::study(spec)?;
+        let (groups, targets) = (study.categorical_columns(), study.targets());
+        let declared = DeclaredVariables::from_spec(spec);
         let request = |name: &str| {
-            let role = if groups.iter().any(|group| normalise_name(group) == normalise_name(name)) {
+            let kind = declared.get(name).and_then(crate::schema::DeclaredVariable::kind);
+            let role = if matches!(kind, Some(ColumnKind::Number { .. })) {
+                ColumnRole::Values
+            } else if kind.is_some() || groups.iter().any(|group| is_same_name(group, name)) {
                 ColumnRole::Groups
-            } else if target == Some(name) {
+            } else if targets.contains(&name) {
                 ColumnRole::Target(spec.data.predicts)
             } else {
                 ColumnRole::Values
             };
             ColumnRequest { name: name.to_owned(), role }
         };
-        let all_others = settings.uses_all_columns();
+        let all_others = study.uses_all_columns();
         let mut selection = Self {
-            named: settings.named_columns().into_iter().map(request).collect(),
+            named: study.named_columns().into_iter().map(request).collect(),
             all_others,
             with_sums: spec.secure.is_none(),
         };
@@ -303,6 +311,12 @@ impl ColumnSelection {
         for group in groups.iter().filter(|_| all_others) {
             if !selection.names(group) {
                 selection.named.push(request(group));
+            }
+        }
+        // A declaration is checked even if only a filter or a derived variable uses the column.
+        for (name, _) in declared.iter() {
+            if selection.named.iter().all(|request| request.name != name) {
+                selection.named.push(request(name));
             }
         }
         Some(selection)
@@ -347,13 +361,25 @@ impl PlannedAnalysis {
         Self::for_sums(spec, None, 1)
     }
 
+    /// Lists the counts that the sites pool in a size round. `spec` is the exact run that was planned.
+    ///
+    /// # Errors
+    /// Fails if the run has no analysis.
+    pub fn size_layout(&self, spec: &RunSpec) -> Result<analyses::disclosure::SizeLayout, SpecError> {
+        let study = crate::study(spec)
+            .ok_or_else(|| SpecError::new("analysis", "the run file has no such section"))?;
+        let derived = crate::Cohort::for_run(spec).derived().keys().cloned().collect();
+        Ok(analyses::disclosure::SizeLayout::new(&study, &self.context, &*self.analysis, derived)?)
+    }
+
     /// Plans a run's analysis for interpreting the sums of `sites` answers. In a private run, each answer has the
     /// multiplier `noise`.
     ///
     /// # Errors
     /// The same as for [`Self::new`].
     pub fn for_sums(spec: &RunSpec, noise: Option<NoiseMultiplier>, sites: usize) -> Result<Self, SpecError> {
-        let (Some(settings), Some(selection)) = (&spec.analysis, ColumnSelection::for_run(spec)) else {
+        let (Some(study), Some(selection)) = (crate::study::parse(spec)?, ColumnSelection::for_run(spec))
+        else {
             return Err(SpecError::new("analysis", "the run file has no such section"));
         };
         let everything = ColumnSelection { all_others: true, ..selection.clone() }.in_schema(&spec.data);
@@ -369,10 +395,29 @@ impl PlannedAnalysis {
             seed: spec.seed,
             privacy: spec.privacy.as_ref().map(|_| RecordPrivacy { noise_multiplier }),
         };
-        let analysis = crate::person_bound::build(settings, &mut context, crate::rows_per_person(spec))?;
+        let analysis = crate::person_bound::build(&study, &mut context, crate::rows_per_person(spec))?;
+        let analysis =
+            crate::Cohort::for_run(spec).wrap(analysis, spec.privacy.is_none().then(|| study.min_count()));
+        let analysis = with_site_comparison(analysis, spec, &context, study.min_count(), sites);
         let round_limit = spec.rounds.min(u64::from(analysis.limits().rounds) + SPARE_ROUNDS);
         Ok(Self { columns, context, analysis, round_limit })
     }
+}
+
+/// Makes an exact analysis flag columns that differ between sites. A private one cannot, because flags have no noise.
+fn with_site_comparison(
+    analysis: Box<dyn Analysis>,
+    spec: &RunSpec,
+    context: &Context,
+    min_count: u64,
+    sites: usize,
+) -> Box<dyn Analysis> {
+    if context.privacy.is_some() {
+        return analysis;
+    }
+    let declared = DeclaredVariables::from_spec(spec);
+    let columns = context.columns.iter().map(|column| (column.clone(), declared.expectation(&column.name)));
+    analyses::site_comparison::with_site_comparison(analysis, columns.collect(), min_count, sites)
 }
 
 fn analysis_column(column: &Column) -> analyses::Column {
@@ -415,7 +460,7 @@ mod tests {
             let spec = RunSpec::from_toml(&text).unwrap();
             let mut shown = json!(spec);
             remove_training_keys(&mut shown);
-            assert_eq!(RunSpec::from(serde_json::from_value::<AnalysisFile>(shown).unwrap()), spec);
+            assert_eq!(analysis_spec(serde_json::from_value(shown).unwrap()).unwrap(), spec);
         }
     }
 

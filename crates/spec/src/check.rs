@@ -53,10 +53,11 @@ impl RunSpec {
         require(text.len() <= limits::SPEC_BYTES, "run file", || {
             format!("{} bytes, at most {} are read", text.len(), limits::SPEC_BYTES)
         })?;
-        let mut spec = analysis::parse_run_file(text)
+        let mut spec = analysis::parse_sections(text)
             .map_err(|error| SpecError::new("run file", nearest::explain(&error.to_string())))?;
         external::default_data_name(&mut spec)?;
         omitted_lr::state_unless_custom(&mut spec);
+        crate::schema::variables::complete_schema(&mut spec)?;
         spec.check()?;
         Ok(spec)
     }
@@ -67,6 +68,7 @@ impl RunSpec {
             .map_err(|e| SpecError::new("specification", nearest::explain(&e.to_string())))?;
         external::default_data_name(&mut spec)?;
         omitted_lr::state_unless_custom(&mut spec);
+        crate::schema::variables::complete_schema(&mut spec)?;
         spec.check()?;
         Ok(spec)
     }
@@ -100,8 +102,10 @@ impl RunSpec {
         require(self.name.len() <= 48, "name", || "expected at most 48 characters".into())?;
         crate::person_bound::check(self)?;
         crate::private_evaluation::check(self)?;
-        if let Some(settings) = &self.analysis {
-            analysis::check(self, settings)?;
+        crate::schema::variables::check(self)?;
+        analysis::check(self)?;
+        crate::cohort::check(self)?;
+        if self.analysis.is_some() {
             worker_selection::check(self)?;
             check_data_name(self)?;
             return check_cohort(self);

@@ -30,8 +30,7 @@ use privacy::{
     rotation::{Rotation, padded},
     spec::MechanismKind,
 };
-use std::collections::BTreeMap;
-use std::{num::NonZeroU64, sync::Arc};
+use std::{collections::BTreeMap, num::NonZeroU64, sync::Arc};
 
 impl RunSpec {
     // === Model and data ===
@@ -59,7 +58,8 @@ impl RunSpec {
             return crate::pretrained::model_metadata(self).unwrap_or_default();
         }
         let network = serde_json::to_string(&self.model).expect("names and finite numbers only");
-        let schema = schema.map(|schema| ("schema".to_owned(), schema.to_json()));
+        let schema = schema
+            .map(|schema| ("schema".to_owned(), crate::Cohort::for_run(self).store_in(schema.to_json())));
         let sequence = reads_text.then(|| ("sequence".to_owned(), self.data.sequence.to_string()));
         schema.into_iter().chain(sequence).chain([("network".to_owned(), network)]).collect()
     }

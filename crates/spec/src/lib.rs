@@ -22,6 +22,7 @@ mod asynchronous;
 mod buffer_hashes;
 mod buffers;
 mod check;
+mod cohort;
 mod combiner;
 mod compat;
 mod compression;
@@ -57,6 +58,7 @@ pub mod schema;
 pub mod secure;
 mod simulated;
 mod stragglers;
+mod study;
 mod topology;
 mod worker_selection;
 
@@ -70,6 +72,7 @@ pub use analysis::{
 pub use asynchronous::AsyncSpec;
 pub use buffer_hashes::{FIXED_BUFFER_PREFIX, buffer_hashes, is_buffer_hash, with_buffer_hashes};
 pub use check::SpecError;
+pub use cohort::{Cohort, ParsedCohort, SITE, analyses_site, names_site};
 pub use combiner::{AttackKind, AttackSpec};
 pub use compression::CompressionSpec;
 pub use external::ExternalModel;
@@ -88,6 +91,7 @@ pub use printable::escape_control_characters;
 pub use schema::{ImageFit, ImageSize};
 pub use secure::SecureSpec;
 pub use stragglers::StragglerSpec;
+pub use study::{study, with_labels};
 pub use topology::{BarrierSpec, MixingSpec, TopologySpec};
 
 /// The specification of a training run. `deploy/samples/run.toml` shows every key.
@@ -245,7 +249,7 @@ impl DataSpec {
             let at = classes
                 .iter()
                 .position(|class| schema::normalise_value(class) == schema::normalise_value(name));
-            let Some(at) = at else {
+            let Some(at) = classes.iter().position(|class| class == name).or(at) else {
                 let text = format!("`{name}` is not a class; expected {}", classes.join(", "));
                 return Err(SpecError::new("data.class_weights", text));
             };

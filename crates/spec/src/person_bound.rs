@@ -6,8 +6,9 @@
 
 use crate::{AddedKeys, RunSpec, SpecError, check::require};
 use analyses::{
-    Analysis, AnalysisError, AnalysisSettings, Cache, Columns, Context, Limits, Question, SiteRules, State,
-    Step, disclosure::Figure,
+    Analysis, AnalysisError, Cache, Columns, Context, Limits, Question, SiteRules, State, Step,
+    disclosure::Figure,
+    study::{Study, StudyError},
 };
 
 const KEY: &str = "privacy.rows_per_person";
@@ -28,13 +29,13 @@ pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
 
 /// Builds an analysis. If it is private, the noise multiplier in `context` becomes relative to the sensitivity of one row.
 pub(crate) fn build(
-    settings: &AnalysisSettings,
+    study: &Study,
     context: &mut Context,
     rows: u32,
-) -> Result<Box<dyn Analysis>, AnalysisError> {
-    let Some(privacy) = &mut context.privacy else { return settings.build(context) };
+) -> Result<Box<dyn Analysis>, StudyError> {
+    let Some(privacy) = &mut context.privacy else { return study.build(context) };
     privacy.noise_multiplier *= f64::from(rows);
-    Ok(Box::new(PersonLevel { per_row: settings.build(context)?, rows }))
+    Ok(Box::new(PersonLevel { per_row: study.build(context)?, rows }))
 }
 
 #[derive(Debug)]
@@ -64,6 +65,10 @@ impl Analysis for PersonLevel {
         Ok(step)
     }
 
+    fn parts(&self) -> Vec<(&str, &dyn Analysis)> {
+        self.per_row.parts()
+    }
+
     fn limits(&self) -> Limits {
         self.per_row.limits()
     }
@@ -82,6 +87,15 @@ impl Analysis for PersonLevel {
 
     fn figures(&self, rows: &Columns) -> Result<Vec<Figure>, AnalysisError> {
         self.per_row.figures(rows)
+    }
+
+    fn question_figures(
+        &self,
+        question: &Question,
+        rows: &Columns,
+        cache: &mut Cache,
+    ) -> Result<Vec<Figure>, AnalysisError> {
+        self.per_row.question_figures(question, rows, cache)
     }
 
     fn rows_used(&self, rows: &Columns) -> Vec<bool> {

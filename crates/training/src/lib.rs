@@ -43,7 +43,7 @@ pub use noise_shares::NoiseShareEncoder;
 pub use overlap::{lookahead_job, overlapped_job};
 pub use prepare_upload::PreparedUpload;
 pub use regression_metrics::measure;
-pub use site_analysis::SiteAnalysis;
+pub use site_analysis::{PooledCounts, SiteAnalysis};
 pub use thread_limit::ThreadLimit;
 pub use update_warnings::UPDATE_WARNINGS;
 pub use upload_privacy::{

@@ -4,7 +4,7 @@ use data::{
     DataSource, Dataset, FileInventory, MemoryFootprint, SourceFingerprint, Split,
     resident::{InputStore, Tokens},
 };
-use spec::{DataSpec, RunSpec};
+use spec::{Cohort, DataSpec, RunSpec};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
@@ -22,8 +22,11 @@ const CHECK_SPACING: u32 = 100;
 pub(super) struct LoadedData {
     /// The `[data]` section of the first run that asked for it.
     reading: DataSpec,
+    cohort: Cohort,
     /// Whether unreadable records become blank placeholders instead of errors.
     is_tolerant: bool,
+    /// The declarations that the rows were checked against.
+    declared: spec::schema::DeclaredVariables,
     /// Estimated memory of both splits; zero if the worker has no memory limit.
     pub(super) footprint: MemoryFootprint,
     /// Fingerprint of the files, taken before they were read.
@@ -48,6 +51,8 @@ impl LoadedData {
         let interval = check_interval(inventory.file_count(), started.elapsed());
         Self {
             reading: spec.data.clone(),
+            cohort: Cohort::for_run(spec),
+            declared: spec::schema::DeclaredVariables::from_spec(spec),
             is_tolerant: spec.charges_workers(),
             footprint: if is_limited {
                 MemoryFootprint::new(source, &inventory, spec)
@@ -81,10 +86,12 @@ impl LoadedData {
             class_weights: _,
         } = &self.reading;
         let data = &spec.data;
-        self.is_tolerant == spec.charges_workers()
+        self.declared == spec::schema::DeclaredVariables::from_spec(spec)
+            && self.is_tolerant == spec.charges_workers()
             && (name, sequence, size, fit, predicts)
                 == (&data.name, &data.sequence, &data.size, &data.fit, &data.predicts)
             && *schema == data.schema
+            && self.cohort == Cohort::for_run(spec)
     }
 
     /// Returns whether the files differ from the stored fingerprint. A source with many files is only checked

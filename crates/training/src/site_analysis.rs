@@ -2,7 +2,11 @@
 //! run is private. Workers and the simulator both use it.
 
 use crate::{LocalNoise, TrainError};
-use analyses::{AnalysisError, AnalysisSettings, Cache, Columns, Question, SiteRules};
+use analyses::{
+    AnalysisError, AnalysisSettings, Cache, Columns, Question, SiteRules,
+    disclosure::{Audit, RowSelection, SiteLimits, SizeLayout},
+    study::NamedAnalysis,
+};
 use data::MemoryFootprint;
 use spec::{PlannedAnalysis, RunSpec};
 use std::sync::Arc;
@@ -18,19 +22,37 @@ const WORD_BYTES: u64 = 4 * 8;
 
 /// Estimates the peak memory of an analysis at a site, in bytes. Without a schema, the table is only described.
 pub(crate) fn estimate_memory(spec: &RunSpec, table: &MemoryFootprint) -> u64 {
-    let Ok(PlannedAnalysis { context, analysis, .. }) = PlannedAnalysis::new(spec) else {
+    let (Ok(PlannedAnalysis { context, analysis, .. }), Some(study)) =
+        (PlannedAnalysis::new(spec), spec::study(spec))
+    else {
         return table.loading;
     };
-    let outputs = match &spec.analysis {
+    let outputs = |analysis: &NamedAnalysis| match analysis.settings() {
         Some(AnalysisSettings::Trees(trees)) => context
             .find("outcome", &trees.outcome)
             .map_or(1, |index| context.columns[index].levels().len().max(1)),
         Some(AnalysisSettings::Thresholds(thresholds)) => thresholds.gates.len(),
         _ => 0,
     };
-    let row = ROW_BYTES + CELL_BYTES * context.columns.len() as u64 + OUTPUT_BYTES * outputs as u64;
+    // Each analysis has its own working copies.
+    let bytes = |analysis| {
+        ROW_BYTES + CELL_BYTES * context.columns.len() as u64 + OUTPUT_BYTES * outputs(analysis) as u64
+    };
+    let row: u64 = study.analyses().iter().map(|one| bytes(one) * one.table_copies(&context) as u64).sum();
     let answer = WORD_BYTES * analysis.limits().answer_words as u64;
     table.records.saturating_mul(row).saturating_add(table.loading).saturating_add(answer)
+}
+
+/// What a site knows about the counts of all sites together.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub enum PooledCounts<'a> {
+    /// The run has no size round.
+    Unavailable,
+    /// The size round is still open.
+    Pending(&'a SizeLayout),
+    /// The sum of the size round.
+    Known(&'a SizeLayout, &'a [i64]),
 }
 
 /// One site's rows, ready to answer the questions of one analysis.
@@ -39,6 +61,10 @@ pub struct SiteAnalysis {
     plan: Arc<PlannedAnalysis>,
     rows: Columns,
     cache: Cache,
+    limits: SiteLimits,
+    audit: Audit,
+    /// Whether the rows have passed all limits, so that questions may be answered.
+    is_cleared: bool,
 }
 
 impl SiteAnalysis {
@@ -51,25 +77,74 @@ impl SiteAnalysis {
         values: Vec<Vec<f64>>,
         rules: &SiteRules,
     ) -> Result<Self, TrainError> {
-        Self::with_people(plan, values, None, rules)
+        let rows = Self::columns(&plan, values, None, analyses::Identifiers::new())?;
+        plan.analysis.check_site(&rows, rules).map_err(failure)?;
+        Ok(Self {
+            plan,
+            rows,
+            cache: Cache::default(),
+            limits: SiteLimits::new(*rules),
+            audit: Audit::default(),
+            is_cleared: true,
+        })
     }
 
-    /// Like [`Self::new`], with the person of each row. The disclosure rules of an exact analysis then count people.
+    /// Converts the values of the plan's columns. With the person of each row, an exact analysis counts people.
     ///
     /// # Errors
-    /// The same as for [`Self::new`].
-    pub fn with_people(
-        plan: Arc<PlannedAnalysis>,
+    /// Fails if the values do not fit the plan.
+    pub fn columns(
+        plan: &PlannedAnalysis,
         values: Vec<Vec<f64>>,
         people: Option<Vec<u64>>,
-        rules: &SiteRules,
-    ) -> Result<Self, TrainError> {
+        identifiers: analyses::Identifiers,
+    ) -> Result<Columns, TrainError> {
         let mut rows = Columns::from_numbers(&plan.context.columns, values).map_err(failure)?;
         if let Some(people) = people.filter(|_| plan.context.privacy.is_none()) {
             rows = rows.with_people(people).map_err(failure)?;
         }
-        plan.analysis.check_site(&rows, rules).map_err(failure)?;
-        Ok(Self { plan, rows, cache: Cache::default() })
+        rows.with_identifiers(identifiers).map_err(failure)
+    }
+
+    /// Describes what the run would reveal about `rows`. Questions are answered only after [`Self::check`].
+    ///
+    /// # Errors
+    /// Fails if the rows do not fit the analysis.
+    pub fn open(
+        spec: &RunSpec,
+        plan: Arc<PlannedAnalysis>,
+        rows: Columns,
+        selection: RowSelection,
+        limits: SiteLimits,
+    ) -> Result<Self, TrainError> {
+        // A private analysis has no figures, because no refusal may depend on single rows.
+        let audit = match spec::study(spec).filter(|_| plan.context.privacy.is_none()) {
+            Some(study) => {
+                Audit::for_study(&study, &plan.context, &*plan.analysis, &rows, selection).map_err(failure)?
+            }
+            None => Audit::default(),
+        };
+        Ok(Self { plan, rows, cache: Cache::default(), limits, audit, is_cleared: false })
+    }
+
+    /// Applies the site's limits. While the pooled counts are pending, it applies those that do not depend on them.
+    ///
+    /// # Errors
+    /// Explains the first limit that the run would break.
+    pub fn check(&mut self, pooled: PooledCounts<'_>) -> Result<(), TrainError> {
+        self.is_cleared = false;
+        let applied = match pooled {
+            PooledCounts::Unavailable => Ok(()),
+            PooledCounts::Pending(layout) => {
+                let mut assumed = self.audit.clone();
+                let applied = layout.apply(&vec![i64::MAX; layout.words()], &mut assumed);
+                return applied.and_then(|()| assumed.check(&self.limits)).map_err(failure);
+            }
+            PooledCounts::Known(layout, totals) => layout.apply(totals, &mut self.audit),
+        };
+        applied.and_then(|()| self.audit.check(&self.limits)).map_err(failure)?;
+        self.is_cleared = true;
+        Ok(())
     }
 
     /// Returns the site's rows.
@@ -77,12 +152,9 @@ impl SiteAnalysis {
         &self.rows
     }
 
-    /// Describes the figures that the site's answers contain.
-    ///
-    /// # Errors
-    /// Fails if the rows do not fit the analysis.
-    pub fn figures(&self) -> Result<Vec<analyses::disclosure::Figure>, TrainError> {
-        self.plan.analysis.figures(&self.rows).map_err(failure)
+    /// Returns what [`Self::open`] found that the run reveals.
+    pub fn audit(&self) -> &Audit {
+        &self.audit
     }
 
     /// Returns the plan of the analysis.
@@ -100,6 +172,14 @@ impl SiteAnalysis {
         noise: Option<&LocalNoise>,
     ) -> Result<Vec<i64>, TrainError> {
         let analysis = &self.plan.analysis;
+        if !self.is_cleared {
+            return Err(TrainError::Model("the site's limits have not been checked".to_owned()));
+        }
+        if self.plan.context.privacy.is_none() {
+            let figures =
+                analysis.question_figures(question, &self.rows, &mut self.cache).map_err(failure)?;
+            self.limits.check_all(&figures, self.rows.people().is_some()).map_err(failure)?;
+        }
         let mut words = analysis.answer(question, &self.rows, &mut self.cache).map_err(failure)?;
         if self.plan.context.privacy.is_some() {
             let (Some(noise), Some(sensitivity)) = (noise, analysis.sensitivity(question)) else {

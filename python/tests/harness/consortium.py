@@ -14,7 +14,7 @@ import numpy as np
 import pandas as pd
 
 from federation import Processes
-from harness.settings import Settings, merged
+from harness.settings import Settings, is_analysis, merged
 from harness.targets import Coordinator, Outcome, Peers, simulate
 
 ROWS = {"university": 5000, "city": 1200, "overseas": 900, "screening": 150, "practice": 3}
@@ -93,11 +93,11 @@ class Consortium:
 
     def simulate(self, run: Settings, *flags: object) -> Outcome:
         """Simulates a run with one client per site. No simulated client fails."""
-        if "analysis" not in run:
+        if not is_analysis(run):
             run = merged(run, {"data.partition.kind": "natural"})
             if Difference.SLOW in self.differences and "topology" not in run:
                 run["stragglers"] = {"fraction": 1 / len(ROWS), "slowdown": 5.0}
-        data = self.folder / DATA / ("train" if "analysis" in run else "")
+        data = self.folder / DATA / ("train" if is_analysis(run) else "")
         with self.processes() as processes:
             return simulate(processes, run, "--data", data, "--read", f"label={LABEL}", *flags)
 

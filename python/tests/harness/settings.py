@@ -54,3 +54,8 @@ def privacy(mechanism: str, **keys: Any) -> Settings:
     }
     noise = {"clip_norm": 0.1, "noise_multiplier": 2.0, "delta": 1e-5}
     return merged(common, noise, specific.get(mechanism, {}), keys)
+
+
+def is_analysis(run: Settings) -> bool:
+    """Returns whether a run file has one or several analyses."""
+    return "analysis" in run or "analyses" in run

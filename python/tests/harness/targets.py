@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from federation import PATIENCE, Processes, free_addresses, wait_until
-from harness.settings import Settings, merged, write_toml
+from harness.settings import Settings, is_analysis, merged, write_toml
 
 
 @dataclass
@@ -58,7 +58,7 @@ def simulate(processes: Processes, run: Settings, *flags: object) -> Outcome:
     ended = starling(processes, "simulate", file, "--out", folder, *fixed, *flags)
     if ended.returncode:
         return Outcome(error=ended.stderr)
-    model = folder / ("report.json" if "analysis" in run else "model.safetensors")
+    model = folder / ("report.json" if is_analysis(run) else "model.safetensors")
     return Outcome(None, ended.stderr, json_lines(folder / "metrics.jsonl"), json.loads(ended.stdout), [model])
 
 
@@ -116,7 +116,7 @@ class Coordinator:
                 messages.append(f"{event.get('worker', '')}: {detail}")
         outcome = Outcome(None, "\n".join(messages), summary["metrics"], summary)
         if summary["state"] == "finished":
-            outcome.models = [folder / ("report.json" if "analysis" in run else "model.safetensors")]
+            outcome.models = [folder / ("report.json" if is_analysis(run) else "model.safetensors")]
             self.processes.run("starling", "run", "export", name, "--out", outcome.models[0])
         else:
             outcome.error = f"{summary['state']}: {summary['reason']}"

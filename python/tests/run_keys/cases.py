@@ -2,6 +2,7 @@
 
 from harness.settings import merged, privacy
 from run_keys.case import Case, table
+from run_keys.refit_cases import refits
 from run_keys.scenarios import BERT, CLIENTS, LLAMA, SCHEMA
 
 IMAGES = {"data.name": "images"}
@@ -19,6 +20,7 @@ def top_level():
     yield Case("name", "other")
     yield Case("rounds", 2)
     yield Case("seed", 5)
+    yield Case("analyses", {"first": {"kind": "describe"}}, also={"analysis": None})
     yield Case("mode", "federated", {"mode": "decentralised"}, also={"topology": None, "algorithm": None})
 
 
@@ -75,10 +77,23 @@ def analysis():
         "kaplan-meier",
         also={"analysis.time": "days", "analysis.event": "dead", "analysis.columns": None},
     )
+    labels = {"title": "T", "x_axis": "X", "y_axis": "Y", "variables": {"x": "V"}, "groups": {"ward = south": "G"}}
+    yield from table("analysis.labels", {"analysis.kind": "describe"}, **labels)
     yield from keys("describe", columns=(["x", "ward"], ["y"]), by="smoker", quantiles=[0.3], bins=3)
     yield from keys("glm", family=("poisson", "linear"), outcome=("visits", "days"), exposure="days", **terms)
+    given = {"analysis": {"kind": "glm", "family": "logistic", "formula": "I(x > 0.5) ~ y"}}
+    yield from table("analysis", given, formula="dead ~ x * y", weights="days", offset="y", errors="robust")
+    yield Case("analysis.totals", "days", given)
+    yield Case("analysis.errors.cluster", "days", given)
     yield from keys("cox", **survival, **terms)
-    yield from keys("kaplan-meier", **survival, by="ward", step=10.0, until=20.0)
+    yield from keys("kaplan-meier", **survival, by="ward", step=10.0, until=20.0, times=[3.0])
+    cox = {"analysis": {"kind": "cox", "time": "days", "event": "dead", "columns": ["x"]}}
+    yield from table("analysis", cox, entry="y", strata=["ward"], weights="visits", errors="robust")
+    yield from table("analysis", cox, baseline="common", ties="breslow", time_transform="log")
+    yield Case("analysis.formula", "~ x + y", cox, also={"analysis.columns": None})
+    yield Case("analysis.step", 4.0, {**cox, "analysis.baseline": "common"})
+    causes = {"time": survival["time"], "event": survival["event"], "censored_value": "yes"}
+    yield from keys("cumulative-incidence", **causes, by="ward", step=10.0, until=20.0, times=[3.0])
     yield from keys(
         "trees",
         outcome=("dead", "smoker"),
@@ -114,10 +129,12 @@ def analysis():
 
 def data():
     yield from table("data", name="other", partition_seed=9, noise=0.5, class_weights={"1": 5.0}, predicts="number")
+    yield from table("data", where=["days > 10"], derive={"x": "x * x"})
     yield from table("data", IMAGES, augment=True, size=6)
     yield Case("data.fit", "pad", {**IMAGES, "data.size": [4, 8]})
     yield Case("data.fit", "pad", IMAGES, when="no-size")
     yield Case("data.sequence", 6, LSTM)
+    yield Case("data.variables", {"ward": {"values": ["south", "north"]}})
     for key, value in {"augment": True, "size": 6, "fit": "pad", "sequence": 6}.items():
         yield Case(f"data.{key}", value, when="table")
     yield Case("data.partition_seed", 9, {"data.partition": None}, when="no-partition")
@@ -468,5 +485,5 @@ def topology():
 
 
 SECTIONS = top_level, model, analysis, data, schema, algorithm, local, cohort, evaluation, updates
-SECTIONS += simulated_faults, differential_privacy, asynchronous, topology
+SECTIONS += simulated_faults, differential_privacy, asynchronous, topology, refits
 CASES = [case for section in SECTIONS for case in section()]

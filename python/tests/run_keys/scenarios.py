@@ -14,7 +14,7 @@ from pathlib import Path
 from safetensors import safe_open
 
 from federation import Processes, wait_until
-from harness.settings import merged, write_toml
+from harness.settings import is_analysis, merged, write_toml
 from harness.targets import Coordinator, Outcome, Peers, simulate, starling
 
 CLIENTS = 4
@@ -170,6 +170,7 @@ class Bench(ExitStack):
         if target != "peer":
             analyses = ["describe", "glm", "cox", "kaplan-meier", "trees", "thresholds"]
             site["policy"] = {"analyses": analyses, "trusts_coordinator": True, "min_records": 1}
+            site["policy"] |= {"expressions": True, "site_variable": True}
             site["secure"] = {"secret": processes.run("starling", "worker", "secret").strip(), "required": False}
             for name in self._providers:
                 file = inputs / f"{name}.address"
@@ -269,7 +270,7 @@ def observe(target, run, outcome):
         return None
     if not is_repeatable(target, run):
         return [line.get("epsilon") for line in outcome.rounds[-1:]]
-    if "analysis" in run:
+    if is_analysis(run):
         uploaded = [line["bytes_up"] for line in outcome.rounds]
         return outcome.summary["name"], json.loads(outcome.models[0].read_text()), uploaded
     with safe_open(outcome.models[0], "numpy") as model:

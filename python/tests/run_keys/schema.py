@@ -44,7 +44,11 @@ def all_keys():
 def keys_set_by(case):
     """Returns the entries of `all_keys` that a case covers."""
     table, candidates, found = merged(case.given, {case.key: case.value}), list(_properties(ROOT)), []
-    for name in case.key.split("."):
+    names = case.key.split(".")
+    if names[0] == "analyses" and len(names) > 2:
+        # A named analysis has the keys of `[analysis]`.
+        table, names = {"analysis": table["analyses"][names[1]]}, ["analysis", *names[2:]]
+    for name in names:
         if isinstance(table, list):
             table = table[int(name)]
             continue

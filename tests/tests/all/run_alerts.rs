@@ -96,7 +96,7 @@ async fn a_quarantined_worker_is_shut_out_of_later_runs_until_it_is_released() {
 async fn a_waiting_run_names_the_run_that_occupies_its_worker_unless_that_cohort_is_secret() {
     let mut federation = TestFederation::start().await;
     let endless =
-        TrainerKind::Toy(ShrinkTrainer { pause: Duration::from_mins(5), ..ShrinkTrainer::default() });
+        TrainerKind::Toy(ShrinkTrainer { pause: Duration::from_mins(1), ..ShrinkTrainer::default() });
     federation.add("a", endless);
     federation.add("b", endless);
     federation.wait_for_workers(2).await;
@@ -118,7 +118,8 @@ async fn a_waiting_run_names_the_run_that_occupies_its_worker_unless_that_cohort
     assert_eq!(federation.operator.show(long).await.alerts, []);
     federation.operator.control(long, RunCommand::Pause).await;
     wait_until_no_alert(&mut federation, short).await;
-    for run in &runs {
+    // In this order, no worker starts another job, which would delay the end of the test.
+    for run in runs.iter().rev() {
         federation.operator.control(run, RunCommand::Cancel).await;
     }
 }

@@ -366,6 +366,7 @@ fn allowed(krate: &str) -> Option<Vec<&'static str>> {
     let layers: &[&[&str]] = &[
         &["simd", "keystream"],
         &["algorithms", "gossip", "masks", "privacy"],
+        &["expressions"],
         &["analyses"],
         &["files", "kernels", "spec"],
         &["data", "transformer-kernels"],
@@ -425,6 +426,7 @@ fn dependency_direction(files: &[File]) -> Vec<String> {
         "keystream",
         "algorithms",
         "analyses",
+        "expressions",
         "gossip",
         "masks",
         "privacy",

@@ -1,7 +1,8 @@
 //! Opens and reads the session's gRPC stream, and converts outgoing messages to protobuf.
 
 use super::{
-    TaggedEvent, masked_scores::ScoreMasker, private_runs::PrivateRunLog, rollback_detection::RoundHistory,
+    TaggedEvent, jobs::QueuedCheck, masked_scores::ScoreMasker, private_runs::PrivateRunLog,
+    rollback_detection::RoundHistory,
 };
 use crate::site::data_description::DescribableDatasets;
 use crate::{
@@ -29,6 +30,7 @@ use tokio_stream::wrappers::ReceiverStream;
 pub(super) struct DirectReplies {
     pub(super) out: mpsc::WeakSender<WorkerMessage>,
     pub(super) score_masker: Option<ScoreMasker>,
+    pub(super) checks: mpsc::Sender<QueuedCheck>,
 }
 
 /// Runs one connection until it ends, then reports the loss. Sets `is_arriving` whenever part of a message
@@ -52,7 +54,7 @@ pub(super) async fn run_connection(
 async fn read_session(
     route: &CoordinatorRoute,
     queue: mpsc::Receiver<WorkerMessage>,
-    DirectReplies { out, mut score_masker }: DirectReplies,
+    DirectReplies { out, mut score_masker, checks }: DirectReplies,
     events: &mpsc::Sender<TaggedEvent>,
     round_history: &Arc<RoundHistory>,
     is_arriving: &Arc<AtomicBool>,
@@ -89,6 +91,11 @@ async fn read_session(
             (&message.body, &mut score_masker)
         {
             masker.answer(request).await;
+        }
+        if let Some(current::coordinator_message::Body::Check(request)) = &message.body
+            && checks.try_send(QueuedCheck::new(request.clone(), out.clone())).is_err()
+        {
+            tracing::warn!("ignoring a check of a run file, because too many are waiting");
         }
         let command = match message::parse(message) {
             Ok(Some(command)) => command,
@@ -169,10 +176,14 @@ fn capabilities(config: &Config) -> Vec<String> {
     CAPABILITIES
         .into_iter()
         .chain(proto::ADDED_CAPABILITIES.iter().copied())
-        .chain([proto::RELEASE_REPORTS])
+        .chain([proto::RELEASE_REPORTS, proto::site_check::CAPABILITY])
         .chain(masks)
+        .chain(config.effective_policy().pools_counts().then_some(proto::analysis::POOLED_LIMITS))
         .chain(offers)
         .chain(models)
         .map(ToOwned::to_owned)
+        .chain(config.datasets.iter().filter_map(|(name, source)| {
+            Some(proto::csv_header::capability_prefix(name) + &data::csv_header_digest(source)?)
+        }))
         .collect()
 }

@@ -63,6 +63,8 @@ use training::{
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Capacity of the queue of events for the state machine.
 const EVENTS: usize = 64;
+/// The most checks of run files that wait for the current job to end.
+const CHECKS: usize = 16;
 
 /// An event and the id of the connection that produced it, if any.
 type TaggedEvent = (Option<u64>, SessionEvent);
@@ -156,7 +158,8 @@ async fn run_until(
     let mut tasks = JoinSet::new();
     let offer = |offer: OfferedModel| v1::ModelOffer { name: offer.name, can: offer.can };
     let models = trainer.offers().into_iter().map(offer).collect();
-    let descriptions = DataDescriber::new(&config);
+    let reading = crate::snapshots::redirected(&config);
+    let descriptions = DataDescriber::new(&reading);
     // Listing the data sets reads text files, so it runs on a blocking thread.
     let asked = descriptions.clone();
     let described = spawn_blocking(move || asked.names()).await;
@@ -171,13 +174,16 @@ async fn run_until(
     let history = Arc::clone(&round_history);
     let results = ResultRecorder::new(&config, move || history.history());
     let history = Arc::clone(&round_history);
-    let tables = jobs::AnalysedTables::new(&config, move || history.history());
+    let tables = jobs::AnalysedTables::new(&reading, move || history.history());
     let trainer = BlockingTrainer::new(trainer, states, account, results, tables);
     let channel = job_channel::JobChannel::new(SessionWatch(listening));
     let score_masker =
         masking.clone().map(|masking| masked_scores::ScoreMasker { masking, line: channel.clone() });
-    let jobs = JobRunner::new(&config, channel, trainer, descriptions, masking);
-    tasks.spawn(jobs.serve(received, events.clone()));
+    let history = Arc::clone(&round_history);
+    let snapshots = crate::snapshots::SnapshotStore::new(&config, move || history.history());
+    let jobs = JobRunner::new(&config, channel, trainer, descriptions, masking, Arc::clone(&snapshots));
+    let (checks, queued_checks) = mpsc::channel(CHECKS);
+    tasks.spawn(snapshots.sweep_during(jobs.serve(received, queued_checks, events.clone())));
     let mut driver = SessionDriver {
         config,
         models,
@@ -189,6 +195,7 @@ async fn run_until(
         line,
         events,
         orders,
+        checks,
         secure,
         score_masker,
         consent,
@@ -228,6 +235,7 @@ struct SessionDriver {
     line: watch::Sender<Option<LiveSession>>,
     events: mpsc::Sender<TaggedEvent>,
     orders: mpsc::Sender<JobRequest>,
+    checks: mpsc::Sender<jobs::QueuedCheck>,
     /// Queue for secure aggregation work. `None` if the worker cannot mask.
     secure: Option<SecureWorkSender>,
     score_masker: Option<masked_scores::ScoreMasker>,
@@ -383,7 +391,11 @@ impl SessionDriver {
         let task = self.tasks.spawn(connection::run_connection(
             self.credentials.route.clone(),
             queue,
-            connection::DirectReplies { out: out.downgrade(), score_masker: self.score_masker.clone() },
+            connection::DirectReplies {
+                out: out.downgrade(),
+                score_masker: self.score_masker.clone(),
+                checks: self.checks.clone(),
+            },
             self.events.clone(),
             Arc::clone(&self.round_history),
             Arc::clone(&is_arriving),

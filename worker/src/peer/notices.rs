@@ -69,6 +69,8 @@ pub(super) enum Verdict {
 #[serde(default)]
 pub(super) struct RunProgress {
     pub(super) schema: SchemaState,
+    /// The digest of the header of a `csv` data set that the run reads by position.
+    pub(super) csv_header: Option<String>,
     pub(super) has_started: bool,
     pub(super) vote: Vote,
 }

@@ -23,12 +23,13 @@ use proto::{
     spec::{
         RunSpec, escape_control_characters,
         plan::unused_with_schema,
-        schema::{NegotiatedSchema, Schema, merge_sent_descriptions},
+        schema::{NegotiatedSchema, Schema, negotiate_for_run},
     },
 };
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{task::spawn_blocking, time::sleep};
+use tonic::Status;
 
 /// Time for which a conflict is published before this peer gives up the run.
 const LINGER: Duration = Duration::from_secs(3);
@@ -150,6 +151,25 @@ pub(super) fn agrees(host: &PeerHost, active: &ActiveRun, name: &str) -> bool {
     }
 }
 
+/// Refuses to mix with a peer whose `csv` data set has other columns, or whose header is not known yet.
+pub(super) fn check_csv_header(host: &PeerHost, active: &ActiveRun, name: &str) -> Result<(), Status> {
+    let own = host.notices.own().progress.csv_header;
+    if own.is_none() || name == host.name || host.notices.is_older(name) {
+        return Ok(());
+    }
+    let theirs = host.notices.in_run(&active.run.id).get(name).map(|notice| notice.progress.clone());
+    let theirs = theirs.filter(|progress| matches!(progress.schema, SchemaState::Settled(_)));
+    let theirs =
+        theirs.ok_or_else(|| Status::unavailable("the caller's columns are not known yet"))?.csv_header;
+    if theirs.is_none() || theirs == own {
+        active.shared.view().warnings.remove("columns");
+        return Ok(());
+    }
+    let why = proto::csv_header::mismatch(&active.run.spec.data.name, &host.name, name);
+    active.shared.view().warnings.insert("columns", why.clone());
+    Err(Status::failed_precondition(why))
+}
+
 /// Describes this site's data, if they can be described.
 async fn describe(host: &PeerHost, active: &ActiveRun) -> Result<SchemaState, WorkerError> {
     let run = Arc::clone(&active.run);
@@ -167,8 +187,11 @@ async fn describe(host: &PeerHost, active: &ActiveRun) -> Result<SchemaState, Wo
         if !is_needed && !run.site.describes_data {
             return Ok(SchemaState::Unknown);
         }
-        run.gateway.admit(&run.id, 0, &run.spec, JobKind::Schema).map_err(fatal)?;
-        let description = DataDescriber::new(&run.site).describe(&run.spec.data_to_read(), None);
+        run.gateway
+            .admit(&run.id, 0, &run.spec, JobKind::Schema)
+            .and_then(|permit| permit.check_selection())
+            .map_err(fatal)?;
+        let description = DataDescriber::new(&crate::snapshots::redirected(&run.site)).describe(&run.spec);
         let description = description.map_err(|error| WorkerError::Training(error.to_string()))?;
         if description.0.len() > MESSAGE_BYTES / 2 {
             return Err(WorkerError::Training(
@@ -214,7 +237,9 @@ async fn merge(
             permit.release(own, disclosure, contents).await.map_err(fatal)?.into_inner(),
         );
     }
-    let merged = spawn_blocking(|| merge_sent_descriptions(descriptions)).await;
+    let spec = Arc::clone(&run.spec);
+    let merged =
+        spawn_blocking(move || negotiate_for_run(&spec, descriptions).map_err(|all| all.join("; "))).await;
     let agreed = merged
         .map_err(|error| WorkerError::Internal(error.to_string()))?
         .map_err(|why| {

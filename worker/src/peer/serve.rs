@@ -296,6 +296,7 @@ impl Peers for PeerService {
         if active.shared.form.get().is_none() {
             return Err(Status::unavailable("not ready yet"));
         }
+        schema_negotiation::check_csv_header(&host, &active, &who.name)?;
         if !schema_negotiation::agrees(&host, &active, &who.name) {
             let why = "this peer has negotiated a schema that the caller lacks; a peer of an older release needs `[data.schema]` in the run file";
             return Err(if host.notices.is_older(&who.name) {

@@ -284,7 +284,11 @@ impl SecureRounds {
         if spec.pipeline().is_private() {
             return Ok(());
         }
-        let analysis = serde_json::json!([spec.data.name, settings]).to_string();
+        let keys = serde_json::json!(spec);
+        let added =
+            ["/analyses", "/data/where", "/data/derive"].into_iter().filter_map(|key| keys.pointer(key));
+        let mut analysis = serde_json::json!([spec.data.name, settings]).to_string();
+        analysis.extend(added.map(ToString::to_string));
         if let Some(before) = self.models.record_analysis(&analysis, &self.member_names(run, round)?, run)? {
             tracing::warn!(
                 %run,

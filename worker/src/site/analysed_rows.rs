@@ -7,17 +7,21 @@
 use super::{
     JobError,
     data_description::{HISTORY_FILE, read, write},
+    expressions,
 };
 use crate::Config;
 use algorithms::seed::{hash_name, mix};
-use analyses::{Column, ColumnKind, Columns, Values};
+use analyses::{Column, ColumnKind, Columns, Values, disclosure::SiteLimits};
 use data::{DescriptionHistory, RowFingerprint};
 use proto::{
+    names::RunId,
     spec::schema::{normalise_name, normalise_value},
     v1::DeclineReason,
 };
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, path::Path};
+use spec::RunSpec;
+use std::collections::BTreeMap;
+use training::SiteAnalysis;
 
 /// File in the state directory. It is derived from the records, so it never leaves the site.
 const FILE: &str = "analysed-rows.json";
@@ -26,8 +30,11 @@ const REMEMBERED: usize = 64;
 
 /// The values that entered one analysis.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct AnalysedRows {
+struct AnalysedRows {
     run: String,
+    /// The run's filters and derived variables.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    cohort: Vec<String>,
     columns: BTreeMap<String, AnalysedColumn>,
 }
 
@@ -53,11 +60,17 @@ impl AnalysedColumn {
 }
 
 impl AnalysedRows {
-    pub(crate) fn new(run: String, columns: &[Column], rows: &Columns, is_used: &[bool]) -> Self {
+    fn new(
+        run: String,
+        cohort: Vec<String>,
+        columns: &[(&Column, &Values)],
+        rows: &Columns,
+        is_used: &[bool],
+    ) -> Self {
         let mut used: Vec<usize> = (0..rows.rows()).filter(|&row| is_used[row]).collect();
         let person = |row: usize| rows.people().map_or(row as u64, |people| people[row]);
         used.sort_by_key(|&row| person(row));
-        let columns = columns.iter().zip(rows.values()).map(|(column, values)| {
+        let columns = columns.iter().map(|&(column, values)| {
             let levels = level_hashes(column);
             let hash = |row: usize| {
                 let value = values.get(row);
@@ -79,73 +92,123 @@ impl AnalysedRows {
             };
             (normalise_name(&column.name), analysed)
         });
-        Self { run, columns: columns.collect() }
+        Self { run, cohort, columns: columns.collect() }
     }
 
     /// Returns a column of both analyses in which they differ by 1 to `minimum` − 1 people.
-    fn slightly_different_column(&self, other: &Self, minimum: u64) -> Option<&String> {
+    fn slightly_different_column(&self, other: &Self, limits: &SiteLimits) -> Option<&String> {
+        let minimum = limits.rules.min_count;
         let shared = self
             .columns
             .iter()
             .filter_map(|(name, own)| Some((name, own.changed_people(other.columns.get(name)?))));
         let changes: Vec<_> = shared.collect();
-        let are_all_small = changes.iter().all(|(_, (people, _))| *people < minimum);
+        // Unrelated cohorts often have similar counts.
+        let are_all_small =
+            self.cohort == other.cohort && changes.iter().all(|(_, (people, _))| *people < minimum);
         let found = changes
             .iter()
+            .filter(|(name, _)| {
+                limits.comparison.covers(self.columns[*name].version == other.columns[*name].version)
+            })
             .find(|(_, (people, is_close))| (1..minimum).contains(people) && (*is_close || are_all_small));
         found.map(|(name, _)| *name)
     }
 
-    /// Stores these values, unless they are too close to those of an earlier analysis or `further_check` fails.
-    pub(crate) fn remember(
-        self,
-        state_dir: &Path,
-        dataset: &str,
-        minimum: u64,
-        unit: &str,
-        further_check: impl FnOnce() -> Result<(), JobError>,
-    ) -> Result<(), JobError> {
-        let file = state_dir.join(FILE);
-        let mut stored: BTreeMap<String, Vec<Self>> = read(&file)?;
-        let analyses = stored.entry(dataset.to_owned()).or_default();
-        if analyses.iter().any(|earlier| earlier.columns == self.columns) {
-            return Ok(());
-        }
-        for earlier in analyses.iter() {
-            let Some(name) = self.slightly_different_column(earlier, minimum) else { continue };
-            let run = &earlier.run;
-            let (problem, advice) = if self.columns[name].version == earlier.columns[name].version {
-                (
-                    format!(
-                        "missing values make this analysis and `{run}` differ by fewer than {minimum} of this site's {unit}"
-                    ),
-                    "use columns with the same complete rows",
-                )
-            } else {
-                (
-                    format!(
-                        "fewer than {minimum} of this site's {unit} have changed since the earlier analysis `{run}`"
-                    ),
-                    "use the earlier table until more rows have changed",
-                )
-            };
-            let detail = format!(
-                "{problem}, and comparing the results would reveal their `{name}` (`policy.min_records`): {advice}, or ask \
-                 the site's owner about `policy.compare_analyses`"
-            );
-            return Err(JobError::Failed(DeclineReason::Data, detail));
-        }
-        further_check()?;
-        if analyses.len() >= REMEMBERED {
-            analyses.remove(0);
-        }
-        analyses.push(self);
-        Ok(write(&file, &stored)?)
+    /// Fails if these values are too close to those of an earlier analysis.
+    fn compare(&self, earlier: &Self, limits: &SiteLimits, unit: &str) -> Result<(), JobError> {
+        let Some(name) = self.slightly_different_column(earlier, limits) else { return Ok(()) };
+        let (run, few) =
+            (&earlier.run, format!("fewer than {} of this site's {unit}", limits.rules.min_count));
+        let (problem, advice, key) = if self.columns[name].version == earlier.columns[name].version {
+            (
+                format!("missing values make this analysis and `{run}` differ by {few}"),
+                "use columns with the same complete rows",
+                "compare_incomplete_rows",
+            )
+        } else if self.cohort == earlier.cohort {
+            (
+                format!("{few} have changed since the earlier analysis `{run}`"),
+                "use the earlier table until more rows have changed",
+                "compare_analyses",
+            )
+        } else {
+            (
+                format!("this cohort and that of `{run}` differ by {few}"),
+                "use the earlier definition",
+                "compare_analyses",
+            )
+        };
+        let detail = format!(
+            "{problem}, and comparing the results would reveal their `{name}` (`policy.min_records`): {advice}, or ask \
+             the site's owner about `policy.{key}`"
+        );
+        Err(JobError::Failed(DeclineReason::Data, detail))
     }
 }
 
+/// The earlier analyses of each data set, oldest first.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct AnalysisHistory(BTreeMap<String, Vec<AnalysedRows>>);
+
+impl AnalysisHistory {
+    /// Adds the analyses of one run, unless one is too close to an earlier analysis. Returns whether any is new.
+    fn add(
+        &mut self,
+        dataset: &str,
+        mut run: Vec<AnalysedRows>,
+        limits: &SiteLimits,
+        unit: &str,
+    ) -> Result<bool, JobError> {
+        let known = self.0.entry(dataset.to_owned()).or_default();
+        run.retain(|analysis| known.iter().all(|earlier| earlier.columns != analysis.columns));
+        for analysis in &run {
+            known.iter().try_for_each(|earlier| analysis.compare(earlier, limits, unit))?;
+        }
+        let is_new = !run.is_empty();
+        known.extend(run);
+        known.drain(..known.len().saturating_sub(REMEMBERED));
+        Ok(is_new)
+    }
+}
+
+/// Compares an exact run with earlier cohorts, analyses and schema statistics. If it passes all three and `remember` is
+/// set, later runs are compared with it.
+pub(crate) fn compare_with_earlier(
+    config: &Config,
+    run: &RunId,
+    spec: &RunSpec,
+    site: &SiteAnalysis,
+    remember: bool,
+) -> Result<(), JobError> {
+    let (columns, rows, dataset) = (&site.plan().context.columns, site.rows(), &spec.data.name);
+    let limits = config.effective_policy().limits(spec);
+    let cohort = expressions::cohort(spec);
+    let analyses = site.audit().parts().iter().map(|part| {
+        let own: Vec<_> =
+            part.columns.iter().map(|&index| (&columns[index], &rows.values()[index])).collect();
+        AnalysedRows::new(run.to_string(), cohort.clone(), &own, rows, &part.is_used)
+    });
+    let file = config.state_dir.join(FILE);
+    let mut history: AnalysisHistory = read(&file)?;
+    let is_new = history.add(
+        dataset,
+        analyses.collect(),
+        &limits,
+        if rows.people().is_some() { "people" } else { "rows" },
+    )?;
+    if is_new && limits.comparison.covers(false) {
+        check_descriptions(config, dataset, columns, rows, limits.rules.min_count)?;
+    }
+    expressions::compare_cohorts(config, run, spec, site.audit(), remember)?;
+    if is_new && remember {
+        write(&file, &history)?;
+    }
+    Ok(())
+}
+
 /// Fails if a column has changed slightly since its sums were sent for a schema.
-pub(crate) fn check_descriptions(
+fn check_descriptions(
     config: &Config,
     dataset: &str,
     columns: &[Column],
@@ -193,7 +256,8 @@ mod tests {
         let rows = Columns::from_numbers(&columns, values.into()).unwrap().with_people(pseudonyms).unwrap();
         AnalysedRows::new(
             "r-1".into(),
-            &columns,
+            Vec::new(),
+            &columns.iter().zip(rows.values()).collect::<Vec<_>>(),
             &rows,
             &table.map(|row| used.contains(&row)).collect::<Vec<_>>(),
         )
@@ -213,8 +277,10 @@ mod tests {
             (30..601, 0..999, 6, false),
             (0..601, 6..999, 6, true),
         ] {
-            let folder = tempfile::tempdir().unwrap();
-            let remember = |rows: AnalysedRows| rows.remember(folder.path(), "ward", 5, "people", || Ok(()));
+            let mut limits = SiteLimits::new(analyses::SiteRules { min_count: 5, allows_small_counts: true });
+            limits.comparison = analyses::disclosure::Comparison::AllRows;
+            let mut history = AnalysisHistory::default();
+            let mut remember = |rows| history.add("ward", vec![rows], &limits, "people");
             remember(analysed(0..601, 0..999, visits)).unwrap();
             let case = format!("{table:?} {used:?} {visits}");
             assert_eq!(remember(analysed(table, used, visits)).is_err(), is_declined, "{case}");

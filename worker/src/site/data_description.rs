@@ -11,7 +11,10 @@ use analyses::disclosure::Figure;
 use data::{AnalysisTables, DataDescription, DataSource, DescriptionHistory};
 use proto::{
     names::WorkerName,
-    spec::{ColumnSelection, DataSpec, schema::SiteDescription},
+    spec::{
+        ColumnSelection, RunSpec,
+        schema::{DeclaredVariables, SiteDescription},
+    },
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
@@ -78,26 +81,24 @@ impl DataDescriber {
         DescribableDatasets { needy: names(needy), others: names(others) }
     }
 
-    /// Reads a run's data and describes it as JSON. For an analysis, only its `columns` are described. Also
+    /// Reads a run's data and describes it as JSON. For an analysis, only its columns are described. Also
     /// returns the columns, each with the fewest people behind any of its sums or values.
     ///
     /// # Errors
     /// Fails if the data cannot be read or the description cannot be stored.
-    pub(crate) fn describe(
-        &self,
-        run: &DataSpec,
-        columns: Option<&ColumnSelection>,
-    ) -> Result<(String, Contents), TrainError> {
+    pub(crate) fn describe(&self, spec: &RunSpec) -> Result<(String, Contents), TrainError> {
+        let run = &spec.data_to_read();
         let source =
             self.sources.get(&run.name).filter(|source| source.negotiates_schema()).ok_or_else(|| {
                 TrainError::Data(format!("this worker does not describe data set `{}`", run.name))
             })?;
+        let source = &source.for_run(spec, Some(self.worker.as_str()))?;
         let mut sent: SentDescriptions = read(&self.file)?;
         let before = sent.0.entry(run.name.clone()).or_default();
         let history_file = self.file.with_file_name(HISTORY_FILE);
         let mut histories: BTreeMap<String, DescriptionHistory> = read(&history_file)?;
         let history = histories.entry(run.name.clone()).or_default();
-        if let Some(columns) = columns {
+        if let Some(columns) = &ColumnSelection::for_run(spec) {
             let description = history.describe_columns_with_minimum(
                 &AnalysisTables::open(source)?,
                 columns,
@@ -108,6 +109,7 @@ impl DataDescriber {
             write(&history_file, &histories)?;
             return self.encode(description);
         }
+        let source = &data::with_declared_types(source, &DeclaredVariables::from_spec(spec));
         let description =
             history.describe_with_minimum(source, run, self.worker.as_str(), before, self.min_records)?;
         let sites = &description.sites;
@@ -177,6 +179,11 @@ fn history_file_error(file: &Path, error: &dyn std::fmt::Display) -> TrainError 
 mod tests {
     use super::*;
 
+    fn run(dataset: &str) -> RunSpec {
+        RunSpec::from_toml(&format!("name='r'\nrounds=1\nmodel.kind='linear'\ndata.name='{dataset}'"))
+            .unwrap()
+    }
+
     fn describe(folder: &std::path::Path, rows: usize) -> String {
         let line = |row: usize| format!("{},{}\n", row % 7, row % 2);
         let table: String = std::iter::once("x,ill\n".to_owned()).chain((0..rows).map(line)).collect();
@@ -189,7 +196,7 @@ mod tests {
             min_records: 1,
         };
         assert_eq!(descriptions.names().needy, ["t"]);
-        descriptions.describe(&DataSpec { name: "t".into(), ..DataSpec::default() }, None).unwrap().0
+        descriptions.describe(&run("t")).unwrap().0
     }
 
     #[test]
@@ -210,8 +217,7 @@ mod tests {
             descriptions.names(),
             DescribableDatasets { needy: vec!["ru".into()], others: vec!["en".into()] }
         );
-        let describe_data =
-            |name: &str| descriptions.describe(&DataSpec { name: name.into(), ..DataSpec::default() }, None);
+        let describe_data = |name: &str| descriptions.describe(&run(name));
         assert_eq!(describe_data("ru").unwrap().0, r#"[{"site":"w","characters":"\nакущ"}]"#);
         assert_eq!(describe_data("en").unwrap().0, r#"[{"site":"w","characters":"\n abe"}]"#);
     }

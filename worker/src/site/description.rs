@@ -4,7 +4,10 @@
 //! the disclosure record. Neither leaves the site.
 
 use crate::Config;
-use analyses::disclosure::Figure;
+use analyses::{
+    disclosure::Figure,
+    study::{NamedAnalysis, Study},
+};
 use proto::spec::{
     ColumnSelection, RunSpec,
     schema::{SchemaContent, SiteDescription, placeholder_label},
@@ -46,6 +49,12 @@ pub struct Description {
     pub people: BTreeMap<String, u64>,
     /// What was withheld, and what could not be counted.
     pub notes: Vec<String>,
+    /// The run's filters, derived variables, formula terms and weights.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub expressions: Vec<String>,
+    /// The run's analyses, each as `KIND` or `NAME (KIND)`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub analyses: Vec<String>,
 }
 
 impl Description {
@@ -53,7 +62,17 @@ impl Description {
     pub(crate) fn planned(config: &Config, spec: &RunSpec) -> Self {
         let source = config.datasets.get(&spec.data.name).filter(|_| spec.external().is_none());
         let person_column = source.and_then(data::DataSource::person_column).map(str::to_owned);
-        Self { person_column, ..Self::from_run_file(spec) }
+        let label = |analysis: &NamedAnalysis| match analysis.name() {
+            "" => analysis.kind_name().to_owned(),
+            name => format!("{name} ({})", analysis.kind_name()),
+        };
+        let analyses = spec::study(spec).iter().flat_map(Study::analyses).map(label).collect();
+        Self {
+            person_column,
+            analyses,
+            expressions: super::expressions::list(spec),
+            ..Self::from_run_file(spec)
+        }
     }
 
     /// Describes the columns of a run's schema.

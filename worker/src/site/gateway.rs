@@ -6,20 +6,23 @@
 
 use super::{
     JobError,
+    check::{self, AllowedChecks, CheckDepth},
     description::{Contents, Description},
     privacy_account::PrivacySpent,
     spec_error,
 };
 use crate::{
     Config,
-    admission::{AdmittedJob, JobKind, admit_on},
+    admission::{AdmittedJob, JobKind, admit_on, all_refusals},
+    consent::{self, ConsentVerdict},
     disclosures::{Disclosure, DisclosureKind, DisclosureLog},
 };
 use analyses::{
     SiteRules,
-    disclosure::{Figure, Violation},
+    disclosure::{Figure, SiteLimits, Violation},
 };
 use proto::{
+    current::{CheckFinding, SiteCheckRequest},
     digest::Digest,
     names::RunId,
     spec::{
@@ -29,12 +32,13 @@ use proto::{
     },
     v1::DeclineReason,
 };
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex, PoisonError},
+};
 use tokio::task::spawn_blocking;
 
-/// The only message that a site which hides failures sends about a failure that may depend on its data.
-pub(crate) const HIDDEN_FAILURE: &str =
-    "this site cannot do the job; its owner finds the cause in the worker's log";
+pub(crate) use proto::site_check::HIDDEN_FAILURE;
 
 /// Admits jobs and records what they disclose.
 #[derive(Clone)]
@@ -42,19 +46,26 @@ pub(crate) struct DisclosureGateway {
     target: Target,
     config: Arc<Config>,
     log: Arc<Mutex<DisclosureLog>>,
+    checked: CheckedRuns,
 }
+
+/// The digests of the runs whose expressions have passed, so that not every round reads the table.
+type CheckedRuns = Arc<Mutex<BTreeSet<Digest>>>;
 
 /// Proof that a job was admitted. A job needs it to record, and therefore to send, anything.
 #[derive(Clone)]
 pub(crate) struct JobPermit {
     config: Arc<Config>,
     log: Arc<Mutex<DisclosureLog>>,
+    checked: CheckedRuns,
     pub(crate) run: RunId,
     /// The rules for the job's figures. `None` if the owner has no minimum, or if noise replaces it.
-    rules: Option<SiteRules>,
+    rules: Option<SiteLimits>,
     /// `None` before the first round.
     round: Option<u64>,
     pub(crate) plan: RunPlan,
+    kind: JobKind,
+    hides_failures: bool,
     submitter: Option<String>,
     /// The coordinator's address, or the peers or the identity that a peer sends to.
     recipient: String,
@@ -130,7 +141,7 @@ impl PendingDisclosure {
 impl DisclosureGateway {
     pub(crate) fn new(config: &Config, target: Target) -> Self {
         let log = Arc::new(Mutex::new(DisclosureLog::new(&config.state_dir)));
-        Self { target, config: Arc::new(config.clone()), log }
+        Self { target, config: Arc::new(config.clone()), log, checked: CheckedRuns::default() }
     }
 
     /// Returns a gateway that writes to the same record, but admits jobs under another configuration.
@@ -156,23 +167,69 @@ impl DisclosureGateway {
                 format!("the run file has no evaluation after round {round}"),
             ));
         }
+        self.permit(run, round, spec, kind, submitter)
+    }
+
+    /// Admits a check of a run file, which replies even if the run would be refused. The caller must not read more than
+    /// the returned depth allows. Call on a blocking thread.
+    pub(crate) fn admit_check(
+        &self,
+        id: &RunId,
+        spec: &Arc<RunSpec>,
+        kind: JobKind,
+        request: SiteCheckRequest,
+    ) -> Result<(JobPermit, Vec<CheckFinding>, CheckDepth), JobError> {
+        // A repeated check has the same id, but the table may have changed.
+        let mut permit = JobPermit {
+            round: None,
+            checked: CheckedRuns::default(),
+            ..self.permit(id, 0, spec, kind, None)?
+        };
+        let refusals = all_refusals(&self.config, id, spec, kind);
+        let consent = consent::for_check(
+            &self.config,
+            id,
+            spec,
+            request.signature,
+            request.requests_approval && refusals.is_empty(),
+        );
+        let (findings, depth) = check::check_settings(&self.config, id, spec, &refusals, &consent);
+        if let ConsentVerdict::Accepted { submitter } = consent {
+            permit.submitter = submitter.map(|key| key.to_string());
+        }
+        let names_causes = self.config.effective_policy().added_keys().checks == AllowedChecks::Causes;
+        permit.hides_failures = depth != CheckDepth::Rows || (permit.hides_failures && !names_causes);
+        Ok((permit, findings, depth))
+    }
+
+    fn permit(
+        &self,
+        run: &RunId,
+        round: u64,
+        spec: &Arc<RunSpec>,
+        kind: JobKind,
+        submitter: Option<String>,
+    ) -> Result<JobPermit, JobError> {
         let is_in_round = matches!(kind, JobKind::Training | JobKind::Evaluation);
         let policy = self.config.effective_policy();
         // Only the answers of an analysis are checked again after pooling.
         let is_answer = kind == JobKind::Training && spec.pipeline().is_analysis();
         let rules = if is_answer {
-            policy.analysis_rules(spec)
+            policy.limits(spec)
         } else {
-            SiteRules { min_count: policy.min_records, allows_small_counts: false }
+            SiteLimits::new(SiteRules { min_count: policy.min_records, allows_small_counts: false })
         };
         let is_exempt = kind == JobKind::Training && policy.is_exempt_by_noise(spec);
         Ok(JobPermit {
             rules: (policy.min_records > 1 && !is_exempt).then_some(rules),
             config: Arc::clone(&self.config),
             log: Arc::clone(&self.log),
+            checked: Arc::clone(&self.checked),
             run: run.clone(),
             round: is_in_round.then_some(round),
             plan: RunPlan::from_validated(Arc::clone(spec), self.target).map_err(spec_error)?,
+            kind,
+            hides_failures: self.config.hides_failures(),
             submitter,
             recipient: self.config.coordinator.clone(),
         })
@@ -195,6 +252,21 @@ impl JobPermit {
         !(matches!(self.plan.spec().model, ModelSpec::Flat { .. }) && self.config.datasets.is_empty())
     }
 
+    /// Checks the rows and variables that the run selects from a table. It may read the table, and so blocks.
+    pub(crate) fn check_selection(&self) -> Result<(), JobError> {
+        let spec = self.plan.spec();
+        if spec::Cohort::for_run(spec).is_empty() && !spec::names_site(spec) {
+            return Ok(());
+        }
+        let digest = Digest::hash(format!("{} {}", self.run, spec.to_json()).as_bytes());
+        let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
+        if !checked.contains(&digest) {
+            super::expressions::check_table(&self.config, &self.run, spec)?;
+            checked.insert(digest);
+        }
+        Ok(())
+    }
+
     /// Returns whether any figure of this job can break the policy.
     pub(crate) fn has_minimum(&self) -> bool {
         self.rules.is_some()
@@ -210,15 +282,15 @@ impl JobPermit {
 
     /// Applies the owner's policy to figures. The message does not reveal their counts.
     pub(crate) fn check(&self, figures: &[Figure]) -> Result<(), JobError> {
-        let Some(rules) = self.rules else { return Ok(()) };
-        let found = figures.iter().find_map(|figure| Some((figure.label(), rules.check(figure).err()?)));
+        let Some(limits) = self.rules else { return Ok(()) };
+        let found = figures.iter().find_map(|figure| Some((figure.label(), limits.check(figure).err()?)));
         let problem = match found {
             None => return Ok(()),
             Some((what, Violation::TooFewPeople)) => {
                 let has_people = Description::planned(&self.config, self.plan.spec()).person_column.is_some();
                 format!(
                     "this worker has fewer than {} {}{what}",
-                    rules.min_count,
+                    limits.rules.min_count,
                     if has_people { "people with " } else { "" }
                 )
             }
@@ -262,7 +334,25 @@ impl JobPermit {
     /// that refusal.
     pub(crate) async fn disclose(&self, ended: JobError) -> JobError {
         let JobError::Failed(reason, detail) = ended else { return ended };
-        let (reason, detail) = if self.config.hides_failures() {
+        // After any other failure, the table may not fit in memory. Evaluations can fail in every round.
+        let reads_header =
+            self.hides_failures && reason == DeclineReason::Data && self.kind != JobKind::Evaluation;
+        let cause = if reads_header { self.inspect(check::public_cause).await.ok().flatten() } else { None };
+        let (reason, detail) = self.public_failure(reason, detail);
+        let detail = cause.unwrap_or(detail);
+        let contents = Contents::without_figures("only this message was sent");
+        let recorded =
+            self.release((), PendingDisclosure::text(DisclosureKind::Failure, &detail), contents).await;
+        recorded.err().unwrap_or(JobError::Declined(reason, detail))
+    }
+
+    pub(crate) fn hides_failures(&self) -> bool {
+        self.hides_failures
+    }
+
+    /// Reduces a failure to what the owner allows. The result must still be released.
+    pub(crate) fn public_failure(&self, reason: DeclineReason, detail: String) -> (DeclineReason, String) {
+        if self.hides_failures {
             tracing::warn!(run = %self.run, cause = detail, "the job failed; the cause stays at this site");
             (DeclineReason::Data, HIDDEN_FAILURE.to_owned())
         } else if self.config.effective_policy().min_records > MIN_REPORTED_ROWS
@@ -271,11 +361,18 @@ impl JobPermit {
             (reason, general)
         } else {
             (reason, detail)
-        };
-        let contents = Contents::without_figures("only this message was sent");
-        let recorded =
-            self.release((), PendingDisclosure::text(DisclosureKind::Failure, &detail), contents).await;
-        recorded.err().unwrap_or(JobError::Declined(reason, detail))
+        }
+    }
+
+    /// Calls `read` with the site's configuration and the run file, on a thread that may block.
+    pub(crate) async fn inspect<T: Send + 'static>(
+        &self,
+        read: fn(&Config, &RunSpec) -> T,
+    ) -> Result<T, JobError> {
+        let permit = self.clone();
+        spawn_blocking(move || read(&permit.config, permit.plan.spec()))
+            .await
+            .map_err(|_| JobError::Cancelled)
     }
 
     fn write(&self, release: PendingDisclosure, contents: Contents) -> std::io::Result<()> {

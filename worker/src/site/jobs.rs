@@ -30,6 +30,7 @@ pub(crate) fn load_data(
 ) -> Result<usize, JobError> {
     let spec = permit.plan.spec();
     begin_job(trainer, &permit.run, spec)?;
+    permit.check_selection()?;
     let length = trainer.prepare(spec)?;
     if permit.has_minimum()
         && let Some(people) = trainer.count_records(spec, split)?
@@ -74,8 +75,8 @@ pub(crate) fn describe_update(
     let people = trainer.count_records(spec, Split::Train).ok().flatten().unwrap_or(examples);
     let mut contents = Contents::new(training_figures(spec, people));
     contents.columns = trainer.columns_used(spec);
-    if is_dp_sgd(spec) {
-        // The sample is secret, so only its expected size may decide anything.
+    if is_dp_sgd(spec) || spec::Cohort::has_secret_size(spec) {
+        // The sample and the rows that expressions select are secret, so their sizes may not decide anything.
     } else if examples == 0 && spec.charges_workers() {
         return Ok(Contents::without_figures("training failed, so the update is noise alone"));
     } else if let Some(used) = used {

@@ -7,10 +7,12 @@
 pub mod admission;
 pub(crate) mod analysed_rows;
 pub mod budget;
+pub(crate) mod check;
 pub mod consent;
 pub(crate) mod data_description;
 pub(crate) mod description;
 pub mod disclosures;
+pub(crate) mod expressions;
 pub(crate) mod gateway;
 pub(crate) mod jobs;
 pub mod ledger;

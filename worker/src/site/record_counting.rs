@@ -14,7 +14,7 @@ pub fn describe_record_counting(config: &Config, run: Option<&RunSpec>) -> Optio
     let applies = match run {
         Some(spec) => may_run_own_loop(spec),
         // A script can start a worker whose configuration names no model.
-        None => has_minimum || !config.models.is_empty() || !policy.models.is_empty(),
+        None => has_minimum || !config.models.is_empty() || policy.model_names().next().is_some(),
     };
     let consequence = if has_minimum { ", despite `policy.min_records`" } else { "" };
     applies.then(|| {

@@ -10,9 +10,12 @@ use std::collections::BTreeSet;
 
 impl Config {
     /// Returns the effective policy. Without a `[policy]` section this is the default policy, with no minimum
-    /// number of records unless `describes_data` is false.
+    /// number of records unless `describes_data` is false. Only a site without any protection accepts expressions.
     pub fn effective_policy(&self) -> SitePolicy {
         let without_section = || {
+            if !self.hides_failures() {
+                return SitePolicy::unrestricted();
+            }
             let min_records = if self.describes_data { 1 } else { SitePolicy::default().min_records };
             SitePolicy { min_records, ..SitePolicy::default() }
         };

@@ -106,9 +106,13 @@ impl TrainerPool {
         let key = self.custom_key(spec)?;
         if let Some(custom) = key.as_ref().and_then(|key| self.custom.get_mut(key)) {
             memory::check_run(spec, self.memory_limit)?;
+            let has_other_snapshot = self.pretrained.queries.contains(&spec.data.name)
+                && self.current.as_ref().is_some_and(|(last, _)| last != run);
             // Restart the process for a new run, because the worker cannot know what data it has already
             // loaded. A pretrained model also forgets earlier crashes, which its public errors must not reveal.
-            if !self.runs.contains_key(run) || (is_pretrained(spec) && !custom.objective().is_open()) {
+            if !self.runs.contains_key(run)
+                || (is_pretrained(spec) && (has_other_snapshot || !custom.objective().is_open()))
+            {
                 custom.objective().stop();
             }
         }

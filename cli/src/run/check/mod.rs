@@ -3,6 +3,7 @@
 mod model;
 mod privacy_cost;
 mod report;
+mod sites;
 mod traffic;
 
 use crate::{
@@ -37,10 +38,14 @@ use traffic::Traffic;
 /// effect. If a figure depends on something that the file does not specify, the report names the flag that supplies
 /// it. The exit code is 0 for a valid file and 64 for one that would be refused.
 ///
+/// With --sites, the coordinator also asks every site, without starting a run or charging a budget. The exit code is then
+/// 1 if there is a problem, and otherwise 75 if a site is offline or does not reply in time.
+///
 /// JSON fields (one object per trial of a sweep): name, trial, target, kind, trains, parameters, stages (stage,
 /// description), leaves_site, is_private, privacy (epsilon, epsilon_before, delta, unit, mechanism, noise_multiplier), traffic
 /// (upload, first_download, download, participants, rounds, total_upload, total_download, accuracy), warnings (key,
-/// line, message), assumptions, missing. Sizes are in bytes.
+/// line, message), assumptions, missing. Sizes are in bytes. --sites adds site_check (id, status, sites, findings).
+/// Each finding has site, severity, topic and message.
 #[derive(Debug, clap::Args)]
 pub(super) struct CheckArgs {
     /// Run file (TOML)
@@ -57,12 +62,15 @@ pub(super) struct CheckArgs {
     /// Ledger from `privacy ledger export`, to include the cost of earlier runs
     #[arg(long, value_name = "FILE")]
     ledger: Option<PathBuf>,
-    /// Exits with code 64 if there is a warning about a key, such as one without an effect
+    /// Exits with code 64 if there is a warning about a key, such as one without an effect; with --sites, also with
+    /// code 1 unless every site is fully checked and has no warning
     #[arg(long)]
     strict: bool,
     /// Prints JSON instead of text
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    federation: sites::SiteCheckArgs,
 }
 
 /// One run that the file describes.
@@ -110,7 +118,7 @@ struct Caveats {
 }
 
 /// Runs `starling run check`.
-pub(super) fn main(args: &CheckArgs) -> Result<(), CommandError> {
+pub(super) async fn main(args: &CheckArgs) -> Result<(), CommandError> {
     let text = crate::run_file::read_without_members(&args.file)?;
     let mut datasets = args.model.datasets()?;
     let mut has_warnings = false;
@@ -128,12 +136,19 @@ pub(super) fn main(args: &CheckArgs) -> Result<(), CommandError> {
             None => locate(&args.file, error),
         })?;
         has_warnings |= report.warnings.iter().any(|warning| warning.key.is_some());
+        let sites = ask_sites(args, run.target).await?;
         if args.json {
-            output::line(serde_json::json!(report))?;
+            let mut json = serde_json::json!(report);
+            if let Some(sites) = &sites {
+                json["site_check"] = serde_json::json!(sites);
+            }
+            output::line(json)?;
         } else {
             output::line(format!("{}{report}", if index > 0 { "\n" } else { "" }))?;
+            sites.iter().try_for_each(|sites| output::line(format!("\n{sites}")))?;
         }
         print_provider_cost(&run.spec);
+        sites.map_or(Ok(()), |sites| sites.outcome(args.strict))?;
     }
     if args.strict && has_warnings {
         return Err(CommandError::usage(format!(
@@ -142,6 +157,19 @@ pub(super) fn main(args: &CheckArgs) -> Result<(), CommandError> {
         )));
     }
     Ok(())
+}
+
+/// Returns the sites' findings, or `None` without --sites.
+async fn ask_sites(args: &CheckArgs, target: Target) -> Result<Option<sites::SiteCheck>, CommandError> {
+    if !args.federation.sites {
+        return Ok(None);
+    }
+    if !matches!(target, Target::Coordinator | Target::Relay) {
+        return Err(CommandError::usage(
+            "--sites asks the workers of a coordinator, but this run is for peers or the simulator; check a site's file with --data instead",
+        ));
+    }
+    args.federation.ask(&args.file, args.model.weights.as_deref()).await.map(Some)
 }
 
 /// Reads the file in the same way as the target's own command.

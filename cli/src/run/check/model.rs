@@ -21,7 +21,7 @@ pub(super) struct ModelArgs {
     reading: ReadOptionArgs,
     /// Weights (safetensors) that give the model's tensors, as for `run submit`
     #[arg(long, value_name = "FILE")]
-    weights: Option<PathBuf>,
+    pub(super) weights: Option<PathBuf>,
     /// Number of trainable parameters; for a pretrained model, those of its adapters and head
     #[arg(long, value_name = "N", conflicts_with_all = ["weights", "data"], value_parser = clap::value_parser!(u32).range(1..))]
     parameters: Option<u32>,

@@ -62,3 +62,24 @@ fn a_decline_fails_the_run_unless_a_transfer_caused_it() {
     let retry = Event::Timer(MachineTimer::Deadline { round: 0, attempt: 0 });
     assert_eq!(assigned(&decline(DeclineReason::Transfer).at(2_003, retry)), ["c"]);
 }
+
+#[test]
+fn a_failure_names_every_site_that_declines_within_the_grace_period() {
+    let mut run = Scenario::new(MachineSettings { fixed_members: true, ..rules() });
+    run.join(1, &["a", "b", "c"]);
+    for worker in ["b", "a"] {
+        run.at(
+            3,
+            Event::Declined {
+                worker: worker.into(),
+                round: 0,
+                reason: DeclineReason::Data,
+                detail: "no".into(),
+            },
+        );
+    }
+    assert_eq!(*run.machine.phase(), RunPhase::Training);
+    run.at(10_003, Event::Timer(MachineTimer::Census { since: Millis::MAX }));
+    let reason = "sites `a`, `b` declined, and an analysis needs all of its sites: no; no reply yet from c";
+    assert_eq!(*run.machine.phase(), RunPhase::Ended(RunOutcome::Failed(reason.to_owned())));
+}

@@ -60,19 +60,25 @@ pub struct CalibrationPoint {
     pub interval: [f64; 2],
 }
 
+impl RocCurve {
+    /// Returns the curve of one of [`ScoreCounts::histograms`], or `None` unless it has positive and negative rows.
+    pub fn from_histogram(bins: &BTreeMap<u32, [f64; 2]>) -> Option<Self> {
+        ranking(bins)
+    }
+}
+
+impl CalibrationPoint {
+    /// Takes the rows, the positive rows and the sum of the probabilities. Returns `None` without rows.
+    pub fn from_sums([rows, positive, expected]: [f64; 3]) -> Option<Self> {
+        let observed = (positive / rows).min(1.0);
+        let predicted = (expected / rows).min(1.0);
+        (rows > 0.0).then(|| Self { rows, predicted, observed, interval: wilson(observed, rows) })
+    }
+}
+
 impl ScoreCurves {
     pub(super) fn new(figure: String, counts: &ScoreCounts) -> Self {
         let classes = (usize::from(counts.task == ScoreTask::Binary)..).zip(&counts.histograms);
-        let point = |[rows, positive, expected]: [f64; 3]| {
-            let observed = (positive / rows).min(1.0);
-            let predicted = (expected / rows).min(1.0);
-            (rows > 0.0).then(|| CalibrationPoint {
-                rows,
-                predicted,
-                observed,
-                interval: wilson(observed, rows),
-            })
-        };
         Self {
             figure,
             task: counts.task,
@@ -80,7 +86,11 @@ impl ScoreCurves {
                 .filter_map(|(class, bins)| Some(RocCurve { class, ..ranking(bins)? }))
                 .take(RANKED)
                 .collect(),
-            calibration: counts.calibration_bins(10).into_iter().filter_map(point).collect(),
+            calibration: counts
+                .calibration_bins(10)
+                .into_iter()
+                .filter_map(CalibrationPoint::from_sums)
+                .collect(),
             confusion: counts.confusion_matrix().filter(|matrix| matrix.classes <= RANKED),
         }
     }

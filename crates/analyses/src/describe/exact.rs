@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Plan,
+    Plan, flags,
     quantiles::{MAX_DEPTH, PARTS, QuantileRanks, RankSearch},
     questions::{self, Request, SPREAD_WORDS, Series, SiteCounts},
     summary::{ColumnSummary, Statistics, Summary},
@@ -70,6 +70,8 @@ struct Screening {
     outside: BTreeMap<(Series, u64), [Count; 2]>,
     /// The numeric columns that one person dominates in some group.
     dominated: BTreeSet<usize>,
+    /// The numeric columns that hold only 0 and 1.
+    flags: BTreeSet<String>,
 }
 
 impl Progress {
@@ -94,6 +96,15 @@ impl Progress {
         let spreads: Vec<Vec<Spread>> =
             self.moments.iter().map(|groups| groups.iter().map(spread).collect()).collect();
         spreads.iter().flatten().any(|spread| spread.squares > 0.0).then_some(Request::Dominance(spreads))
+    }
+
+    /// Returns whether a column has the sums of a 0/1 flag in every group.
+    fn may_have_flags(&self) -> bool {
+        let fits = |group: &Moments| {
+            (group.squares - group.count as f64 * group.mean * (1.0 - group.mean)).abs()
+                <= 1e-6 * group.squares
+        };
+        self.moments.iter().any(|groups| groups.iter().all(fits))
     }
 
     fn moments(&self, series: Series) -> Vec<Moments> {
@@ -257,6 +268,7 @@ impl ExactDescribe {
         let small_groups = counts.sizes.iter().copied().filter(|size| size.is_small(min_count));
         let left_out = Count::union(small_groups.chain([counts.left_out]), has_repeats);
         let mut report = Summary { groups, left_out, has_repeats, columns, min_count }.report(plan);
+        report.tables.extend(flags::table(&report, &progress.screening.flags));
         if has_repeats {
             report.note_repeated_people();
         }
@@ -350,18 +362,19 @@ impl Analysis for ExactDescribe {
                 }
                 progress
                     .dominance_request()
-                    .filter(|_| self.min_count() > 1)
+                    .filter(|_| self.min_count() > 1 || progress.may_have_flags())
                     .or_else(|| self.next_request(&progress))
             }
             Request::Dominance(_) => {
                 for (number, groups) in progress.moments.iter_mut().enumerate() {
                     for moments in groups {
-                        if reader.count() > 0 {
+                        if reader.count() > 0 && self.min_count() > 1 {
                             moments.is_hidden = true;
                             progress.screening.dominated.insert(number);
                         }
                     }
                 }
+                progress.screening.flags = flags::read(&self.0, &mut reader);
                 self.next_request(&progress)
             }
             Request::Search { intervals, .. } => {

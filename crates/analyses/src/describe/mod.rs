@@ -1,6 +1,7 @@
 //! Summary statistics: counts, missing values, means, quantiles and histograms, optionally by group.
 
 mod exact;
+mod flags;
 mod private;
 mod quantiles;
 mod questions;

@@ -36,7 +36,8 @@ pub(super) enum Request {
     Search { shown: Vec<usize>, intervals: Vec<(Series, Interval)> },
     /// Histograms by group, with these inner edges for each numeric column.
     Histograms(Vec<Vec<f64>>),
-    /// The number of people who dominate each of these pooled spreads, by numeric column and group.
+    /// The number of people who dominate each of these pooled spreads, by numeric column and group, and then the
+    /// words that identify 0/1 flags.
     Dominance(Vec<Vec<Spread>>),
 }
 
@@ -127,7 +128,7 @@ impl Request {
             }
             Self::Dominance(spreads) => (spreads.len() == numbers
                 && spreads.iter().all(|spreads| spreads.len() == groups))
-            .then_some(numbers * groups),
+            .then_some(numbers * groups + 1 + numbers),
             Self::Search { shown, intervals } => {
                 let fits = |(series, interval): &(Series, Interval)| {
                     series.number < numbers
@@ -199,6 +200,7 @@ impl Request {
                         answer.push(sample.series().dominant_people(spread) as i64);
                     }
                 }
+                answer.extend(super::flags::answer(plan, rows));
             }
             Self::Search { shown, intervals } => {
                 let keys = cache.get_or_insert_with(|| sorted_keys(plan, rows));

@@ -1,14 +1,16 @@
-//! The description of one figure that leaves a site, and the rule that decides whether it may.
-//!
-//! Updates, metrics, schema descriptions and analyses all use [`SiteRules::check`].
+//! The description of one figure that leaves a site. [`super::SiteLimits`] decides whether it may.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize};
 
-use super::{SiteRules, is_small};
-use crate::AnalysisError;
+use crate::Columns;
 
+/// Above this many people, only a value that most of them have counts as a column's usual value.
+const MAX_SORTED_PEOPLE: usize = 10_000;
 /// One person dominates a column if all others account for less than this share of its variance.
 const MIN_RESIDUAL_VARIANCE: f64 = 0.01;
 
@@ -17,16 +19,33 @@ const MIN_RESIDUAL_VARIANCE: f64 = 0.01;
 /// Without a person column, each record counts as one person.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Figure {
-    name: String,
-    people: u64,
-    kind: FigureKind,
+    pub(super) name: String,
+    pub(super) people: u64,
+    pub(super) kind: FigureKind,
+    /// Whether the result shows the figure for this site alone, even under masks.
+    pub(super) is_exposed: bool,
+    /// The people at all sites together, as the coordinator reports them.
+    pub(super) pooled: Option<u64>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum FigureKind {
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum FigureKind {
     Total,
     Part,
-    Sums { exceptions: u64, is_dominated: bool },
+    Sums {
+        exceptions: u64,
+        is_dominated: bool,
+    },
+    Parameters(usize),
+    /// Rows that an expression selects. A term of a model gives the number of all rows, and the indices of its own.
+    Subset(Option<(usize, Arc<[u32]>)>),
+    /// The rows by which two results differ.
+    Difference {
+        by_missing_values: bool,
+    },
+    Weights {
+        effective: u64,
+    },
 }
 
 /// The rule that a figure breaks.
@@ -39,18 +58,26 @@ pub enum Violation {
     NearlyConstant,
     /// One person's value can be read from the sum of squares.
     DominantValue,
+    /// A model has too many parameters for the people behind it.
+    TooManyParameters,
+    /// A few people carry most of the weight.
+    ConcentratedWeights,
 }
 
 impl Figure {
+    pub(super) fn new(name: impl Into<String>, people: u64, kind: FigureKind) -> Self {
+        Self { name: name.into(), people, kind, is_exposed: false, pooled: None }
+    }
+
     /// Describes a site's whole contribution, such as an update. It must reach the minimum even if it is masked.
     /// `name` completes "this site has few ...".
     pub fn total(name: impl Into<String>, people: u64) -> Self {
-        Self { name: name.into(), people, kind: FigureKind::Total }
+        Self::new(name, people, FigureKind::Total)
     }
 
     /// Describes a count or a metric of a subgroup, which may be empty. `name` completes "this site has few ...".
     pub fn part(name: impl Into<String>, people: u64) -> Self {
-        Self { name: name.into(), people, kind: FigureKind::Part }
+        Self::new(name, people, FigureKind::Part)
     }
 
     /// Describes the sum and the sum of squares of a column. NaN is a missing value. `people` identifies the person
@@ -61,7 +88,38 @@ impl Figure {
             exceptions: series.fewest_exceptions(),
             is_dominated: series.dominant_people(series.spread()) > 0,
         };
-        Self { name: column.into(), people: series.count_people(|_| true, u64::MAX), kind }
+        Self::new(column, series.count_people(|_| true, u64::MAX), kind)
+    }
+
+    /// Describes a model with `parameters` that rests on the rows or events that `unit` names.
+    pub fn parameters(unit: impl Into<String>, people: u64, parameters: usize) -> Self {
+        Self::new(unit, people, FigureKind::Parameters(parameters))
+    }
+
+    /// Describes rows that an expression selects, such as an interaction cell. Like a cohort, they must be absent or reach
+    /// the minimum, even under masks. `name` completes "this site has few ...".
+    pub fn subset(name: impl Into<String>, rows: &Columns, members: impl Iterator<Item = usize>) -> Self {
+        let members: Arc<[u32]> = members.map(|row| row as u32).collect();
+        let people = rows.people().map_or(members.len(), |ids| {
+            members.iter().map(|&row| ids[row as usize]).collect::<BTreeSet<_>>().len()
+        });
+        Self::new(name, people as u64, FigureKind::Subset(Some((rows.rows(), members))))
+    }
+
+    /// Describes weights by Kish's effective sample size. `people` identifies the person behind each weight.
+    pub fn weights(column: impl Into<String>, weights: &[f64], people: Option<&[u64]>) -> Self {
+        let totals = Series { values: weights, people }.by_person(f64::abs, |a, b| a + b);
+        let sum: f64 = totals.iter().sum();
+        let concentration: f64 = totals.iter().map(|weight| (weight / sum) * (weight / sum)).sum();
+        // Without any weight, this is NaN, which converts to 0.
+        let effective = (libm::round(1.0 / concentration) as u64).min(totals.len() as u64);
+        Self::new(column, totals.len() as u64, FigureKind::Weights { effective })
+    }
+
+    /// Marks a figure that the result shows for this site alone. Neither masks nor other sites' rows protect it.
+    #[must_use]
+    pub fn exposed(self) -> Self {
+        Self { is_exposed: true, ..self }
     }
 
     /// Returns the number of people behind the figure.
@@ -73,53 +131,20 @@ impl Figure {
     pub fn label(&self) -> String {
         match self.kind {
             FigureKind::Sums { .. } => format!("values in the sums of `{}`", self.name),
+            FigureKind::Weights { .. } => format!("weights in `{}`", self.name),
             _ => self.name.clone(),
         }
     }
 }
 
-impl SiteRules {
-    /// Decides whether a figure may leave the site.
-    ///
-    /// If small counts are allowed, the site checks only totals, and the other rules apply to the pooled figures.
-    pub fn check(&self, figure: &Figure) -> Result<(), Violation> {
-        match figure.kind {
-            FigureKind::Total if figure.people < self.min_count => Err(Violation::TooFewPeople),
-            _ if self.allows_small_counts || self.min_count <= 1 => Ok(()),
-            _ if is_small(figure.people, self.min_count) => Err(Violation::TooFewPeople),
-            FigureKind::Sums { exceptions, .. } if is_small(exceptions, self.min_count) => {
-                Err(Violation::NearlyConstant)
-            }
-            FigureKind::Sums { is_dominated: true, .. } => Err(Violation::DominantValue),
-            _ => Ok(()),
-        }
-    }
-
-    /// Applies [`Self::check`] to the figures of an analysis, and explains the first violation.
-    pub(crate) fn check_all(&self, figures: &[Figure], has_people: bool) -> Result<(), AnalysisError> {
-        let found = figures.iter().find_map(|figure| Some((figure, self.check(figure).err()?)));
-        let Some((figure, violation)) = found else { return Ok(()) };
-        let few = format!(
-            "this site has fewer than {}{}",
-            self.min_count,
-            if has_people { " people with" } else { "" }
-        );
-        let (name, visible) =
-            (&figure.name, "and the coordinator would see that count: add [secure] to the run file");
-        Err(AnalysisError::Disclosure(match violation {
-            Violation::TooFewPeople if figure.kind == FigureKind::Total => {
-                format!("{few} {name}: run the analysis without this site")
-            }
-            Violation::TooFewPeople => format!("{few} {}, {visible}", figure.label()),
-            Violation::NearlyConstant => {
-                format!("{few} rows in which `{name}` differs from its usual value, {visible}")
-            }
-            Violation::DominantValue => format!(
-                "one value dominates column `{name}` at this site, and the coordinator could read it from the sums: \
-                 leave the column out, or add [secure] to the run file"
-            ),
-        }))
-    }
+/// Returns the value that more than half of `values` have, if there is one, and otherwise any of them (Boyer-Moore vote).
+pub(super) fn majority_candidate(values: impl Iterator<Item = f64>) -> f64 {
+    let vote = |(leader, lead): (f64, usize), value: f64| match lead {
+        0 => (value, 1),
+        _ if value == leader => (leader, lead + 1),
+        _ => (leader, lead - 1),
+    };
+    values.fold((f64::NAN, 0), vote).0
 }
 
 /// The count, mean and sum of squared deviations of a column, at one site or over all sites.
@@ -164,10 +189,15 @@ impl Series<'_> {
             as u64
     }
 
-    /// Counts the people who have a value other than the one that most people have throughout.
+    /// Counts the people who have a value other than the one that most people have throughout. In a long column
+    /// without a majority, the result is a lower bound.
     fn fewest_exceptions(&self) -> u64 {
         // NaN stands for a person whose values vary. It equals nothing.
         let mut constants = self.by_person(|value| value, |a, b| if *a == b { b } else { f64::NAN });
+        if constants.len() > MAX_SORTED_PEOPLE {
+            let usual = majority_candidate(constants.iter().copied());
+            return constants.iter().filter(|&&value| value != usual).count().min(constants.len() / 2) as u64;
+        }
         constants.sort_unstable_by(f64::total_cmp);
         let runs = constants.chunk_by(|a, b| a == b).filter(|run| !run[0].is_nan());
         (constants.len() - runs.map(<[f64]>::len).max().unwrap_or(0)) as u64

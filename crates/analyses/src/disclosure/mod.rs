@@ -3,15 +3,26 @@
 //! These rules prevent accidents. Only differential privacy protects against a coordinator that chooses its
 //! questions to single out a row.
 
+mod audit;
 mod figure;
+mod limits;
+mod pooled;
+mod row_set;
+mod selection;
 
+pub use audit::Audit;
 pub use figure::{Figure, Violation};
 pub(crate) use figure::{Series, Spread};
+pub use limits::{Comparison, CountScope, ROWS_PER_PARAMETER, SiteLimits};
+pub use pooled::SizeLayout;
+pub use row_set::CohortHistory;
+pub use selection::{AnalysedPart, RowSelection};
 
 use crate::{
-    AnalysisError, AnalysisSettings,
+    AnalysisError, AnalysisKind, AnalysisSettings,
     count::Count,
     report::{Bin, Cell},
+    study::{Method, Study, StudyError},
 };
 
 /// The part of a site's policy that applies to an analysis.
@@ -25,17 +36,37 @@ pub struct SiteRules {
 }
 
 impl SiteRules {
+    /// Decides whether a figure may leave a site whose other limits are the defaults.
+    pub fn check(&self, figure: &Figure) -> Result<(), Violation> {
+        SiteLimits::new(*self).check(figure)
+    }
+
+    pub(crate) fn check_all(&self, figures: &[Figure], has_people: bool) -> Result<(), AnalysisError> {
+        SiteLimits::new(*self).check_all(figures, has_people)
+    }
+
     /// Applies the rules that do not depend on the site's rows, so the error is safe to send. They are not
     /// needed under record-level privacy.
     pub fn check_settings(&self, settings: &AnalysisSettings) -> Result<(), AnalysisError> {
+        self.check_method(settings)
+    }
+
+    /// Applies [`Self::check_settings`] to every analysis of a run.
+    pub fn check_study(&self, study: &Study) -> Result<(), StudyError> {
+        study.analyses().iter().try_for_each(|analysis| {
+            self.check_method(&*analysis.method).map_err(|error| StudyError::new(analysis.name(), error))
+        })
+    }
+
+    fn check_method(self, settings: &dyn Method) -> Result<(), AnalysisError> {
         if settings.min_count() < self.min_count {
             let (run, site) = (settings.min_count(), self.min_count);
             let problem = format!("is {run}, but this site requires at least {site}: raise it");
             return Err(AnalysisError::setting("min_count", problem));
         }
         if settings.needs_secure_aggregation() && !self.allows_small_counts {
-            let alternative = match settings {
-                AnalysisSettings::Describe(_) => ", or set `quantiles = []` and `bins = 0`",
+            let alternative = match settings.kind() {
+                AnalysisKind::Describe => ", or set `quantiles = []` and `bins = 0`",
                 _ => "",
             };
             let problem = format!(
@@ -54,14 +85,8 @@ impl SiteRules {
 
     /// Refuses a model with more parameters than a third of the site's rows or events, which `unit` names.
     pub fn check_parameters(parameters: usize, count: u64, unit: &str) -> Result<(), AnalysisError> {
-        let needed = 3 * parameters as u64;
-        if count >= needed {
-            return Ok(());
-        }
-        Err(AnalysisError::Disclosure(format!(
-            "a model with {parameters} parameters needs at least {needed} {unit} at each site, and this site \
-             has fewer: use fewer columns, or run the analysis without this site"
-        )))
+        Self { min_count: 1, allows_small_counts: true }
+            .check_all(&[Figure::parameters(unit, count, parameters)], false)
     }
 
     /// Refuses a numeric column, such as a 0/1 flag, in which only a few values differ from all the others. Sums that

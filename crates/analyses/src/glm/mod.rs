@@ -1,6 +1,7 @@
 //! Generalised linear models: linear, logistic and Poisson regression by Newton's method.
 
 mod likelihood;
+mod method;
 mod model;
 mod private;
 
@@ -9,14 +10,14 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use likelihood::GlmLikelihood;
+pub(crate) use likelihood::GlmLikelihood;
+pub(crate) use method::{GlmMethod, GlmOptions, parse};
 pub use model::GlmModel;
 
 use crate::{
     Analysis, AnalysisError, Context,
-    columns::same_name,
-    regression::{Design, Regression},
     settings::{KindSettings, listed},
+    study::Method,
 };
 
 /// Settings of `kind = "glm"`.
@@ -52,6 +53,17 @@ pub enum Family {
     Logistic,
     /// Poisson regression, for counts.
     Poisson,
+}
+
+impl Family {
+    /// Returns the expected outcome for a value of the linear predictor.
+    fn mean(self, predictor: f64) -> f64 {
+        match self {
+            Self::Linear => predictor,
+            Self::Logistic => 1.0 / (1.0 + libm::exp(-predictor)),
+            Self::Poisson => libm::exp(predictor),
+        }
+    }
 }
 
 impl KindSettings for GlmSettings {
@@ -97,14 +109,5 @@ impl KindSettings for GlmSettings {
 }
 
 pub(crate) fn build(settings: &GlmSettings, context: &Context) -> Result<Box<dyn Analysis>, AnalysisError> {
-    let (of_outcome, reference): (BTreeMap<_, _>, _) =
-        settings.reference.clone().into_iter().partition(|(name, _)| same_name(name, &settings.outcome));
-    let likelihood = GlmLikelihood::new(settings, context, of_outcome.values().next().map(String::as_str))?;
-    let responses = [&likelihood.outcome].into_iter().chain(&likelihood.exposure).cloned().collect();
-    let design = Design::new(context, &settings.columns, &reference, responses, true)?;
-    let min_count = settings.min_count;
-    Ok(match context.privacy {
-        None => Box::new(Regression { design, likelihood, min_count }),
-        Some(privacy) => Box::new(private::PrivateGlm::new(design, likelihood, min_count, privacy)?),
-    })
+    GlmMethod::from(settings.clone()).build(context)
 }

@@ -5,11 +5,13 @@ use serde::{Deserialize, Serialize};
 use super::{Family, likelihood::GlmLikelihood};
 use crate::{
     AnalysisError, Column, ColumnKind, Columns,
-    regression::{Design, Estimate, Term},
+    regression::{Design, Estimate, LinearPredictor, Term},
 };
 
 const FORMAT: &str = "starling-glm";
 const VERSION: u32 = 1;
+/// The version of a file with `predictor`, which earlier releases must refuse.
+const FORMULA_VERSION: u32 = 2;
 
 /// A fitted linear, logistic or Poisson model. Coefficients are in the units of their columns.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -24,6 +26,14 @@ pub struct GlmModel {
     classes: Vec<String>,
     intercept: f64,
     inputs: Vec<Input>,
+    /// Replaces `intercept` and `inputs` in a model with transformations, interactions or offsets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    predictor: Option<LinearPredictor>,
+    /// Computes a transformed outcome from a table's columns.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    transformed_outcome: Option<Box<LinearPredictor>>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_totals: bool,
 }
 
 /// The effect of one column on the linear predictor.
@@ -76,15 +86,27 @@ impl GlmModel {
             name: exposure.name.clone(),
             unit: design.columns[exposure.index].unit().map(str::to_owned),
         });
-        Self {
+        let model = Self {
             format: FORMAT.to_owned(),
             version: VERSION,
             family: likelihood.family,
-            outcome: likelihood.outcome.name.clone(),
+            outcome: likelihood.outcome_name(),
             classes: likelihood.classes.clone(),
             intercept: coefficient(Term::Intercept),
             inputs: columns.into_iter().map(input).chain(exposure).collect(),
+            predictor: None,
+            transformed_outcome: likelihood
+                .outcome
+                .as_column()
+                .is_none()
+                .then(|| Box::new(LinearPredictor::from_quantity(design, &likelihood.outcome))),
+            has_totals: likelihood.has_totals(),
+        };
+        if !design.has_offset() && !design.terms.iter().any(|term| matches!(term, Term::Computed { .. })) {
+            return model;
         }
+        let predictor = Some(LinearPredictor::new(design, estimates));
+        Self { version: FORMULA_VERSION, intercept: 0.0, inputs: Vec::new(), predictor, ..model }
     }
 
     /// Returns the contents of the model file.
@@ -97,10 +119,11 @@ impl GlmModel {
         let invalid = |problem: String| AnalysisError::Model(problem);
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         let model: Self = serde_json::from_str(text).map_err(|error| invalid(error.to_string()))?;
-        if model.format != FORMAT || model.version != VERSION {
+        let expected = if model.predictor.is_some() { FORMULA_VERSION } else { VERSION };
+        if model.format != FORMAT || model.version != expected {
             let (format, version) = (&model.format, model.version);
             return Err(invalid(format!(
-                "it is `{format}` version {version}, expected `{FORMAT}` version {VERSION}"
+                "it is `{format}` version {version}, expected `{FORMAT}` version {expected}"
             )));
         }
         let classes = if model.family == Family::Logistic { 2 } else { 0 };
@@ -115,6 +138,21 @@ impl GlmModel {
             }
         }
         Ok(model)
+    }
+
+    /// Returns a linear model whose predictions are this model's transformed outcome, if it has one.
+    pub(crate) fn outcome_transformation(&self) -> Result<Option<Self>, AnalysisError> {
+        if self.has_totals {
+            let problem = "a model with binomial totals has no class in each row to compare with: use `starling predict`";
+            return Err(AnalysisError::NoResult(problem.to_owned()));
+        }
+        let model = |outcome: &LinearPredictor| Self {
+            family: Family::Linear,
+            classes: Vec::new(),
+            predictor: Some(outcome.clone()),
+            ..self.clone()
+        };
+        Ok(self.transformed_outcome.as_deref().map(model))
     }
 
     /// Returns the names of the outcomes 0 and 1 of a logistic model. Other models have none.
@@ -136,22 +174,22 @@ impl GlmModel {
             };
             Column { name: name.clone(), kind }
         };
-        self.inputs.iter().map(column).collect()
+        self.predictor
+            .as_ref()
+            .map_or_else(|| self.inputs.iter().map(column).collect(), LinearPredictor::columns)
     }
 
     /// Returns each row's expected outcome, which for a logistic model is the probability of the second class.
     ///
     /// `rows` starts with [`Self::columns`]. The prediction for a row with a missing value is NaN.
     pub fn predict(&self, rows: &Columns) -> Vec<f64> {
+        if let Some(predictor) = &self.predictor {
+            return predictor.predict(rows).into_iter().map(|value| self.family.mean(value)).collect();
+        }
         let predict = |row: usize| {
             let value = |index: usize| rows.values().get(index).map_or(f64::NAN, |values| values.get(row));
             let effects = self.inputs.iter().enumerate().map(|(index, input)| input.effect(value(index)));
-            let predictor = self.intercept + effects.sum::<f64>();
-            match self.family {
-                Family::Linear => predictor,
-                Family::Logistic => 1.0 / (1.0 + libm::exp(-predictor)),
-                Family::Poisson => libm::exp(predictor),
-            }
+            self.family.mean(self.intercept + effects.sum::<f64>())
         };
         (0..rows.rows()).map(predict).collect()
     }

@@ -2,21 +2,21 @@
 
 mod estimate;
 mod grid;
+mod life_table;
+mod method;
 mod private;
+mod table_times;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    Analysis, AnalysisError, Context,
-    settings::KindSettings,
-    variables::{Groups, Survival},
-};
+pub(crate) use estimate::{LogRank, log_log_interval};
+pub(crate) use grid::{Counts, CurveAnalysis, Estimator};
+pub(crate) use life_table::{LifeTable, LifeTables};
+pub(crate) use method::{CurveMethod, parse};
+pub(crate) use table_times::TableTimes;
 
-/// The most intervals of the time grid.
-const MAX_INTERVALS: usize = 20_000;
-/// The valid values of `step` and `until`.
-const TIMES: std::ops::RangeInclusive<f64> = 1e-12..=1e18;
+use crate::{Analysis, AnalysisError, Context, settings::KindSettings, study::Method, time_grid};
 
 /// Settings of `kind = "kaplan-meier"`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -47,19 +47,7 @@ pub struct KaplanMeierSettings {
 
 impl KindSettings for KaplanMeierSettings {
     fn validate(&self) -> Result<(), AnalysisError> {
-        for (key, value) in [("step", self.step), ("until", self.until)] {
-            if let Some(value) = value.filter(|value| !TIMES.contains(value)) {
-                return Err(AnalysisError::setting(key, format!("is {value}, expected 1e-12 to 1e18")));
-            }
-        }
-        if let (Some(step), Some(end)) = (self.step, self.until)
-            && (grid::Grid { step, end }).intervals() > MAX_INTERVALS
-        {
-            let problem =
-                format!("is {step}, which gives more than {MAX_INTERVALS} intervals up to {end}: raise it");
-            return Err(AnalysisError::setting("step", problem));
-        }
-        Ok(())
+        time_grid::validate(self.step, self.until)
     }
 
     fn named_columns(&self) -> Vec<(&'static str, &str)> {
@@ -92,14 +80,6 @@ pub(crate) fn build(
     settings: &KaplanMeierSettings,
     context: &Context,
 ) -> Result<Box<dyn Analysis>, AnalysisError> {
-    let exact = grid::KaplanMeier {
-        survival: Survival::new(context, &settings.time, &settings.event, settings.event_value.as_deref())?,
-        groups: Groups::new(context, settings.by.as_deref())?,
-        columns: context.columns.clone(),
-        settings: settings.clone(),
-    };
-    Ok(match context.privacy {
-        None => Box::new(exact),
-        Some(privacy) => Box::new(private::PrivateKaplanMeier::new(exact, privacy)?),
-    })
+    CurveMethod { settings: settings.clone(), times: TableTimes::default(), censored_value: None }
+        .build(context)
 }

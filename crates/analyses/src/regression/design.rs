@@ -1,21 +1,18 @@
-//! The design matrix of a regression: complete rows, indicator terms for categories and standardised numbers.
+//! The design matrix of a regression. Its values are computed from a site's columns when needed, and never stored.
 
-use std::collections::BTreeMap;
-
-use serde::{Deserialize, Serialize};
-
-use super::Point;
-use crate::{
-    AnalysisError, Column, Columns, Context,
-    count::Count,
-    disclosure::{Figure, Spread},
-    exact_sum::{SumReader, WideSum},
-    nearly_constant,
-    variables::{Variable, check_layout, find_level},
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
 };
 
-/// The most coefficients of a model. An answer grows with their square.
-const MAX_TERMS: usize = 500;
+use super::{Scale, StandardErrors, cells::Cells};
+use crate::{
+    AnalysisError, Column, Columns, Context, Values,
+    exact_sum::MAX_VALUE,
+    formula::{CodedRegressor, MAX_TERMS, ModelTerms, Quantity, RegressorKind, too_many_coefficients},
+    report::INTERCEPT,
+    variables::{Variable, check_layout, find_level},
+};
 
 /// One coefficient of a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,376 +25,336 @@ pub(crate) enum Term {
         column: usize,
         code: usize,
     },
+    /// A transformation or an interaction.
+    Computed {
+        is_indicator: bool,
+    },
 }
 
 impl Term {
     pub(crate) fn column(self) -> Option<usize> {
         match self {
-            Self::Intercept => None,
+            Self::Intercept | Self::Computed { .. } => None,
             Self::Number(column) | Self::Level { column, .. } => Some(column),
         }
     }
-}
 
-/// A value enters the model as (x − `centre`) / `spread`.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Scale {
-    pub(crate) centre: f64,
-    pub(crate) spread: f64,
-}
-
-impl Scale {
-    pub(crate) const IDENTITY: Self = Self { centre: 0.0, spread: 1.0 };
-
-    /// Reads a sum and a sum of squares. The spread of a constant column is 0.
-    fn read(reader: &mut SumReader, rows: u64) -> Self {
-        let centre = reader.wide() / rows as f64;
-        let variance = reader.wide() / rows as f64 - centre * centre;
-        let spread = if variance > 1e-14 * centre * centre { libm::sqrt(variance) } else { 0.0 };
-        Self { centre, spread }
-    }
-
-    pub(crate) fn apply(self, value: f64) -> f64 {
-        (value - self.centre) / self.spread
+    pub(crate) fn is_indicator(self) -> bool {
+        matches!(self, Self::Level { .. } | Self::Computed { is_indicator: true })
     }
 }
 
-/// The result of the first round, over the complete rows of all sites.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Totals {
-    pub(crate) used: Count,
-    pub(crate) left_out: Count,
-    /// The rows among `left_out` that have a value outside the schema.
-    pub(crate) unlisted: u64,
-    /// The mean and standard deviation of each response variable.
-    pub(crate) responses: Vec<Scale>,
-    /// The scale of each term.
-    pub(crate) scales: Vec<Scale>,
-    /// The number of people who determine each coefficient.
-    pub(crate) term_rows: Vec<u64>,
-}
-
+/// The coefficients of one column, or of one term of a formula.
 #[derive(Debug)]
+pub(crate) struct Effect {
+    pub(crate) name: String,
+    pub(crate) terms: Range<usize>,
+    /// For the main effect of a factor, the name of the indicator that it omits.
+    pub(crate) reference: Option<String>,
+}
+
+#[derive(Debug, Default)]
 pub(crate) struct Design {
     pub(crate) columns: Vec<Column>,
     pub(crate) terms: Vec<Term>,
-    /// The outcome and other variables that a complete row needs.
-    responses: Vec<Variable>,
-    numbers: Vec<Variable>,
-    /// The index and the reference level of each categorical regressor.
+    /// The quantities whose product each term is.
+    pub(super) factors: Vec<Vec<Quantity>>,
+    pub(crate) effects: Vec<Effect>,
+    /// The outcome and the other variables without a coefficient.
+    pub(super) responses: Vec<Quantity>,
+    pub(super) offsets: Vec<Quantity>,
+    /// The index of the weights in `responses`.
+    pub(super) weights: Option<usize>,
+    /// The indices of the `responses` for which a value of 0 leaves a row out.
+    pub(crate) sizes: Vec<usize>,
+    /// The categorical columns with a main effect.
+    pub(super) categories: BTreeSet<usize>,
+    /// The reference level of each categorical column that has one.
     pub(crate) references: BTreeMap<usize, usize>,
+    pub(super) cells: Vec<Cells>,
+    also_required: Vec<usize>,
+    pub(crate) errors: StandardErrors,
+    pub(crate) formula: Option<String>,
+    /// Whether the model describes the mean of its first response. A Cox model does not.
+    pub(super) models_mean: bool,
+    /// Whether questions may contain a [`super::Refinement`].
+    pub(crate) allows_refinement: bool,
 }
 
 impl Design {
-    pub(crate) fn new(
+    pub(crate) fn from_terms(
         context: &Context,
-        names: &[String],
+        model: ModelTerms,
         reference: &BTreeMap<String, String>,
-        responses: Vec<Variable>,
-        has_intercept: bool,
+        responses: Vec<Quantity>,
+        models_mean: bool,
     ) -> Result<Self, AnalysisError> {
-        let reserved: Vec<usize> = responses.iter().map(|response| response.index).collect();
-        let regressors = context.select(names, &reserved)?;
-        let mut references = BTreeMap::new();
-        for (name, level) in reference {
-            let index = context.find("reference", name)?;
-            if !regressors.contains(&index) {
-                let problem = format!("column `{name}` is not in the model: add it to `columns`");
-                return Err(AnalysisError::setting("reference", problem));
-            }
-            references.insert(index, find_level(context, "reference", index, level)?);
+        let references = find_references(context, &model, reference)?;
+        let mut design = Self {
+            columns: context.columns.clone(),
+            responses,
+            models_mean,
+            formula: model.formula.clone(),
+            ..Self::default()
+        };
+        if model.has_intercept {
+            design.terms.push(Term::Intercept);
+            design.factors.push(Vec::new());
         }
-        let mut terms = if has_intercept { vec![Term::Intercept] } else { Vec::new() };
-        let mut numbers = Vec::new();
-        for column in regressors {
-            let Column { name, .. } = &context.columns[column];
-            match context.columns[column].levels().len() {
-                0 => {
-                    terms.push(Term::Number(column));
-                    numbers.push(Variable::numeric(context, "columns", name)?);
-                }
-                1 => return Err(constant_column(name)),
-                levels => {
-                    let reference = *references.entry(column).or_insert(0);
-                    let others = (0..levels).filter(|&code| code != reference);
-                    terms.extend(others.map(|code| Term::Level { column, code }));
-                }
-            }
-            if terms.len() > MAX_TERMS {
-                let problem = format!(
-                    "with column `{name}` the model exceeds {MAX_TERMS} coefficients: list fewer columns"
-                );
-                return Err(AnalysisError::setting("columns", problem));
-            }
+        for term in &model.terms {
+            design.add_effect(term, &references)?;
         }
-        if terms.is_empty() {
-            return Err(AnalysisError::setting("columns", "the data has no explanatory column: add one"));
+        if design.terms.is_empty() {
+            return Err(AnalysisError::setting(design.key(), "the model has no explanatory column: add one"));
         }
-        Ok(Self { columns: context.columns.clone(), terms, responses, numbers, references })
+        design.cells = Cells::for_model(&model)?;
+        design.responses.extend(model.offsets.iter().cloned());
+        design.offsets = model.offsets;
+        Ok(design)
     }
 
-    /// Returns whether stored totals have the shape of this design.
-    pub(crate) fn matches(&self, totals: &Totals) -> bool {
-        totals.responses.len() == self.responses.len() && totals.term_rows.len() == self.terms.len()
+    /// Adds the products of the variables' parts. As in R, the first variable varies fastest.
+    fn add_effect(
+        &mut self,
+        variables: &[CodedRegressor],
+        references: &BTreeMap<usize, usize>,
+    ) -> Result<(), AnalysisError> {
+        let name = variables.iter().map(|coded| coded.regressor.name.as_str()).collect::<Vec<_>>().join(":");
+        let (mut products, mut reference): (Vec<Vec<usize>>, _) = (vec![Vec::new()], None);
+        for CodedRegressor { regressor, omits_reference } in variables {
+            let omitted = match regressor.kind {
+                RegressorKind::Category(_) if regressor.parts.len() == 1 => {
+                    return Err(self.constant_column(&regressor.name));
+                }
+                RegressorKind::Category(column) if *omits_reference => Some(
+                    *self.references.entry(column).or_insert(references.get(&column).copied().unwrap_or(0)),
+                ),
+                RegressorKind::Condition if *omits_reference => Some(0),
+                _ => None,
+            };
+            reference =
+                omitted.filter(|_| variables.len() == 1).map(|part| regressor.parts[part].name.clone());
+            let kept = (0..regressor.parts.len()).filter(|&part| Some(part) != omitted);
+            let longer =
+                kept.flat_map(|part| products.iter().map(move |earlier| [&earlier[..], &[part]].concat()));
+            products = longer.take(MAX_TERMS + 1).collect();
+        }
+        let terms = self.terms.len()..self.terms.len() + products.len();
+        if terms.end > MAX_TERMS {
+            return Err(too_many_coefficients(self.key(), &name));
+        }
+        for parts in products {
+            self.terms.push(match (variables[0].regressor.kind, &parts[..]) {
+                (RegressorKind::Number(column), [_]) => Term::Number(column),
+                (RegressorKind::Category(column), &[code]) => {
+                    self.categories.insert(column);
+                    Term::Level { column, code }
+                }
+                _ => {
+                    Term::Computed { is_indicator: variables.iter().all(|coded| coded.regressor.is_factor()) }
+                }
+            });
+            self.factors.push(
+                variables
+                    .iter()
+                    .zip(parts)
+                    .map(|(coded, part)| coded.regressor.parts[part].clone())
+                    .collect(),
+            );
+        }
+        self.effects.push(Effect { name, terms, reference });
+        Ok(())
+    }
+
+    /// Leaves out the rows without a value in this column.
+    pub(crate) fn also_require(&mut self, column: usize) {
+        self.also_required.push(column);
+    }
+
+    pub(crate) fn set_weights(&mut self, context: &Context, name: &str) -> Result<(), AnalysisError> {
+        self.weights = Some(self.responses.len());
+        self.sizes.extend(self.weights);
+        self.responses.push(Variable::numeric(context, "weights", name)?.into());
+        Ok(())
+    }
+
+    /// Returns the key that lists the terms.
+    pub(crate) fn key(&self) -> &'static str {
+        if self.formula.is_some() { "formula" } else { "columns" }
+    }
+
+    pub(super) fn constant_column(&self, name: &str) -> AnalysisError {
+        AnalysisError::NoResult(format!(
+            "column `{name}` has the same value in every complete row: leave it out of analysis.{}",
+            self.key()
+        ))
+    }
+
+    pub(crate) fn has_intercept(&self) -> bool {
+        self.terms[0] == Term::Intercept
+    }
+
+    pub(crate) fn has_offset(&self) -> bool {
+        !self.offsets.is_empty()
+    }
+
+    pub(crate) fn has_weights(&self) -> bool {
+        self.weights.is_some()
+    }
+
+    pub(crate) fn term_name(&self, term: usize) -> String {
+        let names: Vec<&str> = self.factors[term].iter().map(|factor| factor.name.as_str()).collect();
+        if names.is_empty() { INTERCEPT.to_owned() } else { names.join(":") }
+    }
+
+    /// Returns the columns that the terms and offsets read, in order of their first use.
+    pub(crate) fn input_columns(&self) -> Vec<usize> {
+        let mut seen = BTreeSet::new();
+        let inputs = self.factors.iter().flatten().chain(&self.offsets).flat_map(Quantity::inputs);
+        inputs.map(|input| input.index).filter(|&column| seen.insert(column)).collect()
     }
 
     /// Returns the index of every column that a complete row needs.
-    fn needed(&self) -> impl Iterator<Item = usize> {
-        let variables = self.responses.iter().chain(&self.numbers).map(|variable| variable.index);
-        variables.chain(self.references.keys().copied())
+    pub(crate) fn needed_columns(&self) -> Vec<usize> {
+        let responses = self.responses.iter().flat_map(Quantity::inputs).map(|input| input.index);
+        responses.chain(self.input_columns()).chain(self.also_required.iter().copied()).collect()
     }
 
     /// Validates a site's values and returns the rows without a missing value.
     pub(crate) fn complete_rows(&self, rows: &Columns) -> Result<Vec<usize>, AnalysisError> {
         check_layout(&self.columns, rows)?;
-        self.responses
-            .iter()
-            .chain(&self.numbers)
-            .try_for_each(|variable| variable.require_summable(rows))?;
-        let is_complete = |&row: &usize| self.needed().all(|index| !rows.values()[index].get(row).is_nan());
-        Ok((0..rows.rows()).filter(is_complete).collect())
+        let mut complete: Vec<usize> = (0..rows.rows()).collect();
+        for values in self.needed_columns().into_iter().map(|column| &rows.values()[column]) {
+            complete.retain(|&row| !values.get(row).is_nan());
+        }
+        for size in self.sizes.iter().map(|&index| &self.responses[index]) {
+            size.require(rows, &complete, |size| size >= 0.0, "numbers of at least 0")?;
+            complete.retain(|&row| size.get(rows, row) > 0.0);
+        }
+        let is_summable = |value: f64| value.abs() <= MAX_VALUE;
+        for response in &self.responses {
+            response.inputs().iter().try_for_each(|input| input.require_summable(rows))?;
+            if !complete.iter().all(|&row| is_summable(response.get(rows, row))) {
+                return Err(undefined(&response.name));
+            }
+        }
+        for (index, term) in self.terms.iter().enumerate() {
+            match term {
+                Term::Number(_) => self.factors[index][0].inputs()[0].require_summable(rows)?,
+                Term::Computed { .. }
+                    if !complete.iter().all(|&row| is_summable(self.value(index, rows, row))) =>
+                {
+                    return Err(undefined(&self.term_name(index)));
+                }
+                _ => {}
+            }
+        }
+        Ok(complete)
+    }
+
+    /// Returns a term's value in a complete row, in its original unit.
+    #[inline]
+    pub(crate) fn value(&self, term: usize, rows: &Columns, row: usize) -> f64 {
+        match self.terms[term] {
+            Term::Intercept => 1.0,
+            Term::Number(column) => rows.values()[column].get(row),
+            Term::Level { column, code } => f64::from(rows.values()[column].get(row) == code as f64),
+            Term::Computed { .. } => product(&self.factors[term], rows, row),
+        }
+    }
+
+    pub(crate) fn offset(&self, rows: &Columns, row: usize) -> f64 {
+        self.offsets.iter().fold(0.0, |sum, offset| sum + offset.get(rows, row))
+    }
+
+    pub(crate) fn weight(&self, rows: &Columns, row: usize) -> f64 {
+        self.weights.map_or(1.0, |index| self.responses[index].get(rows, row))
+    }
+
+    /// Returns the scale that is applied for a measured one. Centring needs an intercept or a baseline hazard.
+    pub(crate) fn applied(&self, scale: Scale) -> Scale {
+        if self.has_intercept() || !self.models_mean {
+            return scale;
+        }
+        Scale { centre: 0.0, spread: libm::hypot(scale.centre, scale.spread) }
     }
 
     /// Writes the standardised terms of a complete row.
     pub(crate) fn fill(&self, rows: &Columns, row: usize, scales: &[Scale], terms: &mut [f64]) {
-        for ((term, scale), value) in self.terms.iter().zip(scales).zip(terms) {
-            *value = match *term {
-                Term::Intercept => 1.0,
-                Term::Number(column) => scale.apply(rows.values()[column].get(row)),
-                Term::Level { column, code } => f64::from(rows.values()[column].get(row) == code as f64),
-            };
+        for (term, (&scale, value)) in scales.iter().zip(terms).enumerate() {
+            self.fill_term(term, rows, &[row], scale, std::slice::from_mut(value));
         }
     }
 
-    fn level_counts(&self, rows: &Columns, is_complete: &[bool], column: usize) -> Vec<Count> {
-        let level = |row: usize| is_complete[row].then(|| rows.values()[column].get(row) as usize);
-        rows.count_classes(self.columns[column].levels().len(), level)
-    }
-
-    /// Counts the complete rows, the other rows, and the rows with a value outside the schema.
-    fn row_counts(&self, rows: &Columns, is_complete: &[bool]) -> [Count; 3] {
-        let is_unlisted = |row: usize| self.needed().any(|index| rows.values()[index].is_unlisted(row));
-        [rows.count(|row| is_complete[row]), rows.count(|row| !is_complete[row]), rows.count(is_unlisted)]
-    }
-
-    /// Describes a site's counts of rows and levels, and its sums of numeric columns.
-    pub(crate) fn figures(&self, rows: &Columns, complete: &[usize]) -> Vec<Figure> {
-        let is_complete = rows.mask(complete.iter().copied());
-        let [used, left_out, unlisted] = self.row_counts(rows, &is_complete).map(Count::people);
-        let mut figures = vec![
-            Figure::total("usable rows", used),
-            Figure::part("incomplete rows", left_out),
-            Figure::part("rows with a value outside the schema", unlisted),
-        ];
-        for variable in self.responses.iter().chain(&self.numbers) {
-            if self.columns[variable.index].levels().is_empty() {
-                figures.push(rows.sample(complete, |row| variable.get(rows, row)).figure(&variable.name));
-            }
-        }
-        for &column in self.references.keys() {
-            let name = format!("rows for a value of `{}`", self.columns[column].name);
-            let counts = self.level_counts(rows, &is_complete, column);
-            figures.extend(counts.iter().map(|count| Figure::part(&name, count.people())));
-        }
-        figures
-    }
-
-    /// Returns the outcome whose mean the model describes. A Cox model has neither that nor an intercept.
-    fn outcome(&self) -> Option<&Variable> {
-        self.responses.first().filter(|_| self.terms[0] == Term::Intercept)
-    }
-
-    /// Returns each variable that may be nearly constant, with its centre and the index of its term, if it has one.
-    fn screened(&self, point: &Point) -> impl Iterator<Item = (&Variable, f64, Option<usize>)> {
-        let terms = (0..self.terms.len()).filter(|&term| matches!(self.terms[term], Term::Number(_)));
-        let regressors = self
-            .numbers
-            .iter()
-            .zip(terms)
-            .map(|(number, term)| (number, point.scales[term].centre, Some(term)));
-        regressors.chain(self.outcome().map(|outcome| (outcome, point.outcome.centre, None)))
-    }
-
-    pub(crate) fn screened_count(&self) -> usize {
-        self.numbers.len() + usize::from(self.outcome().is_some())
-    }
-
-    pub(crate) fn exceptions_length(&self) -> usize {
-        nearly_constant::WORDS * self.screened_count()
-    }
-
-    /// Returns the pooled spread of each screened variable.
-    pub(crate) fn spreads(&self, point: &Point, totals: &Totals) -> Vec<Spread> {
-        let count = totals.used.rows();
-        let scales = self
-            .screened(point)
-            .map(|(_, _, term)| term.map_or(totals.responses[0], |term| totals.scales[term]));
-        scales
-            .map(|Scale { centre, spread }| Spread {
-                count,
-                mean: centre,
-                squares: spread * spread * count as f64,
-            })
-            .collect()
-    }
-
-    /// Counts a site's people who dominate each screened variable.
-    pub(crate) fn answer_dominance(
+    /// Writes one standardised term of some complete rows.
+    #[inline]
+    pub(crate) fn fill_term(
         &self,
+        term: usize,
         rows: &Columns,
-        complete: &[usize],
-        point: &Point,
-        spreads: &[Spread],
-    ) -> Vec<i64> {
-        let samples =
-            self.screened(point).map(|(variable, ..)| rows.sample(complete, |row| variable.get(rows, row)));
-        samples.zip(spreads).map(|(sample, &spread)| sample.series().dominant_people(spread) as i64).collect()
-    }
-
-    /// Records in `totals` which coefficients one person determines. Fails if one person dominates the outcome.
-    pub(crate) fn read_dominance(
-        &self,
-        reader: &mut SumReader,
-        point: &Point,
-        totals: &mut Totals,
-    ) -> Result<(), AnalysisError> {
-        for (variable, _, term) in self.screened(point).filter(|_| reader.count() > 0) {
-            totals.term_rows[term.ok_or_else(|| AnalysisError::dominated_outcome(&variable.name))?] = 1;
+        selected: &[usize],
+        scale: Scale,
+        values: &mut [f64],
+    ) {
+        let pairs = values.iter_mut().zip(selected);
+        match self.terms[term].column().map(|column| &rows.values()[column]) {
+            Some(Values::Numbers(numbers)) => pairs.for_each(|(value, &row)| *value = numbers[row]),
+            _ => pairs.for_each(|(value, &row)| *value = self.value(term, rows, row)),
         }
-        Ok(())
-    }
-
-    /// Returns a site's counts that detect nearly constant columns.
-    pub(crate) fn answer_exceptions(
-        &self,
-        rows: &Columns,
-        complete: &[usize],
-        point: &Point,
-        min_count: u64,
-    ) -> Vec<i64> {
-        let words = self.screened(point).flat_map(|(variable, centre, _)| {
-            nearly_constant::answer(
-                rows.sample(complete, |row| variable.get(rows, row)).series(),
-                centre,
-                min_count,
-            )
-        });
-        words.collect()
-    }
-
-    /// Records in `totals` which coefficients describe few rows. Fails if the outcome is nearly constant, because
-    /// every coefficient then does.
-    pub(crate) fn read_exceptions(
-        &self,
-        reader: &mut SumReader,
-        point: &Point,
-        totals: &mut Totals,
-        min_count: u64,
-    ) -> Result<(), AnalysisError> {
-        for (variable, centre, term) in self.screened(point) {
-            let Some(found) = nearly_constant::read(reader, centre, totals.used.rows(), min_count) else {
-                continue;
-            };
-            let Some(term) = term else {
-                return Err(AnalysisError::nearly_constant_outcome(&variable.name, min_count, totals.used));
-            };
-            totals.term_rows[term] = found.people;
-            // The intercept is the prediction at 0, so it contains the usual value times the hidden coefficient.
-            if found.usual != 0.0 && self.terms[0] == Term::Intercept {
-                totals.term_rows[0] = found.people;
+        if self.is_scaled(term) {
+            let scale = self.applied(scale);
+            for value in values {
+                *value = scale.apply(*value);
             }
         }
-        Ok(())
     }
 
-    pub(crate) fn totals_length(&self) -> usize {
-        let levels: usize = self.references.keys().map(|&column| self.columns[column].levels().len()).sum();
-        3 + 2 * WideSum::WORDS * (self.responses.len() + self.numbers.len()) + levels
-    }
-
-    /// Returns a site's answer in the first round.
-    pub(crate) fn answer_totals(&self, rows: &Columns, complete: &[usize]) -> Vec<i64> {
-        let is_complete = rows.mask(complete.iter().copied());
-        let mut answer = self.row_counts(rows, &is_complete).map(Count::word).to_vec();
-        for variable in self.responses.iter().chain(&self.numbers) {
-            let (mut sum, mut squares) = (WideSum::ZERO, WideSum::ZERO);
-            for value in complete.iter().map(|&row| variable.get(rows, row)) {
-                sum.add(value);
-                squares.add(value * value);
-            }
-            sum.write(&mut answer);
-            squares.write(&mut answer);
-        }
-        for &column in self.references.keys() {
-            answer.extend(self.level_counts(rows, &is_complete, column).into_iter().map(Count::word));
-        }
-        answer
-    }
-
-    /// Reads the sum of the first round, and fails if a term cannot be estimated.
-    pub(crate) fn read_totals(&self, sum: &[i64], min_count: u64) -> Result<Totals, AnalysisError> {
-        let mut reader = SumReader(sum);
-        let (used, left_out, unlisted) = (reader.tally(), reader.tally(), reader.tally().rows());
-        let needed = min_count.max(self.terms.len() as u64 + 1);
-        if used.people() < needed {
-            return Err(AnalysisError::NoResult(format!(
-                "fewer than {needed} rows have a value in every column of the model: list fewer columns"
-            )));
-        }
-        let responses = self.responses.iter().map(|_| Scale::read(&mut reader, used.rows())).collect();
-        let mut scales = vec![Scale::IDENTITY; self.terms.len()];
-        for (term, scale) in self.terms.iter().zip(&mut scales) {
-            if let Term::Number(column) = *term {
-                *scale = Scale::read(&mut reader, used.rows());
-                if scale.spread == 0.0 {
-                    return Err(constant_column(&self.columns[column].name));
-                }
-            }
-        }
-        let mut counts = BTreeMap::new();
-        for (&column, &reference) in &self.references {
-            let levels = reader.tallies(self.columns[column].levels().len());
-            check_levels(&self.columns[column], &levels, reference, min_count)?;
-            counts.insert(column, levels);
-        }
-        let rows = |term: &Term| match *term {
-            Term::Level { column, code } => counts[&column][code].people(),
-            _ => used.people(),
-        };
-        let term_rows = self.terms.iter().map(rows).collect();
-        Ok(Totals { used, left_out, unlisted, responses, scales, term_rows })
+    pub(super) fn is_scaled(&self, term: usize) -> bool {
+        matches!(self.terms[term], Term::Number(_) | Term::Computed { .. })
     }
 }
 
-fn check_levels(
-    column: &Column,
-    counts: &[Count],
-    reference: usize,
-    min_count: u64,
-) -> Result<(), AnalysisError> {
-    let (name, levels) = (&column.name, column.levels());
-    if counts.iter().filter(|count| count.rows() > 0).count() < 2 {
-        return Err(constant_column(name));
-    }
-    if let Some(empty) = counts.iter().position(|count| count.rows() == 0) {
-        return Err(AnalysisError::NoResult(format!(
-            "no complete row has the value `{}` in column `{name}`: remove the value from [data.schema], or \
-             the column from analysis.columns",
-            levels[empty]
-        )));
-    }
-    if counts[reference].is_small(min_count) {
-        return Err(AnalysisError::NoResult(format!(
-            "the reference value `{}` of column `{name}` has fewer than {min_count} complete rows: choose \
-             another in analysis.reference",
-            levels[reference]
-        )));
-    }
-    Ok(())
+pub(super) fn product(factors: &[Quantity], rows: &Columns, row: usize) -> f64 {
+    factors.iter().map(|factor| factor.get(rows, row)).product()
 }
 
-fn constant_column(name: &str) -> AnalysisError {
-    AnalysisError::NoResult(format!(
-        "column `{name}` has the same value in every complete row: leave it out of analysis.columns"
+/// Leaving out such rows would bias the fit unnoticed.
+fn undefined(name: &str) -> AnalysisError {
+    AnalysisError::Rows(format!(
+        "`{name}` is undefined or beyond ±1e30 in some rows, as the logarithm of 0 is: exclude them with data.where, \
+         or change the model"
     ))
+}
+
+/// Returns the reference levels that the key `reference` and the formula choose.
+fn find_references(
+    context: &Context,
+    model: &ModelTerms,
+    reference: &BTreeMap<String, String>,
+) -> Result<BTreeMap<usize, usize>, AnalysisError> {
+    let in_formula = model.references.iter().map(|(name, level)| ("formula", name, level));
+    let mut found = BTreeMap::new();
+    for (key, name, level) in
+        reference.iter().map(|(name, level)| ("reference", name, level)).chain(in_formula)
+    {
+        let column = context.find(key, name)?;
+        let kinds = [RegressorKind::Category(column), RegressorKind::Number(column)];
+        if key == "reference"
+            && !model.terms.iter().flatten().any(|coded| kinds.contains(&coded.regressor.kind))
+        {
+            let list = if model.formula.is_some() { "formula" } else { "columns" };
+            return Err(AnalysisError::setting(
+                key,
+                format!("column `{name}` is not in the model: add it to `{list}`"),
+            ));
+        }
+        let code = find_level(context, key, column, level)?;
+        if found.insert(column, code).is_some_and(|other| other != code) {
+            return Err(AnalysisError::setting(
+                key,
+                format!("column `{name}` has two reference levels: keep one"),
+            ));
+        }
+    }
+    Ok(found)
 }

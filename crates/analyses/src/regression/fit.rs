@@ -1,6 +1,6 @@
 //! A converged regression: estimates on the original scale, and the parts of the report that all models share.
 
-use super::{Design, Point, Scale, Term, Totals};
+use super::{Design, Point, Scale, ScoreProducts, StandardErrors, Term, Totals};
 use crate::{
     AnalysisKind, Report,
     cholesky::{Cholesky, dot},
@@ -9,7 +9,10 @@ use crate::{
     report::{Cell, Table},
 };
 
-#[derive(Debug)]
+/// With fewer clusters, the report warns that the intervals may be too narrow.
+const FEW_CLUSTERS: u64 = 30;
+
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct Fit<'a> {
     pub(crate) design: &'a Design,
     pub(crate) totals: &'a Totals,
@@ -20,6 +23,16 @@ pub(crate) struct Fit<'a> {
     pub(crate) initial_log_likelihood: f64,
     pub(crate) pearson: f64,
     pub(crate) min_count: u64,
+    pub(crate) score_products: Option<&'a ScoreProducts>,
+    pub(crate) residuals: Option<Residuals>,
+}
+
+/// The residuals of a linear model, in the unit of its standardised outcome.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Residuals {
+    pub(crate) variance: f64,
+    /// The degrees of freedom of t and F tests.
+    pub(crate) degrees: f64,
 }
 
 /// A coefficient in the units of its column.
@@ -41,13 +54,17 @@ pub(crate) enum Inference {
 impl Fit<'_> {
     /// Undoes the standardisation. `dispersion` multiplies the inverse of the information.
     pub(crate) fn estimates(&self, dispersion: f64) -> Vec<Estimate> {
-        let Point { scales, outcome, coefficients } = self.point;
+        let (outcome, coefficients) = (self.design.applied(self.point.outcome), &self.point.coefficients);
         let estimate = |(index, term): (usize, &Term)| {
-            let weights = self.design.unscaling_weights(index, scales);
+            let weights = self.contrast(index);
+            let variance = match self.score_products {
+                Some(_) => dot(&weights, &self.covariance_times(&weights)),
+                None => dispersion * self.information.inverse_form(&weights),
+            };
             let offset = if *term == Term::Intercept { outcome.centre } else { 0.0 };
             Estimate {
                 value: offset + outcome.spread * dot(&weights, coefficients),
-                std_error: outcome.spread * libm::sqrt(dispersion * self.information.inverse_form(&weights)),
+                std_error: outcome.spread * libm::sqrt(variance),
             }
         };
         self.design.terms.iter().enumerate().map(estimate).collect()
@@ -69,11 +86,17 @@ impl Fit<'_> {
         let mut report = Report::new(kind, title);
         report.rows_used = self.totals.used.cell(self.min_count);
         report.rows_left_out = self.totals.left_out.cell(self.min_count);
-        if self.totals.used.repeats() > 0 {
+        if self.totals.used.repeats() > 0 && self.clusters().is_none() {
             report.note_repeated_people();
         }
         report.tables = vec![coefficients, Table::single_row("fit", "Fit", statistics)];
+        report.tables.extend(Some(self.joint_tests()).filter(|table| !table.rows.is_empty()));
         self.design.note_terms(&mut report);
+        self.note_method(&mut report.notes);
+        match self.covariance_table() {
+            Ok(table) => report.tables.push(table),
+            Err(reason) => report.notes.push(format!("The covariance matrix is left out, because {reason}.")),
+        }
         if self.totals.left_out.rows() > 0 {
             report
                 .notes
@@ -83,6 +106,35 @@ impl Fit<'_> {
             report.note_unlisted_values();
         }
         report
+    }
+
+    fn note_method(&self, notes: &mut Vec<String>) {
+        let design = self.design;
+        notes.extend(design.offsets.iter().map(|offset| format!("Offset: {}.", offset.name)));
+        notes.extend(design.weights.map(|index| format!("Weights: {}.", design.responses[index].name)));
+        if !design.sizes.is_empty() && self.totals.left_out.rows() > 0 {
+            notes.push("Rows with a weight or total of 0 are left out.".to_owned());
+        }
+        let clusters = self.clusters().unwrap_or(0);
+        notes.extend(match &design.errors {
+            StandardErrors::Model => design.weights.map(|_| {
+                "The standard errors are not valid for sampling weights, which need `errors = \"robust\"`.".to_owned()
+            }),
+            StandardErrors::Robust => Some("Standard errors are robust (sandwich estimator).".to_owned()),
+            StandardErrors::Cluster(name) => Some(format!(
+                "Standard errors are clustered by {name} ({clusters} clusters). Rows at different sites are never in one cluster."
+            )),
+        });
+        if (1..FEW_CLUSTERS).contains(&clusters) {
+            notes.push(format!(
+                "Warning: with fewer than {FEW_CLUSTERS} clusters, the intervals may be too narrow."
+            ));
+        }
+        if !self.point.refinement.basis.is_identity() {
+            notes.push(
+                "Some terms are nearly collinear, so their separate coefficients are unstable.".to_owned(),
+            );
+        }
     }
 
     /// Returns the table of coefficients, and hides those that describe few rows.
@@ -104,12 +156,19 @@ impl Design {
         if self.terms[term] == Term::Intercept {
             weights = scales.iter().map(|scale| -scale.centre / scale.spread).collect();
         }
-        weights[term] = 1.0 / scales[term].spread;
+        weights[term] = 1.0 / self.applied(scales[term]).spread;
         weights
     }
 
-    /// Notes the reference values and the units.
+    /// Notes the formula, the reference values and the units, and adds the table of references for the forest plot.
     pub(crate) fn note_terms(&self, report: &mut Report) {
+        let mut table = Table::new("references", "Reference values", &["term", "before"]);
+        for effect in &self.effects {
+            let row = |name: &str| vec![name.into(), Cell::Text(self.term_name(effect.terms.start))];
+            table.rows.extend(effect.reference.as_deref().map(row));
+        }
+        report.tables.extend(Some(table).filter(|table| !table.rows.is_empty()));
+        report.notes.extend(self.formula.iter().map(|formula| format!("Formula: {formula}")));
         let references = self.references.iter().map(|(&column, &code)| {
             let column = &self.columns[column];
             format!("{} = {}", column.name, column.levels()[code])
@@ -118,7 +177,7 @@ impl Design {
         if !references.is_empty() {
             report.notes.push(format!("Reference values: {}.", references.join(", ")));
         }
-        let columns = self.terms.iter().filter_map(|term| term.column());
+        let columns = self.input_columns().into_iter();
         report.note_units(columns.map(|column| &self.columns[column]));
     }
 
@@ -132,7 +191,7 @@ impl Design {
                 NORMAL_975
             }
         };
-        for (&term, estimate) in self.terms.iter().zip(estimates) {
+        for (term, estimate) in estimates.iter().enumerate() {
             let Estimate { value, std_error } = *estimate;
             let (lower, upper) = (value - critical * std_error, value + critical * std_error);
             let statistic = value / std_error;
@@ -148,16 +207,5 @@ impl Design {
             table.rows.push([Cell::Text(self.term_name(term))].into_iter().chain(cells).collect());
         }
         table
-    }
-
-    pub(crate) fn term_name(&self, term: Term) -> String {
-        match term {
-            Term::Intercept => crate::report::INTERCEPT.to_owned(),
-            Term::Number(column) => self.columns[column].name.clone(),
-            Term::Level { column, code } => {
-                let column = &self.columns[column];
-                format!("{} = {}", column.name, column.levels()[code])
-            }
-        }
     }
 }

@@ -11,6 +11,8 @@ use crate::rounding::{compact, multiples, round_step};
 pub(super) const INK: &str = "#3c4048";
 const GRID: &str = "#e2e4e8";
 const PALETTE: [&str; 8] = ["#1f64b4", "#d66c14", "#1e8454", "#7846aa", "#c8285a", "#14a5b9", "#968214", INK];
+/// Dash patterns. Their number is coprime with that of the colours, so 56 series all look different.
+const DASHES: [&str; 7] = ["none", "8 4", "2 3", "10 3 2 3", "16 5", "4 6", "10 3 2 3 2 3"];
 /// A generous estimate of the width of a character in pixels.
 pub(super) const CHARACTER: f64 = 7.5;
 /// The most characters of a label.
@@ -31,7 +33,7 @@ pub(super) fn label_width<'a>(labels: impl IntoIterator<Item = &'a str>) -> f64 
     labels.into_iter().map(|text| label(text).chars().count()).max().unwrap_or(0) as f64 * CHARACTER
 }
 
-fn escape(text: &str) -> String {
+pub(super) fn escape(text: &str) -> String {
     printable(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
@@ -86,6 +88,29 @@ impl Canvas {
 
     pub(super) fn line(&mut self, points: &[[f64; 2]], colour: &str, width: f64) {
         self.path(points, &format!(r#"fill="none" stroke="{colour}" stroke-width="{width}""#));
+    }
+
+    /// Draws the line of a series, in a style that is also distinct in greyscale.
+    pub(super) fn series(&mut self, points: &[[f64; 2]], index: usize) {
+        let (colour, dashes) = (colour(index), DASHES[index % DASHES.len()]);
+        self.path(
+            points,
+            &format!(r#"fill="none" stroke="{colour}" stroke-width="2" stroke-dasharray="{dashes}""#),
+        );
+    }
+
+    /// Draws a sample of a series and its name. Returns their width.
+    pub(super) fn legend_entry(&mut self, [x, y]: [f64; 2], index: usize, name: &str) -> f64 {
+        self.series(&[[x, y], [x + 36.0, y]], index);
+        self.text([x + 42.0, y + 4.0], Anchor::Start, INK, name);
+        42.0 + CHARACTER * name.chars().count() as f64
+    }
+
+    /// Draws the label of a vertical axis, centred on a point.
+    pub(super) fn vertical_text(&mut self, [x, y]: [f64; 2], text: &str) {
+        let _ = writeln!(self.0, r#"<g transform="rotate(-90 {x:.1} {y:.1})">"#);
+        self.text([x, y], Anchor::Middle, INK, text);
+        self.0.push_str("</g>\n");
     }
 
     pub(super) fn area(&mut self, points: &[[f64; 2]], colour: &str, opacity: f64) {

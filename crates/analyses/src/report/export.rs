@@ -3,11 +3,11 @@
 //! Curves and histograms become tables with one row for each point or bin. A hidden cell is empty or null, and
 //! a table that has one gains the column `hidden`, which names the hidden cells of each row.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, collections::BTreeMap};
 
 use serde::{Serialize, Serializer, ser::SerializeMap};
 
-use super::{Cell, Report, Table};
+use super::{Cell, Report, Table, parts};
 
 impl Report {
     /// Returns every table that can be exported, with the main one first.
@@ -29,8 +29,14 @@ impl Report {
             }));
         }
         let if_filled = |table: Table| (!table.rows.is_empty()).then_some(table);
-        let tables = if_filled(curves).into_iter().chain(self.tables.iter().cloned()).chain(if_filled(bins));
-        tables.map(name_hidden_cells).collect()
+        let own = self.tables.iter().filter(|table| table.name != parts::TABLE).cloned();
+        let named = parts(self).into_iter().flat_map(|(name, part)| {
+            part.export_tables()
+                .into_iter()
+                .map(move |table| Table { name: format!("{name}.{}", table.name), ..table })
+        });
+        let tables = if_filled(curves).into_iter().chain(own).chain(if_filled(bins));
+        named.chain(tables.map(name_hidden_cells)).collect()
     }
 
     /// Returns the names that [`Self::to_csv`] accepts, with the main table first.
@@ -58,6 +64,8 @@ impl Report {
             rows_left_out: Plain<'a>,
             tables: Tables,
             notes: &'a [String],
+            #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+            analyses: BTreeMap<String, Part>,
         }
         Exported {
             kind: self.kind,
@@ -67,6 +75,10 @@ impl Report {
             rows_left_out: Plain(&self.rows_left_out),
             tables: Tables(self.export_tables()),
             notes: &self.notes,
+            analyses: parts::standalone_parts(self)
+                .into_iter()
+                .map(|(name, part)| (name, Part(part)))
+                .collect(),
         }
     }
 
@@ -126,6 +138,15 @@ struct Record<'a>(&'a [String], &'a [Cell]);
 impl Serialize for Record<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.0.iter().zip(self.1.iter().map(Plain)))
+    }
+}
+
+/// Serialises the report of one named analysis.
+struct Part(Report);
+
+impl Serialize for Part {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.exported().serialize(serializer)
     }
 }
 

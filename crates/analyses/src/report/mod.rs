@@ -2,13 +2,21 @@
 //!
 //! A report contains only what may be published. The analysis has already hidden small counts.
 
+mod calibration_plot;
 mod canvas;
+mod curve_plot;
 mod export;
+mod labels;
+mod meta_forest;
+mod parts;
 mod plots;
 mod text;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use labels::Presentation;
+pub(crate) use parts::combine;
+pub use parts::{parts, standalone_parts, update_parts};
 pub use text::DisplayTable;
 
 use crate::{AnalysisError, AnalysisKind, Column};
@@ -80,7 +88,7 @@ impl Report {
 
     pub(crate) fn note_unlisted_values(&mut self) {
         let note = "Some categorical values are not in the schema and count as missing. The schema omits values \
-                    that are rare at every site. To include them, list them in [data.schema].";
+                    that are rare at every site. To include them, list them in [data.variables].";
         self.notes.push(note.to_owned());
     }
 
@@ -91,7 +99,7 @@ impl Report {
 
     /// Draws the report, or returns `None` if it has nothing to plot.
     pub fn to_svg(&self) -> Option<String> {
-        plots::draw(self)
+        if self.table(parts::TABLE).is_some() { None } else { plots::draw(self) }
     }
 
     /// Serialises the report for storage and transfer.

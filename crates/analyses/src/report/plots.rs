@@ -1,90 +1,37 @@
 //! The plot of a report as SVG: survival curves, a forest plot, histograms or feature importance.
 
 use super::{
-    Cell, CurvePoint, Histogram, INTERCEPT, Report, Table,
+    Cell, Histogram, INTERCEPT, Report, Table,
     canvas::{Anchor, Axis, CHARACTER, Canvas, INK, colour, label, label_width},
+    labels::{X_AXIS, Y_AXIS, axis_label, labelled},
 };
 use crate::rounding::significant;
 
 /// The top of the drawing, below the title.
-const TOP: f64 = 48.0;
-const ROW_HEIGHT: f64 = 24.0;
+pub(super) const TOP: f64 = 48.0;
+pub(super) const ROW_HEIGHT: f64 = 24.0;
 /// The most features in a plot of importance.
 const MAX_FEATURES: usize = 30;
 /// The width and height of one histogram.
 const PANEL: [f64; 2] = [380.0, 230.0];
 
 pub(super) fn draw(report: &Report) -> Option<String> {
-    if !report.curves.is_empty() {
-        return Some(survival(report));
+    if let Some(plot) = super::curve_plot::draw(report) {
+        return Some(plot);
+    }
+    let report = &*labelled(report);
+    if let Some(plot) = super::meta_forest::draw(report).or_else(|| super::calibration_plot::draw(report)) {
+        return Some(plot);
     }
     if !report.histograms.is_empty() {
         return Some(histograms(report));
     }
-    let coefficients = report.table("coefficients").and_then(|table| forest(&report.title, table));
-    coefficients.or_else(|| importance(&report.title, report.table("importance")?))
-}
-
-/// Returns the corners of a step function.
-fn steps(points: &[CurvePoint], value: fn(&CurvePoint) -> f64, x: &Axis, y: &Axis) -> Vec<[f64; 2]> {
-    let mut corners: Vec<[f64; 2]> = Vec::new();
-    for point in points {
-        let previous = corners.last().map_or_else(|| y.at(1.0), |corner| corner[1]);
-        corners.extend([[x.at(point.time), previous], [x.at(point.time), y.at(value(point))]]);
-    }
-    corners
-}
-
-fn survival(report: &Report) -> String {
-    let curves = &report.curves;
-    let left = 48.0 + label_width(curves.iter().map(|curve| curve.group.as_str()).chain(["Number at risk"]));
-    let end = curves.iter().filter_map(|curve| Some(curve.points.last()?.time)).fold(0.0, f64::max);
-    let (right, bottom) = (left + 600.0, TOP + 340.0);
-    let x = Axis { values: [0.0, if end > 0.0 { end } else { 1.0 }], pixels: [left, right] };
-    let y = Axis { values: [0.0, 1.0], pixels: [bottom, TOP] };
-    let mut canvas = Canvas::default();
-    canvas.y_ticks(&y, x.pixels, 5);
-    canvas.text([16.0, y.at(0.5) + 4.0], Anchor::Start, INK, "survival");
-    canvas.text([x.at(end / 2.0), bottom + 38.0], Anchor::Middle, INK, &label(&curves[0].time_column));
-    canvas.text([16.0, bottom + 56.0], Anchor::Start, INK, "Number at risk");
-
-    // The group, the time and the count of each number at risk.
-    let at_risk: Vec<(&str, f64, &Cell)> = report.table("survival").map_or_else(Vec::new, |table| {
-        let entry = |row| {
-            Some((
-                table.cell(row, "group").text()?,
-                table.cell(row, "time").number()?,
-                table.cell(row, "at_risk"),
-            ))
-        };
-        (0..table.rows.len()).filter_map(entry).filter(|entry| entry.1 <= end).collect()
-    });
-    for &(_, time, _) in at_risk.iter().filter(|entry| entry.0 == curves[0].group) {
-        canvas.x_tick(x.at(time), [TOP, bottom], time);
-    }
-    let row_y = |index: usize| bottom + 78.0 + 20.0 * index as f64;
-    for (index, curve) in curves.iter().enumerate() {
-        let mut band = steps(&curve.points, |point| point.upper, &x, &y);
-        band.extend(steps(&curve.points, |point| point.lower, &x, &y).into_iter().rev());
-        canvas.area(&band, colour(index), 0.16);
-        canvas.line(&steps(&curve.points, |point| point.survival, &x, &y), colour(index), 2.0);
-        canvas.text([16.0, row_y(index)], Anchor::Start, colour(index), &label(&curve.group));
-        for &(_, time, count) in
-            at_risk.iter().filter(|entry| entry.0 == curve.group && *entry.2 != Cell::Empty)
-        {
-            let count = count.number().map_or_else(|| "*".to_owned(), |count| count.to_string());
-            canvas.text([x.at(time), row_y(index)], Anchor::Middle, colour(index), &count);
-        }
-    }
-    if let Some(p) = report.table("log_rank").and_then(|table| table.cell(0, "p_value").number()) {
-        let text = if p < 0.001 { "log-rank p < 0.001".to_owned() } else { format!("log-rank p = {p:.3}") };
-        canvas.text([left + 10.0, bottom - 12.0], Anchor::Start, INK, &text);
-    }
-    canvas.finish(&report.title, right + 32.0, row_y(curves.len()))
+    let coefficients = report.table("coefficients").and_then(|table| forest(report, table));
+    coefficients.or_else(|| importance(report, report.table("importance")?))
 }
 
 /// Draws each coefficient with its interval. Ratios get a logarithmic axis.
-fn forest(title: &str, table: &Table) -> Option<String> {
+fn forest(report: &Report, table: &Table) -> Option<String> {
     let ratio = table.columns.iter().find(|name| name.ends_with("_ratio"));
     let shown = |value: f64| if ratio.is_some() { libm::exp(value) } else { value };
     let entry = |row| {
@@ -92,25 +39,29 @@ fn forest(title: &str, table: &Table) -> Option<String> {
         let term = table.cell(row, "term").text().filter(|&term| term != INTERCEPT)?;
         Some((term, [number("estimate")?, number("lower")?, number("upper")?]))
     };
-    let entries: Vec<(&str, [f64; 3])> = (0..table.rows.len()).filter_map(entry).collect();
-    entries.first()?;
-    let ends = || entries.iter().flat_map(|(_, values)| *values);
-    let (low, high) = (ends().fold(0.0, f64::min), ends().fold(0.0, f64::max));
-    let margin = 0.05 * (high - low);
+    // A reference level has no estimate.
+    let mut entries: Vec<(&str, Option<[f64; 3]>)> = Vec::new();
+    for row in 0..table.rows.len() {
+        entries.extend(references_before(report, table.cell(row, "term")).map(|term| (term, None)));
+        entries.extend(entry(row).map(|(term, values)| (term, Some(values))));
+    }
+    let ends: Vec<f64> = entries.iter().filter_map(|(_, values)| *values).flatten().collect();
+    ends.first()?;
     let left = 32.0 + label_width(entries.iter().map(|entry| entry.0));
     let (right, bottom) = (left + 400.0, TOP + ROW_HEIGHT * entries.len() as f64);
-    let x = Axis { values: [low - margin, high + margin], pixels: [left, right] };
     let mut canvas = Canvas::default();
-    let ticks = if ratio.is_some() { ratio_ticks(&x) } else { x.ticks(6) };
-    for tick in ticks {
-        canvas.x_tick(x.at(if ratio.is_some() { libm::log(tick) } else { tick }), [TOP, bottom], tick);
-    }
-    canvas.line(&[[x.at(0.0), TOP], [x.at(0.0), bottom]], INK, 1.0);
+    let x = effect_axis(&mut canvas, &ends, [left, right], [TOP, bottom], ratio.is_some());
     let mut longest = 0;
     for (index, &(term, values)) in entries.iter().enumerate() {
         let y = TOP + ROW_HEIGHT * (index as f64 + 0.5);
-        let [estimate, lower, upper] = values.map(|value| x.at(value));
         canvas.text([16.0, y + 4.0], Anchor::Start, INK, &label(term));
+        let Some(values) = values else {
+            let [near, far] = [x.at(0.0) - 4.0, x.at(0.0) + 4.0];
+            canvas.rectangle([near, far], [y - 4.0, y + 4.0], INK, 0.5);
+            canvas.text([right + 16.0, y + 4.0], Anchor::Start, INK, "reference");
+            continue;
+        };
+        let [estimate, lower, upper] = values.map(|value| x.at(value));
         canvas.line(&[[lower, y], [upper, y]], colour(0), 2.0);
         canvas.rectangle([estimate - 4.0, estimate + 4.0], [y - 4.0, y + 4.0], colour(0), 1.0);
         let [estimate, lower, upper] = values.map(|value| significant(shown(value)));
@@ -123,9 +74,35 @@ fn forest(title: &str, table: &Table) -> Option<String> {
         [f64::midpoint(left, right), bottom + 38.0],
         Anchor::Middle,
         INK,
-        &format!("{caption} with 95% CI"),
+        axis_label(report, X_AXIS).unwrap_or(&format!("{caption} with 95% CI")),
     );
-    Some(canvas.finish(title, right + 32.0 + CHARACTER * longest as f64, bottom + 54.0))
+    Some(canvas.finish(&report.title, right + 32.0 + CHARACTER * longest as f64, bottom + 54.0))
+}
+
+/// Draws the grid of a forest plot and its line of no effect. The axis covers 0 and all `ends`.
+pub(super) fn effect_axis(
+    canvas: &mut Canvas,
+    ends: &[f64],
+    pixels: [f64; 2],
+    y: [f64; 2],
+    is_ratio: bool,
+) -> Axis {
+    let [low, high] = [f64::min, f64::max].map(|outer| ends.iter().copied().fold(0.0, outer));
+    let margin = 0.05 * (high - low);
+    let x = Axis { values: [low - margin, high + margin], pixels };
+    for tick in if is_ratio { ratio_ticks(&x) } else { x.ticks(6) } {
+        canvas.x_tick(x.at(if is_ratio { libm::log(tick) } else { tick }), y, tick);
+    }
+    canvas.line(&y.map(|y| [x.at(0.0), y]), INK, 1.0);
+    x
+}
+
+/// Returns the reference levels that are listed above a coefficient.
+fn references_before<'a>(report: &'a Report, term: &'a Cell) -> impl Iterator<Item = &'a str> {
+    report.table("references").into_iter().flat_map(move |table| {
+        let rows = (0..table.rows.len()).filter(move |&row| table.cell(row, "before") == term);
+        rows.filter_map(|row| table.cell(row, "term").text())
+    })
 }
 
 /// Returns round ratios for an axis of logarithms, far enough apart for their labels.
@@ -146,7 +123,7 @@ fn ratio_ticks(axis: &Axis) -> Vec<f64> {
     ticks
 }
 
-fn importance(title: &str, table: &Table) -> Option<String> {
+fn importance(report: &Report, table: &Table) -> Option<String> {
     let entry = |row: usize| Some((table.rows[row].first()?.text()?, table.cell(row, "gain").number()?));
     let mut entries: Vec<(&str, f64)> = (0..table.rows.len()).filter_map(entry).collect();
     entries.sort_by(|a, b| b.1.total_cmp(&a.1));
@@ -168,9 +145,9 @@ fn importance(title: &str, table: &Table) -> Option<String> {
         [f64::midpoint(left, right), bottom + 38.0],
         Anchor::Middle,
         INK,
-        "feature importance (gain)",
+        axis_label(report, X_AXIS).unwrap_or("feature importance (gain)"),
     );
-    Some(canvas.finish(title, right + 32.0, bottom + 54.0))
+    Some(canvas.finish(&report.title, right + 32.0, bottom + 54.0))
 }
 
 /// Draws one panel for each column, with the groups overlaid.
@@ -184,19 +161,35 @@ fn histograms(report: &Report) -> String {
     let mut canvas = Canvas::default();
     let mut top = TOP;
     for (index, group) in groups.iter().enumerate().filter(|_| groups.len() > 1) {
-        canvas.rectangle([16.0, 28.0], [top - 6.0, top + 6.0], colour(index), 0.7);
-        canvas.text([34.0, top + 4.0], Anchor::Start, INK, &label(group));
+        canvas.legend_entry([16.0, top], index, &label(group));
         top += 20.0;
     }
-    let panels: Vec<&[Histogram]> = report.histograms.chunk_by(|a, b| a.column == b.column).collect();
+    let mut panels: Vec<&[Histogram]> = report.histograms.chunk_by(|a, b| a.column == b.column).collect();
+    // The histogram of a 0/1 flag would only repeat its count.
+    let is_flag =
+        |panel: &&[Histogram]| super::text::flag_rows(report, &panel[0].column.as_str().into()).is_some();
+    if !panels.iter().all(is_flag) {
+        panels.retain(|panel| !is_flag(panel));
+    }
     for (index, panel) in panels.iter().enumerate() {
         let corner = [PANEL[0] * (index % 2) as f64, top + PANEL[1] * (index / 2) as f64];
         histogram_panel(&mut canvas, corner, panel, &groups);
+        if let Some(text) = axis_label(report, X_AXIS) {
+            canvas.text(
+                [corner[0] + PANEL[0] / 2.0 + 28.0, corner[1] + PANEL[1] - 6.0],
+                Anchor::Middle,
+                INK,
+                text,
+            );
+        }
+        if let Some(text) = axis_label(report, Y_AXIS) {
+            canvas.vertical_text([corner[0] + 22.0, corner[1] + PANEL[1] / 2.0], text);
+        }
     }
     let (width, height) =
         (PANEL[0] * panels.len().min(2) as f64, top + PANEL[1] * panels.len().div_ceil(2) as f64);
-    canvas.text([16.0, height + 4.0], Anchor::Start, INK, "Rows per bin. The outer bins are open-ended.");
-    canvas.finish(&report.title, width + 16.0, height + 20.0)
+    canvas.text([16.0, height + 14.0], Anchor::Start, INK, "Rows per bin. The outer bins are open-ended.");
+    canvas.finish(&report.title, width + 16.0, height + 28.0)
 }
 
 fn histogram_panel(canvas: &mut Canvas, corner: [f64; 2], panel: &[Histogram], groups: &[&str]) {
@@ -219,13 +212,13 @@ fn histogram_panel(canvas: &mut Canvas, corner: [f64; 2], panel: &[Histogram], g
         canvas.x_tick(x.at(tick), [top, bottom], tick);
     }
     for histogram in panel {
-        let colour = colour(groups.iter().position(|&group| group == histogram.group).unwrap_or(0));
+        let series = groups.iter().position(|&group| group == histogram.group).unwrap_or(0);
         let mut outline = vec![[x.at(low), bottom]];
         outline.extend(
             histogram.bins.iter().flat_map(|bin| span(bin).map(|edge| [x.at(edge), y.at(height(bin))])),
         );
         outline.push([x.at(high), bottom]);
-        canvas.area(&outline, colour, 0.25);
-        canvas.line(&outline, colour, 1.5);
+        canvas.area(&outline, colour(series), 0.25);
+        canvas.series(&outline, series);
     }
 }

@@ -2,15 +2,23 @@
 
 use std::fmt::Write;
 
-use super::{Cell, Report, Table};
+use super::{
+    Cell, Report, Table,
+    labels::{self, Labels},
+};
 use crate::{
     AnalysisKind,
     rounding::{compact, significant, to_spread},
 };
 
 /// What stands in place of a hidden value.
-const HIDDEN: &str = "*";
+pub(super) const HIDDEN: &str = "*";
+pub(super) const HIDDEN_LEGEND: &str =
+    "* is hidden: it describes very few rows, or would reveal a value that does.";
 const EMPTY: &str = "–";
+/// Tables that are too long or too technical for the text report.
+const EXPORTED_ONLY: [&str; 6] =
+    ["history", "curves", "intervals", "covariance", "references", labels::TABLE];
 
 /// A table whose cells are ready to show. They contain no control characters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,10 +53,22 @@ impl DisplayTable {
 impl Report {
     /// Returns the tables that people read. Exports have more tables and all digits.
     pub fn display_tables(&self) -> Vec<DisplayTable> {
-        if self.kind == AnalysisKind::Describe {
-            return summary_table(self).into_iter().collect();
+        if self.table(super::parts::TABLE).is_some() {
+            return self
+                .tables
+                .iter()
+                .filter(|table| table.name != super::parts::TABLE)
+                .map(display_table)
+                .collect();
         }
-        self.tables.iter().filter(|table| table.name != "history").map(display_table).collect()
+        let summary = if self.kind == AnalysisKind::Describe { summary_table(self) } else { None };
+        let merged: &[&str] =
+            if summary.is_some() { &["summary", "groups", "differences", "flags"] } else { &[] };
+        let is_shown = |table: &&Table| !EXPORTED_ONLY.iter().chain(merged).any(|name| *name == table.name);
+        summary
+            .into_iter()
+            .chain(labels::labelled(self).tables.iter().filter(is_shown).map(display_table))
+            .collect()
     }
 
     /// Returns a sentence that names the sites and counts the rows.
@@ -67,9 +87,7 @@ impl Report {
     /// Returns the notes, and the legend for hidden values if there are any.
     pub fn display_notes(&self) -> Vec<String> {
         let mut cells = self.tables.iter().flat_map(|table| table.rows.iter().flatten());
-        let legend = cells.any(|cell| *cell == Cell::Hidden).then(|| {
-            format!("{HIDDEN} is hidden: it describes very few rows, or would reveal a value that does.")
-        });
+        let legend = cells.any(|cell| *cell == Cell::Hidden).then(|| HIDDEN_LEGEND.to_owned());
         self.notes.iter().map(|note| printable(note)).chain(legend).collect()
     }
 
@@ -86,6 +104,9 @@ impl Report {
         let notes = self.display_notes();
         if !notes.is_empty() {
             let _ = writeln!(text, "\n{}", notes.join("\n"));
+        }
+        for (name, part) in super::parts(self) {
+            let _ = write!(text, "\n[{}] {}", printable(&name), part.to_text());
         }
         text
     }
@@ -168,7 +189,11 @@ fn summary_table(report: &Report) -> Option<DisplayTable> {
     let group_count = groups.rows.len().max(1);
     let of_groups =
         |name: &'static str| (0..group_count).map(move |row| show(groups.cell(row, name), compact));
-    let mut headings: Vec<String> = [String::new()].into_iter().chain(of_groups("group")).collect();
+    let mut labels = Labels::from_report(report);
+    let mut headings: Vec<String> = [String::new()]
+        .into_iter()
+        .chain(of_groups("group").map(|name| printable(&labels.name(&name))))
+        .collect();
     let mut rows = vec![["rows".to_owned()].into_iter().chain(of_groups("count")).collect::<Vec<_>>()];
     let differences = report.table("differences");
     headings.extend(differences.map(|_| "SMD".to_owned()));
@@ -178,7 +203,7 @@ fn summary_table(report: &Report) -> Option<DisplayTable> {
     let columns = blocks.chunk_by(|&a, &b| summary.cell(a, "column") == summary.cell(b, "column"));
     for (index, blocks) in columns.enumerate() {
         let first_line = rows.len();
-        rows.extend(summary_lines(summary, blocks, group_count));
+        rows.extend(summary_lines(report, summary, blocks, group_count));
         if let Some(differences) = differences {
             let difference = differences.cell(index, "standardised_difference");
             rows[first_line].push(show(difference, |value| format!("{value:.3}")));
@@ -191,10 +216,18 @@ fn summary_table(report: &Report) -> Option<DisplayTable> {
     Some(DisplayTable { title: printable(&summary.title), headings, is_numeric, rows })
 }
 
+/// Returns the table `flags` and a column's first row in it, if the column is a 0/1 flag.
+pub(super) fn flag_rows<'a>(report: &'a Report, column: &Cell) -> Option<(&'a Table, usize)> {
+    let flags = report.table("flags")?;
+    Some((flags, (0..flags.rows.len()).find(|&row| flags.cell(row, "column") == column)?))
+}
+
 /// Returns the lines of one column. `blocks` has the first row of each of its blocks.
-fn summary_lines(summary: &Table, blocks: &[usize], group_count: usize) -> Vec<Vec<String>> {
+fn summary_lines(report: &Report, summary: &Table, blocks: &[usize], group_count: usize) -> Vec<Vec<String>> {
     let first = blocks[0];
-    let name = show(summary.cell(first, "column"), compact);
+    let column = show(summary.cell(first, "column"), compact);
+    let labelled = |name: &str| printable(&Labels::from_report(report).name(name));
+    let name = labelled(&column);
     let line = |label: String, block: usize, cell: &dyn Fn(usize) -> String| -> Vec<String> {
         [label].into_iter().chain((block..block + group_count).map(cell)).collect()
     };
@@ -209,9 +242,22 @@ fn summary_lines(summary: &Table, blocks: &[usize], group_count: usize) -> Vec<V
     if summary.cell(first, "level").text().is_some() {
         for &block in blocks {
             let percent = |row| show(summary.cell(row, "percent"), |value| format!("{value:.1}%"));
-            let label = format!("{name} = {}", show(summary.cell(block, "level"), compact));
+            let label = labelled(&format!("{column} = {}", show(summary.cell(block, "level"), compact)));
             lines.push(line(label, block, &|row| pair(row, "count", format!("({})", percent(row)))));
         }
+    } else if let Some((flags, start)) = flag_rows(report, summary.cell(first, "column")) {
+        lines.push(line(labelled(&format!("{column} = 1")), 0, &|group| {
+            let count = show(flags.cell(start + group, "count"), compact);
+            match (
+                flags.cell(start + group, "percent").number(),
+                summary.cell(first + group, "mean").number(),
+            ) {
+                (Some(percent), _) => format!("{count} ({percent:.1}%)"),
+                // The count would reveal a hidden number of missing values.
+                (None, Some(mean)) if count == HIDDEN => format!("{count} ({:.1}% of known)", 100.0 * mean),
+                _ => count,
+            }
+        }));
     } else {
         let sd = |row| format!("({})", show(summary.cell(row, "sd"), significant));
         lines.push(line(format!("{name}, mean (SD)"), first, &|row| pair(row, "mean", sd(row))));

@@ -113,7 +113,7 @@ impl Calibration {
         if unlisted > 0 {
             report.notes.push(
                 "Some rows were scored with a missing value in place of a rare category, which weakens the guarantee. \
-                 List the values in `[data.schema]`."
+                 List the values in `[data.variables]`."
                     .to_owned(),
             );
         }

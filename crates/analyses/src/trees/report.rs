@@ -111,7 +111,7 @@ fn notes(problem: &Problem, fit: &Fit, kept: u32) -> Vec<String> {
         };
         notes.push(format!(
             "{count} training rows have a category that the schema does not list, which counts as a missing value. \
-             List the values in `[data.schema]` to use them."
+             List the values in `[data.variables]` to use them."
         ));
     }
     notes

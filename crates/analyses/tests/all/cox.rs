@@ -51,7 +51,11 @@ fn an_ambiguous_event_column_needs_its_value() {
         let mut settings = cox(&["age"]);
         table.assert_fails(&settings, "analysis.event_value");
         settings["event_value"] = json!(value);
-        assert_eq!(table.run(&settings), expected);
+        let mut report = table.run(&settings);
+        let note = format!("An event is died = {value}. Other values count as censored.");
+        assert!(report.notes.contains(&note));
+        report.notes.retain(|other| *other != note);
+        assert_eq!(report, expected);
     }
 }
 

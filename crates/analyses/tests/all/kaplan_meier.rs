@@ -42,7 +42,7 @@ fn numbers_at_risk_are_counted_and_a_curve_ends_before_they_are_small() {
     assert!(survival.rows.len() > 3);
     for row in 0..survival.rows.len() {
         let time = number(&report, "survival", row, "time");
-        let later = weeks.iter().filter(|&&week| week > time).count() as u64;
+        let later = weeks.iter().filter(|&&week| week >= time).count() as u64;
         assert_eq!(*survival.cell(row, "at_risk"), Cell::count(later, 5));
     }
     weeks.sort_by(f64::total_cmp);

@@ -26,7 +26,7 @@ fn analyses(table: &Dataset) -> Vec<Box<dyn Analysis>> {
 }
 
 /// Returns the state and the answer of each round, and the report. Nothing is cached, and states are stored.
-fn transcript(analysis: &dyn Analysis, rows: &Columns) -> (Vec<(State, Vec<i64>)>, Report) {
+pub(crate) fn transcript(analysis: &dyn Analysis, rows: &Columns) -> (Vec<(State, Vec<i64>)>, Report) {
     let (mut state, mut rounds) = (analysis.start(), Vec::new());
     loop {
         let answer = analysis.answer(&state.question, rows, &mut Cache::default()).expect("a valid question");

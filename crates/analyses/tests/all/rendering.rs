@@ -52,7 +52,7 @@ fn each_kind_has_its_plot_and_its_tables() {
         ),
         (
             json!({"kind": "cox", "time": "weeks", "event": "died", "columns": ["station"]}),
-            &["coefficients", "fit"],
+            &["coefficients", "fit", "joint_tests", "references", "covariance", "proportional_hazards"],
             [">station = south<", ">hazard ratio with 95% CI<", ">1<"],
         ),
         (

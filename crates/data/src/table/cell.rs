@@ -1,5 +1,7 @@
 //! Parses single cells: numbers in regional notations, missing values, booleans and dates.
 
+pub(super) use spec::schema::parse_bool;
+
 use std::borrow::Cow;
 
 /// The evidence that one number gives about the table's decimal mark.
@@ -165,17 +167,6 @@ pub(super) fn parse_number(text: &str, decimal: char) -> Option<f64> {
         return None;
     }
     format!("{whole}.{fraction}0{exponent}").parse().ok().filter(|x: &f64| x.is_finite()).map(|x| sign * x)
-}
-
-/// Parses yes or no as written by common software and in several languages.
-pub(super) fn parse_bool(cell: &str) -> Option<bool> {
-    const YES: [&str; 14] =
-        ["true", "yes", "y", "t", "wahr", "ja", "j", "vrai", "oui", "verdadero", "sí", "si", "vero", "waar"];
-    const NO: [&str; 13] =
-        ["false", "no", "n", "f", "falsch", "nein", "faux", "non", "falso", "onwaar", "nee", "nej", "não"];
-    let lower = cell.to_lowercase();
-    let among = |list: &[&str]| list.contains(&lower.as_str());
-    if among(&YES) { Some(true) } else { among(&NO).then_some(false) }
 }
 
 /// Returns whether a cell is a word, such as "Total" or "Mean", that starts a summary row below a table.

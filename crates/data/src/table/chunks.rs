@@ -18,6 +18,11 @@ const LONGEST: usize = 64 << 20;
 pub(super) trait TextSource {
     /// Returns a reader positioned at the start of the text.
     fn open(&self) -> Result<Box<dyn Read + Send + '_>, TableReadError>;
+
+    /// Whether the text is a query's result, whose separator and header are known.
+    fn is_snapshot(&self) -> bool {
+        false
+    }
 }
 
 impl TextSource for &str {

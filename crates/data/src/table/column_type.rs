@@ -60,6 +60,15 @@ impl<'a> ColumnInference<'a> {
 
     /// Infers the type.
     pub(super) fn infer(&self) -> Result<InferenceResult, TableReadError> {
+        let computed = &self.sheet.computed;
+        if computed.is_computed(self.index) {
+            return Self { configured: computed.column_type(self.index), is_requested: true, ..*self }
+                .infer_from_cells();
+        }
+        Self { configured: self.configured.or(computed.column_type(self.index)), ..*self }.infer_from_cells()
+    }
+
+    fn infer_from_cells(&self) -> Result<InferenceResult, TableReadError> {
         let numbers = self.raw().numbers();
         let has_signs = self.has_signs();
         let keeps_minus = has_signs || self.has_one_word();
@@ -90,7 +99,9 @@ impl<'a> ColumnInference<'a> {
     }
 
     fn is_missing(&self, word: &str) -> bool {
-        self.keys.is_missing(word) && !self.keys.not_missing.iter().any(|kept| kept == word)
+        self.keys.is_missing(word)
+            && !self.keys.not_missing.iter().any(|kept| kept == word)
+            && !self.sheet.computed.is_computed(self.index)
     }
 
     /// Returns whether the column has a single word besides its missing values. A `-` is then that word's opposite, as

@@ -14,19 +14,20 @@ use super::{
     records::RecordTable,
     request::ReadRequest,
     schema_mapping::{CategoryIndices, column_values},
+    spellings::MergedSpellings,
 };
 use crate::{
     DataError, DataSource, bound_contributions,
     dataset::KeyColumn,
-    disclosure::{Disclosure, ReportRule, RowFingerprint, hash_bytes},
+    disclosure::{Disclosure, ReportBasis, ReportRule, RowFingerprint, hash_bytes},
 };
 use algorithms::seed::mix;
 use rayon::prelude::*;
 use spec::{
     ColumnRequest, ColumnSelection,
     schema::{
-        Column, ColumnKind, MIN_REPORTED_ROWS, SiteDescription, TableDescription, TableSchema,
-        normalise_name, placeholder_label,
+        Column, ColumnKind, ColumnRemark, ColumnSummary, MIN_REPORTED_ROWS, Moments, SiteDescription,
+        TableDescription, TableSchema, is_same_name, normalise_name, normalise_value, placeholder_label,
     },
 };
 use std::{
@@ -65,7 +66,8 @@ impl TableColumns {
     }
 
     /// Like [`Self::read_tolerant`], but keeps up to `rows_per_person` rows of each person. Rows without an identifier are
-    /// left out, and count as unmatched cells of the `person` column. Also returns the number of people.
+    /// left out, and count as unmatched cells of the `person` column. Also returns the number of people before any
+    /// filter, so that no refusal depends on what a filter keeps.
     ///
     /// # Errors
     /// Those of [`Self::read_tolerant`].
@@ -74,35 +76,34 @@ impl TableColumns {
         columns: &[Column],
         rows_per_person: u32,
     ) -> Result<(Self, u64), DataError> {
-        let mut people = Vec::new();
+        let mut rows = RowsRead::default();
         let source = table_source(source)?;
         let mut read = Self::new(columns.len());
         let schema =
             columns.first().map(|first| TableSchema { label: first.clone(), columns: columns.to_vec() });
         for files in locate(&source, &source.path, false)? {
             let table = RecordTable::open(&files, ReadRequest::tolerant(&source.keys, schema.as_ref()))?;
-            people.extend(
-                read.add_records(&table, columns, &source.keys).map_err(DataError::table(&files.path))?,
-            );
+            read.add_records(&table, columns, &source.keys, &mut rows)
+                .map_err(DataError::table(&files.path))?;
         }
         if source.keys.person_column().is_some() {
-            if people.is_empty() {
+            if rows.people.is_empty() {
                 return Err(DataError::table(&source.path)(people::no_identifiers()));
             }
-            bound_contributions(&mut read.values, &people, rows_per_person);
-            return Ok((read, crate::people::distinct(people).len() as u64));
+            bound_contributions(&mut read.values, &rows.kept_people, rows_per_person);
+            return Ok((read, crate::people::distinct(rows.people).len() as u64));
         }
-        let rows = read.values.first().map_or(0, Vec::len);
-        Ok((read, rows as u64))
+        Ok((read, rows.count))
     }
 
-    /// Appends a table's rows, and returns their people if it has a `person` column.
+    /// Appends the rows of a table that the filters keep.
     fn add_records(
         &mut self,
         table: &RecordTable,
         columns: &[Column],
         keys: &TableOptions,
-    ) -> Result<Vec<u64>, TableReadError> {
+        rows: &mut RowsRead,
+    ) -> Result<(), TableReadError> {
         let header = TableHeader(&table.names);
         let label = keys
             .label
@@ -121,14 +122,21 @@ impl TableColumns {
             bound.push((column, index, categories, 0));
         }
         let person_reader = PersonReader::new(table, keys)?.zip(keys.person_column());
-        let mut people = Vec::new();
         for record in table.records() {
             if let Some((reader, name)) = &person_reader {
                 let Some(person) = reader.read(&record) else {
                     *self.unmatched.entry((*name).to_owned()).or_default() += 1;
                     continue;
                 };
-                people.push(person);
+                rows.people.push(person);
+                rows.kept_people.extend((!record.outcome.is_excluded).then_some(person));
+            }
+            rows.count += 1;
+            if let Some((name, _)) = record.outcome.fault {
+                *self.unmatched.entry(name.to_owned()).or_default() += 1;
+            }
+            if record.outcome.is_excluded {
+                continue;
             }
             let is_shifted = record.exceeds(table.names.len());
             for ((column, index, categories, unmatched), values) in bound.iter_mut().zip(&mut self.values) {
@@ -141,16 +149,24 @@ impl TableColumns {
         for (column, _, _, unmatched) in bound {
             self.count_unmatched(column, unmatched);
         }
-        Ok(people)
+        Ok(())
     }
+}
+
+/// The rows that the tolerant reader has seen. The lists are empty without a `person` column.
+#[derive(Default)]
+struct RowsRead {
+    count: u64,
+    people: Vec<u64>,
+    kept_people: Vec<u64>,
 }
 
 /// The parsed tables of a source, from which an analysis takes its columns.
 #[derive(Debug)]
 pub struct AnalysisTables {
-    keys: TableOptions,
+    pub(super) keys: TableOptions,
     /// Each table with its path and its name.
-    tables: Vec<(PathBuf, String, ParsedTable)>,
+    pub(super) tables: Vec<(PathBuf, String, ParsedTable)>,
 }
 
 impl AnalysisTables {
@@ -187,11 +203,19 @@ impl AnalysisTables {
     /// # Errors
     /// Fails if a named column is absent, excluded or unusable.
     pub fn describe(&self, selection: &ColumnSelection) -> Result<Vec<SiteDescription>, DataError> {
-        Ok(self
-            .disclose(selection, None, MIN_REPORTED_ROWS)?
-            .into_iter()
-            .map(|disclosure| disclosure.site)
-            .collect())
+        let disclosures = self.disclose(selection, None, MIN_REPORTED_ROWS)?;
+        let mut sites: Vec<_> = disclosures.into_iter().map(|disclosure| disclosure.site).collect();
+        for site in sites.iter_mut().filter(|_| !selection.with_sums) {
+            let SiteDescription::Table(table) = site else { continue };
+            for column in &mut table.columns {
+                if let ColumnSummary::Number { moments, .. } | ColumnSummary::YesNo { moments, .. } =
+                    &mut column.told
+                {
+                    *moments = Moments::default();
+                }
+            }
+        }
+        Ok(sites)
     }
 
     /// Describes the tables as those of the worker `site`, or else each under its own name.
@@ -230,6 +254,16 @@ impl AnalysisTables {
         Ok(self.keys.person_column().map(|_| all))
     }
 
+    /// Returns which rows the run's filters excluded.
+    pub fn cohort(&self) -> super::CohortRows {
+        super::CohortRows::new(self.tables.iter().map(|(_, name, sheet)| (name, sheet)))
+    }
+
+    /// Returns whether the run uses the built-in variable `site`, rather than a column with that name.
+    pub fn has_built_in_site(&self) -> bool {
+        self.tables.iter().any(|(_, _, sheet)| sheet.computed.has_built_in_site)
+    }
+
     /// Returns each row's site: the value of the `key` column, or else the name of its table.
     ///
     /// # Errors
@@ -256,6 +290,22 @@ impl AnalysisTables {
         Ok(sites)
     }
 
+    /// Hashes the columns by which a run's analyses cluster rows, in the row order of [`Self::into_columns`]. The hashes must
+    /// stay at the site.
+    ///
+    /// # Errors
+    /// Fails if such a column is absent or excluded, or if a row has no value in it.
+    pub fn identifiers(&self, run: &spec::RunSpec) -> Result<analyses::Identifiers, DataError> {
+        let mut all = analyses::Identifiers::new();
+        for name in spec::study(run).iter().flat_map(analyses::study::Study::identifier_columns) {
+            for (path, _, sheet) in &self.tables {
+                let hashes = cluster_hashes(sheet, &self.keys, name).map_err(DataError::table(path))?;
+                all.entry(name.to_owned()).or_default().extend(hashes);
+            }
+        }
+        Ok(all)
+    }
+
     /// Converts the tables to these columns, and frees their cells along the way.
     ///
     /// # Errors
@@ -267,6 +317,20 @@ impl AnalysisTables {
         }
         Ok(read)
     }
+}
+
+/// The owner's `person` column can form clusters, although no run can read its values.
+fn cluster_hashes(sheet: &ParsedTable, keys: &TableOptions, name: &str) -> Result<Vec<u64>, TableReadError> {
+    let header = sheet.header();
+    let index = header.locate(&[Column { name: name.to_owned(), kind: ColumnKind::YesNo {} }], keys)?[0];
+    if !keys.is_person(&header.0[index]) {
+        check_allowed(header, keys, None, index)?;
+    }
+    people::hash_column(sheet, keys, index).map_err(|place| {
+        let text =
+            format!("{place}: the row has no cluster: fill it in, or exclude such rows with data.where");
+        TableReadError::new("path", text)
+    })
 }
 
 fn table_source(source: &DataSource) -> Result<TableSource, DataError> {
@@ -307,7 +371,7 @@ fn refuse_excluded(
 }
 
 /// Refuses the column at `index` if the owner excludes it. `label` is the index of the site's label column.
-fn check_allowed(
+pub(super) fn check_allowed(
     header: TableHeader<'_>,
     keys: &TableOptions,
     label: Option<usize>,
@@ -316,6 +380,33 @@ fn check_allowed(
     access::check_left_out_exist(header, keys)?;
     let name = &header.0[index];
     refuse_excluded(keys, name, label == Some(index), name)
+}
+
+/// Refuses the column at `index` if the owner's `classes` seem meant for it, but apply to a label that was guessed.
+pub(super) fn check_classes(
+    sheet: &ParsedTable,
+    keys: &TableOptions,
+    label: Option<usize>,
+    index: usize,
+) -> Result<(), TableReadError> {
+    if keys.classes.is_empty() || keys.label.is_some() || label == Some(index) {
+        return Ok(());
+    }
+    let mapped_values = |index: usize| {
+        let raw = sheet.column(index);
+        let occurs = |local: &&String| {
+            local.parse::<f64>().is_ok_and(|code| raw.cells.iter().any(|cell| cell == code))
+                || raw.used_words().any(|(_, word)| normalise_value(word) == normalise_value(local))
+        };
+        keys.classes.values().filter(occurs).count()
+    };
+    let is_conventional = |label: usize| label::NAMES.contains(&sheet.names()[label].to_lowercase().as_str());
+    let in_label = label.map_or(0, mapped_values);
+    if in_label > 0 && label.is_some_and(is_conventional) || mapped_values(index) < in_label.max(1) {
+        return Ok(());
+    }
+    let text = "the site's `classes` do not say which column they recode: set `label`, or use `[data.NAME.variables]`";
+    Err(TableReadError::new("classes", text).with_public_message(text))
 }
 
 fn disclose_table(
@@ -329,21 +420,39 @@ fn disclose_table(
     let label = label::find(sheet, keys).ok();
     let as_column =
         |request: &ColumnRequest| Column { name: request.name.clone(), kind: ColumnKind::YesNo {} };
-    let named: Vec<Column> = selection.named.iter().map(as_column).collect();
+    // Two analyses may spell the name of one column differently.
+    let mut requests: Vec<&ColumnRequest> = Vec::new();
+    for request in &selection.named {
+        let is_repeat = |other: &&ColumnRequest| {
+            is_same_name(&other.name, &request.name) && header.find(&other.name) == header.find(&request.name)
+        };
+        if !requests.iter().any(is_repeat) {
+            requests.push(request);
+        }
+    }
+    let named: Vec<Column> = requests.iter().copied().map(as_column).collect();
+    let mut remarks = Vec::new();
     let mut wanted: BTreeMap<usize, Option<&ColumnRequest>> = BTreeMap::new();
-    for (index, request) in header.locate(&named, keys)?.into_iter().zip(&selection.named) {
+    for (index, request) in header.locate(&named, keys)?.into_iter().zip(requests) {
         check_allowed(header, keys, label, index)?;
         wanted.entry(index).or_insert(Some(request));
     }
     if selection.all_others {
         access::check_left_out_exist(header, keys)?;
-        // A schema matches columns by their normalised names, so these must be unique.
+        // Workers of earlier releases reject a schema with similar names, so the run file must ask for a second one.
         let mut taken: BTreeSet<String> =
-            wanted.keys().map(|index| normalise_name(&header.0[*index])).collect();
-        for (index, name) in header.0.iter().enumerate() {
+            wanted.keys().map(|index| normalise_name(&header.schema_name(*index, keys))).collect();
+        for index in header.by_preference(keys) {
+            let name = &header.0[index];
             let is_allowed = refuse_excluded(keys, name, label == Some(index), name).is_ok();
-            if !name.is_empty() && is_allowed && taken.insert(normalise_name(name)) {
-                wanted.entry(index).or_insert(None);
+            if name.is_empty() || !is_allowed || wanted.contains_key(&index) {
+                continue;
+            }
+            let name = header.schema_name(index, keys);
+            if taken.insert(normalise_name(&name)) {
+                wanted.insert(index, None);
+            } else {
+                remarks.push(ColumnRemark::SimilarName.to_column(&name));
             }
         }
     }
@@ -358,6 +467,12 @@ fn disclose_table(
     let mut bases = Vec::new();
     for found in found {
         let Some((index, (column, basis))) = found? else { continue };
+        check_classes(sheet, keys, label, index)?;
+        if matches!(column.told, ColumnSummary::Category { .. })
+            && MergedSpellings::find(sheet, index, keys).is_reportable(rule)
+        {
+            remarks.push(ColumnRemark::MergedSpellings.to_column(&column.name));
+        }
         // The owner's `classes` rename the values of the label only.
         let alone = TableDescription {
             site: String::new(),
@@ -365,10 +480,13 @@ fn disclose_table(
             columns: vec![column],
             is_ordered: false,
         };
-        let mut renamed = keys.with_schema_names(alone);
+        let mut renamed = keys.with_schema_classes(alone);
         table.columns.push(if label == Some(index) { renamed.label } else { renamed.columns.remove(0) });
         bases.push(basis);
     }
+    table.columns.extend(remarks);
+    bases.resize_with(table.columns.len(), ReportBasis::default);
+    super::computed::disclose_inputs(sheet, rule, &mut table.columns, &mut bases);
     Ok(Disclosure { site: SiteDescription::Table(table), bases, notes: Vec::new() })
 }
 
@@ -380,9 +498,18 @@ fn append(
 ) -> Result<(), TableReadError> {
     let label = label::find(sheet, keys).ok();
     let indices = sheet.header().locate(columns, keys)?;
+    indices.iter().try_for_each(|index| check_classes(sheet, keys, label, *index))?;
     for (position, (column, index)) in columns.iter().zip(&indices).enumerate() {
         check_allowed(sheet.header(), keys, label, *index)?;
         let has_aliases = label == Some(*index) && !keys.classes.is_empty();
+        if has_aliases && matches!(column.kind, ColumnKind::Number { .. }) {
+            let text = format!(
+                "the site's `classes` recode column `{}`, but the run reads it as a number: declare its `values` in \
+                 `[data.variables]`",
+                column.name.escape_debug()
+            );
+            return Err(TableReadError::new("classes", text.clone()).with_public_message(text));
+        }
         let unknown = column_values(sheet, keys, column, *index, has_aliases, &mut read.values[position])?;
         read.count_unmatched(column, unknown);
         if !indices[position + 1..].contains(index) {

@@ -4,7 +4,7 @@ use super::{
     TableOptions, TableReadError, archive, converted::ConvertedTable, decoding, json, numpy, parquet,
     request::ReadRequest, workbook,
 };
-use crate::foreign_formats::ForeignFormat;
+use crate::{database::SNAPSHOT_MAGIC, foreign_formats::ForeignFormat};
 use std::path::Path;
 
 /// The format of a file, after gzip is removed.
@@ -20,6 +20,8 @@ pub(crate) enum TableFormat {
     Ole,
     /// A single NumPy array (`.npy`).
     Array,
+    /// The stored result of a database query.
+    Snapshot,
     Foreign(&'static ForeignFormat),
 }
 
@@ -32,6 +34,7 @@ impl TableFormat {
             [b'P', b'K', 3, 4, ..] => Self::Zip,
             [0xd0, 0xcf, 0x11, 0xe0, ..] => Self::Ole,
             _ if head.starts_with(numpy::MAGIC) => Self::Array,
+            _ if head.starts_with(SNAPSHOT_MAGIC) => Self::Snapshot,
             _ if json::is_json(head) => Self::Json,
             _ => ForeignFormat::from_content(head).map_or(Self::Text, Self::Foreign),
         }
@@ -74,6 +77,12 @@ impl TableContent {
         }
         let converted = match TableFormat::from_head(&bytes) {
             TableFormat::Text => return Ok(Self::Text(bytes)),
+            TableFormat::Snapshot => {
+                bytes.drain(..SNAPSHOT_MAGIC.len());
+                let text = String::from_utf8(bytes)
+                    .map_err(|error| TableReadError::new("damaged", error.to_string()))?;
+                Ok(ConvertedTable { text, is_exact: true, ..ConvertedTable::default() })
+            }
             TableFormat::Json => json::convert(bytes, packed, request),
             TableFormat::Parquet => parquet::convert(bytes, request),
             TableFormat::Array => numpy::convert_array(bytes, packed, request),

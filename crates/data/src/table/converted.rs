@@ -109,7 +109,7 @@ pub(super) fn list_shape(
         let (list, index) = list_element(other).unwrap_or((other, 0));
         (normalise_name(list) == folded).then_some(index.saturating_add(1))
     };
-    match request.referenced_names().filter_map(length).max() {
+    match request.referenced_names().iter().map(String::as_str).filter_map(length).max() {
         Some(length) if request.is_tolerant() => Ok(ColumnShape::List(length)),
         None if request.is_tolerant() || request.schema.is_some() => {
             Ok(ColumnShape::Unread("lists that the schema does not use"))

@@ -5,6 +5,7 @@
 //! key.
 
 use super::{ParsedTable, TableOptions, TableReadError, inference::CellMapping, packed::word_id};
+use expressions::calendar::days_of;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, btree_map::Entry};
@@ -60,18 +61,6 @@ fn days_to_utc(time: &str) -> Option<i32> {
     let offset = if zone.starts_with('+') { offset } else { -offset };
     // No time zone lies outside this range. `14:00-16:00` is a time span.
     (-12 * 60..=14 * 60).contains(&offset).then(|| (minutes - offset).div_euclid(24 * 60))
-}
-
-/// Returns the number of days from 1970-01-01 to a Gregorian date, or `None` if the date is invalid.
-fn days_of(year: i32, month: i32, day: i32) -> Option<i32> {
-    let leap_years = |before: i32| (before - 1) / 4 - (before - 1) / 100 + (before - 1) / 400;
-    let february = 28 + leap_years(year + 1) - leap_years(year);
-    let lengths = [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
-    let month = usize::try_from(month - 1).ok()?;
-    let earlier = 365 * (year - 1970) + leap_years(year) - leap_years(1970);
-    (1..=*lengths.get(month)?)
-        .contains(&day)
-        .then(|| earlier + lengths[..month].iter().sum::<i32>() + day - 1)
 }
 
 /// Reads one date without looking at the rest of its column.

@@ -4,7 +4,10 @@
 //! page would silently corrupt category and class names.
 
 use super::{TableOptions, TableReadError, chunks, content::TableFormat};
-use crate::{DataError, foreign_formats::ForeignFormat, gzip::LimitedGzipReader};
+use crate::{
+    DataError, DatabaseSource, database::SNAPSHOT_MAGIC, foreign_formats::ForeignFormat,
+    gzip::LimitedGzipReader,
+};
 use encoding_rs::{Encoding, KOI8_R, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1251, WINDOWS_1252};
 use std::{
     fs::File,
@@ -85,23 +88,27 @@ pub(crate) fn read_whole(path: &Path) -> Result<Vec<u8>, DataError> {
 pub(super) struct TextFile<'a> {
     path: &'a Path,
     is_packed: bool,
-    /// Length of the byte order mark.
+    is_snapshot: bool,
+    /// Length of the byte order mark, or of the first line of a snapshot.
     mark: u64,
 }
 
 impl<'a> TextFile<'a> {
     /// Inspects the start of a file. Returns `None` if the file cannot be streamed and must be read whole.
     pub(super) fn find(path: &'a Path, keys: &TableOptions) -> io::Result<Option<Self>> {
-        if keys.encoding.is_some() {
+        if keys.encoding.is_some() || DatabaseSource::new(path, keys).is_some() {
             return Ok(None);
         }
         let mut start = Vec::new();
         File::open(path)?.take(GZIP.len() as u64).read_to_end(&mut start)?;
-        let mut file = Self { path, is_packed: start == GZIP, mark: 0 };
+        let mut file = Self { path, is_packed: start == GZIP, is_snapshot: false, mark: 0 };
         let mut head = Vec::new();
         if file.reader()?.take(HEAD).read_to_end(&mut head).is_err() {
             // The caller then reads the whole file, which reports the error.
             return Ok(None);
+        }
+        if head.starts_with(SNAPSHOT_MAGIC) {
+            return Ok(Some(Self { is_snapshot: true, mark: SNAPSHOT_MAGIC.len() as u64, ..file }));
         }
         let marked = Encoding::for_bom(&head);
         file.mark = marked.map_or(0, |(_, length)| length as u64);
@@ -120,6 +127,10 @@ impl<'a> TextFile<'a> {
 }
 
 impl chunks::TextSource for TextFile<'_> {
+    fn is_snapshot(&self) -> bool {
+        self.is_snapshot
+    }
+
     fn open(&self) -> Result<Box<dyn Read + Send + '_>, TableReadError> {
         let open = || -> io::Result<_> {
             let mut reader = self.reader()?;

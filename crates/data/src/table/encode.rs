@@ -6,6 +6,7 @@
 use super::{
     TableOptions, TableReadError, access, cell,
     cell::DecimalMarkHint,
+    computed::COMPUTED_NUMBER,
     dates, decoding,
     header::TableHeader,
     inference::NumberReader,
@@ -136,8 +137,8 @@ impl<'a> CellReader<'a> {
         categories: Option<&CategoryIndices>,
         cell: &str,
     ) -> Result<Option<f64>, &'static str> {
-        let marker = self.missing_numbers.iter().find(|(number, _)| self.plain(cell) == Some(*number));
-        let cell = marker.map_or(cell, |(_, marker)| marker);
+        let marker = self.missing_marker(cell);
+        let cell = marker.unwrap_or(cell);
         let is_missing = || self.keys.is_missing(cell);
         match kind {
             ColumnKind::Category { .. } => {
@@ -163,7 +164,13 @@ impl<'a> CellReader<'a> {
         }
     }
 
-    fn number(&self, cell: &str, unit: Option<&str>) -> Result<Option<f64>, &'static str> {
+    /// Returns the entry of `gaps` that is the same number as a cell of the file.
+    pub(super) fn missing_marker(&self, cell: &str) -> Option<&'a str> {
+        let found = self.missing_numbers.iter().find(|(number, _)| self.plain(cell) == Some(*number));
+        found.filter(|_| !cell.starts_with(COMPUTED_NUMBER)).map(|(_, marker)| *marker)
+    }
+
+    pub(super) fn number(&self, cell: &str, unit: Option<&str>) -> Result<Option<f64>, &'static str> {
         if let Some(number) = self.plain(cell) {
             return Ok(Some(number));
         }
@@ -184,7 +191,10 @@ impl<'a> CellReader<'a> {
     }
 
     /// Reads digits without a unit or thousands separators.
-    fn plain(&self, cell: &str) -> Option<f64> {
+    pub(super) fn plain(&self, cell: &str) -> Option<f64> {
+        if let Some(digits) = cell.strip_prefix(COMPUTED_NUMBER) {
+            return digits.parse().ok().filter(|number: &f64| number.is_finite());
+        }
         ['.', ','].into_iter().find_map(|decimal| {
             let (number, mark) = plain_number(cell, decimal as u8)?;
             (self.decimal_for(mark) == Some(decimal)).then_some(number)

@@ -23,6 +23,10 @@ impl TableReadError {
         Self::new("format", text)
     }
 
+    pub(crate) fn failed_query(text: String) -> Self {
+        Self::new("query", text).with_public_message(crate::QueryError::PUBLIC_MESSAGE)
+    }
+
     /// Sets the message that may leave the site. It may give a line, a column name and what was expected.
     pub(super) fn with_public_message(self, place: impl Into<String>) -> Self {
         Self { place: Some(escape_control_characters(&place.into())), ..self }

@@ -1,7 +1,7 @@
 //! Finds columns by name, using a table's header alone.
 
 use super::{TableOptions, TableReadError, converted::is_element_of};
-use spec::schema::{Column, normalise_name};
+use spec::schema::{Column, find_name, normalise_name};
 
 /// The column names of a table, in order.
 #[derive(Debug, Clone, Copy)]
@@ -10,9 +10,28 @@ pub(super) struct TableHeader<'a>(pub(super) &'a [String]);
 impl TableHeader<'_> {
     /// Finds the column with this name. An exact match is preferred to one after normalisation.
     pub(super) fn find(self, name: &str) -> Option<usize> {
-        let folded = normalise_name(name);
-        let same = |other: &String| !other.is_empty() && normalise_name(other) == folded;
-        self.0.iter().position(|other| other == name).or_else(|| self.0.iter().position(same))
+        find_name(self.0.iter().map(String::as_str), name)
+    }
+
+    /// Returns the name under which a column is reported: its alias in `columns`, or else its own.
+    pub(super) fn schema_name(self, index: usize, keys: &TableOptions) -> String {
+        let name = normalise_name(&self.0[index]);
+        let mut similar = keys.columns.iter().filter(|(_, local)| normalise_name(local) == name);
+        similar
+            .find(|(_, local)| self.find(local) == Some(index))
+            .map_or(&self.0[index], |(alias, _)| alias)
+            .clone()
+    }
+
+    /// Returns all indices, in the order in which columns with similar names are preferred: `cd4` before `cd4%`. Every site
+    /// thus keeps the same one, whatever the order of its columns.
+    pub(super) fn by_preference(self, keys: &TableOptions) -> Vec<usize> {
+        let mut indices: Vec<usize> = (0..self.0.len()).collect();
+        indices.sort_by_cached_key(|index| {
+            let name = self.schema_name(*index, keys);
+            (analyses::name_symbols(&name), name.len(), std::cmp::Reverse(name))
+        });
+        indices
     }
 
     /// Finds the column with this name, or else all elements of the list with this name.
@@ -47,6 +66,16 @@ impl TableHeader<'_> {
                 },
             }
         }
+        // Columns such as `cd4` and `cd4%` must not both be read from one of them.
+        let mut readers = std::collections::BTreeMap::new();
+        let is_complete = missing.is_empty();
+        for (Column { name, .. }, index) in columns.iter().zip(&indices).filter(|_| is_complete) {
+            if let Some(other) =
+                readers.insert((index, normalise_name(name)), name).filter(|other| *other != name)
+            {
+                missing.push(format!("`{}`", if *name == self.0[*index] { other } else { name }));
+            }
+        }
         if missing.is_empty() {
             return Ok(indices);
         }
@@ -56,8 +85,9 @@ impl TableHeader<'_> {
             "{lacks}; it has {}: correct the name, or map it with the data set's `columns`",
             names.join(", ")
         );
-        Err(TableReadError::new("columns", text)
-            .with_public_message(format!("the table {lacks}: rename a column or set `columns`")))
+        Err(TableReadError::new("columns", text).with_public_message(format!(
+            "the table {lacks}: correct the name, or map a column with the site's `variables` or `columns`"
+        )))
     }
 
     /// Finds the label column: the configured `label`, or else the schema's.

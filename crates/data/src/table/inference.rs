@@ -6,18 +6,21 @@ use super::{
     dates, identifiers, label,
     packed::word_id,
     people,
+    spellings::MergedSpellings,
 };
 use crate::disclosure::{Histogram, ReportBasis, ReportRule, hash_bytes};
 use rayon::prelude::*;
 use spec::schema::{
-    ColumnSummary, MIN_REPORTED_ROWS, Moments, ReportedColumn, TableDescription, normalise_name,
-    normalise_value,
+    ColumnRemark, ColumnSummary, MIN_REPORTED_ROWS, Moments, ReportedColumn, TableDescription,
+    normalise_name, normalise_value,
 };
 use spec::{ColumnRequest, ColumnRole, PredictionTarget};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of distinct values with a leading zero from which a column may hold amounts instead of codes.
 const PADDED_VALUES: usize = 20;
+/// With fewer rows, categories and measurements can look like identifiers, so the other sites of an analysis decide.
+const RELIABLE_ROWS: usize = 20;
 /// The spreadsheet serial dates for the years 2000 to 2049.
 const DAYS: std::ops::Range<f64> = 36_526.0..54_789.0;
 
@@ -59,6 +62,8 @@ impl CellMapping {
 
 #[derive(Debug)]
 struct TypedColumn {
+    /// The name under which the column is reported.
+    name: String,
     at: usize,
     kind: InferredType,
     meaning: CellMapping,
@@ -72,6 +77,8 @@ pub struct TypedTable<'a> {
     columns: Vec<TypedColumn>,
     /// The columns that are not used as inputs, each with the reason.
     left_out: Vec<(String, String)>,
+    /// The columns that are left out because their names resemble others.
+    similar: Vec<String>,
 }
 
 impl ParsedTable {
@@ -101,6 +108,8 @@ impl ParsedTable {
                 return Ok(InferenceResult::LeftOut("names the client".to_owned()));
             } else if is_excluded && !is_label {
                 return Ok(InferenceResult::LeftOut("as configured".to_owned()));
+            } else if !is_label && self.computed.share_a_source(index, at) {
+                return Ok(InferenceResult::LeftOut("has the same source as the label".to_owned()));
             }
             let is_person = keys.is_person(&self.names()[index]);
             let configured = if is_person { Some(ColumnType::Person) } else { types.get(&index).copied() };
@@ -111,15 +120,24 @@ impl ParsedTable {
         let mut columns = Vec::new();
         let mut label = Err(String::new());
         let mut left_out = Vec::new();
-        // A schema matches columns by their normalised names, so these must be unique.
-        let mut taken = BTreeMap::from([(normalise_name(&self.names()[at]), &self.names()[at])]);
+        let mut similar = Vec::new();
+        // Workers of earlier releases reject a schema with similar names, so only `types` keeps a second one.
+        let mut taken =
+            BTreeMap::from([(normalise_name(&self.header().schema_name(at, keys)), &self.names()[at])]);
+        for index in self.header().by_preference(keys) {
+            let name = &self.names()[index];
+            if !name.is_empty() && matches!(found[index], Ok(InferenceResult::Kept(..))) {
+                taken.entry(normalise_name(&self.header().schema_name(index, keys))).or_insert(name);
+            }
+        }
         for ((index, name), found) in self.names().iter().enumerate().zip(found) {
             let found = found
                 .map_err(|error| if index == at { label::explain(error, self, at, keys) } else { error });
             let shown = if name.is_empty() { "(no name)".to_owned() } else { name.clone() };
+            let reported = self.header().schema_name(index, keys);
             match found? {
                 InferenceResult::Kept(kind, meaning) if index == at => {
-                    label = Ok(TypedColumn { at, kind, meaning });
+                    label = Ok(TypedColumn { name: reported, at, kind, meaning });
                 }
                 InferenceResult::LeftOut(why) if index == at => label = Err(why),
                 InferenceResult::Kept(InferredType::Empty, _) if name.is_empty() => {}
@@ -127,12 +145,15 @@ impl ParsedTable {
                     left_out.push((shown, "has no name in the header".to_owned()));
                 }
                 InferenceResult::Kept(kind, meaning) => {
-                    match *taken.entry(normalise_name(name)).or_insert(name) {
-                        first if first == name => columns.push(TypedColumn { at: index, kind, meaning }),
-                        first => left_out.push((
-                            shown,
-                            format!("rename it: only case or punctuation sets it apart from {first}"),
-                        )),
+                    let first = taken[&normalise_name(&reported)];
+                    if first == name || types.contains_key(&index) {
+                        columns.push(TypedColumn { name: reported, at: index, kind, meaning });
+                    } else {
+                        let why = format!(
+                            "rename or declare it: only case or punctuation sets it apart from {first}"
+                        );
+                        left_out.push((shown, why));
+                        similar.push(reported);
                     }
                 }
                 InferenceResult::LeftOut(why) => left_out.push((shown, why)),
@@ -145,7 +166,7 @@ impl ParsedTable {
             );
             label::explain(TableReadError::new("label", text), self, at, keys)
         })?;
-        let typed = TypedTable { sheet: self, label, columns, left_out };
+        let typed = TypedTable { sheet: self, label, columns, left_out, similar };
         if typed.columns.is_empty() {
             let text =
                 "has no column to learn from; it needs a column of numbers or categories besides the label";
@@ -190,6 +211,12 @@ impl TypedTable<'_> {
             padded.nth(PADDED_VALUES).is_some() && !identifiers::is_code_name(name(column))
         });
         let mut notes: Vec<String> = self.left_out_note().into_iter().collect();
+        // Loading warns about the columns in the schema, which omits one whose spellings merge into a single value.
+        let merged = inferred()
+            .filter(|column| matches!(&column.kind, InferredType::Category { words } if words.len() == 1));
+        notes.extend(
+            merged.filter_map(|column| MergedSpellings::find(self.sheet, column.at, keys).warning(&[])),
+        );
         if !dates.is_empty() {
             let dates = dates.join(", ");
             notes.push(format!(
@@ -250,14 +277,27 @@ impl TypedTable<'_> {
                 ColumnSummary::Category { values: summary.map(|(word, _)| word.clone()).collect() }
             }
         };
-        ReportedColumn { name: self.sheet.names()[column.at].clone(), told: summary }
+        ReportedColumn { name: column.name.clone(), told: summary }
     }
 
     /// Describes a table for other machines. Also returns the basis of each input column, and then of the label.
-    pub(super) fn disclose(&self, site: &str, rule: ReportRule<'_>) -> (TableDescription, Vec<ReportBasis>) {
-        let (columns, mut bases): (_, Vec<_>) =
+    pub(super) fn disclose(
+        &self,
+        site: &str,
+        keys: &TableOptions,
+        rule: ReportRule<'_>,
+    ) -> (TableDescription, Vec<ReportBasis>) {
+        let (mut columns, mut bases): (Vec<_>, Vec<_>) =
             self.columns.par_iter().map(|column| self.disclose_column(column, rule)).unzip();
         let (label, basis) = self.disclose_column(&self.label, rule);
+        let merged = self.columns.iter().chain([&self.label]).filter(|column| {
+            matches!(column.kind, InferredType::Category { .. })
+                && MergedSpellings::find(self.sheet, column.at, keys).is_reportable(rule)
+        });
+        columns.extend(merged.map(|column| ColumnRemark::MergedSpellings.to_column(&column.name)));
+        columns.extend(self.similar.iter().map(|name| ColumnRemark::SimilarName.to_column(name)));
+        bases.resize_with(columns.len(), ReportBasis::default);
+        super::computed::disclose_inputs(self.sheet, rule, &mut columns, &mut bases);
         bases.push(basis);
         (TableDescription { site: site.to_owned(), label, columns, is_ordered: false }, bases)
     }
@@ -282,6 +322,10 @@ impl TypedTable<'_> {
                 let (moments, basis) = rule.sums(values());
                 (ColumnSummary::YesNo { values: common, moments }, basis, people)
             }
+            // A site's name does not come from its records, so even the smallest site reports it.
+            InferredType::Category { words } if self.sheet.computed.is_site(column.at) => {
+                (ColumnSummary::Category { values: words.clone() }, ReportBasis::default(), Vec::new())
+            }
             InferredType::Category { words } => {
                 let people = rule.count_values(indices(), words.len());
                 let common =
@@ -297,7 +341,7 @@ impl TypedTable<'_> {
             InferredType::Empty => (ColumnSummary::Empty {}, ReportBasis::default(), Vec::new()),
         };
         basis.behind_values = people.into_iter().flatten().min();
-        (ReportedColumn { name: self.sheet.names()[column.at].clone(), told: summary }, basis)
+        (ReportedColumn { name: column.name.clone(), told: summary }, basis)
     }
 
     /// Counts the people who have a unit in their cells. Returns `None` if it is just text from a few of them.
@@ -330,11 +374,17 @@ pub(super) fn disclose_alone(
     match ((ColumnInference { sheet, index: at, keys, is_label, configured, is_requested }).infer()?, request)
     {
         (InferenceResult::Kept(kind, meaning), _) => {
-            let label = TypedColumn { at, kind, meaning };
-            let table = TypedTable { sheet, label, columns: Vec::new(), left_out: Vec::new() };
+            let label = TypedColumn { name: sheet.header().schema_name(at, keys), at, kind, meaning };
+            let table =
+                TypedTable { sheet, label, columns: Vec::new(), left_out: Vec::new(), similar: Vec::new() };
             Ok(Some(table.disclose_column(&table.label, rule)))
         }
-        (InferenceResult::LeftOut(_), None) => Ok(None),
+        (InferenceResult::LeftOut(_), None) => {
+            let column =
+                ReportedColumn { name: sheet.header().schema_name(at, keys), told: ColumnSummary::Empty {} };
+            Ok((sheet.len() < RELIABLE_ROWS && configured.is_none())
+                .then(|| (column, ReportBasis::default())))
+        }
         (InferenceResult::LeftOut(why), Some(request)) => {
             let text = format!("column `{}` cannot be analysed", request.name.escape_debug());
             // The reason may quote a cell.

@@ -239,7 +239,7 @@ fn merge_shapes(known: Option<ColumnShape>, next: Option<ColumnShape>) -> Option
 fn referenced_columns(request: ReadRequest<'_>) -> Vec<(String, ColumnShape)> {
     let mut columns: Vec<(String, ColumnShape)> = Vec::new();
     let mut seen = BTreeSet::new();
-    for name in request.referenced_names() {
+    for name in request.referenced_names().iter().map(String::as_str) {
         let (name, shape) =
             list_element(name).map_or((name, ColumnShape::Scalar), |(list, _)| (list, ColumnShape::List(1)));
         if seen.insert(normalise_name(name)) {

@@ -11,10 +11,18 @@ pub(super) const NAMES: [&str; 8] =
 /// Maximum number of distinct integers in a class label. With more, the label is a regression target.
 const MOST: usize = 1_000;
 
+/// Returns whether a name marks the label wherever the column stands.
+pub(super) fn is_conventional(name: &str) -> bool {
+    NAMES.iter().any(|known| *known != "y" && known.eq_ignore_ascii_case(name))
+}
+
 /// Returns the index of the label column, as configured or guessed.
 pub(super) fn find(sheet: &ParsedTable, keys: &TableOptions) -> Result<usize, TableReadError> {
     if let Some(configured) = &keys.label {
         return sheet.require("label", configured);
+    }
+    if let Some(chosen) = sheet.computed.label {
+        return Ok(chosen);
     }
     let values = |at: &usize| {
         let cells = sheet.column(*at).cells.iter().filter(|cell| word_id(*cell) != Some(0));

@@ -58,6 +58,9 @@ pub(super) fn locate(
         let endings = [&ENDINGS[..], &FALLBACK_ENDINGS.concat()].concat();
         return Err(DataError::missing(path, format!("a table (.{})", endings.join(", ."))));
     }
+    if !held_out {
+        super::computed::check_site_names(&source.keys, &tables).map_err(DataError::table(path))?;
+    }
     Ok(tables)
 }
 
@@ -88,12 +91,36 @@ fn locate_split(
     Ok(Some(TableFiles { path, name: name.to_owned(), files: files.to_vec(), notes, is_partitioned: false }))
 }
 
-/// Lists the table files in a folder. Parquet files are ignored if there are other tables, because they are
-/// assumed to be copies.
+/// Lists the table files in a folder. A Parquet file counts as a copy if another table has its name, or if the other
+/// tables are the splits of one data set.
 pub(crate) fn files(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
-    let tables = files_with_endings(folder, &ENDINGS)?.into_iter();
-    let (parquet, others): (Vec<_>, Vec<_>) = tables.partition(|path| is_parquet(path));
-    Ok(if others.is_empty() { parquet } else { others })
+    let mut tables = files_with_endings(folder, &ENDINGS)?;
+    let others: Vec<PathBuf> = tables.iter().filter(|path| !is_parquet(path)).cloned().collect();
+    let are_splits = !others.is_empty() && SplitTables::from_paths(&others).is_some();
+    let names: BTreeSet<String> = others.iter().map(|path| table_name(path)).collect();
+    tables.retain(|path| !(is_parquet(path) && (are_splits || names.contains(&table_name(path)))));
+    Ok(tables)
+}
+
+/// Returns the name that copies of a table in several formats share, such as `ward` for `Ward.csv.gz`.
+fn table_name(path: &Path) -> String {
+    let name = stem(path).to_lowercase();
+    if has_extension(Path::new(&name), &["csv", "tsv", "tab", "snappy"]) {
+        stem(Path::new(&name))
+    } else {
+        name
+    }
+}
+
+/// Returns a note on the files next to the clients' tables that may be further clients.
+fn skipped_files_note(folder: &Path, tables: &[PathBuf]) -> Result<Option<String>, DataError> {
+    let names: BTreeSet<String> = tables.iter().map(|path| table_name(path)).collect();
+    let mut skipped = files_with_endings(folder, &FALLBACK_ENDINGS.concat())?;
+    skipped.retain(|path| !names.contains(&table_name(path)));
+    let skipped: Vec<_> =
+        skipped.iter().filter_map(|path| Some(path.file_name()?.to_string_lossy())).collect();
+    let advice = "convert a client's table to the format of the others";
+    Ok((!skipped.is_empty()).then(|| format!("not read: {} ({advice})", skipped.join(", "))))
 }
 
 /// Returns whether a file has any extension that tables have.
@@ -216,7 +243,11 @@ fn clients(folder: &Path) -> Result<Vec<TableFiles>, DataError> {
     let here = any_files(folder)?;
     reject_split_names(folder, &here)?;
     if !here.is_empty() {
-        return Ok(here.into_iter().map(|path| TableFiles::from_file(stem(&path), path)).collect());
+        let note = skipped_files_note(folder, &here)?;
+        let mut tables: Vec<_> =
+            here.into_iter().map(|path| TableFiles::from_file(stem(&path), path)).collect();
+        tables[0].notes.extend(note);
+        return Ok(tables);
     }
     let names = folder::folders(folder)?;
     reject_split_names(folder, &names.iter().map(|name| folder.join(name)).collect::<Vec<_>>())?;

@@ -1,7 +1,7 @@
 //! Loads one table, or a folder with one table per client, as a data set.
 
 use super::{
-    ParsedTable, TableOptions, TableReadError, TableSource, TypedTable, access,
+    ParsedTable, TableOptions, TableReadError, TableSource, TypedTable, access, computed,
     listing::{TableFiles, locate},
     partitioned::{self, HoldOutCounter},
     people,
@@ -41,7 +41,8 @@ struct NamedTable {
 
 impl NamedTable {
     fn open(table: TableFiles, request: ReadRequest<'_>) -> Result<Self, DataError> {
-        let sheet = ParsedTable::open_files(&table, request)?;
+        let mut sheet = ParsedTable::open_files(&table, request)?;
+        computed::apply(&mut sheet, request.keys, &table.name).map_err(DataError::table(&table.path))?;
         let TableFiles { path, name, .. } = table;
         Ok(Self { path, name, sheet })
     }
@@ -140,10 +141,10 @@ impl<'a> SourceTables<'a> {
             let exact = typed.describe(&table.name);
             let people = people::read(&table.sheet, self.keys()).map_err(DataError::table(&table.path))?;
             let (description, bases) =
-                typed.disclose(&table.name, ReportRule { minimum, people: people.as_deref() });
+                typed.disclose(&table.name, self.keys(), ReportRule { minimum, people: people.as_deref() });
             notes.extend(withheld(&exact, &description).map(|note| self.prefixed(table, &note)));
             Ok(Disclosure {
-                site: SiteDescription::Table(self.keys().with_schema_names(description)),
+                site: SiteDescription::Table(self.keys().with_schema_classes(description)),
                 bases,
                 notes,
             })
@@ -165,7 +166,8 @@ impl<'a> SourceTables<'a> {
     /// Returns the warnings about units and missing labels, or `None` if the table alone gives no schema.
     fn cell_warnings(&self, table: &NamedTable) -> Option<Vec<String>> {
         let NamedTable { sheet, name, .. } = table;
-        let description = self.keys().with_schema_names(sheet.infer_types(self.keys()).ok()?.describe(name));
+        let description =
+            self.keys().with_schema_classes(sheet.infer_types(self.keys()).ok()?.describe(name));
         let agreed = negotiate_table_schema(vec![description]).ok()?;
         let schema = table_schema(&agreed.schema).ok()?;
         let mapped = map_to_schema(sheet, schema, self.keys(), true).ok()?;
@@ -185,18 +187,24 @@ impl<'a> SourceTables<'a> {
     /// Derives a schema from these tables alone, for local use, with notes for the data owner. If the label is a
     /// guess, the summary of the data set will say so.
     pub(crate) fn derive_schema(&mut self) -> Result<NegotiatedSchema, DataError> {
-        let mut sites = Vec::new();
-        let mut notes = Vec::new();
-        for table in &self.all {
-            let (typed, remarks) = self.infer_types(table)?;
-            sites.push(self.keys().with_schema_names(typed.describe(&table.name)));
-            notes.extend(remarks);
-            self.label_note = typed.label_note(self.keys());
-        }
+        let (sites, notes) = self.describe_exactly()?;
         let agreed = negotiate_table_schema(sites).map_err(|faults| {
             DataError::table(&self.source.path)(TableReadError::new("schema", faults.to_string()))
         })?;
         Ok(NegotiatedSchema { notes: [notes, agreed.notes].concat(), ..agreed })
+    }
+
+    /// Describes the tables for local use, with notes for the data owner.
+    pub(super) fn describe_exactly(&mut self) -> Result<(Vec<TableDescription>, Vec<String>), DataError> {
+        let mut sites = Vec::new();
+        let mut notes = Vec::new();
+        for table in &self.all {
+            let (typed, remarks) = self.infer_types(table)?;
+            sites.push(self.keys().with_schema_classes(typed.describe(&table.name)));
+            notes.extend(remarks);
+            self.label_note = typed.label_note(self.keys());
+        }
+        Ok((sites, notes))
     }
 
     /// Returns what each table's own worker would report for schema negotiation, with notes for the data owners. Returns
@@ -383,6 +391,11 @@ fn add<const N: usize>(
     load_report.rows += sheet.len();
     load_report.without_label += sheet.len() - labelled;
     load_report.cells.add(&fitted.counts);
+    for warning in fitted.spelling_warnings(&sheet, keys) {
+        if !load_report.notes.contains(&warning) {
+            load_report.notes.push(warning);
+        }
+    }
     let values = fitted.into_values(&mut sheet, chosen.each_ref().map(Vec::as_slice));
     let labels = &all[0].labels[all[0].labels.len() - chosen[0].len()..];
     load_report.notes.extend(InputMeans::new(schema, &values[0], labels).scale_warnings(&name));

@@ -16,6 +16,7 @@
 //! nothing.
 
 mod access;
+mod added_options;
 mod archive;
 mod categories;
 mod cell;
@@ -23,6 +24,7 @@ mod chunks;
 mod code_spellings;
 mod column_type;
 mod columns;
+mod computed;
 mod content;
 mod converted;
 mod dates;
@@ -31,6 +33,7 @@ mod dialect;
 mod encode;
 mod error;
 mod header;
+mod header_check;
 mod identifiers;
 mod inference;
 mod json;
@@ -46,17 +49,19 @@ mod parquet;
 mod parsed_table;
 mod partitioned;
 mod people;
-mod person_key;
 mod predictions;
+mod problems;
 mod provenance;
 pub(crate) mod raw;
 mod recognition;
 mod records;
 mod repeated_identifiers;
 mod request;
+mod row_selection;
 mod rows;
 mod schema_fit;
 mod schema_mapping;
+mod spellings;
 mod splits;
 mod summary;
 mod tolerant;
@@ -66,18 +71,24 @@ mod workbook_values;
 
 pub use cell::{escape_formula, unescape_formula};
 pub use columns::{AnalysisTables, TableColumns};
+pub use computed::{CohortRows, with_cohort};
 pub use dates::DateOrder;
 pub use error::TableReadError;
+pub use header_check::header_problems;
 pub use inference::TypedTable;
 pub use load::TableDescriptions;
+pub use numeric::csv_header_digest;
 pub use parsed_table::ParsedTable;
 pub use predictions::{InferenceTable, PredictionCell, RawTable};
+pub use problems::{TableProblem, check_declared_variables, declared_schema, with_declared_types};
 pub use recognition::holds_json_records;
+pub use row_selection::{SelectedData, uses_built_in_site};
 pub use schema_mapping::without_class_name;
 pub use spec::PredictionTarget;
 pub use summary::format_summary;
 
 pub(crate) use access::check_names;
+pub(crate) use added_options::AddedOptions;
 pub(crate) use content::{TableFormat, measure_converted};
 pub(crate) use decoding::decode;
 pub(crate) use listing::{
@@ -91,6 +102,8 @@ pub(crate) use recognition::{FileHead, read_head};
 pub(crate) use splits::load_splits;
 pub(crate) use summary::add_summary_note;
 pub(crate) use tolerant::{file_labels, load as load_tolerant, positional_schema};
+#[cfg(feature = "connectors")]
+pub(crate) use workbook::with_decimal_point;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -100,7 +113,7 @@ use spec::{
 };
 use std::{collections::BTreeMap, path::PathBuf};
 
-person_key::with_person_key! {
+added_options::with_added_keys! {
     /// Options that control how a table is read. Anything not set is detected from the file.
     pub struct TableOptions {
         /// The column to predict. Default: the column with a conventional name (`diagnosis`, `label`, …), or else
@@ -232,8 +245,8 @@ impl TableOptions {
 
     /// Returns the local column that `columns` maps a schema name to, if any.
     fn alias_target(&self, name: &str) -> Option<&str> {
-        let alias = self.columns.iter().find(|(alias, _)| normalise_name(alias) == normalise_name(name));
-        alias.map(|(_, local)| local.as_str())
+        let alias = spec::schema::find_name(self.columns.keys().map(String::as_str), name)?;
+        self.columns.values().nth(alias).map(String::as_str)
     }
 
     /// This table's name for a column of a run's schema.
@@ -256,15 +269,8 @@ impl TableOptions {
         self.only.is_empty() || self.only.iter().any(names_it)
     }
 
-    /// Replaces local column and class names in a description with their configured schema names.
-    fn with_schema_names(&self, mut description: TableDescription) -> TableDescription {
-        for column in description.columns.iter_mut().chain([&mut description.label]) {
-            let known =
-                self.columns.iter().find(|(_, own)| normalise_name(own) == normalise_name(&column.name));
-            if let Some((name, _)) = known {
-                column.name.clone_from(name);
-            }
-        }
+    /// Replaces local class names in a description with their configured schema names.
+    fn with_schema_classes(&self, mut description: TableDescription) -> TableDescription {
         if let ColumnSummary::Category { values } = &mut description.label.told {
             for value in values {
                 if let Some((class, _)) =
@@ -306,7 +312,7 @@ impl TableSource {
 /// The serialised form of `TableSource`. Flattening `TableOptions` directly would accept unknown keys.
 #[derive(Deserialize)]
 struct RawTableSource {
-    path: PathBuf,
+    path: Option<PathBuf>,
     test: Option<PathBuf>,
     #[serde(flatten)]
     keys: serde_json::Map<String, serde_json::Value>,
@@ -317,6 +323,9 @@ impl TryFrom<RawTableSource> for TableSource {
 
     fn try_from(written: RawTableSource) -> Result<Self, Self::Error> {
         let RawTableSource { path, test, keys } = written;
-        Ok(Self { path, test, keys: serde_json::from_value(keys.into())? })
+        let options = TableOptions::deserialize(&keys)?;
+        let paths = options.added().database.resolve_paths(path, test, &|key| keys.contains_key(key));
+        let (path, test) = paths.map_err(serde::de::Error::custom)?;
+        Ok(Self { path, test, keys: options })
     }
 }

@@ -231,6 +231,18 @@ fn intern(keys: &[String]) -> KeyColumn {
     KeyColumn { names: index.into_keys().collect(), of }
 }
 
+/// Returns a digest of the names and order of a `csv` source's feature columns. Returns `None` for other sources, and
+/// for a file without a readable header.
+pub fn csv_header_digest(source: &crate::DataSource) -> Option<String> {
+    let crate::DataSource::Csv { path, label, key, header: true, .. } = source else { return None };
+    // A first line without the label may be a record.
+    let names = csv_header(path).ok().filter(|names| names.contains(label))?;
+    let features = names.iter().filter(|name| *name != label && Some(*name) != key.as_ref());
+    let features: Vec<_> =
+        features.map(|name| spec::schema::normalise_name(name) + &analyses::name_symbols(name)).collect();
+    Some(format!("{:016x}", crate::disclosure::hash_bytes(features.join("\n").as_bytes())))
+}
+
 /// Returns the cells of a CSV file's first record.
 pub(crate) fn csv_header(path: &Path) -> Result<Vec<String>, DataError> {
     let mut names = Vec::new();

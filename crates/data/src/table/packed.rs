@@ -206,6 +206,22 @@ impl PackedCells {
         self.len = self.len.min(len);
     }
 
+    /// Removes the rows whose mark is not 0.
+    pub(super) fn remove_marked(&mut self, marks: &[u8]) {
+        self.len = 0;
+        self.blocks.retain_mut(|block| {
+            let marks = &marks[block.first..];
+            match &mut block.form {
+                BlockEncoding::Short(_, cells) => remove_marked(cells, marks),
+                BlockEncoding::Long(_, cells) => remove_marked(cells, marks),
+                BlockEncoding::Wide(cells) => remove_marked(cells, marks),
+            }
+            block.first = self.len;
+            self.len += block.form.len();
+            block.form.len() > 0
+        });
+    }
+
     /// Decodes the cells of `rows` and appends them to `out`.
     pub(super) fn append_to(&self, out: &mut Vec<f64>, rows: Range<usize>) {
         let from = self.blocks.partition_point(|block| block.first + block.form.len() <= rows.start);
@@ -230,6 +246,17 @@ impl PackedCells {
     pub(super) fn iter(&self) -> CellIter<'_> {
         CellIter { cells: self, next: 0, unpacked: Vec::new(), at: 0 }
     }
+}
+
+/// Removes the items whose mark is not 0, and frees their memory. It has no branch, because marks are unpredictable.
+pub(super) fn remove_marked<T: Copy>(items: &mut Vec<T>, marks: &[u8]) {
+    let mut kept = 0;
+    for (index, mark) in marks[..items.len()].iter().enumerate() {
+        items[kept] = items[index];
+        kept += usize::from(*mark == 0);
+    }
+    items.truncate(kept);
+    items.shrink_to_fit();
 }
 
 /// An iterator that decodes a column's cells in batches.

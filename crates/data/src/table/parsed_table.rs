@@ -5,6 +5,7 @@ use super::{
     cell::DecimalMarkHint,
     chunks::{TextChunk, TextChunker, TextSource},
     code_spellings,
+    computed::{self, ComputedColumns},
     content::TableContent,
     converted::ConvertedTable,
     decoding::{self, TextFile},
@@ -44,6 +45,7 @@ pub struct ParsedTable {
     pub(super) parts: Vec<TablePart>,
     /// The columns that come from the names of partition folders.
     pub(super) partition_columns: Vec<String>,
+    pub(super) computed: ComputedColumns,
 }
 
 impl ParsedTable {
@@ -54,7 +56,7 @@ impl ParsedTable {
         {
             return Ok(sheet);
         }
-        Self::from_bytes(decoding::read_whole(path)?, request).map_err(DataError::table(path))
+        Self::from_bytes(request.read_table(path)?, request).map_err(DataError::table(path))
     }
 
     /// Reads one file, or several Parquet files as one table.
@@ -73,7 +75,9 @@ impl ParsedTable {
     /// # Errors
     /// If the file is not a table, or is ambiguous. The error names the key that would resolve an ambiguity.
     pub fn read(bytes: Vec<u8>, keys: &TableOptions) -> Result<Self, TableReadError> {
-        Self::from_bytes(bytes, ReadRequest::strict(keys, None))
+        let mut sheet = Self::from_bytes(bytes, ReadRequest::strict(keys, None))?;
+        computed::apply(&mut sheet, keys, "")?;
+        Ok(sheet)
     }
 
     /// Parses the contents of a file, and keeps its text.
@@ -126,6 +130,11 @@ impl ParsedTable {
         let keys = request.keys;
         let separator = decoding::validate_character("separator", keys.separator, decoding::SEPARATORS)?;
         let first = first_chunk(text)?;
+        if text.is_snapshot() {
+            let keys = &TableOptions { header: Some(true), ..keys.clone() };
+            return Ok(Self::from_text(text, first, Some(b'\t'), TextOrigin::Records, keys)?
+                .map(|sheet| (sheet, None)));
+        }
         let Ok(head) = std::str::from_utf8(&first.bytes) else { return Ok(None) };
         let dialect = TextDialect::detect(head, separator, request);
         let sheet = if let Some(dialect) = dialect {
@@ -195,6 +204,7 @@ impl ParsedTable {
             notes: Vec::new(),
             parts: Vec::new(),
             partition_columns: Vec::new(),
+            computed: ComputedColumns::default(),
         };
         sheet.drop_footer();
         if sheet.is_empty() {

@@ -8,16 +8,8 @@ use super::{
     packed::word_id,
     records::{RecordTable, TextRecord},
 };
-use crate::{DataSource, disclosure::hash_bytes};
+use crate::disclosure::hash_bytes;
 use spec::schema::{normalise_name, normalise_value};
-
-impl DataSource {
-    /// Returns the column that identifies each row's person, if the owner has named one.
-    pub fn person_column(&self) -> Option<&str> {
-        let Self::Table(table) = self else { return None };
-        table.keys.person_column()
-    }
-}
 
 impl TableOptions {
     /// Returns the value of the key `person`.
@@ -62,18 +54,26 @@ pub(super) fn locate(header: TableHeader<'_>, keys: &TableOptions) -> Result<Opt
 /// Returns each row's person. A row without an identifier is an error, because it could belong to anyone.
 pub(super) fn read(sheet: &ParsedTable, keys: &TableOptions) -> Result<Option<Vec<u64>>, TableReadError> {
     let Some(index) = locate(sheet.header(), keys)? else { return Ok(None) };
+    hash_column(sheet, keys, index).map(Some).map_err(|place| {
+        let text = format!("{place}: the person's identifier is missing: fill in or remove such rows");
+        TableReadError::new("person", text)
+            .with_public_message("a row has no identifier in the site's `person` column")
+    })
+}
+
+/// Hashes the identifier in each row of a column. The error is the location of the first missing one.
+pub(super) fn hash_column(
+    sheet: &ParsedTable,
+    keys: &TableOptions,
+    index: usize,
+) -> Result<Vec<u64>, String> {
     let column = sheet.column(index);
     let words = column.words.iter().map(|word| keys.hash_person(word));
     let words: Vec<Option<u64>> = std::iter::once(None).chain(words).collect();
     let person =
         |cell: f64| word_id(cell).map_or_else(|| keys.hash_person(&cell.to_string()), |word| words[word]);
     let people: Option<Vec<u64>> = column.cells.iter().map(person).collect();
-    people.map(Some).ok_or_else(|| {
-        let place = sheet.cell_location(index, |cell| person(cell).is_none());
-        let text = format!("{place}: the person's identifier is missing: fill in or remove such rows");
-        TableReadError::new("person", text)
-            .with_public_message("a row has no identifier in the site's `person` column")
-    })
+    people.ok_or_else(|| sheet.cell_location(index, |cell| person(cell).is_none()))
 }
 
 /// Reads the person of one record at a time, for runs with differential privacy.

@@ -3,7 +3,7 @@
 use super::{
     ParsedTable, TableColumns, TableOptions,
     cell::escape_formula,
-    decoding, layout,
+    layout,
     load::table_schema,
     partitioned,
     request::ReadRequest,
@@ -35,6 +35,8 @@ pub struct RawTable {
     keys: TableOptions,
     schema: TableSchema,
     sheet: ParsedTable,
+    /// The file's own column names, without mapped and derived variables.
+    header: Vec<String>,
 }
 
 /// A prediction to write in an output cell.
@@ -103,14 +105,16 @@ impl RawTable {
     /// If the file is not a table.
     pub fn read(path: &Path, keys: &TableOptions, schema: &TableSchema) -> Result<Self, DataError> {
         let request = ReadRequest { held_out: true, ..ReadRequest::strict(keys, Some(schema)) };
-        let sheet = if path.is_dir()
+        let mut sheet = if path.is_dir()
             && let Some(parts) = partitioned::find(path)?
         {
             ParsedTable::open_files(&parts, request)?
         } else {
-            ParsedTable::from_bytes(decoding::read_whole(path)?, request).map_err(DataError::table(path))?
+            ParsedTable::from_bytes(request.read_table(path)?, request).map_err(DataError::table(path))?
         };
-        Ok(Self { path: path.to_owned(), keys: keys.clone(), schema: schema.clone(), sheet })
+        let header = sheet.names().to_vec();
+        super::computed::apply(&mut sheet, keys, &super::stem(path)).map_err(DataError::table(path))?;
+        Ok(Self { path: path.to_owned(), keys: keys.clone(), schema: schema.clone(), sheet, header })
     }
 
     /// Returns the values of the schema's input columns in every row.
@@ -118,7 +122,7 @@ impl RawTable {
     /// # Errors
     /// If a column is absent, or a cell does not match its column's type.
     pub fn inputs(&self) -> Result<TableColumns, DataError> {
-        let Self { path, keys, schema, sheet } = self;
+        let Self { path, keys, schema, sheet, .. } = self;
         let indices = sheet.header().locate(&schema.columns, keys).map_err(DataError::table(path))?;
         let mut read = TableColumns::default();
         for (column, index) in schema.columns.iter().zip(indices) {
@@ -135,7 +139,7 @@ impl RawTable {
     /// # Errors
     /// If the label column is absent, or a cell does not match its type or its classes.
     pub fn labels(&self) -> Result<Vec<f64>, DataError> {
-        let Self { path, keys, schema, sheet } = self;
+        let Self { path, keys, schema, sheet, .. } = self;
         let index = sheet.header().locate_label(&schema.label, keys).map_err(DataError::table(path))?;
         let mut values = Vec::new();
         column_values(sheet, keys, &schema.label, index, true, &mut values)
@@ -156,7 +160,7 @@ impl RawTable {
                 let bytes = cells.iter().map(|cell| cell.as_bytes());
                 writer.write_record(bytes).expect("memory takes rows of one length");
             };
-            let own = layout.names.iter().map(|name| escape_formula(name));
+            let own = self.header.iter().map(|name| escape_formula(name));
             let new = names.iter().map(|name| Cow::Owned(self.free_name(name)));
             write(own.chain(new).collect());
             let decimal = self.sheet.decimal;
@@ -189,7 +193,7 @@ impl RawTable {
 
     /// Returns `name`, with a numeric suffix if the table already has such a column.
     fn free_name(&self, name: &str) -> String {
-        let taken = |name: &String| self.sheet.names().contains(name);
+        let taken = |name: &String| self.header.contains(name);
         let numbered = (2..).map(|number| format!("{name}_{number}"));
         std::iter::once(name.to_owned()).chain(numbered).find(|name| !taken(name)).unwrap_or_default()
     }

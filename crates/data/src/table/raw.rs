@@ -65,7 +65,11 @@ pub fn read_tables(source: &TableSource, split: Split) -> Result<Vec<RawTable>, 
             }
             RawRow {
                 line: record.line,
-                cells: (0..width).map(|index| record.cell(index).to_owned()).collect(),
+                cells: (0..width)
+                    .map(|index| {
+                        record.cell(index).trim_start_matches(super::computed::COMPUTED_NUMBER).to_owned()
+                    })
+                    .collect(),
                 has_extra_cells: record.exceeds(width),
             }
         });

@@ -6,10 +6,12 @@
 
 use super::{
     TableReadError, cell,
+    computed::{RecordOutcome, RecordProgram},
     content::TableContent,
     converted::ConvertedTable,
     decoding,
     dialect::{single_quoted_cell, unescape_single_quotes},
+    encode::CellReader,
     layout::too_wide,
     listing::TableFiles,
     parquet,
@@ -40,6 +42,8 @@ pub(super) struct RecordTable {
     has_single_quotes: bool,
     /// The files of a table that was written in parts. Empty for any other table.
     pub(super) parts: Vec<TablePart>,
+    /// The mappings, derived variables and filters. `names` is the header that results from them.
+    program: Option<RecordProgram>,
 }
 
 /// The cells of one record.
@@ -49,6 +53,7 @@ pub(super) struct TextRecord<'a> {
     pub(super) line: usize,
     pub(super) cells: Vec<Cow<'a, str>>,
     starts_with_quote: bool,
+    pub(super) outcome: RecordOutcome<'a>,
 }
 
 impl TextRecord<'_> {
@@ -71,10 +76,17 @@ impl RecordTable {
     /// Reads one file, or the Parquet files of one table.
     pub(super) fn open(table: &TableFiles, request: ReadRequest<'_>) -> Result<Self, DataError> {
         let read = match table.single_file() {
-            Some(file) => Self::parse(decoding::read_whole(file)?, request),
+            Some(file) => Self::parse(request.read_table(file)?, request),
             None => Self::from_converted(parquet::convert_files(table, request)?, request),
         };
-        read.map_err(DataError::table(&table.path))
+        let with_program = |mut read: Self| {
+            read.program = RecordProgram::new(&mut read.names, request.keys, &table.name)?;
+            if read.program.is_some() {
+                CellReader::new(&read, request.keys)?;
+            }
+            Ok(read)
+        };
+        read.and_then(with_program).map_err(DataError::table(&table.path))
     }
 
     /// Reads the content of a file.
@@ -159,12 +171,16 @@ impl RecordTable {
             may_have_row_names,
             has_single_quotes,
             parts: Vec::new(),
+            program: None,
         })
     }
 
-    /// The records below the header. Only empty lines are skipped.
+    /// The records below the header. Only empty lines are skipped: a record that a filter excludes is marked.
     pub(super) fn records(&self) -> impl Iterator<Item = TextRecord<'_>> {
-        let width = self.names.len();
+        let width = self.program.as_ref().map_or(self.names.len(), |program| program.width);
+        let program = self.program.as_ref().map(|program| {
+            (program, CellReader::new(self, &program.keys).expect("`open` has validated the options"))
+        });
         let parser = TolerantCsvParser {
             bytes: &self.bytes,
             separator: self.separator,
@@ -179,6 +195,9 @@ impl RecordTable {
             if self.may_have_row_names && record.starts_with_quote && record.cells.len() == width + 1 {
                 let has_row_name = record.exceeds(width);
                 record.cells.remove(if has_row_name { 0 } else { width });
+            }
+            if let Some((program, reader)) = &program {
+                program.apply(&mut record, reader);
             }
             record
         })
@@ -260,7 +279,12 @@ impl<'a> TolerantCsvParser<'a> {
             self.position.line += usize::from(byte == b'\n');
         }
         let starts_with_quote = self.bytes[self.position.offset] == b'"';
-        let mut record = TextRecord { line: self.position.line, cells: Vec::new(), starts_with_quote };
+        let mut record = TextRecord {
+            line: self.position.line,
+            cells: Vec::new(),
+            starts_with_quote,
+            outcome: RecordOutcome::default(),
+        };
         loop {
             record.cells.push(self.cell());
             if self.bytes.get(self.position.offset) != Some(&self.separator) {

@@ -33,6 +33,12 @@ const MIN_OTHER_VALUES: usize = 20;
 const MAX_ROWS_PER_VALUE: usize = 30;
 
 impl DataSource {
+    /// Returns the column that identifies each row's person, if the owner has named one.
+    pub fn person_column(&self) -> Option<&str> {
+        let Self::Table(table) = self else { return None };
+        table.keys.person_column()
+    }
+
     /// Describes each column that looks like a repeated identifier, for the data owner. Excluded columns count too,
     /// because excluding an identifier does not make its rows independent. Only tables have such columns.
     ///

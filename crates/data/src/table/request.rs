@@ -1,7 +1,7 @@
 //! Describes what a table is read for: the owner's options, the run's schema and the split.
 
 use super::TableOptions;
-use crate::blank::ReadTolerance;
+use crate::{DataError, DatabaseSource, blank::ReadTolerance};
 use spec::schema::{Column, ColumnKind, TableSchema, normalise_name};
 
 /// The unit of a duration column. A schema without it was made when durations were read in the file's own unit.
@@ -29,6 +29,14 @@ impl<'a> ReadRequest<'a> {
         Self { tolerance: ReadTolerance::Tolerant, ..Self::strict(keys, schema) }
     }
 
+    /// Reads a whole table file, or runs the query that the options define.
+    pub(super) fn read_table(self, path: &std::path::Path) -> Result<Vec<u8>, DataError> {
+        match DatabaseSource::new(path, self.keys) {
+            Some(database) => database.read(self.held_out),
+            None => super::decoding::read_whole(path),
+        }
+    }
+
     pub(super) fn is_tolerant(self) -> bool {
         self.tolerance == ReadTolerance::Tolerant
     }
@@ -43,14 +51,17 @@ impl<'a> ReadRequest<'a> {
         })
     }
 
-    /// Iterates over the column names that the schema or the options refer to.
-    pub(super) fn referenced_names(self) -> impl Iterator<Item = &'a str> {
+    /// Returns the column names that the schema, the options or an expression refer to.
+    pub(super) fn referenced_names(self) -> Vec<String> {
         let keys = self.keys;
         let configured = keys.only.iter().chain(&keys.leave_out).chain(&keys.key).chain(&keys.label);
         self.schema_columns()
             .map(|(name, _)| name)
             .chain(configured.map(String::as_str))
             .chain(keys.person_column())
+            .map(str::to_owned)
+            .chain(super::computed::input_names(keys))
+            .collect()
     }
 
     /// Returns whether the schema expects this duration column as the integers that the file stores.

@@ -9,6 +9,7 @@ use super::{
     inference::{CellMapping, NumberReader},
     packed::word_id,
     people,
+    spellings::MergedSpellings,
     units::{self, RemovedUnits},
 };
 use crate::disclosure::ReportRule;
@@ -164,6 +165,15 @@ impl SchemaMapping<'_> {
         })
     }
 
+    /// Returns a warning for each categorical column in which several spellings become one value.
+    pub(super) fn spelling_warnings(&self, sheet: &ParsedTable, keys: &TableOptions) -> Vec<String> {
+        let warning = |column: &ColumnSource<'_>| {
+            let ColumnKind::Category { values } = column.kind else { return None };
+            MergedSpellings::find(sheet, column.at, keys).warning(values)
+        };
+        self.columns.iter().chain(&self.label).filter_map(warning).collect()
+    }
+
     /// Returns the exact sums of each numeric input column, in schema order.
     pub(super) fn moments(&self, sheet: &ParsedTable) -> Vec<Moments> {
         let numbers =
@@ -249,7 +259,11 @@ const UNKNOWN: f64 = -1.0;
 pub(super) struct CategoryIndices {
     /// The index of each value, keyed by its normalised spelling.
     indices: BTreeMap<String, f64>,
+    /// The values that only case or spacing distinguishes from another. They match only their exact spelling.
+    exact: BTreeMap<String, f64>,
     is_label: bool,
+    /// Whether the values are 0 and 1, which a table may write as false and true.
+    is_binary: bool,
 }
 
 impl CategoryIndices {
@@ -259,24 +273,50 @@ impl CategoryIndices {
         keys: &TableOptions,
         is_label: bool,
     ) -> Result<Self, TableReadError> {
-        let mut indices: BTreeMap<String, f64> =
-            values.iter().zip(0..).map(|(value, index)| (normalise_value(value), f64::from(index))).collect();
+        let mut known = Self {
+            indices: BTreeMap::new(),
+            exact: BTreeMap::new(),
+            is_label,
+            is_binary: spec::schema::is_zero_and_one(values),
+        };
+        known.insert(values.iter().zip((0..).map(f64::from)).collect());
+        // All aliases are resolved first, because one site's code may be the run's code for another class.
+        let mut aliases = Vec::new();
         for (class, local) in keys.classes.iter().filter(|_| is_label) {
-            let index = indices.get(&normalise_value(class)).copied().ok_or_else(|| {
+            let unknown = || {
                 TableReadError::new(
                     "classes",
                     format!("`classes` names `{class}`, the run has {}", list(values)),
                 )
-            })?;
-            indices.insert(normalise_value(local), index);
+            };
+            aliases.push((local, known.get(class).ok_or_else(unknown)?));
         }
-        Ok(Self { indices, is_label })
+        known.insert(aliases);
+        Ok(known)
+    }
+
+    fn insert(&mut self, spellings: Vec<(&String, f64)>) {
+        let mut groups: BTreeMap<String, Vec<_>> = BTreeMap::new();
+        for (spelling, index) in spellings {
+            groups.entry(normalise_value(spelling)).or_default().push((spelling.trim().to_owned(), index));
+        }
+        for (normalised, group) in groups {
+            if let [(_, index)] = group[..] {
+                self.indices.insert(normalised, index);
+            } else {
+                self.exact.extend(group);
+            }
+        }
+    }
+
+    fn get(&self, value: &str) -> Option<f64> {
+        self.exact.get(value.trim()).or_else(|| self.indices.get(&normalise_value(value))).copied()
     }
 
     /// Returns the index of a non-empty cell, NaN for a missing value, or a negative number for an unknown one.
     pub(super) fn find(&self, cell: &str, reader: &NumberReader<'_>) -> f64 {
-        if let Some(index) = self.indices.get(&normalise_value(cell)) {
-            return *index;
+        if let Some(index) = self.get(cell) {
+            return index;
         }
         // Type inference reads the labels `+1` and `-1` as the classes 1 and -1.
         let number = self.is_label.then(|| reader.read(cell)).flatten();
@@ -284,6 +324,9 @@ impl CategoryIndices {
         match number.and_then(|(class, _)| self.indices.get(&(class + 0.0).to_string())) {
             Some(index) => *index,
             None if reader.keys.is_missing(cell) => f64::NAN,
+            None if self.is_binary => {
+                spec::schema::binary_code(cell).and_then(|code| self.get(code)).unwrap_or(UNKNOWN)
+            }
             None => self.indices.get(POOLED_VALUE).copied().unwrap_or(UNKNOWN),
         }
     }

@@ -1,8 +1,8 @@
 //! Loads tables for runs in which the worker adds differential privacy noise.
 //!
 //! Every row below the header is one record, and every tenth row is held out, whatever its cells hold. A row
-//! that cannot be encoded becomes a blank record. Errors depend only on the configuration, the schema, the
-//! header and the number of rows.
+//! that a filter excludes or that cannot be encoded becomes a blank record. Errors depend only on the
+//! configuration, the run file, the header and the number of rows.
 //!
 //! With a `person` column, the identifiers take the place of the row numbers, and a row without one is left out.
 
@@ -26,8 +26,8 @@ use std::{collections::BTreeMap, fmt::Write as _};
 /// Maximum number of distinct problems listed in the summary.
 const LISTED_FAULTS: usize = 5;
 
-/// For each problem, the number of affected rows and the first affected line.
-type BlankCounts<'a> = BTreeMap<BlankReason<'a>, (usize, usize)>;
+/// For each column and problem, the number of affected rows and the first affected line.
+type BlankCounts = BTreeMap<(String, &'static str), (usize, usize)>;
 
 /// Loads one split.
 pub(crate) fn load(source: &TableSource, schema: &Schema, split: Split) -> Result<Dataset, DataError> {
@@ -85,7 +85,7 @@ struct TolerantLoader<'a> {
     keys: &'a TableOptions,
     is_held_out: bool,
     selected: SelectedRows,
-    faults: BlankCounts<'a>,
+    faults: BlankCounts,
     /// The lines of the rows that belong to no known person.
     unidentified: Vec<usize>,
 }
@@ -118,8 +118,15 @@ impl TolerantLoader<'_> {
             let start = selected.values.len();
             selected.values.resize(start + dimension, 0.0);
             let inputs = &mut selected.values[start..];
-            selected.labels.push(encoder.encode(&record, inputs).unwrap_or_else(|fault| {
-                self.faults.entry(fault).or_insert((0, record.line)).0 += 1;
+            let encoded = match record.outcome.fault {
+                Some((column, problem)) => Err(BlankReason { column, problem }),
+                None if record.outcome.is_excluded => {
+                    Err(BlankReason { column: "", problem: "excluded by `data.where`" })
+                }
+                None => encoder.encode(&record, inputs),
+            };
+            selected.labels.push(encoded.unwrap_or_else(|BlankReason { column, problem }| {
+                self.faults.entry((column.to_owned(), problem)).or_insert((0, record.line)).0 += 1;
                 inputs.fill(0.0);
                 BLANK
             }));
@@ -132,7 +139,7 @@ impl TolerantLoader<'_> {
 }
 
 /// Formats a one-line summary for the site's log.
-fn summary(selected: &SelectedRows, schema: &TableSchema, faults: &BlankCounts<'_>) -> String {
+fn summary(selected: &SelectedRows, schema: &TableSchema, faults: &BlankCounts) -> String {
     let label = schema.label.name.escape_debug();
     let inputs = plural(schema.columns.len(), "input column");
     let mut line = format!(
@@ -147,7 +154,7 @@ fn summary(selected: &SelectedRows, schema: &TableSchema, faults: &BlankCounts<'
     let _ = write!(line, "; warning: {blank} of them {verbs} nothing");
     let mut faults: Vec<_> = faults.iter().collect();
     faults.sort_by_key(|(_, (count, _))| std::cmp::Reverse(*count));
-    for (BlankReason { column, problem }, (count, first)) in faults.into_iter().take(LISTED_FAULTS) {
+    for ((column, problem), (count, first)) in faults.into_iter().take(LISTED_FAULTS) {
         let place =
             if column.is_empty() { String::new() } else { format!(", column {}", column.escape_debug()) };
         let _ = write!(line, "; {count} like line {first}{place}: {problem}");

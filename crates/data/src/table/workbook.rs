@@ -253,10 +253,7 @@ impl SheetTextWriter {
         };
         self.has_commas |= cell::decimal_mark_hint(&bare.text) == DecimalMarkHint::Comma;
         self.has_points |= cell::decimal_mark_hint(&bare.text) == DecimalMarkHint::Point;
-        match cell::parse_number(&bare.text, ',').filter(|_| self.commas && bare.text.contains([',', '.'])) {
-            Some(number) => format!("{number} {}", bare.unit).trim_end().to_owned(),
-            None => text,
-        }
+        if self.commas { with_decimal_point(&text).unwrap_or(text) } else { text }
     }
 
     /// Ends the current row if `row` is another one. Rows must arrive in order.
@@ -338,6 +335,13 @@ impl SheetTextWriter {
             self.writer.into_inner().map_err(|error| TableReadError::new("damaged", error.to_string()))?;
         String::from_utf8(bytes).map_err(|error| TableReadError::new("damaged", error.to_string()))
     }
+}
+
+/// Rewrites a number that is stored as text with a decimal comma. Returns `None` for any other text.
+pub(crate) fn with_decimal_point(text: &str) -> Option<String> {
+    let bare =
+        cell::split_unit(text).filter(|bare| bare.text.contains([',', '.']) && !cell::is_date(text))?;
+    Some(format!("{} {}", cell::parse_number(&bare.text, ',')?, bare.unit).trim_end().to_owned())
 }
 
 fn format_cell(cell: &Data) -> String {

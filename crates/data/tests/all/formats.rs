@@ -310,7 +310,6 @@ fn other_formats_are_named_with_advice() {
         ("a.dta", bytes("ward.dta"), "Stata"),
         ("a.csv", bytes("ward.dta"), "Stata"),
         ("a.feather", bytes("ward.feather"), "Feather"),
-        ("a.db", bytes("ward.db"), "SQLite"),
         ("ill/a.dcm", vec![0; 9], "DICOM"),
         ("ill/study/IM0001", signed(128, b"DICM\x02\0"), "DICOM"),
         ("ill/a.nii.gz", volume.finish().unwrap(), "NIfTI"),
@@ -328,6 +327,15 @@ fn other_formats_are_named_with_advice() {
             assert!(error.contains("convert it") && error.contains("custom model"), "{name}: {error}");
         }
     }
+}
+
+#[test]
+fn an_sqlite_file_needs_a_query_and_the_drivers() {
+    let folder = folder(&[("a.db", &bytes("ward.db"))]);
+    let file = folder.path().join("a.db");
+    assert!(try_read(&file, "").unwrap_err().contains("set `query`"));
+    let expected = if cfg!(feature = "connectors") { "no such table" } else { "--features connectors" };
+    assert!(try_read(&file, "query = 'SELECT * FROM absent'").unwrap_err().contains(expected));
 }
 
 #[test]

@@ -30,8 +30,13 @@ pub(super) fn exact_values(asked: &ReleaseRequest, source: &DataSource) -> Resul
         || DataSpec { sequence: SEQUENCE, ..DataSpec::default() },
         |about| about.spec.data.clone(),
     );
-    let data =
-        source.load_as(&run, Split::Train).map_err(|error| ExperimentError::new(FailureKind::Data, error))?;
+    let source = asked
+        .about
+        .as_ref()
+        .map_or_else(|| Ok(source.clone()), |about| source.for_central_evaluation(&about.spec));
+    let data = source
+        .and_then(|source| source.load_as(&run, Split::Train))
+        .map_err(|error| ExperimentError::new(FailureKind::Data, error))?;
     match (&asked.question, &asked.about) {
         (ReleaseQuery::Classes, _) => {
             let histogram: Vec<i64> = data.class_histogram().iter().map(|count| *count as i64).collect();

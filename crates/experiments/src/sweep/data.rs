@@ -135,18 +135,24 @@ impl DatasetCache {
         spec: &RunSpec,
         negotiates: bool,
     ) -> Result<LoadedDataset, ExperimentError> {
-        let source = self.source(spec)?;
+        let source = self.source(spec)?.for_run(spec, None).map_err(|error| unreadable(spec, &error))?;
         let drawn = matches!(source, DataSource::Digits { .. });
         let run = spec.data_to_read();
         let DataSpec { name, sequence, schema, size, fit, predicts, .. } = &run;
         let schema = schema.as_ref().map(Schema::to_json).unwrap_or_default();
         let negotiates = negotiates && matches!(source, DataSource::Table(_));
-        let form = format!("{schema} {size:?} {fit:?} {predicts:?} {negotiates}");
+        let declared = proto::spec::schema::DeclaredVariables::from_spec(spec);
+        let form = format!("{schema} {size:?} {fit:?} {predicts:?} {negotiates} {declared:?} {source:?}");
         let key = (name.clone(), *sequence, if drawn { spec.partition_seed() } else { 0 }, form);
         if let Some(known) = self.loaded.get(&key) {
             return Ok(known.clone());
         }
-        let split = if negotiates {
+        let agreed =
+            data::declared_schema(&source, spec, negotiates).map_err(|error| unreadable(spec, &error))?;
+        let split = if let Some(agreed) = agreed {
+            let split = source.load_both(&DataSpec { schema: Some(agreed.schema), ..run.clone() });
+            split.map(|split| TrainTestSplit { notes: [agreed.notes, split.notes].concat(), ..split })
+        } else if negotiates {
             source.load_sites(&run, coordinator::merge_descriptions)
         } else {
             source.load_both(&run)
@@ -181,7 +187,7 @@ impl DatasetCache {
     /// For a table that the model was not trained on, this is every row, unless `held_out` is true. In all
     /// other cases it is the held-out split.
     pub fn load_for_evaluation(&self, spec: &RunSpec, held_out: bool) -> Result<Dataset, ExperimentError> {
-        let source = self.source(spec)?;
+        let source = self.source(spec)?.for_run(spec, None).map_err(|error| unreadable(spec, &error))?;
         let source = match (&source, &spec.data.schema) {
             (DataSource::Table(table), None) => {
                 (self.notify)(

@@ -9,8 +9,17 @@ const ROWS: usize = 500;
 
 pub(super) fn report_section(report: &Report) -> Markup {
     html! {
-        section id="report" {
-            h2 { (report.title) }
+        (section("report", &report.title, report))
+        @for (name, part) in analyses::report::parts(report) {
+            (section(&format!("report-{name}"), &format!("{name}: {}", part.title), &part))
+        }
+    }
+}
+
+fn section(id: &str, title: &str, report: &Report) -> Markup {
+    html! {
+        section id=(id) {
+            h2 { (title) }
             p class="dim" { (report.coverage()) }
             @for (index, table) in report.display_tables().iter().enumerate() {
                 @if index > 0 { h2 { (table.title) } }

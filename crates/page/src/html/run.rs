@@ -104,7 +104,7 @@ fn summary_section(run: &RunView, spec: &serde_json::Value, evaluations: &RunEva
                 dt { "bytes" } dd { (bytes(run.totals.bytes_down)) " down, " (bytes(run.totals.bytes_up)) " up" }
                 dt { "rejected" } dd { (run.totals.rejected) " updates" }
             }
-            @if spec["analysis"].is_object() {
+            @if spec["analysis"].is_object() || spec["analyses"].is_object() {
                 dt { "analysis" } dd { (summary.model) ", data " (summary.data) }
             } @else {
                 dt { "algorithm" } dd { (summary.algorithm) ", model " (summary.model) ", data " (summary.data) }

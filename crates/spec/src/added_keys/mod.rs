@@ -22,7 +22,11 @@ pub(crate) const ENTRY: &str = "$added";
 
 /// The dotted path of each key in [`AddedKeys`].
 pub(crate) const PATHS: &[&str] = &[
+    "analyses",
+    crate::schema::variables::KEY,
     "privacy.rows_per_person",
+    crate::cohort::WHERE,
+    crate::cohort::DERIVE,
     crate::private_evaluation::SHARE,
     crate::private_evaluation::BOUNDS,
     crate::private_evaluation::CLASSES,
@@ -36,10 +40,24 @@ pub(crate) const PATHS: &[&str] = &[
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct AddedKeys {
+    /// Up to 50 named analyses of the same rows, each with the keys of `[analysis]`. Set either this key or `analysis`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) analyses: Option<analyses::study::Definitions>,
+    /// Declares columns of a table by name. Every site must have them. Other columns are still negotiated, except in a
+    /// private run, which then uses only the declared ones and needs no `[data.schema]`.
+    #[serde(rename = "data.variables", skip_serializing_if = "Option::is_none")]
+    pub(crate) variables: Option<std::collections::BTreeMap<String, crate::schema::DeclaredVariable>>,
     /// For a private analysis, the most rows of one person that a site with a `person` column uses, from 1 to 1,000. The
     /// noise at every site grows in proportion. Default: 1.
     #[serde(rename = "privacy.rows_per_person", skip_serializing_if = "Option::is_none")]
     pub(crate) rows_per_person: Option<u32>,
+    /// Up to 32 SQL-like conditions that a row of a table must meet, as in `["age >= 18"]`. Default: all rows are used.
+    #[serde(rename = "data.where", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) filters: Vec<String>,
+    /// Up to 64 variables that are computed from each row of a table, as in `{ old = "age >= 65" }`. A variable replaces a
+    /// column with the same name. Default: none.
+    #[serde(rename = "data.derive", skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub(crate) derived: std::collections::BTreeMap<String, String>,
     /// For federated evaluation with `dp_sgd`, the fraction of the run's privacy cost that all evaluations together use, from
     /// 0.01 to 0.5. Default: 0.2.
     #[serde(rename = "evaluation.budget_share", skip_serializing_if = "Option::is_none")]

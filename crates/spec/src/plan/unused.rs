@@ -150,8 +150,8 @@ fn report(plan: &RunPlan) -> KeyReport {
                 "held-out examples are divided evenly unless `evaluation.matched` is set",
             );
         }
-        RunKind::Analysis(settings) => {
-            let is_trees = matches!(settings, analyses::AnalysisSettings::Trees(_));
+        RunKind::Analysis(_) => {
+            let is_trees = crate::study(spec).is_some_and(|study| !study.targets().is_empty());
             report.add(!is_trees, &["data.predicts"], "only `trees` chooses between classes and a number");
             return report;
         }
@@ -302,7 +302,9 @@ fn real_sites(plan: &RunPlan, report: &mut KeyReport) {
         &["evaluation.matched"],
         "a worker evaluates a custom or pretrained model on its whole held-out set",
     );
-    let is_random = matches!(plan.kind(), RunKind::Analysis(analyses::AnalysisSettings::Trees(_)));
+    let is_random = crate::study(spec).is_some_and(|study| {
+        study.analyses().iter().any(|analysis| matches!(analysis.kind_name(), "trees" | "validate"))
+    });
     report.add(
         plan.pipeline().is_analysis() && !is_random,
         &["seed"],

@@ -68,6 +68,10 @@ impl SchemaConflicts {
     pub fn lines(&self) -> String {
         joined(&self.0, "\n")
     }
+
+    pub(super) fn messages(&self) -> Vec<String> {
+        self.0.chunks(1).map(|conflict| joined(conflict, "")).collect()
+    }
 }
 
 fn joined(reasons: &[SchemaConflict], separator: &str) -> String {

@@ -1,15 +1,47 @@
 //! Merges the data descriptions that workers or peers have sent, by the name of the sender.
 
-use super::{NegotiatedSchema, SiteDescription, negotiate_schema};
+use super::{NegotiatedSchema, SiteDescription, requirements::RunRequirements, site::negotiate};
+use crate::RunSpec;
 use std::collections::BTreeMap;
+
+/// A sender's name, and its descriptions or the reason why they cannot be parsed.
+type Sent = (String, Result<Vec<SiteDescription>, String>);
+
+/// Negotiates a run's schema from the descriptions that its sites have sent as JSON.
+///
+/// # Errors
+/// Lists every conflict between the sites, and between a site and `[data.variables]`.
+pub fn negotiate_for_run(
+    spec: &RunSpec,
+    descriptions: BTreeMap<String, String>,
+) -> Result<NegotiatedSchema, Vec<String>> {
+    merge(parse(descriptions), &RunRequirements::from_spec(spec))
+}
+
+/// Like [`negotiate_for_run`], for simulated sites.
+///
+/// # Errors
+/// The same as for [`negotiate_for_run`].
+pub fn negotiate_sites_for_run(
+    spec: &RunSpec,
+    sites: Vec<SiteDescription>,
+) -> Result<NegotiatedSchema, Vec<String>> {
+    let sent = sites.into_iter().map(|mut site| (site.name_mut().clone(), Ok(vec![site])));
+    merge(sent, &RunRequirements::from_spec(spec))
+}
 
 /// Parses and merges the descriptions that sites have sent as JSON.
 ///
 /// # Errors
 /// Returns every conflict that prevents a common schema.
 pub fn merge_sent_descriptions(descriptions: BTreeMap<String, String>) -> Result<NegotiatedSchema, String> {
-    let parse = |text: String| serde_json::from_str(&text).map_err(|error| error.to_string());
-    merge_valid_descriptions(descriptions.into_iter().map(|(worker, text)| (worker, parse(text))))
+    merge_valid_descriptions(parse(descriptions))
+}
+
+fn parse(descriptions: BTreeMap<String, String>) -> impl Iterator<Item = Sent> {
+    descriptions
+        .into_iter()
+        .map(|(worker, text)| (worker, serde_json::from_str(&text).map_err(|error| error.to_string())))
 }
 
 /// Merges the descriptions into one schema. An invalid description is skipped without affecting the others.
@@ -19,6 +51,13 @@ pub fn merge_sent_descriptions(descriptions: BTreeMap<String, String>) -> Result
 pub fn merge_valid_descriptions(
     descriptions: impl Iterator<Item = (String, Result<Vec<SiteDescription>, String>)>,
 ) -> Result<NegotiatedSchema, String> {
+    merge(descriptions, &RunRequirements::default()).map_err(|conflicts| conflicts.join("; "))
+}
+
+fn merge(
+    descriptions: impl Iterator<Item = Sent>,
+    run: &RunRequirements,
+) -> Result<NegotiatedSchema, Vec<String>> {
     let mut sites = Vec::new();
     let mut unusable = Vec::new();
     for (worker, read) in descriptions {
@@ -32,8 +71,18 @@ pub fn merge_valid_descriptions(
         }
     }
     if sites.is_empty() {
-        return Err(unusable.join("; "));
+        return Err(unusable);
     }
-    let agreed = negotiate_schema(sites).map_err(|faults| faults.to_string())?;
+    let is_empty = |site: &SiteDescription| {
+        let SiteDescription::Table(table) = site else { return false };
+        let mut columns = table.columns.iter().filter(|column| super::InputReport::parse(column).is_none());
+        columns.all(|column| matches!(column.told, super::ColumnSummary::Empty {}))
+    };
+    if run.has_filters && sites.iter().all(is_empty) {
+        return Err(vec![
+            "no site has any value left after `data.where`: check its codes and units".to_owned(),
+        ]);
+    }
+    let agreed = negotiate(sites, run).map_err(|faults| faults.messages())?;
     Ok(NegotiatedSchema { notes: [unusable, agreed.notes].concat(), ..agreed })
 }

@@ -7,29 +7,40 @@
 
 mod conflict;
 mod exact_sums;
+mod expression_inputs;
 mod images;
 mod merge;
 mod negotiation;
 mod normalise;
 mod public_scale;
+mod remark;
+mod requirements;
 mod site;
 mod site_differences;
 mod text;
+pub(crate) mod variables;
 
 pub use crate::compat::in_schema::*;
 pub use conflict::{SchemaConflict, SchemaConflicts};
 pub use exact_sums::Moments;
+pub use expression_inputs::InputReport;
 pub use images::{ImageDescription, ImageFit, ImageSchema, ImageSize};
-pub use merge::{merge_sent_descriptions, merge_valid_descriptions};
+pub use merge::{
+    merge_sent_descriptions, merge_valid_descriptions, negotiate_for_run, negotiate_sites_for_run,
+};
 pub use negotiation::{
     ColumnSummary, MIN_REPORTED_ROWS, NegotiatedSchema, ReportedColumn, TableDescription,
     negotiate_table_schema,
 };
-pub use normalise::{normalise_name, normalise_value};
+pub use normalise::{
+    binary_code, find_name, is_same_name, is_zero_and_one, normalise_name, normalise_value, parse_bool,
+};
 pub use public_scale::template;
+pub use remark::ColumnRemark;
 pub use site::{SiteDescription, negotiate_schema};
 pub use site_differences::SITE_DIFFERENCE;
 pub use text::{ALPHABET_MAX, TextDescription, TextSchema, negotiate_text_schema, to_nfc};
+pub use variables::{DeclaredVariable, DeclaredVariables};
 
 pub(crate) use public_scale::looks_measured;
 
@@ -200,7 +211,7 @@ impl TableSchema {
         for column in self.columns.iter().chain([&self.label]) {
             let Column { name, kind } = column;
             let wrong = |what: &str| Err(format!("column `{name}`: {what}"));
-            if !names.insert(normalise_name(name)) {
+            if !names.insert(name.trim()) {
                 return wrong("the name occurs twice");
             }
             match kind {
@@ -209,18 +220,25 @@ impl TableSchema {
                 {
                     return wrong("expected a finite `mean` and a `std` of at least 0");
                 }
-                ColumnKind::Category { values } => {
-                    let different: BTreeSet<String> =
-                        values.iter().map(|value| normalise_value(value)).collect();
-                    if different.len() != values.len() || !(1..=VALUES_MAX).contains(&values.len()) {
-                        return wrong(&format!("expected 1 to {VALUES_MAX} `values`, all distinct"));
-                    }
+                ColumnKind::Category { values }
+                    if !are_distinct(values) || !(1..=VALUES_MAX).contains(&values.len()) =>
+                {
+                    return wrong(&format!("expected 1 to {VALUES_MAX} `values`, all distinct"));
                 }
                 _ => {}
             }
         }
         Ok(())
     }
+}
+
+fn are_distinct(values: &[String]) -> bool {
+    values.iter().map(|value| value.trim()).collect::<BTreeSet<_>>().len() == values.len()
+}
+
+/// Returns the mean and the standard deviation of the uniform distribution on a range.
+fn uniform_scale([low, high]: [f64; 2]) -> (f64, f64) {
+    (f64::midpoint(low, high), (high - low) / 12.0_f64.sqrt())
 }
 
 impl From<ImageSchema> for Schema {
@@ -371,8 +389,9 @@ fn scale_by_range(column: &mut serde_json::Value) -> Result<(), SchemaError> {
             "column `{name}`: expected `range = [least, largest]` in place of `mean` and `std`"
         )));
     };
-    column.insert("mean".to_owned(), f64::midpoint(low, high).into());
-    column.insert("std".to_owned(), ((high - low) / 12.0_f64.sqrt()).into());
+    let (mean, std) = uniform_scale([low, high]);
+    column.insert("mean".to_owned(), mean.into());
+    column.insert("std".to_owned(), std.into());
     Ok(())
 }
 
@@ -441,8 +460,8 @@ mod tests {
             ),
             ("\"table\"", "\"tabel\"", "table"),
             ("\"std\":1.5", "\"std\":-1.0", "`crp`: expected a finite"),
-            ("\"smoker\"", "\"Town\"", "`Town`: the name occurs twice"),
-            ("\"malignant\"", "\"Benign \"", "`diagnosis`: expected 1 to 10000 `values`, all distinct"),
+            ("\"smoker\"", "\"town\"", "`town`: the name occurs twice"),
+            ("\"malignant\"", "\"benign \"", "`diagnosis`: expected 1 to 10000 `values`, all distinct"),
         ] {
             let text = good.replacen(from, to, 1);
             assert_ne!(text, good);

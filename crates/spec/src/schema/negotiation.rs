@@ -6,7 +6,9 @@
 
 use super::{
     Column, ColumnKind, Moments, POOLED_VALUE, Schema, SchemaConflict, SchemaConflicts, TableSchema,
-    VALUES_MAX, normalise_name, normalise_value, site_differences,
+    VALUES_MAX, normalise_name, normalise_value,
+    requirements::{RunRequirements, declared_kind},
+    site_differences::{self, SiteSummary},
 };
 use crate::escape_control_characters;
 use serde::{Deserialize, Serialize};
@@ -101,13 +103,17 @@ pub struct TableDescription {
 }
 
 impl TableDescription {
-    /// Returns whether the table has numeric columns but too few rows to report their sums.
-    pub(super) fn is_small(&self) -> bool {
+    pub(super) fn is_for_analysis(&self) -> bool {
+        self.label.name == super::placeholder_label().name
+    }
+
+    /// Returns the most rows behind the sums of a numeric column, or `None` if the table has no such column.
+    pub(super) fn summed_rows(&self) -> Option<u64> {
         let counts = self.columns.iter().filter_map(|column| match &column.told {
             ColumnSummary::Number { moments, .. } => Some(moments.count),
             _ => None,
         });
-        counts.max() == Some(0)
+        counts.max()
     }
 }
 
@@ -130,68 +136,55 @@ struct SiteColumn<'a> {
 ///
 /// # Errors
 /// Returns every conflict that prevents a common schema.
-pub fn negotiate_table_schema(mut all: Vec<TableDescription>) -> Result<NegotiatedSchema, SchemaConflicts> {
+pub fn negotiate_table_schema(all: Vec<TableDescription>) -> Result<NegotiatedSchema, SchemaConflicts> {
+    negotiate_tables(all, &RunRequirements::default())
+}
+
+pub(super) fn negotiate_tables(
+    mut all: Vec<TableDescription>,
+    run: &RunRequirements,
+) -> Result<NegotiatedSchema, SchemaConflicts> {
     all.sort_by(|a, b| a.site.cmp(&b.site));
+    let mut notes = run.take_remarks(&mut all);
+    notes.extend(super::expression_inputs::take_reports(&mut all));
+    let mut faults: Vec<_> = all.iter_mut().flat_map(|table| run.adopt_names(table)).collect();
     let Some(first) = all.first() else { return Err(SchemaConflict::Nobody("a table").into()) };
-    let mut notes = Vec::new();
-    let mut faults = Vec::new();
-    let label = &first.label.name;
-    for other in all.iter().filter(|site| normalise_name(&site.label.name) != normalise_name(label)) {
-        faults.push(SchemaConflict::Label {
-            first: first.site.clone(),
-            here: label.clone(),
-            other: other.site.clone(),
-            there: other.label.name.clone(),
-        });
-    }
-    let labels: Vec<SiteColumn<'_>> =
-        all.iter().map(|site| SiteColumn { site: &site.site, column: &site.label }).collect();
-    // If the label names differ, that conflict is already recorded, so do not compare their contents.
-    let labels = if faults.is_empty() { labels } else { labels.into_iter().take(1).collect() };
-    let label = join(&labels, &mut notes)
-        .and_then(|summary| kind(summary).ok_or_else(|| SchemaConflict::NoValue(label.clone())));
-    notes.extend(label.iter().flat_map(|kind| single_site_class_warnings(kind, &labels)));
-    if matches!(&label, Ok(ColumnKind::Category { values }) if values.len() == 1) {
-        notes.push(format!(
-            "warning: only one class is known: check `label`, or list all classes in `[data.schema]` (sites do not \
-             report classes with fewer than {MIN_REPORTED_ROWS} rows)"
-        ));
-    }
-    let mut columns: BTreeMap<String, Vec<SiteColumn<'_>>> = BTreeMap::new();
+    let label = negotiate_label(&all, run, &mut notes, &mut faults);
+    let key = column_key(&all);
+    let mut columns: BTreeMap<_, Vec<SiteColumn<'_>>> = BTreeMap::new();
     for site in &all {
         for column in &site.columns {
-            columns
-                .entry(normalise_name(&column.name))
-                .or_default()
-                .push(SiteColumn { site: &site.site, column });
+            columns.entry(key(&column.name)).or_default().push(SiteColumn { site: &site.site, column });
         }
     }
-    // An analysis needs no scale, and it can summarise a column that is nearly constant.
-    let is_analysis = first.label.name == super::placeholder_label().name;
+    let sizes: Vec<u64> = all.iter().map(|table| table.summed_rows().unwrap_or(0)).collect();
     let mut agreed = Vec::new();
-    for summary in columns.values() {
-        let name = &summary[0].column.name;
-        let joined = match unshared_reason(summary, &all) {
-            Some(reason) => Ok(Err(reason)),
-            None => join(summary, &mut notes).map(|joined| {
-                let is_kept = is_analysis && kind(joined.clone()).is_some();
-                constant_reason(&joined).filter(|_| !is_kept).map_or(Ok(joined), Err)
-            }),
-        };
-        match joined {
-            Ok(Ok(joined)) => agreed.extend(kind(joined).map(|kind| Column { name: name.clone(), kind })),
+    for reports in columns.values() {
+        let (name, sites) = (&reports[0].column.name, summaries(reports));
+        let declared =
+            run.declared.get(name).and_then(|variable| declared_kind(name, variable, &sites, &mut faults));
+        match declared.map_or_else(|| negotiate_input(reports, &all, run, &mut notes), |kind| Ok(Ok(kind))) {
+            Ok(Ok(kind)) => {
+                notes.extend(site_differences::warnings(name, &sites));
+                notes.extend(site_differences::other_symbols(
+                    reports.iter().map(|one| (one.site, &*one.column.name)),
+                ));
+                // The sites of an analysis make this comparison themselves.
+                if !first.is_for_analysis() {
+                    notes.extend(site_differences::constant_sites(name, &sites, &sizes));
+                }
+                agreed.push(Column { name: name.clone(), kind });
+            }
             Ok(Err(reason)) => notes.push(format!("column {name} is left out: {reason}")),
-            Err(fault) => faults.push(fault),
+            Err(conflicts) => faults.extend(conflicts),
         }
     }
     if all.iter().all(|site| site.is_ordered) {
-        let place = |site: &TableDescription, column: &Column| {
-            let name = normalise_name(&column.name);
-            site.columns.iter().position(|summary| normalise_name(&summary.name) == name)
-        };
         let order = |site: &TableDescription| {
+            let positions: BTreeMap<_, usize> =
+                site.columns.iter().map(|column| key(&column.name)).zip(0..).collect();
             let mut columns = agreed.clone();
-            columns.sort_by_key(|column| place(site, column));
+            columns.sort_by_cached_key(|column| positions.get(&key(&column.name)).copied());
             columns
         };
         let first = order(&all[0]);
@@ -205,7 +198,9 @@ pub fn negotiate_table_schema(mut all: Vec<TableDescription>) -> Result<Negotiat
             format!("{} has {}", site.site, names.join(", "))
         };
         let each: Vec<String> = all.iter().map(names).collect();
-        faults.push(SchemaConflict::NoColumn(each.join("; ")));
+        let warnings =
+            notes.iter().filter(|note| note.starts_with(super::SITE_DIFFERENCE)).cloned().collect();
+        faults.push(SchemaConflict::NoColumn([each, warnings].concat().join("; ")));
     }
     match label {
         Ok(kind) if faults.is_empty() => {
@@ -214,8 +209,91 @@ pub fn negotiate_table_schema(mut all: Vec<TableDescription>) -> Result<Negotiat
             Ok(NegotiatedSchema { schema: TableSchema { label, columns: agreed }.into(), notes })
         }
         Ok(_) => Err(SchemaConflicts(faults)),
-        Err(fault) => Err(SchemaConflicts([vec![fault], faults].concat())),
+        Err(conflicts) => Err(SchemaConflicts([conflicts, faults].concat())),
     }
+}
+
+/// Returns the key by which columns are matched between sites. It ignores spelling, unless one table has two spellings.
+fn column_key(all: &[TableDescription]) -> impl Fn(&str) -> (String, String) {
+    let mut ambiguous = BTreeSet::new();
+    for table in all {
+        let mut seen = BTreeSet::new();
+        let names = table.columns.iter().map(|column| normalise_name(&column.name));
+        ambiguous.extend(names.filter(|name| !seen.insert(name.clone())));
+    }
+    move |name| {
+        let normalised = normalise_name(name);
+        let spelling = if ambiguous.contains(&normalised) { name } else { "" };
+        (normalised, spelling.to_owned())
+    }
+}
+
+fn summaries<'a>(reports: &[SiteColumn<'a>]) -> Vec<SiteSummary<'a>> {
+    reports.iter().map(|report| (report.site, &report.column.told)).collect()
+}
+
+fn negotiate_label(
+    all: &[TableDescription],
+    run: &RunRequirements,
+    notes: &mut Vec<String>,
+    faults: &mut Vec<SchemaConflict>,
+) -> Result<ColumnKind, Vec<SchemaConflict>> {
+    let name = &all[0].label.name;
+    let labels = all.iter().map(|site| SiteColumn { site: &site.site, column: &site.label });
+    let (labels, others): (Vec<_>, Vec<_>) =
+        labels.partition(|label| normalise_name(&label.column.name) == normalise_name(name));
+    faults.extend(others.iter().map(|other| SchemaConflict::Label {
+        first: all[0].site.clone(),
+        here: name.clone(),
+        other: other.site.to_owned(),
+        there: other.column.name.clone(),
+    }));
+    let sites = summaries(&labels);
+    notes.extend(site_differences::warnings(name, &sites));
+    if let Some(kind) =
+        run.declared.get(name).and_then(|variable| declared_kind(name, variable, &sites, faults))
+    {
+        return Ok(kind);
+    }
+    notes.extend(site_differences::shifted_codes(name, &sites));
+    let kind = kind(join(&labels, notes)?).ok_or_else(|| vec![SchemaConflict::NoValue(name.clone())])?;
+    notes.extend(single_site_class_warnings(&kind, &labels));
+    let ColumnKind::Category { values } = &kind else { return Ok(kind) };
+    if values.len() == 1 {
+        notes.push(format!(
+            "warning: only one class is known: check `label`, or list all classes in `[data.schema]` (sites do not \
+             report classes with fewer than {MIN_REPORTED_ROWS} rows)"
+        ));
+    }
+    Ok(both_codes(values).unwrap_or(kind))
+}
+
+/// Returns the type of an undeclared input column, or the reason why it is left out.
+fn negotiate_input(
+    reports: &[SiteColumn<'_>],
+    all: &[TableDescription],
+    run: &RunRequirements,
+    notes: &mut Vec<String>,
+) -> Result<Result<ColumnKind, String>, Vec<SchemaConflict>> {
+    if let Some(reason) = unshared_reason(reports, all) {
+        return Ok(Err(reason));
+    }
+    let (name, joined) = (&reports[0].column.name, join(reports, notes)?);
+    if let (true, ColumnSummary::Category { values }) = (run.is_outcome(name), &joined) {
+        notes.extend(site_differences::shifted_codes(name, &summaries(reports)));
+        if let Some(kind) = both_codes(values) {
+            return Ok(Ok(kind));
+        }
+    }
+    let reason = constant_reason(&joined);
+    // An analysis needs no scale, and it can summarise a column that is nearly constant.
+    let kind = kind(joined).filter(|_| reason.is_none() || all[0].is_for_analysis());
+    Ok(kind.ok_or_else(|| reason.unwrap_or_default()))
+}
+
+/// Completes a 0/1 outcome, of which either code may be too rare at every site to be reported.
+fn both_codes(values: &[String]) -> Option<ColumnKind> {
+    is_binary(values).then(|| ColumnKind::Category { values: vec!["0".to_owned(), "1".to_owned()] })
 }
 
 /// Returns why the sites cannot share an input column, if that is no reason to refuse the run.
@@ -237,7 +315,7 @@ fn unshared_reason(reports: &[SiteColumn<'_>], all: &[TableDescription]) -> Opti
     values.all(resembles_number).then(|| {
         format!(
             "{} reads it as a number and {} as categories; to use it, set its type with `types` at the sites, or in \
-             `[data.schema]`",
+             `[data.variables]`",
             numeric.site, categorical.site
         )
     })
@@ -273,30 +351,36 @@ fn sites_by_value<'a>(reports: &[SiteColumn<'a>]) -> BTreeMap<String, Vec<&'a st
 }
 
 /// Merges all sites' summaries of one column. `summary` is sorted by site name.
-fn join(summary: &[SiteColumn<'_>], notes: &mut Vec<String>) -> Result<ColumnSummary, SchemaConflict> {
-    let first = &summary[0];
-    let sites: Vec<_> = summary.iter().map(|report| (report.site, &report.column.told)).collect();
-    notes.extend(site_differences::warnings(&first.column.name, &sites));
-    let mut joined = first.column.told.clone();
-    for next in &summary[1..] {
-        let name = &first.column.name;
-        let apart = |here: &str, there: &str| {
-            let here = format!("{here} at {}", first.site);
-            let there = format!("{there} at {}", next.site);
-            Err(SchemaConflict::Column { column: name.clone(), here, there })
+fn join(summary: &[SiteColumn<'_>], notes: &mut Vec<String>) -> Result<ColumnSummary, Vec<SchemaConflict>> {
+    let first =
+        summary.iter().find(|report| report.column.told != ColumnSummary::Empty {}).unwrap_or(&summary[0]);
+    let mut joined = ColumnSummary::Empty {};
+    let mut conflicts = Vec::new();
+    for next in summary {
+        let mut conflict = |here: &str, there: &str| {
+            let (here, there) = (format!("{here} at {}", first.site), format!("{there} at {}", next.site));
+            conflicts.push(SchemaConflict::Column { column: first.column.name.clone(), here, there });
         };
-        if let (
-            ColumnSummary::Number { unit: Some(here), .. },
-            ColumnSummary::Number { unit: Some(there), .. },
-        ) = (&joined, &next.column.told)
-            && here != there
-        {
-            return apart(&format!("in {here}"), &format!("in {there}"));
+        match (&joined, &next.column.told) {
+            (
+                ColumnSummary::Number { unit: Some(here), .. },
+                ColumnSummary::Number { unit: Some(there), .. },
+            ) if here != there => {
+                conflict(&format!("in {here}"), &format!("in {there}"));
+            }
+            _ => match merge(joined.clone(), next.column.told.clone()) {
+                Some(merged) => joined = merged,
+                None => {
+                    return Err(vec![site_differences::type_conflict(
+                        &first.column.name,
+                        &summaries(summary),
+                    )]);
+                }
+            },
         }
-        joined = match merge(joined, next.column.told.clone()) {
-            Ok(joined) => joined,
-            Err((here, there)) => return apart(here, there),
-        };
+    }
+    if !conflicts.is_empty() {
+        return Err(conflicts);
     }
     if let ColumnSummary::Category { values } = &mut joined {
         let mut is_pooled = values.iter().any(|value| value == POOLED_VALUE);
@@ -322,14 +406,14 @@ fn join(summary: &[SiteColumn<'_>], notes: &mut Vec<String>) -> Result<ColumnSum
     Ok(joined)
 }
 
-/// Merges two column summaries. If they are incompatible, returns a description of each one's type.
-fn merge(one: ColumnSummary, other: ColumnSummary) -> Result<ColumnSummary, (&'static str, &'static str)> {
+/// Merges two column summaries, unless their types are incompatible.
+fn merge(one: ColumnSummary, other: ColumnSummary) -> Option<ColumnSummary> {
     use ColumnSummary::{Category, Empty, Number, YesNo};
     let sum = |mut a: Moments, b: &Moments| {
         a.merge(b);
         a
     };
-    Ok(match (one, other) {
+    Some(match (one, other) {
         (summary, Empty {}) | (Empty {}, summary) => summary,
         (Number { unit, moments }, Number { unit: other, moments: more }) => {
             Number { unit: unit.or(other), moments: sum(moments, &more) }
@@ -346,28 +430,16 @@ fn merge(one: ColumnSummary, other: ColumnSummary) -> Result<ColumnSummary, (&'s
             Category { values } | YesNo { values, .. },
             Category { values: others } | YesNo { values: others, .. },
         ) => match (are_codes(&values), are_codes(&others)) {
-            (true, false) if !has_codes(&others) => return Err(("numbers for names", "names")),
-            (false, true) if !has_codes(&values) => return Err(("names", "numbers for names")),
+            (true, false) if !has_codes(&others) => return None,
+            (false, true) if !has_codes(&values) => return None,
             _ => Category { values: union(values, others) },
         },
         (Number { unit, moments }, YesNo { moments: more, .. })
         | (YesNo { moments: more, .. }, Number { unit, moments }) => {
             Number { unit, moments: sum(moments, &more) }
         }
-        (one @ (Number { .. } | Category { .. }), other) => return Err((describe(&one), describe(&other))),
+        (Number { .. } | Category { .. }, _) => return None,
     })
-}
-
-fn describe(summary: &ColumnSummary) -> &'static str {
-    match summary {
-        ColumnSummary::Number { .. } => "a number",
-        ColumnSummary::YesNo { .. } => "yes or no",
-        ColumnSummary::Category { values } if are_codes(values) => {
-            "whole numbers for classes (set `predicts` there)"
-        }
-        ColumnSummary::Category { .. } => "words",
-        ColumnSummary::Empty {} => "empty",
-    }
 }
 
 fn union(mut values: Vec<String>, others: Vec<String>) -> Vec<String> {
@@ -377,7 +449,7 @@ fn union(mut values: Vec<String>, others: Vec<String>) -> Vec<String> {
 }
 
 /// Returns whether `values` is non-empty and contains only numeric codes.
-fn are_codes(values: &[String]) -> bool {
+pub(super) fn are_codes(values: &[String]) -> bool {
     !values.is_empty() && values.iter().all(|value| value.parse::<f64>().is_ok())
 }
 
@@ -505,7 +577,7 @@ mod tests {
         };
         let faults = negotiate_table_schema(vec![table("a", &["healthy", "ill"]), table("b", &["0", "1"])])
             .unwrap_err();
-        assert_eq!(faults.to_string(), "column ill is names at a, numbers for names at b");
+        assert_eq!(faults.to_string(), "column ill is words at a, coded 0/1 at b");
         negotiate_table_schema(vec![table("a", &["1", "2"]), table("b", &["2", "3"])]).unwrap();
         negotiate_table_schema(vec![table("a", &["1", "2", "3a"]), table("b", &["2", "3"])]).unwrap();
     }

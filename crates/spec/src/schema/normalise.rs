@@ -1,5 +1,6 @@
 //! Normalisation of column and class names, which different sites spell differently.
 
+use analyses::name_symbols;
 use unicode_normalization::UnicodeNormalization;
 
 /// Normalises a value so that differences in case, whitespace, Unicode form and trailing full stops are
@@ -14,6 +15,42 @@ pub fn normalise_name(name: &str) -> String {
     let folded = normalise_value(name);
     let parts = folded.split(|c: char| !c.is_alphanumeric()).filter(|part| !part.is_empty());
     parts.collect::<Vec<_>>().join("_")
+}
+
+/// Returns whether two names are spellings of the same name. Unlike [`normalise_name`], this tells `cd4` from `cd4%`.
+pub fn is_same_name(one: &str, other: &str) -> bool {
+    one == other || name_symbols(one) == name_symbols(other) && normalise_name(one) == normalise_name(other)
+}
+
+/// Returns the position of the closest spelling of `wanted`: the exact one, one with the same symbols, or any other.
+pub fn find_name<'a>(names: impl Iterator<Item = &'a str> + Clone, wanted: &str) -> Option<usize> {
+    names.clone().position(|name| name == wanted).or_else(|| {
+        let normalised = normalise_name(wanted);
+        let similar =
+            names.enumerate().filter(|(_, name)| !name.is_empty() && normalise_name(name) == normalised);
+        similar.min_by_key(|(_, name)| name_symbols(name) != name_symbols(wanted)).map(|(index, _)| index)
+    })
+}
+
+/// Parses yes or no as written by common software and in several languages.
+pub fn parse_bool(cell: &str) -> Option<bool> {
+    const YES: [&str; 14] =
+        ["true", "yes", "y", "t", "wahr", "ja", "j", "vrai", "oui", "verdadero", "sí", "si", "vero", "waar"];
+    const NO: [&str; 13] =
+        ["false", "no", "n", "f", "falsch", "nein", "faux", "non", "falso", "onwaar", "nee", "nej", "não"];
+    let lower = cell.to_lowercase();
+    let among = |list: &[&str]| list.contains(&lower.as_str());
+    if among(&YES) { Some(true) } else { among(&NO).then_some(false) }
+}
+
+/// Returns the code that a true/false or yes/no cell has in a 0/1 column. Single letters have none, as `F` may be a sex.
+pub fn binary_code(cell: &str) -> Option<&'static str> {
+    parse_bool(cell).filter(|_| cell.len() > 1).map(|truth| if truth { "1" } else { "0" })
+}
+
+/// Returns whether a column's values are exactly 0 and 1.
+pub fn is_zero_and_one(values: &[String]) -> bool {
+    values == ["0", "1"] || values == ["1", "0"]
 }
 
 #[cfg(test)]

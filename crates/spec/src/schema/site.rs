@@ -3,7 +3,7 @@
 use super::{
     COLUMNS_MAX, ImageDescription, MIN_REPORTED_ROWS, NegotiatedSchema, SchemaConflict, SchemaConflicts,
     SchemaError, TableDescription, TextDescription, VALUES_MAX, negotiate_image_schema,
-    negotiate_table_schema, negotiate_text_schema, normalise_name,
+    negotiate_text_schema, negotiation::negotiate_tables, normalise_name, requirements::RunRequirements,
 };
 use serde::{Deserialize, Serialize};
 
@@ -100,6 +100,13 @@ impl SiteDescription {
 /// # Errors
 /// Returns every conflict that prevents a common schema.
 pub fn negotiate_schema(sites: Vec<SiteDescription>) -> Result<NegotiatedSchema, SchemaConflicts> {
+    negotiate(sites, &RunRequirements::default())
+}
+
+pub(super) fn negotiate(
+    sites: Vec<SiteDescription>,
+    run: &RunRequirements,
+) -> Result<NegotiatedSchema, SchemaConflicts> {
     let mut tables = Vec::new();
     let mut images = Vec::new();
     let mut texts = Vec::new();
@@ -122,13 +129,14 @@ pub fn negotiate_schema(sites: Vec<SiteDescription>) -> Result<NegotiatedSchema,
         let schema = negotiate_image_schema(images)?;
         return Ok(NegotiatedSchema { schema: schema.into(), notes: Vec::new() });
     }
-    // A table with very few rows is not reliable evidence of a column's type or absence.
-    let (mut small, large): (Vec<TableDescription>, Vec<TableDescription>) =
-        tables.into_iter().partition(TableDescription::is_small);
-    let tables = if large.is_empty() { std::mem::take(&mut small) } else { large };
+    // In training, a table with very few rows is not reliable evidence of a column's type or absence. Missing sums show
+    // that only if another table has some. For an analysis, a small site reports doubtful columns as empty instead.
+    let has_sums = tables.iter().any(|table| !table.is_for_analysis() && table.summed_rows() > Some(0));
+    let (small, tables): (Vec<_>, Vec<_>) =
+        tables.into_iter().partition(|table| has_sums && table.summed_rows() == Some(0));
     let left_out = small.iter().map(|site| format!("{} has too few rows to influence the schema", site.site));
     let left_out: Vec<String> = left_out.collect();
-    negotiate_table_schema(tables)
+    negotiate_tables(tables, run)
         .map(|agreed| NegotiatedSchema { notes: [left_out, agreed.notes].concat(), ..agreed })
 }
 

@@ -2,8 +2,11 @@
 //!
 //! Sites can also differ for good reasons, so these are warnings. They use only what sites report for negotiation.
 
-use super::{ColumnSummary, Moments, POOLED_VALUE, normalise_value};
-use std::collections::BTreeSet;
+use super::{
+    ColumnSummary, Moments, POOLED_VALUE, SchemaConflict, is_same_name, negotiation::are_codes,
+    normalise_value,
+};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Ratio between two sites' statistics that suggests different units, however few rows they have.
 const GROSS_RATIO: f64 = 10.0;
@@ -12,6 +15,12 @@ const GROSS_RATIO: f64 = 10.0;
 const DISTANCE: f64 = 2.0;
 /// The rows that both sites need before [`DISTANCE`] applies.
 const MIN_ROWS: u64 = 20;
+/// Ratio between two means that suggests different units if the deviations differ in the same way.
+const UNIT_RATIO: f64 = 1.8;
+/// The rows that a site needs before its lack of variation is surprising.
+const VARIED_ROWS: u64 = 50;
+/// The most entries of a list in a message.
+const LISTED_VALUES: usize = 10;
 /// The most sites that are named for one column.
 const LISTED_SITES: usize = 3;
 
@@ -55,7 +64,13 @@ fn mismatch(here: &Moments, there: &Moments) -> Option<(String, String, &'static
     }
     let (small, large) = (one.min(other), one.max(other));
     let limit = if here.count.min(there.count) >= MIN_ROWS { DISTANCE } else { GROSS_RATIO };
-    let is_far = (a - b).abs() > limit * large || large > GROSS_RATIO * small;
+    let rows = here.count.min(there.count);
+    // The deviation of a few values is unreliable, especially in a skewed column.
+    let is_wider = large > GROSS_RATIO * small && (rows >= MIN_ROWS || (a - b).abs() > DISTANCE * large);
+    let ratio = if one > other { a / b } else { b / a };
+    let by_chance = large * (5.0 / (rows as f64).sqrt()).max(0.75);
+    let is_rescaled = ratio > UNIT_RATIO && large > ratio.sqrt() * small && (a - b).abs() > by_chance;
+    let is_far = (a - b).abs() > limit * large || is_wider || is_rescaled && rows >= MIN_ROWS;
     (small > 0.0 && is_far).then(|| (format!("about {a:.4}"), format!("about {b:.4}"), CHECK_UNIT))
 }
 
@@ -73,13 +88,98 @@ fn disjoint_categories(column: &str, sites: &[SiteSummary<'_>]) -> Option<String
         let values: BTreeSet<_> = values
             .iter()
             .filter(|value| *value != POOLED_VALUE)
-            .map(|value| normalise_value(value))
+            .map(|value| normalise_value(super::binary_code(value).unwrap_or(value)))
             .collect();
         (values.len() > 1).then_some((site, values))
     });
     let (first, here) = categorical.next()?;
     let (site, _) = categorical.find(|(_, there)| here.is_disjoint(there))?;
     Some(format!("{SITE_DIFFERENCE}{column} has no value in common at {first} and {site}; {CHECK_CODES}"))
+}
+
+/// Warns about an outcome that has two consecutive codes at every site, but not the same two.
+pub(super) fn shifted_codes(column: &str, sites: &[SiteSummary<'_>]) -> Option<String> {
+    let mut by_lower_code: BTreeMap<i32, Vec<&str>> = BTreeMap::new();
+    for (site, summary) in sites.iter().filter(|(_, summary)| summary.values().len() > 1) {
+        let [one, other] = summary.values() else { return None };
+        let (one, other) = (one.parse::<i32>().ok()?, other.parse::<i32>().ok()?);
+        by_lower_code.entry((one.abs_diff(other) == 1).then_some(one.min(other))?).or_default().push(site);
+    }
+    let [(low, here), (high, there)] = Vec::from_iter(&by_lower_code)[..] else { return None };
+    let (here, there) = (shorten(here), shorten(there));
+    (low + 1 == *high).then(|| {
+        format!("{SITE_DIFFERENCE}{column} is coded {low}/{high} at {here}, but {high}/{} at {there}; {CHECK_CODES}", high + 1)
+    })
+}
+
+/// Describes a column whose types cannot be merged, with its type at every site.
+pub(super) fn type_conflict(column: &str, sites: &[SiteSummary<'_>]) -> SchemaConflict {
+    let has_number = sites.iter().any(|(_, summary)| matches!(summary, ColumnSummary::Number { .. }));
+    let mut groups: Vec<(String, Vec<&str>)> = Vec::new();
+    for &(site, summary) in sites {
+        let kind = match summary {
+            ColumnSummary::Number { .. } => "a number".to_owned(),
+            ColumnSummary::YesNo { .. } => "yes or no".to_owned(),
+            ColumnSummary::Empty {} => "empty".to_owned(),
+            ColumnSummary::Category { values } if values.is_empty() => "categorical".to_owned(),
+            ColumnSummary::Category { values } if !are_codes(values) => "words".to_owned(),
+            ColumnSummary::Category { .. } if has_number => {
+                "whole numbers for classes (set `predicts` there)".to_owned()
+            }
+            ColumnSummary::Category { values } => format!("coded {}", shorten(values).replace(", ", "/")),
+        };
+        match groups.iter_mut().find(|(known, _)| *known == kind) {
+            Some((_, names)) => names.push(site),
+            None => groups.push((kind, vec![site])),
+        }
+    }
+    let mut clauses = groups.iter().map(|(kind, names)| format!("{kind} at {}", names.join(" and ")));
+    let here = clauses.next().unwrap_or_default();
+    SchemaConflict::Column { column: column.to_owned(), here, there: clauses.collect::<Vec<_>>().join(", ") }
+}
+
+/// Warns if the sites' names for one column differ in a symbol, as `cd4` and `cd4%` do.
+pub(super) fn other_symbols<'a>(mut names: impl Iterator<Item = (&'a str, &'a str)>) -> Option<String> {
+    let (first, column) = names.next()?;
+    let (site, other) = names.find(|(_, other)| !is_same_name(column, other))?;
+    Some(format!(
+        "{SITE_DIFFERENCE}{column} at {first} is matched with {other} at {site}; check that they are the same"
+    ))
+}
+
+/// Names the large sites that report no variation in a column that varies at most others. `sizes` has each site's rows.
+///
+/// A site does not reveal whether a column is constant or only nearly so.
+pub(super) fn constant_sites(column: &str, sites: &[SiteSummary<'_>], sizes: &[u64]) -> Option<String> {
+    let (mut constant, mut varied, mut is_certain) = (Vec::new(), 0, false);
+    for ((site, summary), rows) in sites.iter().zip(sizes) {
+        if let Some(moments) = moments(summary) {
+            // A sparse column or a rare flag can be nearly constant at a site by chance.
+            let (mean, std) = moments.mean_and_deviation()?;
+            let is_varied = if lower_code(mean, std).is_some() { std > 0.45 } else { mean.abs() > std };
+            varied += usize::from(is_varied && moments.count > rows / 2);
+            is_certain = true;
+        } else if summary.values().len() > 1 {
+            varied += 1;
+        } else if *rows >= VARIED_ROWS {
+            constant.push(*site);
+        }
+    }
+    // Sites report no counts of categories, so the other values may be rare everywhere.
+    let start = if is_certain { SITE_DIFFERENCE } else { "column " };
+    (!constant.is_empty() && 2 * varied >= sites.len()).then(|| {
+        format!(
+            "{start}{column} is constant, nearly constant, empty or dominated by an outlier at {}, but varies \
+             elsewhere; check for a code that stands for a missing value",
+            shorten(&constant)
+        )
+    })
+}
+
+/// Lists the first entries for a message.
+pub(super) fn shorten(entries: &[impl AsRef<str>]) -> String {
+    let more = (entries.len() > LISTED_VALUES).then_some("…");
+    entries.iter().take(LISTED_VALUES).map(AsRef::as_ref).chain(more).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
@@ -103,6 +203,8 @@ mod tests {
         for (here, there, expected) in [
             (kilograms(), numbers(&[132.0, 212.0], 40), Some("unit")),
             (kilograms(), numbers(&[132.0, 212.0], 6), None),
+            (numbers(&[50.0, 110.0], 40), numbers(&[110.0, 242.0], 40), Some("unit")),
+            (numbers(&[0.5, 0.7], 6), numbers(&[0.5, 0.5, 9.0], 300), None),
             (kilograms(), numbers(&[80.0, 120.0], 40), None),
             (numbers(&[0.0, 1.0, 1.0], 30), numbers(&[1.0, 1.0, 2.0], 30), Some("codes")),
             (numbers(&[0.0, 1.0, 1.0], 30), numbers(&[0.0, 0.0, 1.0], 30), None),

@@ -56,11 +56,17 @@ pub(super) struct DatasetCache {
     loaded: Vec<LoadedData>,
     /// Run id of the current job, or `None` if the caller does not announce jobs.
     run: Option<String>,
+    /// The value of the variable `site`.
+    worker: Option<String>,
 }
 
 impl DatasetCache {
     pub(super) fn new(sources: BTreeMap<String, DataSource>, share: Option<DataShard>) -> Self {
-        Self { sources, share, is_limited: false, loaded: Vec::new(), run: None }
+        Self { sources, share, is_limited: false, loaded: Vec::new(), run: None, worker: None }
+    }
+
+    pub(super) fn at_worker(self, worker: String) -> Self {
+        Self { worker: Some(worker), ..self }
     }
 
     /// Attributes subsequent calls to `run`, and drops the run's cached data if it may be stale.
@@ -143,6 +149,14 @@ impl DatasetCache {
 
     /// Counts the distinct people in this worker's part of a split.
     pub(super) fn count(&mut self, spec: &RunSpec, split: Split) -> Result<usize, TrainError> {
+        // Expressions choose which records are blank, so a private run must count the blanks too.
+        if spec::Cohort::has_secret_size(spec) {
+            let all = match self.share.filter(|_| split == Split::Test || spec.data.partition.is_some()) {
+                Some(share) => self.load_shard(spec, split, share)?,
+                None => self.load_split(spec, split)?,
+            };
+            return Ok(all.count_people() as usize);
+        }
         let examples =
             if split == Split::Train { self.training_examples(spec)? } else { self.held_out_examples(spec)? };
         Ok(examples.count_people() as usize)
@@ -220,11 +234,16 @@ impl DatasetCache {
     /// Loads a whole split. In a run that charges this worker's privacy ledger, each unreadable record
     /// becomes a blank placeholder, so that no single cell decides whether the worker responds.
     fn load_split(&mut self, spec: &RunSpec, split: Split) -> Result<Dataset, TrainError> {
+        let worker = self.worker.clone();
         let (source, data) = self.data(spec)?;
         if let Some(known) = data.split(split) {
             return Ok(known.clone());
         }
         let name = &spec.data.name;
+        let source = &source.for_run(spec, worker.as_deref())?;
+        if split == Split::Train || data.split(Split::Train).is_none() {
+            data::check_declared_variables(source, spec)?;
+        }
         let loaded = if spec.charges_workers() {
             source.load_tolerant(&spec.data, split)?
         } else {

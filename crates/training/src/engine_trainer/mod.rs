@@ -64,7 +64,7 @@ impl EngineTrainer {
         Self {
             worker: seed::hash_name(&worker),
             threads,
-            examples: DatasetCache::new(datasets, share),
+            examples: DatasetCache::new(datasets, share).at_worker(worker),
             model: None,
             placement: TrainerDevice::Chosen(device, precision),
             spare: Vec::new(),
@@ -307,16 +307,16 @@ impl Train for EngineTrainer {
         } else {
             self.load(spec, Split::Train)?
         };
+        // DP-SGD hides how many rows a person has.
+        let hides_rows =
+            examples.people().is_some() && memory::has_dp_sgd(spec) || spec::Cohort::has_secret_size(spec);
+        let count = if hides_rows { self.examples.count(spec, Split::Train)? } else { examples.len() } as u64;
         let model = self.model(spec, &examples)?;
         let tensor = |spec: &TensorSpec| (spec.name.clone(), spec.shape.iter().map(|n| *n as u64).collect());
         Ok(InitialModel {
             tensors: model.tensors().iter().map(tensor).collect(),
             initial: model.initial_weights(spec.seed),
-            // DP-SGD hides how many rows a person has.
-            examples: examples
-                .people()
-                .filter(|_| memory::has_dp_sgd(spec))
-                .map_or(examples.len() as u64, |_| examples.count_people()),
+            examples: count,
             ..InitialModel::default()
         })
     }

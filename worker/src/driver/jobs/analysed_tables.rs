@@ -15,13 +15,18 @@ use crate::{
     client_state::{PendingUpload, UpdateMetadata},
     memory::limit_bytes,
     message::Assignment,
-    site::analysed_rows::{AnalysedRows, check_descriptions},
+    site::{analysed_rows::compare_with_earlier, expressions::check_site_variable, spec_error},
 };
 use algorithms::Vectors;
-use analyses::{Limits, Question, disclosure::Figure};
-use data::{AnalysisTables, DataSource, FileInventory, MemoryFootprint, RowFingerprint, TableColumns};
+use analyses::{
+    Limits, Question,
+    disclosure::{Figure, RowSelection},
+};
+use data::{
+    AnalysisTables, DataSource, FileInventory, MemoryFootprint, RowFingerprint, SelectedData, TableColumns,
+};
 use proto::{
-    analysis::{ANSWER, COUNTS_PEOPLE},
+    analysis::{ANSWER, COUNTS_PEOPLE, POOLED_COUNTS, SIZE_REQUEST},
     digest::Digest,
     names::RunId,
     spec::{PlannedAnalysis, RunSpec},
@@ -30,7 +35,7 @@ use proto::{
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 use training::{
-    LocalNoise, SiteAnalysis, TrainError,
+    LocalNoise, PooledCounts, SiteAnalysis, TrainError,
     memory::{Workload, check_workload},
 };
 
@@ -40,13 +45,16 @@ const FILE: &str = "analyses.json";
 /// What the worker stores about its analyses. It is derived from the records, so it never leaves the site.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct AnalysisRecord {
-    /// The versions of each data set that an earlier release analysed. [`AnalysedRows`] has all later ones.
+    /// The versions of each data set that an earlier release analysed. `site::analysed_rows` has all later ones.
     versions: BTreeMap<String, Vec<RowFingerprint>>,
     /// The rows of each unfinished analysis, by run id.
     pins: BTreeMap<String, PinnedRows>,
     /// The sites of each unfinished masked analysis, by run id.
     #[serde(default)]
     members: BTreeMap<String, Vec<String>>,
+    /// The totals of each unfinished analysis that had a size round, by run id.
+    #[serde(default)]
+    pooled: BTreeMap<String, Vec<i64>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -70,13 +78,31 @@ struct LoadedAnalysis {
     identity: Digest,
     /// The estimate of its peak memory.
     bytes: u64,
+    rows: OpenRows,
+    stage: Stage,
+}
+
+/// What a site may send for an analysis.
+enum Stage {
+    Unchecked,
+    /// Only these counts.
+    Sizes(Vec<i64>),
+    Answers,
+}
+
+/// A run's rows, before the site's limits are applied.
+struct OpenRows {
     site: SiteAnalysis,
-    contents: Contents,
+    digest: Digest,
+    fingerprint: Option<RowFingerprint>,
+    noised: Option<Figure>,
 }
 
 struct SiteTable {
+    exclusions: Vec<analyses::cohort::Exclusion>,
     columns: TableColumns,
     people: Option<Vec<u64>>,
+    identifiers: analyses::Identifiers,
     fingerprint: Option<RowFingerprint>,
     /// The one figure of a private analysis.
     noised: Option<Figure>,
@@ -92,7 +118,7 @@ impl AnalysedTables {
     pub(super) fn load(&mut self, order: &Assignment) -> Result<Limits, JobError> {
         let counts_people =
             !order.spec.pipeline().is_private() && self.source(&order.spec)?.person_column().is_some();
-        if counts_people && order.vectors.iter().all(|vector| vector.name != COUNTS_PEOPLE) {
+        if counts_people && !has_vector(order, COUNTS_PEOPLE) {
             let detail =
                 "this site counts people rather than rows, which the coordinator cannot do: upgrade it";
             return Err(JobError::Declined(DeclineReason::Privacy, detail.to_owned()));
@@ -101,11 +127,16 @@ impl AnalysedTables {
         if self.loaded.get(&order.run).is_none_or(|loaded| loaded.identity != identity) {
             self.loaded.remove(&order.run);
             let bytes = self.reserve_memory(&order.spec)?;
-            let (site, contents) = self.read_rows(order, identity)?;
-
-            self.loaded.insert(order.run.clone(), LoadedAnalysis { identity, bytes, site, contents });
+            let rows = self.read_rows(&order.run, &order.spec)?;
+            self.loaded
+                .insert(order.run.clone(), LoadedAnalysis { identity, bytes, rows, stage: Stage::Unchecked });
         }
-        let plan = self.loaded[&order.run].site.plan();
+        // Rows that fail are dropped, so that the next attempt reads the table again.
+        let mut loaded = self.loaded.remove(&order.run).ok_or(JobError::Cancelled)?;
+        if !matches!(loaded.stage, Stage::Answers) || has_vector(order, SIZE_REQUEST) {
+            loaded.stage = self.apply_limits(order, identity, &mut loaded.rows)?;
+        }
+        let plan = self.loaded.entry(order.run.clone()).or_insert(loaded).rows.site.plan();
         if order.round >= plan.round_limit {
             let detail = format!("the run file allows at most {} questions", plan.round_limit);
             return Err(JobError::Declined(DeclineReason::Spec, detail));
@@ -115,7 +146,12 @@ impl AnalysedTables {
 
     /// Describes the answers of an analysis whose rows are in memory.
     pub(super) fn contents(&self, run: &RunId) -> Option<Contents> {
-        self.loaded.get(run).map(|loaded| loaded.contents.clone())
+        let LoadedAnalysis { rows, stage, .. } = self.loaded.get(run)?;
+        Some(match (stage, &rows.noised) {
+            (Stage::Sizes(_), _) => Contents::without_figures("only counts, to check the pooled size"),
+            (_, Some(figure)) => Contents::new(vec![figure.clone()]),
+            _ => Contents::new(rows.site.audit().figures()),
+        })
     }
 
     /// Checks that an analysis fits in `policy.memory`, and unloads others to make room. Returns its estimate.
@@ -139,64 +175,148 @@ impl AnalysedTables {
             .ok_or_else(|| TrainError::Data(format!("this worker has no data set `{name}`")))
     }
 
-    fn read_rows(&self, order: &Assignment, identity: Digest) -> Result<(SiteAnalysis, Contents), JobError> {
-        let spec = &order.spec;
-        let plan = PlannedAnalysis::new(spec)
-            .map_err(|error| JobError::Declined(DeclineReason::Spec, error.to_string()))?;
-        let SiteTable { columns, people, fingerprint, noised } = self.read_table(spec, &plan)?;
+    fn read_rows(&self, run: &RunId, spec: &RunSpec) -> Result<OpenRows, JobError> {
+        let plan = PlannedAnalysis::new(spec).map_err(spec_error)?;
+        check_site_variable(&self.config, spec)?;
+        let selection = if spec.pipeline().is_private() {
+            RowSelection::default()
+        } else {
+            let names: Vec<String> = plan.columns.iter().map(|column| column.name.clone()).collect();
+            SelectedData::read(self.source(spec)?, spec, self.config.name.as_str(), &names)
+                .map_err(TrainError::from)?
+                .selection
+        };
+        let SiteTable { columns, exclusions, people, identifiers, fingerprint, noised } =
+            self.read_table(spec, &plan)?;
         for (column, cells) in &columns.unmatched {
-            tracing::warn!(run = %order.run, column, cells, "values that do not match the run's schema count as missing");
+            tracing::warn!(%run, column, cells, "values that do not match the run's schema count as missing");
         }
         let mut hasher = blake3::Hasher::new();
         for values in &columns.values {
             hasher.update(bytemuck::cast_slice(values));
         }
         hasher.update(bytemuck::cast_slice(people.as_deref().unwrap_or_default()));
-        let pin = PinnedRows { run: identity, rows: Digest(*hasher.finalize().as_bytes()) };
+        for hashes in identifiers.values() {
+            hasher.update(bytemuck::cast_slice(hashes));
+        }
+        let rows =
+            SiteAnalysis::columns(&plan, columns.values, people, identifiers)?.with_exclusions(exclusions);
+        let site = SiteAnalysis::open(
+            spec,
+            Arc::new(plan),
+            rows,
+            selection,
+            self.config.effective_policy().limits(spec),
+        )?;
+        Ok(OpenRows { site, digest: Digest(*hasher.finalize().as_bytes()), fingerprint, noised })
+    }
+
+    /// Pins the rows, applies the site's limits, and returns what may be sent for the assignment.
+    fn apply_limits(
+        &self,
+        order: &Assignment,
+        identity: Digest,
+        rows: &mut OpenRows,
+    ) -> Result<Stage, JobError> {
+        let Assignment { run, spec, .. } = order;
         let stored: AnalysisRecord = read(&self.file)?;
         let mut record = stored.clone();
-        let policy = self.config.effective_policy();
-        let is_new = record.pin(order, pin)?;
-        let unit = if people.is_some() { "people" } else { "rows" };
-        let site =
-            SiteAnalysis::with_people(Arc::new(plan), columns.values, people, &policy.analysis_rules(spec))?;
-        if let Some(fingerprint) = fingerprint.filter(|_| is_new) {
-            let minimum = if policy.added_keys().compare_analyses { policy.min_records } else { 1 };
-            record.check_versions(&spec.data.name, &fingerprint, minimum)?;
-            let PlannedAnalysis { context, analysis, .. } = site.plan();
-            AnalysedRows::new(
-                order.run.to_string(),
-                &context.columns,
-                site.rows(),
-                &analysis.rows_used(site.rows()),
-            )
-            .remember(&self.config.state_dir, &spec.data.name, minimum, unit, || {
-                check_descriptions(&self.config, &spec.data.name, &context.columns, site.rows(), minimum)
-            })?;
+        let is_new = record.pin(order, PinnedRows { run: identity, rows: rows.digest })?;
+        let totals = stored.pooled.get(run.as_str()).filter(|_| has_vector(order, POOLED_COUNTS));
+        let is_pooled = can_pool(spec) && (totals.is_some() || has_vector(order, SIZE_REQUEST));
+        let layout = is_pooled.then(|| rows.site.plan().size_layout(spec)).transpose().map_err(spec_error)?;
+        let (pooled, stage) = match (&layout, totals) {
+            (None, _) => (PooledCounts::Unavailable, Stage::Answers),
+            (Some(layout), None) => {
+                (PooledCounts::Pending(layout), Stage::Sizes(layout.answer(rows.site.audit())))
+            }
+            (Some(layout), Some(totals)) => (PooledCounts::Known(layout, totals), Stage::Answers),
+        };
+        if let Err(error) = rows.site.check(pooled) {
+            // The coordinator has the totals, so a cause that follows from them alone is not hidden.
+            if let (Some(layout), Some(totals)) = (&layout, totals)
+                && let Err(cause) = layout.check_totals(totals, &self.config.effective_policy().limits(spec))
+            {
+                return Err(JobError::Declined(DeclineReason::Data, cause.to_string()));
+            }
+            return Err(error.into());
+        }
+        if is_pooled {
+            record.pooled.entry(run.to_string()).or_default();
+        }
+        if is_new || record.pooled.contains_key(run.as_str()) {
+            // A cohort that the pooled counts then rule out must not block later runs.
+            self.compare(run, spec, rows, matches!(stage, Stage::Answers))?;
         }
         if record != stored {
             write(&self.file, &record)?;
         }
-        let figures = noised.map_or_else(|| site.figures(), |figure| Ok(vec![figure]))?;
-        Ok((site, Contents::new(figures)))
+        Ok(stage)
+    }
+
+    /// Applies every rule that needs no other site, and pins nothing. With `remember`, later runs are compared with this one.
+    pub(super) fn check_rows(&mut self, run: &RunId, spec: &RunSpec, remember: bool) -> Result<(), JobError> {
+        self.reserve_memory(spec)?;
+        let mut rows = self.read_rows(run, spec)?;
+        let layout =
+            can_pool(spec).then(|| rows.site.plan().size_layout(spec)).transpose().map_err(spec_error)?;
+        rows.site.check(layout.as_ref().map_or(PooledCounts::Unavailable, PooledCounts::Pending))?;
+        let is_accepted = rows.site.check(PooledCounts::Unavailable).is_ok();
+        self.compare(run, spec, &rows, remember && is_accepted)
+    }
+
+    /// Compares the rows of an exact analysis with those of earlier runs.
+    fn compare(&self, run: &RunId, spec: &RunSpec, rows: &OpenRows, remember: bool) -> Result<(), JobError> {
+        let Some(fingerprint) = &rows.fingerprint else { return Ok(()) };
+        let policy = self.config.effective_policy();
+        if policy.added_keys().compare_analyses {
+            read::<AnalysisRecord>(&self.file)?.check_versions(
+                &spec.data.name,
+                fingerprint,
+                policy.min_records,
+            )?;
+        }
+        compare_with_earlier(&self.config, run, spec, &rows.site, remember)
+    }
+
+    /// Stores the totals of a size round, so that a pending answer can be checked again after a restart.
+    pub(super) fn store_pooled_counts(&self, run: &RunId, totals: Vec<i64>) -> Result<(), JobError> {
+        let mut record: AnalysisRecord = read(&self.file)?;
+        if record.pooled.get(run.as_str()) != Some(&totals) {
+            record.pooled.insert(run.to_string(), totals);
+            write(&self.file, &record)?;
+        }
+        Ok(())
     }
 
     /// Reads the columns. A private analysis has no fingerprint, because no refusal may depend on single rows.
     fn read_table(&self, spec: &RunSpec, plan: &PlannedAnalysis) -> Result<SiteTable, TrainError> {
-        let source = self.source(spec)?;
+        let source = &self.source(spec)?.for_run(spec, Some(self.config.name.as_str()))?;
         if spec.pipeline().is_private() {
             let (columns, people) =
                 TableColumns::read_bounded(source, &plan.columns, spec::rows_per_person(spec))?;
             return Ok(SiteTable {
+                exclusions: Vec::new(),
                 columns,
                 people: None,
+                identifiers: analyses::Identifiers::new(),
                 fingerprint: None,
                 noised: Some(Figure::total("usable rows", people)),
             });
         }
         let tables = AnalysisTables::open(source)?;
+        for warning in tables.local_warnings(&plan.columns) {
+            tracing::warn!("data set `{}`: {warning}", spec.data.name);
+        }
         let (people, fingerprint) = (tables.people()?, Some(tables.fingerprint()));
-        Ok(SiteTable { columns: tables.into_columns(&plan.columns)?, people, fingerprint, noised: None })
+        Ok(SiteTable {
+            identifiers: tables.identifiers(spec)?,
+            exclusions: tables.cohort().exclusions(),
+            columns: tables.into_columns(&plan.columns)?,
+            people,
+            fingerprint,
+            noised: None,
+        })
     }
 
     /// Answers a question of an analysis that [`Self::load`] has accepted.
@@ -206,8 +326,13 @@ impl AnalysedTables {
         question: &Question,
         noise: Option<&LocalNoise>,
     ) -> Result<PendingUpload, JobError> {
-        let LoadedAnalysis { site, .. } = self.loaded.get_mut(&order.run).ok_or(JobError::Cancelled)?;
-        let words = site.answer(question, noise)?;
+        let LoadedAnalysis { rows, stage, .. } =
+            self.loaded.get_mut(&order.run).ok_or(JobError::Cancelled)?;
+        let words = if let Stage::Sizes(counts) = stage {
+            counts.clone()
+        } else {
+            rows.site.answer(question, noise)?
+        };
         let payload: Vec<f32> = bytemuck::cast_slice(&words).to_vec();
         Ok(PendingUpload {
             round: order.round,
@@ -242,7 +367,8 @@ impl AnalysedTables {
     /// one row does not affect the next check.
     pub(super) fn check_header(&mut self, spec: &RunSpec) -> Result<(), JobError> {
         self.reserve_memory(spec)?;
-        let plan = PlannedAnalysis::new(spec).map_err(crate::site::spec_error)?;
+        let plan = PlannedAnalysis::new(spec).map_err(spec_error)?;
+        check_site_variable(&self.config, spec)?;
         self.read_table(spec, &plan)?;
         Ok(())
     }
@@ -257,11 +383,21 @@ impl AnalysedTables {
         self.release(run);
         let mut record: AnalysisRecord = read(&self.file)?;
         record.members.remove(run.as_str());
+        record.pooled.remove(run.as_str());
         if record.pins.remove(run.as_str()).is_some() {
             write(&self.file, &record)?;
         }
         Ok(())
     }
+}
+
+fn has_vector(order: &Assignment, name: &str) -> bool {
+    order.vectors.iter().any(|vector| vector.name == name)
+}
+
+/// Returns whether a run may have a size round. Its counts are exact, and only masks hide them.
+fn can_pool(spec: &RunSpec) -> bool {
+    spec.pipeline().is_masked() && !spec.pipeline().is_private()
 }
 
 impl AnalysisRecord {

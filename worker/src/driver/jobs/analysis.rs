@@ -4,7 +4,7 @@ use super::{JobError, JobRunner, confirmation, limits};
 use crate::{client_state::PendingUpload, memory::limit_bytes, message::Assignment};
 use algorithms::Vectors;
 use proto::{
-    analysis::{PACKING_BYTES, parse_question},
+    analysis::{PACKING_BYTES, POOLED_COUNTS, parse_question, unpack},
     v1::{DeclineReason, Phase},
 };
 use spec::plan::RunPlan;
@@ -12,8 +12,31 @@ use tokio_util::sync::CancellationToken;
 
 /// A question is in memory as downloaded, as parsed, and in the cache of the analysis.
 const QUESTION_COPIES: u64 = 3;
+/// The most elements in the vector of pooled counts.
+const MAX_POOLED_LENGTH: u64 = 1 << 22;
 
 impl JobRunner {
+    /// Downloads and stores the totals of the size round, if the assignment has them.
+    async fn receive_pooled_counts(
+        &mut self,
+        order: &Assignment,
+        cancel: &CancellationToken,
+    ) -> Result<(), JobError> {
+        let Some(vector) = order.vectors.iter().find(|vector| vector.name == POOLED_COUNTS) else {
+            return Ok(());
+        };
+        let invalid =
+            || JobError::Declined(DeclineReason::Spec, "the pooled counts are malformed".to_owned());
+        if vector.length > MAX_POOLED_LENGTH {
+            return Err(invalid());
+        }
+        self.cache.keep(&order.run, order.vectors.iter().map(|vector| vector.digest));
+        let vector = self.fetch_vector(&order.run, order.round, vector, cancel).await?;
+        let (words, _) = unpack(&vector).map_err(|_| invalid())?.as_chunks();
+        let (run, totals) = (order.run.clone(), words.iter().copied().map(i64::from_le_bytes).collect());
+        self.trainer.with_tables(move |tables| tables.store_pooled_counts(&run, totals)).await
+    }
+
     /// Computes the answer to an assignment's question, and stores it as pending.
     pub(super) async fn answer_locally(
         &mut self,
@@ -32,12 +55,15 @@ impl JobRunner {
         }
         let mut reporter = self.line.reporter(run, *round, Phase::Training, self.began);
         let _clock = reporter.report_on_timer();
+        self.receive_pooled_counts(order, cancel).await?;
         let assignment = order.clone();
         let limit =
             self.trainer.with_tables(move |tables| tables.load(&assignment)).await?.question_bytes as u64;
         let invalid = |detail: String| JobError::Declined(DeclineReason::Spec, detail);
-        let content =
-            vectors.iter().map(|vector| vector.length.saturating_mul(4).saturating_sub(PACKING_BYTES as u64));
+        let content = vectors
+            .iter()
+            .filter(|vector| vector.name != POOLED_COUNTS)
+            .map(|vector| vector.length.saturating_mul(4).saturating_sub(PACKING_BYTES as u64));
         let bytes = content.fold(0, u64::saturating_add);
         if bytes > limit {
             return Err(invalid(format!("the question has {bytes} bytes, but the run file allows {limit}")));

@@ -193,6 +193,13 @@ impl BlockingTrainer {
         .await
     }
 
+    /// Like [`Self::load_data`], for a check of a run file, which has no results.
+    pub(super) async fn check_data(&mut self, permit: &JobPermit, split: Split) -> Result<(), JobError> {
+        let permit = permit.clone();
+        self.run_blocking(move |context| jobs::load_data(context.trainer.acquire(), &permit, split).map(drop))
+            .await
+    }
+
     /// Builds the run's initial model.
     pub(super) async fn open(&mut self, run: RunId, spec: Arc<RunSpec>) -> Result<InitialModel, JobError> {
         self.run_blocking(move |context| {

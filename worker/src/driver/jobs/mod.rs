@@ -14,6 +14,7 @@ mod lookahead;
 mod masked_upload;
 mod run_setup;
 mod score_sums;
+mod site_check;
 
 use super::{TaggedEvent, job_channel::JobChannel, progress::ProgressReporter, secure::MaskingHandle};
 use crate::{
@@ -32,6 +33,7 @@ use crate::{
         limits,
         privacy_account::{PrivacyAccount, PrivacySpent},
     },
+    snapshots::SnapshotStore,
     transfer::{TransferError, UploadOutcome, VectorCache},
 };
 use algorithms::{Algorithm, MODEL, Vector, Vectors};
@@ -48,6 +50,7 @@ use proto::{
     spec::{ExternalModel, RunSpec, plan::Target},
     v1::{self, DeclineReason, ElementType, Phase},
 };
+pub(super) use site_check::QueuedCheck;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -91,6 +94,7 @@ pub(super) struct JobRunner {
     cache: VectorCache,
     trainer: BlockingTrainer,
     descriptions: DataDescriber,
+    snapshots: Arc<SnapshotStore>,
     gateway: DisclosureGateway,
     policy: SitePolicy,
     /// Runs whose step counts are in the disclosure record.
@@ -114,6 +118,7 @@ impl JobRunner {
         trainer: BlockingTrainer,
         descriptions: DataDescriber,
         masking: Option<MaskingHandle>,
+        snapshots: Arc<SnapshotStore>,
     ) -> Self {
         Self {
             worker: config.name.clone(),
@@ -121,6 +126,7 @@ impl JobRunner {
             cache: VectorCache::default(),
             trainer,
             descriptions,
+            snapshots,
             gateway: DisclosureGateway::new(config, Target::Coordinator),
             policy: config.effective_policy(),
             reported: BTreeSet::new(),
@@ -136,9 +142,12 @@ impl JobRunner {
     pub(super) async fn serve(
         mut self,
         mut orders: mpsc::Receiver<JobRequest>,
+        mut checks: mpsc::Receiver<QueuedCheck>,
         events: mpsc::Sender<TaggedEvent>,
     ) {
-        while let Some(JobRequest { id, work, cancel }) = orders.recv().await {
+        while let Some(JobRequest { id, work, cancel }) =
+            site_check::answer_until_job(&mut self, &mut orders, &mut checks).await
+        {
             self.began = Instant::now();
             match work {
                 JobSpec::Train(assignment) => self.train_or_decline(&assignment, &cancel).await,
@@ -162,11 +171,26 @@ impl JobRunner {
                         masking.offered_scores().remove(&run);
                     }
                     self.reported.remove(&run);
+                    self.snapshots.end(&run, finished);
                     self.trainer.forget(run, finished).await;
                 }
             }
             let _ = events.send((None, SessionEvent::Ended(id))).await;
         }
+    }
+
+    /// Prepares the rows of a job whose data set is a database query.
+    async fn select_snapshot(
+        &mut self,
+        permit: &JobPermit,
+        has_contributed: bool,
+        cancel: &CancellationToken,
+    ) -> Result<(), JobError> {
+        if !self.snapshots.is_needed(permit.plan.spec()) {
+            return Ok(());
+        }
+        Ok(unless_cancelled(cancel, self.snapshots.select(&permit.run, permit.plan.spec(), has_contributed))
+            .await??)
     }
 
     async fn train_or_decline(&mut self, order: &Assignment, cancel: &CancellationToken) {
@@ -191,8 +215,11 @@ impl JobRunner {
         let ended = match self.gateway.admit(&order.run, 0, &order.spec, kind) {
             Err(refusal) => refusal,
             Ok(permit) => {
+                let selected = self.select_snapshot(&permit, false, cancel).await;
                 let Self { trainer, line, worker, descriptions, .. } = self;
-                let done = if kind == JobKind::Schema {
+                let done = if selected.is_err() {
+                    selected
+                } else if kind == JobKind::Schema {
                     run_setup::describe(trainer, descriptions, line, order, &permit, cancel).await
                 } else {
                     run_setup::upload_weights(trainer, line, worker, order, &permit, cancel).await
@@ -214,6 +241,7 @@ impl JobRunner {
         let (plan, pipeline) = (&permit.plan, permit.plan.pipeline());
         let algorithm = plan.algorithm().map_or(plan.kind().name(), |_| &order.spec.algorithm.kind);
         tracing::info!(%run, round, algorithm, "assigned");
+        self.select_snapshot(permit, order.committed.is_some(), cancel).await?;
         let stateful =
             plan.algorithm().is_some_and(|algorithm| order.spec.has_client_state(algorithm.as_ref()));
         let pending = match self.trainer.next(order, stateful).await? {
@@ -456,6 +484,9 @@ impl JobRunner {
     ) -> Result<Checked<Body>, JobError> {
         let EvaluationAssignment { run, round, spec, .. } = order;
         let permit = self.gateway.admit(run, *round, spec, JobKind::Evaluation)?;
+        if let Err(error) = self.select_snapshot(&permit, false, cancel).await {
+            return Err(permit.disclose(error).await);
+        }
         if spec.pipeline().hides_site_metrics() {
             return match score_sums::evaluate(self, order, &permit, cancel).await {
                 Ok(report) => Ok(report),

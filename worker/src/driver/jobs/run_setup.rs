@@ -4,8 +4,8 @@
 //! holds its weights.
 
 use super::{
-    BlockingTrainer, Contents, DataDescriber, JobChannel, JobError, JobPermit, PendingDisclosure, digest_of,
-    unless_cancelled,
+    BlockingTrainer, Checked, Contents, DataDescriber, JobChannel, JobError, JobPermit, PendingDisclosure,
+    digest_of, unless_cancelled,
 };
 use crate::{disclosures::DisclosureKind, message::RunSetupRequest, transfer::UploadOutcome};
 use proto::{
@@ -60,29 +60,49 @@ pub(super) async fn describe(
     permit: &JobPermit,
     cancel: &CancellationToken,
 ) -> Result<(), JobError> {
-    // Describing images decodes them at the size that the run file asks for.
-    let columns = proto::spec::ColumnSelection::for_run(&order.spec);
-    if columns.is_none() {
-        trainer.announce(&order.run, &order.spec).await?;
+    check_memory(trainer, permit).await?;
+    let message = |sites| Body::Description(v1::DataDescription { run: order.run.to_string(), sites });
+    line.send(description(descriptions, permit, cancel, message).await?, cancel).await;
+    Ok(())
+}
+
+/// Checks that the run's data fits in memory, before it is opened.
+pub(super) async fn check_memory(trainer: &mut BlockingTrainer, permit: &JobPermit) -> Result<(), JobError> {
+    let spec = Arc::clone(permit.plan.spec());
+    if spec.pipeline().is_analysis() {
+        trainer.with_tables(move |tables| tables.reserve_memory(&spec).map(drop)).await
     } else {
-        let spec = Arc::clone(&order.spec);
-        trainer.with_tables(move |tables| tables.reserve_memory(&spec)).await?;
+        // Describing images decodes them at the size that the run file asks for.
+        trainer.announce(&permit.run, &spec).await
     }
+}
+
+/// Describes this worker's data, and releases the `message` that holds the description.
+pub(super) async fn description<T: Send + 'static>(
+    descriptions: &DataDescriber,
+    permit: &JobPermit,
+    cancel: &CancellationToken,
+    message: impl FnOnce(String) -> T,
+) -> Result<Checked<T>, JobError> {
     let descriptions = descriptions.clone();
-    let spec = Arc::clone(&order.spec);
-    let describing = spawn_blocking(move || descriptions.describe(&spec.data_to_read(), columns.as_ref()));
+    let spec = Arc::clone(permit.plan.spec());
+    let checking = permit.clone();
+    let describing =
+        spawn_blocking(move || checking.check_selection().and_then(|()| Ok(descriptions.describe(&spec)?)));
     let (sites, contents) =
         unless_cancelled(cancel, describing).await?.map_err(|_| JobError::Cancelled)??;
     if sites.len() > MESSAGE_BYTES / 2 {
-        let detail =
-            format!("the description of {} is too large: {} bytes", order.spec.data.name, sites.len());
+        let detail = format!(
+            "the description of {} is too large: {} bytes",
+            permit.plan.spec().data.name,
+            sites.len()
+        );
         return Err(JobError::Failed(DeclineReason::Data, detail));
     }
     let (disclosure, bytes) = (PendingDisclosure::text(DisclosureKind::Statistics, &sites), sites.len());
-    let description = Body::Description(v1::DataDescription { run: order.run.to_string(), sites });
-    line.send(permit.release(description, disclosure, contents).await?, cancel).await;
-    tracing::info!(run = %order.run, bytes, "sent the names, kinds and sums of the data");
-    Ok(())
+    let released = permit.release(message(sites), disclosure, contents).await?;
+    tracing::info!(run = %permit.run, bytes, "sent the names, kinds and sums of the data");
+    Ok(released)
 }
 
 fn first_model(opened: InitialModel) -> InitialModelData {

@@ -29,6 +29,7 @@ use crate::{
         status::RunDescription,
         store::{PeerStateRecord, PeerStore},
     },
+    snapshots::SnapshotStore,
 };
 use gossip::machine::{Member, PeerMachine};
 use proto::{peers::peer_id, v1};
@@ -93,6 +94,21 @@ pub(super) async fn execute(
     run: &Arc<KnownRun>,
     stop: &CancellationToken,
 ) -> Result<PeerExit, WorkerError> {
+    let snapshots = SnapshotStore::new(&run.site, || 0);
+    let exit = Box::pin(take_part(host, resources, run, &snapshots, stop)).await;
+    if run.is_finished() {
+        snapshots.discard(&run.id);
+    }
+    exit
+}
+
+async fn take_part(
+    host: &PeerHost,
+    resources: &RunResources,
+    run: &Arc<KnownRun>,
+    snapshots: &Arc<SnapshotStore>,
+    stop: &CancellationToken,
+) -> Result<PeerExit, WorkerError> {
     host.runs.activate(run)?;
     let store = &resources.store;
     let stored = store.load(run.digest()).map_err(|problem| unusable(&run.site.state_dir, problem))?;
@@ -119,7 +135,14 @@ pub(super) async fn execute(
         reducing: tokio::sync::Mutex::default(),
     });
     *lock(&host.active) = Some(Arc::clone(&active));
-    let setup = RunSetup { host, resources, active: &active, detector: &detector, is_new: stored.is_none() };
+    let setup = RunSetup {
+        host,
+        resources,
+        snapshots,
+        active: &active,
+        detector: &detector,
+        is_new: stored.is_none(),
+    };
     let me = Member { id: peer_id(&host.name), incarnation: clock.now() };
     let StartedRun { machine, training, evaluator, description, site, participation } = tokio::select! {
         biased;
@@ -192,6 +215,7 @@ async fn run_node(
 struct RunSetup<'a> {
     host: &'a PeerHost,
     resources: &'a RunResources,
+    snapshots: &'a Arc<SnapshotStore>,
     active: &'a ActiveRun,
     detector: &'a FailureDetector,
     /// Whether the peer has no stored state of the run.
@@ -233,6 +257,9 @@ impl RunSetup<'_> {
         if !mixing.config.weighted {
             tracing::info!("all sites have equal weight, whatever their size; see `topology.weighting`");
         }
+        let selected = self.snapshots.select(&run.id, &run.spec, !self.is_new && !run.is_finished()).await;
+        selected.map_err(|error| WorkerError::Training(error.to_string()))?;
+        self.snapshots.sweep(Duration::ZERO);
         let spec = self.settle_schema().await?;
         let ledgers = host.settings.ledger_dir.as_ref().unwrap_or(&host.settings.state_dir);
         let site = Arc::new(SiteJobs::new(
@@ -325,6 +352,8 @@ impl RunSetup<'_> {
             .get(&spec.data.name)
             .filter(|_| spec.external().is_none() && spec.data.schema.is_none());
         let is_unscaled = source.is_some_and(data::DataSource::needs_schema) && run.site.share.is_none();
+        let header =
+            source.filter(|_| proto::csv_header::reads_by_position(&spec)).and_then(data::csv_header_digest);
         let state = SchemaState::Settled(schema.as_ref().map(AgreedSchema::digest));
         let mut view = active.shared.view();
         if is_unscaled {
@@ -333,7 +362,7 @@ impl RunSetup<'_> {
             view.warnings.insert("schema", text.to_owned());
         }
         (view.schema, view.description) = (schema, None);
-        host.notices.publish(|notice| notice.progress.schema = state);
+        host.notices.publish(|notice| (notice.progress.schema, notice.progress.csv_header) = (state, header));
         Ok(spec)
     }
 

@@ -5,7 +5,7 @@
 //! checks afterwards whether enough privacy budget remains.
 
 use crate::{Config, consent, memory, policy::SitePolicy, pretrained, secure};
-use analyses::AnalysisSettings;
+use analyses::study::{NamedAnalysis, Study};
 use privacy::spec::MechanismKind;
 use proto::{names::RunId, v1::DeclineReason};
 use spec::{
@@ -14,6 +14,7 @@ use spec::{
     pretrained::is_pretrained,
     private_evaluation::PrivateEvaluation,
 };
+use std::collections::BTreeSet;
 
 /// Kinds of job that a coordinator can ask for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,6 +80,19 @@ pub(crate) fn admit_on(
     kind: JobKind,
 ) -> Result<AdmittedJob, JobRefusal> {
     check_run_on(target, config, spec)?;
+    check_job(target, config, run, spec, kind)?;
+    // Check consent last, so that the owner is not asked about a run that would be refused anyway.
+    let consented = consent::check(config, run, spec);
+    Ok(AdmittedJob { submitter: consented.map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))? })
+}
+
+fn check_job(
+    target: Target,
+    config: &Config,
+    run: &RunId,
+    spec: &RunSpec,
+    kind: JobKind,
+) -> Result<(), JobRefusal> {
     if target != Target::Peer {
         config.rules.check(spec, run).map_err(|error| JobRefusal::new(DeclineReason::Rule, error))?;
     }
@@ -94,9 +108,13 @@ pub(crate) fn admit_on(
         JobKind::Training => {}
         JobKind::Evaluation => check_evaluation(config, spec)?,
     }
-    // Check consent last, so that the owner is not asked about a run that would be refused anyway.
-    let consented = consent::check(config, run, spec);
-    Ok(AdmittedJob { submitter: consented.map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))? })
+    Ok(())
+}
+
+/// Like [`admit`] without the owner's consent, but continues after a refusal.
+pub(crate) fn all_refusals(config: &Config, run: &RunId, spec: &RunSpec, kind: JobKind) -> Vec<JobRefusal> {
+    let of_job = check_job(Target::Coordinator, config, run, spec, kind);
+    RUN_CHECKS.iter().map(|check| check(config, spec)).chain([of_job]).filter_map(Result::err).collect()
 }
 
 /// Runs the checks of [`admit`] that apply to every job of a run, regardless of who submitted or approved it.
@@ -114,10 +132,32 @@ pub(crate) fn check_run_on(target: Target, config: &Config, spec: &RunSpec) -> R
     if target == Target::Peer {
         config.rules.check_peer(spec).map_err(|error| JobRefusal::new(DeclineReason::Rule, error))?;
     }
-    secure::admit(spec, config.secure.as_ref()).map_err(|why| JobRefusal::new(DeclineReason::Secure, why))?;
+    RUN_CHECKS.iter().try_for_each(|check| check(config, spec))
+}
+
+type RunCheck = fn(&Config, &RunSpec) -> Result<(), JobRefusal>;
+
+/// The independent checks of a valid run file, in the order in which a job applies them.
+const RUN_CHECKS: &[RunCheck] = &[
+    |config, spec| {
+        secure::admit(spec, config.secure.as_ref()).map_err(|why| JobRefusal::new(DeclineReason::Secure, why))
+    },
+    |config, spec| check_expressions(&config.effective_policy(), spec),
+    |config, spec| spec::study(spec).map_or(Ok(()), |study| check_kinds(config, &study)),
+    |config, spec| spec::study(spec).map_or(Ok(()), |study| check_analysis(config, spec, &study)),
+    check_inputs,
+    |config, spec| {
+        config.budgeted_ledger(spec).map_or(Ok(()), |ledger| check_budgeted(config, spec, &ledger))
+    },
+    |config, spec| check_records_per_update(&config.effective_policy(), spec),
+    check_memory,
+];
+
+/// Checks that the owner allows the run's columns, or its model and options.
+fn check_inputs(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
     let policy = config.effective_policy();
-    if let Some(settings) = &spec.analysis {
-        check_analysis(config, spec, settings)?;
+    if let Some(study) = spec::study(spec) {
+        check_analysed_columns(config, spec, &study)?;
     } else if let Some(model) = spec.external().filter(|_| is_pretrained(spec)) {
         let checked =
             config.datasets.get(&spec.data.name).map_or(Ok(()), training::objective::check_pretrained_data);
@@ -127,12 +167,16 @@ pub(crate) fn check_run_on(target: Target, config: &Config, spec: &RunSpec) -> R
     } else if let Some(model) = spec.external() {
         check_options(&policy, model)?;
     } else if let Some(source) = config.datasets.get(&spec.data.name) {
-        source.check_columns(&spec.data).map_err(|error| JobRefusal::new(DeclineReason::Data, error))?;
+        source
+            .for_run(spec, Some(config.name.as_str()))
+            .and_then(|source| source.check_columns(&spec.data))
+            .map_err(|error| JobRefusal::new(DeclineReason::Data, error))?;
     }
-    if let Some(ledger) = config.budgeted_ledger(spec) {
-        check_budgeted(config, spec, &ledger)?;
-    }
-    check_records_per_update(&policy, spec)?;
+    Ok(())
+}
+
+fn check_memory(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
+    let policy = config.effective_policy();
     let limit =
         memory::limit_bytes(&policy.memory).map_err(|why| JobRefusal::new(DeclineReason::Model, why))?;
     training::memory::check_run(spec, limit).map_err(|error| JobRefusal::new(DeclineReason::Model, error))
@@ -142,16 +186,32 @@ fn require(holds: bool, detail: impl FnOnce() -> String) -> Result<(), JobRefusa
     if holds { Ok(()) } else { Err(JobRefusal::new(DeclineReason::Privacy, detail())) }
 }
 
-/// Checks that the owner allows an analysis of this kind on these columns.
-fn check_analysis(config: &Config, spec: &RunSpec, settings: &AnalysisSettings) -> Result<(), JobRefusal> {
+fn check_expressions(policy: &SitePolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
+    require(policy.allows_expressions() || super::expressions::list(spec).is_empty(), || {
+        "this site does not accept filters, derived variables, formula terms or weights; ask its owner to set \
+         `policy.expressions = true`, or remove them from the run file (`outcome` and `columns` specify a model without \
+         a formula)".to_owned()
+    })
+}
+
+/// Checks that the owner allows analyses of these kinds.
+fn check_kinds(config: &Config, study: &Study) -> Result<(), JobRefusal> {
     let policy = config.effective_policy();
-    let kind = settings.kind();
-    require(policy.analyses.contains(&kind), || {
+    let mut kinds: BTreeSet<_> = study.analyses().iter().map(NamedAnalysis::kind).collect();
+    kinds.retain(|kind| !policy.analyses.contains(kind));
+    require(kinds.is_empty(), || {
         format!(
-            "this site does not allow `{kind}`; ask its owner to add it to `policy.analyses`, or choose other sites \
-             with `cohort.workers`"
+            "this site does not allow `{}`; ask its owner to add {} to `policy.analyses`, or choose other sites \
+             with `cohort.workers`",
+            kinds.iter().map(ToString::to_string).collect::<Vec<_>>().join("`, `"),
+            if kinds.len() == 1 { "it" } else { "them" }
         )
-    })?;
+    })
+}
+
+/// Checks that an analysis has the masks, the noise and the minimum counts that the owner requires.
+fn check_analysis(config: &Config, spec: &RunSpec, study: &Study) -> Result<(), JobRefusal> {
+    let policy = config.effective_policy();
     secure::admit_analysis(spec, config.secure.as_ref())
         .map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))?;
     if spec.pipeline().is_private() {
@@ -179,14 +239,20 @@ fn check_analysis(config: &Config, spec: &RunSpec, settings: &AnalysisSettings) 
                 spec.data.name
             )
         })?;
-        let checked = policy.analysis_rules(spec).check_settings(settings);
+        let checked = policy.analysis_rules(spec).check_study(study);
         checked.map_err(|error| JobRefusal::new(DeclineReason::Privacy, error))?;
     }
+    Ok(())
+}
+
+fn check_analysed_columns(config: &Config, spec: &RunSpec, study: &Study) -> Result<(), JobRefusal> {
     let Some(source) = config.datasets.get(&spec.data.name) else { return Ok(()) };
     let agreed =
         ColumnSelection::for_run(spec).map(|selection| selection.in_schema(&spec.data)).unwrap_or_default();
-    let names = settings.named_columns().into_iter().chain(agreed.iter().map(|column| column.name.as_str()));
-    data::AnalysisTables::check_names(source, names)
+    let names = study.named_columns().into_iter().chain(agreed.iter().map(|column| column.name.as_str()));
+    source
+        .for_run(spec, Some(config.name.as_str()))
+        .and_then(|source| data::AnalysisTables::check_names(&source, names))
         .map_err(|error| JobRefusal::new(DeclineReason::Data, error))
 }
 

@@ -172,7 +172,7 @@ fn a_policy_that_cannot_work_stops_the_start() {
 
 #[test]
 fn noise_replaces_the_rules_for_small_counts_only_within_the_owners_budget() {
-    let settings: AnalysisSettings = toml::from_str("kind = 'describe'").unwrap();
+    let settings: analyses::AnalysisSettings = toml::from_str("kind = 'describe'").unwrap();
     let spec = RunSpec::from_toml(
         "name='r'\nrounds=1\nmodel.kind='linear'\ndata.name='ward'\nlocal.steps=1\n[privacy]\nunit='record'\n\
          adjacency='zero_out'\nmechanism='dp_sgd'\nclip_norm=1.0\nepsilon=2.0\ndelta=1e-5\nsampling={kind='poisson',rate=0.1}",
@@ -181,7 +181,7 @@ fn noise_replaces_the_rules_for_small_counts_only_within_the_owners_budget() {
     let is_admitted = |more: &str| {
         let config: Config =
             toml::from_str(&format!("name='w'\npolicy.analyses=['describe']\n{more}")).unwrap();
-        check_analysis(&config, &spec, &settings).is_ok()
+        check_analysis(&config, &spec, &settings.clone().into()).is_ok()
     };
     let sites = ["", "budgets.ward={epsilon=3.0,delta=1e-5}", "policy.trusts_coordinator=true"];
     assert_eq!(sites.map(is_admitted), [false, true, true]);

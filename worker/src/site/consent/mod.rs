@@ -13,6 +13,7 @@ mod offers;
 mod review;
 mod review_details;
 mod store;
+mod study;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -104,6 +105,26 @@ pub(crate) fn offer_to_peer(
     }
 }
 
+/// Decides on a check of a run file. The owner is asked only if `asks_owner`, because most checks are of drafts.
+pub(crate) fn for_check(
+    config: &Config,
+    id: &RunId,
+    spec: &RunSpec,
+    signature: Option<RunSignature>,
+    asks_owner: bool,
+) -> ConsentVerdict {
+    if !is_required(config) {
+        return ConsentVerdict::Accepted { submitter: None };
+    }
+    decide_and_store(
+        config,
+        id,
+        spec,
+        signature,
+        if asks_owner { RequestOrigin::Job } else { RequestOrigin::Check },
+    )
+}
+
 /// Removes the request of a run that is no longer on offer. The owner's decision stays.
 pub(crate) fn withdraw_offer(config: &Config, run: &RunId) {
     if let Err(error) = ConsentStore::new(&config.state_dir).remove_request(run) {
@@ -116,6 +137,8 @@ pub(crate) fn withdraw_offer(config: &Config, run: &RunId) {
 enum RequestOrigin {
     Offer,
     Job,
+    /// A check that does not ask for approval.
+    Check,
 }
 
 /// Decides on a run, and stores the request unless its signature rules it out.
@@ -134,7 +157,9 @@ fn decide_and_store(
     let store = ConsentStore::new(&config.state_dir);
     let decided = store.decision(run).and_then(|decision| {
         let verdict = decide(&policy, spec, submitter, decision.as_ref());
-        if origin == RequestOrigin::Offer || verdict == ConsentVerdict::Pending {
+        if origin == RequestOrigin::Offer
+            || (origin == RequestOrigin::Job && verdict == ConsentVerdict::Pending)
+        {
             store_request(
                 &store,
                 ConsentRequest::new(run, spec, signature, origin == RequestOrigin::Offer),

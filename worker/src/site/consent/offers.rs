@@ -110,7 +110,7 @@ impl RunOffers {
             let verdict =
                 decide_and_store(&self.config, run, &request.spec, request.signature, RequestOrigin::Offer);
             events.push(SessionEvent::Answered(to_offer_answer(run, *version, verdict)));
-        } else if is_approved && !request.is_offered {
+        } else if is_approved && !request.is_offered && !proto::site_check::is_check_id(run.as_str()) {
             // Force a reconnect, which makes a coordinator that sends no offers repeat its job.
             events.push(SessionEvent::Lost(format!(
                 "run {run} was approved, and the coordinator has to ask again"

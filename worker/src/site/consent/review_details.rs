@@ -18,7 +18,10 @@ pub(super) fn columns(config: &Config, spec: &RunSpec) -> Vec<String> {
         Some(DataSource::Table(table)) if is_pretrained(spec) => {
             return super::summary::open_columns(&table.keys).into();
         }
-        Some(source) if planned.columns.is_none() && spec.external().is_none() => table_columns(source, spec),
+        Some(source) if planned.columns.is_none() && spec.external().is_none() => source
+            .for_run(spec, Some(config.name.as_str()))
+            .ok()
+            .and_then(|source| table_columns(&source, spec)),
         _ => None,
     };
     let person = planned.person_column.map(|name| {

@@ -3,8 +3,8 @@
 //!
 //! Strings from the run file are quoted and escaped, so that they cannot be mistaken for Starling's own output.
 
-use super::review_details;
 use super::verdict::{asks_for_scores, asks_for_weights};
+use super::{review_details, study};
 use crate::{Config, disclosures::Description, site::record_counting};
 use data::{DataSource, TableOptions};
 use privacy::{
@@ -37,13 +37,18 @@ pub struct RunSummary {
 impl RunSummary {
     /// Describes a run at the site with this configuration. Opens no file.
     pub fn new(config: &Config, spec: &RunSpec) -> Self {
-        Self { trains: trains(spec), reads: reads(config, spec), sends: sends(config, spec, None) }
+        Self {
+            trains: trains(spec),
+            reads: [reads(config, spec), study::definitions(spec)].concat(),
+            sends: sends(config, spec, None),
+        }
     }
 
     /// Like [`Self::new`], and also reads the columns of the site's table and the ledgers in `config.state_dir`.
     pub fn for_review(config: &Config, review: &super::ConsentReview) -> Self {
         let spec = &review.spec;
-        let reads = [reads(config, spec), review_details::columns(config, spec)].concat();
+        let reads =
+            [reads(config, spec), review_details::columns(config, spec), study::definitions(spec)].concat();
         Self {
             trains: trains(spec),
             reads,
@@ -69,8 +74,11 @@ impl RunSummary {
 }
 
 fn trains(spec: &RunSpec) -> String {
-    if let Some(settings) = &spec.analysis {
-        return format!("no neural network: it runs the analysis {}", quote(&settings.kind().to_string()));
+    if let Some(study) = spec::study(spec) {
+        let kinds: Vec<String> =
+            study.analyses().iter().map(|analysis| quote(analysis.kind_name())).collect();
+        let noun = if kinds.len() == 1 { "analysis" } else { "analyses" };
+        return format!("no neural network: it runs the {noun} {}", kinds.join(", "));
     }
     let model = if let Some(model) = spec.external().and_then(spec::ExternalModel::pretrained) {
         format!("LoRA adapters for the pretrained model {}", quote(&model.base))
@@ -106,7 +114,9 @@ fn reads(config: &Config, spec: &RunSpec) -> Vec<String> {
         return vec![format!("The data set {name}, which this worker does not have.")];
     };
     let paths: Vec<String> = source.paths().iter().map(|path| path.display().to_string()).collect();
-    let place = if paths.is_empty() {
+    let place = if data::DatabaseSource::from_source(source).is_some() {
+        "which is a query on this site's database".to_owned()
+    } else if paths.is_empty() {
         "which is generated".to_owned()
     } else {
         format!("in {}", paths.join(" and "))
@@ -143,14 +153,16 @@ fn reads(config: &Config, spec: &RunSpec) -> Vec<String> {
 
 fn analysed_columns(selection: &ColumnSelection, spec: &RunSpec, source: &DataSource) -> String {
     let keys = if let DataSource::Table(table) = source { Some(&table.keys) } else { None };
+    let rows =
+        if spec::Cohort::for_run(spec).filters().is_empty() { "All rows" } else { "The filtered rows" };
     let names: Vec<String> = if let Some(columns) = Description::from_run_file(spec).columns {
         columns.iter().map(|name| column_name(name, keys)).collect()
     } else if selection.all_others {
-        return "All rows of every column that your `leave_out`, `use` and `key` allow.".to_owned();
+        return format!("{rows} of every column that your `leave_out`, `use` and `key` allow.");
     } else {
         selection.named.iter().map(|column| column_name(&column.name, keys)).collect()
     };
-    format!("All rows of the columns {}.", names.join(", "))
+    format!("{rows} of the columns {}.", names.join(", "))
 }
 
 /// Describes the answers of an analysis and their protection.
@@ -212,7 +224,7 @@ fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>) -> Vec<Stri
     let budget = config.budgets.get(&ledger);
     let can_describe = config.describes_data
         && config.datasets.get(&spec.data.name).is_some_and(DataSource::negotiates_schema);
-    let mut lines = Vec::new();
+    let mut lines = study::risks(&policy, spec);
     if spec.asks_for_schema() && can_describe && budget.is_none() {
         lines.push(
             "Statistics, without noise: the number of records, the names of columns and classes, and sums over the \
@@ -244,8 +256,8 @@ fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>) -> Vec<Stri
                 .to_owned(),
         );
     }
-    lines.extend(match &spec.analysis {
-        Some(settings) => answers(spec, settings.min_count()),
+    lines.extend(match spec::study(spec) {
+        Some(study) => answers(spec, study.min_count()),
         None => [updates(spec), protection(spec)],
     });
     if !spec.pipeline().is_analysis()
@@ -422,7 +434,7 @@ pub(super) fn quote(text: &str) -> String {
 }
 
 /// Escapes quotes and every character that is not printable, and cuts the text after `limit` characters.
-fn escape(text: &str, limit: usize) -> String {
+pub(super) fn escape(text: &str, limit: usize) -> String {
     let shown: String = text.chars().take(limit).collect();
     let rest = if shown.len() < text.len() { "… (cut; --json has all of it)" } else { "" };
     format!("{}{rest}", shown.escape_debug())

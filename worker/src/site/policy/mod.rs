@@ -4,7 +4,10 @@ mod added_keys;
 mod noise_exemption;
 
 use crate::ConfigError;
-use analyses::{AnalysisKind, SiteRules};
+use analyses::{
+    AnalysisKind, SiteRules,
+    disclosure::{Comparison, SiteLimits},
+};
 use proto::{names::RunId, spec::RunSpec};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -94,12 +97,34 @@ impl SitePolicy {
         }
     }
 
+    /// Returns all limits on the answers of an analysis, and on the rows that a run's expressions select.
+    pub(crate) fn limits(&self, spec: &RunSpec) -> SiteLimits {
+        let keys = self.added_keys();
+        let mut limits = SiteLimits::new(self.analysis_rules(spec));
+        limits.rows_per_parameter = keys.rows_per_parameter;
+        limits.reveals_site = spec::analyses_site(spec);
+        limits.checks_expressions = true;
+        if spec.pipeline().is_masked() && spec.pipeline().is_analysis() {
+            limits.counts = keys.counts;
+        }
+        limits.comparison = match (keys.compare_analyses, keys.compare_incomplete_rows) {
+            (false, _) => Comparison::Off,
+            (true, false) => Comparison::CompleteRows,
+            (true, true) => Comparison::AllRows,
+        };
+        limits
+    }
+
     /// Validates the constraints that the types do not enforce.
     pub(crate) fn check(&self) -> Result<(), ConfigError> {
         let wrong =
             |key, value, expected: &str| Err(ConfigError { key, value, expected: expected.to_owned() });
         if self.min_records == 0 {
             return wrong("policy.min_records", "0".to_owned(), "at least 1, which means no minimum");
+        }
+        let ratio = self.added_keys().rows_per_parameter;
+        if ratio < 1.0 {
+            return wrong("policy.rows_per_parameter", ratio.to_string(), "at least 1");
         }
         let epsilon = self.added_keys().max_exempt_epsilon;
         if epsilon <= 0.0 {

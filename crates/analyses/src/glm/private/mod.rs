@@ -20,8 +20,8 @@ use survey::Survey;
 
 use super::{Family, likelihood::GlmLikelihood};
 use crate::{
-    Analysis, AnalysisError, Cache, ColumnKind, Columns, Limits, Question, RecordPrivacy, SiteRules, State,
-    Step,
+    Analysis, AnalysisError, Cache, Column, ColumnKind, Columns, Limits, Question, RecordPrivacy, SiteRules,
+    State, Step,
     analysis::{check_length, decode, encode},
     noised::{UNIT, add_clipped, clipped_sensitivity, decode_sum},
     regression::{Design, Scale},
@@ -56,6 +56,9 @@ struct Progress {
 pub(super) struct PrivateGlm {
     design: Design,
     likelihood: GlmLikelihood,
+    /// Maps each term's range to [−1, 1].
+    windows: Vec<Scale>,
+    needed_columns: Vec<usize>,
     /// Maps the outcome's range to [0, 1].
     outcome: Scale,
     min_count: u64,
@@ -74,19 +77,31 @@ impl PrivateGlm {
                 "the model has {} coefficients, but the limit with [privacy] is {MAX_TERMS}: list fewer columns",
                 design.terms.len()
             );
-            return Err(AnalysisError::setting("columns", problem));
+            return Err(AnalysisError::setting(design.key(), problem));
         }
-        let column = &design.columns[likelihood.outcome.index];
-        let is_binary = likelihood.family == Family::Logistic || column.kind == ColumnKind::YesNo;
-        let Some([low, high]) = (if is_binary { Some([0.0, 1.0]) } else { column.declared_range() }) else {
+        let column = likelihood.outcome.as_column().map(|outcome| &design.columns[outcome.index]);
+        let is_binary = likelihood.family == Family::Logistic
+            || column.is_some_and(|column| column.kind == ColumnKind::YesNo);
+        let Some([low, high]) =
+            (if is_binary { Some([0.0, 1.0]) } else { column.and_then(Column::declared_range) })
+        else {
             let problem = format!(
                 "a private linear regression needs the range of `{}`: declare it as a number in [data.schema]",
-                column.name
+                likelihood.outcome.name
             );
             return Err(AnalysisError::setting("outcome", problem));
         };
+        let (windows, needed_columns) = (survey::declared_windows(&design)?, design.needed_columns());
         let outcome = Scale { centre: low, spread: high - low };
-        Ok(Self { design, likelihood, outcome, min_count, noise_multiplier: privacy.noise_multiplier })
+        Ok(Self {
+            design,
+            likelihood,
+            windows,
+            needed_columns,
+            outcome,
+            min_count,
+            noise_multiplier: privacy.noise_multiplier,
+        })
     }
 
     fn terms(&self) -> usize {
@@ -114,11 +129,11 @@ impl PrivateGlm {
 
     /// Returns a row's scaled outcome, or `None` if the row is left out. An invalid value is not an error, because
     /// the error would reveal it.
-    fn usable_outcome(&self, rows: &Columns, row: usize) -> Option<f64> {
+    fn usable_outcome(&self, rows: &Columns, row: usize, terms: &[f64]) -> Option<f64> {
         let outcome = self.outcome.apply(self.likelihood.outcome.get(rows, row));
         let is_valid = if self.is_logistic() { outcome == 0.0 || outcome == 1.0 } else { !outcome.is_nan() };
-        let mut columns = self.design.terms.iter().filter_map(|term| term.column());
-        (is_valid && columns.all(|column| !rows.values()[column].get(row).is_nan())).then_some(outcome)
+        let is_complete = self.needed_columns.iter().all(|&column| !rows.values()[column].get(row).is_nan());
+        (is_valid && is_complete && terms.iter().all(|term| term.is_finite())).then_some(outcome)
     }
 }
 
@@ -134,7 +149,7 @@ impl Analysis for PrivateGlm {
 
     fn start(&self) -> State {
         let progress = Progress { finished_rounds: 0, survey: Survey::new(self), evaluations: Vec::new() };
-        let query = Query { scales: survey::declared_windows(&self.design), newton: None };
+        let query = Query { scales: self.windows.clone(), newton: None };
         State { question: Question::new(&query), retained: encode(&progress) }
     }
 
@@ -156,11 +171,12 @@ impl Analysis for PrivateGlm {
         for row in 0..rows.rows() {
             // `fill` would scale only the numbers, but indicators need centring too.
             self.design.fill(rows, row, &unscaled, &mut terms);
+            let outcome = self.usable_outcome(rows, row, &terms);
             for (term, scale) in terms.iter_mut().zip(&query.scales) {
                 *term = scale.apply(*term);
             }
             values.clear();
-            match (&query.newton, self.usable_outcome(rows, row)) {
+            match (&query.newton, outcome) {
                 (None, outcome) => survey::write_row(&terms, outcome, &mut values),
                 (Some(newton), Some(outcome)) => newton.write_row(self, &terms, outcome, &mut values),
                 (Some(_), None) => continue,

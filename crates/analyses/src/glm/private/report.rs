@@ -10,7 +10,7 @@ use crate::{
     AnalysisKind, Report,
     glm::GlmModel,
     noised::{self, DETECTABLE, DOMINANT_SHARE, MAX_VARIANCE_NOISE},
-    regression::{Estimate, Inference, Scale, Term},
+    regression::{Estimate, Inference, Scale},
     report::{Cell, Model, Table},
     rounding::compact,
 };
@@ -24,7 +24,7 @@ impl PrivateGlm {
         fit: &AveragedFit,
     ) -> Report {
         let contrast = |term: usize| {
-            let is_level = matches!(self.design.terms[term], Term::Level { .. });
+            let is_level = self.design.terms[term].is_indicator();
             fit.contrast(query, &self.design.unscaling_weights(term, scales), is_level)
         };
         let contrasts: Vec<Contrast> = (0..self.terms()).map(contrast).collect();
@@ -40,7 +40,7 @@ impl PrivateGlm {
         let mut table = self.design.coefficient_table(&self.estimates(&contrasts, false), inference);
         table.columns.push("noise_share".to_owned());
         let (mut unresolved, mut dominated) = (Vec::new(), Vec::new());
-        for ((row, contrast), &term) in table.rows.iter_mut().zip(&contrasts).zip(&self.design.terms) {
+        for (term, (row, contrast)) in table.rows.iter_mut().zip(&contrasts).enumerate() {
             let share = contrast.noise_variance / (contrast.noise_variance + contrast.sampling_variance);
             row.push(share.into());
             if !contrast.is_resolved {
@@ -89,7 +89,7 @@ impl PrivateGlm {
         let is_useful = |contrast: &Contrast| {
             contrast.is_resolved || contrast.value.abs() > DETECTABLE * contrast.std_error()
         };
-        if shrinks && !contrasts[1..].iter().any(is_useful) {
+        if (shrinks || contrasts.len() == 1) && !contrasts[1..].iter().any(is_useful) {
             report.notes.push("The model is not exported, because no effect could be estimated.".to_owned());
             return;
         }

@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{PrivateGlm, ROUNDS, SURVEY_ROUNDS};
 use crate::{
-    AnalysisError,
+    AnalysisError, Column, Columns,
     noised::{DETECTABLE, NoisedCount, to_count},
     regression::{Design, Scale, Term},
+    trees::mix,
 };
 
 // An answer starts with these sums. Each term after the intercept then has two.
@@ -21,6 +22,8 @@ const CLAMPED: usize = 3;
 const WINDOW: f64 = 4.0;
 /// The standard deviation of a normal distribution, in mean absolute deviations.
 const NORMAL_SPREAD: f64 = 1.25;
+/// The number of points in the declared ranges from which the range of a computed term is estimated.
+const RANGE_POINTS: u64 = 4_096;
 
 pub(super) fn words(terms: usize) -> usize {
     2 * terms + 2
@@ -32,13 +35,45 @@ fn row_norm(terms: usize) -> f64 {
 }
 
 /// Returns the scales that map each term's declared range to [−1, 1].
-pub(super) fn declared_windows(design: &Design) -> Vec<Scale> {
-    let window = |term: &Term| {
-        let Some(column) = term.column() else { return Scale::IDENTITY };
-        let [low, high] = design.columns[column].declared_range().unwrap_or([0.0, 1.0]);
-        Scale { centre: f64::midpoint(low, high), spread: (high - low) / 2.0 }
+pub(super) fn declared_windows(design: &Design) -> Result<Vec<Scale>, AnalysisError> {
+    let points = declared_points(&design.columns)?;
+    let window = |(index, term): (usize, &Term)| {
+        let [low, high] = match *term {
+            Term::Intercept => return Ok(Scale::IDENTITY),
+            Term::Number(column) => design.columns[column].declared_range().unwrap_or([0.0, 1.0]),
+            _ if term.is_indicator() => [0.0, 1.0],
+            _ => {
+                let values = (0..points.rows())
+                    .map(|point| design.value(index, &points, point))
+                    .filter(|value| value.is_finite());
+                let range =
+                    values.fold([f64::MAX, f64::MIN], |[low, high], value| [low.min(value), high.max(value)]);
+                if range[0] >= range[1] {
+                    let name = design.term_name(index);
+                    let problem = format!(
+                        "`{name}` is constant or undefined within the declared ranges: change the term"
+                    );
+                    return Err(AnalysisError::setting("formula", problem));
+                }
+                range
+            }
+        };
+        Ok(Scale { centre: f64::midpoint(low, high), spread: (high - low) / 2.0 })
     };
-    design.terms.iter().map(window).collect()
+    design.terms.iter().enumerate().map(window).collect()
+}
+
+/// Returns artificial rows that are scattered over the declared ranges and levels.
+fn declared_points(columns: &[Column]) -> Result<Columns, AnalysisError> {
+    let values = |(column, salt): (&Column, u64)| {
+        let (range, levels) = (column.declared_range(), column.levels().len().max(1) as u64);
+        let value = |random: u64| match range {
+            Some([low, high]) => low + (high - low) * (random % 257) as f64 / 256.0,
+            None => (random % levels) as f64,
+        };
+        (0..RANGE_POINTS).map(|point| value(mix(1, salt * RANGE_POINTS + point))).collect()
+    };
+    Columns::from_numbers(columns, columns.iter().zip(0..).map(values).collect())
 }
 
 /// Writes one row's values. `outcome` is `None` for a row that is left out.
@@ -83,7 +118,7 @@ impl Survey {
         let rows = self.sums[USED].max(self.noise).max(1.0) / norm;
         let error = (noise / rows).clamp(1e-4, 0.25);
         for (term, window) in windows.iter_mut().enumerate() {
-            if let Term::Number(_) = model.design.terms[term] {
+            if let Term::Number(_) | Term::Computed { is_indicator: false } = model.design.terms[term] {
                 let [mean, distance] = [0, 1].map(|word| (sum[words(term) + word] / rows).clamp(-1.0, 1.0));
                 let deviation = f64::midpoint(distance, 1.0);
                 let centre = window.centre + window.spread * mean;
@@ -126,7 +161,7 @@ impl Survey {
         // Stretching a rare level beyond the norm of a typical row would only lower its rows' weight.
         let least_variance = (0.5 / model.terms() as f64).min(0.25);
         let scale = |(index, term): (usize, &Term)| match term {
-            Term::Level { .. } => {
+            _ if term.is_indicator() => {
                 let centre = self.share(words(index));
                 Scale { centre, spread: libm::sqrt((centre * (1.0 - centre)).max(least_variance)) }
             }

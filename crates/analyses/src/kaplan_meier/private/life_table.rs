@@ -4,12 +4,10 @@
 
 use crate::{
     distributions::NORMAL_975,
-    kaplan_meier::{
-        estimate::{CURVE_AND_BOUNDS, LogRank, log_log_interval},
-        grid::Grid,
-    },
+    kaplan_meier::estimate::{CURVE_AND_BOUNDS, LogRank, log_log_interval},
     report::{Cell, CurvePoint, Table},
     rounding::tidy,
+    time_grid::Grid,
 };
 
 /// The delta method needs a number at risk of at least this many standard deviations of its noise.
@@ -44,6 +42,12 @@ impl NoisedLifeTable {
             reliable_intervals: remaining().take_while(is_reliable).count(),
             noise,
         }
+    }
+
+    /// Estimates the rows whose time is at least the end of a slot. Returns `None` after the end of the curve.
+    pub(super) fn remaining(&self, slot: usize) -> Option<f64> {
+        let survivors = |interval: usize| self.at_risk[interval] - self.events[interval];
+        (slot <= self.reliable_intervals).then(|| slot.checked_sub(1).map_or(self.rows, survivors))
     }
 
     /// Returns the estimate at time 0 and after each reliable interval, and the noise's share of their variance.
@@ -131,8 +135,9 @@ pub(super) fn log_rank(tables: &[NoisedLifeTable]) -> Option<Table> {
                 by_survivors[other] -= hazard * direct;
                 by_events[other] = by_survivors[other] + direct;
             }
-            test.add_noise(&by_events, tables[group].noise);
-            test.add_noise(by_survivors, tables[group].noise);
+            let variance = tables[group].noise * tables[group].noise;
+            test.add_variance(&by_events, variance);
+            test.add_variance(by_survivors, variance);
         }
     }
     test.table()

@@ -7,16 +7,14 @@ mod life_table;
 
 use life_table::{NoisedLifeTable, log_rank, medians};
 
-use super::{
-    estimate::{empty_report, table_stride},
-    grid::{Grid, KaplanMeier},
-};
+use super::{CurveAnalysis, estimate::empty_report};
 use crate::{
     Analysis, AnalysisError, Cache, Columns, Limits, Question, RecordPrivacy, Report, SiteRules, State, Step,
     analysis::check_length,
     noised::{self, DOMINANT_SHARE, NoisedCount, UNIT, decode_sum, to_count},
     report::{Cell, Curve},
     rounding::{compact, round_step},
+    time_grid::{Grid, TIMES},
     variables::check_layout,
 };
 
@@ -28,16 +26,16 @@ const MAX_INTERVALS: usize = 200;
 /// interval, its events and the rows censored at its end.
 #[derive(Debug)]
 pub(super) struct PrivateKaplanMeier {
-    plan: KaplanMeier,
+    plan: CurveAnalysis,
     grid: Grid,
     /// The standard deviation of the noise in each count.
     noise: f64,
 }
 
 impl PrivateKaplanMeier {
-    pub(super) fn new(plan: KaplanMeier, privacy: RecordPrivacy) -> Result<Self, AnalysisError> {
+    pub(super) fn new(plan: CurveAnalysis, privacy: RecordPrivacy) -> Result<Self, AnalysisError> {
         let time = &plan.columns[plan.survival.time.index];
-        let declared = time.declared_range().map(|[_, high]| high).filter(|high| super::TIMES.contains(high));
+        let declared = time.declared_range().map(|[_, high]| high).filter(|high| TIMES.contains(high));
         let end = plan.settings.until.or(declared).ok_or_else(|| {
             let problem =
                 format!("`{}` has no declared range of positive times: set the end of follow-up", time.name);
@@ -53,6 +51,7 @@ impl PrivateKaplanMeier {
             );
             return Err(AnalysisError::setting("step", problem));
         }
+        plan.times.validate(Some(grid.step), Some(end))?;
         let event = &plan.columns[plan.survival.event.index];
         // A site cannot report other codes, as it does without privacy, and would leave their rows out.
         let levels = event.levels().into_iter().filter_map(|level| level.trim().parse().ok());
@@ -111,10 +110,10 @@ impl PrivateKaplanMeier {
             if noise_share > DOMINANT_SHARE {
                 dominated.push(name);
             }
-            for slot in (0..=last).step_by(table_stride(self.grid, last)) {
-                let at_risk = table.at_risk[..table.reliable_intervals].get(slot);
-                let at_risk = at_risk.map_or(Cell::Empty, |&rows| Cell::Count(to_count(rows)));
-                let mut row = vec![name.as_str().into(), self.grid.time(slot).into(), at_risk];
+            for time in self.plan.times.resolve(self.grid, last) {
+                let slot = self.grid.locate(time).0;
+                let at_risk = table.remaining(slot).map_or(Cell::Empty, |rows| Cell::Count(to_count(rows)));
+                let mut row = vec![name.as_str().into(), time.into(), at_risk];
                 if let Some(point) = points.get(slot) {
                     row.extend([point.survival, point.lower, point.upper].map(Cell::from));
                 }
@@ -136,10 +135,11 @@ impl PrivateKaplanMeier {
         let noise = self.noise * libm::sqrt((counts.len() - 1) as f64);
         let used = NoisedCount { value: counts[1..].iter().sum(), noise };
         noised::set_noised_rows(&mut report, used, NoisedCount { value: counts[0], noise: self.noise });
+        report.notes.extend(self.plan.survival.event_note.clone());
         report.notes.push(format!(
             "Survival is estimated at multiples of {} up to {}, and medians are interpolated. A curve ends when \
-             too few rows are at risk for the noise. A row that is censored inside the next interval counts as \
-             half a row at risk.",
+             too few rows are at risk for the noise. A row that is censored inside an interval is at risk for \
+             half of it. After time 0, a number at risk omits any events at exactly that time.",
             compact(self.grid.step),
             compact(self.grid.end)
         ));

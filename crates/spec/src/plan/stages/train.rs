@@ -5,10 +5,10 @@ use crate::{AttackKind, PartitionSpec, RunSpec, buffers};
 use algorithms::{cohort::sampler::CohortSampler, combine::attacks::ByzantineAttack};
 
 pub(super) fn declare(spec: &RunSpec, steps: &mut Steps) {
-    if let Some(analysis) = &spec.analysis {
+    if let Some(study) = crate::study(spec) {
         steps
             .add_key(Train, "analysis")
-            .describe(format!("sums over each site's rows for `{}`", analysis.kind()));
+            .describe(format!("sums over each site's rows for `{}`", study.kind_names()));
     } else if spec.evaluation.only {
         steps
             .add_key(Train, "evaluation.only")

@@ -1,0 +1,176 @@
+//! Collects every figure that one run computes from one site's rows.
+
+use super::{
+    AnalysedPart, Figure, RowSelection, SiteLimits, figure::FigureKind, row_set::SelectedRows,
+    selection::SelectedTable,
+};
+use crate::{
+    Analysis, AnalysisError, AnalysisKind, Column, Columns, Context, Values,
+    study::{NamedAnalysis, Study, locate},
+};
+
+/// What a run reveals about one site's rows. It must stay at the site.
+#[derive(Debug, Clone, Default)]
+pub struct Audit {
+    /// The figures of each analysis with its name, and then those of the whole run.
+    pub(super) groups: Vec<(String, Vec<Figure>)>,
+    /// The rows that the run's expressions select.
+    pub(super) sets: Vec<SelectedRows>,
+    /// The person of each row of the table.
+    pub(super) people: Option<Vec<u64>>,
+    parts: Vec<AnalysedPart>,
+}
+
+impl Audit {
+    /// Validates a site's rows for the exact `analysis` that was built from `study`, and describes its figures.
+    pub fn for_study(
+        study: &Study,
+        context: &Context,
+        analysis: &dyn Analysis,
+        rows: &Columns,
+        mut selection: RowSelection,
+    ) -> Result<Self, AnalysisError> {
+        if selection.is_kept.is_empty() {
+            (selection.is_kept, selection.people) =
+                (vec![true; rows.rows()], rows.people().map(<[u64]>::to_vec));
+        }
+        let table = SelectedTable::new(&context.columns, rows.values(), &selection, study.min_count());
+        if table.positions.len() != rows.rows() {
+            return Err(AnalysisError::Rows(
+                "the table changed while it was read: submit the run again".to_owned(),
+            ));
+        }
+        let has_expressions = selection.is_kept.contains(&false)
+            || !selection.derived.is_empty()
+            || !study.expressions().is_empty();
+        let named = analysis.parts();
+        let (mut audit, mut subsets) = (Self::default(), Vec::new());
+        for (index, settings) in study.analyses().iter().enumerate() {
+            let analysis = named.get(index).map_or(analysis, |(_, part)| *part);
+            let figures = analysis.figures(rows).map_err(|error| locate(settings.name(), error))?;
+            let part = analysed_part(settings, context, analysis.rows_used(rows));
+            audit.add_part(&table, part, figures, has_expressions, &mut subsets);
+        }
+        let mut shared = if named.is_empty() { Vec::new() } else { analysis.figures(rows)? };
+        shared.retain(|figure| audit.groups.iter().all(|(_, figures)| !figures.contains(figure)));
+        Ok(audit.finish(&table, shared, subsets))
+    }
+
+    /// Describes the cohort and the `derived` variables of a training run or of schema statistics, at a site whose
+    /// minimum is `min_count`. A row is complete if it has the inputs of every column in `required`.
+    pub fn for_table(
+        derived: Vec<(Column, Values)>,
+        required: &[String],
+        selection: &RowSelection,
+        min_count: u64,
+    ) -> Self {
+        let (mut columns, mut values): (Vec<_>, Vec<_>) = derived.into_iter().unzip();
+        for name in required {
+            if let Some(has_inputs) =
+                selection.has_inputs.get(name).filter(|_| columns.iter().all(|column| column.name != *name))
+            {
+                let kept = has_inputs.iter().zip(&selection.is_kept).filter(|(_, is_kept)| **is_kept);
+                values.push(Values::Codes(
+                    kept.map(|(has, _)| if *has { 0 } else { crate::MISSING }).collect(),
+                ));
+                columns.push(Column { name: name.clone(), kind: crate::ColumnKind::YesNo });
+            }
+        }
+        let table = SelectedTable::new(&columns, &values, selection, min_count);
+        let required: Vec<usize> =
+            (0..columns.len()).filter(|&column| required.contains(&columns[column].name)).collect();
+        let is_used = |row: usize| required.iter().all(|&column| !values[column].get(row).is_nan());
+        let size = table.figure("rows in the cohort", &table.set(&is_used), FigureKind::Subset(None));
+        let is_used = (0..table.positions.len()).map(is_used).collect();
+        let part =
+            AnalysedPart { name: String::new(), columns: (0..columns.len()).collect(), is_used, required };
+        let (mut audit, mut subsets) = (Self::default(), Vec::new());
+        audit.add_part(&table, part, vec![size], true, &mut subsets);
+        audit.finish(&table, Vec::new(), subsets)
+    }
+
+    fn add_part(
+        &mut self,
+        table: &SelectedTable,
+        part: AnalysedPart,
+        mut figures: Vec<Figure>,
+        has_expressions: bool,
+        subsets: &mut Vec<SelectedRows>,
+    ) {
+        table.add_terms(&part, &figures, subsets);
+        let mut exclusions = table.exclusions(&part);
+        if has_expressions {
+            self.sets.push(table.named(&part, "analysed rows", table.set(&|row| part.is_used[row])));
+        } else {
+            exclusions.people = 0;
+        }
+        figures.push(exclusions);
+        figures.extend(table.derived_figures(&part, subsets));
+        self.groups.push((part.name.clone(), figures));
+        self.parts.push(part);
+    }
+
+    fn finish(mut self, table: &SelectedTable, mut shared: Vec<Figure>, subsets: Vec<SelectedRows>) -> Self {
+        shared.extend(table.differences(&self.parts, &subsets));
+        self.groups.push((String::new(), shared));
+        self.sets.extend(subsets);
+        if table.selection.is_kept.contains(&false) {
+            self.sets.push(SelectedRows {
+                name: "filtered rows".to_owned(),
+                required: None,
+                rows: table.set(&|_| true),
+            });
+        }
+        Self { people: table.selection.people.clone(), ..self }
+    }
+
+    /// Explains the first figure that breaks `limits`.
+    pub fn check(&self, limits: &SiteLimits) -> Result<(), AnalysisError> {
+        self.groups.iter().try_for_each(|(name, figures)| {
+            limits.check_all(figures, self.people.is_some()).map_err(|error| locate(name, error))
+        })
+    }
+
+    /// Returns the figures of the answers themselves, without those that only compare sets of rows.
+    pub fn figures(&self) -> Vec<Figure> {
+        let all = self.groups.iter().flat_map(|(_, figures)| figures);
+        all.filter(|figure| !matches!(figure.kind, FigureKind::Difference { .. } | FigureKind::Subset(None)))
+            .cloned()
+            .collect()
+    }
+
+    /// Returns the rows and columns of each analysis.
+    pub fn parts(&self) -> &[AnalysedPart] {
+        &self.parts
+    }
+}
+
+fn analysed_part(analysis: &NamedAnalysis, context: &Context, is_used: Vec<bool>) -> AnalysedPart {
+    let method = &analysis.method;
+    let find = |names: Vec<&str>| {
+        let mut found: Vec<usize> =
+            names.into_iter().filter_map(|name| context.find("columns", name).ok()).collect();
+        found.sort_unstable();
+        found.dedup();
+        found
+    };
+    let columns = if method.uses_all_columns() {
+        (0..context.columns.len()).collect()
+    } else {
+        find(
+            method
+                .named_columns()
+                .into_iter()
+                .map(|(_, name)| name)
+                .chain(method.identifier_columns())
+                .collect(),
+        )
+    };
+    // Summaries and trees use rows with missing values.
+    let required = match method.kind() {
+        AnalysisKind::Describe => find(method.categorical_columns()),
+        AnalysisKind::Trees => find(method.target().into_iter().chain(method.grouping_columns()).collect()),
+        _ => columns.clone(),
+    };
+    AnalysedPart { name: analysis.name().to_owned(), columns, is_used, required }
+}

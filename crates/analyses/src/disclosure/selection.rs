@@ -1,0 +1,209 @@
+//! Describes the rows that a run's filters, derived variables and formulas select, and how those sets differ.
+
+use std::collections::BTreeMap;
+
+use super::{
+    Figure,
+    figure::{FigureKind, majority_candidate},
+    row_set::{RowSet, SelectedRows},
+};
+use crate::{Column, Values, columns::same_name};
+
+/// The most subsets of one run that are compared with each other.
+const MAX_COMPARED: usize = 256;
+
+/// How a run's rows and columns derive from a site's table. The default is a run without filters or derived variables.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RowSelection {
+    /// Whether the filters keep each row of the table.
+    pub is_kept: Vec<bool>,
+    /// The person of each row of the table.
+    pub people: Option<Vec<u64>>,
+    /// For each column of the run, whether each row of the table has all cells that the column is made from.
+    pub has_inputs: BTreeMap<String, Vec<bool>>,
+    /// For each derived variable, whether it differs in each kept row from the input that it resembles most.
+    pub derived: BTreeMap<String, Vec<bool>>,
+}
+
+/// The rows and columns that one analysis of a run uses.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct AnalysedPart {
+    /// The name in `[analyses.NAME]`, or an empty string.
+    pub name: String,
+    /// The indices of its columns.
+    pub columns: Vec<usize>,
+    /// Whether each kept row enters the result.
+    pub is_used: Vec<bool>,
+    /// The columns that a row needs to be complete.
+    pub(super) required: Vec<usize>,
+}
+
+/// A site's kept rows, with their positions in its table.
+pub(super) struct SelectedTable<'a> {
+    pub(super) columns: &'a [Column],
+    pub(super) values: &'a [Values],
+    pub(super) selection: &'a RowSelection,
+    pub(super) positions: Vec<usize>,
+    /// No limit of any site is higher, so people need not be counted further.
+    pub(super) count_limit: u64,
+}
+
+impl<'a> SelectedTable<'a> {
+    pub(super) fn new(
+        columns: &'a [Column],
+        values: &'a [Values],
+        selection: &'a RowSelection,
+        count_limit: u64,
+    ) -> Self {
+        let positions = (0..selection.is_kept.len()).filter(|&row| selection.is_kept[row]).collect();
+        Self { columns, values, selection, positions, count_limit }
+    }
+
+    /// Returns the kept rows that match.
+    pub(super) fn set(&self, matches: &dyn Fn(usize) -> bool) -> RowSet {
+        let mut members =
+            (0..self.positions.len()).filter(|&row| matches(row)).map(|row| self.positions[row]);
+        RowSet::new(self.selection.is_kept.len(), &mut members)
+    }
+
+    pub(super) fn figure(&self, name: impl Into<String>, rows: &RowSet, kind: FigureKind) -> Figure {
+        Figure::new(name, rows.count(self.selection.people.as_deref(), self.count_limit), kind)
+    }
+
+    fn difference(&self, name: impl Into<String>, rows: &RowSet, by_missing_values: bool) -> Figure {
+        self.figure(name, rows, FigureKind::Difference { by_missing_values })
+    }
+
+    pub(super) fn named(&self, part: &AnalysedPart, name: &str, rows: RowSet) -> SelectedRows {
+        let mut required: Vec<String> =
+            part.required.iter().map(|&column| self.columns[column].name.clone()).collect();
+        required.sort();
+        let name = if part.name.is_empty() { name.to_owned() } else { format!("{name} of `{}`", part.name) };
+        SelectedRows { name, required: Some(required), rows }
+    }
+
+    fn derived(&self, column: usize) -> Option<&[bool]> {
+        let (derived, name) = (&self.selection.derived, &self.columns[column].name);
+        let similar = || derived.iter().find(|(key, _)| same_name(key, name)).map(|(_, changes)| changes);
+        derived.get(name).or_else(similar).map(Vec::as_slice)
+    }
+
+    fn has_inputs(&self, column: usize, position: usize) -> bool {
+        self.selection.has_inputs.get(&self.columns[column].name).is_none_or(|rows| rows[position])
+    }
+
+    fn has_value(&self, column: usize, row: usize) -> bool {
+        !self.values[column].get(row).is_nan()
+    }
+
+    /// Returns whether a kept row would be complete, had no expression made one of its values missing.
+    fn is_complete(&self, part: &AnalysedPart, row: usize) -> bool {
+        part.required.iter().all(|&column| {
+            self.has_value(column, row)
+                || self.derived(column).is_some() && self.has_inputs(column, self.positions[row])
+        })
+    }
+
+    /// Describes the difference between the table's complete rows and those that an analysis uses.
+    pub(super) fn exclusions(&self, part: &AnalysedPart) -> Figure {
+        let is_kept = &self.selection.is_kept;
+        let mut filtered = (0..is_kept.len())
+            .filter(|&at| !is_kept[at] && part.required.iter().all(|&column| self.has_inputs(column, at)));
+        let undefined = self.set(&|row| !part.is_used[row] && self.is_complete(part, row));
+        let excluded = RowSet::new(is_kept.len(), &mut filtered).difference(&undefined);
+        self.difference("complete rows that the expressions exclude", &excluded, false)
+    }
+
+    /// Describes the ways in which the derived variables of an analysis act as filters, and adds their levels to `subsets`.
+    pub(super) fn derived_figures(
+        &self,
+        part: &AnalysedPart,
+        subsets: &mut Vec<SelectedRows>,
+    ) -> Vec<Figure> {
+        let mut figures = Vec::new();
+        for &column in &part.columns {
+            let Some(is_changed) = self.derived(column) else { continue };
+            let (name, values) = (&self.columns[column].name, &self.values[column]);
+            let is_present = |row: usize| part.is_used[row] && self.has_value(column, row);
+            let present =
+                || (0..self.positions.len()).filter(|&row| is_present(row)).map(|row| values.get(row));
+            let mut levels = self.columns[column].levels();
+            let has_levels = !levels.is_empty() || present().all(|value| value == 0.0 || value == 1.0);
+            if levels.is_empty() {
+                levels = vec!["0", "1"];
+                let usual = majority_candidate(present());
+                let unusual = self.set(&|row| is_present(row) && values.get(row) != usual);
+                let name = format!("rows in which `{name}` differs from its usual value");
+                figures.push(self.figure(name, &unusual, FigureKind::Subset(None)));
+            }
+            for code in 0..levels.len() {
+                // The name omits the level, which may be a cell.
+                let name = format!("rows with one value of `{name}`");
+                let rows = self.set(&|row| has_levels && part.is_used[row] && values.get(row) == code as f64);
+                figures.push(self.figure(&name, &rows, FigureKind::Subset(None)));
+                if subsets.len() < MAX_COMPARED {
+                    subsets.push(self.named(part, &name, rows));
+                }
+            }
+            let undefined = self.set(&|row| {
+                part.is_used[row] && !is_present(row) && self.has_inputs(column, self.positions[row])
+            });
+            figures.push(self.difference(format!("rows in which `{name}` is undefined"), &undefined, false));
+            let changed = self.set(&|row| is_present(row) && is_changed[row]);
+            figures.push(self.difference(
+                format!("rows in which `{name}` differs from its input"),
+                &changed,
+                false,
+            ));
+        }
+        figures
+    }
+
+    /// Adds the indicators and interaction cells among the figures of an analysis to `subsets`.
+    pub(super) fn add_terms(&self, part: &AnalysedPart, figures: &[Figure], subsets: &mut Vec<SelectedRows>) {
+        for figure in figures.iter().filter(|figure| !figure.is_exposed) {
+            if let FigureKind::Subset(Some((rows, members))) = &figure.kind
+                && subsets.len() < MAX_COMPARED
+            {
+                // The indices within a fold do not identify rows of the table.
+                let members = members.iter().filter(|_| *rows == self.positions.len());
+                let rows = RowSet::new(
+                    self.selection.is_kept.len(),
+                    &mut members.map(|&row| self.positions[row as usize]),
+                );
+                subsets.push(self.named(part, &figure.name, rows));
+            }
+        }
+    }
+
+    /// Describes the difference between each two analyses that share a column, and between each two subsets.
+    pub(super) fn differences(&self, parts: &[AnalysedPart], subsets: &[SelectedRows]) -> Vec<Figure> {
+        let mut figures = Vec::new();
+        for (a, b) in pairs(parts) {
+            let shared: Vec<usize> =
+                a.columns.iter().copied().filter(|column| b.columns.contains(column)).collect();
+            let differs = |row: usize| {
+                a.is_used[row] != b.is_used[row] && shared.iter().any(|&column| self.has_value(column, row))
+            };
+            let complete =
+                self.set(&|row| differs(row) && self.is_complete(a, row) && self.is_complete(b, row));
+            let name = format!("rows that only one of the analyses `{}` and `{}` uses", a.name, b.name);
+            figures.push(self.difference(format!("complete {name}"), &complete, false));
+            figures.push(self.difference(name, &self.set(&differs), true));
+        }
+        figures.extend(pairs(subsets).map(|(a, b)| {
+            let name = format!("rows by which the {} differ from the {}", a.name, b.name);
+            self.difference(name, &a.rows.difference(&b.rows), a.required != b.required)
+        }));
+        figures
+    }
+}
+
+fn pairs<T>(items: &[T]) -> impl Iterator<Item = (&T, &T)> {
+    items
+        .iter()
+        .enumerate()
+        .flat_map(move |(index, later)| items[..index].iter().map(move |earlier| (earlier, later)))
+}

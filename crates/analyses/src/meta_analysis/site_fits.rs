@@ -1,0 +1,147 @@
+//! Fits one model for each site in the same rounds.
+//!
+//! Only one site contributes to each model's sums, so masks do not hide them. A site whose sums would break the rules for
+//! unmasked answers sends zeros instead, with a flag that lets the report name it.
+
+use super::{MetaAnalysisSettings, report};
+use crate::{
+    Analysis, AnalysisError, Cache, Columns, Context, Limits, Question, SiteRules, State, Step,
+    analysis::check_length,
+    count::Count,
+    disclosure::{Figure, SiteLimits},
+    refit::{Grouping, about_model, exposed_figures, selected},
+    study::{Method, Parallel, Progress, build_without},
+};
+
+const WITHHELD: &str = "its own estimates would describe too few people, or too few for each coefficient";
+
+#[derive(Debug)]
+pub(super) struct SiteFits {
+    settings: MetaAnalysisSettings,
+    grouping: Grouping,
+    fits: Parallel,
+    min_count: u64,
+}
+
+/// One site's rows, divided into the groups.
+struct GroupedRows {
+    /// The rows that each model reads. A withheld group has none.
+    tables: Vec<Columns>,
+    figures: Vec<Figure>,
+    /// The start of every answer: the incomplete rows, and for each group whether it is withheld and whether it has rows.
+    header: Vec<i64>,
+    cache: Cache,
+}
+
+impl SiteFits {
+    pub(super) fn new(
+        settings: &MetaAnalysisSettings,
+        model: &dyn Method,
+        context: &Context,
+    ) -> Result<Self, AnalysisError> {
+        let grouping = Grouping::new(context, "by", settings.by(), model)?;
+        let fits = grouping.levels.iter().map(|_| build_without(model, context, &[settings.by()]));
+        let fits = Parallel::new(fits.collect::<Result<_, _>>()?);
+        Ok(Self { settings: settings.clone(), grouping, fits, min_count: model.min_count() })
+    }
+
+    fn header_words(&self) -> usize {
+        1 + 2 * self.grouping.levels.len()
+    }
+
+    fn divide(&self, rows: &Columns) -> Result<GroupedRows, AnalysisError> {
+        let model = &*self.fits.parts[0];
+        // This validates the rows, which `rows_used` requires.
+        model.figures(rows)?;
+        let groups = self.grouping.members(rows, &selected(&model.rows_used(rows)))?;
+        let is_used = rows.mask(groups.concat());
+        let left_out = rows.count(|row| !is_used[row]);
+        let mut grouped = GroupedRows {
+            tables: Vec::new(),
+            figures: vec![Figure::part("incomplete rows", left_out.people())],
+            header: vec![left_out.word()],
+            cache: Cache::default(),
+        };
+        // Withholding cannot protect a site below the minimum. Its sums are those of the pooled model minus the other sites'.
+        let people = rows.count(|row| is_used[row]).people();
+        grouped.figures.extend((people > 0).then(|| Figure::total("usable rows", people).exposed()));
+        let limits = SiteLimits::new(SiteRules { min_count: self.min_count, allows_small_counts: false });
+        for members in &groups {
+            let figures = exposed_figures(model, rows, members)?;
+            let is_withheld = figures.iter().any(|figure| limits.check(figure).is_err());
+            grouped.header.extend([is_withheld, !members.is_empty()].map(i64::from));
+            grouped.tables.push(rows.select_rows(if is_withheld { &[] } else { members }));
+            if !is_withheld {
+                grouped.figures.extend(figures);
+            }
+        }
+        Ok(grouped)
+    }
+}
+
+impl Analysis for SiteFits {
+    fn limits(&self) -> Limits {
+        let limits = self.fits.limits();
+        Limits { answer_words: self.header_words() + limits.answer_words, ..limits }
+    }
+
+    fn start(&self) -> State {
+        self.fits.start()
+    }
+
+    fn answer_length(&self, question: &Question) -> Result<usize, AnalysisError> {
+        Ok(self.header_words() + self.fits.answer_length(question)?)
+    }
+
+    fn figures(&self, rows: &Columns) -> Result<Vec<Figure>, AnalysisError> {
+        Ok(self.divide(rows)?.figures)
+    }
+
+    fn question_figures(
+        &self,
+        question: &Question,
+        rows: &Columns,
+        cache: &mut Cache,
+    ) -> Result<Vec<Figure>, AnalysisError> {
+        let GroupedRows { tables, cache, .. } = cache.get_or_try_insert_with(|| self.divide(rows))?;
+        let figures = self.fits.question_figures(question, &|group| &tables[group], cache)?;
+        Ok(figures.into_iter().map(Figure::exposed).collect())
+    }
+
+    fn rows_used(&self, rows: &Columns) -> Vec<bool> {
+        let usable = selected(&self.fits.parts[0].rows_used(rows));
+        rows.mask(self.grouping.members(rows, &usable).unwrap_or_default().concat())
+    }
+
+    fn answer(
+        &self,
+        question: &Question,
+        rows: &Columns,
+        cache: &mut Cache,
+    ) -> Result<Vec<i64>, AnalysisError> {
+        let GroupedRows { tables, header, cache, .. } = cache.get_or_try_insert_with(|| self.divide(rows))?;
+        Ok([header.clone(), self.fits.answer(question, &|group| &tables[group], cache)?].concat())
+    }
+
+    fn step(&self, state: &State, sum: &[i64]) -> Result<Step, AnalysisError> {
+        check_length(sum, self.answer_length(&state.question)?)?;
+        let (header, sum) = sum.split_at(self.header_words());
+        let outcomes = match self.fits.step(state, sum)? {
+            Progress::Ask(next) => return Ok(Step::Ask(next)),
+            Progress::Done(outcomes) => outcomes,
+        };
+        let (mut fitted, mut excluded) = (Vec::new(), Vec::new());
+        for ((site, outcome), flags) in self.grouping.levels.iter().zip(outcomes).zip(header[1..].chunks(2)) {
+            let site = site.as_str();
+            match outcome {
+                _ if flags[0] != 0 => excluded.push((site, WITHHELD.to_owned())),
+                _ if flags[1] == 0 => excluded.push((site, "it has no complete rows".to_owned())),
+                Err(reason) => excluded.push((site, about_model(&self.settings.model, &reason))),
+                Ok(report) => fitted.push((site, report)),
+            }
+        }
+        let mut report = report::build(&self.settings, &fitted, &excluded)?;
+        report.rows_left_out = Count::from_word(header[0]).cell(self.min_count);
+        Ok(Step::Done(Box::new(report)))
+    }
+}

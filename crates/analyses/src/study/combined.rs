@@ -1,0 +1,147 @@
+//! The named analyses of a run, as one analysis with one report.
+
+use super::{Parallel, Progress, Study, in_analysis};
+use crate::{
+    Analysis, AnalysisError, Cache, Columns, Context, Limits, Question, SiteRules, State, Step,
+    disclosure::Figure,
+};
+
+#[derive(Debug)]
+pub(super) struct Combined {
+    names: Vec<String>,
+    rounds: Parallel,
+    is_private: bool,
+    notes: Vec<String>,
+}
+
+impl Combined {
+    pub(super) fn new(study: &Study, parts: Vec<Box<dyn Analysis>>, context: &Context) -> Self {
+        let is_private = context.privacy.is_some();
+        Self {
+            names: study.analyses.iter().map(|analysis| analysis.name.clone()).collect(),
+            // Each private answer is one release, with the sensitivity of one analysis.
+            rounds: if is_private { Parallel::sequential(parts) } else { Parallel::new(parts) },
+            is_private,
+            notes: shared_category_notes(study, context),
+        }
+    }
+}
+
+/// Reports each column of numeric codes that one analysis makes categorical, and that another may expect as numbers.
+fn shared_category_notes(study: &Study, context: &Context) -> Vec<String> {
+    let note = |name: &str| {
+        let levels = context.columns[context.find("columns", name).ok()?].levels();
+        let is_numeric = levels.len() > 2 && levels.iter().all(|level| level.parse::<f64>().is_ok());
+        let is_shared = study.methods().any(|method| {
+            (method.uses_all_columns() || method.named_columns().iter().any(|(_, named)| *named == name))
+                && !method.categorical_columns().contains(&name)
+                && !method.coded_columns().contains(&name)
+        });
+        (is_numeric && is_shared).then(|| {
+            format!(
+                "One analysis needs `{name}` as a category, so it is categorical in all of them. To use it as a number \
+                 as well, copy it with data.derive."
+            )
+        })
+    };
+    study.categorical_columns().into_iter().filter_map(note).collect()
+}
+
+pub(crate) fn locate(name: &str, error: AnalysisError) -> AnalysisError {
+    match error {
+        AnalysisError::Rows(problem) => AnalysisError::Rows(in_analysis(name, &problem)),
+        AnalysisError::Disclosure(problem) => AnalysisError::Disclosure(in_analysis(name, &problem)),
+        other => other,
+    }
+}
+
+#[deny(clippy::missing_trait_methods, reason = "a default method would bypass the analyses")]
+impl Analysis for Combined {
+    fn parts(&self) -> Vec<(&str, &dyn Analysis)> {
+        self.names.iter().zip(&self.rounds.parts).map(|(name, part)| (name.as_str(), &**part)).collect()
+    }
+
+    fn limits(&self) -> Limits {
+        self.rounds.limits()
+    }
+
+    fn start(&self) -> State {
+        self.rounds.start()
+    }
+
+    fn answer_length(&self, question: &Question) -> Result<usize, AnalysisError> {
+        self.rounds.answer_length(question)
+    }
+
+    fn check_site(&self, rows: &Columns, rules: &SiteRules) -> Result<(), AnalysisError> {
+        self.parts()
+            .into_iter()
+            .try_for_each(|(name, part)| part.check_site(rows, rules).map_err(|error| locate(name, error)))
+    }
+
+    fn figures(&self, rows: &Columns) -> Result<Vec<Figure>, AnalysisError> {
+        let mut figures = Vec::new();
+        for (name, part) in self.parts() {
+            figures.extend(part.figures(rows).map_err(|error| locate(name, error))?);
+        }
+        Ok(figures)
+    }
+
+    fn question_figures(
+        &self,
+        question: &Question,
+        rows: &Columns,
+        cache: &mut Cache,
+    ) -> Result<Vec<Figure>, AnalysisError> {
+        self.rounds.question_figures(question, &|_| rows, cache)
+    }
+
+    fn rows_used(&self, rows: &Columns) -> Vec<bool> {
+        let mut used = vec![false; rows.rows()];
+        for part in &self.rounds.parts {
+            used.iter_mut().zip(part.rows_used(rows)).for_each(|(used, by_part)| *used |= by_part);
+        }
+        used
+    }
+
+    /// A worker that accepts named analyses answers all of their questions.
+    fn is_screening(&self, _question: &Question) -> bool {
+        false
+    }
+
+    fn answer(
+        &self,
+        question: &Question,
+        rows: &Columns,
+        cache: &mut Cache,
+    ) -> Result<Vec<i64>, AnalysisError> {
+        self.rounds.answer(question, &|_| rows, cache)
+    }
+
+    fn step(&self, state: &State, sum: &[i64]) -> Result<Step, AnalysisError> {
+        let outcomes = match self.rounds.step(state, sum)? {
+            Progress::Ask(next) => return Ok(Step::Ask(next)),
+            Progress::Done(outcomes) => outcomes,
+        };
+        let (mut reports, mut failures) = (Vec::new(), Vec::new());
+        for (name, outcome) in self.names.iter().zip(outcomes) {
+            match outcome {
+                Ok(report) => reports.push((name.clone(), report)),
+                Err(reason) => failures.push(in_analysis(name, &reason)),
+            }
+        }
+        // A private run has spent its budget, so it keeps the results that it has.
+        if reports.is_empty() || !(failures.is_empty() || self.is_private) {
+            return Err(AnalysisError::NoResult(failures.join("; ")));
+        }
+        let mut report = crate::report::combine(&reports);
+        report.notes.extend(failures.iter().map(|failure| format!("One analysis has no result: {failure}.")));
+        report.notes.extend(self.notes.iter().cloned());
+        Ok(Step::Done(Box::new(report)))
+    }
+
+    fn sensitivity(&self, question: &Question) -> Option<f64> {
+        let [(part, question)] = &self.rounds.split(question).ok()?[..] else { return None };
+        self.rounds.parts[*part].sensitivity(question)
+    }
+}

@@ -1,0 +1,234 @@
+//! The analyses of one run. They share one approval, one schema and one snapshot of each site's rows.
+
+mod combined;
+mod keys;
+mod kinds;
+mod method;
+mod parallel;
+mod parse;
+mod projection;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+pub(crate) use combined::locate;
+pub(crate) use keys::Keys;
+pub(crate) use kinds::Parser;
+pub(crate) use method::Method;
+pub(crate) use parallel::{Parallel, Progress};
+pub use parse::Definitions;
+pub(crate) use parse::Earlier;
+pub(crate) use projection::build_without;
+
+use crate::{
+    Analysis, AnalysisError, AnalysisKind, AnalysisSettings, Context, Report,
+    report::{self, Presentation},
+    settings,
+};
+
+/// The name of the variable that holds each row's site.
+pub(crate) const SITE: &str = "site";
+
+/// A mistake in one of a run's analyses.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{key}: {problem}")]
+#[non_exhaustive]
+pub struct StudyError {
+    /// The path in the run file, such as `analyses.primary.formula`.
+    pub key: String,
+    /// What is wrong with its value.
+    pub problem: String,
+}
+
+impl StudyError {
+    /// Locates an error of the analysis with this name.
+    pub fn new(name: &str, error: AnalysisError) -> Self {
+        let section = if name.is_empty() { "analysis".to_owned() } else { format!("analyses.{name}") };
+        let (key, problem) = match error {
+            AnalysisError::Setting { key: "", problem } => (section, problem),
+            AnalysisError::Setting { key, problem } => (format!("{section}.{key}"), problem),
+            other => (section, other.to_string()),
+        };
+        Self { key, problem }
+    }
+}
+
+/// One analysis of a [`Study`].
+#[derive(Debug, Clone)]
+pub struct NamedAnalysis {
+    name: String,
+    kind_name: String,
+    presentation: Presentation,
+    pub(crate) method: Arc<dyn Method>,
+}
+
+impl NamedAnalysis {
+    /// Returns the name in `[analyses.NAME]`. It is empty for `[analysis]`.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the `kind` in the run file.
+    pub fn kind_name(&self) -> &str {
+        &self.kind_name
+    }
+
+    /// Returns the kind that a site's policy must allow.
+    pub fn kind(&self) -> AnalysisKind {
+        self.method.kind()
+    }
+
+    /// Returns how many working copies of its rows a site holds for this analysis.
+    pub fn table_copies(&self, context: &Context) -> usize {
+        self.method.downcast::<crate::refit::RefitMethod>().map_or(1, |refit| refit.table_copies(context))
+    }
+
+    /// Returns the settings, if [`AnalysisSettings`] can express them.
+    pub fn settings(&self) -> Option<&AnalysisSettings> {
+        self.method.downcast()
+    }
+}
+
+/// All analyses of one run.
+#[derive(Debug, Clone)]
+pub struct Study {
+    analyses: Vec<NamedAnalysis>,
+}
+
+impl From<AnalysisSettings> for Study {
+    fn from(settings: AnalysisSettings) -> Self {
+        let kind_name = settings.kind().to_string();
+        Self {
+            analyses: vec![NamedAnalysis {
+                name: String::new(),
+                kind_name,
+                presentation: Presentation::default(),
+                method: Arc::new(settings),
+            }],
+        }
+    }
+}
+
+impl Study {
+    /// Returns the analyses, of which there is at least one.
+    pub fn analyses(&self) -> &[NamedAnalysis] {
+        &self.analyses
+    }
+
+    fn methods(&self) -> impl Iterator<Item = &dyn Method> {
+        self.analyses.iter().map(|analysis| &*analysis.method)
+    }
+
+    /// Adds each analysis's title and labels to the run's report. `variables` has the labels of declared variables.
+    pub fn apply_labels(&self, variables: &BTreeMap<String, String>, report: &mut Report) {
+        report::update_parts(report, &mut |name, part| {
+            if let Some(analysis) = self.analyses.iter().find(|analysis| analysis.name == name) {
+                analysis.presentation.apply(variables, part);
+            }
+        });
+    }
+
+    /// Returns the kinds for display, such as `describe, glm`.
+    pub fn kind_names(&self) -> String {
+        distinct(self.analyses.iter().map(NamedAnalysis::kind_name)).join(", ")
+    }
+
+    /// Checks everything that does not depend on the agreed columns.
+    pub fn validate(&self) -> Result<(), StudyError> {
+        self.analyses.iter().try_for_each(|NamedAnalysis { name, method, .. }| {
+            let checked = settings::check_limits(&**method).and_then(|()| method.validate());
+            checked.map_err(|error| StudyError::new(name, error))
+        })
+    }
+
+    /// Returns every column that an analysis names.
+    pub fn named_columns(&self) -> Vec<&str> {
+        distinct(self.methods().flat_map(|method| method.named_columns().into_iter().map(|(_, name)| name)))
+    }
+
+    /// Returns the columns that must be read as categories even if their values are numbers.
+    pub fn categorical_columns(&self) -> Vec<&str> {
+        distinct(
+            self.methods().flat_map(|method| [method.categorical_columns(), method.coded_columns()].concat()),
+        )
+    }
+
+    /// Returns the events and binary outcomes.
+    pub fn coded_columns(&self) -> Vec<&str> {
+        distinct(self.methods().flat_map(Method::coded_columns))
+    }
+
+    /// Returns the columns that are read as classes or as numbers, according to `data.predicts`.
+    pub fn targets(&self) -> Vec<&str> {
+        distinct(self.methods().filter_map(Method::target))
+    }
+
+    /// Returns the columns of identifiers, such as clusters, whose values must not appear in the schema.
+    pub fn identifier_columns(&self) -> Vec<&str> {
+        distinct(self.methods().flat_map(Method::identifier_columns))
+    }
+
+    /// Returns the formulas and weights with which an analyst could single out rows.
+    pub fn expressions(&self) -> Vec<String> {
+        distinct(self.methods().flat_map(Method::expressions))
+    }
+
+    /// Returns whether an analysis also reads the columns that it does not name.
+    pub fn uses_all_columns(&self) -> bool {
+        self.analyses.iter().any(|analysis| analysis.method.uses_all_columns())
+    }
+
+    /// Returns the smallest count that any of the reports may show.
+    pub fn min_count(&self) -> u64 {
+        self.analyses.iter().map(|analysis| analysis.method.min_count()).min().unwrap_or(1)
+    }
+
+    /// Returns the number of noised sums of all analyses, or `None` if one has no private form.
+    pub fn private_releases(&self) -> Option<u32> {
+        self.methods().try_fold(0_u32, |sum, method| Some(sum.saturating_add(method.private_releases()?)))
+    }
+
+    /// Explains why an analysis cannot run with `[privacy]`, or returns `None` if all can.
+    pub fn privacy_refusal(&self) -> Option<String> {
+        self.analyses
+            .iter()
+            .find_map(|analysis| Some(in_analysis(&analysis.name, &analysis.method.privacy_refusal()?)))
+    }
+
+    /// Validates the analyses against the agreed columns, and combines them into one.
+    pub fn build(&self, context: &Context) -> Result<Box<dyn Analysis>, StudyError> {
+        self.validate()?;
+        if let Some(problem) = context.privacy.and_then(|_| self.privacy_refusal()) {
+            return Err(StudyError { key: "privacy".to_owned(), problem });
+        }
+        let site = self.named_columns().into_iter().filter(|name| *name == SITE);
+        let reserved = distinct(self.methods().flat_map(Method::grouping_columns).chain(site));
+        let mut built = Vec::new();
+        for NamedAnalysis { name, method, .. } in &self.analyses {
+            let analysis = build_without(&**method, context, &reserved).and_then(settings::check_answer_size);
+            built.push(analysis.map_err(|error| StudyError::new(name, error))?);
+        }
+        if self.analyses[0].name.is_empty() {
+            return Ok(built.remove(0));
+        }
+        Ok(Box::new(combined::Combined::new(self, built, context)))
+    }
+}
+
+/// Starts a message with the analysis that it concerns, and refers to the keys of that analysis.
+fn in_analysis(name: &str, message: &str) -> String {
+    if name.is_empty() {
+        return message.to_owned();
+    }
+    let mut pieces = message.split("analysis.");
+    let mut text = format!("in [analyses.{name}], {}", pieces.next().unwrap_or_default());
+    for piece in pieces {
+        let is_key = piece.starts_with(char::is_alphabetic);
+        text.extend(if is_key { ["analyses.", name, ".", piece] } else { ["analysis", "", ".", piece] });
+    }
+    text
+}
+
+fn distinct<T: Ord + Clone>(items: impl Iterator<Item = T>) -> Vec<T> {
+    let mut seen = std::collections::BTreeSet::new();
+    items.filter(|item| seen.insert(item.clone())).collect()
+}

@@ -1,0 +1,110 @@
+//! Sends a fold's fitted model to the sites, and predicts the held-out rows with it.
+
+use crate::{
+    AnalysisError, Columns, Context, Report,
+    analysis::{decode, encode},
+    glm::{Family, GlmLikelihood, GlmMethod},
+    refit::{check_coefficients, coefficients},
+    regression::Regression,
+    study::Method,
+    trees::xgboost::TreeModel,
+};
+
+/// The most by which the JSON of trees is longer than their binary form.
+const JSON_GROWTH: usize = 16;
+
+#[derive(Debug)]
+pub(super) enum ValidatedModel {
+    /// Only coefficients are sent, because a model file could contain expressions that the site has not approved.
+    Glm(Box<Regression<GlmLikelihood>>, Family),
+    Trees {
+        context: Context,
+        outcome: usize,
+    },
+}
+
+/// The rows of one fold at one site, with their predictions.
+#[derive(Debug)]
+pub(super) struct HeldOut {
+    pub(super) rows: Columns,
+    /// Each row's number or class.
+    pub(super) observed: Vec<f64>,
+    /// Each row's expected outcome, or its logit for each class.
+    pub(super) outputs: Vec<f64>,
+}
+
+impl ValidatedModel {
+    pub(super) fn new(method: &dyn Method, context: &Context) -> Result<Self, AnalysisError> {
+        if let Some(glm) = method.downcast::<GlmMethod>() {
+            return Ok(Self::Glm(Box::new(glm.regression(context)?), glm.family()));
+        }
+        let outcome = context.find("model", method.outcome().unwrap_or_default())?;
+        Ok(Self::Trees { context: context.clone(), outcome })
+    }
+
+    /// Returns the number of classes, or 0 for a numeric outcome.
+    pub(super) fn classes(&self) -> usize {
+        match self {
+            Self::Glm(_, family) => 2 * usize::from(*family == Family::Logistic),
+            Self::Trees { context, outcome } => context.columns[*outcome].levels().len(),
+        }
+    }
+
+    pub(super) fn usable_rows(&self, rows: &Columns) -> Result<Vec<usize>, AnalysisError> {
+        match self {
+            Self::Glm(glm, _) => glm.design.complete_rows(rows),
+            Self::Trees { outcome, .. } => {
+                Ok((0..rows.rows()).filter(|&row| !rows.values()[*outcome].get(row).is_nan()).collect())
+            }
+        }
+    }
+
+    /// Bounds the length of [`Self::block`], given the bound on a question of the fit.
+    pub(super) fn block_bytes(&self, question_bytes: usize) -> usize {
+        match self {
+            Self::Glm(..) => question_bytes,
+            Self::Trees { context, .. } => JSON_GROWTH * (question_bytes + encode(&context.columns).len()),
+        }
+    }
+
+    /// Serialises the model of a report, or explains why it cannot predict.
+    pub(super) fn block(&self, report: &Report) -> Result<Vec<u8>, String> {
+        match self {
+            Self::Glm(..) => Ok(encode(&coefficients(report)?)),
+            Self::Trees { .. } => Ok(encode(&report.model.as_ref().ok_or("it has no trees")?.json())),
+        }
+    }
+
+    pub(super) fn predict(&self, block: &[u8], rows: Columns) -> Result<HeldOut, AnalysisError> {
+        let all = 0..rows.rows();
+        let (observed, outputs) = match self {
+            _ if all.is_empty() => (Vec::new(), Vec::new()),
+            Self::Glm(glm, family) => {
+                let coefficients: Vec<f64> = decode(block)?;
+                check_coefficients(&coefficients, glm.design.terms.len())?;
+                let means = all.clone().map(|row| glm.predict(&coefficients, &rows, row));
+                let logits = |p: f64| [1.0 - p, p].map(|p| libm::log(p.clamp(f64::EPSILON, 1.0)));
+                let outputs = if *family == Family::Logistic {
+                    means.flat_map(logits).collect()
+                } else {
+                    means.collect()
+                };
+                (all.map(|row| glm.likelihood.observed(&rows, row)).collect(), outputs)
+            }
+            Self::Trees { context, outcome } => {
+                let trees = TreeModel::parse(&decode::<String>(block)?).map_err(AnalysisError::Message)?;
+                if trees.outcome.levels() != context.columns[*outcome].levels() {
+                    return Err(AnalysisError::Message("the trees predict another outcome".to_owned()));
+                }
+                let features = trees.features.iter().map(|feature| context.find("model", &feature.name));
+                let mut outputs =
+                    trees.margins(&rows.select_columns(&features.collect::<Result<Vec<_>, _>>()?));
+                if self.classes() == 2 {
+                    outputs = outputs.into_iter().flat_map(|margin| [0.0, margin]).collect();
+                }
+                (all.map(|row| rows.values()[*outcome].get(row)).collect(), outputs)
+            }
+        };
+        Ok(HeldOut { rows, observed, outputs })
+    }
+}

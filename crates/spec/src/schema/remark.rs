@@ -1,0 +1,50 @@
+//! Remarks with which a site reports that it merged values or left out a column.
+//!
+//! A table description has no field for them, so each is sent as an empty column with a reserved name. A coordinator of
+//! an earlier release leaves such a column out, and shows its name in a note.
+
+use super::{ColumnSummary, ReportedColumn};
+
+/// Something that the analyst must know about how a site reads a column.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum ColumnRemark {
+    /// Several spellings count as one value.
+    MergedSpellings,
+    /// The column is left out, because only case or punctuation distinguishes its name from another.
+    SimilarName,
+}
+
+impl ColumnRemark {
+    fn suffix(self) -> &'static str {
+        match self {
+            Self::MergedSpellings => " (remark: spellings are merged)",
+            Self::SimilarName => " (remark: another column has a similar name)",
+        }
+    }
+
+    /// Returns the entry of a table description that makes this remark about `column`.
+    pub fn to_column(self, column: &str) -> ReportedColumn {
+        ReportedColumn { name: format!("{column}{}", self.suffix()), told: ColumnSummary::Empty {} }
+    }
+
+    /// Reverses [`Self::to_column`].
+    pub(super) fn parse(column: &ReportedColumn) -> Option<(&str, Self)> {
+        let mut all = [Self::MergedSpellings, Self::SimilarName].into_iter();
+        all.find_map(|remark| Some((column.name.strip_suffix(remark.suffix())?, remark)))
+    }
+
+    /// Returns the problem and the next step, to follow the name of the column.
+    pub fn explanation(self) -> &'static str {
+        match self {
+            Self::MergedSpellings => {
+                "has values that differ only in letter case or spacing, which are merged; to keep them apart or to \
+                 confirm the merge, list its `values` in `[data.variables]`"
+            }
+            Self::SimilarName => {
+                "is left out, because only case or punctuation distinguishes its name from another; to keep both, \
+                 declare both in `[data.variables]`"
+            }
+        }
+    }
+}

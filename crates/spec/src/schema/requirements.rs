@@ -1,0 +1,125 @@
+//! What a run file requires of schema negotiation: its declared variables, and both codes of its 0/1 outcomes.
+
+use super::{
+    ColumnKind, ColumnRemark, ColumnSummary, DeclaredVariable, DeclaredVariables, Moments, SITE_DIFFERENCE,
+    SchemaConflict, TableDescription, find_name, normalise_name,
+    site_differences::{SiteSummary, shorten},
+};
+use crate::RunSpec;
+use std::collections::BTreeMap;
+
+/// The parts of a run file that affect schema negotiation.
+#[derive(Debug, Default)]
+pub(super) struct RunRequirements {
+    pub(super) declared: DeclaredVariables,
+    /// The normalised names of the events and binary outcomes of the run's analyses.
+    outcomes: Vec<String>,
+    pub(super) has_filters: bool,
+}
+
+impl RunRequirements {
+    pub(super) fn from_spec(spec: &RunSpec) -> Self {
+        let study = crate::study(spec);
+        let outcomes = study.iter().flat_map(|study| study.coded_columns()).map(normalise_name).collect();
+        Self {
+            declared: DeclaredVariables::from_spec(spec),
+            outcomes,
+            has_filters: !crate::Cohort::for_run(spec).filters().is_empty(),
+        }
+    }
+
+    pub(super) fn is_outcome(&self, name: &str) -> bool {
+        self.outcomes.contains(&normalise_name(name))
+    }
+
+    /// Removes the sites' remarks from their columns, and returns them as warnings.
+    pub(super) fn take_remarks(&self, tables: &mut [TableDescription]) -> Vec<String> {
+        let mut sites: BTreeMap<(String, ColumnRemark), Vec<&str>> = BTreeMap::new();
+        for TableDescription { site, columns, .. } in tables {
+            for (name, remark) in columns.iter().filter_map(ColumnRemark::parse) {
+                let has_values =
+                    self.declared.get(name).is_some_and(|variable| !variable.values().is_empty());
+                if remark != ColumnRemark::MergedSpellings || !has_values {
+                    sites.entry((name.to_owned(), remark)).or_default().push(site);
+                }
+            }
+            columns.retain(|column| ColumnRemark::parse(column).is_none());
+        }
+        let warnings = sites.iter().map(|((name, remark), sites)| {
+            format!("{SITE_DIFFERENCE}{name} at {} {}", shorten(sites), remark.explanation())
+        });
+        warnings.collect()
+    }
+
+    /// Gives the declared columns of a table the names that the run file uses. Returns a conflict for each missing one.
+    pub(super) fn adopt_names(&self, table: &mut TableDescription) -> Vec<SchemaConflict> {
+        let declared = || self.declared.iter().map(|(name, _)| name);
+        let mut columns: Vec<_> = table.columns.iter_mut().chain([&mut table.label]).collect();
+        let mut conflicts = Vec::new();
+        for (position, name) in declared().enumerate() {
+            let found = find_name(columns.iter().map(|column| column.name.as_str()), name);
+            match found.filter(|index| find_name(declared(), &columns[*index].name) == Some(position)) {
+                Some(index) => name.clone_into(&mut columns[index].name),
+                None => conflicts.push(conflict(
+                    name,
+                    "declared",
+                    &format!("{} has no usable column of that name", table.site),
+                )),
+            }
+        }
+        conflicts
+    }
+}
+
+fn conflict(column: &str, declared: &str, found: &str) -> SchemaConflict {
+    SchemaConflict::Column {
+        column: column.to_owned(),
+        here: format!("{declared} in `[data.variables]`"),
+        there: format!(
+            "but {found}: correct the declaration, or map the column in that site's `[data.NAME.variables]`"
+        ),
+    }
+}
+
+/// Returns the type of a declared column, if the declaration implies one. Adds a conflict for each site that contradicts it.
+pub(super) fn declared_kind(
+    name: &str,
+    variable: &DeclaredVariable,
+    sites: &[SiteSummary<'_>],
+    conflicts: &mut Vec<SchemaConflict>,
+) -> Option<ColumnKind> {
+    let mut kind = variable.kind()?;
+    let ColumnKind::Number { mean, std, unit } = &mut kind else {
+        let declared = format!("one of {}", shorten(variable.values()));
+        for (site, summary) in sites {
+            let others = variable.undeclared(summary.values());
+            conflicts.extend(
+                (!others.is_empty())
+                    .then(|| conflict(name, &declared, &format!("{site} has {}", shorten(&others)))),
+            );
+        }
+        return Some(kind);
+    };
+    let mut pooled = Moments::default();
+    for (site, summary) in sites {
+        if let ColumnSummary::Number { moments, .. } | ColumnSummary::YesNo { moments, .. } = summary {
+            pooled.merge(moments);
+        }
+        let found = match summary {
+            ColumnSummary::Number { unit: Some(own), .. } => {
+                let unit = unit.get_or_insert_with(|| own.clone());
+                let is_same = unit.trim_end_matches('s') == own.trim_end_matches('s');
+                (!is_same).then(|| format!("{site} has it in {own} instead of {unit}"))
+            }
+            ColumnSummary::Category { values }
+                if values.iter().any(|value| value.parse::<f64>().is_err()) =>
+            {
+                Some(format!("{site} has {}", shorten(values)))
+            }
+            _ => None,
+        };
+        conflicts.extend(found.map(|found| conflict(name, "a number", &found)));
+    }
+    (*mean, *std) = pooled.mean_and_deviation().unwrap_or((*mean, *std));
+    Some(kind)
+}

@@ -1,0 +1,74 @@
+//! The analyses of a run, whether its file has `[analysis]` or `[analyses.NAME]`.
+//!
+//! An analysis that `RunSpec::analysis` can hold is stored there, so that older workers can answer it. All others are
+//! stored in the added key `analyses`, which older workers reject. That field then holds a placeholder.
+
+use crate::{AddedKeys, RunSpec, SpecError};
+use analyses::{
+    AnalysisSettings,
+    study::{Definitions, Study, StudyError},
+};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+
+/// Returns the analyses of a validated run, or `None` for a training run.
+pub fn study(spec: &RunSpec) -> Option<Study> {
+    parse(spec).ok().flatten()
+}
+
+/// Adds the titles and labels of a run file to its report.
+pub fn with_labels(spec: &RunSpec, mut report: analyses::Report) -> analyses::Report {
+    if let Some(study) = study(spec) {
+        study.apply_labels(&crate::schema::DeclaredVariables::from_spec(spec).labels(), &mut report);
+    }
+    report
+}
+
+pub(crate) fn parse(spec: &RunSpec) -> Result<Option<Study>, SpecError> {
+    let Some(definitions) = AddedKeys::from_spec(spec)?.analyses else {
+        return Ok(spec.analysis.clone().map(Study::from));
+    };
+    if spec.analysis != Some(placeholder()) {
+        return Err(SpecError::new("analyses", BOTH_FORMS));
+    }
+    Ok(Some(Study::parse(&definitions)?))
+}
+
+const BOTH_FORMS: &str =
+    "a run file cannot have both [analysis] and [analyses.NAME]; give every analysis a name";
+
+fn placeholder() -> AnalysisSettings {
+    AnalysisSettings::deserialize(&json!({ "kind": "describe" })).expect("all of its keys have defaults")
+}
+
+/// Converts the sections of a run file to their stored form, and returns the value of `RunSpec::analysis`.
+pub(crate) fn store(
+    section: Option<Map<String, Value>>,
+    added: &mut AddedKeys,
+) -> Result<AnalysisSettings, &'static str> {
+    let Some(section) = section else { return Ok(placeholder()) };
+    if added.analyses.is_some() {
+        return Err(BOTH_FORMS);
+    }
+    Ok(AnalysisSettings::deserialize(&section).unwrap_or_else(|_| {
+        added.analyses = Some(Definitions::from([(String::new(), section)]));
+        placeholder()
+    }))
+}
+
+/// Reverses [`store`] in the JSON of a run.
+pub(crate) fn restore_sections(spec: &mut Value) {
+    let Some(keys) = spec.as_object_mut() else { return };
+    let Some(analyses) = keys.remove("analyses") else { return };
+    keys.remove("analysis");
+    match analyses.get("") {
+        Some(only) => keys.insert("analysis".to_owned(), only.clone()),
+        None => keys.insert("analyses".to_owned(), analyses),
+    };
+}
+
+impl From<StudyError> for SpecError {
+    fn from(error: StudyError) -> Self {
+        Self::new(&error.key, crate::nearest::explain(&error.problem))
+    }
+}

@@ -1,0 +1,57 @@
+//! Capabilities and limits of `starling run check --sites`, which asks the sites about a run file without starting a run.
+
+/// Capability of a worker that answers checks.
+pub const CAPABILITY: &str = "site-checks";
+/// Capability that a relay adds to those of its workers if it forwards checks.
+pub const RELAYED: &str = "relayed-site-checks";
+/// Seconds that a site has for each reply, unless the operator sets another limit.
+pub const DEFAULT_TIMEOUT_S: u32 = 60;
+/// The longest time that an operator can allow for a reply, in seconds.
+pub const MAX_TIMEOUT_S: u32 = 3_600;
+/// The most findings that one site reports. A further one counts the rest.
+pub const MAX_FINDINGS: usize = 200;
+/// The only message that a site which hides failures sends about a failure that may depend on its data.
+pub const HIDDEN_FAILURE: &str = "this site cannot do the job; its owner finds the cause in the worker's log";
+
+/// Returns the id under which sites record and approve the check of a run file, which is given as JSON. An approval must
+/// not extend to the same file with a schema that the analyst adds later, so the id depends on the whole file.
+pub fn check_id(run_file: &str) -> String {
+    format!("check.{}", &crate::digest::Digest::hash(run_file.as_bytes()).to_string()[..32])
+}
+
+/// Returns whether an id is that of a check. The id of a run always has a hyphen.
+pub fn is_check_id(id: &str) -> bool {
+    id.starts_with("check.") && !id.contains('-')
+}
+
+#[cfg(not(doc))]
+impl crate::current::CheckFinding {
+    /// Creates a finding whose message is short and safe to print.
+    pub fn new(severity: crate::current::CheckSeverity, topic: &str, message: &str) -> Self {
+        let printable = |text: &str, length| {
+            text.chars().take(length).map(|c| if c.is_control() { ' ' } else { c }).collect()
+        };
+        Self { severity: severity.into(), topic: printable(topic, 32), message: printable(message, 2_000) }
+    }
+
+    /// Creates a finding that would stop the site or the run.
+    pub fn problem(topic: &str, message: &str) -> Self {
+        Self::new(crate::current::CheckSeverity::Problem, topic, message)
+    }
+
+    /// Creates a finding that would not stop the run.
+    pub fn warning(topic: &str, message: &str) -> Self {
+        Self::new(crate::current::CheckSeverity::Warning, topic, message)
+    }
+
+    /// Creates a finding that explains what was not checked.
+    pub fn unchecked(topic: &str, message: &str) -> Self {
+        Self::new(crate::current::CheckSeverity::Unchecked, topic, message)
+    }
+
+    /// Returns whether the finding would stop the site or the run. An unknown severity counts as a problem.
+    pub fn is_problem(&self) -> bool {
+        use crate::current::CheckSeverity::{Problem, Unspecified};
+        matches!(self.severity(), Problem | Unspecified)
+    }
+}

@@ -1,0 +1,198 @@
+//! Answers `starling run check --sites` between jobs. A check takes the first steps of the real jobs, and stops before
+//! anything is computed, reserved or charged.
+
+use super::{Contents, JobError, JobPermit, JobRequest, JobRunner, PendingDisclosure, run_setup};
+use crate::{
+    admission::JobKind,
+    disclosures::DisclosureKind,
+    site::{
+        check::{self, CheckDepth},
+        expressions,
+        gateway::Checked,
+        spec_error,
+    },
+};
+use proto::{
+    current::{
+        CheckFinding, DeclineReason, SiteCheckReply, SiteCheckRequest, WorkerMessage, worker_message::Body,
+    },
+    names::RunId,
+    site_check::{MAX_FINDINGS, is_check_id},
+};
+use spec::RunSpec;
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout_at},
+};
+use tokio_util::sync::CancellationToken;
+
+/// A request that waits for the current job to end.
+pub(in crate::driver) struct QueuedCheck {
+    request: SiteCheckRequest,
+    /// The session that sent the request. Its number means nothing in a later one.
+    session: mpsc::WeakSender<WorkerMessage>,
+    deadline: Instant,
+}
+
+impl QueuedCheck {
+    pub(in crate::driver) fn new(
+        request: SiteCheckRequest,
+        session: mpsc::WeakSender<WorkerMessage>,
+    ) -> Self {
+        Self { deadline: Instant::now() + Duration::from_secs(request.timeout_s.into()), request, session }
+    }
+}
+
+/// Answers checks until there is a job. Returns `None` if the worker is stopping.
+pub(super) async fn answer_until_job(
+    runner: &mut JobRunner,
+    jobs: &mut mpsc::Receiver<JobRequest>,
+    checks: &mut mpsc::Receiver<QueuedCheck>,
+) -> Option<JobRequest> {
+    loop {
+        let QueuedCheck { request, session, deadline } = tokio::select! {
+            biased;
+            job = jobs.recv() => return job,
+            Some(check) = checks.recv() => check,
+        };
+        if Instant::now() >= deadline {
+            continue;
+        }
+        let reply = match Box::pin(answer(runner, &request, deadline)).await {
+            Ok(reply) => reply.into_inner(),
+            Err(JobError::Declined(_, why)) => {
+                tracing::warn!(why, "cannot check a run file");
+                SiteCheckReply {
+                    findings: vec![CheckFinding::problem("worker", &why)],
+                    ..SiteCheckReply::default()
+                }
+            }
+            Err(_) => continue,
+        };
+        if let Some(session) = session.upgrade() {
+            let body = Body::Check(SiteCheckReply { number: request.number, ..reply });
+            let _ = session.send(WorkerMessage { body: Some(body) }).await;
+        }
+    }
+}
+
+async fn answer(
+    runner: &mut JobRunner,
+    request: &SiteCheckRequest,
+    deadline: Instant,
+) -> Result<Checked<SiteCheckReply>, JobError> {
+    // A check must not touch the snapshot or the approval of a run.
+    let id = request.id.parse::<RunId>().ok().filter(|id| is_check_id(id.as_str()));
+    let id =
+        id.ok_or_else(|| JobError::Declined(DeclineReason::Spec, "the check has an invalid id".to_owned()))?;
+    let spec = Arc::new(RunSpec::from_json(&request.spec).map_err(spec_error)?);
+    let kind = match (request.wants_description, spec.pipeline().is_evaluation()) {
+        (true, _) => JobKind::Schema,
+        (false, true) => JobKind::Evaluation,
+        (false, false) => JobKind::Training,
+    };
+    let (gateway, request) = (runner.gateway.clone(), request.clone());
+    let admitted = tokio::task::spawn_blocking(move || gateway.admit_check(&id, &spec, kind, request));
+    let (permit, findings, depth) = admitted.await.map_err(|_| JobError::Cancelled)??;
+    let mut reply = SiteCheckReply { findings, ..SiteCheckReply::default() };
+    if depth != CheckDepth::Settings {
+        // The same file may have been checked before, and the owner may have corrected the database since.
+        runner.snapshots.discard(&permit.run);
+        let examined = examine(runner, &permit, kind, depth, deadline, &mut reply).await;
+        runner.snapshots.discard(&permit.run);
+        runner.trainer.release(permit.run.clone()).await;
+        let topic = if depth == CheckDepth::Rows { "rows" } else { "header" };
+        match examined {
+            Ok(()) => {}
+            Err(JobError::Cancelled) => return Err(JobError::Cancelled),
+            Err(JobError::Declined(_, why)) => reply.findings.push(CheckFinding::problem(topic, &why)),
+            Err(JobError::Failed(reason, why)) => {
+                reply.findings.push(CheckFinding::problem(topic, &permit.public_failure(reason, why).1));
+            }
+        }
+    }
+    truncate(&mut reply.findings);
+    let messages: Vec<&str> = reply.findings.iter().map(|finding| finding.message.as_str()).collect();
+    let text = if messages.is_empty() { "no problem was found".to_owned() } else { messages.join("; ") };
+    tracing::info!(id = %permit.run, findings = text, "checked a run file");
+    let contents = Contents::without_figures("the reply to a check of a run file");
+    permit.release(reply, PendingDisclosure::text(DisclosureKind::Failure, &text), contents).await
+}
+
+/// Adds the findings about the data. The error is the one with which the real job would end.
+async fn examine(
+    runner: &mut JobRunner,
+    permit: &JobPermit,
+    kind: JobKind,
+    depth: CheckDepth,
+    deadline: Instant,
+    reply: &mut SiteCheckReply,
+) -> Result<(), JobError> {
+    let (spec, never) = (Arc::clone(permit.plan.spec()), CancellationToken::new());
+    timeout_at(deadline, runner.select_snapshot(permit, false, &never))
+        .await
+        .map_err(|_| JobError::Cancelled)??;
+    run_setup::check_memory(&mut runner.trainer, permit).await?;
+    let absent = match permit.inspect(check::header_problems).await? {
+        // The job's own reader gives the better message.
+        Err(_) if depth == CheckDepth::Rows => Vec::new(),
+        other => other?,
+    };
+    reply.findings.extend(absent.iter().map(|problem| CheckFinding::problem("header", problem)));
+    reply.findings.extend(permit.inspect(check::site_variable_refusal).await?);
+    if depth != CheckDepth::Rows {
+        return Ok(());
+    }
+    if permit.hides_failures() {
+        reply.findings.extend(check::unchecked_declarations(&spec));
+    }
+    reply.findings.extend(permit.inspect(check::unchecked_pooled_limits).await?);
+    let has_cohort = !spec::Cohort::for_run(&spec).is_empty() || spec::names_site(&spec);
+    let is_unusable = has_cohort && reply.findings.iter().any(CheckFinding::is_problem);
+    if !permit.hides_failures() && !is_unusable {
+        // A flag about a cohort of one person would describe that person.
+        let checking = permit.clone();
+        tokio::task::spawn_blocking(move || checking.check_selection())
+            .await
+            .map_err(|_| JobError::Cancelled)??;
+        reply.findings.extend(permit.inspect(check::column_findings).await?);
+    }
+    if !permit.hides_failures() && has_cohort {
+        let mut warnings = permit.inspect(check::unfiltered_warnings).await?;
+        warnings
+            .retain(|warning| !reply.findings.iter().any(|known| warning.message.ends_with(&known.message)));
+        reply.findings.extend(warnings);
+    }
+    if reply.findings.iter().any(CheckFinding::is_problem) {
+        reply.findings.push(CheckFinding::unchecked(
+            "rows",
+            "the size limits can be checked only when the columns fit",
+        ));
+    } else if kind == JobKind::Schema {
+        reply.description =
+            run_setup::description(&runner.descriptions, permit, &never, |sites| sites).await?.into_inner();
+    } else if spec.pipeline().is_analysis() {
+        // Unless it is remembered, a cohort could be changed by one person at a time.
+        let (id, remember) = (permit.run.clone(), !expressions::list(&spec).is_empty());
+        runner.trainer.with_tables(move |tables| tables.check_rows(&id, &spec, remember)).await?;
+    } else {
+        runner
+            .trainer
+            .check_data(
+                permit,
+                if kind == JobKind::Evaluation { data::Split::Test } else { data::Split::Train },
+            )
+            .await?;
+    }
+    Ok(())
+}
+
+/// Limits the number of findings without losing the fact that there is a problem.
+fn truncate(findings: &mut Vec<CheckFinding>) {
+    if findings.len() > MAX_FINDINGS {
+        findings.sort_by_key(|finding| !finding.is_problem());
+        let more = findings.drain(MAX_FINDINGS..).count();
+        findings.push(CheckFinding::warning("values", &format!("{more} more findings are not listed")));
+    }
+}

@@ -1,0 +1,33 @@
+//! The parts of an approval text that concern a run's expressions and analyses.
+
+use super::summary::{escape, quote};
+use crate::{policy::SitePolicy, site::expressions};
+use spec::RunSpec;
+
+/// Lists each expression, and each analysis with its keys. Nothing is cut, because the end of a filter matters too.
+pub(super) fn definitions(spec: &RunSpec) -> Vec<String> {
+    let whole = |text: &str| escape(text, usize::MAX).replace("\\\"", "\"").replace("\\'", "'");
+    let mut lines: Vec<String> =
+        expressions::list(spec).iter().map(|text| format!("Expression: {}", whole(text))).collect();
+    for (name, keys) in serde_json::json!(spec)["analyses"].as_object().into_iter().flatten() {
+        let name = if name.is_empty() { String::new() } else { format!(" {}", quote(name)) };
+        lines.push(format!("Analysis{name}: {}", whole(&keys.to_string())));
+    }
+    lines
+}
+
+/// Describes what the run sends beyond sums over all sites' rows.
+pub(super) fn risks(policy: &SitePolicy, spec: &RunSpec) -> Vec<String> {
+    let pipeline = spec.pipeline();
+    let lines = [
+        (
+            spec::names_site(spec),
+            "Sums by `site`. Unless that is a column of your table, they are this site's own sums, which masks do not hide.",
+        ),
+        (
+            policy.pools_counts() && pipeline.is_analysis() && pipeline.is_masked() && !pipeline.is_private(),
+            "Masked counts of rows. Your size limits apply to their totals, as the coordinator reports them (`policy.counts`).",
+        ),
+    ];
+    lines.into_iter().filter(|(applies, _)| *applies).map(|(_, line)| line.to_owned()).collect()
+}

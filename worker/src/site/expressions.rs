@@ -1,0 +1,100 @@
+//! A run's filters, derived variables, formula terms and weights: how the owner sees them, and the checks of the rows that
+//! they select.
+
+use super::{
+    JobError,
+    data_description::{read, write},
+};
+use crate::Config;
+use analyses::{
+    AnalysisError,
+    disclosure::{Audit, CohortHistory},
+};
+use data::SelectedData;
+use proto::{names::RunId, v1::DeclineReason};
+use spec::{Cohort, RunSpec};
+use std::collections::BTreeMap;
+use training::TrainError;
+
+/// File in the state directory with the [`CohortHistory`] of each data set. It never leaves the site.
+const FILE: &str = "cohorts.json";
+
+/// Lists everything in a run file with which an analyst could single out rows.
+pub(crate) fn list(spec: &RunSpec) -> Vec<String> {
+    [cohort(spec), spec::study(spec).map(|study| study.expressions()).unwrap_or_default()].concat()
+}
+
+/// Lists a run's derived variables and filters.
+pub(super) fn cohort(spec: &RunSpec) -> Vec<String> {
+    let cohort = Cohort::for_run(spec);
+    let derived = cohort.derived().iter().map(|(name, text)| format!("{name} = {text}"));
+    derived.chain(cohort.filters().iter().map(|text| format!("where {text}"))).collect()
+}
+
+/// Requires the owner's consent to the built-in variable `site`. Only the header shows whether a run uses it.
+pub(crate) fn check_site_variable(config: &Config, spec: &RunSpec) -> Result<(), JobError> {
+    let Some(source) = config.datasets.get(&spec.data.name) else { return Ok(()) };
+    if config.effective_policy().added_keys().site_variable
+        || !data::uses_built_in_site(source, spec).map_err(TrainError::from)?
+    {
+        return Ok(());
+    }
+    let detail = "the variable `site` would reveal this site's own sums; ask its owner to set `policy.site_variable = true`, \
+                  or remove it from the run file";
+    Err(JobError::Declined(DeclineReason::Privacy, detail.to_owned()))
+}
+
+/// Checks and remembers the rows that a run selects for training, evaluation or schema statistics.
+pub(crate) fn check_table(config: &Config, run: &RunId, spec: &RunSpec) -> Result<(), JobError> {
+    let (config, policy) = (&crate::snapshots::redirected(config), config.effective_policy());
+    let Some(source) = config.datasets.get(&spec.data.name) else { return Ok(()) };
+    check_site_variable(config, spec)?;
+    // The statistics of a masked analysis have no sums. Its rows are checked before the first answer.
+    let is_deferred = spec.pipeline().is_analysis() && spec.pipeline().is_masked();
+    // Under differential privacy, a refusal would reveal a count.
+    let is_noised = || policy.is_exempt_by_noise(spec) || config.budgeted_ledger(spec).is_some();
+    if policy.min_records <= 1 || Cohort::for_run(spec).is_empty() || is_deferred || is_noised() {
+        return Ok(());
+    }
+    let owners_label =
+        if let data::DataSource::Table(table) = source { table.keys.label.clone() } else { None };
+    let label = owners_label.or_else(|| Some(spec.data.schema.as_ref()?.predicts().to_owned()));
+    let label = Vec::from_iter(label.filter(|_| !spec.pipeline().is_analysis()));
+    let SelectedData { selection, derived, .. } =
+        SelectedData::read(source, spec, config.name.as_str(), &label).map_err(TrainError::from)?;
+    let audit = Audit::for_table(derived, &label, &selection, policy.min_records);
+    audit.check(&policy.limits(spec)).map_err(|error| refusal(&error))?;
+    compare_cohorts(config, run, spec, &audit, true)
+}
+
+/// Compares the rows that a run selects with those of earlier runs, and stores them if `remember` is set.
+pub(crate) fn compare_cohorts(
+    config: &Config,
+    run: &RunId,
+    spec: &RunSpec,
+    audit: &Audit,
+    remember: bool,
+) -> Result<(), JobError> {
+    // A peer works on several runs at once.
+    static FILE_LOCK: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    let expressions = list(spec);
+    if expressions.is_empty() {
+        return Ok(());
+    }
+    let _guard = FILE_LOCK.lock();
+    let file = config.state_dir.join(FILE);
+    let mut histories: BTreeMap<String, CohortHistory> = read(&file)?;
+    let hash = algorithms::seed::hash_name(&expressions.join("\n"));
+    let history = histories.entry(spec.data.name.clone()).or_default();
+    history
+        .add(run.as_str(), hash, audit, &config.effective_policy().limits(spec))
+        .map_err(|error| refusal(&error))?;
+    if remember {
+        write(&file, &histories)?;
+    }
+    Ok(())
+}
+
+fn refusal(error: &AnalysisError) -> JobError {
+    JobError::Failed(DeclineReason::Data, error.to_string())
+}
