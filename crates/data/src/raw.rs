@@ -3,9 +3,15 @@
 use crate::{DataError, table};
 use std::path::Path;
 
-pub use crate::folder::raw::{ImageFiles, ImageSelection, find_images, list_images};
-pub use crate::image_decoding::raw::{ResizeFilter, decode_resized};
+pub use crate::folder::raw::{
+    ImageFiles, ImageSelection, find_images, list_images, list_images_with_clients,
+};
+pub use crate::image_decoding::raw::{ResizeFilter, decode_cropped, decode_resized};
 pub use crate::table::raw::{LABEL_COLUMNS, RawRow, RawTable, TEXT_COLUMNS, read_tables};
+pub use crate::table::record_file::{
+    ColumnAccess, RawRecord, RecordFault, RecordFile, RecordPosition, RecordVisitor, holds_json,
+    is_table_file,
+};
 
 /// Reads a file, and decompresses it if it is gzipped.
 ///

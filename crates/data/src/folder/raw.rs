@@ -42,6 +42,20 @@ pub fn list_images(
     selection: ImageSelection,
     private: bool,
 ) -> Result<ImageFiles, DataError> {
+    list_images_with_clients(path, key, classes, selection, private).map(|(images, _)| images)
+}
+
+/// Lists images like [`list_images`], and also the natural client of each: its client folder, or else its class.
+///
+/// # Errors
+/// Fails like [`list_images`].
+pub fn list_images_with_clients(
+    path: &Path,
+    key: FolderKey,
+    classes: &[String],
+    selection: ImageSelection,
+    private: bool,
+) -> Result<(ImageFiles, Vec<String>), DataError> {
     // Listing reads only the schema's classes.
     let schema = ImageSchema {
         classes: classes.to_vec(),
@@ -62,9 +76,18 @@ pub fn list_images(
     let options =
         ImageReadOptions { schema: Some(&schema), tolerance, ..ImageReadOptions::new(&run, purpose) };
     let found = FolderReader::new(path, key, options).files(split, classes)?;
+    let client = |image: &super::LabelledImage| {
+        found
+            .clients
+            .get(image.client as usize)
+            .or(classes.get(image.class as usize))
+            .cloned()
+            .unwrap_or_default()
+    };
+    let clients = found.all.iter().map(client).collect();
     let files =
         found.all.into_iter().map(|image| (image.path, (image.class != BLANK).then_some(image.class)));
-    Ok(ImageFiles { files: files.collect(), notes: found.notes })
+    Ok((ImageFiles { files: files.collect(), notes: found.notes }, clients))
 }
 
 /// Lists all image files under a folder, sorted by path.

@@ -6,6 +6,7 @@
 //! decoded like the rest.
 
 pub(crate) mod raw;
+mod resampling;
 #[cfg(test)]
 mod tests;
 mod tiff;

@@ -1,8 +1,7 @@
-//! Decodes one image file and stretches it to a size with a chosen filter.
+//! Decodes one image file and resizes it as Pillow does.
 
-use super::{open, try_decode};
+use super::{open, resampling::AxisResampler, try_decode};
 use crate::{DataError, size_limits};
-use image::imageops::FilterType;
 use std::path::Path;
 
 /// A resampling filter. All but `Nearest` antialias when they shrink an image.
@@ -30,16 +29,42 @@ pub fn decode_resized(
     colour: bool,
     filter: ResizeFilter,
 ) -> Result<Vec<u8>, DataError> {
+    decode_cropped(path, [height, width], colour, filter, &|_| [height, width])
+}
+
+/// Decodes an image like [`decode_resized`], scales it to the size that `scale` returns for its own, and keeps the
+/// central `size` pixels. Sizes are `[height, width]`. The image is never scaled to less than `size`.
+///
+/// # Errors
+/// Fails if the file cannot be read or is not a valid image.
+pub fn decode_cropped(
+    path: &Path,
+    size: [u32; 2],
+    colour: bool,
+    filter: ResizeFilter,
+    scale: &dyn Fn([u32; 2]) -> [u32; 2],
+) -> Result<Vec<u8>, DataError> {
     let encoded = size_limits::read_whole(path, size_limits::IMAGE)?;
-    let filter = match filter {
-        ResizeFilter::Nearest => FilterType::Nearest,
-        ResizeFilter::Bilinear => FilterType::Triangle,
-        ResizeFilter::Bicubic => FilterType::CatmullRom,
-        ResizeFilter::Lanczos => FilterType::Lanczos3,
-    };
     let decoded = try_decode(|| {
-        let image = open(&encoded)?.resize_exact(width, height, filter);
-        Ok(if colour { image.into_rgb8().into_raw() } else { image.into_luma8().into_raw() })
+        let image = open(&encoded)?.into_rgb8();
+        let own = [image.height(), image.width()];
+        // The weights of ITU-R BT.601, in 16 bits.
+        let grey = |pixel: &image::Rgb<u8>| {
+            let [red, green, blue] = pixel.0.map(u32::from);
+            ((19_595 * red + 38_470 * green + 7_471 * blue + 0x8000) >> 16) as u8
+        };
+        let (samples, channels) =
+            if colour { (image.into_raw(), 3) } else { (image.pixels().map(grey).collect(), 1) };
+        let scaled = scale(own);
+        let [rows, columns] = [0, 1]
+            .map(|axis| AxisResampler::new(own[axis], scaled[axis].max(size[axis]), size[axis], filter));
+        // The order of the passes affects the rounding. This is the choice of Pillow 13.
+        let [fewer_rows, fewer_columns] = [0, 1].map(|axis| own[axis].saturating_sub(scaled[axis]));
+        Ok(if fewer_rows > fewer_columns.saturating_mul(2) {
+            columns.apply(&rows.apply(&samples, own[1] as usize * channels), channels)
+        } else {
+            rows.apply(&columns.apply(&samples, channels), size[1] as usize * channels)
+        })
     });
     decoded
         .map_err(|problem| DataError::malformed(path, problem, "a PNG, JPEG, TIFF, BMP, GIF or WebP image"))

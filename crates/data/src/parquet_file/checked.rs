@@ -47,6 +47,20 @@ impl ValidatedParquetFile {
         &self.metadata
     }
 
+    /// Returns each column that Hugging Face's metadata declares as a `ClassLabel` or a list of them, with its classes.
+    pub(crate) fn class_names(&self) -> Vec<(String, Vec<String>)> {
+        let mut pairs = self.metadata.file_metadata().key_value_metadata().into_iter().flatten();
+        let text = pairs.find(|pair| pair.key == "huggingface").and_then(|pair| pair.value.as_deref());
+        let embedded: serde_json::Value =
+            text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+        let classes = |(column, feature): (&String, &serde_json::Value)| {
+            let names =
+                ["/names", "/feature/names", "/0/names"].iter().find_map(|path| feature.pointer(path))?;
+            Some((column.clone(), serde_json::from_value(names.clone()).ok()?))
+        };
+        embedded["info"]["features"].as_object().into_iter().flatten().filter_map(classes).collect()
+    }
+
     /// Returns the file size in bytes.
     pub(crate) fn size(&self) -> u64 {
         self.size

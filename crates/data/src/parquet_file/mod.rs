@@ -114,12 +114,8 @@ impl ParquetFile {
 
     /// Returns the class names of a label column from the Hugging Face metadata.
     pub(crate) fn class_names(&self, column: usize) -> Option<Vec<String>> {
-        let metadata = self.reader.metadata().file_metadata();
-        let embedded = metadata.key_value_metadata()?.iter().find(|pair| pair.key == "huggingface")?;
-        let mut embedded: serde_json::Value = serde_json::from_str(embedded.value.as_ref()?).ok()?;
-        let features = embedded.pointer_mut("/info/features")?;
-        let names = features.get_mut(metadata.schema_descr().column(column).name())?.get_mut("names")?;
-        serde_json::from_value(names.take()).ok()
+        let column = self.reader.metadata().file_metadata().schema_descr().column(column);
+        self.reader.class_names().into_iter().find(|(name, _)| name == column.name()).map(|(_, names)| names)
     }
 
     /// Sets how nulls and invalid labels are read. If tolerant, they become empty images and blank labels.

@@ -111,6 +111,16 @@ pub(super) fn convert(
     })
 }
 
+/// Returns the keys of one object, with their values as JSON text.
+pub(super) fn parse_fields(object: &str) -> serde_json::Result<Vec<(String, String)>> {
+    let object = replace_non_finite(object.to_owned());
+    let JsonRecord(entries) = serde_json::from_str(&object)?;
+    Ok(entries
+        .into_iter()
+        .map(|(JsonString(key), value)| (key.into_owned(), value.get().to_owned()))
+        .collect())
+}
+
 /// Replaces `NaN` and `Infinity`, which Python writes although JSON does not allow them.
 fn replace_non_finite(text: String) -> String {
     const WORDS: [(&str, &str); 3] = [("NaN", "null"), ("-Infinity", "\"-inf\""), ("Infinity", "\"inf\"")];

@@ -4,7 +4,10 @@
 //! numeric tables would also drop rows of prose that look like footnotes, and normalise digits.
 
 use super::{
-    TableReadError, TableSource, decoding, label, listing::locate, records::RecordTable, request::ReadRequest,
+    TableOptions, TableReadError, TableSource, decoding, label,
+    listing::{TableFiles, locate},
+    records::RecordTable,
+    request::ReadRequest,
 };
 use crate::{DataError, Split};
 use std::path::{Path, PathBuf};
@@ -51,41 +54,51 @@ pub struct RawRow {
 pub fn read_tables(source: &TableSource, split: Split) -> Result<Vec<RawTable>, DataError> {
     let path = if split == Split::Test { source.test.as_ref() } else { Some(&source.path) };
     let Some(path) = path else { return Ok(Vec::new()) };
-    let mut tables = Vec::new();
     let held_out = split == Split::Test;
-    let request = ReadRequest { held_out, is_prose: true, ..ReadRequest::tolerant(&source.keys, None) };
-    for found in locate(source, path, held_out)? {
-        let table = RecordTable::open(&found, request).map_err(reworded)?;
-        let names: Vec<String> = table.names.iter().filter(|name| *name != PADDING_COLUMN).cloned().collect();
-        let width = names.len();
-        let rows = table.records().map(|mut record| {
-            if width == 1 && !table.is_typed {
-                // A single column has no separator.
-                record.cells = vec![record.cells.join(&char::from(table.separator).to_string()).into()];
-            }
-            RawRow {
-                line: record.line,
-                cells: (0..width)
-                    .map(|index| {
-                        record.cell(index).trim_start_matches(super::computed::COMPUTED_NUMBER).to_owned()
-                    })
-                    .collect(),
-                has_extra_cells: record.exceeds(width),
-            }
-        });
-        tables.push(RawTable {
-            path: found.path,
-            names,
-            rows: rows.collect(),
-            separator: (!table.is_typed).then_some(table.separator),
-            notes: found.notes,
-        });
-    }
-    Ok(tables)
+    locate(source, path, held_out)?
+        .into_iter()
+        .map(|found| read_table(found, &source.keys, held_out))
+        .collect()
+}
+
+pub(super) fn read_table(
+    found: TableFiles,
+    keys: &TableOptions,
+    held_out: bool,
+) -> Result<RawTable, DataError> {
+    let request = ReadRequest { held_out, is_prose: true, ..ReadRequest::tolerant(keys, None) };
+    let table = RecordTable::open(&found, request).map_err(reworded)?;
+    let names: Vec<String> = table.names.iter().filter(|name| *name != PADDING_COLUMN).cloned().collect();
+    let width = names.len();
+    let rows = table.records().map(|mut record| {
+        if width == 1 && !table.is_typed {
+            // A single column has no separator.
+            record.cells = vec![record.cells.join(&char::from(table.separator).to_string()).into()];
+        }
+        RawRow {
+            line: record.line,
+            cells: (0..width)
+                .map(|index| {
+                    record.cell(index).trim_start_matches(super::computed::COMPUTED_NUMBER).to_owned()
+                })
+                .collect(),
+            has_extra_cells: record.exceeds(width),
+        }
+    });
+    Ok(RawTable {
+        path: found.path,
+        names,
+        rows: rows.collect(),
+        separator: (!table.is_typed).then_some(table.separator),
+        notes: found.notes,
+    })
 }
 
 pub(super) fn is_text_column(name: &str) -> bool {
-    TEXT_COLUMNS.iter().any(|conventional| name.eq_ignore_ascii_case(conventional))
+    TEXT_COLUMNS
+        .iter()
+        .chain(&["prompt", "instruction", "messages", "conversations"])
+        .any(|conventional| name.eq_ignore_ascii_case(conventional))
 }
 
 /// Corrects the parser's messages, which assume a private run.

@@ -5,7 +5,10 @@
 
 mod annotations;
 mod lists;
+mod nested;
 mod values;
+
+pub(super) use nested::NestedParquet;
 
 use super::{
     TableReadError,
