@@ -89,3 +89,34 @@ pub fn apply(activation: Activation, x: &[f32], factors: Option<&[f32]>) -> Vec<
 pub fn gradient(activation: Activation, x: &[f32], dy: &[f32]) -> Vec<f32> {
     map(activation, x, dy, |(_, derivative), dy| derivative * dy)
 }
+
+/// Returns `tanh(x)` with a small relative error near zero, where a soft cap magnifies the absolute error.
+#[inline(always)]
+pub(crate) fn precise_tanh(x: f32) -> f32 {
+    let square = x * x;
+    let series = -1.0 / 3.0 + square * (2.0 / 15.0 + square * (-17.0 / 315.0 + square * (62.0 / 2_835.0)));
+    if square < 0.09 { x + x * square * series } else { tanh(x) }
+}
+
+/// Returns `cap · tanh(x / cap)`.
+pub fn soft_cap(x: &[f32], cap: f32) -> Vec<f32> {
+    zip_map(
+        x,
+        x,
+        #[inline(always)]
+        |x, _| cap * precise_tanh(x / cap),
+    )
+}
+
+/// Returns the gradient of [`soft_cap`].
+pub fn soft_cap_gradient(x: &[f32], cap: f32, dy: &[f32]) -> Vec<f32> {
+    zip_map(
+        x,
+        dy,
+        #[inline(always)]
+        |x, dy| {
+            let y = precise_tanh(x / cap);
+            dy * (1.0 - y * y)
+        },
+    )
+}

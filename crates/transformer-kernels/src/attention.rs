@@ -4,6 +4,7 @@
 //! again. Memory therefore grows linearly with the length of a sequence.
 
 use crate::Matrix;
+use crate::activation::precise_tanh;
 use crate::rowwise::softmax;
 use kernels::gemm::{MatrixView, OutputMatrix, product};
 use kernels::math::sum_pairs;
@@ -46,11 +47,40 @@ impl Attention {
     }
 }
 
+/// Variations of the attention scores. The default is plain scaled dot-product attention.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct ScoreOptions {
+    /// The largest distance between a query and a key that it attends to, in sliding-window attention.
+    pub max_distance: Option<usize>,
+    /// Replaces [`Attention::scale`].
+    pub scale: Option<f32>,
+    /// A score `s` becomes `cap · tanh(s / cap)`.
+    pub soft_cap: Option<f32>,
+}
+
+impl ScoreOptions {
+    /// Returns the keys that the query in `row` attends to, counted from the span's first key.
+    pub fn visible_keys(&self, attention: &Attention, span: &Span, row: usize) -> Range<usize> {
+        let end = attention.visible_keys(span, row);
+        let Some(distance) = self.max_distance else { return 0..end };
+        let position = span.keys.len() - (span.queries.end - row);
+        position.saturating_sub(distance)..end.min((position + 1).saturating_add(distance))
+    }
+
+    /// Returns the factor between a dot product and its score.
+    pub fn scale(&self, attention: &Attention) -> f32 {
+        self.scale.unwrap_or_else(|| attention.scale())
+    }
+}
+
 /// Some consecutive queries of one head, and the keys that they attend to.
 struct Tile<'a> {
     span: &'a Span,
     first_row: usize,
     queries: usize,
+    /// Counted from the span's first key.
+    first_key: usize,
     keys: usize,
     /// The offset of the tile's first element in the query matrix.
     query_offset: usize,
@@ -58,20 +88,22 @@ struct Tile<'a> {
     key_offset: usize,
 }
 
-fn tiles<'a>(attention: &'a Attention, q: Matrix<'_>, k: Matrix<'_>) -> Vec<Tile<'a>> {
+fn tiles<'a>(attention: &'a Attention, options: ScoreOptions, q: Matrix<'_>, k: Matrix<'_>) -> Vec<Tile<'a>> {
     let (size, sharing) = (attention.head_size, q.columns / k.columns);
     let mut tiles = Vec::new();
     for span in &attention.spans {
         for head in 0..q.columns / size {
             for first_row in span.queries.clone().step_by(TILE_QUERIES) {
                 let queries = TILE_QUERIES.min(span.queries.end - first_row);
+                let first_key = options.visible_keys(attention, span, first_row).start;
                 tiles.push(Tile {
                     span,
                     first_row,
                     queries,
-                    keys: attention.visible_keys(span, first_row + queries - 1),
+                    first_key,
+                    keys: options.visible_keys(attention, span, first_row + queries - 1).end - first_key,
                     query_offset: first_row * q.columns + head * size,
-                    key_offset: span.keys.start * k.columns + head / sharing * size,
+                    key_offset: (span.keys.start + first_key) * k.columns + head / sharing * size,
                 });
             }
         }
@@ -91,16 +123,33 @@ impl Tile<'_> {
         );
     }
 
-    fn weights(&self, attention: &Attention, q: Matrix<'_>, k: Matrix<'_>, weights: &mut Vec<f32>) {
+    /// Writes the attention weights and, with a soft cap, its derivative at each score.
+    fn weights(
+        &self,
+        attention: &Attention,
+        options: ScoreOptions,
+        [q, k]: [Matrix<'_>; 2],
+        weights: &mut Vec<f32>,
+        slopes: &mut Vec<f32>,
+    ) {
         self.dot_products(attention.head_size, q, k, weights);
+        let scale = options.scale(attention);
         vectorised(
             #[inline(always)]
             || {
+                if let Some(cap) = options.soft_cap {
+                    slopes.resize(weights.len(), 0.0);
+                    for (score, slope) in weights.iter_mut().zip(slopes) {
+                        *score = precise_tanh(*score * (scale / cap));
+                        *slope = 1.0 - *score * *score;
+                    }
+                }
                 for (index, row) in weights.chunks_exact_mut(self.keys).enumerate() {
-                    let (visible, masked) =
-                        row.split_at_mut(attention.visible_keys(self.span, self.first_row + index));
-                    softmax(visible, attention.scale(), 1.0);
-                    masked.fill(0.0);
+                    let visible = options.visible_keys(attention, self.span, self.first_row + index);
+                    let (start, end) = (visible.start - self.first_key, visible.end - self.first_key);
+                    softmax(&mut row[start..end], options.soft_cap.unwrap_or(scale), 1.0);
+                    row[..start].fill(0.0);
+                    row[end..].fill(0.0);
                 }
             },
         );
@@ -135,22 +184,37 @@ impl Tile<'_> {
 }
 
 /// Returns the attended values for the queries, keys and values.
-pub fn forward(attention: &Attention, [q, k, v]: [Matrix<'_>; 3]) -> Vec<f32> {
-    let (mut y, mut weights) = (vec![0.0; q.values.len()], Vec::new());
-    for tile in tiles(attention, q, k) {
-        tile.weights(attention, q, k, &mut weights);
+pub fn forward(attention: &Attention, inputs: [Matrix<'_>; 3]) -> Vec<f32> {
+    forward_with(attention, ScoreOptions::default(), inputs)
+}
+
+/// Like [`forward`], with `options`.
+pub fn forward_with(attention: &Attention, options: ScoreOptions, [q, k, v]: [Matrix<'_>; 3]) -> Vec<f32> {
+    let (mut y, mut weights, mut slopes) = (vec![0.0; q.values.len()], Vec::new(), Vec::new());
+    for tile in tiles(attention, options, q, k) {
+        tile.weights(attention, options, [q, k], &mut weights, &mut slopes);
         tile.sum_over_keys(attention.head_size, &weights, v, &mut y, q.columns);
     }
     y
 }
 
 /// Returns the gradients of the queries, keys and values.
-pub fn backward(attention: &Attention, [q, k, v]: [Matrix<'_>; 3], dy: Matrix<'_>) -> [Vec<f32>; 3] {
+pub fn backward(attention: &Attention, inputs: [Matrix<'_>; 3], dy: Matrix<'_>) -> [Vec<f32>; 3] {
+    backward_with(attention, ScoreOptions::default(), inputs, dy)
+}
+
+/// Like [`backward`], with `options`.
+pub fn backward_with(
+    attention: &Attention,
+    options: ScoreOptions,
+    [q, k, v]: [Matrix<'_>; 3],
+    dy: Matrix<'_>,
+) -> [Vec<f32>; 3] {
     let [mut dq, mut dk, mut dv] = [q, k, v].map(|matrix| vec![0.0; matrix.values.len()]);
-    let (size, scale) = (attention.head_size, attention.scale());
-    let (mut weights, mut score_gradients) = (Vec::new(), Vec::new());
-    for tile in tiles(attention, q, k) {
-        tile.weights(attention, q, k, &mut weights);
+    let (size, scale) = (attention.head_size, options.scale(attention));
+    let (mut weights, mut slopes, mut score_gradients) = (Vec::new(), Vec::new(), Vec::new());
+    for tile in tiles(attention, options, q, k) {
+        tile.weights(attention, options, [q, k], &mut weights, &mut slopes);
         tile.sum_over_queries(size, &weights, dy, &mut dv, v.columns);
         tile.dot_products(size, dy, v, &mut score_gradients);
         vectorised(
@@ -162,6 +226,9 @@ pub fn backward(attention: &Attention, [q, k, v]: [Matrix<'_>; 3], dy: Matrix<'_
                     for (gradient, weight) in gradients.iter_mut().zip(weights) {
                         *gradient = (*gradient - mean) * weight * scale;
                     }
+                }
+                for (gradient, slope) in score_gradients.iter_mut().zip(&slopes) {
+                    *gradient *= slope;
                 }
             },
         );

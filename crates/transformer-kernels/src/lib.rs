@@ -12,8 +12,11 @@
 pub mod activation;
 pub mod attention;
 pub mod decode;
+pub mod format;
 pub mod linear;
+pub mod quantised;
 pub mod random;
+pub mod resample;
 pub mod rowwise;
 
 use simd::vectorised;

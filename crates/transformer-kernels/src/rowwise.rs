@@ -3,6 +3,7 @@
 use crate::Matrix;
 use kernels::math::{exp, sum, sum_pairs};
 use simd::vectorised;
+use std::ops::Range;
 
 /// Exponents are raised to this value, so that later products with a probability are not subnormal and slow.
 const MIN_EXPONENT: f32 = -60.0;
@@ -77,11 +78,21 @@ pub fn norm_gradient(
 
 /// Applies the rotary embedding if `direction` is 1, and its transpose if it is -1.
 pub fn rotate(x: Matrix<'_>, [cos, sin]: [Matrix<'_>; 2], direction: f32) -> Vec<f32> {
+    rotate_heads(x, [cos, sin], 2 * cos.columns, direction)
+}
+
+/// Like [`rotate`], for heads of which only the first `2 · cos.columns` elements are rotated.
+pub fn rotate_heads(
+    x: Matrix<'_>,
+    [cos, sin]: [Matrix<'_>; 2],
+    head_size: usize,
+    direction: f32,
+) -> Vec<f32> {
     map_rows(
         x,
         #[inline(always)]
         |index, row| {
-            for head in row.chunks_exact_mut(2 * cos.columns) {
+            for head in row.chunks_exact_mut(head_size) {
                 let (first, second) = head.split_at_mut(cos.columns);
                 for ((a, b), (cos, sin)) in
                     first.iter_mut().zip(second).zip(cos.row(index).iter().zip(sin.row(index)))
@@ -92,6 +103,39 @@ pub fn rotate(x: Matrix<'_>, [cos, sin]: [Matrix<'_>; 2], direction: f32) -> Vec
             }
         },
     )
+}
+
+/// Multiplies each column by its factor.
+pub fn scale_columns(x: Matrix<'_>, factors: &[f32]) -> Vec<f32> {
+    map_rows(
+        x,
+        #[inline(always)]
+        |_, row| {
+            for (x, factor) in row.iter_mut().zip(factors) {
+                *x *= factor;
+            }
+        },
+    )
+}
+
+/// Returns the mean of each group of rows.
+pub fn means(x: Matrix<'_>, groups: &[Range<usize>]) -> Vec<f32> {
+    let mut means = vec![0.0; groups.len() * x.columns];
+    for (mean, group) in means.chunks_exact_mut(x.columns).zip(groups) {
+        group.clone().for_each(|row| algorithms::axpy(mean, 1.0 / group.len() as f32, x.row(row)));
+    }
+    means
+}
+
+/// Returns the gradient of [`means`] for an input with this many `rows`.
+pub fn means_gradient(rows: usize, groups: &[Range<usize>], dy: Matrix<'_>) -> Vec<f32> {
+    let mut dx = vec![0.0; rows * dy.columns];
+    for (index, group) in groups.iter().enumerate() {
+        for row in dx[group.start * dy.columns..group.end * dy.columns].chunks_exact_mut(dy.columns) {
+            algorithms::axpy(row, 1.0 / group.len() as f32, dy.row(index));
+        }
+    }
+    dx
 }
 
 #[inline(always)]

@@ -1,6 +1,6 @@
 //! Which tensors an adapter consists of, in the order of the flat vector and under PEFT's file names.
 
-use crate::config::Family;
+use crate::config::Config;
 use crate::modules::{LM_HEAD, Linear, Modules, Names};
 use crate::{Error, LoraSettings, Result, random};
 use std::collections::BTreeSet;
@@ -61,6 +61,11 @@ pub(crate) fn sample(tensor: &TensorInfo, seed: u64) -> Vec<f32> {
     random::uniform(seed, &tensor.name, tensor.elements(), bound)
 }
 
+/// Returns the frozen A matrix of a run with this `seed`. `name` is its name in `adapter_model.safetensors`.
+pub fn frozen_a(name: &str, rank: usize, inputs: usize, seed: u64) -> Vec<f32> {
+    sample(&TensorInfo::new(name.to_owned(), &[rank, inputs]), seed)
+}
+
 /// The tensors of an adapter.
 #[derive(Debug, Clone)]
 pub(crate) struct AdapterLayout {
@@ -72,9 +77,9 @@ pub(crate) struct AdapterLayout {
 }
 
 impl AdapterLayout {
-    pub(crate) fn new(family: Family, modules: &Modules, lora: &LoraSettings) -> Result<Self> {
+    pub(crate) fn new(config: &Config, modules: &Modules, lora: &LoraSettings) -> Result<Self> {
         lora.validate()?;
-        let targets = resolve_targets(family, modules, &lora.targets)?;
+        let targets = resolve_targets(config, modules, &lora.targets)?;
         let (mut trainable, mut frozen) = (Vec::new(), Vec::new());
         for linear in
             candidates(modules).filter(|linear| targets.iter().any(|target| matches(linear, target)))
@@ -86,8 +91,7 @@ impl AdapterLayout {
                 &[linear.outputs, lora.rank],
             ));
         }
-        let head = modules.head.iter().filter(|layer| layer.saved_as.is_some());
-        for TensorInfo { name, shape } in head.flat_map(|layer| layer.linear.tensors()) {
+        for TensorInfo { name, shape } in modules.trained_tensors() {
             trainable.push(TensorInfo { name: format!("{PEFT_PREFIX}{name}"), shape });
         }
         Ok(Self { targets, trainable, frozen })
@@ -105,9 +109,9 @@ fn matches(linear: &Linear, target: &str) -> bool {
 }
 
 /// Replaces the default and `all-linear` with module names, and refuses a target that matches nothing.
-fn resolve_targets(family: Family, modules: &Modules, requested: &[String]) -> Result<Vec<String>> {
+fn resolve_targets(config: &Config, modules: &Modules, requested: &[String]) -> Result<Vec<String>> {
     if requested.is_empty() {
-        return Ok(Names::new(family).default_targets.iter().map(|&target| target.to_owned()).collect());
+        return Ok(Names::new(config).default_targets.iter().map(|&target| target.to_owned()).collect());
     }
     let first_block = modules.blocks.iter().take(1).flat_map(crate::modules::Block::linears);
     let all: Vec<&str> = first_block.filter_map(|linear| Some(linear.name.split_once(".0.")?.1)).collect();

@@ -3,12 +3,13 @@
 //! Tensors are read in small pieces instead of being mapped, so loading needs no more memory than the result.
 
 use crate::modules::saved_name;
-use crate::{Error, Result, TensorInfo};
+use crate::{Error, NamedTensor, Result, TensorInfo};
 use safetensors::Dtype;
 use safetensors::tensor::Metadata;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use transformer_kernels::decode::FloatFormat;
 
@@ -47,9 +48,26 @@ pub fn weight_files(folder: &Path) -> Result<Vec<PathBuf>> {
     Ok(files.into_iter().collect())
 }
 
+/// Reads all tensors of one safetensors file, such as a PEFT adapter, sorted by name.
+pub fn read_tensors(path: &Path) -> Result<Vec<NamedTensor>> {
+    let read = |(name, stored): (String, StoredTensor)| {
+        Ok(NamedTensor { name, values: stored.read()?, shape: stored.shape })
+    };
+    stored_tensors(path)?.into_iter().map(read).collect()
+}
+
+fn stored_tensors(path: &Path) -> Result<BTreeMap<String, StoredTensor>> {
+    let (header, start) = read_header(path)?;
+    let tensors = header.tensors().into_iter().map(|(name, info)| {
+        let offset = start + info.data_offsets.0 as u64;
+        (name, StoredTensor { path: path.to_owned(), offset, dtype: info.dtype, shape: info.shape.clone() })
+    });
+    Ok(tensors.collect())
+}
+
 fn damaged(path: &Path, problem: &dyn std::fmt::Display) -> Error {
     let problem: String = problem.to_string().chars().filter(|c| !c.is_control()).take(300).collect();
-    Error::Checkpoint(format!("{} is damaged: {problem}; download the base model again", path.display()))
+    Error::Checkpoint(format!("{} is damaged: {problem}; download it again", path.display()))
 }
 
 /// The location and type of a tensor.
@@ -58,7 +76,7 @@ pub(crate) struct StoredTensor {
     path: PathBuf,
     offset: u64,
     dtype: Dtype,
-    shape: Vec<usize>,
+    pub(crate) shape: Vec<usize>,
 }
 
 impl StoredTensor {
@@ -75,12 +93,17 @@ impl StoredTensor {
         }
     }
 
-    pub(crate) fn read(&self) -> Result<Vec<f32>> {
+    fn read(&self) -> Result<Vec<f32>> {
+        self.read_range(0..self.shape.iter().product())
+    }
+
+    /// Reads some consecutive `elements`.
+    fn read_range(&self, elements: Range<usize>) -> Result<Vec<f32>> {
         let format = self.format().ok_or_else(|| damaged(&self.path, &"a tensor has an unsupported type"))?;
         let failed = Error::reading(&self.path);
         let mut file = File::open(&self.path).map_err(&failed)?;
-        file.seek(SeekFrom::Start(self.offset)).map_err(&failed)?;
-        let (count, size) = (self.shape.iter().product::<usize>(), format.size());
+        let (count, size) = (elements.len(), format.size());
+        file.seek(SeekFrom::Start(self.offset + (elements.start * size) as u64)).map_err(&failed)?;
         let mut values = Vec::new();
         values.try_reserve_exact(count).map_err(|_| failed(std::io::ErrorKind::OutOfMemory.into()))?;
         let mut buffer = vec![0; count.min(PIECE) * size];
@@ -94,35 +117,36 @@ impl StoredTensor {
 }
 
 /// The headers of a checkpoint's weight files.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Checkpoint {
     /// The base model's prefix, which a checkpoint without a head omits.
     prefix: &'static str,
     tensors: BTreeMap<String, StoredTensor>,
+    /// The value of all elements, for each tensor that keeps its initialisation because it is not stored.
+    constants: BTreeMap<String, f32>,
 }
 
 impl Checkpoint {
     pub(crate) fn open(folder: &Path, prefix: &'static str) -> Result<Self> {
         let mut tensors = BTreeMap::new();
         for path in weight_files(folder)? {
-            let (header, start) = read_header(&path)?;
-            for (name, info) in header.tensors().into_iter().collect::<BTreeMap<_, _>>() {
-                let offset = start + info.data_offsets.0 as u64;
-                let stored =
-                    StoredTensor { path: path.clone(), offset, dtype: info.dtype, shape: info.shape.clone() };
+            for (name, stored) in
+                stored_tensors(&path)?.into_iter().flat_map(|(name, stored)| split_swiglu(name, stored))
+            {
                 if tensors.insert(name.clone(), stored).is_some() {
                     return Err(damaged(&path, &format!("`{name}` is also in another file")));
                 }
             }
         }
-        Ok(Self { prefix, tensors })
+        Ok(Self { prefix, tensors, constants: BTreeMap::new() })
     }
 
     /// Finds a tensor under its module's name or any other name that `transformers` accepts for it.
     pub(crate) fn find(&self, name: &str) -> Option<&StoredTensor> {
         let tensorflow =
             name.replace("LayerNorm.weight", "LayerNorm.gamma").replace("LayerNorm.bias", "LayerNorm.beta");
-        [name, &saved_name(name), &tensorflow].into_iter().find_map(|name| {
+        let multimodal = format!("language_model.{name}");
+        [name, &saved_name(name), &tensorflow, &multimodal].into_iter().find_map(|name| {
             let unprefixed = name.strip_prefix(self.prefix).and_then(|rest| rest.strip_prefix('.'));
             self.tensors.get(name).or_else(|| self.tensors.get(unprefixed?))
         })
@@ -135,8 +159,40 @@ impl Checkpoint {
         stored.map(|stored| self.tensors.insert(name.to_owned(), stored)).is_some()
     }
 
+    /// Gives all elements of `tensor` this `value` if the checkpoint lacks it.
+    pub(crate) fn default_to(&mut self, tensor: &TensorInfo, value: f32) {
+        if self.find(&tensor.name).is_none() {
+            self.constants.insert(tensor.name.clone(), value);
+        }
+    }
+
+    /// Checks that a tensor can be read.
+    pub(crate) fn check(&self, tensor: &TensorInfo) -> Result<()> {
+        if self.constants.contains_key(&tensor.name) { Ok(()) } else { self.require(tensor).map(drop) }
+    }
+
+    pub(crate) fn read(&self, tensor: &TensorInfo) -> Result<Vec<f32>> {
+        self.read_range(tensor, 0..tensor.elements())
+    }
+
+    /// Reads some consecutive `elements` of a tensor.
+    pub(crate) fn read_range(&self, tensor: &TensorInfo, elements: Range<usize>) -> Result<Vec<f32>> {
+        match self.constants.get(&tensor.name) {
+            Some(&value) => Ok(vec![value; elements.len()]),
+            None => self.require(tensor)?.read_range(elements),
+        }
+    }
+
+    /// Lists the stored tensors that none of the `used` ones refers to.
+    pub(crate) fn unused(&self, used: &[TensorInfo]) -> Vec<TensorInfo> {
+        let used = used.iter().filter_map(|tensor| self.find(&tensor.name));
+        let used: BTreeSet<_> = used.map(|stored| (&stored.path, stored.offset)).collect();
+        let unused = self.tensors.iter().filter(|(_, stored)| !used.contains(&(&stored.path, stored.offset)));
+        unused.map(|(name, stored)| TensorInfo::new(name.clone(), &stored.shape)).collect()
+    }
+
     /// Finds a tensor and checks its shape and type.
-    pub(crate) fn require(&self, tensor: &TensorInfo) -> Result<&StoredTensor> {
+    fn require(&self, tensor: &TensorInfo) -> Result<&StoredTensor> {
         let TensorInfo { name, shape } = tensor;
         let problem = match self.find(name) {
             None => "is missing; check that config.json belongs to these weights".to_owned(),
@@ -152,6 +208,17 @@ impl Checkpoint {
         };
         Err(Error::Checkpoint(format!("the base model's tensor `{name}` {problem}")))
     }
+}
+
+/// Splits the tensor in which DINOv2 stores the two input layers of a SwiGLU MLP. Other tensors stay whole.
+fn split_swiglu(name: String, mut stored: StoredTensor) -> Vec<(String, StoredTensor)> {
+    const FUSED: &str = ".mlp.weights_in.";
+    let is_fused = name.contains(FUSED) && stored.shape.first().is_some_and(|rows| rows % 2 == 0);
+    let Some(format) = stored.format().filter(|_| is_fused) else { return vec![(name, stored)] };
+    stored.shape[0] /= 2;
+    let offset = stored.offset + (stored.shape.iter().product::<usize>() * format.size()) as u64;
+    let up = StoredTensor { offset, ..stored.clone() };
+    vec![(name.replace(FUSED, ".mlp.gate_proj."), stored), (name.replace(FUSED, ".mlp.up_proj."), up)]
 }
 
 /// Returns a file's validated header and the offset of its data.

@@ -3,8 +3,8 @@
 use crate::config::Config;
 use crate::ops::{Backend, Operation};
 use crate::shards::Shard;
-use crate::weights::{InputWeights, matrix};
-use crate::{Example, InputKind, Result};
+use crate::weights::{FrozenMatrix, InputWeights, matrix};
+use crate::{Example, InputKind, Result, Sample};
 use candle_core::Tensor;
 use std::ops::Range;
 
@@ -22,27 +22,36 @@ pub(crate) struct PackedShard {
 #[derive(Debug, Default)]
 pub(crate) struct PackedBatch {
     tokens: Vec<u32>,
+    token_types: Vec<u32>,
     /// The pixels of each patch. The row of an image's class token is zero.
     patches: Vec<f32>,
     positions: Vec<u32>,
     /// The rows of each example.
     pub(crate) sequences: Vec<Range<usize>>,
+    /// The number of tokens in each example, including those that have no row.
+    lengths: Vec<usize>,
     /// The rows whose outputs are needed.
     pub(crate) output_rows: Vec<u32>,
     /// The target of each output row.
     pub(crate) labels: Vec<u32>,
+    /// The classes of each example in multi-label classification, where `labels` is not read.
+    pub(crate) label_sets: Vec<Vec<u32>>,
     /// The shards that have a target.
     pub(crate) shards: Vec<PackedShard>,
 }
 
 /// Returns the number of rows that a validated example takes.
-pub(crate) fn row_count(config: &Config, example: &Example) -> usize {
-    if matches!(example, Example::Image { .. }) { config.positions } else { example.context().len() }
+pub(crate) fn row_count(config: &Config, sample: &Sample) -> usize {
+    match sample.example() {
+        Example::Image { .. } => config.positions,
+        _ if sample.token_labels().is_some_and(|labels| labels.iter().all(Option::is_none)) => 0,
+        example => example.context().len(),
+    }
 }
 
 impl PackedBatch {
     /// Packs some `shards` of validated examples. Examples without targets are left out.
-    pub(crate) fn new(config: &Config, examples: &[Example], shards: &[Shard]) -> Self {
+    pub(crate) fn new(config: &Config, examples: &[Sample], shards: &[Shard]) -> Self {
         let mut batch = Self::default();
         for shard in shards {
             let (first_row, first_output) = (batch.positions.len(), batch.labels.len());
@@ -68,18 +77,25 @@ impl PackedBatch {
         let mut batch = Self::default();
         batch.push_tokens(config, tokens, position);
         batch.sequences.push(0..tokens.len());
+        batch.lengths.push(position + tokens.len());
         batch.output_rows.push(tokens.len() as u32 - 1);
         batch
     }
 
-    fn push_example(&mut self, config: &Config, example: &Example) {
-        let start = self.positions.len();
+    fn push_example(&mut self, config: &Config, sample: &Sample) {
+        let (example, start) = (sample.example(), self.positions.len());
         match example {
             Example::Image { pixels, .. } => self.push_image(config, pixels),
             _ => self.push_tokens(config, example.context(), 0),
         }
         self.sequences.push(start..self.positions.len());
-        for (position, label) in example.targets() {
+        self.lengths.push(example.token_count());
+        if config.token_types > 1 {
+            self.token_types.extend(sample.token_types());
+        }
+        self.token_types.resize(self.tokens.len(), 0);
+        self.label_sets.extend(sample.label_set().map(<[u32]>::to_vec));
+        for (position, label) in sample.targets() {
             self.output_rows.push((start + position) as u32);
             self.labels.push(label);
         }
@@ -122,10 +138,18 @@ impl PackedBatch {
             backend.forward(&Operation::Add, &[sum, &look_up(table, rows)?])
         };
         match weights {
-            InputWeights::Tokens { words, positions, token_types } => {
-                let mut sum = look_up(words, &self.tokens)?;
+            InputWeights::Tokens { words, scale, positions, token_types } => {
+                let mut sum = match words {
+                    FrozenMatrix::F32(table) => look_up(table, &self.tokens)?,
+                    FrozenMatrix::Quantised(table) => {
+                        matrix(table.select_rows(&self.tokens), &table.shape(), &backend.device)?
+                    }
+                };
+                if let Some(scale) = scale {
+                    sum = backend.forward(scale, &[&sum])?;
+                }
                 if let Some(table) = token_types {
-                    sum = add(&sum, table, &vec![0; self.tokens.len()])?;
+                    sum = add(&sum, table, &self.token_types)?;
                 }
                 if let Some(table) = positions {
                     sum = add(&sum, table, &self.positions)?;
@@ -140,15 +164,25 @@ impl PackedBatch {
         }
     }
 
-    /// Returns the rotary embedding for these rows, if the model has one.
-    pub(crate) fn rotary(&self, config: &Config, backend: &Backend) -> Result<Option<Operation>> {
-        let frequencies = &config.rotary_frequencies;
-        if frequencies.is_empty() {
-            return Ok(None);
+    /// Returns each of the model's rotary embeddings for these rows.
+    pub(crate) fn rotaries(&self, config: &Config, backend: &Backend) -> Result<Vec<Operation>> {
+        let mut operations = Vec::new();
+        for rotary in &config.rotaries {
+            let angles = self.sequences.iter().zip(&self.lengths).flat_map(|(rows, &length)| {
+                let frequencies = rotary.frequencies(length);
+                self.positions[rows.clone()]
+                    .iter()
+                    .flat_map(move |&at| frequencies.iter().map(move |f| at as f32 * f))
+            });
+            let factor = rotary.attention_factor;
+            let (sin, cos) = angles.map(libm::sincosf).map(|(sin, cos)| (factor * sin, factor * cos)).unzip();
+            let table = |values| matrix(values, &[rotary.frequencies(0).len()], &backend.device);
+            operations.push(Operation::Rotary {
+                cos: table(cos)?,
+                sin: table(sin)?,
+                head_size: config.head_size,
+            });
         }
-        let angles = self.positions.iter().flat_map(|&at| frequencies.iter().map(move |f| at as f32 * f));
-        let (sin, cos) = angles.map(libm::sincosf).unzip();
-        let table = |values| matrix(values, &[frequencies.len()], &backend.device);
-        Ok(Some(Operation::Rotary { cos: table(cos)?, sin: table(sin)? }))
+        Ok(operations)
     }
 }

@@ -49,7 +49,7 @@ impl InputKind {
 /// One example, without padding.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Example {
-    /// A text to classify. All its token type ids are 0.
+    /// A text to classify. [`Sample`](crate::Sample) adds token type ids and other kinds of labels.
     Text {
         /// The token ids, including special tokens.
         tokens: Vec<u32>,
@@ -101,14 +101,10 @@ impl Example {
         Err(Error::Example(problem))
     }
 
-    pub(crate) fn check_label(&self, task: Task) -> Result<()> {
-        match (self, task.classes()) {
-            (Self::Text { label, .. } | Self::Image { label, .. }, Some(classes))
-                if *label as usize >= classes =>
-            {
-                Err(Error::Example(format!("an example has the label {label}; expected less than {classes}")))
-            }
-            _ => Ok(()),
+    pub(crate) fn token_count(&self) -> usize {
+        match self {
+            Self::Text { tokens, .. } | Self::Sequence { tokens, .. } => tokens.len(),
+            Self::Image { .. } => 0,
         }
     }
 
@@ -136,7 +132,7 @@ impl Example {
 }
 
 /// Sums over the targets of a batch. A target is an example in classification, and a token in language
-/// modelling.
+/// modelling and token classification.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Totals {
     /// The sum of the cross-entropy losses, in nats.

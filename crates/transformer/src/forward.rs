@@ -1,21 +1,19 @@
-//! The forward pass of all architectures, and the loss with its gradient.
+//! The forward pass of all architectures, and its repetition for activation checkpointing.
 //!
 //! The last block computes only the rows that have a target: one per example in a classifier, and those that
-//! predict an assistant's token in a chat.
+//! predict an assistant's token in a chat. A classifier that averages its rows needs all of them.
 
 use crate::adapter::peft_name;
+use crate::config::Pooling;
 use crate::embedding::PackedBatch;
-use crate::modules::{Block, LM_HEAD, Linear, Norm};
-use crate::ops::{Attention, Backend, Operation, Span};
+use crate::modules::{Block, Branch, Linear, Norm};
+use crate::ops::{Attention, Operation, Span};
 use crate::tape::{ShardGradients, Tape, Value};
 use crate::weights::{Weights, matrix};
-use crate::{Error, ModelPlan, Result, Task, Totals, random};
+use crate::{Error, LabelKind, ModelPlan, Result, random};
 use algorithms::seed::derive;
 use candle_core::Tensor;
 use std::collections::BTreeMap;
-
-/// The number of rows for which a language model's logits exist at a time.
-pub(crate) const LOGIT_ROWS: usize = 128;
 
 /// An adapter's tensors on the device, by their names in PEFT.
 pub(crate) type Parameters = BTreeMap<String, Value>;
@@ -35,6 +33,9 @@ pub(crate) struct ForwardPass<'a> {
     pub(crate) dropout_seed: Option<u64>,
     /// The cache to extend, when decoding.
     pub(crate) cache: Option<&'a mut KeyValueCache>,
+    pub(crate) rotaries: Vec<Operation>,
+    /// With activation checkpointing, the inputs of the first blocks, whose other activations are dropped.
+    pub(crate) checkpoints: Option<Vec<Value>>,
 }
 
 impl ForwardPass<'_> {
@@ -43,91 +44,117 @@ impl ForwardPass<'_> {
         let mut x = self.hidden_states()?;
         for layer in &self.plan.modules.head {
             x = if layer.saved_as.is_some() {
-                let [weight, bias] = ["weight", "bias"].map(|tensor| self.parameter(&layer.linear, tensor));
-                self.tape.apply(Operation::Dense, &[&x, &weight?, &bias?])?
+                let Linear { outputs, has_bias, .. } = layer.linear;
+                let bias = if has_bias {
+                    self.parameter(&layer.linear, "bias")?
+                } else {
+                    Value::constant(matrix(vec![0.0; outputs], &[outputs], &self.tape.backend.device)?)
+                };
+                self.tape.apply(Operation::Dense, &[&x, &self.parameter(&layer.linear, "weight")?, &bias])?
             } else {
                 self.linear(&layer.linear, &x)?
             };
             if let Some(activation) = layer.activation {
                 x = self.tape.apply(Operation::Activation(activation), &[&x])?;
             }
+            x = self.norm(layer.norm.as_ref(), &x)?;
+        }
+        if let Some(cap) = self.plan.config.head.soft_cap {
+            x = self.tape.apply(Operation::SoftCap(cap), &[&x])?;
         }
         Ok(x)
     }
 
-    /// Returns each shard's totals and, if `is_training`, the gradients of each shard's summed loss.
-    pub(crate) fn loss(mut self, is_training: bool) -> Result<(Vec<Totals>, Vec<ShardGradients>)> {
-        let (backend, labels) = (self.tape.backend, &self.batch.labels);
-        let (mut targets, mut gradients) = (Vec::new(), Vec::new());
-        let output;
-        if self.plan.task == Task::CausalLm {
-            output = self.hidden_states()?;
-            let head = self.weights.layer(LM_HEAD)?;
-            for (index, labels) in labels.chunks(LOGIT_ROWS).enumerate() {
-                let rows = output.tensor.narrow(0, index * LOGIT_ROWS, labels.len())?;
-                let logits = backend.forward(&head, &[&rows])?;
-                if let Some(gradient) = cross_entropy(backend, &logits, labels, is_training, &mut targets)? {
-                    gradients.push(backend.input_gradient(&head, &rows, &gradient)?);
-                }
-            }
-        } else {
-            output = self.logits()?;
-            gradients.extend(cross_entropy(backend, &output.tensor, labels, is_training, &mut targets)?);
-        }
-        let mut totals = vec![Totals::default(); self.batch.shards.len()];
-        for (sum, shard) in totals.iter_mut().zip(&self.batch.shards) {
-            targets[shard.outputs.clone()].iter().for_each(|&target| *sum += target);
-        }
-        if !is_training {
-            return Ok((totals, Vec::new()));
-        }
-        Ok((totals, self.tape.backward(&output, Tensor::cat(&gradients, 0)?, self.batch)?))
-    }
-
     /// Returns the input of the head, for the batch's output rows.
-    fn hidden_states(&mut self) -> Result<Value> {
+    pub(crate) fn hidden_states(&mut self) -> Result<Value> {
         let ModelPlan { config, modules, .. } = self.plan;
-        let rotary = self.batch.rotary(config, self.tape.backend)?;
         let mut x = Value::constant(self.batch.embed(&self.weights.input, self.tape.backend)?);
-        x = self.post_norm(&modules.outer_norm, x)?;
-        for (index, block) in modules.blocks.iter().enumerate() {
-            let input = self.pre_norm(&block.attention_norm, &x)?;
-            let attended = self.attention(index, &input, rotary.as_ref())?;
-            if index + 1 == config.layers {
-                x = self.output_rows(&x)?;
-            }
-            x = self.residual(&block.attention_output, &attended, &x)?;
-            x = self.post_norm(&block.attention_norm, x)?;
-
-            let input = self.pre_norm(&block.mlp_norm, &x)?;
-            let expanded = self.expand(block, &input)?;
-            x = self.residual(&block.down, &expanded, &x)?;
-            x = self.post_norm(&block.mlp_norm, x)?;
+        x = self.norm(modules.embedding_norm.as_ref(), &x)?;
+        for index in 0..config.layers {
+            let output = self.block(index, &x, true)?;
+            x = match &mut self.checkpoints {
+                // The backward pass starts with the last block, so that block's activations are kept.
+                Some(inputs) if index + 1 < config.layers => {
+                    inputs.push(x);
+                    self.tape.start_segment(output)
+                }
+                _ => output,
+            };
         }
-        self.pre_norm(&modules.outer_norm, &x)
+        x = self.norm(modules.final_norm.as_ref(), &x)?;
+        let sequences = &self.batch.sequences;
+        Ok(match config.head.pooling {
+            _ if !self.averages_rows() => x,
+            Pooling::FirstAndMean => {
+                let groups =
+                    sequences.iter().flat_map(|rows| [rows.start..rows.start + 1, rows.start + 1..rows.end]);
+                let means = self.tape.apply(Operation::Means(groups.collect()), &[&x])?;
+                self.tape.apply(Operation::Reshape(2 * config.width), &[&means])?
+            }
+            _ => self.tape.apply(Operation::Means(sequences.clone()), &[&x])?,
+        })
     }
 
-    /// Computes self-attention in block `index`. The last block returns only the output rows.
-    fn attention(&mut self, index: usize, x: &Value, rotary: Option<&Operation>) -> Result<Value> {
-        let ModelPlan { config, modules, .. } = self.plan;
-        let (is_causal, is_last) = (config.family.is_causal(), index + 1 == config.layers);
-        // Without a causal mask a query does not depend on its row, so the other queries can be dropped
+    /// Propagates the `gradient` of `output`, and returns the trainable tensors' gradients for each shard.
+    pub(crate) fn backward(mut self, output: &Value, gradient: Tensor) -> Result<Vec<ShardGradients>> {
+        let mut shards = vec![vec![None; self.plan.trainable().len()]; self.batch.shards.len()];
+        let mut next = self.tape.backward(output, gradient, self.batch, &mut shards)?;
+        for (index, input) in self.checkpoints.take().unwrap_or_default().into_iter().enumerate().rev() {
+            let Some(gradient) = next else { break };
+            let output = self.block(index, &input, false)?;
+            next = self.tape.backward(&output, gradient, self.batch, &mut shards)?;
+        }
+        Ok(shards)
+    }
+
+    fn averages_rows(&self) -> bool {
+        self.plan.config.head.pooling != Pooling::First && self.plan.options.labels != LabelKind::PerToken
+    }
+
+    /// Computes block `index`. Unless `is_output_read`, the result serves only to start a backward pass.
+    fn block(&mut self, index: usize, x: &Value, is_output_read: bool) -> Result<Value> {
+        let block = &self.plan.modules.blocks[index];
+        let selects_rows = index + 1 == self.plan.config.layers && !self.averages_rows();
+        let input = self.branch_input(&block.attention, x)?;
+        let attended = self.attention(index, &input, selects_rows)?;
+        let x = if selects_rows { self.output_rows(x)? } else { x.clone() };
+        let x = self.residual(&block.attention, &attended, &x, true)?;
+
+        let input = self.branch_input(&block.mlp, &x)?;
+        let expanded = self.expand(block, &input)?;
+        self.residual(&block.mlp, &expanded, &x, is_output_read)
+    }
+
+    /// Computes self-attention in block `index`. If `selects_rows`, it returns only the output rows.
+    fn attention(&mut self, index: usize, x: &Value, selects_rows: bool) -> Result<Value> {
+        let ModelPlan { config, modules, options, .. } = self.plan;
+        let (block, settings, is_causal) =
+            (&modules.blocks[index], config.attention[index], config.family.is_causal());
+        // Without a mask or a rotation a query does not depend on its row, so the other queries can be dropped
         // first.
-        let has_one_query = is_last && !is_causal;
-        let [mut query, mut key, mut value] = match &modules.blocks[index].projections[..] {
+        let has_one_query =
+            selects_rows && !is_causal && settings.rotary.is_none() && options.labels != LabelKind::PerToken;
+        let [mut query, mut key, mut value] = match &block.projections[..] {
             [query, key, value] => {
                 let queried = if has_one_query { self.output_rows(x)? } else { x.clone() };
                 [self.linear(query, &queried)?, self.linear(key, x)?, self.linear(value, x)?]
             }
             combined => {
                 let all = self.linear(&combined[0], x)?;
-                let mut third = |n| {
-                    self.tape.apply(Operation::Columns(n * config.width..(n + 1) * config.width), &[&all])
-                };
-                [third(0)?, third(1)?, third(2)?]
+                let [queries, keys] =
+                    [config.heads, config.key_value_heads].map(|heads| heads * config.head_size);
+                [
+                    self.columns(&all, 0, queries)?,
+                    self.columns(&all, queries, keys)?,
+                    self.columns(&all, queries + keys, keys)?,
+                ]
             }
         };
-        if let Some(rotary) = rotary {
+        if let Some([query_norm, key_norm]) = &block.head_norms {
+            query = self.norm_heads(query_norm, &query)?;
+            key = self.norm_heads(key_norm, &key)?;
+        }
+        if let Some(rotary) = settings.rotary.map(|index| &self.rotaries[index]) {
             query = self.tape.apply(rotary.clone(), &[&query])?;
             key = self.tape.apply(rotary.clone(), &[&key])?;
         }
@@ -147,8 +174,9 @@ impl ForwardPass<'_> {
             keys: rows.start..rows.end + cached,
         });
         let attention = Attention { spans: spans.collect(), head_size: config.head_size, is_causal };
-        let attended = self.tape.apply(Operation::Attention(attention), &[&query, &key, &value])?;
-        if is_last && is_causal { self.output_rows(&attended) } else { Ok(attended) }
+        let attended =
+            self.tape.apply(Operation::Attention(attention, settings.scores), &[&query, &key, &value])?;
+        if selects_rows && !has_one_query { self.output_rows(&attended) } else { Ok(attended) }
     }
 
     /// Computes the hidden layer of a block's MLP.
@@ -159,18 +187,42 @@ impl ForwardPass<'_> {
                 let gate = self.linear(gate, x)?;
                 self.tape.apply(Operation::Gated(activation), &[&gate, &up])?
             }
+            None if self.plan.config.is_gated => {
+                let half = self.plan.config.mlp_width;
+                let (gate, up) = (self.columns(&up, 0, half)?, self.columns(&up, half, half)?);
+                self.tape.apply(Operation::Gated(activation), &[&gate, &up])?
+            }
             None => self.tape.apply(Operation::Activation(activation), &[&up])?,
         })
     }
 
-    fn residual(&mut self, linear: &Linear, x: &Value, skipped: &Value) -> Result<Value> {
-        let branch = self.linear(linear, x)?;
-        Ok(self.tape.apply(Operation::Add, &[&branch, skipped])?)
+    fn branch_input(&mut self, branch: &Branch, x: &Value) -> Result<Value> {
+        self.norm(branch.norm.as_ref().filter(|_| !self.plan.config.family.is_post_norm()), x)
+    }
+
+    /// Applies a branch's output layers to `x`, and adds the result to `skipped`.
+    fn residual(&mut self, branch: &Branch, x: &Value, skipped: &Value, is_read: bool) -> Result<Value> {
+        let post_norm = branch.norm.as_ref().filter(|_| self.plan.config.family.is_post_norm());
+        // Only the gradient of a normalisation depends on the values that are computed here.
+        let is_needed = is_read || post_norm.is_some() || branch.output_norm.is_some();
+        let placeholder = (!is_needed).then_some(&skipped.tensor);
+        let mut y = self.record_linear(&branch.output, x, placeholder)?;
+        y = self.norm(branch.output_norm.as_ref(), &y)?;
+        if let Some(factors) = &branch.layer_scale {
+            y = self.tape.record(self.weights.layer(&factors.name)?, &[&y], placeholder)?;
+        }
+        y = self.tape.record(Operation::Add, &[&y, skipped], placeholder)?;
+        self.norm(post_norm, &y)
     }
 
     /// Applies a frozen layer and its adapter, if it has one.
     fn linear(&mut self, linear: &Linear, x: &Value) -> Result<Value> {
-        let y = self.tape.apply(self.weights.layer(&linear.name)?, &[x])?;
+        self.record_linear(linear, x, None)
+    }
+
+    /// Like [`Self::linear`], with the `placeholder` of [`Tape::record`].
+    fn record_linear(&mut self, linear: &Linear, x: &Value, placeholder: Option<&Tensor>) -> Result<Value> {
+        let y = self.tape.record(self.weights.layer(&linear.name)?, &[x], placeholder)?;
         let Some(a) = self.parameters.get(&peft_name(&linear.name, "lora_A.weight")) else { return Ok(y) };
         let (b, lora) = (self.parameter(linear, "lora_B.weight")?, &self.plan.lora);
         let mut x = x.clone();
@@ -188,7 +240,7 @@ impl ForwardPass<'_> {
             let mask = matrix(mask, &[linear.inputs], &self.tape.backend.device)?;
             x = self.tape.apply(Operation::Mask(mask), &[&x])?;
         }
-        Ok(self.tape.apply(Operation::LowRank { scale: lora.scale() }, &[&y, &x, a, &b])?)
+        Ok(self.tape.record(Operation::LowRank { scale: lora.scale() }, &[&y, &x, a, &b], placeholder)?)
     }
 
     fn parameter(&self, linear: &Linear, tensor: &str) -> Result<Value> {
@@ -203,36 +255,18 @@ impl ForwardPass<'_> {
         Ok(self.tape.apply(Operation::Rows(self.batch.output_rows.clone()), &[x])?)
     }
 
-    /// Normalises `x` in a pre-norm model, and otherwise returns it.
-    fn pre_norm(&mut self, norm: &Norm, x: &Value) -> Result<Value> {
-        if self.plan.config.family.is_post_norm() { Ok(x.clone()) } else { self.norm(norm, x) }
+    fn columns(&mut self, x: &Value, first: usize, count: usize) -> Result<Value> {
+        Ok(self.tape.apply(Operation::Columns(first..first + count), &[x])?)
     }
 
-    /// Normalises `x` in a post-norm model, and otherwise returns it.
-    fn post_norm(&mut self, norm: &Norm, x: Value) -> Result<Value> {
-        if self.plan.config.family.is_post_norm() { self.norm(norm, &x) } else { Ok(x) }
+    fn norm_heads(&mut self, norm: &Norm, x: &Value) -> Result<Value> {
+        let heads = self.tape.apply(Operation::Reshape(self.plan.config.head_size), &[x])?;
+        let heads = self.norm(Some(norm), &heads)?;
+        Ok(self.tape.apply(Operation::Reshape(x.tensor.dim(1)?), &[&heads])?)
     }
 
-    fn norm(&mut self, norm: &Norm, x: &Value) -> Result<Value> {
+    fn norm(&mut self, norm: Option<&Norm>, x: &Value) -> Result<Value> {
+        let Some(norm) = norm else { return Ok(x.clone()) };
         Ok(self.tape.apply(self.weights.layer(&norm.name)?, &[x])?)
     }
-}
-
-/// Appends the metrics of each row to `targets`. If `is_training`, returns the gradient of their summed loss.
-fn cross_entropy(
-    backend: &Backend,
-    logits: &Tensor,
-    labels: &[u32],
-    is_training: bool,
-    targets: &mut Vec<Totals>,
-) -> Result<Option<Tensor>> {
-    let operation = Operation::CrossEntropy(labels.to_vec());
-    for row in backend.forward(&operation, &[logits])?.to_vec2::<f32>()? {
-        targets.push(Totals { loss: f64::from(row[0]), correct: row[1] as u64, targets: 1 });
-    }
-    if !is_training {
-        return Ok(None);
-    }
-    let loss_only = matrix([1.0, 0.0].repeat(labels.len()), &[2], &backend.device)?;
-    Ok(Some(backend.input_gradient(&operation, logits, &loss_only)?))
 }

@@ -5,10 +5,13 @@
 //! gradients are those of `transformers` with PEFT. The base model's own dropout is always off, as in
 //! PyTorch's evaluation mode.
 //!
-//! All seven architectures are one forward pass (`forward.rs`) over a few operations (`ops`). Each operation
+//! All architectures are one forward pass (`forward.rs`) over a few operations (`ops`). Each operation
 //! has a composed form, which candle differentiates, and fused kernels for the CPU and for CUDA. The
 //! operations are chained by `tape.rs` instead of candle's graph, because that graph keeps every activation
 //! until the step ends.
+//!
+//! [`PlanOptions`] holds the frozen weights in fewer bits and switches on activation checkpointing.
+//! [`MergedModel`] reads a fine-tuned model as a plain checkpoint.
 //!
 //! ```
 //! use transformer::{Example, LoadOptions, LoraSettings, Model, ModelPlan, Task, testing};
@@ -26,6 +29,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod adapted;
 mod adapter;
 mod allocator;
 mod checkpoint;
@@ -35,10 +39,13 @@ mod embedding;
 mod error;
 mod example;
 mod forward;
+mod loss;
+mod merged;
 mod model;
 mod modules;
 mod ops;
 mod plan;
+mod sample;
 mod settings;
 mod shards;
 mod tape;
@@ -47,14 +54,20 @@ pub mod testing;
 mod tests;
 mod weights;
 
-pub use adapter::{NamedTensor, TensorInfo};
+pub use adapted::AdaptedModel;
+pub use adapter::{NamedTensor, TensorInfo, frozen_a};
 pub use allocator::keep_freed_memory;
-pub use checkpoint::weight_files;
+pub use checkpoint::{read_tensors, weight_files};
 pub use decoder::Decoder;
 pub use error::{Error, Result};
 pub use example::{Example, InputKind, Totals};
+pub use merged::{Dimensions, MergedModel};
 pub use model::Model;
 pub use plan::{ModelPlan, check_config};
-pub use settings::{Device, LoadOptions, LoraSettings, Task};
+pub use sample::Sample;
+pub use settings::{
+    Device, DeviceOptions, LabelKind, LoadOptions, LoraFactor, LoraSettings, PlanOptions, Precision, Task,
+};
+pub use transformer_kernels::format::WeightFormat;
 
 use transformer_kernels::random;

@@ -1,6 +1,6 @@
 //! What the caller chooses: the task, the LoRA settings and where to compute.
 
-use crate::{Error, Result};
+use crate::{Error, Result, WeightFormat};
 
 const MAX_RANK: usize = 1_024;
 const MAX_CLASSES: usize = 100_000;
@@ -8,14 +8,14 @@ const MAX_CLASSES: usize = 100_000;
 /// What the model is trained to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Task {
-    /// Text classification with BERT, DistilBERT or RoBERTa.
+    /// Text classification with an encoder such as BERT.
     SequenceClassification {
         /// The number of classes.
         classes: usize,
     },
-    /// Next-token prediction with Llama, Qwen2 or GPT-2.
+    /// Next-token prediction with a decoder such as Llama.
     CausalLm,
-    /// Image classification with ViT.
+    /// Image classification with ViT or DINOv2.
     ImageClassification {
         /// The number of classes.
         classes: usize,
@@ -46,6 +46,72 @@ impl Task {
             _ => Ok(()),
         }
     }
+}
+
+/// What a classifier predicts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LabelKind {
+    /// One class for each example.
+    #[default]
+    Single,
+    /// Any set of classes for each example. The loss is the mean binary cross-entropy over the classes, and an
+    /// example is correct if exactly its classes have positive logits.
+    Multiple,
+    /// One class for each token of a text.
+    PerToken,
+}
+
+impl LabelKind {
+    pub(crate) fn description(self) -> &'static str {
+        match self {
+            Self::Single => "one label per example",
+            Self::Multiple => "a set of labels per example",
+            Self::PerToken => "one label per token",
+        }
+    }
+
+    pub(crate) fn validate(self, task: Task) -> Result<()> {
+        match (self, task) {
+            (Self::Single, _)
+            | (_, Task::SequenceClassification { .. })
+            | (Self::Multiple, Task::ImageClassification { .. }) => Ok(()),
+            _ => Err(Error::Settings(format!(
+                "{} cannot have {}; choose text classification",
+                task.description(),
+                self.description()
+            ))),
+        }
+    }
+}
+
+/// The settings of a [`ModelPlan`](crate::ModelPlan) besides its task and adapters.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PlanOptions {
+    /// The format of the frozen linear layers and token embeddings. With 4 bits, the embeddings and the head
+    /// keep 8 bits. A matrix whose rows do not divide into the format's blocks is held in bf16.
+    pub weights: WeightFormat,
+    /// Whether the backward pass recomputes activations instead of keeping them (Chen et al. 2016). Results
+    /// do not depend on it.
+    pub checkpointing: bool,
+    /// What a classifier predicts.
+    pub labels: LabelKind,
+    /// The names of the classes, by which the rows of a stored head are matched to `id2label`. Without names,
+    /// a head of the right size is used in its stored order.
+    pub class_names: Vec<String>,
+    /// The height and width of preprocessed images, to which DINOv2 interpolates its position embeddings. The
+    /// default is the checkpoint's size, up to 224. Other models have a fixed size.
+    pub image_size: Option<[usize; 2]>,
+}
+
+/// One of the two matrices of a low-rank adapter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LoraFactor {
+    /// The matrix that reads the layer's input.
+    A,
+    /// The matrix that writes the layer's output.
+    B,
 }
 
 /// The low-rank adapters. A targeted layer computes `W x + (alpha / rank) B A x`.
@@ -118,4 +184,28 @@ impl Default for LoadOptions {
     fn default() -> Self {
         Self { device: Device::Cpu, threads: 1, seed: 0, composed: false }
     }
+}
+
+/// The arithmetic of matrix products.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Precision {
+    /// Single precision.
+    #[default]
+    F32,
+    /// TensorFloat-32, on a GPU of compute capability 8.0 or later. It applies to the whole process.
+    Tf32,
+    /// bfloat16, which is refused.
+    Bf16,
+}
+
+/// What a model requires of its device.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeviceOptions {
+    /// The arithmetic of matrix products.
+    pub precision: Precision,
+    /// The length of the longest training example, for the check of GPU memory. Without it, only the weights
+    /// must fit.
+    pub training_tokens: Option<usize>,
 }

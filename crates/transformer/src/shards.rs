@@ -33,6 +33,11 @@ impl Sizes {
     pub(crate) const CPU: Self = Self { shard: 120, pass: 320 };
     pub(crate) const GPU: Self = Self { shard: 2_048, pass: 2_048 };
 
+    /// Returns a bound on the rows of a pass whose examples have at most `longest` rows.
+    pub(crate) fn max_rows(self, longest: usize) -> usize {
+        self.pass.max(self.shard + longest)
+    }
+
     /// Groups examples with the given numbers of `rows` into shards, and those into passes for `threads`
     /// threads.
     pub(crate) fn divide(self, rows: &[usize], threads: usize) -> Vec<Vec<Shard>> {

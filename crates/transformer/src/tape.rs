@@ -3,6 +3,8 @@
 //! An operation is recorded only if an input depends on a trainable tensor, so there is no backward pass
 //! below the first adapter. The tape keeps only the inputs that a gradient needs, and frees them as it is
 //! unwound.
+//!
+//! For activation checkpointing, the tape holds one segment of the pass at a time. See [`Tape::start_segment`].
 
 use crate::embedding::PackedBatch;
 use crate::ops::{Backend, Input, Operation};
@@ -42,7 +44,7 @@ pub(crate) type ShardGradients = Vec<Option<Tensor>>;
 pub(crate) struct Tape<'a> {
     pub(crate) backend: &'a Backend,
     trainable: usize,
-    /// Record `i` produced the value in slot `trainable + i`.
+    /// Slot `trainable` belongs to the segment's input, and record `i` produced slot `trainable + 1 + i`.
     records: Vec<Record>,
 }
 
@@ -52,9 +54,30 @@ impl<'a> Tape<'a> {
         Self { backend, trainable, records: Vec::new() }
     }
 
+    /// Drops all records, and returns `value` as the input of a new segment. No other value of the earlier
+    /// segment may be used again.
+    pub(crate) fn start_segment(&mut self, value: Value) -> Value {
+        self.records.clear();
+        Value { slot: value.slot.map(|_| self.trainable), tensor: value.tensor }
+    }
+
     pub(crate) fn apply(&mut self, operation: Operation, values: &[&Value]) -> Result<Value> {
+        self.record(operation, values, None)
+    }
+
+    /// Like [`Self::apply`], but returns any `placeholder` instead of computing the output. The placeholder must
+    /// have the output's shape, and no gradient may depend on the output's values.
+    pub(crate) fn record(
+        &mut self,
+        operation: Operation,
+        values: &[&Value],
+        placeholder: Option<&Tensor>,
+    ) -> Result<Value> {
         let tensors: Vec<&Tensor> = values.iter().map(|value| &value.tensor).collect();
-        let tensor = self.backend.forward(&operation, &tensors)?;
+        let tensor = match placeholder {
+            Some(tensor) => tensor.clone(),
+            None => self.backend.forward(&operation, &tensors)?,
+        };
         if values.iter().all(|value| value.slot.is_none()) {
             return Ok(Value::constant(tensor));
         }
@@ -64,19 +87,19 @@ impl<'a> Tape<'a> {
         let (inputs, slots) =
             (inputs.collect::<Result<_>>()?, values.iter().map(|value| value.slot).collect());
         self.records.push(Record { operation, inputs, slots });
-        Ok(Value { tensor, slot: Some(self.trainable + self.records.len() - 1) })
+        Ok(Value { tensor, slot: Some(self.trainable + self.records.len()) })
     }
 
-    /// Propagates the `gradient` of `output`, and returns the trainable tensors' gradients for each of the
-    /// batch's shards. Each trainable tensor must have been used at most once.
+    /// Propagates the `gradient` of `output` through the segment, and returns the gradient of its input if that
+    /// needs one. The trainable tensors' gradients are stored in `shards`, so each must be used at most once.
     pub(crate) fn backward(
-        mut self,
+        &mut self,
         output: &Value,
         gradient: Tensor,
         batch: &PackedBatch,
-    ) -> Result<Vec<ShardGradients>> {
-        let mut shards = vec![vec![None; self.trainable]; batch.shards.len()];
-        let mut gradients = vec![None; self.trainable + self.records.len()];
+        shards: &mut [ShardGradients],
+    ) -> Result<Option<Tensor>> {
+        let mut gradients = vec![None; self.trainable + 1 + self.records.len()];
         if let Some(slot) = output.slot {
             gradients[slot] = Some(gradient);
         }
@@ -100,7 +123,7 @@ impl<'a> Tape<'a> {
                 });
             }
         }
-        Ok(shards)
+        Ok(gradients.pop().flatten())
     }
 
     /// Stores the gradients that a record's trainable inputs receive from some `rows` of its output.

@@ -2,18 +2,29 @@
 
 use crate::config::{Config, Family};
 use crate::modules::{LM_HEAD, Modules, saved_name};
-use crate::{Error, NamedTensor, Result, Task, TensorInfo, random};
+use crate::{Error, LabelKind, NamedTensor, Result, Task, TensorInfo, random};
 use safetensors::{Dtype, tensor::TensorView};
 use serde_json::{Value, json};
 use std::path::Path;
 
-/// One `model_type` for each supported architecture.
+/// A selection of supported values of `model_type` that covers every task. [`model_types`] lists all.
 pub const MODEL_TYPES: [&str; 7] = ["bert", "distilbert", "roberta", "llama", "qwen2", "gpt2", "vit"];
 
-/// Returns the `config.json` of a model with 2 blocks of width 16 and 64 positions. ViT takes 3 x 8 x 8
-/// images.
+/// Iterates over every supported `model_type`.
+pub fn model_types() -> impl Iterator<Item = &'static str> {
+    crate::config::MODEL_TYPES.iter().map(|(name, _)| *name)
+}
+
+/// Returns the `config.json` of a model with 2 blocks of width 16 and 64 positions. Image models take
+/// 3 x 8 x 8 images.
 pub fn tiny_config(model_type: &str, vocabulary: usize) -> Value {
     let mut config = match model_type {
+        "gemma3" => {
+            let vision = json!({"num_hidden_layers": 1, "hidden_size": 8, "num_attention_heads": 2});
+            let text = tiny_config("gemma3_text", vocabulary);
+            return json!({"model_type": model_type, "text_config": text, "vision_config": vision});
+        }
+        "dinov2" => json!({"num_hidden_layers": 2, "hidden_size": 16, "num_attention_heads": 4}),
         "distilbert" => json!({"n_layers": 2, "dim": 16, "n_heads": 4, "hidden_dim": 24}),
         "gpt2" => json!({"n_layer": 2, "n_embd": 16, "n_head": 4, "n_inner": 24, "n_positions": 64}),
         _ => {
@@ -21,7 +32,7 @@ pub fn tiny_config(model_type: &str, vocabulary: usize) -> Value {
         }
     };
     config["model_type"] = json!(model_type);
-    if model_type == "vit" {
+    if matches!(model_type, "vit" | "dinov2") {
         config["image_size"] = json!(8);
         config["patch_size"] = json!(4);
         return config;
@@ -30,8 +41,14 @@ pub fn tiny_config(model_type: &str, vocabulary: usize) -> Value {
     if model_type != "gpt2" {
         config["max_position_embeddings"] = json!(if model_type == "roberta" { 66 } else { 64 });
     }
-    if matches!(model_type, "llama" | "qwen2") {
+    if crate::config::MODEL_TYPES.iter().any(|(name, family)| *name == model_type && family.is_llama_like()) {
         config["num_key_value_heads"] = json!(2);
+    }
+    match model_type {
+        "qwen3" | "gemma2" | "gemma3_text" => config["head_dim"] = json!(8),
+        // The default is outside a tiny vocabulary.
+        "phi3" | "smollm3" | "modernbert" => config["pad_token_id"] = json!(0),
+        _ => {}
     }
     config
 }
@@ -45,7 +62,8 @@ pub fn write_checkpoint(folder: &Path, config: &Value, seed: u64) -> Result<()> 
 /// Samples the tensors of a checkpoint. `tests/fixtures/record_peft.py` uses the same formula.
 pub(crate) fn checkpoint_tensors(config: &Value, seed: u64) -> Result<Vec<NamedTensor>> {
     let config = Config::parse(&config.to_string())?;
-    let mut tensors = Modules::new(&config, task_for(config.family, 2), true).frozen_tensors();
+    let mut tensors =
+        Modules::new(&config, task_for(config.family, 2), LabelKind::Single, &|_| true).frozen_tensors();
     tensors.retain(|tensor| !(config.is_tied && tensor.name.starts_with(LM_HEAD)));
     let named = |tensor: TensorInfo| NamedTensor {
         values: sample(&tensor, seed),
@@ -57,7 +75,7 @@ pub(crate) fn checkpoint_tensors(config: &Value, seed: u64) -> Result<Vec<NamedT
 
 pub(crate) fn task_for(family: Family, classes: usize) -> Task {
     match family {
-        Family::Vit => Task::ImageClassification { classes },
+        _ if family.reads_images() => Task::ImageClassification { classes },
         _ if family.is_causal() => Task::CausalLm,
         _ => Task::SequenceClassification { classes },
     }

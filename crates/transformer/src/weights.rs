@@ -1,38 +1,53 @@
 //! Loads the frozen weights onto a device, as operations that are ready to be applied.
+//!
+//! A matrix is quantised a few rows at a time while it is read, so the model never exists in `f32`.
 
-use crate::modules::{Embeddings, LM_HEAD, Linear};
-use crate::ops::Operation;
-use crate::{Error, ModelPlan, Result, TensorInfo};
+use crate::config::NormKind;
+use crate::modules::{Embeddings, LM_HEAD, Norm};
+use crate::ops::{Backend, Operation};
+use crate::{Error, ModelPlan, Result, TensorInfo, WeightFormat};
 use candle_core::{Device, Tensor};
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use transformer_kernels::{Matrix, decode::transpose, quantised::QuantisedMatrix, resample};
+
+/// The number of weights that are read and quantised at a time, rounded up to whole rows.
+const CONVERTED_AT_ONCE: usize = 1 << 16;
+
+/// The token embeddings or the weight of a linear layer.
+#[derive(Debug, Clone)]
+pub(crate) enum FrozenMatrix {
+    F32(Tensor),
+    /// It is in the host's memory.
+    Quantised(Arc<QuantisedMatrix>),
+}
 
 /// The input layer's weights.
 #[derive(Debug)]
 pub(crate) enum InputWeights {
     Tokens {
-        words: Tensor,
+        words: FrozenMatrix,
+        /// Gemma's factor on the token embeddings.
+        scale: Option<Operation>,
         positions: Option<Tensor>,
         token_types: Option<Tensor>,
     },
     /// `offsets` has a row for each position. It holds the position embedding plus the class token in the
     /// first row, and plus the projection's bias in the others.
-    Patches {
-        projection: Operation,
-        offsets: Tensor,
-    },
+    Patches { projection: Operation, offsets: Tensor },
 }
 
 /// The frozen part of a model.
 #[derive(Debug)]
 pub(crate) struct Weights {
     pub(crate) input: InputWeights,
-    /// The linear and normalisation layers, by module name.
+    /// The linear and normalisation layers, by module name, and the layer scales, by tensor name.
     layers: BTreeMap<String, Operation>,
 }
 
 impl Weights {
-    pub(crate) fn load(plan: &ModelPlan, device: &Device) -> Result<Self> {
-        let reader = Reader { plan, device };
+    pub(crate) fn load(plan: &ModelPlan, backend: &Backend) -> Result<Self> {
+        let reader = Reader { plan, device: &backend.device, formats: plan.matrix_formats() };
         let input = reader.input()?;
         let mut layers = BTreeMap::new();
         for linear in plan.modules.frozen_linears() {
@@ -40,17 +55,20 @@ impl Weights {
                 InputWeights::Tokens { words, .. } if plan.shares_embeddings && linear.name == LM_HEAD => {
                     words.clone()
                 }
-                _ => reader.weight(linear)?,
+                _ => reader.frozen(&linear.weight(), linear.is_transposed)?,
             };
             let bias = reader.optional(linear.bias().as_ref())?;
-            layers.insert(linear.name.clone(), Operation::Linear { weight, bias });
+            let operation = match weight {
+                FrozenMatrix::F32(weight) => Operation::Linear { weight, bias },
+                FrozenMatrix::Quantised(weight) => backend.quantised_linear(weight, bias)?,
+            };
+            layers.insert(linear.name.clone(), operation);
         }
         for norm in plan.modules.norms() {
-            let (weight, bias) = (reader.matrix(&norm.weight)?, reader.optional(norm.bias.as_ref())?);
-            layers.insert(
-                norm.name.clone(),
-                Operation::Norm { weight, bias, epsilon: plan.config.norm_epsilon },
-            );
+            layers.insert(norm.name.clone(), reader.norm(norm)?);
+        }
+        for factors in plan.modules.layer_scales() {
+            layers.insert(factors.name.clone(), Operation::Scale(reader.matrix(factors)?));
         }
         Ok(Self { input, layers })
     }
@@ -70,11 +88,12 @@ pub(crate) fn matrix(values: Vec<f32>, shape: &[usize], device: &Device) -> Resu
 struct Reader<'a> {
     plan: &'a ModelPlan,
     device: &'a Device,
+    formats: BTreeMap<String, WeightFormat>,
 }
 
 impl Reader<'_> {
     fn values(&self, tensor: &TensorInfo) -> Result<Vec<f32>> {
-        self.plan.checkpoint.require(tensor)?.read()
+        self.plan.checkpoint.read(tensor)
     }
 
     fn matrix(&self, tensor: &TensorInfo) -> Result<Tensor> {
@@ -86,25 +105,67 @@ impl Reader<'_> {
     }
 
     /// Reads a weight as `[outputs, inputs]`.
-    fn weight(&self, linear: &Linear) -> Result<Tensor> {
-        let Linear { inputs, outputs, .. } = *linear;
-        let mut values = self.values(&linear.weight())?;
-        if linear.is_transposed {
-            values = transformer_kernels::decode::transpose(&values, outputs);
+    fn frozen(&self, tensor: &TensorInfo, is_transposed: bool) -> Result<FrozenMatrix> {
+        let [rows, columns] =
+            [is_transposed, !is_transposed].map(|is_second| tensor.shape[usize::from(is_second)]);
+        let whole = || {
+            self.values(tensor).map(|values| if is_transposed { transpose(&values, rows) } else { values })
+        };
+        let format = self.formats[&tensor.name];
+        if format == WeightFormat::F32 {
+            return matrix(whole()?, &[columns], self.device).map(FrozenMatrix::F32);
         }
-        matrix(values, &[inputs], self.device)
+        let mut quantised = QuantisedMatrix::with_capacity(format, rows, columns)
+            .map_err(|error| Error::Compute(format!("cannot load `{}`: {error}", tensor.name)))?;
+        if is_transposed {
+            quantised.push_rows(&whole()?);
+        } else {
+            let (count, step) = (rows * columns, CONVERTED_AT_ONCE.next_multiple_of(columns));
+            for start in (0..count).step_by(step) {
+                quantised
+                    .push_rows(&self.plan.checkpoint.read_range(tensor, start..count.min(start + step))?);
+            }
+        }
+        Ok(FrozenMatrix::Quantised(Arc::new(quantised)))
+    }
+
+    fn norm(&self, norm: &Norm) -> Result<Operation> {
+        let (config, mut weight) = (&self.plan.config, self.matrix(&norm.weight)?);
+        if config.family.is_gemma() {
+            weight = (weight + 1.0)?;
+        }
+        let bias = match config.norm {
+            NormKind::LayerWithoutBias => Some(weight.zeros_like()?),
+            _ => self.optional(norm.bias.as_ref())?,
+        };
+        Ok(Operation::Norm { weight, bias, epsilon: config.norm_epsilon })
+    }
+
+    /// Reads an image model's position embeddings, interpolated to the size of its input.
+    fn patch_positions(&self, tensor: &TensorInfo) -> Result<Vec<f32>> {
+        let (config, mut values) = (&self.plan.config, self.values(tensor)?);
+        if config.grid() != config.stored_grid {
+            let patches = values.split_off(config.width);
+            let grid = Matrix { values: &patches, rows: patches.len() / config.width, columns: config.width };
+            values.append(&mut resample::bicubic(grid, config.stored_grid, config.grid()));
+        }
+        Ok(values)
     }
 
     fn input(&self) -> Result<InputWeights> {
+        let width = self.plan.config.width;
+        let scale =
+            || matrix(vec![(width as f32).sqrt(); width], &[width], self.device).map(Operation::Scale);
         match &self.plan.modules.embeddings {
             Embeddings::Tokens { words, positions, token_types } => Ok(InputWeights::Tokens {
-                words: self.matrix(words)?,
+                words: self.frozen(words, false)?,
+                scale: self.plan.config.family.is_gemma().then(scale).transpose()?,
                 positions: self.optional(positions.as_ref())?,
                 token_types: self.optional(token_types.as_ref())?,
             }),
             Embeddings::Patches { projection, bias, class_token, positions } => {
                 let (bias, class_token) = (self.values(bias)?, self.values(class_token)?);
-                let mut offsets = self.values(positions)?;
+                let mut offsets = self.patch_positions(positions)?;
                 for (position, row) in offsets.chunks_exact_mut(bias.len()).enumerate() {
                     algorithms::axpy(row, 1.0, if position == 0 { &class_token } else { &bias });
                 }

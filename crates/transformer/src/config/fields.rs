@@ -2,17 +2,51 @@
 
 use crate::{Error, Result};
 use serde_json::{Map, Value};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 
 /// The largest size of any dimension. Products of three sizes fit in 64 bits.
 const MAX_SIZE: u64 = 1 << 21;
 
-/// A JSON object in which `null` counts as absent.
+/// The addresses of the values that were read. An address identifies a key at any depth.
+pub(super) type ReadValues = RefCell<BTreeSet<*const Value>>;
+
+/// A JSON object that records which keys are read. `null` counts as absent, except in `nullable_*`.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Fields<'a>(pub(super) &'a Map<String, Value>);
+pub(super) struct Fields<'a> {
+    object: Option<&'a Map<String, Value>>,
+    read: &'a ReadValues,
+}
 
 impl<'a> Fields<'a> {
+    pub(super) fn new(object: &'a Map<String, Value>, read: &'a ReadValues) -> Self {
+        Self { object: Some(object), read }
+    }
+
     pub(super) fn get(self, key: &str) -> Option<&'a Value> {
-        self.0.get(key).filter(|value| !value.is_null())
+        let value = self.object?.get(key)?;
+        self.read.borrow_mut().insert(value);
+        Some(value).filter(|value| !value.is_null())
+    }
+
+    pub(super) fn entries(self) -> impl Iterator<Item = (&'a String, &'a Value)> {
+        self.object.into_iter().flatten()
+    }
+
+    pub(super) fn is_empty(self) -> bool {
+        self.object.is_none_or(Map::is_empty)
+    }
+
+    pub(super) fn was_read(self, value: &Value) -> bool {
+        self.read.borrow().contains(&std::ptr::from_ref(value))
+    }
+
+    /// Reads a nested object. An absent one is empty.
+    pub(super) fn object(self, key: &str) -> Result<Self> {
+        Ok(Self {
+            object: self.read(key, Some(None), "an object", |value| value.as_object().map(Some))?,
+            ..self
+        })
     }
 
     /// Returns the error for a key whose value is not what was `expected`.
@@ -56,9 +90,42 @@ impl<'a> Fields<'a> {
     }
 
     pub(super) fn positive(self, key: &str, default: Option<f32>) -> Result<f32> {
-        self.read(key, default, "a positive number", |value| {
-            value.as_f64().map(|number| number as f32).filter(|number| number.is_finite() && *number > 0.0)
+        self.read(key, default, "a positive number", as_positive)
+    }
+
+    /// Reads a key for which `null` switches a feature off, while an absent key gives `default`.
+    fn nullable<T>(self, key: &str, default: Option<T>, read: impl Fn() -> Result<T>) -> Result<Option<T>> {
+        match self.object.and_then(|object| object.get(key)) {
+            None => Ok(default),
+            Some(Value::Null) => Ok(None),
+            Some(_) => read().map(Some),
+        }
+    }
+
+    pub(super) fn nullable_size(self, key: &str, default: Option<usize>) -> Result<Option<usize>> {
+        self.nullable(key, default, || self.size(key, 0))
+    }
+
+    pub(super) fn nullable_positive(self, key: &str, default: Option<f32>) -> Result<Option<f32>> {
+        self.nullable(key, default, || self.positive(key, None))
+    }
+
+    /// Reads a list of `length` values. `expected` describes one of them.
+    pub(super) fn list<T>(
+        self,
+        key: &str,
+        default: Option<Vec<T>>,
+        length: usize,
+        expected: &str,
+        parse: impl Fn(&Value) -> Option<T>,
+    ) -> Result<Vec<T>> {
+        self.read(key, default, &format!("a list of {length} values, each {expected}"), |value| {
+            value.as_array().filter(|list| list.len() == length)?.iter().map(&parse).collect()
         })
+    }
+
+    pub(super) fn positive_list(self, key: &str, length: usize) -> Result<Vec<f32>> {
+        self.list(key, None, length, "a positive number", as_positive)
     }
 
     pub(super) fn flag(self, key: &str, default: bool) -> Result<bool> {
@@ -86,4 +153,8 @@ impl<'a> Fields<'a> {
 
 fn as_size(value: &Value) -> Option<usize> {
     value.as_u64().filter(|size| (1..=MAX_SIZE).contains(size)).map(|size| size as usize)
+}
+
+fn as_positive(value: &Value) -> Option<f32> {
+    value.as_f64().map(|number| number as f32).filter(|number| number.is_finite() && *number > 0.0)
 }

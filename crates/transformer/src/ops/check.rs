@@ -1,6 +1,6 @@
 //! The start-up check that compares fused kernels with their composed forms, forward and backward.
 
-use super::{Activation, Attention, Backend, Composed, Input, Kernels, Operation, Span};
+use super::{Activation, Attention, Backend, Composed, Input, Kernels, Operation, ScoreOptions, Span};
 use crate::random;
 use candle_core::{Device, Error, Result, Tensor};
 
@@ -46,7 +46,10 @@ fn samples(device: &Device) -> Result<Vec<(Operation, Vec<Tensor>)>> {
     labels[..3].copy_from_slice(&[0, 40, WIDTH as u32 - 1]);
     let mut unary = vec![
         Operation::Mask(y.clone()),
-        Operation::Rotary { cos: matrix("cos", ROWS, WIDTH / 4)?, sin: matrix("sin", ROWS, WIDTH / 4)? },
+        Operation::Scale(gain.clone()),
+        Operation::SoftCap(1.5),
+        Operation::Reshape(WIDTH / 2),
+        Operation::Means(vec![0..1, 1..ROWS]),
         Operation::Rows(vec![5, 0, 5]),
         Operation::Columns(3..40),
         Operation::CrossEntropy(labels),
@@ -56,6 +59,13 @@ fn samples(device: &Device) -> Result<Vec<(Operation, Vec<Tensor>)>> {
         (Operation::LowRank { scale: 1.5 }, low_rank),
         (Operation::Add, vec![x.clone(), y.clone()]),
     ];
+    for pairs in [WIDTH / 4, 5] {
+        unary.push(Operation::Rotary {
+            cos: matrix("cos", ROWS, pairs)?,
+            sin: matrix("sin", ROWS, pairs)?,
+            head_size: WIDTH / 2,
+        });
+    }
     for bias in [None, Some(bias)] {
         unary.push(Operation::Linear { weight: weight.clone(), bias: bias.clone() });
         unary.push(Operation::Norm { weight: gain.clone(), bias, epsilon: 0.01 });
@@ -66,11 +76,18 @@ fn samples(device: &Device) -> Result<Vec<(Operation, Vec<Tensor>)>> {
         unary.push(Operation::Activation(activation));
         samples.push((Operation::Gated(activation), vec![x.clone(), y.clone()]));
     }
+    let [plain, mut sliding, mut capped] = [ScoreOptions::default(); 3];
+    (sliding.max_distance, sliding.scale, capped.soft_cap) = (Some(1), Some(0.1), Some(2.0));
     // Four query heads share two key heads. The second example has earlier keys, as in decoding.
-    for is_causal in [false, true] {
+    for (is_causal, options) in
+        [(false, plain), (true, plain), (false, sliding), (true, sliding), (true, capped)]
+    {
         let spans = vec![Span { queries: 0..4, keys: 0..4 }, Span { queries: 4..ROWS, keys: 4..10 }];
         let inputs = vec![matrix("q", ROWS, 2 * WIDTH)?, matrix("k", 10, WIDTH)?, matrix("v", 10, WIDTH)?];
-        samples.push((Operation::Attention(Attention { spans, head_size: WIDTH / 2, is_causal }), inputs));
+        samples.push((
+            Operation::Attention(Attention { spans, head_size: WIDTH / 2, is_causal }, options),
+            inputs,
+        ));
     }
     samples.extend(unary.into_iter().map(|operation| (operation, vec![x.clone()])));
     Ok(samples)
@@ -126,7 +143,7 @@ mod tests {
 
         fn backward(&self, operation: &Operation, inputs: &[Input], gradient: &Tensor) -> Result<Gradients> {
             let mut gradients = CpuKernels.backward(operation, inputs, gradient)?;
-            if matches!(operation, Operation::Attention(_)) {
+            if matches!(operation, Operation::Attention(..)) {
                 gradients.swap(1, 2);
             }
             Ok(gradients)

@@ -4,7 +4,10 @@
 //! candle's fast softmax, normalisation and rotary embedding are avoided, because they silently stop
 //! gradients.
 
-use super::{Activation, Attention, Gradients, Input, Kernels, Operation, Span};
+use super::{
+    Activation, Attention, DeviceMatrix, Gradients, Input, Kernels, Operation, PIECE_ELEMENTS, ScoreOptions,
+    Span,
+};
 use candle_core::{DType, Result, Tensor, Var};
 
 #[derive(Debug)]
@@ -15,12 +18,23 @@ impl Kernels for Composed {
         let x = inputs[0];
         let output = match operation {
             Operation::Linear { weight, bias } => add_bias(x.matmul(&weight.t()?)?, bias.as_ref()),
+            Operation::HostLinear { weight, bias } => {
+                add_bias(DeviceMatrix::new(weight, PIECE_ELEMENTS, x.device())?.forward(x)?, bias.as_ref())
+            }
+            Operation::DeviceLinear { weight, bias } => add_bias(weight.forward(x)?, bias.as_ref()),
             Operation::Dense => x.matmul(&inputs[1].t()?)?.broadcast_add(inputs[2]),
             Operation::LowRank { scale } => {
                 x + (inputs[1].matmul(&inputs[2].t()?)? * f64::from(*scale))?.matmul(&inputs[3].t()?)?
             }
             Operation::Add => x + inputs[1],
             Operation::Mask(mask) => x * mask,
+            Operation::Scale(factors) => x.broadcast_mul(factors),
+            Operation::SoftCap(cap) => soft_cap(x, *cap),
+            Operation::Reshape(columns) => x.reshape(((), *columns)),
+            Operation::Means(groups) => {
+                let means = groups.iter().map(|rows| x.narrow(0, rows.start, rows.len())?.mean_keepdim(0));
+                Tensor::cat(&means.collect::<Result<Vec<_>>>()?, 0)
+            }
             Operation::Norm { weight, bias, epsilon } => {
                 let centred = if bias.is_some() { x.broadcast_sub(&x.mean_keepdim(1)?)? } else { x.clone() };
                 let deviation = (centred.sqr()?.mean_keepdim(1)? + f64::from(*epsilon))?.sqrt()?;
@@ -28,9 +42,9 @@ impl Kernels for Composed {
             }
             Operation::Activation(activation) => activate(*activation, x),
             Operation::Gated(activation) => activate(*activation, x)? * inputs[1],
-            Operation::Rotary { cos, sin } => rotate(x, cos, sin),
-            Operation::Attention(attention) => {
-                let spans = attention.spans.iter().map(|span| attend(attention, span, inputs));
+            Operation::Rotary { cos, sin, head_size } => rotate(x, cos, sin, *head_size),
+            Operation::Attention(attention, options) => {
+                let spans = attention.spans.iter().map(|span| attend(attention, *options, span, inputs));
                 Tensor::cat(&spans.collect::<Result<Vec<_>>>()?, 0)
             }
             Operation::Rows(rows) => x.index_select(&Tensor::new(&rows[..], x.device())?, 0),
@@ -47,6 +61,14 @@ impl Kernels for Composed {
     }
 
     fn backward(&self, operation: &Operation, inputs: &[Input], gradient: &Tensor) -> Result<Gradients> {
+        match operation {
+            // candle's graph would keep every decoded piece of the weight.
+            Operation::DeviceLinear { weight, .. } => {
+                return Ok(vec![Some(weight.input_gradient(gradient)?)]);
+            }
+            Operation::Reshape(_) => return Ok(vec![Some(gradient.reshape(inputs[0].shape)?)]),
+            _ => {}
+        }
         let variable = |input: &Input| match &input.tensor {
             Some(tensor) => Var::from_tensor(tensor),
             None => Var::zeros(input.shape, DType::F32, gradient.device()),
@@ -78,22 +100,29 @@ fn activate(activation: Activation, x: &Tensor) -> Result<Tensor> {
     }
 }
 
+fn soft_cap(x: &Tensor, cap: f32) -> Result<Tensor> {
+    (x / f64::from(cap))?.tanh()? * f64::from(cap)
+}
+
 fn subtract_maximum(x: &Tensor) -> Result<Tensor> {
     x.broadcast_sub(&x.detach().max_keepdim(x.rank() - 1)?)
 }
 
-fn rotate(x: &Tensor, cos: &Tensor, sin: &Tensor) -> Result<Tensor> {
+fn rotate(x: &Tensor, cos: &Tensor, sin: &Tensor, head_size: usize) -> Result<Tensor> {
     let (rows, half) = cos.dims2()?;
-    let (heads, cos, sin) = (x.reshape((rows, (), 2 * half))?, cos.unsqueeze(1)?, sin.unsqueeze(1)?);
+    let (heads, cos, sin) = (x.reshape((rows, (), head_size))?, cos.unsqueeze(1)?, sin.unsqueeze(1)?);
     let (first, second) = (heads.narrow(2, 0, half)?, heads.narrow(2, half, half)?);
-    let halves = [
+    let mut parts = vec![
         (first.broadcast_mul(&cos)? - second.broadcast_mul(&sin)?)?,
         (second.broadcast_mul(&cos)? + first.broadcast_mul(&sin)?)?,
     ];
-    Tensor::cat(&halves, 2)?.reshape(x.shape())
+    if head_size > 2 * half {
+        parts.push(heads.narrow(2, 2 * half, head_size - 2 * half)?);
+    }
+    Tensor::cat(&parts, 2)?.reshape(x.shape())
 }
 
-fn attend(attention: &Attention, span: &Span, inputs: &[&Tensor]) -> Result<Tensor> {
+fn attend(attention: &Attention, options: ScoreOptions, span: &Span, inputs: &[&Tensor]) -> Result<Tensor> {
     let (size, device) = (attention.head_size, inputs[0].device());
     let heads = inputs[0].dim(1)? / size;
     // Returns `[heads, rows, size]`, repeating the heads that are shared.
@@ -103,12 +132,16 @@ fn attend(attention: &Attention, span: &Span, inputs: &[&Tensor]) -> Result<Tens
         x.unsqueeze(1)?.broadcast_as((shared, heads / shared, rows.len(), size))?.contiguous()?.flatten_to(1)
     };
     let mask = span.queries.clone().flat_map(|row| {
-        let visible = attention.visible_keys(span, row);
-        (0..span.keys.len()).map(move |key| if key < visible { 0.0 } else { f32::MIN })
+        let visible = options.visible_keys(attention, span, row);
+        (0..span.keys.len()).map(move |key| if visible.contains(&key) { 0.0 } else { f32::MIN })
     });
     let mask = Tensor::from_vec(mask.collect(), (span.queries.len(), span.keys.len()), device)?;
     let scores = split(inputs[0], &span.queries)?.matmul(&split(inputs[1], &span.keys)?.t()?)?;
-    let weights = subtract_maximum(&(scores * f64::from(attention.scale()))?.broadcast_add(&mask)?)?.exp()?;
+    let mut scores = (scores * f64::from(options.scale(attention)))?;
+    if let Some(cap) = options.soft_cap {
+        scores = soft_cap(&scores, cap)?;
+    }
+    let weights = subtract_maximum(&scores.broadcast_add(&mask)?)?.exp()?;
     let weights = weights.broadcast_div(&weights.sum_keepdim(2)?)?;
     weights.matmul(&split(inputs[2], &span.keys)?)?.transpose(0, 1)?.reshape((span.queries.len(), ()))
 }

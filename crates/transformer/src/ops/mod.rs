@@ -10,20 +10,30 @@ mod composed;
 mod cpu;
 #[cfg(any(feature = "cuda", test))]
 mod gpu;
+mod quantised;
 
-use crate::LoadOptions;
+use crate::{LoadOptions, Precision};
 use candle_core::{Device, Error, Result, Tensor};
 use composed::Composed;
+#[cfg(feature = "cuda")]
+pub(crate) use gpu::cuda::properties as gpu_properties;
+pub(crate) use quantised::{DeviceMatrix, PIECE_ELEMENTS};
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::sync::Arc;
 pub(crate) use transformer_kernels::activation::Activation;
-pub(crate) use transformer_kernels::attention::{Attention, Span};
+pub(crate) use transformer_kernels::attention::{Attention, ScoreOptions, Span};
+use transformer_kernels::quantised::QuantisedMatrix;
 
 /// A function of one or more matrices. The tensors in a variant are constants.
 #[derive(Debug, Clone)]
 pub(crate) enum Operation {
     /// `x ↦ x Wᵀ + bias`
     Linear { weight: Tensor, bias: Option<Tensor> },
+    /// Like `Linear`, with a quantised weight that the CPU kernels read in place.
+    HostLinear { weight: Arc<QuantisedMatrix>, bias: Option<Tensor> },
+    /// Like `Linear`, with a quantised weight that candle decodes.
+    DeviceLinear { weight: Arc<DeviceMatrix>, bias: Option<Tensor> },
     /// `x, W, bias ↦ x Wᵀ + bias`
     Dense,
     /// `y, x, A, B ↦ y + scale · x Aᵀ Bᵀ`
@@ -32,17 +42,25 @@ pub(crate) enum Operation {
     Add,
     /// `x ↦ x ⊙ mask`
     Mask(Tensor),
+    /// Multiplies each column by its factor.
+    Scale(Tensor),
+    /// `x ↦ cap · tanh(x / cap)`
+    SoftCap(f32),
+    /// Regroups the elements into rows of this length.
+    Reshape(usize),
+    /// Averages each group of rows.
+    Means(Vec<Range<usize>>),
     /// Layer normalisation of each row, or RMS normalisation without a bias.
     Norm { weight: Tensor, bias: Option<Tensor>, epsilon: f32 },
     /// `x ↦ f(x)`
     Activation(Activation),
     /// `gate, up ↦ f(gate) ⊙ up`
     Gated(Activation),
-    /// Rotates element `i` of each head's first half with element `i` of its second half, by the row's angle
-    /// `i`.
-    Rotary { cos: Tensor, sin: Tensor },
+    /// With `n` angles per row, rotates elements `i` and `n + i` of each head by angle `i`. Elements from `2 n`
+    /// on are unchanged.
+    Rotary { cos: Tensor, sin: Tensor, head_size: usize },
     /// `queries, keys, values ↦ attended values`
-    Attention(Attention),
+    Attention(Attention, ScoreOptions),
     /// Selects rows.
     Rows(Vec<u32>),
     /// Selects columns.
@@ -56,6 +74,11 @@ impl Operation {
     fn name(&self) -> &'static str {
         match self {
             Self::Linear { .. } => "linear",
+            Self::HostLinear { .. } | Self::DeviceLinear { .. } => "quantised linear",
+            Self::Scale(_) => "column scaling",
+            Self::SoftCap(_) => "soft cap",
+            Self::Reshape(_) => "reshaping",
+            Self::Means(_) => "mean pooling",
             Self::Dense => "dense",
             Self::LowRank { .. } => "LoRA",
             Self::Add => "addition",
@@ -64,7 +87,7 @@ impl Operation {
             Self::Activation(_) => "activation",
             Self::Gated(_) => "gated activation",
             Self::Rotary { .. } => "rotary embedding",
-            Self::Attention(_) => "attention",
+            Self::Attention(..) => "attention",
             Self::Rows(_) => "row selection",
             Self::Columns(_) => "column selection",
             Self::CrossEntropy(_) => "cross-entropy",
@@ -80,6 +103,11 @@ impl Operation {
     fn gradient_reads(&self, index: usize) -> bool {
         match self {
             Self::Linear { .. }
+            | Self::HostLinear { .. }
+            | Self::DeviceLinear { .. }
+            | Self::Scale(_)
+            | Self::Reshape(_)
+            | Self::Means(_)
             | Self::Add
             | Self::Mask(_)
             | Self::Rotary { .. }
@@ -128,6 +156,31 @@ pub(crate) trait Kernels: std::fmt::Debug + Send + Sync {
 
     /// Maps the `gradient` of the output to the gradients of the inputs.
     fn backward(&self, operation: &Operation, inputs: &[Input], gradient: &Tensor) -> Result<Gradients>;
+
+    /// Returns whether [`Operation::HostLinear`] needs no copy of its weight.
+    fn reads_host_weights(&self) -> bool {
+        false
+    }
+}
+
+/// What determines whether a GPU can run a model.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct GpuProperties {
+    pub(crate) free_bytes: u64,
+    pub(crate) has_tf32: bool,
+}
+
+#[cfg(not(feature = "cuda"))]
+pub(crate) fn gpu_properties(index: usize) -> crate::Result<GpuProperties> {
+    Err(built_without_cuda(index))
+}
+
+#[cfg(not(feature = "cuda"))]
+fn built_without_cuda(index: usize) -> crate::Error {
+    crate::Error::Device(format!(
+        "GPU {index} cannot be used, because this binary was built without CUDA; use the CPU, or build \
+         `starling-pretrained` with `--features cuda`"
+    ))
 }
 
 /// A device, and the implementation that each operation uses on it.
@@ -148,11 +201,30 @@ impl Backend {
             #[cfg(feature = "cuda")]
             crate::Device::Cuda(index) => gpu::cuda::open(index, options.composed),
             #[cfg(not(feature = "cuda"))]
-            crate::Device::Cuda(index) => Err(crate::Error::Device(format!(
-                "GPU {index} cannot be used, because this binary was built without CUDA; use the CPU, or \
-                 build `starling-pretrained` with `--features cuda`"
-            ))),
+            crate::Device::Cuda(index) => Err(built_without_cuda(index)),
         }
+    }
+
+    /// Sets the precision of all matrix products on GPUs in this process.
+    pub(crate) fn set_precision(&self, precision: Precision) {
+        if self.device.is_cuda() {
+            candle_core::cuda::set_gemm_reduced_precision_f32(precision == Precision::Tf32);
+        }
+    }
+
+    /// Returns a linear layer with `weight` in the storage that this backend reads.
+    pub(crate) fn quantised_linear(
+        &self,
+        weight: Arc<QuantisedMatrix>,
+        bias: Option<Tensor>,
+    ) -> Result<Operation> {
+        if self.fused.reads_host_weights() {
+            return Ok(Operation::HostLinear { weight, bias });
+        }
+        Ok(Operation::DeviceLinear {
+            weight: Arc::new(DeviceMatrix::new(&weight, PIECE_ELEMENTS, &self.device)?),
+            bias,
+        })
     }
 
     fn new(device: Device, fused: Box<dyn Kernels>) -> Self {

@@ -135,3 +135,30 @@ fn damaged_checkpoints_are_refused_before_weights_are_read() {
     fs::write(&path, "version https://git-lfs.github.com/spec/v1\n").unwrap();
     assert_refused(fixture.plan(&lora), "git lfs pull");
 }
+
+#[test]
+fn unused_tensors_are_reported() {
+    let mut tensors = tensors("llama");
+    for name in ["model.layers.1.self_attn.q_proj.bias", "model.rotary_emb.inv_freq", "score.weight"] {
+        tensors.push(NamedTensor { name: name.into(), shape: vec![16], values: vec![1.0; 16] });
+    }
+    let notes = stored("llama", &tensors, Dtype::F32).plan_with(&PlanOptions::default()).notes().concat();
+    assert!(notes.ends_with("not used: `model.layers.1.self_attn.q_proj.bias`, `score.weight`"), "{notes}");
+}
+
+#[test]
+fn a_fused_swiglu_tensor_holds_the_gate_and_then_the_values() {
+    let mut config = tiny_config("dinov2", 0);
+    config["use_swiglu_ffn"] = json!(true);
+    let fixture = Fixture::from_config(&config);
+    let (expected, path) = (result(&fixture), fixture.folder.path().join("model.safetensors"));
+    let (ups, mut tensors): (Vec<_>, Vec<_>) =
+        crate::read_tensors(&path).unwrap().into_iter().partition(|tensor| tensor.name.contains("up_proj"));
+    for (gate, up) in tensors.iter_mut().filter(|tensor| tensor.name.contains("gate_proj")).zip(ups) {
+        gate.name = gate.name.replace("gate_proj", "weights_in");
+        gate.shape[0] *= 2;
+        gate.values.extend(up.values);
+    }
+    write_tensors(&path, &tensors, Dtype::F32).unwrap();
+    assert_eq!(result(&fixture), expected);
+}

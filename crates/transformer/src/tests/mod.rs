@@ -2,13 +2,19 @@
 
 mod checkpoints;
 mod configs;
+mod labels;
+mod memory;
+mod merged;
 mod peft;
 mod training;
 
 pub(crate) use peft::assert_backend_matches_peft;
 
 use crate::config::Config;
-use crate::{Example, InputKind, LoadOptions, LoraSettings, Model, ModelPlan, Result, Task, random, testing};
+use crate::{
+    Example, InputKind, LabelKind, LoadOptions, LoraSettings, Model, ModelPlan, PlanOptions, Result, Sample,
+    Task, WeightFormat, random, testing,
+};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -34,6 +40,10 @@ impl Fixture {
 
     fn plan(&self, lora: &LoraSettings) -> Result<ModelPlan> {
         ModelPlan::read(self.folder.path(), self.task, lora)
+    }
+
+    fn plan_with(&self, options: &PlanOptions) -> ModelPlan {
+        ModelPlan::read_with(self.folder.path(), self.task, &LoraSettings::default(), options).unwrap()
     }
 
     fn load(&self, lora: &LoraSettings, options: LoadOptions) -> Model {

@@ -4,19 +4,20 @@ use super::*;
 use crate::TensorInfo;
 use crate::ops::Backend;
 use safetensors::{Dtype, SafeTensors};
+use serde_json::from_value;
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-static RECORDED: LazyLock<Value> =
+pub(super) static RECORDED: LazyLock<Value> =
     LazyLock::new(|| serde_json::from_str(include_str!("../../tests/fixtures/peft.json")).unwrap());
 static TENSORS: LazyLock<SafeTensors<'static>> = LazyLock::new(|| {
     SafeTensors::deserialize(include_bytes!("../../tests/fixtures/peft.safetensors")).unwrap()
 });
 
-fn cases() -> Vec<&'static str> {
+pub(super) fn cases() -> Vec<&'static str> {
     let all = RECORDED.as_object().unwrap().iter().filter(|(_, entry)| entry.is_object());
     let cases: Vec<&str> = all.map(|(name, _)| name.as_str()).collect();
-    assert!(testing::MODEL_TYPES.iter().all(|model_type| cases.contains(model_type)));
+    assert!(testing::model_types().all(|model_type| cases.contains(&model_type)));
     cases
 }
 
@@ -28,8 +29,8 @@ fn recorded_tensor(case: &str, name: &str) -> (Vec<usize>, Vec<f32>) {
     )
 }
 
-fn recorded_batch(plan: &ModelPlan) -> Vec<Example> {
-    let texts: Vec<Vec<u32>> = serde_json::from_value(RECORDED["texts"].clone()).unwrap();
+pub(super) fn recorded_batch(case: &str, plan: &ModelPlan) -> Vec<Sample> {
+    let texts: Vec<Vec<u32>> = from_value(RECORDED["texts"].clone()).unwrap();
     let example = |(index, tokens): (usize, Vec<u32>)| {
         let label = RECORDED["labels"][index].as_u64().unwrap() as u32;
         match (plan.input(), plan.task) {
@@ -39,16 +40,27 @@ fn recorded_batch(plan: &ModelPlan) -> Vec<Example> {
                 Example::Image { pixels: all[index * size..].to_vec(), label }
             }
             (_, Task::CausalLm) => {
-                let loss_mask = serde_json::from_value(RECORDED["loss_masks"][index].clone()).unwrap();
+                let loss_mask = from_value(RECORDED["loss_masks"][index].clone()).unwrap();
                 Example::Sequence { tokens, loss_mask }
             }
             _ => Example::Text { tokens, label },
         }
     };
-    texts.into_iter().enumerate().map(example).collect()
+    let annotate = |(index, sample): (usize, Sample)| {
+        let entry = |key: &str| RECORDED[key][index].clone();
+        match plan.options.labels {
+            LabelKind::Multiple => sample.with_label_set(from_value(entry("label_sets")).unwrap()),
+            LabelKind::PerToken => sample.with_token_labels(from_value(entry("token_labels")).unwrap()),
+            LabelKind::Single if RECORDED[case]["pairs"] == true => {
+                sample.with_token_types(from_value(entry("token_types")).unwrap())
+            }
+            LabelKind::Single => sample,
+        }
+    };
+    texts.into_iter().enumerate().map(example).map(Sample::from).enumerate().map(annotate).collect()
 }
 
-fn load(case: &str, backend: Backend) -> Model {
+pub(super) fn recorded_plan(case: &str) -> (Fixture, ModelPlan) {
     let recorded = &RECORDED[case];
     let fixture = Fixture::from_config(&recorded["config"]);
     if let Some(module) = recorded["without"].as_str() {
@@ -59,10 +71,31 @@ fn load(case: &str, backend: Backend) -> Model {
     }
     let targets = match &recorded["targets"] {
         Value::String(target) => vec![target.clone()],
-        list => serde_json::from_value(list.clone()).unwrap_or_default(),
+        list => from_value(list.clone()).unwrap_or_default(),
     };
     let lora = LoraSettings { rank: 2, alpha: 3.0, targets, ..LoraSettings::default() };
-    Model::with_backend(fixture.plan(&lora).unwrap(), LoadOptions::default(), backend).unwrap()
+    let options = PlanOptions {
+        weights: match recorded["weights"].as_str() {
+            Some("BF16") => WeightFormat::Bf16,
+            Some("Q8_0") => WeightFormat::Q8,
+            Some("Q4_0") => WeightFormat::Q4,
+            _ => WeightFormat::F32,
+        },
+        labels: match recorded["labels"].as_str() {
+            Some("sets") => LabelKind::Multiple,
+            Some("tokens") => LabelKind::PerToken,
+            _ => LabelKind::Single,
+        },
+        image_size: from_value(recorded["image_size"].clone()).unwrap(),
+        ..PlanOptions::default()
+    };
+    let plan = ModelPlan::read_with(fixture.folder.path(), fixture.task, &lora, &options).unwrap();
+    (fixture, plan)
+}
+
+fn load(case: &str, backend: Backend) -> Model {
+    let (_fixture, plan) = recorded_plan(case);
+    Model::with_backend(plan, LoadOptions::default(), backend).unwrap()
 }
 
 fn fused() -> Backend {
@@ -74,7 +107,10 @@ pub(crate) fn assert_backend_matches_peft(case: &str, backend: Backend) {
     let model = load(case, backend);
     let (plan, recorded) = (model.plan(), &RECORDED[case]);
     let mut gradient = vec![0.0; plan.trainable_len()];
-    let totals = model.gradient(&nonzero_values(plan), &recorded_batch(plan), 0, &mut gradient).unwrap();
+    let totals = model
+        .with_adapter(&nonzero_values(plan))
+        .gradient(&recorded_batch(case, plan), 0, &mut gradient)
+        .unwrap();
     let loss = recorded["loss"].as_f64().unwrap();
     assert!((totals.mean_loss() - loss).abs() < 1e-5, "{case}: {totals:?}, expected {loss}");
     assert_eq!(recorded["correct"], totals.correct, "{case}");
@@ -95,7 +131,7 @@ fn fused_losses_and_gradients_match_peft() {
 
 #[test]
 fn composed_losses_and_gradients_match_peft() {
-    for case in testing::MODEL_TYPES {
+    for case in testing::MODEL_TYPES.into_iter().chain(["gemma2-capped", "dinov2", "llama-q4"]) {
         let composed = Backend::open(LoadOptions { composed: true, ..LoadOptions::default() });
         assert_backend_matches_peft(case, composed.unwrap());
     }
@@ -121,15 +157,15 @@ fn the_adapter_has_the_tensors_and_configuration_that_peft_loaded() {
 fn class_logits_and_incremental_decoding_match_peft() {
     for case in cases() {
         let model = load(case, fused());
-        let (values, batch) = (nonzero_values(model.plan()), recorded_batch(model.plan()));
-        let logits = if let Example::Sequence { tokens, .. } = &batch[0] {
+        let (values, batch) = (nonzero_values(model.plan()), recorded_batch(case, model.plan()));
+        let logits = if let Example::Sequence { tokens, .. } = batch[0].example() {
             let mut decoder = model.decoder(&values).unwrap();
             decoder.extend(&tokens[..1]).unwrap();
             let logits = [1..50, 50..51, 51..52].map(|part| decoder.extend(&tokens[part]).unwrap());
             assert_eq!(decoder.position(), 52);
             logits.concat()
         } else {
-            model.logits(&values, &batch).unwrap().concat()
+            model.with_adapter(&values).logits(&batch).unwrap().concat()
         };
         assert_close(case, &logits, &recorded_tensor(case, "logits").1, 1e-5);
     }

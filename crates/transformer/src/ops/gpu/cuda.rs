@@ -1,19 +1,34 @@
 //! Compiles the kernels with NVRTC and launches them through cudarc, on the stream of candle's CUDA device.
 
 use super::{GpuKernels, Launch, Launcher, SOURCE};
-use crate::ops::{Backend, Composed};
+use crate::Precision;
+use crate::ops::{Backend, Composed, GpuProperties};
 use candle_core::cuda::cudarc::driver::{CudaModule, LaunchConfig, PushKernelArg};
 use candle_core::cuda::{CudaStorageSlice, WrapErr, cudarc::nvrtc};
 use candle_core::op::BackpropOp;
 use candle_core::{CudaDevice, CudaStorage, Device, Error, Result, Storage, Tensor};
 use std::sync::Arc;
 
+fn open_device(index: usize) -> crate::Result<Device> {
+    Device::new_cuda(index).map_err(|error| {
+        crate::Error::Device(format!("cannot open GPU {index}: {error}; check `nvidia-smi`, or use the CPU"))
+    })
+}
+
+pub(crate) fn properties(index: usize) -> crate::Result<GpuProperties> {
+    let device = open_device(index)?;
+    let stream = device.as_cuda_device()?.cuda_stream();
+    let (free, _) = stream.context().mem_get_info().w()?;
+    let (major, _) = stream.context().compute_capability().w()?;
+    Ok(GpuProperties { free_bytes: free as u64, has_tf32: major >= 8 })
+}
+
 /// Opens GPU `index`. Kernels that cannot be compiled or fail their check are replaced, with a warning.
 pub(in crate::ops) fn open(index: usize, is_composed: bool) -> crate::Result<Backend> {
-    let device = Device::new_cuda(index).map_err(|error| {
-        crate::Error::Device(format!("cannot open GPU {index}: {error}; check `nvidia-smi`, or use the CPU"))
-    })?;
+    let device = open_device(index)?;
     let mut composed = Backend::new(device.clone(), Box::new(Composed));
+    // An earlier model may have chosen TF32, which is too coarse for the check of the kernels.
+    composed.set_precision(Precision::F32);
     if !is_composed {
         match CudaLauncher::new(device.as_cuda_device()?) {
             Ok(launcher) => return Ok(Backend::checked(device, Box::new(GpuKernels(launcher)))?),

@@ -2,11 +2,13 @@
 //!
 //! Matrix products go to cuBLAS through candle, and plain copies and additions use candle's own kernels. This
 //! module does not call CUDA itself, so tests run the same launches on an emulator.
+//!
+//! Soft-capped attention, partial rotary embeddings and quantised weights use their composed forms.
 
 #[cfg(feature = "cuda")]
 pub(super) mod cuda;
 
-use super::{Attention, Composed, Gradients, Input, Kernels, Operation};
+use super::{Attention, Composed, Gradients, Input, Kernels, Operation, ScoreOptions};
 use candle_core::{Error, Result, Tensor};
 
 const SOURCE: &str = include_str!("kernels.cu");
@@ -64,6 +66,7 @@ impl<L: Launcher> GpuKernels<L> {
         &self,
         kernel: &'static str,
         attention: &Attention,
+        options: ScoreOptions,
         inputs: &[&Tensor],
         rows: &Tensor,
         outputs_per_head: usize,
@@ -71,7 +74,8 @@ impl<L: Launcher> GpuKernels<L> {
         let (size, key_width) = (attention.head_size, inputs[1].dim(1)?);
         let (count, heads) = (rows.dim(0)?, rows.dim(1)? / size);
         let sharing = inputs[0].dim(1)? / key_width;
-        let scalars = &[size as u32, (key_width / size) as u32, sharing as u32, attention.scale().to_bits()];
+        let scalars =
+            &[size as u32, (key_width / size) as u32, sharing as u32, options.scale(attention).to_bits()];
         self.0.launch(&Launch {
             kernel,
             inputs,
@@ -84,14 +88,23 @@ impl<L: Launcher> GpuKernels<L> {
     fn attention_gradients(
         &self,
         attention: &Attention,
+        options: ScoreOptions,
         [q, k, v]: [&Tensor; 3],
         dy: &Tensor,
     ) -> Result<Vec<Tensor>> {
-        let keys = Tensor::new(key_ranges(attention), q.device())?;
-        let queries = Tensor::new(query_ranges(attention), q.device())?;
-        let statistics = self.by_heads("attention_statistics", attention, &[q, k, v, dy, &keys], q, 3)?;
+        let keys = Tensor::new(key_ranges(attention, options), q.device())?;
+        let queries = Tensor::new(query_ranges(attention, options), q.device())?;
+        let statistics =
+            self.by_heads("attention_statistics", attention, options, &[q, k, v, dy, &keys], q, 3)?;
         let gradient = |kernel, ranges, rows| {
-            self.by_heads(kernel, attention, &[q, k, v, dy, &statistics, ranges], rows, attention.head_size)
+            self.by_heads(
+                kernel,
+                attention,
+                options,
+                &[q, k, v, dy, &statistics, ranges],
+                rows,
+                attention.head_size,
+            )
         };
         Ok(vec![
             gradient("attention_query_gradient", &keys, q)?,
@@ -102,21 +115,27 @@ impl<L: Launcher> GpuKernels<L> {
 }
 
 /// Returns the start and end of the keys that each query attends to.
-fn key_ranges(attention: &Attention) -> Vec<u32> {
+fn key_ranges(attention: &Attention, options: ScoreOptions) -> Vec<u32> {
     let ranges = attention.spans.iter().flat_map(|span| {
-        span.queries
-            .clone()
-            .flat_map(|row| [span.keys.start, span.keys.start + attention.visible_keys(span, row)])
+        let visible = span.queries.clone().map(|row| options.visible_keys(attention, span, row));
+        visible.flat_map(|keys| [span.keys.start + keys.start, span.keys.start + keys.end])
     });
     ranges.map(|row| row as u32).collect()
 }
 
 /// Returns the start and end of the queries that attend to each key.
-fn query_ranges(attention: &Attention) -> Vec<u32> {
+fn query_ranges(attention: &Attention, options: ScoreOptions) -> Vec<u32> {
     let ranges = attention.spans.iter().flat_map(|span| {
-        let seen_by_all = attention.visible_keys(span, span.queries.start);
-        (1..=span.keys.len())
-            .flat_map(move |key| [span.queries.start + key.saturating_sub(seen_by_all), span.queries.end])
+        // Neither end of the visible keys decreases from one query to the next.
+        let visible: Vec<_> =
+            span.queries.clone().map(|row| options.visible_keys(attention, span, row)).collect();
+        (0..span.keys.len()).flat_map(move |key| {
+            [
+                visible.partition_point(|keys| keys.end <= key),
+                visible.partition_point(|keys| keys.start <= key),
+            ]
+            .map(|query| span.queries.start + query)
+        })
     });
     ranges.map(|row| row as u32).collect()
 }
@@ -131,12 +150,15 @@ impl<L: Launcher> Kernels for GpuKernels<L> {
             }
             Operation::Activation(kind) => self.by_rows("activation", inputs, &[*kind as u32]),
             Operation::Gated(kind) => self.by_rows("gated", inputs, &[*kind as u32]),
-            Operation::Rotary { cos, sin } => self.rotate(x, [cos, sin], 1.0),
-            Operation::Attention(attention) => {
-                let keys = Tensor::new(key_ranges(attention), x.device())?;
+            Operation::Rotary { cos, sin, head_size } if *head_size == 2 * cos.dim(1)? => {
+                self.rotate(x, [cos, sin], 1.0)
+            }
+            Operation::Attention(attention, options) if options.soft_cap.is_none() => {
+                let keys = Tensor::new(key_ranges(attention, *options), x.device())?;
                 self.by_heads(
                     "attention",
                     attention,
+                    *options,
                     &[x, inputs[1], inputs[2], &keys],
                     x,
                     attention.head_size,
@@ -187,9 +209,11 @@ impl<L: Launcher> Kernels for GpuKernels<L> {
                 self.by_rows("gate_gradient", &[kept(0)?, kept(1)?, dy], &[*kind as u32])?,
                 self.by_rows("gated", &[kept(0)?, dy], &[*kind as u32])?,
             ],
-            Operation::Rotary { cos, sin } => vec![self.rotate(dy, [cos, sin], -1.0)?],
-            Operation::Attention(attention) => {
-                self.attention_gradients(attention, [kept(0)?, kept(1)?, kept(2)?], dy)?
+            Operation::Rotary { cos, sin, head_size } if *head_size == 2 * cos.dim(1)? => {
+                vec![self.rotate(dy, [cos, sin], -1.0)?]
+            }
+            Operation::Attention(attention, options) if options.soft_cap.is_none() => {
+                self.attention_gradients(attention, *options, [kept(0)?, kept(1)?, kept(2)?], dy)?
             }
             Operation::CrossEntropy(labels) => {
                 let labels = Tensor::new(&labels[..], dy.device())?;

@@ -121,7 +121,7 @@ fn emulated_kernels_pass_the_start_up_check_and_match_peft() {
 #[cfg(feature = "cuda")]
 #[ignore = "needs a GPU"]
 fn a_gpu_passes_the_start_up_check_and_matches_peft() {
-    for case in crate::testing::MODEL_TYPES {
+    for case in crate::testing::model_types().chain(["phi3-longrope", "llama-bf16", "llama-q8", "llama-q4"]) {
         let backend = cuda::open(0, false).unwrap();
         assert_eq!(backend.warnings, [""; 0]);
         assert_backend_matches_peft(case, backend);

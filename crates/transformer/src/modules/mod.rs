@@ -1,8 +1,11 @@
 //! The modules of each architecture, under the names that they have in `transformers` 5.
 
-use crate::config::{Config, Family};
+mod names;
+
+use crate::config::{Config, Family, NormKind, Pooling};
 use crate::ops::Activation;
-use crate::{InputKind, Task, TensorInfo};
+use crate::{InputKind, LabelKind, Task, TensorInfo};
+pub(crate) use names::{Names, saved_name};
 
 /// A fully connected layer.
 #[derive(Debug, Clone)]
@@ -35,7 +38,7 @@ impl Linear {
     }
 }
 
-/// A layer normalisation, or an RMS normalisation if it has no bias.
+/// A normalisation of the model's [`NormKind`].
 #[derive(Debug, Clone)]
 pub(crate) struct Norm {
     pub(crate) name: String,
@@ -44,27 +47,40 @@ pub(crate) struct Norm {
 }
 
 impl Norm {
-    fn new(name: String, config: &Config) -> Self {
-        let tensor = |kind| TensorInfo::new(format!("{name}.{kind}"), &[config.width]);
+    fn new(name: String, config: &Config, width: usize) -> Self {
+        let tensor = |kind| TensorInfo::new(format!("{name}.{kind}"), &[width]);
         Self {
             weight: tensor("weight"),
-            bias: (!config.family.is_llama_like()).then(|| tensor("bias")),
+            bias: (config.norm == NormKind::Layer).then(|| tensor("bias")),
             name,
         }
     }
 }
 
+/// The layers around a block's attention, or around the hidden layer of its MLP.
+#[derive(Debug, Clone)]
+pub(crate) struct Branch {
+    /// It precedes the branch, or follows the residual sum in a post-norm model.
+    pub(crate) norm: Option<Norm>,
+    pub(crate) output: Linear,
+    /// Gemma's normalisation of the output.
+    pub(crate) output_norm: Option<Norm>,
+    /// DINOv2's factor for each column of the output.
+    pub(crate) layer_scale: Option<TensorInfo>,
+}
+
 /// One transformer block.
 #[derive(Debug, Clone)]
 pub(crate) struct Block {
-    pub(crate) attention_norm: Norm,
     /// The query, key and value layers, or one layer that computes all three.
     pub(crate) projections: Vec<Linear>,
-    pub(crate) attention_output: Linear,
-    pub(crate) mlp_norm: Norm,
+    /// The normalisations of each query head and each key head.
+    pub(crate) head_norms: Option<[Norm; 2]>,
+    pub(crate) attention: Branch,
+    /// A gated MLP without this layer computes its gate in the first half of `up`.
     pub(crate) gate: Option<Linear>,
     pub(crate) up: Linear,
-    pub(crate) down: Linear,
+    pub(crate) mlp: Branch,
 }
 
 impl Block {
@@ -74,33 +90,45 @@ impl Block {
             is_transposed: config.family == Family::Gpt2,
             ..Linear::new(name(module), inputs, outputs, has_bias)
         };
-        let Config { width, mlp_width, biases, .. } = *config;
+        let Config { family, width, mlp_width, biases, .. } = *config;
         let (queries, keys) = (config.heads * config.head_size, config.key_value_heads * config.head_size);
         let sizes =
             if names.projections.len() == 1 { &[queries + 2 * keys][..] } else { &[queries, keys, keys] };
         let projections = names.projections.iter().zip(sizes);
+        let norm = |module, width| Norm::new(name(module), config, width);
+        let branch = |number: usize, output| Branch {
+            // ModernBERT's first block reads embeddings that are already normalised.
+            norm: ((family, index, number) != (Family::ModernBert, 0, 0))
+                .then(|| norm(names.norms[number], width)),
+            output,
+            output_norm: family
+                .is_gemma()
+                .then(|| norm(["post_attention_layernorm", "post_feedforward_layernorm"][number], width)),
+            layer_scale: (family == Family::Dinov2)
+                .then(|| TensorInfo::new(name(&format!("layer_scale{}.lambda1", number + 1)), &[width])),
+        };
+        let is_gate_fused = matches!(family, Family::Phi3 | Family::ModernBert);
         Self {
-            attention_norm: Norm::new(name(names.norms[0]), config),
             projections: projections
                 .map(|(module, &n)| linear(module, width, n, biases.query_key_value))
                 .collect(),
-            attention_output: linear(names.attention_output, queries, width, biases.attention_output),
-            mlp_norm: Norm::new(name(names.norms[1]), config),
-            gate: config
-                .family
-                .is_llama_like()
+            head_norms: matches!(family, Family::Qwen3 | Family::Gemma3).then(|| {
+                ["self_attn.q_norm", "self_attn.k_norm"].map(|module| norm(module, config.head_size))
+            }),
+            attention: branch(0, linear(names.attention_output, queries, width, biases.attention_output)),
+            gate: (config.is_gated && !is_gate_fused)
                 .then(|| linear("mlp.gate_proj", width, mlp_width, biases.mlp)),
-            up: linear(names.mlp[0], width, mlp_width, biases.mlp),
-            down: linear(names.mlp[1], mlp_width, width, biases.mlp),
+            up: linear(names.mlp[0], width, mlp_width * (1 + usize::from(is_gate_fused)), biases.mlp),
+            mlp: branch(1, linear(names.mlp[1], mlp_width, width, biases.mlp)),
         }
     }
 
     pub(crate) fn linears(&self) -> impl Iterator<Item = &Linear> {
         self.projections
             .iter()
-            .chain([&self.attention_output])
+            .chain([&self.attention.output])
             .chain(&self.gate)
-            .chain([&self.up, &self.down])
+            .chain([&self.up, &self.mlp.output])
     }
 }
 
@@ -115,7 +143,7 @@ impl Embeddings {
     fn new(config: &Config, prefix: &str) -> Self {
         let tensor = |name: &str, shape: &[usize]| TensorInfo::new(format!("{prefix}.{name}"), shape);
         let table = |name: &str, rows| tensor(&format!("{name}.weight"), &[rows, config.width]);
-        let Config { width, positions, patch, token_types, .. } = *config;
+        let Config { width, positions, patch, token_types, stored_grid, .. } = *config;
         match (config.input, config.family) {
             (InputKind::Pixels { channels, .. }, _) => Self::Patches {
                 projection: tensor(
@@ -124,9 +152,17 @@ impl Embeddings {
                 ),
                 bias: tensor("embeddings.patch_embeddings.projection.bias", &[width]),
                 class_token: tensor("embeddings.cls_token", &[1, 1, width]),
-                positions: tensor("embeddings.position_embeddings", &[1, positions, width]),
+                positions: tensor(
+                    "embeddings.position_embeddings",
+                    &[1, 1 + stored_grid[0] * stored_grid[1], width],
+                ),
             },
-            (InputKind::Tokens { vocabulary, .. }, Family::Llama | Family::Qwen2) => {
+            (InputKind::Tokens { vocabulary, .. }, Family::ModernBert) => Self::Tokens {
+                words: table("embeddings.tok_embeddings", vocabulary),
+                positions: None,
+                token_types: None,
+            },
+            (InputKind::Tokens { vocabulary, .. }, family) if family.is_llama_like() => {
                 Self::Tokens { words: table("embed_tokens", vocabulary), positions: None, token_types: None }
             }
             (InputKind::Tokens { vocabulary, .. }, Family::Gpt2) => Self::Tokens {
@@ -160,31 +196,43 @@ impl Embeddings {
 pub(crate) struct HeadLayer {
     pub(crate) linear: Linear,
     pub(crate) activation: Option<Activation>,
+    pub(crate) norm: Option<Norm>,
     /// If the layer is trained in full, the entry of PEFT's `modules_to_save` that covers it.
     pub(crate) saved_as: Option<&'static str>,
 }
 
 /// The name of a language model's output layer.
 pub(crate) const LM_HEAD: &str = "lm_head";
-/// The name of BERT's pooling layer, which some checkpoints lack.
-pub(crate) const POOLER: &str = "bert.pooler.dense";
 
-fn head(config: &Config, task: Task, has_pooler: bool) -> Vec<HeadLayer> {
+/// `is_stored` returns whether the checkpoint has a module. A hidden layer that it lacks is trained.
+fn head(config: &Config, task: Task, labels: LabelKind, is_stored: &dyn Fn(&str) -> bool) -> Vec<HeadLayer> {
+    const POOLER: &str = "bert.pooler.dense";
+    const DENSE: &str = "head.dense";
+    let pooled_width = config.width * (1 + usize::from(config.head.pooling == Pooling::FirstAndMean));
     let hidden = |name: &str, activation, saved_as| HeadLayer {
         linear: Linear::new(name, config.width, config.width, true),
         activation: Some(activation),
+        norm: None,
         saved_as,
     };
     let last = |name: &str, outputs, saved_as: Option<_>| HeadLayer {
-        linear: Linear::new(name, config.width, outputs, saved_as.is_some()),
+        linear: Linear::new(name, pooled_width, outputs, saved_as.is_some()),
         activation: None,
+        norm: None,
         saved_as,
     };
     let classifier = |name| last(name, task.classes().unwrap_or_default(), Some("classifier"));
     match (config.family, config.input) {
+        (Family::ModernBert, _) => {
+            let mut dense = hidden(DENSE, config.head.activation, (!is_stored(DENSE)).then_some(DENSE));
+            dense.linear.has_bias = config.head.has_bias;
+            dense.norm = Some(Norm::new("head.norm".into(), config, config.width));
+            vec![dense, classifier("classifier")]
+        }
+        _ if labels == LabelKind::PerToken => vec![classifier("classifier")],
         (Family::Bert, _) => {
             vec![
-                hidden(POOLER, Activation::Tanh, (!has_pooler).then_some("pooler")),
+                hidden(POOLER, Activation::Tanh, (!is_stored(POOLER)).then_some("pooler")),
                 classifier("classifier"),
             ]
         }
@@ -202,97 +250,31 @@ fn head(config: &Config, task: Task, has_pooler: bool) -> Vec<HeadLayer> {
     }
 }
 
-/// The module names that differ between architectures.
-#[derive(Debug)]
-pub(crate) struct Names {
-    /// The base model's name inside a model with a head.
-    pub(crate) prefix: &'static str,
-    blocks: &'static str,
-    projections: &'static [&'static str],
-    attention_output: &'static str,
-    mlp: [&'static str; 2],
-    norms: [&'static str; 2],
-    outer_norm: &'static str,
-    /// PEFT's default targets. It has none for DistilBERT and ViT, which also get their query and value
-    /// layers.
-    pub(crate) default_targets: &'static [&'static str],
-}
-
-impl Names {
-    pub(crate) fn new(family: Family) -> Self {
-        match family {
-            Family::Bert | Family::Roberta => Self {
-                prefix: if family == Family::Bert { "bert" } else { "roberta" },
-                blocks: "encoder.layer",
-                projections: &["attention.self.query", "attention.self.key", "attention.self.value"],
-                attention_output: "attention.output.dense",
-                mlp: ["intermediate.dense", "output.dense"],
-                norms: ["attention.output.LayerNorm", "output.LayerNorm"],
-                outer_norm: "embeddings.LayerNorm",
-                default_targets: &["query", "value"],
-            },
-            Family::DistilBert => Self {
-                prefix: "distilbert",
-                blocks: "transformer.layer",
-                projections: &["attention.q_lin", "attention.k_lin", "attention.v_lin"],
-                attention_output: "attention.out_lin",
-                mlp: ["ffn.lin1", "ffn.lin2"],
-                norms: ["sa_layer_norm", "output_layer_norm"],
-                outer_norm: "embeddings.LayerNorm",
-                default_targets: &["q_lin", "v_lin"],
-            },
-            Family::Llama | Family::Qwen2 => Self {
-                prefix: "model",
-                blocks: "layers",
-                projections: &["self_attn.q_proj", "self_attn.k_proj", "self_attn.v_proj"],
-                attention_output: "self_attn.o_proj",
-                mlp: ["mlp.up_proj", "mlp.down_proj"],
-                norms: ["input_layernorm", "post_attention_layernorm"],
-                outer_norm: "norm",
-                default_targets: &["q_proj", "v_proj"],
-            },
-            Family::Gpt2 => Self {
-                prefix: "transformer",
-                blocks: "h",
-                projections: &["attn.c_attn"],
-                attention_output: "attn.c_proj",
-                mlp: ["mlp.c_fc", "mlp.c_proj"],
-                norms: ["ln_1", "ln_2"],
-                outer_norm: "ln_f",
-                default_targets: &["c_attn"],
-            },
-            Family::Vit => Self {
-                prefix: "vit",
-                blocks: "layers",
-                projections: &["attention.q_proj", "attention.k_proj", "attention.v_proj"],
-                attention_output: "attention.o_proj",
-                mlp: ["mlp.fc1", "mlp.fc2"],
-                norms: ["layernorm_before", "layernorm_after"],
-                outer_norm: "layernorm",
-                default_targets: &["q_proj", "v_proj"],
-            },
-        }
-    }
-}
-
 /// All modules of a model for one task.
 #[derive(Debug, Clone)]
 pub(crate) struct Modules {
     pub(crate) embeddings: Embeddings,
     pub(crate) blocks: Vec<Block>,
-    /// The normalisation before the first block of a post-norm model, or else after the last block.
-    pub(crate) outer_norm: Norm,
+    pub(crate) embedding_norm: Option<Norm>,
+    pub(crate) final_norm: Option<Norm>,
     pub(crate) head: Vec<HeadLayer>,
 }
 
 impl Modules {
-    pub(crate) fn new(config: &Config, task: Task, has_pooler: bool) -> Self {
-        let names = Names::new(config.family);
+    pub(crate) fn new(
+        config: &Config,
+        task: Task,
+        labels: LabelKind,
+        is_stored: &dyn Fn(&str) -> bool,
+    ) -> Self {
+        let names = Names::new(config);
+        let norm = |module| Norm::new(format!("{}.{module}", names.prefix), config, config.width);
         Self {
             embeddings: Embeddings::new(config, names.prefix),
             blocks: (0..config.layers).map(|index| Block::new(config, &names, index)).collect(),
-            outer_norm: Norm::new(format!("{}.{}", names.prefix, names.outer_norm), config),
-            head: head(config, task, has_pooler),
+            embedding_norm: names.embedding_norm.map(norm),
+            final_norm: names.final_norm.map(norm),
+            head: head(config, task, labels, is_stored),
         }
     }
 
@@ -302,32 +284,32 @@ impl Modules {
         self.blocks.iter().flat_map(Block::linears).chain(head)
     }
 
+    fn branches(&self) -> impl Iterator<Item = &Branch> {
+        self.blocks.iter().flat_map(|block| [&block.attention, &block.mlp])
+    }
+
     pub(crate) fn norms(&self) -> impl Iterator<Item = &Norm> {
-        self.blocks
-            .iter()
-            .flat_map(|block| [&block.attention_norm, &block.mlp_norm])
-            .chain([&self.outer_norm])
+        self.branches()
+            .flat_map(|branch| [&branch.norm, &branch.output_norm])
+            .chain([&self.embedding_norm, &self.final_norm])
+            .chain(self.head.iter().map(|layer| &layer.norm))
+            .flatten()
+            .chain(self.blocks.iter().flat_map(|block| block.head_norms.iter().flatten()))
+    }
+
+    pub(crate) fn layer_scales(&self) -> impl Iterator<Item = &TensorInfo> {
+        self.branches().filter_map(|branch| branch.layer_scale.as_ref())
+    }
+
+    /// Iterates over the tensors of the head's layers that are trained in full.
+    pub(crate) fn trained_tensors(&self) -> impl Iterator<Item = TensorInfo> {
+        self.head.iter().filter(|layer| layer.saved_as.is_some()).flat_map(|layer| layer.linear.tensors())
     }
 
     /// Lists the tensors that the checkpoint must provide.
     pub(crate) fn frozen_tensors(&self) -> Vec<TensorInfo> {
         let norms = self.norms().flat_map(|norm| [&norm.weight].into_iter().chain(&norm.bias));
-        let others = self.embeddings.tensors().into_iter().chain(norms).cloned();
+        let others = self.embeddings.tensors().into_iter().chain(norms).chain(self.layer_scales()).cloned();
         others.chain(self.frozen_linears().flat_map(Linear::tensors)).collect()
     }
-}
-
-/// Returns the name under which `transformers` saves a ViT tensor. It is the module's name before version 5.
-pub(crate) fn saved_name(name: &str) -> String {
-    let renamed = [
-        (".layers.", ".encoder.layer."),
-        (".q_proj.", ".attention.query."),
-        (".k_proj.", ".attention.key."),
-        (".v_proj.", ".attention.value."),
-        (".o_proj.", ".output.dense."),
-        (".mlp.fc1.", ".intermediate.dense."),
-        (".mlp.fc2.", ".output.dense."),
-    ];
-    let renamed = renamed.iter().filter(|_| name.starts_with("vit."));
-    renamed.fold(name.to_owned(), |name, (module, saved)| name.replace(module, saved))
 }

@@ -1,24 +1,24 @@
 //! Everything about a model that is known without reading its weights.
 
+mod head;
+mod memory;
+mod notes;
+
 use crate::adapter::{self, AdapterLayout};
 use crate::checkpoint::Checkpoint;
 use crate::config::{Config, Family};
-use crate::forward::LOGIT_ROWS;
-use crate::modules::{Embeddings, LM_HEAD, Modules, Names, POOLER};
-use crate::shards::{MAX_SHARDS_PER_PASS, Sizes};
-use crate::{Error, InputKind, LoraSettings, NamedTensor, Result, Task, TensorInfo};
+use crate::modules::{Block, Embeddings, LM_HEAD, Modules, Names};
+use crate::{
+    Error, InputKind, LabelKind, LoraSettings, NamedTensor, PlanOptions, Result, Task, TensorInfo,
+    WeightFormat,
+};
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-
-/// An allowance for the program, the allocator's slack and the matrix product's scratch space.
-const OVERHEAD_BYTES: u64 = 64 << 20;
 
 /// Checks the text of a `config.json` for a task and LoRA settings. It needs no other file.
 pub fn check_config(config_json: &str, task: Task, lora: &LoraSettings) -> Result<()> {
-    let config = Config::parse(config_json)?;
-    config.check_task(task)?;
-    AdapterLayout::new(config.family, &Modules::new(&config, task, true), lora).map(drop)
+    ModelPlan::from_config(config_json, task, lora, &PlanOptions::default()).map(drop)
 }
 
 /// A validated checkpoint and the layout of its adapter.
@@ -27,6 +27,7 @@ pub struct ModelPlan {
     pub(crate) config: Config,
     pub(crate) task: Task,
     pub(crate) lora: LoraSettings,
+    pub(crate) options: PlanOptions,
     pub(crate) modules: Modules,
     pub(crate) adapter: AdapterLayout,
     pub(crate) checkpoint: Checkpoint,
@@ -37,24 +38,76 @@ pub struct ModelPlan {
 impl ModelPlan {
     /// Reads `config.json` and the headers of the weight files in `folder`, and checks that they agree.
     pub fn read(folder: &Path, task: Task, lora: &LoraSettings) -> Result<Self> {
+        Self::read_with(folder, task, lora, &PlanOptions::default())
+    }
+
+    /// Like [`Self::read`], with `options`.
+    pub fn read_with(folder: &Path, task: Task, lora: &LoraSettings, options: &PlanOptions) -> Result<Self> {
         let path = folder.join("config.json");
-        let config = Config::parse(&std::fs::read_to_string(&path).map_err(Error::reading(&path))?)?;
-        config.check_task(task)?;
-        let mut checkpoint = Checkpoint::open(folder, Names::new(config.family).prefix)?;
-        let modules = Modules::new(&config, task, checkpoint.find(&format!("{POOLER}.weight")).is_some());
-        let adapter = AdapterLayout::new(config.family, &modules, lora)?;
+        let text = std::fs::read_to_string(&path).map_err(Error::reading(&path))?;
+        let plan = Self::from_config(&text, task, lora, options)?;
+        let mut checkpoint = Checkpoint::open(folder, Names::new(&plan.config).prefix)?;
+        let is_stored = |module: &str| checkpoint.find(&format!("{module}.weight")).is_some();
+        let modules = Modules::new(&plan.config, task, options.labels, &is_stored);
+        let adapter = AdapterLayout::new(&plan.config, &modules, lora)?;
         // Like transformers, this ties the two tensors only if the checkpoint stores just one of them.
         let shares_embeddings = match &modules.embeddings {
-            Embeddings::Tokens { words, .. } if task == Task::CausalLm && config.is_tied => {
+            Embeddings::Tokens { words, .. } if plan.shares_embeddings => {
                 let output = format!("{LM_HEAD}.weight");
                 checkpoint.tie(&output, &words.name) || checkpoint.tie(&words.name, &output)
             }
             _ => false,
         };
-        for tensor in modules.frozen_tensors() {
-            checkpoint.require(&tensor)?;
+        let new_layers = modules.head.iter().filter(|layer| layer.saved_as.is_some());
+        for norm in new_layers.filter_map(|layer| layer.norm.as_ref()) {
+            checkpoint.default_to(&norm.weight, 1.0);
+            if let Some(bias) = &norm.bias {
+                checkpoint.default_to(bias, 0.0);
+            }
         }
-        Ok(Self { config, task, lora: lora.clone(), modules, adapter, checkpoint, shares_embeddings })
+        modules.frozen_tensors().iter().try_for_each(|tensor| checkpoint.check(tensor))?;
+        Ok(Self { modules, adapter, checkpoint, shares_embeddings, ..plan })
+    }
+
+    /// Plans a model from the text of its `config.json`, for checks and estimates before a download. The plan
+    /// cannot be loaded. It assumes that the checkpoint has a pooler and stores tied embeddings once.
+    pub fn from_config(
+        config_json: &str,
+        task: Task,
+        lora: &LoraSettings,
+        options: &PlanOptions,
+    ) -> Result<Self> {
+        let mut config = Config::parse(config_json)?;
+        config.check_task(task)?;
+        config.resize_images(options.image_size)?;
+        options.labels.validate(task)?;
+        let (names, classes) = (options.class_names.len(), task.classes().unwrap_or_default());
+        if names != 0 && names != classes {
+            return Err(Error::Settings(format!("there are {names} class names; expected {classes}")));
+        }
+        let modules = Modules::new(&config, task, options.labels, &|_| true);
+        Ok(Self {
+            adapter: AdapterLayout::new(&config, &modules, lora)?,
+            shares_embeddings: task == Task::CausalLm && config.is_tied,
+            checkpoint: Checkpoint::default(),
+            lora: lora.clone(),
+            options: options.clone(),
+            config,
+            task,
+            modules,
+        })
+    }
+
+    /// Switches activation checkpointing on or off. Results do not depend on it.
+    #[must_use]
+    pub fn with_checkpointing(mut self, checkpointing: bool) -> Self {
+        self.options.checkpointing = checkpointing;
+        self
+    }
+
+    /// Returns the number of token types. With fewer than two, token type ids are not read.
+    pub fn token_types(&self) -> usize {
+        self.config.token_types
     }
 
     /// Returns the `model_type` of `config.json`.
@@ -69,8 +122,7 @@ impl ModelPlan {
 
     /// Returns the number of frozen parameters.
     pub fn base_parameters(&self) -> u64 {
-        let shared = self.modules.embeddings.tensors()[0].elements() * usize::from(self.shares_embeddings);
-        (count(&self.modules.frozen_tensors()) - shared) as u64
+        count(&self.distinct_tensors()) as u64
     }
 
     /// Returns the trainable tensors, in the order of the flat vector.
@@ -84,16 +136,14 @@ impl ModelPlan {
     }
 
     /// Returns the first flat vector. A layer of the head starts from the checkpoint if it has one of that
-    /// size.
+    /// size. The rows of the last layer are matched by [`PlanOptions::class_names`].
     pub fn initial_values(&self, seed: u64) -> Result<Vec<f32>> {
         let mut values = Vec::with_capacity(self.trainable_len());
         for tensor in self.trainable() {
             let in_base = TensorInfo::new(adapter::base_name(tensor).to_owned(), &tensor.shape);
-            if self.checkpoint.find(&in_base.name).is_some_and(|stored| stored.has_shape(&tensor.shape)) {
-                values.extend(self.checkpoint.require(&in_base)?.read()?);
-            } else {
-                values.extend(adapter::sample(tensor, seed));
-            }
+            let mut initial = adapter::sample(tensor, seed);
+            self.copy_stored_head(&in_base, &mut initial)?;
+            values.append(&mut initial);
         }
         Ok(values)
     }
@@ -121,12 +171,15 @@ impl ModelPlan {
     pub fn adapter_config(&self, base: &str) -> Value {
         let saved: BTreeSet<&str> = self.modules.head.iter().filter_map(|layer| layer.saved_as).collect();
         let task_type = match self.task {
+            Task::SequenceClassification { .. } if self.options.labels == LabelKind::PerToken => {
+                Some("TOKEN_CLS")
+            }
             Task::SequenceClassification { .. } => Some("SEQ_CLS"),
             Task::CausalLm => Some("CAUSAL_LM"),
             Task::ImageClassification { .. } => None,
         };
         let LoraSettings { rank, alpha, dropout, .. } = self.lora;
-        json!({
+        let mut config = json!({
             "peft_type": "LORA",
             "task_type": task_type,
             "base_model_name_or_path": base,
@@ -140,34 +193,31 @@ impl ModelPlan {
             "fan_in_fan_out": self.config.family == Family::Gpt2,
             "bias": "none",
             "inference_mode": true,
-        })
+        });
+        if self.config.is_multimodal() {
+            config["exclude_modules"] = json!(".*vision_tower.*");
+        }
+        config
     }
 
-    /// Estimates the peak bytes of training on the CPU with examples of at most `tokens` tokens. `tokens` is
-    /// ignored for images. The batch size does not matter, because each thread works on a few examples at a
-    /// time.
-    pub fn memory_estimate(&self, tokens: usize, threads: usize) -> u64 {
-        let Config { width, mlp_width, layers, heads, key_value_heads, head_size, .. } = self.config;
-        let (tokens, logits) = match (self.input(), self.task.classes()) {
-            (InputKind::Tokens { vocabulary, max_tokens }, None) => (tokens.min(max_tokens), vocabulary),
-            (InputKind::Tokens { max_tokens, .. }, Some(classes)) => (tokens.min(max_tokens), classes),
-            (InputKind::Pixels { .. }, classes) => (self.config.positions, classes.unwrap_or_default()),
+    /// Returns the format of the token embeddings and of each frozen linear layer, by tensor name. All other
+    /// tensors are small and stay in `f32`.
+    pub(crate) fn matrix_formats(&self) -> BTreeMap<String, WeightFormat> {
+        let inner = self.options.weights;
+        // Rounding errors in the embeddings and the head reach the logits directly.
+        let outer = if inner == WeightFormat::Q4 { WeightFormat::Q8 } else { inner };
+        let fit = |format: WeightFormat, inputs: usize| {
+            if inputs.is_multiple_of(format.block_size()) { format } else { WeightFormat::Bf16 }
         };
-        // An adapter keeps its input for the backward pass, and also a mask if it has dropout.
-        let tensors = self.trainable().iter().chain(&self.adapter.frozen);
-        let inputs = tensors.filter(|tensor| tensor.name.ends_with(".lora_A.weight")).map(|a| a.shape[1]);
-        let adapters = inputs.sum::<usize>() * (1 + usize::from(self.lora.dropout > 0.0));
-        let mlp = mlp_width * (1 + usize::from(self.config.family.is_llama_like()));
-        let block = 2 * width + (heads + 2 * key_value_heads) * head_size + mlp;
-        // Three more blocks cover the temporaries of the block that is being computed.
-        let activations =
-            Sizes::CPU.pass.max(Sizes::CPU.shard + tokens) as u64 * ((layers + 3) * block + adapters) as u64;
-        let trainable = self.trainable_len() as u64;
-        let per_thread =
-            activations + (2 * LOGIT_ROWS * logits) as u64 + (MAX_SHARDS_PER_PASS as u64 + 1) * trainable;
-        let shared = self.base_parameters() + 3 * trainable + count(&self.adapter.frozen) as u64;
-        let values = per_thread.saturating_mul(threads.max(1) as u64).saturating_add(shared);
-        values.saturating_mul(size_of::<f32>() as u64).saturating_add(OVERHEAD_BYTES)
+        let blocks = self.modules.blocks.iter().flat_map(Block::linears).map(|linear| (linear, inner));
+        let head = self.modules.head.iter().filter(|layer| layer.saved_as.is_none());
+        let linears = blocks.chain(head.map(|layer| (&layer.linear, outer)));
+        let mut formats: BTreeMap<_, _> =
+            linears.map(|(linear, format)| (linear.weight().name, fit(format, linear.inputs))).collect();
+        if let Embeddings::Tokens { words, .. } = &self.modules.embeddings {
+            formats.insert(words.name.clone(), fit(outer, self.config.width));
+        }
+        formats
     }
 
     pub(crate) fn check_length(&self, vector: &[f32]) -> Result<()> {

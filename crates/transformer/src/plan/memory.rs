@@ -1,0 +1,135 @@
+//! Estimates the memory of training, and checks that a device can run a plan.
+
+use super::{ModelPlan, count};
+use crate::adapter::peft_name;
+use crate::config::Config;
+use crate::loss::LOGIT_ROWS;
+use crate::modules::{Block, LM_HEAD, Linear};
+use crate::ops::{self, GpuProperties, PIECE_ELEMENTS};
+use crate::shards::{MAX_SHARDS_PER_PASS, Sizes};
+use crate::{Device, DeviceOptions, Error, InputKind, LabelKind, LoadOptions, Precision, Result, TensorInfo};
+use std::collections::BTreeSet;
+
+/// An allowance for the program, the allocator's slack and the matrix product's scratch space.
+const OVERHEAD_BYTES: u64 = 64 << 20;
+const F32_BYTES: u64 = 4;
+/// An allowance for the score matrices that the composed attention and its backward pass hold at once.
+const COMPOSED_SCORE_COPIES: u64 = 16;
+
+impl ModelPlan {
+    /// Estimates the peak bytes of training on the CPU with examples of at most `tokens` tokens. `tokens` is
+    /// ignored for images. The batch size does not matter, because each thread works on a few examples at a
+    /// time.
+    pub fn memory_estimate(&self, tokens: usize, threads: usize) -> u64 {
+        let pass = self.pass_bytes(Sizes::CPU.max_rows(self.example_rows(tokens)), MAX_SHARDS_PER_PASS);
+        let adapter = F32_BYTES * (3 * self.trainable_len() + count(&self.adapter.frozen)) as u64;
+        pass.saturating_mul(threads.max(1) as u64)
+            .saturating_add(self.weight_bytes() + adapter + OVERHEAD_BYTES)
+    }
+
+    /// Refuses a precision that the device cannot apply, and a GPU with too little free memory. It reads no
+    /// weights, so it can precede their download.
+    pub fn check_device(&self, load: LoadOptions, options: DeviceOptions) -> Result<()> {
+        self.device_warning(load.device, options).map(drop)
+    }
+
+    /// Like [`Self::check_device`], and returns a warning if only small batches fit.
+    pub(crate) fn device_warning(&self, device: Device, options: DeviceOptions) -> Result<Option<String>> {
+        match (options.precision, device) {
+            (Precision::Bf16, _) => Err(Error::Settings(
+                "the precision is bf16, but pretrained models compute in f32, or in tf32 on a GPU; choose one of \
+                 these, and set `model.base_precision` to save memory"
+                    .into(),
+            )),
+            (Precision::Tf32, Device::Cpu) => Err(Error::Settings("the precision is tf32, which needs a GPU; use f32 on the CPU".into())),
+            (_, Device::Cpu) => Ok(None),
+            (_, Device::Cuda(index)) => self.check_gpu(ops::gpu_properties(index)?, options),
+        }
+    }
+
+    pub(crate) fn check_gpu(&self, gpu: GpuProperties, options: DeviceOptions) -> Result<Option<String>> {
+        if options.precision == Precision::Tf32 && !gpu.has_tf32 {
+            return Err(Error::Settings(
+                "the precision is tf32, which needs a GPU of compute capability 8.0 or later; use f32".into(),
+            ));
+        }
+        let longest = options.training_tokens.map_or(0, |tokens| self.example_rows(tokens));
+        let is_composed = self.config.attention.iter().any(|block| block.scores.soft_cap.is_some());
+        let score_bytes =
+            u64::from(is_composed) * COMPOSED_SCORE_COPIES * F32_BYTES * (self.config.heads * longest) as u64;
+        let fixed = self.weight_bytes() + F32_BYTES * PIECE_ELEMENTS as u64 + OVERHEAD_BYTES;
+        let shortage =
+            |what: &str, rows: usize| {
+                let needed = self
+                    .pass_bytes(rows, 1)
+                    .saturating_add(score_bytes.saturating_mul(rows as u64))
+                    .saturating_add(fixed);
+                let [needed_gb, free_gb] = [needed, gpu.free_bytes].map(|bytes| bytes as f64 / 1e9);
+                (needed > gpu.free_bytes).then(|| format!(
+                    "{what} needs about {needed_gb:.1} GB of GPU memory, but {free_gb:.1} GB are free; lower \
+                     `model.base_precision` or `model.max_tokens`, or set `model.activation_checkpointing`"
+            ))
+            };
+        match shortage("the model", longest) {
+            Some(problem) => Err(Error::Device(problem)),
+            None => Ok(options
+                .training_tokens
+                .and_then(|_| shortage("a large batch", Sizes::GPU.max_rows(longest)))),
+        }
+    }
+
+    /// Returns the size of the frozen weights in memory.
+    pub(crate) fn weight_bytes(&self) -> u64 {
+        let formats = self.matrix_formats();
+        let bytes = |tensor: &TensorInfo| {
+            formats.get(&tensor.name).copied().unwrap_or_default().bytes(tensor.elements()) as u64
+        };
+        self.distinct_tensors().iter().map(bytes).sum()
+    }
+
+    /// Lists the frozen tensors, without an output layer that is the token embeddings.
+    pub(crate) fn distinct_tensors(&self) -> Vec<TensorInfo> {
+        let mut tensors = self.modules.frozen_tensors();
+        tensors.retain(|tensor| !(self.shares_embeddings && tensor.name.starts_with(LM_HEAD)));
+        tensors
+    }
+
+    fn example_rows(&self, tokens: usize) -> usize {
+        match self.input() {
+            InputKind::Tokens { max_tokens, .. } => tokens.min(max_tokens),
+            InputKind::Pixels { .. } => self.config.positions,
+        }
+    }
+
+    /// Estimates the activations and gradients of a pass over this many `rows` and `shards`.
+    fn pass_bytes(&self, rows: usize, shards: usize) -> u64 {
+        let Config { width, mlp_width, layers, heads, key_value_heads, head_size, is_gated, .. } =
+            self.config;
+        let plain =
+            2 * width + (heads + 2 * key_value_heads) * head_size + mlp_width * (1 + usize::from(is_gated));
+        let trainable: BTreeSet<&String> = self.trainable().iter().map(|tensor| &tensor.name).collect();
+        let has_adapter = |linear: &&Linear| trainable.contains(&peft_name(&linear.name, "lora_B.weight"));
+        let kept_by_block = |block: &Block| {
+            // An adapter keeps its input for the backward pass, and also a mask if it has dropout.
+            let inputs: usize = block.linears().filter(has_adapter).map(|linear| linear.inputs).sum();
+            plain
+                + inputs * (1 + usize::from(self.lora.dropout > 0.0))
+                + usize::from(block.head_norms.is_some()) * (heads + key_value_heads) * head_size
+                + usize::from(block.mlp.output_norm.is_some()) * 2 * width
+        };
+        let blocks = self.modules.blocks.iter().map(kept_by_block);
+        let kept = if self.options.checkpointing {
+            layers * width + blocks.max().unwrap_or_default()
+        } else {
+            blocks.sum()
+        };
+        // Three more blocks cover the temporaries of the block that is being computed.
+        let activations = (rows as u64).saturating_mul((kept + 3 * plain) as u64);
+        let logit_rows = if self.options.labels == LabelKind::PerToken { rows } else { LOGIT_ROWS };
+        let outputs = self.modules.head.last().map_or(0, |layer| layer.linear.outputs);
+        let logits = logit_rows * outputs * if self.config.head.soft_cap.is_some() { 3 } else { 2 };
+        activations
+            .saturating_add((logits + (shards + 1) * self.trainable_len()) as u64)
+            .saturating_mul(F32_BYTES)
+    }
+}
