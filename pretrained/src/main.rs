@@ -1,8 +1,9 @@
 //! `starling-pretrained`: fine-tunes and runs Hugging Face models on behalf of `starling`.
 //!
 //! It is a separate binary because candle's CUDA backend cannot be linked with Starling's engine, and so that the
-//! default build stays small. Its only argument is a [`PretrainedRequest`] as JSON.
+//! default build stays small. Its only argument is a [`Request`] as JSON.
 
+mod adapter;
 mod base;
 mod checkpoint;
 mod dataset;
@@ -11,18 +12,23 @@ mod evaluate;
 mod export;
 mod generate;
 mod images;
+mod import;
 mod model_file;
 mod output;
 mod predict;
+mod preview;
 mod records;
+mod runtime;
 mod sampling;
 mod serve;
+mod tensor_file;
 mod tokenizer;
 
-use checkpoint::Runtime;
+use checkpoint::Checkpoint;
 use error::{Failure, Result};
 use model_file::TrainedModel;
-use spec::pretrained::{PretrainedAction, PretrainedRequest};
+use runtime::Runtime;
+use spec::pretrained::protocol::{Action, Request};
 use std::process::ExitCode;
 
 const VERSION: &str = concat!("starling-pretrained ", env!("CARGO_PKG_VERSION"));
@@ -33,10 +39,11 @@ Fine-tunes and runs Hugging Face models for Starling.
 
   starling worker      trains a run with `[model] kind = \"pretrained\"`
   starling simulate    simulates such a run
-  starling predict     classifies new data with the trained model
+  starling preview     shows records as such a run trains on them
+  starling predict     classifies or answers new data with the trained model
   starling evaluate    measures the trained model
   starling generate    samples text from a language model
-  starling run export  writes the trained model, or a PEFT adapter folder
+  starling run export  writes the trained model, a PEFT adapter, merged weights or a GGUF file
 
 Options:
   -h, --help     Prints this help
@@ -58,17 +65,18 @@ fn main() -> ExitCode {
 }
 
 fn run(request: &str) -> Result<()> {
-    let PretrainedRequest { action, sources, device, threads } =
+    let Request { action, sources, device, precision, threads } =
         serde_json::from_str(request).map_err(|error| {
             Failure::usage(format!(
                 "{VERSION} cannot read the request ({error}); install the same version of both binaries"
             ))
         })?;
-    let runtime = Runtime { sources, device, threads };
+    let runtime = Runtime { sources, device, precision, threads };
     match action {
-        PretrainedAction::Serve { data, private, memory } => serve::run(runtime, data, private, memory),
-        PretrainedAction::Predict { model, data, read, out, json } => {
-            let input = predict::PredictInput { path: &data, options: records::table_options(read)? };
+        Action::Serve { data, private, memory } => serve::run(runtime, data, private, memory),
+        Action::Predict { model, data, read, out, json, generation } => {
+            let input =
+                predict::PredictInput { path: &data, options: records::table_options(read)?, generation };
             predict::run(
                 &runtime,
                 &TrainedModel::read(&model, &runtime.sources)?,
@@ -77,7 +85,7 @@ fn run(request: &str) -> Result<()> {
                 json,
             )
         }
-        PretrainedAction::Evaluate { model, data, read, rows, untuned, plot, json } => {
+        Action::Evaluate { model, data, read, rows, untuned, plot, json } => {
             let mut trained = TrainedModel::read(&model, &runtime.sources)?;
             if untuned {
                 trained.reset()?;
@@ -85,9 +93,16 @@ fn run(request: &str) -> Result<()> {
             let input = evaluate::EvaluateInput { path: &data, options: records::table_options(read)?, rows };
             evaluate::run(&runtime, &trained, input, plot.as_deref(), json)
         }
-        PretrainedAction::Generate(request) => generate::run(&runtime, &request),
-        PretrainedAction::Export { model, out } => {
-            export::run(&TrainedModel::read(&model, &runtime.sources)?, &out)
+        Action::Generate(request) => generate::run(&runtime, &request),
+        Action::Export { model, out, format, dtype } => {
+            export::run(&model, &runtime.sources, format, dtype.as_deref(), &out)
+        }
+        Action::Import { adapter, settings, seed, out } => {
+            import::run(&adapter, settings, seed, &runtime.sources, &out)
+        }
+        Action::Preview(request) => {
+            let checkpoint = Checkpoint::without_weights(request.settings.clone(), None, &runtime.sources)?;
+            preview::run(&runtime, &checkpoint, &request)
         }
     }
 }

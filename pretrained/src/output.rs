@@ -1,10 +1,13 @@
 //! Prints results and diagnostics without panicking on a closed stream, and replaces files atomically.
 
 use crate::error::{Failure, FailureCode, Result};
+use indicatif::{ProgressBar, ProgressStyle};
 use std::{
+    collections::BTreeSet,
     fmt::Display,
     io::{ErrorKind, IsTerminal, Write},
     path::Path,
+    sync::{Mutex, PoisonError},
 };
 
 /// Prints text to standard output at once. Control characters are escaped on a terminal.
@@ -30,6 +33,19 @@ pub(crate) fn note(text: impl Display) {
     let _ = std::io::stderr().write_all(escape_controls(&format!("{text}\n")).as_bytes());
 }
 
+/// Prints a diagnostic line once. A simulation opens its model several times, in several processes.
+pub(crate) fn report(text: impl Display) {
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let is_new = PRINTED.lock().unwrap_or_else(PoisonError::into_inner).insert(text.to_string());
+    if is_new && std::env::var_os("STARLING_PRETRAINED_QUIET").is_none() {
+        note(text);
+    }
+}
+
+pub(crate) fn warn(text: impl Display) {
+    report(format!("warning: {text}"));
+}
+
 /// Escapes control characters other than line feeds and tabs, so that data cannot control a terminal.
 fn escape_controls(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
@@ -44,8 +60,30 @@ fn escape_controls(text: &str) -> String {
 }
 
 pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> Result<()> {
-    files::replace_file(path, files::SHARED, |out| out.write_all(bytes))
-        .map_err(|error| Failure::unwritable(path, error))
+    stream_file(path, |write| write(bytes))
+}
+
+/// Replaces a file with the bytes that `produce` passes to its argument. A failure leaves the old file intact.
+pub(crate) fn stream_file(
+    path: &Path,
+    produce: impl FnOnce(&mut dyn FnMut(&[u8]) -> Result<()>) -> Result<()>,
+) -> Result<()> {
+    let unwritable = |error| Failure::unwritable(path, error);
+    let mut produced = Ok(());
+    let written = files::replace_file(path, files::SHARED, |out| {
+        produced = produce(&mut |bytes| out.write_all(bytes).map_err(unwritable));
+        if produced.is_ok() { Ok(()) } else { Err(ErrorKind::Other.into()) }
+    });
+    produced.and(written.map_err(unwritable))
+}
+
+/// Returns a progress bar for `total` bytes. It is shown only on a terminal, and cleared when it is dropped.
+pub(crate) fn byte_progress(total: u64, message: String) -> ProgressBar {
+    let style =
+        ProgressStyle::with_template("{bar:30} {decimal_bytes}/{decimal_total_bytes}  {eta}  {wide_msg}");
+    ProgressBar::new(total)
+        .with_message(message)
+        .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
 }
 
 #[cfg(test)]

@@ -94,6 +94,15 @@ def json_lines(folder, records):
     return {"kind": "table", "path": os.fspath(folder / "data.jsonl")}
 
 
+def save_model(served, folder):
+    """Writes the served weights as a model file, and returns its path."""
+    notes = {key: served.opened[key] for key in ["frozen", "base"]}
+    notes["network"] = {"pretrained": served.options, "seed": SEED}
+    weights = {name: tensor.clone() for name, tensor in served.weights.items()}
+    save_file(weights, folder / "model.safetensors", {key: json.dumps(value) for key, value in notes.items()})
+    return folder / "model.safetensors"
+
+
 def step_and_export(binary, served, examples, folder):
     """Computes a gradient at non-zero B matrices, exports those weights to `folder`, and returns the loss."""
     generator = torch.Generator().manual_seed(0)
@@ -102,10 +111,7 @@ def step_and_export(binary, served, examples, folder):
             tensor.normal_(std=0.02, generator=generator)
     served.ask("batches", batches=[examples], seed=0)
     loss = served.ask("gradient", batch=0)["loss"]
-    notes = {"network": {"pretrained": served.options, "seed": SEED}, "frozen": served.opened["frozen"]}
-    weights = {name: tensor.clone() for name, tensor in served.weights.items()}
-    save_file(weights, folder / "model.safetensors", {key: json.dumps(value) for key, value in notes.items()})
-    export = {"export": {"model": os.fspath(folder / "model.safetensors"), "out": os.fspath(folder)}}
+    export = {"export": {"model": os.fspath(save_model(served, folder)), "out": os.fspath(folder)}}
     subprocess.run(command(binary, export), check=True)
     return loss
 

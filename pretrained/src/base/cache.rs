@@ -44,6 +44,10 @@ pub(super) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.trim().is_empty())
 }
 
+pub(super) fn is_commit(revision: &str) -> bool {
+    is_hash(revision, COMMIT_DIGITS)
+}
+
 fn cache_folder() -> Result<PathBuf> {
     let home = std::env::home_dir();
     let path = |name: &str| {
@@ -86,9 +90,9 @@ impl Snapshot {
         let hub = connect(name, may_download);
         let reference = repository.join("refs").join(revision);
         let cached = || Some(fs::read_to_string(&reference).ok()?.trim().to_owned());
-        let commit = if is_hash(revision, COMMIT_DIGITS) {
+        let commit = if is_commit(revision) {
             revision.to_owned()
-        } else if let Some(commit) = cached().filter(|commit| is_hash(commit, COMMIT_DIGITS)) {
+        } else if let Some(commit) = cached().filter(|commit| is_commit(commit)) {
             commit
         } else {
             let commit = hub.as_ref().map_err(Failure::clone)?.commit(revision)?;
@@ -121,7 +125,7 @@ impl Snapshot {
                 Ok(listing) => self.listing = Some(listing),
                 Err(failure) => {
                     if self.path().is_dir() {
-                        output::note(format!("warning: using only cached files: {}", failure.message));
+                        output::warn(format!("using only cached files: {}", failure.message));
                     }
                     self.hub = Err(failure);
                 }
@@ -160,7 +164,7 @@ impl Snapshot {
     }
 
     /// Also consults the file list that newer versions of `huggingface_hub` keep instead of markers.
-    fn is_known_absent(&self, file: &str) -> bool {
+    pub(super) fn is_known_absent(&self, file: &str) -> bool {
         let tree = fs::read(self.repository.join("trees").join(format!("{}.json", self.commit)));
         let tree: Value = tree.ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
         self.absence_marker(file).exists()
@@ -184,7 +188,8 @@ impl Snapshot {
             hub.download(&self.commit, remote, &partial)?;
             fs::rename(&partial, &blob).map_err(failed)?;
         }
-        match std::os::unix::fs::symlink(Path::new("../../blobs").join(hash), &link) {
+        let to_snapshot = "../".repeat(remote.name.matches('/').count());
+        match std::os::unix::fs::symlink(format!("{to_snapshot}../../blobs/{hash}"), &link) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(failed(error)),
             _ => Ok(()),
         }

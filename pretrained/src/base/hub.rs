@@ -2,16 +2,21 @@
 //!
 //! A download resumes after an interruption, and is checked against the size and hash in the listing. The token is
 //! not sent to another host after a redirect.
+//!
+//! The `hf-hub` crate (1.0) cannot replace this. Its HTTP downloads enter the cache without a hash check and restart
+//! from the first byte, and its metadata requests bypass a client with custom TLS settings.
 
 use super::{
+    TEMPLATE_FOLDER,
     cache::{cache_failure, variable},
+    retry::{Attempt, FailedAttempt, parse_retry_after, with_retries},
     tls::TlsConnector,
 };
 use crate::{
     error::{Failure, FailureCode, Result},
     output,
 };
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use serde_json::Value;
 use std::{
@@ -20,7 +25,7 @@ use std::{
     fs::File,
     io::{self, Read, Write},
     path::Path,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 use ureq::{
     Agent, Body, ProxyProtocol,
@@ -36,8 +41,8 @@ const DEFAULT_ENDPOINT: &str = "https://huggingface.co";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Default of `HF_HUB_DOWNLOAD_TIMEOUT`: the longest silence of the server, in seconds.
 const READ_TIMEOUT_SECONDS: u32 = 60;
-const ATTEMPTS: u32 = 4;
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// A file with the wrong hash is downloaded once more, because the part that was resumed may have been damaged.
+const COMPLETE_DOWNLOADS_MAX: u32 = 2;
 const LISTING_BYTES_MAX: u64 = 16 << 20;
 const BUFFER_BYTES: usize = 1 << 18;
 /// Size in bytes from which a download is announced when there is no terminal for the progress bar.
@@ -98,11 +103,16 @@ impl Hub {
         commit.map(str::to_owned).ok_or_else(|| self.unavailable("the response names no commit"))
     }
 
-    /// Lists the files in the root folder of a commit.
+    /// Lists the files in the root folder of a commit, and its named chat templates.
     pub(super) fn list(&self, commit: &str) -> Result<BTreeMap<String, RemoteFile>> {
-        let tree = self.api(&format!("tree/{commit}"))?;
-        let entries =
-            tree.as_array().ok_or_else(|| self.unavailable("the response is not a list of files"))?;
+        let list = |path: &str| match self.api(path)? {
+            Value::Array(entries) => Ok(entries),
+            _ => Err(self.unavailable("the response is not a list of files")),
+        };
+        let mut entries = list(&format!("tree/{commit}"))?;
+        if entries.iter().any(|entry| entry["type"] == "directory" && entry["path"] == TEMPLATE_FOLDER) {
+            entries.extend(list(&format!("tree/{commit}/{TEMPLATE_FOLDER}"))?);
+        }
         let mut files = BTreeMap::new();
         for entry in entries.iter().filter(|entry| entry["type"] == "file") {
             let is_large = entry["lfs"].is_object();
@@ -127,23 +137,22 @@ impl Hub {
     /// Completes and verifies the file `partial`, which may hold the start of an earlier download.
     pub(super) fn download(&self, commit: &str, remote: &RemoteFile, partial: &Path) -> Result<()> {
         let failed = |error: io::Error| cache_failure(partial, &error);
-        let mut file = File::options().create(true).append(true).open(partial).map_err(failed)?;
+        let file = File::options().create(true).append(true).open(partial).map_err(failed)?;
         let bar = progress_bar(&self.model, remote);
         let url = format!("{}/{}/resolve/{commit}/{}", self.endpoint, self.model, remote.name);
-        let result = with_retries(|| {
-            self.append(&url, remote.size, &mut file, partial, &bar)?;
+        let received = || file.metadata().map_or(0, |found| found.len());
+        for _ in 0..COMPLETE_DOWNLOADS_MAX {
+            with_retries(received, || self.append(&url, remote.size, &file, partial, &bar))?;
             if has_hash(partial, remote).map_err(failed)? {
                 return file.sync_all().map_err(failed);
             }
             file.set_len(0).map_err(failed)?;
-            Err(self.unavailable(format!("{} does not have the hash that the hub lists", remote.name)))
-        });
-        bar.finish_and_clear();
-        result
+        }
+        Err(self.unavailable(format!("{} does not have the hash that the hub lists", remote.name)))
     }
 
     /// Appends the missing bytes to a file until it has `size` bytes.
-    fn append(&self, url: &str, size: u64, file: &mut File, path: &Path, bar: &ProgressBar) -> Result<()> {
+    fn append(&self, url: &str, size: u64, mut file: &File, path: &Path, bar: &ProgressBar) -> Attempt<()> {
         let failed = |error: io::Error| cache_failure(path, &error);
         let mut length = file.metadata().map_err(failed)?.len();
         if length >= size {
@@ -160,7 +169,9 @@ impl Hub {
             bar.set_position(length);
             let read = body.read(&mut buffer).map_err(|error| self.unavailable(error))?;
             if read == 0 {
-                return Err(self.unavailable(format!("the download ended after {length} of {size} bytes")));
+                return Err(self
+                    .unavailable(format!("the download ended after {length} of {size} bytes"))
+                    .into());
             }
             file.write_all(&buffer[..read]).map_err(failed)?;
             length += read as u64;
@@ -170,15 +181,16 @@ impl Hub {
 
     fn api(&self, path: &str) -> Result<Value> {
         let url = format!("{}/api/models/{}/{path}", self.endpoint, self.model);
-        with_retries(|| {
+        let attempt = || -> Attempt<Value> {
             let body =
                 self.get(&url, 0)?.into_body().into_with_config().limit(LISTING_BYTES_MAX).read_to_vec();
             let body = body.map_err(|error| self.unavailable(error))?;
-            serde_json::from_slice(&body).map_err(|_| self.unavailable("the response is not JSON"))
-        })
+            serde_json::from_slice(&body).map_err(|_| self.unavailable("the response is not JSON").into())
+        };
+        with_retries(|| 0, attempt)
     }
 
-    fn get(&self, url: &str, offset: u64) -> Result<Response<Body>> {
+    fn get(&self, url: &str, offset: u64) -> Attempt<Response<Body>> {
         // Without this check, ureq would connect directly.
         if let Some(proxy) = self.agent.config().proxy()
             && !matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https)
@@ -186,7 +198,7 @@ impl Hub {
         {
             let text =
                 "a base model cannot be downloaded through a SOCKS proxy; set ALL_PROXY to an HTTP proxy";
-            return Err(Failure::usage(text).into_public());
+            return Err(Failure::usage(text).into_public().into());
         }
         let mut request = self.agent.get(url);
         if let Some(token) = &self.token {
@@ -196,7 +208,12 @@ impl Hub {
             request = request.header("range", format!("bytes={offset}-"));
         }
         let response = request.call().map_err(|error| self.unavailable(error))?;
-        if response.status().is_success() { Ok(response) } else { Err(self.refused(response.status())) }
+        if response.status().is_success() {
+            return Ok(response);
+        }
+        let header = response.headers().get("retry-after").and_then(|value| value.to_str().ok());
+        let retry_after = header.and_then(|value| parse_retry_after(value, SystemTime::now()));
+        Err(FailedAttempt { failure: self.refused(response.status()), retry_after })
     }
 
     fn refused(&self, status: StatusCode) -> Failure {
@@ -227,24 +244,8 @@ impl Hub {
     }
 }
 
-/// Repeats an attempt while the hub is unavailable.
-fn with_retries<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    for number in 1..ATTEMPTS {
-        match attempt() {
-            Err(failure) if failure.code == FailureCode::Unavailable => {
-                std::thread::sleep(RETRY_PAUSE * number);
-            }
-            result => return result,
-        }
-    }
-    attempt()
-}
-
 fn progress_bar(model: &str, remote: &RemoteFile) -> ProgressBar {
-    let bar = ProgressBar::new(remote.size).with_message(format!("{model}: {}", remote.name));
-    let style =
-        ProgressStyle::with_template("{bar:30} {decimal_bytes}/{decimal_total_bytes}  {eta}  {wide_msg}");
-    bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+    let bar = output::byte_progress(remote.size, format!("{model}: {}", remote.name));
     if bar.is_hidden() && remote.size >= ANNOUNCED_BYTES {
         output::note(format!("downloading {} of {model} ({})", remote.name, page::table::bytes(remote.size)));
     }

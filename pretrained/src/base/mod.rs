@@ -1,16 +1,20 @@
 //! Finds the files of a base model: in a configured folder, in the Hugging Face cache, or on the hub.
 //!
-//! Only the files that the task needs are downloaded, and weights only as safetensors. The configuration is checked
-//! before the weights are downloaded.
+//! Only the files that the task needs are downloaded, and weights only as safetensors. The weights are a separate
+//! step, so that a model can be refused before they are downloaded.
 
 mod cache;
 mod hub;
+mod retry;
 mod tls;
 
-use crate::error::{Failure, FailureCode, Result};
-use cache::Snapshot;
+use crate::{
+    error::{Failure, FailureCode, Result},
+    output,
+};
+use cache::{Snapshot, is_commit};
 use serde_json::Value;
-use spec::pretrained::{BaseModelSources, PretrainedModel, PretrainedTask};
+use spec::pretrained::{BaseModelSources, FineTuning, FineTuningTask};
 use std::{
     collections::BTreeSet,
     io::ErrorKind,
@@ -18,37 +22,52 @@ use std::{
 };
 
 pub(crate) const CONFIG: &str = "config.json";
-const WEIGHTS: &str = "model.safetensors";
-const WEIGHT_INDEX: &str = "model.safetensors.index.json";
+pub(crate) const WEIGHTS: &str = "model.safetensors";
+pub(crate) const WEIGHT_INDEX: &str = "model.safetensors.index.json";
+pub(crate) const TEMPLATE: &str = "chat_template.jinja";
+const TEMPLATE_FOLDER: &str = "additional_chat_templates";
+/// The files in which a checkpoint can have chat templates, apart from `tokenizer_config.json`.
+pub(crate) const TEMPLATES: [&str; 4] = [
+    TEMPLATE,
+    "chat_template.json",
+    "additional_chat_templates/default.jinja",
+    "additional_chat_templates/tool_use.jinja",
+];
+const IMAGE_PROCESSOR: &str = "preprocessor_config.json";
+const TOKENIZER: &str = "tokenizer.json";
+const TOKENIZER_SETTINGS: [&str; 3] =
+    ["tokenizer_config.json", "special_tokens_map.json", "added_tokens.json"];
+/// The files of older checkpoints that have no [`TOKENIZER`].
+const VOCABULARIES: [&str; 3] = ["vocab.txt", "vocab.json", "merges.txt"];
+const GENERATION: &str = "generation_config.json";
 /// Maximum size in bytes of a configuration or tokenizer file.
 const TEXT_FILE_MAX: u64 = 256 << 20;
 
 /// A local folder with the files of a base model.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(crate) struct BaseFolder {
     /// The value of `model.base`, which messages use instead of the local path.
     pub(crate) name: String,
     pub(crate) path: PathBuf,
     /// The hub's commit, unless the user gave the folder.
     pub(crate) commit: Option<String>,
+    snapshot: Option<Snapshot>,
 }
 
 impl BaseFolder {
-    /// Finds or downloads the base of `model`. `check_config` validates the text of `config.json`.
+    /// Finds the base of `model`, and downloads at most its `config.json`.
+    ///
+    /// `resolved` is the commit that a run recorded. If it is unavailable, `model.revision` is used instead, because
+    /// another commit can have the same files. The caller must then compare the digests.
     pub(crate) fn locate(
-        model: &PretrainedModel,
+        model: &FineTuning,
+        resolved: Option<&str>,
         sources: &BaseModelSources,
-        check_config: impl Fn(&str) -> Result<()>,
     ) -> Result<Self> {
         let name = model.base.clone();
         let as_path = Some(PathBuf::from(&name)).filter(|path| sources.allows_paths && path.is_dir());
         if let Some(path) = sources.folder(&name).cloned().or(as_path) {
-            let folder = Self { name, path, commit: None };
-            check_config(&folder.required_text(CONFIG)?)?;
-            if ![WEIGHTS, WEIGHT_INDEX].iter().any(|file| folder.path.join(file).is_file()) {
-                return Err(folder.invalid(WEIGHTS, "is missing; only safetensors weights are read"));
-            }
-            return Ok(folder);
+            return Ok(Self { name, path, commit: None, snapshot: None });
         }
         if !model.has_hub_name() {
             let failure = if sources.allows_paths {
@@ -59,16 +78,50 @@ impl BaseFolder {
             return Err(failure.into_public());
         }
         let revision = model.revision.as_deref().unwrap_or("main");
-        let mut snapshot = Snapshot::open(&name, revision, sources.allows_download(&name))?;
-        let folder = Self { name, path: snapshot.path(), commit: Some(snapshot.commit().to_owned()) };
-        snapshot.require(CONFIG)?;
-        check_config(&folder.required_text(CONFIG)?)?;
-        folder.fetch_weights(&mut snapshot)?;
-        fetch_preprocessing(&mut snapshot, model.task)?;
-        Ok(folder)
+        let open = |revision: &str| {
+            let mut snapshot = Snapshot::open(&name, revision, sources.allows_download(&name))?;
+            snapshot.require(CONFIG).map(|()| snapshot)
+        };
+        let preferred = resolved.filter(|commit| is_commit(commit)).unwrap_or(revision);
+        let snapshot = match open(preferred) {
+            Err(failure) if preferred != revision => {
+                output::warn(format!("commit {preferred} of `{name}` is not available; trying `{revision}`"));
+                open(revision).map_err(|_| failure)?
+            }
+            opened => opened?,
+        };
+        Ok(Self {
+            name,
+            path: snapshot.path(),
+            commit: Some(snapshot.commit().to_owned()),
+            snapshot: Some(snapshot),
+        })
     }
 
-    fn fetch_weights(&self, snapshot: &mut Snapshot) -> Result<()> {
+    /// Downloads the files that turn the task's records into model inputs.
+    pub(crate) fn fetch_preprocessing(&mut self, task: FineTuningTask) -> Result<()> {
+        let Some(snapshot) = &mut self.snapshot else { return Ok(()) };
+        if task == FineTuningTask::ClassifyImages {
+            return snapshot.require(IMAGE_PROCESSOR);
+        }
+        if !snapshot.fetch(TOKENIZER)? {
+            let found: Result<Vec<bool>> = VOCABULARIES.iter().map(|file| snapshot.fetch(file)).collect();
+            if !found?.contains(&true) && !snapshot.is_known_absent(TOKENIZER) {
+                snapshot.require(TOKENIZER)?;
+            }
+        }
+        let generation = TEMPLATES.iter().chain([&GENERATION]).filter(|_| !task.is_classification());
+        TOKENIZER_SETTINGS.iter().chain(generation).try_for_each(|file| snapshot.fetch(file).map(drop))
+    }
+
+    /// Downloads the weights, which are the last files that a model needs.
+    pub(crate) fn fetch_weights(&mut self) -> Result<()> {
+        let Some(mut snapshot) = self.snapshot.take() else {
+            if [WEIGHTS, WEIGHT_INDEX].iter().any(|file| self.path.join(file).is_file()) {
+                return Ok(());
+            }
+            return Err(self.invalid(WEIGHTS, "is missing; only safetensors weights are read"));
+        };
         if snapshot.fetch(WEIGHTS)? || !snapshot.fetch(WEIGHT_INDEX)? {
             return snapshot.require(WEIGHTS);
         }
@@ -131,17 +184,11 @@ impl BaseFolder {
     }
 }
 
-/// Downloads the files that turn the task's records into model inputs.
-fn fetch_preprocessing(snapshot: &mut Snapshot, task: PretrainedTask) -> Result<()> {
-    if task == PretrainedTask::ClassifyImages {
-        return snapshot.require("preprocessor_config.json");
-    }
-    let mut files = vec!["tokenizer_config.json", "special_tokens_map.json", "added_tokens.json"];
-    if !snapshot.fetch("tokenizer.json")? {
-        files.extend(["vocab.txt", "vocab.json", "merges.txt"]);
-    }
-    if !task.is_classification() {
-        files.extend(["chat_template.jinja", "generation_config.json"]);
-    }
-    files.into_iter().try_for_each(|file| snapshot.fetch(file).map(drop))
+/// Lists every file that [`BaseFolder::fetch_preprocessing`] can download.
+pub(crate) fn preprocessing_files() -> impl Iterator<Item = &'static str> {
+    [IMAGE_PROCESSOR, TOKENIZER, GENERATION]
+        .into_iter()
+        .chain(TOKENIZER_SETTINGS)
+        .chain(VOCABULARIES)
+        .chain(TEMPLATES)
 }

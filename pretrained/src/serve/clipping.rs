@@ -5,7 +5,7 @@
 
 use crate::error::Result;
 use rand_chacha::rand_core::Rng;
-use transformer::{Example, Model, TensorInfo};
+use transformer::{Model, Sample, TensorInfo};
 
 /// Gradients are clipped this much below the norm, so that rounding cannot take a sum above its bound.
 const NORM_MARGIN: f64 = 1.0 / 262_144.0;
@@ -25,13 +25,13 @@ impl Clipping {
         self,
         model: &Model,
         values: &[f32],
-        records: Vec<(usize, Example)>,
+        records: Vec<(usize, Sample)>,
     ) -> Result<Vec<f32>> {
         let norm = self.norm * (1.0 - NORM_MARGIN);
         let mut gradient = vec![0.0; values.len()];
         if !self.by_layer && self.dropout_seed.is_none() {
-            let examples: Vec<Example> = records.into_iter().map(|(_, example)| example).collect();
-            model.clipped_gradient_sum(values, &examples, norm as f32, 0, &mut gradient)?;
+            let examples: Vec<Sample> = records.into_iter().map(|(_, example)| example).collect();
+            model.with_adapter(values).clipped_gradient_sum(&examples, norm as f32, 0, &mut gradient)?;
             return Ok(gradient);
         }
         let lengths =
@@ -40,7 +40,7 @@ impl Clipping {
         for (index, example) in records {
             let seed =
                 data::stream("record dropout", &[self.dropout_seed.unwrap_or(0), index as u64]).next_u64();
-            model.gradient(values, &[example], seed, &mut gradient)?;
+            model.with_adapter(values).gradient(&[example], seed, &mut gradient)?;
             add_clipped(&mut sum, &gradient, &lengths, norm);
         }
         Ok(sum.into_iter().map(|value| value as f32).collect())

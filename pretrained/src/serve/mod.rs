@@ -7,22 +7,23 @@ mod clipping;
 mod connection;
 
 use crate::{
-    checkpoint::{Checkpoint, Runtime},
+    checkpoint::Checkpoint,
     dataset::{self, Dataset, Item},
     error::{Failure, Result},
-    evaluate, output,
+    evaluate,
+    model_file::BaseMetadata,
+    output,
     records::ReadMode,
+    runtime::Runtime,
 };
-use algorithms::evaluation::{MAIN_SCORES, ScoreCounts, assess_logits};
 use clipping::Clipping;
 use connection::{Connection, SharedVectors};
 use data::{DataSource, Split};
-use page::table::bytes;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use spec::pretrained::PretrainedModel;
+use spec::pretrained::FineTuning;
 use std::{collections::BTreeMap, fs::File};
-use transformer::{Example, Model};
+use transformer::{Device, Model, Sample};
 
 const PROTOCOL: u32 = 1;
 const CAPABILITIES: [&str; 4] = ["batches", "gradient", "clipped_gradient", "evaluate"];
@@ -49,6 +50,10 @@ enum Request {
     Labels,
     /// Returns the columns that are read, for the site's history.
     Columns,
+    /// Returns how many records were used, dropped and truncated, unless the run is private.
+    RecordCounts,
+    /// Returns the group of each training example, for a simulation's natural partition.
+    Keys,
     Batches {
         batches: Vec<Vec<usize>>,
         seed: u64,
@@ -83,9 +88,13 @@ impl Request {
         match self {
             Self::Hello { .. } => "protocol",
             Self::Open { .. } | Self::Memory { .. } | Self::Initial { .. } => "model",
-            Self::Examples | Self::Labels | Self::Columns | Self::Batches { .. } | Self::Inspect { .. } => {
-                "data"
-            }
+            Self::Examples
+            | Self::Labels
+            | Self::Columns
+            | Self::RecordCounts
+            | Self::Keys
+            | Self::Batches { .. }
+            | Self::Inspect { .. } => "data",
             Self::Unknown => "unsupported",
             _ => "training",
         }
@@ -163,7 +172,7 @@ impl Server {
             Request::Hello { .. } | Request::Unknown => Err(protocol_error(
                 "`starling-pretrained` does not support this request; install the same version of both binaries",
             )),
-            Request::Open { options, seed, threads } => self.open(&options, seed, threads),
+            Request::Open { options, seed, threads } => self.open(options, seed, threads),
             request => {
                 let session = self.session.as_mut().ok_or_else(|| protocol_error("no model is open"))?;
                 let needs_data = !matches!(
@@ -173,7 +182,7 @@ impl Server {
                 if needs_data && session.data.is_none() {
                     let load = || Dataset::load(&self.source, &session.checkpoint, self.mode);
                     let data = self.runtime.thread_pool()?.install(load)?;
-                    data.report.iter().for_each(output::note);
+                    data.report.iter().for_each(output::report);
                     session.data = Some(data);
                 }
                 session.handle(request, file, self.mode)
@@ -181,11 +190,17 @@ impl Server {
         }
     }
 
-    fn open(&mut self, options: &Map<String, Value>, seed: u64, threads: usize) -> Result<Value> {
+    fn open(&mut self, mut options: Map<String, Value>, seed: u64, threads: usize) -> Result<Value> {
+        let resolved = options.remove("resolved_commit");
+        let resolved = resolved.as_ref().and_then(Value::as_str);
         let settings =
-            PretrainedModel::from_options(options).map_err(|error| Failure::usage(error).into_public())?;
+            FineTuning::from_options(&options).map_err(|error| Failure::usage(error).into_public())?;
         let is_same = |session: &Session| {
-            session.checkpoint.settings == settings && session.seed == seed && self.runtime.threads == threads
+            let commits = resolved.zip(session.checkpoint.folder.commit.as_deref());
+            commits.is_none_or(|(wanted, loaded)| wanted == loaded)
+                && session.checkpoint.settings == settings
+                && session.seed == seed
+                && self.runtime.threads == threads
         };
         // The previous model is freed before the next one is loaded.
         let kept = self.session.take().filter(is_same);
@@ -193,31 +208,33 @@ impl Server {
         let session = match kept {
             // Another run may have other data, so only the weights are kept.
             Some(session) => Session { data: None, vectors: None, batches: Vec::new(), ..session },
-            None => self.load(settings, seed)?,
+            None => self.load(settings, resolved, seed)?,
         };
         let tensors = session.checkpoint.plan.trainable().iter();
         let tensors: Vec<Value> =
             tensors.map(|tensor| json!([tensor.name, tensor.shape, "trained"])).collect();
-        let response = json!({"tensors": tensors, "frozen": session.digests, "can": CAPABILITIES, "names_columns": true});
+        let base = BaseMetadata::new(&session.checkpoint)?;
+        let response = json!({
+            "tensors": tensors, "frozen": session.digests, "base": base, "can": CAPABILITIES, "names_columns": true,
+        });
         self.session = Some(session);
         Ok(response)
     }
 
-    fn load(&self, settings: PretrainedModel, seed: u64) -> Result<Session> {
-        let checkpoint = Checkpoint::open(settings, &self.runtime.sources)?;
-        let needed = checkpoint.plan.memory_estimate(checkpoint.max_tokens, self.runtime.thread_count());
-        if needed > self.memory {
-            let text = format!(
-                "base model `{}` needs about {} of memory, but the limit is {}; choose a smaller model, a lower \
-                 `model.max_tokens` or fewer threads",
-                checkpoint.settings.base,
-                bytes(needed),
-                bytes(self.memory)
-            );
-            return Err(Failure::usage(text).into_public());
-        }
+    fn load(&self, settings: FineTuning, resolved: Option<&str>, seed: u64) -> Result<Session> {
+        let mut checkpoint = Checkpoint::without_weights(settings, resolved, &self.runtime.sources)?;
+        let device = checkpoint.select_device(&self.runtime, true)?;
+        let fit_memory = |checkpoint: &mut Checkpoint| match device {
+            Device::Cpu => checkpoint.fit_training_memory(self.memory, self.runtime.thread_count()),
+            Device::Cuda(_) => Ok(()),
+        };
+        fit_memory(&mut checkpoint)?;
+        checkpoint = checkpoint.with_weights()?;
+        // The weight files can have an output layer that `config.json` declares to be tied.
+        fit_memory(&mut checkpoint)?;
+        checkpoint.report_unused();
         let digests = checkpoint.digests(seed)?;
-        let model = checkpoint.load(&self.runtime, seed)?;
+        let model = checkpoint.load_on(device, &self.runtime, seed, true)?;
         Ok(Session {
             checkpoint,
             model,
@@ -258,6 +275,13 @@ impl Session {
             Request::Columns => {
                 return Ok(json!({"columns": self.data.as_ref().and_then(|data| data.columns.as_ref())}));
             }
+            Request::RecordCounts => {
+                let data = self.data.as_ref().filter(|_| mode != ReadMode::Private);
+                return Ok(json!({"counts": data.map(|data| data.counts)}));
+            }
+            Request::Keys => {
+                return Ok(json!({"keys": self.data.as_ref().and_then(|data| data.keys.as_ref())}));
+            }
             Request::Labels => {
                 return Ok(
                     json!({"labels": self.items(Split::Train).iter().map(Item::label).collect::<Vec<_>>()}),
@@ -275,14 +299,8 @@ impl Session {
                 return Err(protocol_error("the records of a private run cannot be inspected"));
             }
             Request::Inspect { example } => {
-                return Ok(match self.examples(Split::Train, &[example])?.pop() {
-                    Some(Example::Text { tokens, label }) => json!({"tokens": tokens, "label": label}),
-                    Some(Example::Sequence { tokens, loss_mask }) => {
-                        json!({"tokens": tokens, "mask": loss_mask})
-                    }
-                    Some(Example::Image { pixels, label }) => json!({"pixels": pixels, "label": label}),
-                    None => json!({}),
-                });
+                let examples = self.examples(Split::Train, &[example])?;
+                return Ok(examples.first().map_or_else(|| json!({}), dataset::inspect));
             }
             // Per-record gradients are always independent, so `begin_private` changes nothing.
             _ => {}
@@ -310,7 +328,7 @@ impl Session {
         })
     }
 
-    fn examples(&self, split: Split, indices: &[usize]) -> Result<Vec<Example>> {
+    fn examples(&self, split: Split, indices: &[usize]) -> Result<Vec<Sample>> {
         dataset::examples(self.select(split, indices)?, &self.checkpoint)
     }
 
@@ -325,8 +343,11 @@ impl Session {
         let (indices, seed) = self.batch(batch)?;
         let values = self.weights()?;
         let mut gradient = vec![0.0; values.len()];
-        let totals =
-            self.model.gradient(&values, &self.examples(Split::Train, indices)?, seed, &mut gradient)?;
+        let totals = self.model.with_adapter(&values).gradient(
+            &self.examples(Split::Train, indices)?,
+            seed,
+            &mut gradient,
+        )?;
         self.vectors()?.write_gradient(&gradient).map_err(Failure::internal)?;
         // A loss that is not finite becomes `null`, which the worker reads as divergence.
         Ok(json!({"loss": totals.mean_loss()}))
@@ -347,22 +368,6 @@ impl Session {
 
     fn evaluate(&self, split: Split, indices: Option<Vec<usize>>) -> Result<Value> {
         let indices = indices.unwrap_or_else(|| (0..self.items(split).len()).collect());
-        let (weights, items) = (self.weights()?, self.select(split, &indices)?);
-        let classes = self.checkpoint.settings.classes.len();
-        if let Some(mut counts) = ScoreCounts::for_classes(classes).filter(|_| !items.is_empty()) {
-            let (logits, labels) = evaluate::classify(&self.model, &weights, &self.checkpoint, &items)?;
-            let logits = logits.concat();
-            counts.push_logits(&logits, &labels);
-            let totals = assess_logits(&logits, &labels, classes, 1);
-            let metrics = json!({"loss": [totals.loss_sum, totals.predictions], "accuracy": [totals.correct, totals.predictions]});
-            return Ok(json!({"metrics": metrics, "extras": {"scores": {MAIN_SCORES: counts}}}));
-        }
-        let totals = evaluate::totals(&self.model, &weights, &self.checkpoint, &items)?;
-        let mut metrics =
-            json!({"loss": [totals.loss, totals.targets], "accuracy": [totals.correct, totals.targets]});
-        if !self.checkpoint.settings.task.is_classification() {
-            metrics["perplexity"] = json!([totals.loss, totals.targets, "exp"]);
-        }
-        Ok(json!({"metrics": metrics}))
+        evaluate::metrics(&self.model, &self.weights()?, &self.checkpoint, &self.select(split, &indices)?)
     }
 }

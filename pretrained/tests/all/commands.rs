@@ -1,14 +1,14 @@
-//! Predict, evaluate, generate and export.
+//! Predict, evaluate and generate.
 
 use crate::support::{
-    SEED, Sandbox, Server, assert_contains, classifier, fixture, language_model, read_json, reviews, with,
+    SEED, Sandbox, Server, assert_contains, classifier, fixture, language_model, reviews, with,
 };
-use safetensors::{Dtype, SafeTensors, tensor::TensorView};
+use safetensors::{Dtype, tensor::TensorView};
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf, process::Command};
 
 /// Writes the server's weights as a model file.
-fn save(sandbox: &Sandbox, server: &Server, options: &Value) -> PathBuf {
+pub(crate) fn save(sandbox: &Sandbox, server: &Server, options: &Value) -> PathBuf {
     let weights = server.weights();
     let mut rest = &weights[..];
     let views = server.tensors().into_iter().map(|(name, shape)| {
@@ -18,36 +18,41 @@ fn save(sandbox: &Sandbox, server: &Server, options: &Value) -> PathBuf {
     let notes = [
         ("network", json!({"pretrained": options, "seed": SEED})),
         ("frozen", server.opened["frozen"].clone()),
+        ("base", server.opened["base"].clone()),
     ];
-    let notes = notes.into_iter().map(|(key, value)| (key.to_owned(), value.to_string())).collect();
+    let notes = notes
+        .into_iter()
+        .filter(|(_, value)| !value.is_null())
+        .map(|(key, value)| (key.to_owned(), value.to_string()))
+        .collect();
     sandbox.write("model.safetensors", safetensors::serialize(views, Some(notes)).unwrap())
 }
 
 /// Trains briefly on `reviews.csv`. Returns the model file, and the training loss before and after.
-fn trained(sandbox: &Sandbox, options: &Value) -> (PathBuf, [f64; 2]) {
+pub(crate) fn trained(sandbox: &Sandbox, options: &Value) -> (PathBuf, [f64; 2]) {
     let mut server = sandbox.open(&sandbox.table("reviews.csv", reviews()), false, options);
     let losses = [server.train(18, 3, 0.1)[0], server.train(18, 1, 0.0)[0]];
     (save(sandbox, &server, options), losses)
 }
 
 /// Returns the exit code, standard output and standard error.
-fn run(mut command: Command) -> (i32, String, String) {
+pub(crate) fn run(mut command: Command) -> (i32, String, String) {
     let output = command.output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
-fn succeed(sandbox: &Sandbox, action: &str, arguments: &Value) -> String {
+pub(crate) fn succeed(sandbox: &Sandbox, action: &str, arguments: &Value) -> String {
     let (code, out, log) = run(sandbox.command(&json!({action: arguments})));
     assert_eq!(code, 0, "{log}");
     out
 }
 
-fn object(sandbox: &Sandbox, action: &str, arguments: &Value) -> Value {
+pub(crate) fn object(sandbox: &Sandbox, action: &str, arguments: &Value) -> Value {
     serde_json::from_str(succeed(sandbox, action, arguments).lines().next().unwrap()).unwrap()
 }
 
-fn generation(model: impl serde::Serialize) -> Value {
+pub(crate) fn generation(model: impl serde::Serialize) -> Value {
     json!({"model": model, "prompt": "the sky", "max_tokens": 12, "temperature": 1.0, "seed": 0, "json": true})
 }
 
@@ -122,12 +127,13 @@ fn predict_keeps_every_row_and_the_dialect_and_escapes_formulas() {
 }
 
 #[test]
-fn a_language_model_predicts_the_first_token_of_greedy_generation() {
+fn a_language_model_predicts_the_whole_answer_of_greedy_generation() {
     let sandbox = Sandbox::new();
     let (model, _) = trained(&sandbox, &language_model("text"));
     let request =
         json!({"model": model, "data": sandbox.write("new.txt", "the sky\n"), "read": {}, "json": true});
-    let greedy = with(with(generation(&model), "temperature", 0.0), "max_tokens", 1);
+    let request = with(request, "generation", json!({"max_tokens": 12}));
+    let greedy = with(generation(&model), "temperature", 0.0);
     assert_eq!(
         object(&sandbox, "predict", &request)["prediction"],
         object(&sandbox, "generate", &greedy)["text"]
@@ -174,32 +180,4 @@ fn a_closed_pipe_is_not_an_error() {
     let mut command = sandbox.command(&json!({"generate": generation(fixture("llama"))}));
     command.stdout(std::io::pipe().unwrap().1);
     assert_eq!(run(command), (0, String::new(), String::new()));
-}
-
-#[test]
-fn the_export_has_frozen_a_matrices_and_class_names_and_needs_the_same_base() {
-    let sandbox = Sandbox::new();
-    let base = sandbox.copy_checkpoint("bert");
-    let options = with(with(classifier(), "lora", json!({"freeze_a": true, "rank": 2})), "base", &base);
-    let (model, _) = trained(&sandbox, &options);
-    let request = json!({"model": model, "out": sandbox.path("adapter")});
-    assert_eq!(succeed(&sandbox, "export", &request), "");
-    let [trained, exported] =
-        [model, sandbox.path("adapter/adapter_model.safetensors")].map(|path| fs::read(path).unwrap());
-    let [trained, exported] = [&trained, &exported].map(|bytes| SafeTensors::deserialize(bytes).unwrap());
-    assert!(
-        trained
-            .iter()
-            .all(|(name, tensor)| exported.tensor(name).unwrap() == tensor && !name.contains("lora_A"))
-    );
-    assert_eq!(exported.names().iter().filter(|name| name.contains("lora_A")).count(), 4);
-    assert_eq!(read_json(&sandbox.path("adapter/adapter_config.json"))["r"], 2);
-    assert_eq!(read_json(&sandbox.path("adapter/labels.json")), json!(["bad", "good"]));
-
-    sandbox.write("bert/tokenizer_config.json", r#"{"do_lower_case": false}"#);
-    let mut command = sandbox.command(&json!({"export": request}));
-    command.env("STARLING_ERROR_FILE", sandbox.path("error"));
-    let (code, _, log) = run(command);
-    assert_contains(&log, "differs in `tokenizer`");
-    assert_eq!((code, log), (65, format!("error: {}\n", fs::read_to_string(sandbox.path("error")).unwrap())));
 }

@@ -1,6 +1,10 @@
 //! Downloads from a hub on the loopback interface, and the Hugging Face cache.
 
-use crate::support::{Sandbox, Server, assert_contains, classifier, error_text, fixture, serve_action, with};
+use crate::commands::{run, save};
+use crate::support::{
+    Sandbox, Server, assert_contains, classifier, error_text, fixture, language_model, read_json,
+    serve_action, with,
+};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use safetensors::SafeTensors;
 use serde_json::{Value, json};
@@ -14,13 +18,18 @@ use std::{
 };
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
+const OTHER_COMMIT: &str = "bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb";
 const WEIGHTS: &str = "model.safetensors";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Behaviour {
     Normal,
-    /// Stops in the middle of the weights unless a range is requested.
+    /// Stops each transfer of the weights after 4,000 bytes.
     Interrupts,
+    /// Answers the first request for the weights with 429 and this `Retry-After`.
+    Limits(u32),
+    /// `main` points to a commit other than [`COMMIT`].
+    HasMoved,
     Corrupts,
     NeedsToken,
     /// Redirects the weights to another host name, as the hub does to its content network.
@@ -36,7 +45,11 @@ struct TestHub {
 }
 
 fn bert_files() -> BTreeMap<String, Vec<u8>> {
-    let entries = fs::read_dir(fixture("bert")).unwrap().map(Result::unwrap);
+    checkpoint_files("bert")
+}
+
+fn checkpoint_files(name: &str) -> BTreeMap<String, Vec<u8>> {
+    let entries = fs::read_dir(fixture(name)).unwrap().map(Result::unwrap);
     let files =
         entries.map(|entry| (entry.file_name().into_string().unwrap(), fs::read(entry.path()).unwrap()));
     files.chain([("pytorch_model.bin".to_owned(), vec![0])]).collect()
@@ -78,27 +91,33 @@ impl TestHub {
         }
         self.requests.lock().unwrap().push(head.clone());
         let path = head.split(' ').nth(1).unwrap_or_default();
-        let name = path.rsplit('/').next().unwrap();
+        let name = path.split_once(&format!("{COMMIT}/")).or(path.rsplit_once('/')).unwrap_or_default().1;
         let offset = head
             .split_once("range: bytes=")
             .map(|(_, rest)| rest.split('-').next().unwrap().parse().unwrap());
         let redirect = format!("302 Found\r\nlocation: http://localhost:{}/content/{WEIGHTS}", self.port);
+        if let Behaviour::Limits(seconds) = self.behaviour
+            && name == WEIGHTS
+            && self.count(WEIGHTS) == 1
+        {
+            let headers = format!("retry-after: {seconds}\r\ncontent-length: 0\r\nconnection: close");
+            return write!(stream, "HTTP/1.1 429 Wait\r\n{headers}\r\n\r\n").unwrap();
+        }
+        let main = if self.behaviour == Behaviour::HasMoved { OTHER_COMMIT } else { COMMIT };
         let (status, mut body) = match self.files.get(name) {
             _ if self.behaviour == Behaviour::NeedsToken && !head.contains("Bearer sample") => {
                 ("401 No", Vec::new())
             }
             _ if path.ends_with("/api/models/lab/tiny/revision/main") => {
-                ("200 OK", json!({"sha": COMMIT}).to_string().into())
+                ("200 OK", json!({"sha": main}).to_string().into())
             }
-            _ if path.ends_with(&format!("/api/models/lab/tiny/tree/{COMMIT}")) => (
-                "200 OK",
-                self.files
-                    .iter()
-                    .map(|(name, bytes)| listed(name, bytes))
-                    .collect::<Value>()
-                    .to_string()
-                    .into(),
-            ),
+            _ if path.contains(&format!("/api/models/lab/tiny/tree/{COMMIT}")) => {
+                let entries = self.files.iter().filter_map(|(file, bytes)| match file.split_once('/') {
+                    Some((folder, _)) if name == COMMIT => Some(json!({"type": "directory", "path": folder})),
+                    _ => (name == COMMIT || file.starts_with(name)).then(|| listed(file, bytes)),
+                });
+                ("200 OK", entries.collect::<Value>().to_string().into())
+            }
             _ if self.behaviour == Behaviour::Redirects && name == WEIGHTS && path.contains(COMMIT) => {
                 (&*redirect, Vec::new())
             }
@@ -110,7 +129,7 @@ impl TestHub {
         let header =
             format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n", body.len());
         match self.behaviour {
-            Behaviour::Interrupts if name == WEIGHTS && offset.is_none() => body.truncate(10_000),
+            Behaviour::Interrupts if name == WEIGHTS => body.truncate(4_000),
             Behaviour::Corrupts if name == WEIGHTS => body[20_000] ^= 1,
             _ => {}
         }
@@ -134,8 +153,10 @@ fn site(sandbox: &Sandbox, port: u16, allowed: &[&str], variables: &[(&str, &str
     Server::start(command)
 }
 
+/// Returns the response for the same checkpoint in a folder, with the hub's commit.
 fn from_folder() -> Value {
-    Sandbox::new().open(&json!({"kind": "digits"}), false, &classifier()).opened
+    let opened = Sandbox::new().open(&json!({"kind": "digits"}), false, &classifier()).opened;
+    with(opened, "base", json!({"commit": COMMIT}))
 }
 
 #[test]
@@ -210,7 +231,8 @@ fn nothing_is_requested_unless_the_site_allows_it() {
 fn an_interrupted_download_resumes_and_a_corrupt_one_is_not_kept() {
     let hub = TestHub::start(bert_files(), Behaviour::Interrupts);
     assert_eq!(hub.open(&Sandbox::new(), &["*"], &[]), from_folder());
-    assert_eq!(hub.count("range: bytes=10000-"), 1);
+    assert_eq!(hub.count(WEIGHTS), hub.files[WEIGHTS].len().div_ceil(4_000));
+    assert!(hub.count("range: bytes=") > 6);
     let (sandbox, hub) = (Sandbox::new(), TestHub::start(bert_files(), Behaviour::Corrupts));
     assert_contains(error_text(&hub.open(&sandbox, &["*"], &[])), "cannot be downloaded");
     assert_contains(error_text(&hub.open(&sandbox, &[], &[])), "incomplete");
@@ -255,4 +277,73 @@ fn the_process_exits_when_its_socket_closes_during_a_download() {
     let _connection = silent.accept().unwrap();
     // A process that waited for the hub would log the timeout.
     assert_eq!(server.finish(), "");
+}
+
+#[test]
+fn a_rate_limit_is_waited_out_unless_it_is_too_long() {
+    let (sandbox, hub) = (Sandbox::new(), TestHub::start(bert_files(), Behaviour::Limits(1)));
+    let mut server = site(&sandbox, hub.port, &["*"], &[]);
+    assert_eq!(server.open(&with(classifier(), "base", "lab/tiny")), from_folder());
+    assert_contains(&server.finish(), "waiting: the hub asks for a pause of 1 s");
+    let hub = TestHub::start(bert_files(), Behaviour::Limits(3600));
+    assert_contains(error_text(&hub.open(&Sandbox::new(), &["*"], &[])), "3600 s");
+}
+
+#[test]
+fn sites_and_exports_use_the_recorded_commit_after_the_branch_has_moved() {
+    let template = "additional_chat_templates/tool_use.jinja";
+    let mut files = checkpoint_files("llama");
+    files.insert(template.to_owned(), "{{ tools }}".into());
+    let (first, second, hub) = (Sandbox::new(), Sandbox::new(), TestHub::start(files, Behaviour::HasMoved));
+    let options = with(language_model("chat"), "base", "lab/tiny");
+    let mut server = site(&first, hub.port, &["*"], &[]);
+    assert_eq!(server.open(&with(options.clone(), "resolved_commit", COMMIT))["base"]["commit"], COMMIT);
+    let model = save(&first, &server, &options);
+    for format in ["peft", "merged"] {
+        let action = json!({"export": {"model": model, "out": second.path(format), "format": format}});
+        let mut command =
+            second.command_with(&action, &json!({"folders": {}, "download": ["*"], "allows_paths": true}));
+        command.env("HF_ENDPOINT", format!("http://127.0.0.1:{}", hub.port));
+        let (code, _, log) = run(command);
+        assert_eq!(code, 0, "{log}");
+    }
+    assert_eq!(read_json(&second.path("peft/adapter_config.json"))["revision"], COMMIT);
+    assert_eq!(fs::read_to_string(second.path("merged").join(template)).unwrap(), "{{ tools }}");
+    assert_eq!(hub.count("revision/main"), 0);
+}
+
+#[test]
+fn the_cached_branch_can_replace_a_recorded_commit_but_not_a_requested_one() {
+    let (sandbox, hub) = (Sandbox::new(), TestHub::start(bert_files(), Behaviour::Normal));
+    let cached = hub.open(&sandbox, &["*"], &[]);
+    let open = |key: &str| {
+        site(&sandbox, hub.port, &[], &[]).open(&with(
+            with(classifier(), "base", "lab/tiny"),
+            key,
+            OTHER_COMMIT,
+        ))
+    };
+    assert_eq!(open("resolved_commit"), cached);
+    assert_contains(error_text(&open("revision")), "`pretrained.download`");
+}
+
+#[test]
+fn memory_device_and_precision_are_checked_before_weights_are_downloaded() {
+    let (sandbox, hub) = (Sandbox::new(), TestHub::start(bert_files(), Behaviour::Normal));
+    for (memory, device, precision, expected) in [
+        (1000, "cpu", "f32", "`model.base_precision`"),
+        (u64::MAX, "cpu", "tf32", "tf32"),
+        (u64::MAX, "cpu", "bf16", "bf16"),
+        (u64::MAX, "cuda:99", "f32", "cuda"),
+    ] {
+        let mut command = sandbox.request(&json!({
+            "action": {"serve": {"data": {"kind": "digits"}, "private": false, "memory": memory}},
+            "sources": {"folders": {}, "download": ["*"], "allows_paths": false},
+            "device": device, "precision": precision, "threads": 1,
+        }));
+        command.env("HF_ENDPOINT", format!("http://127.0.0.1:{}", hub.port));
+        let response = Server::start(command).open(&with(classifier(), "base", "lab/tiny"));
+        assert_contains(&error_text(&response).to_lowercase(), expected);
+    }
+    assert_eq!(hub.count(WEIGHTS), 0);
 }

@@ -5,10 +5,18 @@ mod columns;
 #[cfg(test)]
 mod commands;
 #[cfg(test)]
+mod export;
+#[cfg(test)]
 mod hub;
+#[cfg(test)]
+mod import;
+#[cfg(test)]
+mod layouts;
 #[cfg(test)]
 mod records;
 #[cfg(test)]
 mod serve;
 #[cfg(test)]
 mod support;
+#[cfg(test)]
+mod templates;

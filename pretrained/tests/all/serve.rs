@@ -181,3 +181,48 @@ fn each_digest_changes_with_its_part_only() {
     let with_frozen_a = frozen(&with(language_model("chat"), "lora", json!({"freeze_a": true})));
     assert_eq!(with_frozen_a.last().unwrap()[0], "lora_A");
 }
+
+#[test]
+fn the_base_precision_changes_the_loss_and_checkpointing_does_not() {
+    let sandbox = Sandbox::new();
+    let data = sandbox.table("reviews.csv", reviews());
+    let losses = |key: &str, value: Value| {
+        sandbox.open(&data, false, &with(language_model("text"), key, value)).train(4, 2, 0.1)
+    };
+    let found = ["f32", "bf16", "q8", "q4"].map(|precision| losses("base_precision", json!(precision)));
+    assert!(
+        found.windows(2).all(|pair| pair[0] != pair[1] && (pair[0][0] - pair[1][0]).abs() < 0.2),
+        "{found:?}"
+    );
+    assert_eq!(losses("activation_checkpointing", json!(true)), found[0]);
+}
+
+#[test]
+fn a_site_that_is_short_of_memory_turns_on_checkpointing() {
+    use transformer::{LoraSettings, ModelPlan, Task};
+
+    let sandbox = Sandbox::new();
+    let plan = ModelPlan::read(&fixture("llama"), Task::CausalLm, &LoraSettings::default()).unwrap();
+    let memory = plan.memory_estimate(64, 1) - 1;
+    let action = json!({"serve": {"data": {"kind": "digits"}, "private": false, "memory": memory}});
+    let mut server = Server::start(sandbox.command(&action));
+    assert_eq!(server.open(&language_model("text"))["error"], Value::Null);
+    assert_contains(&server.finish(), "activation checkpointing is on");
+}
+
+#[test]
+fn record_counts_are_logged_once_and_are_not_sent_in_a_private_run() {
+    let sandbox = Sandbox::new();
+    let rows = format!("site,text,label\nx,fine,good\nx,,good\ny,{},bad\nx,dull,bad\n", "very ".repeat(99));
+    let data = with(sandbox.table("reviews.csv", rows), "key", "site");
+    let request = json!({"ask": "record_counts"});
+    assert_eq!(sandbox.open(&data, true, &classifier()).ask(&request), json!({"counts": null}));
+    let mut server = sandbox.serve(&data, false);
+    for _ in 0..2 {
+        server.open(&classifier());
+        assert_eq!(server.ask(&request)["counts"], json!({"used": 3, "dropped": 1, "truncated": 1}));
+    }
+    assert_eq!(server.ask(&json!({"ask": "keys"}))["keys"], json!([0, 1, 0]));
+    let log = server.finish();
+    assert!(!log.is_empty() && log.lines().all(|line| log.matches(line).count() == 1), "{log}");
+}

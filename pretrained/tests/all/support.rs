@@ -81,7 +81,10 @@ impl Sandbox {
     }
 
     pub(crate) fn command_with(&self, action: &Value, sources: &Value) -> Command {
-        let request = json!({"action": action, "sources": sources, "device": "cpu", "threads": 1});
+        self.request(&json!({"action": action, "sources": sources, "device": "cpu", "threads": 1}))
+    }
+
+    pub(crate) fn request(&self, request: &Value) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_starling-pretrained"));
         command.env_clear().env("HOME", self.0.path()).arg(request.to_string());
         command
