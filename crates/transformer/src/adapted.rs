@@ -4,7 +4,7 @@ use crate::embedding::{PackedBatch, row_count};
 use crate::forward::ForwardPass;
 use crate::shards::{self, Shard, Sizes};
 use crate::tape::ShardGradients;
-use crate::{Device, Error, LoadOptions, LoraFactor, Model, Result, Sample, Task, Totals};
+use crate::{Device, Error, LoadOptions, Model, Result, Sample, Task, Totals};
 use algorithms::{axpy, local::norm, scale};
 
 /// A base model with an adapter. [`Model::with_adapter`] creates it.
@@ -12,19 +12,11 @@ use algorithms::{axpy, local::norm, scale};
 pub struct AdaptedModel<'a> {
     model: &'a Model,
     values: &'a [f32],
-    frozen: Option<LoraFactor>,
 }
 
 impl<'a> AdaptedModel<'a> {
     pub(crate) fn new(model: &'a Model, values: &'a [f32]) -> Self {
-        Self { model, values, frozen: None }
-    }
-
-    /// Makes the gradient of one `factor` of every adapter zero, so that it does not count towards the clipping
-    /// norm.
-    #[must_use]
-    pub fn freezing(self, factor: Option<LoraFactor>) -> Self {
-        Self { frozen: factor, ..self }
+        Self { model, values }
     }
 
     /// Overwrites `gradient` with the gradient of the mean loss over the batch's targets. It is zero for a
@@ -122,15 +114,7 @@ impl<'a> AdaptedModel<'a> {
 
     fn flatten(&self, gradients: ShardGradients) -> Result<Vec<f32>> {
         let mut flat = Vec::with_capacity(self.model.plan.trainable_len());
-        let frozen = self.frozen.map(|factor| match factor {
-            LoraFactor::A => ".lora_A.weight",
-            LoraFactor::B => ".lora_B.weight",
-        });
         for (tensor, gradient) in self.model.plan.trainable().iter().zip(gradients) {
-            if frozen.is_some_and(|suffix| tensor.name.ends_with(suffix)) {
-                flat.append(&mut vec![0.0; tensor.elements()]);
-                continue;
-            }
             let gradient =
                 gradient.ok_or_else(|| Error::Compute(format!("`{}` received no gradient", tensor.name)))?;
             flat.append(&mut gradient.flatten_all()?.to_vec1()?);

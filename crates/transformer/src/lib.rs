@@ -66,7 +66,7 @@ pub use model::Model;
 pub use plan::{ModelPlan, check_config};
 pub use sample::Sample;
 pub use settings::{
-    Device, DeviceOptions, LabelKind, LoadOptions, LoraFactor, LoraSettings, PlanOptions, Precision, Task,
+    Device, DeviceOptions, LabelKind, LoadOptions, LoraSettings, PlanOptions, Precision, Task,
 };
 pub use transformer_kernels::format::WeightFormat;
 

@@ -148,6 +148,10 @@ impl MergedModel<'_> {
                 !["auto_map", "num_labels", "_num_labels", "problem_type"].contains(&key.as_str())
             });
         }
+        if config.family == Family::Dinov2 {
+            // The mask token serves only pretraining, and is not exported.
+            json["use_mask_token"] = json!(false);
+        }
         if let Some(classes) = task.classes() {
             let name =
                 |id: usize| options.class_names.get(id).cloned().unwrap_or_else(|| format!("LABEL_{id}"));

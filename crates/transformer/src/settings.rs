@@ -105,15 +105,6 @@ pub struct PlanOptions {
     pub image_size: Option<[usize; 2]>,
 }
 
-/// One of the two matrices of a low-rank adapter.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LoraFactor {
-    /// The matrix that reads the layer's input.
-    A,
-    /// The matrix that writes the layer's output.
-    B,
-}
-
 /// The low-rank adapters. A targeted layer computes `W x + (alpha / rank) B A x`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LoraSettings {

@@ -37,11 +37,13 @@ impl ModelPlan {
     pub(crate) fn device_warning(&self, device: Device, options: DeviceOptions) -> Result<Option<String>> {
         match (options.precision, device) {
             (Precision::Bf16, _) => Err(Error::Settings(
-                "the precision is bf16, but pretrained models compute in f32, or in tf32 on a GPU; choose one of \
-                 these, and set `model.base_precision` to save memory"
+                "the precision is bf16, but pretrained models compute in f32, or in tf32 on a GPU; choose \
+                 one of these, and set `model.base_precision` to save memory"
                     .into(),
             )),
-            (Precision::Tf32, Device::Cpu) => Err(Error::Settings("the precision is tf32, which needs a GPU; use f32 on the CPU".into())),
+            (Precision::Tf32, Device::Cpu) => {
+                Err(Error::Settings("the precision is tf32, which needs a GPU; use f32 on the CPU".into()))
+            }
             (_, Device::Cpu) => Ok(None),
             (_, Device::Cuda(index)) => self.check_gpu(ops::gpu_properties(index)?, options),
         }

@@ -105,6 +105,12 @@ impl ModelPlan {
         self
     }
 
+    /// Returns messages about unused tensors, keys and classes of the checkpoint, and about matrices that
+    /// cannot have the requested format. The caller should log them. They depend on no record.
+    pub fn notes(&self) -> Vec<String> {
+        notes::collect(self)
+    }
+
     /// Returns the number of token types. With fewer than two, token type ids are not read.
     pub fn token_types(&self) -> usize {
         self.config.token_types
@@ -142,7 +148,7 @@ impl ModelPlan {
         for tensor in self.trainable() {
             let in_base = TensorInfo::new(adapter::base_name(tensor).to_owned(), &tensor.shape);
             let mut initial = adapter::sample(tensor, seed);
-            self.copy_stored_head(&in_base, &mut initial)?;
+            head::copy_stored_head(self, &in_base, &mut initial)?;
             values.append(&mut initial);
         }
         Ok(values)

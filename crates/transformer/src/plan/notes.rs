@@ -1,6 +1,7 @@
 //! Reports the parts of a checkpoint that a plan does not use as they are stored.
 
 use super::ModelPlan;
+use super::head::{head_notes, head_source};
 use std::collections::BTreeSet;
 
 const MAX_LISTED: usize = 24;
@@ -8,28 +9,26 @@ const MAX_NAME_CHARS: usize = 100;
 /// The ends of the names of tensors that older versions of `transformers` saved, and that hold nothing learnt.
 const BUFFERS: [&str; 4] = [".position_ids", ".rotary_emb.inv_freq", ".attn.bias", ".attn.masked_bias"];
 
-impl ModelPlan {
-    /// Returns messages about unused tensors, keys and classes of the checkpoint, and about matrices that
-    /// cannot have the requested format. The caller should log them. They depend on no record.
-    pub fn notes(&self) -> Vec<String> {
-        let mut notes = self.head_notes();
-        let mut used = self.modules.frozen_tensors();
-        used.extend(self.modules.trained_tensors().filter(|tensor| self.head_source(tensor).is_some()));
-        let unused = self.checkpoint.unused(&used).into_iter().map(|tensor| tensor.name);
-        if let Some(names) = list(group(unused.filter(|name| !BUFFERS.iter().any(|end| name.ends_with(end)))))
-        {
-            notes.push(format!("these tensors of the base model are not used: {names}"));
-        }
-        if let Some(keys) = list(self.config.unused_keys.clone()) {
-            notes.push(format!("these keys of the base model's config.json are not used: {keys}"));
-        }
-        let block = self.options.weights.block_size();
-        let wider = self.matrix_formats().into_iter().filter(|(_, format)| format.block_size() < block);
-        if let Some(names) = list(group(wider.map(|(name, _)| name))) {
-            notes.push(format!("these matrices are held in bf16, because their number of inputs is not a multiple of {block}: {names}"));
-        }
-        notes
+pub(super) fn collect(plan: &ModelPlan) -> Vec<String> {
+    let mut notes = head_notes(plan);
+    let mut used = plan.modules.frozen_tensors();
+    used.extend(plan.modules.trained_tensors().filter(|tensor| head_source(plan, tensor).is_some()));
+    let unused = plan.checkpoint.unused(&used).into_iter().map(|tensor| tensor.name);
+    if let Some(names) = list(group(unused.filter(|name| !BUFFERS.iter().any(|end| name.ends_with(end))))) {
+        notes.push(format!("these tensors of the base model are not used: {names}"));
     }
+    if let Some(keys) = list(plan.config.unused_keys.clone()) {
+        notes.push(format!("these keys of the base model's config.json are not used: {keys}"));
+    }
+    let block = plan.options.weights.block_size();
+    let wider = plan.matrix_formats().into_iter().filter(|(_, format)| format.block_size() < block);
+    if let Some(names) = list(group(wider.map(|(name, _)| name))) {
+        notes.push(format!(
+            "these matrices are held in bf16, because their number of inputs is not a multiple of \
+             {block}: {names}"
+        ));
+    }
+    notes
 }
 
 /// Shortens a long list of tensor names by replacing the numbers of their blocks with `*`.

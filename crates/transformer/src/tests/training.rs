@@ -1,7 +1,7 @@
 //! Tests of determinism, frozen A matrices, dropout, clipping and invalid examples.
 
 use super::*;
-use crate::{Device, LoraFactor, Totals};
+use crate::{Device, Totals};
 use algorithms::{axpy, local::norm};
 
 fn clipped(model: &Model, values: &[f32], batch: &[Example], max_norm: f32) -> Vec<f32> {
@@ -92,24 +92,6 @@ fn a_frozen_a_depends_only_on_the_seed_and_leaves_the_other_gradients_unchanged(
     let expected: Vec<f32> =
         tensors.into_iter().filter(|t| !t.name.contains("lora_A")).flat_map(|t| t.values).collect();
     assert_eq!(gradient(&frozen, &values, &batch, 0), expected);
-}
-
-#[test]
-fn a_frozen_factor_does_not_count_towards_the_clipping_norm() {
-    let model = Fixture::new("llama").model();
-    let (values, batch) = (nonzero_values(model.plan()), [batch(model.plan(), 2).remove(1).into()]);
-    for (factor, name) in [(LoraFactor::A, "lora_A"), (LoraFactor::B, "lora_B")] {
-        let mut sum = values.clone();
-        model
-            .with_adapter(&values)
-            .freezing(Some(factor))
-            .clipped_gradient_sum(&batch, 0.01, 0, &mut sum)
-            .unwrap();
-        assert!((norm(&sum) - 0.01).abs() < 1e-7);
-        for tensor in model.plan().adapter_tensors(&sum, 0).unwrap() {
-            assert_eq!(norm(&tensor.values) == 0.0, tensor.name.contains(name));
-        }
-    }
 }
 
 #[test]
