@@ -27,6 +27,7 @@ arch=$(uname -m)
 platform=manylinux_2_17_$arch
 sdist=$out/starling_fl-$version.tar.gz
 wheel=$out/starling_fl-$version-py3-none-manylinux2014_$arch.$platform.whl
+pretrained_wheel=$out/starling_fl_pretrained-${wheel##*/starling_fl-}
 archive_name=starling-$version-$arch-linux
 archive=$out/$archive_name.tar.gz
 image=$out/starling-$version-$arch-image.tar.gz
@@ -40,7 +41,7 @@ export CARGO_TARGET_DIR
 tools=$CARGO_TARGET_DIR/release-tools
 [ -x "$tools/bin/pip" ] || python3 -m venv "$tools"
 export PIP_DISABLE_PIP_VERSION_CHECK=1
-"$tools/bin/pip" install --quiet auditwheel==6.8.2 build==1.6.1 cargo-zigbuild maturin==1.17.1 ziglang==0.17.1
+"$tools/bin/pip" install --quiet auditwheel==6.8.2 build==1.6.1 maturin==1.17.1 ziglang==0.17.1
 export PATH=$tools/bin:$PATH
 unset PYTHONPATH
 
@@ -88,13 +89,16 @@ build_wheel() {
   environment/bin/pip install --quiet --no-index "$wheel"
   environment/bin/python -c 'import starling'
   check_demo environment/bin/starling
+
+  build_pretrained_wheel
+  environment/bin/pip install --quiet --no-index "$pretrained_wheel"
+  check_pretrained environment/bin/starling
 }
 
-# build_pretrained FILE: compiles the second binary. The wheel omits it, because Python users have PEFT.
-build_pretrained() {
-  local target=$arch-unknown-linux-gnu
-  (cd "$root" && cargo zigbuild --release --locked --package starling-pretrained --target "$target.2.17")
-  strip -o "$1" "$CARGO_TARGET_DIR/$target/release/starling-pretrained"
+# The second binary has its own wheel, so that the package stays small for those who do not need it.
+build_pretrained_wheel() {
+  python -m build --no-isolation --wheel --outdir "$out" \
+    --config-setting "maturin.build-args=--zig --compatibility manylinux_2_17" "$root/pretrained"
 }
 
 # check_pretrained COMMAND...: samples text from a tiny checkpoint, which needs both binaries.
@@ -104,7 +108,9 @@ build_archive() {
   require "$wheel" wheel
   python -m zipfile --extract "$wheel" wheel
   install -D wheel/*.data/scripts/starling "$archive_name/bin/starling"
-  build_pretrained "$archive_name/bin/starling-pretrained"
+  require "$pretrained_wheel" wheel
+  python -m zipfile --extract "$pretrained_wheel" pretrained
+  install pretrained/*.data/scripts/starling-pretrained "$archive_name/bin/starling-pretrained"
   cp -r wheel/*.data/data/share "$archive_name"
   install -D -m 644 -t "$archive_name/share/doc/starling" wheel/*.dist-info/licenses/* "$root/README.md"
   readelf --section-headers "$archive_name/bin/starling" > sections.txt
@@ -150,6 +156,6 @@ done
 
 echo "== $out"
 cd "$out"
-for file in "$sdist" "$wheel" "$archive" "$image"; do
+for file in "$sdist" "$wheel" "$pretrained_wheel" "$archive" "$image"; do
   [ ! -f "$file" ] || sha256sum "${file##*/}"
 done | tee SHA256SUMS

@@ -24,7 +24,7 @@ use page::{
 };
 use proto::spec::{
     ModelSpec, RunSpec,
-    pretrained::{EvaluatedRows, PretrainedAction, is_pretrained},
+    pretrained::{EvaluatedRows, is_pretrained, protocol::Action},
     schema::{Schema, TextSchema},
 };
 use serde_json::json;
@@ -129,7 +129,7 @@ fn evaluate_pretrained(args: &EvaluateArgs) -> Result<(), CommandError> {
         SplitArgs { held_out: true, .. } => EvaluatedRows::HeldOut,
         SplitArgs { .. } => EvaluatedRows::All,
     };
-    let action = PretrainedAction::Evaluate {
+    let action = Action::Evaluate {
         model: args.model.clone(),
         data: data.path().to_owned(),
         read: read_options(&args.reading)?,

@@ -120,6 +120,7 @@ starling run forget ward-1 --worker hospital-a --yes --watch
 starling run export ward-1 --out model.safetensors
 starling run export ward-1 --best --out best.safetensors
 starling run export ward-1 --peft adapter
+starling run export ward-1 --gguf model.gguf
 [run report]
 starling run report ward-1
 starling run report ward-1 --out report.html --force
@@ -243,14 +244,20 @@ starling evaluate --model model.safetensors --run run.toml --data test.csv
 [predict]
 starling predict model.safetensors --data new.csv --out predictions.csv
 starling predict model.safetensors --data images --json
+starling predict model.safetensors --data chats.jsonl --max-tokens 64 --json
 [provider]
 starling provider model.safetensors --listen 127.0.0.1:7090
 [generate]
 starling generate model.safetensors 'My invoice is wrong.' --temperature 0
 starling generate distilbert/distilgpt2 'Once upon a time' --top-p 0.9 --seed 1
 starling generate model.safetensors 'Hello' --bregman-alpha 2 --bregman-lambda 0.001
+[preview]
+starling preview run.toml --data chats.jsonl
+starling preview run.toml --config worker.toml --records 10
 [adapter]
 starling adapter model.safetensors --out adapter
+starling adapter model.safetensors --format merged --out merged
+starling adapter model.safetensors --format gguf --dtype q8_0 --out model.gguf
 [schema]
 starling schema ward.csv --tell site-a.json
 starling schema site-a.json site-b.json >> run.toml

@@ -4,7 +4,7 @@ use crate::{
     analysis_model,
     exit::{CommandError, FailureCode},
     model_cohort, output,
-    pretrained::{BaseModelArgs, is_pretrained_file, read_options},
+    pretrained::{AnswerArgs, BaseModelArgs, is_pretrained_file, read_options},
     provider::ProviderSourceArgs,
     read_options::ReadOptionArgs,
     run::weights::read_model_bytes,
@@ -17,7 +17,7 @@ use proto::spec::{
     schema::{SchemaContent, TextSchema},
 };
 use serde_json::{Map, Value, json};
-use spec::{limits::SEQUENCE_MAX, pretrained::PretrainedAction};
+use spec::{limits::SEQUENCE_MAX, pretrained::protocol::Action};
 use std::path::{Path, PathBuf};
 
 /// Name of the output column.
@@ -34,11 +34,12 @@ pub(crate) const PREDICTION: &str = "prediction";
 /// The output is the input table with a `prediction` column and, for classification, the probability of each
 /// class. It keeps the input's separator and decimal mark. For images, each row starts with `file`. For text,
 /// each row has the line, the most likely next character and its probability. Cells that a spreadsheet would
-/// run as a formula are escaped.
+/// run as a formula are escaped. A pretrained language model generates a whole answer for each record.
 ///
 /// JSON fields (one object per input, in input order): row (from 0), prediction (a class, a number or the
 /// next character), probabilities (by class; for text only of the predicted character; null for regression),
-/// and file for images or text for lines of text (escaped as in the table).
+/// and file for images or text for lines of text (escaped as in the table). A pretrained language model adds stop, and
+/// a token classifier adds words. With several labels or one per word, prediction is a list.
 #[derive(Debug, clap::Args)]
 pub(crate) struct PredictArgs {
     /// Model file from `run export`, `worker export`, `demo` or `simulate`
@@ -62,6 +63,8 @@ pub(crate) struct PredictArgs {
     asked: ProviderSourceArgs,
     #[command(flatten)]
     base: BaseModelArgs,
+    #[command(flatten)]
+    answers: AnswerArgs,
     /// Overwrites the output file if it exists
     #[arg(long)]
     force: bool,
@@ -76,12 +79,13 @@ fn predict_pretrained(args: &PredictArgs, model: &Path) -> Result<(), CommandErr
             "--sequence does not apply to a pretrained model; leave the flag out",
         ));
     }
-    let action = PretrainedAction::Predict {
+    let action = Action::Predict {
         model: model.to_owned(),
         data: args.data.clone(),
         read: read_options(&args.reading)?,
         out: args.out.clone(),
         json: args.json,
+        generation: args.answers.options(),
     };
     args.base.hand_over(action, 0)
 }
@@ -104,6 +108,7 @@ pub(crate) fn main(args: &PredictArgs) -> Result<(), CommandError> {
         return predict_pretrained(args, path);
     }
     args.base.refuse()?;
+    args.answers.refuse()?;
     if let Some(model) = analysis_model::parse(path, &bytes)? {
         let inputs: Vec<&str> = model.inputs().iter().map(|column| column.name.as_str()).collect();
         let keys = model_cohort::for_prediction(&bytes, &inputs, args.reading.keys()?)?;

@@ -3,6 +3,7 @@
 use crate::{exit::CommandError, output};
 use experiments::{
     custom_algorithm::CustomAlgorithmLoader,
+    fine_tuning::{self, AppliedDefaults},
     run_file::{explain, line_of_message},
 };
 use proto::spec::RunSpec;
@@ -10,6 +11,12 @@ use std::path::Path;
 
 /// Reads and validates a run file locally, so that errors are reported before it is submitted.
 pub(crate) fn read_spec(file: &Path) -> Result<(String, RunSpec), CommandError> {
+    read_with_defaults(file).map(|(text, spec, _)| (text, spec))
+}
+
+/// Like [`read_spec`], and also returns the fine-tuning defaults that the run file was given.
+pub(crate) fn read_with_defaults(file: &Path) -> Result<(String, RunSpec, AppliedDefaults), CommandError> {
+    let mut defaults = AppliedDefaults::default();
     let original = read_without_members(file)?;
     let mut text = inline_analysis_model(file, original.clone())?;
     // Invalid TOML is reported by `from_toml` below.
@@ -27,12 +34,15 @@ pub(crate) fn read_spec(file: &Path) -> Result<(String, RunSpec), CommandError> 
                 let error = CommandError::from(error);
                 locate(file, CommandError::new(error.code, format!("algorithm.rule: {error}")))
             });
-        if inlined? {
+        let (is_inlined, stated) = (inlined?, table.clone());
+        defaults = fine_tuning::complete(&mut table, &file.with_file_name(""))
+            .map_err(|error| locate(file, CommandError::usage(error)))?;
+        if is_inlined || table != stated {
             text = toml::to_string(&table).map_err(CommandError::internal)?;
         }
     }
     match RunSpec::from_toml(&text) {
-        Ok(spec) => Ok((text, spec)),
+        Ok(spec) => Ok((text, spec, defaults)),
         Err(error) => {
             Err(CommandError::usage(format!("{}: {}", file.display(), explain(&original, &text, &error))))
         }

@@ -186,7 +186,7 @@ fn model_name(record: &RunRecord) -> String {
         return study.kind_names();
     }
     if let Some(model) = record.spec.external() {
-        let pretrained = model.pretrained().map(|model| format!("{} (pretrained)", model.base));
+        let pretrained = model.fine_tuning().map(|model| format!("{} (pretrained)", model.base));
         return pretrained.unwrap_or_else(|| format!("{} (external)", model.name));
     }
     let value = serde_json::to_value(&record.spec.model).unwrap_or_default();

@@ -20,6 +20,8 @@ pub enum AlertKind {
     DataMismatch,
     /// A masked private analysis has paused itself, to keep the answers that were already charged.
     AnalysisPaused,
+    /// A site leaves out or truncates some of its training records.
+    RecordsIncomplete,
 }
 
 impl AlertKind {
@@ -37,6 +39,7 @@ impl AlertKind {
             Self::EmptyUpdate => "empty_update",
             Self::DataMismatch => "data_mismatch",
             Self::AnalysisPaused => "analysis_paused",
+            Self::RecordsIncomplete => "records_incomplete",
         }
     }
 }

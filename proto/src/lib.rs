@@ -4,6 +4,7 @@
 //! Input from the network is validated once, in this crate. It becomes either a domain value or an error that
 //! names the problem.
 
+pub mod adapter;
 pub mod alert;
 pub mod analysis;
 pub mod approval;
@@ -109,6 +110,8 @@ pub const DILOCO: &str = "diloco";
 pub const EVALUATION_ONLY: &str = "evaluation-only";
 /// Capability of a worker that knows `[model] kind = "pretrained"`.
 pub const PRETRAINED: &str = "pretrained";
+/// Capability of a worker that knows the keys and tasks of [`spec::pretrained::FineTuning`].
+pub const FINE_TUNING: &str = "fine-tuning";
 /// Capability that a relay adds to those of its workers if it supports secure aggregation.
 pub const RELAYED_MASKS: &str = "relayed-masks";
 /// Worker capability required by runs that combine DP-SGD or local noise with upload compression or a combiner.
@@ -123,6 +126,7 @@ pub const RUN_EPSILON: &str = "run_epsilon";
 pub const ADDED_CAPABILITIES: &[&str] = &[
     EVALUATION_ONLY,
     PRETRAINED,
+    FINE_TUNING,
     DILOCO,
     analysis::CAPABILITY,
     analysis::SCREENING,

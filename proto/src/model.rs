@@ -10,7 +10,7 @@ use crate::{
 };
 use algorithms::{MODEL, Vector, Vectors};
 use serde::{Deserialize, Serialize};
-use spec::is_buffer_hash;
+use spec::{is_buffer_hash, pretrained::is_base_record};
 use std::{collections::BTreeSet, sync::Arc};
 
 /// Name of the vector that holds the buffers, which the forward pass updates.
@@ -277,14 +277,26 @@ impl From<&ModelParts> for v1::ModelParts {
             tensors: to_wire(&parts.tensors),
             buffers: to_wire(&parts.buffers),
             constants: parts.file.constants.iter().map(constant).collect(),
-            frozen: parts.frozen.iter().filter(|entry| !is_buffer_hash(entry)).map(Into::into).collect(),
+            frozen: parts
+                .frozen
+                .iter()
+                .filter(|entry| !is_buffer_hash(entry) && !is_base_record(entry))
+                .map(Into::into)
+                .collect(),
             buffer_hashes: parts
                 .frozen
                 .iter()
                 .filter(|entry| is_buffer_hash(entry))
                 .map(Into::into)
                 .collect(),
-            tied: parts.file.tied.iter().map(tied).collect(),
+            // An older coordinator would make its workers compare an entry of the two lists above.
+            tied: parts
+                .file
+                .tied
+                .iter()
+                .chain(parts.frozen.iter().filter(|entry| is_base_record(entry)))
+                .map(tied)
+                .collect(),
         }
     }
 }
@@ -296,14 +308,13 @@ impl From<&v1::ModelParts> for ModelParts {
             shape: extents(&constant.shape),
             element: constant.element.clone(),
         };
+        let (base, tied): (Vec<_>, Vec<_>) =
+            parts.tied.iter().map(|one| (one.name.clone(), one.tensor.clone())).partition(is_base_record);
         Self {
             tensors: from_wire(&parts.tensors),
             buffers: from_wire(&parts.buffers),
-            frozen: parts.frozen.iter().chain(&parts.buffer_hashes).map(Into::into).collect(),
-            file: FileParts {
-                constants: parts.constants.iter().map(constant).collect(),
-                tied: parts.tied.iter().map(|one| (one.name.clone(), one.tensor.clone())).collect(),
-            },
+            frozen: parts.frozen.iter().chain(&parts.buffer_hashes).map(Into::into).chain(base).collect(),
+            file: FileParts { constants: parts.constants.iter().map(constant).collect(), tied },
         }
     }
 }

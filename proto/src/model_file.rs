@@ -12,6 +12,7 @@ use crate::{
 use algorithms::personal::PersonalLayers;
 use serde_json::json;
 use spec::RunSpec;
+use spec::pretrained::{is_base_record, without_base_record};
 use std::{borrow::Cow, collections::BTreeMap};
 
 /// Metadata key: a JSON list of the personal tensors that still have their initial values.
@@ -20,6 +21,8 @@ pub const UNTRAINED: &str = "untrained";
 pub const PERSONALISED_FOR: &str = "personalised_for";
 /// Metadata key: the run file as JSON. A site's file includes it, because the site owner has no other copy.
 pub const RUN_FILE: &str = "run_file";
+/// Metadata key: a JSON object with the `commit` of a pretrained model's base.
+pub const BASE: &str = "base";
 
 /// Number of tensor names that a message lists.
 const NAMES_SHOWN: usize = 6;
@@ -63,6 +66,12 @@ pub fn describe(run: &str, spec: &RunSpec, tensors: &Tensors, file: FileParts) -
         sequence: notes.remove("sequence").unwrap_or_default(),
         ..ExportHeader::default()
     }
+}
+
+/// Returns the metadata that describes a model's frozen parts.
+pub fn frozen_metadata(frozen: &[(String, String)]) -> impl Iterator<Item = (&str, String)> {
+    let base = frozen.iter().find(|entry| is_base_record(entry)).map(|(_, record)| (BASE, record.clone()));
+    base.into_iter().chain([("frozen", json!(without_base_record(frozen)).to_string())])
 }
 
 /// Returns the warning for a model whose personal tensors `names` are untrained, or `None` if there are none.
@@ -177,7 +186,7 @@ pub fn head(header: &ExportHeader, digest: Digest, notes: &[(&str, String)]) -> 
         let tied: BTreeMap<&String, &String> = parts.file.tied.iter().map(|(name, of)| (name, of)).collect();
         metadata.insert("buffers", json!(names(&parts.buffers)).to_string());
         metadata.insert("constants", json!(constants).to_string());
-        metadata.insert("frozen", json!(parts.frozen).to_string());
+        metadata.extend(frozen_metadata(&parts.frozen));
         metadata.insert("tied", json!(tied).to_string());
     }
     let mut entries = HeaderEntries::default();

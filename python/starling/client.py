@@ -99,19 +99,21 @@ class Client:
         weights: str | os.PathLike[str] | None = None,
         from_run: Run | str | None = None,
         signing_key: str | os.PathLike[str] | None = None,
+        base: str | os.PathLike[str] | None = None,
     ) -> Run:
         """Validates and submits a run, without waiting for it.
 
         Args:
             settings: The path of a run file, or a dictionary with the same structure.
-            weights: A safetensors file with the initial weights.
+            weights: A safetensors file with the initial weights, or a PEFT adapter for a pretrained model.
             from_run: A run whose latest model gives the initial weights.
             signing_key: A key from `starling run key create`, for sites that accept only signed runs.
+            base: A folder with the base model of the adapter in `weights`. The default is the cache or hub.
 
         Returns:
             The new run.
         """
-        flags = {"weights": weights, "from": from_run and _id(from_run), "signing_key": signing_key}
+        flags = {"weights": weights, "from": from_run and _id(from_run), "signing_key": signing_key, "base": base}
         with run_file(settings) as file:
             return _parse_run(self._call(["run", "submit"], flags, file)[0])
 
@@ -305,6 +307,35 @@ class Client:
 
         with tempfile.TemporaryDirectory() as folder:
             save_adapter(model, self.export(run, Path(folder, "model.safetensors"), best=best), to)
+        return Path(to)
+
+    def export_pretrained(
+        self,
+        run: Run | str,
+        to: str | os.PathLike[str],
+        *,
+        format: Literal["peft", "merged", "gguf"] = "peft",
+        dtype: Literal["f32", "f16", "bf16", "q8_0"] | None = None,
+        base: str | os.PathLike[str] | None = None,
+        best: bool = False,
+        force: bool = False,
+    ) -> Path:
+        """Writes the result of a run with `kind = "pretrained"` for PEFT, transformers or llama.cpp.
+
+        Args:
+            run: The run.
+            to: The folder to write, or the file for GGUF.
+            format: The adapter alone, or the adapter merged into its base as a checkpoint or as GGUF.
+            dtype: The type of merged weights. The default is `f32`, or `f16` for GGUF.
+            base: A folder with the base model for merging. The default is the Hugging Face cache or hub.
+            best: Whether to export the best round's model.
+            force: Whether to overwrite an existing output.
+
+        Returns:
+            The path that was written.
+        """
+        flags = {format: Path(to), "dtype": dtype, "base": base, "best": best, "force": force}
+        self._call(["run", "export"], flags, _id(run))
         return Path(to)
 
     def _control(self, action: str, run: Run | str) -> Run:

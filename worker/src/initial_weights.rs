@@ -1,6 +1,7 @@
 //! Replaces a model's own initial weights with weights from a file.
 
 use proto::model::{InitialModelData, Tensors};
+use spec::pretrained::is_base_record;
 use std::collections::BTreeMap;
 use training::InitialModel;
 
@@ -16,6 +17,17 @@ pub(crate) fn load_initial_weights(
     fill(&opened.tensors, &given, &mut opened.initial)?;
     let given = index_by_name(&first.parts.buffers, &first.buffers);
     fill(&opened.buffers, &given, &mut opened.first_buffers)
+}
+
+/// Checks that an adapter from a file was trained on the base that this peer has opened.
+pub(crate) fn check_same_base(first: &InitialModelData, opened: &InitialModel) -> Result<(), String> {
+    match first.parts.frozen.iter().find(|entry| !is_base_record(entry) && !opened.frozen.contains(entry)) {
+        None => Ok(()),
+        Some((part, _)) => Err(format!(
+            "this peer's base model differs in `{part}` from that of the initial weights; use the checkpoint that they \
+             were trained on"
+        )),
+    }
 }
 
 type TensorsByName<'a> = BTreeMap<&'a str, (Vec<u64>, &'a [f32])>;

@@ -3,17 +3,17 @@
 
 use crate::Config;
 use data::DataSource;
-use engine::cuda::DeviceSelection;
+use engine::cuda::{DeviceSelection, Precision};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use spec::{
     ExternalModel, RunSpec,
-    pretrained::{BaseModelSources, PRETRAINED, PretrainedRequest},
+    pretrained::{BaseModelSources, PRETRAINED, protocol::Request},
 };
 use std::{collections::BTreeMap, path::PathBuf};
 use training::{
     TrainError,
-    objective::{ModelProcess, find_pretrained_binary, pretrained_command, serve_pretrained},
+    objective::{ModelProcess, compute_precision, find_pretrained_binary, request_command, serve_action},
 };
 
 /// Allows runs to fine-tune pretrained models on this site's data sets, including their free text. A base model is
@@ -30,6 +30,17 @@ pub struct PretrainedConfig {
     pub download: Vec<String>,
 }
 
+impl PretrainedConfig {
+    /// Returns the places that a run's base model may come from.
+    pub fn sources(&self) -> BaseModelSources {
+        BaseModelSources {
+            folders: self.folders.clone(),
+            download: self.download.clone(),
+            allows_paths: false,
+        }
+    }
+}
+
 /// What a site needs to start the process of a pretrained model.
 #[derive(Debug)]
 pub(crate) struct PretrainedSite {
@@ -38,6 +49,7 @@ pub(crate) struct PretrainedSite {
     /// The names of the data sets that are database queries, whose rows differ between runs.
     pub(crate) queries: Vec<String>,
     device: DeviceSelection,
+    precision: Precision,
     threads: usize,
 }
 
@@ -53,6 +65,7 @@ impl PretrainedSite {
                 .map(|(name, _)| name.clone())
                 .collect(),
             device: config.device,
+            precision: config.precision,
             threads: config.training_threads(),
         }
     }
@@ -76,10 +89,15 @@ impl PretrainedSite {
                 "this site has no data set `{name}`; add `[data.{name}]` to its configuration"
             ))
         })?;
-        let action = serve_pretrained(spec, data, memory)?;
-        let request =
-            PretrainedRequest { action, sources, device: self.device.to_string(), threads: self.threads };
-        Ok(ModelProcess::start(PRETRAINED, pretrained_command(&request)?, self.threads)?
+        let action = serve_action(spec, data, memory)?;
+        let request = Request {
+            action,
+            sources,
+            device: self.device.to_string(),
+            threads: self.threads,
+            precision: compute_precision(self.precision),
+        };
+        Ok(ModelProcess::start(PRETRAINED, request_command(&request)?, self.threads)?
             .with_memory_limit(memory))
     }
 }
@@ -92,14 +110,13 @@ pub(crate) fn admit(
     config: Option<&PretrainedConfig>,
     model: &ExternalModel,
 ) -> Result<BaseModelSources, String> {
-    let Some(PretrainedConfig { folders, download }) = config.cloned() else {
+    let Some(sources) = config.map(PretrainedConfig::sources) else {
         return Err("this site does not fine-tune pretrained models; its owner can allow that by adding a \
                     `[pretrained]` section to its configuration"
             .to_owned());
     };
-    let sources = BaseModelSources { folders, download, allows_paths: false };
     let model =
-        model.pretrained().ok_or("the run's `[model]` has settings that this version does not know")?;
+        model.fine_tuning().ok_or("the run's `[model]` has settings that this version does not know")?;
     if !model.has_hub_name() && sources.folder(&model.base).is_none() {
         return Err(format!(
             "`model.base` is {:?}, but a run cannot choose a folder at a site; give a name such as \"owner/model\", \
@@ -136,7 +153,7 @@ mod tests {
         let (config, spec) = (toml::from_str::<Config>(text).unwrap(), run("org/model"));
         let refusal = crate::admission::check_run(&config, &spec).unwrap_err();
         assert!(refusal.detail.contains("`person` column"), "{refusal}");
-        let simulated = serve_pretrained(&spec, &config.datasets["notes"], u64::MAX).unwrap_err();
+        let simulated = serve_action(&spec, &config.datasets["notes"], u64::MAX).unwrap_err();
         assert_eq!(simulated.to_string(), refusal.detail);
     }
 

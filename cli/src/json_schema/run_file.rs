@@ -8,7 +8,7 @@ use algorithms::{compress::Compressor, custom};
 use gossip::rule::LocalStepConfig;
 use schemars::SchemaGenerator;
 use serde_json::{Value, json};
-use spec::{AddedKeys, RunSpec, pretrained::PretrainedModel};
+use spec::{AddedKeys, RunSpec, pretrained::FineTuning};
 use std::collections::BTreeSet;
 
 /// Returns the root schema, and adds its definitions to `generator`.
@@ -44,7 +44,7 @@ pub(super) fn schema(generator: &mut SchemaGenerator) -> Value {
 
     let algorithms = algorithms(generator);
     let topologies = kinds::topologies(generator);
-    let pretrained = kinds::with_kind("pretrained", inline::<PretrainedModel>(generator));
+    let pretrained = pretrained(generator);
     let analyses = analyses::study::Study::kind_schemas(generator);
     let definitions = generator.definitions_mut();
     definitions["AlgorithmSpec"]["oneOf"] = algorithms;
@@ -73,6 +73,22 @@ pub(super) fn schema(generator: &mut SchemaGenerator) -> Value {
         &json!({ "x-required": required, "if": { "required": ["sweep"] }, "else": { "required": required } }),
     );
     json!({ "type": "object", "properties": { "simulation": simulation, "sweep": sweep }, "oneOf": [training, analysis] })
+}
+
+/// Returns the keys of a pretrained model, with those that the submitter resolves.
+fn pretrained(generator: &mut SchemaGenerator) -> Value {
+    let mut table = kinds::with_kind("pretrained", inline::<FineTuning>(generator));
+    table["properties"]["chat_template_file"] = json!({
+        "type": "string",
+        "description": "A file whose text is submitted as `chat_template`. The path is relative to the run file.",
+    });
+    table["properties"]["fine_tuning_defaults"] = json!({
+        "type": "boolean",
+        "description": "Uses AdamW, batches of 8, and a rate of 0.001 for a language model or 0.002 for a classifier, \
+            unless `[local]` sets them. With `false`, the general defaults apply, with 256 tokens and no end token. \
+            Default: `true`.",
+    });
+    table
 }
 
 fn simulation() -> Value {

@@ -10,8 +10,10 @@ use crate::{
     config::ConfigLayers,
     daemon::DaemonArgs,
     exit::{CommandError, FailureCode},
-    lifecycle, missing_data, output, run,
-    run_file::{locate, read_spec},
+    lifecycle, missing_data, output,
+    pretrained::BaseModelArgs,
+    run,
+    run_file::{locate, read_with_defaults},
     systemd,
     worker::parent,
 };
@@ -172,19 +174,40 @@ pub(crate) fn configure(layers: &ConfigLayers) -> Result<node::Settings, Command
     Ok(config)
 }
 
+/// Reads the configured run. One that this peer stored without the fine-tuning defaults continues without them.
+fn read_run(config: &node::Settings) -> Result<spec::RunSpec, CommandError> {
+    let (_, spec, defaults) = read_with_defaults(&config.run)?;
+    let is_stored = |spec: &spec::RunSpec| node::is_stored(&config.state_dir, spec);
+    if let Some(earlier) = defaults.earlier_run().filter(|earlier| is_stored(earlier) && !is_stored(&spec)) {
+        return Ok(earlier.clone());
+    }
+    if let Some(note) = defaults.note() {
+        output::note(format!(
+            "{note}; to train with peers of an earlier release, set `model.fine_tuning_defaults = false`"
+        ));
+    }
+    Ok(spec)
+}
+
 fn serve(args: &PeerDaemonArgs) -> Result<(), CommandError> {
     let layers = args.daemon.layers()?.flag("run", args.run.as_ref()).flag("listen", args.listen);
     let layers = layers.flag("weights", args.weights.as_ref()).flag("final_model", args.final_model.as_ref());
     let layers = layers.flag("until_done", args.until_done.then_some(true));
     let mut config = configure(&layers)?;
     crate::worker::final_model_link::apply(args.final_model_link.as_deref(), &mut config.final_model)?;
-    let (_, spec) = read_spec(&config.run)?;
+    let spec = read_run(&config)?;
     RunPlan::compile(spec.clone(), Target::Peer)
         .map_err(|error| locate(&config.run, CommandError::usage(error)))?;
     missing_data::warn(&config.datasets);
     let stop = CancellationToken::new();
     let parent = parent::find(args.model.as_ref(), &stop)?;
-    let first = config.weights.as_deref().map(run::weights::read).transpose()?.map(|given| given.model);
+    let sources = BaseModelArgs::for_site(config.pretrained.as_ref());
+    let first = config
+        .weights
+        .as_deref()
+        .map(|path| sources.initial_weights(path, &spec))
+        .transpose()?
+        .map(|given| given.model);
     let trainers = Trainers::start(&node::site_config(&config), parent)
         .map(|trainers| trainers.with_initial_weights(Some(spec.clone()), first))
         .map_err(|error| CommandError::new(FailureCode::Unavailable, error.to_string()))?;
@@ -272,7 +295,7 @@ async fn run_subcommand(ask: PeerCommand) -> Result<(), CommandError> {
 
 fn propose(args: &ProposeArgs) -> Result<(), CommandError> {
     let settings = configure(&ConfigLayers::read(&args.config)?.flag("run", Some(&args.file)))?;
-    let (_, spec) = read_spec(&args.file)?;
+    let spec = read_run(&settings)?;
     let refused = |why: String| locate(&args.file, CommandError::usage(why));
     let plan = RunPlan::compile(spec.clone(), Target::Peer).map_err(|error| refused(error.to_string()))?;
     plan.warnings().iter().for_each(|unused| output::note(format!("warning: {unused}")));

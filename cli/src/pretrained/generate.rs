@@ -2,7 +2,10 @@
 
 use super::BaseModelArgs;
 use crate::exit::CommandError;
-use spec::pretrained::{GenerateRequest, PretrainedAction};
+use spec::pretrained::{
+    GenerateRequest,
+    protocol::{Action, GenerationOptions},
+};
 
 /// Samples text from a pretrained language model, with or without a fine-tuned adapter.
 ///
@@ -57,6 +60,33 @@ pub(crate) struct GenerateArgs {
     json: bool,
 }
 
+/// Flags of `starling predict` for a pretrained language model.
+#[derive(Debug, clap::Args)]
+pub(crate) struct AnswerArgs {
+    /// Maximum number of tokens in a language model's answer [default: 128]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=32_768))]
+    max_tokens: Option<u32>,
+    /// Softmax temperature of a language model [default: 0, which always takes the most likely token]
+    #[arg(long, value_name = "T", value_parser = non_negative)]
+    temperature: Option<f64>,
+    /// Seed of a language model's sampling [default: 0]
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
+}
+
+impl AnswerArgs {
+    pub(crate) fn options(&self) -> GenerationOptions {
+        let max_tokens = self.max_tokens.map(|tokens| tokens as usize);
+        GenerationOptions { max_tokens, temperature: self.temperature, seed: self.seed }
+    }
+
+    /// Rejects the flags for a model that is not a pretrained one.
+    pub(crate) fn refuse(&self) -> Result<(), CommandError> {
+        let text = "--max-tokens, --temperature and --seed apply only to a pretrained language model; leave them out";
+        if self.options() == GenerationOptions::default() { Ok(()) } else { Err(CommandError::usage(text)) }
+    }
+}
+
 fn non_negative(text: &str) -> Result<f64, &'static str> {
     text.parse()
         .ok()
@@ -93,5 +123,5 @@ pub(crate) fn generate(args: GenerateArgs) -> Result<(), CommandError> {
         seed: args.seed,
         json: args.json,
     };
-    args.base.hand_over(PretrainedAction::Generate(request), args.threads)
+    args.base.hand_over(Action::Generate(request), args.threads)
 }

@@ -1,24 +1,33 @@
 //! Commands for fine-tuned pretrained models, which `starling-pretrained` carries out.
 
+mod export;
 mod generate;
+mod import;
+mod preview;
 
-pub(crate) use generate::{GenerateArgs, generate};
+pub(crate) use export::{AdapterArgs, ConversionArgs, Format, adapter};
+pub(crate) use generate::{AnswerArgs, GenerateArgs, generate};
+pub(crate) use preview::{PreviewArgs, preview};
 
 use crate::{
     exit::{CommandError, FailureCode},
     output,
     read_options::ReadOptionArgs,
-    run::weights::read_model_bytes,
 };
 use engine::{cuda::DeviceSelection, read_safetensors_metadata};
-use serde_json::{Value, json};
-use spec::pretrained::{BaseModelSources, PretrainedAction, PretrainedNetwork, PretrainedRequest};
-use std::{
-    os::unix::process::CommandExt,
-    path::{Path, PathBuf},
-    process::Command,
+use serde_json::Value;
+use spec::pretrained::{
+    BaseModelSources, FineTunedNetwork,
+    protocol::{Action, ComputePrecision, Request},
 };
-use training::objective::pretrained_command;
+use std::{
+    io::{BufRead, BufReader},
+    os::unix::process::CommandExt,
+    path::PathBuf,
+    process::{Command, Stdio},
+};
+use training::objective::request_command;
+use worker::pretrained::PretrainedConfig;
 
 /// Flags of the commands that load a base model.
 #[derive(Debug, Default, clap::Args)]
@@ -26,22 +35,38 @@ pub(crate) struct BaseModelArgs {
     /// Folder with the base of a pretrained model [default: the Hugging Face cache or hub]
     #[arg(long, value_name = "DIR")]
     base: Option<PathBuf>,
+    /// A site's `[pretrained]` section, which then decides where the base may come from.
+    #[arg(skip)]
+    site: Option<PretrainedConfig>,
 }
 
 impl BaseModelArgs {
-    fn command(&self, action: PretrainedAction, threads: usize) -> Result<Command, CommandError> {
-        let sources = BaseModelSources::unrestricted(self.base.clone());
-        let request =
-            PretrainedRequest { action, sources, device: DeviceSelection::Auto.to_string(), threads };
+    /// Looks for base models only where a site's configuration allows.
+    pub(crate) fn for_site(config: Option<&PretrainedConfig>) -> Self {
+        Self { base: None, site: Some(config.cloned().unwrap_or_default()) }
+    }
+
+    fn command(&self, action: Action, threads: usize) -> Result<Command, CommandError> {
+        let sources = self
+            .site
+            .as_ref()
+            .map_or_else(|| BaseModelSources::unrestricted(self.base.clone()), PretrainedConfig::sources);
+        let request = Request {
+            action,
+            sources,
+            device: DeviceSelection::Auto.to_string(),
+            threads,
+            precision: ComputePrecision::F32,
+        };
         let words =
-            pretrained_command(&request).map_err(|error| CommandError::new(FailureCode::NotFound, error))?;
+            request_command(&request).map_err(|error| CommandError::new(FailureCode::NotFound, error))?;
         let mut command = Command::new(&words.command[0]);
         command.args(&words.command[1..]);
         Ok(command)
     }
 
     /// Replaces this process with `starling-pretrained`, whose output and exit code become the command's.
-    pub(crate) fn hand_over(&self, action: PretrainedAction, threads: usize) -> Result<(), CommandError> {
+    pub(crate) fn hand_over(&self, action: Action, threads: usize) -> Result<(), CommandError> {
         Err(cannot_start(&self.command(action, threads)?.exec()))
     }
 
@@ -51,16 +76,30 @@ impl BaseModelArgs {
         if self.base.is_some() { Err(CommandError::usage(text)) } else { Ok(()) }
     }
 
-    /// Writes the model in `file` as a PEFT adapter folder.
-    pub(crate) fn write_adapter(&self, file: &Path, folder: &Path) -> Result<(), CommandError> {
-        if !is_pretrained_file(&read_model_bytes(file)?) {
-            return Err(CommandError::usage(
-                "this is not a fine-tuned pretrained model; only a run with `kind = \"pretrained\"` has a PEFT adapter",
-            ));
+    /// Rejects the flags in a command that uses them only to import an adapter.
+    pub(crate) fn refuse_without_weights(&self) -> Result<(), CommandError> {
+        let text = "--base applies only to the adapter that --weights gives; leave the flag out";
+        if self.base.is_some() { Err(CommandError::usage(text)) } else { Ok(()) }
+    }
+
+    /// Waits for `starling-pretrained`. Its notes are shown as they arrive, and its error becomes the command's.
+    fn run(&self, action: Action) -> Result<(), CommandError> {
+        let mut child =
+            self.command(action, 0)?.stderr(Stdio::piped()).spawn().map_err(|error| cannot_start(&error))?;
+        let mut failure = Vec::new();
+        for line in child
+            .stderr
+            .take()
+            .into_iter()
+            .flat_map(|pipe| BufReader::new(pipe).lines().map_while(Result::ok))
+        {
+            match line.strip_prefix("error: ") {
+                None if failure.is_empty() => output::note(line),
+                text => failure.push(text.unwrap_or(&line).to_owned()),
+            }
         }
-        let action = PretrainedAction::Export { model: file.to_owned(), out: folder.to_owned() };
-        let done = self.command(action, 0)?.output().map_err(|error| cannot_start(&error))?;
-        if done.status.success() {
+        let status = child.wait().map_err(CommandError::internal)?;
+        if status.success() {
             return Ok(());
         }
         let known = [
@@ -70,12 +109,12 @@ impl BaseModelArgs {
             FailureCode::Unavailable,
             FailureCode::Create,
         ];
-        let code = known.into_iter().find(|code| done.status.code() == Some(*code as i32));
-        let text = String::from_utf8_lossy(&done.stderr);
-        let text = text
-            .rsplit_once("error: ")
-            .filter(|(before, _)| before.is_empty())
-            .map_or(&*text, |(_, text)| text);
+        let code = known.into_iter().find(|code| status.code() == Some(*code as i32));
+        let text = if failure.is_empty() {
+            format!("`starling-pretrained` ended with {status}")
+        } else {
+            failure.join("\n")
+        };
         Err(CommandError::new(code.unwrap_or(FailureCode::Failed), text.trim()))
     }
 }
@@ -86,50 +125,14 @@ fn cannot_start(error: &std::io::Error) -> CommandError {
 
 /// Returns whether `bytes` are the file of a fine-tuned pretrained model.
 pub(crate) fn is_pretrained_file(bytes: &[u8]) -> bool {
-    let metadata = read_safetensors_metadata(bytes).unwrap_or_default();
-    metadata.get("network").is_some_and(|network| serde_json::from_str::<PretrainedNetwork>(network).is_ok())
+    network(bytes).is_some()
+}
+
+fn network(bytes: &[u8]) -> Option<FineTunedNetwork> {
+    serde_json::from_str(read_safetensors_metadata(bytes).ok()?.get("network")?).ok()
 }
 
 /// Returns the `--read` options in the form of a request.
 pub(crate) fn read_options(reading: &ReadOptionArgs) -> Result<Value, CommandError> {
     serde_json::to_value(reading.keys()?).map_err(CommandError::internal)
-}
-
-/// Refuses a folder that already holds an adapter, unless it may be replaced.
-pub(crate) fn refuse_existing_adapter(folder: &Path, replace: bool) -> Result<(), CommandError> {
-    let files = ["adapter_config.json", "adapter_model.safetensors"];
-    files.iter().try_for_each(|file| output::refuse_existing(&folder.join(file), replace))
-}
-
-/// Converts the file of a fine-tuned pretrained model into a PEFT adapter folder.
-///
-/// Use it for a model from `simulate`, `worker export` or `peer export`. `run export --peft` does the same in one
-/// step. In Python, `peft.PeftModel.from_pretrained(base, DIR)` loads the folder.
-///
-/// JSON fields: folder.
-#[derive(Debug, clap::Args)]
-pub(crate) struct AdapterArgs {
-    /// Model file of a run with `kind = "pretrained"`
-    model: PathBuf,
-    /// Folder for adapter_config.json and adapter_model.safetensors
-    #[arg(long, value_name = "DIR")]
-    out: PathBuf,
-    #[command(flatten)]
-    base: BaseModelArgs,
-    /// Overwrites an adapter in the folder
-    #[arg(long)]
-    force: bool,
-    /// Prints JSON instead of text
-    #[arg(long)]
-    json: bool,
-}
-
-/// Runs `starling adapter`.
-pub(crate) fn adapter(args: &AdapterArgs) -> Result<(), CommandError> {
-    refuse_existing_adapter(&args.out, args.force)?;
-    args.base.write_adapter(&args.model, &args.out)?;
-    if args.json {
-        return output::line(json!({ "folder": args.out }));
-    }
-    output::line(format!("{}: PEFT adapter of {}", args.out.display(), args.model.display()))
 }

@@ -21,10 +21,10 @@ use crate::{
     describe,
     exit::CommandError,
     lifecycle, output, plot,
-    pretrained::{BaseModelArgs, refuse_existing_adapter},
+    pretrained::{BaseModelArgs, ConversionArgs, Format},
     privacy::warn_if_run_delta_too_large,
     provider::print_provider_cost,
-    run_file::{locate, read_spec},
+    run_file::{locate, read_with_defaults},
 };
 use clap::Subcommand;
 use proto::{
@@ -66,16 +66,29 @@ struct OutputFileArgs {
 #[derive(Debug, clap::Args)]
 struct ExportOutputArgs {
     /// Output file
-    #[arg(long, value_name = "FILE", required_unless_present = "peft")]
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["peft", "merged", "gguf"])]
     to: Option<PathBuf>,
     /// Writes a pretrained model as a PEFT adapter in this folder
     #[arg(long, value_name = "DIR")]
     peft: Option<PathBuf>,
+    /// Writes a pretrained model with merged weights in this folder, for transformers
+    #[arg(long, value_name = "DIR", conflicts_with = "peft")]
+    merged: Option<PathBuf>,
+    /// Writes a Llama or Qwen model with merged weights to this file, for llama.cpp
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["peft", "merged"])]
+    gguf: Option<PathBuf>,
     #[command(flatten)]
-    base: BaseModelArgs,
+    conversion: ConversionArgs,
     /// Overwrites the output file if it exists
     #[arg(long)]
     force: bool,
+}
+
+impl ExportOutputArgs {
+    fn converted(&self) -> Option<(Format, &PathBuf)> {
+        let all = [(Format::Peft, &self.peft), (Format::Merged, &self.merged), (Format::Gguf, &self.gguf)];
+        all.into_iter().find_map(|(format, path)| Some((format, path.as_ref()?)))
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -90,9 +103,11 @@ enum RunSubcommand {
         /// Follows the run until it ends
         #[arg(long)]
         watch: bool,
-        /// Initial weights (safetensors), as written by `starling.torch.save` or `run export`
+        /// Initial weights (safetensors), as written by `starling.torch.save` or `run export`, or a PEFT adapter
         #[arg(long, value_name = "FILE")]
         weights: Option<PathBuf>,
+        #[command(flatten)]
+        base: BaseModelArgs,
         /// Starts from the latest model of another run
         #[arg(long, value_name = "RUN", conflicts_with = "weights")]
         from: Option<String>,
@@ -225,9 +240,12 @@ pub(crate) fn main(args: RunArgs) -> Result<(), CommandError> {
 async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
     match what {
         RunSubcommand::Check(args) => check::main(&args).await,
-        RunSubcommand::Submit { file, watch, weights, from, signing_key, remote } => {
+        RunSubcommand::Submit { file, watch, weights, base, from, signing_key, remote } => {
+            if weights.is_none() {
+                base.refuse_without_weights()?;
+            }
             let begins = match (weights, from) {
-                (Some(file), _) => InitialWeightsSource::File(file),
+                (Some(file), _) => InitialWeightsSource::File(file, base),
                 (None, Some(run)) => InitialWeightsSource::Run(run),
                 (None, None) => InitialWeightsSource::Alone,
             };
@@ -264,7 +282,7 @@ enum InitialWeightsSource {
     /// The initialisation that the run file specifies.
     Alone,
     /// The weights in a file.
-    File(PathBuf),
+    File(PathBuf, BaseModelArgs),
     /// The newest model of a run.
     Run(String),
 }
@@ -276,7 +294,8 @@ async fn submit(
     key: Option<&Path>,
     remote: &RemoteArgs,
 ) -> Result<String, CommandError> {
-    let (mut text, mut spec) = read_spec(file)?;
+    let (mut text, mut spec, defaults) = read_with_defaults(file)?;
+    defaults.note().into_iter().for_each(output::note);
     let key = key.map(signing::load_key).transpose()?;
     warn_if_run_delta_too_large(&spec, spec.cohort.population);
     print_provider_cost(&spec);
@@ -284,8 +303,8 @@ async fn submit(
     let first = match begins {
         InitialWeightsSource::Alone => None,
         InitialWeightsSource::Run(run) => Some(First::Run(run)),
-        InitialWeightsSource::File(file) => {
-            let weights::InitialWeightsFile { model, schema } = weights::read(&file)?;
+        InitialWeightsSource::File(file, base) => {
+            let weights::InitialWeightsFile { model, schema } = base.initial_weights(&file, &spec)?;
             adopt_schema_of_weights(&mut text, &mut spec, schema)?;
             let digest = upload::upload_weights(&mut operator, model, !remote.json).await?;
             Some(First::Weights(digest))
@@ -377,7 +396,8 @@ async fn save(
     report: &report::ReportArgs,
 ) -> Result<(), CommandError> {
     to.to.iter().try_for_each(|file| output::refuse_existing(file, to.force))?;
-    to.peft.iter().try_for_each(|folder| refuse_existing_adapter(folder, to.force))?;
+    let converted = to.converted();
+    to.conversion.check(converted, to.force)?;
     let mut operator = OperatorConnection::connect(&one.remote.target).await?;
     let detail = operator.show(&one.run).await?;
     if wanted.best
@@ -392,9 +412,9 @@ async fn save(
         );
     }
     if report.is_used() || detail.summary.is_some_and(|run| run.algorithm == ALGORITHM) {
-        let is_plain = wanted.average.is_none() && !wanted.best && to.peft.is_none();
+        let is_plain = wanted.average.is_none() && !wanted.best && converted.is_none();
         let file = to.to.as_ref().filter(|_| is_plain).ok_or_else(|| {
-            CommandError::usage("an analysis has one result; leave `--average`, `--best` and `--peft` out")
+            CommandError::usage("an analysis has one result; leave `--average`, `--best`, `--peft`, `--merged` and `--gguf` out")
         })?;
         return report::export(&mut operator, one, report, file, to.force).await;
     }
@@ -406,8 +426,10 @@ async fn save(
         scratch.path().join("model.safetensors")
     };
     let exported = export(&mut operator, wanted, &file, to.force).await?;
-    to.peft.iter().try_for_each(|folder| to.base.write_adapter(&file, folder))?;
-    let written = to.to.as_ref().or(to.peft.as_ref()).unwrap_or(&file);
+    if let Some((format, out)) = converted {
+        to.conversion.write(&file, format, out)?;
+    }
+    let written = to.to.as_ref().or(converted.map(|(_, out)| out)).unwrap_or(&file);
     if one.remote.json {
         return output::line(exported.json(written));
     }

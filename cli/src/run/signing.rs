@@ -7,11 +7,11 @@ use crate::{
     describe,
     exit::{CommandError, FailureCode},
     output,
-    run_file::read_spec,
+    run_file::read_with_defaults,
 };
 use identity::SigningKey;
 use proto::{
-    approval::{completed, signed_form},
+    approval::{completed, covers, signed_form},
     limits,
     spec::RunSpec,
     v1::{self, submit_run_from_request::First},
@@ -100,10 +100,16 @@ pub(super) async fn sign(
     key: &Path,
     remote: &RemoteArgs,
 ) -> Result<(), CommandError> {
-    let (_, spec) = read_spec(file)?;
+    let (_, spec, defaults) = read_with_defaults(file)?;
     let key = load_key(key)?;
     let mut operator = OperatorConnection::connect(&remote.target).await?;
     let detail = operator.show(run).await?;
+    // A run from before the fine-tuning defaults is signed without them. `extend` changes only the rounds.
+    let is_stored = |earlier: &&RunSpec| {
+        RunSpec::from_json(&detail.spec)
+            .is_ok_and(|run| covers(&signed_form(earlier), &RunSpec { rounds: earlier.rounds, ..run }))
+    };
+    let spec = defaults.earlier_run().filter(is_stored).cloned().unwrap_or(spec);
     let id = detail.summary.unwrap_or_default().id;
     let mut request =
         Request::new(v1::SignRunRequest { run: id.clone(), signature: Some(signature(&spec, &key)) });

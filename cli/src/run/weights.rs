@@ -4,7 +4,7 @@
 use crate::exit::{CommandError, FailureCode};
 use proto::{
     model::{ConstantTensor, FileParts, InitialModelData, Tensors, element_bytes},
-    spec::schema::Schema,
+    spec::{pretrained::BASE_RECORD, schema::Schema},
 };
 use serde::{Deserialize, de::DeserializeOwned};
 use std::{
@@ -158,6 +158,9 @@ fn model(file: &File, content: &SafetensorsHeader) -> Result<InitialModelData, S
         return Err("it has no trainable tensors".to_owned());
     }
     model.parts.frozen = content.metadata_value("frozen")?;
+    let base =
+        content.metadata.get(proto::model_file::BASE).filter(|_| content.metadata.contains_key("network"));
+    model.parts.frozen.extend(base.map(|record| (BASE_RECORD.to_owned(), record.clone())));
     model.parts.file = FileParts { constants: Vec::new(), tied: tied.into_iter().collect() };
     read_constants(file, content, kept, &mut model)?;
     Ok(model)

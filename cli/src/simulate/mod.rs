@@ -174,6 +174,7 @@ fn report_plans(sweep: &Sweep) -> Result<(), CommandError> {
             .iter()
             .filter_map(algorithms::evaluation::BestMetric::direction_warning);
         let unused = unused.chain(direction.map(|text| format!("warning: {text}")));
+        let unused = unused.chain(trial.defaults.note());
         for message in unused.chain(plan.weighting_note().map(|note| format!("note: {note}"))) {
             *counts.entry(message).or_default() += 1;
         }

@@ -105,8 +105,12 @@ fn people(description: &Description) -> String {
 
 fn content(entry: &Disclosure, description: &Description) -> String {
     match entry.kind {
-        DisclosureKind::StepCounts => return "progress reports reveal the number of records".to_owned(),
-        DisclosureKind::Failure => return entry.message.clone().unwrap_or_default(),
+        DisclosureKind::StepCounts if entry.message.is_none() => {
+            return "progress reports reveal the number of records".to_owned();
+        }
+        DisclosureKind::StepCounts | DisclosureKind::Failure => {
+            return entry.message.clone().unwrap_or_default();
+        }
         _ => {}
     }
     let columns = description.columns.as_ref().map(|columns| match columns.split_at_checked(COLUMNS_SHOWN) {

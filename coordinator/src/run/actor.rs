@@ -280,12 +280,10 @@ impl RunActor {
             ActorCommand::WantsModel { worker } => {
                 final_model::announce_again(&self.parts.fleet, &self.record, &worker);
             }
-            ActorCommand::Progress { worker, progress } => {
-                self.display.note_progress(&worker, &progress);
-                self.jobs.note_progress(&worker, Some(self.parts.clock.now()));
-                let v1::Progress { round, phase, done, .. } = progress;
-                self.handle(Event::Progress { worker, round, mark: (phase, done) }).await;
+            ActorCommand::Records { worker, report } => {
+                self.alerts.note_records(&self.shared, worker, &report);
             }
+            ActorCommand::Progress { worker, progress } => self.note_progress(worker, progress).await,
             ActorCommand::Central { round, result } => {
                 let host = self.parts.host.as_ref();
                 self.alerts.central = missing_metrics::explain_central(&self.shared.spec, host, &result);
@@ -298,6 +296,13 @@ impl RunActor {
             }
         }
         ControlFlow::Continue(())
+    }
+
+    async fn note_progress(&mut self, worker: String, progress: v1::Progress) {
+        self.display.note_progress(&worker, &progress);
+        self.jobs.note_progress(&worker, Some(self.parts.clock.now()));
+        let v1::Progress { round, phase, done, .. } = progress;
+        self.handle(Event::Progress { worker, round, mark: (phase, done) }).await;
     }
 
     async fn add_sums(&mut self, worker: &str, round: u64, report: proto::score_sums::SumReport) {

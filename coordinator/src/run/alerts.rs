@@ -10,6 +10,7 @@ use super::{
 use crate::{machine::RoundMachine, store::RunRecord};
 use proto::{
     alert::AlertKind,
+    current::RecordReport,
     event::RunEvent,
     v1::{DeclineReason, RunAlert},
 };
@@ -40,6 +41,8 @@ pub(super) struct AlertBoard {
     pub(super) central: Option<RunAlert>,
     /// The gaps in the latest federated evaluation.
     pub(super) federated: Vec<RunAlert>,
+    /// The workers that leave out or truncate records.
+    records: BTreeMap<String, RunAlert>,
     current: Vec<RunAlert>,
     /// The kind, worker and other run of the alerts that need no further event.
     logged: BTreeSet<(String, String, String)>,
@@ -53,6 +56,23 @@ impl AlertBoard {
 
     pub(super) fn current(&self) -> &[RunAlert] {
         &self.current
+    }
+
+    /// Keeps a worker's report, unless the run is of a kind in which workers send none.
+    pub(super) fn note_records(&mut self, run: &SharedRun, worker: String, report: &RecordReport) {
+        let RecordReport { used, dropped, truncated, .. } = *report;
+        let losses =
+            [("leaves out", dropped), ("truncates", truncated)].into_iter().filter(|(_, count)| *count > 0);
+        let losses: Vec<String> = losses.map(|(verb, count)| format!("{verb} {count}")).collect();
+        if losses.is_empty() || run.spec.pipeline().hides_site_metrics() || !run.spec.cohort.selects(&worker)
+        {
+            return;
+        }
+        let detail =
+            format!("{worker} {} of {} training records", losses.join(" and "), used.saturating_add(dropped));
+        let remedy = "check `model.max_tokens`, or ask its owner to run `starling preview`";
+        let alert = RunAlert::new(AlertKind::RecordsIncomplete, &worker, detail, remedy);
+        self.records.insert(worker, alert);
     }
 
     /// Follows the run's event log.
@@ -86,6 +106,7 @@ impl AlertBoard {
                 alert.is(AlertKind::MetricMissing)
                     || alert.is(AlertKind::ShardConflict)
                     || alert.is(AlertKind::DataMismatch)
+                    || alert.is(AlertKind::RecordsIncomplete)
             });
             return Vec::new();
         }
@@ -95,6 +116,7 @@ impl AlertBoard {
             limited(AlertKind::WorkerBusy, busy_workers(sources)),
             limited(AlertKind::ShardConflict, sources.shards.alerts()),
             limited(AlertKind::MetricMissing, missing),
+            limited(AlertKind::RecordsIncomplete, self.records.values().cloned()),
             permanent(sources.record),
         ]
         .concat();

@@ -62,6 +62,10 @@ pub(crate) fn check_offers(
         (defines_study(spec), proto::analysis::STUDIES),
         (pipeline.is_analysis(), proto::analysis::CAPABILITY),
         (is_pretrained(spec), proto::PRETRAINED),
+        (
+            is_pretrained(spec) && spec.external().and_then(ExternalModel::pretrained).is_none(),
+            proto::FINE_TUNING,
+        ),
         (spec.algorithm.uses(proto::DILOCO), proto::DILOCO),
         (spec.external().is_some_and(|model| model.tensors.is_empty()), proto::FIRST_WEIGHTS),
         (spec.data.schema.is_some(), proto::SCHEMA),
@@ -92,6 +96,12 @@ pub(crate) fn check_offers(
         }
         Some((_, proto::analysis::STUDIES)) => Err(Ineligibility::Lacks(
             "its version of starling cannot use this run's filters, variables or analyses; upgrade it".into(),
+        )),
+        Some((_, proto::FINE_TUNING)) => Err(Ineligibility::Lacks(
+            "its version of starling lacks a task or key of this run's `[model]`; upgrade it, or leave out \
+             `base_precision`, `activation_checkpointing`, `chat_template` and `lora.alternate`, and set \
+             `end_token = false`"
+                .into(),
         )),
         Some((_, feature)) => {
             Err(Ineligibility::Lacks(format!("its version of starling has no `{feature}`; upgrade it")))

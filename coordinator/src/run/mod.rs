@@ -151,6 +151,8 @@ pub(crate) enum ActorCommand {
     WantsModel { worker: String },
     /// Progress of a worker in its round.
     Progress { worker: String, progress: Progress },
+    /// A worker reports dropped or truncated records.
+    Records { worker: String, report: proto::current::RecordReport },
     /// The central evaluation of a round is done.
     Central { round: u64, result: Result<Option<metrics::CentralEvaluation>, String> },
     /// A commit has ended.

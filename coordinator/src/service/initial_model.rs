@@ -12,7 +12,7 @@ use proto::{
     digest::Digest,
     model::{InitialModelData, ModelParts, Tensors},
     nearest,
-    spec::{ModelSpec, RunSpec},
+    spec::{ModelSpec, RunSpec, pretrained::FineTunedNetwork},
     v1::{ErrorCode, submit_run_from_request as wire},
 };
 use std::{collections::BTreeMap, ops::Range};
@@ -146,7 +146,17 @@ fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<Initial
     let record =
         record.ok_or_else(|| ErrorCode::NotFound.status(format!("run `{id}` is not in the store")))?;
     let model = newest_model(parts.store.blobs(), &record).map_err(failed)?;
-    model.ok_or_else(|| ErrorCode::State.status(record.why_no_model()))
+    let mut model = model.ok_or_else(|| ErrorCode::State.status(record.why_no_model()))?;
+    if let Some((from, to)) = FineTunedNetwork::from_spec(&record.spec).zip(FineTunedNetwork::from_spec(spec))
+    {
+        proto::adapter::convert(&mut model, &from, &to).map_err(|key| {
+            ErrorCode::Spec.status(format!(
+                "{key}: differs from that of run `{id}`; use the same value, or export the model and submit with \
+                 `--weights FILE`, which converts it if that is possible"
+            ))
+        })?;
+    }
+    Ok(model)
 }
 
 fn unpaid(model: &str) -> Status {

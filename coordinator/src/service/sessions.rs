@@ -335,6 +335,7 @@ async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBod
             let answer = HelperAnswer::Shares(shares);
             (run, helper_command(worker, round, answer, &objection))
         }
+        WorkerBody::Records(report) => (report.run.clone(), ActorCommand::Records { worker, report }),
         WorkerBody::Check(reply) => return service.checks.receive(worker, reply),
         WorkerBody::Hello(_) | WorkerBody::Heartbeat(_) | WorkerBody::Releases(_) => return,
     };

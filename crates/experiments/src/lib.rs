@@ -9,6 +9,7 @@ pub mod by_class;
 pub mod compare;
 pub mod custom_algorithm;
 mod error;
+pub mod fine_tuning;
 pub mod release;
 pub mod run_file;
 mod storage;

@@ -221,6 +221,9 @@ pub fn detail_text(detail: &RunDetail) -> String {
             ("best", or_dash(run.best, |best| evaluations.describe_best(&best))),
         ]);
     }
+    let spec = RunSpec::from_json(&detail.spec).ok();
+    let commit = spec.and_then(|spec| proto::spec::pretrained::recorded_commit(&spec.external()?.frozen));
+    fields.extend(commit.map(|commit| ("base commit", commit)));
     fields.extend(queries(&detail.spec, &metrics).map(|text| ("queries", text)));
     fields.extend(secure(&detail.spec).map(|text| ("secure", text)));
     let mut text = table::pairs(&fields);

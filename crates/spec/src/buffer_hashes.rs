@@ -1,9 +1,10 @@
 //! Hashes of a custom model's fixed buffers, such as index tables and masks, which are neither trained nor averaged.
 //!
 //! They are listed among the frozen tensors, under names with a prefix. Older workers decline a run with a frozen
-//! tensor that they do not list, so messages carry these hashes in a separate field that older versions ignore.
+//! tensor that they do not list, so messages carry these hashes in a separate field that older versions ignore. The
+//! record of a pretrained model's base is sent to workers in the same field.
 
-use super::{ModelSpec, RunSpec};
+use super::{ModelSpec, RunSpec, pretrained::is_base_record};
 
 /// Prefix that distinguishes a fixed buffer from a frozen parameter in a list of frozen tensors.
 pub const FIXED_BUFFER_PREFIX: &str = "buffer:";
@@ -13,17 +14,21 @@ pub fn is_buffer_hash(entry: &(String, String)) -> bool {
     entry.0.starts_with(FIXED_BUFFER_PREFIX)
 }
 
-/// Returns the names and hashes of the custom model's fixed buffers.
-pub fn buffer_hashes(spec: &RunSpec) -> impl Iterator<Item = &(String, String)> {
-    spec.external().into_iter().flat_map(|model| &model.frozen).filter(|entry| is_buffer_hash(entry))
+fn is_sent_separately(entry: &(String, String)) -> bool {
+    is_buffer_hash(entry) || is_base_record(entry)
 }
 
-/// Replaces the hashes of the custom model's fixed buffers. Entries that are not such hashes are ignored.
+/// Returns the names and hashes of the custom model's fixed buffers, or the record of a pretrained model's base.
+pub fn buffer_hashes(spec: &RunSpec) -> impl Iterator<Item = &(String, String)> {
+    spec.external().into_iter().flat_map(|model| &model.frozen).filter(|entry| is_sent_separately(entry))
+}
+
+/// Replaces the entries that [`buffer_hashes`] returns. Entries of another kind are ignored.
 #[must_use]
 pub fn with_buffer_hashes(mut spec: RunSpec, hashes: impl IntoIterator<Item = (String, String)>) -> RunSpec {
     if let ModelSpec::External(model) = &mut spec.model {
-        model.frozen.retain(|entry| !is_buffer_hash(entry));
-        model.frozen.extend(hashes.into_iter().filter(is_buffer_hash));
+        model.frozen.retain(|entry| !is_sent_separately(entry));
+        model.frozen.extend(hashes.into_iter().filter(is_sent_separately));
     }
     spec
 }

@@ -281,6 +281,16 @@ pub trait Train: Send {
         None
     }
 
+    /// Returns how many training records a pretrained model uses, leaves out and truncates, if that is known.
+    #[doc(hidden)]
+    fn record_counts(&mut self, _spec: &RunSpec) -> Option<spec::pretrained::protocol::RecordCounts> {
+        None
+    }
+
+    /// Sets the commit of a pretrained model's base for the run with the id `run`. Peers use this, because their run file
+    /// does not record it.
+    fn set_base_commit(&mut self, _run: &str, _commit: &str) {}
+
     /// Builds the run's initial model. Peers use this because they have no coordinator to send them one.
     ///
     /// # Errors

@@ -8,7 +8,7 @@ use algorithms::{
     model_buffers::BUFFERS,
     personal::{OWN, OWN_BUFFERS, PersonalLayers, PersonalTraining},
 };
-use spec::RunSpec;
+use spec::{RunSpec, pretrained::frozen_factor};
 use std::sync::Arc;
 
 /// Results of the local runs of a round.
@@ -72,7 +72,7 @@ impl ClientRound<'_> {
             }
         };
         let mut plan = self.algorithm.plan(down, state);
-        plan.frozen = plan.frozen.or(frozen);
+        plan.frozen = plan.frozen.or(frozen).or_else(|| frozen_factor(self.spec, self.privacy.round));
         let job = self.job(Arc::clone(self.spec), self.lr, Arc::clone(&down[MODEL]), plan);
         let mut result = engine(&TrainJob { buffers, ..job })?;
         result.run.personal = personal;

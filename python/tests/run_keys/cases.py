@@ -3,7 +3,7 @@
 from harness.settings import merged, privacy
 from run_keys.case import Case, table
 from run_keys.refit_cases import refits
-from run_keys.scenarios import BERT, CLIENTS, LLAMA, SCHEMA
+from run_keys.scenarios import BERT, CLIENTS, LLAMA, SCHEMA, TEMPLATE
 
 IMAGES = {"data.name": "images"}
 TEXT = {"data.name": "text", "data.sequence": 4}
@@ -63,6 +63,14 @@ def model():
     yield Case("model.base", LLAMA, given, fails=True)
     yield Case("model.task", "classify-images", given, fails=True)
     yield Case("model.revision", "absent", given, fails=True)
+    yield Case("model.base_precision", "bf16", given)
+    yield Case("model.activation_checkpointing", True, given, when="ample-memory")
+    yield Case("model.lora.alternate", True, given)
+    yield Case("model.fine_tuning_defaults", False, {**given, "local": {"steps": 2}})
+    given = {**given, "model": {"kind": "pretrained", "base": LLAMA, "task": "text"}}
+    yield Case("model.end_token", False, given)
+    given = {**given, "model.task": "chat", "data.name": "chats"}
+    yield from table("model", given, chat_template=TEMPLATE, chat_template_file="chat.jinja")
 
 
 def analysis():

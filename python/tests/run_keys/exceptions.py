@@ -11,6 +11,8 @@ EXCEPTIONS = [
     (r"data\.schema\.columns\.0\.(mean|std|range)-number", r"analysis-.*"),
     # Sums are exact, so neither masks nor the random split among the sites change the result.
     (r"secure|seed", r"analysis-simulator"),
+    # Recomputed activations are identical, so only memory and time change.
+    (r"model\.activation_checkpointing-.*", r".*"),
     # Starling generates this key from `algorithm.rule`.
     (r"algorithm\.program-own-rule", r".*"),
     # No update is rejected here. The case with an attack shows the effect.

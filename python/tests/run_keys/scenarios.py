@@ -19,6 +19,7 @@ from harness.targets import Coordinator, Outcome, Peers, simulate, starling
 
 CLIENTS = 4
 BERT, LLAMA = "tiny/bert", "tiny/llama"
+TEMPLATE = "{% for message in messages %}{{ message.content }}<|im_end|>{% endfor %}"
 MODEL_COMMAND = [sys.executable, "-S", str(Path(__file__).with_name("model.py"))]
 SCHEMA = {
     "version": 1,
@@ -36,6 +37,7 @@ DATA = {
     "images": {"kind": "folder", "path": "images"},
     "text": {"kind": "text", "path": "text.txt", "key": "none"},
     "reviews": {"kind": "table", "path": "reviews.csv"},
+    "chats": {"kind": "table", "path": "chats.jsonl"},
 }
 RULES = """from starling.rule import Plan, Rule
 class Near(Rule):
@@ -122,6 +124,9 @@ def _write_inputs(folder):
     (folder / "text.txt").write_text("".join(rng.choices("abcdef ", k=1000)))
     reviews = [f"the film {i} is {word},{word}\n" for i, word in enumerate(["good", "bad"] * 30)]
     (folder / "reviews.csv").write_text("".join(["text,label\n", *reviews]))
+    chats = [{"instruction": f"film {i}", "output": word} for i, word in enumerate(["good", "bad"] * 30)]
+    (folder / "chats.jsonl").write_text("\n".join(map(json.dumps, chats)))
+    (folder / "chat.jinja").write_text(TEMPLATE)
     for name, rows in ("first", 40), ("second", 80):
         (folder / f"{name}.json").write_text(json.dumps([list(range(i, rows, CLIENTS)) for i in range(CLIENTS)]))
     (folder / "rules.py").write_text(RULES)
@@ -162,7 +167,7 @@ class Bench(ExitStack):
 
     def _start(self, target, processes):
         inputs = self._local.folder
-        for name in "dead.json", "smoker.json", "rules.py", "first.json", "second.json":
+        for name in "dead.json", "smoker.json", "rules.py", "first.json", "second.json", "chat.jinja":
             shutil.copy(inputs / name, processes.folder)
         data = {name: {**keys, "path": inputs / keys["path"]} for name, keys in DATA.items()}
         site = {"data": data, "model.custom.command": MODEL_COMMAND, "rules.own": "allowed"}

@@ -200,7 +200,9 @@ impl PeerBootstrap<'_> {
     async fn model(&self, name: &str, address: &SocketAddr) -> Option<Vec<f32>> {
         let client =
             self.context.net.connect(Some(name), &address.to_string(), ConnectionKind::Vectors).ok()?;
-        let fetched = downloads::fetch(client, ModelRequest::default(), self.context.parameters()).await;
+        let fetched =
+            downloads::fetch(client, ModelRequest::default(), self.context.parameters(), Some(&self.first))
+                .await;
         let problem = fetched
             .as_ref()
             .err()

@@ -5,6 +5,7 @@ use super::{
     documents::{find_run, has_been_member, withheld},
     final_model::{self, ReductionTree},
     host::{ActiveRun, PeerHost},
+    initial_hashes::InitialTensorHashes,
     runs::KnownRun,
     serve::NodeRequest,
 };
@@ -154,10 +155,12 @@ async fn has_edge(host: &PeerHost, active: &ActiveRun, to: &str) -> Result<bool,
 /// Downloads and verifies a vector of `length` values. Returns its push-sum weight too, if it is a partial mean.
 ///
 /// The first reply has no timeout, because the other peer may have to collect a subtree. Keepalives detect its failure.
+/// A joining peer passes its `own` hashes, so that it refuses a model with another base.
 pub(super) async fn fetch(
     mut client: PeersClient<PacedChannel>,
     request: ModelRequest,
     length: usize,
+    own: Option<&InitialTensorHashes>,
 ) -> Result<(Vec<f32>, Option<f64>), String> {
     let failed = |status: Status| status.message().to_owned();
     let response = client.model(request).await.map_err(failed)?;
@@ -168,7 +171,8 @@ pub(super) async fn fetch(
         timeout(STALL, stream.message()).await.map_err(|_| "the download stalled")?.map_err(failed)?
     {
         match (message.body, &mut assembler) {
-            (Some(Body::Header(ExportHeader { model: Some(model), .. })), None) => {
+            (Some(Body::Header(ExportHeader { model: Some(model), parts, .. })), None) => {
+                own.zip(parts).map_or(Ok(()), |(own, parts)| own.check_base(&parts.frozen))?;
                 if model.length != length as u64 {
                     return Err(format!(
                         "its model has {} parameters, and this peer's has {length}",

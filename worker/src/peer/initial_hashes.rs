@@ -9,8 +9,8 @@ use proto::v1;
 #[derive(Debug, Clone, Default)]
 pub(super) struct InitialTensorHashes {
     names: Vec<String>,
-    /// Parts of a base model, whose hashes follow those of the tensors.
-    base_parts: Vec<String>,
+    /// Parts of a base model and their digests, whose hashes follow those of the tensors.
+    base_parts: Vec<(String, String)>,
     marks: Vec<u64>,
 }
 
@@ -40,12 +40,21 @@ impl InitialTensorHashes {
 
     /// Adds the digests of a pretrained model's base, so that peers with different checkpoints do not start.
     pub(super) fn with_base(mut self, digests: &[(String, String)]) -> Self {
-        for (part, digest) in digests {
+        for (part, digest) in digests.iter().filter(|entry| !spec::pretrained::is_base_record(entry)) {
             let hash = blake3::hash(digest.as_bytes());
             self.marks.push(u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("32 bytes")));
-            self.base_parts.push(part.clone());
+            self.base_parts.push((part.clone(), digest.clone()));
         }
         self
+    }
+
+    /// Compares the base with that of a running peer, which no longer sends its hashes.
+    pub(super) fn check_base(&self, theirs: &[v1::FrozenTensor]) -> Result<(), String> {
+        let differs =
+            |own: &&(String, String)| theirs.iter().any(|part| part.name == own.0 && part.mark != own.1);
+        self.base_parts.iter().find(differs).map_or(Ok(()), |(part, _)| {
+            Err(format!("its base model differs in `{part}`; use the same checkpoint at every peer"))
+        })
     }
 
     /// Returns the hashes to send to other peers.
@@ -65,7 +74,7 @@ impl InitialTensorHashes {
         let at = self.marks.iter().zip(theirs).position(|(own, theirs)| own != theirs)?;
         Some(match at.checked_sub(self.names.len()) {
             None => format!("tensor `{}` differs in name, shape or initial values", self.names[at]),
-            Some(part) => format!("its base model differs in `{}`", self.base_parts[part]),
+            Some(part) => format!("its base model differs in `{}`", self.base_parts[part].0),
         })
     }
 }

@@ -12,6 +12,7 @@
 //! 7. `final_model`: the result.
 //! 8. `store`, `round_log` and `diagnosis`: persistent state, metrics and status.
 
+mod base_commit;
 mod bootstrap;
 mod buffers;
 mod certificates;
@@ -65,7 +66,7 @@ pub use network::{dialer::split_address, member_list::MemberList};
 pub use node::PeerExit;
 pub use peer_round::{PeerRound, answer, difference_seed};
 pub use receipt_log::{ReceiptEntry, SEEN};
-pub use runs::{propose, run_folder, run_id};
+pub use runs::{is_stored, propose, run_folder, run_id};
 pub use wire_format::WireFormat;
 
 use crate::{Trainers, WorkerError, admission};

@@ -5,6 +5,7 @@
 //! agreement on the final model are all functions of the notices.
 
 use super::{
+    base_commit::BaseState,
     final_model::Vote,
     host::{PeerHost, lock},
     net::ConnectionKind,
@@ -71,6 +72,7 @@ pub(super) struct RunProgress {
     pub(super) schema: SchemaState,
     /// The digest of the header of a `csv` data set that the run reads by position.
     pub(super) csv_header: Option<String>,
+    pub(super) base: BaseState,
     pub(super) has_started: bool,
     pub(super) vote: Vote,
 }

@@ -27,7 +27,7 @@ pub enum DisclosureKind {
     Statistics,
     /// The weights that a run starts from.
     InitialWeights,
-    /// Progress reports of a run, whose step counts reveal the number of records.
+    /// Progress reports of a run, whose step counts reveal the number of records, or counts of the records themselves.
     StepCounts,
     /// A model update.
     Update,

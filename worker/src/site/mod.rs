@@ -22,6 +22,7 @@ pub(crate) mod people;
 pub mod policy;
 pub(crate) mod privacy_account;
 pub(crate) mod record_counting;
+pub(crate) mod record_report;
 pub mod results;
 pub(crate) mod scores;
 mod settings;

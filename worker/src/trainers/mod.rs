@@ -4,13 +4,19 @@
 //! so a background thread releases runs that have been idle for a long time.
 
 use crate::{
-    Config, DataShard, WorkerError, initial_weights::load_initial_weights, memory::limit_bytes,
-    pretrained::PretrainedSite, provider, results,
+    Config, DataShard, WorkerError,
+    initial_weights::{check_same_base, load_initial_weights},
+    memory::limit_bytes,
+    pretrained::PretrainedSite,
+    provider, results,
 };
 use algorithms::evaluation::EvaluationDetails;
 use data::Split;
 use proto::model::InitialModelData;
-use spec::{RunSpec, pretrained::is_pretrained};
+use spec::{
+    RunSpec,
+    pretrained::{is_pretrained, protocol::RecordCounts, recorded_commit},
+};
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     os::unix::net::UnixStream,
@@ -64,6 +70,8 @@ struct TrainerPool {
     /// Memory limit for a job in bytes.
     memory_limit: u64,
     runs: BTreeMap<String, ActiveRun>,
+    /// The commit of the base in each of a peer's pretrained runs.
+    base_commits: BTreeMap<String, String>,
     /// Id and custom model of the run whose job was announced last.
     current: Option<(String, Option<String>)>,
 }
@@ -106,6 +114,7 @@ impl TrainerPool {
         let key = self.custom_key(spec)?;
         if let Some(custom) = key.as_ref().and_then(|key| self.custom.get_mut(key)) {
             memory::check_run(spec, self.memory_limit)?;
+            custom.pin_base(self.base_commits.get(run).cloned());
             let has_other_snapshot = self.pretrained.queries.contains(&spec.data.name)
                 && self.current.as_ref().is_some_and(|(last, _)| last != run);
             // Restart the process for a new run, because the worker cannot know what data it has already
@@ -216,6 +225,7 @@ impl Trainers {
             worker: (worker.to_owned(), config.share),
             memory_limit,
             runs: BTreeMap::new(),
+            base_commits: BTreeMap::new(),
             current: None,
         };
         Ok(Self { pool: Arc::new(Mutex::new(pool)), first: None, sweeper: None, records_used: None })
@@ -226,6 +236,11 @@ impl Trainers {
     pub fn with_initial_weights(mut self, run: Option<RunSpec>, weights: Option<InitialModelData>) -> Self {
         self.first = weights.map(|weights| (run, weights));
         self
+    }
+
+    fn initial_weights(&self, spec: &RunSpec) -> Option<&InitialModelData> {
+        let (run, weights) = self.first.as_ref()?;
+        run.as_ref().is_none_or(|run| proto::approval::covers(run, spec)).then_some(weights)
     }
 
     /// Calls `call` with the trainer for a run.
@@ -275,7 +290,24 @@ impl Train for Trainers {
         if self.sweeper.is_none() {
             self.start_sweeper();
         }
+        if let Some(commit) =
+            self.initial_weights(spec).and_then(|first| recorded_commit(&first.parts.frozen))
+        {
+            self.set_base_commit(run, &commit);
+        }
         lock(&self.pool).begin_job(run, spec)
+    }
+
+    fn set_base_commit(&mut self, run: &str, commit: &str) {
+        lock(&self.pool).base_commits.insert(run.to_owned(), commit.to_owned());
+    }
+
+    fn record_counts(&mut self, spec: &RunSpec) -> Option<RecordCounts> {
+        let mut pool = lock(&self.pool);
+        let key = pool.custom_key(spec).ok()??;
+        let custom = pool.custom.get_mut(&key)?;
+        custom.open_model(spec).ok()?;
+        custom.objective().record_counts()
     }
 
     fn release_run(&mut self, run: &str) {
@@ -321,9 +353,10 @@ impl Train for Trainers {
 
     fn open(&mut self, spec: &RunSpec) -> Result<InitialModel, TrainError> {
         let mut opened = self.with(spec, |trainer| trainer.open(spec))?;
-        if let Some((run, first)) = &self.first
-            && run.as_ref().is_none_or(|run| proto::approval::covers(run, spec))
-        {
+        if let Some(first) = self.initial_weights(spec) {
+            if is_pretrained(spec) {
+                check_same_base(first, &opened).map_err(TrainError::Model)?;
+            }
             load_initial_weights(first, &mut opened).map_err(TrainError::Model)?;
         }
         Ok(opened)

@@ -22,6 +22,8 @@ pub(super) struct ModelArgs {
     /// Weights (safetensors) that give the model's tensors, as for `run submit`
     #[arg(long, value_name = "FILE")]
     pub(super) weights: Option<PathBuf>,
+    #[command(flatten)]
+    base: crate::pretrained::BaseModelArgs,
     /// Number of trainable parameters; for a pretrained model, those of its adapters and head
     #[arg(long, value_name = "N", conflicts_with_all = ["weights", "data"], value_parser = clap::value_parser!(u32).range(1..))]
     parameters: Option<u32>,
@@ -93,10 +95,11 @@ impl ModelArgs {
 
     fn given_layout(&self, spec: &mut RunSpec) -> Result<Option<ModelLayout>, CommandError> {
         let Some(file) = &self.weights else {
+            self.base.refuse_without_weights()?;
             let tensors = self.parameters.map(|count| vec![("weights".to_owned(), vec![count as usize])]);
             return Ok(tensors.map(|tensors| ModelLayout { tensors, has_shapes: false }));
         };
-        let weights::InitialWeightsFile { model, schema } = weights::read(file)?;
+        let weights::InitialWeightsFile { model, schema } = self.base.initial_weights(file, spec)?;
         if let ModelSpec::External(custom) = &mut spec.model {
             custom.tensors.clone_from(&model.parts.tensors);
             custom.buffers = model.parts.buffers;

@@ -43,7 +43,7 @@ impl SiteCheckArgs {
     /// Sends the run file as `run submit` would, and waits for the findings.
     pub(super) async fn ask(&self, file: &Path, weights: Option<&Path>) -> Result<SiteCheck, CommandError> {
         let (mut text, mut spec) = read_spec(file)?;
-        if let Some(weights) = weights {
+        if let Some(weights) = weights.filter(|_| !spec::pretrained::is_pretrained(&spec)) {
             adopt_schema_of_weights(&mut text, &mut spec, weights::read(weights)?.schema)?;
         }
         let key = self.signing_key.as_deref().map(signing::load_key).transpose()?;

@@ -33,6 +33,11 @@ impl CustomAlgorithmLoader {
         Self { folder: file.parent().map(Path::to_path_buf).unwrap_or_default(), ..Self::default() }
     }
 
+    /// Returns the folder of the run file.
+    pub(crate) fn folder(&self) -> &Path {
+        &self.folder
+    }
+
     /// Replaces `algorithm.rule` in a run file with the compiled formulas. Returns false if the run names no
     /// such class.
     pub fn inline_formulas(&mut self, run: &mut Table) -> Result<bool, ExperimentError> {

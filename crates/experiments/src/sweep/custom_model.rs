@@ -5,14 +5,15 @@ use super::{DatasetCache, SweepHost, SweepOptions, plan::Trial, trial::TrialData
 use crate::{ExperimentError, FailureKind};
 use proto::spec::{
     RunSpec,
-    pretrained::{BaseModelSources, PretrainedRequest, is_pretrained},
+    pretrained::{BaseModelSources, is_pretrained, protocol::Request},
 };
 use simulation::training::CustomModelPool;
 use std::{collections::BTreeMap, fs::File, sync::Arc};
 use training::{
     TrainError,
     objective::{
-        ModelProcess, ObjectiveError, ObjectiveTrainer, ProcessCommand, pretrained_command, serve_pretrained,
+        ModelProcess, ObjectiveError, ObjectiveTrainer, ProcessCommand, compute_precision, request_command,
+        serve_action,
     },
 };
 
@@ -36,19 +37,20 @@ fn pretrained(
         DatasetCache::new(&options.data, options.examples, options.table_keys.clone(), options.notify);
     let source = datasets.source(spec)?;
     let missing = |error: ObjectiveError| ExperimentError::new(FailureKind::NotFound, error.to_string());
-    let request = PretrainedRequest {
-        action: serve_pretrained(spec, &source, u64::MAX)
+    let request = Request {
+        action: serve_action(spec, &source, u64::MAX)
             .map_err(|error| ExperimentError::usage(error.to_string()))?,
         sources: BaseModelSources::unrestricted(None),
         device: if options.placement.label().is_some() { "auto" } else { "cpu" }.to_owned(),
         threads: options.threads,
+        precision: compute_precision(options.placement.precision),
     };
     let digest = datasets.path(&spec.data.name)?.and_then(|path| {
         let mut hasher = blake3::Hasher::new();
         hasher.update(serde_json::to_string(&options.table_keys).ok()?.as_bytes());
         Some(hasher.update_reader(File::open(path).ok()?).ok()?.finalize().to_string())
     });
-    Ok((pretrained_command(&request).map_err(missing)?, digest))
+    Ok((request_command(&request).map_err(missing)?, digest))
 }
 
 /// Starts the model processes for one trial and queries the model's structure.
@@ -56,11 +58,16 @@ pub(super) fn open(
     point: &Trial,
     options: &SweepOptions,
     host: &dyn SweepHost,
+    base_commit: Option<&str>,
 ) -> Result<TrialData, ExperimentError> {
     let clients = point.clients.unwrap_or_default();
     let model = point.spec.external().map_or("", |model| model.name.as_str());
     let failed = |error: TrainError| ExperimentError::new(FailureKind::Failed, error.to_string());
-    let trainer = |process| ObjectiveTrainer::new(model, process, "");
+    let trainer = |process| {
+        let mut trainer = ObjectiveTrainer::new(model, process, "");
+        trainer.pin_base(base_commit.map(str::to_owned));
+        trainer
+    };
     let (command, digest) = if is_pretrained(&point.spec) {
         pretrained(&point.spec, options).map(|(command, digest)| (Some(command), digest))?
     } else if options.table_keys.person_column().is_some() {
@@ -77,7 +84,14 @@ pub(super) fn open(
     };
     let processes = if let Some(command) = command {
         let threads = (options.threads / usize::from(options.processes)).max(1);
-        let start = |_| ModelProcess::start(model, command.clone(), threads).map(trainer);
+        let start = |number: u16| {
+            let mut command = command.clone();
+            // The pool opens the model in its last process, and the others would repeat that one's messages.
+            if is_pretrained(&point.spec) && number + 1 < options.processes {
+                command.env.insert("STARLING_PRETRAINED_QUIET".to_owned(), "1".to_owned());
+            }
+            ModelProcess::start(model, command, threads).map(trainer)
+        };
         let started: Result<Vec<_>, _> = (0..options.processes).map(start).collect();
         started.map_err(|error| failed(error.into()))?
     } else {
@@ -94,6 +108,7 @@ pub(super) fn open(
     let processes = CustomModelPool::new(processes);
     let opened = processes.open(&point.spec, clients).map_err(failed)?;
     let train = opened.train.clone();
+    let clients = point.client_count(&train)?;
     let test = opened.test.clone();
     let own = Some(Arc::new((processes, opened)));
     Ok(TrialData { train, test, clients, digest, own, answers: None })

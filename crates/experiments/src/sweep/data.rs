@@ -5,7 +5,7 @@ use crate::{ExperimentError, FailureKind, Notify};
 use data::{self, DataSource, Dataset, Split, TableOptions, TableSource, TrainTestSplit};
 use proto::spec::{
     DataSpec, PartitionSpec, RunSpec,
-    pretrained::is_pretrained,
+    pretrained::{FineTuningTask, is_pretrained},
     schema::{Schema, SchemaContent},
 };
 use std::{
@@ -51,6 +51,28 @@ impl FromStr for DataArg {
 /// Cache key: data set name, sequence length, seed of generated digits, and the run's schema and size
 /// settings.
 type CacheKey = (String, usize, u64, String);
+
+/// Returns the source through which a pretrained model reads the data at `path`.
+///
+/// # Errors
+/// Fails if the format is unknown.
+pub fn pretrained_source(
+    spec: &RunSpec,
+    path: PathBuf,
+    keys: &TableOptions,
+) -> Result<DataSource, ExperimentError> {
+    let model = spec.external().and_then(proto::spec::ExternalModel::fine_tuning);
+    let reads_images = model.is_some_and(|model| model.task == FineTuningTask::ClassifyImages);
+    let name = path.to_string_lossy().to_ascii_lowercase();
+    let ending = name.trim_end_matches(".gz").rsplit('.').next();
+    let may_be_nested = !reads_images && matches!(ending, Some("json" | "jsonl" | "ndjson" | "parquet"));
+    match (!may_be_nested).then(|| data::detect(&path)) {
+        Some(Ok((_, source))) => Ok(source.with_keys(keys)),
+        Some(Err(error)) if reads_images => Err(ExperimentError::usage(format!("--data: {error}"))),
+        // The detection of tables refuses nested records, such as conversations.
+        _ => Ok(DataSource::Table(TableSource { path, test: None, keys: keys.clone() })),
+    }
+}
 
 /// A data set loaded with a run's settings.
 #[derive(Debug, Clone)]
@@ -101,11 +123,8 @@ impl DatasetCache {
     pub(super) fn source(&self, spec: &RunSpec) -> Result<DataSource, ExperimentError> {
         let name = &spec.data.name;
         if let Some(path) = self.path(name)? {
-            let is_json_lines =
-                path.extension().is_some_and(|ending| ending == "jsonl" || ending == "ndjson");
-            if is_json_lines && is_pretrained(spec) {
-                // Conversations are nested, so the detection of tables would refuse them.
-                return Ok(DataSource::Table(TableSource { path, test: None, keys: self.keys.clone() }));
+            if is_pretrained(spec) {
+                return pretrained_source(spec, path, &self.keys);
             }
             let (_, source) =
                 data::detect(&path).map_err(|error| ExperimentError::usage(format!("--data: {error}")))?;

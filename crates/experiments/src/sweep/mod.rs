@@ -17,7 +17,7 @@ mod stored_trial;
 mod trial;
 pub mod unlearning;
 
-pub use data::{DataArg, DatasetCache, LoadedDataset};
+pub use data::{DataArg, DatasetCache, LoadedDataset, pretrained_source};
 pub use host::{BlackBoxModel, ProgressFactory, SweepHost, TrialProgress};
 pub use plan::{Seeds, Sweep, SweepAxis, Trial};
 pub use runner::{SweepOutcome, check_complete, run};

@@ -8,12 +8,14 @@ use super::{
 use crate::{
     ExperimentError,
     custom_algorithm::CustomAlgorithmLoader,
+    fine_tuning::{self, AppliedDefaults},
     run_file::{KeyError, validate},
 };
 use data::Dataset;
 use proto::spec::{
     PartitionSpec, RunSpec,
     plan::{RunPlan, Target},
+    pretrained::is_pretrained,
 };
 use std::{collections::BTreeSet, path::Path, str::FromStr, sync::Arc};
 use toml::{Table, Value};
@@ -62,6 +64,8 @@ pub struct Trial {
     pub(super) weights: Option<Arc<Vec<f32>>>,
     /// Command that computes the server step of a custom algorithm in a subprocess.
     pub(super) beside: Option<ProcessCommand>,
+    /// The fine-tuning defaults in `spec`.
+    pub defaults: AppliedDefaults,
     /// Always false, because a simulation uses the same integers for secure aggregation as real workers.
     pub has_narrow_sums: bool,
 }
@@ -99,7 +103,7 @@ const HOW_MANY: &str = "how many clients? Give --clients, or `clients` under [si
 fn names_clients(spec: &RunSpec) -> bool {
     let division = spec.data.partition.as_ref();
     let named = matches!(division, Some(PartitionSpec::Natural {} | PartitionSpec::File { .. }));
-    spec.pipeline().is_analysis() || (named && spec.external().is_none())
+    spec.pipeline().is_analysis() || (named && (spec.external().is_none() || is_pretrained(spec)))
 }
 
 impl FromStr for SweepAxis {
@@ -400,6 +404,8 @@ fn finish(draft: TrialDraft, rules: &mut CustomAlgorithmLoader) -> Result<Trial,
     let counted = clients.as_ref().map(parse_client_count).transpose();
     let counted = counted.map_err(|problem| at("simulation.clients", problem))?;
     rules.inline_formulas(&mut table).map_err(|failure| at("algorithm.rule", failure.message))?;
+    let defaults = fine_tuning::complete(&mut table, rules.folder())
+        .map_err(|error| at(&error.key, error.to_string()))?;
     let spec = validate(&table).map_err(|error| KeyError { message: named(error.message), ..error })?;
     RunPlan::compile(spec.clone(), Target::Simulator).map_err(|error| at(&error.key, error.to_string()))?;
     let nodes = spec.topology.as_ref().map(|topology| topology.nodes);
@@ -414,7 +420,17 @@ fn finish(draft: TrialDraft, rules: &mut CustomAlgorithmLoader) -> Result<Trial,
         return Err(at("simulation.clients", HOW_MANY.to_owned()));
     }
     let beside = rules.server_step_command(&spec).map_err(|problem| at("algorithm.rule", problem))?;
-    Ok(Trial { name, label, spec, clients, absent: None, weights: None, beside, has_narrow_sums: false })
+    Ok(Trial {
+        name,
+        label,
+        spec,
+        clients,
+        absent: None,
+        weights: None,
+        beside,
+        defaults,
+        has_narrow_sums: false,
+    })
 }
 
 fn parse_client_count(clients: &Value) -> Result<usize, String> {

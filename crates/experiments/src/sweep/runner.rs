@@ -243,7 +243,7 @@ impl SweepRunner<'_> {
             (self.options.notify)(format!("{}/{}: {}", place + 1, self.points.len(), point.name));
         }
         let data = if point.spec.external().is_some() {
-            custom_model::open(point, options, self.host)?
+            custom_model::open(point, options, self.host, stored.base_commit())?
         } else {
             let loaded =
                 stored.load(&mut self.library.lock().unwrap_or_else(PoisonError::into_inner), &point.spec)?;

@@ -1,4 +1,5 @@
-//! Resumes trials that an earlier release started, which ignored `[secure]` and derived the schema from all rows.
+//! Resumes trials that an earlier release started, which ignored `[secure]`, had no fine-tuning defaults and
+//! derived the schema from all rows.
 //!
 //! Such a trial continues as it began, with a warning. Switching halfway would give a result of neither kind.
 
@@ -25,13 +26,29 @@ impl<'a> StoredTrial<'a> {
     /// Returns the trial with the settings that it was started with.
     pub(super) fn settings(&self, trial: &Trial) -> Trial {
         let pipeline = trial.spec.pipeline();
-        let unmasked = RunSpec { secure: None, ..trial.spec.clone() };
         let was_ignored = pipeline.is_masked() && pipeline.compression().is_none();
-        if was_ignored && self.identity["spec"] == json!(unmasked.with_explicit_lr()) {
-            self.warn("[secure]");
-            return Trial { spec: unmasked, ..trial.clone() };
+        let is_stored = |spec: &RunSpec| self.identity["spec"] == json!(spec.with_explicit_lr());
+        for spec in std::iter::once(&trial.spec).chain(trial.defaults.earlier_run()) {
+            let unmasked = RunSpec { secure: None, ..spec.clone() };
+            let stored = if was_ignored && is_stored(&unmasked) {
+                self.warn("[secure]");
+                unmasked
+            } else if is_stored(spec) {
+                spec.clone()
+            } else {
+                continue;
+            };
+            if *spec != trial.spec {
+                self.warn("the set of fine-tuning defaults");
+            }
+            return Trial { spec: stored, ..trial.clone() };
         }
         trial.clone()
+    }
+
+    /// Returns the commit of the pretrained base that the trial was started with.
+    pub(super) fn base_commit(&self) -> Option<&str> {
+        self.identity["base_commit"].as_str()
     }
 
     /// Loads the data in the form that the trial was started with.

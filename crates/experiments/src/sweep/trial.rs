@@ -16,6 +16,7 @@ use proto::{
     event::{RoundMetrics, RunEvent},
     spec::{
         RunMode,
+        pretrained::{recorded_commit, without_base_record},
         schema::{Schema, SchemaContent},
     },
 };
@@ -100,7 +101,11 @@ pub(super) fn run(
     if let Some((_, info)) = own.as_deref()
         && let Some(model) = info.spec.external()
     {
-        let parts = json!([model.tensors, model.buffers, model.frozen, info.architecture()]);
+        if let Some(commit) = recorded_commit(&model.frozen) {
+            identity["base_commit"] = json!(commit);
+        }
+        let parts =
+            json!([model.tensors, model.buffers, without_base_record(&model.frozen), info.architecture()]);
         identity["architecture"] = json!(blake3::hash(parts.to_string().as_bytes()).to_hex().as_str());
     }
     let is_new = !folder.join(POINT).exists();
@@ -145,6 +150,10 @@ fn finish(
         RunMode::Decentralised => peers::run(point, setup, how)?,
         RunMode::Federated => with_coordinator(point, setup, names, how)?,
     };
+    if let Some((own, peak)) = setup.own.as_ref().zip(summary["peak_bytes"].as_u64()) {
+        let models: u64 = own.0.idle_process_ids().into_iter().filter_map(process::peak_memory).sum();
+        summary["peak_bytes"] = json!(peak + models);
+    }
     if let Some(test) = &setup.test
         && let Ok(model) = std::fs::read(setup.folder.join("model.safetensors"))
         && let Some(class) = constant_prediction(&setup.spec.model, &model, test, names)
@@ -257,7 +266,7 @@ fn claim(folder: &Path, identity: &Value) -> Result<Option<Value>, ExperimentErr
     }
     let known: Value = serde_json::from_str(&storage::read_text(&file)?).map_err(damaged)?;
     let mut identity = identity.clone();
-    for key in ["data", "context", "division", "label", "architecture"] {
+    for key in ["data", "context", "division", "label", "architecture", "base_commit"] {
         if known.get(key).is_none() {
             // Older versions did not record these keys. The `table` key is not exempt, because those versions
             // read tables differently.

@@ -253,8 +253,13 @@ impl PeerEventLoop<'_, '_> {
             ("digest".to_owned(), digest.to_string()),
         ]);
         metadata.extend(self.setup.spec.model_metadata_with(self.setup.train.schema()));
-        let base = self.setup.spec.external().map(|model| serde_json::json!(model.frozen).to_string());
-        metadata.extend(base.map(|digests| ("frozen".to_owned(), digests)));
+        let base = self
+            .setup
+            .spec
+            .external()
+            .into_iter()
+            .flat_map(|model| proto::model_file::frozen_metadata(&model.frozen));
+        metadata.extend(base.map(|(key, text)| (key.to_owned(), text)));
         let model = match self.setup.spec.external().filter(|layout| !layout.buffers.is_empty()) {
             Some(layout) => save_with_buffers(layout, &self.clock.consensus, metadata),
             None => save_safetensors(&self.fleet.model, &self.clock.consensus, &metadata),

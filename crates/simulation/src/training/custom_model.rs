@@ -6,7 +6,7 @@
 use algorithms::{Vector, evaluation::Metrics};
 use data::{DataInfo, Dataset, Split};
 use engine::{EngineError, Model, save_safetensors};
-use proto::spec::{ExternalModel, ModelSpec, PartitionSpec, RunSpec};
+use proto::spec::{ExternalModel, ModelSpec, PartitionSpec, RunSpec, pretrained::is_pretrained};
 use std::{
     collections::BTreeMap,
     ops::ControlFlow,
@@ -75,6 +75,12 @@ impl CustomModelPool {
         self.processes
     }
 
+    /// Returns the ids of the child processes that are not serving a client.
+    pub fn idle_process_ids(&self) -> Vec<u32> {
+        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        idle.iter_mut().filter_map(|process| process.objective().child_id()).collect()
+    }
+
     fn lend<T>(&self, work: impl FnOnce(&mut ObjectiveTrainer<ModelProcess>) -> T) -> T {
         let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let mut idle =
@@ -101,6 +107,7 @@ impl CustomModelPool {
             let shared = model.examples(None, Split::Train);
             let (train, natural) = match shared {
                 Ok(examples) => (divisible(model, spec, examples)?, None),
+                Err(error) if is_pretrained(spec) => return Err(error.into()),
                 Err(_) => natural(model, clients)?,
             };
             let held_out = match &natural {
@@ -225,8 +232,13 @@ fn completed(spec: &RunSpec, anatomy: &ModelTensors, natural: bool) -> RunSpec {
     spec
 }
 
-/// Builds the shared placeholder data set, with labels if the partition needs them.
+/// Builds the shared placeholder data set, with labels or keys if the partition needs them.
 fn divisible(model: &mut ModelProcess, spec: &RunSpec, examples: usize) -> Result<Dataset, TrainError> {
+    if spec.data.partition == Some(PartitionSpec::Natural {})
+        && let Some(keys) = model.natural_keys()?
+    {
+        return Ok(Dataset::from_features(0, 1, Vec::new(), vec![0; keys.len()], keys));
+    }
     let by_class = matches!(
         spec.data.partition,
         Some(PartitionSpec::Dirichlet { .. } | PartitionSpec::Pathological { .. })

@@ -404,7 +404,12 @@ impl SimulatedCoordinator<'_> {
         metadata.extend(average.map(|name| ("average".to_owned(), name.to_owned())));
         metadata.extend(self.notes.clone());
         let frozen = self.spec.external().map(|model| &model.frozen).filter(|frozen| !frozen.is_empty());
-        metadata.extend(frozen.map(|frozen| ("frozen".to_owned(), serde_json::json!(frozen).to_string())));
+        metadata.extend(
+            frozen
+                .into_iter()
+                .flat_map(|frozen| proto::model_file::frozen_metadata(frozen))
+                .map(|(key, text)| (key.to_owned(), text)),
+        );
         let failed = |error: engine::EngineError| SimulationError::Failed(error.to_string());
         let Some((own, buffers)) = self.spec.external().zip(self.vectors.get(BUFFERS)) else {
             return save_safetensors(self.model, &self.vectors[vector], &metadata).map_err(failed);

@@ -3,25 +3,31 @@
 //! The section is converted to a custom model named [`PRETRAINED`] when it is parsed, with these settings as its
 //! options. Rounds, algorithms, privacy and storage therefore treat it like any other model that runs in a process.
 
+mod alternation;
+mod base;
+#[doc(hidden)]
+pub mod protocol;
 mod request;
+mod settings;
 
+pub(crate) use alternation::alternates;
+pub use alternation::{LORA_B, frozen_factor};
+pub use base::{BASE_RECORD, is_base_record, is_commit, recorded_commit, without_base_record};
 pub use request::{BaseModelSources, EvaluatedRows, GenerateRequest, PretrainedAction, PretrainedRequest};
+pub use settings::{AdapterSettings, BasePrecision, FineTunedNetwork, FineTuning, FineTuningTask};
 
-use super::{ExternalModel, ModelSpec, RunSpec, SpecError, check::require, schema::normalise_value};
+use super::{ExternalModel, ModelSpec, RunSpec, SpecError, check::require};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, de::Error};
 use serde_json::{Map, Value};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Name of the custom model that stands for every pretrained model.
 pub const PRETRAINED: &str = "starling.pretrained";
 
 const KIND: &str = "pretrained";
-const CLASSES_MAX: usize = 10_000;
-const RANK_MAX: usize = 1024;
-const TOKENS_MAX: usize = 32_768;
 
-/// A Hugging Face model that workers fine-tune with LoRA adapters. It needs the `starling-pretrained` binary.
+/// The settings that every version with pretrained models knows. [`FineTuning`] has all settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PretrainedModel {
@@ -105,62 +111,17 @@ impl PretrainedModel {
     /// Names the key that is unknown or invalid.
     pub fn from_options(options: &Map<String, Value>) -> Result<Self, SpecError> {
         let model = Self::deserialize(options).map_err(|error| SpecError::new("model", error.to_string()))?;
-        model.check().map(|()| model)
+        FineTuning::from_options(options).map(|_| model)
     }
 
     /// Returns whether `base` has the form `NAME` or `OWNER/NAME` of the hub, so that it is safe in a path or URL.
     pub fn has_hub_name(&self) -> bool {
-        self.base.split('/').count() <= 2 && is_plain_path(&self.base)
+        is_hub_name(&self.base)
     }
+}
 
-    fn check(&self) -> Result<(), SpecError> {
-        require(!self.base.is_empty() && !self.base.contains(char::is_control), "model.base", || {
-            format!("is {:?}; expected a name such as \"distilbert/distilgpt2\"", self.base)
-        })?;
-        let revision = self.revision.as_deref().unwrap_or("main");
-        require(is_plain_path(revision), "model.revision", || {
-            format!("is {revision:?}; expected a branch, a tag or a commit")
-        })?;
-        let tokens = self.max_tokens.unwrap_or(TOKENS_MAX);
-        require((2..=TOKENS_MAX).contains(&tokens), "model.max_tokens", || {
-            format!("is {tokens}; expected 2 to {TOKENS_MAX}")
-        })?;
-        require(
-            self.max_tokens.is_none() || self.task != PretrainedTask::ClassifyImages,
-            "model.max_tokens",
-            || "does not apply to images; leave the key out".into(),
-        )?;
-        self.check_classes()?;
-        let LoraSpec { rank, alpha, dropout, .. } = self.lora;
-        require((1..=RANK_MAX).contains(&rank), "model.lora.rank", || {
-            format!("is {rank}; expected 1 to {RANK_MAX}")
-        })?;
-        require(alpha > 0.0 && alpha <= 1e6, "model.lora.alpha", || {
-            format!("is {alpha}; expected a number above 0 and at most 1,000,000")
-        })?;
-        require((0.0..1.0).contains(&dropout), "model.lora.dropout", || {
-            format!("is {dropout}; expected at least 0 and below 1")
-        })
-    }
-
-    fn check_classes(&self) -> Result<(), SpecError> {
-        let count = self.classes.len();
-        if !self.task.is_classification() {
-            return require(count == 0, "model.classes", || {
-                "applies only to classification; leave the key out".into()
-            });
-        }
-        require((2..=CLASSES_MAX).contains(&count), "model.classes", || {
-            format!(
-                "lists {count}; expected 2 to {CLASSES_MAX} names, as in `classes = [\"negative\", \"positive\"]`"
-            )
-        })?;
-        let mut seen = BTreeSet::new();
-        match self.classes.iter().find(|class| !seen.insert(normalise_value(class))) {
-            Some(class) => Err(SpecError::new("model.classes", format!("lists {class:?} twice; remove one"))),
-            None => Ok(()),
-        }
-    }
+fn is_hub_name(base: &str) -> bool {
+    base.split('/').count() <= 2 && is_plain_path(base)
 }
 
 /// Returns whether `text` consists of plain names that are separated by `/`.
@@ -172,6 +133,11 @@ fn is_plain_path(text: &str) -> bool {
 
 impl ExternalModel {
     /// Returns the settings if this model stands for `kind = "pretrained"`.
+    pub fn fine_tuning(&self) -> Option<FineTuning> {
+        if self.name == PRETRAINED { FineTuning::deserialize(&self.options).ok() } else { None }
+    }
+
+    /// Like [`Self::fine_tuning`], but also returns `None` if the run uses a setting that [`PretrainedModel`] lacks.
     pub fn pretrained(&self) -> Option<PretrainedModel> {
         if self.name == PRETRAINED { PretrainedModel::deserialize(&self.options).ok() } else { None }
     }
@@ -184,10 +150,7 @@ pub fn is_pretrained(spec: &RunSpec) -> bool {
 
 /// Returns the metadata of a fine-tuned model's file, or `None` for another kind of model.
 pub(super) fn model_metadata(spec: &RunSpec) -> Option<BTreeMap<String, String>> {
-    let network = PretrainedNetwork {
-        pretrained: spec.external()?.pretrained()?,
-        seed: ExternalModel::seed(spec.seed),
-    };
+    let network = FineTunedNetwork::from_spec(spec)?;
     Some(BTreeMap::from([("network".to_owned(), serde_json::to_string(&network).ok()?)]))
 }
 
@@ -202,7 +165,7 @@ pub(super) fn deserialize_model<'de, D: Deserializer<'de>>(deserializer: D) -> R
         return ModelSpec::deserialize(section).map_err(|error| D::Error::custom(with_kind(error)));
     };
     keys.remove("kind");
-    let model = PretrainedModel::deserialize(section).map_err(D::Error::custom)?;
+    let model = FineTuning::deserialize(section).map_err(D::Error::custom)?;
     // Storing the defaults too keeps a run's meaning if a later release changes them.
     let options = serde_json::to_value(model).and_then(Map::deserialize).map_err(D::Error::custom)?;
     Ok(ModelSpec::External(ExternalModel {
@@ -214,7 +177,13 @@ pub(super) fn deserialize_model<'de, D: Deserializer<'de>>(deserializer: D) -> R
 
 /// Validates the settings, and rejects keys of `[data]` that a pretrained model would ignore.
 pub(super) fn check(spec: &RunSpec, model: &ExternalModel) -> Result<(), SpecError> {
-    PretrainedModel::from_options(&model.options)?;
+    let settings = FineTuning::from_options(&model.options)?;
+    require(settings.chat_template.is_none() || !spec.charges_workers(), "model.chat_template", || {
+        "a template is a program whose failure could reveal one record, so a run in which sites add the noise cannot \
+         supply one; each site can put `chat_template.jinja` in its folder of the base model"
+            .into()
+    })?;
+    alternation::check(spec)?;
     let data = &spec.data;
     let ignored = [
         (data.augment, "data.augment"),
@@ -263,6 +232,10 @@ mod tests {
             ("task='text'\nlora={rnak=2}", "did you mean `rank`"),
             ("task='text'\nrevision='../x'", "model.revision"),
             ("task='text'\nmax_tokens=1", "model.max_tokens"),
+            ("task='text'\nlora={alternate=true,freeze_a=true}", "only one"),
+            ("task='chat'\nend_token=true", "model.end_token"),
+            ("task='chat'\nchat_template='chat.jinja'", "chat_template_file"),
+            ("task='text'\nbase_precision='q2'", "q4"),
             ("task='translate'", "classify-text"),
         ] {
             let error = run(&format!("base='org/model'\n{model}")).unwrap_err();

@@ -22,6 +22,8 @@ pub use crate::compat::in_objective::*;
 pub use candle::{CandleObjective, ExampleCounts};
 pub use planned_steps::{PlannedSteps, PlannedStepsResult};
 pub use pretrained::{check_pretrained_data, find_pretrained_binary, pretrained_command, serve_pretrained};
+#[doc(hidden)]
+pub use pretrained::{compute_precision, request_command, serve_action};
 pub use process::{
     ModelProcess, ProcessCommand, ServerProcess, SharedVector, metrics::parse_evaluation, wait_until_closed,
 };
@@ -433,6 +435,14 @@ pub trait Objective: Send {
     /// Returns the columns that the open model reads from its data, with the label last, or `None` if they are unknown.
     fn columns_used(&mut self) -> Option<Vec<String>> {
         None
+    }
+
+    /// Returns the number of each training example's group in a natural partition, or `None` if the data have no key.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be read.
+    fn natural_keys(&mut self) -> Result<Option<Vec<u32>>, ObjectiveError> {
+        Ok(None)
     }
 
     /// Sets the buffers before the first step of a local run. Models without buffers ignore the call.

@@ -5,9 +5,14 @@
 
 use super::{ObjectiveError, ProcessCommand};
 use data::DataSource;
+use engine::cuda::Precision;
+use serde::Serialize;
 use spec::{
     RunSpec,
-    pretrained::{PretrainedAction, PretrainedRequest},
+    pretrained::{
+        PretrainedAction, PretrainedRequest,
+        protocol::{Action, ComputePrecision},
+    },
 };
 use std::{
     collections::BTreeMap,
@@ -36,7 +41,8 @@ pub fn find_pretrained_binary() -> Result<PathBuf, ObjectiveError> {
     folders.map(|folder| folder.join(BINARY)).find(is_file).ok_or_else(|| {
         ObjectiveError::Model(format!(
             "pretrained models need the binary `{BINARY}`, which is not installed; copy it from the release archive \
-             to the folder of `starling`, or run `cargo install --path pretrained --locked` in the source folder"
+             to the folder of `starling`, or run `pip install ./pretrained` or \
+             `cargo install --path pretrained --locked` in the source folder"
         ))
     })
 }
@@ -46,6 +52,14 @@ pub fn find_pretrained_binary() -> Result<PathBuf, ObjectiveError> {
 /// # Errors
 /// Fails if the binary is not installed or a path is not valid UTF-8.
 pub fn pretrained_command(request: &PretrainedRequest) -> Result<ProcessCommand, ObjectiveError> {
+    request_command(request)
+}
+
+/// Like [`pretrained_command`], for any version of the request.
+///
+/// # Errors
+/// Same as [`pretrained_command`].
+pub fn request_command(request: &impl Serialize) -> Result<ProcessCommand, ObjectiveError> {
     let binary = find_pretrained_binary()?.into_os_string().into_string().map_err(|_| not_unicode())?;
     let request = serde_json::to_string(request).map_err(|_| not_unicode())?;
     Ok(ProcessCommand { command: vec![binary, request], dir: None, env: BTreeMap::new() })
@@ -74,9 +88,29 @@ pub fn serve_pretrained(
     data: &DataSource,
     memory: u64,
 ) -> Result<PretrainedAction, ObjectiveError> {
+    Ok(PretrainedAction::Serve { data: served_data(data)?, private: spec.charges_workers(), memory })
+}
+
+/// Like [`serve_pretrained`], for the current version of the request.
+///
+/// # Errors
+/// Same as [`serve_pretrained`].
+pub fn serve_action(spec: &RunSpec, data: &DataSource, memory: u64) -> Result<Action, ObjectiveError> {
+    Ok(Action::Serve { data: served_data(data)?, private: spec.charges_workers(), memory })
+}
+
+fn served_data(data: &DataSource) -> Result<serde_json::Value, ObjectiveError> {
     check_pretrained_data(data)?;
-    let data = serde_json::to_value(data).map_err(|_| not_unicode())?;
-    Ok(PretrainedAction::Serve { data, private: spec.charges_workers(), memory })
+    serde_json::to_value(data).map_err(|_| not_unicode())
+}
+
+/// Converts a worker's `precision` for a request.
+pub fn compute_precision(precision: Precision) -> ComputePrecision {
+    match precision {
+        Precision::F32 => ComputePrecision::F32,
+        Precision::Tf32 => ComputePrecision::Tf32,
+        Precision::Bf16 => ComputePrecision::Bf16,
+    }
 }
 
 fn not_unicode() -> ObjectiveError {

@@ -1,7 +1,10 @@
 //! Matches tensors by name, because a worker's model and the run may list them in different orders.
 
 use super::{ModelTensors, ObjectiveError, TensorInfo};
-use spec::{ExternalModel, FIXED_BUFFER_PREFIX, pretrained::PRETRAINED};
+use spec::{
+    ExternalModel, FIXED_BUFFER_PREFIX,
+    pretrained::{PRETRAINED, without_base_record},
+};
 use std::{collections::BTreeMap, ops::Range};
 
 /// Positions of the run's tensors in the model's flat vector.
@@ -108,7 +111,7 @@ fn compare_frozen(
     name: &str,
 ) -> Result<(), ObjectiveError> {
     if name == PRETRAINED {
-        return compare_base(run, model);
+        return compare_base(&without_base_record(run), &without_base_record(model));
     }
     for (tensor, mark) in run {
         let own = model.iter().find(|(own, _)| own == tensor);

@@ -43,6 +43,8 @@ pub struct ObjectiveTrainer<O> {
     states: BTreeMap<Option<String>, SavedModelState>,
     /// Distinct records in the last local run.
     records_used: Option<u64>,
+    /// The commit of a pretrained model's base, for a run that records none.
+    base_commit: Option<String>,
 }
 
 /// The model that is open for the most recent run.
@@ -78,6 +80,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
             evaluated_round: None,
             states: BTreeMap::new(),
             records_used: None,
+            base_commit: None,
         }
     }
 
@@ -85,6 +88,11 @@ impl<O: Objective> ObjectiveTrainer<O> {
     #[must_use]
     pub fn with_share(self, share: Option<DataShard>) -> Self {
         Self { share, ..self }
+    }
+
+    /// Sets the commit at which a pretrained model's base is opened if the run records none.
+    pub fn pin_base(&mut self, commit: Option<String>) {
+        self.base_commit = commit;
     }
 
     /// Opens the run's model, unless it is already open.
@@ -102,7 +110,8 @@ impl<O: Objective> ObjectiveTrainer<O> {
             && self.opened.as_ref().is_some_and(|open| open.asked == *asked && open.seed == spec.seed);
         if !is_open {
             self.opened = None;
-            let anatomy = self.objective.open(asked, spec.seed)?;
+            let anatomy =
+                self.objective.open(&asked.at_recorded_commit(self.base_commit.as_deref()), spec.seed)?;
             // In a federated run, the coordinator compares the capabilities before it assigns a round.
             if spec.pipeline().is_gossip() {
                 let can = capability_names(&self.objective);
@@ -138,7 +147,12 @@ impl<O: Objective> ObjectiveTrainer<O> {
         {
             return Ok(Some(part.clone()));
         }
-        let all = Dataset::from_labels(self.objective.labels()?);
+        let keys =
+            if matches!(division, PartitionSpec::Natural {}) { self.objective.natural_keys()? } else { None };
+        let all = match keys {
+            Some(keys) => Dataset::from_features(0, 1, Vec::new(), vec![0; keys.len()], keys),
+            None => Dataset::from_labels(self.objective.labels()?),
+        };
         let parts = partition(&all, division, share.of, seed);
         let parts = parts.map_err(|error| TrainError::Data(error.to_string()))?;
         let part = parts.into_iter().nth(share.index);

@@ -15,9 +15,10 @@ use crate::{
     message::{Assignment, FinalModel},
     results::{ModelVectors, ResultRecorder, ResultsError, SiteMetrics},
     site::{
+        gateway::Checked,
         jobs::{self, begin_job},
         noised_scores::{ChargedSums, NoisedEvaluation},
-        scores, spec_error,
+        record_report, scores, spec_error,
     },
 };
 use algorithms::{
@@ -27,6 +28,7 @@ use algorithms::{
 use analyses::Question;
 use data::Split;
 use proto::{
+    current::worker_message::Body,
     digest::Digest,
     names::RunId,
     spec::{RunSpec, plan::RunPlan},
@@ -198,6 +200,15 @@ impl BlockingTrainer {
         let permit = permit.clone();
         self.run_blocking(move |context| jobs::load_data(context.trainer.acquire(), &permit, split).map(drop))
             .await
+    }
+
+    /// Releases the counts of dropped and truncated records, if there are any that may leave the site.
+    pub(super) async fn record_report(
+        &mut self,
+        permit: &JobPermit,
+    ) -> Result<Option<Checked<Body>>, JobError> {
+        let permit = permit.clone();
+        self.run_blocking(move |context| record_report::release(context.trainer.acquire(), &permit)).await
     }
 
     /// Builds the run's initial model.

@@ -99,6 +99,8 @@ pub(super) struct JobRunner {
     policy: SitePolicy,
     /// Runs whose step counts are in the disclosure record.
     reported: BTreeSet<RunId>,
+    /// Runs whose dropped and truncated records have been counted.
+    counted: BTreeSet<RunId>,
     masking: Option<MaskingHandle>,
     /// Whether the owner allows scores to be shown under the worker's name.
     tells_scores: bool,
@@ -130,6 +132,7 @@ impl JobRunner {
             gateway: DisclosureGateway::new(config, Target::Coordinator),
             policy: config.effective_policy(),
             reported: BTreeSet::new(),
+            counted: BTreeSet::new(),
             masking,
             tells_scores: config.tells_scores,
             threads: config.training_threads(),
@@ -171,6 +174,7 @@ impl JobRunner {
                         masking.offered_scores().remove(&run);
                     }
                     self.reported.remove(&run);
+                    self.counted.remove(&run);
                     self.snapshots.end(&run, finished);
                     self.trainer.forget(run, finished).await;
                 }
@@ -327,6 +331,12 @@ impl JobRunner {
             let reporter = self.line.reporter(run, *round, Phase::Training, self.began);
             precomputed = self.trainer.finish_started(reporter, cancel.clone()).await?;
             check_length(find_vector(order, MODEL)?, self.trainer.load_data(permit, Split::Train).await?)?;
+        }
+        if crate::site::record_report::is_reported(spec, permit.hides_failures())
+            && self.counted.insert(run.clone())
+            && let Some(report) = self.trainer.record_report(permit).await?
+        {
+            self.line.send(report, cancel).await;
         }
         let task = local_round::TrainingTask {
             order: order.clone(),

@@ -109,9 +109,13 @@ async fn partial_mean(
         reduction_tree: tree.0.clone(),
         ..ModelRequest::default()
     };
-    let (mean, mass) =
-        downloads::fetch(host.client(child, ConnectionKind::Vectors)?, request, active.shared.parameters())
-            .await?;
+    let (mean, mass) = downloads::fetch(
+        host.client(child, ConnectionKind::Vectors)?,
+        request,
+        active.shared.parameters(),
+        None,
+    )
+    .await?;
     let mass = match mass {
         Some(mass) => mass,
         // A peer of an older release ignores the tree and sends its own model.

@@ -236,6 +236,7 @@ impl FinalStep<'_> {
             self.host.client(holder, ConnectionKind::Vectors)?,
             request,
             self.active.shared.parameters(),
+            None,
         )
         .await;
         let (weights, _) = fetched.map_err(|why| format!("`{holder}`: {why}"))?;

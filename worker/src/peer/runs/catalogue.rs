@@ -50,6 +50,18 @@ pub fn run_folder(state_dir: &Path, run: &RunId) -> PathBuf {
     state_dir.join(RUNS).join(run.as_str())
 }
 
+/// Returns whether a state directory holds this run.
+pub fn is_stored(state_dir: &Path, spec: &RunSpec) -> bool {
+    let digest = Digest::hash(spec.to_json().as_bytes());
+    stored_run(state_dir) == Ok(Some(digest.0))
+        || [run_id(spec), unnamed_id(digest.0)].iter().any(|id| run_folder(state_dir, id).exists())
+}
+
+/// Returns the id for the state of a release without run ids.
+fn unnamed_id(digest: [u8; 32]) -> RunId {
+    format!("earlier-{:.12}", Digest(digest).to_string()).parse().expect("a valid id")
+}
+
 /// Proposes a run to the other members, and approves it at this site. The peer passes it on when it is running.
 ///
 /// # Errors
@@ -243,14 +255,11 @@ impl RunCatalogue {
     pub(in crate::peer) fn activate(&self, run: &KnownRun) -> Result<(), WorkerError> {
         let dir = &self.site.state_dir;
         let mut current: Option<RunId> = read_json(&dir.join(CURRENT))?;
-        let earlier = |digest| {
-            format!("earlier-{:.12}", Digest(digest).to_string()).parse::<RunId>().expect("a valid id")
-        };
         if current.is_none() {
-            current = stored_run(dir).map_err(|problem| unusable(dir, problem))?.map(earlier);
+            current = stored_run(dir).map_err(|problem| unusable(dir, problem))?.map(unnamed_id);
             current.iter().try_for_each(|id| write_json(&dir.join(CURRENT), id))?;
         }
-        let unnamed = earlier(run.digest());
+        let unnamed = unnamed_id(run.digest());
         if current.as_ref() == Some(&unnamed) || run_folder(dir, &unnamed).exists() {
             run.write(ADOPTED, &true)?;
         }

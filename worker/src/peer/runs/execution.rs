@@ -6,6 +6,7 @@ use crate::{
     admission::JobKind,
     peer::{
         PeerExit, ReceiptEntry, SEEN, WireFormat,
+        base_commit::{self, BaseState},
         bootstrap::PeerBootstrap,
         buffers::{BufferedTrainer, check_buffer_names},
         clock::PeerClock,
@@ -373,6 +374,10 @@ impl RunSetup<'_> {
         if self.is_new && run.nodes() == 1 && run.spec.external().is_some() && !has_weights {
             site.permit(0, JobKind::InitialWeights).map_err(fatal)?;
         }
+        let pin = |commit: &str| lock(&self.resources.trainer).set_base_commit(run.id.as_str(), commit);
+        if let Some(commit) = base_commit::agree(self.host, self.active, self.is_new).await? {
+            pin(&commit);
+        }
         let (site, is_new) = (Arc::clone(site), self.is_new);
         let open = move || {
             let opened = SiteTrainer(Arc::clone(&site))
@@ -380,8 +385,16 @@ impl RunSetup<'_> {
                 .map_err(|error| WorkerError::Training(error.to_string()))?;
             check_buffer_names(&site.spec, &opened.buffers).map_err(WorkerError::Run)?;
             site.begin(is_new).map_err(fatal)?;
-            Ok(opened)
+            Ok::<_, WorkerError>(opened)
         };
-        spawn_blocking(open).await.map_err(|error| WorkerError::Internal(error.to_string()))?
+        let opened =
+            spawn_blocking(open).await.map_err(|error| WorkerError::Internal(error.to_string()))??;
+        let commit = spec::pretrained::recorded_commit(&opened.frozen);
+        if let Some(commit) = &commit {
+            run.write(base_commit::FILE, commit)?;
+            pin(commit);
+        }
+        self.host.notices.publish(|notice| notice.progress.base = BaseState::Opened(commit));
+        Ok(opened)
     }
 }

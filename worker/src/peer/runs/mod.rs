@@ -8,6 +8,6 @@ mod execution;
 mod schedule;
 
 pub(super) use catalogue::{KnownRun, RunCatalogue, RunFile, unusable};
-pub use catalogue::{propose, run_folder, run_id};
+pub use catalogue::{is_stored, propose, run_folder, run_id};
 pub(super) use execution::{RunResources, check_run};
 pub(super) use schedule::serve_runs;

@@ -14,7 +14,7 @@ use privacy::{
 use proto::spec::{
     ColumnSelection, ModelSpec, RunSpec,
     plan::{RunPlan, Target},
-    pretrained::is_pretrained,
+    pretrained::{FineTuning, is_commit, is_pretrained},
     private_evaluation::{PrivateEvaluation, noise_plan},
     schema::SchemaContent,
 };
@@ -80,7 +80,7 @@ fn trains(spec: &RunSpec) -> String {
         let noun = if kinds.len() == 1 { "analysis" } else { "analyses" };
         return format!("no neural network: it runs the {noun} {}", kinds.join(", "));
     }
-    let model = if let Some(model) = spec.external().and_then(spec::ExternalModel::pretrained) {
+    let model = if let Some(model) = spec.external().and_then(spec::ExternalModel::fine_tuning) {
         format!("LoRA adapters for the pretrained model {}", quote(&model.base))
     } else if let Some(model) = spec.external() {
         format!("your custom model {}", quote(&model.name))
@@ -93,6 +93,21 @@ fn trains(spec: &RunSpec) -> String {
     }
     let origin = if spec.algorithm.is_custom() { "the submitter's own algorithm" } else { "the algorithm" };
     format!("{model} with {origin} {}", quote(&spec.algorithm.label()))
+}
+
+fn fine_tuning_settings(mut model: FineTuning) -> Vec<String> {
+    let template = model.chat_template.take();
+    // Class names are left out, because a long list would push the other settings past the limit.
+    model.classes.clear();
+    let settings = escape(&serde_json::json!(model).to_string(), OPTIONS_CHARS).replace("\\\"", "\"");
+    let mut lines = vec![format!("The model's settings: {settings}")];
+    if !model.revision.as_deref().is_some_and(is_commit) {
+        lines.push("The run file names no commit, so the run chooses the base model's commit.".to_owned());
+    }
+    lines.extend(template.map(|template| {
+        format!("The run's own chat template selects what is trained: {}", escape(&template, OPTIONS_CHARS))
+    }));
+    lines
 }
 
 fn reads(config: &Config, spec: &RunSpec) -> Vec<String> {
@@ -126,10 +141,11 @@ fn reads(config: &Config, spec: &RunSpec) -> Vec<String> {
         lines.push(analysed_columns(&selection, spec, source));
         return lines;
     }
-    if is_pretrained(spec) {
+    if let Some(model) = spec.external().and_then(spec::ExternalModel::fine_tuning) {
         lines.push(
             "Its free text or images, and their labels. A language model can memorise text.".to_owned(),
         );
+        lines.extend(fine_tuning_settings(model));
         return lines;
     }
     match (spec.data.schema.as_ref().map(proto::spec::schema::Schema::content), source) {
@@ -246,7 +262,7 @@ fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>) -> Vec<Stri
     }
     if is_pretrained(spec) {
         lines.push(
-            "Random initial adapters and digests of the base model, if this site is asked for them."
+            "Random initial adapters and the commit and digests of the base model, if this site is asked for them."
                 .to_owned(),
         );
     } else if asks_for_weights(spec) && policy.initial_weights && budget.is_none() {
@@ -254,6 +270,11 @@ fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>) -> Vec<Stri
             "Initial weights, without noise, if this site is asked for them: the model as your program creates or \
              loads it."
                 .to_owned(),
+        );
+    }
+    if crate::site::record_report::is_reported(spec, config.hides_failures()) {
+        lines.push(
+            "The numbers of dropped and truncated records, if they reach `policy.min_records`.".to_owned(),
         );
     }
     lines.extend(match spec::study(spec) {

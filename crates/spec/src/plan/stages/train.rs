@@ -18,6 +18,7 @@ pub(super) fn declare(spec: &RunSpec, steps: &mut Steps) {
     } else {
         local_training(spec, steps);
         model(spec, steps);
+        alternation(spec, steps);
     }
     simulation(spec, steps);
     if spec.cohort.workers.is_some() {
@@ -112,6 +113,22 @@ fn model(spec: &RunSpec, steps: &mut Steps) {
             .not_built()
             .at("async")
             .remedy("use GroupNorm");
+    }
+}
+
+fn alternation(spec: &RunSpec, steps: &mut Steps) {
+    const KEY: &str = "model.lora.alternate";
+    const REMEDY: &str = "set `model.lora.freeze_a` instead, which is also exact";
+    if !crate::pretrained::alternates(spec) {
+        return;
+    }
+    steps.add_key(Train, KEY).describe("the LoRA matrices B and A in alternate rounds");
+    let step = steps.add_key(super::Stage::Aggregate, KEY);
+    for property in [Property::Coordinator, Property::SynchronousRounds, Property::WholeModel] {
+        step.needs(property, "needs the same frozen factor at every site").remedy(REMEDY);
+    }
+    for property in [Property::Unperturbed, Property::Uncompressed] {
+        step.needs(property, "must leave the frozen factor unchanged").not_built().remedy(REMEDY);
     }
 }
 

@@ -66,6 +66,10 @@ impl ChildProcess {
         Ok((Self(child), ours))
     }
 
+    pub(super) fn id(&self) -> u32 {
+        self.0.id()
+    }
+
     /// Waits briefly for the process to exit and describes the outcome. `log_hint` names the place with
     /// more details.
     pub(super) fn describe_exit(&mut self, log_hint: &str) -> String {

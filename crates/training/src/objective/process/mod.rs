@@ -578,6 +578,10 @@ impl Objective for ModelProcess {
         field(&self.request(&json!({"ask": "columns"})).ok()?, "columns").ok()?
     }
 
+    fn natural_keys(&mut self) -> Result<Option<Vec<u32>>, ObjectiveError> {
+        self.ask_pretrained("keys", "keys")
+    }
+
     fn put_buffers(&mut self, values: &[f32]) -> Result<(), ObjectiveError> {
         let OpenProcessModel { memory, buffers, trained, .. } = self.model()?;
         copy_in(buffers, values, &mut memory.weights()[*trained..]);

@@ -3,7 +3,7 @@
 use crate::objective::{ModelCapabilities, ModelTensors, ObjectiveError, TensorInfo};
 use serde::Deserialize;
 use serde_json::Value;
-use spec::FIXED_BUFFER_PREFIX;
+use spec::{FIXED_BUFFER_PREFIX, pretrained::BASE_RECORD};
 
 /// Parses a field of a response. The process is user code, so the field may be missing or invalid.
 pub(super) fn field<T: for<'de> Deserialize<'de>>(answer: &Value, key: &str) -> Result<T, ObjectiveError> {
@@ -34,6 +34,12 @@ pub(super) fn parse_tensors(answer: &Value) -> Result<ModelTensors, ObjectiveErr
     let fixed: Option<Vec<(String, String)>> = field(answer, "fixed_buffers")?;
     frozen.extend(
         fixed.into_iter().flatten().map(|(name, hash)| (format!("{FIXED_BUFFER_PREFIX}{name}"), hash)),
+    );
+    frozen.extend(
+        answer
+            .get("base")
+            .filter(|base| base.is_object())
+            .map(|base| (BASE_RECORD.to_owned(), base.to_string())),
     );
     let (buffers, trained): (Vec<_>, Vec<_>) = tensors.into_iter().partition(|(.., kind)| kind == "buffer");
     let info = |(name, shape, _)| TensorInfo { name, shape };
