@@ -6,24 +6,27 @@
 use crate::{
     checkpoint::{Checkpoint, Preprocessor},
     error::{Failure, Result},
-    records::{self, Content, Problem, ReadMode, Record, SourceRecords, Unusable},
-    tokenizer::EncodedText,
+    records::{self, EncodedRecord, Problem, ReadMode, Record, RecordResult, SourceSummary},
 };
-use data::{DataSource, Split, TableOptions};
+use data::{DataSource, Split};
+use indicatif::{ProgressBar, ProgressFinish};
 use page::table::pluralise;
 use rayon::prelude::*;
-use spec::schema::normalise_value;
+use serde_json::{Value, json};
+use spec::pretrained::protocol::RecordCounts;
 use std::{collections::BTreeMap, path::Path, sync::Arc};
-use transformer::{Example, InputKind};
+use transformer::{Example, Sample};
 
 /// Without test data, one in this many records is held out.
 const HELD_OUT: usize = 10;
-/// Labels that mean "missing", unless they are the name of a class.
-const MISSING_LABELS: [&str; 5] = ["", "na", "n/a", "nan", "null"];
+/// Number of records whose text is in memory at once.
+const CHUNK: usize = 512;
+/// Maximum number of kinds of unused parts that are reported separately.
+const UNUSED_KINDS: usize = 20;
 
 #[derive(Debug, Clone)]
 pub(crate) enum Item {
-    Ready(Example),
+    Ready(Sample),
     /// An image is decoded again for each batch, because that takes far less time than the model's step.
     Image {
         file: Arc<Path>,
@@ -33,36 +36,61 @@ pub(crate) enum Item {
 }
 
 impl Item {
-    /// Returns the class, or 0 if there is none.
+    /// Returns the class by which a simulation partitions the example: its highest, or 0 if it has none.
     pub(crate) fn label(&self) -> u32 {
         match self {
-            Self::Ready(Example::Text { label, .. } | Example::Image { label, .. })
-            | Self::Image { label, .. } => *label,
-            Self::Ready(Example::Sequence { .. }) | Self::Blank => 0,
+            Self::Ready(sample) => labels(sample).into_iter().max().unwrap_or(0),
+            Self::Image { label, .. } => *label,
+            Self::Blank => 0,
         }
     }
 
     /// Returns the model's input, or `None` for a blank.
-    pub(crate) fn example(&self, checkpoint: &Checkpoint) -> Result<Option<Example>> {
+    pub(crate) fn example(&self, checkpoint: &Checkpoint) -> Result<Option<Sample>> {
         match (self, &checkpoint.preprocessor) {
-            (Self::Ready(example), _) => Ok(Some(example.clone())),
+            (Self::Ready(sample), _) => Ok(Some(sample.clone())),
             (Self::Image { file, label }, Preprocessor::Images(images)) => {
-                Ok(Some(Example::Image { pixels: images.pixels(file)?, label: *label }))
+                Ok(Some(Example::Image { pixels: images.pixels(file)?, label: *label }.into()))
             }
             _ => Ok(None),
         }
     }
 }
 
+/// Returns a sample's class, its set of classes, or the class of each scored word.
+pub(crate) fn labels(sample: &Sample) -> Vec<u32> {
+    match (sample.label_set(), sample.token_labels(), sample.example()) {
+        (Some(classes), ..) => classes.to_vec(),
+        (_, Some(tags), _) => tags.iter().flatten().copied().collect(),
+        (.., Example::Text { label, .. } | Example::Image { label, .. }) => vec![*label],
+        (.., Example::Sequence { .. }) => Vec::new(),
+    }
+}
+
+/// Returns a model's input and target as JSON.
+pub(crate) fn inspect(sample: &Sample) -> Value {
+    let several = sample.label_set().map(|set| json!(set)).or(sample.token_labels().map(|tags| json!(tags)));
+    let mut object = match (sample.example(), several) {
+        (Example::Text { tokens, .. }, Some(labels)) => json!({"tokens": tokens, "labels": labels}),
+        (Example::Text { tokens, label }, None) => json!({"tokens": tokens, "label": label}),
+        (Example::Sequence { tokens, loss_mask }, _) => json!({"tokens": tokens, "mask": loss_mask}),
+        (Example::Image { pixels, label }, _) => json!({"pixels": pixels, "label": label}),
+    };
+    if !sample.token_types().is_empty() {
+        object["token_types"] = json!(sample.token_types());
+    }
+    object
+}
+
 /// Returns the model's inputs for a batch, without its blanks.
 pub(crate) fn examples<'a>(
     items: impl IntoIterator<Item = &'a Item>,
     checkpoint: &Checkpoint,
-) -> Result<Vec<Example>> {
+) -> Result<Vec<Sample>> {
     items.into_iter().filter_map(|item| item.example(checkpoint).transpose()).collect()
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Dataset {
     pub(crate) train: Vec<Item>,
     pub(crate) test: Vec<Item>,
@@ -70,6 +98,10 @@ pub(crate) struct Dataset {
     pub(crate) has_own_test: bool,
     /// The columns that were read, with the label last, if the format has columns.
     pub(crate) columns: Option<Vec<String>>,
+    /// What became of the training records. Blanks count as dropped, so a private run must not reveal this.
+    pub(crate) counts: RecordCounts,
+    /// The number of each training example's natural client, if the source has clients.
+    pub(crate) keys: Option<Vec<u32>>,
     /// Lines for the data owner, which must not leave the site.
     pub(crate) report: Vec<String>,
 }
@@ -77,57 +109,39 @@ pub(crate) struct Dataset {
 impl Dataset {
     /// Reads and encodes a source on the current thread pool.
     pub(crate) fn load(source: &DataSource, checkpoint: &Checkpoint, mode: ReadMode) -> Result<Self> {
-        let keys = records::as_table_source(source).map(|table| table.keys).unwrap_or_default();
-        let encoder = RecordEncoder::new(checkpoint, &keys)?;
-        let (SourceRecords { mut main, test, notes }, columns) = records::read(source, checkpoint, mode)?;
-        let (has_own_test, first_test) = (test.is_some(), main.len());
-        main.extend(test.into_iter().flatten());
-        let encoded: Vec<_> = main.par_iter().map(|record| encoder.encode(record)).collect();
-        let mut data = Self {
-            train: Vec::new(),
-            test: Vec::new(),
-            has_own_test,
-            columns: columns.into_used(),
-            report: Vec::new(),
+        Self::load_observed(source, checkpoint, mode, &mut |_, _| {})
+    }
+
+    /// Loads a source, and shows each usable training record to `observe`.
+    pub(crate) fn load_observed(
+        source: &DataSource,
+        checkpoint: &Checkpoint,
+        mode: ReadMode,
+        observe: &mut dyn FnMut(&Record, &EncodedRecord),
+    ) -> Result<Self> {
+        check_settings(checkpoint, mode)?;
+        let mut builder = DatasetBuilder {
+            data: Self::default(),
+            mode,
+            tally: Tally::default(),
+            clients: BTreeMap::new(),
+            observe,
         };
-        let mut problems: BTreeMap<Problem, (usize, &Record, Unusable)> = BTreeMap::new();
-        let mut truncated = 0;
-        for (index, (record, encoded)) in main.iter().zip(encoded).enumerate() {
-            let is_test = if has_own_test { index >= first_test } else { index % HELD_OUT == HELD_OUT - 1 };
-            let items = if is_test { &mut data.test } else { &mut data.train };
-            match encoded {
-                Ok((item, is_truncated)) => {
-                    truncated += usize::from(is_truncated);
-                    items.push(item);
-                }
-                Err(unusable) if mode == ReadMode::Private || unusable.problem.is_skippable() => {
-                    items.extend((mode == ReadMode::Private).then_some(Item::Blank));
-                    problems.entry(unusable.problem).or_insert((0, record, unusable)).0 += 1;
-                }
-                Err(unusable) => return Err(record.failure(&unusable)),
+        let progress = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
+        let mut pending = Vec::new();
+        let mut flush = |pending: &mut Vec<Record>| {
+            if builder.tally.records > 0 {
+                progress.set_message(format!("read {} records", builder.tally.records));
             }
-        }
-        if let (Some((_, record, unusable)), 0) =
-            (problems.values().next(), data.train.len() + data.test.len())
-        {
-            return Err(record.failure(unusable));
-        }
-        let counts = match mode {
-            ReadMode::Unseen if !has_own_test => pluralise(data.train.len() + data.test.len(), "example"),
-            _ => format!("{}, {} held out", pluralise(data.train.len(), "training example"), data.test.len()),
+            let encoded: Vec<_> = pending.par_iter().map(|record| record.encode(checkpoint)).collect();
+            pending.drain(..).zip(encoded).try_for_each(|(record, encoded)| builder.add(record, encoded))
         };
-        let (warnings, notes): (Vec<_>, Vec<_>) =
-            notes.into_iter().partition(|note| note.starts_with("warning: "));
-        data.report.push([vec![counts], notes].concat().join("; "));
-        data.report.extend(warnings);
-        data.report.extend(truncation_warning(truncated, main.len(), checkpoint.max_tokens));
-        let outcome =
-            if mode == ReadMode::Private { "kept as blanks without a gradient" } else { "left out" };
-        for (count, record, unusable) in problems.into_values() {
-            let count = pluralise(count, "record");
-            data.report.push(format!("warning: {count} {outcome}, such as {}: {unusable}", record.place()));
-        }
-        Ok(data)
+        let summary = records::read(source, checkpoint, mode, &mut |record| {
+            pending.push(record);
+            if pending.len() == CHUNK { flush(&mut pending) } else { Ok(()) }
+        })?;
+        flush(&mut pending)?;
+        builder.finish(summary, checkpoint.max_tokens)
     }
 
     pub(crate) fn split(&self, split: Split) -> &[Item] {
@@ -135,94 +149,145 @@ impl Dataset {
     }
 }
 
-pub(crate) fn truncation_warning(truncated: usize, all: usize, max_tokens: usize) -> Option<String> {
-    (truncated > 0).then(|| {
-        format!(
-            "warning: {truncated} of {all} records are truncated to {max_tokens} tokens (`model.max_tokens`)"
-        )
-    })
+fn check_settings(checkpoint: &Checkpoint, mode: ReadMode) -> Result<()> {
+    let settings = &checkpoint.settings;
+    let text = if settings.end_token && checkpoint.tokenizer()?.end_token.is_none() {
+        "the base model has no end-of-text token; set `model.end_token = false`"
+    } else if settings.chat_template.is_some() && mode == ReadMode::Private {
+        "a private run cannot set `model.chat_template`, because a template could reveal a record by exhausting time or \
+         memory; save it as chat_template.jinja in each site's folder of the base model"
+    } else {
+        return Ok(());
+    };
+    Err(Failure::usage(text).into_public())
 }
 
-struct RecordEncoder<'a> {
-    checkpoint: &'a Checkpoint,
-    /// The index of each class by its [`label_key`], under the run's name and under the site's.
-    classes: BTreeMap<String, u32>,
-    missing_labels: &'a [String],
+/// Counts the records that are not used in full, and keeps the first of each kind.
+#[derive(Debug, Default)]
+pub(crate) struct Tally {
+    records: usize,
+    truncated: usize,
+    problems: BTreeMap<Problem, (usize, Failure)>,
+    unused: BTreeMap<String, (usize, String)>,
 }
 
-/// Normalises a label. A column with missing values often has `1.0` for the class `1`.
-fn label_key(label: &str) -> String {
-    let label = normalise_value(label);
-    let whole = label.strip_suffix(".0").filter(|digits| digits.parse::<i64>().is_ok());
-    whole.unwrap_or(&label).to_owned()
-}
-
-impl<'a> RecordEncoder<'a> {
-    fn new(checkpoint: &'a Checkpoint, keys: &'a TableOptions) -> Result<Self> {
-        let names = &checkpoint.settings.classes;
-        let known: BTreeMap<String, u32> = names.iter().map(|class| label_key(class)).zip(0..).collect();
-        let mut classes = known.clone();
-        for (class, local) in keys.classes.iter().filter(|_| !names.is_empty()) {
-            let unknown = || {
-                Failure::usage(format!(
-                    "`classes` names `{class}`, but `model.classes` has {}",
-                    names.join(", ")
-                ))
-                .with_public("the data set's `classes` names a class that is not in `model.classes`")
-            };
-            classes.insert(label_key(local), *known.get(&label_key(class)).ok_or_else(unknown)?);
-        }
-        Ok(Self { checkpoint, classes, missing_labels: &keys.gaps })
-    }
-
-    fn class(&self, label: Option<&String>) -> std::result::Result<u32, Unusable> {
-        let label = label.ok_or(Problem::NoLabel)?;
-        let key = label_key(label);
-        match self.classes.get(&key) {
-            Some(class) => Ok(*class),
-            None if MISSING_LABELS.contains(&key.as_str()) || self.missing_labels.contains(label) => {
-                Err(Problem::NoLabel.into())
+impl Tally {
+    /// Counts a record. Returns `None` if it is skipped, and an error if its problem is not tolerated.
+    pub(crate) fn add(
+        &mut self,
+        record: &Record,
+        encoded: RecordResult<EncodedRecord>,
+        mode: ReadMode,
+    ) -> Result<Option<EncodedRecord>> {
+        self.records += 1;
+        let mut encoded = match encoded {
+            Ok(encoded) => encoded,
+            Err(unusable) if mode == ReadMode::Private || unusable.problem.is_skippable() => {
+                self.problems.entry(unusable.problem).or_insert_with(|| (0, record.failure(&unusable))).0 +=
+                    1;
+                return Ok(None);
             }
-            None => Err(Problem::UnknownLabel
-                .with_detail(format!("{:?}", label.chars().take(80).collect::<String>()))),
-        }
-    }
-
-    /// Returns the record's item, and whether it was truncated.
-    fn encode(&self, record: &Record) -> std::result::Result<(Item, bool), Unusable> {
-        let Checkpoint { preprocessor, max_tokens, settings, plan, .. } = self.checkpoint;
-        let EncodedText { tokens, loss_mask, is_truncated } =
-            match (record.content.as_ref().map_err(Clone::clone)?, preprocessor) {
-                (Content::Image(label), Preprocessor::Images(images)) => {
-                    images.pixels(&record.file).map_err(|error| Problem::Image.with_detail(error))?;
-                    return Ok((Item::Image { file: Arc::clone(&record.file), label: *label }, false));
-                }
-                (Content::Text(text), Preprocessor::Text(tokenizer)) => {
-                    tokenizer.complete(&tokenizer.encode_bare(text)?, *max_tokens)
-                }
-                (Content::Tokens(tokens), Preprocessor::Text(tokenizer)) => {
-                    tokenizer.complete(tokens, *max_tokens)
-                }
-                (Content::Chat(chat), Preprocessor::Text(tokenizer)) => {
-                    tokenizer.encode_chat(chat, *max_tokens)?
-                }
-                _ => return Err(Problem::NoText.into()),
-            };
-        if let InputKind::Tokens { vocabulary, .. } = plan.input()
-            && let Some(token) = tokens.iter().find(|token| **token as usize >= vocabulary)
-        {
-            return Err(
-                Problem::Tokenizer.with_detail(format!("token {token} is not in the model's vocabulary"))
-            );
-        }
-        let example = match settings.task.is_classification() {
-            true if tokens.is_empty() => return Err(Problem::NoText.into()),
-            true => Example::Text { tokens, label: self.class(record.label.as_ref())? },
-            false if loss_mask.iter().skip(1).any(|is_target| *is_target) => {
-                Example::Sequence { tokens, loss_mask }
-            }
-            false => return Err(Problem::NoTarget.into()),
+            Err(unusable) => return Err(record.failure(&unusable)),
         };
-        Ok((Item::Ready(example), is_truncated))
+        self.truncated += usize::from(encoded.is_truncated);
+        for part in &mut encoded.unused {
+            if self.unused.len() >= UNUSED_KINDS && !self.unused.contains_key(part) {
+                "other fields".clone_into(part);
+            }
+        }
+        encoded.unused.sort();
+        encoded.unused.dedup();
+        for part in encoded.unused.drain(..) {
+            self.unused.entry(part).or_insert_with(|| (0, record.place())).0 += 1;
+        }
+        Ok(Some(encoded))
+    }
+
+    /// Fails with the most common problem if every record was skipped.
+    pub(crate) fn require_usable(&self) -> Result<()> {
+        let skipped: usize = self.problems.values().map(|(count, _)| count).sum();
+        let commonest = self.problems.values().max_by_key(|(count, _)| count);
+        commonest.filter(|_| skipped == self.records).map_or(Ok(()), |(_, failure)| Err(failure.clone()))
+    }
+
+    /// Returns the warnings. `outcome` says what became of skipped records, and `limit` to what others were truncated.
+    pub(crate) fn warnings(&self, outcome: &str, limit: &str) -> Vec<String> {
+        let Self { records, truncated, .. } = self;
+        let mut lines = Vec::from_iter(
+            (*truncated > 0)
+                .then(|| format!("warning: {truncated} of {records} records are truncated to {limit}")),
+        );
+        for (count, failure) in self.problems.values() {
+            lines.push(format!(
+                "warning: {} {outcome}, such as {}",
+                pluralise(*count, "record"),
+                failure.message
+            ));
+        }
+        for (part, (count, place)) in &self.unused {
+            lines
+                .push(format!("warning: unused in {}, such as {place}: {part}", pluralise(*count, "record")));
+        }
+        lines.iter().map(|line| spec::escape_control_characters(line)).collect()
+    }
+}
+
+struct DatasetBuilder<'a> {
+    data: Dataset,
+    mode: ReadMode,
+    tally: Tally,
+    /// The number of each natural client, in the order of appearance.
+    clients: BTreeMap<String, u32>,
+    observe: &'a mut dyn FnMut(&Record, &EncodedRecord),
+}
+
+impl DatasetBuilder<'_> {
+    fn add(&mut self, record: Record, encoded: RecordResult<EncodedRecord>) -> Result<()> {
+        let encoded = self.tally.add(&record, encoded, self.mode)?;
+        let data = &mut self.data;
+        data.has_own_test = record.is_held_out.is_some();
+        let is_test = record.is_held_out.unwrap_or(self.tally.records.is_multiple_of(HELD_OUT));
+        match &encoded {
+            _ if is_test => {}
+            Some(encoded) => {
+                (self.observe)(&record, encoded);
+                data.counts.used += 1;
+                data.counts.truncated += u64::from(encoded.is_truncated);
+            }
+            None => data.counts.dropped += 1,
+        }
+        let blank = (self.mode == ReadMode::Private).then_some(Item::Blank);
+        let Some(item) = encoded.map(|encoded| encoded.item).or(blank) else { return Ok(()) };
+        if is_test {
+            data.test.push(item);
+            return Ok(());
+        }
+        data.train.push(item);
+        if let Some(client) = record.client {
+            let next = self.clients.len() as u32;
+            data.keys.get_or_insert_default().push(*self.clients.entry(client).or_insert(next));
+        }
+        Ok(())
+    }
+
+    fn finish(self, summary: SourceSummary, max_tokens: usize) -> Result<Dataset> {
+        let Self { mut data, mode, tally, .. } = self;
+        if mode != ReadMode::Private {
+            tally.require_usable()?;
+        }
+        let counts = match mode {
+            ReadMode::Unseen if !data.has_own_test => {
+                pluralise(data.train.len() + data.test.len(), "example")
+            }
+            _ => format!("{}, {} held out", pluralise(data.train.len(), "training example"), data.test.len()),
+        };
+        let (warnings, notes): (Vec<_>, Vec<_>) =
+            summary.notes.into_iter().partition(|note| note.starts_with("warning: "));
+        data.report.push([vec![counts], notes].concat().join("; "));
+        data.report.extend(warnings);
+        let outcome =
+            if mode == ReadMode::Private { "kept as blanks without a gradient" } else { "left out" };
+        data.report.extend(tally.warnings(outcome, &format!("{max_tokens} tokens (`model.max_tokens`)")));
+        Ok(Dataset { columns: summary.columns, ..data })
     }
 }

@@ -1,20 +1,120 @@
-//! Prepares images as `ViTImageProcessor` does: stretches them to the model's size, then rescales and normalises them.
+//! Prepares images as `ViTImageProcessor` and `BitImageProcessor` do: resizes, crops, rescales and normalises them.
 
-use crate::{base::BaseFolder, error::Result};
+use crate::{
+    base::BaseFolder,
+    error::{Failure, Result},
+};
 use data::{
     DataError,
-    raw::{ResizeFilter, decode_resized},
+    raw::{ResizeFilter, decode_cropped},
 };
 use serde_json::{Value, json};
 use std::path::Path;
 
 const FILE: &str = "preprocessor_config.json";
-const DEFAULT_SIDE: u64 = 224;
+const DEFAULT_SIDE: u32 = 224;
+const SIDE_MAX: u64 = 8192;
+/// The default normalisation of `BitImageProcessor`.
+const CLIP_MEAN: [f64; 3] = [0.481_454_66, 0.457_827_5, 0.408_210_73];
+const CLIP_STD: [f64; 3] = [0.268_629_54, 0.261_302_58, 0.275_777_11];
+
+/// The size to which an image is scaled before it is cropped. Sizes are `[height, width]`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(untagged)]
+enum Scaling {
+    Exact([u32; 2]),
+    ShortestEdge(u32),
+}
+
+impl Scaling {
+    fn apply(self, size: [u32; 2]) -> [u32; 2] {
+        let shortest = f64::from(size[0].min(size[1]));
+        match self {
+            Self::Exact(size) => size,
+            Self::ShortestEdge(edge) => {
+                size.map(|side| (f64::from(side) * f64::from(edge) / shortest) as u32)
+            }
+        }
+    }
+}
+
+/// The contents of `preprocessor_config.json`.
+struct ProcessorConfig<'a> {
+    folder: &'a BaseFolder,
+    values: Value,
+    /// Whether missing keys have the defaults of `BitImageProcessor`.
+    is_bit: bool,
+}
+
+impl<'a> ProcessorConfig<'a> {
+    fn read(folder: &'a BaseFolder) -> Result<Self> {
+        folder.required_text(FILE)?;
+        let is_bit = folder.json("config.json")?["model_type"] == "dinov2";
+        let mut config = Self { folder, values: folder.json(FILE)?, is_bit };
+        for key in ["feature_extractor_type", "image_processor_type"] {
+            let Some(class) = config.values[key].as_str() else { continue };
+            config.is_bit = class.starts_with("Bit");
+            if !config.is_bit && !class.starts_with("ViT") {
+                return Err(config.refuse(key, "ViTImageProcessor or BitImageProcessor"));
+            }
+        }
+        for (key, supported) in [("do_resize", true), ("do_pad", false)] {
+            if config.values[key] == !supported {
+                return Err(config.refuse(key, &supported.to_string()));
+            }
+        }
+        Ok(config)
+    }
+
+    fn refuse(&self, key: &str, expected: &str) -> Failure {
+        self.folder.invalid(FILE, format!("has `{key}` = {}; expected {expected}", self.values[key]))
+    }
+
+    /// Reads a size. `is_square` is whether a single number means both sides.
+    fn size(&self, key: &str, is_square: bool) -> Result<Scaling> {
+        let value = &self.values[key];
+        let side = |value: &Value| {
+            value.as_u64().filter(|side| (1..=SIDE_MAX).contains(side)).map(|side| side as u32)
+        };
+        let single = if value.is_null() { Some(DEFAULT_SIDE) } else { side(value) };
+        let edge = side(&value["shortest_edge"]).filter(|_| value["longest_edge"].is_null());
+        match (single, edge, side(&value["height"]).zip(side(&value["width"]))) {
+            (Some(side), ..) if is_square => Ok(Scaling::Exact([side; 2])),
+            (Some(edge), ..) | (_, Some(edge), _) => Ok(Scaling::ShortestEdge(edge)),
+            (.., Some(size)) => Ok(Scaling::Exact(size.into())),
+            _ => {
+                Err(self
+                    .refuse(key, &format!("`height` and `width`, or `shortest_edge`, from 1 to {SIDE_MAX}")))
+            }
+        }
+    }
+
+    /// Returns the scaling, and the size after cropping.
+    fn geometry(&self) -> Result<(Scaling, [u32; 2])> {
+        let scaling =
+            self.size("size", self.values["default_to_square"].as_bool().unwrap_or(!self.is_bit))?;
+        let is_cropped = self.values["do_center_crop"].as_bool().unwrap_or(self.is_bit);
+        let least = scaling.apply([1, 1]);
+        let output = if is_cropped { self.size("crop_size", true)? } else { scaling };
+        match output {
+            Scaling::Exact(size) if size[0] <= least[0] && size[1] <= least[1] => Ok((scaling, size)),
+            _ if is_cropped => {
+                Err(self.refuse("crop_size", "a height and width within `size`, for `do_center_crop`"))
+            }
+            _ => Err(self.refuse("do_center_crop", "true, because `size` keeps each image's aspect ratio")),
+        }
+    }
+}
+
+/// Returns the height and width of the images that a checkpoint's preprocessing produces.
+pub(crate) fn output_size(folder: &BaseFolder) -> Result<[usize; 2]> {
+    Ok(ProcessorConfig::read(folder)?.geometry()?.1.map(|side| side as usize))
+}
 
 #[derive(Debug)]
 pub(crate) struct ImagePreprocessor {
-    height: u32,
-    width: u32,
+    scaling: Scaling,
+    size: [u32; 2],
     filter: ResizeFilter,
     /// For each channel, the model's input for each 8-bit sample.
     levels: Vec<[f32; 256]>,
@@ -24,29 +124,16 @@ pub(crate) struct ImagePreprocessor {
 impl ImagePreprocessor {
     /// Reads the checkpoint's settings, and checks them against the input shape of its model.
     pub(crate) fn read(folder: &BaseFolder, channels: usize, height: usize, width: usize) -> Result<Self> {
-        folder.required_text(FILE)?;
-        let config = folder.json(FILE)?;
-        let refuse = |key: &str, expected: &str| {
-            folder.invalid(FILE, format!("has `{key}` = {}; expected {expected}", config[key]))
-        };
-        for key in ["image_processor_type", "feature_extractor_type"] {
-            if config[key].as_str().is_some_and(|class| !class.starts_with("ViT")) {
-                return Err(refuse(key, "ViTImageProcessor"));
-            }
-        }
-        for (key, supported) in [("do_resize", true), ("do_center_crop", false), ("do_pad", false)] {
-            if config[key] == !supported {
-                return Err(refuse(key, &supported.to_string()));
-            }
-        }
-        let size = &config["size"];
-        let side = |key: &str| {
-            if size.is_null() { Some(DEFAULT_SIDE) } else { size.as_u64().or(size[key].as_u64()) }
-        };
-        if (side("height"), side("width")) != (Some(height as u64), Some(width as u64)) {
+        let processor = ProcessorConfig::read(folder)?;
+        let (config, (scaling, size)) = (&processor.values, processor.geometry()?);
+        let refuse = |key: &str, expected: &str| processor.refuse(key, expected);
+        let (resample, mean, std) =
+            if processor.is_bit { (3, CLIP_MEAN, CLIP_STD) } else { (2, [0.5; 3], [0.5; 3]) };
+        if size.map(|side| side as usize) != [height, width] {
             return Err(refuse("size", &format!("the model's height {height} and width {width}")));
         }
-        let resample = if config["resample"].is_null() { Some(2) } else { config["resample"].as_u64() };
+        let resample =
+            if config["resample"].is_null() { Some(resample) } else { config["resample"].as_u64() };
         let filter = match resample {
             Some(0) => ResizeFilter::Nearest,
             Some(1) => ResizeFilter::Lanczos,
@@ -59,10 +146,10 @@ impl ImagePreprocessor {
                 folder.invalid("config.json", format!("has {channels} image channels; expected 1 or 3"))
             );
         }
-        let per_channel = |switch: &str, key: &str, neutral: f64, default: f64| {
+        let per_channel = |switch: &str, key: &str, neutral: f64, default: [f64; 3]| {
             let values = match &config[key] {
                 _ if config[switch] == false => Some(vec![neutral; channels]),
-                Value::Null => Some(vec![default; channels]),
+                Value::Null => Some(default[..channels].to_vec()),
                 Value::Array(values) => values.iter().map(Value::as_f64).collect(),
                 value => value.as_f64().map(|value| vec![value; channels]),
             };
@@ -70,15 +157,16 @@ impl ImagePreprocessor {
                 |values: &Vec<f64>| values.len() == channels && (neutral == 0.0 || !values.contains(&0.0));
             values.filter(is_valid).ok_or_else(|| refuse(key, "one valid number, or one for each channel"))
         };
-        let factor = per_channel("do_rescale", "rescale_factor", 1.0, 1.0 / 255.0)?;
-        let mean = per_channel("do_normalize", "image_mean", 0.0, 0.5)?;
-        let std = per_channel("do_normalize", "image_std", 1.0, 0.5)?;
+        let factor = per_channel("do_rescale", "rescale_factor", 1.0, [1.0 / 255.0; 3])?;
+        let mean = per_channel("do_normalize", "image_mean", 0.0, mean)?;
+        let std = per_channel("do_normalize", "image_std", 1.0, std)?;
         let level =
             |c: usize| std::array::from_fn(|sample| ((sample as f64 * factor[c] - mean[c]) / std[c]) as f32);
-        let settings = json!([height, width, resample, factor, mean, std]).to_string();
+        let mut settings = json!([height, width, resample, factor, mean, std]).to_string();
+        settings.extend((scaling != Scaling::Exact(size)).then(|| json!(scaling).to_string()));
         Ok(Self {
-            height: height as u32,
-            width: width as u32,
+            scaling,
+            size,
             filter,
             levels: (0..channels).map(level).collect(),
             digest: blake3::hash(settings.as_bytes()).to_string(),
@@ -88,7 +176,8 @@ impl ImagePreprocessor {
     /// Decodes an image file to normalised pixels, channels first.
     pub(crate) fn pixels(&self, path: &Path) -> std::result::Result<Vec<f32>, DataError> {
         let channels = self.levels.len();
-        let samples = decode_resized(path, self.height, self.width, channels == 3, self.filter)?;
+        let samples =
+            decode_cropped(path, self.size, channels == 3, self.filter, &|size| self.scaling.apply(size))?;
         let mut pixels = Vec::with_capacity(samples.len());
         for (channel, levels) in self.levels.iter().enumerate() {
             pixels.extend(samples.chunks_exact(channels).map(|pixel| levels[usize::from(pixel[channel])]));

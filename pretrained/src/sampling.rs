@@ -53,6 +53,14 @@ pub(crate) struct Sampler {
 }
 
 impl Sampler {
+    /// Creates a sampler that keeps all tokens.
+    pub(crate) fn with_temperature(temperature: f64) -> Result<Self> {
+        if !(0.0..=f64::MAX).contains(&temperature) {
+            return Err(Failure::usage(format!("--temperature is {temperature}; expected at least 0")));
+        }
+        Ok(Self { temperature, top_k: None, top_p: None, divergence: None, lambda: None })
+    }
+
     pub(crate) fn new(request: &GenerateRequest) -> Result<Self> {
         let &GenerateRequest {
             temperature, top_k, top_p, bregman_alpha: alpha, bregman_lambda: lambda, ..
@@ -63,7 +71,7 @@ impl Sampler {
             }
             _ => Ok(()),
         };
-        check("--temperature", Some(temperature), 0.0..=f64::MAX, "at least 0")?;
+        let plain = Self::with_temperature(temperature)?;
         check("--top-k", top_k.map(|k| k as f64), 1.0..=f64::MAX, "at least 1")?;
         check("--top-p", top_p, f64::MIN_POSITIVE..=1.0, "a number above 0 and at most 1")?;
         check("--bregman-alpha", alpha, ALPHA_RANGE, "0.01 to 10")?;
@@ -71,7 +79,7 @@ impl Sampler {
         if lambda.is_some() && alpha.is_none() {
             return Err(Failure::usage("--bregman-lambda needs --bregman-alpha"));
         }
-        Ok(Self { temperature, top_k, top_p, divergence: alpha.map(AlphaDivergence), lambda })
+        Ok(Self { top_k, top_p, divergence: alpha.map(AlphaDivergence), lambda, ..plain })
     }
 
     pub(crate) fn sample(&self, logits: &[f32], random: &mut impl Rng) -> Result<u32> {

@@ -1,58 +1,86 @@
-//! Applies the owner's `use`, `leave_out` and `key` to column names, and records the columns that were read.
+//! Accounts for every column of a source: it is read, excluded by the owner, or reported as unused.
 //!
 //! The fields of JSON objects count as columns.
 
-use crate::error::{Failure, Result};
-use data::TableOptions;
-use spec::schema::normalise_name;
+use super::layout::{Layout, Role};
+use crate::error::Result;
+use data::{TableSource, raw::ColumnAccess};
 use std::collections::BTreeSet;
 
-pub(super) fn is_same(one: &str, other: &str) -> bool {
-    normalise_name(one) == normalise_name(other)
-}
-
-/// Returns whether the data owner has excluded a column from the inputs.
-pub(super) fn is_left_out(keys: &TableOptions, name: &str) -> bool {
-    keys.leave_out.iter().chain(&keys.key).any(|excluded| is_same(excluded, name))
-}
-
-/// Returns whether a column may be chosen as the text or the label without the owner naming it as such.
-pub(super) fn is_allowed(keys: &TableOptions, name: &str) -> bool {
-    !is_left_out(keys, name) && (keys.only.is_empty() || keys.only.iter().any(|used| is_same(used, name)))
-}
-
-pub(super) fn no_label_in_use() -> Failure {
-    Failure::usage(
-        "the data set's `use` includes no label, and other columns are not read; name it with `label = \"NAME\"`, or \
-         with `--read label=NAME` on the command line",
-    )
-    .into_public()
-}
+/// Maximum number of names in one message.
+const NAMES_SHOWN: usize = 20;
 
 /// The columns of a source's files, as the files spell them.
 #[derive(Debug, Default)]
 pub(crate) struct SourceColumns {
     pub(super) present: BTreeSet<String>,
-    pub(super) inputs: BTreeSet<String>,
-    pub(super) labels: BTreeSet<String>,
+    read: BTreeSet<(Role, String)>,
+    unused: BTreeSet<String>,
+    /// Parts of a conversation that `use` omits.
+    withheld: BTreeSet<String>,
+}
+
+pub(super) fn list<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+    let mut names = names.into_iter();
+    let quote = |name: &String| format!("`{}`", spec::escape_control_characters(name));
+    let shown = names.by_ref().take(NAMES_SHOWN).map(quote).collect::<Vec<_>>().join(", ");
+    match names.count() {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
 }
 
 impl SourceColumns {
-    /// Refuses an excluded name that no file has, because a misspelling leaves the intended column unprotected.
-    pub(super) fn check_exclusions(&self, keys: &TableOptions) -> Result<()> {
-        let is_absent = |name: &&String| !self.present.iter().any(|present| is_same(present, name));
-        for (key, names) in [("leave_out", keys.leave_out.as_slice()), ("key", keys.key.as_slice())] {
-            // Without any column, no record is usable, and the records' own problem is the better message.
-            if let Some(name) = names.iter().find(is_absent).filter(|_| !self.present.is_empty()) {
-                let text = format!("the data set has no column `{name}`; correct its `{key}`");
-                return Err(Failure::usage(text).into_public());
-            }
+    pub(super) fn add(&mut self, layout: &Layout, access: ColumnAccess<'_>) {
+        for (index, name) in layout.names.iter().enumerate() {
+            self.present.insert(name.clone());
+            match layout.role_at(index) {
+                Some(role) => self.read.insert((role, name.clone())),
+                None if access.allows(name) => !name.is_empty() && self.unused.insert(name.clone()),
+                None => {
+                    !access.excludes(name) && layout.would_read(name) && self.withheld.insert(name.clone())
+                }
+            };
         }
-        Ok(())
     }
 
-    /// Returns the columns that were read, with the label last, or `None` for a format without columns.
+    /// Refuses an excluded name that no record has.
+    pub(super) fn check_exclusions(&self, source: &TableSource) -> Result<()> {
+        // Without any column, no record is usable, and the records' own problem is the better message.
+        if self.present.is_empty() {
+            return Ok(());
+        }
+        let present: Vec<String> = self.present.iter().cloned().collect();
+        Ok(ColumnAccess::new(&source.keys).check_exclusions(&source.path, &present)?)
+    }
+
+    /// Describes the use of the columns to the data owner.
+    pub(crate) fn notes(&self, warns_of_unused: bool) -> Vec<String> {
+        let roles: BTreeSet<Role> = self.read.iter().map(|(role, _)| *role).collect();
+        let describe = |(position, role): (usize, Role)| {
+            let names = self.read.iter().filter(|(other, _)| *other == role).map(|(_, name)| name);
+            format!("{} in {}{}", role.describe(), if position == 0 { "column " } else { "" }, list(names))
+        };
+        let read: Vec<String> = roles.into_iter().enumerate().map(describe).collect();
+        let mut notes = Vec::from_iter((!read.is_empty()).then(|| read.join(", ")));
+        if warns_of_unused && !self.unused.is_empty() {
+            notes.push(format!(
+                "warning: unused fields: {}; list them in `leave_out` if that is intended",
+                list(&self.unused)
+            ));
+        }
+        if !self.withheld.is_empty() {
+            notes.push(format!(
+                "warning: the conversations lack {}, which `use` omits; add that to `use` or to `leave_out`",
+                list(&self.withheld)
+            ));
+        }
+        notes
+    }
+
+    /// Returns the columns that were read, with the labels last, or `None` for a format without columns.
     pub(crate) fn into_used(self) -> Option<Vec<String>> {
-        (!self.present.is_empty()).then(|| self.inputs.into_iter().chain(self.labels).collect())
+        let used = self.read.into_iter().filter(|(role, _)| *role != Role::Key).map(|(_, name)| name);
+        (!self.present.is_empty()).then(|| used.collect())
     }
 }

@@ -3,44 +3,49 @@
 //! The text is cut into windows of `model.max_tokens` tokens. In private mode each line is a record instead, because
 //! changing one passage would move all later windows.
 
-use super::{Content, Position, ReadMode, Record, SourceRecords, line_records};
+use super::{Content, ReadMode, Record, RecordSink, line_records};
 use crate::{
     checkpoint::Checkpoint,
     error::{Failure, Result},
 };
-use data::raw;
+use data::raw::{self, RecordPosition};
 use rayon::prelude::*;
 use std::{path::Path, sync::Arc};
 
 /// Approximate size in bytes of the blocks that are tokenised separately, which bounds the tokenizer's memory.
 const BLOCK_BYTES: usize = 1 << 16;
 
+/// Passes each record to `sink`, and returns notes.
 pub(super) fn read(
     path: &Path,
     encoding: Option<&str>,
     checkpoint: &Checkpoint,
     mode: ReadMode,
-) -> Result<SourceRecords> {
+    sink: RecordSink<'_>,
+) -> Result<Vec<String>> {
     let (text, note) = decode(path, encoding, mode)?;
     let mut notes = Vec::from_iter(note);
     if mode == ReadMode::Private {
         notes.push("each line is one record".to_owned());
-        return Ok(SourceRecords { main: line_records(path, &text), test: None, notes });
+        return line_records(path, &text).try_for_each(sink).map(|()| notes);
     }
     let tokenizer = checkpoint.tokenizer()?;
     let encoded: std::result::Result<Vec<_>, _> =
         blocks(&text, BLOCK_BYTES).into_par_iter().map(|block| tokenizer.encode_bare(block)).collect();
-    let tokens = encoded.map_err(|unusable| Failure::damaged(path, unusable))?.concat();
+    let mut tokens = encoded.map_err(|unusable| Failure::damaged(path, unusable))?.concat();
+    if checkpoint.settings.end_token && !tokens.is_empty() {
+        tokenizer.terminate(&mut tokens);
+    }
     let file: Arc<Path> = path.into();
-    let record = |(window, number): (&[u32], usize)| Record {
-        file: Arc::clone(&file),
-        position: Position::Record(number),
-        content: Ok(Content::Tokens(window.to_vec())),
-        label: None,
-    };
-    let main = tokens.chunks(checkpoint.max_tokens - tokenizer.added_tokens()).zip(1..).map(record).collect();
+    for (window, number) in tokens.chunks(checkpoint.max_tokens - tokenizer.added_tokens()).zip(1..) {
+        sink(Record::new(
+            Arc::clone(&file),
+            Some(RecordPosition::Record(number)),
+            Content::Tokens(window.to_vec()),
+        ))?;
+    }
     notes.push(format!("{} tokens in windows of {}", tokens.len(), checkpoint.max_tokens));
-    Ok(SourceRecords { main, test: None, notes })
+    Ok(notes)
 }
 
 /// Reads a text file and converts its line ends to line feeds. Also returns a note if its encoding was guessed.

@@ -1,31 +1,49 @@
-//! Converts texts and conversations to the token ids that transformers gives, truncated at the end.
+//! Converts texts and conversations to the token ids that transformers gives.
 
 mod chat;
+mod conversation;
+mod filters;
 mod pipeline;
+mod turns;
 
-pub(crate) use chat::Conversation;
+pub(crate) use conversation::{ASSISTANT, Conversation, Message, ToolCall};
+pub(crate) use filters::json_text;
 
 use crate::{
     base::BaseFolder,
     error::{Failure, Result},
-    records::{Problem, Unusable},
+    records::{Problem, RecordResult},
 };
 use chat::ChatTemplate;
 use pipeline::{Pipeline, SETTINGS, TOKENIZER};
 use serde_json::Value;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    panic::{AssertUnwindSafe, catch_unwind},
+};
 use tokenizers::{Encoding, Tokenizer};
+use turns::Transcript;
 
+const DEFAULT_TEMPLATE: &str = "default";
+/// The template that transformers chooses for a conversation with tools.
+const TOOL_TEMPLATE: &str = "tool_use";
 const TEMPLATE_FILE: &str = "chat_template.jinja";
 /// Number of earlier tokens that can affect how a token is decoded.
 const DECODED_CONTEXT: usize = 4;
 
 /// The tokens of one record.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct EncodedText {
     pub(crate) tokens: Vec<u32>,
     /// Whether each token is a target of a language model.
     pub(crate) loss_mask: Vec<bool>,
+    /// The segment of each token of a pair. Otherwise empty.
+    pub(crate) token_types: Vec<u32>,
+    /// For a list of words, the position of each word's first token, unless it has none or was truncated.
+    pub(crate) word_starts: Vec<Option<usize>>,
+    /// Descriptions of the record's parts that do not affect the tokens.
+    pub(crate) unused: Vec<String>,
     pub(crate) is_truncated: bool,
 }
 
@@ -35,18 +53,28 @@ pub(crate) struct TextTokenizer {
     /// The special tokens that are added before and after a text.
     prefix: Vec<u32>,
     suffix: Vec<u32>,
-    /// The chat template, or the error to report if it is needed. `None` if the checkpoint has none.
-    template: Option<Result<ChatTemplate>>,
+    truncates_left: bool,
+    doubles_separator: bool,
+    /// Whether a word needs a space before it to be tokenised as it is within a text.
+    needs_leading_space: bool,
+    named_tokens: BTreeMap<&'static str, String>,
+    sources: BTreeMap<String, String>,
+    /// The chat templates by name, each with the error to report if it is needed and invalid.
+    templates: BTreeMap<String, Result<ChatTemplate>>,
     pub(crate) end_token: Option<u32>,
     pub(crate) digest: String,
     pub(crate) template_digest: String,
 }
 
 impl TextTokenizer {
-    pub(crate) fn read(folder: &BaseFolder, model_type: &str) -> Result<Self> {
+    /// Reads a checkpoint's tokenizer. The run's `chat_template` replaces all of its templates.
+    pub(crate) fn read(folder: &BaseFolder, model_type: &str, chat_template: Option<&str>) -> Result<Self> {
         let settings = folder.json(SETTINGS)?;
-        let Pipeline { json, named_tokens } = Pipeline::read(folder, model_type, &settings)?;
+        let Pipeline { json, named_tokens, truncates_left, doubles_separator } =
+            Pipeline::read(folder, model_type, &settings)?;
         let description = json.to_string();
+        let needs_leading_space = json["pre_tokenizer"].to_string().contains("\"ByteLevel\"");
+        drop(json);
         let invalid = |error: String| folder.invalid(TOKENIZER, format!("cannot be loaded: {error}"));
         let tokenizer: Tokenizer = guarded(|| description.parse()).map_err(invalid)?;
         let sample = guarded(|| tokenizer.encode("a", true)).map_err(invalid)?;
@@ -55,36 +83,66 @@ impl TextTokenizer {
             added().take_while(|(_, is_added)| **is_added == 1).map(|(id, _)| *id).collect();
         let suffix =
             added().skip(prefix.len()).filter(|(_, is_added)| **is_added == 1).map(|(id, _)| *id).collect();
-        let source = folder.text(TEMPLATE_FILE)?.or_else(|| configured_template(&settings));
-        let template = source.as_ref().map(|source| {
-            ChatTemplate::new(source, &named_tokens)
-                .map_err(|error| folder.invalid(TEMPLATE_FILE, format!("cannot be compiled: {error}")))
-        });
+        let sources = match chat_template {
+            Some(source) => BTreeMap::from([(DEFAULT_TEMPLATE.to_owned(), source.to_owned())]),
+            None => read_templates(folder, &settings)?,
+        };
+        let compile = |source: &str| {
+            ChatTemplate::new(source, &named_tokens).map_err(|error| match chat_template {
+                Some(_) => {
+                    Failure::usage(format!("`model.chat_template` cannot be compiled: {error}")).into_public()
+                }
+                None => folder.invalid(TEMPLATE_FILE, format!("cannot be compiled: {error}")),
+            })
+        };
+        let templates = sources.iter().map(|(name, source)| (name.clone(), compile(source))).collect();
         let hash = |text: &str| blake3::hash(text.as_bytes()).to_string();
         Ok(Self {
             end_token: named_tokens.get("eos_token").and_then(|token| tokenizer.token_to_id(token)),
             digest: hash(&description),
-            template_digest: hash(&serde_json::json!([source, named_tokens]).to_string()),
+            template_digest: hash(
+                &serde_json::json!([sources.get(DEFAULT_TEMPLATE), named_tokens]).to_string(),
+            ),
             tokenizer,
             prefix,
             suffix,
-            template,
+            truncates_left,
+            doubles_separator,
+            needs_leading_space,
+            named_tokens,
+            sources,
+            templates,
         })
     }
 
+    /// Returns the tokenizer as it is applied, in the format of `tokenizer.json`.
+    pub(crate) fn to_json(&self) -> Result<Value> {
+        serde_json::to_value(&self.tokenizer).map_err(Failure::internal)
+    }
+
+    /// Returns the source of each chat template by its name.
+    pub(crate) fn chat_templates(&self) -> BTreeMap<String, String> {
+        self.sources.clone()
+    }
+
+    /// Returns the id of the token with a role such as `bos_token`.
+    pub(crate) fn special_token_id(&self, role: &str) -> Option<u32> {
+        self.tokenizer.token_to_id(self.named_tokens.get(role)?)
+    }
+
     pub(crate) fn has_template(&self) -> bool {
-        self.template.is_some()
+        self.templates.contains_key(DEFAULT_TEMPLATE)
     }
 
     /// Checks that conversations can be encoded.
     pub(crate) fn require_template(&self, base: &str) -> Result<()> {
         let missing = || {
             let text = format!(
-                "base model `{base}` has no chat template; choose an instruction-tuned model, or use plain text"
+                "base model `{base}` has no chat template; set `model.chat_template`, or choose an instruction-tuned model"
             );
             Failure::usage(text).into_public()
         };
-        self.template.as_ref().ok_or_else(missing)?.as_ref().map(drop).map_err(Failure::clone)
+        self.templates.get(DEFAULT_TEMPLATE).ok_or_else(missing)?.as_ref().map(drop).map_err(Failure::clone)
     }
 
     /// Returns the number of special tokens that are added to each text.
@@ -93,50 +151,133 @@ impl TextTokenizer {
     }
 
     /// Encodes a text without adding special tokens.
-    pub(crate) fn encode_bare(&self, text: &str) -> std::result::Result<Vec<u32>, Unusable> {
+    pub(crate) fn encode_bare(&self, text: &str) -> RecordResult<Vec<u32>> {
         Ok(self.encoding(text)?.get_ids().to_vec())
     }
 
-    /// Adds the special tokens to the result of [`Self::encode_bare`], which is first truncated to make room.
-    pub(crate) fn complete(&self, bare: &[u32], max_tokens: usize) -> EncodedText {
-        let kept = bare.len().min(max_tokens.saturating_sub(self.added_tokens()));
-        let tokens = [&self.prefix, &bare[..kept], &self.suffix].concat();
-        EncodedText { loss_mask: vec![true; tokens.len()], tokens, is_truncated: kept < bare.len() }
+    /// Returns the positions that remain when `length` tokens are truncated to `room`.
+    fn kept(&self, length: usize, room: usize) -> Range<usize> {
+        if self.truncates_left { length.saturating_sub(room)..length } else { 0..length.min(room) }
+    }
+
+    /// Appends the end-of-text token to the result of [`Self::encode_bare`], unless it will end with one anyway.
+    pub(crate) fn terminate(&self, bare: &mut Vec<u32>) {
+        let last = self.suffix.last().or(bare.last()).copied();
+        bare.extend(self.end_token.filter(|end| last != Some(*end)));
+    }
+
+    /// Adds the special tokens to the result of [`Self::encode_bare`], which is first truncated to make room. Its
+    /// first `untrained` tokens are not targets.
+    pub(crate) fn complete(&self, bare: &[u32], untrained: usize, max_tokens: usize) -> EncodedText {
+        let kept = self.kept(bare.len(), max_tokens.saturating_sub(self.added_tokens()));
+        let tokens = [&self.prefix, &bare[kept.clone()], &self.suffix].concat();
+        let is_target = |at: usize| {
+            untrained == 0 || untrained < kept.end && kept.start + at >= untrained + self.prefix.len()
+        };
+        let loss_mask = (0..tokens.len()).map(is_target).collect();
+        EncodedText { tokens, loss_mask, is_truncated: kept.len() < bare.len(), ..EncodedText::default() }
+    }
+
+    /// Encodes a prompt and its completion as one text. Also returns the number of tokens that lie within the prompt.
+    pub(crate) fn encode_completion(
+        &self,
+        prompt: &str,
+        completion: &str,
+    ) -> RecordResult<(Vec<u32>, usize)> {
+        let encoding = self.encoding(&[prompt, completion].concat())?;
+        let untrained = encoding.get_offsets().iter().take_while(|(_, end)| *end <= prompt.len()).count();
+        Ok((encoding.get_ids().to_vec(), untrained))
+    }
+
+    /// Encodes two texts as a pair. The longer one is truncated first.
+    pub(crate) fn encode_pair(&self, texts: &[String; 2], max_tokens: usize) -> RecordResult<EncodedText> {
+        let problem = |error: String| Problem::Tokenizer.with_detail(error);
+        let sample = guarded(|| self.tokenizer.encode(("a", "a"), true)).map_err(problem)?;
+        let added = sample.get_ids().iter().zip(sample.get_special_tokens_mask()).skip(self.prefix.len());
+        let between =
+            added.skip_while(|(_, is_added)| **is_added == 0).take_while(|(_, is_added)| **is_added == 1);
+        let separator =
+            between.map(|(id, _)| *id).collect::<Vec<_>>().repeat(1 + usize::from(self.doubles_separator));
+        let room = max_tokens.saturating_sub(self.added_tokens() + separator.len());
+        if room < 2 {
+            return Err(problem("`model.max_tokens` leaves no room for a pair".to_owned()));
+        }
+        let (first, second) = (self.encode_bare(&texts[0])?, self.encode_bare(&texts[1])?);
+        let shorter = first.len().min(second.len()).min(room / 2);
+        let first_room = if first.len() > second.len() { room - shorter } else { shorter };
+        let mut tokens = [&self.prefix, &first[self.kept(first.len(), first_room)], &separator].concat();
+        let mut token_types = vec![0; tokens.len()];
+        tokens.extend([&second[self.kept(second.len(), room - first_room)], &self.suffix].concat());
+        let second_type = sample.get_type_ids().last().filter(|_| !self.doubles_separator);
+        token_types.resize(tokens.len(), second_type.copied().unwrap_or(0));
+        Ok(EncodedText {
+            tokens,
+            token_types,
+            is_truncated: first.len() + second.len() > room,
+            ..EncodedText::default()
+        })
+    }
+
+    /// Encodes words as transformers does with `is_split_into_words` and `add_prefix_space`.
+    pub(crate) fn encode_words(&self, words: &[String], max_tokens: usize) -> RecordResult<EncodedText> {
+        let (mut bare, mut starts) = (Vec::new(), Vec::new());
+        for word in words {
+            let needs_space = self.needs_leading_space && word.starts_with(|first| first != ' ');
+            let pieces = self.encode_bare(&[if needs_space { " " } else { "" }, word].concat())?;
+            starts.push((!pieces.is_empty()).then_some(bare.len()));
+            bare.extend(pieces);
+        }
+        let kept = self.kept(bare.len(), max_tokens.saturating_sub(self.added_tokens()));
+        let position = |start: Option<usize>| {
+            start.filter(|at| kept.contains(at)).map(|at| at - kept.start + self.prefix.len())
+        };
+        Ok(EncodedText {
+            word_starts: starts.into_iter().map(position).collect(),
+            ..self.complete(&bare, 0, max_tokens)
+        })
     }
 
     /// Encodes a conversation for training, with the loss on the assistant's turns.
-    pub(crate) fn encode_chat(
-        &self,
-        chat: &Conversation,
-        max_tokens: usize,
-    ) -> std::result::Result<EncodedText, Unusable> {
-        let template = self.chat_template()?;
-        let whole = template.render(chat, chat.messages.len(), false).map_err(template_problem)?;
-        let encoding = self.encoding(&whole.text)?;
-        let kept = encoding.len().min(max_tokens);
-        let offsets = &encoding.get_offsets()[..kept];
-        let limit = offsets.last().map_or(0, |(_, end)| *end);
-        let turns = template.assistant_turns(chat, &whole, limit).map_err(template_problem)?;
+    pub(crate) fn encode_chat(&self, chat: &Conversation, max_tokens: usize) -> RecordResult<EncodedText> {
+        let transcript = Transcript::new(self.template_for(chat)?, chat, false)?;
+        let encoding = self.encoding(&transcript.whole.text)?;
+        let kept = self.kept(encoding.len(), max_tokens);
+        let offsets = &encoding.get_offsets()[kept.clone()];
+        let turns = transcript.trained_turns(offsets.last().map_or(0, |(_, end)| *end))?;
         let is_target = |(start, end): &(usize, usize)| {
             let next = turns.partition_point(|turn| turn.end <= *start);
             turns.get(next).is_some_and(|turn| *end > turn.start)
         };
         Ok(EncodedText {
-            tokens: encoding.get_ids()[..kept].to_vec(),
+            is_truncated: kept.len() < encoding.len(),
+            tokens: encoding.get_ids()[kept].to_vec(),
             loss_mask: offsets.iter().map(is_target).collect(),
-            is_truncated: kept < encoding.len(),
+            unused: transcript.unused(),
+            ..EncodedText::default()
         })
     }
 
+    /// Returns the special token with which the chat template ends an answer, if there is one.
+    pub(crate) fn end_of_turn(&self) -> Option<u32> {
+        const ANSWER: &str = "1234567";
+        let mut chat = Conversation::from_prompt(None, "?");
+        chat.messages.push(Message::new(ASSISTANT, ANSWER));
+        let text = Transcript::new(self.template_for(&chat).ok()?, &chat, false).ok()?.whole.text;
+        let added = self.tokenizer.get_added_tokens_decoder();
+        let ending = self.encode_bare(text.rsplit_once(ANSWER)?.1).ok()?;
+        ending.into_iter().find(|id| added.get(id).is_some_and(|token| token.special))
+    }
+
     /// Encodes a text for a language model to continue.
-    pub(crate) fn encode_prompt(&self, text: &str) -> std::result::Result<Vec<u32>, Unusable> {
+    pub(crate) fn encode_prompt(&self, text: &str) -> RecordResult<Vec<u32>> {
         Ok([self.prefix.clone(), self.encode_bare(text)?].concat())
     }
 
     /// Encodes a conversation followed by the start of the assistant's turn.
-    pub(crate) fn encode_chat_prompt(&self, chat: &Conversation) -> std::result::Result<Vec<u32>, Unusable> {
-        let rendered = self.chat_template()?.render(chat, chat.messages.len(), true);
-        self.encode_bare(&rendered.map_err(template_problem)?.text)
+    pub(crate) fn encode_chat_prompt(&self, chat: &Conversation) -> RecordResult<EncodedText> {
+        let transcript = Transcript::new(self.template_for(chat)?, chat, true)?;
+        let tokens = self.encode_bare(&transcript.whole.text)?;
+        Ok(EncodedText { tokens, unused: transcript.unused(), ..EncodedText::default() })
     }
 
     /// Returns the text that `tokens` add after `context`. Decoding them alone could drop a leading space.
@@ -153,18 +294,17 @@ impl TextTokenizer {
             .map_err(|error| Failure::internal(format!("the tokenizer cannot decode the output: {error}")))
     }
 
-    fn chat_template(&self) -> std::result::Result<&ChatTemplate, Unusable> {
-        let template = self.template.as_ref().and_then(|template| template.as_ref().ok());
-        template.ok_or_else(|| template_problem("the base model has none"))
+    fn template_for(&self, chat: &Conversation) -> RecordResult<&ChatTemplate> {
+        let has_tools = chat.variables.iter().any(|(name, _)| name == "tools");
+        let template =
+            self.templates.get(TOOL_TEMPLATE).filter(|_| has_tools).or(self.templates.get(DEFAULT_TEMPLATE));
+        let template = template.ok_or_else(|| Problem::Template.with_detail("the base model has none"))?;
+        template.as_ref().map_err(|failure| Problem::Template.with_detail(&failure.message))
     }
 
-    fn encoding(&self, text: &str) -> std::result::Result<Encoding, Unusable> {
+    fn encoding(&self, text: &str) -> RecordResult<Encoding> {
         guarded(|| self.tokenizer.encode(text, false)).map_err(|error| Problem::Tokenizer.with_detail(error))
     }
-}
-
-fn template_problem(error: impl std::fmt::Display) -> Unusable {
-    Problem::Template.with_detail(error)
 }
 
 /// Runs a function of the `tokenizers` crate, which panics on some inconsistent files and pathological texts.
@@ -173,10 +313,28 @@ fn guarded<T>(function: impl FnOnce() -> tokenizers::Result<T>) -> std::result::
     result.map_err(|error| error.to_string())
 }
 
-/// Returns the template in `tokenizer_config.json`, which is a string or a list of named templates.
-fn configured_template(settings: &Value) -> Option<String> {
-    let configured = &settings["chat_template"];
-    let default =
-        || configured.as_array()?.iter().find(|entry| entry["name"] == "default")?["template"].as_str();
-    configured.as_str().or_else(default).map(str::to_owned)
+/// Reads a checkpoint's chat templates by name. Template files replace those in `tokenizer_config.json`.
+fn read_templates(folder: &BaseFolder, settings: &Value) -> Result<BTreeMap<String, String>> {
+    let mut sources = BTreeMap::new();
+    for name in [DEFAULT_TEMPLATE, TOOL_TEMPLATE] {
+        sources.extend(
+            folder
+                .text(&format!("additional_chat_templates/{name}.jinja"))?
+                .map(|text| (name.to_owned(), text)),
+        );
+    }
+    sources.extend(folder.text(TEMPLATE_FILE)?.map(|text| (DEFAULT_TEMPLATE.to_owned(), text)));
+    if sources.contains_key(DEFAULT_TEMPLATE) {
+        return Ok(sources);
+    }
+    let configured = match &settings["chat_template"] {
+        Value::Null => folder.json("chat_template.json")?["chat_template"].clone(),
+        configured => configured.clone(),
+    };
+    let named = configured.as_array().into_iter().flatten();
+    let named = named.filter_map(|entry| entry["name"].as_str().zip(entry["template"].as_str()));
+    for (name, text) in named.chain(configured.as_str().map(|text| (DEFAULT_TEMPLATE, text))) {
+        sources.entry(name.to_owned()).or_insert_with(|| text.to_owned());
+    }
+    Ok(sources)
 }

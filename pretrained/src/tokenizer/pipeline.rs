@@ -12,6 +12,8 @@ pub(super) const TOKENIZER: &str = "tokenizer.json";
 pub(super) const SETTINGS: &str = "tokenizer_config.json";
 const NAMED_TOKENS: [&str; 7] =
     ["bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token"];
+/// The pattern with which Qwen's tokenizer splits a text.
+const QWEN_PIECES: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 
 /// The tokenizer classes whose stages are rebuilt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,6 +23,8 @@ enum TokenizerClass {
     Roberta,
     XlmRoberta,
     Llama,
+    Qwen,
+    Gemma,
     /// `tokenizer.json` is used as it is.
     Generic,
 }
@@ -30,7 +34,9 @@ impl TokenizerClass {
         let declared = settings["tokenizer_class"].as_str().map(|class| class.trim_end_matches("Fast"));
         let is_byte_level = || file["pre_tokenizer"].to_string().contains("\"ByteLevel\"");
         match (declared, model_type) {
-            (_, "qwen2") => Self::Generic,
+            (_, "qwen2" | "mistral" | "phi3" | "modernbert") => Self::Generic,
+            (Some("Qwen2Tokenizer") | None, "qwen3") => Self::Qwen,
+            (Some("GemmaTokenizer") | None, "gemma2" | "gemma3" | "gemma3_text") => Self::Gemma,
             (Some("BertTokenizer" | "DistilBertTokenizer"), _) | (None, "bert" | "distilbert") => Self::Bert,
             (Some("GPT2Tokenizer"), _) | (None, "gpt2") => Self::Gpt2,
             (Some("RobertaTokenizer"), _) | (None, "roberta") => Self::Roberta,
@@ -47,6 +53,8 @@ impl TokenizerClass {
             Self::Gpt2 => ["<|endoftext|>", "<|endoftext|>", "<|endoftext|>", "", "", "", ""],
             Self::Roberta | Self::XlmRoberta => ["<s>", "</s>", "<unk>", "</s>", "<pad>", "<s>", "<mask>"],
             Self::Llama => ["<s>", "</s>", "<unk>", "", "", "", ""],
+            Self::Qwen => ["", "<|endoftext|>", "<|endoftext|>", "", "<|endoftext|>", "", ""],
+            Self::Gemma => ["<bos>", "<eos>", "<unk>", "", "<pad>", "", "<mask>"],
             Self::Generic => [""; 7],
         }
     }
@@ -59,6 +67,10 @@ pub(super) struct Pipeline {
     pub(super) json: Value,
     /// The special tokens by role, such as `eos_token`.
     pub(super) named_tokens: BTreeMap<&'static str, String>,
+    /// Whether a long text loses its start and not its end.
+    pub(super) truncates_left: bool,
+    /// Whether the texts of a pair have two separators between them, although `json` adds only one.
+    pub(super) doubles_separator: bool,
 }
 
 impl Pipeline {
@@ -74,6 +86,11 @@ impl Pipeline {
         if settings["split_special_tokens"] == true {
             return Err(folder.invalid(SETTINGS, "sets `split_special_tokens`, which is not supported"));
         }
+        if settings["sanitize_control_tokens"] == true {
+            crate::output::warn(
+                "the base model's `sanitize_control_tokens` is not applied; remove special tokens from the records",
+            );
+        }
         // transformers reads the older files only if the settings do not list the added tokens.
         let is_legacy = !settings["added_tokens_decoder"].is_object();
         let legacy = |file: &str| if is_legacy { folder.json(file) } else { Ok(Value::Null) };
@@ -84,7 +101,19 @@ impl Pipeline {
             named_tokens
                 .extend(token.filter(|token| !token.is_empty()).map(|token| (role, token.to_owned())));
         }
-        let mut pipeline = Self { json, named_tokens };
+        let side = settings["truncation_side"].as_str().or(json["truncation"]["direction"].as_str());
+        let truncates_left = match side.map(str::to_lowercase).as_deref() {
+            None | Some("right") => false,
+            Some("left") => true,
+            Some(other) => {
+                return Err(folder.invalid(
+                    SETTINGS,
+                    format!("has `truncation_side` = {other:?}; expected left or right"),
+                ));
+            }
+        };
+        let doubles_separator = class == TokenizerClass::Roberta;
+        let mut pipeline = Self { json, named_tokens, truncates_left, doubles_separator };
         pipeline.add_tokens(settings, &token_map, &legacy("added_tokens.json")?);
         pipeline.rebuild_stages(class, settings);
         for stage in ["truncation", "padding"] {
@@ -168,6 +197,24 @@ impl Pipeline {
                     {"type": "WhitespaceSplit"},
                     {"type": "Metaspace", "replacement": "▁", "prepend_scheme": scheme, "split": true},
                 ]});
+            }
+            TokenizerClass::Qwen => {
+                replace_bpe_options(&mut json["model"], false);
+                json["normalizer"] = json!({"type": "NFC"});
+                json["decoder"] = json!({
+                    "type": "ByteLevel", "add_prefix_space": flag("add_prefix_space", false), "trim_offsets": true,
+                    "use_regex": false,
+                });
+                json["pre_tokenizer"] = json!({"type": "Sequence", "pretokenizers": [
+                    {"type": "Split", "pattern": {"Regex": QWEN_PIECES}, "behavior": "Isolated", "invert": false},
+                    json["decoder"],
+                ]});
+            }
+            TokenizerClass::Gemma => {
+                replace_bpe_options(&mut json["model"], true);
+                json["model"]["unk_token"] = json!(self.named_tokens.get("unk_token"));
+                json["normalizer"] = json!({"type": "Replace", "pattern": {"String": " "}, "content": "▁"});
+                json["pre_tokenizer"] = Value::Null;
             }
             TokenizerClass::Llama => {
                 let scheme = match (flag("add_prefix_space", true), flag("legacy", false)) {

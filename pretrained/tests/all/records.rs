@@ -63,14 +63,6 @@ fn the_assistant_mask_equals_that_of_transformers_with_and_without_marks() {
 }
 
 #[test]
-fn a_capitalised_role_is_refused() {
-    let sandbox = Sandbox::new();
-    let chat = expected("chats")[1].to_string().replacen("assistant", "Assistant", 1);
-    let mut server = sandbox.open(&sandbox.table("chats.jsonl", chat), false, &language_model("chat"));
-    assert_contains(error_text(&server.examples()), "lower-case `role`");
-}
-
-#[test]
 fn a_parquet_file_may_have_a_single_column() {
     let sandbox = Sandbox::new();
     let data = json!({"kind": "table", "path": fixture("texts.parquet")});

@@ -1,22 +1,27 @@
 //! Measures a fine-tuned model on labelled data, with the text and the JSON fields of `starling evaluate`.
 
+mod f1;
+
 use crate::{
-    checkpoint::{Checkpoint, Runtime},
+    checkpoint::Checkpoint,
     dataset::{self, Dataset, Item},
     error::{Failure, Result},
     model_file::TrainedModel,
     output,
     records::{self, ReadMode},
+    runtime::Runtime,
     sampling::{log_sum_exp, most_likely},
 };
 use algorithms::evaluation::{
-    CalibrationEstimate, ClassMetrics, PredictionSummary, assess_logits, auc, bins_for,
+    CalibrationEstimate, ClassMetrics, MAIN_SCORES, PredictionSummary, ScoreCounts, assess_logits, auc,
+    bins_for,
 };
 use data::TableOptions;
+use f1::SetMetrics;
 use page::table::{self, or_dash, percent};
 use serde::Serialize;
-use serde_json::json;
-use spec::pretrained::EvaluatedRows;
+use serde_json::{Value, json};
+use spec::pretrained::{EvaluatedRows, FineTuningTask};
 use std::path::Path;
 use transformer::{Model, Totals};
 
@@ -49,9 +54,9 @@ pub(crate) fn run(
 ) -> Result<()> {
     let checkpoint = &trained.checkpoint;
     let classes = checkpoint.settings.classes.len();
-    if plot.is_some() && !(1..=CLASSES_SHOWN).contains(&classes) {
+    if plot.is_some() && (has_several_labels(checkpoint) || !(1..=CLASSES_SHOWN).contains(&classes)) {
         return Err(Failure::usage(format!(
-            "--plot needs a classifier with at most {CLASSES_SHOWN} classes"
+            "--plot needs a single-label classifier with at most {CLASSES_SHOWN} classes"
         )));
     }
     let source = records::source_at(input.path, input.options, checkpoint.settings.task)?;
@@ -69,6 +74,10 @@ pub(crate) fn run(
         return Err(Failure::damaged(input.path, format!("no examples to evaluate{hint}")));
     }
     let model = checkpoint.load(runtime, trained.seed)?;
+    if has_several_labels(checkpoint) {
+        let metrics = set_metrics(&model, &trained.values, checkpoint, &items)?;
+        return output::line(if json { metrics.to_json(items.len()).to_string() } else { metrics.to_text() });
+    }
     if classes > 0 {
         return evaluate_classifier(&model, trained, &items, plot, json);
     }
@@ -89,38 +98,89 @@ pub(crate) fn run(
     ]))
 }
 
-/// Sums the loss and the correct predictions over examples.
-pub(crate) fn totals(
+/// Returns the response to the model socket's `evaluate`. Each metric is a sum and a count, so that sites can be pooled.
+pub(crate) fn metrics(
     model: &Model,
     values: &[f32],
     checkpoint: &Checkpoint,
     items: &[&Item],
-) -> Result<Totals> {
+) -> Result<Value> {
+    if has_several_labels(checkpoint) {
+        let SetMetrics { targets, correct, loss, total, .. } = set_metrics(model, values, checkpoint, items)?;
+        let f1 = [2 * total.correct, total.predicted + total.actual];
+        return Ok(json!({"metrics": {"loss": [loss, targets], "accuracy": [correct, targets], "f1": f1}}));
+    }
+    let classes = checkpoint.settings.classes.len();
+    if let Some(mut counts) = ScoreCounts::for_classes(classes).filter(|_| !items.is_empty()) {
+        let (logits, labels) = classify(model, values, checkpoint, items)?;
+        let logits = logits.concat();
+        counts.push_logits(&logits, &labels);
+        let PredictionSummary { loss_sum, correct, predictions, .. } =
+            assess_logits(&logits, &labels, classes, 1);
+        let metrics = json!({"loss": [loss_sum, predictions], "accuracy": [correct, predictions]});
+        return Ok(json!({"metrics": metrics, "extras": {"scores": {MAIN_SCORES: counts}}}));
+    }
+    let totals = totals(model, values, checkpoint, items)?;
+    let mut metrics =
+        json!({"loss": [totals.loss, totals.targets], "accuracy": [totals.correct, totals.targets]});
+    if classes == 0 {
+        metrics["perplexity"] = json!([totals.loss, totals.targets, "exp"]);
+    }
+    Ok(json!({"metrics": metrics}))
+}
+
+fn has_several_labels(checkpoint: &Checkpoint) -> bool {
+    matches!(checkpoint.settings.task, FineTuningTask::ClassifyMultiLabel | FineTuningTask::ClassifyTokens)
+}
+
+fn set_metrics<'a>(
+    model: &Model,
+    values: &[f32],
+    checkpoint: &'a Checkpoint,
+    items: &[&Item],
+) -> Result<SetMetrics<'a>> {
+    let (classes, mut metrics) = (&checkpoint.settings.classes, SetMetrics::default());
+    for batch in items.chunks(BATCH) {
+        let samples = dataset::examples(batch.iter().copied(), checkpoint)?;
+        for (sample, logits) in samples.iter().zip(model.with_adapter(values).logits(&samples)?) {
+            match sample.token_labels() {
+                Some(labels) => metrics.add_tags(classes, &logits, labels),
+                None => metrics.add_set(classes, &logits, &dataset::labels(sample)),
+            }
+        }
+    }
+    Ok(metrics)
+}
+
+/// Sums the loss and the correct predictions over examples.
+fn totals(model: &Model, values: &[f32], checkpoint: &Checkpoint, items: &[&Item]) -> Result<Totals> {
     let mut totals = Totals::default();
     for batch in items.chunks(BATCH) {
-        totals += model.evaluate(values, &dataset::examples(batch.iter().copied(), checkpoint)?)?;
+        totals +=
+            model.with_adapter(values).evaluate(&dataset::examples(batch.iter().copied(), checkpoint)?)?;
     }
     Ok(totals)
 }
 
 /// Returns a classifier's logits for each example, and the labels.
-pub(crate) fn classify(
+fn classify(
     model: &Model,
     values: &[f32],
     checkpoint: &Checkpoint,
     items: &[&Item],
 ) -> Result<(Vec<Vec<f32>>, Vec<u32>)> {
-    let mut logits = Vec::new();
+    let (mut logits, mut labels) = (Vec::new(), Vec::new());
     for batch in items.chunks(BATCH) {
-        logits.extend(model.logits(values, &dataset::examples(batch.iter().copied(), checkpoint)?)?);
+        let samples = dataset::examples(batch.iter().copied(), checkpoint)?;
+        logits.extend(model.with_adapter(values).logits(&samples)?);
+        labels.extend(samples.iter().flat_map(dataset::labels));
     }
-    Ok((logits, items.iter().map(|item| item.label()).collect()))
+    Ok((logits, labels))
 }
 
 /// Warns if a classifier gives the same class for all of its inputs.
-pub(crate) fn warn_if_constant<'a>(logits: impl ExactSizeIterator<Item = &'a Vec<f32>>, classes: &[String]) {
-    let count = logits.len();
-    let mut predicted = logits.map(|row| most_likely(row));
+pub(crate) fn warn_if_constant(mut predicted: impl ExactSizeIterator<Item = usize>, classes: &[String]) {
+    let count = predicted.len();
     if let Some(first) = predicted.next().filter(|first| predicted.all(|other| other == *first)) {
         output::note(format!(
             "warning: the model predicts `{}` for all {count} examples; it may need more rounds or another learning rate",
@@ -139,7 +199,7 @@ fn evaluate_classifier(
     let names = &trained.checkpoint.settings.classes;
     let (logits, labels) = classify(model, &trained.values, &trained.checkpoint, items)?;
     if labels.iter().any(|label| *label != labels[0]) {
-        warn_if_constant(logits.iter(), names);
+        warn_if_constant(logits.iter().map(|row| most_likely(row)), names);
     }
     let summary = assess_logits(&logits.concat(), &labels, names.len(), 1);
     let calibration = summary.sample.calibration(bins_for(summary.sample.len(), 1));
