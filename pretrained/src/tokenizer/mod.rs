@@ -54,9 +54,7 @@ pub(crate) struct TextTokenizer {
     prefix: Vec<u32>,
     suffix: Vec<u32>,
     truncates_left: bool,
-    doubles_separator: bool,
-    /// Whether a word needs a space before it to be tokenised as it is within a text.
-    needs_leading_space: bool,
+    is_roberta: bool,
     named_tokens: BTreeMap<&'static str, String>,
     sources: BTreeMap<String, String>,
     /// The chat templates by name, each with the error to report if it is needed and invalid.
@@ -70,10 +68,9 @@ impl TextTokenizer {
     /// Reads a checkpoint's tokenizer. The run's `chat_template` replaces all of its templates.
     pub(crate) fn read(folder: &BaseFolder, model_type: &str, chat_template: Option<&str>) -> Result<Self> {
         let settings = folder.json(SETTINGS)?;
-        let Pipeline { json, named_tokens, truncates_left, doubles_separator } =
+        let Pipeline { json, named_tokens, truncates_left, is_roberta } =
             Pipeline::read(folder, model_type, &settings)?;
         let description = json.to_string();
-        let needs_leading_space = json["pre_tokenizer"].to_string().contains("\"ByteLevel\"");
         drop(json);
         let invalid = |error: String| folder.invalid(TOKENIZER, format!("cannot be loaded: {error}"));
         let tokenizer: Tokenizer = guarded(|| description.parse()).map_err(invalid)?;
@@ -107,8 +104,7 @@ impl TextTokenizer {
             prefix,
             suffix,
             truncates_left,
-            doubles_separator,
-            needs_leading_space,
+            is_roberta,
             named_tokens,
             sources,
             templates,
@@ -197,7 +193,7 @@ impl TextTokenizer {
         let between =
             added.skip_while(|(_, is_added)| **is_added == 0).take_while(|(_, is_added)| **is_added == 1);
         let separator =
-            between.map(|(id, _)| *id).collect::<Vec<_>>().repeat(1 + usize::from(self.doubles_separator));
+            between.map(|(id, _)| *id).collect::<Vec<_>>().repeat(1 + usize::from(self.is_roberta));
         let room = max_tokens.saturating_sub(self.added_tokens() + separator.len());
         if room < 2 {
             return Err(problem("`model.max_tokens` leaves no room for a pair".to_owned()));
@@ -208,7 +204,7 @@ impl TextTokenizer {
         let mut tokens = [&self.prefix, &first[self.kept(first.len(), first_room)], &separator].concat();
         let mut token_types = vec![0; tokens.len()];
         tokens.extend([&second[self.kept(second.len(), room - first_room)], &self.suffix].concat());
-        let second_type = sample.get_type_ids().last().filter(|_| !self.doubles_separator);
+        let second_type = sample.get_type_ids().last().filter(|_| !self.is_roberta);
         token_types.resize(tokens.len(), second_type.copied().unwrap_or(0));
         Ok(EncodedText {
             tokens,
@@ -222,7 +218,7 @@ impl TextTokenizer {
     pub(crate) fn encode_words(&self, words: &[String], max_tokens: usize) -> RecordResult<EncodedText> {
         let (mut bare, mut starts) = (Vec::new(), Vec::new());
         for word in words {
-            let needs_space = self.needs_leading_space && word.starts_with(|first| first != ' ');
+            let needs_space = self.is_roberta && word.starts_with(|first| first != ' ');
             let pieces = self.encode_bare(&[if needs_space { " " } else { "" }, word].concat())?;
             starts.push((!pieces.is_empty()).then_some(bare.len()));
             bare.extend(pieces);

@@ -69,8 +69,8 @@ pub(super) struct Pipeline {
     pub(super) named_tokens: BTreeMap<&'static str, String>,
     /// Whether a long text loses its start and not its end.
     pub(super) truncates_left: bool,
-    /// Whether the texts of a pair have two separators between them, although `json` adds only one.
-    pub(super) doubles_separator: bool,
+    /// RoBERTa has two separators in a pair, although `json` adds one, and a space before each word of a list.
+    pub(super) is_roberta: bool,
 }
 
 impl Pipeline {
@@ -112,8 +112,8 @@ impl Pipeline {
                 ));
             }
         };
-        let doubles_separator = class == TokenizerClass::Roberta;
-        let mut pipeline = Self { json, named_tokens, truncates_left, doubles_separator };
+        let is_roberta = class == TokenizerClass::Roberta;
+        let mut pipeline = Self { json, named_tokens, truncates_left, is_roberta };
         pipeline.add_tokens(settings, &token_map, &legacy("added_tokens.json")?);
         pipeline.rebuild_stages(class, settings);
         for stage in ["truncation", "padding"] {
