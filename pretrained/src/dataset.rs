@@ -207,7 +207,10 @@ impl Tally {
     pub(crate) fn require_usable(&self) -> Result<()> {
         let skipped: usize = self.problems.values().map(|(count, _)| count).sum();
         let commonest = self.problems.values().max_by_key(|(count, _)| count);
-        commonest.filter(|_| skipped == self.records).map_or(Ok(()), |(_, failure)| Err(failure.clone()))
+        let Some((_, failure)) = commonest.filter(|_| skipped == self.records) else { return Ok(()) };
+        // The count stays out of the public message.
+        let message = format!("{}; no record is usable ({skipped} read)", failure.message);
+        Err(Failure { message, ..failure.clone() })
     }
 
     /// Returns the warnings. `outcome` says what became of skipped records, and `limit` to what others were truncated.
@@ -287,7 +290,10 @@ impl DatasetBuilder<'_> {
         data.report.extend(warnings);
         let outcome =
             if mode == ReadMode::Private { "kept as blanks without a gradient" } else { "left out" };
-        data.report.extend(tally.warnings(outcome, &format!("{max_tokens} tokens (`model.max_tokens`)")));
+        let scope =
+            if mode == ReadMode::Unseen || data.test.is_empty() { "" } else { ", counting held-out records" };
+        data.report
+            .extend(tally.warnings(outcome, &format!("{max_tokens} tokens (`model.max_tokens`){scope}")));
         Ok(Dataset { columns: summary.columns, ..data })
     }
 }

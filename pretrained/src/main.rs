@@ -1,7 +1,7 @@
 //! `starling-pretrained`: fine-tunes and runs Hugging Face models on behalf of `starling`.
 //!
 //! It is a separate binary because candle's CUDA backend cannot be linked with Starling's engine, and so that the
-//! default build stays small. Its only argument is a [`Request`] as JSON.
+//! default build stays small. Its arguments are a [`Request`] as JSON, or `--check-template TEXT`.
 
 mod adapter;
 mod base;
@@ -56,6 +56,7 @@ fn main() -> ExitCode {
     let result = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["--version" | "-V"] => output::line(VERSION),
         ["--help" | "-h" | "help"] => output::line(HELP),
+        ["--check-template", source] => tokenizer::check_template(source),
         [request] if request.starts_with('{') => run(request),
         _ => Err(Failure::usage(
             "this binary is started by `starling`; run `starling-pretrained --help` to list the commands that use it",

@@ -122,8 +122,15 @@ impl<'a> RecordPreview<'a> {
                 if trained > 0 { format!(", {trained} {}", highlight("trained")) } else { String::new() };
             let _ = write!(text, ": {all}{trained}{}\n  ", if self.truncated { ", truncated" } else { "" });
         }
-        for segment in &self.segments {
-            let lines: Vec<String> = segment.text.split('\n').map(escape).collect();
+        let mut segments = self.segments.iter().peekable();
+        while let Some(segment) = segments.next() {
+            // A byte-level tokenizer may start a word with a lone space. The tag then follows the rest of the word.
+            let is_space = segment.label.is_some() && segment.text.trim().is_empty();
+            let rest =
+                segments.next_if(|next| is_space && !next.trained).map_or("", |next| next.text.as_str());
+            let (ending, after) = rest.split_at(rest.find([' ', '[', '<']).unwrap_or(rest.len()));
+            let lines: Vec<String> =
+                [segment.text.as_str(), ending].concat().split('\n').map(escape).collect();
             let body = lines.join("\n  ");
             text.push_str(&match segment.label {
                 Some(label) => {
@@ -134,6 +141,7 @@ impl<'a> RecordPreview<'a> {
                 None if segment.trained => highlight(&body),
                 None => body,
             });
+            text.push_str(&escape(after));
         }
         if let Some(classes) = &self.classes {
             let _ = write!(text, "\n  label: {}", highlight(&escape(&classes.join(", "))));

@@ -26,7 +26,7 @@ use std::{
     path::PathBuf,
     process::{Command, Stdio},
 };
-use training::objective::request_command;
+use training::objective::{find_pretrained_binary, request_command};
 use worker::pretrained::PretrainedConfig;
 
 /// Flags of the commands that load a base model.
@@ -82,10 +82,13 @@ impl BaseModelArgs {
         if self.base.is_some() { Err(CommandError::usage(text)) } else { Ok(()) }
     }
 
-    /// Waits for `starling-pretrained`. Its notes are shown as they arrive, and its error becomes the command's.
     fn run(&self, action: Action) -> Result<(), CommandError> {
-        let mut child =
-            self.command(action, 0)?.stderr(Stdio::piped()).spawn().map_err(|error| cannot_start(&error))?;
+        Self::wait_for(&mut self.command(action, 0)?)
+    }
+
+    /// Waits for `starling-pretrained`. Its notes are shown as they arrive, and its error becomes the command's.
+    fn wait_for(command: &mut Command) -> Result<(), CommandError> {
+        let mut child = command.stderr(Stdio::piped()).spawn().map_err(|error| cannot_start(&error))?;
         let mut failure = Vec::new();
         for line in child
             .stderr
@@ -117,6 +120,21 @@ impl BaseModelArgs {
         };
         Err(CommandError::new(code.unwrap_or(FailureCode::Failed), text.trim()))
     }
+}
+
+/// Checks the syntax of a run's own chat template, if `starling-pretrained` is installed.
+pub(crate) fn check_template(run: &spec::RunSpec) -> Result<(), CommandError> {
+    let Some(template) = FineTunedNetwork::from_spec(run).and_then(|model| model.pretrained.chat_template)
+    else {
+        return Ok(());
+    };
+    let Ok(binary) = find_pretrained_binary() else {
+        output::note(
+            "note: `model.chat_template` was not checked, because `starling-pretrained` is not installed",
+        );
+        return Ok(());
+    };
+    BaseModelArgs::wait_for(Command::new(binary).arg("--check-template").arg(template))
 }
 
 fn cannot_start(error: &std::io::Error) -> CommandError {

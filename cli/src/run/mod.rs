@@ -295,6 +295,7 @@ async fn submit(
     remote: &RemoteArgs,
 ) -> Result<String, CommandError> {
     let (mut text, mut spec, defaults) = read_with_defaults(file)?;
+    crate::pretrained::check_template(&spec)?;
     defaults.note().into_iter().for_each(output::note);
     let key = key.map(signing::load_key).transpose()?;
     warn_if_run_delta_too_large(&spec, spec.cohort.population);

@@ -284,3 +284,29 @@ fn a_chat_model_trains_with_compression_on_any_number_of_threads() {
     assert_eq!(json_in(&inputs, "adapter 1/model.safetensors --out adapter")["folder"], "adapter");
     assert_eq!(run_in(&inputs, "adapter 1/model.safetensors --out adapter").status.code(), Some(73));
 }
+
+#[test]
+fn a_folder_of_mixed_formats_loses_no_file_silently() {
+    let folder = tempfile::tempdir().unwrap();
+    let write = |name: &str, contents: &str| fs::write(folder.path().join(name), contents).unwrap();
+    write("run.toml", &run_file(1, text(&checkpoint("llama")), "task = 'text'\n", ""));
+    write("train.json", r#"[{"text": "a a"}, {"text": "a a a"}]"#);
+    write("test.jsonl", r#"{"text": "a a"}"#);
+    let command = "preview run.toml --data .";
+    let found = json_in(&folder, command);
+    assert!(found["used"] == 2 && found["held_out"] == 1, "{found}");
+    write("other.csv", "text\na a\n");
+    assert!(json_in(&folder, command)["notes"].to_string().contains("train.json"));
+    write("test.csv", "text\na a\n");
+    assert_eq!(run_in(&folder, command).status.code(), Some(65));
+}
+
+#[test]
+fn run_check_refuses_a_template_with_a_syntax_error() {
+    let folder = tempfile::tempdir().unwrap();
+    let run = run_file(1, "lab/tiny", "task = 'chat'\nchat_template = '{% for m in messages %}'\n", "");
+    fs::write(folder.path().join("run.toml"), run).unwrap();
+    let output = run_in(&folder, "run check run.toml");
+    assert_eq!(output.status.code(), Some(64));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("cannot be compiled"));
+}

@@ -194,7 +194,8 @@ fn decline_alert(run: &SharedRun, worker: &str, detail: &str) -> RunAlert {
         let remedy = if run.spec.pipeline().is_analysis() {
             "this concerns only this run, and the worker still serves others; fix the cause in the run file or at the site"
         } else {
-            "this concerns only this run, which it rejoins when its owner has fixed the cause and restarted it"
+            "this concerns only this run; submit a corrected run file, or have the site owner fix the cause and restart \
+             the worker, which then rejoins"
         };
         return exclusion(worker, &format!("it declined its last round ({detail})"), remedy);
     }

@@ -3,7 +3,7 @@
 use crate::{ModelHost, run::RunHandle, store::RunRecord};
 use proto::{
     event::BestRound,
-    spec::{EvaluationSpec, ModelSpec, RunMode, RunSpec},
+    spec::{EvaluationSpec, ModelSpec, RunMode, RunSpec, pretrained::is_pretrained},
     v1::{self, ErrorCode},
 };
 use tonic::Status;
@@ -14,6 +14,7 @@ pub(super) fn check(spec: &RunSpec, host: &dyn ModelHost) -> Result<(), Status> 
         return Ok(());
     }
     let out_of_reach = match (spec.external(), spec.provider()) {
+        (Some(_), _) if is_pretrained(spec) => Some("cannot run a pretrained model"),
         (Some(_), _) => Some("cannot run a custom model"),
         (None, Some(_)) => Some("does not query model providers"),
         (None, None) => None,
@@ -54,7 +55,9 @@ pub(crate) fn no_evaluation_warning(spec: &RunSpec, host: &dyn ModelHost) -> Opt
         return None;
     }
     let data = &spec.data.name;
-    let (why, own) = if spec.external().is_some() {
+    let (why, own) = if is_pretrained(spec) {
+        ("the coordinator cannot run a pretrained model".to_owned(), None)
+    } else if spec.external().is_some() {
         ("the coordinator cannot run a custom model".to_owned(), None)
     } else if spec.provider().is_some() {
         ("the coordinator does not query model providers".to_owned(), None)

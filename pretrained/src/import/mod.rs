@@ -125,6 +125,14 @@ impl SourceAdapter {
                 }
             }
         }
+        if self.digests.is_empty()
+            && self.chat_template.is_none()
+            && checkpoint.settings.chat_template.is_some()
+        {
+            output::warn(
+                "the adapter records no chat template; its outputs will differ unless it was trained with the run's",
+            );
+        }
         if has_other_template {
             output::warn(
                 "the adapter was trained with another chat template; set `model.chat_template` to keep it",
@@ -165,9 +173,7 @@ impl SourceAdapter {
                 let factor = source_scale / scale(settings);
                 copy_b(source, tensor, factor)?;
                 if factor != 1.0 || source.shape != tensor.shape {
-                    notes.insert(
-                        "the adapter was converted to the run's alpha and rank, with the same outputs".into(),
-                    );
+                    notes.insert("the adapter was converted to the run's alpha and rank".into());
                 }
             } else if Some(adapter::module(&name)) == output_layer {
                 if self.classes.is_none() {

@@ -9,7 +9,7 @@ use crate::{
 };
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
-use spec::pretrained::FineTuning;
+use spec::pretrained::{BasePrecision, FineTuning};
 use std::{collections::BTreeMap, path::Path};
 use tokenizers::utils::SysRegex;
 
@@ -92,6 +92,12 @@ pub(super) fn read(weights: &Path, run: &FineTuning) -> Result<SourceAdapter> {
             let divisor = if config.use_rslora { (rank as f64).sqrt() } else { rank as f64 };
             scales.insert(name.clone(), alphas.get(module).unwrap_or(config.lora_alpha) / divisor);
         }
+    }
+    if run.base_precision != BasePrecision::F32 {
+        output::warn(format!(
+            "the run has `base_precision = \"{}\"`; the adapter's outputs will differ unless it was trained with that",
+            run.base_precision.name()
+        ));
     }
     Ok(SourceAdapter {
         tensors,

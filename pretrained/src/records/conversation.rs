@@ -14,7 +14,7 @@ pub(super) fn read(fields: &Fields<'_>, is_prediction: bool) -> RecordResult<Con
     let mut chat = Conversation::default();
     if fields.layout.has(Role::Messages) {
         let messages = structured(fields, Role::Messages)?.ok_or(Problem::NoContent)?;
-        add_messages(&mut chat, &messages)?;
+        add_messages(&mut chat, &messages, fields, Role::Messages)?;
         if fields.layout.has(Role::Completion) && !is_prediction {
             add_completion(&mut chat, fields, true)?;
         }
@@ -118,7 +118,7 @@ fn add_instruction(chat: &mut Conversation, fields: &Fields<'_>, is_prediction: 
     let input = fields.text(Role::Input)?;
     let prompt = as_messages(fields, Role::Prompt)?;
     if let Some(messages) = &prompt {
-        add_messages(chat, messages)?;
+        add_messages(chat, messages, fields, Role::Prompt)?;
         chat.messages.iter_mut().for_each(|message| message.is_trained = false);
         chat.unused.extend(input.map(|_| "the input next to a list of messages".to_owned()));
     } else {
@@ -138,7 +138,7 @@ fn add_completion(chat: &mut Conversation, fields: &Fields<'_>, follows_messages
     if let Some(messages) =
         as_messages(fields, Role::Completion)?.filter(|_| follows_messages || text.is_err())
     {
-        return add_messages(chat, &messages);
+        return add_messages(chat, &messages, fields, Role::Completion);
     }
     chat.messages.push(Message::new(ASSISTANT, text?.ok_or(Problem::NoCompletion)?));
     Ok(())
@@ -156,9 +156,19 @@ fn add_history(chat: &mut Conversation, history: &Value) -> RecordResult<()> {
     Ok(())
 }
 
-fn add_messages(chat: &mut Conversation, messages: &Value) -> RecordResult<()> {
+fn add_messages(
+    chat: &mut Conversation,
+    messages: &Value,
+    fields: &Fields<'_>,
+    role: Role,
+) -> RecordResult<()> {
+    let malformed = || {
+        let name = super::columns::list(fields.layout.index(role).map(|at| &fields.layout.names[at]));
+        let negation = if role == Role::Messages { "not" } else { "neither a text nor" };
+        invalid(&format!("{name} is {negation} a JSON list of objects"))
+    };
     let list = transposed(messages).or_else(|| objects(messages));
-    for object in list.ok_or_else(|| invalid("the messages are not a JSON list of objects"))? {
+    for object in list.ok_or_else(malformed)? {
         let message = message(Members::new(&object, "a message")?, &mut chat.unused)?;
         chat.messages.push(message);
     }

@@ -6,6 +6,7 @@ use crate::{
     dataset::Item,
     tokenizer::{EncodedText, TextTokenizer},
 };
+use page::table::pluralise;
 use std::sync::Arc;
 use transformer::{Example, InputKind, Sample};
 
@@ -53,6 +54,11 @@ impl Record {
             false if loss_mask.iter().skip(1).any(|is_target| *is_target) => {
                 Example::Sequence { tokens, loss_mask }
             }
+            false if is_truncated => {
+                return Err(
+                    Problem::TargetTruncated.with_detail(format!("the limit is {}", checkpoint.max_tokens))
+                );
+            }
             false => return Err(Problem::NoTarget.into()),
         });
         if !token_types.is_empty() && checkpoint.plan.token_types() > 1 {
@@ -96,9 +102,9 @@ fn align(
 ) -> RecordResult<Vec<Option<u32>>> {
     if !tags.is_empty() && tags.len() != word_starts.len() {
         return Err(Problem::Tags.with_detail(format!(
-            "{} words and {} tags",
-            word_starts.len(),
-            tags.len()
+            "{} and {}",
+            pluralise(word_starts.len(), "word"),
+            pluralise(tags.len(), "tag")
         )));
     }
     let mut labels = vec![None; tokens];

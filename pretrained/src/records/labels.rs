@@ -31,6 +31,8 @@ pub(super) struct ClassIndex {
     classes: BTreeMap<String, u32>,
     count: usize,
     is_mapped: bool,
+    /// Whether the file declares that its labels are class codes.
+    has_codes: bool,
     missing: Vec<String>,
     /// The names for which a file's labels are codes. Empty if the labels are matched as they are.
     code_names: Vec<String>,
@@ -58,7 +60,14 @@ impl ClassIndex {
             classes.insert(label_key(local), *known.get(&label_key(class)).ok_or_else(unknown)?);
         }
         let (count, is_mapped) = (names.len(), !keys.classes.is_empty());
-        Ok(Self { classes, count, is_mapped, missing: keys.gaps.clone(), code_names: Vec::new() })
+        Ok(Self {
+            classes,
+            count,
+            is_mapped,
+            has_codes: false,
+            missing: keys.gaps.clone(),
+            code_names: Vec::new(),
+        })
     }
 
     /// Applies the names of a `ClassLabel` column, unless the run or the owner refers to its codes.
@@ -68,6 +77,7 @@ impl ClassIndex {
         if by_name > by_code || by_name == by_code && !self.is_mapped {
             self.code_names = names.to_vec();
         }
+        self.has_codes = true;
         // The `datasets` library marks an unlabelled record with -1.
         self.missing.push("-1".to_owned());
         self
@@ -118,8 +128,10 @@ impl ClassIndex {
         let mut keys: Vec<String> = labels.iter().map(|label| label_key(label)).collect();
         keys.sort();
         // A vector of indicators would pass as the classes 0 and 1.
-        if keys.windows(2).any(|pair| pair[0] == pair[1] && ["0", "1"].contains(&pair[0].as_str())) {
-            return Err(Problem::LabelSet.with_value(json));
+        let is_flag = |key: &String| ["0", "1", "false", "true"].contains(&key.as_str());
+        let is_vector = !self.has_codes && keys.len() == self.count && keys.iter().all(is_flag);
+        if is_vector || keys.windows(2).any(|pair| pair[0] == pair[1] && is_flag(&pair[0])) {
+            return Err(Problem::IndicatorVector.with_value(json));
         }
         Ok(sorted_set(labels.iter().map(|label| self.class(label)).collect::<RecordResult<_>>()?))
     }
@@ -135,7 +147,7 @@ impl ClassIndex {
             match label_key(&value).as_str() {
                 "1" | "true" | "yes" => classes.extend(self.find(name)),
                 "0" | "false" | "no" => {}
-                _ if self.is_missing(&value) => return Err(Problem::NoLabel.into()),
+                _ if self.is_missing(&value) => return Err(Problem::NoIndicator.with_value(name)),
                 _ => return Err(Problem::LabelSet.with_value(&value)),
             }
         }

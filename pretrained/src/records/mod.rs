@@ -83,7 +83,7 @@ impl Record {
 
     pub(crate) fn failure(&self, unusable: &Unusable) -> Failure {
         let public = format!(
-            "a record has {}; the site's log names the file and the line",
+            "a record has {}; the site's log or `starling preview` names the file and the line",
             unusable.problem.describe()
         );
         Failure::new(FailureCode::Data, format!("{}: {unusable}", self.place())).with_public(public)
@@ -138,8 +138,8 @@ pub(crate) fn source_at(path: &Path, keys: TableOptions, task: FineTuningTask) -
     if path.is_file() && task == FineTuningTask::Text && !has_fields && keys.only.is_empty() {
         return Ok(DataSource::Text { path, key: TextKey::None, encoding: keys.encoding });
     }
-    Ok(DataSource::Table(match path.is_dir().then(|| data::detect(&path)) {
-        Some(Ok((_, DataSource::Table(found)))) => TableSource { keys, ..found },
+    Ok(DataSource::Table(match path.is_dir().then(|| raw::detect_records(&path)) {
+        Some(Ok(DataSource::Table(found))) => TableSource { keys, ..found },
         _ => TableSource { path, test: None, keys },
     }))
 }

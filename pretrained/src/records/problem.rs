@@ -23,12 +23,15 @@ pub(crate) enum Problem {
     UnknownLabel,
     SeveralLabels,
     LabelSet,
+    IndicatorVector,
+    NoIndicator,
     Tags,
     Template,
     ToolCalls,
     LossMask,
     Tokenizer,
     NoTarget,
+    TargetTruncated,
     Image,
 }
 
@@ -51,7 +54,9 @@ impl Problem {
                 | Self::NoContent
                 | Self::NoCompletion
                 | Self::NoLabel
+                | Self::NoIndicator
                 | Self::NoTarget
+                | Self::TargetTruncated
                 | Self::Image
         )
     }
@@ -93,6 +98,12 @@ impl Problem {
             Self::LabelSet => {
                 "invalid labels (expected a list of class names, or a column of 0 and 1 for each class)"
             }
+            Self::IndicatorVector => {
+                "invalid labels that look like a vector of indicators (list the names of the classes that apply, or \
+                 give each class its own column of 0 and 1)"
+            }
+            Self::NoIndicator => "a missing value in the column of a class (expected 0 or 1)",
+            Self::TargetTruncated => "no token to predict within `model.max_tokens` (raise that limit)",
             Self::Tags => "words and tags that do not match (expected two JSON lists of the same length)",
             Self::ToolCalls => {
                 "a tool call that the chat template leaves out (set `model.chat_template` to one that renders \
@@ -102,14 +113,16 @@ impl Problem {
                 "an assistant's turn that cannot be located in the template's output (set `model.chat_template` to one \
                  that encloses it in {% generation %} and {% endgeneration %})"
             }
-            Self::NoLabel => "no label (expected a field `label`, or the one that `label` names)",
+            Self::NoLabel => {
+                "no label (expected a value in the field `label`, or the one that `label` names)"
+            }
             Self::UnknownLabel => {
                 "a label that is not in `model.classes` (add it there, or map it with the data set's `classes`)"
             }
             Self::Template => "a conversation that the chat template cannot render",
             Self::Tokenizer => "a text that the tokenizer cannot encode",
             Self::NoTarget => {
-                "no token to predict within `model.max_tokens` (a chat needs an assistant's turn)"
+                "no token to predict (a text needs two tokens, and a chat needs an assistant's turn)"
             }
             Self::Image => "an image that cannot be read",
         }

@@ -32,6 +32,15 @@ const TEMPLATE_FILE: &str = "chat_template.jinja";
 /// Number of earlier tokens that can affect how a token is decoded.
 const DECODED_CONTEXT: usize = 4;
 
+/// Checks the syntax of a run's template, which needs no base model.
+pub(crate) fn check_template(source: &str) -> Result<()> {
+    ChatTemplate::new(source, &BTreeMap::new()).map(drop).map_err(|error| invalid_run_template(&error))
+}
+
+fn invalid_run_template(error: &minijinja::Error) -> Failure {
+    Failure::usage(format!("`model.chat_template` cannot be compiled: {error}")).into_public()
+}
+
 /// The tokens of one record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct EncodedText {
@@ -86,9 +95,7 @@ impl TextTokenizer {
         };
         let compile = |source: &str| {
             ChatTemplate::new(source, &named_tokens).map_err(|error| match chat_template {
-                Some(_) => {
-                    Failure::usage(format!("`model.chat_template` cannot be compiled: {error}")).into_public()
-                }
+                Some(_) => invalid_run_template(&error),
                 None => folder.invalid(TEMPLATE_FILE, format!("cannot be compiled: {error}")),
             })
         };

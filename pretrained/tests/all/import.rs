@@ -79,3 +79,14 @@ fn an_adapter_that_the_run_cannot_represent_is_refused() {
         "adapter_config.json is missing",
     );
 }
+
+#[test]
+fn a_peft_adapter_on_a_base_of_lower_precision_gives_a_warning() {
+    let sandbox = Sandbox::new();
+    let (model, _) = trained(&sandbox, &classifier());
+    let (adapter, out) = (sandbox.path("peft"), sandbox.path("imported.safetensors"));
+    succeed(&sandbox, "export", &json!({"model": model, "out": adapter}));
+    let settings = with(classifier(), "base_precision", "bf16");
+    let action = json!({"import": {"adapter": adapter, "settings": settings, "seed": SEED, "out": out}});
+    assert_contains(&run(sandbox.command(&action)).2, "outputs will differ");
+}

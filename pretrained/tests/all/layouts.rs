@@ -265,7 +265,7 @@ fn multi_label_and_token_classifiers_learn_and_predict_their_labels() {
             let plain = with(request, "data", sandbox.write("new.txt", "skies!\n"));
             assert_eq!(object(&sandbox, "predict", &plain)["words"], records[0]["tokens"]);
             let uneven = lines(&sandbox, &json!([{"tokens": ["a", "b"], "tags": ["good"]}]));
-            assert_contains(&refusal(&sandbox, &uneven, &options), "2 words and 1 tags");
+            assert_contains(&refusal(&sandbox, &uneven, &options), "2 words and 1 tag");
         }
     }
 }
@@ -288,4 +288,33 @@ fn predict_answers_each_layout_without_seeing_the_reference_answer() {
         succeed(&sandbox, "predict", &request).lines().map(answer).collect::<Vec<_>>(),
         vec![expected["text"].clone(); 3]
     );
+}
+
+#[test]
+fn indicator_vectors_and_short_rows_are_not_read_as_label_sets() {
+    let (sandbox, model) = (Sandbox::new(), with(classifier(), "task", "classify-multi-label"));
+    let vector = lines(&sandbox, &json!([{"text": "a", "labels": [0, 1]}]));
+    for data in [with(vector.clone(), "classes", json!({"bad": "0", "good": "1"})), vector] {
+        assert_contains(&refusal(&sandbox, &data, &model), "vector of indicators");
+    }
+    let found = preview(&sandbox, &sandbox.table("a.csv", "text,labels\na,good\nstray\na,\n"), &model);
+    assert_records(&found, &json!([{"labels": [1]}, {"labels": []}]));
+    assert_eq!(found["dropped"], 1);
+}
+
+#[test]
+fn errors_name_the_field_or_limit_at_fault() {
+    let (sandbox, chat) = (Sandbox::new(), language_model("chat"));
+    let multi_label = with(classifier(), "task", "classify-multi-label");
+    for (record, model, message) in [
+        (json!({"text": "a", "bad": 1, "good": null}), multi_label, "0 or 1): \"good\""),
+        (json!({"prompt": "a", "output": ["x", "y"]}), chat.clone(), "`output` is neither a text"),
+        (
+            json!({"prompt": "a", "output": "a"}),
+            with(chat, "max_tokens", 3),
+            "is 3; no record is usable (1 read)",
+        ),
+    ] {
+        assert_contains(&refusal(&sandbox, &lines(&sandbox, &json!([record])), &model), message);
+    }
 }

@@ -63,6 +63,7 @@ impl ModelArgs {
             }
             return Ok(None);
         }
+        crate::pretrained::check_template(spec)?;
         let given = self.given_layout(spec)?;
         let derived = match spec.external() {
             Some(_) if !self.data.is_empty() => {

@@ -57,24 +57,27 @@ pub fn read_tables(source: &TableSource, split: Split) -> Result<Vec<RawTable>, 
     let held_out = split == Split::Test;
     locate(source, path, held_out)?
         .into_iter()
-        .map(|found| read_table(found, &source.keys, held_out))
+        .map(|found| read_table(found, &source.keys, held_out).map(|(table, _)| table))
         .collect()
 }
 
+/// Returns a table, and the number of cells that each row had before it was padded.
 pub(super) fn read_table(
     found: TableFiles,
     keys: &TableOptions,
     held_out: bool,
-) -> Result<RawTable, DataError> {
+) -> Result<(RawTable, Vec<usize>), DataError> {
     let request = ReadRequest { held_out, is_prose: true, ..ReadRequest::tolerant(keys, None) };
     let table = RecordTable::open(&found, request).map_err(reworded)?;
     let names: Vec<String> = table.names.iter().filter(|name| *name != PADDING_COLUMN).cloned().collect();
     let width = names.len();
+    let mut widths = Vec::new();
     let rows = table.records().map(|mut record| {
         if width == 1 && !table.is_typed {
             // A single column has no separator.
             record.cells = vec![record.cells.join(&char::from(table.separator).to_string()).into()];
         }
+        widths.push(if table.is_typed { width } else { record.cells.len() });
         RawRow {
             line: record.line,
             cells: (0..width)
@@ -85,13 +88,14 @@ pub(super) fn read_table(
             has_extra_cells: record.exceeds(width),
         }
     });
-    Ok(RawTable {
+    let cells = RawTable {
         path: found.path,
         names,
         rows: rows.collect(),
         separator: (!table.is_typed).then_some(table.separator),
         notes: found.notes,
-    })
+    };
+    Ok((cells, widths))
 }
 
 pub(super) fn is_text_column(name: &str) -> bool {

@@ -6,12 +6,12 @@ use super::{
     ENDINGS, TableFormat, TableOptions, TableSource,
     header::TableHeader,
     json_stream::{JsonStream, extension, has_json_name},
-    listing::{TableFiles, locate},
+    listing::{TableFiles, has_table_extension, locate},
     parquet::NestedParquet,
     raw::{RawTable, read_table},
     read_head, stem,
 };
-use crate::{DataError, DatabaseSource, folder};
+use crate::{DataError, DataSource, DatabaseSource, folder};
 use serde_json::Value;
 use spec::schema::normalise_name;
 use std::{
@@ -67,7 +67,8 @@ enum Reader {
     Json(JsonStream),
     /// The partition values of a Parquet file. It is opened again for each pass, because there may be thousands.
     Parquet(Vec<(String, String)>),
-    Cells(RawTable),
+    /// A table, and the number of cells in each row. The cells that a short row lacks are null, not empty.
+    Cells(RawTable, Vec<usize>),
 }
 
 /// A file of records, or the result of a query.
@@ -95,7 +96,7 @@ impl RecordFile {
     /// Fails if there is no table, or a header cannot be read.
     pub fn open_all(source: &TableSource, private: bool) -> Result<Vec<Self>, DataError> {
         let [train, mut test] = json_splits(&source.path)?;
-        let train = if train.is_empty() { locate(source, &source.path, false)? } else { train };
+        let mut train = if train.is_empty() { locate(source, &source.path, false)? } else { train };
         if let Some(path) = &source.test {
             test = match json_splits(path)? {
                 [_, test] if !test.is_empty() => test,
@@ -104,6 +105,7 @@ impl RecordFile {
                 _ => Vec::new(),
             };
         }
+        report_unread_json(&source.path, &mut train, &test)?;
         let mut files = Vec::new();
         for (tables, is_held_out) in [(train, false), (test, true)] {
             for table in tables {
@@ -149,9 +151,9 @@ impl RecordFile {
                 && read_head(file, 8).is_ok_and(|head| TableFormat::from_head(&head) == TableFormat::Parquet)
         };
         if is_query || has_mappings || !table.files.iter().all(is_parquet) {
-            let cells = read_table(table, keys, is_held_out)?;
+            let (cells, widths) = read_table(table, keys, is_held_out)?;
             let columns = Some(cells.names.iter().map(|name| (name.clone(), true)).collect());
-            return Ok(vec![Self { columns, ..new(Reader::Cells(cells), notes) }]);
+            return Ok(vec![Self { columns, ..new(Reader::Cells(cells, widths), notes) }]);
         }
         let mut shards = Vec::new();
         for file in &table.files {
@@ -205,7 +207,7 @@ impl RecordFile {
 
     /// Returns the cell separator of delimited text.
     pub fn separator(&self) -> Option<u8> {
-        if let Reader::Cells(table) = &self.reader { table.separator } else { None }
+        if let Reader::Cells(table, _) = &self.reader { table.separator } else { None }
     }
 
     /// Reads the records in order. It can be called several times.
@@ -218,9 +220,12 @@ impl RecordFile {
             Reader::Parquet(partitions) => NestedParquet::open(&self.path, partitions.clone())?
                 .for_each(visit)
                 .map_err(DataError::table(&self.path)),
-            Reader::Cells(table) => {
-                let _ = table.rows.iter().try_for_each(|row| {
-                    let values = row.cells.iter().map(|cell| Value::from(cell.as_str()).to_string());
+            Reader::Cells(table, widths) => {
+                let _ = table.rows.iter().zip(widths).try_for_each(|(row, width)| {
+                    let values =
+                        row.cells.iter().enumerate().map(|(at, cell)| {
+                            Value::from((at < *width).then_some(cell.as_str())).to_string()
+                        });
                     visit(RawRecord {
                         position: RecordPosition::Line(row.line),
                         fields: table.names.iter().cloned().zip(values).collect(),
@@ -245,11 +250,64 @@ pub fn holds_json(path: &Path, private: bool) -> bool {
         || json_splits(path).is_ok_and(|[train, _]| !train.is_empty())
 }
 
+/// Detects the source of the records at a path. Unlike [`crate::detect()`], it keeps a folder of mixed formats whole, so
+/// that its files are chosen and reported as at a worker.
+///
+/// # Errors
+/// Fails if the path cannot be read or its format is unknown.
+pub fn detect_records(path: &Path) -> Result<DataSource, DataError> {
+    let whole =
+        |test| DataSource::Table(TableSource { path: path.to_owned(), test, keys: TableOptions::default() });
+    if json_splits(path)?[0].iter().any(|table| starts_with(&table.path, "train")) {
+        return Ok(whole(None));
+    }
+    let (_, source) = crate::detect(path)?;
+    if let DataSource::Table(table) = &source
+        && table.path.parent() == Some(path)
+        && has_table_extension(&table.path)
+        && json_files(path)?.iter().any(|file| *file != table.path)
+    {
+        return Ok(whole(table.test.is_some().then(|| path.to_owned())));
+    }
+    Ok(source)
+}
+
+fn starts_with(file: &Path, start: &str) -> bool {
+    stem(file).to_lowercase().starts_with(start)
+}
+
+fn json_files(path: &Path) -> Result<Vec<PathBuf>, DataError> {
+    let mut files = if path.is_dir() { folder::entries(path)? } else { Vec::new() };
+    files.retain(|file| file.is_file() && !starts_with(file, ".") && has_json_name(file));
+    Ok(files)
+}
+
+/// Warns of a folder's JSON files that are neither read nor in a note. Fails if test data would be trained on instead.
+fn report_unread_json(path: &Path, train: &mut [TableFiles], test: &[TableFiles]) -> Result<(), DataError> {
+    let mut unread = json_files(path)?;
+    unread.retain(|file| train.iter().chain(test).all(|table| table.path != *file));
+    let is_test = |table: &TableFiles| starts_with(&table.path, "test") || starts_with(&table.path, "val");
+    if unread.iter().any(|file| starts_with(file, "train")) && train.iter().any(is_test) {
+        return Err(DataError::malformed(
+            path,
+            "has training records in JSON and test records in another format",
+            "one format, or `path` and `test` that name the two files",
+        ));
+    }
+    let Some(first) = train.first_mut() else { return Ok(()) };
+    let mut names: Vec<String> =
+        unread.iter().filter_map(|file| Some(file.file_name()?.to_string_lossy().into_owned())).collect();
+    names.retain(|name| !first.notes.iter().any(|note| note.contains(name.as_str())));
+    if !names.is_empty() {
+        first.notes.push(format!("warning: not read: {}", names.join(", ")));
+    }
+    Ok(())
+}
+
 /// Lists the training and test files of a folder of JSON files. Unlike other tables, a split may have any number of
 /// files whose names start with its name. Both lists are empty for any other path.
 fn json_splits(path: &Path) -> Result<[Vec<TableFiles>; 2], DataError> {
     let mut files = if path.is_dir() { folder::entries(path)? } else { Vec::new() };
-    let starts_with = |file: &Path, start: &str| stem(file).to_lowercase().starts_with(start);
     files.retain(|file| file.is_file() && !starts_with(file, "."));
     if files.iter().any(|file| is_table_file(file)) {
         files.clear();

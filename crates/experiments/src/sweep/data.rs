@@ -66,8 +66,15 @@ pub fn pretrained_source(
     let name = path.to_string_lossy().to_ascii_lowercase();
     let ending = name.trim_end_matches(".gz").rsplit('.').next();
     let may_be_nested = !reads_images && matches!(ending, Some("json" | "jsonl" | "ndjson" | "parquet"));
-    match (!may_be_nested).then(|| data::detect(&path)) {
-        Some(Ok((_, source))) => Ok(source.with_keys(keys)),
+    let detect = || {
+        if reads_images {
+            data::detect(&path).map(|(_, source)| source)
+        } else {
+            data::raw::detect_records(&path)
+        }
+    };
+    match (!may_be_nested).then(detect) {
+        Some(Ok(source)) => Ok(source.with_keys(keys)),
         Some(Err(error)) if reads_images => Err(ExperimentError::usage(format!("--data: {error}"))),
         // The detection of tables refuses nested records, such as conversations.
         _ => Ok(DataSource::Table(TableSource { path, test: None, keys: keys.clone() })),

@@ -16,7 +16,10 @@ pub(super) fn columns(config: &Config, spec: &RunSpec) -> Vec<String> {
     let tables = source.filter(|source| matches!(source, DataSource::Table(_) | DataSource::Csv { .. }));
     let found = match tables {
         Some(DataSource::Table(table)) if is_pretrained(spec) => {
-            return super::summary::open_columns(&table.keys).into();
+            let [inputs, label] = super::summary::open_columns(&table.keys);
+            let model = spec.external().and_then(spec::ExternalModel::fine_tuning);
+            let has_labels = model.is_none_or(|model| model.task.is_classification());
+            return if has_labels { vec![inputs, label] } else { vec![inputs] };
         }
         Some(source) if planned.columns.is_none() && spec.external().is_none() => source
             .for_run(spec, Some(config.name.as_str()))
