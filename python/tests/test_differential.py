@@ -124,7 +124,8 @@ CASES = {
         local="lr = 0.02",
         expected=lambda p, _: groups(p, 0.02, 0.01, AdamW),
     ),
-    "LBFGS": Case(optimizer=lambda p: LBFGS(p, lr=0.1, max_iter=3), local="", sizes=EVEN, tolerance=1e-4),
+    # Its curvature estimate amplifies rounding errors, which depend on the processor.
+    "LBFGS": Case(optimizer=lambda p: LBFGS(p, lr=0.1, max_iter=3), local="", sizes=EVEN, tolerance=1e-3),
     "sparse embedding": Case(
         lambda: nn.EmbeddingBag(5, 2, sparse=True),
         lambda p: SparseAdam(p, lr=0.01),

@@ -143,6 +143,7 @@ def test_a_pretrained_model_matches_plain_diloco(tmp_path):
         source = {"kind": "table", "path": file, "test": file}
         workers.append({"data": {"d": source}, "pretrained": {"folders": {"tiny": BERT}}})
     model = {"kind": "pretrained", "base": "tiny", "task": "classify-text", "classes": ["x", "y"]}
+    model["fine_tuning_defaults"] = False  # The reference takes each site's rows as one batch.
     # With a smaller epsilon, Adam amplifies the rounding errors of gradients that are almost zero.
     initial, final = federate({**model, "lora": {"alpha": 16}}, workers, optimizer={"kind": "adamw", "epsilon": 1e-4})
     expected = diloco(build(initial), lambda module, client, *_: module(**inputs[client]).loss, eps=1e-4)
