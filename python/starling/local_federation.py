@@ -147,6 +147,7 @@ class LocalFederation(Client):
         weights: str | os.PathLike[str] | None = None,
         from_run: Run | str | None = None,
         signing_key: str | os.PathLike[str] | None = None,
+        base: str | os.PathLike[str] | None = None,
     ) -> Run:
         """Waits up to a minute for the workers to connect, so that all take part from the first round, and submits.
 
@@ -155,12 +156,13 @@ class LocalFederation(Client):
             weights: A safetensors file with the initial weights.
             from_run: A run whose latest model gives the initial weights.
             signing_key: A key from `starling run key create`, for sites that accept only signed runs.
+            base: A folder with the base model of the adapter in `weights`. The default is the cache or hub.
 
         Returns:
             The new run.
         """
         self._wait_for_workers()
-        return super().submit(settings, weights=weights, from_run=from_run, signing_key=signing_key)
+        return super().submit(settings, weights=weights, from_run=from_run, signing_key=signing_key, base=base)
 
     def _wait_for_workers(self) -> None:
         deadline = time.monotonic() + START_TIMEOUT

@@ -9,9 +9,9 @@ pub use crate::folder::raw::{
 pub use crate::image_decoding::raw::{ResizeFilter, decode_cropped, decode_resized};
 pub use crate::table::raw::{LABEL_COLUMNS, RawRow, RawTable, TEXT_COLUMNS, read_tables};
 pub use crate::table::record_file::{
-    ColumnAccess, RawRecord, RecordFault, RecordFile, RecordPosition, RecordVisitor, detect_records,
-    holds_json, is_table_file,
+    ColumnAccess, RawRecord, RecordFault, RecordFile, RecordPosition, RecordVisitor,
 };
+pub use crate::table::record_listing::{detect_records, holds_json, is_table_file};
 
 /// Reads a file, and decompresses it if it is gzipped.
 ///

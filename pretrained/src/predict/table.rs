@@ -154,6 +154,7 @@ impl InputTable {
                 },
             )?;
         }
+        columns.ignore_targets();
         // The other columns of a table are copied to the output.
         columns
             .notes(header.is_none())

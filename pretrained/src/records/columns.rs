@@ -54,6 +54,11 @@ impl SourceColumns {
         Ok(ColumnAccess::new(&source.keys).check_exclusions(&source.path, &present)?)
     }
 
+    /// Stops reporting answers and labels as unused, because a prediction never reads them.
+    pub(crate) fn ignore_targets(&mut self) {
+        self.unused.retain(|name| !super::layout::is_target_name(name));
+    }
+
     /// Describes the use of the columns to the data owner.
     pub(crate) fn notes(&self, warns_of_unused: bool) -> Vec<String> {
         let roles: BTreeSet<Role> = self.read.iter().map(|(role, _)| *role).collect();

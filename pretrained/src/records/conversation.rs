@@ -26,6 +26,10 @@ pub(super) fn read(fields: &Fields<'_>, is_prediction: bool) -> RecordResult<Con
         return Err(Problem::Preferences.into());
     }
     chat.messages.pop_if(|last| is_prediction && is_answer(last));
+    let is_blank = |message: &Message| message.content.trim().is_empty() && message.calls.is_empty();
+    if !is_prediction && chat.messages.iter().any(|message| message.is_trained && is_blank(message)) {
+        return Err(Problem::EmptyAnswer.into());
+    }
     let first = chat.messages.first().ok_or(Problem::NoContent)?;
     match fields.text(Role::System)? {
         Some(system) if first.role != "system" => chat.messages.insert(0, Message::new("system", system)),
@@ -162,14 +166,14 @@ fn add_messages(
     fields: &Fields<'_>,
     role: Role,
 ) -> RecordResult<()> {
+    let name = super::columns::list(fields.layout.index(role).map(|at| &fields.layout.names[at]));
     let malformed = || {
-        let name = super::columns::list(fields.layout.index(role).map(|at| &fields.layout.names[at]));
         let negation = if role == Role::Messages { "not" } else { "neither a text nor" };
         invalid(&format!("{name} is {negation} a JSON list of objects"))
     };
     let list = transposed(messages).or_else(|| objects(messages));
     for object in list.ok_or_else(malformed)? {
-        let message = message(Members::new(&object, "a message")?, &mut chat.unused)?;
+        let message = message(Members::new(&object, "a message")?, &name, &mut chat.unused)?;
         chat.messages.push(message);
     }
     Ok(())
@@ -186,11 +190,12 @@ fn transposed(value: &Value) -> Option<Vec<Value>> {
     lists.iter().all(|(_, list)| list.len() == length).then(|| (0..length).map(object).collect())
 }
 
-fn message(mut members: Members, unused: &mut Vec<String>) -> RecordResult<Message> {
+fn message(mut members: Members, field: &str, unused: &mut Vec<String>) -> RecordResult<Message> {
     let declared = members.take(&["role"]);
     let is_declared = declared.is_some();
-    let speaker =
-        declared.or_else(|| members.take(&["from"])).ok_or_else(|| invalid("a message has no `role`"))?;
+    let speaker = declared
+        .or_else(|| members.take(&["from"]))
+        .ok_or_else(|| invalid(&format!("a message has no `role` in {field}")))?;
     let speaker = speaker.to_string().trim().to_lowercase();
     let role = match speaker.as_str() {
         "user" | "human" => "user",

@@ -129,6 +129,11 @@ fn is_among(name: &str, conventional: &[&str]) -> bool {
     conventional.contains(&normalise_name(name).as_str())
 }
 
+/// Returns whether a column is named like an answer or a label.
+pub(super) fn is_target_name(name: &str) -> bool {
+    [Role::Completion, Role::Label].iter().any(|role| is_among(name, role.names()))
+}
+
 fn misconfigured(text: &str) -> Failure {
     Failure::usage(format!("the data set's {text}")).into_public()
 }

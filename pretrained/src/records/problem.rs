@@ -15,6 +15,7 @@ pub(crate) enum Problem {
     InvalidMessages,
     NoContent,
     NoCompletion,
+    EmptyAnswer,
     ContentPart,
     TurnWeight,
     Preferences,
@@ -53,6 +54,7 @@ impl Problem {
                 | Self::NotText
                 | Self::NoContent
                 | Self::NoCompletion
+                | Self::EmptyAnswer
                 | Self::NoLabel
                 | Self::NoIndicator
                 | Self::NoTarget
@@ -79,8 +81,9 @@ impl Problem {
             }
             Self::NoContent => "an empty prompt, or a message without `content`",
             Self::NoCompletion => {
-                "no answer (expected a field `completion`, `output`, `response` or `answer`)"
+                "no answer (expected a text in the field `completion`, `output`, `response` or `answer`)"
             }
+            Self::EmptyAnswer => "an assistant's turn that is empty (remove it, or give it `weight: 0`)",
             Self::ContentPart => "a content part that is not text (remove images, audio and other parts)",
             Self::TurnWeight => {
                 "a message whose `weight` is neither 0 nor 1 (other weights are not supported)"
@@ -114,7 +117,7 @@ impl Problem {
                  that encloses it in {% generation %} and {% endgeneration %})"
             }
             Self::NoLabel => {
-                "no label (expected a value in the field `label`, or the one that `label` names)"
+                "no label (a value is missing in the field `label` or `labels`, or the one that `label` names)"
             }
             Self::UnknownLabel => {
                 "a label that is not in `model.classes` (add it there, or map it with the data set's `classes`)"

@@ -308,6 +308,12 @@ fn errors_name_the_field_or_limit_at_fault() {
     let multi_label = with(classifier(), "task", "classify-multi-label");
     for (record, model, message) in [
         (json!({"text": "a", "bad": 1, "good": null}), multi_label, "0 or 1): \"good\""),
+        (json!({"prompt": "a", "output": {"x": 1}}), chat.clone(), "no `role` in `output`"),
+        (
+            json!({"conversations": [{"from": "human", "value": "a"}, {"from": "gpt", "value": ""}]}),
+            chat.clone(),
+            "turn that is empty",
+        ),
         (json!({"prompt": "a", "output": ["x", "y"]}), chat.clone(), "`output` is neither a text"),
         (
             json!({"prompt": "a", "output": "a"}),

@@ -56,6 +56,7 @@ mod provenance;
 pub(crate) mod raw;
 mod recognition;
 pub(crate) mod record_file;
+pub(crate) mod record_listing;
 mod records;
 mod repeated_identifiers;
 mod request;

@@ -3,15 +3,16 @@
 //! JSON and Parquet are streamed. Other formats, queries, and Parquet files with variable mappings go through `raw`.
 
 use super::{
-    ENDINGS, TableFormat, TableOptions, TableSource,
+    TableFormat, TableOptions, TableSource,
     header::TableHeader,
-    json_stream::{JsonStream, extension, has_json_name},
-    listing::{TableFiles, has_table_extension, locate},
+    json_stream::JsonStream,
+    listing::TableFiles,
     parquet::NestedParquet,
     raw::{RawTable, read_table},
-    read_head, stem,
+    read_head,
+    record_listing::list_splits,
 };
-use crate::{DataError, DataSource, DatabaseSource, folder};
+use crate::{DataError, DatabaseSource};
 use serde_json::Value;
 use spec::schema::normalise_name;
 use std::{
@@ -95,17 +96,7 @@ impl RecordFile {
     /// # Errors
     /// Fails if there is no table, or a header cannot be read.
     pub fn open_all(source: &TableSource, private: bool) -> Result<Vec<Self>, DataError> {
-        let [train, mut test] = json_splits(&source.path)?;
-        let mut train = if train.is_empty() { locate(source, &source.path, false)? } else { train };
-        if let Some(path) = &source.test {
-            test = match json_splits(path)? {
-                [_, test] if !test.is_empty() => test,
-                [all, _] if all.is_empty() => locate(source, path, true)?,
-                [all, _] if *path != source.path => all,
-                _ => Vec::new(),
-            };
-        }
-        report_unread_json(&source.path, &mut train, &test)?;
+        let [train, test] = list_splits(source)?;
         let mut files = Vec::new();
         for (tables, is_held_out) in [(train, false), (test, true)] {
             for table in tables {
@@ -236,106 +227,6 @@ impl RecordFile {
             }
         }
     }
-}
-
-/// Returns whether a file's name is that of a table with a header.
-pub fn is_table_file(path: &Path) -> bool {
-    let extension = extension(path);
-    ENDINGS.iter().chain(&["xlsm", "zip"]).any(|ending| *ending == extension)
-}
-
-/// Returns whether a path is a JSON file, or a folder of JSON Lines files.
-pub fn holds_json(path: &Path, private: bool) -> bool {
-    super::json_stream::is_json_file(path, private)
-        || json_splits(path).is_ok_and(|[train, _]| !train.is_empty())
-}
-
-/// Detects the source of the records at a path. Unlike [`crate::detect()`], it keeps a folder of mixed formats whole, so
-/// that its files are chosen and reported as at a worker.
-///
-/// # Errors
-/// Fails if the path cannot be read or its format is unknown.
-pub fn detect_records(path: &Path) -> Result<DataSource, DataError> {
-    let whole =
-        |test| DataSource::Table(TableSource { path: path.to_owned(), test, keys: TableOptions::default() });
-    if json_splits(path)?[0].iter().any(|table| starts_with(&table.path, "train")) {
-        return Ok(whole(None));
-    }
-    let (_, source) = crate::detect(path)?;
-    if let DataSource::Table(table) = &source
-        && table.path.parent() == Some(path)
-        && has_table_extension(&table.path)
-        && json_files(path)?.iter().any(|file| *file != table.path)
-    {
-        return Ok(whole(table.test.is_some().then(|| path.to_owned())));
-    }
-    Ok(source)
-}
-
-fn starts_with(file: &Path, start: &str) -> bool {
-    stem(file).to_lowercase().starts_with(start)
-}
-
-fn json_files(path: &Path) -> Result<Vec<PathBuf>, DataError> {
-    let mut files = if path.is_dir() { folder::entries(path)? } else { Vec::new() };
-    files.retain(|file| file.is_file() && !starts_with(file, ".") && has_json_name(file));
-    Ok(files)
-}
-
-/// Warns of a folder's JSON files that are neither read nor in a note. Fails if test data would be trained on instead.
-fn report_unread_json(path: &Path, train: &mut [TableFiles], test: &[TableFiles]) -> Result<(), DataError> {
-    let mut unread = json_files(path)?;
-    unread.retain(|file| train.iter().chain(test).all(|table| table.path != *file));
-    let is_test = |table: &TableFiles| starts_with(&table.path, "test") || starts_with(&table.path, "val");
-    if unread.iter().any(|file| starts_with(file, "train")) && train.iter().any(is_test) {
-        return Err(DataError::malformed(
-            path,
-            "has training records in JSON and test records in another format",
-            "one format, or `path` and `test` that name the two files",
-        ));
-    }
-    let Some(first) = train.first_mut() else { return Ok(()) };
-    let mut names: Vec<String> =
-        unread.iter().filter_map(|file| Some(file.file_name()?.to_string_lossy().into_owned())).collect();
-    names.retain(|name| !first.notes.iter().any(|note| note.contains(name.as_str())));
-    if !names.is_empty() {
-        first.notes.push(format!("warning: not read: {}", names.join(", ")));
-    }
-    Ok(())
-}
-
-/// Lists the training and test files of a folder of JSON files. Unlike other tables, a split may have any number of
-/// files whose names start with its name. Both lists are empty for any other path.
-fn json_splits(path: &Path) -> Result<[Vec<TableFiles>; 2], DataError> {
-    let mut files = if path.is_dir() { folder::entries(path)? } else { Vec::new() };
-    files.retain(|file| file.is_file() && !starts_with(file, "."));
-    if files.iter().any(|file| is_table_file(file)) {
-        files.clear();
-    }
-    files.retain(|file| has_json_name(file));
-    files.sort();
-    let list = |accept: &dyn Fn(&Path) -> bool| -> Vec<TableFiles> {
-        files
-            .iter()
-            .filter(|file| accept(file))
-            .map(|file| TableFiles::from_file(stem(file), file.clone()))
-            .collect()
-    };
-    let mut splits = match ["train", "test", "val"].map(|split| list(&|file| starts_with(file, split))) {
-        // Other `.json` files usually describe the data set.
-        [train, ..] if train.is_empty() => [
-            list(&|file| extension(file) != "json" || starts_with(file, "test") || starts_with(file, "val")),
-            Vec::new(),
-        ],
-        [train, test, validation] => [train, if test.is_empty() { validation } else { test }],
-    };
-    files.retain(|file| splits.iter().flatten().all(|table| table.path != *file));
-    if let Some(first) = splits[0].first_mut().filter(|_| !files.is_empty()) {
-        let names: Vec<_> =
-            files.iter().filter_map(|file| Some(file.file_name()?.to_string_lossy())).collect();
-        first.notes.push(format!("warning: not read: {}", names.join(", ")));
-    }
-    Ok(splits)
 }
 
 /// The columns that the owner's `use`, `leave_out`, `key` and `person` let a model read.
