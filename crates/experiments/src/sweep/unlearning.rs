@@ -253,6 +253,7 @@ mod tests {
                 absent: None,
                 weights: None,
                 beside: None,
+                defaults: crate::fine_tuning::AppliedDefaults::default(),
                 has_narrow_sums: false,
             };
             let refusal = single_trial(&Sweep { points: vec![point] }).err().map(|failure| failure.message);
