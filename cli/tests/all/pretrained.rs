@@ -304,7 +304,8 @@ fn a_folder_of_mixed_formats_loses_no_file_silently() {
 #[test]
 fn run_check_refuses_a_template_with_a_syntax_error() {
     let folder = tempfile::tempdir().unwrap();
-    let run = run_file(1, "lab/tiny", "task = 'chat'\nchat_template = '{% for m in messages %}'\n", "");
+    let run =
+        run_file(1, "lab/tiny", "task = 'chat'\nchat_template = '{% for m in messages %}{{ m }}'\n", "");
     fs::write(folder.path().join("run.toml"), run).unwrap();
     let output = run_in(&folder, "run check run.toml");
     assert_eq!(output.status.code(), Some(64));
