@@ -309,7 +309,10 @@ impl Compared {
             let uploads = if spec.analysis.is_some() { &mut self.answers } else { &mut self.updates };
             *uploads += a.iter().filter(|answer| answer.starts_with("UploadHeader")).count();
             self.schema_requests += usize::from(spec.asks_for_schema());
-            self.failures += a.iter().filter(|answer| answer.contains("worker's log")).count();
+            // A missing column is named, because that depends only on the header.
+            let is_failure =
+                |answer: &&String| answer.contains("worker's log") || answer.contains("has no column");
+            self.failures += a.iter().filter(is_failure).count();
         }
     }
 
