@@ -41,7 +41,7 @@ const SHOWN: usize = 20;
 /// Evaluates a saved model on data that it was not trained on.
 ///
 /// Uses all rows of a new table, and the held-out split of the training table or of any other data set. For a
-/// pretrained model, uses all examples unless --held-out or --training is given.
+/// pretrained model, uses a folder's test files or else all examples, unless --held-out or --training is given.
 ///
 /// The JSON file of a `trees` or `glm` analysis needs no run file, and is evaluated on all rows of one table.
 ///

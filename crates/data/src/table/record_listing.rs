@@ -81,8 +81,8 @@ pub(super) fn list_splits(source: &TableSource) -> Result<[Vec<TableFiles>; 2], 
     let mut notes = Vec::from_iter(check_training_names(&source.path, &train, &unread)?);
     if !unread.is_empty() {
         notes.push(format!(
-            "warning: not read: {}; to train on several files, keep them in one folder and one format, and start \
-             their names with `train`",
+            "warning: not read: {}; name test data with `test`, and keep training files in one folder and one \
+             format, with names that start with `train`",
             list_names(&source.path, &unread)
         ));
     }
@@ -188,7 +188,7 @@ fn is_named_train(file: &Path) -> bool {
 }
 
 fn is_named_held_out(file: &Path) -> bool {
-    has_word(file, &folder::HELD_OUT) && !is_named_train(file)
+    (has_word(file, &folder::HELD_OUT) || has_word(file, &["dev", "eval"])) && !is_named_train(file)
 }
 
 fn list_names(folder: &Path, files: &[PathBuf]) -> String {
@@ -232,6 +232,8 @@ mod tests {
             ("a/x.jsonl b/x.jsonl", "a/x.jsonl, b/x.jsonl", "", ""),
             ("a.jsonl test.jsonl val.jsonl", "a.jsonl", "test.jsonl", "not read: val.jsonl"),
             ("a.jsonl lab_test.jsonl", "a.jsonl, lab_test.jsonl", "", "include lab_test.jsonl"),
+            ("train.csv dev.csv", "dev.csv, train.csv", "", "include dev.csv"),
+            ("a.jsonl eval.jsonl", "a.jsonl, eval.jsonl", "", "include eval.jsonl"),
             ("a.csv test.csv", "a.csv, test.csv", "", "include test.csv"),
             ("a.jsonl notes.txt", "a.jsonl", "", "not read: notes.txt"),
             ("a.jsonl 2025/more.jsonl", "a.jsonl", "", "not read: 2025/more.jsonl"),
