@@ -176,6 +176,7 @@ impl Relay {
             | Body::Mask(_)
             | Body::SumScores(_)
             | Body::Check(_)
+            | Body::Deleted(_)
             | Body::Close(_)
             | Body::Open(_) => None,
         };

@@ -337,7 +337,9 @@ async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBod
         }
         WorkerBody::Records(report) => (report.run.clone(), ActorCommand::Records { worker, report }),
         WorkerBody::Check(reply) => return service.checks.receive(worker, reply),
-        WorkerBody::Hello(_) | WorkerBody::Heartbeat(_) | WorkerBody::Releases(_) => return,
+        WorkerBody::Hello(_) | WorkerBody::Heartbeat(_) | WorkerBody::Releases(_) | WorkerBody::Stored(_) => {
+            return;
+        }
     };
     if let Some(run) = service.fleet().run(&run) {
         run.send(command).await;
