@@ -28,6 +28,7 @@ pub mod reason;
 pub mod reflection;
 pub mod score_sums;
 pub mod secure;
+pub mod signature;
 pub mod site_check;
 
 pub use crate::compat::in_root::*;
