@@ -72,7 +72,7 @@ mutant "a counted update is accepted again" $machine/open_round.rs \
 mutant "an old deadline closes a round that was opened again" $machine/mod.rs \
     's/self.now >= self.open.deadline_at/true/' 'invariant: "patient"'
 mutant "a worker is asked again after its update was folded" $machine/lifecycle.rs \
-    's/Some\(MemberState::Counted\(_\) \| MemberState::Declined/Some(MemberState::Counted(_)) => self.attempts().assign(worker, out),\n Some(MemberState::Declined/' \
+    's/Some\(MemberState::Counted\(_\)\) => \{\}/Some(MemberState::Counted(_)) => self.attempts().assign(worker, out),/' \
     'invariant: "balance"'
 mutant "everybody is told that it was counted" $machine/after_commit.rs \
     's/let included = matches!\(member, MemberState::Counted\(_\)\);/let included = true;/' \

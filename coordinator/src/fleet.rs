@@ -91,7 +91,7 @@ impl Default for LastSeen {
 /// All known workers and runs, and the stored vectors that each run needs.
 #[derive(Debug)]
 pub(crate) struct Fleet {
-    store: Arc<Store>,
+    pub(crate) store: Arc<Store>,
     clock: Clock,
     workers: Mutex<BTreeMap<String, KnownWorker>>,
     runs: Mutex<BTreeMap<String, RunHandle>>,

@@ -23,6 +23,7 @@ impl RoundMachine {
     pub(super) fn joined(&mut self, worker: &str, out: &mut Vec<Action>) {
         let was_lost = self.roster.connect(worker);
         self.open.declines.remove(worker);
+        self.open.left_out.remove(worker);
         if let Some(search) = &mut self.search {
             search.ask_again(worker, out);
         }
@@ -45,13 +46,13 @@ impl RoundMachine {
                 }
                 // An accepted update is already aggregated. If the worker lost its disk and was assigned
                 // again, it would train a different update and keep the client state of that one.
-                Some(MemberState::Counted(_) | MemberState::Declined | MemberState::Rejected(_)) => {}
+                Some(MemberState::Counted(_)) => {}
+                Some(MemberState::Declined | MemberState::Rejected(_)) => self.readmit(worker, out),
                 // A round with too few updates uses any new worker as a substitute.
                 None => self.try_close(out),
             }
         }
         if self.phase == RunPhase::Closing {
-            self.open.left_out.remove(worker);
             self.unmasking().request_from_helper(worker, out);
         }
         if self.evaluation.sums.as_mut().is_some_and(|sums| sums.discard_offer(worker)) {
@@ -61,6 +62,12 @@ impl RoundMachine {
             out.push(Action::Evaluate { worker: worker.to_owned(), round: self.open.round - 1 });
         }
         self.open_if_waiting(out);
+    }
+
+    /// Asks a worker again that may have been repaired, and continues the round.
+    fn readmit(&mut self, worker: &str, out: &mut Vec<Action>) {
+        self.attempts().retry(worker, out);
+        self.try_close(out);
     }
 
     pub(super) fn left(&mut self, worker: &str, out: &mut Vec<Action>) {
@@ -136,7 +143,7 @@ impl RoundMachine {
         } else if self.roster.release(worker) {
             match self.phase {
                 RunPhase::Waiting => self.try_open(out),
-                RunPhase::Training => self.try_close(out),
+                RunPhase::Training => self.readmit(worker, out),
                 _ => {}
             }
         }

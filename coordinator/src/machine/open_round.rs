@@ -349,6 +349,17 @@ impl OpenRound {
         masked_updates_needed(self.cohort.len(), rules).max(more)
     }
 
+    /// Returns whether the round has too few updates even if every member that is training sends one. An
+    /// asynchronous run is short if no member is training.
+    pub(super) fn is_short(&self, rules: &MachineSettings) -> bool {
+        let needed = rules.asynchronous.map_or_else(|| self.needed(rules), |_| 1);
+        let expected = self
+            .cohort
+            .values()
+            .filter(|member| matches!(member, MemberState::Training | MemberState::Counted(_)));
+        expected.take(needed).count() < needed
+    }
+
     /// Returns whether waiting longer cannot bring another update.
     pub(super) fn is_waiting_futile(&self, roster: &WorkerRoster, rules: &MachineSettings) -> bool {
         if rules.secure || rules.fixed_members {

@@ -27,6 +27,10 @@ pub(super) struct WorkerRoster {
     /// Number of members when the last round was committed.
     pub(super) population_before: usize,
     presence: BTreeMap<String, ConnectionState>,
+    /// The workers in `presence` that are not connected, so that the status need not scan all workers. Not used in
+    /// simulations.
+    #[serde(skip)]
+    disconnected: BTreeSet<String>,
     /// For each worker, the last committed round that included its update.
     pub(super) committed: BTreeMap<String, u64>,
     /// For each worker, the number of rounds that included its update.
@@ -89,6 +93,21 @@ impl WorkerRoster {
         self.with(|presence| presence != ConnectionState::Gone)
     }
 
+    /// Returns the known workers that are not connected, in name order.
+    pub(super) fn disconnected(&self) -> impl Iterator<Item = &String> {
+        self.disconnected.iter()
+    }
+
+    /// Returns whether a worker's time to reconnect has passed.
+    pub(super) fn is_gone(&self, worker: &str) -> bool {
+        self.presence.get(worker) == Some(&ConnectionState::Gone)
+    }
+
+    /// Returns whether a shortage of workers was published and has not ended.
+    pub(super) fn is_short(&self) -> bool {
+        self.said_waiting.is_some()
+    }
+
     fn with(&self, is_wanted: impl Fn(ConnectionState) -> bool) -> impl Iterator<Item = &String> {
         self.presence.iter().filter(move |(_, presence)| is_wanted(**presence)).map(|(worker, _)| worker)
     }
@@ -96,12 +115,14 @@ impl WorkerRoster {
     /// Marks a worker as connected. Returns whether it had been disconnected.
     pub(super) fn connect(&mut self, worker: &str) -> bool {
         self.unable.remove(worker);
+        self.disconnected.remove(worker);
         let before = self.presence.insert(worker.to_owned(), ConnectionState::Connected);
         before.is_some_and(|before| before != ConnectionState::Connected)
     }
 
     /// Marks a worker as disconnected, and waits `rejoin_ms` for it to return.
     pub(super) fn lose(&mut self, worker: &str, now: Millis, rejoin_ms: Millis, out: &mut Vec<Action>) {
+        self.disconnected.insert(worker.to_owned());
         self.presence.insert(worker.to_owned(), ConnectionState::LostAt(now));
         let token = MachineTimer::Rejoin { worker: worker.to_owned(), since: now };
         out.push(Action::Arm { token, at: now + rejoin_ms });
@@ -114,6 +135,7 @@ impl WorkerRoster {
 
     /// Stops waiting for a disconnected worker.
     pub(super) fn give_up(&mut self, worker: &str) {
+        self.disconnected.insert(worker.to_owned());
         self.presence.insert(worker.to_owned(), ConnectionState::Gone);
     }
 

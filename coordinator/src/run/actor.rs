@@ -463,7 +463,7 @@ impl RunActor {
             self.offer_or_join(worker).await;
         }
         self.update_start_barrier().await;
-        self.handle(Event::Gathered).await;
+        self.admit_ready_workers().await;
     }
 
     /// Replaces the record and rebuilds the machine from it. The caller must persist the record.

@@ -9,7 +9,7 @@ use crate::{
 };
 use proto::{
     event::RunEvent,
-    v1::{Progress, RunAlert, RunDetail, RunSummary},
+    v1::{Progress, RunAlert, RunDetail, RunState, RunSummary},
 };
 use std::collections::BTreeMap;
 use tokio::sync::watch;
@@ -33,6 +33,8 @@ pub(super) struct RunDisplay {
     open: OpenUpdates,
     /// Why a private run may not open its next round, apart from approvals.
     pub(super) privacy_hold: Option<String>,
+    /// Names the workers that the open round or the key exchange waits for.
+    pub(super) stall: Option<String>,
 }
 
 /// The workers with an accepted update in the open round. If the round is void, these updates do not count.
@@ -68,6 +70,7 @@ impl RunDisplay {
             void_rounds: record.spec.secure.map(|_| 0),
             open: OpenUpdates::default(),
             privacy_hold: None,
+            stall: None,
         }
     }
 
@@ -97,6 +100,11 @@ impl RunDisplay {
         self.alerts.send_replace(alerts.to_vec());
         let mut summary = status::summary(record, machine, &self.unfit);
         if !record.has_ended() {
+            if let Some(stall) = &self.stall
+                && (summary.reason.is_empty() || summary.state() == RunState::Waiting)
+            {
+                summary.reason.clone_from(stall);
+            }
             let is_held = machine.awaits_approvals() && *machine.phase() == RunPhase::Waiting;
             let reason = match self.privacy_hold.clone().filter(|_| is_held) {
                 Some(hold) => approvals.explain(hold, false),

@@ -10,7 +10,7 @@ use super::{
     key_exchange::key_exchange_timeout_ms,
     messages,
 };
-use crate::machine::{Event, MachineTimer};
+use crate::machine::{Event, MachineTimer, RunPhase};
 use proto::{
     confirmation,
     current::{CoordinatorMessage, coordinator_message::Body},
@@ -54,6 +54,7 @@ impl RunActor {
     /// Offers the run to a worker that requires approval. Any other worker joins, as does one that has
     /// already accepted.
     pub(super) async fn offer_or_join(&mut self, worker: String) {
+        self.alerts.reconnected(&worker);
         if !self.parts.fleet.needs_offer(&worker) {
             self.approvals.forget(&worker);
             return self.join(worker).await;
@@ -222,7 +223,24 @@ impl RunActor {
         let Self { record, machine, approvals, shards, jobs, display, alerts, .. } = self;
         track_pause(record, machine);
         let ineligible = display.ineligible();
-        for event in alerts.refresh(&AlertSources { record, machine, approvals, shards, jobs, ineligible }) {
+        let hides_cohort = self.shared.privacy.hides_cohort();
+        let has_session = &|worker: &str| self.parts.fleet.session_number(worker).is_some();
+        let events = alerts.refresh(&AlertSources {
+            record,
+            machine,
+            approvals,
+            shards,
+            jobs,
+            ineligible,
+            hides_cohort,
+            has_session,
+        });
+        display.stall = if *machine.phase() == RunPhase::Waiting {
+            self.introductions.reason_to_wait()
+        } else {
+            alerts.stalls.reason(machine, alerts.current(), hides_cohort)
+        };
+        for event in events {
             self.publish(event);
         }
     }
@@ -264,9 +282,10 @@ impl RunActor {
         was_asked
     }
 
-    /// Admits all workers that have sent their keys, once no request is pending.
-    async fn admit_ready_workers(&mut self) {
-        let Some(ready) = self.introductions.take_ready() else { return };
+    /// Admits all workers that have sent their keys, once no request is pending. Until then, a run that is starting
+    /// stays held, so that it does not report these workers as missing.
+    pub(super) async fn admit_ready_workers(&mut self) {
+        let Some(ready) = self.introductions.take_ready() else { return self.flush() };
         self.timers.retain(|(_, token)| *token != MachineTimer::Introductions);
         if !ready.is_empty() {
             self.hold_for_confirmation().await;
@@ -274,8 +293,8 @@ impl RunActor {
             for worker in ready {
                 self.handle(Event::Joined { worker }).await;
             }
-            self.handle(Event::Gathered).await;
         }
+        self.handle(Event::Gathered).await;
     }
 
     fn mark_ineligible(&mut self, worker: &str, why: String) {

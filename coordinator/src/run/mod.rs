@@ -37,6 +37,7 @@ pub(crate) mod numerics;
 pub(crate) mod payload;
 mod persistence;
 mod privacy_policy;
+mod pruning;
 mod recovery;
 pub(crate) mod relay_sum;
 mod reset;
@@ -45,6 +46,7 @@ mod rounds;
 pub(crate) mod schema_negotiation;
 mod secure;
 mod shards;
+mod stalls;
 mod streaming;
 
 pub(crate) use actor::RunActor;

@@ -16,6 +16,7 @@ use super::{
     missing_metrics::{explain_central, require_scores},
     persistence::save,
     privacy_policy::forget_secrets,
+    pruning::{drop_training_state, remove_superseded_vectors},
     recovery::{self, RecoveredRounds},
     reset::is_idle,
     resume::ResumeError,
@@ -440,8 +441,10 @@ impl RunActor {
                 self.shared.answer_length.store(progress.answer_length, Ordering::Relaxed);
             }
         }
+        drop_training_state(&mut self.record);
         let events = self.log.take_unwritten();
         save(&self.parts, &self.record, &events, None).await;
+        remove_superseded_vectors(&self.parts, &self.record).await;
         self.announce();
     }
 
@@ -501,13 +504,7 @@ impl RunActor {
             save(&self.parts, &self.record, &events, Some(&note)).await;
             self.announce();
         }
-        if !keep {
-            // Collect twice, because each run keeps the vectors of its last two commits.
-            for _ in 0..2 {
-                self.parts.fleet.collect_vectors(&self.shared.id, self.record.digests());
-            }
-            self.release_memory();
-        }
+        remove_superseded_vectors(&self.parts, &self.record).await;
         true
     }
 

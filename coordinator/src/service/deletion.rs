@@ -145,14 +145,13 @@ fn check_not_retraining(runs: &[RunRecord], id: &str) -> Result<(), Status> {
     Ok(())
 }
 
-/// Removes the vector files that deleted runs left, and returns their size in bytes. The vectors of all other
-/// runs must be registered with the fleet.
+/// Removes the vector files that no run refers to, which a deletion, a crash or an earlier release may have left.
+/// Returns their size in bytes. The vectors of all runs must be registered with the fleet.
 pub(crate) fn sweep_deleted_vectors(parts: &RunContext) -> Result<u64, StoreError> {
-    if !is_sweep_pending(&parts.store)? {
-        return Ok(0);
-    }
     let freed_bytes = parts.fleet.purge_vectors()?;
-    finish_sweep(&parts.store)?;
+    if is_sweep_pending(&parts.store)? {
+        finish_sweep(&parts.store)?;
+    }
     Ok(freed_bytes)
 }
 

@@ -4,6 +4,7 @@ mod access;
 mod backup;
 mod best_round;
 mod cohort_checks;
+mod deleted_runs;
 mod deletion;
 mod download;
 mod evaluation;
@@ -86,6 +87,9 @@ fn find_run(fleet: &Fleet, id: &str) -> Result<RunHandle, Status> {
                 named.len(),
                 named.join(", ")
             );
+            return ErrorCode::NotFound.status(text);
+        }
+        if let Some(text) = deleted_runs::explain(&fleet.store, id) {
             return ErrorCode::NotFound.status(text);
         }
         let known: Vec<String> = runs.iter().map(|run| run.shared.id.clone()).collect();
