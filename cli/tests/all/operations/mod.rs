@@ -4,6 +4,7 @@
 mod deletion;
 mod recovery;
 mod reflection;
+mod sites;
 mod start_up;
 
 use crate::fleet::{ProcessFleet, terminate};

@@ -66,6 +66,18 @@ impl Region {
         self.workers.push(start(fleet, "worker", &name, token.as_ref().and_then(Value::as_str)));
     }
 
+    /// Kills the fleet's worker with this index, which must be behind the relay.
+    pub(crate) fn kill_worker(&mut self, index: usize) {
+        let worker = &mut self.workers[index - 1].0;
+        worker.kill().unwrap();
+        worker.wait().unwrap();
+    }
+
+    /// Starts a killed worker again.
+    pub(crate) fn start_worker(&mut self, fleet: &ProcessFleet, index: usize) {
+        self.workers[index - 1] = start(fleet, "worker", &worker_name(index), None);
+    }
+
     /// Kills the relay and starts it again.
     pub(crate) fn restart_relay(&mut self, fleet: &ProcessFleet) {
         self.relay.0.kill().unwrap();
