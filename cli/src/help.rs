@@ -89,6 +89,7 @@ starling run submit run.toml --weights pretrained.safetensors
 starling run submit run.toml --from ward-1 --signing-key signing.key
 [run sign]
 starling run sign ward-1 run.toml --signing-key signing.key
+starling run sign ward-1 run.toml --signing-key signing.key --valid 7d --single-use --sign-weights
 [run key]
 starling run key create --out signing.key
 [run key create]

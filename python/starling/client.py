@@ -99,6 +99,9 @@ class Client:
         weights: str | os.PathLike[str] | None = None,
         from_run: Run | str | None = None,
         signing_key: str | os.PathLike[str] | None = None,
+        valid: str | None = None,
+        single_use: bool = False,
+        sign_weights: bool = False,
         base: str | os.PathLike[str] | None = None,
     ) -> Run:
         """Validates and submits a run, without waiting for it.
@@ -108,12 +111,17 @@ class Client:
             weights: A safetensors file with the initial weights, or a PEFT adapter for a pretrained model.
             from_run: A run whose latest model gives the initial weights.
             signing_key: A key from `starling run key create`, for sites that accept only signed runs.
+            valid: The time after which the signature expires, such as `"12h"` or `"7d"`.
+            single_use: Whether each site accepts the signature only once.
+            sign_weights: Whether the signature covers `weights`, or else the weights that follow from the seed.
             base: A folder with the base model of the adapter in `weights`. The default is the cache or hub.
 
         Returns:
             The new run.
         """
-        flags = {"weights": weights, "from": from_run and _id(from_run), "signing_key": signing_key, "base": base}
+        origin = from_run and _id(from_run)
+        flags: dict[str, Any] = {"weights": weights, "from": origin, "signing_key": signing_key, "base": base}
+        flags |= {"valid": valid, "single_use": single_use, "sign_weights": sign_weights}
         with run_file(settings) as file:
             return _parse_run(self._call(["run", "submit"], flags, file)[0])
 
@@ -124,6 +132,9 @@ class Client:
         timeout: int | None = None,
         weights: str | os.PathLike[str] | None = None,
         signing_key: str | os.PathLike[str] | None = None,
+        valid: str | None = None,
+        single_use: bool = False,
+        sign_weights: bool = False,
         request_approval: bool = False,
     ) -> SiteCheck:
         """Lists every site's problems with a run, without starting it or charging a budget.
@@ -133,13 +144,17 @@ class Client:
             timeout: The seconds that a site has for each of its one or two replies. The default is 60.
             weights: A safetensors file with the initial weights, whose schema the run would use.
             signing_key: A key from `starling run key create`, for sites that accept only signed runs.
+            valid: The time after which the signature expires, such as `"12h"` or `"7d"`.
+            single_use: Whether each site accepts the signature only once.
+            sign_weights: Whether the signature covers `weights`, or else the weights that follow from the seed.
             request_approval: Whether to ask owners who approve each run to approve this check of their rows.
 
         Returns:
             The findings. A problem at a site does not raise an exception.
         """
         self._wait_for_workers()
-        flags = {"timeout": timeout, "weights": weights, "signing_key": signing_key}
+        flags: dict[str, Any] = {"timeout": timeout, "weights": weights, "signing_key": signing_key}
+        flags |= {"valid": valid, "single_use": single_use, "sign_weights": sign_weights}
         with run_file(settings) as file:
             command = self._command(["run", "check", "--sites"], {**flags, "request_approval": request_approval}, file)
             ended = subprocess.run([find_binary("starling"), *command], stdin=subprocess.DEVNULL, capture_output=True)

@@ -11,6 +11,7 @@ use identity::SubmitterKey;
 use proto::{
     approval::signed_form,
     limits::SIGNED_SPEC_BYTES,
+    signature::SignatureTerms,
     spec::RunSpec,
     v1::{ErrorCode, RunSignature, RunSummary, SignRunRequest},
 };
@@ -48,7 +49,7 @@ pub(super) async fn sign(
 
 /// Verifies a signature and returns the run file that it signs.
 fn signed_spec(signature: &RunSignature) -> Result<RunSpec, Status> {
-    let RunSignature { spec, key, signature } = signature;
+    let RunSignature { spec, key, .. } = signature;
     if spec.len() > SIGNED_SPEC_BYTES {
         return Err(ErrorCode::Spec.status(format!(
             "the signed run file has {} bytes as JSON, and at most {SIGNED_SPEC_BYTES} can be passed on; shorten its \
@@ -58,8 +59,15 @@ fn signed_spec(signature: &RunSignature) -> Result<RunSpec, Status> {
     }
     let key: SubmitterKey =
         key.parse().map_err(|error| ErrorCode::Malformed.status(format!("the submitter's key: {error}")))?;
-    if !key.verifies(spec, signature) {
-        return Err(ErrorCode::Malformed.status(format!("the signature was not made with the key {key}")));
+    let terms =
+        SignatureTerms::verify(signature, |text, bytes| key.verifies(text, bytes)).ok_or_else(|| {
+            ErrorCode::Malformed.status(format!("the signature was not made with the key {key}"))
+        })?;
+    if let Some(expired) = terms.expired(crate::Clock::unix_ms() / 1000) {
+        return Err(ErrorCode::Spec.status(format!(
+            "the signature expired at {}; check both clocks, or sign with a longer `--valid`",
+            page::table::instant(expired)
+        )));
     }
     RunSpec::from_json(spec).map_err(invalid_spec)
 }
