@@ -121,7 +121,7 @@ mutant "a worker in quarantine is waited for" $machine/lifecycle.rs \
 mutant "releases that an older copy lacks are free" coordinator/src/store/rollback.rs \
     's/if heard <= committed.max\(noted\) \{/if heard > 0 {/' 'invariant: "kept"'
 mutant "a database is trusted after a failed sync" coordinator/src/store/handle.rs \
-    's/= renewed\(&self.file\)/= open_checked(|| Database::builder().open(\&self.file))/' \
+    's/= if needs_copy /= if false /' \
     'the database is another file' processes all store::after_a_failed_sync
 
 # The checks with which workers hide their updates from the coordinator. Each mutant disables one check, and the
