@@ -8,6 +8,7 @@ use crate::{
 use identity::{Connector, IdentityBundle, ProxyDialer};
 use proto::{
     current::{access_client::AccessClient, operator_client::OperatorClient},
+    leader::LeaderChannel,
     limits,
     nearest::nearest,
     v1,
@@ -18,8 +19,8 @@ use std::{
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
-use tonic::{Request, Status, transport::Channel};
-use worker::{access::CoordinatorRoute, config::is_loopback};
+use tonic::{Request, Status};
+use worker::{access::CoordinatorRoute, addresses};
 
 /// Timeout for calls in which the coordinator may write a model of many gigabytes.
 const MODEL_WRITE_TIMEOUT: Duration = Duration::from_mins(10);
@@ -30,7 +31,7 @@ pub(crate) const DEFAULT_URL: &str = "https://127.0.0.1:7077";
 /// The address of a coordinator and the identity to authenticate with.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct CoordinatorTarget {
-    /// Coordinator URL; use http:// if it serves plaintext
+    /// Coordinator URL, or several separated by commas; use http:// if it serves plaintext
     #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", default_value = DEFAULT_URL)]
     pub(crate) coordinator: String,
     /// Your key and certificate, from `starling ca init` or `starling identity enrol`
@@ -54,8 +55,8 @@ pub(crate) struct RemoteArgs {
 /// A connection to a coordinator's `OperatorConnection` service.
 #[derive(Debug, Clone)]
 pub(crate) struct OperatorConnection {
-    pub(crate) client: OperatorClient<Channel>,
-    access: AccessClient<Channel>,
+    pub(crate) client: OperatorClient<LeaderChannel>,
+    access: AccessClient<LeaderChannel>,
     url: String,
 }
 
@@ -64,27 +65,21 @@ impl CoordinatorTarget {
     pub(crate) fn route(&self) -> Result<(CoordinatorRoute, Option<ClientIdentity>), CommandError> {
         let url = &self.coordinator;
         let wrong = |why: &str| CommandError::usage(format!("--coordinator {url}: {why}"));
-        let uri = url.parse::<tonic::transport::Uri>().ok();
-        match uri.as_ref().and_then(|uri| Some((uri.scheme_str()?, uri.host()?))) {
-            Some(("http", host)) if self.insecure || is_loopback(host) => {
-                Ok((CoordinatorRoute::plain(url, Arc::new(ProxyDialer::from_environment())), None))
-            }
-            Some(("http", _)) => Err(wrong(
+        let urls = addresses::parse(url).map_err(|expected| wrong(&format!("expected {expected}")))?;
+        if !self.insecure && urls.iter().any(addresses::is_insecure) {
+            return Err(wrong(
                 "without encryption anyone on the network path could read and change models; expected \
                  https://HOST:PORT, or --insecure on a network that you trust",
-            )),
-            Some(("https", _)) => {
-                let held = self.load_identity()?;
-                let (route, _) = CoordinatorRoute::with_certificate(
-                    url,
-                    Arc::new(ProxyDialer::from_environment()),
-                    &held.bundle,
-                )
-                .map_err(CommandError::usage)?;
-                Ok((route, Some(held)))
-            }
-            _ => Err(wrong("expected https://HOST:PORT")),
+            ));
         }
+        let dial = Arc::new(ProxyDialer::from_environment());
+        if urls[0].scheme_str() == Some("http") {
+            return Ok((CoordinatorRoute::plain(url, dial), None));
+        }
+        let held = self.load_identity()?;
+        let (route, _) =
+            CoordinatorRoute::with_certificate(url, dial, &held.bundle).map_err(CommandError::usage)?;
+        Ok((route, Some(held)))
     }
 
     fn load_identity(&self) -> Result<ClientIdentity, CommandError> {
@@ -117,19 +112,34 @@ impl CoordinatorTarget {
 }
 
 impl OperatorConnection {
-    /// Connects to the coordinator, with a timeout of 5 s.
+    /// Connects to the leader. The timeout is 5 s, or 15 s if a standby answers.
     pub(crate) async fn connect(target: &CoordinatorTarget) -> Result<Self, CommandError> {
+        Self::with_ping_timeout(target, limits::PONG).await
+    }
+
+    /// Connects for a stream that can be resumed. If there are other addresses, a silent leader is given up early.
+    pub(crate) async fn connect_to_watch(target: &CoordinatorTarget) -> Result<Self, CommandError> {
+        let has_standby = addresses::split(&target.coordinator).count() > 1;
+        Self::with_ping_timeout(target, if has_standby { limits::SILENCE } else { limits::PONG }).await
+    }
+
+    async fn with_ping_timeout(target: &CoordinatorTarget, timeout: Duration) -> Result<Self, CommandError> {
         let url = &target.coordinator;
         let (route, held) = target.route()?;
         let endpoint = route
             .endpoint()
             .map_err(CommandError::usage)?
             .http2_keep_alive_interval(limits::HEARTBEAT)
+            .keep_alive_timeout(timeout)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(limits::WINDOW_BYTES)
             .initial_connection_window_size(limits::WINDOW_BYTES);
-        let channel = endpoint.connect_with_connector(route.connector()).await;
-        let channel = channel.map_err(|error| connection_failure(url, &error))?;
+        let channel = route.leader_channel(endpoint);
+        channel.connect().await.map_err(|status| match std::error::Error::source(&status) {
+            Some(error) => connection_failure(url, error),
+            None if status.message().contains("is a standby") => no_leader(status.message()),
+            None => unreachable(url, status.message()),
+        })?;
         if let Some(held) = held {
             held.renew_if_due(&route).await;
         }
@@ -373,6 +383,14 @@ fn connection_failure(url: &str, error: &(dyn std::error::Error + 'static)) -> C
         Some(_) => CommandError::new(FailureCode::Unavailable, format!("cannot connect to {url}: {why}")),
         None => unreachable(url, &why),
     }
+}
+
+fn no_leader(why: &str) -> CommandError {
+    let text = format!(
+        "{why}; list every coordinator in --coordinator, separated by commas, and see a standby's log for why it \
+         does not take over"
+    );
+    CommandError::new(FailureCode::Unavailable, text)
 }
 
 fn unreachable(url: &str, why: &str) -> CommandError {

@@ -37,7 +37,7 @@ pub(crate) struct RelayArgs {
     /// Configuration file (TOML); see deploy/samples/relay.toml
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// URL of the upstream coordinator
+    /// URL of the upstream coordinator, or several separated by commas
     #[arg(long, value_name = "URL")]
     coordinator: Option<String>,
     /// Address to listen on; port 0 selects a free port
@@ -58,7 +58,9 @@ pub(crate) struct RelayArgs {
 pub(crate) struct RelaySettings {
     /// The relay's name at the coordinator. Its workers' names are prefixed with this name and a dot.
     name: WorkerName,
-    /// URL of the upstream coordinator.
+    /// URL of the upstream coordinator. With standby coordinators, list all URLs in an array or separate them with commas.
+    #[serde(deserialize_with = "::worker::addresses::deserialize")]
+    #[schemars(with = "::worker::addresses::AddressList")]
     coordinator: String,
     /// File with the relay's key and certificate for the upstream coordinator.
     #[serde(default)]

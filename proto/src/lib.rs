@@ -17,6 +17,7 @@ pub mod digest;
 pub mod download;
 pub mod event;
 pub mod health;
+pub mod leader;
 pub mod limits;
 pub mod messages;
 pub mod metrics;

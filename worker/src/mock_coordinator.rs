@@ -291,7 +291,6 @@ fn welcome() -> CoordinatorBody {
         capabilities: Vec::new(),
         heartbeat_ms: 200,
         silence_ms: 15_000,
-        history: 0,
-        incarnation: 0,
+        ..proto::current::Welcome::default()
     })
 }

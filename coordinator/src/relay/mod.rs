@@ -31,7 +31,7 @@ use crate::{
     service::UploadReplies,
 };
 use futures::stream;
-use identity::Connector;
+use identity::{Connector, EpochFence};
 use proto::{
     current::{
         AbandonReason, Assignment, CoordinatorMessage, Outcome, UploadHeader, UploadRequest, WorkerMessage,
@@ -48,7 +48,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 use tokio::sync::mpsc;
@@ -93,6 +93,9 @@ pub(crate) struct Relay {
     pub(crate) vectors: Arc<VectorCache>,
     /// Whether the coordinator accepts sums. An older coordinator gets each update separately.
     takes_sums: AtomicBool,
+    fence: Arc<EpochFence>,
+    /// The epoch of the leader that was accepted last. Sessions of any other leader end.
+    epoch: AtomicU64,
     uplinks: Mutex<BTreeMap<String, Uplink>>,
     runs: Mutex<BTreeMap<String, RelayedRun>>,
     /// The last individually forwarded update, by run and worker.
@@ -110,6 +113,8 @@ impl Relay {
         let vectors = Arc::new(VectorCache::new(Arc::clone(&link), &parts));
         Arc::new(Self {
             name,
+            fence: Arc::new(EpochFence::new(&parts.config.data_dir)),
+            epoch: AtomicU64::new(0),
             parts,
             link,
             vectors,

@@ -113,6 +113,7 @@ async fn serve_session(
         incarnation: joined
             .as_ref()
             .map_or_else(|| service.parts.reconciler.incarnation(), |above| above.incarnation),
+        epoch: joined.as_ref().map_or_else(|| service.parts.store.epoch(), |above| above.epoch),
     };
     let _ = outbox.send(Ok(to_message(Body::Welcome(welcome)))).await;
     // The guard ends the upstream session together with this one.

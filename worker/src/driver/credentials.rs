@@ -38,7 +38,9 @@ impl IdentityRejection {
                 Self::Refused(message.to_owned())
             });
         }
-        why.contains("the server uses another authority").then_some(Self::OtherAuthority)
+        // A failed search for the leader lists differing failures. One wrong address does not reject the worker.
+        (why.contains("the server uses another authority") && !why.starts_with("found no leader"))
+            .then_some(Self::OtherAuthority)
     }
 }
 

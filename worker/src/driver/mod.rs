@@ -7,6 +7,7 @@ mod activity;
 mod connection;
 mod consent;
 mod credentials;
+mod fencing;
 mod health;
 mod job_channel;
 mod jobs;
@@ -185,6 +186,7 @@ async fn run_until(
     let (checks, queued_checks) = mpsc::channel(CHECKS);
     tasks.spawn(snapshots.sweep_during(jobs.serve(received, queued_checks, events.clone())));
     let mut driver = SessionDriver {
+        fence: fencing::LeaderFence::new(&config.state_dir),
         config,
         models,
         described,
@@ -228,6 +230,7 @@ struct SessionDriver {
     /// Data sets for which the worker can send a description during schema negotiation.
     described: DescribableDatasets,
     credentials: Credentials,
+    fence: Arc<fencing::LeaderFence>,
     session: Session,
     activity: Arc<ActivityCounters>,
     /// Record of committed rounds, which lets the coordinator detect a rollback.
@@ -392,6 +395,7 @@ impl SessionDriver {
             self.credentials.route.clone(),
             queue,
             connection::DirectReplies {
+                fence: Arc::clone(&self.fence),
                 out: out.downgrade(),
                 score_masker: self.score_masker.clone(),
                 checks: self.checks.clone(),
@@ -406,6 +410,9 @@ impl SessionDriver {
 
     fn publish_connection(&mut self) {
         let Some(connection) = &self.connection else { return };
+        if self.fence.has_lease() {
+            self.session.expect_standby();
+        }
         match channel::vector_client(&self.credentials.route) {
             Ok(vectors) => {
                 self.line.send_replace(Some(LiveSession { vectors, out: connection.out.clone() }));
