@@ -7,10 +7,11 @@ use crate::{
 };
 use identity::{Connector, IdentityBundle, ProxyDialer};
 use proto::{
-    current::{access_client::AccessClient, operator_client::OperatorClient},
+    current::{self, Page, access_client::AccessClient, operator_client::OperatorClient},
     leader::LeaderChannel,
     limits,
     nearest::nearest,
+    paging::RunKey,
     v1,
     v1::submit_run_from_request::First,
 };
@@ -201,13 +202,17 @@ impl OperatorConnection {
     }
 
     pub(crate) async fn runs(&mut self) -> Result<Vec<v1::RunSummary>, CommandError> {
-        Ok(self.run_list().await?.runs)
+        Ok(self.run_list(&Page::default()).await?.runs)
     }
 
     /// Lists the runs together with their alerts.
-    pub(crate) async fn run_list(&mut self) -> Result<v1::RunList, CommandError> {
-        let reply = self.client.list_runs(request_with_deadline(v1::ListRunsRequest {})).await;
-        reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
+    pub(crate) async fn run_list(&mut self, page: &Page) -> Result<current::RunList, CommandError> {
+        page.check_run_id().map_err(CommandError::usage)?;
+        let request = request_with_deadline(current::ListRunsRequest { page: Some(page.clone()) });
+        let mut list =
+            self.client.list_runs(request).await.map_err(|status| self.failure(&status))?.into_inner();
+        page.apply(&mut list.runs, &mut list.next, |run| RunKey::from(run.id.as_str()));
+        Ok(list)
     }
 
     pub(crate) async fn show(&mut self, run: &str) -> Result<v1::RunDetail, CommandError> {
@@ -262,8 +267,15 @@ impl OperatorConnection {
     }
 
     pub(crate) async fn workers(&mut self) -> Result<Vec<v1::WorkerSummary>, CommandError> {
-        let reply = self.client.list_workers(request_with_deadline(v1::ListWorkersRequest {})).await;
-        reply.map(|reply| reply.into_inner().workers).map_err(|status| self.failure(&status))
+        Ok(self.worker_list(&Page::default()).await?.workers)
+    }
+
+    pub(crate) async fn worker_list(&mut self, page: &Page) -> Result<current::WorkerList, CommandError> {
+        let request = request_with_deadline(current::ListWorkersRequest { page: Some(page.clone()) });
+        let mut list =
+            self.client.list_workers(request).await.map_err(|status| self.failure(&status))?.into_inner();
+        page.apply(&mut list.workers, &mut list.next, |worker| worker.name.clone());
+        Ok(list)
     }
 
     pub(crate) async fn release(&mut self, worker: &str) -> Result<v1::WorkerSummary, CommandError> {
@@ -314,9 +326,12 @@ impl OperatorConnection {
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
 
-    pub(crate) async fn identities(&mut self) -> Result<v1::IdentityList, CommandError> {
-        let reply = self.access.list_identities(request_with_deadline(v1::ListIdentitiesRequest {})).await;
-        reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
+    pub(crate) async fn identities(&mut self, page: &Page) -> Result<current::IdentityList, CommandError> {
+        let request = request_with_deadline(current::ListIdentitiesRequest { page: Some(page.clone()) });
+        let mut list =
+            self.access.list_identities(request).await.map_err(|status| self.failure(&status))?.into_inner();
+        page.apply_to_identities(&mut list);
+        Ok(list)
     }
 
     pub(crate) async fn revoke(

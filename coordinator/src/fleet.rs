@@ -6,12 +6,13 @@ use crate::{
     Clock,
     machine::Event,
     run::{
-        self, ActorCommand, Ineligibility, RunHandle, SharedRun, WorkerQueues, check_model_offer, check_relay,
+        self, ActorCommand, Ineligibility, RunHandle, RunRegistry, SharedRun, WorkerQueues,
+        check_model_offer, check_relay,
     },
     store::{Store, StoreError, StoreSnapshot},
 };
 use proto::{
-    current::{CoordinatorMessage, coordinator_message::Body},
+    current::{CoordinatorMessage, Page, WorkerList, coordinator_message::Body},
     digest::Digest,
     event::RunEvent,
     limits,
@@ -94,10 +95,12 @@ pub(crate) struct Fleet {
     pub(crate) store: Arc<Store>,
     clock: Clock,
     workers: Mutex<BTreeMap<String, KnownWorker>>,
-    runs: Mutex<BTreeMap<String, RunHandle>>,
+    runs: Mutex<RunRegistry>,
     quarantined: Mutex<BTreeSet<String>>,
     vectors: Mutex<BTreeMap<String, [BTreeSet<Digest>; 2]>>,
     sessions: AtomicU64,
+    /// The number of workers with a session. It changes only while `workers` is locked.
+    connected: AtomicU64,
     pub(crate) queues: WorkerQueues,
 }
 
@@ -133,6 +136,7 @@ impl Fleet {
             quarantined: Mutex::new(quarantined),
             vectors: Mutex::default(),
             sessions: AtomicU64::new(0),
+            connected: AtomicU64::new(0),
             queues: WorkerQueues::default(),
         }
     }
@@ -151,7 +155,6 @@ impl Fleet {
         workers_max: usize,
     ) -> Result<(), (v1::ErrorCode, String)> {
         let mut workers = lock(&self.workers);
-        let connected = workers.values().filter(|known| known.session.is_some()).count();
         let known = workers.entry(worker.to_owned()).or_default();
         if let Some(old) = &known.session {
             let silent = self.clock.now().saturating_sub(old.last_seen.load(Ordering::Relaxed));
@@ -160,8 +163,10 @@ impl Fleet {
                 return Err((v1::ErrorCode::Name, detail));
             }
             old.cancel.cancel();
-        } else if connected >= workers_max {
+        } else if self.connected.load(Ordering::Relaxed) >= workers_max as u64 {
             return Err((v1::ErrorCode::Limit, format!("{workers_max} workers are connected already")));
+        } else {
+            self.connected.fetch_add(1, Ordering::Relaxed);
         }
         known.program.clone_from(&session.program);
         known.offers.clone_from(&session.offers);
@@ -175,6 +180,7 @@ impl Fleet {
         let mut workers = lock(&self.workers);
         let Some(known) = workers.get_mut(worker) else { return false };
         let Some(session) = known.session.take_if(|session| session.number == number) else { return false };
+        self.connected.fetch_sub(1, Ordering::Relaxed);
         known.seen = LastSeen::Here(session.last_seen.load(Ordering::Relaxed));
         true
     }
@@ -222,11 +228,7 @@ impl Fleet {
     /// Notifies the active runs that a worker connected or disconnected. A run for which the worker lacks a
     /// capability receives the reason instead.
     pub(crate) async fn notify_runs(&self, worker: &str, session: &Session, joined: bool) {
-        let runs: Vec<RunHandle> = lock(&self.runs).values().cloned().collect();
-        for run in runs {
-            if run.has_ended() {
-                continue;
-            }
+        for run in self.active_runs() {
             let fits = run::check_eligibility(&run.shared, worker, &session.offers);
             if let (Err(Ineligibility::Lacks(why)), true) = (&fits, joined) {
                 tracing::warn!(worker, run = run.shared.id, "cannot take part: {why}");
@@ -384,8 +386,8 @@ impl Fleet {
     /// Sends a message to a worker if it is connected. If the session's queue is full, ends the session, so
     /// that the worker reconnects and receives its assignments again.
     pub(crate) fn send(&self, worker: &str, message: CoordinatorMessage) {
-        let session = lock(&self.workers).get(worker).and_then(|known| known.session.clone());
-        let Some(session) = session else { return };
+        let workers = lock(&self.workers);
+        let Some(session) = workers.get(worker).and_then(|known| known.session.as_ref()) else { return };
         if let Err(mpsc::error::TrySendError::Full(_)) = session.outbox.try_send(Ok(message)) {
             tracing::warn!(worker, "the session's queue is full; ending it");
             session.cancel.cancel();
@@ -394,7 +396,7 @@ impl Fleet {
 
     /// Registers a run, replacing any earlier handle with the same id.
     pub(crate) fn add_run(&self, handle: RunHandle) {
-        lock(&self.runs).insert(handle.shared.id.clone(), handle);
+        lock(&self.runs).insert(handle);
     }
 
     /// Forgets a deleted run, so that its vectors are no longer protected.
@@ -405,19 +407,22 @@ impl Fleet {
 
     /// Looks up a run by id, or by name if the name is unique.
     pub(crate) fn run(&self, id: &str) -> Option<RunHandle> {
-        let runs = lock(&self.runs);
-        if let Some(run) = runs.get(id) {
-            return Some(run.clone());
-        }
-        let mut named = runs.values().filter(|run| run.shared.spec.name == id);
-        named.next().filter(|_| named.next().is_none()).cloned()
+        lock(&self.runs).find(id)
     }
 
     /// Returns all runs in order of submission.
     pub(crate) fn runs(&self) -> Vec<RunHandle> {
-        let mut runs: Vec<RunHandle> = lock(&self.runs).values().cloned().collect();
-        runs.sort_by_key(|run| run.number);
-        runs
+        lock(&self.runs).iter().cloned().collect()
+    }
+
+    /// Returns the runs that have not ended.
+    pub(crate) fn active_runs(&self) -> Vec<RunHandle> {
+        lock(&self.runs).active()
+    }
+
+    /// Locks the registry of runs for one lookup.
+    pub(crate) fn run_registry(&self) -> MutexGuard<'_, RunRegistry> {
+        lock(&self.runs)
     }
 
     /// Returns the quarantined workers, whose updates are rejected.
@@ -556,12 +561,17 @@ impl Fleet {
     pub(crate) fn worker_counts(&self) -> page::view::WorkerCounts {
         let quarantined = lock(&self.quarantined).len();
         let workers = lock(&self.workers);
-        let connected = workers.values().filter(|known| known.session.is_some()).count();
+        let connected = self.connected.load(Ordering::Relaxed) as usize;
         page::view::WorkerCounts { known: workers.len(), connected, quarantined }
     }
 
     /// Returns a summary of each known worker for operators.
     pub(crate) fn workers(&self) -> Vec<v1::WorkerSummary> {
+        self.worker_page(&Page::default()).workers
+    }
+
+    /// Returns the summaries of one page of workers.
+    pub(crate) fn worker_page(&self, page: &Page) -> WorkerList {
         let quarantined = lock(&self.quarantined).clone();
         let now = Clock::unix_ms();
         let away = |known: &KnownWorker| match known.seen {
@@ -569,23 +579,20 @@ impl Fleet {
             LastSeen::Earlier(at) => now.saturating_sub(at),
             LastSeen::Here(at) => self.clock.now().saturating_sub(at),
         };
-        lock(&self.workers)
-            .iter()
-            .map(|(name, known)| v1::WorkerSummary {
-                name: name.clone(),
-                connected: known.session.is_some(),
-                quarantined: quarantined.contains(name),
-                program: known.program.clone(),
-                datasets: known.offers.datasets.clone(),
-                models: known.offers.models.clone(),
-                silent_ms: known
-                    .session
-                    .as_ref()
-                    .map_or_else(|| away(known), |session| self.idle_ms(session)),
-                applied: known.applied,
-                rejected: known.rejected,
-                address: known.address.clone(),
-            })
-            .collect()
+        let known = lock(&self.workers);
+        let (selected, next) = page.select(&known);
+        let workers = selected.into_iter().map(|(name, known)| v1::WorkerSummary {
+            name: name.clone(),
+            connected: known.session.is_some(),
+            quarantined: quarantined.contains(name),
+            program: known.program.clone(),
+            datasets: known.offers.datasets.clone(),
+            models: known.offers.models.clone(),
+            silent_ms: known.session.as_ref().map_or_else(|| away(known), |session| self.idle_ms(session)),
+            applied: known.applied,
+            rejected: known.rejected,
+            address: known.address.clone(),
+        });
+        WorkerList { workers: workers.collect(), next }
     }
 }

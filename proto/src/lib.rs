@@ -24,6 +24,9 @@ pub mod metrics;
 pub mod model;
 pub mod model_file;
 pub mod pacing;
+#[cfg(not(doc))]
+#[doc(hidden)]
+pub mod paging;
 pub mod peers;
 pub mod reason;
 pub mod reflection;

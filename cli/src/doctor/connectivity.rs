@@ -9,7 +9,7 @@ use crate::exit::error_chain;
 use ::worker::{access::CoordinatorRoute, config::is_loopback};
 use identity::{Connector, Dial, ProxyDialer, Role};
 use proto::{
-    current::{fleet_client::FleetClient, operator_client::OperatorClient},
+    current::{ListRunsRequest, Page, fleet_client::FleetClient, operator_client::OperatorClient},
     limits, v1,
 };
 use std::{io, time::Duration};
@@ -202,7 +202,8 @@ async fn call(report: &mut DoctorReport, channel: Channel, role: Option<Role>) {
             }
         }
         Some(_) => {
-            let mut request = Request::new(v1::ListRunsRequest {});
+            let mut request =
+                Request::new(ListRunsRequest { page: Some(Page { limit: 1, ..Page::default() }) });
             request.set_timeout(limits::CALL);
             let mut operator = OperatorClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES);
             operator.list_runs(request).await.map(drop)

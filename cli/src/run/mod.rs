@@ -134,11 +134,13 @@ enum RunSubcommand {
     /// Creates or shows a key that signs run files
     #[command(subcommand)]
     Key(signing::KeyCommand),
-    /// Lists all runs, and the alerts of those that are active.
+    /// Lists the runs in order of submission, and the alerts of those that are active.
     ///
     /// JSON fields (one object per run): id, name, state, committed, rounds, algorithm, model, data, reason,
     /// model_digest, best. This command adds alerts, each with kind, worker, detail, remedy and other_run.
     List {
+        #[command(flatten)]
+        page: crate::listing::PageArgs,
         #[command(flatten)]
         remote: RemoteArgs,
     },
@@ -259,7 +261,7 @@ async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
         }
         RunSubcommand::Sign { one, args } => signing::sign(&one.run, &args, &one.remote).await,
         RunSubcommand::Key(command) => signing::key(&command),
-        RunSubcommand::List { remote } => status::list(&remote).await,
+        RunSubcommand::List { page, remote } => status::list(&page.into(), &remote).await,
         RunSubcommand::Show(one) => show(&one).await,
         RunSubcommand::Watch { one, from } => watch::watch(&one.run, from, &one.remote).await,
         RunSubcommand::Pause(one) => control(&one, RunCommand::Pause).await,

@@ -33,6 +33,7 @@ use crate::{
 use futures::stream;
 use identity::{Connector, EpochFence};
 use proto::{
+    chunk::{TransferChecks, chunk},
     current::{
         AbandonReason, Assignment, CoordinatorMessage, Outcome, UploadHeader, UploadRequest, WorkerMessage,
         coordinator_message::Body, upload_reply::Body as Reply, upload_request::Body as UploadBody,
@@ -254,7 +255,15 @@ impl Relay {
         let broken = CancellationToken::new();
         let rest = stream::unfold((inbound, broken.clone()), |(mut inbound, broken)| async move {
             match inbound.message().await {
-                Ok(Some(message)) => Some((message, (inbound, broken))),
+                Ok(Some(mut message)) => {
+                    // Only this relay has agreed to do without checksums. The coordinator also verifies the digest.
+                    if let Some(UploadBody::Chunk(part)) = &mut message.body
+                        && inbound.checks() != TransferChecks::All
+                    {
+                        *part = chunk(part.offset, part.data.clone());
+                    }
+                    Some((message, (inbound, broken)))
+                }
                 Ok(None) => None,
                 Err(_) => {
                     broken.cancel();

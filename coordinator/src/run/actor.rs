@@ -144,7 +144,6 @@ impl RunActor {
     fn handle_of_run(&self) -> RunHandle {
         RunHandle {
             shared: Arc::clone(&self.shared),
-            number: self.record.number,
             commands: self.background.commands(),
             summary: self.display.subscribe(),
             alerts: self.display.subscribe_to_alerts(),

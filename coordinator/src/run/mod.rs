@@ -39,6 +39,7 @@ mod persistence;
 mod privacy_policy;
 mod pruning;
 mod recovery;
+mod registry;
 pub(crate) mod relay_sum;
 mod reset;
 mod resume;
@@ -58,6 +59,7 @@ pub(crate) use eligibility::{
     Ineligibility, check_eligibility, check_model_offer, check_offers, check_relay, has_data_or_model,
 };
 pub(crate) use privacy_policy::payment;
+pub(crate) use registry::RunRegistry;
 pub(crate) use reset::check_reset;
 pub(crate) use shards::{shard_conflicts, uses_shards};
 
@@ -77,7 +79,7 @@ use page::view::{BrokenTransfers, CohortView};
 use payload::{PayloadSink, ReceivedPayload};
 use privacy_policy::PrivacyPolicy;
 use proto::{
-    chunk::ChunkError,
+    chunk::{ChunkError, TransferChecks},
     digest::Digest,
     limits,
     model::InitialModelData,
@@ -235,8 +237,8 @@ impl PartialUpload {
     }
 
     /// Appends the next chunk. On error, the part already received is unchanged.
-    pub(crate) fn push(&mut self, chunk: &Chunk) -> Result<(), ChunkError> {
-        self.receptacle.push(chunk, &mut self.survey)
+    pub(crate) fn push(&mut self, chunk: &Chunk, checks: TransferChecks) -> Result<(), ChunkError> {
+        self.receptacle.push(chunk, checks, &mut self.survey)
     }
 
     /// Writes buffered chunks to the spill file, if the upload has one.
@@ -492,7 +494,6 @@ impl Drop for WaiterGuard<'_> {
 #[derive(Debug, Clone)]
 pub(crate) struct RunHandle {
     pub(crate) shared: Arc<SharedRun>,
-    pub(crate) number: u64,
     commands: mpsc::Sender<ActorCommand>,
     pub(crate) summary: watch::Receiver<RunSummary>,
     pub(crate) alerts: watch::Receiver<Vec<RunAlert>>,

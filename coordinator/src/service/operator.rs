@@ -107,15 +107,20 @@ impl Operator for CoordinatorService {
         Ok(Response::new(Box::pin(ReceiverStream::new(replies))))
     }
 
-    async fn list_runs(&self, _: Request<v1::ListRunsRequest>) -> Result<Response<v1::RunList>, Status> {
-        let handles = self.fleet().runs();
+    async fn list_runs(
+        &self,
+        request: Request<current::ListRunsRequest>,
+    ) -> Result<Response<current::RunList>, Status> {
+        let page = request.into_inner().page.unwrap_or_default();
+        page.check_run_id().map_err(|why| ErrorCode::Malformed.status(why))?;
+        let (handles, next) = self.fleet().run_registry().page(&page);
         let runs = handles.iter().map(|run| run.summary.borrow().clone()).collect();
         let alerts = handles
             .iter()
             .map(|run| (run.shared.id.clone(), v1::RunAlerts { alerts: run.alerts.borrow().clone() }))
             .filter(|(_, of_run)| !of_run.alerts.is_empty())
             .collect();
-        Ok(Response::new(v1::RunList { runs, alerts }))
+        Ok(Response::new(current::RunList { runs, alerts, next }))
     }
 
     async fn show_run(&self, request: Request<v1::RunRequest>) -> Result<Response<v1::RunDetail>, Status> {
@@ -227,9 +232,9 @@ impl Operator for CoordinatorService {
 
     async fn list_workers(
         &self,
-        _: Request<v1::ListWorkersRequest>,
-    ) -> Result<Response<v1::WorkerList>, Status> {
-        Ok(Response::new(v1::WorkerList { workers: self.fleet().workers() }))
+        request: Request<current::ListWorkersRequest>,
+    ) -> Result<Response<current::WorkerList>, Status> {
+        Ok(Response::new(self.fleet().worker_page(&request.into_inner().page.unwrap_or_default())))
     }
 
     async fn read_ledgers(

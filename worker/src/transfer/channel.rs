@@ -4,6 +4,7 @@ use crate::{ConfigError, access::CoordinatorRoute};
 use futures::{Stream, StreamExt, future::BoxFuture, stream};
 use http_body_util::{BodyExt, StreamBody};
 use proto::{
+    chunk::TransferChecks,
     current::fleet_client::FleetClient,
     leader::{LeaderChannel, is_leader},
     limits::{self, MESSAGE_BYTES},
@@ -114,29 +115,33 @@ impl VectorClient {
     /// # Errors
     /// Returns the coordinator's error or a connection error.
     pub(crate) async fn fetch(&mut self, request: FetchRequest) -> Result<MessageStream<Chunk>, Status> {
-        let response = self.call("/starling.v1.Fleet/Fetch", stream::iter([request])).await?;
+        let response =
+            self.call("/starling.v1.Fleet/Fetch", TransferChecks::All, stream::iter([request])).await?;
         Ok(MessageStream::from_response(response.into_body(), MESSAGE_BYTES)
             .counting(Arc::clone(&self.frames)))
     }
 
-    /// Starts uploading an update.
+    /// Starts uploading an update, and returns the checks that the coordinator has agreed to.
     ///
     /// # Errors
     /// Returns the coordinator's error or a connection error.
     pub(crate) async fn upload(
         &mut self,
+        offered: TransferChecks,
         requests: impl Stream<Item = UploadRequest> + Send + 'static,
-    ) -> Result<Streaming<UploadReply>, Status> {
-        let response = self.call("/starling.v1.Fleet/Upload", requests).await?;
+    ) -> Result<(Streaming<UploadReply>, TransferChecks), Status> {
+        let response = self.call("/starling.v1.Fleet/Upload", offered, requests).await?;
+        let agreed = TransferChecks::from_headers(response.headers());
         let decoder = ProstCodec::<UploadRequest, UploadReply>::default().decoder();
         let status = response.status();
         let body = response.into_body();
-        Ok(Streaming::new_response(decoder, body, status, None, Some(MESSAGE_BYTES)))
+        Ok((Streaming::new_response(decoder, body, status, None, Some(MESSAGE_BYTES)), agreed))
     }
 
     async fn call<M: FramedMessage + Send + 'static>(
         &mut self,
         path: &'static str,
+        offered: TransferChecks,
         messages: impl Stream<Item = M> + Send + 'static,
     ) -> Result<http::Response<Body>, Status> {
         let frames = messages.flat_map(|message| stream::iter(data(message).map(Ok::<_, Status>)));
@@ -146,6 +151,7 @@ impl VectorClient {
         *request.uri_mut() = http::Uri::from_static(path);
         request.headers_mut().insert(header::TE, http::HeaderValue::from_static("trailers"));
         request.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+        offered.add_header(request.headers_mut());
         poll_fn(|cx| GrpcService::<Body>::poll_ready(&mut self.channel, cx)).await?;
         let response = GrpcService::call(&mut self.channel, request).await?;
         match Status::from_header_map(response.headers()) {
