@@ -11,8 +11,8 @@ use crate::{
     output, permissions,
 };
 use ::coordinator::Upstream;
-use ::worker::access::{Membership, join_as};
-use identity::{ProxyDialer, Role, Token};
+use ::worker::{access::CoordinatorRoute, driver::maintain_relay_identity};
+use identity::{ProxyDialer, Token};
 use proto::names::WorkerName;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -222,7 +222,7 @@ async fn serve(
 }
 
 /// Joins the upstream coordinator and renews the certificate while this future is polled. Returns only if
-/// joining fails.
+/// joining fails or the certificate is rejected.
 async fn join(
     above: ::worker::Config,
     is_open: oneshot::Receiver<()>,
@@ -232,15 +232,11 @@ async fn join(
         // The relay could not open its ports and is exiting with that error.
         return std::future::pending().await;
     }
-    let membership = match join_as(Role::Relay, &above, Arc::new(ProxyDialer::from_environment())).await {
-        Ok(membership) => membership,
-        Err(error) => return error.into(),
+    let connect = |route: &CoordinatorRoute| {
+        let _ = joined.send(Upstream { endpoint: route.endpoint()?, connector: route.connector() });
+        Ok(())
     };
-    let endpoint = match membership.route.endpoint() {
-        Ok(endpoint) => endpoint,
-        Err(error) => return error.into(),
-    };
-    let _ = joined.send(Upstream { endpoint, connector: membership.route.connector() });
-    Membership::renew_forever(membership).await;
-    std::future::pending().await
+    let Err(error) =
+        maintain_relay_identity(&above, Arc::new(ProxyDialer::from_environment()), connect).await;
+    error.into()
 }

@@ -191,13 +191,8 @@ struct CertificateRenewal {
     current: Arc<CurrentCertificate>,
 }
 
-/// Builds a worker's route from its configuration. Enrols first if necessary, retrying until the coordinator
-/// responds.
-pub(crate) async fn join(config: &Config, dial: Arc<dyn Dial>) -> Result<Membership, WorkerError> {
-    join_as(Role::Worker, config, dial).await
-}
-
 /// Builds the route from a configuration for the given role: a worker, or a relay that acts for many workers.
+/// Enrols first if necessary, retrying until the coordinator responds.
 ///
 /// # Errors
 /// Fails if the certificate cannot be used or the coordinator rejects the token.

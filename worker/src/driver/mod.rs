@@ -14,6 +14,7 @@ mod jobs;
 mod masked_scores;
 mod private_runs;
 mod progress;
+mod relay_identity;
 mod rollback_detection;
 mod secure;
 #[cfg(test)]
@@ -39,6 +40,7 @@ use futures::future::BoxFuture;
 use identity::Dial;
 use jobs::{BlockingTrainer, JobRequest, JobRunner};
 use proto::{current::WorkerMessage, limits::SESSION_QUEUE, v1};
+pub use relay_identity::maintain_relay_identity;
 use rollback_detection::RoundHistory;
 use secure::SecureWorkSender;
 use std::{
@@ -149,7 +151,7 @@ async fn run_until(
     let credentials = tokio::select! {
         biased;
         () = stop.cancelled() => return Ok(()),
-        joined = Credentials::obtain(&config, dial) => joined?,
+        joined = Credentials::obtain(identity::Role::Worker, &config, dial) => joined?,
     };
     activity.set_certificate(credentials.certificate.clone());
     let round_history = Arc::new(RoundHistory::open(&config.state_dir, &config.coordinator));
