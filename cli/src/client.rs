@@ -155,9 +155,9 @@ impl OperatorConnection {
         failure(&self.url, status)
     }
 
-    /// Like `failure`, but lists the known runs if `run` does not exist.
+    /// Like `failure`, but lists the known runs if `run` has never existed.
     pub(crate) async fn run_failure(&mut self, run: &str, status: &Status) -> CommandError {
-        if status.code() != tonic::Code::NotFound {
+        if status.code() != tonic::Code::NotFound || status.message().contains("was deleted") {
             return self.failure(status);
         }
         match self.runs().await {

@@ -175,6 +175,12 @@ impl Relay {
                 }
                 Some(&abandon.run)
             }
+            Body::Deleted(deleted) => {
+                for run in &deleted.runs {
+                    self.vectors.forget_run(run);
+                }
+                None
+            }
             Body::Notice(_)
             | Body::Offer(_)
             | Body::Model(_)
@@ -182,7 +188,6 @@ impl Relay {
             | Body::Mask(_)
             | Body::SumScores(_)
             | Body::Check(_)
-            | Body::Deleted(_)
             | Body::Close(_)
             | Body::Open(_) => None,
         };

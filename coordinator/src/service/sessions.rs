@@ -337,8 +337,9 @@ async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBod
             (run, helper_command(worker, round, answer, &objection))
         }
         WorkerBody::Records(report) => (report.run.clone(), ActorCommand::Records { worker, report }),
+        WorkerBody::Stored(runs) => return super::deleted_runs::report(&service.parts, worker, runs).await,
         WorkerBody::Check(reply) => return service.checks.receive(worker, reply),
-        WorkerBody::Hello(_) | WorkerBody::Heartbeat(_) | WorkerBody::Releases(_) | WorkerBody::Stored(_) => {
+        WorkerBody::Hello(_) | WorkerBody::Heartbeat(_) | WorkerBody::Releases(_) => {
             return;
         }
     };
