@@ -59,7 +59,7 @@ enum IdentityCommand {
         /// Identity file to write
         #[arg(long, value_name = "FILE")]
         to: PathBuf,
-        /// Coordinator URL
+        /// Coordinator URL, or several separated by commas
         #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", default_value = crate::client::DEFAULT_URL)]
         coordinator: String,
         /// Prints JSON instead of text

@@ -75,7 +75,8 @@ class Client:
     `StarlingError` with the reason and the exit code if its command fails.
 
     Args:
-        coordinator: The coordinator's URL. The default is `STARLING_COORDINATOR`, or else `https://127.0.0.1:7077`.
+        coordinator: The coordinator's URL, or a list of URLs if it has standbys. The default is
+            `STARLING_COORDINATOR`, or else `https://127.0.0.1:7077`.
         identity: The operator's key and certificate. The default is `STARLING_IDENTITY`.
         insecure: Whether to allow an unencrypted connection to a host other than loopback.
 
@@ -87,7 +88,11 @@ class Client:
     """
 
     def __init__(
-        self, coordinator: str | None = None, *, identity: str | os.PathLike[str] | None = None, insecure: bool = False
+        self,
+        coordinator: str | list[str] | tuple[str, ...] | None = None,
+        *,
+        identity: str | os.PathLike[str] | None = None,
+        insecure: bool = False,
     ) -> None:
         path = None if identity is None else os.path.abspath(identity)
         self._target = {"coordinator": coordinator, "identity": path, "insecure": insecure}

@@ -36,7 +36,7 @@ pub(crate) struct WorkerArgs {
 
 #[derive(Debug, clap::Args)]
 struct WorkerDaemonArgs {
-    /// Coordinator URL
+    /// Coordinator URL, or several separated by commas
     #[arg(long, value_name = "URL")]
     coordinator: Option<String>,
     /// Name in run files of the model that the parent process trains [default: any model]
