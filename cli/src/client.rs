@@ -387,8 +387,10 @@ fn unknown_run(run: &str, runs: &[v1::RunSummary]) -> String {
     }
     let near = nearest(run, runs.iter().map(|known| known.id.as_str()));
     let near = near.map_or_else(String::new, |near| format!(" (did you mean `{near}`?)"));
-    let ids: Vec<&str> = runs.iter().map(|known| known.id.as_str()).collect();
-    format!("no run `{run}`; known: {}{near}", ids.join(", "))
+    let older = runs.len().saturating_sub(20);
+    let more = if older > 0 { format!(" and {older} older ones") } else { String::new() };
+    let ids: Vec<&str> = runs[older..].iter().map(|known| known.id.as_str()).collect();
+    format!("no run `{run}`; known: {}{more}{near}", ids.join(", "))
 }
 
 /// Describes a failed connection. If the TLS handshake shows the cause, firewalls are not mentioned.

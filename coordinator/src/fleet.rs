@@ -2,6 +2,7 @@
 //!
 //! Locks in this module are held only for a lookup, never across an await.
 
+pub(crate) use crate::worker_offers::WorkerOffers;
 use crate::{
     Clock,
     machine::Event,
@@ -10,6 +11,7 @@ use crate::{
         check_model_offer, check_relay,
     },
     store::{Store, StoreError, StoreSnapshot},
+    worker_offers::{HolderCounts, OfferTotals},
 };
 use proto::{
     current::{CoordinatorMessage, Page, WorkerList, coordinator_message::Body},
@@ -43,23 +45,6 @@ pub(crate) struct Session {
     pub(crate) address: String,
     pub(crate) last_seen: Arc<AtomicU64>,
     pub(crate) cancel: CancellationToken,
-}
-
-/// The datasets, models and capabilities that a worker announced in its first message.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct WorkerOffers {
-    /// Names of the worker's datasets.
-    pub(crate) datasets: Vec<String>,
-    /// Custom models that the site owner provides.
-    pub(crate) models: Vec<v1::ModelOffer>,
-    /// Names of the optional features that the worker supports.
-    pub(crate) capabilities: Vec<String>,
-    /// Datasets that need a schema, for which the worker reports columns, classes and sums.
-    pub(crate) described: Vec<String>,
-    /// Datasets that the worker can describe in the same way if another worker's copy needs a schema.
-    pub(crate) describable: Vec<String>,
-    /// The worker's shard, in which `of` is 0 if it has none. `None` if the worker did not report it.
-    pub(crate) share: Option<v1::DataShard>,
 }
 
 #[derive(Debug, Default)]
@@ -99,8 +84,8 @@ pub(crate) struct Fleet {
     quarantined: Mutex<BTreeSet<String>>,
     vectors: Mutex<BTreeMap<String, [BTreeSet<Digest>; 2]>>,
     sessions: AtomicU64,
-    /// The number of workers with a session. It changes only while `workers` is locked.
-    connected: AtomicU64,
+    /// Changes only while `workers` is locked.
+    totals: Mutex<OfferTotals>,
     pub(crate) queues: WorkerQueues,
 }
 
@@ -136,7 +121,7 @@ impl Fleet {
             quarantined: Mutex::new(quarantined),
             vectors: Mutex::default(),
             sessions: AtomicU64::new(0),
-            connected: AtomicU64::new(0),
+            totals: Mutex::default(),
             queues: WorkerQueues::default(),
         }
     }
@@ -155,6 +140,7 @@ impl Fleet {
         workers_max: usize,
     ) -> Result<(), (v1::ErrorCode, String)> {
         let mut workers = lock(&self.workers);
+        let mut totals = lock(&self.totals);
         let known = workers.entry(worker.to_owned()).or_default();
         if let Some(old) = &known.session {
             let silent = self.clock.now().saturating_sub(old.last_seen.load(Ordering::Relaxed));
@@ -163,11 +149,11 @@ impl Fleet {
                 return Err((v1::ErrorCode::Name, detail));
             }
             old.cancel.cancel();
-        } else if self.connected.load(Ordering::Relaxed) >= workers_max as u64 {
+            totals.count(&old.offers, -1);
+        } else if totals.connected >= workers_max {
             return Err((v1::ErrorCode::Limit, format!("{workers_max} workers are connected already")));
-        } else {
-            self.connected.fetch_add(1, Ordering::Relaxed);
         }
+        totals.count(&session.offers, 1);
         known.program.clone_from(&session.program);
         known.offers.clone_from(&session.offers);
         known.address.clone_from(&session.address);
@@ -180,7 +166,7 @@ impl Fleet {
         let mut workers = lock(&self.workers);
         let Some(known) = workers.get_mut(worker) else { return false };
         let Some(session) = known.session.take_if(|session| session.number == number) else { return false };
-        self.connected.fetch_sub(1, Ordering::Relaxed);
+        lock(&self.totals).count(&session.offers, -1);
         known.seen = LastSeen::Here(session.last_seen.load(Ordering::Relaxed));
         true
     }
@@ -410,6 +396,10 @@ impl Fleet {
         lock(&self.runs).find(id)
     }
 
+    pub(crate) fn run_by_id(&self, id: &str) -> Option<RunHandle> {
+        lock(&self.runs).get(id)
+    }
+
     /// Returns all runs in order of submission.
     pub(crate) fn runs(&self) -> Vec<RunHandle> {
         lock(&self.runs).iter().cloned().collect()
@@ -541,15 +531,14 @@ impl Fleet {
     /// Returns whether a run's dataset needs a schema and every selected worker that has the dataset can describe
     /// it. Returns `None` if no such worker is connected.
     pub(crate) fn needs_schema_negotiation(&self, spec: &RunSpec) -> Option<bool> {
-        let workers = lock(&self.workers);
-        let has = |names: &[String]| names.contains(&spec.data.name);
-        let offers: Vec<&WorkerOffers> = selected(&workers, spec)
-            .map(|(_, offers)| offers)
-            .filter(|offers| has(&offers.datasets))
-            .collect();
-        let is_needed = offers.iter().any(|offers| has(&offers.described));
-        let all_can = offers.iter().all(|offers| has(&offers.described) || has(&offers.describable));
-        (!offers.is_empty()).then_some(is_needed && all_can)
+        let (dataset, mut holders) = (&spec.data.name, HolderCounts::default());
+        if spec.cohort.workers.is_none() {
+            return lock(&self.totals).datasets.get(dataset)?.needs_negotiation();
+        }
+        selected(&lock(&self.workers), spec)
+            .filter(|(_, offers)| offers.datasets.contains(dataset))
+            .for_each(|(_, offers)| holders.count(dataset, offers, 1));
+        holders.needs_negotiation()
     }
 
     /// Returns the names of the datasets of the connected workers that a run selects.
@@ -561,7 +550,7 @@ impl Fleet {
     pub(crate) fn worker_counts(&self) -> page::view::WorkerCounts {
         let quarantined = lock(&self.quarantined).len();
         let workers = lock(&self.workers);
-        let connected = self.connected.load(Ordering::Relaxed) as usize;
+        let connected = lock(&self.totals).connected;
         page::view::WorkerCounts { known: workers.len(), connected, quarantined }
     }
 

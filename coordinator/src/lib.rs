@@ -39,6 +39,7 @@ pub mod traffic;
 mod transport;
 mod validation;
 mod web;
+mod worker_offers;
 
 use clock::Clock;
 

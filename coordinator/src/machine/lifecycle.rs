@@ -101,7 +101,7 @@ impl RoundMachine {
     }
 
     pub(super) fn withdrawn(&mut self, worker: &str, out: &mut Vec<Action>) {
-        if self.roster.expected().any(|expected| expected == worker) {
+        if self.roster.is_expected(worker) {
             self.give_up_on(worker, out);
         }
     }
@@ -398,9 +398,7 @@ impl RoundMachine {
             return self.roster.publish_waiting(awaited - missing, awaited, out);
         }
         let needed = self.roster.needed(&self.rules);
-        let eligible = self.roster.eligible_for(self.open.round, needed, &self.rules);
-        if eligible.len() < needed || self.roster.connected().next().is_none() {
-            let eligible = eligible.len();
+        if let Some(eligible) = self.roster.shortage(self.open.round, needed, &self.rules) {
             return self.roster.publish_waiting(eligible, needed, out);
         }
         if let Some(search) = &mut self.search {
@@ -414,6 +412,7 @@ impl RoundMachine {
         if self.pace.is_buffered() {
             return self.change_tasks(out, |mut tasks| tasks.open());
         }
+        let eligible = self.roster.eligible_for(self.open.round, needed, &self.rules);
         if self.rules.evaluation_only {
             // A round without a cohort is committed at once. Its evaluation then follows as in any other run, also
             // after a restart.
@@ -481,7 +480,7 @@ impl RoundMachine {
         if self.pace.is_buffered() {
             return self.change_tasks(out, |mut tasks| tasks.fill(true));
         }
-        if self.open.training() > 0 {
+        if self.open.is_any_training() {
             return;
         }
         if self.open.updates() >= self.open.needed(&self.rules) {

@@ -179,6 +179,11 @@ impl OpenRound {
         self.cohort.values().filter(|member| **member == MemberState::Training).count()
     }
 
+    /// Returns whether a member is still training. The search starts with those that were assigned last.
+    pub(super) fn is_any_training(&self) -> bool {
+        self.cohort.values().rev().any(|member| *member == MemberState::Training)
+    }
+
     /// Returns the accepted updates, in name order.
     pub(super) fn accepted_updates(&self) -> Vec<AcceptedUpdate> {
         let counted = |(worker, member): (&String, &MemberState)| match member {

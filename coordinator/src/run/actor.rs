@@ -249,6 +249,7 @@ impl RunActor {
                 let _ = reply.send(decision);
             }
             ActorCommand::Control { command, reply } => {
+                self.display.expire();
                 self.handle(Event::Command(command)).await;
                 self.keep_pause(command).await;
                 let _ = reply.send(self.display.summary());

@@ -14,6 +14,10 @@ use proto::{
 use std::collections::BTreeMap;
 use tokio::sync::watch;
 
+/// The number of workers above which the status is refreshed periodically, instead of after every event.
+const MANY_WORKERS: usize = 256;
+const REFRESH_MS: u64 = 200;
+
 /// The status for operator commands and the dashboard. It never affects training.
 #[derive(Debug)]
 pub(super) struct RunDisplay {
@@ -31,6 +35,8 @@ pub(super) struct RunDisplay {
     /// The number of void rounds since the coordinator started. `None` unless the run is secure.
     void_rounds: Option<u64>,
     open: OpenUpdates,
+    /// The time before which a coordinator with many workers does not refresh the status again.
+    refresh_at: u64,
     /// Why a private run may not open its next round, apart from approvals.
     pub(super) privacy_hold: Option<String>,
     /// Names the workers that the open round or the key exchange waits for.
@@ -69,6 +75,7 @@ impl RunDisplay {
             commit_seconds: None,
             void_rounds: record.spec.secure.map(|_| 0),
             open: OpenUpdates::default(),
+            refresh_at: 0,
             privacy_hold: None,
             stall: None,
         }
@@ -87,6 +94,22 @@ impl RunDisplay {
     /// Subscribes to changes of the alerts.
     pub(super) fn subscribe_to_alerts(&self) -> watch::Receiver<Vec<RunAlert>> {
         self.alerts.subscribe()
+    }
+
+    /// Returns the time until which a refresh must wait, if it must. A refresh may visit every worker, so one for each
+    /// worker's event would take quadratic time.
+    pub(super) fn postponed_until(&self, workers: usize, now: u64) -> Option<u64> {
+        (workers > MANY_WORKERS && now < self.refresh_at).then_some(self.refresh_at)
+    }
+
+    /// Starts the interval until the next refresh.
+    pub(super) fn mark_refreshed(&mut self, now: u64) {
+        self.refresh_at = now + REFRESH_MS;
+    }
+
+    /// Makes the next refresh happen at once.
+    pub(super) fn expire(&mut self) {
+        self.refresh_at = 0;
     }
 
     /// Recomputes the summary, and notifies subscribers if it has changed.

@@ -187,7 +187,9 @@ impl RunActor {
             return self.handle(Event::Withdrawn { worker }).await;
         }
         // Log an overlap before this worker can open the first round.
-        self.refresh_alerts();
+        if !self.postpone_refresh() {
+            self.refresh_alerts();
+        }
         if !self.shared.plan.pipeline().is_masked() {
             self.hold_for_confirmation().await;
             return self.handle(Event::Joined { worker }).await;
@@ -216,6 +218,32 @@ impl RunActor {
         jobs.check(&shared.id, &parts.fleet.queues, parts.clock.now(), |worker| {
             machine.is_waiting_for(worker)
         });
+    }
+
+    /// Writes the pending events without syncing, and notifies watchers.
+    pub(super) fn flush(&mut self) {
+        if self.postpone_refresh() {
+            return;
+        }
+        self.refresh_alerts();
+        self.log.write(&self.shared.id, &self.parts.store, &self.parts.health);
+        self.announce();
+        self.display.mark_refreshed(self.parts.clock.now());
+    }
+
+    pub(super) fn announce(&mut self) {
+        self.display.refresh(&self.record, &self.machine, &self.approvals, self.alerts.current());
+        self.log.announce(self.record.has_ended());
+    }
+
+    /// Returns whether the status and the log were refreshed too recently, and then schedules the next refresh.
+    fn postpone_refresh(&mut self) -> bool {
+        let until =
+            self.display.postponed_until(self.parts.fleet.worker_counts().known, self.parts.clock.now());
+        let until = until.filter(|_| !self.parts.stop.is_cancelled());
+        // The machine ignores this timer, and every timer is followed by a flush.
+        self.timers.extend(until.map(|at| (at, MachineTimer::Approvals)));
+        until.is_some()
     }
 
     /// Recomputes the run's alerts and logs the new ones.

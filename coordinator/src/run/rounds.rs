@@ -150,6 +150,7 @@ impl RunActor {
             self.shared.drop_interrupted();
         }
         // Write the pending events first, because later events are written while the commit runs.
+        self.display.expire();
         self.flush();
         let mut record = self.record_to_close();
         let excluded = self.display.ineligible().iter().chain(self.approvals.refusals());
@@ -461,18 +462,6 @@ impl RunActor {
             self.send(&worker, Body::Offer(offer));
         }
         Some(self.display.summary())
-    }
-
-    /// Writes the pending events without syncing, and notifies watchers.
-    pub(super) fn flush(&mut self) {
-        self.refresh_alerts();
-        self.log.write(&self.shared.id, &self.parts.store, &self.parts.health);
-        self.announce();
-    }
-
-    fn announce(&mut self) {
-        self.display.refresh(&self.record, &self.machine, &self.approvals, self.alerts.current());
-        self.log.announce(self.record.has_ended());
     }
 
     /// Marks this run as replaced, and deletes the vectors that the removed worker influenced. Returns false

@@ -38,7 +38,9 @@ impl CsvHeaders {
         let applies =
             record.has_model() && !record.has_ended() && csv_header::reads_by_position(&record.spec);
         let Some(digest) = parts.fleet.csv_header(worker, dataset).filter(|_| applies) else { return Ok(()) };
-        if let Some((other, _)) = self.0.iter().find(|(other, theirs)| *other != worker && **theirs != digest)
+        // The registered headers are all equal, so one comparison suffices.
+        if let Some((other, theirs)) = self.0.iter().find(|(other, _)| *other != worker)
+            && *theirs != digest
         {
             return Err(csv_header::mismatch(dataset, other, worker));
         }

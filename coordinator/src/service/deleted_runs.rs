@@ -15,7 +15,7 @@ pub(super) async fn report(parts: &RunContext, worker: String, stored: StoredRun
     let parts = parts.clone();
     let reply = move || {
         let is_deleted = |id: &String| {
-            parts.fleet.run(id).is_none_or(|run| run.shared.id != *id)
+            parts.fleet.run_by_id(id).is_none()
                 && tombstone(&parts.store, id).is_ok_and(|deleted| deleted.is_some())
         };
         let runs: Vec<String> = stored.runs.into_iter().take(RUNS_MAX).filter(is_deleted).collect();

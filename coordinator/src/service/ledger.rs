@@ -84,9 +84,10 @@ pub(super) fn save_new_run(
 
 /// Returns the active private runs on a dataset.
 fn active_private_runs(fleet: &Fleet, dataset: &str) -> impl Iterator<Item = RunHandle> {
-    fleet.runs().into_iter().filter(move |run| {
-        run.shared.privacy.mechanism().is_some() && run.shared.spec.data.name == dataset && !run.has_ended()
-    })
+    fleet
+        .active_runs()
+        .into_iter()
+        .filter(move |run| run.shared.privacy.mechanism().is_some() && run.shared.spec.data.name == dataset)
 }
 
 pub(super) async fn ledgers(

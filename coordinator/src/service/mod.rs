@@ -85,7 +85,7 @@ fn find_run(fleet: &Fleet, id: &str) -> Result<RunHandle, Status> {
             let text = format!(
                 "{} runs are called `{short}`; name one by its id: {}",
                 named.len(),
-                named.join(", ")
+                join_newest(&named)
             );
             return ErrorCode::NotFound.status(text);
         }
@@ -93,9 +93,18 @@ fn find_run(fleet: &Fleet, id: &str) -> Result<RunHandle, Status> {
             return ErrorCode::NotFound.status(text);
         }
         let known: Vec<String> = runs.iter().map(|run| run.shared.id.clone()).collect();
-        let known = if known.is_empty() { "there are none".to_owned() } else { known.join(", ") };
+        let known = if known.is_empty() { "there are none".to_owned() } else { join_newest(&known) };
         ErrorCode::NotFound.status(format!("no run `{short}`; known runs: {known}"))
     })
+}
+
+/// Joins the last few runs of a list. An error is sent in a header, so its size is limited.
+fn join_newest(runs: &[String]) -> String {
+    const LISTED: usize = 20;
+    match runs.len().saturating_sub(LISTED) {
+        0 => runs.join(", "),
+        older => format!("{} and {older} older ones", runs[older..].join(", ")),
+    }
 }
 
 /// Formats a run's id and state, for an error about an ambiguous name.

@@ -120,8 +120,8 @@ pub(super) async fn override_reconciliation(
 
 /// Call on a blocking thread.
 fn notify_private_runs(service: &CoordinatorService) {
-    for run in service.fleet().runs() {
-        if run.shared.plan.pipeline().is_private() && !run.has_ended() {
+    for run in service.fleet().active_runs() {
+        if run.shared.plan.pipeline().is_private() {
             run.send_blocking(ActorCommand::ReconciliationChanged);
         }
     }

@@ -208,7 +208,7 @@ fn notify_ended_runs(parts: &RunContext, worker: &str, observed: &[HeardRun]) {
 
 /// Returns why a run ended and its number of rounds, even if it was deleted. `None` if it is active or unknown.
 fn how_run_ended(parts: &RunContext, id: &str) -> Option<(AbandonReason, u64)> {
-    let Some(run) = parts.fleet.run(id).filter(|run| run.shared.id == id) else {
+    let Some(run) = parts.fleet.run_by_id(id) else {
         let deleted = tombstone(&parts.store, id).ok()??;
         let reason = match deleted.state {
             StoredRunState::Finished { .. } => AbandonReason::Finished,
@@ -233,9 +233,7 @@ async fn request_final_models(parts: &RunContext, worker: &str, observed: &[Hear
     let is_wanted = |observed: &&HeardRun| observed.wants_model && observed.history == history;
     // Each run sends two messages. The worker asks for any further runs in its next session.
     let ended: Vec<_> = (observed.iter().rev().filter(is_wanted))
-        .filter_map(|observed| {
-            parts.fleet.run(&observed.run).filter(|run| run.shared.id == observed.run && run.has_ended())
-        })
+        .filter_map(|observed| parts.fleet.run_by_id(&observed.run).filter(crate::run::RunHandle::has_ended))
         .take(limits::SESSION_QUEUE / 8)
         .collect();
     for run in ended {

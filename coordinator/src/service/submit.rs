@@ -160,7 +160,7 @@ pub(super) fn note_full_disk(service: &CoordinatorService, status: &Status) {
 
 /// Rejects another active run if `runs_max` is reached.
 pub(super) fn check_run_limit(parts: &RunContext) -> Result<(), Status> {
-    let active = parts.fleet.runs().iter().filter(|run| !run.has_ended()).count();
+    let active = parts.fleet.active_runs().len();
     if active < parts.config.runs_max {
         return Ok(());
     }
