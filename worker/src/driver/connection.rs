@@ -1,8 +1,8 @@
 //! Opens and reads the session's gRPC stream, and converts outgoing messages to protobuf.
 
 use super::{
-    TaggedEvent, fencing::LeaderFence, jobs::QueuedCheck, masked_scores::ScoreMasker,
-    private_runs::PrivateRunLog, rollback_detection::RoundHistory,
+    TaggedEvent, deleted_runs::DeletionListener, fencing::LeaderFence, jobs::QueuedCheck,
+    masked_scores::ScoreMasker, private_runs::PrivateRunLog, rollback_detection::RoundHistory,
 };
 use crate::site::data_description::DescribableDatasets;
 use crate::{
@@ -32,6 +32,7 @@ pub(super) struct DirectReplies {
     pub(super) out: mpsc::WeakSender<WorkerMessage>,
     pub(super) score_masker: Option<ScoreMasker>,
     pub(super) checks: mpsc::Sender<QueuedCheck>,
+    pub(super) deletions: DeletionListener,
 }
 
 /// Runs one connection until it ends, then reports the loss. Sets `is_arriving` whenever part of a message
@@ -55,7 +56,7 @@ pub(super) async fn run_connection(
 async fn read_session(
     route: &CoordinatorRoute,
     queue: mpsc::Receiver<WorkerMessage>,
-    DirectReplies { fence, out, mut score_masker, checks }: DirectReplies,
+    DirectReplies { fence, out, mut score_masker, checks, mut deletions }: DirectReplies,
     events: &mpsc::Sender<TaggedEvent>,
     round_history: &Arc<RoundHistory>,
     is_arriving: &Arc<AtomicBool>,
@@ -102,6 +103,11 @@ async fn read_session(
             && checks.try_send(QueuedCheck::new(request.clone(), out.clone())).is_err()
         {
             tracing::warn!("ignoring a check of a run file, because too many are waiting");
+        }
+        for reply in deletions.observe(message.body.as_ref(), id) {
+            if let Some(out) = out.upgrade() {
+                let _ = out.send(reply).await;
+            }
         }
         let command = match message::parse(message) {
             Ok(Some(command)) => command,

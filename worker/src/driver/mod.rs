@@ -7,6 +7,7 @@ mod activity;
 mod connection;
 mod consent;
 mod credentials;
+mod deleted_runs;
 mod fencing;
 mod health;
 mod job_channel;
@@ -24,7 +25,7 @@ pub use crate::compat::in_driver::*;
 
 use crate::{
     Config, Settings, Trainers, WorkerError,
-    client_state::ClientStateStore,
+    client_state::{ClientStateStore, StoredRunIndex},
     message::CoordinatorCommand,
     results::ResultRecorder,
     session::{ConsentWork, JobId, LogLevel, Session, SessionAction, SessionEvent, Time, TimerToken},
@@ -178,6 +179,7 @@ async fn run_until(
     let results = ResultRecorder::new(&config, move || history.history());
     let history = Arc::clone(&round_history);
     let tables = jobs::AnalysedTables::new(&reading, move || history.history());
+    let stored_runs = states.index(&round_history.observed_runs());
     let trainer = BlockingTrainer::new(trainer, states, account, results, tables);
     let channel = job_channel::JobChannel::new(SessionWatch(listening));
     let score_masker =
@@ -196,6 +198,7 @@ async fn run_until(
         session,
         activity,
         round_history,
+        stored_runs,
         line,
         events,
         orders,
@@ -237,6 +240,7 @@ struct SessionDriver {
     activity: Arc<ActivityCounters>,
     /// Record of committed rounds, which lets the coordinator detect a rollback.
     round_history: Arc<RoundHistory>,
+    stored_runs: StoredRunIndex,
     line: watch::Sender<Option<LiveSession>>,
     events: mpsc::Sender<TaggedEvent>,
     orders: mpsc::Sender<JobRequest>,
@@ -401,6 +405,7 @@ impl SessionDriver {
                 out: out.downgrade(),
                 score_masker: self.score_masker.clone(),
                 checks: self.checks.clone(),
+                deletions: deleted_runs::DeletionListener::new(self.stored_runs.clone(), self.events.clone()),
             },
             self.events.clone(),
             Arc::clone(&self.round_history),
