@@ -168,13 +168,21 @@ class Client:
         found = json.loads(ended.stdout)["site_check"]
         return SiteCheck(found["id"], found["status"], found["sites"], found["findings"])
 
-    def list_runs(self) -> list[Run]:
-        """Lists the coordinator's runs.
+    def list_runs(
+        self, *, limit: int | None = None, after: Run | str | None = None, reverse: bool = False
+    ) -> list[Run]:
+        """Lists the coordinator's runs in order of submission, or one page of them.
+
+        Args:
+            limit: The maximum number of runs. By default, all are listed.
+            after: The last run of the previous page, or its id.
+            reverse: Whether to list the newest run first.
 
         Returns:
-            Every run, without its metrics.
+            The runs, without their metrics. The list is empty after the last page.
         """
-        return [_parse_run(record) for record in self._call(["run", "list"], {})]
+        page = {"limit": limit, "after": None if after is None else _id(after), "reverse": reverse}
+        return [_parse_run(record) for record in self._call(["run", "list"], page)]
 
     def show(self, run: Run | str) -> Run:
         """Reads the current state of a run.

@@ -42,6 +42,8 @@ def test_a_run_is_submitted_watched_exported_and_continued(on_path):
         with pytest.raises(starling.StarlingError, match="was cancelled"):
             client.watch(waiting)
         assert {run.name: run.state for run in client.list_runs()} == {"mean": "finished", "b": "cancelled"}
+        (newest,) = client.list_runs(limit=1, reverse=True)
+        assert client.list_runs(after=run) == [newest] and client.list_runs(after=newest.id) == []
         with pytest.raises(starling.StarlingError) as raised:
             client.show("--help")
         assert raised.value.exit_code in (64, 66)

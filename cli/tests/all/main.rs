@@ -20,6 +20,7 @@ mod held_out_evaluation;
 mod help;
 mod json_schemas;
 mod kill_points;
+mod listings;
 mod load;
 mod manual;
 mod masked;
