@@ -6,6 +6,7 @@ mod recovery;
 mod reflection;
 mod sites;
 mod start_up;
+mod unloadable_runs;
 
 use crate::fleet::{ProcessFleet, terminate};
 use serde_json::Value;

@@ -85,3 +85,19 @@ impl Region {
         self.relay = start(fleet, "relay", "north", None);
     }
 }
+
+#[test]
+#[ignore = "slow: waits for the relay to test its certificate"]
+fn a_revoked_relay_exits_and_returns_with_a_new_token() {
+    let mut fleet = ProcessFleet::new(true);
+    let mut region = Region::start(&mut fleet);
+    fleet.run_json(&["identity", "revoke", "north", "--role", "relay"]).unwrap();
+    assert_eq!(wait_until("the relay's exit", || region.relay.0.try_wait().unwrap()).code(), Some(77));
+    assert!(fleet.log("north").contains("token create --name north --role relay"));
+    let made = fleet.run_json(&["token", "create", "--name", "north", "--role", "relay"]).unwrap();
+    region.relay = start(&fleet, "relay", "north", made[0]["token"].as_str());
+    wait_until("a worker behind the relay", || {
+        let workers = fleet.run_json(&["worker", "list"]).ok()?;
+        workers.into_iter().find(|worker| worker["name"] != "worker-1" && worker["connected"] == true)
+    });
+}
