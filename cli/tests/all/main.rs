@@ -2,6 +2,7 @@
 //! would each compile the harness and leave a core idle during their last test.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod addresses;
 mod analyses;
 mod analysis_models;
 mod approval;
