@@ -5,6 +5,7 @@
 pub(crate) use crate::worker_offers::WorkerOffers;
 use crate::{
     Clock,
+    access::audit::AuditNote,
     machine::Event,
     run::{
         self, ActorCommand, Ineligibility, RunHandle, RunRegistry, SharedRun, WorkerQueues,
@@ -421,20 +422,16 @@ impl Fleet {
     }
 
     /// Quarantines or releases a worker, stores the change and notifies every run.
-    pub(crate) async fn set_quarantine(&self, worker: &str, on: bool) {
-        let changed = {
-            let mut quarantined = lock(&self.quarantined);
-            if on { quarantined.insert(worker.to_owned()) } else { quarantined.remove(worker) }
-        };
-        if !changed {
-            return;
+    /// Nothing changes unless `note` is stored too. Call on a blocking thread.
+    pub(crate) fn set_quarantine(&self, worker: &str, on: bool, note: AuditNote) -> Result<(), StoreError> {
+        if lock(&self.quarantined).contains(worker) == on {
+            return Ok(());
         }
-        let store = Arc::clone(&self.store);
-        let name = worker.to_owned();
-        match tokio::task::spawn_blocking(move || store.set_quarantine(&name, on)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::error!(worker, %error, "the quarantine could not be saved"),
-            Err(error) => tracing::error!(worker, %error, "the quarantine could not be saved"),
+        self.store.set_quarantine_audited(worker, on, Some(note))?;
+        if on {
+            lock(&self.quarantined).insert(worker.to_owned());
+        } else {
+            lock(&self.quarantined).remove(worker);
         }
         let text = if on {
             "quarantined after repeated rejections: updates are refused until an operator releases this worker"
@@ -448,6 +445,7 @@ impl Fleet {
             // A run's own task also calls this method, so waiting for its queue could deadlock.
             run.try_send(ActorCommand::Machine(event));
         }
+        Ok(())
     }
 
     /// Updates a worker's counts of accepted and rejected updates from an event.

@@ -18,6 +18,7 @@ mod commit;
 mod commit_lock;
 mod confirmation;
 mod context;
+mod control;
 mod decompression;
 mod deletion;
 mod display;
@@ -48,6 +49,7 @@ pub(crate) mod schema_negotiation;
 mod secure;
 mod shards;
 mod stalls;
+mod store_wait;
 mod streaming;
 
 pub(crate) use actor::RunActor;
@@ -65,6 +67,7 @@ pub(crate) use shards::{shard_conflicts, uses_shards};
 
 use crate::{
     Config,
+    access::audit::AuditNote,
     machine::{self, Action, Event, UpdateStats, UploadDecision},
     store::{ReplacedRun, RunRecord},
 };
@@ -126,18 +129,27 @@ pub(crate) enum ActorCommand {
     /// A worker's answer to the offer of the run.
     OfferAnswered { worker: String, answer: OfferAnswer },
     /// A new signature and the run file that it signs. The reply is `None` if that is not this run's file.
-    Sign { signature: RunSignature, signed: Box<RunSpec>, reply: oneshot::Sender<Option<RunSummary>> },
+    Sign {
+        signature: RunSignature,
+        signed: Box<RunSpec>,
+        note: Box<AuditNote>,
+        reply: oneshot::Sender<Option<RunSummary>>,
+    },
     /// A payload or header that failed validation.
     Refuse { event: Event, reply: oneshot::Sender<UploadDecision> },
     /// The initial model, from the worker that was asked for it. If the store fails there is no reply, and
     /// the worker sends it again.
     Begin { worker: String, model: Box<InitialModelData>, reply: oneshot::Sender<UploadDecision> },
     /// An operator's command.
-    Control { command: machine::OperatorCommand, reply: oneshot::Sender<RunSummary> },
+    Control {
+        command: machine::OperatorCommand,
+        note: Option<Box<AuditNote>>,
+        reply: oneshot::Sender<RunSummary>,
+    },
     /// Adds rounds to a finished run.
-    Extend { rounds: u64, reply: oneshot::Sender<Result<RunSummary, ResumeError>> },
+    Extend { rounds: u64, note: Box<AuditNote>, reply: oneshot::Sender<Result<RunSummary, ResumeError>> },
     /// Resumes a failed run.
-    Revive { reply: oneshot::Sender<Result<RunSummary, ResumeError>> },
+    Revive { note: Box<AuditNote>, reply: oneshot::Sender<Result<RunSummary, ResumeError>> },
     /// Resets every worker's client state. `is_restored` means that the run was restored from an older copy.
     ResetStates { reason: String, is_restored: bool },
     /// Marks this run as replaced by a retrained one. The reply is false while the run is still active or
@@ -159,6 +171,8 @@ pub(crate) enum ActorCommand {
     Records { worker: String, report: proto::current::RecordReport },
     /// The central evaluation of a round is done.
     Central { round: u64, result: Result<Option<metrics::CentralEvaluation>, String> },
+    /// A commit gave up waiting for the store, because the run is being cancelled. It has not written these events.
+    CommitAbandoned(Vec<crate::store::StoredEvent>),
     /// A commit has ended.
     Committed(Box<(u64, Result<commit::CommittedRound, commit::CommitFailure>)>),
 }
@@ -308,6 +322,7 @@ pub(crate) struct SharedRun {
     pub(crate) settled_rounds: AtomicU64,
     /// In an analysis, the number of integers in an answer to the current question.
     pub(crate) answer_length: AtomicUsize,
+    pub(crate) store_wait: store_wait::StoreWait,
 }
 
 impl SharedRun {
@@ -364,6 +379,7 @@ impl SharedRun {
             has_failed: false.into(),
             waiting: 0.into(),
             parked: Mutex::default(),
+            store_wait: store_wait::StoreWait::default(),
             privacy,
             masking_group: CurrentMaskingGroup::default(),
             // The newest round's metrics may still wait for an evaluation.
@@ -502,6 +518,11 @@ pub(crate) struct RunHandle {
 }
 
 impl RunHandle {
+    /// Returns the summary for operators, which includes a wait for the store.
+    pub(crate) fn status(&self) -> RunSummary {
+        self.shared.store_wait.explain(self.summary.borrow().clone())
+    }
+
     /// Returns whether the run has ended.
     pub(crate) fn has_ended(&self) -> bool {
         self.log.borrow().1
@@ -540,7 +561,15 @@ impl RunHandle {
     /// Sends a request and waits for the reply.
     pub(crate) async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> ActorCommand) -> Option<T> {
         let (reply, answer) = oneshot::channel();
-        self.commands.send(command(reply)).await.ok()?;
+        let command = command(reply);
+        if matches!(command, ActorCommand::Control { command: machine::OperatorCommand::Cancel, .. }) {
+            // The queue of a blocked actor may be full. A task delivers the command even if the caller disconnects.
+            let commands = self.commands.clone();
+            self.shared.store_wait.cancellation.cancel();
+            tokio::spawn(async move { commands.send(command).await.is_ok() });
+        } else {
+            self.commands.send(command).await.ok()?;
+        }
         answer.await.ok()
     }
 }

@@ -112,6 +112,7 @@ async fn delete(
 /// Has the run's actor delete the run's rows, once it is no longer committing.
 async fn delete_rows(run: &RunHandle, note: AuditNote) -> Result<(), Status> {
     let id = &run.shared.id;
+    super::store_wait::check_not_waiting(run)?;
     for _ in 0..COMMIT_POLLS {
         let request = |reply| ActorCommand::Delete(DeletionRequest { note: note.clone(), reply });
         match run.ask(request).await.ok_or_else(draining)? {

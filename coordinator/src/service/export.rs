@@ -36,7 +36,6 @@ pub(super) async fn export(
     request: v1::ExportRequest,
 ) -> Result<impl Stream<Item = Result<ExportMessage, Status>> + Send + 'static, Status> {
     let run = find_run(&parts.fleet, &request.run)?;
-    parts.access.audit(audit_note(peer, AuditAction::Exported, run.shared.id.as_str()));
     let store = Arc::clone(&parts.store);
     let id = run.shared.id.clone();
     let record = tokio::task::spawn_blocking(move || {
@@ -52,6 +51,7 @@ pub(super) async fn export(
     let digest = Digest::from_bytes(&sent.digest).expect("it was made of one");
     let reader = parts.store.blobs().reader(digest).map_err(store_failed)?;
     let Some(reader) = reader else { return Err(explain_absence(&parts.store, &record.id, digest).await) };
+    parts.access.audit(audit_note(peer, AuditAction::Exported, run.shared.id.as_str())).await?;
     let offset = if request.digest == sent.digest { request.offset } else { 0 };
     let header = ExportHeader { best, ..export_header(&record, sent, request.average) };
     let header = stream::iter([Ok(Body::Header(header))]);

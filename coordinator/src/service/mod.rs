@@ -20,6 +20,7 @@ mod server_step;
 mod sessions;
 mod signature;
 mod site_check;
+mod store_wait;
 mod submit;
 mod unlearning;
 mod upload;

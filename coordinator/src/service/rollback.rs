@@ -242,8 +242,8 @@ fn handle_loss(
     let outcome = format!("worker {worker} knows {rounds} rounds, but this copy has {here}{ledger}");
     service
         .parts
-        .access
-        .audit(AuditNote::by_coordinator(AuditAction::Restored, run.as_str()).with_outcome(&outcome));
+        .store
+        .audit(AuditNote::by_coordinator(AuditAction::Restored, run.as_str()).with_outcome(&outcome))?;
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! Signatures of run files. Workers decide whose signature they trust; the coordinator only checks that a signature
 //! belongs to its run, so that a mistake is reported to the submitter at once.
 
-use super::{CoordinatorService, draining, find_run, submit::invalid_spec};
+use super::{CoordinatorService, find_run, store_wait::command_run, submit::invalid_spec};
 use crate::{
     access::{audit::AuditAction, audit_note},
     run::ActorCommand,
@@ -36,14 +36,13 @@ pub(super) async fn sign(
     let signed = Box::new(signed_spec(&signature)?);
     let id = &run.shared.id;
     let subject = format!("{id}: signature of {}", signature.key);
-    let summary =
-        run.ask(|reply| ActorCommand::Sign { signature, signed, reply }).await.ok_or_else(draining)?;
+    let note = Box::new(audit_note(peer, AuditAction::Submitted, subject));
+    let summary = command_run(&run, |reply| ActorCommand::Sign { signature, signed, note, reply }).await?;
     let summary = summary.ok_or_else(|| {
         ErrorCode::Spec.status(format!(
             "the signed file is not the run file of `{id}`; `starling run show {id} --json` prints that as `spec`"
         ))
     })?;
-    service.parts.access.audit(audit_note(peer, AuditAction::Submitted, subject));
     Ok(summary)
 }
 

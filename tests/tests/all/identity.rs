@@ -290,7 +290,7 @@ async fn a_token_lets_one_machine_join_once() {
 
     let listed = admin.access.list_identities(v1::ListIdentitiesRequest {}).await.unwrap().into_inner();
     let names: Vec<&str> = listed.identities.iter().map(|holder| holder.name.as_str()).collect();
-    assert_eq!(names, ["w1", "w4", "o"]);
+    assert_eq!(names, ["w1", "w4", "o", "admin"]);
     assert_eq!(listed.tokens.len(), 0, "used and expired ones are not shown");
     let outcomes: Vec<String> = admin.audit().await.into_iter().map(|entry| entry.outcome).collect();
     assert!(outcomes.iter().any(|outcome| outcome.contains("used already")), "{outcomes:?}");

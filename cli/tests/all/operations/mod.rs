@@ -1,7 +1,9 @@
 //! Tests of an operator's routine and emergency tasks: deleting runs, restoring backups, probing health and
 //! using outside gRPC clients.
 
+mod audit;
 mod deletion;
+mod full_disk;
 mod recovery;
 mod reflection;
 mod sites;

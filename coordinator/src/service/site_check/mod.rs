@@ -57,11 +57,11 @@ pub(super) async fn check_sites(
     }
     let json = spec.for_workers().to_json();
     let id = check_id(&json);
-    service.parts.access.audit(audit_note(
-        peer,
-        AuditAction::Submitted,
-        format!("{id}: site check of `{}`", spec.name),
-    ));
+    service
+        .parts
+        .access
+        .audit(audit_note(peer, AuditAction::Submitted, format!("{id}: site check of `{}`", spec.name)))
+        .await?;
     let request = SiteCheckRequest {
         number: 0,
         id,
