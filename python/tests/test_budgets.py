@@ -130,8 +130,8 @@ def test_the_private_sample_gives_calibrated_risks(processes):
 
 def test_a_runs_page_does_not_present_later_runs_as_its_own_cost(processes):
     (page,) = free_addresses(1)
-    federation = Coordinator(processes, {"a": SITE}, {"page": {"listen": page}})
-    capped = costing(SUMMARY, None, epsilon=1.0)
+    federation = Coordinator(processes, {"a": SITE | BUDGET}, {"page": {"listen": page}})
+    capped = merged(SUMMARY, {"privacy.epsilon": 1.0})
     first = federation.run(capped).summary["id"]
     assert "run_epsilon" in federation.run(capped).error
     assert federation.run(costing(SUMMARY, 2.0)).error is None

@@ -40,7 +40,7 @@ def test_a_site_behind_a_relay_trains_only_from_the_signed_weights(processes, si
     (second,) = federation.run(ALONE, *SIGNED, "--weights", first).models
     assert client.check_sites(ALONE, **terms).status == "ready"
     shows(client.submit(ALONE, weights=second, **terms), "finished")
-    evaluation = merged(ALONE, {"rounds": 1, "local": None, "evaluation.only": True})
+    evaluation = merged(ALONE, {"rounds": 1, "local": None, "evaluation": {"only": True, "federated": True}})
     for settings, flags in (ALONE, []), (ALONE, ["--weights", second]), (evaluation, ["--weights", second]):
         run = client.submit(settings, weights=first, signing_key=key)
         shows(run, "requires a signature with `--valid TIME --single-use --sign-weights`")
@@ -68,7 +68,9 @@ def test_masked_rounds_accept_a_signature_with_terms(processes, site):
 
 
 def test_peers_enforce_the_terms_of_a_proposal(processes, site):
-    (weights,) = simulate(processes, RUN, "--examples=100").models
+    (weights,) = simulate(
+        processes, merged(RUN, {"data.partition.kind": "iid"}), "--examples=100", "--clients=2"
+    ).models
     run = merged(RUN, {"mode": "decentralised", "algorithm.kind": "dfedavg", "topology": {"kind": "full", "nodes": 2}})
     sites = Sites(processes)
     sites.create(run, {"a": DIGITS | {"weights": weights}, "b": site | {"weights": weights}})

@@ -21,7 +21,7 @@ def test_an_omitted_text_column_is_named_unless_its_owner_excludes_it(processes)
     (processes.folder / "t.csv").write_text("dose,comment,surname,street,y\n" + "".join(rows))
     table = {"kind": "table", "path": "t.csv", "label": "y", "leave_out": ["surname"], "types": {"street": "text"}}
     federation = Coordinator(processes, {"a": {"data.t": table, "policy.analyses": ["describe"]}})
-    for keys in {"rounds": 1, "model.kind": "linear"}, {"analysis.kind": "describe"}:
+    for keys in {"rounds": 1, "model.kind": "linear"}, {"analysis": {"kind": "describe", "quantiles": [], "bins": 0}}:
         outcome = federation.run(merged({"name": "r", "data.name": "t", "cohort.min_workers": 1}, keys))
         assert outcome.error is None and "column comment at a is left out" in outcome.messages
         assert "surname" not in outcome.messages and "street" not in outcome.messages
@@ -37,6 +37,7 @@ def test_a_private_simulation_tolerates_an_unreadable_cell(processes):
         (report,) = simulate(processes, costing(SUMMARY, 1.0), "--data=t.csv").models
         reports.append(json.loads(report.read_text()))
     assert reports[0]["tables"] == reports[1]["tables"] and "count as missing: 1" in str(reports[1])
-    trained = simulate(processes, merged(SAMPLE, {"rounds": 1}), "--data=t.csv", "--clients=2")
+    run = merged(SAMPLE, {"rounds": 1, "data.partition.kind": "iid"})
+    trained = simulate(processes, run, "--data=t.csv", "--clients=2")
     assert trained.error is None and name in trained.messages
-    assert "illegible" in simulate(processes, merged(SAMPLE, {"privacy": None}), "--data=t.csv").error
+    assert "illegible" in simulate(processes, merged(run, {"privacy": None}), "--data=t.csv", "--clients=2").error
