@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 /// Starts a coordinator and workers for each combination of worker count and model size. Round time is
 /// measured from one commit to the next and compared with two lower bounds. The first is sending the same
 /// bytes over loopback TCP. The second adds the checksums, digests, copies, accumulation, server step and
-/// model write that a round requires. Both bounds and the gloo baseline always use f32.
+/// model write of a round with all checks. Both bounds and the gloo baseline always use f32.
 ///
 /// JSON fields (one object per combination): workers, parameters, rounds, seconds_median, seconds_min,
 /// seconds_max, limit_bytes_seconds (first bound), ratio_bytes (median / first bound), limit_seconds (second

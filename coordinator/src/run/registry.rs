@@ -11,6 +11,8 @@ pub(crate) struct RunRegistry {
     /// The runs that may be active. A run that is extended or resumed registers a new handle while it still counts as
     /// ended. Its entry therefore has the length of its log at that time, and stays until the log has grown.
     candidates: BTreeMap<RunKey, Option<u64>>,
+    /// For each run that retrains another, the id of that other run.
+    replaced: BTreeMap<String, String>,
 }
 
 impl RunRegistry {
@@ -18,6 +20,7 @@ impl RunRegistry {
     pub(crate) fn insert(&mut self, handle: RunHandle) {
         let key = RunKey::from(handle.shared.id.as_str());
         let (events, has_ended) = *handle.log.borrow();
+        self.replaced.extend(handle.shared.replaces.clone().map(|old| (handle.shared.id.clone(), old)));
         if self.all.insert(key.clone(), handle).is_some() || !has_ended {
             self.candidates.insert(key, has_ended.then_some(events));
         }
@@ -25,6 +28,13 @@ impl RunRegistry {
 
     pub(crate) fn remove(&mut self, id: &str) {
         self.all.remove(&id.into());
+        self.replaced.remove(id);
+    }
+
+    /// Returns the ids of both runs of each retraining that involves this run.
+    pub(crate) fn retrainings(&self, id: &str) -> Vec<String> {
+        let pairs = self.replaced.iter().filter(|(new, old)| *new == id || *old == id);
+        pairs.flat_map(|(new, old)| [old.clone(), new.clone()]).collect()
     }
 
     /// Looks up a run by id, or by name if the name is unique.
