@@ -105,7 +105,9 @@ services:
         # Creates the bucket, and makes each write to it durable before it is acknowledged.
         {
           until admin s3.bucket.list | grep -q starling; do admin 's3.bucket.create -name starling' || true; sleep 1; done
-          until admin 'fs.configure -locationPrefix=/buckets/starling/ -fsync -apply' | grep -q fsync; do sleep 1; done
+          until admin fs.configure | grep -q 'fsync.*true'; do
+            admin 'fs.configure -locationPrefix=/buckets/starling/ -fsync -apply' || true; sleep 1
+          done
           touch /tmp/ready
         } &
         exec weed server -dir=/data -ip=127.0.0.1 -master.telemetry=false -master.volumeSizeLimitMB=256 -volume.max=0 \

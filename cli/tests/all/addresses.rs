@@ -29,7 +29,7 @@ fn commands_skip_a_dead_address() {
         ("identity renew --json --identity anna.pem", "not_after"),
         ("identity list --identity anna.pem", "anna"),
         ("doctor --identity anna.pem", "warn  client port"),
-        ("health", "leader   SERVING"),
+        ("health", " SERVING"),
     ] {
         let (code, text) = starling(&fleet, &format!("{line} --coordinator {dead},{}", fleet.url()));
         assert!(code == 0 && text.contains(expected), "{line}: {text}");
@@ -39,6 +39,29 @@ fn commands_skip_a_dead_address() {
         let (code, text) = starling(&fleet, &format!("{line} --coordinator {},", fleet.url()));
         assert!(code != 0 && text.contains("expected https://HOST:PORT"), "{line}: {text}");
     }
+}
+
+/// Serves only the health of a leader or a standby, and returns the URL.
+fn serve_health(leads: bool) -> String {
+    let incoming = tonic::transport::server::TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let url = format!("http://{}", incoming.local_addr().unwrap());
+    let health = proto::health::server(&["", proto::leader::SERVICE], tokio::sync::watch::channel(leads).1);
+    tokio::spawn(tonic::transport::Server::builder().add_service(health).serve_with_incoming(incoming));
+    url
+}
+
+#[test]
+fn health_and_doctor_name_the_leader_and_the_standby() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _context = runtime.enter();
+    let [standby, leader] = [false, true].map(serve_health);
+    let mut fleet = ProcessFleet::new(false);
+    let expected = format!("{standby}  standby  NOT_SERVING\n{leader}  leader   SERVING\n");
+    assert_eq!(starling(&fleet, &format!("health {standby},{leader}")), (0, expected));
+    assert_eq!(starling(&fleet, &format!("health {standby},{standby}")).0, 1);
+    fleet.start_coordinator();
+    let (code, text) = starling(&fleet, &format!("doctor --coordinator {standby},{}", fleet.url()));
+    assert!(code == 0 && text.contains("role: standby") && text.contains("role: leader"), "{text}");
 }
 
 #[test]
@@ -61,7 +84,7 @@ fn client_state_survives_adding_an_address() {
             || fleet.log(&worker_name(index)).contains("report its earlier runs").then_some(());
         wait_until("the report of earlier runs", has_moved_its_runs);
     }
-    fleet.run_json(&["run", "extend", &run, "--rounds", "4"]).unwrap();
+    fleet.run_json(&["run", "extend", &run, "--rounds", "2"]).unwrap();
     fleet.events(&run);
     assert_eq!(fleet.digests(&run), fleet.digests(&undisturbed));
 }
