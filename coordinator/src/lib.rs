@@ -25,6 +25,7 @@ mod host;
 pub mod json;
 pub mod machine;
 mod memory;
+mod placeholder;
 pub mod private;
 mod reconciliation;
 mod relay;

@@ -60,14 +60,20 @@ pub(crate) fn summary(
             None if record.spec.pipeline().is_analysis() => 0,
             None => record.spec.rounds,
         },
-        algorithm: if record.spec.pipeline().is_analysis() {
+        algorithm: if record.is_placeholder() {
+            crate::placeholder::UNKNOWN.to_owned()
+        } else if record.spec.pipeline().is_analysis() {
             proto::analysis::ALGORITHM.to_owned()
         } else if record.spec.pipeline().is_evaluation() {
             page::describe::EVALUATION_ONLY.to_owned()
         } else {
             record.spec.algorithm.label()
         },
-        model: model_name(record),
+        model: if record.is_placeholder() {
+            crate::placeholder::UNKNOWN.to_owned()
+        } else {
+            model_name(record)
+        },
         data: record.spec.data.name.clone(),
         reason,
         model_digest: record.vectors.get(algorithms::MODEL).map(ToString::to_string).unwrap_or_default(),

@@ -230,6 +230,12 @@ impl Relay {
                 tracing::warn!(run = order.run, %error, "cannot sum updates; forwarding them one by one");
             })
             .ok()?;
+        if let Err(error) =
+            crate::memory::check_memory(handle.shared.length, &handle.shared.spec, &self.parts.config)
+        {
+            tracing::warn!(run = order.run, %error, "cannot sum updates; forwarding them one by one");
+            return None;
+        }
         let (orders, received) = mpsc::channel(1_024);
         let region = RegionTask::new(Arc::clone(self), &handle, order.spec.clone(), commands, received);
         self.parts.fleet.add_run(handle);

@@ -37,7 +37,6 @@ use super::{
 use crate::{
     access::audit::AuditNote,
     machine::{Action, Event, MachineTimer, RoundMachine, RunOutcome, SingleSiteTotals, UploadDecision},
-    memory,
     private::{PrivateAggregator, RoundSecret},
     status,
     store::{InitialModelError, ReleaseOutcome, RunRecord, begin_run},
@@ -481,11 +480,6 @@ impl RunActor {
         let decision = self.machine.offer(&worker, 0);
         if decision != UploadDecision::Accept {
             return drop(reply.send(decision));
-        }
-        if let Err(error) = memory::check_memory(model.weights.len(), &self.shared.spec, &self.parts.config) {
-            let reason = error.to_string();
-            let _ = reply.send(UploadDecision::reject(RejectReason::Shape, reason.as_str()));
-            return self.handle(Event::Failed { reason }).await;
         }
         let store = Arc::clone(&self.parts.store);
         let mut record = self.record.clone();

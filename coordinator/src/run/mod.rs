@@ -281,6 +281,8 @@ pub(crate) struct InterruptedUpload {
 /// through the actor.
 #[derive(Debug)]
 pub(crate) struct SharedRun {
+    /// Whether the stored run cannot be loaded. The other fields then do not describe it.
+    pub(crate) is_placeholder: bool,
     pub(crate) id: String,
     pub(crate) spec: RunSpec,
     /// The run file in the form that is sent to workers.
@@ -359,6 +361,7 @@ impl SharedRun {
         Ok(Self {
             id: record.id.clone(),
             spec: record.spec.clone(),
+            is_placeholder: record.is_placeholder(),
             spec_json: record.spec.to_job_json(),
             without: record.history.without.clone(),
             replaces: record.history.replaces.as_ref().map(|replaced| replaced.run.clone()),

@@ -46,6 +46,9 @@ pub(super) async fn save(
     events: Vec<StoredEvent>,
     note: Option<AuditNote>,
 ) -> bool {
+    if record.is_placeholder() {
+        return false;
+    }
     let (store, record) = (Arc::clone(&parts.store), record.clone());
     write_durably(parts, shared, move || store.save_audited(&record, &events, note.clone())).await
 }

@@ -81,15 +81,13 @@ pub(super) async fn fresh_record(parts: &RunContext, record: &RunRecord) -> Opti
 
 /// Builds the run's model on the coordinator and stores it in the record.
 async fn with_model(parts: &RunContext, mut record: RunRecord) -> Result<RunRecord, String> {
-    let host = Arc::clone(&parts.host);
-    let store = Arc::clone(&parts.store);
-    let config = Arc::clone(&parts.config);
+    let context = parts.clone();
     let made = tokio::task::spawn_blocking(move || {
-        let own = host.open(&record.spec).map_err(|error| error.to_string())?;
-        memory::check_memory(own.initial.len(), &record.spec, &config).map_err(|error| error.to_string())?;
+        let own = memory::open_model(&context, &record.spec)?;
         let parts = ModelParts { tensors: own.tensors, ..ModelParts::default() };
         let first = InitialModelData { parts, weights: own.initial, ..InitialModelData::default() };
-        begin_run(store.blobs(), &mut record, first).map_err(|error: InitialModelError| error.to_string())?;
+        begin_run(context.store.blobs(), &mut record, first)
+            .map_err(|error: InitialModelError| error.to_string())?;
         Ok(record)
     });
     made.await.map_err(|error| error.to_string())?

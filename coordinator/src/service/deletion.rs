@@ -60,7 +60,9 @@ pub(crate) async fn enforce_retention(service: CoordinatorService) {
             }
             // Decide under the lock, because an operator may extend or delete the run meanwhile.
             let _one_at_a_time = service.submission.lock().await;
-            let Some(run) = parts.fleet.run_by_id(id) else { continue };
+            let Some(run) = parts.fleet.run_by_id(id).filter(|run| !run.shared.is_placeholder) else {
+                continue;
+            };
             let Some(time_ms) = end_time(&parts.store, &run) else { continue };
             if !is_expired(time_ms) {
                 ended_at.insert(id.clone(), time_ms);

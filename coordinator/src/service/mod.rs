@@ -14,6 +14,7 @@ mod ledger;
 mod masked;
 mod operator;
 mod relay_sum;
+mod restart;
 mod rollback;
 mod routes;
 mod server_step;
@@ -28,8 +29,8 @@ mod weights;
 
 pub(crate) use best_round::no_evaluation_warning;
 pub(crate) use deletion::{enforce_retention, sweep_deleted_vectors};
+pub(crate) use restart::restart_run;
 pub(crate) use routes::FleetRoutes;
-pub(crate) use submit::restart_run;
 pub(crate) use upload::UploadReplies;
 pub(crate) use weights::InitialModelUploads;
 

@@ -160,7 +160,7 @@ fn compare(service: &CoordinatorService, worker: &str, observed: ObservedRounds)
         is_id_reused: service
             .fleet()
             .run(&run)
-            .is_some_and(|stored| is_other_run(&stored.shared.spec, &spec)),
+            .is_some_and(|stored| !stored.shared.is_placeholder && is_other_run(&stored.shared.spec, &spec)),
     };
     let mut claim = RoundsClaim { run, name, rounds, payments: None };
     if is_new_claim(store, &claim, context)? {

@@ -221,7 +221,8 @@ fn how_run_ended(parts: &RunContext, id: &str) -> Option<(AbandonReason, u64)> {
     let reason = match summary.state() {
         RunState::Finished | RunState::Exhausted => AbandonReason::Finished,
         RunState::Cancelled => AbandonReason::Cancelled,
-        RunState::Failed => AbandonReason::Failed,
+        // Sites keep the keys of a run that may continue after the next start.
+        RunState::Failed if !run.shared.is_placeholder => AbandonReason::Failed,
         _ => return None,
     };
     Some((reason, summary.committed))

@@ -109,6 +109,7 @@ pub(super) async fn resume_failed(
     run: &RunHandle,
 ) -> Result<RunSummary, Status> {
     let _one_at_a_time = service.submission.lock().await;
+    check_loadable(&service.parts, run)?;
     check_not_replaced(service.fleet(), run)?;
     check_run_limit(&service.parts)?;
     let (parts, failed) = (service.parts.clone(), run.clone());
@@ -128,6 +129,7 @@ pub(super) async fn extend(
     let run = find_run(service.fleet(), &request.run)?;
     let rounds = request.rounds;
     let _one_at_a_time = service.submission.lock().await;
+    check_loadable(&service.parts, &run)?;
     check_not_replaced(service.fleet(), &run)?;
     check_run_limit(&service.parts)?;
     check_not_waiting(&run)?;
@@ -151,6 +153,14 @@ pub(super) fn note_full_disk(service: &CoordinatorService, status: &Status) {
         service.parts.stop.clone(),
     );
     service.tasks.spawn(waiting);
+}
+
+/// Rejects a run whose model cannot be loaded for more training. The memory limit may have fallen since it ended.
+pub(super) fn check_loadable(parts: &RunContext, run: &RunHandle) -> Result<(), Status> {
+    if run.shared.is_placeholder {
+        return Err(ErrorCode::State.status(run.summary.borrow().reason.clone()));
+    }
+    Ok(memory::check_memory(run.shared.length, &run.shared.spec, &parts.config)?)
 }
 
 /// Rejects another active run if `runs_max` is reached.
@@ -188,8 +198,7 @@ pub(super) fn prepare(
     };
     let first = initial_model(service, &spec, first)?;
     let length = first.as_ref().map_or(0, |first| first.weights.len());
-    memory::check_memory(length, &spec, &service.parts.config)
-        .map_err(|error| ErrorCode::Limit.status(error.to_string()))?;
+    memory::check_new_model(length, &spec, &service.parts.config)?;
     let aggregator = privacy_mechanism(&spec, length).map_err(invalid_spec)?;
     let privacy = aggregator
         .as_ref()
@@ -241,12 +250,6 @@ fn cannot_begin(error: InitialModelError) -> Status {
         InitialModelError::Spec(error) => invalid_spec(error),
         InitialModelError::Store(error) => store_failed(error),
     }
-}
-
-/// Starts the actor of a stored run.
-pub(crate) fn restart_run(service: &CoordinatorService, record: RunRecord) -> Result<RunSummary, Status> {
-    let aggregator = privacy_mechanism(&record.spec, record.length as usize).map_err(invalid_spec)?;
-    start_run(service, record, aggregator.map(Arc::new))
 }
 
 pub(super) fn start_run(

@@ -52,6 +52,7 @@ pub(super) async fn forget(
         return Err(draining());
     }
     let old = find_run(service.fleet(), &request.run)?;
+    super::submit::check_loadable(&service.parts, &old)?;
     if old.shared.plan.pipeline().is_analysis() {
         let text = "an analysis cannot be retrained; submit it again without the worker (`cohort.workers`), and delete this run";
         return Err(ErrorCode::State.status(text));
