@@ -149,6 +149,7 @@ impl RunActor {
             summary: self.display.subscribe(),
             alerts: self.display.subscribe_to_alerts(),
             log: self.log.subscribe(),
+            health: self.parts.health.clone(),
         }
     }
 

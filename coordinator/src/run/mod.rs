@@ -518,12 +518,18 @@ pub(crate) struct RunHandle {
     pub(crate) alerts: watch::Receiver<Vec<RunAlert>>,
     /// The sequence number after the newest event, and whether the run has ended.
     pub(crate) log: watch::Receiver<(u64, bool)>,
+    health: crate::health::Health,
 }
 
 impl RunHandle {
     /// Returns the summary for operators, which includes a wait for the store.
     pub(crate) fn status(&self) -> RunSummary {
-        self.shared.store_wait.explain(self.summary.borrow().clone())
+        self.explain(self.summary.borrow().clone())
+    }
+
+    /// Adds a wait for the store to a summary of this run.
+    pub(crate) fn explain(&self, summary: RunSummary) -> RunSummary {
+        self.shared.store_wait.explain(summary, &self.health)
     }
 
     /// Returns whether the run has ended.

@@ -1,6 +1,9 @@
 //! Tracks whether a run waits for the store. The actor may be blocked meanwhile, so services read this state directly.
 
-use crate::disk;
+use crate::{
+    disk,
+    health::{Health, HealthComponent},
+};
 use proto::v1::{RunState, RunSummary};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -47,9 +50,15 @@ impl StoreWait {
     }
 
     /// Shows an active run as waiting, with the reason, if it waits for the store.
-    pub(crate) fn explain(&self, summary: RunSummary) -> RunSummary {
+    pub(crate) fn explain(&self, summary: RunSummary, health: &Health) -> RunSummary {
         match self.reason().filter(|_| matches!(summary.state(), RunState::Running | RunState::Waiting)) {
             Some(reason) => RunSummary { state: RunState::Waiting.into(), reason, ..summary },
+            // Its workers may be held up by an upload to another run.
+            None if summary.state() == RunState::Running && !health.is_working(HealthComponent::Store) => {
+                let mut reasons = health.status().1;
+                reasons.extend(Some(summary.reason).filter(|reason| !reason.is_empty()));
+                RunSummary { reason: reasons.join("; "), ..summary }
+            }
             None => summary,
         }
     }

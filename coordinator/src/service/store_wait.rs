@@ -26,7 +26,7 @@ pub(super) async fn show_run(store: &Arc<Store>, run: RunHandle) -> Result<RunDe
             read.map_err(|error| ErrorCode::Store.status(error.to_string()))?
         }
     };
-    detail.summary = detail.summary.map(|summary| run.shared.store_wait.explain(summary));
+    detail.summary = detail.summary.map(|summary| run.explain(summary));
     Ok(detail)
 }
 

@@ -256,7 +256,7 @@ async fn receive_initial_model(
     let length = announced_layout(header).map_or(0, |(_, length)| length);
     if let Err(error) = memory::check_new_model(length, &run.shared.spec, &service.parts.config) {
         // All workers have the same model, so asking another would not help.
-        let _ = run.commands.send(ActorCommand::Machine(Event::Failed { reason: error.to_string() })).await;
+        run.send(ActorCommand::Machine(Event::Failed { reason: error.to_string() })).await;
         return Some(Err(UpdateRejection::new(RejectReason::Shape, error.to_string())));
     }
     let model = match service.arrivals.receive(header, inbound, replies).await {

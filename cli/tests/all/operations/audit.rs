@@ -35,7 +35,7 @@ fn each_private_release_has_one_entry_even_if_its_sync_fails() {
     fleet.start_coordinator_as(command);
     fleet.start_worker(0);
     let text = "name = 'r'\nrounds = 3\nmodel.kind = 'linear'\ndata.name = 'digits'\nlocal.steps = 1\n\
-                cohort.min_workers = 1\n[privacy]\nunit = 'client'\nadjacency = 'zero_out'\n\
+                cohort.population = 1\n[privacy]\nunit = 'client'\nadjacency = 'zero_out'\n\
                 mechanism = 'central_gaussian'\nclip_norm = 1.0\nepsilon = 8.0\ndelta = 1e-5\nsampling.kind = 'everyone'";
     let run = submit(&fleet, text, &[]);
     fleet.events(&run);

@@ -1,7 +1,7 @@
 //! Tests a coordinator whose data directory is on a small file system that really fills up.
 
 use super::{copy_folder, export, stop_coordinator, submit, submit_waiting};
-use crate::fleet::{ProcessFleet, WORKERS, wait_until};
+use crate::fleet::{ProcessFleet, wait_until};
 use serde_json::Value;
 use std::{
     fs::{self, File},
@@ -112,60 +112,66 @@ fn exports_are_audited_or_refused_and_never_prevent_a_deletion() {
 
 #[test]
 #[ignore = "needs user namespaces"]
-fn runs_wait_for_space_say_so_and_can_be_controlled() {
+fn a_commit_waits_for_space_and_its_run_can_be_controlled() {
+    wait_for_space(false);
+}
+
+#[test]
+#[ignore = "needs user namespaces"]
+fn a_spool_waits_for_space_and_its_run_can_be_controlled() {
+    wait_for_space(true);
+}
+
+/// A mean waits in its commit. A median waits while it spools an update, which blocks the run's actor.
+fn wait_for_space(is_median: bool) {
     let mut fleet = ProcessFleet::new(false);
     let disk = SmallDisk::mount(&fleet, "32m");
     fleet.start_coordinator();
-    // A mean waits in its commit. A median waits while it spools an update, which blocks the run's actor.
-    let submit_both = |fleet: &ProcessFleet| {
-        ["", "combiner.kind = 'median'"].map(|combiner| {
-            let text = format!(
-                "name = 'r'\nrounds = 2\nmodel = {{ kind = 'mlp', hidden = [200] }}\ndata.name = 'digits'\n\
-                 local.steps = 1\ncohort = {{ min_workers = 3, min_updates = 3, rejoin_s = 120 }}\n{combiner}"
-            );
-            submit(fleet, &text, &[])
-        })
-    };
-    let await_full = |fleet: &ProcessFleet, run: &String| {
+    let combiner = if is_median { "combiner.kind = 'median'" } else { "" };
+    let text = format!(
+        "name = 'r'\nrounds = 2\nmodel = {{ kind = 'mlp', hidden = [200] }}\ndata.name = 'digits'\n\
+         local.steps = 1\n{combiner}"
+    );
+    let await_full = |fleet: &ProcessFleet, run: &str| {
         let waits = |status: &Value| {
-            status["id"] == *run
+            status["id"] == run
                 && status["state"] == "waiting"
                 && status["reason"].to_string().contains("disk is full")
         };
-        wait_until("the reason", || {
-            disk.fill();
-            fleet.run_json(&["run", "list"]).unwrap().into_iter().find(waits)
-        });
-        wait_until("the same in `run show`", || Some(show(fleet, run)).filter(waits));
+        wait_until("the reason", || fleet.run_json(&["run", "list"]).unwrap().into_iter().find(waits));
+        assert!(waits(&show(fleet, run)));
     };
-    let (kept, deleted) = (submit_both(&fleet), submit_both(&fleet));
+    let [kept, deleted] = [(); 2].map(|()| submit(&fleet, &text, &[]));
+    fleet.run_json(&["run", "pause", &kept]).unwrap();
     disk.fill();
-    (0..WORKERS).for_each(|index| fleet.start_worker(index));
-    kept.iter().chain(&deleted).for_each(|run| await_full(&fleet, run));
-    for run in &deleted {
-        let refused = fleet.run_json(&["run", "delete", run]).unwrap_err();
-        assert!(refused.contains("starling run cancel"), "{refused}");
-        for command in ["cancel", "delete"] {
-            fleet.run_json(&["run", command, run]).unwrap();
-        }
+    fleet.start_worker(0);
+    await_full(&fleet, &deleted);
+    let refused = fleet.run_json(&["run", "delete", &deleted]).unwrap_err();
+    assert!(refused.contains("starling run cancel"), "{refused}");
+    for command in ["cancel", "delete"] {
+        fleet.run_json(&["run", command, &deleted]).unwrap();
     }
-    // A command during a commit is durable once it is confirmed.
-    fleet.run_json(&["run", "pause", &kept[0]]).unwrap();
+    disk.fill();
+    fleet.run_json(&["run", "resume", &kept]).unwrap();
+    await_full(&fleet, &kept);
+    if !is_median {
+        fleet.run_json(&["run", "pause", &kept]).unwrap();
+    }
     fleet.kill_coordinator();
     disk.fill();
     fleet.start_coordinator();
-    assert_eq!(show(&fleet, &kept[0])["state"], "paused");
-    assert_eq!(["paused", "cancelled", "deleted"].map(|action| entries(&fleet, action)), [1, 2, 2]);
-    fleet.run_json(&["run", "resume", &kept[0]]).unwrap();
-    for run in &kept {
-        await_full(&fleet, run);
-        export(&fleet, run).unwrap();
+    if !is_median {
+        assert_eq!(show(&fleet, &kept)["state"], "paused", "a command during a commit is durable");
+        assert_eq!(entries(&fleet, "paused"), 2);
+        fleet.run_json(&["run", "resume", &kept]).unwrap();
     }
+    await_full(&fleet, &kept);
+    export(&fleet, &kept).unwrap();
     back_up(&fleet);
     disk.free();
-    let digests = |run: String| {
-        fleet.events(&run);
-        fleet.digests(&run)
+    let digests = |run: &str| {
+        fleet.events(run);
+        fleet.digests(run)
     };
-    assert_eq!(kept.map(digests), submit_both(&fleet).map(digests));
+    assert_eq!(digests(&kept), digests(&submit(&fleet, &text, &[])));
 }
