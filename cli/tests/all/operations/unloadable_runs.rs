@@ -1,7 +1,7 @@
 //! No run, whether submitted or stored, stops the coordinator or prevents its start.
 
 use super::{outcome, submit, submit_waiting};
-use crate::fleet::{ProcessFleet, daemon, terminate, wait_until};
+use crate::fleet::{ProcessFleet, terminate, wait_until};
 use coordinator::store::Store;
 use std::{fs, process::Command};
 
@@ -14,7 +14,9 @@ fn limited() -> Command {
 }
 
 fn start_limited(fleet: &mut ProcessFleet) {
-    fleet.start_coordinator_as(daemon(limited(), "coordinator", &fleet.path("coordinator")));
+    let mut command = limited();
+    command.args(["coordinator", "--config"]).arg(fleet.path("coordinator.toml"));
+    fleet.start_coordinator_as(command);
 }
 
 fn mlp(data: &str, hidden: &str) -> String {
@@ -66,7 +68,9 @@ fn runs_that_cannot_be_loaded_are_listed_kept_and_deleted() {
     // JSON stores this as null, which cannot be decoded as a number.
     broken[2].spec.local.lr = f32::NAN;
     broken[3].spec.local.lr = f32::NAN;
-    broken.iter().for_each(|record| store.save(record, &[], None).unwrap());
+    for record in &broken {
+        store.save(record, &[], None).unwrap();
+    }
     drop(store);
 
     fleet.start_coordinator();

@@ -91,7 +91,7 @@ impl Region {
 fn a_revoked_relay_exits_and_returns_with_a_new_token() {
     let mut fleet = ProcessFleet::new(true);
     let mut region = Region::start(&mut fleet);
-    fleet.run_json(&["identity", "revoke", "north", "--role", "relay"]).unwrap();
+    fleet.run_json(&["identity", "revoke", "relay", "north"]).unwrap();
     assert_eq!(wait_until("the relay's exit", || region.relay.0.try_wait().unwrap()).code(), Some(77));
     assert!(fleet.log("north").contains("token create --name north --role relay"));
     let made = fleet.run_json(&["token", "create", "--name", "north", "--role", "relay"]).unwrap();

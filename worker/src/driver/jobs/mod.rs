@@ -378,9 +378,7 @@ impl JobRunner {
             algorithm.packed().and_then(|name| order.vectors.iter().find(|vector| vector.name == name));
         let named = others.iter().chain([&model]).chain(packed).map(|vector| vector.digest);
         self.cache.keep(&order.run, named.chain(model.base()));
-        let run = &order.run;
-        let round = order.round;
-        let spec = &order.spec;
+        let (run, round, spec) = (&order.run, order.round, &order.spec);
         let mut down = Vectors::new();
         down.insert(MODEL.to_owned(), self.fetch_model(run, round, spec, &model, packed, cancel).await?);
         for vector in others {
@@ -542,9 +540,7 @@ impl JobRunner {
         for vector in [&order.model].into_iter().chain(&order.packed).chain(&order.buffers) {
             self.cache.keep_also(&order.run, vector.digest);
         }
-        let run = &order.run;
-        let round = order.round;
-        let spec = &order.spec;
+        let (run, round, spec) = (&order.run, order.round, &order.spec);
         let model = self.fetch_model(run, round, spec, &order.model, order.packed.as_ref(), cancel).await?;
         let buffers = self.fetch_buffers(order, cancel).await?;
         if spec.pipeline().is_evaluation() {
