@@ -42,10 +42,15 @@ fn a_model_above_the_memory_limit_is_refused_before_it_is_built() {
     start_limited(&mut fleet);
     fleet.start_worker(0);
 
-    fs::write(&file, mlp("digits", "60000, 60000")).unwrap();
+    fs::write(&file, mlp("digits", "60000, 60000") + "\ndata.partition.kind = 'iid'").unwrap();
     let submitted = fleet.run_json(&["run", "submit", file.to_str().unwrap()]).unwrap_err();
-    let simulated =
-        outcome(limited().current_dir(&fleet.folder).args(["simulate", "run.toml", "--threads=1"])).1;
+    let simulated = outcome(limited().current_dir(&fleet.folder).args([
+        "simulate",
+        "run.toml",
+        "--threads=1",
+        "--clients=2",
+    ]))
+    .1;
     let run = submit(&fleet, &mlp("t", "6000, 6000"), &[]);
     let negotiated = wait_until("the failure", || failure(&fleet, &run));
     for refusal in [submitted, simulated, negotiated] {
