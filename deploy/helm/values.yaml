@@ -15,7 +15,7 @@ coordinator:
     # `url` is s3://BUCKET/PREFIX. Set `endpoint` for a service other than AWS.
     objects: { url: "", endpoint: "", region: "" }
     # The Secret with the keys `password`, `access-key-id` and `secret-key`.
-    secret: starling-store
+    credentialsSecret: starling-store
     # The Secret whose key `ca.pem` holds the root certificates of both services. The image has none of its own.
     caSecret: ""
   # Additional host names, for workers that connect from outside the cluster. The Service's names are always included.

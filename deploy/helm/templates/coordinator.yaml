@@ -2,7 +2,7 @@
 {{- $name := include "starling.name" (dict "release" .Release "component" "coordinator") }}
 {{- $shared := include "starling.storeUrl" . }}
 {{- $store := .Values.coordinator.store | default dict }}
-{{- $storeSecret := $store.secret | default "starling-store" }}
+{{- $storeSecret := $store.credentialsSecret | default "starling-store" }}
 {{- $pods := include "starling.coordinatorPods" . | fromJsonArray }}
 {{- $hosts := list }}
 {{- range prepend $pods $name }}
