@@ -1,11 +1,14 @@
 //! Copies the database consistently while it is in use, by writing one read transaction to a new file.
 
 use super::{
-    EVENTS, META, METRICS, QUARANTINE, RUNS, RunRecord, Store, StoreError, access, decode, deletion,
-    handle::CACHE_BYTES, incarnations, last_seen, ledger, reconciliation, rollback,
+    META, RUNS, RunRecord, Store, StoreError,
+    backend::{ALL_KEYS, Query, Reader},
+    decode,
+    embedded::put,
+    handle::CACHE_BYTES,
+    tables::{ALL_TABLES, RowValue},
 };
 use proto::digest::Digest;
-use redb::{Key, ReadTransaction, ReadableTable, TableDefinition, TableError, Value, WriteTransaction};
 use std::{collections::BTreeSet, path::Path};
 
 /// The key of the backup time, in milliseconds since 1970. Only backups have it.
@@ -13,7 +16,7 @@ pub(super) const COPIED: &str = "copied";
 
 /// A consistent view of the store at one moment.
 pub struct StoreSnapshot {
-    transaction: ReadTransaction,
+    transaction: Box<dyn Reader>,
     /// The vectors that the snapshot's runs refer to.
     pub vectors: BTreeSet<Digest>,
     /// The number of runs in the snapshot.
@@ -32,7 +35,8 @@ impl std::fmt::Debug for StoreSnapshot {
 /// Fails if the database does.
 pub fn take_backup_time(store: &Store) -> Result<Option<u64>, StoreError> {
     let transaction = store.database.begin_write()?;
-    let copied = transaction.open_table(META)?.remove(COPIED)?.map(|at| at.value());
+    let copied = transaction.get(META, COPIED)?;
+    transaction.remove(META, COPIED)?;
     transaction.commit()?;
     Ok(copied)
 }
@@ -43,12 +47,12 @@ impl StoreSnapshot {
     /// # Errors
     /// Fails if the database does.
     pub fn new(store: &Store) -> Result<Self, StoreError> {
-        let transaction = store.database.begin_read()?;
+        let transaction = store.database.begin_snapshot()?;
         let mut vectors = BTreeSet::new();
         let mut runs = 0;
-        for row in transaction.open_table(RUNS)?.iter()? {
+        for row in transaction.scan(RUNS, ..) {
             let (id, bytes) = row?;
-            vectors.extend(decode::<RunRecord>(id.value(), bytes.value())?.digests());
+            vectors.extend(decode::<RunRecord>(&id.name, &bytes)?.digests());
             runs += 1;
         }
         Ok(Self { transaction, vectors, runs })
@@ -62,48 +66,13 @@ impl StoreSnapshot {
         let target =
             redb::Database::builder().set_cache_size(CACHE_BYTES).create(file).map_err(redb::Error::from)?;
         let transaction = target.begin_write()?;
-        let copying = TableCopier { from: &self.transaction, to: &transaction };
-        copying.table(RUNS)?;
-        copying.table(EVENTS)?;
-        copying.table(METRICS)?;
-        copying.table(super::evaluations::EVALUATIONS)?;
-        copying.table(META)?;
-        copying.table(QUARANTINE)?;
-        access::copy(&copying)?;
-        ledger::copy(&copying)?;
-        last_seen::copy(&copying)?;
-        rollback::copy(&copying)?;
-        incarnations::copy(&copying)?;
-        reconciliation::copy(&copying)?;
-        deletion::copy(&copying)?;
-        transaction.open_table(META)?.insert(COPIED, now_ms)?;
-        transaction.commit()?;
-        Ok(())
-    }
-}
-
-/// The source and target transactions of a backup.
-pub(super) struct TableCopier<'a> {
-    from: &'a ReadTransaction,
-    to: &'a WriteTransaction,
-}
-
-impl TableCopier<'_> {
-    /// Copies a table if it exists.
-    pub(super) fn table<K: Key + 'static, V: Value + 'static>(
-        &self,
-        definition: TableDefinition<'static, K, V>,
-    ) -> Result<(), StoreError> {
-        let source = match self.from.open_table(definition) {
-            Err(TableError::TableDoesNotExist(_)) => return Ok(()),
-            opened => opened?,
-        };
-        let mut target = self.to.open_table(definition)?;
-        for row in source.iter()? {
-            let (key, value) = row?;
-            target.insert(key.value(), value.value())?;
+        for table in ALL_TABLES {
+            self.transaction
+                .scan_encoded(*table, ALL_KEYS)
+                .try_for_each(|row| put(&transaction, *table, &row?))?;
         }
-        Ok(())
+        put(&transaction, META.id, &(COPIED.into(), now_ms.into_bytes()))?;
+        Ok(transaction.commit()?)
     }
 }
 

@@ -6,8 +6,7 @@
 //! sync succeeds without them (fsync(2)) and the database would be damaged at the next start. Copying the
 //! file writes every page again.
 
-use super::{StoredEvent, write_events, write_metrics};
-use proto::event::RoundMetrics;
+use super::{backend::Row, embedded::put, tables::TableId};
 use redb::{
     Database, DatabaseError, ReadTransaction, ReadableDatabase, StorageError, TransactionError,
     WriteTransaction,
@@ -40,9 +39,7 @@ const PART: usize = 1 << 20;
 #[derive(Debug)]
 struct UnsyncedRows {
     number: u64,
-    run: String,
-    events: Vec<StoredEvent>,
-    metrics: Option<RoundMetrics>,
+    rows: Vec<(TableId, Row)>,
 }
 
 #[derive(Debug, Default)]
@@ -70,6 +67,10 @@ impl DatabaseHandle {
         Ok(Self { file: file.to_owned(), database, owed })
     }
 
+    pub(super) fn file(&self) -> &Path {
+        &self.file
+    }
+
     fn database(&self) -> RwLockReadGuard<'_, Option<Database>> {
         self.database.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -79,12 +80,12 @@ impl DatabaseHandle {
     }
 
     /// Starts a read transaction. After an I/O error, this fails until a writer has reopened the file.
-    pub(super) fn begin_read(&self) -> Result<ReadTransaction, TransactionError> {
+    pub(super) fn read_transaction(&self) -> Result<ReadTransaction, TransactionError> {
         self.database().as_ref().ok_or(StorageError::PreviousIo)?.begin_read()
     }
 
     /// Starts a write transaction, first rewriting the file if an earlier I/O error closed it.
-    pub(super) fn begin_write(&self) -> Result<WriteTransaction, TransactionError> {
+    pub(super) fn write_transaction(&self) -> Result<WriteTransaction, TransactionError> {
         let begin = || self.database().as_ref().ok_or(StorageError::PreviousIo)?.begin_write();
         match begin() {
             Err(TransactionError::Storage(_)) => {
@@ -96,21 +97,11 @@ impl DatabaseHandle {
     }
 
     /// Remembers rows that were written without a sync, or could not be written.
-    pub(super) fn remember_unsynced(
-        &self,
-        run: &str,
-        events: &[StoredEvent],
-        metrics: Option<&RoundMetrics>,
-    ) {
+    pub(super) fn remember_unsynced(&self, rows: Vec<(TableId, Row)>) {
         let mut owed = self.owed();
         let number = owed.next;
         owed.next += 1;
-        owed.rows.push(UnsyncedRows {
-            number,
-            run: run.to_owned(),
-            events: events.to_vec(),
-            metrics: metrics.cloned(),
-        });
+        owed.rows.push(UnsyncedRows { number, rows });
     }
 
     /// Returns the number of the next unsynced rows. All earlier rows become durable with the open
@@ -149,9 +140,8 @@ impl DatabaseHandle {
     fn rewrite(&self, database: &Database) -> Result<(), super::StoreError> {
         let mut owed = self.owed();
         let transaction = database.begin_write()?;
-        for UnsyncedRows { run, events, metrics, .. } in &owed.rows {
-            write_events(&transaction, run, events)?;
-            write_metrics(&transaction, run, metrics.as_ref())?;
+        for (table, row) in owed.rows.iter().flat_map(|unsynced| &unsynced.rows) {
+            put(&transaction, *table, row)?;
         }
         transaction.commit()?;
         owed.rows.clear();

@@ -1,16 +1,18 @@
 //! The privacy ledgers: one append-only journal per dataset, with one row per entry. A round's entry is
 //! written in the transaction that commits the round, so a model is never released without being charged.
 
-use super::{RunRecord, Store, StoreError, StoredEvent, backup::TableCopier, budget};
+use super::{
+    RunRecord, Store, StoreError, StoredEvent,
+    backend::{Query, Writer},
+    budget,
+    tables::LEDGER,
+};
 use privacy::{Adjacency, BudgetGate, PrivacyEvent, PrivacyJournal, PrivacyUnit};
 use proto::event::RoundMetrics;
-use redb::{ReadableTable, TableDefinition, WriteTransaction};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
-
-const LEDGER: TableDefinition<(&str, u64), &[u8]> = TableDefinition::new("ledger");
 
 /// The cached journals, by dataset. The lock is held while a journal is extended. Readers share a journal
 /// without copying it.
@@ -49,17 +51,6 @@ pub enum ReleaseOutcome {
     Refused(String),
 }
 
-pub(super) fn copy(copying: &TableCopier<'_>) -> Result<(), StoreError> {
-    copying.table(budget::STATES)?;
-    copying.table(LEDGER)
-}
-
-pub(super) fn prepare(transaction: &WriteTransaction) -> Result<(), StoreError> {
-    transaction.open_table(budget::STATES)?;
-    transaction.open_table(LEDGER)?;
-    Ok(())
-}
-
 impl Store {
     pub(super) fn ledgers(&self) -> MutexGuard<'_, BTreeMap<String, Arc<PrivacyJournal>>> {
         self.ledgers.lock().unwrap_or_else(PoisonError::into_inner)
@@ -71,11 +62,11 @@ impl Store {
     /// Fails if a journal cannot be read.
     pub fn journals(&self) -> Result<Vec<PrivacyJournal>, StoreError> {
         let mut lines: BTreeMap<String, String> = BTreeMap::new();
-        let table = self.database.begin_read()?.open_table(LEDGER)?;
-        for row in table.iter()? {
+        let reader = self.database.begin_read()?;
+        for row in reader.scan(LEDGER, ..) {
             let (key, line) = row?;
-            let text = lines.entry(key.value().0.to_owned()).or_default();
-            text.push_str(&String::from_utf8_lossy(line.value()));
+            let text = lines.entry(key.name).or_default();
+            text.push_str(&String::from_utf8_lossy(&line));
         }
         lines.iter().map(|(dataset, text)| parse(dataset, text)).collect()
     }
@@ -88,10 +79,10 @@ impl Store {
         if let Some(journal) = self.ledgers().get(dataset) {
             return Ok(Some(Arc::clone(journal)));
         }
-        let table = self.database.begin_read()?.open_table(LEDGER)?;
+        let reader = self.database.begin_read()?;
         let mut text = String::new();
-        for row in table.range((dataset, 0)..=(dataset, u64::MAX))? {
-            text.push_str(&String::from_utf8_lossy(row?.1.value()));
+        for row in reader.scan(LEDGER, (dataset, 0)..=(dataset, u64::MAX)) {
+            text.push_str(&String::from_utf8_lossy(&row?.1));
         }
         if text.is_empty() { Ok(None) } else { parse(dataset, &text).map(|journal| Some(Arc::new(journal))) }
     }
@@ -161,7 +152,7 @@ impl Store {
         let sequence = journal.entries().len() as u64;
         let line = journal.reset(reason);
         let transaction = self.database.begin_write()?;
-        append(&transaction, dataset, &[(sequence, line)])?;
+        append(&*transaction, dataset, &[(sequence, line)])?;
         transaction.commit()?;
         let resets = journal.resets();
         ledgers.insert(dataset.to_owned(), Arc::new(journal));
@@ -186,13 +177,12 @@ pub(super) fn open(
 }
 
 pub(super) fn append(
-    transaction: &WriteTransaction,
+    transaction: &dyn Writer,
     dataset: &str,
     lines: &[(u64, String)],
 ) -> Result<(), StoreError> {
-    let mut table = transaction.open_table(LEDGER)?;
     for (sequence, line) in lines {
-        table.insert((dataset, *sequence), line.as_bytes())?;
+        transaction.insert(LEDGER, (dataset, *sequence), line.clone().into_bytes())?;
     }
     Ok(())
 }
