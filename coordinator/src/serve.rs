@@ -14,7 +14,7 @@ use crate::{
     relay::{self, Relay, Upstream},
     run::RunContext,
     service::{CoordinatorService, FleetRoutes, enforce_retention, restart_run, sweep_deleted_vectors},
-    store::{Store, StoreError, last_seen, load_verified_runs, take_backup_time},
+    store::{Store, StoreError, last_seen, load_verified_runs},
     transport::incoming,
     web,
 };
@@ -158,21 +158,12 @@ fn serve_as(
 
 /// Records the start in the audit log, and warns if the data directory was restored from a backup.
 fn audit_start(store: &Store) -> Result<(), ServeError> {
-    store.access().note(
-        AuditNote::by_coordinator(AuditAction::Started, proto::build_info::version()),
-        Clock::unix_ms(),
-    )?;
-    if let Some(at) = take_backup_time(store)? {
-        let made = page::table::instant(at / 1000);
+    if let Some(made) = store.begin_serving()? {
         tracing::warn!(
             made,
             "this data directory is a backup: rounds, revocations and private releases since then are unknown here; \
              the privacy ledgers are too low until the sites have reported those releases"
         );
-        store.access().note(
-            AuditNote::by_coordinator(AuditAction::Restored, format!("backup of {made}")),
-            Clock::unix_ms(),
-        )?;
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ mod connections;
 mod enrol;
 mod layer;
 mod permissions;
-mod store_bridge;
+
 mod used_certificates;
 
 pub(crate) use connections::{ConnectionRegistry, ConnectionSlot};

@@ -5,10 +5,10 @@ use super::{
     StoreError,
     backend::{Backend, Query, Writer},
     decode, encode,
-    tables::{AUDIT, HOLDERS, REVOKED, TOKENS},
+    tables::{AUDIT, CERTIFICATES, HOLDERS, REVOKED, TOKENS},
 };
-use crate::access::audit::{self, AuditNote, AuditRecord};
-use identity::{Role, SerialNumberHex};
+use crate::access::audit::{self, AuditNote};
+use identity::{Identity, Role, SerialNumberHex};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -179,6 +179,11 @@ impl AccessTables<'_> {
 
     /// Appends to the audit log.
     pub fn note(&mut self, note: AuditNote, time_ms: u64) -> Result<(), StoreError> {
+        self.append_entry(|previous| encode(&note.entry(time_ms, previous)))
+    }
+
+    /// Appends the audit entry that `body` encodes, given the digest of the previous one.
+    pub(super) fn append_entry(&mut self, body: impl FnOnce(String) -> Vec<u8>) -> Result<(), StoreError> {
         let (sequence, previous) = match self.transaction.last(AUDIT, ..)? {
             Some((sequence, body)) => {
                 let body = std::str::from_utf8(&body).map_err(|error| StoreError::Record {
@@ -189,8 +194,8 @@ impl AccessTables<'_> {
             }
             None => (0, String::new()),
         };
-        let entry: AuditRecord = note.entry(time_ms, previous);
-        self.transaction.insert(AUDIT, sequence, encode(&entry))?;
+
+        self.transaction.insert(AUDIT, sequence, body(previous))?;
         Ok(())
     }
 }
@@ -247,6 +252,27 @@ impl AccessStore<'_> {
             .collect()
     }
 
+    /// Records a certificate that a caller has presented, unless it is already known.
+    pub(crate) fn record_certificate(&self, identity: &Identity) -> Result<(), StoreError> {
+        let subject = key(&CertificateSubject { role: identity.role, name: identity.name.clone() });
+        let serial = identity.serial.0.as_str();
+        let reader = self.database.begin_read()?;
+        let enrolled = reader.get(HOLDERS, &subject)?.map(|bytes| decode::<SubjectRecord>(&subject, &bytes));
+        if enrolled.transpose()?.is_some_and(|record| record.serial == identity.serial)
+            || reader.get(CERTIFICATES, serial)?.is_some()
+        {
+            return Ok(());
+        }
+        drop(reader);
+        self.change(|tables| tables.transaction.insert(CERTIFICATES, serial, encode(identity)))
+    }
+
+    /// Returns the certificates that [`Self::record_certificate`] has stored.
+    pub(crate) fn recorded_certificates(&self) -> Result<Vec<Identity>, StoreError> {
+        let reader = self.database.begin_read()?;
+        reader.scan(CERTIFICATES, ..).map(|row| decode("a certificate", &row?.1)).collect()
+    }
+
     /// Returns all tokens, by id.
     pub fn tokens(&self) -> Result<BTreeMap<String, TokenRecord>, StoreError> {
         let reader = self.database.begin_read()?;
@@ -277,7 +303,10 @@ impl AccessStore<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{access::audit::AuditAction, store::Store};
+    use crate::{
+        access::audit::{AuditAction, AuditRecord},
+        store::Store,
+    };
 
     fn worker(name: &str) -> CertificateSubject {
         CertificateSubject { role: Role::Worker, name: name.to_owned() }

@@ -53,6 +53,14 @@ pub(super) trait Backend: Debug + Send + Sync {
         Ok(())
     }
 
+    /// Sets space aside, so that transactions still commit when the local disk is full.
+    fn enable_reserve(&self) {}
+
+    /// Fails if the remaining space must be kept for the commands that free some.
+    fn check_headroom(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     /// Returns a number that differs in a copy of the database.
     fn identity(&self) -> Result<u64, StoreError>;
 }

@@ -9,7 +9,7 @@ use super::{
     tables::{ALL_TABLES, RowValue},
 };
 use proto::digest::Digest;
-use std::{collections::BTreeSet, path::Path};
+use std::{collections::BTreeSet, fs::File, path::Path};
 
 /// The key of the backup time, in milliseconds since 1970. Only backups have it.
 pub(super) const COPIED: &str = "copied";
@@ -63,8 +63,16 @@ impl StoreSnapshot {
     /// # Errors
     /// Fails if either database does.
     pub fn write(&self, file: &Path, now_ms: u64) -> Result<(), StoreError> {
-        let target =
-            redb::Database::builder().set_cache_size(CACHE_BYTES).create(file).map_err(redb::Error::from)?;
+        let file = File::options().read(true).write(true).create(true).truncate(false).open(file);
+        self.write_to(file.map_err(redb::Error::Io)?, now_ms)
+    }
+
+    /// Writes the database to an empty file that is open for reading and writing.
+    pub(crate) fn write_to(&self, file: File, now_ms: u64) -> Result<(), StoreError> {
+        let target = redb::Database::builder()
+            .set_cache_size(CACHE_BYTES)
+            .create_with_backend(redb::backends::FileBackend::new(file).map_err(redb::Error::from)?)
+            .map_err(redb::Error::from)?;
         let transaction = target.begin_write()?;
         for table in ALL_TABLES {
             self.transaction

@@ -64,6 +64,7 @@ impl Backend for DatabaseHandle {
 
     fn write_unsynced(&self, mut rows: Vec<(TableId, Row)>) -> Result<(), StoreError> {
         let write = || -> Result<(), StoreError> {
+            self.check_headroom()?;
             let mut transaction = self.write_transaction()?;
             transaction.set_durability(Durability::None)?;
             rows.iter().try_for_each(|(table, row)| put(&transaction, *table, row))?;
@@ -74,6 +75,17 @@ impl Backend for DatabaseHandle {
         rows.retain(|(table, _)| written.is_ok() || *table != EVENTS.id);
         self.remember_unsynced(rows);
         written
+    }
+
+    fn enable_reserve(&self) {
+        self.reserve.enable();
+    }
+
+    fn check_headroom(&self) -> Result<(), StoreError> {
+        self.reserve.check_headroom().map_err(|error| StoreError::Directory {
+            path: self.file().parent().unwrap_or(self.file()).to_owned(),
+            detail: format!("{error}; enlarge the disk, or free space with `starling run delete`"),
+        })
     }
 
     /// Prefers the creation time, because inode numbers are reused, and some network file systems change them with each

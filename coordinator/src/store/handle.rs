@@ -4,9 +4,14 @@
 //!
 //! Reopening the same file would be unsafe. Linux marks pages that it failed to write as clean, so a later
 //! sync succeeds without them (fsync(2)) and the database would be damaged at the next start. Copying the
-//! file writes every page again.
+//! file writes every page again. A write that only lacked space loses no pages, so the file is then reopened in place.
 
-use super::{backend::Row, embedded::put, tables::TableId};
+use super::{
+    backend::Row,
+    embedded::put,
+    reserve::{FileFaults, ReservedFile, SpaceReserve},
+    tables::TableId,
+};
 use redb::{
     Database, DatabaseError, ReadTransaction, ReadableDatabase, StorageError, TransactionError,
     WriteTransaction,
@@ -17,7 +22,7 @@ use std::{
     io::{self, Read, Write},
     panic,
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, Once, PoisonError, RwLock, RwLockReadGuard},
+    sync::{Arc, Mutex, MutexGuard, Once, PoisonError, RwLock, RwLockReadGuard, atomic::Ordering},
 };
 
 /// The size of redb's page cache. The default is 1 GiB, but the coordinator rarely reads what it wrote.
@@ -54,17 +59,33 @@ pub(super) struct DatabaseHandle {
     file: PathBuf,
     database: RwLock<Option<Database>>,
     owed: Mutex<UnsyncedQueue>,
+    pub(super) reserve: Arc<SpaceReserve>,
+    faults: Arc<FileFaults>,
 }
 
 impl DatabaseHandle {
     /// Opens or creates the file and checks every page that is in use.
     pub(super) fn open(file: &Path) -> Result<Self, DatabaseError> {
-        let database = open_checked(|| Database::builder().set_cache_size(CACHE_BYTES).create(file))?;
+        let handle = Self {
+            file: file.to_owned(),
+            database: RwLock::default(),
+            owed: Mutex::default(),
+            reserve: Arc::new(SpaceReserve::new(file)),
+            faults: Arc::default(),
+        };
+        let database = handle.open_file(file, true)?;
         // Remove an unfinished copy left by a crash.
         let _ = fs::remove_file(file.with_extension(COPY));
-        let database = RwLock::new(Some(database));
-        let owed = Mutex::default();
-        Ok(Self { file: file.to_owned(), database, owed })
+        Ok(Self { database: RwLock::new(Some(database)), ..handle })
+    }
+
+    fn open_file(&self, path: &Path, may_create: bool) -> Result<Database, DatabaseError> {
+        let file = File::options().read(true).write(true).create(may_create).truncate(false).open(path)?;
+        if !may_create && file.metadata()?.len() == 0 {
+            return Err(damaged("it is empty"));
+        }
+        let file = ReservedFile::new(file, Arc::clone(&self.reserve), Arc::clone(&self.faults))?;
+        open_checked(|| Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(file))
     }
 
     pub(super) fn file(&self) -> &Path {
@@ -79,17 +100,25 @@ impl DatabaseHandle {
         self.owed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts a read transaction. After an I/O error, this fails until a writer has reopened the file.
+    /// Starts a read transaction, first reopening the file if an earlier I/O error closed it.
     pub(super) fn read_transaction(&self) -> Result<ReadTransaction, TransactionError> {
+        // Waiting for the lock could deadlock, because the caller may have a write transaction open.
+        if self.faults.has_failed.load(Ordering::SeqCst)
+            && let Ok(mut slot) = self.database.try_write()
+        {
+            self.reopen(&mut slot)?;
+        }
         self.database().as_ref().ok_or(StorageError::PreviousIo)?.begin_read()
     }
 
     /// Starts a write transaction, first rewriting the file if an earlier I/O error closed it.
     pub(super) fn write_transaction(&self) -> Result<WriteTransaction, TransactionError> {
+        // On a full disk, the next transaction tries again.
+        let _ = self.reserve.refill();
         let begin = || self.database().as_ref().ok_or(StorageError::PreviousIo)?.begin_write();
         match begin() {
             Err(TransactionError::Storage(_)) => {
-                self.reopen()?;
+                self.reopen(&mut self.database.write().unwrap_or_else(PoisonError::into_inner))?;
                 begin()
             }
             begun => begun,
@@ -115,8 +144,7 @@ impl DatabaseHandle {
         self.owed().rows.retain(|rows| rows.number >= mark);
     }
 
-    fn reopen(&self) -> Result<(), TransactionError> {
-        let mut slot = self.database.write().unwrap_or_else(PoisonError::into_inner);
+    fn reopen(&self, slot: &mut Option<Database>) -> Result<(), TransactionError> {
         let fails =
             |database: &Database| matches!(database.try_begin_write(), Err(TransactionError::Storage(_)));
         if slot.as_ref().is_some_and(|database| !fails(database)) {
@@ -125,16 +153,32 @@ impl DatabaseHandle {
         // Close the database first, because it locks its file. Never create the file: a vanished database is
         // not an empty one.
         *slot = None;
-        let database = renewed(&self.file).map_err(|error| {
+        let needs_copy = self.faults.may_have_lost_pages.load(Ordering::SeqCst);
+        let database = if needs_copy { self.open_copy() } else { self.open_file(&self.file, false) };
+        let database = database.map_err(|error| {
             io::Error::other(format!("{} cannot be written again: {error}", self.file.display()))
         });
         let database = database.map_err(StorageError::Io)?;
         self.rewrite(&database).map_err(|error| {
             StorageError::Io(io::Error::other(format!("unsynced data cannot be written: {error}")))
         })?;
-        tracing::info!(file = %self.file.display(), "rewrote the database file");
+        tracing::info!(file = %self.file.display(), needs_copy, "reopened the database file");
+        self.faults.may_have_lost_pages.store(false, Ordering::SeqCst);
+        self.faults.has_failed.store(false, Ordering::SeqCst);
         *slot = Some(database);
         Ok(())
+    }
+
+    /// Replaces the database file with a copy of itself, and opens the copy.
+    fn open_copy(&self) -> Result<Database, DatabaseError> {
+        let copy = self.file.with_extension(COPY);
+        // An incomplete copy would occupy the last free space.
+        copy_bytes(&self.file, &copy).inspect_err(|_| drop(fs::remove_file(&copy)))?;
+        // Open and thereby lock the copy before another process can find it under the real name.
+        let database = self.open_file(&copy, false)?;
+        fs::rename(&copy, &self.file)?;
+        files::sync_folder(self.file.parent().unwrap_or(Path::new(".")))?;
+        Ok(database)
     }
 
     fn rewrite(&self, database: &Database) -> Result<(), super::StoreError> {
@@ -164,20 +208,6 @@ pub(super) fn empty_if_unfinished(path: &Path) -> io::Result<()> {
     }
     // Unlock explicitly, because a child process between fork and exec shares the descriptor.
     file.unlock()
-}
-
-/// Replaces a database file with a copy of itself, and opens the copy.
-fn renewed(file: &Path) -> Result<Database, DatabaseError> {
-    let copy = file.with_extension(COPY);
-    copy_bytes(file, &copy).map_err(StorageError::Io)?;
-    // Open and thereby lock the copy before another process can find it under the real name.
-    let database = open_checked(|| Database::builder().set_cache_size(CACHE_BYTES).open(&copy))?;
-    let place = || {
-        fs::rename(&copy, file)?;
-        files::sync_folder(file.parent().unwrap_or(Path::new(".")))
-    };
-    place().map_err(StorageError::Io)?;
-    Ok(database)
 }
 
 /// Copies a file byte by byte, because `fs::copy` may share disk blocks instead.

@@ -2,10 +2,15 @@
 //! written in the transaction that commits the round, so a model is never released without being charged.
 
 use super::{
-    RunRecord, Store, StoreError, StoredEvent,
+    RunRecord, Store, StoreError, StoredEvent, access,
+    audited::append_note,
     backend::{Query, Writer},
-    budget,
-    tables::LEDGER,
+    budget, encode,
+    tables::{LEDGER, METRICS},
+};
+use crate::{
+    Clock,
+    access::audit::{self, AuditNote},
 };
 use privacy::{Adjacency, BudgetGate, PrivacyEvent, PrivacyJournal, PrivacyUnit};
 use proto::event::RoundMetrics;
@@ -99,6 +104,18 @@ impl Store {
         metrics: Option<&mut RoundMetrics>,
         payment: &LedgerCharge,
     ) -> Result<ReleaseOutcome, StoreError> {
+        self.release_audited(record, events, metrics, payment, None)
+    }
+
+    /// Like [`Self::release`]. The transaction also holds `note`, followed by the release's own audit entry.
+    pub(crate) fn release_audited(
+        &self,
+        record: &RunRecord,
+        events: &[StoredEvent],
+        metrics: Option<&mut RoundMetrics>,
+        payment: &LedgerCharge,
+        note: Option<AuditNote>,
+    ) -> Result<ReleaseOutcome, StoreError> {
         let LedgerCharge { dataset, round, event, gate, delta, .. } = payment;
         let known = self.journal(dataset)?;
         let mut ledgers = self.ledgers();
@@ -111,7 +128,8 @@ impl Store {
             Ok(state) => state,
             Err(refusal) => return Ok(ReleaseOutcome::Refused(refusal)),
         };
-        if let Some(event) = event.as_ref().filter(|_| !journal.is_charged(&record.id, *round)) {
+        let due = event.as_ref().filter(|_| !journal.is_charged(&record.id, *round));
+        if let Some(event) = due {
             if let Some(Err(error)) = gate.as_ref().map(|gate| gate.admit(journal.ledger(), event)) {
                 return Ok(ReleaseOutcome::Refused(error.to_string()));
             }
@@ -129,7 +147,28 @@ impl Store {
             metrics.epsilon = Some(epsilon).filter(|epsilon| epsilon.is_finite());
             &*metrics
         });
+        let step = match (line, due) {
+            (Some(_), Some(_)) => Some("committed and charged"),
+            (None, Some(_)) => Some("charged in advance"),
+            (Some(line), None) => {
+                let stored = self.database.begin_read()?.get(METRICS, (record.id.as_str(), line.round))?;
+                stored.is_none().then_some("committed without a further charge")
+            }
+            (None, None) => None,
+        };
+        let outcome = step.map(|step| {
+            format!("ok: release {round} {step}; `{dataset}` is at epsilon {epsilon:.6}, delta {delta:e}")
+        });
+        // After a failed sync, only the database knows whether it has the charge.
+        ledgers.remove(dataset);
         self.save_with(record, events, line, |transaction| {
+            append_note(transaction, note)?;
+            if let Some(outcome) = outcome {
+                let entry = |previous| {
+                    encode(&audit::private_release(&record.id, outcome, Clock::unix_ms(), previous))
+                };
+                access::tables(transaction).append_entry(entry)?;
+            }
             budget::save(transaction, &journal, state.as_ref())?;
             append(transaction, dataset, &lines)
         })?;
@@ -145,14 +184,25 @@ impl Store {
     /// # Errors
     /// Fails if the store does. Nothing is changed then.
     pub fn reset_ledger(&self, dataset: &str, reason: &str) -> Result<Option<u64>, StoreError> {
+        self.reset_ledger_audited(dataset, reason, None)
+    }
+
+    /// Like [`Self::reset_ledger`], with `note` in the same transaction.
+    pub(crate) fn reset_ledger_audited(
+        &self,
+        dataset: &str,
+        reason: &str,
+        note: Option<AuditNote>,
+    ) -> Result<Option<u64>, StoreError> {
         let known = self.journal(dataset)?;
         let mut ledgers = self.ledgers();
-        let Some(journal) = ledgers.get(dataset).cloned().or(known) else { return Ok(None) };
+        let Some(journal) = ledgers.remove(dataset).or(known) else { return Ok(None) };
         let mut journal = Arc::unwrap_or_clone(journal);
         let sequence = journal.entries().len() as u64;
         let line = journal.reset(reason);
         let transaction = self.database.begin_write()?;
         append(&*transaction, dataset, &[(sequence, line)])?;
+        append_note(&*transaction, note)?;
         transaction.commit()?;
         let resets = journal.resets();
         ledgers.insert(dataset.to_owned(), Arc::new(journal));

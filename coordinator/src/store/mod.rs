@@ -8,6 +8,7 @@
 
 mod access;
 mod analysis;
+mod audited;
 mod backend;
 mod backup;
 mod best_round;
@@ -25,8 +26,10 @@ mod incarnations;
 mod initial_model;
 mod last_seen;
 mod ledger;
+mod newer_release;
 mod reconciliation;
 mod record;
+mod reserve;
 mod rollback;
 mod secure;
 mod size_round;
@@ -59,7 +62,6 @@ pub use secure::{SecureState, StoredMaskedSet};
 pub(crate) use size_round::request_sizes;
 pub(crate) use slices::{SliceReader, SliceWriter};
 
-use crate::access::audit::AuditNote;
 use backend::{Backend, Order, Query, Row, Writer, key_range};
 use proto::{digest::Digest, event::RoundMetrics};
 use serde::{Serialize, de::DeserializeOwned};
@@ -71,7 +73,7 @@ use tables::{EVENTS, META, METRICS, QUARANTINE, RUNS, TableId};
 
 /// The database's file name in a data directory.
 pub(crate) const DATABASE: &str = "starling.redb";
-/// The name prefix of temporary directories for backups in progress.
+/// The name prefix of the temporary directories in which earlier releases assembled backups.
 pub(crate) const COPIES: &str = ".backup-";
 const FORMAT: u64 = 1;
 /// The folder of the vector files in a data directory.
@@ -116,7 +118,7 @@ pub enum StoreError {
     #[error("store: {0}")]
     Database(#[from] redb::Error),
     /// A record cannot be read.
-    #[error("store: record of {what} is damaged: {detail}")]
+    #[error("store: record of {what} {}", newer_release::describe_record(detail))]
     Record {
         /// The name of the record.
         what: String,
@@ -178,7 +180,7 @@ impl Store {
         match transaction.get(META, "format")? {
             None => transaction.insert(META, "format", FORMAT)?,
             Some(FORMAT) => {}
-            Some(other) => return Err(fail(format!("has format {other}, this program reads {FORMAT}"))),
+            Some(other) => return Err(fail(newer_release::describe_format(other))),
         }
         let begun = rollback::rounds_at_startup(&*transaction)?;
         transaction.commit()?;
@@ -250,20 +252,6 @@ impl Store {
         self.save_with(record, events, metrics, |_| Ok(()))
     }
 
-    /// Durably writes a run's record together with an audit entry.
-    ///
-    /// # Errors
-    /// Fails if the store does. Nothing is written then.
-    pub(crate) fn save_with_audit(
-        &self,
-        record: &RunRecord,
-        events: &[StoredEvent],
-        note: AuditNote,
-        time_ms: u64,
-    ) -> Result<(), StoreError> {
-        self.save_with(record, events, None, |transaction| access::tables(transaction).note(note, time_ms))
-    }
-
     /// Saves like [`Self::save`], and runs `more` in the same transaction.
     fn save_with(
         &self,
@@ -272,6 +260,10 @@ impl Store {
         metrics: Option<&RoundMetrics>,
         more: impl FnOnce(&dyn Writer) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
+        if metrics.is_some() {
+            // Further rounds must not use up the space that a deletion needs.
+            self.database.check_headroom()?;
+        }
         self.database.stage(record)?;
         let transaction = self.database.begin_write()?;
         transaction.insert(RUNS, &record.id, encode(record))?;
@@ -377,13 +369,7 @@ impl Store {
 
     /// Puts a worker into quarantine or releases it.
     pub fn set_quarantine(&self, worker: &str, on: bool) -> Result<(), StoreError> {
-        let transaction = self.database.begin_write()?;
-        if on {
-            transaction.insert(QUARANTINE, worker, 1)?;
-        } else {
-            transaction.remove(QUARANTINE, worker)?;
-        }
-        transaction.commit()
+        self.set_quarantine_audited(worker, on, None)
     }
 }
 

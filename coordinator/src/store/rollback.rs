@@ -7,6 +7,7 @@
 
 use super::{
     LedgerCharge, META, RUNS, RunRecord, Store, StoreError,
+    audited::append_note,
     backend::{Query, Writer},
     budget, decode, encode,
     incarnations::{AssignedRounds, LostRounds, lost_rounds},
@@ -14,6 +15,7 @@ use super::{
     tables::{LOST, LOST_RELEASES},
     tombstone,
 };
+use crate::access::audit::AuditNote;
 use privacy::{LedgerError, PrivacyEvent, PrivacyJournal, budget::BudgetState};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, num::NonZeroU64, sync::Arc};
@@ -147,7 +149,7 @@ pub fn charge_missing_rounds(
 /// # Errors
 /// Fails if the store does. Nothing is written then.
 pub fn detect_rollback(store: &Store, heard: &RoundsClaim) -> Result<Option<MissingRounds>, StoreError> {
-    record_claim(store, heard, ClaimContext::default())
+    record_claim(store, heard, ClaimContext::default(), |_| None)
 }
 
 /// Returns whether [`record_claim`] would change the store. It needs no payments, which are expensive to compute.
@@ -160,11 +162,13 @@ pub(crate) fn is_new_claim(
     Ok(note_loss(store, &*uncommitted, claim, context)?.is_some())
 }
 
-/// Like [`detect_rollback`], and also finds repeated rounds and runs whose id was reused.
+/// Like [`detect_rollback`], and also finds repeated rounds and runs whose id was reused. `note` describes a loss for the
+/// audit log.
 pub(crate) fn record_claim(
     store: &Store,
     claim: &RoundsClaim,
     context: ClaimContext,
+    note: impl FnOnce(&MissingRounds) -> Option<AuditNote>,
 ) -> Result<Option<MissingRounds>, StoreError> {
     let RoundsClaim { run, payments, .. } = claim;
     let journal = match payments {
@@ -177,7 +181,7 @@ pub(crate) fn record_claim(
         return Ok(None);
     };
     skip_number(&*transaction, run)?;
-    let known_journal = payments.as_ref().and_then(|[payment, _]| ledgers.get(&payment.dataset).cloned());
+    let known_journal = payments.as_ref().and_then(|[payment, _]| ledgers.remove(&payment.dataset));
     let before = known_journal.or(journal);
     let paid = payments.as_ref().and_then(|payments| pay(before.clone(), payments, claim, counts));
     if let (Some((journal, lines)), Some(payments)) = (&paid, payments) {
@@ -185,12 +189,13 @@ pub(crate) fn record_claim(
         budget::save(&*transaction, journal, state.as_ref())?;
         ledger::append(&*transaction, journal.dataset(), lines)?;
     }
+    let lost = (counts != [0, 0]).then_some(MissingRounds { known, paid: paid.is_some() });
+    append_note(&*transaction, lost.as_ref().and_then(note))?;
     transaction.commit()?;
-    let lost = MissingRounds { known, paid: paid.is_some() };
     if let Some((journal, _)) = paid {
         ledgers.insert(journal.dataset().to_owned(), Arc::new(journal));
     }
-    Ok((counts != [0, 0]).then_some(lost))
+    Ok(lost)
 }
 
 /// Names a run's lost releases in the ledger. The run may continue, and be charged for the same round numbers again.

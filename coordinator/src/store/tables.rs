@@ -66,6 +66,8 @@ tables! {
     SEEN<&str, u64> = "seen", NameToNumber;
     TOKENS<&str, Vec<u8>> = "tokens", NameToBytes;
     HOLDERS<&str, Vec<u8>> = "holders", NameToBytes;
+    /// Certificates that were used without an enrolment, by serial number.
+    CERTIFICATES<&str, Vec<u8>> = "certificates", NameToBytes;
     REVOKED<&str, u64> = "revoked", NameToNumber;
     AUDIT<u64, Vec<u8>> = "audit", NumberToBytes;
     LEDGER<SeriesKey, Vec<u8>> = "ledger", SeriesToBytes;
