@@ -1,12 +1,12 @@
 //! Copies the database consistently while it is in use, by writing one read transaction to a new file.
 
 use super::{
-    META, RUNS, RunRecord, Store, StoreError,
+    META, RUNS, Store, StoreError,
     backend::{ALL_KEYS, Query, Reader},
-    decode,
     embedded::put,
     handle::CACHE_BYTES,
     tables::{ALL_TABLES, RowValue},
+    unloadable::decode_run,
 };
 use proto::digest::Digest;
 use std::{collections::BTreeSet, fs::File, path::Path};
@@ -52,7 +52,11 @@ impl StoreSnapshot {
         let mut runs = 0;
         for row in transaction.scan(RUNS, ..) {
             let (id, bytes) = row?;
-            vectors.extend(decode::<RunRecord>(&id.name, &bytes)?.digests());
+            let run = decode_run(&*transaction, &id.name, &bytes)?;
+            // Not every digest in an undecodable record names a vector.
+            let is_vector =
+                |digest: &Digest| !run.is_placeholder() || !matches!(store.blobs().reader(*digest), Ok(None));
+            vectors.extend(run.digests().into_iter().filter(is_vector));
             runs += 1;
         }
         Ok(Self { transaction, vectors, runs })

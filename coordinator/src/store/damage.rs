@@ -77,7 +77,7 @@ fn vector_name(run: &RunRecord, digest: Digest) -> String {
 /// Fails if the database does.
 pub(crate) fn load_verified_runs(store: &Store, now_ms: u64) -> Result<Vec<RunRecord>, StoreError> {
     let mut runs = store.runs()?;
-    for run in &mut runs {
+    for run in runs.iter_mut().filter(|run| !run.is_placeholder()) {
         for digest in run.digests().into_iter().filter(|digest| is_missing(store.blobs(), *digest)) {
             tracing::error!(run = run.id, "{}", describe_missing(store.blobs(), run, digest));
         }

@@ -31,7 +31,7 @@ pub(super) struct LostRounds {
 
 /// Starts an incarnation and returns its id, which is never 0. `runs` are all stored runs.
 pub(crate) fn begin_incarnation(store: &Store, runs: &[RunRecord]) -> Result<u64, StoreError> {
-    let private = runs.iter().filter(|run| run.spec.pipeline().is_private());
+    let private = runs.iter().filter(|run| run.spec.pipeline().is_private() || run.is_placeholder());
     let stored = private.map(|run| (run.id.clone(), (run.round, !run.members.is_empty())));
     let deleted = tombstones(store)?.into_iter().map(|run| (run.id, (run.rounds, true)));
     let id = u64::from_le_bytes(identity::random()).max(1);

@@ -35,6 +35,7 @@ mod secure;
 mod size_round;
 mod slices;
 mod tables;
+mod unloadable;
 mod vector_io;
 
 pub use crate::compat::in_store::*;
@@ -61,6 +62,7 @@ pub use rollback::{MissingRounds, RoundsClaim, charge_missing_rounds, detect_rol
 pub use secure::{SecureState, StoredMaskedSet};
 pub(crate) use size_round::request_sizes;
 pub(crate) use slices::{SliceReader, SliceWriter};
+pub(crate) use unloadable::{count_load, forget_loads};
 
 use backend::{Backend, Order, Query, Row, Writer, key_range};
 use proto::{digest::Digest, event::RoundMetrics};
@@ -221,13 +223,13 @@ impl Store {
         AccessStore { database: &*self.database }
     }
 
-    /// Returns all runs in order of submission.
+    /// Returns all runs in order of submission. A run that cannot be decoded appears as a failed run without a model.
     pub fn runs(&self) -> Result<Vec<RunRecord>, StoreError> {
         let reader = self.database.begin_read()?;
         let mut runs = Vec::new();
         for row in reader.scan(RUNS, ..) {
             let (id, bytes) = row?;
-            runs.push(decode::<RunRecord>(&id.name, &bytes)?);
+            runs.push(unloadable::decode_run(&*reader, &id.name, &bytes)?);
         }
         runs.sort_by_key(|run| run.number);
         Ok(runs)
@@ -263,6 +265,9 @@ impl Store {
         if metrics.is_some() {
             // Further rounds must not use up the space that a deletion needs.
             self.database.check_headroom()?;
+        }
+        if record.is_placeholder() {
+            return Ok(());
         }
         self.database.stage(record)?;
         let transaction = self.database.begin_write()?;

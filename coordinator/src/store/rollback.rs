@@ -6,7 +6,7 @@
 //! run, the missing releases are charged, because a rollback must not refund privacy budget.
 
 use super::{
-    LedgerCharge, META, RUNS, RunRecord, Store, StoreError,
+    LedgerCharge, META, RUNS, Store, StoreError,
     audited::append_note,
     backend::{Query, Writer},
     budget, decode, encode,
@@ -14,6 +14,7 @@ use super::{
     ledger,
     tables::{LOST, LOST_RELEASES},
     tombstone,
+    unloadable::decode_run,
 };
 use crate::access::audit::AuditNote;
 use privacy::{LedgerError, PrivacyEvent, PrivacyJournal, budget::BudgetState};
@@ -114,7 +115,11 @@ pub(super) fn rounds_at_startup(transaction: &dyn Writer) -> Result<BTreeMap<Str
     }
     let begun = transaction.scan(RUNS, ..).map(|row| {
         let (run, record) = row?;
-        Ok((run.name.clone(), decode::<Begun>(&run.name, &record)?.round))
+        let round = match decode::<Begun>(&run.name, &record) {
+            Ok(begun) => begun.round,
+            Err(_) => decode_run(transaction, &run.name, &record)?.round,
+        };
+        Ok((run.name, round))
     });
     begun.collect()
 }
@@ -235,7 +240,7 @@ fn note_loss(
     let progress = match transaction.get(RUNS, run)? {
         Some(_) if context.is_id_reused => None,
         Some(bytes) => {
-            let record = decode::<RunRecord>(run, &bytes)?;
+            let record = decode_run(transaction, run, &bytes)?;
             Some((record.round, record.spec.pipeline().is_asynchronous()))
         }
         None => tombstone(store, run)?.map(|deleted| (deleted.rounds, deleted.is_asynchronous)),
