@@ -12,6 +12,7 @@ use crate::{
         check_model_offer, check_relay,
     },
     store::{Store, StoreError, StoreSnapshot},
+    vector_references::VectorReferences,
     worker_offers::{HolderCounts, OfferTotals},
 };
 use proto::{
@@ -83,7 +84,7 @@ pub(crate) struct Fleet {
     workers: Mutex<BTreeMap<String, KnownWorker>>,
     runs: Mutex<RunRegistry>,
     quarantined: Mutex<BTreeSet<String>>,
-    vectors: Mutex<BTreeMap<String, [BTreeSet<Digest>; 2]>>,
+    vectors: Mutex<VectorReferences>,
     sessions: AtomicU64,
     /// Changes only while `workers` is locked.
     totals: Mutex<OfferTotals>,
@@ -389,7 +390,7 @@ impl Fleet {
     /// Forgets a deleted run, so that its vectors are no longer protected.
     pub(crate) fn remove_run(&self, id: &str) {
         lock(&self.runs).remove(id);
-        lock(&self.vectors).remove(id);
+        lock(&self.vectors).remove(self.store.blobs(), id);
     }
 
     /// Looks up a run by id, or by name if the name is unique.
@@ -479,12 +480,9 @@ impl Fleet {
     pub(crate) fn collect_vectors(&self, run: &str, current: BTreeSet<Digest>) {
         // Hold the lock until the files are deleted, so that no other run references one of them meanwhile.
         let mut vectors = lock(&self.vectors);
-        let kept = vectors.entry(run.to_owned()).or_default();
-        kept.swap(0, 1);
         self.store.blobs().mark_referenced(&current);
-        kept[0] = current;
-        let keep: BTreeSet<Digest> = vectors.values().flatten().flatten().copied().collect();
-        if let Err(error) = self.store.blobs().retain(&keep) {
+        vectors.update(self.store.blobs(), run, |kept| kept[1] = std::mem::replace(&mut kept[0], current));
+        if let Err(error) = vectors.collect(self.store.blobs()) {
             tracing::warn!(%error, "old vectors cannot be removed");
         }
     }
@@ -492,22 +490,22 @@ impl Fleet {
     /// Durably deletes the vectors that no run needs, and returns their size in bytes.
     pub(crate) fn purge_vectors(&self) -> Result<u64, StoreError> {
         // Hold the lock until the files are deleted, as in `collect_vectors`.
-        let vectors = lock(&self.vectors);
-        self.store.blobs().purge(&vectors.values().flatten().flatten().copied().collect())
+        let bytes = lock(&self.vectors).collect(self.store.blobs())?;
+        self.store.blobs().sync_deletions().map(|()| bytes)
     }
 
     /// Protects the vectors that a run starts with from garbage collection.
     pub(crate) fn keep_vectors(&self, run: &str, current: BTreeSet<Digest>) {
         let mut vectors = lock(&self.vectors);
         self.store.blobs().mark_referenced(&current);
-        vectors.entry(run.to_owned()).or_default()[0] = current;
+        vectors.update(self.store.blobs(), run, |kept| kept[0] = current);
     }
 
     /// Protects one more vector from garbage collection until the run's second commit from now.
     pub(crate) fn retain_vector(&self, run: &str, digest: Digest) {
         let mut vectors = lock(&self.vectors);
         self.store.blobs().mark_referenced(&BTreeSet::from([digest]));
-        vectors.entry(run.to_owned()).or_default()[0].insert(digest);
+        vectors.update(self.store.blobs(), run, |kept| kept[0].extend([digest]));
     }
 
     /// Runs `work` on a snapshot of the store, whose vectors are protected from garbage collection meanwhile.
@@ -518,11 +516,11 @@ impl Fleet {
             // Hold the lock until the vectors are registered, so that none is deleted meanwhile.
             let mut vectors = lock(&self.vectors);
             let snapshot = StoreSnapshot::new(&self.store)?;
-            vectors.entry(id.clone()).or_default()[0].clone_from(&snapshot.vectors);
+            vectors.update(self.store.blobs(), &id, |kept| kept[0].clone_from(&snapshot.vectors));
             snapshot
         };
         let done = work(&snapshot);
-        lock(&self.vectors).remove(&id);
+        lock(&self.vectors).remove(self.store.blobs(), &id);
         Ok(done)
     }
 

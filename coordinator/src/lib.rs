@@ -39,6 +39,7 @@ pub mod store;
 pub mod traffic;
 mod transport;
 mod validation;
+mod vector_references;
 mod web;
 mod worker_offers;
 

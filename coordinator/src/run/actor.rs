@@ -108,7 +108,7 @@ impl RunActor {
     ) -> Result<(Self, RunHandle), InitialModelError> {
         let shared = Arc::new(SharedRun::new(&record, PrivacyPolicy::new(mechanism), &parts.config)?);
         let machine = new_machine(&record, &shared)?;
-        let next_sequence = parts.store.next_sequence(&record.id)?;
+        let next_sequence = parts.store.take_log_length(&record.id)?;
         let (results, commands) = mpsc::channel(super::QUEUE);
         let actor = Self {
             log: EventLog::new(next_sequence, record.has_ended()),

@@ -98,7 +98,8 @@ async fn delete(
         let id = id.clone();
         move |parts| {
             let related = parts.fleet.run_registry().retrainings(&id);
-            let records = if related.is_empty() { Ok(Vec::new()) } else { parts.store.runs() };
+            let records: Result<Vec<_>, _> =
+                related.iter().filter_map(|id| parts.store.run(id).transpose()).collect();
             check_not_retraining(&records.map_err(store_failed)?, &id)
         }
     })
@@ -109,7 +110,7 @@ async fn delete(
     delete_rows(run, AuditNote { subject: id.clone(), outcome, ..note }).await?;
     let freed_bytes = blocking(parts, move |parts| {
         parts.fleet.remove_run(&id);
-        sweep_deleted_vectors(parts).map_err(|error| {
+        remove_released_vectors(parts).map_err(|error| {
             ErrorCode::Store.status(format!(
                 "run `{id}` is deleted, but its files cannot be removed ({error}); the coordinator tries again \
                  at its next start"
@@ -161,6 +162,12 @@ fn check_not_retraining(runs: &[RunRecord], id: &str) -> Result<(), Status> {
 /// Removes the vector files that no run refers to, which a deletion, a crash or an earlier release may have left.
 /// Returns their size in bytes. The vectors of all runs must be registered with the fleet.
 pub(crate) fn sweep_deleted_vectors(parts: &RunContext) -> Result<u64, StoreError> {
+    parts.store.blobs().mark_all_for_collection()?;
+    remove_released_vectors(parts)
+}
+
+/// Removes the files that have lost their last reference, without scanning the directory.
+fn remove_released_vectors(parts: &RunContext) -> Result<u64, StoreError> {
     let freed_bytes = parts.fleet.purge_vectors()?;
     if is_sweep_pending(&parts.store)? {
         finish_sweep(&parts.store)?;

@@ -144,8 +144,7 @@ fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<Initial
         )));
     }
     let failed = |error: crate::StoreError| ErrorCode::Store.status(error.to_string());
-    let known = |record: &RunRecord| record.id == *id;
-    let record = parts.store.runs().map_err(failed)?.into_iter().find(known);
+    let record = parts.store.run(id).map_err(failed)?;
     let record =
         record.ok_or_else(|| ErrorCode::NotFound.status(format!("run `{id}` is not in the store")))?;
     let model = newest_model(parts.store.blobs(), &record).map_err(failed)?;

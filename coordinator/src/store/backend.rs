@@ -75,6 +75,16 @@ pub(super) trait Reader: Send + Sync {
         order: Order,
         limit: usize,
     ) -> Result<Vec<Row>, StoreError>;
+
+    /// Returns the last key of each of these series that has rows. A remote database answers this in one query.
+    fn last_numbers(&self, table: TableId, names: &[&str]) -> Result<Vec<RowKey>, StoreError> {
+        let mut keys = Vec::new();
+        for &name in names {
+            let last = self.rows(table, &key_range(&((name, 0)..=(name, u64::MAX))), Order::Descending, 1)?;
+            keys.extend(last.into_iter().map(|(key, _)| key));
+        }
+        Ok(keys)
+    }
 }
 
 /// A transaction, which reads its own changes.

@@ -58,9 +58,8 @@ impl Store {
         let mut account = self.budget_account(journal)?;
         // A new run must not take the steps that active runs have paid for.
         if journal.rounds(&record.id) == 0 {
-            let runs = self.runs()?;
-            let mut rests =
-                runs.iter().filter(|run| !run.has_ended()).filter_map(|run| rest_of_started(journal, run));
+            let runs = self.active_runs()?;
+            let mut rests = runs.iter().filter_map(|run| rest_of_started(journal, run));
             if let Err(error) = rests.try_for_each(|rest| account.add(rest)) {
                 return Ok(Err(error.to_string()));
             }

@@ -96,5 +96,6 @@ pub(crate) fn load_verified_runs(store: &Store, now_ms: u64) -> Result<Vec<RunRe
         let failed = StoredEvent { sequence, time_ms: now_ms, event: RunEvent::Failed { reason } };
         store.save(run, &[failed], None)?;
     }
+    store.index_runs(&runs)?;
     Ok(runs)
 }

@@ -66,11 +66,8 @@ pub(crate) fn delete_run_rows(
     time_ms: u64,
 ) -> Result<(), StoreError> {
     let id = record.id.as_str();
-    let is_origin = |origin: &Option<String>| origin.as_deref() == Some(id);
     let transaction = store.database.begin_write()?;
-    let has_descendant = store.runs()?.iter().any(|run| is_origin(&run.history.origin))
-        || tombstones(store)?.iter().any(|run| is_origin(&run.origin));
-    let tombstone = Tombstone::new(record, has_descendant);
+    let tombstone = Tombstone::new(record, store.has_descendant(id)?);
     transaction.remove(RUNS, id)?;
     for table in [EVENTS, METRICS, EVALUATIONS] {
         transaction.delete(table.id, (id, 0).into(), (id, u64::MAX).into())?;

@@ -38,8 +38,14 @@ pub(crate) fn begin_incarnation(store: &Store, runs: &[RunRecord]) -> Result<u64
     let transaction = store.database.begin_write()?;
     let sequence = transaction.count(INCARNATIONS.id)?;
     transaction.insert(INCARNATIONS, id, sequence)?;
+    // The rows of a run are in order, so the latest one remains.
+    let mut latest = std::collections::BTreeMap::new();
+    for row in transaction.scan(PROGRESS, ..) {
+        let (key, progress) = row?;
+        latest.insert(key.name, progress);
+    }
     for (run, progress) in stored.chain(deleted) {
-        if progress_at(&*transaction, &run, sequence)? != Some(progress) {
+        if latest.get(&run) != Some(&progress) {
             transaction.insert(PROGRESS, (run.as_str(), sequence), progress)?;
         }
     }

@@ -31,6 +31,7 @@ mod reconciliation;
 mod record;
 mod reserve;
 mod rollback;
+mod run_index;
 mod secure;
 mod size_round;
 mod slices;
@@ -157,6 +158,7 @@ pub struct Store {
     blobs: BlobStore,
     budgets: BTreeMap<String, privacy::PrivacyBudget>,
     ledgers: ledger::JournalCache,
+    index: std::sync::Mutex<Option<run_index::RunIndex>>,
     history: u64,
     /// The number of rounds of each run when the store was opened.
     begun: BTreeMap<String, u64>,
@@ -193,6 +195,7 @@ impl Store {
             blobs,
             budgets: BTreeMap::new(),
             ledgers: ledger::JournalCache::default(),
+            index: None.into(),
             history,
             begun,
         })
@@ -274,7 +277,7 @@ impl Store {
         transaction.insert(RUNS, &record.id, encode(record))?;
         log_rows(&record.id, events, metrics).try_for_each(|(table, row)| transaction.put(table, row))?;
         more(&*transaction)?;
-        transaction.commit()
+        self.commit_indexed(record, || transaction.commit())
     }
 
     /// Appends events and metrics without a sync. They become durable with the next [`Self::save`]. After an
