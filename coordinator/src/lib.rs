@@ -23,6 +23,8 @@ mod fleet;
 mod health;
 mod host;
 pub mod json;
+#[cfg(feature = "connectors")]
+mod leadership;
 pub mod machine;
 mod memory;
 mod placeholder;

@@ -26,12 +26,11 @@ impl VectorReferences {
             *self.counts.entry(*digest).or_default() += 1;
         }
         for digest in old.into_iter().flatten() {
-            match self.counts.get_mut(&digest) {
-                Some(count @ 2..) => *count -= 1,
-                _ => {
-                    self.counts.remove(&digest);
-                    blobs.mark_for_collection(digest);
-                }
+            if let Some(count @ 2..) = self.counts.get_mut(&digest) {
+                *count -= 1;
+            } else {
+                self.counts.remove(&digest);
+                blobs.mark_for_collection(digest);
             }
         }
         if new.iter().any(|set| !set.is_empty()) {

@@ -301,6 +301,16 @@ impl TlsState {
     }
 }
 
+/// Issues a certificate for a standby, which has no access to the store.
+#[cfg(feature = "connectors")]
+pub(crate) fn standby_tls(settings: &TlsConfig) -> Result<Arc<rustls::ServerConfig>, String> {
+    let authority = CertificateAuthority::load(&settings.authority).map_err(|error| error.to_string())?;
+    let current = CurrentCertificate::new(&issue_server_certificate(&authority, settings, Clock::wall_s())?);
+    current
+        .and_then(|current| identity::server(current, authority.certificate()))
+        .map_err(|error| error.to_string())
+}
+
 fn issue_server_certificate(
     authority: &CertificateAuthority,
     settings: &TlsConfig,

@@ -35,10 +35,10 @@ pub(super) enum Order {
 /// A database that holds the store's tables.
 pub(super) trait Backend: Debug + Send + Sync {
     /// Starts reading. Successive reads may see different commits.
-    fn begin_read(&self) -> Result<Box<dyn Reader>, StoreError>;
+    fn begin_read(&self) -> Result<Box<dyn Reader + Send + Sync>, StoreError>;
 
     /// Starts reading one commit, however long that takes.
-    fn begin_snapshot(&self) -> Result<Box<dyn Reader>, StoreError> {
+    fn begin_snapshot(&self) -> Result<Box<dyn Reader + Send + Sync>, StoreError> {
         self.begin_read()
     }
 
@@ -66,7 +66,7 @@ pub(super) trait Backend: Debug + Send + Sync {
 }
 
 /// Reads encoded rows. [`Query`] adds their types.
-pub(super) trait Reader: Send + Sync {
+pub(super) trait Reader {
     /// Returns the first `limit` rows of a range.
     fn rows(
         &self,

@@ -16,7 +16,7 @@ pub(super) const COPIED: &str = "copied";
 
 /// A consistent view of the store at one moment.
 pub struct StoreSnapshot {
-    transaction: Box<dyn Reader>,
+    transaction: Box<dyn Reader + Send + Sync>,
     /// The vectors that the snapshot's runs refer to.
     pub vectors: BTreeSet<Digest>,
     /// The number of runs in the snapshot.

@@ -37,10 +37,20 @@ const SPARE_BYTES: u64 = 256 * 1024;
 /// The number of unused files kept for reuse: a model, its momentum, its rounding error and its encoding.
 const SPARE_FILES: usize = 4;
 
+/// The durable home of vectors, if the directory is only a cache.
+pub(super) trait VectorOrigin: std::fmt::Debug + Send + Sync {
+    /// Copies a vector into the directory, unless it is there already or does not exist.
+    fn fetch(&self, digest: Digest) -> Result<(), StoreError>;
+
+    /// Returns whether a run refers to a vector that is known to be gone.
+    fn is_lost(&self, digest: Digest) -> bool;
+}
+
 /// A directory of vector files, each named by its digest.
 #[derive(Debug)]
 pub struct BlobStore {
     dir: PathBuf,
+    origin: Option<Arc<dyn VectorOrigin>>,
     recent: Mutex<Vec<(Digest, Arc<Vec<f32>>)>>,
     /// The chunk checksums of the newest vectors, computed once for all downloads.
     checksums: Mutex<Vec<(Digest, Arc<[u32]>)>>,
@@ -93,6 +103,7 @@ impl BlobStore {
         }
         Ok(Self {
             dir,
+            origin: None,
             recent: Mutex::default(),
             checksums: Mutex::default(),
             pool: Arc::default(),
@@ -101,6 +112,21 @@ impl BlobStore {
             files: Mutex::default(),
             partials: AtomicU64::new(0),
         })
+    }
+
+    #[cfg(feature = "connectors")]
+    pub(super) fn with_origin(self, origin: Arc<dyn VectorOrigin>) -> Self {
+        Self { origin: Some(origin), ..self }
+    }
+
+    fn fetch(&self, digest: Digest) -> Result<(), StoreError> {
+        self.origin.as_ref().map_or(Ok(()), |origin| origin.fetch(digest))
+    }
+
+    /// Returns whether a vector that a run refers to is gone.
+    pub(super) fn is_missing(&self, digest: Digest) -> bool {
+        self.origin.as_ref().is_none_or(|origin| origin.is_lost(digest))
+            && self.path(digest).try_exists().is_ok_and(|exists| !exists)
     }
 
     /// Returns the path of a vector's file.
@@ -119,6 +145,7 @@ impl BlobStore {
 
     /// Opens a vector's file. Its content does not change while it is open.
     fn file(&self, digest: Digest) -> std::io::Result<Arc<File>> {
+        self.fetch(digest).map_err(std::io::Error::other)?;
         let mut files = self.files();
         if let Some(file) = files.open.get(&digest).and_then(Weak::upgrade) {
             return Ok(file);
@@ -291,6 +318,7 @@ impl BlobStore {
     /// Checks a vector's file against its digest.
     pub fn verify(&self, digest: Digest) -> Result<(), StoreError> {
         let fail = |detail: String| StoreError::Blob { digest, detail };
+        self.fetch(digest)?;
         let path = self.path(digest);
         let file =
             File::open(&path).map_err(|e| fail(format!("{} cannot be opened: {e}", path.display())))?;

@@ -53,7 +53,7 @@ macro_rules! with_definition {
 }
 
 impl Backend for DatabaseHandle {
-    fn begin_read(&self) -> Result<Box<dyn Reader>, StoreError> {
+    fn begin_read(&self) -> Result<Box<dyn Reader + Send + Sync>, StoreError> {
         Ok(Box::new(self.read_transaction()?))
     }
 

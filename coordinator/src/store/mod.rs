@@ -33,6 +33,9 @@ mod reserve;
 mod rollback;
 mod run_index;
 mod secure;
+mod settings;
+#[cfg(feature = "connectors")]
+pub(crate) mod shared;
 mod size_round;
 mod slices;
 mod tables;
@@ -61,6 +64,7 @@ pub use record::{ModelFile, RunRecord, StoredEvent, StoredRunState};
 pub(crate) use rollback::{ClaimContext, is_new_claim, record_claim, run_number};
 pub use rollback::{MissingRounds, RoundsClaim, charge_missing_rounds, detect_rollback, missing};
 pub use secure::{SecureState, StoredMaskedSet};
+pub use settings::StoreSettings;
 pub(crate) use size_round::request_sizes;
 pub(crate) use slices::{SliceReader, SliceWriter};
 pub(crate) use unloadable::{count_load, forget_loads};
@@ -136,6 +140,18 @@ pub enum StoreError {
         /// The underlying error.
         detail: String,
     },
+}
+
+impl StoreError {
+    /// Returns whether the `[store]` settings are at fault, so that a restart cannot help.
+    pub fn is_misconfiguration(&self) -> bool {
+        matches!(self, Self::Database(redb::Error::Io(error)) if error.kind() == std::io::ErrorKind::InvalidInput && error.get_ref().is_some())
+    }
+}
+
+/// Describes a fault in the `[store]` settings. [`StoreError`] is exhaustive, so it has no variant of its own.
+pub(crate) fn misconfigured(detail: impl std::fmt::Display) -> StoreError {
+    redb::Error::Io(std::io::Error::new(std::io::ErrorKind::InvalidInput, detail.to_string())).into()
 }
 
 macro_rules! from_redb {
