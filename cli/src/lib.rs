@@ -27,7 +27,6 @@ mod help;
 mod identity;
 mod json_schema;
 mod lifecycle;
-mod listing;
 mod log;
 #[doc(hidden)]
 pub mod loopback;

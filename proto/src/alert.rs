@@ -22,8 +22,6 @@ pub enum AlertKind {
     AnalysisPaused,
     /// A site leaves out or truncates some of its training records.
     RecordsIncomplete,
-    /// The run cannot continue until a disconnected worker returns.
-    WorkerMissing,
 }
 
 impl AlertKind {
@@ -42,7 +40,6 @@ impl AlertKind {
             Self::DataMismatch => "data_mismatch",
             Self::AnalysisPaused => "analysis_paused",
             Self::RecordsIncomplete => "records_incomplete",
-            Self::WorkerMissing => "worker_missing",
         }
     }
 }

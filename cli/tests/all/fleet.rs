@@ -8,7 +8,7 @@ use std::{
     io::{Read, Write},
     net::TcpStream,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Output, Stdio},
+    process::{Child, Command, ExitStatus, Stdio},
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
@@ -45,22 +45,6 @@ pub(crate) fn wait_until<T>(what: &str, mut there: impl FnMut() -> Option<T>) ->
         assert!(start.elapsed() < TEST_TIMEOUT, "{what}: not within {TEST_TIMEOUT:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
-}
-
-/// Like [`Command::output`], but kills the process and panics after [`TEST_TIMEOUT`]. `run watch` never ends by itself
-/// if its run is paused or stalled.
-pub(crate) fn output_in_time(command: &mut Command) -> Output {
-    let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let id = rustix::process::Pid::from_child(&child);
-    let (sender, ended) = std::sync::mpsc::channel();
-    std::thread::spawn(move || sender.send(child.wait_with_output().unwrap()));
-    ended.recv_timeout(TEST_TIMEOUT).unwrap_or_else(|_| {
-        let _ = rustix::process::kill_process(id, rustix::process::Signal::KILL);
-        panic!(
-            "{command:?} did not end within {TEST_TIMEOUT:?}: {:?}",
-            ended.recv_timeout(Duration::from_secs(5))
-        );
-    })
 }
 
 /// Returns the command for a daemon that reads `STEM.toml` and appends to `STEM.log`.
@@ -229,7 +213,7 @@ impl ProcessFleet {
 
     /// Runs a command and parses each line of its output as JSON.
     pub(crate) fn run_json(&self, args: &[&str]) -> Result<Vec<Value>, String> {
-        let output = output_in_time(&mut self.command(args));
+        let output = self.command(args).output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         if !output.status.success() {
             return Err(String::from_utf8_lossy(&output.stderr).into_owned());
@@ -286,19 +270,6 @@ impl ProcessFleet {
     pub(crate) fn watched(&self) -> Vec<Value> {
         let text = fs::read_to_string(self.path("events.jsonl")).unwrap();
         text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
-    }
-
-    /// Waits until a run has an alert of this kind about a worker, and returns the reason that `run list` shows.
-    pub(crate) fn await_alert(&self, run: &str, kind: &str, worker: &str) -> String {
-        wait_until(&format!("{kind} for {worker} in {run}"), || {
-            let listed =
-                self.run_json(&["run", "list"]).ok()?.into_iter().find(|listed| listed["id"] == run)?;
-            listed["alerts"]
-                .as_array()?
-                .iter()
-                .find(|alert| alert["kind"] == kind && alert["worker"] == worker)?;
-            listed["reason"].as_str().map(str::to_owned)
-        })
     }
 
     /// Returns a run's metrics records.

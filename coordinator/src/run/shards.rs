@@ -11,10 +11,7 @@ use proto::{
     spec::{ModelSpec, RunSpec},
     v1::{DataShard, RunAlert},
 };
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::OnceLock,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 const REMEDY: &str = "give every worker the same `of` and a different `index` under `[share]`, and restart those that you change";
 
@@ -64,8 +61,8 @@ pub(super) struct ShardRegistry {
     refused: BTreeSet<String>,
     /// Workers of a private run that did not report whether they have a shard.
     unverified: BTreeSet<String>,
-    /// Derived from `holders` when the run's status is next refreshed.
-    conflicts: OnceLock<Vec<RunAlert>>,
+    /// Derived from `holders` when it changes, because the run's status is refreshed after every event.
+    conflicts: Vec<RunAlert>,
 }
 
 impl ShardRegistry {
@@ -78,7 +75,7 @@ impl ShardRegistry {
             holders,
             refused: BTreeSet::new(),
             unverified: BTreeSet::new(),
-            conflicts: OnceLock::new(),
+            conflicts: Vec::new(),
         }
     }
 
@@ -108,7 +105,7 @@ impl ShardRegistry {
             }
             _ => {}
         }
-        self.conflicts.take();
+        self.conflicts = shard_conflicts(&self.holders);
         Ok(())
     }
 
@@ -133,7 +130,7 @@ impl ShardRegistry {
         if !self.forget(worker, is_member) {
             return BTreeSet::new();
         }
-        self.conflicts.take();
+        self.conflicts = shard_conflicts(&self.holders);
         std::mem::take(&mut self.refused)
     }
 
@@ -156,7 +153,7 @@ impl ShardRegistry {
             );
             RunAlert::new(AlertKind::ShardConflict, worker, detail, "upgrade it, or check its `[share]` by hand")
         });
-        self.conflicts.get_or_init(|| shard_conflicts(&self.holders)).iter().cloned().chain(unverified)
+        self.conflicts.iter().cloned().chain(unverified)
     }
 }
 

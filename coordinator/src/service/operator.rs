@@ -13,7 +13,6 @@ use super::{
     rollback::override_reconciliation,
     signature::sign,
     site_check::check_sites,
-    store_wait::{command_run, show_run},
     submit::{extend, resume_failed, submit},
     unlearning::forget,
     weights::receive_from_operator,
@@ -108,25 +107,21 @@ impl Operator for CoordinatorService {
         Ok(Response::new(Box::pin(ReceiverStream::new(replies))))
     }
 
-    async fn list_runs(
-        &self,
-        request: Request<current::ListRunsRequest>,
-    ) -> Result<Response<current::RunList>, Status> {
-        let page = request.into_inner().page.unwrap_or_default();
-        page.check_run_id().map_err(|why| ErrorCode::Malformed.status(why))?;
-        let (handles, next) = self.fleet().run_registry().page(&page);
-        let runs = handles.iter().map(RunHandle::status).collect();
+    async fn list_runs(&self, _: Request<v1::ListRunsRequest>) -> Result<Response<v1::RunList>, Status> {
+        let handles = self.fleet().runs();
+        let runs = handles.iter().map(|run| run.summary.borrow().clone()).collect();
         let alerts = handles
             .iter()
             .map(|run| (run.shared.id.clone(), v1::RunAlerts { alerts: run.alerts.borrow().clone() }))
             .filter(|(_, of_run)| !of_run.alerts.is_empty())
             .collect();
-        Ok(Response::new(current::RunList { runs, alerts, next }))
+        Ok(Response::new(v1::RunList { runs, alerts }))
     }
 
     async fn show_run(&self, request: Request<v1::RunRequest>) -> Result<Response<v1::RunDetail>, Status> {
         let run = find_run(self.fleet(), &request.into_inner().run)?;
-        show_run(&self.parts.store, run).await.map(Response::new)
+        let detail = run.ask(|reply| ActorCommand::Show { reply }).await.ok_or_else(draining)?;
+        Ok(Response::new(detail))
     }
 
     async fn watch_run(
@@ -191,8 +186,8 @@ impl Operator for CoordinatorService {
             let label = state.as_str_name().trim_start_matches("RUN_STATE_").to_lowercase();
             return Err(ErrorCode::State.status(format!("run `{}` is {label}", run.shared.id)));
         }
-        let note = Some(Box::new(audit_note(&peer, action, run.shared.id.as_str())));
-        let summary = command_run(&run, |reply| ActorCommand::Control { command, note, reply }).await?;
+        let summary = run.ask(|reply| ActorCommand::Control { command, reply }).await.ok_or_else(draining)?;
+        self.parts.access.audit(audit_note(&peer, action, summary.id.as_str()));
         Ok(Response::new(summary))
     }
 
@@ -226,15 +221,15 @@ impl Operator for CoordinatorService {
         request: Request<v1::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
         let peer = peer_of(&request)?;
-        let parts = back_up(&self.parts, &peer, &request.into_inner()).await?;
+        let parts = back_up(&self.parts, &peer, &request.into_inner())?;
         Ok(Response::new(Box::pin(parts)))
     }
 
     async fn list_workers(
         &self,
-        request: Request<current::ListWorkersRequest>,
-    ) -> Result<Response<current::WorkerList>, Status> {
-        Ok(Response::new(self.fleet().worker_page(&request.into_inner().page.unwrap_or_default())))
+        _: Request<v1::ListWorkersRequest>,
+    ) -> Result<Response<v1::WorkerList>, Status> {
+        Ok(Response::new(v1::WorkerList { workers: self.fleet().workers() }))
     }
 
     async fn read_ledgers(
@@ -273,10 +268,12 @@ impl Operator for CoordinatorService {
     ) -> Result<Response<v1::WorkerSummary>, Status> {
         let peer = peer_of(&request)?;
         let worker = request.into_inner().worker;
-        let note = audit_note(&peer, AuditAction::Released, worker.as_str());
-        let (fleet, name) = (Arc::clone(self.fleet()), worker.clone());
-        let released = tokio::task::spawn_blocking(move || fleet.set_quarantine(&name, false, note)).await;
-        released.map_err(|error| ErrorCode::Store.status(error.to_string()))??;
+        self.parts.access.audit(audit_note(
+            &peer,
+            AuditAction::Released,
+            worker.chars().take(80).collect::<String>(),
+        ));
+        self.fleet().set_quarantine(&worker, false).await;
         let known = self.fleet().workers().into_iter().find(|known| known.name == worker);
         known.map(Response::new).ok_or_else(|| {
             let short: String = worker.chars().take(80).collect();

@@ -10,7 +10,6 @@ pub mod compare;
 pub mod custom_algorithm;
 mod error;
 pub mod fine_tuning;
-pub mod memory;
 pub mod release;
 pub mod run_file;
 mod storage;

@@ -21,7 +21,6 @@ mod masked_sums;
 mod observers;
 mod private;
 mod relay;
-mod relay_fencing;
 mod revoked_peers;
 mod run_alerts;
 mod selection;
