@@ -8,7 +8,7 @@ use std::{
     io::{Read, Write},
     net::TcpStream,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Child, Command, ExitStatus, Output, Stdio},
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
@@ -16,6 +16,8 @@ use std::{
 pub(crate) const WORKERS: usize = 3;
 /// Timeout after which a child process is considered stuck.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_mins(2);
+/// Timeout for a command, which may watch a whole run on a loaded machine.
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(8);
 
 /// The coordinator and worker processes, which are killed on drop.
 pub(crate) struct ProcessFleet {
@@ -45,6 +47,22 @@ pub(crate) fn wait_until<T>(what: &str, mut there: impl FnMut() -> Option<T>) ->
         assert!(start.elapsed() < TEST_TIMEOUT, "{what}: not within {TEST_TIMEOUT:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
+}
+
+/// Like [`Command::output`], but kills the process and panics after [`COMMAND_TIMEOUT`]. `run watch` never ends by itself
+/// if its run is paused or stalled.
+fn output_in_time(command: &mut Command) -> Output {
+    let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let id = rustix::process::Pid::from_child(&child);
+    let (sender, ended) = std::sync::mpsc::channel();
+    std::thread::spawn(move || sender.send(child.wait_with_output().unwrap()));
+    ended.recv_timeout(COMMAND_TIMEOUT).unwrap_or_else(|_| {
+        let _ = rustix::process::kill_process(id, rustix::process::Signal::KILL);
+        panic!(
+            "{command:?} did not end within {COMMAND_TIMEOUT:?}: {:?}",
+            ended.recv_timeout(Duration::from_secs(5))
+        );
+    })
 }
 
 /// Returns the command for a daemon that reads `STEM.toml` and appends to `STEM.log`.
@@ -213,7 +231,7 @@ impl ProcessFleet {
 
     /// Runs a command and parses each line of its output as JSON.
     pub(crate) fn run_json(&self, args: &[&str]) -> Result<Vec<Value>, String> {
-        let output = self.command(args).output().unwrap();
+        let output = output_in_time(&mut self.command(args));
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         if !output.status.success() {
             return Err(String::from_utf8_lossy(&output.stderr).into_owned());

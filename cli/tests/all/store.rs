@@ -87,6 +87,7 @@ fn a_temporary_disk_failure_loses_nothing() {
 
 /// Source of a preload library that makes `fdatasync` fail once, for a file whose path contains the text in
 /// the `FAIL_SYNC` file. It then deletes that file, because the kernel also reports a lost write only once.
+/// Only a thread that has written the text in `FAIL_AFTER` gets the first failure, so no unrelated write can take it.
 const FAILING_SYNC: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -96,16 +97,27 @@ const FAILING_SYNC: &str = r#"
 #include <string.h>
 #include <unistd.h>
 
+static __thread int has_written;
+static _Atomic int has_failed;
+
+ssize_t pwrite64(int file, const void *data, size_t length, off64_t offset) {
+    ssize_t (*real)(int, const void *, size_t, off64_t) = dlsym(RTLD_NEXT, "pwrite64");
+    const char *text = getenv("FAIL_AFTER");
+    has_written |= memmem(data, length, text, strlen(text)) != NULL;
+    return real(file, data, length, offset);
+}
+
 int fdatasync(int file) {
     int (*real)(int) = (int (*)(int))dlsym(RTLD_NEXT, "fdatasync");
     char words[64] = "", link[64], path[4096] = "";
-    FILE *fail = fopen(getenv("FAIL_SYNC"), "r");
+    FILE *fail = has_written || has_failed ? fopen(getenv("FAIL_SYNC"), "r") : NULL;
     if (fail) {
         fgets(words, sizeof words, fail);
         fclose(fail);
         snprintf(link, sizeof link, "/proc/self/fd/%d", file);
         readlink(link, path, sizeof path - 1);
         if (words[0] && strstr(path, words) && unlink(getenv("FAIL_SYNC")) == 0) {
+            has_failed = 1;
             errno = EIO;
             return -1;
         }
@@ -134,13 +146,15 @@ fn after_a_failed_sync_everything_is_written_again() {
     use std::os::unix::fs::MetadataExt;
     let want = undisturbed(false, ROUNDS, STEPS);
     let mut fleet = ProcessFleet::new(false);
-    let (command, fail) = forgetful(&fleet);
+    let (mut command, fail) = forgetful(&fleet);
+    // The first commit of a round writes the first metrics.
+    command.env("FAIL_AFTER", "\"bytes_up\"");
     fleet.start_coordinator_as(command);
     (0..WORKERS).for_each(|index| fleet.start_worker(index));
     let database = fleet.path("coordinator/starling.redb");
     let before = fs::metadata(&database).unwrap().ino();
-    let run = fleet.submit(ROUNDS, STEPS);
     fs::write(&fail, "starling.redb").unwrap();
+    let run = fleet.submit(ROUNDS, STEPS);
     fleet.events(&run);
     assert!(!fail.exists(), "a sync failed");
     assert_eq!(fleet.results(&run), want, "nothing is lost");

@@ -74,7 +74,7 @@ fn a_missing_site_or_changed_rows_never_give_a_partial_result() {
     let rows = fleet.path("sites/worker-1.csv");
     fs::write(&rows, table(0..ROWS - 20)).unwrap();
     fleet.start_worker(0);
-    assert_eq!(watch.0.wait().unwrap().code(), Some(1));
+    assert_eq!(wait_until("the failure", || watch.0.try_wait().unwrap()).code(), Some(1));
     let reason = show(&fleet, &run)["reason"].to_string();
     assert!(reason.contains("`worker-1`") && reason.contains("rows have changed"), "{reason}");
 
@@ -90,12 +90,17 @@ fn a_void_round_is_repeated_with_the_same_sites_unless_the_analysis_is_private()
     let secret = generate_secret();
     (0..WORKERS).for_each(|index| fleet.set_secret(index, &secret));
     fleet.set_secret(2, &generate_secret());
+    for file in ["worker-1.toml", "worker-3.toml"].map(|name| fleet.path(name)) {
+        fs::write(&file, fs::read_to_string(&file).unwrap() + "least = 2\n").unwrap();
+    }
     fleet.start();
+    // Of two sites, neither is outvoted and rejected, so the round is void whichever answer arrives first.
     let private = format!("{TREES}[secure]\n[privacy]\nepsilon = 1\ndelta = 1e-5\n{}", super::policy::SCHEMA);
-    let [exact, private] = [format!("{GLM}[secure]\n"), private]
-        .map(|analysis| submit_with_cohort(&fleet, &analysis, "min_workers = 3, deadline_s = 1"));
+    let private = submit_with_cohort(&fleet, &private, "min_workers = 2, workers = ['worker-1', 'worker-3']");
     let error = result(&fleet, &private).unwrap_err();
     assert!(error.contains("round 0 is void"), "{error}");
+    // If the third site answers last, it is rejected, and the round is void after three tries instead of at once.
+    let exact = submit(&fleet, &format!("{GLM}[secure]\n"));
     wait_until("the void round", || (show(&fleet, &exact)["committed"] != 0).then_some(()));
     fleet.set_secret(2, &secret);
     fleet.kill_and_start(2, Duration::ZERO);
@@ -131,7 +136,7 @@ fn a_site_declines_a_masking_group_other_than_the_one_it_recorded() {
     fleet.share_secret();
     fleet.start();
     let run = submit(&fleet, &format!("{}[secure]\n", long_analysis()));
-    await_answer(&fleet, &run, 0);
+    await_answer(&fleet, &run, 1);
     fleet.kill_worker(1);
     let record = fleet.path("worker-2/analyses.json");
     fs::write(&record, fs::read_to_string(&record).unwrap().replace("worker-3", "worker-4")).unwrap();
