@@ -10,7 +10,7 @@ FROM rust:1.95-slim-bookworm AS build
 ARG PROFILE=release
 # The binaries in the image. Without starling-pretrained the build is faster, and pretrained models are declined.
 ARG BINARIES="starling starling-pretrained"
-# The Cargo features of `starling`. `connectors` adds the SQLite and PostgreSQL drivers.
+# The Cargo features of `starling`. `connectors` adds the SQLite and PostgreSQL drivers, and the shared store.
 ARG FEATURES=connectors
 # The build identifier that `--version` prints. The default is a hash of the sources.
 ARG STARLING_BUILD

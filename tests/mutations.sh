@@ -72,7 +72,7 @@ mutant "a counted update is accepted again" $machine/open_round.rs \
 mutant "an old deadline closes a round that was opened again" $machine/mod.rs \
     's/self.now >= self.open.deadline_at/true/' 'invariant: "patient"'
 mutant "a worker is asked again after its update was folded" $machine/lifecycle.rs \
-    's/Some\(MemberState::Counted\(_\) \| MemberState::Declined/Some(MemberState::Counted(_)) => self.attempts().assign(worker, out),\n Some(MemberState::Declined/' \
+    's/Some\(MemberState::Counted\(_\)\) => \{\}/Some(MemberState::Counted(_)) => self.attempts().assign(worker, out),/' \
     'invariant: "balance"'
 mutant "everybody is told that it was counted" $machine/after_commit.rs \
     's/let included = matches!\(member, MemberState::Counted\(_\)\);/let included = true;/' \
@@ -121,7 +121,7 @@ mutant "a worker in quarantine is waited for" $machine/lifecycle.rs \
 mutant "releases that an older copy lacks are free" coordinator/src/store/rollback.rs \
     's/if heard <= committed.max\(noted\) \{/if heard > 0 {/' 'invariant: "kept"'
 mutant "a database is trusted after a failed sync" coordinator/src/store/handle.rs \
-    's/= renewed\(&self.file\)/= open_checked(|| Database::builder().open(\&self.file))/' \
+    's/= if needs_copy /= if false /' \
     'the database is another file' processes all store::after_a_failed_sync
 
 # The checks with which workers hide their updates from the coordinator. Each mutant disables one check, and the

@@ -34,6 +34,7 @@ command -v grpcurl > /dev/null || leave_out grpcurl
 nvidia-smi -L > /dev/null 2>&1 || leave_out "a GPU"
 strace -o /dev/null true 2> /dev/null || leave_out strace
 compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' > /dev/null || leave_out faketime
+unshare -rm mount -t tmpfs tmpfs /tmp 2> /dev/null || leave_out "user namespaces"
 command -v g++ > /dev/null || leave_out g++
 command -v openssl > /dev/null || leave_out OpenSSL
 [ -d /sys/kernel/mm/transparent_hugepage ] || leave_out "transparent huge pages"

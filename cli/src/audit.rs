@@ -72,7 +72,7 @@ fn as_json(entry: &AuditEntry) -> Value {
 
 fn as_text(entry: &AuditEntry) -> String {
     let Ok(parsed) = serde_json::from_str::<AuditRecord>(&entry.body) else { return entry.body.clone() };
-    let action = json!(parsed.action);
+    let action = as_json(entry)["action"].take();
     format!(
         "{:>6}  {}  {:<24} {:<14} {}  {}{}",
         entry.sequence,

@@ -7,9 +7,11 @@ use crate::{
 };
 use identity::{Connector, IdentityBundle, ProxyDialer};
 use proto::{
-    current::{access_client::AccessClient, operator_client::OperatorClient},
+    current::{self, Page, access_client::AccessClient, operator_client::OperatorClient},
+    leader::LeaderChannel,
     limits,
     nearest::nearest,
+    paging::RunKey,
     v1,
     v1::submit_run_from_request::First,
 };
@@ -18,8 +20,8 @@ use std::{
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
-use tonic::{Request, Status, transport::Channel};
-use worker::{access::CoordinatorRoute, config::is_loopback};
+use tonic::{Request, Status};
+use worker::{access::CoordinatorRoute, addresses};
 
 /// Timeout for calls in which the coordinator may write a model of many gigabytes.
 const MODEL_WRITE_TIMEOUT: Duration = Duration::from_mins(10);
@@ -30,7 +32,7 @@ pub(crate) const DEFAULT_URL: &str = "https://127.0.0.1:7077";
 /// The address of a coordinator and the identity to authenticate with.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct CoordinatorTarget {
-    /// Coordinator URL; use http:// if it serves plaintext
+    /// Coordinator URL, or several separated by commas; use http:// if it serves plaintext
     #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", default_value = DEFAULT_URL)]
     pub(crate) coordinator: String,
     /// Your key and certificate, from `starling ca init` or `starling identity enrol`
@@ -54,8 +56,8 @@ pub(crate) struct RemoteArgs {
 /// A connection to a coordinator's `OperatorConnection` service.
 #[derive(Debug, Clone)]
 pub(crate) struct OperatorConnection {
-    pub(crate) client: OperatorClient<Channel>,
-    access: AccessClient<Channel>,
+    pub(crate) client: OperatorClient<LeaderChannel>,
+    access: AccessClient<LeaderChannel>,
     url: String,
 }
 
@@ -64,27 +66,21 @@ impl CoordinatorTarget {
     pub(crate) fn route(&self) -> Result<(CoordinatorRoute, Option<ClientIdentity>), CommandError> {
         let url = &self.coordinator;
         let wrong = |why: &str| CommandError::usage(format!("--coordinator {url}: {why}"));
-        let uri = url.parse::<tonic::transport::Uri>().ok();
-        match uri.as_ref().and_then(|uri| Some((uri.scheme_str()?, uri.host()?))) {
-            Some(("http", host)) if self.insecure || is_loopback(host) => {
-                Ok((CoordinatorRoute::plain(url, Arc::new(ProxyDialer::from_environment())), None))
-            }
-            Some(("http", _)) => Err(wrong(
+        let urls = addresses::parse(url).map_err(|expected| wrong(&format!("expected {expected}")))?;
+        if !self.insecure && urls.iter().any(addresses::is_insecure) {
+            return Err(wrong(
                 "without encryption anyone on the network path could read and change models; expected \
                  https://HOST:PORT, or --insecure on a network that you trust",
-            )),
-            Some(("https", _)) => {
-                let held = self.load_identity()?;
-                let (route, _) = CoordinatorRoute::with_certificate(
-                    url,
-                    Arc::new(ProxyDialer::from_environment()),
-                    &held.bundle,
-                )
-                .map_err(CommandError::usage)?;
-                Ok((route, Some(held)))
-            }
-            _ => Err(wrong("expected https://HOST:PORT")),
+            ));
         }
+        let dial = Arc::new(ProxyDialer::from_environment());
+        if urls[0].scheme_str() == Some("http") {
+            return Ok((CoordinatorRoute::plain(url, dial), None));
+        }
+        let held = self.load_identity()?;
+        let (route, _) =
+            CoordinatorRoute::with_certificate(url, dial, &held.bundle).map_err(CommandError::usage)?;
+        Ok((route, Some(held)))
     }
 
     fn load_identity(&self) -> Result<ClientIdentity, CommandError> {
@@ -117,19 +113,34 @@ impl CoordinatorTarget {
 }
 
 impl OperatorConnection {
-    /// Connects to the coordinator, with a timeout of 5 s.
+    /// Connects to the leader. The timeout is 5 s, or 15 s if a standby answers.
     pub(crate) async fn connect(target: &CoordinatorTarget) -> Result<Self, CommandError> {
+        Self::with_ping_timeout(target, limits::PONG).await
+    }
+
+    /// Connects for a stream that can be resumed. If there are other addresses, a silent leader is given up early.
+    pub(crate) async fn connect_to_watch(target: &CoordinatorTarget) -> Result<Self, CommandError> {
+        let has_standby = addresses::split(&target.coordinator).count() > 1;
+        Self::with_ping_timeout(target, if has_standby { limits::SILENCE } else { limits::PONG }).await
+    }
+
+    async fn with_ping_timeout(target: &CoordinatorTarget, timeout: Duration) -> Result<Self, CommandError> {
         let url = &target.coordinator;
         let (route, held) = target.route()?;
         let endpoint = route
             .endpoint()
             .map_err(CommandError::usage)?
             .http2_keep_alive_interval(limits::HEARTBEAT)
+            .keep_alive_timeout(timeout)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(limits::WINDOW_BYTES)
             .initial_connection_window_size(limits::WINDOW_BYTES);
-        let channel = endpoint.connect_with_connector(route.connector()).await;
-        let channel = channel.map_err(|error| connection_failure(url, &error))?;
+        let channel = route.leader_channel(endpoint);
+        channel.connect().await.map_err(|status| match std::error::Error::source(&status) {
+            Some(error) => connection_failure(url, error),
+            None if status.message().contains("is a standby") => no_leader(status.message()),
+            None => unreachable(url, status.message()),
+        })?;
         if let Some(held) = held {
             held.renew_if_due(&route).await;
         }
@@ -144,9 +155,9 @@ impl OperatorConnection {
         failure(&self.url, status)
     }
 
-    /// Like `failure`, but lists the known runs if `run` does not exist.
+    /// Like `failure`, but lists the known runs if `run` has never existed.
     pub(crate) async fn run_failure(&mut self, run: &str, status: &Status) -> CommandError {
-        if status.code() != tonic::Code::NotFound {
+        if status.code() != tonic::Code::NotFound || status.message().contains("was deleted") {
             return self.failure(status);
         }
         match self.runs().await {
@@ -191,13 +202,17 @@ impl OperatorConnection {
     }
 
     pub(crate) async fn runs(&mut self) -> Result<Vec<v1::RunSummary>, CommandError> {
-        Ok(self.run_list().await?.runs)
+        Ok(self.run_list(&Page::default()).await?.runs)
     }
 
     /// Lists the runs together with their alerts.
-    pub(crate) async fn run_list(&mut self) -> Result<v1::RunList, CommandError> {
-        let reply = self.client.list_runs(request_with_deadline(v1::ListRunsRequest {})).await;
-        reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
+    pub(crate) async fn run_list(&mut self, page: &Page) -> Result<current::RunList, CommandError> {
+        page.check_run_id().map_err(CommandError::usage)?;
+        let request = request_with_deadline(current::ListRunsRequest { page: Some(page.clone()) });
+        let mut list =
+            self.client.list_runs(request).await.map_err(|status| self.failure(&status))?.into_inner();
+        page.apply(&mut list.runs, &mut list.next, |run| RunKey::from(run.id.as_str()));
+        Ok(list)
     }
 
     pub(crate) async fn show(&mut self, run: &str) -> Result<v1::RunDetail, CommandError> {
@@ -252,8 +267,15 @@ impl OperatorConnection {
     }
 
     pub(crate) async fn workers(&mut self) -> Result<Vec<v1::WorkerSummary>, CommandError> {
-        let reply = self.client.list_workers(request_with_deadline(v1::ListWorkersRequest {})).await;
-        reply.map(|reply| reply.into_inner().workers).map_err(|status| self.failure(&status))
+        Ok(self.worker_list(&Page::default()).await?.workers)
+    }
+
+    pub(crate) async fn worker_list(&mut self, page: &Page) -> Result<current::WorkerList, CommandError> {
+        let request = request_with_deadline(current::ListWorkersRequest { page: Some(page.clone()) });
+        let mut list =
+            self.client.list_workers(request).await.map_err(|status| self.failure(&status))?.into_inner();
+        page.apply(&mut list.workers, &mut list.next, |worker| worker.name.clone());
+        Ok(list)
     }
 
     pub(crate) async fn release(&mut self, worker: &str) -> Result<v1::WorkerSummary, CommandError> {
@@ -304,9 +326,12 @@ impl OperatorConnection {
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
 
-    pub(crate) async fn identities(&mut self) -> Result<v1::IdentityList, CommandError> {
-        let reply = self.access.list_identities(request_with_deadline(v1::ListIdentitiesRequest {})).await;
-        reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
+    pub(crate) async fn identities(&mut self, page: &Page) -> Result<current::IdentityList, CommandError> {
+        let request = request_with_deadline(current::ListIdentitiesRequest { page: Some(page.clone()) });
+        let mut list =
+            self.access.list_identities(request).await.map_err(|status| self.failure(&status))?.into_inner();
+        page.apply_to_identities(&mut list);
+        Ok(list)
     }
 
     pub(crate) async fn revoke(
@@ -362,8 +387,10 @@ fn unknown_run(run: &str, runs: &[v1::RunSummary]) -> String {
     }
     let near = nearest(run, runs.iter().map(|known| known.id.as_str()));
     let near = near.map_or_else(String::new, |near| format!(" (did you mean `{near}`?)"));
-    let ids: Vec<&str> = runs.iter().map(|known| known.id.as_str()).collect();
-    format!("no run `{run}`; known: {}{near}", ids.join(", "))
+    let older = runs.len().saturating_sub(20);
+    let more = if older > 0 { format!(" and {older} older ones") } else { String::new() };
+    let ids: Vec<&str> = runs[older..].iter().map(|known| known.id.as_str()).collect();
+    format!("no run `{run}`; known: {}{more}{near}", ids.join(", "))
 }
 
 /// Describes a failed connection. If the TLS handshake shows the cause, firewalls are not mentioned.
@@ -373,6 +400,14 @@ fn connection_failure(url: &str, error: &(dyn std::error::Error + 'static)) -> C
         Some(_) => CommandError::new(FailureCode::Unavailable, format!("cannot connect to {url}: {why}")),
         None => unreachable(url, &why),
     }
+}
+
+fn no_leader(why: &str) -> CommandError {
+    let text = format!(
+        "{why}; list every coordinator in --coordinator, separated by commas, and see a standby's log for why it \
+         does not take over"
+    );
+    CommandError::new(FailureCode::Unavailable, text)
 }
 
 fn unreachable(url: &str, why: &str) -> CommandError {

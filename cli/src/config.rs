@@ -144,9 +144,9 @@ impl ConfigLayers {
             }
             Kind::UnknownVariant(given, known) => format!("`{given}` is not known{}", suggest(given, known)),
             Kind::MissingField(field) => format!("the key `{field}` is missing"),
-            Kind::InvalidType(found, wanted) | Kind::InvalidValue(found, wanted) => {
-                format!("found {found}, expected {}", describe_expected_type(wanted, &path))
-            }
+            Kind::InvalidType(found, wanted) | Kind::InvalidValue(found, wanted) => proto::nearest::explain(
+                &format!("found {found}, expected {}", describe_expected_type(wanted, &path)),
+            ),
             Kind::Message(message) => proto::nearest::explain(message),
             other => other.to_string(),
         };

@@ -19,7 +19,8 @@ Exit codes:
    73  an output file exists already or cannot be written
    75  the time limit was reached; progress is saved, and the same command resumes
    77  permission denied: the certificate is missing, expired or revoked, or has the wrong role
-  130  interrupted";
+  130  interrupted
+  141  standard output was closed early, as by `head`";
 
 /// Environment variable that names a file which also receives the error message of a failed command.
 const ERROR_FILE: &str = "STARLING_ERROR_FILE";
@@ -59,6 +60,8 @@ pub(crate) enum FailureCode {
     Denied = 77,
     /// Interrupted. Shells use this code for SIGINT.
     Interrupted = 130,
+    /// Standard output was closed. Shells use this code for SIGPIPE. Other crates carry it as an empty internal error.
+    ClosedPipe = 141,
 }
 
 impl From<FailureCode> for ExitCode {
@@ -116,6 +119,7 @@ impl From<ExperimentError> for CommandError {
             FailureKind::Usage => FailureCode::Usage,
             FailureKind::Data => FailureCode::Data,
             FailureKind::NotFound => FailureCode::NotFound,
+            FailureKind::Internal if error.message.is_empty() => FailureCode::ClosedPipe,
             FailureKind::Internal => FailureCode::Internal,
             FailureKind::Create => FailureCode::Create,
             FailureKind::Unfinished => FailureCode::Unfinished,
@@ -137,7 +141,7 @@ impl From<CommandError> for ExperimentError {
             FailureCode::Usage => FailureKind::Usage,
             FailureCode::Data => FailureKind::Data,
             FailureCode::NotFound => FailureKind::NotFound,
-            FailureCode::Internal => FailureKind::Internal,
+            FailureCode::Internal | FailureCode::ClosedPipe => FailureKind::Internal,
             FailureCode::Create => FailureKind::Create,
             FailureCode::Unfinished => FailureKind::Unfinished,
             FailureCode::Interrupted => FailureKind::Interrupted,
@@ -155,6 +159,7 @@ impl From<BenchmarkError> for CommandError {
             FailureKind::Usage => FailureCode::Usage,
             FailureKind::NotFound => FailureCode::NotFound,
             FailureKind::Unavailable => FailureCode::Unavailable,
+            FailureKind::Internal if error.message.is_empty() => FailureCode::ClosedPipe,
             FailureKind::Internal => FailureCode::Internal,
             FailureKind::Create => FailureCode::Create,
             FailureKind::Interrupted => FailureCode::Interrupted,
@@ -177,7 +182,7 @@ impl From<CommandError> for BenchmarkError {
             FailureCode::Usage => FailureKind::Usage,
             FailureCode::NotFound => FailureKind::NotFound,
             FailureCode::Unavailable => FailureKind::Unavailable,
-            FailureCode::Internal => FailureKind::Internal,
+            FailureCode::Internal | FailureCode::ClosedPipe => FailureKind::Internal,
             FailureCode::Create => FailureKind::Create,
             FailureCode::Interrupted => FailureKind::Interrupted,
         };

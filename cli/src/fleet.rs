@@ -49,6 +49,7 @@ struct CoordinatorFile<'a> {
     data_dir: PathBuf,
     data: BTreeMap<&'a str, &'a DataSource>,
     tls: Option<coordinator::TlsConfig>,
+    store: Option<&'a toml::Value>,
 }
 
 /// Validity of a worker's join token in seconds.
@@ -72,6 +73,7 @@ impl FleetPlan {
             data_dir: self.path("coordinator"),
             data: self.data(),
             tls,
+            store: None,
         }
     }
 
@@ -123,13 +125,21 @@ impl FleetPlan {
 impl Fleet {
     /// Starts the coordinator, waits for its address, then starts the workers.
     pub(crate) async fn start(plan: &FleetPlan) -> Result<Self, CommandError> {
+        Self::start_with_store(plan, None).await
+    }
+
+    /// Starts like [`Self::start`], with this `[store]` section.
+    pub(crate) async fn start_with_store(
+        plan: &FleetPlan,
+        store: Option<&toml::Value>,
+    ) -> Result<Self, CommandError> {
         let address_file = plan.path("coordinator.address");
         remove_file(&address_file)?;
         if plan.tls {
             loopback::authority(&plan.folder)?;
         }
         let more = ["--address-file", path_to_str(&address_file)?];
-        let config = plan.coordinator_file();
+        let config = CoordinatorFile { store, ..plan.coordinator_file() };
         let mut coordinator =
             loopback::start(&plan.folder, "coordinator", "coordinator", &config, &more, None)?;
         let address = tokio::select! {
@@ -138,6 +148,13 @@ impl Fleet {
             address = read_address(&address_file) => address?,
         };
         let target = plan.target(&address);
+        if store.is_some() {
+            tokio::select! {
+                biased;
+                dead = coordinator.wait_for_crash() => return Err(dead),
+                leads = wait_for_lease(&target, plan) => leads?,
+            }
+        }
         let mut operator = if plan.tls { Some(OperatorConnection::connect(&target).await?) } else { None };
         let mut workers = Vec::new();
         for index in 0..plan.workers {
@@ -195,6 +212,24 @@ impl Fleet {
         let all: Vec<String> = failures.into_iter().map(|failure| failure.message).collect();
         Err(CommandError::internal(all.join("\n       ")))
     }
+}
+
+/// Waits until a coordinator with a shared store has become the leader.
+async fn wait_for_lease(target: &CoordinatorTarget, plan: &FleetPlan) -> Result<(), CommandError> {
+    let call = async || OperatorConnection::connect(target).await?.workers().await;
+    let wait = async {
+        while call().await.is_err() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(START, wait).await.map_err(|_| {
+        let log = crate::process::tail(&plan.path("logs").join("coordinator.log"));
+        let text = format!(
+            "the coordinator did not lead within {} s; check that its store is reachable and unused\n{log}",
+            START.as_secs()
+        );
+        CommandError::new(FailureCode::Unavailable, text)
+    })
 }
 
 fn remove_file(path: &Path) -> Result<(), CommandError> {

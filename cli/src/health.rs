@@ -6,10 +6,13 @@ use crate::{
     output,
 };
 use identity::{Connector, Dial, PEER_HOST, ProxyDialer, TcpDialer};
-use proto::limits;
+use proto::{leader, limits};
 use serde_json::json;
 use std::{error::Error, path::PathBuf, sync::Arc};
-use tonic::{Request, Status, TimeoutExpired, transport::Endpoint};
+use tonic::{
+    Request, Status, TimeoutExpired,
+    transport::{Channel, Endpoint},
+};
 use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
@@ -18,11 +21,14 @@ use tonic_health::pb::{
 ///
 /// Exits with 0 if the process is serving, 1 if it is not, and 69 if it does not respond.
 ///
-/// JSON fields: status.
+/// With several comma-separated addresses, prints each coordinator's role (leader or standby) and status. Exits with 0 if
+/// one is serving, and with 69 if none responds.
+///
+/// JSON fields: status. With several addresses, also: address, role, error.
 #[derive(Debug, clap::Args)]
 pub(crate) struct HealthArgs {
     /// URL as for other commands (`https://HOST:PORT` or `http://HOST:PORT`), or the HOST:PORT that is set by
-    /// `health` in the configuration
+    /// `health` in the configuration; separate several with commas
     #[arg(default_value = "127.0.0.1:7082")]
     address: String,
     /// URL to probe, as an alternative to ADDRESS
@@ -40,14 +46,64 @@ pub(crate) struct HealthArgs {
     json: bool,
 }
 
-/// Sends one health check and prints the status.
+/// Checks each address and prints its status.
 pub(crate) async fn main(args: &HealthArgs) -> Result<(), CommandError> {
-    let HealthArgs { service, json, .. } = args;
-    let address = args.coordinator.as_ref().unwrap_or(&args.address);
-    let (endpoint, connector) = route(address, args.identity.as_ref())?;
-    let silent = |why: String| {
-        CommandError::new(FailureCode::Unavailable, format!("{address} does not answer: {why}"))
+    let addresses: Vec<&str> =
+        worker::addresses::split(args.coordinator.as_ref().unwrap_or(&args.address)).collect();
+    let [address] = addresses[..] else { return check_several(args, &addresses).await };
+    let status = check(connect(args, address).await?, address, &args.service).await?;
+    let name = status.as_str_name();
+    output::line(if args.json { json!({ "status": name }).to_string() } else { name.into() })?;
+    if status == ServingStatus::Serving { Ok(()) } else { Err(CommandError::new(FailureCode::Failed, "")) }
+}
+
+async fn check_several(args: &HealthArgs, addresses: &[&str]) -> Result<(), CommandError> {
+    // A mistyped address is a usage error, even if another one is serving.
+    for address in addresses {
+        route(address, args.identity.as_ref())?;
+    }
+    let answers =
+        futures::future::join_all(addresses.iter().map(|address| role_and_status(args, address))).await;
+    let width = addresses.iter().map(|address| address.len()).max().unwrap_or_default();
+    for (address, answer) in addresses.iter().zip(&answers) {
+        let (role, status, error) = match answer {
+            Ok((role, status)) => (*role, status.as_str_name(), None),
+            Err(error) => (None, "UNKNOWN", Some(error.message.as_str())),
+        };
+        output::line(if args.json {
+            json!({ "address": address, "role": role, "status": status, "error": error }).to_string()
+        } else {
+            format!("{address:width$}  {:7}  {}", role.unwrap_or("-"), error.unwrap_or(status))
+        })?;
+    }
+    if answers.iter().flatten().any(|(_, status)| *status == ServingStatus::Serving) {
+        return Ok(());
+    }
+    let code = if answers.iter().any(Result::is_ok) { FailureCode::Failed } else { FailureCode::Unavailable };
+    Err(CommandError::new(code, ""))
+}
+
+/// Returns a process's role, if it reports one, and its status.
+async fn role_and_status(
+    args: &HealthArgs,
+    address: &str,
+) -> Result<(Option<&'static str>, ServingStatus), CommandError> {
+    let asking = async {
+        let channel = connect(args, address).await?;
+        let status = check(channel.clone(), address, &args.service).await?;
+        let leads = check(channel, address, leader::SERVICE).await.ok();
+        Ok((leads.map(|leads| if leads == ServingStatus::Serving { "leader" } else { "standby" }), status))
     };
+    let late = |_| no_answer(address, &format!("timed out after {} s", limits::HANDSHAKE.as_secs()));
+    tokio::time::timeout(limits::HANDSHAKE, asking).await.map_err(late)?
+}
+
+fn no_answer(address: &str, why: &str) -> CommandError {
+    CommandError::new(FailureCode::Unavailable, format!("{address} does not answer: {why}"))
+}
+
+async fn connect(args: &HealthArgs, address: &str) -> Result<Channel, CommandError> {
+    let (endpoint, connector) = route(address, args.identity.as_ref())?;
     let connecting = async {
         match endpoint.connect_with_connector(connector.clone()).await {
             // A peer's certificate has a fixed name instead of its host's.
@@ -57,19 +113,22 @@ pub(crate) async fn main(args: &HealthArgs) -> Result<(), CommandError> {
             connected => connected,
         }
     };
-    let channel = tokio::time::timeout(limits::CALL, connecting)
+    tokio::time::timeout(limits::CALL, connecting)
         .await
-        .map_err(|_| silent(format!("no connection within {} s", limits::CALL.as_secs())))?
-        .map_err(|error| silent(error_chain(&error)))?;
-    let mut request = Request::new(HealthCheckRequest { service: service.clone() });
+        .map_err(|_| no_answer(address, &format!("no connection within {} s", limits::CALL.as_secs())))?
+        .map_err(|error| no_answer(address, &error_chain(&error)))
+}
+
+async fn check(channel: Channel, address: &str, service: &str) -> Result<ServingStatus, CommandError> {
+    let mut request = Request::new(HealthCheckRequest { service: service.to_owned() });
     request.set_timeout(limits::CALL);
     let answer = HealthClient::new(channel).check(request).await.map_err(|status| match status.code() {
         tonic::Code::NotFound => {
             CommandError::new(FailureCode::Unavailable, format!("{address} has no service `{service}`"))
         }
-        _ if is_timeout(&status) => silent(status.message().to_owned()),
+        _ if is_timeout(&status) => no_answer(address, status.message()),
         _ if address.starts_with("https://") => {
-            silent(format!("{}; a peer answers only with --identity", status.message()))
+            no_answer(address, &format!("{}; a peer answers only with --identity", status.message()))
         }
         _ => CommandError::new(
             FailureCode::Unavailable,
@@ -80,13 +139,7 @@ pub(crate) async fn main(args: &HealthArgs) -> Result<(), CommandError> {
             ),
         ),
     })?;
-    let status = answer.into_inner().status();
-    output::line(if *json {
-        json!({ "status": status.as_str_name() }).to_string()
-    } else {
-        status.as_str_name().into()
-    })?;
-    if status == ServingStatus::Serving { Ok(()) } else { Err(CommandError::new(FailureCode::Failed, "")) }
+    Ok(answer.into_inner().status())
 }
 
 /// Returns the endpoint of a URL or a bare address, and the connector that reaches it.

@@ -89,6 +89,7 @@ starling run submit run.toml --weights pretrained.safetensors
 starling run submit run.toml --from ward-1 --signing-key signing.key
 [run sign]
 starling run sign ward-1 run.toml --signing-key signing.key
+starling run sign ward-1 run.toml --signing-key signing.key --valid 7d --single-use --sign-weights
 [run key]
 starling run key create --out signing.key
 [run key create]
@@ -98,6 +99,7 @@ starling run key show signing.key
 [run list]
 starling run list --coordinator https://fl.example.org:7077 --identity ca/operator.pem
 starling run list --json
+starling run list --reverse --limit 20
 [run show]
 starling run show ward-1
 [run watch]
@@ -295,6 +297,10 @@ starling bench secure --workers 10 --parameters 1M
 starling bench connections --workers 1000 --tls
 [bench relay]
 starling bench relay --regions 2 --workers 10
+[bench workers]
+starling bench workers --workers 1000,10000
+[bench runs]
+starling bench runs --runs 1000,10000
 [bench soak]
 starling bench soak --rounds 1000 --workers 12 --tls
 [health]

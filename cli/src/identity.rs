@@ -29,6 +29,8 @@ enum IdentityCommand {
     /// connections. For a token: token, role, name, expires, creator, uses.
     List {
         #[command(flatten)]
+        page: crate::listing::PageArgs,
+        #[command(flatten)]
         remote: RemoteArgs,
     },
     /// Revokes all certificates of a holder and closes its connections immediately.
@@ -57,7 +59,7 @@ enum IdentityCommand {
         /// Identity file to write
         #[arg(long, value_name = "FILE")]
         to: PathBuf,
-        /// Coordinator URL
+        /// Coordinator URL, or several separated by commas
         #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", default_value = crate::client::DEFAULT_URL)]
         coordinator: String,
         /// Prints JSON instead of text
@@ -90,7 +92,7 @@ enum IdentityCommand {
 pub(crate) fn main(args: IdentityArgs) -> Result<(), CommandError> {
     match args.what {
         IdentityCommand::Show { file, json } => show(&file, json),
-        IdentityCommand::List { remote } => lifecycle::runtime()?.block_on(list(&remote)),
+        IdentityCommand::List { page, remote } => lifecycle::runtime()?.block_on(list(&page.into(), &remote)),
         IdentityCommand::Revoke { role, name, remote } => lifecycle::runtime()?.block_on(async {
             let request =
                 v1::RevokeIdentityRequest { role: token::role_to_proto(role)?.into(), name: name.into() };
@@ -165,15 +167,16 @@ fn show(file: &Path, json: bool) -> Result<(), CommandError> {
     ]))
 }
 
-async fn list(remote: &RemoteArgs) -> Result<(), CommandError> {
-    let all = OperatorConnection::connect(&remote.target).await?.identities().await?;
+async fn list(page: &proto::current::Page, remote: &RemoteArgs) -> Result<(), CommandError> {
+    let all = OperatorConnection::connect(&remote.target).await?.identities(page).await?;
+    crate::listing::note_next_page(&all.next);
     if remote.json {
         all.identities.iter().try_for_each(|holder| output::line(holder_json(holder)))?;
         return all.tokens.iter().try_for_each(|token| output::line(token_json(token)));
     }
     let mut rows: Vec<Vec<String>> = all.identities.iter().map(holder_row).collect();
     rows.extend(all.tokens.iter().map(token_row));
-    if rows.is_empty() {
+    if rows.is_empty() && page.after.is_empty() {
         return output::line(
             "no identities are enrolled yet; create a join token with `starling token create`",
         );

@@ -27,6 +27,7 @@ mod help;
 mod identity;
 mod json_schema;
 mod lifecycle;
+mod listing;
 mod log;
 #[doc(hidden)]
 pub mod loopback;

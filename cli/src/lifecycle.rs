@@ -75,6 +75,7 @@ fn code(error: &(dyn Error + 'static)) -> FailureCode {
         Some(ServeError::Store(StoreError::InUse { .. }) | ServeError::Relay(_)) => {
             return FailureCode::Usage;
         }
+        Some(ServeError::Store(error)) if error.is_misconfiguration() => return FailureCode::Usage,
         Some(ServeError::Store(StoreError::DatabaseLost { .. })) => return FailureCode::Data,
         _ => {}
     }

@@ -64,6 +64,20 @@ pub(crate) fn start(
     more: &[&str],
     token: Option<&str>,
 ) -> Result<ChildProcess, CommandError> {
+    let program = std::env::current_exe().map_err(CommandError::internal)?;
+    start_program(&program, folder, kind, name, config, more, token)
+}
+
+/// Starts a daemon like [`start`], from the binary `program`.
+pub(crate) fn start_program(
+    program: &Path,
+    folder: &Path,
+    kind: &str,
+    name: &str,
+    config: &impl Serialize,
+    more: &[&str],
+    token: Option<&str>,
+) -> Result<ChildProcess, CommandError> {
     let file = folder.join(format!("{name}.toml"));
     let logs = folder.join("logs");
     std::fs::create_dir_all(&logs).map_err(|error| {
@@ -74,7 +88,7 @@ pub(crate) fn start(
     output::write_file(&file, true, &[config.as_bytes()])?;
     let log = logs.join(format!("{name}.log"));
     let start = || {
-        let mut command = daemon(Command::new(std::env::current_exe()?), kind, &file, File::create(&log)?)?;
+        let mut command = daemon(Command::new(program), kind, &file, File::create(&log)?)?;
         command.args(more).envs(token.map(|token| ("STARLING__TOKEN", token)));
         ChildProcess::start(name, command, &log)
     };

@@ -7,7 +7,8 @@
 use ::coordinator::{EvaluationTotals, HostError, HostedModel, ModelEvaluation, ModelHost};
 use algorithms::custom::ServerStep;
 use data::{DataInfo, DataSource, Dataset, Split};
-use engine::Model;
+use engine::{Model, ModelFootprint};
+use experiments::memory::check_model;
 use proto::spec::{ModelSpec, RunSpec, schema::Schema};
 use std::{
     collections::BTreeMap,
@@ -127,8 +128,13 @@ impl EngineHost {
 impl ModelHost for EngineHost {
     fn open(&self, spec: &RunSpec) -> Result<HostedModel, HostError> {
         let info = self.info(spec).map_err(HostError::Data)?;
+        check_model(&spec.model, &info, 0, 1).map_err(HostError::Model)?;
         let model = Model::new(&spec.model, &info).map_err(|error| HostError::Model(error.to_string()))?;
         Ok(HostedModel { tensors: model.named_shapes(), initial: model.initial_weights(spec.seed) })
+    }
+
+    fn count_parameters(&self, spec: &RunSpec) -> Option<usize> {
+        Some(ModelFootprint::new(&spec.model, &self.info(spec).ok()?).parameters as usize)
     }
 
     fn can_evaluate(&self, spec: &RunSpec) -> bool {
@@ -151,6 +157,7 @@ impl ModelHost for EngineHost {
         }
         let held_out = self.held_out(spec).map_err(HostError::Data)?;
         let Some(data) = held_out.filter(|data| !data.is_empty()) else { return Ok(None) };
+        check_model(&spec.model, data.info(), data.len(), self.threads).map_err(HostError::Model)?;
         let model = self.model(spec).map_err(HostError::Model)?;
         let found = measure(&model, &data, w, &mut |_| ControlFlow::Continue(()));
         let training::EvaluationResult { scores, metrics } =

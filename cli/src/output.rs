@@ -26,7 +26,7 @@ pub(crate) fn line(text: impl Display) -> Result<(), CommandError> {
     };
     written.map_err(|error| match error.kind() {
         // A closed pipe, as in `starling run list | head`, needs no error message.
-        ErrorKind::BrokenPipe => CommandError::new(FailureCode::Internal, ""),
+        ErrorKind::BrokenPipe => CommandError::new(FailureCode::ClosedPipe, ""),
         _ => CommandError::internal(format!("cannot write to stdout: {error}")),
     })
 }

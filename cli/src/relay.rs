@@ -11,8 +11,8 @@ use crate::{
     output, permissions,
 };
 use ::coordinator::Upstream;
-use ::worker::access::{Membership, join_as};
-use identity::{ProxyDialer, Role, Token};
+use ::worker::{access::CoordinatorRoute, driver::maintain_relay_identity};
+use identity::{ProxyDialer, Token};
 use proto::names::WorkerName;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -37,7 +37,7 @@ pub(crate) struct RelayArgs {
     /// Configuration file (TOML); see deploy/samples/relay.toml
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// URL of the upstream coordinator
+    /// URL of the upstream coordinator, or several separated by commas
     #[arg(long, value_name = "URL")]
     coordinator: Option<String>,
     /// Address to listen on; port 0 selects a free port
@@ -58,7 +58,9 @@ pub(crate) struct RelayArgs {
 pub(crate) struct RelaySettings {
     /// The relay's name at the coordinator. Its workers' names are prefixed with this name and a dot.
     name: WorkerName,
-    /// URL of the upstream coordinator.
+    /// URL of the upstream coordinator. With standby coordinators, list all URLs in an array or separate them with commas.
+    #[serde(deserialize_with = "::worker::addresses::deserialize")]
+    #[schemars(with = "::worker::addresses::AddressList")]
     coordinator: String,
     /// File with the relay's key and certificate for the upstream coordinator.
     #[serde(default)]
@@ -220,7 +222,7 @@ async fn serve(
 }
 
 /// Joins the upstream coordinator and renews the certificate while this future is polled. Returns only if
-/// joining fails.
+/// joining fails or the certificate is rejected.
 async fn join(
     above: ::worker::Config,
     is_open: oneshot::Receiver<()>,
@@ -230,15 +232,11 @@ async fn join(
         // The relay could not open its ports and is exiting with that error.
         return std::future::pending().await;
     }
-    let membership = match join_as(Role::Relay, &above, Arc::new(ProxyDialer::from_environment())).await {
-        Ok(membership) => membership,
-        Err(error) => return error.into(),
+    let connect = |route: &CoordinatorRoute| {
+        let _ = joined.send(Upstream { endpoint: route.endpoint()?, connector: route.connector() });
+        Ok(())
     };
-    let endpoint = match membership.route.endpoint() {
-        Ok(endpoint) => endpoint,
-        Err(error) => return error.into(),
-    };
-    let _ = joined.send(Upstream { endpoint, connector: membership.route.connector() });
-    Membership::renew_forever(membership).await;
-    std::future::pending().await
+    let Err(error) =
+        maintain_relay_identity(&above, Arc::new(ProxyDialer::from_environment()), connect).await;
+    error.into()
 }

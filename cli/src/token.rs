@@ -41,7 +41,7 @@ enum TokenCommand {
 }
 
 /// Parses a duration such as `12h` into seconds.
-fn seconds(text: &str) -> Result<u64, String> {
+pub(crate) fn seconds(text: &str) -> Result<u64, String> {
     let wrong = || format!("`{text}`: expected a time such as 90s, 30m, 12h or 7d");
     let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 24 * 3600)];
     let parsed = units.into_iter().find_map(|(unit, scale)| {

@@ -17,6 +17,9 @@ pub struct AddedKeys {
     /// The privacy budget of each data set, which all runs on it share. A data set with a budget accepts only runs
     /// with `[privacy]`. Not allowed on a relay. Default: none.
     budgets: BTreeMap<String, PrivacyBudget>,
+    /// Keeps the state in PostgreSQL and object storage, where a standby can take it over. `data_dir` is then only a
+    /// cache. Not allowed on a relay. Default: an embedded store in `data_dir`.
+    pub(crate) store: Option<crate::store::StoreSettings>,
 }
 
 impl AddedKeys {

@@ -2,16 +2,21 @@
 //!
 //! Locks in this module are held only for a lookup, never across an await.
 
+pub(crate) use crate::worker_offers::WorkerOffers;
 use crate::{
     Clock,
+    access::audit::AuditNote,
     machine::Event,
     run::{
-        self, ActorCommand, Ineligibility, RunHandle, SharedRun, WorkerQueues, check_model_offer, check_relay,
+        self, ActorCommand, Ineligibility, RunHandle, RunRegistry, SharedRun, WorkerQueues,
+        check_model_offer, check_relay,
     },
     store::{Store, StoreError, StoreSnapshot},
+    vector_references::VectorReferences,
+    worker_offers::{HolderCounts, OfferTotals},
 };
 use proto::{
-    current::{CoordinatorMessage, coordinator_message::Body},
+    current::{CoordinatorMessage, Page, WorkerList, coordinator_message::Body},
     digest::Digest,
     event::RunEvent,
     limits,
@@ -44,23 +49,6 @@ pub(crate) struct Session {
     pub(crate) cancel: CancellationToken,
 }
 
-/// The datasets, models and capabilities that a worker announced in its first message.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct WorkerOffers {
-    /// Names of the worker's datasets.
-    pub(crate) datasets: Vec<String>,
-    /// Custom models that the site owner provides.
-    pub(crate) models: Vec<v1::ModelOffer>,
-    /// Names of the optional features that the worker supports.
-    pub(crate) capabilities: Vec<String>,
-    /// Datasets that need a schema, for which the worker reports columns, classes and sums.
-    pub(crate) described: Vec<String>,
-    /// Datasets that the worker can describe in the same way if another worker's copy needs a schema.
-    pub(crate) describable: Vec<String>,
-    /// The worker's shard, in which `of` is 0 if it has none. `None` if the worker did not report it.
-    pub(crate) share: Option<v1::DataShard>,
-}
-
 #[derive(Debug, Default)]
 struct KnownWorker {
     session: Option<Session>,
@@ -91,13 +79,15 @@ impl Default for LastSeen {
 /// All known workers and runs, and the stored vectors that each run needs.
 #[derive(Debug)]
 pub(crate) struct Fleet {
-    store: Arc<Store>,
+    pub(crate) store: Arc<Store>,
     clock: Clock,
     workers: Mutex<BTreeMap<String, KnownWorker>>,
-    runs: Mutex<BTreeMap<String, RunHandle>>,
+    runs: Mutex<RunRegistry>,
     quarantined: Mutex<BTreeSet<String>>,
-    vectors: Mutex<BTreeMap<String, [BTreeSet<Digest>; 2]>>,
+    vectors: Mutex<VectorReferences>,
     sessions: AtomicU64,
+    /// Changes only while `workers` is locked.
+    totals: Mutex<OfferTotals>,
     pub(crate) queues: WorkerQueues,
 }
 
@@ -133,6 +123,7 @@ impl Fleet {
             quarantined: Mutex::new(quarantined),
             vectors: Mutex::default(),
             sessions: AtomicU64::new(0),
+            totals: Mutex::default(),
             queues: WorkerQueues::default(),
         }
     }
@@ -151,7 +142,7 @@ impl Fleet {
         workers_max: usize,
     ) -> Result<(), (v1::ErrorCode, String)> {
         let mut workers = lock(&self.workers);
-        let connected = workers.values().filter(|known| known.session.is_some()).count();
+        let mut totals = lock(&self.totals);
         let known = workers.entry(worker.to_owned()).or_default();
         if let Some(old) = &known.session {
             let silent = self.clock.now().saturating_sub(old.last_seen.load(Ordering::Relaxed));
@@ -160,9 +151,11 @@ impl Fleet {
                 return Err((v1::ErrorCode::Name, detail));
             }
             old.cancel.cancel();
-        } else if connected >= workers_max {
+            totals.count(&old.offers, -1);
+        } else if totals.connected >= workers_max {
             return Err((v1::ErrorCode::Limit, format!("{workers_max} workers are connected already")));
         }
+        totals.count(&session.offers, 1);
         known.program.clone_from(&session.program);
         known.offers.clone_from(&session.offers);
         known.address.clone_from(&session.address);
@@ -175,6 +168,7 @@ impl Fleet {
         let mut workers = lock(&self.workers);
         let Some(known) = workers.get_mut(worker) else { return false };
         let Some(session) = known.session.take_if(|session| session.number == number) else { return false };
+        lock(&self.totals).count(&session.offers, -1);
         known.seen = LastSeen::Here(session.last_seen.load(Ordering::Relaxed));
         true
     }
@@ -222,11 +216,7 @@ impl Fleet {
     /// Notifies the active runs that a worker connected or disconnected. A run for which the worker lacks a
     /// capability receives the reason instead.
     pub(crate) async fn notify_runs(&self, worker: &str, session: &Session, joined: bool) {
-        let runs: Vec<RunHandle> = lock(&self.runs).values().cloned().collect();
-        for run in runs {
-            if run.has_ended() {
-                continue;
-            }
+        for run in self.active_runs() {
             let fits = run::check_eligibility(&run.shared, worker, &session.offers);
             if let (Err(Ineligibility::Lacks(why)), true) = (&fits, joined) {
                 tracing::warn!(worker, run = run.shared.id, "cannot take part: {why}");
@@ -384,8 +374,8 @@ impl Fleet {
     /// Sends a message to a worker if it is connected. If the session's queue is full, ends the session, so
     /// that the worker reconnects and receives its assignments again.
     pub(crate) fn send(&self, worker: &str, message: CoordinatorMessage) {
-        let session = lock(&self.workers).get(worker).and_then(|known| known.session.clone());
-        let Some(session) = session else { return };
+        let workers = lock(&self.workers);
+        let Some(session) = workers.get(worker).and_then(|known| known.session.as_ref()) else { return };
         if let Err(mpsc::error::TrySendError::Full(_)) = session.outbox.try_send(Ok(message)) {
             tracing::warn!(worker, "the session's queue is full; ending it");
             session.cancel.cancel();
@@ -394,30 +384,37 @@ impl Fleet {
 
     /// Registers a run, replacing any earlier handle with the same id.
     pub(crate) fn add_run(&self, handle: RunHandle) {
-        lock(&self.runs).insert(handle.shared.id.clone(), handle);
+        lock(&self.runs).insert(handle);
     }
 
     /// Forgets a deleted run, so that its vectors are no longer protected.
     pub(crate) fn remove_run(&self, id: &str) {
         lock(&self.runs).remove(id);
-        lock(&self.vectors).remove(id);
+        lock(&self.vectors).remove(self.store.blobs(), id);
     }
 
     /// Looks up a run by id, or by name if the name is unique.
     pub(crate) fn run(&self, id: &str) -> Option<RunHandle> {
-        let runs = lock(&self.runs);
-        if let Some(run) = runs.get(id) {
-            return Some(run.clone());
-        }
-        let mut named = runs.values().filter(|run| run.shared.spec.name == id);
-        named.next().filter(|_| named.next().is_none()).cloned()
+        lock(&self.runs).find(id)
+    }
+
+    pub(crate) fn run_by_id(&self, id: &str) -> Option<RunHandle> {
+        lock(&self.runs).get(id)
     }
 
     /// Returns all runs in order of submission.
     pub(crate) fn runs(&self) -> Vec<RunHandle> {
-        let mut runs: Vec<RunHandle> = lock(&self.runs).values().cloned().collect();
-        runs.sort_by_key(|run| run.number);
-        runs
+        lock(&self.runs).iter().cloned().collect()
+    }
+
+    /// Returns the runs that have not ended.
+    pub(crate) fn active_runs(&self) -> Vec<RunHandle> {
+        lock(&self.runs).active()
+    }
+
+    /// Locks the registry of runs for one lookup.
+    pub(crate) fn run_registry(&self) -> MutexGuard<'_, RunRegistry> {
+        lock(&self.runs)
     }
 
     /// Returns the quarantined workers, whose updates are rejected.
@@ -426,20 +423,16 @@ impl Fleet {
     }
 
     /// Quarantines or releases a worker, stores the change and notifies every run.
-    pub(crate) async fn set_quarantine(&self, worker: &str, on: bool) {
-        let changed = {
-            let mut quarantined = lock(&self.quarantined);
-            if on { quarantined.insert(worker.to_owned()) } else { quarantined.remove(worker) }
-        };
-        if !changed {
-            return;
+    /// Nothing changes unless `note` is stored too. Call on a blocking thread.
+    pub(crate) fn set_quarantine(&self, worker: &str, on: bool, note: AuditNote) -> Result<(), StoreError> {
+        if lock(&self.quarantined).contains(worker) == on {
+            return Ok(());
         }
-        let store = Arc::clone(&self.store);
-        let name = worker.to_owned();
-        match tokio::task::spawn_blocking(move || store.set_quarantine(&name, on)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::error!(worker, %error, "the quarantine could not be saved"),
-            Err(error) => tracing::error!(worker, %error, "the quarantine could not be saved"),
+        self.store.set_quarantine_audited(worker, on, Some(note))?;
+        if on {
+            lock(&self.quarantined).insert(worker.to_owned());
+        } else {
+            lock(&self.quarantined).remove(worker);
         }
         let text = if on {
             "quarantined after repeated rejections: updates are refused until an operator releases this worker"
@@ -453,6 +446,7 @@ impl Fleet {
             // A run's own task also calls this method, so waiting for its queue could deadlock.
             run.try_send(ActorCommand::Machine(event));
         }
+        Ok(())
     }
 
     /// Updates a worker's counts of accepted and rejected updates from an event.
@@ -486,12 +480,9 @@ impl Fleet {
     pub(crate) fn collect_vectors(&self, run: &str, current: BTreeSet<Digest>) {
         // Hold the lock until the files are deleted, so that no other run references one of them meanwhile.
         let mut vectors = lock(&self.vectors);
-        let kept = vectors.entry(run.to_owned()).or_default();
-        kept.swap(0, 1);
         self.store.blobs().mark_referenced(&current);
-        kept[0] = current;
-        let keep: BTreeSet<Digest> = vectors.values().flatten().flatten().copied().collect();
-        if let Err(error) = self.store.blobs().retain(&keep) {
+        vectors.update(self.store.blobs(), run, |kept| kept[1] = std::mem::replace(&mut kept[0], current));
+        if let Err(error) = vectors.collect(self.store.blobs()) {
             tracing::warn!(%error, "old vectors cannot be removed");
         }
     }
@@ -499,22 +490,22 @@ impl Fleet {
     /// Durably deletes the vectors that no run needs, and returns their size in bytes.
     pub(crate) fn purge_vectors(&self) -> Result<u64, StoreError> {
         // Hold the lock until the files are deleted, as in `collect_vectors`.
-        let vectors = lock(&self.vectors);
-        self.store.blobs().purge(&vectors.values().flatten().flatten().copied().collect())
+        let bytes = lock(&self.vectors).collect(self.store.blobs())?;
+        self.store.blobs().sync_deletions().map(|()| bytes)
     }
 
     /// Protects the vectors that a run starts with from garbage collection.
     pub(crate) fn keep_vectors(&self, run: &str, current: BTreeSet<Digest>) {
         let mut vectors = lock(&self.vectors);
         self.store.blobs().mark_referenced(&current);
-        vectors.entry(run.to_owned()).or_default()[0] = current;
+        vectors.update(self.store.blobs(), run, |kept| kept[0] = current);
     }
 
     /// Protects one more vector from garbage collection until the run's second commit from now.
     pub(crate) fn retain_vector(&self, run: &str, digest: Digest) {
         let mut vectors = lock(&self.vectors);
         self.store.blobs().mark_referenced(&BTreeSet::from([digest]));
-        vectors.entry(run.to_owned()).or_default()[0].insert(digest);
+        vectors.update(self.store.blobs(), run, |kept| kept[0].extend([digest]));
     }
 
     /// Runs `work` on a snapshot of the store, whose vectors are protected from garbage collection meanwhile.
@@ -525,26 +516,25 @@ impl Fleet {
             // Hold the lock until the vectors are registered, so that none is deleted meanwhile.
             let mut vectors = lock(&self.vectors);
             let snapshot = StoreSnapshot::new(&self.store)?;
-            vectors.entry(id.clone()).or_default()[0].clone_from(&snapshot.vectors);
+            vectors.update(self.store.blobs(), &id, |kept| kept[0].clone_from(&snapshot.vectors));
             snapshot
         };
         let done = work(&snapshot);
-        lock(&self.vectors).remove(&id);
+        lock(&self.vectors).remove(self.store.blobs(), &id);
         Ok(done)
     }
 
     /// Returns whether a run's dataset needs a schema and every selected worker that has the dataset can describe
     /// it. Returns `None` if no such worker is connected.
     pub(crate) fn needs_schema_negotiation(&self, spec: &RunSpec) -> Option<bool> {
-        let workers = lock(&self.workers);
-        let has = |names: &[String]| names.contains(&spec.data.name);
-        let offers: Vec<&WorkerOffers> = selected(&workers, spec)
-            .map(|(_, offers)| offers)
-            .filter(|offers| has(&offers.datasets))
-            .collect();
-        let is_needed = offers.iter().any(|offers| has(&offers.described));
-        let all_can = offers.iter().all(|offers| has(&offers.described) || has(&offers.describable));
-        (!offers.is_empty()).then_some(is_needed && all_can)
+        let (dataset, mut holders) = (&spec.data.name, HolderCounts::default());
+        if spec.cohort.workers.is_none() {
+            return lock(&self.totals).datasets.get(dataset)?.needs_negotiation();
+        }
+        selected(&lock(&self.workers), spec)
+            .filter(|(_, offers)| offers.datasets.contains(dataset))
+            .for_each(|(_, offers)| holders.count(dataset, offers, 1));
+        holders.needs_negotiation()
     }
 
     /// Returns the names of the datasets of the connected workers that a run selects.
@@ -556,12 +546,17 @@ impl Fleet {
     pub(crate) fn worker_counts(&self) -> page::view::WorkerCounts {
         let quarantined = lock(&self.quarantined).len();
         let workers = lock(&self.workers);
-        let connected = workers.values().filter(|known| known.session.is_some()).count();
+        let connected = lock(&self.totals).connected;
         page::view::WorkerCounts { known: workers.len(), connected, quarantined }
     }
 
     /// Returns a summary of each known worker for operators.
     pub(crate) fn workers(&self) -> Vec<v1::WorkerSummary> {
+        self.worker_page(&Page::default()).workers
+    }
+
+    /// Returns the summaries of one page of workers.
+    pub(crate) fn worker_page(&self, page: &Page) -> WorkerList {
         let quarantined = lock(&self.quarantined).clone();
         let now = Clock::unix_ms();
         let away = |known: &KnownWorker| match known.seen {
@@ -569,23 +564,20 @@ impl Fleet {
             LastSeen::Earlier(at) => now.saturating_sub(at),
             LastSeen::Here(at) => self.clock.now().saturating_sub(at),
         };
-        lock(&self.workers)
-            .iter()
-            .map(|(name, known)| v1::WorkerSummary {
-                name: name.clone(),
-                connected: known.session.is_some(),
-                quarantined: quarantined.contains(name),
-                program: known.program.clone(),
-                datasets: known.offers.datasets.clone(),
-                models: known.offers.models.clone(),
-                silent_ms: known
-                    .session
-                    .as_ref()
-                    .map_or_else(|| away(known), |session| self.idle_ms(session)),
-                applied: known.applied,
-                rejected: known.rejected,
-                address: known.address.clone(),
-            })
-            .collect()
+        let known = lock(&self.workers);
+        let (selected, next) = page.select(&known);
+        let workers = selected.into_iter().map(|(name, known)| v1::WorkerSummary {
+            name: name.clone(),
+            connected: known.session.is_some(),
+            quarantined: quarantined.contains(name),
+            program: known.program.clone(),
+            datasets: known.offers.datasets.clone(),
+            models: known.offers.models.clone(),
+            silent_ms: known.session.as_ref().map_or_else(|| away(known), |session| self.idle_ms(session)),
+            applied: known.applied,
+            rejected: known.rejected,
+            address: known.address.clone(),
+        });
+        WorkerList { workers: workers.collect(), next }
     }
 }

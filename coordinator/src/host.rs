@@ -85,6 +85,12 @@ pub trait ModelHost: Send + Sync + 'static {
     /// Builds a run's model and returns its layout and initial weights.
     fn open(&self, spec: &RunSpec) -> Result<HostedModel, HostError>;
 
+    /// Counts the parameters of a run's model without building it, so that a model that is too large is never opened.
+    /// Returns `None` if the number is not known.
+    fn count_parameters(&self, _spec: &RunSpec) -> Option<usize> {
+        None
+    }
+
     /// Returns whether this host has a held-out set on which to evaluate the run's model.
     fn can_evaluate(&self, _spec: &RunSpec) -> bool {
         true

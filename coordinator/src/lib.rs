@@ -23,8 +23,11 @@ mod fleet;
 mod health;
 mod host;
 pub mod json;
+#[cfg(feature = "connectors")]
+mod leadership;
 pub mod machine;
 mod memory;
+mod placeholder;
 pub mod private;
 mod reconciliation;
 mod relay;
@@ -38,7 +41,9 @@ pub mod store;
 pub mod traffic;
 mod transport;
 mod validation;
+mod vector_references;
 mod web;
+mod worker_offers;
 
 use clock::Clock;
 

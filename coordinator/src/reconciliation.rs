@@ -17,6 +17,8 @@ use std::{
 
 /// The most sites that a one-line message names.
 const NAMED: usize = 10;
+/// Progress is saved in this many steps, because each save writes the list of all sites.
+const STEPS: usize = 64;
 const NOT_REPORTED: &str = "it has not reported; start its worker with this coordinator's address";
 
 /// How much of its past a site's report covers.
@@ -78,6 +80,11 @@ impl PendingReports {
             }
             ReportCoverage::Failed(why) => Some(why),
         }
+    }
+
+    /// Returns the share of sites that have reported, from 0 to [`STEPS`].
+    fn progress(&self) -> usize {
+        self.reported.len() * STEPS / (self.reported.len() + self.awaited.len()).max(1)
     }
 
     /// A copy that knows no site waits for the first one.
@@ -209,6 +216,8 @@ impl LedgerReconciler {
     /// Records how much a site has reported, after its releases were charged. Returns whether private runs were waiting.
     pub(crate) fn record_report(&self, site: &str, coverage: &ReportCoverage) -> Result<bool, StoreError> {
         let mut state = self.state();
+        let was_listed = state.reports.awaited.contains_key(site) || state.reports.reported.contains(site);
+        let before = state.reports.progress();
         state.reports.record(site, coverage);
         if state.stage != Stage::Pending {
             return Ok(false);
@@ -218,7 +227,8 @@ impl LedgerReconciler {
             save_reconciliation(&self.store, None, Some(note))?;
             state.stage = Stage::Over;
             tracing::info!(sites = state.reports.reported.len(), "the privacy ledgers are reconciled");
-        } else {
+        } else if !was_listed || state.reports.awaited.len() < STEPS || state.reports.progress() != before {
+            // A site whose report was not saved is awaited again after a restart.
             save_reconciliation(&self.store, Some(&state.reports), None)?;
         }
         Ok(true)

@@ -14,7 +14,7 @@ use crate::{
     relay::{self, Relay, Upstream},
     run::RunContext,
     service::{CoordinatorService, FleetRoutes, enforce_retention, restart_run, sweep_deleted_vectors},
-    store::{Store, StoreError, last_seen, load_verified_runs, take_backup_time},
+    store::{Store, StoreError, last_seen, load_verified_runs, misconfigured},
     transport::incoming,
     web,
 };
@@ -106,7 +106,7 @@ pub async fn run_coordinator(
     page: Option<TcpListener>,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
-    let options = ServeOptions { page, above: None };
+    let options = ServeOptions { page, ..ServeOptions::default() };
     serve_as(config, host, AnyListener::new(listener), options, Box::pin(shutdown)).await
 }
 
@@ -129,18 +129,22 @@ pub async fn run_relay(
     config.workers_max = config.workers_max.min(relay::WORKERS_MAX);
     config.page = None;
     let above = RelayOptions { name, joining: Box::pin(joining) };
-    let options = ServeOptions { page: None, above: Some(above) };
+    let options = ServeOptions { above: Some(above), ..ServeOptions::default() };
     serve_as(config, host, AnyListener::new(listener), options, Box::pin(shutdown)).await
 }
 
-/// Startup options that are not part of the configuration: the dashboard's listener, or a relay's upstream.
-struct ServeOptions {
-    page: Option<TcpListener>,
-    above: Option<RelayOptions>,
+/// Startup options that are not part of the configuration.
+#[derive(Default)]
+pub(crate) struct ServeOptions {
+    pub(crate) page: Option<TcpListener>,
+    pub(crate) health: Option<TcpListener>,
+    pub(crate) above: Option<RelayOptions>,
+    /// Stops all sessions and runs.
+    pub(crate) stop: CancellationToken,
 }
 
 /// A relay's name, and the future that joins its upstream coordinator.
-struct RelayOptions {
+pub(crate) struct RelayOptions {
     name: WorkerName,
     joining: BoxFuture<'static, Option<Upstream>>,
 }
@@ -158,21 +162,12 @@ fn serve_as(
 
 /// Records the start in the audit log, and warns if the data directory was restored from a backup.
 fn audit_start(store: &Store) -> Result<(), ServeError> {
-    store.access().note(
-        AuditNote::by_coordinator(AuditAction::Started, proto::build_info::version()),
-        Clock::unix_ms(),
-    )?;
-    if let Some(at) = take_backup_time(store)? {
-        let made = page::table::instant(at / 1000);
+    if let Some(made) = store.begin_serving()? {
         tracing::warn!(
             made,
             "this data directory is a backup: rounds, revocations and private releases since then are unknown here; \
              the privacy ledgers are too low until the sites have reported those releases"
         );
-        store.access().note(
-            AuditNote::by_coordinator(AuditAction::Restored, format!("backup of {made}")),
-            Clock::unix_ms(),
-        )?;
     }
     Ok(())
 }
@@ -184,15 +179,41 @@ async fn serve_until(
     options: ServeOptions,
     mut shutdown: BoxFuture<'_, ()>,
 ) -> Result<(), ServeError> {
-    let ServeOptions { page, above } = options;
+    match &config.added_keys().store {
+        None => {}
+        Some(_) if options.above.is_some() => {
+            return Err(misconfigured("a relay has no standby; remove [store]").into());
+        }
+        #[cfg(feature = "connectors")]
+        Some(store) => {
+            return crate::leadership::serve(&config, store, host, listener, options.page, shutdown).await;
+        }
+        #[cfg(not(feature = "connectors"))]
+        Some(_) => {
+            return Err(misconfigured("[store] needs a binary built with `--features connectors`").into());
+        }
+    }
     let store = tokio::select! {
         biased;
         () = &mut shutdown => return Ok(()),
-        store = open(&config.data_dir) => Arc::new(store?.with_budgets(config.added_keys().budgets().clone())),
+        store = open(&config.data_dir) => store?,
     };
-    let health_listener = bind_health(&config).await?;
+    let options = ServeOptions { health: bind_health(&config).await?, ..options };
+    serve_store(config, store, host, listener, options, shutdown).await
+}
+
+/// Resumes the runs of an open store, and serves them until `shutdown` completes.
+pub(crate) async fn serve_store(
+    config: Settings,
+    store: Store,
+    host: Arc<dyn ModelHost>,
+    listener: AnyListener,
+    options: ServeOptions,
+    mut shutdown: BoxFuture<'_, ()>,
+) -> Result<(), ServeError> {
+    let ServeOptions { page, health: health_listener, above, stop } = options;
+    let store = Arc::new(store.with_budgets(config.added_keys().budgets().clone()));
     let clock = Clock::new();
-    let stop = CancellationToken::new();
     // If the caller drops this future, stop any commit that would otherwise retry forever.
     let _stopped_if_dropped = stop.clone().drop_guard();
     let mut seen = last_seen(&store)?;
@@ -229,7 +250,7 @@ async fn serve_until(
     };
     resume_runs(&service)?;
     let (serving_sender, serving) = watch::channel(health.status().0);
-    let health_service = proto::health::server(&SERVICES, serving);
+    let health_service = proto::health::coordinator_server(&SERVICES, serving, true);
     if let Some(listener) = health_listener {
         let serving = Server::builder()
             .max_concurrent_streams(HEALTH_CALLS)
@@ -301,7 +322,7 @@ fn resume_runs(service: &CoordinatorService) -> Result<(), ServeError> {
 }
 
 /// Binds the plaintext health port, if one is configured.
-async fn bind_health(config: &Config) -> Result<Option<TcpListener>, ServeError> {
+pub(crate) async fn bind_health(config: &Config) -> Result<Option<TcpListener>, ServeError> {
     let Some(address) = config.health else { return Ok(None) };
     let listener = TcpListener::bind(address).await.map_err(|error| ServeError::Health { address, error })?;
     tracing::info!(%address, "health is served");

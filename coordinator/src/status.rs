@@ -2,7 +2,9 @@
 
 use crate::{
     Clock,
-    machine::{MemberState, RoundMachine, RunOutcome, RunPhase, declines::SiteDeclines},
+    machine::{
+        MemberState, RoundMachine, RunOutcome, RunPhase, declines::SiteDeclines, stalls::disconnected_workers,
+    },
     store::{RunRecord, StoredRunState},
 };
 use page::{table, view::CohortView};
@@ -58,14 +60,20 @@ pub(crate) fn summary(
             None if record.spec.pipeline().is_analysis() => 0,
             None => record.spec.rounds,
         },
-        algorithm: if record.spec.pipeline().is_analysis() {
+        algorithm: if record.is_placeholder() {
+            crate::placeholder::UNKNOWN.to_owned()
+        } else if record.spec.pipeline().is_analysis() {
             proto::analysis::ALGORITHM.to_owned()
         } else if record.spec.pipeline().is_evaluation() {
             page::describe::EVALUATION_ONLY.to_owned()
         } else {
             record.spec.algorithm.label()
         },
-        model: model_name(record),
+        model: if record.is_placeholder() {
+            crate::placeholder::UNKNOWN.to_owned()
+        } else {
+            model_name(record)
+        },
         data: record.spec.data.name.clone(),
         reason,
         model_digest: record.vectors.get(algorithms::MODEL).map(ToString::to_string).unwrap_or_default(),
@@ -138,47 +146,50 @@ fn waiting_reason(record: &RunRecord, machine: &RoundMachine, unfit: &BTreeMap<S
         let deadline_s = machine.rules().deadline_ms / 1_000;
         return format!("waiting up to {deadline_s} s for workers of {run}: {}", missing.join(", "));
     }
+    let away = missing_candidates(record, machine, unfit);
+    let suffix = away.as_ref().map(|away| format!("; missing: {away}")).unwrap_or_default();
     if !unfit.is_empty() {
-        return format!(
-            "{few}: {}",
-            SiteDeclines::from(unfit.clone()).describe("worker", "cannot take part", "")
-        );
+        let unfit = SiteDeclines::from(unfit.clone()).describe("worker", "cannot take part", "");
+        return format!("{few}: {unfit}{suffix}");
     }
-    let Some(name) = model else {
-        return if record.spec.pipeline().is_private() && !record.spec.pipeline().is_analysis() {
-            few.to_owned()
-        } else {
-            format!("{few}{}", describe_missing_workers(machine))
-        };
-    };
-    if search.is_none() {
-        return format!("{few}: they have to offer the model `{name}`");
+    let needed = machine.needed_workers();
+    match (model, away) {
+        (Some(name), _) if search.is_none() => {
+            format!("{few}: they have to offer the model `{name}`{suffix}")
+        }
+        (Some(name), _) => format!(
+            "needs the initial weights of `{name}`, and requests them when {needed} workers that offer it are \
+             connected{suffix}"
+        ),
+        (None, Some(away)) => format!("{few}: {needed} needed, missing: {away}"),
+        (None, None) => {
+            let connected = list_workers(machine.connected());
+            format!("{few}: {needed} needed, connected: {}", connected.as_deref().unwrap_or("none"))
+        }
     }
-    let needed = machine.rules().min_workers;
-    format!(
-        "needs the initial weights of `{name}`, and requests them when {needed} workers that offer it are \
-         connected"
-    )
 }
 
-/// Describes how many workers a round needs and which are missing. If no known worker is missing, lists the
-/// connected ones.
-fn describe_missing_workers(machine: &RoundMachine) -> String {
-    let named = |workers: Vec<&String>| {
-        let more = if workers.len() > MISSING { " and others" } else { "" };
-        let names: Vec<&str> = workers.into_iter().take(MISSING).map(String::as_str).collect();
-        format!("{}{more}", names.join(", "))
-    };
-    let members = machine.members();
-    let needed = machine.needed_workers();
-    let away =
-        members.iter().filter(|worker| !machine.is_connected(worker)).take(MISSING + 1).collect::<Vec<_>>();
-    if !away.is_empty() {
-        return format!(": {needed} needed, missing: {}", named(away));
-    }
-    let there = machine.connected().take(MISSING + 1).collect::<Vec<_>>();
-    let there = if there.is_empty() { "none".to_owned() } else { named(there) };
-    format!(": {needed} needed, connected: {there}")
+/// Lists the workers that have left the run. Before the first round, prefers the entries of `cohort.workers` that no
+/// connected worker matches. Neither depends on who was sampled.
+fn missing_candidates(
+    record: &RunRecord,
+    machine: &RoundMachine,
+    unfit: &BTreeMap<String, String>,
+) -> Option<String> {
+    let cohort = &record.spec.cohort;
+    let unmatched = (machine.members().is_empty() && cohort.workers.is_some()).then(|| {
+        let connected: Vec<String> = machine.connected().chain(unfit.keys()).cloned().collect();
+        cohort.unmatched_entries(&connected)
+    });
+    list_workers(unmatched.iter().flatten())
+        .or_else(|| list_workers(disconnected_workers(machine).filter(|worker| !unfit.contains_key(*worker))))
+}
+
+/// Joins the first few workers with commas. Returns `None` if there are none.
+pub(crate) fn list_workers(mut workers: impl Iterator<Item = impl ToString>) -> Option<String> {
+    let named: Vec<String> = workers.by_ref().take(MISSING).map(|worker| worker.to_string()).collect();
+    let more = if workers.next().is_some() { " and others" } else { "" };
+    (!named.is_empty()).then(|| format!("{}{more}", named.join(", ")))
 }
 
 fn model_name(record: &RunRecord) -> String {

@@ -1,9 +1,10 @@
 # Prometheus alert rules for the coordinator's /metrics. Test them with: promtool test rules ../test/alerts-test.yml
+# Give coordinators that share a store the same target label `federation`, because only the leader serves metrics.
 groups:
   - name: starling
     rules:
       - alert: StarlingDown
-        expr: up{job="starling"} == 0
+        expr: up{job="starling"} == 0 unless on (federation) up{job="starling", federation!=""} == 1
         for: 1m
         labels: { severity: critical }
         annotations: { summary: "The coordinator {{ $labels.instance }} is not responding. Workers are waiting for it." }
@@ -34,7 +35,7 @@ groups:
 
       # A failed run stays in the list permanently, so the alert fires only for an hour after the change of state.
       - alert: StarlingRunFailed
-        expr: starling_run_state{state="failed"} == 1 unless starling_run_state{state="failed"} offset 1h
+        expr: starling_run_state{state="failed"} == 1 unless starling_run_state{state="failed"} offset 1h unless on (federation, run) starling_run_state{state="failed", federation!=""} offset 1h
         labels: { severity: warning }
         annotations: { summary: "Run {{ $labels.run }} failed. See `starling run list` for the cause." }
 
@@ -47,7 +48,10 @@ groups:
 
       # The state `known` is not a useful baseline, because it includes workers for 90 days after they have left.
       - alert: StarlingWorkersMissing
-        expr: starling_workers{state="connected"} < 0.8 * max_over_time(starling_workers{state="connected"}[1d])
+        expr: >-
+          starling_workers{state="connected"} < 0.8 * max_over_time(starling_workers{state="connected"}[1d])
+          or starling_workers{state="connected"} < on (federation) group_left
+          0.8 * max by (federation) (max_over_time(starling_workers{state="connected", federation!=""}[1d]))
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "{{ $value }} workers are connected, less than 80 % of the peak in the last day." }

@@ -6,6 +6,18 @@ coordinator:
   enabled: true
   # The Secret that contains `authority.pem` from `starling ca init`.
   authoritySecret: starling-authority
+  # The number of coordinators: by default 1, or 2 with `store.url`. One leads, and the others are standbys.
+  replicas: null
+  # An external PostgreSQL database and an existing S3 bucket. If `url` is empty, the store is on the coordinator's volume.
+  store:
+    # Such as postgresql://starling@db.example.org/starling, without the password.
+    url: ""
+    # `url` is s3://BUCKET/PREFIX. Set `endpoint` for a service other than AWS.
+    objects: { url: "", endpoint: "", region: "" }
+    # The Secret with the keys `password`, `access-key-id` and `secret-key`.
+    credentialsSecret: starling-store
+    # The Secret whose key `ca.pem` holds the root certificates of both services. The image has none of its own.
+    caSecret: ""
   # Additional host names, for workers that connect from outside the cluster. The Service's names are always included.
   hosts: []
   storage: 10Gi
@@ -25,7 +37,7 @@ coordinator:
   affinity: {}
   podAnnotations: {}
   # Appended to coordinator.toml: top-level keys first, then sections for data sets and shapes. Write further keys of
-  # [tls] and [page] as `tls.KEY` and `page.KEY`.
+  # [tls], [page] and [store] as `tls.KEY`, `page.KEY` and `store.KEY`.
   config: |
     [data.digits]
     kind = "digits"
@@ -34,7 +46,7 @@ workers:
   replicas: 3
   # The Secret whose key `token` holds a join token for all workers. They are named RELEASE-worker-0 and so on.
   tokenSecret: starling-token
-  # URL of an external coordinator. If it is empty, the workers use the coordinator of this release.
+  # URL of an external coordinator, or a list of URLs. If it is empty, the workers use the coordinators of this release.
   coordinator: ""
   storage: 1Gi
   storageClass: ""
@@ -68,4 +80,7 @@ monitoring:
   interval: 15s
   # The Secret that contains `ca.pem` from `starling ca init` and `observer.pem` from `starling ca observer`.
   observerSecret: starling-observer
-networkPolicy: { enabled: true }
+networkPolicy:
+  enabled: true
+  # Egress rules that let the coordinators reach `coordinator.store`. If empty, the stores' ports are open to any host.
+  storeEgress: []

@@ -84,3 +84,28 @@ tests:
       - eval_time: 20m
         alertname: StarlingPrivacyNearlySpent
         exp_alerts: [{ exp_labels: { severity: info, instance: c, run: r-2 }, exp_annotations: { summary: "The data set of run r-2 has less than 10 % of its privacy budget left." } }]
+
+  # Coordinator b takes over from a at minute 100, and fails at minute 130. Coordinators c and d are independent.
+  - interval: 1m
+    input_series:
+      - { series: 'up{job="starling", federation="f", instance="a"}', values: "1x99 0x50" }
+      - { series: 'up{job="starling", federation="f", instance="b"}', values: "0x99 1x29 0x20" }
+      - { series: 'up{job="starling", instance="c"}', values: "1x150" }
+      - { series: 'up{job="starling", instance="d"}', values: "1x129 0x20" }
+      - { series: 'starling_run_state{federation="f", instance="a", run="r-1", state="failed"}', values: "1x99 stale" }
+      - { series: 'starling_run_state{federation="f", instance="b", run="r-1", state="failed"}', values: "_x100 1x29" }
+      - { series: 'starling_workers{federation="f", instance="a", state="connected"}', values: "10x99 stale" }
+      - { series: 'starling_workers{federation="f", instance="b", state="connected"}', values: "_x100 7x29" }
+    alert_rule_test:
+      - { eval_time: 50m, alertname: StarlingDown, exp_alerts: [] }
+      - { eval_time: 110m, alertname: StarlingDown, exp_alerts: [] }
+      - { eval_time: 110m, alertname: StarlingRunFailed, exp_alerts: [] }
+      - eval_time: 115m
+        alertname: StarlingWorkersMissing
+        exp_alerts: [{ exp_labels: { severity: warning, federation: f, instance: b, state: connected }, exp_annotations: { summary: "7 workers are connected, less than 80 % of the peak in the last day." } }]
+      - eval_time: 135m
+        alertname: StarlingDown
+        exp_alerts:
+          - { exp_labels: { severity: critical, job: starling, federation: f, instance: a }, exp_annotations: { summary: "The coordinator a is not responding. Workers are waiting for it." } }
+          - { exp_labels: { severity: critical, job: starling, federation: f, instance: b }, exp_annotations: { summary: "The coordinator b is not responding. Workers are waiting for it." } }
+          - { exp_labels: { severity: critical, job: starling, instance: d }, exp_annotations: { summary: "The coordinator d is not responding. Workers are waiting for it." } }

@@ -25,7 +25,7 @@ check() {
 needs() { command -v "$1" > /dev/null || { skipped+=("$3 (Debian: $2)"); false; }; }
 
 check "Dockerfile" hadolint Dockerfile
-for file in docker-compose.yml peers/docker-compose.yml compose/*.yml; do
+for file in docker-compose.yml {peers,high-availability}/docker-compose.yml compose/*.yml; do
   check "$file" check-jsonschema --builtin-schema vendor.compose-spec "$file"
 done
 
@@ -40,6 +40,10 @@ all='{"monitoring": {"enabled": true}, "workers": {"gpus": 1, "storageClass": "x
 check "helm: every option" manifests all "$all"
 # The schemas of the Prometheus Operator are not available, so its manifests are not validated.
 check "helm: manifests with every option" kubernetes-validate --strict --quiet --no-warn "$dir/all.yaml"
+shared='{"monitoring": {"enabled": true}, "coordinator": {"store": {"url": "postgresql://starling@db/starling", "objects": {"url": "s3://models"}, "caSecret": "roots"}}}'
+check "helm: two coordinators" manifests shared "$shared"
+check "helm: manifests with two coordinators" kubernetes-validate --strict --quiet --no-warn -k 1.28 "$dir/shared.yaml"
+check "helm: pod security with two coordinators" python test/restricted.py "$dir/shared.yaml"
 
 check "dashboard and rules: metrics" python test/dashboard.py monitoring/grafana-dashboard.json helm/alerts.yml ../docs/reference/metrics.md
 if needs promtool prometheus "alert rules, PromQL of the dashboard"; then

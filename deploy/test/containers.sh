@@ -1,8 +1,9 @@
 #!/bin/bash
 # Usage: containers.sh BINARY
 #
-# Runs the container tests in about 5 minutes: image.sh with the given binary, then chaos.sh, peers.sh and kubernetes.sh
-# (which needs the tools that check.sh installs). If no Docker engine is running, root starts one. Without an engine the
+# Runs the container tests in about 10 minutes: image.sh with the given binary, then chaos.sh, peers.sh, kubernetes.sh
+# and takeover.sh. The last two need the tools that check.sh installs.
+# If no Docker engine is running, root starts one. Without an engine the
 # tests are skipped and the exit code is 77, or 1 if STARLING_DOCKER_NEEDED=1.
 set -uo pipefail
 program=$(realpath "${1:?program}")
@@ -35,7 +36,7 @@ case $? in
     ./chaos.sh
     chaos=$?
     [ "$chaos" = 0 ] || [ "$chaos" = 77 ] || exit "$chaos"
-    ./peers.sh && pods && exit "$chaos"
+    ./peers.sh && pods && ./takeover.sh && exit "$chaos"
     ;;
   3) skip "no base image" ;;
   *) exit 1 ;;

@@ -181,9 +181,33 @@ test_values() {
   test_configuration "$release"
 }
 
+test_two_coordinators() {
+  local store=(--set coordinator.store.url=postgresql://starling@db:6432/starling --set coordinator.store.objects.url=s3://models)
+  local container='.spec.containers[0]' pod
+  refused "two coordinators need a shared store" "coordinator.store.url" helm template ha "$chart" --set coordinator.replicas=2
+  refused "a password in the URL is refused" "contains a password" \
+    helm template ha "$chart" "${store[@]}" --set coordinator.store.url=postgresql://starling:secret@db/starling
+  helm upgrade fed "$chart" --reuse-values "${store[@]}" > /dev/null
+  eventually "an installed release gains a second coordinator" kubectl get pod fed-coordinator-1
+  helm install ha "$chart" "${store[@]}" > /dev/null
+  eventually "two coordinators are admitted" kubectl get {pod,service}/ha-coordinator-{0,1}
+  has networkpolicy/ha-coordinator '.spec.egress[1].ports[*].port' "6432 443"
+  # A standby serves this health service, so a kubelet would report both pods as ready.
+  has pod/ha-coordinator-1 "$container.readinessProbe.grpc.service" liveness
+  for pod in ha-coordinator-{0,1}; do set_ready "$pod" True; done
+  helm upgrade ha "$chart" "${store[@]}" --set image.tag=next > /dev/null
+  eventually "an upgrade replaces one coordinator first" has pod/ha-coordinator-1 "$container.image" starling:next
+  has pod/ha-coordinator-0 "$container.image" starling:latest
+  eventually "the disruption budget counts one ready coordinator" has pdb/ha-coordinator .status.currentHealthy 1
+  refused "the last ready coordinator is protected" "disruption budget" evict ha-coordinator-0
+  set_ready ha-coordinator-1 True
+  eventually "a ready standby lets the upgrade continue" has pod/ha-coordinator-0 "$container.image" starling:next
+}
+
 start_cluster
 test_upgrade_of_an_ordered_coordinator
 test_eviction
 test_unready_coordinator
 test_larger_volume
 test_values
+test_two_coordinators

@@ -22,6 +22,8 @@ pub enum AlertKind {
     AnalysisPaused,
     /// A site leaves out or truncates some of its training records.
     RecordsIncomplete,
+    /// The run cannot continue until a disconnected worker returns.
+    WorkerMissing,
 }
 
 impl AlertKind {
@@ -40,6 +42,7 @@ impl AlertKind {
             Self::DataMismatch => "data_mismatch",
             Self::AnalysisPaused => "analysis_paused",
             Self::RecordsIncomplete => "records_incomplete",
+            Self::WorkerMissing => "worker_missing",
         }
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! Each chunk carries its offset and a CRC32C, so corruption is detected early and a transfer can resume at
 //! any chunk. The whole vector has a BLAKE3 digest. The receiver allocates only the memory that its run
-//! needs, and never trusts a length declared by the sender.
+//! needs, and never trusts a length declared by the sender. [`TransferChecks`] leaves out the checks that another one
+//! covers.
 
 pub use crate::compat::in_chunk::*;
 use crate::{digest::Digest, limits::CHUNK_BYTES, v1::Chunk};
@@ -59,6 +60,62 @@ pub enum ChunkError {
     },
 }
 
+/// The header with which a client offers, and a server agrees, to omit the checksums of an upload's chunks.
+pub const CHECKSUMS_HEADER: &str = "starling-checksums";
+/// The value of [`CHECKSUMS_HEADER`].
+pub const CHECKSUMS_OMITTED: &str = "omitted";
+
+/// The integrity checks of one transfer. Offsets and lengths are always checked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TransferChecks {
+    /// The checksum of each chunk, and the digest of the whole payload.
+    All,
+    /// Only the digest. It detects all that the checksums would, but only at the end.
+    Digest,
+    /// Neither, because the payload comes from its author over TLS.
+    Tls,
+}
+
+impl TransferChecks {
+    /// Returns the checks that the other side of an upload has offered or agreed to.
+    pub fn from_headers(headers: &http::HeaderMap) -> Self {
+        let is_omitted = headers.get(CHECKSUMS_HEADER).is_some_and(|value| value == CHECKSUMS_OMITTED);
+        if is_omitted { Self::Digest } else { Self::All }
+    }
+
+    /// Offers or agrees to these checks.
+    pub fn add_header(self, headers: &mut http::HeaderMap) {
+        if self != Self::All {
+            headers.insert(CHECKSUMS_HEADER, http::HeaderValue::from_static(CHECKSUMS_OMITTED));
+        }
+    }
+}
+
+/// Verifies a payload against its announced digest as it arrives.
+#[derive(Debug, Default)]
+pub struct DigestVerifier {
+    hasher: blake3::Hasher,
+    is_skipped: bool,
+}
+
+impl DigestVerifier {
+    /// Hashes the next bytes. No digest is computed for a payload that starts with [`TransferChecks::Tls`].
+    pub fn update(&mut self, bytes: &[u8], checks: TransferChecks) {
+        // Bytes that have arrived without that protection must still be verified.
+        self.is_skipped |= checks == TransferChecks::Tls && self.hasher.count() == 0;
+        if !self.is_skipped {
+            self.hasher.update(bytes);
+        }
+    }
+
+    /// Fails if a digest was computed and is not the announced one.
+    pub fn verify(&self, announced: Digest) -> Result<(), ChunkError> {
+        let got = Digest(*self.hasher.finalize().as_bytes());
+        if self.is_skipped || got == announced { Ok(()) } else { Err(ChunkError::Digest { got, announced }) }
+    }
+}
+
 struct SharedVector(Arc<Vec<f32>>);
 
 impl AsRef<[u8]> for SharedVector {
@@ -84,6 +141,15 @@ pub fn checksums(data: &[u8]) -> impl Iterator<Item = u32> {
 
 /// Splits the concatenation of `parts` into chunks, starting at byte `offset`.
 pub fn chunks(parts: Vec<Bytes>, offset: u64) -> impl Iterator<Item = Chunk> + Send + 'static {
+    chunks_with(parts, offset, TransferChecks::All)
+}
+
+/// Splits like [`chunks`], and computes checksums only if the receiver checks them.
+pub fn chunks_with(
+    parts: Vec<Bytes>,
+    offset: u64,
+    checks: TransferChecks,
+) -> impl Iterator<Item = Chunk> + Send + 'static {
     let mut start = 0_u64;
     let placed: Vec<(u64, Bytes)> = parts
         .into_iter()
@@ -98,7 +164,12 @@ pub fn chunks(parts: Vec<Bytes>, offset: u64) -> impl Iterator<Item = Chunk> + S
         let length = part.len();
         (skip..length).step_by(CHUNK_BYTES).map(move |from| {
             let to = (from + CHUNK_BYTES).min(length);
-            chunk(at + from as u64, part.slice(from..to))
+            let (offset, data) = (at + from as u64, part.slice(from..to));
+            if checks == TransferChecks::All {
+                chunk(offset, data)
+            } else {
+                Chunk { offset, data, crc32c: 0 }
+            }
         })
     })
 }
@@ -106,12 +177,25 @@ pub fn chunks(parts: Vec<Bytes>, offset: u64) -> impl Iterator<Item = Chunk> + S
 /// Checks that a chunk is intact and continues a payload of `length` bytes, of which `received` have arrived. Returns
 /// the offset of its end.
 pub fn check_chunk(chunk: &Chunk, received: u64, length: u64) -> Result<u64, ChunkError> {
+    check_chunk_with(chunk, received, length, TransferChecks::All)
+}
+
+/// Checks like [`check_chunk`], but the checksum only if `checks` includes it.
+pub fn check_chunk_with(
+    chunk: &Chunk,
+    received: u64,
+    length: u64,
+    checks: TransferChecks,
+) -> Result<u64, ChunkError> {
     if chunk.offset != received {
         return Err(ChunkError::Offset { got: chunk.offset, expected: received });
     }
     let end = received + chunk.data.len() as u64;
     if end > length {
         return Err(ChunkError::TooLong { got: end, expected: length });
+    }
+    if checks != TransferChecks::All {
+        return Ok(end);
     }
     let crc = crc32c::crc32c(&chunk.data);
     if crc != chunk.crc32c {
@@ -126,7 +210,7 @@ pub struct ChunkAssembler {
     /// Expected number of elements.
     length: usize,
     received: usize,
-    hasher: blake3::Hasher,
+    verifier: DigestVerifier,
     announced: Digest,
 }
 
@@ -145,7 +229,7 @@ impl ChunkAssembler {
     /// Creates an assembler that overwrites `values` and expects the same length. Reusing a buffer avoids
     /// page faults.
     pub fn filling(values: Vec<f32>, announced: Digest) -> Self {
-        Self { length: values.len(), values, received: 0, hasher: blake3::Hasher::new(), announced }
+        Self { length: values.len(), values, received: 0, verifier: DigestVerifier::default(), announced }
     }
 
     /// Creates an assembler for an untrusted `length`. Memory is allocated only as data arrives.
@@ -170,13 +254,18 @@ impl ChunkAssembler {
 
     /// Appends the next chunk. On error, the data received so far is unchanged.
     pub fn push(&mut self, chunk: &Chunk) -> Result<(), ChunkError> {
-        let end = check_chunk(chunk, self.received as u64, self.length as u64 * 4)? as usize;
+        self.push_with(chunk, TransferChecks::All)
+    }
+
+    /// Appends like [`Self::push`], with only these checks.
+    pub fn push_with(&mut self, chunk: &Chunk, checks: TransferChecks) -> Result<(), ChunkError> {
+        let end = check_chunk_with(chunk, self.received as u64, self.length as u64 * 4, checks)? as usize;
         if end > self.values.len() * 4 {
             self.values.resize(end.div_ceil(4), 0.0);
         }
         let bytes: &mut [u8] = bytemuck::cast_slice_mut(&mut self.values);
         bytes[self.received..end].copy_from_slice(&chunk.data);
-        self.hasher.update(&chunk.data);
+        self.verifier.update(&chunk.data, checks);
         self.received = end;
         Ok(())
     }
@@ -192,10 +281,7 @@ impl ChunkAssembler {
             let expected = self.length as u64 * 4;
             return Err(ChunkError::TooShort { got: self.received as u64, expected });
         }
-        let got = Digest(*self.hasher.finalize().as_bytes());
-        if got != self.announced {
-            return Err(ChunkError::Digest { got, announced: self.announced });
-        }
+        self.verifier.verify(self.announced)?;
         Ok(self.values)
     }
 }
@@ -267,6 +353,23 @@ mod tests {
         let mut wrong = ChunkAssembler::new(10, Digest::hash(b"other"));
         wrong.push(&good).unwrap();
         assert!(matches!(wrong.finish(), Err(ChunkError::Digest { .. })));
+    }
+
+    #[test]
+    fn only_tls_from_the_first_byte_replaces_the_digest() {
+        use TransferChecks::{Digest as DigestOnly, Tls};
+        let a = vector(70_001);
+        for (checks, is_verified) in [([DigestOnly; 2], true), ([DigestOnly, Tls], true), ([Tls; 2], false)] {
+            for announced in [Digest::hash_vector(&a), Digest::hash(b"other")] {
+                let mut assembler = ChunkAssembler::new(a.len(), announced);
+                for (chunk, checks) in chunks_with(vec![bytes_of(&a)], 0, DigestOnly).zip(checks) {
+                    assert!(matches!(assembler.push(&chunk), Err(ChunkError::Crc { .. })));
+                    assembler.push_with(&chunk, checks).unwrap();
+                    assert!(matches!(assembler.push_with(&chunk, checks), Err(ChunkError::Offset { .. })));
+                }
+                assert_eq!(assembler.finish().is_err(), is_verified && announced != Digest::hash_vector(&a));
+            }
+        }
     }
 
     proptest! {

@@ -19,6 +19,18 @@ use tonic_health::pb::{
 pub struct SharedHealthState {
     services: &'static [&'static str],
     serving: watch::Receiver<bool>,
+    is_leader: Option<bool>,
+}
+
+impl SharedHealthState {
+    /// Returns the status of a service, or `None` if it is unknown.
+    fn status(&self, service: &str, serving: bool) -> Option<ServingStatus> {
+        match service {
+            crate::leader::SERVICE => self.is_leader.map(status),
+            "liveness" if self.is_leader.is_some() => Some(ServingStatus::Serving),
+            _ => self.services.contains(&service).then(|| status(serving)),
+        }
+    }
 }
 
 /// Creates a health service that reports the value of `serving` for each of `services`.
@@ -26,7 +38,16 @@ pub fn server(
     services: &'static [&'static str],
     serving: watch::Receiver<bool>,
 ) -> HealthServer<SharedHealthState> {
-    HealthServer::new(SharedHealthState { services, serving })
+    HealthServer::new(SharedHealthState { services, serving, is_leader: None })
+}
+
+/// Like [`server`], and also reports the services `leader` and `liveness`, which do not depend on `serving`.
+pub fn coordinator_server(
+    services: &'static [&'static str],
+    serving: watch::Receiver<bool>,
+    is_leader: bool,
+) -> HealthServer<SharedHealthState> {
+    HealthServer::new(SharedHealthState { services, serving, is_leader: Some(is_leader) })
 }
 
 /// Returns whether the response has the status SERVING.
@@ -44,10 +65,10 @@ impl Health for SharedHealthState {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        if !self.services.contains(&request.get_ref().service.as_str()) {
-            return Err(Status::not_found("no such service"));
-        }
-        Ok(Response::new(HealthCheckResponse { status: status(*self.serving.borrow()).into() }))
+        let status = self
+            .status(&request.get_ref().service, *self.serving.borrow())
+            .ok_or_else(|| Status::not_found("no such service"))?;
+        Ok(Response::new(HealthCheckResponse { status: status.into() }))
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
@@ -56,10 +77,10 @@ impl Health for SharedHealthState {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let is_known = self.services.contains(&request.get_ref().service.as_str());
+        let (state, service) = (self.clone(), request.into_inner().service);
         let mut last_sent = None;
         let changes = WatchStream::new(self.serving.clone()).filter_map(move |serving| {
-            let status = if is_known { status(serving) } else { ServingStatus::ServiceUnknown };
+            let status = state.status(&service, serving).unwrap_or(ServingStatus::ServiceUnknown);
             let is_new = last_sent.replace(status) != Some(status);
             is_new.then(|| Ok(HealthCheckResponse { status: status.into() }))
         });

@@ -17,17 +17,22 @@ pub mod digest;
 pub mod download;
 pub mod event;
 pub mod health;
+pub mod leader;
 pub mod limits;
 pub mod messages;
 pub mod metrics;
 pub mod model;
 pub mod model_file;
 pub mod pacing;
+#[cfg(not(doc))]
+#[doc(hidden)]
+pub mod paging;
 pub mod peers;
 pub mod reason;
 pub mod reflection;
 pub mod score_sums;
 pub mod secure;
+pub mod signature;
 pub mod site_check;
 
 pub use crate::compat::in_root::*;

@@ -5,7 +5,10 @@
 //! buffer. This codec writes a chunk's payload to the socket in place, and joins received frames only once.
 
 pub use crate::compat::in_messages::*;
-use crate::v1::{Chunk, FetchRequest, UploadRequest, upload_request};
+use crate::{
+    chunk::TransferChecks,
+    v1::{Chunk, FetchRequest, UploadRequest, upload_request},
+};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::HeaderMap;
 use http_body::{Body as _, Frame};
@@ -112,6 +115,7 @@ pub struct MessageStream<M> {
     ended: bool,
     /// Number of frames that have arrived.
     frames: Arc<AtomicU64>,
+    checks: TransferChecks,
     message: PhantomData<fn() -> M>,
 }
 
@@ -126,6 +130,7 @@ impl<M: Message + Default> MessageStream<M> {
             response: false,
             ended: false,
             frames: Arc::default(),
+            checks: TransferChecks::All,
             message: PhantomData,
         }
     }
@@ -140,6 +145,17 @@ impl<M: Message + Default> MessageStream<M> {
     #[must_use]
     pub fn counting(self, frames: Arc<AtomicU64>) -> Self {
         Self { frames, ..self }
+    }
+
+    /// Records the checks that were negotiated for this stream's chunks.
+    #[must_use]
+    pub fn with_checks(self, checks: TransferChecks) -> Self {
+        Self { checks, ..self }
+    }
+
+    /// Returns the checks that the receiver must apply to this stream's chunks.
+    pub fn checks(&self) -> TransferChecks {
+        self.checks
     }
 
     /// Returns the next message, or `None` at the end of the stream. This method is cancel safe.

@@ -75,7 +75,8 @@ class Client:
     `StarlingError` with the reason and the exit code if its command fails.
 
     Args:
-        coordinator: The coordinator's URL. The default is `STARLING_COORDINATOR`, or else `https://127.0.0.1:7077`.
+        coordinator: The coordinator's URL, or a list of URLs if it has standbys. The default is
+            `STARLING_COORDINATOR`, or else `https://127.0.0.1:7077`.
         identity: The operator's key and certificate. The default is `STARLING_IDENTITY`.
         insecure: Whether to allow an unencrypted connection to a host other than loopback.
 
@@ -87,7 +88,11 @@ class Client:
     """
 
     def __init__(
-        self, coordinator: str | None = None, *, identity: str | os.PathLike[str] | None = None, insecure: bool = False
+        self,
+        coordinator: str | list[str] | tuple[str, ...] | None = None,
+        *,
+        identity: str | os.PathLike[str] | None = None,
+        insecure: bool = False,
     ) -> None:
         path = None if identity is None else os.path.abspath(identity)
         self._target = {"coordinator": coordinator, "identity": path, "insecure": insecure}
@@ -99,6 +104,9 @@ class Client:
         weights: str | os.PathLike[str] | None = None,
         from_run: Run | str | None = None,
         signing_key: str | os.PathLike[str] | None = None,
+        valid: str | None = None,
+        single_use: bool = False,
+        sign_weights: bool = False,
         base: str | os.PathLike[str] | None = None,
     ) -> Run:
         """Validates and submits a run, without waiting for it.
@@ -108,12 +116,17 @@ class Client:
             weights: A safetensors file with the initial weights, or a PEFT adapter for a pretrained model.
             from_run: A run whose latest model gives the initial weights.
             signing_key: A key from `starling run key create`, for sites that accept only signed runs.
+            valid: The time after which the signature expires, such as `"12h"` or `"7d"`.
+            single_use: Whether each site accepts the signature only once.
+            sign_weights: Whether the signature covers `weights`, or else the weights that follow from the seed.
             base: A folder with the base model of the adapter in `weights`. The default is the cache or hub.
 
         Returns:
             The new run.
         """
-        flags = {"weights": weights, "from": from_run and _id(from_run), "signing_key": signing_key, "base": base}
+        origin = from_run and _id(from_run)
+        flags: dict[str, Any] = {"weights": weights, "from": origin, "signing_key": signing_key, "base": base}
+        flags |= {"valid": valid, "single_use": single_use, "sign_weights": sign_weights}
         with run_file(settings) as file:
             return _parse_run(self._call(["run", "submit"], flags, file)[0])
 
@@ -124,6 +137,9 @@ class Client:
         timeout: int | None = None,
         weights: str | os.PathLike[str] | None = None,
         signing_key: str | os.PathLike[str] | None = None,
+        valid: str | None = None,
+        single_use: bool = False,
+        sign_weights: bool = False,
         request_approval: bool = False,
     ) -> SiteCheck:
         """Lists every site's problems with a run, without starting it or charging a budget.
@@ -133,13 +149,17 @@ class Client:
             timeout: The seconds that a site has for each of its one or two replies. The default is 60.
             weights: A safetensors file with the initial weights, whose schema the run would use.
             signing_key: A key from `starling run key create`, for sites that accept only signed runs.
+            valid: The time after which the signature expires, such as `"12h"` or `"7d"`.
+            single_use: Whether each site accepts the signature only once.
+            sign_weights: Whether the signature covers `weights`, or else the weights that follow from the seed.
             request_approval: Whether to ask owners who approve each run to approve this check of their rows.
 
         Returns:
             The findings. A problem at a site does not raise an exception.
         """
         self._wait_for_workers()
-        flags = {"timeout": timeout, "weights": weights, "signing_key": signing_key}
+        flags: dict[str, Any] = {"timeout": timeout, "weights": weights, "signing_key": signing_key}
+        flags |= {"valid": valid, "single_use": single_use, "sign_weights": sign_weights}
         with run_file(settings) as file:
             command = self._command(["run", "check", "--sites"], {**flags, "request_approval": request_approval}, file)
             ended = subprocess.run([find_binary("starling"), *command], stdin=subprocess.DEVNULL, capture_output=True)
@@ -148,13 +168,21 @@ class Client:
         found = json.loads(ended.stdout)["site_check"]
         return SiteCheck(found["id"], found["status"], found["sites"], found["findings"])
 
-    def list_runs(self) -> list[Run]:
-        """Lists the coordinator's runs.
+    def list_runs(
+        self, *, limit: int | None = None, after: Run | str | None = None, reverse: bool = False
+    ) -> list[Run]:
+        """Lists the coordinator's runs in order of submission, or one page of them.
+
+        Args:
+            limit: The maximum number of runs. By default, all are listed.
+            after: The last run of the previous page, or its id.
+            reverse: Whether to list the newest run first.
 
         Returns:
-            Every run, without its metrics.
+            The runs, without their metrics. The list is empty after the last page.
         """
-        return [_parse_run(record) for record in self._call(["run", "list"], {})]
+        page = {"limit": limit, "after": None if after is None else _id(after), "reverse": reverse}
+        return [_parse_run(record) for record in self._call(["run", "list"], page)]
 
     def show(self, run: Run | str) -> Run:
         """Reads the current state of a run.

@@ -112,7 +112,7 @@ def work(model: Model, *, command: Sequence[str] = ("starling", "worker"), **fla
         model: The model to train, for example a `starling.torch.Torch`.
         command: The command to start. Use `["starling", "peer"]` for decentralised training.
         **flags: Command-line flags. `state_dir="a"` becomes `--state-dir=a`. `True` passes a flag without a value, a
-            list repeats the flag, and `None` or `False` omits it.
+            list repeats the flag, and `None` or `False` omits it. `coordinator` may be a list of URLs.
 
     Raises:
         FileNotFoundError: If the `starling` binary is not installed.
@@ -347,6 +347,8 @@ def to_arguments(flags: Mapping[str, Any]) -> Iterator[str]:
         name = "--" + key.replace("_", "-")
         if value is True:
             yield name
+        elif isinstance(value, list | tuple) and key == "coordinator":
+            yield f"{name}={','.join(value)}"
         elif isinstance(value, list | tuple):
             yield from (f"{name}={one}" for one in value)
         elif value is not None and value is not False:

@@ -147,6 +147,9 @@ class LocalFederation(Client):
         weights: str | os.PathLike[str] | None = None,
         from_run: Run | str | None = None,
         signing_key: str | os.PathLike[str] | None = None,
+        valid: str | None = None,
+        single_use: bool = False,
+        sign_weights: bool = False,
         base: str | os.PathLike[str] | None = None,
     ) -> Run:
         """Waits up to a minute for the workers to connect, so that all take part from the first round, and submits.
@@ -156,13 +159,25 @@ class LocalFederation(Client):
             weights: A safetensors file with the initial weights.
             from_run: A run whose latest model gives the initial weights.
             signing_key: A key from `starling run key create`, for sites that accept only signed runs.
+            valid: The time after which the signature expires, such as `"12h"` or `"7d"`.
+            single_use: Whether each site accepts the signature only once.
+            sign_weights: Whether the signature covers `weights`, or else the weights that follow from the seed.
             base: A folder with the base model of the adapter in `weights`. The default is the cache or hub.
 
         Returns:
             The new run.
         """
         self._wait_for_workers()
-        return super().submit(settings, weights=weights, from_run=from_run, signing_key=signing_key, base=base)
+        return super().submit(
+            settings,
+            weights=weights,
+            from_run=from_run,
+            signing_key=signing_key,
+            valid=valid,
+            single_use=single_use,
+            sign_weights=sign_weights,
+            base=base,
+        )
 
     def _wait_for_workers(self) -> None:
         deadline = time.monotonic() + START_TIMEOUT

@@ -126,3 +126,14 @@ def test_the_private_sample_gives_calibrated_risks(processes):
     for fifth in np.split(np.argsort(sample), 5):
         assert sample[fifth].mean() == pytest.approx(truth[fifth].mean(), abs=0.04)
     assert clipped.mean() < 0.7 * truth.mean()
+
+
+def test_a_runs_page_does_not_present_later_runs_as_its_own_cost(processes):
+    (page,) = free_addresses(1)
+    federation = Coordinator(processes, {"a": SITE | BUDGET}, {"page": {"listen": page}})
+    capped = merged(SUMMARY, {"privacy.epsilon": 1.0})
+    first = federation.run(capped).summary["id"]
+    assert "run_epsilon" in federation.run(capped).error
+    assert federation.run(costing(SUMMARY, 2.0)).error is None
+    html = build_opener(ProxyHandler({})).open(f"http://{page}/runs/{first}").read().decode()
+    assert "by all runs together, which is above this run's limit of 1" in html

@@ -23,7 +23,7 @@ def test_a_run_is_submitted_watched_exported_and_continued(on_path):
         model = NumPy(per_client=Mean)
         for site in range(2):
             federation.add_worker(model.as_client(site))
-        client, seen = starling.Client(federation.url, identity=federation.folder / "ca/operator.pem"), []
+        client, seen = starling.Client([federation.url] * 2, identity=federation.folder / "ca/operator.pem"), []
         run = client.watch(client.submit({**SETTINGS, "cohort": {"min_workers": 2}}), on_round=seen.append, timeout=120)
         assert (run.state, run.committed) == ("finished", 2)
         assert [metrics["round"] for metrics in seen] == [0, 1] and seen == run.metrics == client.show(run.id).metrics
@@ -42,6 +42,8 @@ def test_a_run_is_submitted_watched_exported_and_continued(on_path):
         with pytest.raises(starling.StarlingError, match="was cancelled"):
             client.watch(waiting)
         assert {run.name: run.state for run in client.list_runs()} == {"mean": "finished", "b": "cancelled"}
+        (newest,) = client.list_runs(limit=1, reverse=True)
+        assert client.list_runs(after=run) == [newest] and client.list_runs(after=newest.id) == []
         with pytest.raises(starling.StarlingError) as raised:
             client.show("--help")
         assert raised.value.exit_code in (64, 66)

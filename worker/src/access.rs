@@ -4,13 +4,17 @@
 //! generated locally and never sent.
 
 pub use crate::compat::in_access::*;
-use crate::{Config, ConfigError, WorkerError, session::backoff};
+use crate::{Config, ConfigError, WorkerError, addresses, session::backoff};
 use algorithms::seed;
 use identity::{
     Connector, CurrentCertificate, Dial, Fingerprint, Identity, IdentityBundle, IdentityError, Role,
     SigningRequest, Token,
 };
-use proto::{current::access_client::AccessClient, limits, v1};
+use proto::{
+    current::access_client::AccessClient,
+    leader::{LeaderChannel, is_leader},
+    limits, v1,
+};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -23,6 +27,8 @@ use tonic::{
 
 /// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a call waits for a standby to take over.
+const TAKEOVER_WAIT: Duration = Duration::from_secs(15);
 /// Maximum and minimum intervals between checks for a due renewal.
 const RENEWAL_CHECK: Duration = Duration::from_secs(30);
 const RENEWAL_CHECK_MIN: Duration = Duration::from_millis(200);
@@ -38,7 +44,7 @@ pub enum RouteError {
     Enrolment(IdentityError),
 }
 
-/// A coordinator's address and the connector used to reach it.
+/// The comma-separated addresses of a coordinator and its standbys, and the connector used to reach them.
 #[derive(Debug, Clone)]
 pub struct CoordinatorRoute {
     url: String,
@@ -46,9 +52,23 @@ pub struct CoordinatorRoute {
 }
 
 impl CoordinatorRoute {
+    fn new(url: &str, connector: Connector) -> Self {
+        // `endpoint` reports an invalid list.
+        Self {
+            url: url.to_owned(),
+            connector: connector.with_coordinators(addresses::parse(url).unwrap_or_default()),
+        }
+    }
+
+    /// Returns a route to other addresses with the same credentials.
+    #[must_use]
+    pub fn with_addresses(&self, url: &str) -> Self {
+        Self::new(url, self.connector())
+    }
+
     /// Creates an unencrypted route.
     pub fn plain(url: &str, dial: Arc<dyn Dial>) -> Self {
-        Self { url: url.to_owned(), connector: Connector::new(dial, None) }
+        Self::new(url, Connector::new(dial, None))
     }
 
     /// Creates a route that authenticates with a client certificate. The certificate can be replaced while
@@ -63,7 +83,7 @@ impl CoordinatorRoute {
     ) -> Result<(Self, Arc<CurrentCertificate>), RouteError> {
         let current = CurrentCertificate::new(bundle).map_err(RouteError::Bundle)?;
         let tls = identity::client(Arc::clone(&current), bundle.authority()).map_err(RouteError::Bundle)?;
-        Ok((Self { url: url.to_owned(), connector: Connector::new(dial, Some(tls)) }, current))
+        Ok((Self::new(url, Connector::new(dial, Some(tls))), current))
     }
 
     /// Creates a route for enrolment, when only the certificate authority's fingerprint is known.
@@ -72,7 +92,7 @@ impl CoordinatorRoute {
     /// Fails if the TLS library rejects the settings.
     pub fn for_enrolment(url: &str, dial: Arc<dyn Dial>, authority: Fingerprint) -> Result<Self, RouteError> {
         let tls = identity::enrolment_client(authority).map_err(RouteError::Enrolment)?;
-        Ok(Self { url: url.to_owned(), connector: Connector::new(dial, Some(tls)) })
+        Ok(Self::new(url, Connector::new(dial, Some(tls))))
     }
 
     /// Returns the connector that opens connections.
@@ -80,30 +100,31 @@ impl CoordinatorRoute {
         self.connector.clone()
     }
 
-    /// Returns an endpoint with the settings that all connections share.
+    /// Returns an endpoint for the first address, with the settings that all connections share.
     ///
     /// # Errors
     /// Fails if the address is not a valid URL.
     pub fn endpoint(&self) -> Result<Endpoint, ConfigError> {
-        let endpoint = Endpoint::from_shared(self.url.clone()).map_err(|error| ConfigError {
+        let urls = addresses::parse(&self.url).map_err(|expected| ConfigError {
             key: "coordinator",
-            value: format!("`{}` ({error})", self.url),
-            expected: "https://HOST:PORT".into(),
+            value: format!("`{}`", self.url),
+            expected: expected.into(),
         })?;
-        Ok(endpoint
+        Ok(Endpoint::from(urls[0].clone())
             .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(limits::SILENCE)
             .keep_alive_timeout(limits::PONG))
     }
 
+    /// Returns a channel with the settings of `endpoint` that sends each call to the leader.
+    pub fn leader_channel(&self, endpoint: Endpoint) -> LeaderChannel {
+        let connector = self.connector();
+        LeaderChannel::new(move || connector.find_leader(endpoint.clone(), is_leader, TAKEOVER_WAIT))
+    }
+
     async fn access(&self) -> Result<AccessClient<Channel>, Status> {
         let endpoint = self.endpoint().map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let channel = endpoint.connect_with_connector(self.connector()).await;
-        channel.map(AccessClient::new).map_err(|error| {
-            let mut status = Status::unavailable(format_error_chain(&error));
-            status.set_source(Arc::new(error));
-            status
-        })
+        self.connector.find_leader(endpoint, is_leader, TAKEOVER_WAIT).await.map(AccessClient::new)
     }
 }
 
@@ -170,13 +191,8 @@ struct CertificateRenewal {
     current: Arc<CurrentCertificate>,
 }
 
-/// Builds a worker's route from its configuration. Enrols first if necessary, retrying until the coordinator
-/// responds.
-pub(crate) async fn join(config: &Config, dial: Arc<dyn Dial>) -> Result<Membership, WorkerError> {
-    join_as(Role::Worker, config, dial).await
-}
-
 /// Builds the route from a configuration for the given role: a worker, or a relay that acts for many workers.
+/// Enrols first if necessary, retrying until the coordinator responds.
 ///
 /// # Errors
 /// Fails if the certificate cannot be used or the coordinator rejects the token.

@@ -5,7 +5,7 @@
 
 pub use crate::compat::in_config::*;
 use crate::{
-    custom_algorithms::AlgorithmPolicy, policy::SitePolicy, pretrained::PretrainedConfig,
+    addresses, custom_algorithms::AlgorithmPolicy, policy::SitePolicy, pretrained::PretrainedConfig,
     provider::ProviderConfig, secure::SecureConfig,
 };
 use data::DataSource;
@@ -41,8 +41,10 @@ pub struct Config {
     /// that reconnects under it is treated as the same worker.
     pub name: WorkerName,
     /// Address of the coordinator as `https://HOST:PORT`, or `http://HOST:PORT` if it does not use TLS.
+    /// With standby coordinators, list all addresses in an array or separate them with commas.
     /// Defaults to `https://127.0.0.1:7077`.
-    #[serde(default = "default_coordinator")]
+    #[serde(default = "default_coordinator", deserialize_with = "addresses::deserialize")]
+    #[schemars(with = "addresses::AddressList")]
     pub coordinator: String,
     /// Allows unencrypted connections to other machines. Anyone on the network path could then read and
     /// modify models. Defaults to false.
@@ -214,17 +216,14 @@ impl Config {
         let wrong = |key, value: String, expected: &str| {
             Err(ConfigError { key, value, expected: expected.to_owned() })
         };
-        let uri = self.coordinator.parse::<tonic::transport::Uri>().ok();
-        let parts = uri.as_ref().and_then(|uri| Some((uri.scheme_str()?, uri.host()?)));
-        match parts {
-            Some(("https", _)) => {}
-            Some(("http", host)) if self.insecure || is_loopback(host) => {}
-            Some(("http", _)) => {
+        match addresses::parse(&self.coordinator) {
+            Ok(urls) if self.insecure || !urls.iter().any(addresses::is_insecure) => {}
+            Ok(_) => {
                 let text = "https://HOST:PORT, or `insecure = true` on a network that you trust: without \
                             encryption anyone on the network path can read and change models";
                 return wrong("coordinator", format!("`{}`", self.coordinator), text);
             }
-            _ => return wrong("coordinator", format!("`{}`", self.coordinator), "https://HOST:PORT"),
+            Err(expected) => return wrong("coordinator", format!("`{}`", self.coordinator), expected),
         }
         self.check_site()
     }
@@ -293,7 +292,7 @@ impl Config {
 
     /// Returns whether the connection to the coordinator uses TLS.
     pub fn is_encrypted(&self) -> bool {
-        self.coordinator.starts_with("https://")
+        addresses::parse(&self.coordinator).is_ok_and(|urls| urls[0].scheme_str() == Some("https"))
     }
 
     /// Path of the worker's key and certificate.

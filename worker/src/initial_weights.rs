@@ -1,6 +1,6 @@
-//! Replaces a model's own initial weights with weights from a file.
+//! Replaces a model's own initial weights with weights from a file, and converts them for an upload or a digest.
 
-use proto::model::{InitialModelData, Tensors};
+use proto::model::{InitialModelData, ModelParts, Tensors};
 use spec::pretrained::is_base_record;
 use std::collections::BTreeMap;
 use training::InitialModel;
@@ -28,6 +28,17 @@ pub(crate) fn check_same_base(first: &InitialModelData, opened: &InitialModel) -
              were trained on"
         )),
     }
+}
+
+pub(crate) fn first_model(opened: InitialModel) -> InitialModelData {
+    let named = |tensors: Vec<(String, Vec<u64>)>| -> Tensors {
+        let extents = |shape: Vec<u64>| shape.into_iter().map(|extent| extent as usize).collect();
+        tensors.into_iter().map(|(name, shape)| (name, extents(shape))).collect()
+    };
+    let InitialModel { tensors, initial, buffers, first_buffers, frozen, .. } = opened;
+    let parts =
+        ModelParts { tensors: named(tensors), buffers: named(buffers), frozen, ..ModelParts::default() };
+    InitialModelData { parts, weights: initial, buffers: first_buffers, ..InitialModelData::default() }
 }
 
 type TensorsByName<'a> = BTreeMap<&'a str, (Vec<u64>, &'a [f32])>;
@@ -64,7 +75,6 @@ fn fill(tensors: &[(String, Vec<u64>)], given: &TensorsByName<'_>, to: &mut [f32
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::model::ModelParts;
 
     #[test]
     fn tensors_are_found_by_name_and_a_missing_one_is_named() {

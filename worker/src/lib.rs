@@ -13,6 +13,7 @@
 //! 7. [`peer`]: decentralised training without a coordinator.
 
 pub mod access;
+pub mod addresses;
 pub mod client_state;
 mod compat;
 pub mod config;

@@ -1,7 +1,5 @@
 //! Parses `policy.memory`, the memory limit for a job.
 
-use rustix::process::{Resource, getrlimit};
-
 /// Size units in lower case, with their values in bytes.
 const UNITS: [(&str, f64); 9] = [
     ("b", 1.0),
@@ -22,9 +20,7 @@ const UNITS: [(&str, f64); 9] = [
 /// # Errors
 /// If the setting is neither a percentage nor a size.
 pub fn limit_bytes(setting: &str) -> Result<u64, String> {
-    let rlimits =
-        [Resource::As, Resource::Data].into_iter().filter_map(|resource| getrlimit(resource).current);
-    resolve(setting, rlimits.chain(page::process::memory_limit()).min())
+    resolve(setting, page::process::memory_limit())
 }
 
 fn resolve(setting: &str, available: Option<u64>) -> Result<u64, String> {

@@ -58,6 +58,10 @@ pub(crate) struct MockState {
     pub(crate) verdicts: VecDeque<v1::UploadVerdict>,
     /// Error codes with which to reject the next handshakes.
     pub(crate) refusals: VecDeque<v1::ErrorCode>,
+    /// The epoch in `Welcome`.
+    pub(crate) epoch: u64,
+    /// Messages that follow `Welcome` at once.
+    pub(crate) after_welcome: Vec<CoordinatorBody>,
 }
 
 /// The mock coordinator, which stops when dropped.
@@ -135,6 +139,11 @@ impl MockSession {
         self.orders.send(Ok(CoordinatorMessage { body: Some(body) })).await.unwrap();
     }
 
+    /// Returns whether the worker ends the session without sending anything after its hello.
+    pub(crate) async fn ends_unanswered(mut self) -> bool {
+        timeout(LATE, self.heard.recv()).await.unwrap().is_none()
+    }
+
     /// Ends the session as a broken connection would.
     pub(crate) async fn cut(self) {
         self.orders.send(Err(Status::unavailable("cut"))).await.unwrap();
@@ -180,12 +189,18 @@ impl Fleet for Service {
                 return;
             };
             let refusal = state.lock().unwrap().refusals.pop_front();
-            let answer = refusal.map_or_else(welcome, |code| {
-                CoordinatorBody::Refusal(v1::Refusal { code: code.into(), detail: "not you".into() })
-            });
+            let epoch = state.lock().unwrap().epoch;
+            let answer = refusal.map_or_else(
+                || welcome(epoch),
+                |code| CoordinatorBody::Refusal(v1::Refusal { code: code.into(), detail: "not you".into() }),
+            );
             let _ = orders.send(Ok(CoordinatorMessage { body: Some(answer) })).await;
             if refusal.is_some() {
                 return;
+            }
+            let bodies = state.lock().unwrap().after_welcome.clone();
+            for body in bodies {
+                let _ = orders.send(Ok(CoordinatorMessage { body: Some(body) })).await;
             }
             let _ = sessions.send(MockSession { orders, heard: received });
             while let Some(Ok(message)) = messages.next().await {
@@ -285,13 +300,13 @@ async fn say(reply: &mpsc::Sender<RpcResult<UploadReply>>, body: Reply) {
     let _ = reply.send(Ok(UploadReply { body: Some(body) })).await;
 }
 
-fn welcome() -> CoordinatorBody {
+fn welcome(epoch: u64) -> CoordinatorBody {
     CoordinatorBody::Welcome(proto::current::Welcome {
         protocol_version: PROTOCOL_VERSION,
         capabilities: Vec::new(),
         heartbeat_ms: 200,
         silence_ms: 15_000,
-        history: 0,
-        incarnation: 0,
+        epoch,
+        ..proto::current::Welcome::default()
     })
 }

@@ -11,7 +11,7 @@ use crate::{
 use benchmarks::{BenchmarkError, Cluster, ClusterPlan};
 use proto::event::{RoundMetrics, RunEvent};
 use serde::Serialize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The processes of one benchmark.
 pub(super) struct LocalCluster {
@@ -19,6 +19,19 @@ pub(super) struct LocalCluster {
     fleet: Fleet,
     relays: Vec<ChildProcess>,
     operator: Option<OperatorConnection>,
+}
+
+impl LocalCluster {
+    /// Starts the processes. `store` is the coordinator's `[store]` section.
+    pub(super) async fn start_with_store(
+        plan: &ClusterPlan,
+        store: Option<&toml::Value>,
+    ) -> Result<Self, BenchmarkError> {
+        let ClusterPlan { folder, workers, data, tls } = plan.clone();
+        let plan = FleetPlan { folder, workers, data, tls };
+        let fleet = Fleet::start_with_store(&plan, store).await?;
+        Ok(Self { plan, fleet, relays: Vec::new(), operator: None })
+    }
 }
 
 impl Cluster for LocalCluster {
@@ -33,16 +46,14 @@ impl Cluster for LocalCluster {
     }
 
     async fn start(plan: &ClusterPlan) -> Result<Self, BenchmarkError> {
-        let ClusterPlan { folder, workers, data, tls } = plan.clone();
-        let plan = FleetPlan { folder, workers, data, tls };
-        let fleet = Fleet::start(&plan).await?;
-        Ok(Self { plan, fleet, relays: Vec::new(), operator: None })
+        Self::start_with_store(plan, None).await
     }
 
     async fn start_relay(&mut self, name: &str) -> Result<String, BenchmarkError> {
-        let (relay, address) = start_relay(&self.plan, name, self.url()).await?;
+        let program = std::env::current_exe().map_err(CommandError::internal)?;
+        let (relay, url) = start_relay(&program, &self.plan.folder, name, self.url()).await?;
         self.relays.push(relay);
-        Ok(format!("http://{address}"))
+        Ok(url)
     }
 
     fn url(&self) -> &str {
@@ -104,25 +115,27 @@ struct RelayFile<'a> {
     data_dir: PathBuf,
 }
 
-async fn start_relay(
-    plan: &FleetPlan,
+/// Starts a relay in front of the coordinator `above`, and returns it with its URL.
+pub(super) async fn start_relay(
+    program: &Path,
+    folder: &Path,
     name: &str,
     above: &str,
 ) -> Result<(ChildProcess, String), CommandError> {
-    let address = plan.folder.join(format!("{name}.address"));
+    let address = folder.join(format!("{name}.address"));
     let file = RelayFile {
         name,
         coordinator: above,
         listen: "127.0.0.1:0",
         plaintext: true,
-        data_dir: plan.folder.join(name),
+        data_dir: folder.join(name),
     };
     let more = ["--address-file", loopback::path_to_str(&address)?];
-    let mut relay = loopback::start(&plan.folder, "relay", name, &file, &more, None)?;
+    let mut relay = loopback::start_program(program, folder, "relay", name, &file, &more, None)?;
     let address = tokio::select! {
         biased;
         dead = relay.wait_for_crash() => return Err(dead),
         address = read_address(&address) => address?,
     };
-    Ok((relay, address))
+    Ok((relay, format!("http://{address}")))
 }

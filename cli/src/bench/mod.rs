@@ -10,6 +10,7 @@ mod privacy;
 mod relay;
 mod round;
 mod rule;
+mod scale;
 mod secure;
 mod simulate;
 mod soak;
@@ -39,6 +40,8 @@ enum BenchCommand {
     Secure(secure::BenchSecureArgs),
     Connections(connections::BenchConnectionsArgs),
     Relay(relay::BenchRelayArgs),
+    Workers(scale::workers::BenchWorkersArgs),
+    Runs(scale::runs::BenchRunsArgs),
     Soak(soak::BenchSoakArgs),
 }
 
@@ -50,6 +53,8 @@ pub(crate) fn main(args: BenchArgs) -> Result<(), CommandError> {
         BenchCommand::Connections(args) => lifecycle::runtime()?.block_on(connections::measure(&args)),
         BenchCommand::Rule(args) => rule::measure(&args),
         BenchCommand::Relay(args) => lifecycle::runtime()?.block_on(relay::measure(&args)),
+        BenchCommand::Workers(args) => lifecycle::runtime()?.block_on(scale::workers::measure(&args)),
+        BenchCommand::Runs(args) => lifecycle::runtime()?.block_on(scale::runs::measure(&args)),
         BenchCommand::Soak(args) => lifecycle::runtime()?.block_on(soak::measure(&args)),
         BenchCommand::Mixing(args) => mixing::measure(&args),
         BenchCommand::Simulate(args) => simulate::measure(&args),

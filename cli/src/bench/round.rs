@@ -4,19 +4,19 @@ use super::cluster::LocalCluster;
 use crate::{exit::CommandError, output, process};
 use algorithms::compress::DownloadFormat;
 use benchmarks::{
-    ModelSize,
+    ClusterPlan, ModelSize,
     gloo::GlooBaseline,
-    round::{RoundCase, check_memory, format_table, measure as measure_case},
+    round::{RoundCase, check_memory, format_table, measure_on},
 };
 use indicatif::{ProgressBar, ProgressStyle};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Measures the time, memory and traffic of a round, without training.
 ///
 /// Starts a coordinator and workers for each combination of worker count and model size. Round time is
 /// measured from one commit to the next and compared with two lower bounds. The first is sending the same
 /// bytes over loopback TCP. The second adds the checksums, digests, copies, accumulation, server step and
-/// model write that a round requires. Both bounds and the gloo baseline always use f32.
+/// model write of a round with all checks. Both bounds and the gloo baseline always use f32.
 ///
 /// JSON fields (one object per combination): workers, parameters, rounds, seconds_median, seconds_min,
 /// seconds_max, limit_bytes_seconds (first bound), ratio_bytes (median / first bound), limit_seconds (second
@@ -43,6 +43,9 @@ pub(crate) struct BenchRoundArgs {
     /// Format of downloads and uploads; compressed uploads have no error feedback
     #[arg(long, value_name = "FORMAT", default_value = "f32", value_parser = ["f32", "bf16", "int8", "int4"])]
     format: String,
+    /// TOML file whose `[store]` section replaces the embedded store; the runs stay in it, so use a scratch schema
+    #[arg(long, value_name = "FILE")]
+    store: Option<PathBuf>,
     /// Also measures a bare broadcast and reduce with torch.distributed over gloo
     #[arg(long)]
     against_gloo: bool,
@@ -64,6 +67,8 @@ pub(crate) async fn measure(args: &BenchRoundArgs) -> Result<(), CommandError> {
     if let Some(available) = process::available_memory() {
         pairs.iter().try_for_each(|&(workers, size)| check_memory(workers, size, available))?;
     }
+    let store = args.store.as_deref().map(read_store).transpose()?;
+    let start = async |plan: &ClusterPlan| LocalCluster::start_with_store(plan, store.as_ref()).await;
     let gloo = args.against_gloo.then(|| GlooBaseline::new(&args.python)).transpose()?;
     let format = DownloadFormat::from_name(&args.format);
     let bar = ProgressBar::new(pairs.len() as u64 * (args.rounds + 1));
@@ -73,7 +78,7 @@ pub(crate) async fn measure(args: &BenchRoundArgs) -> Result<(), CommandError> {
     for (workers, size) in pairs {
         bar.set_message(format!("{workers} workers, {size} parameters"));
         let case = RoundCase { workers, parameters: size, rounds: args.rounds, format, tls: args.tls };
-        let measured = Box::pin(measure_case::<LocalCluster>(&case, gloo.as_ref(), &|| bar.inc(1))).await?;
+        let measured = Box::pin(measure_on(&start, &case, gloo.as_ref(), &|| bar.inc(1))).await?;
         if args.json {
             bar.suspend(|| output::line(measured.json()))?;
         }
@@ -81,4 +86,12 @@ pub(crate) async fn measure(args: &BenchRoundArgs) -> Result<(), CommandError> {
     }
     bar.finish_and_clear();
     if args.json { Ok(()) } else { output::line(format_table(&all)) }
+}
+
+/// Reads the `[store]` section of a file. The coordinator validates it.
+fn read_store(file: &Path) -> Result<toml::Value, CommandError> {
+    let invalid = |why: &str| CommandError::usage(format!("--store {}: {why}", file.display()));
+    let mut table =
+        output::read_settings(file)?.parse::<toml::Table>().map_err(|error| invalid(error.message()))?;
+    table.remove("store").ok_or_else(|| invalid("expected a `[store]` section, as in coordinator.toml"))
 }

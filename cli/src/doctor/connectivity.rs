@@ -2,14 +2,15 @@
 //! authorisation. The first failing step identifies the problem.
 
 use super::{
-    DoctorReport,
+    CheckOutcome, DoctorReport,
     clock::{self, ClockReading},
 };
 use crate::exit::error_chain;
-use ::worker::{access::CoordinatorRoute, config::is_loopback};
+use ::worker::{access::CoordinatorRoute, addresses, config::is_loopback};
 use identity::{Connector, Dial, ProxyDialer, Role};
 use proto::{
-    current::{fleet_client::FleetClient, operator_client::OperatorClient},
+    current::{ListRunsRequest, Page, fleet_client::FleetClient, operator_client::OperatorClient},
+    leader::is_leader,
     limits, v1,
 };
 use std::{io, time::Duration};
@@ -26,21 +27,84 @@ use tonic_health::pb::{
 /// Timeout for each step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs the connectivity checks for `url` until one fails. `role` is the role of the identity that `route`
+/// Checks each address in `list`, and then the leader. `role` is the role of the identity that `route`
 /// presents, if any. Returns the coordinator's time if it was reported.
 pub(super) async fn check(
     report: &mut DoctorReport,
-    url: &str,
+    list: &str,
     route: Result<CoordinatorRoute, String>,
     role: Option<Role>,
 ) -> Option<ClockReading> {
-    let uri = url.parse::<Uri>().ok();
-    let parts = uri.as_ref().and_then(|uri| Some((uri, uri.scheme_str()?, uri.host()?)));
-    let Some((uri, scheme @ ("http" | "https"), host)) = parts else {
-        report.fail("address", format!("`{url}`"), "expected https://HOST:PORT");
+    let urls = addresses::parse(list)
+        .inspect_err(|expected| report.fail("address", format!("`{list}`"), &format!("expected {expected}")))
+        .ok()?;
+    let first = report.findings.len();
+    let has_several = urls.len() > 1;
+    let (mut leader, mut has_standby) = (None, false);
+    for (url, uri) in addresses::split(list).zip(&urls) {
+        if has_several {
+            report.ok("address", url);
+        }
+        let single = route.clone().map(|route| route.with_addresses(url));
+        let Some(channel) = open(report, uri, single).await else { continue };
+        match timeout(STEP_TIMEOUT, is_leader(channel.clone())).await {
+            Ok(Ok(false)) => {
+                has_standby = true;
+                report.ok("role", "standby");
+            }
+            Ok(Ok(true)) => {
+                if has_several {
+                    report.ok("role", "leader");
+                }
+                leader = Some(channel);
+            }
+            Ok(Err(status)) => report_no_answer(report, &status, is_plain(uri)),
+            Err(_) => report.fail(
+                "health",
+                "no answer: timed out",
+                "check that the coordinator is not suspended, and see its log",
+            ),
+        }
+    }
+    if leader.is_none() {
+        leader = search(&route.ok()?).await;
+    }
+    let Some(leader) = leader else {
+        if has_standby {
+            let advice =
+                "list every coordinator's address, and see a standby's log for why it does not take over";
+            report.fail("leader", "only standbys answer", advice);
+        }
         return None;
     };
-    let is_plain = scheme == "http";
+    // With a leader, a faulty coordinator only reduces the redundancy.
+    for finding in report.findings[first..].iter_mut().filter(|finding| finding.result == CheckOutcome::Fail)
+    {
+        finding.result = CheckOutcome::Warn;
+    }
+    let clock_reading = health(report, &leader, is_plain(&urls[0])).await?;
+    call(report, leader, role).await;
+    clock_reading
+}
+
+/// Searches for the leader as a worker does, because one address may stand for several coordinators.
+async fn search(route: &CoordinatorRoute) -> Option<Channel> {
+    let channel =
+        route.connector().find_leader(route.endpoint().ok()?, is_leader, STEP_TIMEOUT).await.ok()?;
+    matches!(timeout(STEP_TIMEOUT, is_leader(channel.clone())).await, Ok(Ok(true))).then_some(channel)
+}
+
+fn is_plain(uri: &Uri) -> bool {
+    uri.scheme_str() == Some("http")
+}
+
+/// Checks the name, the port and the handshake of one address, until a step fails.
+async fn open(
+    report: &mut DoctorReport,
+    uri: &Uri,
+    route: Result<CoordinatorRoute, String>,
+) -> Option<Channel> {
+    let (host, is_plain) = (uri.host()?, is_plain(uri));
     let port = uri.port_u16().unwrap_or(if is_plain { 80 } else { 443 });
     connect(report, host.trim_matches(['[', ']']), port).await?;
     let route = match route {
@@ -58,16 +122,7 @@ pub(super) async fn check(
         let advice = "use https://, or be sure that you trust everyone on the network path";
         report.warn("handshake", "none: plaintext to another machine", advice);
     }
-    let channel = match route.endpoint() {
-        Ok(endpoint) => endpoint.connect_with_connector_lazy(route.connector()),
-        Err(error) => {
-            report.fail("health", error, "expected https://HOST:PORT");
-            return None;
-        }
-    };
-    let clock_reading = health(report, &channel, is_plain).await?;
-    call(report, channel, role).await;
-    clock_reading
+    Some(route.endpoint().ok()?.connect_with_connector_lazy(route.connector()))
 }
 
 /// Resolves a host and returns its addresses formatted for display.
@@ -157,16 +212,7 @@ async fn health(
     let answer = match HealthClient::new(channel.clone()).check(request).await {
         Ok(answer) => answer,
         Err(status) => {
-            let text = error_chain(&status);
-            let advice = if text.contains("alert") {
-                "the coordinator refuses this certificate: it has expired, or was issued by another \
-                 authority; enrol again"
-            } else if is_plain {
-                "check that it is a coordinator that listens there; use https:// if it serves TLS"
-            } else {
-                "check that it is a coordinator that listens there, and see its log"
-            };
-            report.fail("health", format!("no answer: {text}"), advice);
+            report_no_answer(report, &status, is_plain);
             return None;
         }
     };
@@ -182,6 +228,18 @@ async fn health(
         }
     }
     Some(clock_reading)
+}
+
+fn report_no_answer(report: &mut DoctorReport, status: &Status, is_plain: bool) {
+    let text = error_chain(status);
+    let advice = if text.contains("alert") {
+        "the coordinator refuses this certificate: it has expired, or was issued by another authority; enrol again"
+    } else if is_plain {
+        "check that it is a coordinator that listens there; use https:// if it serves TLS"
+    } else {
+        "check that it is a coordinator that listens there, and see its log"
+    };
+    report.fail("health", format!("no answer: {text}"), advice);
 }
 
 /// Checks authorisation with a read-only call that this role may make.
@@ -202,7 +260,8 @@ async fn call(report: &mut DoctorReport, channel: Channel, role: Option<Role>) {
             }
         }
         Some(_) => {
-            let mut request = Request::new(v1::ListRunsRequest {});
+            let mut request =
+                Request::new(ListRunsRequest { page: Some(Page { limit: 1, ..Page::default() }) });
             request.set_timeout(limits::CALL);
             let mut operator = OperatorClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES);
             operator.list_runs(request).await.map(drop)

@@ -45,7 +45,7 @@ pub(crate) struct DoctorArgs {
     /// Configuration file of a worker on this machine
     #[arg(long, value_name = "FILE", group = "subject")]
     worker_config: Option<PathBuf>,
-    /// Coordinator to connect to as a client
+    /// Coordinator to connect to as a client, or several separated by commas
     #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", group = "subject")]
     coordinator: Option<String>,
     /// Your client key and certificate

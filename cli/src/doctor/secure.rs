@@ -3,10 +3,10 @@
 use super::DoctorReport;
 use ::worker::{config::is_loopback, secure::SecureConfig};
 
-/// Returns true if the worker's coordinator address is a loopback address.
+/// Returns true if one of the worker's coordinator addresses is a loopback address.
 pub(super) fn has_local_coordinator(config: &::worker::Config) -> bool {
-    let uri = config.coordinator.parse::<tonic::transport::Uri>().ok();
-    uri.and_then(|uri| uri.host().map(is_loopback)).unwrap_or_default()
+    let urls = ::worker::addresses::parse(&config.coordinator).unwrap_or_default();
+    urls.iter().any(|url| url.host().is_some_and(is_loopback))
 }
 
 /// Checks a worker's `[secure]` section.

@@ -154,6 +154,11 @@ struct ProposeArgs {
     /// Signs the run with this key, for sites that set `policy.submitters`
     #[arg(long, value_name = "FILE")]
     signing_key: Option<PathBuf>,
+    #[command(flatten)]
+    terms: run::signature_terms::TermsArgs,
+    /// Initial weights to sign; they are not sent, so each peer must start from them itself
+    #[arg(long, value_name = "FILE", requires = "sign_weights")]
+    weights: Option<PathBuf>,
     /// Prints JSON instead of text
     #[arg(long)]
     json: bool,
@@ -300,7 +305,9 @@ fn propose(args: &ProposeArgs) -> Result<(), CommandError> {
     let plan = RunPlan::compile(spec.clone(), Target::Peer).map_err(|error| refused(error.to_string()))?;
     plan.warnings().iter().for_each(|unused| output::note(format!("warning: {unused}")));
     let key = args.signing_key.as_deref().map(run::signing::load_key).transpose()?;
-    let signature = key.map(|key| run::signing::signature(&spec, &key));
+    let base = BaseModelArgs::for_site(settings.pretrained.as_ref());
+    let signature =
+        key.map(|key| args.terms.sign_with_file(&key, &spec, args.weights.as_deref(), &base)).transpose()?;
     let id = node::propose(&settings, &spec, signature).map_err(|error| refused(error.to_string()))?;
     if args.json {
         return output::line(json!({ "run": id }));

@@ -7,6 +7,7 @@ mod follow;
 mod forget;
 mod html_report;
 mod report;
+pub(crate) mod signature_terms;
 pub(crate) mod signing;
 mod status;
 mod upload;
@@ -115,30 +116,31 @@ enum RunSubcommand {
         #[arg(long, value_name = "FILE", env = signing::KEY_VARIABLE)]
         signing_key: Option<PathBuf>,
         #[command(flatten)]
+        terms: signature_terms::TermsArgs,
+        #[command(flatten)]
         remote: RemoteArgs,
     },
     /// Signs an existing run.
     ///
-    /// Use this for an unsigned run, a retrained run, or a finished run before `run extend`.
+    /// Use this for an unsigned run, an expired signature, a retrained run, or a finished run before `run extend`.
     ///
     /// JSON fields: the same as `run list`.
     Sign {
         #[command(flatten)]
         one: RunSelector,
-        /// Your own copy of the run file; before `extend`, with the new total in `rounds`
-        file: PathBuf,
-        /// Signing key from `run key create`
-        #[arg(long, value_name = "FILE", env = signing::KEY_VARIABLE)]
-        signing_key: PathBuf,
+        #[command(flatten)]
+        args: signing::SignArgs,
     },
     /// Creates or shows a key that signs run files
     #[command(subcommand)]
     Key(signing::KeyCommand),
-    /// Lists all runs, and the alerts of those that are active.
+    /// Lists the runs in order of submission, and the alerts of those that are active.
     ///
     /// JSON fields (one object per run): id, name, state, committed, rounds, algorithm, model, data, reason,
     /// model_digest, best. This command adds alerts, each with kind, worker, detail, remedy and other_run.
     List {
+        #[command(flatten)]
+        page: crate::listing::PageArgs,
         #[command(flatten)]
         remote: RemoteArgs,
     },
@@ -240,23 +242,26 @@ pub(crate) fn main(args: RunArgs) -> Result<(), CommandError> {
 async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
     match what {
         RunSubcommand::Check(args) => check::main(&args).await,
-        RunSubcommand::Submit { file, watch, weights, base, from, signing_key, remote } => {
+        RunSubcommand::Submit { file, watch, weights, base, from, signing_key, terms, remote } => {
             if weights.is_none() {
                 base.refuse_without_weights()?;
             }
             let begins = match (weights, from) {
                 (Some(file), _) => InitialWeightsSource::File(file, base),
+                (None, Some(run)) if terms.sign_weights => {
+                    return Err(CommandError::usage(format!(
+                        "--sign-weights needs your own copy of the weights; use `starling run export {run}` and --weights"
+                    )));
+                }
                 (None, Some(run)) => InitialWeightsSource::Run(run),
                 (None, None) => InitialWeightsSource::Alone,
             };
-            let run = submit(&file, begins, signing_key.as_deref(), &remote).await?;
+            let run = submit(&file, begins, signing_key.as_deref(), &terms, &remote).await?;
             if watch { watch::watch(&run, 0, &remote).await } else { Ok(()) }
         }
-        RunSubcommand::Sign { one, file, signing_key } => {
-            signing::sign(&one.run, &file, &signing_key, &one.remote).await
-        }
+        RunSubcommand::Sign { one, args } => signing::sign(&one.run, &args, &one.remote).await,
         RunSubcommand::Key(command) => signing::key(&command),
-        RunSubcommand::List { remote } => status::list(&remote).await,
+        RunSubcommand::List { page, remote } => status::list(&page.into(), &remote).await,
         RunSubcommand::Show(one) => show(&one).await,
         RunSubcommand::Watch { one, from } => watch::watch(&one.run, from, &one.remote).await,
         RunSubcommand::Pause(one) => control(&one, RunCommand::Pause).await,
@@ -292,6 +297,7 @@ async fn submit(
     file: &Path,
     begins: InitialWeightsSource,
     key: Option<&Path>,
+    terms: &signature_terms::TermsArgs,
     remote: &RemoteArgs,
 ) -> Result<String, CommandError> {
     let (mut text, mut spec, defaults) = read_with_defaults(file)?;
@@ -301,18 +307,23 @@ async fn submit(
     warn_if_run_delta_too_large(&spec, spec.cohort.population);
     print_provider_cost(&spec);
     let mut operator = OperatorConnection::connect(&remote.target).await?;
-    let first = match begins {
-        InitialWeightsSource::Alone => None,
-        InitialWeightsSource::Run(run) => Some(First::Run(run)),
+    let sign = |text: &str, weights: Option<&_>| {
+        let sign = |key| terms.sign(key, &RunSpec::from_toml(text).map_err(CommandError::usage)?, weights);
+        key.as_ref().map(sign).transpose()
+    };
+    let (signature, first) = match begins {
+        InitialWeightsSource::Alone => (sign(&text, None)?, None),
+        InitialWeightsSource::Run(run) => (sign(&text, None)?, Some(First::Run(run))),
         InitialWeightsSource::File(file, base) => {
             let weights::InitialWeightsFile { model, schema } = base.initial_weights(&file, &spec)?;
             adopt_schema_of_weights(&mut text, &mut spec, schema)?;
+            let signature = sign(&text, Some(&model))?;
             let digest = upload::upload_weights(&mut operator, model, !remote.json).await?;
-            Some(First::Weights(digest))
+            (signature, Some(First::Weights(digest)))
         }
     };
-    let run = match (key, first) {
-        (Some(key), first) => signing::submit(&mut operator, text, first, &key).await,
+    let run = match (signature, first) {
+        (Some(signature), first) => signing::submit(&mut operator, text, first, signature).await,
         (None, Some(first)) => operator.submit_from(text, first).await,
         (None, None) => operator.submit(text).await,
     };

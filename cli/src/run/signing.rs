@@ -2,11 +2,13 @@
 //!
 //! What is signed always comes from the submitter's own file, never from the coordinator.
 
+use super::signature_terms::TermsArgs;
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     describe,
     exit::{CommandError, FailureCode},
     output,
+    pretrained::BaseModelArgs,
     run_file::read_with_defaults,
 };
 use identity::SigningKey;
@@ -28,6 +30,23 @@ use tonic::{Request, Status};
 pub(super) const KEY_VARIABLE: &str = "STARLING_SIGNING_KEY";
 /// Timeout for a submission. The coordinator may have to write large initial weights first.
 const SUBMISSION: Duration = Duration::from_mins(10);
+
+/// The arguments of `run sign` that determine the signature.
+#[derive(Debug, clap::Args)]
+pub(super) struct SignArgs {
+    /// Your own copy of the run file; before `extend`, with the new total in `rounds`
+    file: PathBuf,
+    /// Signing key from `run key create`
+    #[arg(long, value_name = "FILE", env = KEY_VARIABLE)]
+    signing_key: PathBuf,
+    #[command(flatten)]
+    terms: TermsArgs,
+    /// Your own copy of the weights that the run started from
+    #[arg(long, value_name = "FILE", requires = "sign_weights")]
+    weights: Option<PathBuf>,
+    #[command(flatten)]
+    base: BaseModelArgs,
+}
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum KeyCommand {
@@ -78,30 +97,28 @@ pub(crate) fn load_key(file: &Path) -> Result<SigningKey, CommandError> {
     SigningKey::load(file).map_err(|error| CommandError::new(code, format!("signing key: {error}")))
 }
 
-/// Signs a run file and submits it.
+/// Submits a run file with its signature.
 pub(super) async fn submit(
     operator: &mut OperatorConnection,
     run_file: String,
     first: Option<First>,
-    key: &SigningKey,
+    signature: v1::RunSignature,
 ) -> Result<v1::RunSummary, CommandError> {
-    let signature = Some(signature(&RunSpec::from_toml(&run_file).map_err(CommandError::usage)?, key));
     let run = Some(v1::SubmitRunFromRequest { spec: run_file, first });
-    let mut request = Request::new(v1::SubmitSignedRunRequest { run, signature });
+    let mut request = Request::new(v1::SubmitSignedRunRequest { run, signature: Some(signature) });
     request.set_timeout(SUBMISSION);
     let reply = operator.client.submit_signed_run(request).await;
     reply.map(tonic::Response::into_inner).map_err(|status| failure(operator, &status))
 }
 
 /// Signs the run file of an existing run.
-pub(super) async fn sign(
-    run: &str,
-    file: &Path,
-    key: &Path,
-    remote: &RemoteArgs,
-) -> Result<(), CommandError> {
+pub(super) async fn sign(run: &str, args: &SignArgs, remote: &RemoteArgs) -> Result<(), CommandError> {
+    let SignArgs { file, signing_key, terms, weights, base } = args;
+    if weights.is_none() {
+        base.refuse_without_weights()?;
+    }
     let (_, spec, defaults) = read_with_defaults(file)?;
-    let key = load_key(key)?;
+    let key = load_key(signing_key)?;
     let mut operator = OperatorConnection::connect(&remote.target).await?;
     let detail = operator.show(run).await?;
     // A run from before the fine-tuning defaults is signed without them. `extend` changes only the rounds.
@@ -110,9 +127,9 @@ pub(super) async fn sign(
             .is_ok_and(|run| covers(&signed_form(earlier), &RunSpec { rounds: earlier.rounds, ..run }))
     };
     let spec = defaults.earlier_run().filter(is_stored).cloned().unwrap_or(spec);
+    let signature = Some(terms.sign_with_file(&key, &spec, weights.as_deref(), base)?);
     let id = detail.summary.unwrap_or_default().id;
-    let mut request =
-        Request::new(v1::SignRunRequest { run: id.clone(), signature: Some(signature(&spec, &key)) });
+    let mut request = Request::new(v1::SignRunRequest { run: id.clone(), signature });
     request.set_timeout(limits::CALL);
     let summary = match operator.client.sign_run(request).await {
         Ok(reply) => reply.into_inner(),
@@ -135,11 +152,6 @@ pub(super) async fn sign(
     output::line(format!("{id}: signed by {} for {} rounds", key.public(), spec.rounds))
 }
 
-pub(crate) fn signature(run_file: &RunSpec, key: &SigningKey) -> v1::RunSignature {
-    let spec = signed_form(run_file).to_json();
-    v1::RunSignature { signature: key.sign(&spec), key: key.public().to_string(), spec }
-}
-
 /// Returns whether the server does not know a call. With TLS, an older coordinator denies such a call.
 pub(super) fn is_unknown_call(status: &Status) -> bool {
     status.code() == tonic::Code::Unimplemented
@@ -147,6 +159,13 @@ pub(super) fn is_unknown_call(status: &Status) -> bool {
 }
 
 fn failure(operator: &OperatorConnection, status: &Status) -> CommandError {
+    // The signature was just made with that key, so the coordinator cannot read its terms.
+    if status.message().contains("was not made with the key") {
+        return CommandError::new(
+            FailureCode::Unavailable,
+            "the coordinator is too old for --valid, --single-use and --sign-weights; upgrade it, or sign without them",
+        );
+    }
     if !is_unknown_call(status) {
         return operator.failure(status);
     }

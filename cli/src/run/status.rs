@@ -9,12 +9,18 @@ use crate::{
 use page::alerts::{run_list_json, run_list_text};
 
 /// Implements `starling run list`.
-pub(super) async fn list(remote: &RemoteArgs) -> Result<(), CommandError> {
-    let list = OperatorConnection::connect(&remote.target).await?.run_list().await?;
+pub(super) async fn list(page: &proto::current::Page, remote: &RemoteArgs) -> Result<(), CommandError> {
+    let list = OperatorConnection::connect(&remote.target).await?.run_list(page).await?;
+    crate::listing::note_next_page(&list.next);
+    let list = proto::v1::RunList { runs: list.runs, alerts: list.alerts };
     if remote.json {
         return run_list_json(&list).into_iter().try_for_each(output::line);
     }
-    output::line(if list.runs.is_empty() { "no runs yet".to_owned() } else { run_list_text(&list) })
+    output::line(if list.runs.is_empty() && page.after.is_empty() {
+        "no runs yet".to_owned()
+    } else {
+        run_list_text(&list)
+    })
 }
 
 /// Prints the per-site and per-class results of a finished evaluation-only run.

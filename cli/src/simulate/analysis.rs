@@ -89,7 +89,9 @@ fn policy(args: &SimulateArgs) -> Result<SimulatedPolicy, CommandError> {
         let (key, value) = setting.split_once('=').unwrap_or((setting, ""));
         (key, serde_json::from_str(value).unwrap_or_else(|_| json!(value)))
     });
-    serde_json::from_value(keys.collect()).map_err(|error| CommandError::usage(format!("--policy: {error}")))
+    serde_json::from_value(keys.collect()).map_err(|error| {
+        CommandError::usage(format!("--policy: {}", proto::nearest::explain(&error.to_string())))
+    })
 }
 
 /// Finds the tables that `--data` gives for the data set `name`.

@@ -36,7 +36,7 @@ pub(crate) struct WorkerArgs {
 
 #[derive(Debug, clap::Args)]
 struct WorkerDaemonArgs {
-    /// Coordinator URL
+    /// Coordinator URL, or several separated by commas
     #[arg(long, value_name = "URL")]
     coordinator: Option<String>,
     /// Name in run files of the model that the parent process trains [default: any model]
@@ -71,6 +71,8 @@ enum WorkerCommand {
     /// JSON fields (one object per worker): name, connected, quarantined, program, datasets, silent_ms,
     /// applied, rejected, address, models (name, can).
     List {
+        #[command(flatten)]
+        page: crate::listing::PageArgs,
         #[command(flatten)]
         remote: RemoteArgs,
     },
@@ -171,7 +173,9 @@ pub(crate) fn main(args: WorkerArgs) -> Result<(), CommandError> {
             secure::show_fingerprint(&place, secret, json)
         }
         Some(WorkerCommand::Trust { name, json, place }) => secure::trust(&place, &name, json),
-        Some(WorkerCommand::List { remote }) => lifecycle::runtime()?.block_on(list(&remote)),
+        Some(WorkerCommand::List { page, remote }) => {
+            lifecycle::runtime()?.block_on(list(&page.into(), &remote))
+        }
         Some(WorkerCommand::Release { name, remote }) => {
             lifecycle::runtime()?.block_on(release(&name, &remote))
         }
@@ -213,12 +217,18 @@ fn serve(args: &WorkerDaemonArgs) -> Result<(), CommandError> {
     })
 }
 
-async fn list(remote: &RemoteArgs) -> Result<(), CommandError> {
-    let workers = OperatorConnection::connect(&remote.target).await?.workers().await?;
+async fn list(page: &proto::current::Page, remote: &RemoteArgs) -> Result<(), CommandError> {
+    let proto::current::WorkerList { workers, next } =
+        OperatorConnection::connect(&remote.target).await?.worker_list(page).await?;
+    crate::listing::note_next_page(&next);
     if remote.json {
         return workers.iter().try_for_each(|worker| output::line(describe::worker_json(worker)));
     }
-    output::line(if workers.is_empty() { "no workers yet".to_owned() } else { listing(&workers) })
+    output::line(if workers.is_empty() && page.after.is_empty() {
+        "no workers yet".to_owned()
+    } else {
+        listing(&workers)
+    })
 }
 
 async fn release(name: &str, remote: &RemoteArgs) -> Result<(), CommandError> {

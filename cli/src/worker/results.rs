@@ -252,7 +252,9 @@ fn why_no_model(run: &SiteRun) -> String {
             "this site has no personalised model of `{id}`, because none of its updates was accepted or its client \
              state was lost; --shared writes the shared model"
         ),
-        SiteRunState::Cancelled => format!("`{id}` was cancelled, so it has no final model"),
+        SiteRunState::Cancelled => {
+            format!("`{id}` was cancelled or deleted, so this site has no final model")
+        }
         SiteRunState::Unfinished => format!(
             "`{id}` has not finished, as far as this site knows; the worker receives the model when the run \
              finishes, or when it next connects"

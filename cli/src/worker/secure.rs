@@ -5,7 +5,7 @@ use crate::{
     exit::{CommandError, FailureCode},
     output,
 };
-use ::worker::secure::{KnownWorkers, TrustError, fingerprint};
+use ::worker::secure::{KnownWorkers, TrustError, fingerprint, has_key};
 use masks::FederationSecret;
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -56,7 +56,17 @@ pub(super) fn show_fingerprint(place: &LocalWorker, of_secret: bool, json: bool)
         if json { output::line(json!({ "kind": kind, "fingerprint": text })) } else { output::line(text) }
     };
     if !of_secret {
-        return print("key", fingerprint(&config.state_dir).map_err(failed)?.to_string());
+        // Owners exchange fingerprints before the first start, so the folder that a file names need not exist yet.
+        let is_configured = place.config.is_some() && place.state_dir.is_none();
+        let folder = if is_configured { config.state_dir } else { place.existing_state_dir()? };
+        let (is_new, key) = (!has_key(&folder), fingerprint(&folder).map_err(failed)?);
+        if is_new {
+            output::note(format!(
+                "note: created a new key in {}; if the worker keeps its state elsewhere, give that folder with --state-dir",
+                std::path::absolute(&folder).unwrap_or(folder).display()
+            ));
+        }
+        return print("key", key.to_string());
     }
     let advice = "there is no secret in the configuration; pass the worker's configuration with --config, \
                   and set `secret` under [secure] in it. One site owner creates the secret with `starling \

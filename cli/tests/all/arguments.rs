@@ -140,3 +140,36 @@ fn owners_can_compare_federation_secrets_without_revealing_them() {
     assert_fails(&stranger, 66, &["no worker `w2` is known here"]);
     assert_fails(&starling(&["worker", "fingerprint", "--secret"], &[]), 64, &["`starling worker secret`"]);
 }
+
+#[test]
+fn fingerprint_creates_no_key_in_a_mistyped_folder() {
+    let folder = tempfile::tempdir().unwrap();
+    let typo = folder.path().join("stat");
+    let output = starling(&["worker", "fingerprint", "--state-dir", typo.to_str().unwrap()], &[]);
+    assert_fails(&output, 66, &["no such directory"]);
+    assert!(!typo.exists());
+}
+
+#[test]
+fn a_closed_pipe_is_no_internal_error() {
+    let (stdout, _reader) = std::os::unix::net::UnixStream::pair().unwrap();
+    stdout.shutdown(std::net::Shutdown::Write).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
+    let output =
+        command.args(["worker", "secret"]).stdout(std::os::fd::OwnedFd::from(stdout)).output().unwrap();
+    assert_eq!((output.status.code(), output.stderr.len()), (Some(141), 0));
+}
+
+#[test]
+fn a_wrong_number_is_described_without_rust_types() {
+    let folder = tempfile::tempdir().unwrap();
+    for (command, line, expected) in [
+        ("worker pending --config", "policy.min_records = -1", "expected a whole number of at least 0"),
+        ("worker pending --config", "policy.rows_per_parameter = 'x'", "expected a number"),
+        ("run check", "rounds = 'ten'", "expected a whole number of at least 0"),
+    ] {
+        let file = config(&folder, &format!("name = 'w'\n{line}\n"));
+        let arguments: Vec<&str> = command.split(' ').chain([file.as_str()]).collect();
+        assert_fails(&starling(&arguments, &[]), 64, &[expected]);
+    }
+}

@@ -1,7 +1,7 @@
 //! Tests the workflow for a custom algorithm: writing it in Python next to the run file, simulating it,
 //! allowing it on workers and running it on a coordinator.
 
-use crate::fleet::{ProcessFleet, WORKERS, wait_until, worker_name};
+use crate::fleet::{ProcessFleet, WORKERS, output_in_time, wait_until, worker_name};
 use serde_json::Value;
 use std::{
     collections::BTreeSet,
@@ -46,7 +46,7 @@ fn starling(folder: &Path, bin: &Path, args: &[&str]) -> Output {
     fs::copy(package.join("examples/rules.py"), folder.join("rules.py")).unwrap();
     let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
     let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
-    command.current_dir(folder).args(args).env("PATH", path).env("PYTHONPATH", package).output().unwrap()
+    output_in_time(command.current_dir(folder).args(args).env("PATH", path).env("PYTHONPATH", package))
 }
 
 fn text(output: &Output) -> String {

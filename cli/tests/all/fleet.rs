@@ -49,9 +49,9 @@ pub(crate) fn wait_until<T>(what: &str, mut there: impl FnMut() -> Option<T>) ->
     }
 }
 
-/// Like [`Command::output`], but kills the process and panics after [`COMMAND_TIMEOUT`]. `run watch` never ends by itself
-/// if its run is paused or stalled.
-fn output_in_time(command: &mut Command) -> Output {
+/// Like [`Command::output`], but kills the process and panics after [`COMMAND_TIMEOUT`]. `run watch` never ends by
+/// itself if its run is paused or stalled.
+pub(crate) fn output_in_time(command: &mut Command) -> Output {
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let id = rustix::process::Pid::from_child(&child);
     let (sender, ended) = std::sync::mpsc::channel();
@@ -288,6 +288,19 @@ impl ProcessFleet {
     pub(crate) fn watched(&self) -> Vec<Value> {
         let text = fs::read_to_string(self.path("events.jsonl")).unwrap();
         text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
+    }
+
+    /// Waits until a run has an alert of this kind about a worker, and returns the reason that `run list` shows.
+    pub(crate) fn await_alert(&self, run: &str, kind: &str, worker: &str) -> String {
+        wait_until(&format!("{kind} for {worker} in {run}"), || {
+            let listed =
+                self.run_json(&["run", "list"]).ok()?.into_iter().find(|listed| listed["id"] == run)?;
+            listed["alerts"]
+                .as_array()?
+                .iter()
+                .find(|alert| alert["kind"] == kind && alert["worker"] == worker)?;
+            listed["reason"].as_str().map(str::to_owned)
+        })
     }
 
     /// Returns a run's metrics records.

@@ -61,3 +61,20 @@ fn a_secure_round_that_loses_too_many_workers_says_so() {
         assert!(output.status.code() == Some(1) && stderr.contains("choose a smaller `--lost`"), "{stderr}");
     }
 }
+
+/// Above 256 workers, a run's status and log are refreshed by a timer.
+#[test]
+#[ignore = "slow: starts real processes"]
+fn hundreds_of_relayed_workers_train_and_return_after_a_restart() {
+    let report = bench(&["workers", "--workers", "260", "--per-relay", "130", "--repeats", "1"]);
+    assert_eq!(
+        (&report["relays"], &report["steps"][8]["step"]),
+        (&2.into(), &"restart and reconnect".into())
+    );
+}
+
+#[test]
+#[ignore = "slow: starts real processes"]
+fn a_store_with_many_finished_runs_is_measured() {
+    assert_eq!(bench(&["runs", "--runs", "60", "--repeats", "2"])["steps"][8]["step"], "round");
+}

@@ -2,6 +2,7 @@
 //! would each compile the harness and leave a core idle during their last test.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod addresses;
 mod analyses;
 mod analysis_models;
 mod approval;
@@ -20,6 +21,7 @@ mod held_out_evaluation;
 mod help;
 mod json_schemas;
 mod kill_points;
+mod listings;
 mod load;
 mod manual;
 mod masked;

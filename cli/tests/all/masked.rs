@@ -82,7 +82,7 @@ fn a_secure_run_survives_kills_in_each_phase_and_has_the_same_models() {
         std::thread::sleep(Duration::from_millis(now_ms() % 10));
         fleet.kill_and_start(victim, Duration::ZERO);
     }
-    assert!(watching.wait().unwrap().success());
+    assert!(wait_until("the end of the run", || watching.try_wait().unwrap()).success());
     assert_eq!(fleet.results(&secure), fleet.results(&plain));
 }
 

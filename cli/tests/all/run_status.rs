@@ -1,6 +1,6 @@
 //! Tests what the commands and the metrics show of alerts and of an evaluation-only run, with real processes.
 
-use crate::fleet::{ProcessFleet, wait_until};
+use crate::fleet::{ProcessFleet, output_in_time, wait_until};
 use std::{fs, process::Command};
 
 const RUN: &str = "name='r'\nrounds=1\nmodel={kind='linear'}\ndata={name='digits'}\nlocal={steps=1}\n";
@@ -9,7 +9,7 @@ const RUN: &str = "name='r'\nrounds=1\nmodel={kind='linear'}\ndata={name='digits
 fn text(fleet: &ProcessFleet, line: &str) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
     command.current_dir(fleet.path("")).args(line.split(' ')).args(["--coordinator", &fleet.url()]);
-    let output = command.output().unwrap();
+    let output = output_in_time(&mut command);
     let text = String::from_utf8([output.stderr, output.stdout].concat()).unwrap();
     assert!(output.status.success(), "{line}: {text}");
     text

@@ -15,7 +15,7 @@ const ROUNDS: u64 = 6;
 const STEPS: u64 = 1_000;
 
 /// Returns a coordinator command that ignores SIGXFSZ, so that exceeding a file size limit does not kill it.
-fn limited(fleet: &ProcessFleet, before: &str) -> Command {
+pub(crate) fn limited(fleet: &ProcessFleet, before: &str) -> Command {
     let mut command = Command::new("sh");
     command.args(["-c", &format!("trap '' XFSZ; {before} exec \"$0\" coordinator --config \"$1\"")]);
     command.arg(env!("CARGO_BIN_EXE_starling")).arg(fleet.path("coordinator.toml"));
@@ -23,7 +23,7 @@ fn limited(fleet: &ProcessFleet, before: &str) -> Command {
 }
 
 /// Sets the largest size of a file that a process may write to.
-fn limit_files(id: u32, soft: &str) {
+pub(crate) fn limit_files(id: u32, soft: &str) {
     let set = Command::new("prlimit").args(["--pid", &id.to_string(), &format!("--fsize={soft}:")]).status();
     let set = set.expect("this test needs prlimit, which is in the package util-linux");
     assert!(set.success(), "prlimit: {set}");
@@ -127,7 +127,7 @@ int fdatasync(int file) {
 "#;
 
 /// Returns a coordinator command that preloads that library, and the path of the trigger file.
-fn forgetful(fleet: &ProcessFleet) -> (Command, std::path::PathBuf) {
+pub(crate) fn forgetful(fleet: &ProcessFleet) -> (Command, std::path::PathBuf) {
     let (source, library) = (fleet.path("sync.c"), fleet.path("sync.so"));
     fs::write(&source, FAILING_SYNC).unwrap();
     let built =

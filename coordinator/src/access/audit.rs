@@ -151,6 +151,13 @@ impl AuditNote {
     }
 }
 
+/// Returns the entry of a private release. Released clients read its action as `released`.
+pub(crate) fn private_release(run: &str, outcome: String, time_ms: u64, previous: String) -> impl Serialize {
+    let entry =
+        AuditNote::by_coordinator(AuditAction::Released, run).with_outcome(outcome).entry(time_ms, previous);
+    StoredAuditRecord { exact_action: Some("private_release".to_owned()), ..entry.into() }
+}
+
 /// Returns the digest of an entry, which the next entry contains.
 pub fn digest(body: &str) -> String {
     blake3::hash(body.as_bytes()).to_string()

@@ -163,7 +163,7 @@ impl AccessControl {
         let done = self.store.access().change(|tables| Self::enrol_in(tables, closed, peer, request));
         if let Err(status) = &done {
             let note = audit_note(peer, AuditAction::Enrolled, format!("with token {id}"));
-            self.audit(note.with_outcome(status.message()));
+            self.audit_refusal(&note.with_outcome(status.message()));
         }
         done
     }
@@ -277,20 +277,37 @@ impl AccessControl {
         Ok(summary(&holder, record.as_ref(), until, cut))
     }
 
-    /// Lists all certificate subjects and the unused tokens.
+    /// Lists the newest certificate of each enrolled subject, all others that were used, and the unused tokens.
     pub(crate) fn identities(&self) -> Result<v1::IdentityList, Status> {
         let closed = self.closed()?;
         let mut holders = self.store.access().holders()?;
         let revoked = closed.revoked.read().unwrap_or_else(PoisonError::into_inner).clone();
         let mut identities = Vec::new();
+        let mut used = self.used_certificates()?;
+        for record in holders.values() {
+            used.remove(&record.serial);
+        }
+        let mut used: Vec<Identity> = used.into_values().collect();
+        used.sort_by_key(|identity| (identity.role, identity.name.clone(), identity.issued));
         for (holder, until) in &revoked {
             let record = holders.remove(holder);
+            if record.is_none()
+                && used.iter().any(|used| used.role == holder.role && used.name == holder.name)
+            {
+                continue;
+            }
             identities.push(summary(holder, record.as_ref(), *until, self.connections.count_for(holder)));
         }
         for (holder, record) in &holders {
             identities.push(summary(holder, Some(record), 0, self.connections.count_for(holder)));
         }
         let now = Clock::wall_s();
+        for Identity { role, name, serial, issued, not_after } in used {
+            let holder = CertificateSubject { role, name };
+            let until = closed.revoked_until(&holder).filter(|_| closed.is_revoked(&holder, issued, now));
+            let subject = summary(&holder, None, until.unwrap_or(0), self.connections.count_for(&holder));
+            identities.push(v1::IdentitySummary { serial: serial.0, not_after, ..subject });
+        }
         let tokens = self.store.access().tokens()?.into_iter().filter(|(_, token)| token.left() > 0);
         let tokens = tokens.filter(|(_, token)| token.expires >= now).map(|(id, token)| v1::TokenSummary {
             id,

@@ -2,7 +2,7 @@
 
 use super::AccessControl;
 use crate::transport::RemotePeer;
-use futures::future::{Either, Ready, ready};
+use futures::future::{BoxFuture, Either, ready};
 use std::{
     sync::Arc,
     task::{Context, Poll},
@@ -35,24 +35,48 @@ pub(crate) struct AccessFilter<S> {
 
 impl<S> Service<Request<Body>> for AccessFilter<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>>,
+    S: Service<Request<Body>, Response = Response<Body>, Future: Send, Error: Send> + Clone + Send + 'static,
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Either<S::Future, Ready<Result<Response<Body>, S::Error>>>;
+    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, S::Error>>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(cx)
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let refused = match request.extensions().get::<RemotePeer>() {
-            Some(peer) => self.access.admit(peer, request.uri().path()).err(),
-            None => Some(Status::internal("the connection has no peer information")),
+        let Some(peer) = request.extensions().get::<RemotePeer>() else {
+            let status = Status::internal("the connection has no peer information");
+            return Either::Right(Box::pin(ready(Ok(status.into_http()))));
         };
-        match refused {
-            None => Either::Left(self.inner.call(request)),
-            Some(status) => Either::Right(ready(Ok(status.into_http()))),
+        let mut denial = self.access.admit(peer, request.uri().path()).err();
+        let unrecorded = peer.identity.clone().filter(|identity| self.access.is_unrecorded(identity));
+        if denial.is_none() && unrecorded.is_none() {
+            return Either::Left(self.inner.call(request));
         }
+        let note = denial.as_mut().and_then(|denial| denial.note.take());
+        // Only the service that was polled is ready, and its clone may not be.
+        let clone = self.clone();
+        let Self { access, mut inner } = std::mem::replace(self, clone);
+        let recording = (note.is_some() || unrecorded.is_some()).then(|| {
+            tokio::task::spawn_blocking(move || {
+                if let Some(identity) = unrecorded {
+                    access.record_use(&identity);
+                }
+                if let Some(note) = note {
+                    access.audit_refusal(&note);
+                }
+            })
+        });
+        Either::Right(Box::pin(async move {
+            if let Some(recording) = recording {
+                let _ = recording.await;
+            }
+            match denial {
+                Some(denial) => Ok(denial.status.into_http()),
+                None => inner.call(request).await,
+            }
+        }))
     }
 }

@@ -10,6 +10,8 @@ mod enrol;
 mod layer;
 mod permissions;
 
+mod used_certificates;
+
 pub(crate) use connections::{ConnectionRegistry, ConnectionSlot};
 pub(crate) use layer::AccessLayer;
 
@@ -68,6 +70,14 @@ pub(crate) struct AccessControl {
     denials: Mutex<BTreeMap<String, u64>>,
     complaints: Mutex<(u64, u64)>,
     enrolments_refused: AtomicU64,
+    used: Mutex<used_certificates::UsedCertificates>,
+}
+
+/// A denied call.
+struct Denial {
+    status: Status,
+    /// The entry to write before the caller is answered. Repeated denials have none.
+    note: Option<Box<AuditNote>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -90,6 +100,7 @@ impl AccessControl {
             denials: Mutex::default(),
             complaints: Mutex::default(),
             enrolments_refused: AtomicU64::new(0),
+            used: Mutex::default(),
         })
     }
 
@@ -115,10 +126,10 @@ impl AccessControl {
     }
 
     /// Authorises a call, or returns the reason for denying it.
-    pub(crate) fn admit(&self, peer: &RemotePeer, path: &str) -> Result<(), Status> {
+    fn admit(&self, peer: &RemotePeer, path: &str) -> Result<(), Denial> {
         if self.is_relay && path.starts_with("/starling.v1.Operator/") {
             let why = "this is a relay: manage runs and workers at its upstream coordinator";
-            return Err(ErrorCode::State.status(why));
+            return Err(Denial { status: ErrorCode::State.status(why), note: None });
         }
         let Some(closed) = &self.closed else { return Ok(()) };
         let allowed = permissions::allowed_callers(path);
@@ -150,13 +161,16 @@ impl AccessControl {
         let Some(closed) = &self.closed else { return Ok(()) };
         let who = who.ok_or(IdentityError::NoReader)?;
         closed.valid(who, Clock::wall_s())?;
+        if self.is_unrecorded(who) {
+            self.record_use(who);
+        }
         if matches!(who.role, Role::Operator | Role::Observer) {
             return Ok(());
         }
         Err(IdentityError::NotForReading(who.to_string()))
     }
 
-    fn denied(&self, peer: &RemotePeer, path: &str, code: ErrorCode, why: &str) -> Status {
+    fn denied(&self, peer: &RemotePeer, path: &str, code: ErrorCode, why: &str) -> Denial {
         let who = caller_name(peer);
         tracing::warn!(who, address = %peer.address, path, why, "a call was refused");
         let now = self.clock.now() / 1_000;
@@ -166,21 +180,26 @@ impl AccessControl {
             denials.retain(|_, at| *at + DENIAL_S > now);
             denials.len() < DENIALS && denials.insert(key, now).is_none()
         };
-        if due {
-            self.audit(audit_note(peer, AuditAction::Denied, path).with_outcome(why));
-        }
-        code.status(why)
+        let note = due.then(|| Box::new(audit_note(peer, AuditAction::Denied, path).with_outcome(why)));
+        Denial { status: code.status(why), note }
     }
 
-    /// Writes an audit entry in the background.
-    pub(crate) fn audit(&self, note: AuditNote) {
+    /// Durably records an action that changes nothing in the store. No data may leave unless this succeeds.
+    pub(crate) async fn audit(&self, note: AuditNote) -> Result<(), Status> {
         let store = Arc::clone(&self.store);
-        let time_ms = Clock::unix_ms();
-        tokio::task::spawn_blocking(move || {
-            if let Err(error) = store.access().note(note, time_ms) {
-                tracing::error!(%error, "the audit log could not be written");
-            }
-        });
+        let written =
+            tokio::task::spawn_blocking(move || store.audit(note).map_err(|error| error.to_string())).await;
+        written.map_err(|error| error.to_string()).flatten().map_err(|error| {
+            tracing::error!(error, "a request is refused, because the audit log cannot be written");
+            ErrorCode::Store.status(format!("refused, because the audit log cannot be written: {error}"))
+        })
+    }
+
+    /// Records a refusal, which stands even if the store fails. Call on a blocking thread.
+    pub(crate) fn audit_refusal(&self, note: &AuditNote) {
+        if let Err(error) = self.store.audit(note.clone()) {
+            tracing::error!(%error, ?note, "a refusal cannot be written to the audit log");
+        }
     }
 
     /// Logs a warning about an unauthenticated connection, with rate limiting.
@@ -280,6 +299,16 @@ impl TlsState {
         }
         Ok(())
     }
+}
+
+/// Issues a certificate for a standby, which has no access to the store.
+#[cfg(feature = "connectors")]
+pub(crate) fn standby_tls(settings: &TlsConfig) -> Result<Arc<rustls::ServerConfig>, String> {
+    let authority = CertificateAuthority::load(&settings.authority).map_err(|error| error.to_string())?;
+    let current = CurrentCertificate::new(&issue_server_certificate(&authority, settings, Clock::wall_s())?);
+    current
+        .and_then(|current| identity::server(current, authority.certificate()))
+        .map_err(|error| error.to_string())
 }
 
 fn issue_server_certificate(

@@ -48,6 +48,26 @@ impl RoundAttempts<'_> {
         self.open.assign(worker, task, self.roster, self.now, out);
     }
 
+    /// Gives a member that declined or was rejected another try in the same round. An invalid update is likely to
+    /// be sent again, and counts towards quarantine, so it is requested only if the round needs it.
+    pub(super) fn retry(&mut self, worker: &str, out: &mut Vec<Action>) {
+        let is_wanted = match self.open.cohort.get(worker) {
+            Some(MemberState::Declined) => true,
+            Some(MemberState::Rejected(_)) => self.open.is_short(self.rules),
+            _ => false,
+        };
+        if !is_wanted || self.roster.is_quarantined(worker) || !self.roster.is_connected(worker) {
+            return;
+        }
+        if self.pace.is_buffered() {
+            // The worker is now idle, and the scheduler persists its next task.
+            self.open.cohort.remove(worker);
+        } else {
+            self.open.cohort.insert(worker.to_owned(), MemberState::Training);
+            self.assign(worker, out);
+        }
+    }
+
     /// Reports newly stalled workers and schedules the next stall check.
     pub(super) fn check_stalls(&mut self, out: &mut Vec<Action>) {
         for worker in self.stuck_among(&self.open.names()) {

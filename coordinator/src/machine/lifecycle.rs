@@ -23,6 +23,7 @@ impl RoundMachine {
     pub(super) fn joined(&mut self, worker: &str, out: &mut Vec<Action>) {
         let was_lost = self.roster.connect(worker);
         self.open.declines.remove(worker);
+        self.open.left_out.remove(worker);
         if let Some(search) = &mut self.search {
             search.ask_again(worker, out);
         }
@@ -45,13 +46,13 @@ impl RoundMachine {
                 }
                 // An accepted update is already aggregated. If the worker lost its disk and was assigned
                 // again, it would train a different update and keep the client state of that one.
-                Some(MemberState::Counted(_) | MemberState::Declined | MemberState::Rejected(_)) => {}
+                Some(MemberState::Counted(_)) => {}
+                Some(MemberState::Declined | MemberState::Rejected(_)) => self.readmit(worker, out),
                 // A round with too few updates uses any new worker as a substitute.
                 None => self.try_close(out),
             }
         }
         if self.phase == RunPhase::Closing {
-            self.open.left_out.remove(worker);
             self.unmasking().request_from_helper(worker, out);
         }
         if self.evaluation.sums.as_mut().is_some_and(|sums| sums.discard_offer(worker)) {
@@ -61,6 +62,12 @@ impl RoundMachine {
             out.push(Action::Evaluate { worker: worker.to_owned(), round: self.open.round - 1 });
         }
         self.open_if_waiting(out);
+    }
+
+    /// Asks a worker again that may have been repaired, and continues the round.
+    fn readmit(&mut self, worker: &str, out: &mut Vec<Action>) {
+        self.attempts().retry(worker, out);
+        self.try_close(out);
     }
 
     pub(super) fn left(&mut self, worker: &str, out: &mut Vec<Action>) {
@@ -94,7 +101,7 @@ impl RoundMachine {
     }
 
     pub(super) fn withdrawn(&mut self, worker: &str, out: &mut Vec<Action>) {
-        if self.roster.expected().any(|expected| expected == worker) {
+        if self.roster.is_expected(worker) {
             self.give_up_on(worker, out);
         }
     }
@@ -136,7 +143,7 @@ impl RoundMachine {
         } else if self.roster.release(worker) {
             match self.phase {
                 RunPhase::Waiting => self.try_open(out),
-                RunPhase::Training => self.try_close(out),
+                RunPhase::Training => self.readmit(worker, out),
                 _ => {}
             }
         }
@@ -391,9 +398,7 @@ impl RoundMachine {
             return self.roster.publish_waiting(awaited - missing, awaited, out);
         }
         let needed = self.roster.needed(&self.rules);
-        let eligible = self.roster.eligible_for(self.open.round, needed, &self.rules);
-        if eligible.len() < needed || self.roster.connected().next().is_none() {
-            let eligible = eligible.len();
+        if let Some(eligible) = self.roster.shortage(self.open.round, needed, &self.rules) {
             return self.roster.publish_waiting(eligible, needed, out);
         }
         if let Some(search) = &mut self.search {
@@ -407,6 +412,7 @@ impl RoundMachine {
         if self.pace.is_buffered() {
             return self.change_tasks(out, |mut tasks| tasks.open());
         }
+        let eligible = self.roster.eligible_for(self.open.round, needed, &self.rules);
         if self.rules.evaluation_only {
             // A round without a cohort is committed at once. Its evaluation then follows as in any other run, also
             // after a restart.
@@ -474,7 +480,7 @@ impl RoundMachine {
         if self.pace.is_buffered() {
             return self.change_tasks(out, |mut tasks| tasks.fill(true));
         }
-        if self.open.training() > 0 {
+        if self.open.is_any_training() {
             return;
         }
         if self.open.updates() >= self.open.needed(&self.rules) {

@@ -43,6 +43,7 @@ mod score_sums;
 mod secrets;
 mod secure;
 mod settings;
+pub(crate) mod stalls;
 mod start_barrier;
 mod states;
 mod stragglers;
@@ -501,53 +502,6 @@ impl RoundMachine {
     fn persist(&self, out: &mut Vec<Action>) {
         if self.phase != RunPhase::Committing {
             out.push(Action::Persist);
-        }
-    }
-
-    /// Abandons the work in progress and notifies the workers that are doing it.
-    fn abandon_round(&mut self, reason: AbandonReason, out: &mut Vec<Action>) {
-        for worker in std::mem::take(&mut self.open.cohort).into_keys() {
-            if self.is_connected(&worker) {
-                let round = self.round_of(&worker);
-                out.push(Action::Abandon { worker, round, reason });
-            }
-        }
-        if let Some(search) = &mut self.search {
-            search.abandon(reason, &self.roster, out);
-        }
-        if let Some(negotiation) = &mut self.census {
-            negotiation.stop(reason, &self.roster, out);
-        }
-        self.pace.abandon(reason != AbandonReason::Paused, &mut self.open);
-        self.evaluation.awaiting.clear();
-        out.push(Action::DropUploads);
-    }
-
-    fn end(&mut self, end: RunOutcome, out: &mut Vec<Action>) {
-        match end {
-            RunOutcome::Failed(_) => self.abandon_round(AbandonReason::Failed, out),
-            RunOutcome::Exhausted(_) | RunOutcome::Stopped(_) => {
-                self.abandon_round(AbandonReason::Finished, out);
-            }
-            RunOutcome::Finished | RunOutcome::Cancelled => {}
-        }
-        self.open.secrets.secret = None;
-        // Workers erase their keys when a run ends, so a resumed run needs a new masking group.
-        self.open.circle.clear();
-        self.closing = None;
-        self.evaluation.selection.reset_patience();
-        self.pace.abandon(true, &mut self.open);
-        self.phase = RunPhase::Ended(end.clone());
-        out.push(Action::End(end));
-    }
-
-    /// Ends the run before the first round that would exceed the privacy budget.
-    fn exhaust_budget(&mut self, round: u64, reason: String, out: &mut Vec<Action>) {
-        if round > self.open.round || self.phase == RunPhase::Evaluating {
-            // `advance` ends the run.
-            self.spent = Some(reason);
-        } else {
-            self.end(RunOutcome::Exhausted(reason), out);
         }
     }
 

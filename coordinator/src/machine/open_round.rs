@@ -179,6 +179,11 @@ impl OpenRound {
         self.cohort.values().filter(|member| **member == MemberState::Training).count()
     }
 
+    /// Returns whether a member is still training. The search starts with those that were assigned last.
+    pub(super) fn is_any_training(&self) -> bool {
+        self.cohort.values().rev().any(|member| *member == MemberState::Training)
+    }
+
     /// Returns the accepted updates, in name order.
     pub(super) fn accepted_updates(&self) -> Vec<AcceptedUpdate> {
         let counted = |(worker, member): (&String, &MemberState)| match member {
@@ -347,6 +352,17 @@ impl OpenRound {
         }
         let more = if self.gaps > 0 { self.gaps + 1 } else { 0 };
         masked_updates_needed(self.cohort.len(), rules).max(more)
+    }
+
+    /// Returns whether the round has too few updates even if every member that is training sends one. An
+    /// asynchronous run is short if no member is training.
+    pub(super) fn is_short(&self, rules: &MachineSettings) -> bool {
+        let needed = rules.asynchronous.map_or_else(|| self.needed(rules), |_| 1);
+        let expected = self
+            .cohort
+            .values()
+            .filter(|member| matches!(member, MemberState::Training | MemberState::Counted(_)));
+        expected.take(needed).count() < needed
     }
 
     /// Returns whether waiting longer cannot bring another update.

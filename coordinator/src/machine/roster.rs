@@ -27,6 +27,13 @@ pub(super) struct WorkerRoster {
     /// Number of members when the last round was committed.
     pub(super) population_before: usize,
     presence: BTreeMap<String, ConnectionState>,
+    /// The number of workers that are connected or may still return, once they have been counted.
+    #[serde(skip)]
+    expected_count: Option<usize>,
+    /// The workers in `presence` that are not connected, so that the status need not scan all workers. Not used in
+    /// simulations.
+    #[serde(skip)]
+    disconnected: BTreeSet<String>,
     /// For each worker, the last committed round that included its update.
     pub(super) committed: BTreeMap<String, u64>,
     /// For each worker, the number of rounds that included its update.
@@ -89,20 +96,65 @@ impl WorkerRoster {
         self.with(|presence| presence != ConnectionState::Gone)
     }
 
+    /// Returns the known workers that are not connected, in name order.
+    pub(super) fn disconnected(&self) -> impl Iterator<Item = &String> {
+        self.disconnected.iter()
+    }
+
+    /// Returns whether a worker's time to reconnect has passed.
+    pub(super) fn is_gone(&self, worker: &str) -> bool {
+        self.presence.get(worker) == Some(&ConnectionState::Gone)
+    }
+
+    /// Returns whether a shortage of workers was published and has not ended.
+    pub(super) fn is_short(&self) -> bool {
+        self.said_waiting.is_some()
+    }
+
     fn with(&self, is_wanted: impl Fn(ConnectionState) -> bool) -> impl Iterator<Item = &String> {
         self.presence.iter().filter(move |(_, presence)| is_wanted(**presence)).map(|(worker, _)| worker)
+    }
+
+    /// Returns whether a worker is connected or may still return.
+    pub(super) fn is_expected(&self, worker: &str) -> bool {
+        self.presence.get(worker).is_some_and(|presence| *presence != ConnectionState::Gone)
+    }
+
+    /// Sets a worker's state and returns the previous one.
+    fn set_presence(&mut self, worker: &str, state: ConnectionState) -> Option<ConnectionState> {
+        let others = self.expected_count() - usize::from(self.is_expected(worker));
+        self.expected_count = Some(others + usize::from(state != ConnectionState::Gone));
+        self.presence.insert(worker.to_owned(), state)
+    }
+
+    fn expected_count(&self) -> usize {
+        self.expected_count.unwrap_or_else(|| self.expected().count())
+    }
+
+    /// Returns the number of candidates if a round cannot open. A waiting run asks whenever a worker connects, so the
+    /// usual shortage is found without visiting every worker.
+    pub(super) fn shortage(&self, round: u64, needed: usize, rules: &MachineSettings) -> Option<usize> {
+        let quarantined = self.quarantined.iter().filter(|worker| self.is_expected(worker)).count();
+        let most = self.expected_count() - quarantined;
+        if most < needed && (self.members.is_empty() || (!rules.fixed_members && rules.cap.is_none())) {
+            return Some(most);
+        }
+        let eligible = self.eligible_for(round, needed, rules).len();
+        (eligible < needed || self.connected().next().is_none()).then_some(eligible)
     }
 
     /// Marks a worker as connected. Returns whether it had been disconnected.
     pub(super) fn connect(&mut self, worker: &str) -> bool {
         self.unable.remove(worker);
-        let before = self.presence.insert(worker.to_owned(), ConnectionState::Connected);
+        self.disconnected.remove(worker);
+        let before = self.set_presence(worker, ConnectionState::Connected);
         before.is_some_and(|before| before != ConnectionState::Connected)
     }
 
     /// Marks a worker as disconnected, and waits `rejoin_ms` for it to return.
     pub(super) fn lose(&mut self, worker: &str, now: Millis, rejoin_ms: Millis, out: &mut Vec<Action>) {
-        self.presence.insert(worker.to_owned(), ConnectionState::LostAt(now));
+        self.disconnected.insert(worker.to_owned());
+        self.set_presence(worker, ConnectionState::LostAt(now));
         let token = MachineTimer::Rejoin { worker: worker.to_owned(), since: now };
         out.push(Action::Arm { token, at: now + rejoin_ms });
     }
@@ -114,7 +166,8 @@ impl WorkerRoster {
 
     /// Stops waiting for a disconnected worker.
     pub(super) fn give_up(&mut self, worker: &str) {
-        self.presence.insert(worker.to_owned(), ConnectionState::Gone);
+        self.disconnected.insert(worker.to_owned());
+        self.set_presence(worker, ConnectionState::Gone);
     }
 
     /// Returns whether a worker is quarantined.

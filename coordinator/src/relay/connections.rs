@@ -5,11 +5,13 @@ use super::{Upstream, lock};
 use proto::{
     current::fleet_client::FleetClient,
     health::{HealthCheckRequest, HealthCheckResponse, HealthClient},
-    limits::{CONNECTIONS_PER_IDENTITY, FRAME_BYTES, MESSAGE_BYTES, STREAMS_PER_CONNECTION, WINDOW_BYTES},
-    pacing::PacedChannel,
+    leader::{LeaderChannel, is_leader},
+    limits::{
+        CONNECTIONS_PER_IDENTITY, FRAME_BYTES, MESSAGE_BYTES, SILENCE, STREAMS_PER_CONNECTION, WINDOW_BYTES,
+    },
 };
 use std::sync::{Arc, Mutex};
-use tonic::{Response, Status, Streaming};
+use tonic::{Response, Status, Streaming, transport::Endpoint};
 
 /// The maximum number of sessions per connection. A few streams stay free for sessions that are still
 /// closing.
@@ -24,14 +26,19 @@ pub(super) type SessionSlot = Arc<()>;
 /// The pool of connections to the coordinator.
 pub(super) struct UpstreamConnections {
     upstream: Upstream,
-    sessions: Mutex<Vec<(PacedChannel, SessionSlot)>>,
-    vectors: PacedChannel,
+    sessions: Mutex<Vec<(LeaderChannel, SessionSlot)>>,
+    vectors: LeaderChannel,
 }
 
-fn client(channel: PacedChannel) -> FleetClient<PacedChannel> {
+fn client(channel: LeaderChannel) -> FleetClient<LeaderChannel> {
     FleetClient::new(channel)
         .max_decoding_message_size(MESSAGE_BYTES)
         .max_encoding_message_size(MESSAGE_BYTES)
+}
+
+fn channel(upstream: &Upstream, endpoint: Endpoint) -> LeaderChannel {
+    let connector = upstream.connector.clone();
+    LeaderChannel::new(move || connector.find_leader(endpoint.clone(), is_leader, SILENCE))
 }
 
 impl UpstreamConnections {
@@ -42,13 +49,30 @@ impl UpstreamConnections {
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES);
-        let vectors = wide.connect_with_connector_lazy(upstream.connector.clone());
-        Self { upstream, sessions: Mutex::default(), vectors: vectors.into() }
+        let vectors = channel(&upstream, wide);
+        Self { upstream, sessions: Mutex::default(), vectors }
     }
 
     /// Returns a client for uploads and downloads.
-    pub(super) fn vectors(&self) -> FleetClient<PacedChannel> {
+    pub(super) fn vectors(&self) -> FleetClient<LeaderChannel> {
         client(self.vectors.clone())
+    }
+
+    /// Returns the number of frames received on all connections.
+    pub(super) fn frames(&self) -> u64 {
+        self.vectors.frames() + lock(&self.sessions).iter().map(|(channel, _)| channel.frames()).sum::<u64>()
+    }
+
+    /// Ends all sessions and transfers with a silent or former leader. The next call tries another coordinator first.
+    pub(super) fn abandon_leader(&self) {
+        self.upstream.connector.skip_last_leader();
+        self.vectors.abort_calls();
+        lock(&self.sessions).iter().for_each(|(channel, _)| channel.abort_calls());
+    }
+
+    /// Makes the next health request search for the leader. A standby would answer it too, and forever.
+    pub(super) fn forget_health_source(&self) {
+        self.vectors.forget_leader();
     }
 
     /// Subscribes to the coordinator's health status.
@@ -60,7 +84,7 @@ impl UpstreamConnections {
     }
 
     /// Returns a client for a new session, and the session's slot.
-    pub(super) fn session(&self) -> (FleetClient<PacedChannel>, SessionSlot) {
+    pub(super) fn session(&self) -> (FleetClient<LeaderChannel>, SessionSlot) {
         let mut sessions = lock(&self.sessions);
         if let Some((channel, seats)) =
             sessions.iter().find(|(_, seats)| Arc::strong_count(seats) <= SESSIONS_PER_CONNECTION)
@@ -68,8 +92,7 @@ impl UpstreamConnections {
             return (client(channel.clone()), Arc::clone(seats));
         }
         let endpoint = self.upstream.endpoint.clone().keep_alive_while_idle(true);
-        let channel =
-            PacedChannel::from(endpoint.connect_with_connector_lazy(self.upstream.connector.clone()));
+        let channel = channel(&self.upstream, endpoint);
         let seats = SessionSlot::default();
         sessions.push((channel.clone(), Arc::clone(&seats)));
         (client(channel), seats)

@@ -31,8 +31,9 @@ use crate::{
     service::UploadReplies,
 };
 use futures::stream;
-use identity::Connector;
+use identity::{Connector, EpochFence};
 use proto::{
+    chunk::{TransferChecks, chunk},
     current::{
         AbandonReason, Assignment, CoordinatorMessage, Outcome, UploadHeader, UploadRequest, WorkerMessage,
         coordinator_message::Body, upload_reply::Body as Reply, upload_request::Body as UploadBody,
@@ -48,7 +49,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 use tokio::sync::mpsc;
@@ -93,6 +94,9 @@ pub(crate) struct Relay {
     pub(crate) vectors: Arc<VectorCache>,
     /// Whether the coordinator accepts sums. An older coordinator gets each update separately.
     takes_sums: AtomicBool,
+    fence: Arc<EpochFence>,
+    /// The epoch of the leader that was accepted last. Sessions of any other leader end.
+    epoch: AtomicU64,
     uplinks: Mutex<BTreeMap<String, Uplink>>,
     runs: Mutex<BTreeMap<String, RelayedRun>>,
     /// The last individually forwarded update, by run and worker.
@@ -110,6 +114,8 @@ impl Relay {
         let vectors = Arc::new(VectorCache::new(Arc::clone(&link), &parts));
         Arc::new(Self {
             name,
+            fence: Arc::new(EpochFence::new(&parts.config.data_dir)),
+            epoch: AtomicU64::new(0),
             parts,
             link,
             vectors,
@@ -169,6 +175,12 @@ impl Relay {
                 }
                 Some(&abandon.run)
             }
+            Body::Deleted(deleted) => {
+                for run in &deleted.runs {
+                    self.vectors.forget_run(run);
+                }
+                None
+            }
             Body::Notice(_)
             | Body::Offer(_)
             | Body::Model(_)
@@ -218,6 +230,12 @@ impl Relay {
                 tracing::warn!(run = order.run, %error, "cannot sum updates; forwarding them one by one");
             })
             .ok()?;
+        if let Err(error) =
+            crate::memory::check_memory(handle.shared.length, &handle.shared.spec, &self.parts.config)
+        {
+            tracing::warn!(run = order.run, %error, "cannot sum updates; forwarding them one by one");
+            return None;
+        }
         let (orders, received) = mpsc::channel(1_024);
         let region = RegionTask::new(Arc::clone(self), &handle, order.spec.clone(), commands, received);
         self.parts.fleet.add_run(handle);
@@ -248,7 +266,15 @@ impl Relay {
         let broken = CancellationToken::new();
         let rest = stream::unfold((inbound, broken.clone()), |(mut inbound, broken)| async move {
             match inbound.message().await {
-                Ok(Some(message)) => Some((message, (inbound, broken))),
+                Ok(Some(mut message)) => {
+                    // Only this relay has agreed to do without checksums. The coordinator also verifies the digest.
+                    if let Some(UploadBody::Chunk(part)) = &mut message.body
+                        && inbound.checks() != TransferChecks::All
+                    {
+                        *part = chunk(part.offset, part.data.clone());
+                    }
+                    Some((message, (inbound, broken)))
+                }
                 Ok(None) => None,
                 Err(_) => {
                     broken.cancel();

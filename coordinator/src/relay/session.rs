@@ -1,12 +1,16 @@
 //! The upstream session that a relay opens for each of its workers. It ends together with the worker's
 //! session.
 
-use super::{Relay, connections::SessionSlot, lock};
+use super::{
+    Relay,
+    connections::{SessionSlot, UpstreamConnections},
+    lock,
+};
 use crate::{access::check_behind_relay, fleet::Session};
 use proto::{
     RELAYED, RELAYED_MASKS, RELAYED_OFFERS, RELAYED_RELEASE_REPORTS, SUMS,
     current::{
-        CoordinatorMessage, ErrorCode, Heartbeat, Hello, WorkerMessage, coordinator_message::Body,
+        CoordinatorMessage, ErrorCode, Heartbeat, Hello, Welcome, WorkerMessage, coordinator_message::Body,
         worker_message::Body as WorkerBody,
     },
     limits,
@@ -17,7 +21,8 @@ use std::{
 };
 use tokio::{
     sync::mpsc,
-    time::{interval, timeout},
+    task::spawn_blocking,
+    time::{MissedTickBehavior, interval, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
@@ -44,6 +49,8 @@ pub(crate) struct UpstreamSession {
     pub(crate) history: u64,
     /// The id of the coordinator's current start.
     pub(crate) incarnation: u64,
+    /// The epoch of the coordinator's lease, or 0 if it holds none.
+    pub(crate) epoch: u64,
 }
 
 /// A guard that keeps forwarding an upstream session until it is dropped.
@@ -60,6 +67,23 @@ impl Drop for RelayedSession {
         if uplinks.get(&self.worker).is_some_and(|uplink| uplink.number == self.number) {
             uplinks.remove(&self.worker);
         }
+    }
+}
+
+/// Detects a suspended coordinator. Traffic on any connection counts, because heartbeats queue behind it on a slow link.
+#[derive(Default)]
+struct SilenceDetector {
+    frames: u64,
+    silent_for: Duration,
+}
+
+impl SilenceDetector {
+    /// Records one heartbeat interval, and returns whether the coordinator has been silent for too long.
+    fn tick(&mut self, connections: &UpstreamConnections) -> bool {
+        let frames = connections.frames();
+        let is_silent = std::mem::replace(&mut self.frames, frames) == frames;
+        self.silent_for = if is_silent { self.silent_for + limits::HEARTBEAT } else { Duration::ZERO };
+        self.silent_for >= limits::SILENCE
     }
 }
 
@@ -100,6 +124,10 @@ impl Relay {
             timeout(HANDSHAKE_TIMEOUT, greeting).await.map_err(|_| absent("it does not answer"))?;
         match answered.map_err(|status| absent(status.message()))? {
             (messages, Some(Body::Welcome(welcome))) => {
+                if let Err(why) = self.admit_leader(&welcome).await {
+                    connections.abandon_leader();
+                    return Err(absent(&why));
+                }
                 let takes_sums = welcome.capabilities.iter().any(|capability| capability == SUMS);
                 self.takes_sums.store(takes_sums, Ordering::Relaxed);
                 Ok(UpstreamSession {
@@ -108,11 +136,23 @@ impl Relay {
                     seat,
                     history: welcome.history,
                     incarnation: welcome.incarnation,
+                    epoch: welcome.epoch,
                 })
             }
             (_, Some(Body::Refusal(refusal))) => Err((refusal.code(), refusal.detail)),
             _ => Err(absent("it sent an unexpected reply")),
         }
+    }
+
+    /// Stores the leader's epoch, or explains why the leader is rejected.
+    async fn admit_leader(&self, &Welcome { history, epoch, .. }: &Welcome) -> Result<(), String> {
+        if epoch > 0 {
+            let fence = Arc::clone(&self.fence);
+            let admitted = spawn_blocking(move || fence.admit(history, epoch)).await;
+            admitted.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+        }
+        self.epoch.store(epoch, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Starts forwarding between an upstream session and the worker's accepted local session.
@@ -122,7 +162,7 @@ impl Relay {
         session: &Session,
         joined: UpstreamSession,
     ) -> RelayedSession {
-        let UpstreamSession { out, messages, seat, .. } = joined;
+        let UpstreamSession { out, messages, seat, epoch, .. } = joined;
         let uplink = Uplink { number: session.number, out: out.clone() };
         lock(&self.uplinks).insert(worker.to_owned(), uplink);
         let relay = Arc::clone(self);
@@ -130,7 +170,7 @@ impl Relay {
         let name = worker.to_owned();
         let number = session.number;
         let task = tokio::spawn(async move {
-            relay.listen(&name, &session, messages, out).await;
+            relay.listen(&name, &session, messages, out, epoch).await;
             drop(seat);
             session.cancel.cancel();
         });
@@ -149,14 +189,23 @@ impl Relay {
         session: &Session,
         mut messages: Streaming<CoordinatorMessage>,
         out: mpsc::Sender<WorkerMessage>,
+        epoch: u64,
     ) {
+        let Ok(connections) = self.link.connections() else { return };
+        // Without a lease there is no standby to turn to, so the longer HTTP/2 timeout applies.
+        let mut silence = (epoch > 0).then(SilenceDetector::default);
         let mut beat = interval(limits::HEARTBEAT);
+        beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut sequence = 0;
         loop {
             let message = tokio::select! {
                 biased;
                 () = session.cancel.cancelled() => return,
                 _ = beat.tick() => {
+                    if silence.as_mut().is_some_and(|silence| silence.tick(connections)) {
+                        connections.abandon_leader();
+                        return tracing::warn!(worker, "the coordinator is silent; searching for the leader");
+                    }
                     let heartbeat = WorkerBody::Heartbeat(Heartbeat { sequence });
                     sequence += 1;
                     // If the queue is full, its messages already show that the session is alive.
@@ -165,6 +214,9 @@ impl Relay {
                 }
                 message = messages.message() => message,
             };
+            if self.epoch.load(Ordering::Relaxed) != epoch {
+                return tracing::warn!(worker, epoch, "another coordinator has taken over");
+            }
             match message {
                 Ok(Some(CoordinatorMessage { body: Some(body) })) => {
                     self.handle_downstream(worker, session.number, body).await;

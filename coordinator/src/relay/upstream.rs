@@ -4,7 +4,7 @@
 use super::{Upstream, connections::UpstreamConnections};
 use crate::health::{Health, HealthComponent};
 use futures::future::BoxFuture;
-use proto::{current::fleet_client::FleetClient, health::is_serving, limits::CALL, pacing::PacedChannel};
+use proto::{current::fleet_client::FleetClient, health::is_serving, leader::LeaderChannel, limits::CALL};
 use std::{
     sync::{Arc, OnceLock},
     time::Duration,
@@ -37,7 +37,7 @@ impl UpstreamLink {
     }
 
     /// Returns a client for uploads and downloads.
-    pub(super) fn vectors(&self) -> Result<FleetClient<PacedChannel>, Status> {
+    pub(super) fn vectors(&self) -> Result<FleetClient<LeaderChannel>, Status> {
         self.connections().map(UpstreamConnections::vectors)
     }
 
@@ -53,6 +53,7 @@ impl UpstreamLink {
             loop {
                 let why = self.listen_to_health(connections).await;
                 self.health.report_failure(HealthComponent::Upstream, &why);
+                connections.forget_health_source();
                 sleep(PAUSE).await;
             }
         };

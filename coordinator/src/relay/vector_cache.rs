@@ -102,7 +102,9 @@ impl VectorCache {
         if self.holds(digest)? {
             return Ok(None);
         }
-        let Some(length) = self.length(&request.run, digest) else {
+        // A vector that does not fit in memory is streamed through.
+        let fits = |length: &u64| crate::memory::check_vector(*length as usize).is_ok();
+        let Some(length) = self.length(&request.run, digest).filter(fits) else {
             return Ok(Some(self.link.vectors()?.fetch(request.clone()).await?.into_inner()));
         };
         // The fetch continues if the requesting worker gives up, so that the next request benefits.

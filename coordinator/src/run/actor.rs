@@ -27,18 +27,16 @@ use super::{
     messages,
     metrics::PendingMetrics,
     missing_metrics,
-    persistence::charge_open_round,
+    persistence::{charge_open_round, retry_on_full_disk},
     privacy_policy::PrivacyPolicy,
     reset::PendingReset,
-    resume::{self, ResumeError},
     schema_negotiation,
     secure::SecureRound,
     shards::ShardRegistry,
 };
 use crate::{
-    access::{audit, audit::AuditNote},
+    access::audit::AuditNote,
     machine::{Action, Event, MachineTimer, RoundMachine, RunOutcome, SingleSiteTotals, UploadDecision},
-    memory,
     private::{PrivateAggregator, RoundSecret},
     status,
     store::{InitialModelError, ReleaseOutcome, RunRecord, begin_run},
@@ -90,6 +88,8 @@ pub(crate) struct RunActor {
     pub(super) ending: Option<RunOutcome>,
     /// A pending reset of the client states.
     pub(super) reset: PendingReset,
+    /// The audit entry of the operator's command in progress, until it is written with the record.
+    pub(super) pending_audit: Option<Box<AuditNote>>,
     commands: mpsc::Receiver<ActorCommand>,
 }
 
@@ -108,7 +108,7 @@ impl RunActor {
     ) -> Result<(Self, RunHandle), InitialModelError> {
         let shared = Arc::new(SharedRun::new(&record, PrivacyPolicy::new(mechanism), &parts.config)?);
         let machine = new_machine(&record, &shared)?;
-        let next_sequence = parts.store.next_sequence(&record.id)?;
+        let next_sequence = parts.store.take_log_length(&record.id)?;
         let (results, commands) = mpsc::channel(super::QUEUE);
         let actor = Self {
             log: EventLog::new(next_sequence, record.has_ended()),
@@ -130,6 +130,7 @@ impl RunActor {
             timers: BTreeSet::new(),
             ending: None,
             reset: PendingReset::default(),
+            pending_audit: None,
             parts,
             shared,
             machine,
@@ -144,11 +145,11 @@ impl RunActor {
     fn handle_of_run(&self) -> RunHandle {
         RunHandle {
             shared: Arc::clone(&self.shared),
-            number: self.record.number,
             commands: self.background.commands(),
             summary: self.display.subscribe(),
             alerts: self.display.subscribe_to_alerts(),
             log: self.log.subscribe(),
+            health: self.parts.health.clone(),
         }
     }
 
@@ -222,8 +223,8 @@ impl RunActor {
             }
             ActorCommand::Delete(request) => return super::deletion::delete(self, request).await,
             ActorCommand::OfferAnswered { worker, answer } => self.offer_answered(worker, &answer).await,
-            ActorCommand::Sign { signature, signed, reply } => {
-                let _ = reply.send(self.sign(signature, &signed).await);
+            ActorCommand::Sign { signature, signed, note, reply } => {
+                self.handle_sign(signature, &signed, note, reply).await;
             }
             ActorCommand::Introduced { worker, introduction } => {
                 self.handle_keys(&worker, &introduction).await;
@@ -249,19 +250,12 @@ impl RunActor {
                 self.perform(actions).await;
                 let _ = reply.send(decision);
             }
-            ActorCommand::Control { command, reply } => {
-                self.handle(Event::Command(command)).await;
-                self.keep_pause(command).await;
-                let _ = reply.send(self.display.summary());
+            ActorCommand::Control { command, note, reply } => self.handle_control(command, note, reply).await,
+            ActorCommand::Extend { rounds, note, reply } => {
+                self.handle_restart(Some(rounds), note, reply).await;
             }
-            ActorCommand::Extend { rounds, reply } => {
-                let extended = self.extend(rounds).await;
-                let _ = reply.send(extended.map(|()| self.display.summary()));
-            }
-            ActorCommand::Revive { reply } => {
-                let revived = self.resume_failed().await;
-                let _ = reply.send(revived.map(|()| self.display.summary()));
-            }
+            ActorCommand::Revive { note, reply } => self.handle_restart(None, note, reply).await,
+            ActorCommand::CommitAbandoned(events) => self.handle_abandoned_commit(events).await,
             ActorCommand::ResetStates { reason, is_restored } => {
                 self.reset.request(&self.shared, reason, is_restored);
             }
@@ -292,7 +286,7 @@ impl RunActor {
             }
             ActorCommand::Committed(done) => {
                 let (round, done) = *done;
-                self.handle_commit_result(round, done).await;
+                Box::pin(self.handle_commit_result(round, done)).await;
             }
         }
         ControlFlow::Continue(())
@@ -391,12 +385,7 @@ impl RunActor {
                 }
                 Action::DropUploads => self.release_memory(),
                 Action::Commit { .. } => self.commit(action),
-                Action::Quarantine { worker } => {
-                    self.parts
-                        .access
-                        .audit(AuditNote::by_coordinator(audit::AuditAction::Quarantined, worker.as_str()));
-                    self.parts.fleet.set_quarantine(&worker, true).await;
-                }
+                Action::Quarantine { worker } => self.quarantine(worker).await,
                 Action::Verdict { .. } => {}
                 Action::End(end) => self.ending = Some(end),
             }
@@ -463,7 +452,7 @@ impl RunActor {
             self.offer_or_join(worker).await;
         }
         self.update_start_barrier().await;
-        self.handle(Event::Gathered).await;
+        self.admit_ready_workers().await;
     }
 
     /// Replaces the record and rebuilds the machine from it. The caller must persist the record.
@@ -493,11 +482,6 @@ impl RunActor {
         if decision != UploadDecision::Accept {
             return drop(reply.send(decision));
         }
-        if let Err(error) = memory::check_memory(model.weights.len(), &self.shared.spec, &self.parts.config) {
-            let reason = error.to_string();
-            let _ = reply.send(UploadDecision::reject(RejectReason::Shape, reason.as_str()));
-            return self.handle(Event::Failed { reason }).await;
-        }
         let store = Arc::clone(&self.parts.store);
         let mut record = self.record.clone();
         let begun = tokio::task::spawn_blocking(move || {
@@ -515,6 +499,8 @@ impl RunActor {
         match begun {
             Ok(()) => {}
             Err(InitialModelError::Store(error)) => {
+                // The worker sends them again, and `reload` then ends the wait.
+                self.shared.store_wait.begin(&error.to_string());
                 return tracing::error!(run = self.shared.id, %error, "the initial weights cannot be stored");
             }
             Err(InitialModelError::Spec(error)) => {
@@ -552,11 +538,12 @@ impl RunActor {
     /// Negotiates one schema from the workers' descriptions, and builds the model for it.
     async fn negotiate_schema(&mut self, descriptions: BTreeMap<String, String>) {
         let sites: Vec<String> = descriptions.keys().cloned().collect();
-        let (record, notes) =
-            match schema_negotiation::negotiate(&self.parts, &self.record, descriptions).await {
-                Ok(agreed) => agreed,
-                Err(reason) => return self.handle(Event::Failed { reason }).await,
-            };
+        let negotiate = || schema_negotiation::negotiate(&self.parts, &self.record, descriptions.clone());
+        let Some(agreed) = retry_on_full_disk(&self.parts, &self.shared, negotiate).await else { return };
+        let (record, notes) = match agreed {
+            Ok(agreed) => agreed,
+            Err(reason) => return self.handle(Event::Failed { reason }).await,
+        };
         let Some(schema) = record.spec.data.schema.clone() else { return };
         if let Err(error) = self.reload(record) {
             return self.handle(Event::Failed { reason: error.to_string() }).await;
@@ -566,28 +553,5 @@ impl RunActor {
         negotiated schema");
         self.persist().await;
         Box::pin(self.start()).await;
-    }
-
-    /// Resumes a failed run after its last committed round.
-    async fn resume_failed(&mut self) -> Result<(), ResumeError> {
-        let state = self.machine.phase().label();
-        let record = resume::resumed_record(&self.parts.store, &self.record, state).await?;
-        let record = self.apply_pending_reset(record).await?;
-        self.reload(record).map_err(|error| ResumeError::Damaged(error.to_string()))?;
-        self.publish(RunEvent::Resumed { round: self.record.round });
-        self.persist().await;
-        self.start().await;
-        Ok(())
-    }
-
-    /// Extends a finished run by `rounds` rounds, keeping all its state.
-    async fn extend(&mut self, rounds: u64) -> Result<(), ResumeError> {
-        let record = resume::extended_record(&self.record, self.machine.phase().label(), rounds)?;
-        let record = self.apply_pending_reset(record).await?;
-        self.reload(record).map_err(|error| ResumeError::Rounds(error.to_string()))?;
-        self.publish(RunEvent::Extended { rounds: self.record.spec.rounds });
-        self.persist().await;
-        self.start().await;
-        Ok(())
     }
 }

@@ -1,11 +1,16 @@
-//! The alerts of a run: workers that are shut out or busy, missing metrics and overlapping shards.
+//! The alerts of a run: workers that are shut out, missing or busy, missing metrics and overlapping shards.
 //!
 //! The current alerts are part of the run's status. Each is also written to the event log, but only when it arises, so
 //! that a lasting condition does not add a line to every round. Alerts about a worker's jobs derive from events that
 //! have passed redaction, and therefore never reveal a secret cohort.
 
 use super::{
-    SharedRun, approvals::RunApprovals, busy_workers::PendingJobs, reset::check_reset, shards::ShardRegistry,
+    SharedRun,
+    approvals::RunApprovals,
+    busy_workers::PendingJobs,
+    reset::check_reset,
+    shards::ShardRegistry,
+    stalls::{StallTracker, missing_alerts},
 };
 use crate::{machine::RoundMachine, store::RunRecord};
 use proto::{
@@ -30,12 +35,15 @@ pub(super) struct AlertSources<'a> {
     pub(super) jobs: &'a PendingJobs,
     /// Connected workers that cannot take part, and why.
     pub(super) ineligible: &'a BTreeMap<String, String>,
+    pub(super) hides_cohort: bool,
+    /// Whether a worker is connected, even if it has not joined the run.
+    pub(super) has_session: &'a dyn Fn(&str) -> bool,
 }
 
 /// Collects a run's alerts and decides which of them are new.
 #[derive(Debug, Default)]
 pub(super) struct AlertBoard {
-    /// Workers that have declined a round and have had no update accepted since.
+    /// Workers that have declined a round and have neither reconnected nor had an update accepted since.
     declined: BTreeMap<String, RunAlert>,
     /// The gaps in the latest central evaluation.
     pub(super) central: Option<RunAlert>,
@@ -43,6 +51,7 @@ pub(super) struct AlertBoard {
     pub(super) federated: Vec<RunAlert>,
     /// The workers that leave out or truncate records.
     records: BTreeMap<String, RunAlert>,
+    pub(super) stalls: StallTracker,
     current: Vec<RunAlert>,
     /// The kind, worker and other run of the alerts that need no further event.
     logged: BTreeSet<(String, String, String)>,
@@ -75,8 +84,14 @@ impl AlertBoard {
         self.records.insert(worker, alert);
     }
 
+    /// Ends the alert about a worker's decline, because the worker is asked again.
+    pub(super) fn reconnected(&mut self, worker: &str) {
+        self.declined.remove(worker);
+    }
+
     /// Follows the run's event log.
     pub(super) fn observe(&mut self, event: &RunEvent, run: &SharedRun, has_model: bool) {
+        self.stalls.observe(event);
         match event {
             // A worker that declines to describe its data or to supply initial weights may still train, and a failed
             // transfer is retried in the next round.
@@ -111,8 +126,11 @@ impl AlertBoard {
             return Vec::new();
         }
         let missing = self.central.iter().chain(&self.federated).cloned();
+        let mut disconnected = missing_alerts(sources.machine, sources.hides_cohort, LISTED);
+        disconnected.retain(|alert| !(sources.has_session)(&alert.worker));
         self.current = [
             limited(AlertKind::WorkerExcluded, self.excluded_workers(sources)),
+            disconnected,
             limited(AlertKind::WorkerBusy, busy_workers(sources)),
             limited(AlertKind::ShardConflict, sources.shards.alerts()),
             limited(AlertKind::MetricMissing, missing),

@@ -37,12 +37,15 @@ impl BackgroundJobs {
     pub(super) fn commit(&mut self, round: u64, job: CommitJob, aggregator: Aggregator) {
         let results = self.results.clone();
         self.jobs.spawn(async move {
+            let (stop, events) = (job.context.stop.clone(), job.events.clone());
             // A panic in the job ends this task with a JoinError, which the run's loop reports.
             let done = tokio::task::spawn_blocking(move || job.run(aggregator))
                 .await
                 .expect("the commit did not panic");
             if let Some(done) = done {
                 let _ = results.send(ActorCommand::Committed(Box::new((round, done)))).await;
+            } else if !stop.is_cancelled() {
+                let _ = results.send(ActorCommand::CommitAbandoned(events)).await;
             }
         });
     }

@@ -6,6 +6,7 @@
 
 use super::{
     aggregator::{Aggregate, AggregationContext, Aggregator},
+    commit_lock::SharedAmendment,
     context::BlockingContext,
     numerics::BLOCK,
     streaming::close_streaming,
@@ -19,7 +20,7 @@ use crate::{
 use algorithms::{MODEL, RoundMetadata, Vector, Vectors, average::AverageKind, custom::ServerStep};
 use proto::{digest::Digest, event::RoundMetrics};
 use rayon::prelude::*;
-use std::sync::Arc;
+use std::{borrow::Cow, sync::Arc};
 
 /// The inputs of a commit, apart from the aggregator.
 #[derive(Debug)]
@@ -44,6 +45,7 @@ pub(crate) struct CommitJob {
     pub(crate) is_evaluated: bool,
     /// The members of an analysis that cannot answer screening questions.
     pub(crate) outdated: Vec<String>,
+    pub(crate) amendment: SharedAmendment,
 }
 
 /// The result of a successful commit.
@@ -191,10 +193,15 @@ impl CommitJob {
     /// Writes the record, and a private run's ledger entry, in one transaction.
     fn save(&self) -> Result<(ReleaseOutcome, RoundMetrics), StoreError> {
         let mut metrics = self.metrics.clone();
+        let amendment = self.amendment.lock();
+        let mut record = Cow::Borrowed(&self.record);
+        if let Some(amendment) = &*amendment {
+            amendment.apply(record.to_mut());
+        }
         let release = if let Some(charge) = &self.privacy_charge {
-            self.context.store.release(&self.record, &self.events, Some(&mut metrics), charge)?
+            self.context.store.release(&record, &self.events, Some(&mut metrics), charge)?
         } else {
-            self.context.store.save(&self.record, &self.events, Some(&metrics))?;
+            self.context.store.save(&record, &self.events, Some(&metrics))?;
             ReleaseOutcome::Done { epsilon: 0.0, last: None }
         };
         Ok((release, metrics))

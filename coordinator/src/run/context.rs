@@ -25,6 +25,8 @@ pub(super) const RETRY_FIRST: Duration = Duration::from_millis(500);
 pub(super) const RETRY_MAX: Duration = Duration::from_secs(10);
 /// The fixed delay between attempts to write an update.
 const RETRY_WRITE: Duration = Duration::from_secs(1);
+/// The interval at which a waiting thread checks whether it should give up.
+const GIVE_UP_CHECK: Duration = Duration::from_millis(100);
 
 /// Parts of the coordinator that every run's task shares with the services.
 #[derive(Clone)]
@@ -62,12 +64,12 @@ impl BlockingContext {
         }
     }
 
-    /// Retries a store operation with exponential backoff. Returns `None` if the coordinator shuts down first.
+    /// Retries a store operation with exponential backoff. Returns `None` after a shutdown or a cancellation.
     pub(super) fn retry<T>(&self, step: impl FnMut() -> Result<T, StoreError>) -> Option<T> {
         self.retry_with("the store failed", RETRY_FIRST, RETRY_MAX, step)
     }
 
-    /// Retries writing an update at a fixed interval. Returns `None` if the coordinator shuts down first.
+    /// Retries writing an update at a fixed interval. Returns `None` after a shutdown or a cancellation.
     pub(super) fn retry_write<T, E: Display>(&self, step: impl FnMut() -> Result<T, E>) -> Option<T> {
         self.retry_with("cannot store an update", RETRY_WRITE, RETRY_WRITE, step)
     }
@@ -79,20 +81,30 @@ impl BlockingContext {
         longest: Duration,
         mut step: impl FnMut() -> Result<T, E>,
     ) -> Option<T> {
+        let wait = &self.shared.store_wait;
+        let mut has_waited = false;
         loop {
             match step() {
                 Ok(value) => {
+                    if has_waited {
+                        wait.end();
+                    }
                     self.health.report_healthy(HealthComponent::Store);
                     return Some(value);
                 }
                 Err(error) => {
                     tracing::error!(run = self.shared.id, %error, "{problem}; trying again in {pause:?}");
                     self.health.report_failure(HealthComponent::Store, &error.to_string());
+                    wait.begin(&error.to_string());
+                    has_waited = true;
                 }
             }
-            std::thread::sleep(pause);
-            if self.stop.is_cancelled() {
-                return None;
+            for _ in 0..pause.as_millis() / GIVE_UP_CHECK.as_millis() {
+                std::thread::sleep(GIVE_UP_CHECK);
+                if self.stop.is_cancelled() || wait.cancellation.is_cancelled() {
+                    wait.end();
+                    return None;
+                }
             }
             pause = (pause * 2).min(longest);
         }

@@ -3,6 +3,7 @@
 
 use super::actor::RunActor;
 use crate::{Clock, access::audit::AuditNote, store::delete_run_rows};
+use proto::current::{DeletedRuns, coordinator_message::Body};
 use std::{ops::ControlFlow, sync::Arc};
 use tokio::sync::oneshot;
 
@@ -41,6 +42,12 @@ pub(super) async fn delete(actor: &mut RunActor, request: DeletionRequest) -> Co
             .and_then(|deleted| deleted.map_err(|error| error.to_string()))
             .map_err(DeletionError::Store)
     };
+    if result.is_ok() {
+        // A site that is offline asks when it reconnects.
+        for worker in actor.record.members.clone() {
+            actor.send(&worker, Body::Deleted(DeletedRuns { runs: vec![actor.record.id.clone()] }));
+        }
+    }
     let next = if result.is_ok() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
     let _ = request.reply.send(result);
     next

@@ -9,10 +9,14 @@ use crate::{
 };
 use proto::{
     event::RunEvent,
-    v1::{Progress, RunAlert, RunDetail, RunSummary},
+    v1::{Progress, RunAlert, RunDetail, RunState, RunSummary},
 };
 use std::collections::BTreeMap;
 use tokio::sync::watch;
+
+/// The number of workers above which the status is refreshed periodically, instead of after every event.
+const MANY_WORKERS: usize = 256;
+const REFRESH_MS: u64 = 200;
 
 /// The status for operator commands and the dashboard. It never affects training.
 #[derive(Debug)]
@@ -31,8 +35,12 @@ pub(super) struct RunDisplay {
     /// The number of void rounds since the coordinator started. `None` unless the run is secure.
     void_rounds: Option<u64>,
     open: OpenUpdates,
+    /// The time before which a coordinator with many workers does not refresh the status again.
+    refresh_at: u64,
     /// Why a private run may not open its next round, apart from approvals.
     pub(super) privacy_hold: Option<String>,
+    /// Names the workers that the open round or the key exchange waits for.
+    pub(super) stall: Option<String>,
 }
 
 /// The workers with an accepted update in the open round. If the round is void, these updates do not count.
@@ -67,7 +75,9 @@ impl RunDisplay {
             commit_seconds: None,
             void_rounds: record.spec.secure.map(|_| 0),
             open: OpenUpdates::default(),
+            refresh_at: 0,
             privacy_hold: None,
+            stall: None,
         }
     }
 
@@ -86,6 +96,22 @@ impl RunDisplay {
         self.alerts.subscribe()
     }
 
+    /// Returns the time until which a refresh must wait, if it must. A refresh may visit every worker, so one for each
+    /// worker's event would take quadratic time.
+    pub(super) fn postponed_until(&self, workers: usize, now: u64) -> Option<u64> {
+        (workers > MANY_WORKERS && now < self.refresh_at).then_some(self.refresh_at)
+    }
+
+    /// Starts the interval until the next refresh.
+    pub(super) fn mark_refreshed(&mut self, now: u64) {
+        self.refresh_at = now + REFRESH_MS;
+    }
+
+    /// Makes the next refresh happen at once.
+    pub(super) fn expire(&mut self) {
+        self.refresh_at = 0;
+    }
+
     /// Recomputes the summary, and notifies subscribers if it has changed.
     pub(super) fn refresh(
         &self,
@@ -97,6 +123,11 @@ impl RunDisplay {
         self.alerts.send_replace(alerts.to_vec());
         let mut summary = status::summary(record, machine, &self.unfit);
         if !record.has_ended() {
+            if let Some(stall) = &self.stall
+                && (summary.reason.is_empty() || summary.state() == RunState::Waiting)
+            {
+                summary.reason.clone_from(stall);
+            }
             let is_held = machine.awaits_approvals() && *machine.phase() == RunPhase::Waiting;
             let reason = match self.privacy_hold.clone().filter(|_| is_held) {
                 Some(hold) => approvals.explain(hold, false),

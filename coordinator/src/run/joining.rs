@@ -10,7 +10,7 @@ use super::{
     key_exchange::key_exchange_timeout_ms,
     messages,
 };
-use crate::machine::{Event, MachineTimer};
+use crate::machine::{Event, MachineTimer, RunPhase};
 use proto::{
     confirmation,
     current::{CoordinatorMessage, coordinator_message::Body},
@@ -54,6 +54,7 @@ impl RunActor {
     /// Offers the run to a worker that requires approval. Any other worker joins, as does one that has
     /// already accepted.
     pub(super) async fn offer_or_join(&mut self, worker: String) {
+        self.alerts.reconnected(&worker);
         if !self.parts.fleet.needs_offer(&worker) {
             self.approvals.forget(&worker);
             return self.join(worker).await;
@@ -186,7 +187,9 @@ impl RunActor {
             return self.handle(Event::Withdrawn { worker }).await;
         }
         // Log an overlap before this worker can open the first round.
-        self.refresh_alerts();
+        if !self.postpone_refresh() {
+            self.refresh_alerts();
+        }
         if !self.shared.plan.pipeline().is_masked() {
             self.hold_for_confirmation().await;
             return self.handle(Event::Joined { worker }).await;
@@ -217,12 +220,55 @@ impl RunActor {
         });
     }
 
+    /// Writes the pending events without syncing, and notifies watchers.
+    pub(super) fn flush(&mut self) {
+        if self.postpone_refresh() {
+            return;
+        }
+        self.refresh_alerts();
+        self.log.write(&self.shared.id, &self.parts.store, &self.parts.health);
+        self.announce();
+        self.display.mark_refreshed(self.parts.clock.now());
+    }
+
+    pub(super) fn announce(&mut self) {
+        self.display.refresh(&self.record, &self.machine, &self.approvals, self.alerts.current());
+        self.log.announce(self.record.has_ended());
+    }
+
+    /// Returns whether the status and the log were refreshed too recently, and then schedules the next refresh.
+    fn postpone_refresh(&mut self) -> bool {
+        let until =
+            self.display.postponed_until(self.parts.fleet.worker_counts().known, self.parts.clock.now());
+        let until = until.filter(|_| !self.parts.stop.is_cancelled());
+        // The machine ignores this timer, and every timer is followed by a flush.
+        self.timers.extend(until.map(|at| (at, MachineTimer::Approvals)));
+        until.is_some()
+    }
+
     /// Recomputes the run's alerts and logs the new ones.
     pub(super) fn refresh_alerts(&mut self) {
         let Self { record, machine, approvals, shards, jobs, display, alerts, .. } = self;
         track_pause(record, machine);
         let ineligible = display.ineligible();
-        for event in alerts.refresh(&AlertSources { record, machine, approvals, shards, jobs, ineligible }) {
+        let hides_cohort = self.shared.privacy.hides_cohort();
+        let has_session = &|worker: &str| self.parts.fleet.session_number(worker).is_some();
+        let events = alerts.refresh(&AlertSources {
+            record,
+            machine,
+            approvals,
+            shards,
+            jobs,
+            ineligible,
+            hides_cohort,
+            has_session,
+        });
+        display.stall = if *machine.phase() == RunPhase::Waiting {
+            self.introductions.reason_to_wait()
+        } else {
+            alerts.stalls.reason(machine, alerts.current(), hides_cohort)
+        };
+        for event in events {
             self.publish(event);
         }
     }
@@ -264,9 +310,10 @@ impl RunActor {
         was_asked
     }
 
-    /// Admits all workers that have sent their keys, once no request is pending.
-    async fn admit_ready_workers(&mut self) {
-        let Some(ready) = self.introductions.take_ready() else { return };
+    /// Admits all workers that have sent their keys, once no request is pending. Until then, a run that is starting
+    /// stays held, so that it does not report these workers as missing.
+    pub(super) async fn admit_ready_workers(&mut self) {
+        let Some(ready) = self.introductions.take_ready() else { return self.flush() };
         self.timers.retain(|(_, token)| *token != MachineTimer::Introductions);
         if !ready.is_empty() {
             self.hold_for_confirmation().await;
@@ -274,8 +321,8 @@ impl RunActor {
             for worker in ready {
                 self.handle(Event::Joined { worker }).await;
             }
-            self.handle(Event::Gathered).await;
         }
+        self.handle(Event::Gathered).await;
     }
 
     fn mark_ineligible(&mut self, worker: &str, why: String) {

@@ -6,6 +6,7 @@
 
 use crate::{
     machine::{MachineSettings, Millis, RoundMachine},
+    status::list_workers,
     store::RunRecord,
 };
 use masks::KeyAnnouncement;
@@ -43,6 +44,11 @@ impl KeyExchange {
     /// Returns whether any request is pending.
     pub(super) fn is_waiting(&self) -> bool {
         !self.greeting.is_empty()
+    }
+
+    /// Names the workers whose keys are pending.
+    pub(super) fn reason_to_wait(&self) -> Option<String> {
+        Some(format!("waiting for the masking keys of {}", list_workers(self.greeting.iter())?))
     }
 
     /// Stops waiting for a worker's keys. Returns whether they had been requested.

@@ -18,6 +18,7 @@ mod commit;
 mod commit_lock;
 mod confirmation;
 mod context;
+mod control;
 mod decompression;
 mod deletion;
 mod display;
@@ -37,7 +38,9 @@ pub(crate) mod numerics;
 pub(crate) mod payload;
 mod persistence;
 mod privacy_policy;
+mod pruning;
 mod recovery;
+mod registry;
 pub(crate) mod relay_sum;
 mod reset;
 mod resume;
@@ -45,6 +48,8 @@ mod rounds;
 pub(crate) mod schema_negotiation;
 mod secure;
 mod shards;
+mod stalls;
+mod store_wait;
 mod streaming;
 
 pub(crate) use actor::RunActor;
@@ -56,11 +61,13 @@ pub(crate) use eligibility::{
     Ineligibility, check_eligibility, check_model_offer, check_offers, check_relay, has_data_or_model,
 };
 pub(crate) use privacy_policy::payment;
+pub(crate) use registry::RunRegistry;
 pub(crate) use reset::check_reset;
 pub(crate) use shards::{shard_conflicts, uses_shards};
 
 use crate::{
     Config,
+    access::audit::AuditNote,
     machine::{self, Action, Event, UpdateStats, UploadDecision},
     store::{ReplacedRun, RunRecord},
 };
@@ -75,7 +82,7 @@ use page::view::{BrokenTransfers, CohortView};
 use payload::{PayloadSink, ReceivedPayload};
 use privacy_policy::PrivacyPolicy;
 use proto::{
-    chunk::ChunkError,
+    chunk::{ChunkError, TransferChecks},
     digest::Digest,
     limits,
     model::InitialModelData,
@@ -122,18 +129,27 @@ pub(crate) enum ActorCommand {
     /// A worker's answer to the offer of the run.
     OfferAnswered { worker: String, answer: OfferAnswer },
     /// A new signature and the run file that it signs. The reply is `None` if that is not this run's file.
-    Sign { signature: RunSignature, signed: Box<RunSpec>, reply: oneshot::Sender<Option<RunSummary>> },
+    Sign {
+        signature: RunSignature,
+        signed: Box<RunSpec>,
+        note: Box<AuditNote>,
+        reply: oneshot::Sender<Option<RunSummary>>,
+    },
     /// A payload or header that failed validation.
     Refuse { event: Event, reply: oneshot::Sender<UploadDecision> },
     /// The initial model, from the worker that was asked for it. If the store fails there is no reply, and
     /// the worker sends it again.
     Begin { worker: String, model: Box<InitialModelData>, reply: oneshot::Sender<UploadDecision> },
     /// An operator's command.
-    Control { command: machine::OperatorCommand, reply: oneshot::Sender<RunSummary> },
+    Control {
+        command: machine::OperatorCommand,
+        note: Option<Box<AuditNote>>,
+        reply: oneshot::Sender<RunSummary>,
+    },
     /// Adds rounds to a finished run.
-    Extend { rounds: u64, reply: oneshot::Sender<Result<RunSummary, ResumeError>> },
+    Extend { rounds: u64, note: Box<AuditNote>, reply: oneshot::Sender<Result<RunSummary, ResumeError>> },
     /// Resumes a failed run.
-    Revive { reply: oneshot::Sender<Result<RunSummary, ResumeError>> },
+    Revive { note: Box<AuditNote>, reply: oneshot::Sender<Result<RunSummary, ResumeError>> },
     /// Resets every worker's client state. `is_restored` means that the run was restored from an older copy.
     ResetStates { reason: String, is_restored: bool },
     /// Marks this run as replaced by a retrained one. The reply is false while the run is still active or
@@ -155,6 +171,8 @@ pub(crate) enum ActorCommand {
     Records { worker: String, report: proto::current::RecordReport },
     /// The central evaluation of a round is done.
     Central { round: u64, result: Result<Option<metrics::CentralEvaluation>, String> },
+    /// A commit gave up waiting for the store, because the run is being cancelled. It has not written these events.
+    CommitAbandoned(Vec<crate::store::StoredEvent>),
     /// A commit has ended.
     Committed(Box<(u64, Result<commit::CommittedRound, commit::CommitFailure>)>),
 }
@@ -233,8 +251,8 @@ impl PartialUpload {
     }
 
     /// Appends the next chunk. On error, the part already received is unchanged.
-    pub(crate) fn push(&mut self, chunk: &Chunk) -> Result<(), ChunkError> {
-        self.receptacle.push(chunk, &mut self.survey)
+    pub(crate) fn push(&mut self, chunk: &Chunk, checks: TransferChecks) -> Result<(), ChunkError> {
+        self.receptacle.push(chunk, checks, &mut self.survey)
     }
 
     /// Writes buffered chunks to the spill file, if the upload has one.
@@ -263,6 +281,8 @@ pub(crate) struct InterruptedUpload {
 /// through the actor.
 #[derive(Debug)]
 pub(crate) struct SharedRun {
+    /// Whether the stored run cannot be loaded. The other fields then do not describe it.
+    pub(crate) is_placeholder: bool,
     pub(crate) id: String,
     pub(crate) spec: RunSpec,
     /// The run file in the form that is sent to workers.
@@ -304,6 +324,7 @@ pub(crate) struct SharedRun {
     pub(crate) settled_rounds: AtomicU64,
     /// In an analysis, the number of integers in an answer to the current question.
     pub(crate) answer_length: AtomicUsize,
+    pub(crate) store_wait: store_wait::StoreWait,
 }
 
 impl SharedRun {
@@ -340,6 +361,7 @@ impl SharedRun {
         Ok(Self {
             id: record.id.clone(),
             spec: record.spec.clone(),
+            is_placeholder: record.is_placeholder(),
             spec_json: record.spec.to_job_json(),
             without: record.history.without.clone(),
             replaces: record.history.replaces.as_ref().map(|replaced| replaced.run.clone()),
@@ -360,6 +382,7 @@ impl SharedRun {
             has_failed: false.into(),
             waiting: 0.into(),
             parked: Mutex::default(),
+            store_wait: store_wait::StoreWait::default(),
             privacy,
             masking_group: CurrentMaskingGroup::default(),
             // The newest round's metrics may still wait for an evaluation.
@@ -490,15 +513,25 @@ impl Drop for WaiterGuard<'_> {
 #[derive(Debug, Clone)]
 pub(crate) struct RunHandle {
     pub(crate) shared: Arc<SharedRun>,
-    pub(crate) number: u64,
     commands: mpsc::Sender<ActorCommand>,
     pub(crate) summary: watch::Receiver<RunSummary>,
     pub(crate) alerts: watch::Receiver<Vec<RunAlert>>,
     /// The sequence number after the newest event, and whether the run has ended.
     pub(crate) log: watch::Receiver<(u64, bool)>,
+    health: crate::health::Health,
 }
 
 impl RunHandle {
+    /// Returns the summary for operators, which includes a wait for the store.
+    pub(crate) fn status(&self) -> RunSummary {
+        self.explain(self.summary.borrow().clone())
+    }
+
+    /// Adds a wait for the store to a summary of this run.
+    pub(crate) fn explain(&self, summary: RunSummary) -> RunSummary {
+        self.shared.store_wait.explain(summary, &self.health)
+    }
+
     /// Returns whether the run has ended.
     pub(crate) fn has_ended(&self) -> bool {
         self.log.borrow().1
@@ -537,7 +570,15 @@ impl RunHandle {
     /// Sends a request and waits for the reply.
     pub(crate) async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> ActorCommand) -> Option<T> {
         let (reply, answer) = oneshot::channel();
-        self.commands.send(command(reply)).await.ok()?;
+        let command = command(reply);
+        if matches!(command, ActorCommand::Control { command: machine::OperatorCommand::Cancel, .. }) {
+            // The queue of a blocked actor may be full. A task delivers the command even if the caller disconnects.
+            let commands = self.commands.clone();
+            self.shared.store_wait.cancellation.cancel();
+            tokio::spawn(async move { commands.send(command).await.is_ok() });
+        } else {
+            self.commands.send(command).await.ok()?;
+        }
         answer.await.ok()
     }
 }

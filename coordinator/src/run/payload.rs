@@ -15,7 +15,7 @@ use algorithms::{
     fold::{Accumulator, UploadMetadata, fold_into},
 };
 use proto::{
-    chunk::{ChunkAssembler, ChunkError, check_chunk},
+    chunk::{ChunkAssembler, ChunkError, DigestVerifier, TransferChecks, check_chunk_with},
     digest::Digest,
     v1::Chunk,
 };
@@ -196,14 +196,19 @@ impl PayloadSink {
     }
 
     /// Appends the next chunk and updates the statistics. On error, the part already received is unchanged.
-    pub(super) fn push(&mut self, chunk: &Chunk, survey: &mut PayloadStats) -> Result<(), ChunkError> {
+    pub(super) fn push(
+        &mut self,
+        chunk: &Chunk,
+        checks: TransferChecks,
+        survey: &mut PayloadStats,
+    ) -> Result<(), ChunkError> {
         match self {
             Self::Memory(assembler, _) => {
-                assembler.push(chunk)?;
+                assembler.push_with(chunk, checks)?;
                 survey.extend(assembler.arrived());
             }
             Self::File(spill) => {
-                spill.push(chunk)?;
+                spill.push(chunk, checks)?;
                 survey.extend_from(spill.start, spill.arrived());
             }
         }
@@ -226,7 +231,7 @@ pub(crate) struct SpillFile {
     /// The expected size in bytes.
     length: u64,
     received: u64,
-    hasher: blake3::Hasher,
+    verifier: DigestVerifier,
     announced: Digest,
     /// The number of elements written to the file.
     start: usize,
@@ -245,15 +250,15 @@ impl SpillFile {
             file: Arc::new(tempfile::tempfile_in(folder)?),
             length: length as u64 * 4,
             received: 0,
-            hasher: blake3::Hasher::new(),
+            verifier: DigestVerifier::default(),
             announced,
             start: 0,
             rest: Vec::new(),
         })
     }
 
-    fn push(&mut self, sent: &Chunk) -> Result<(), ChunkError> {
-        let end = check_chunk(sent, self.received, self.length)?;
+    fn push(&mut self, sent: &Chunk, checks: TransferChecks) -> Result<(), ChunkError> {
+        let end = check_chunk_with(sent, self.received, self.length, checks)?;
         let data = &sent.data;
         let from = self.received as usize - self.start * 4;
         let to = from + data.len();
@@ -262,7 +267,7 @@ impl SpillFile {
         }
         let bytes: &mut [u8] = bytemuck::cast_slice_mut(&mut self.rest);
         bytes[from..to].copy_from_slice(data);
-        self.hasher.update(data);
+        self.verifier.update(data, checks);
         self.received = end;
         Ok(())
     }
@@ -271,10 +276,7 @@ impl SpillFile {
         if self.received != self.length {
             return Err(ChunkError::TooShort { got: self.received, expected: self.length });
         }
-        let got = Digest(*self.hasher.finalize().as_bytes());
-        if got != self.announced {
-            return Err(ChunkError::Digest { got, announced: self.announced });
-        }
+        self.verifier.verify(self.announced)?;
         Ok(SpilledPayload { file: self.file, length: self.start })
     }
 
@@ -348,7 +350,7 @@ mod tests {
         let bytes = bytes_of(values);
         for start in (0..bytes.len()).step_by(77_777) {
             let part = bytes.slice(start..bytes.len().min(start + 77_777));
-            receptacle.push(&chunk(start as u64, part), &mut survey).unwrap();
+            receptacle.push(&chunk(start as u64, part), TransferChecks::All, &mut survey).unwrap();
             let PayloadSink::File(spill) = &mut receptacle else { unreachable!("it was made as a file") };
             spill.flush(&survey).await.unwrap();
             assert!(spill.rest.len() < PART + BLOCK + 77_777, "little of it is in memory");

@@ -56,6 +56,6 @@ impl RunHandle {
         let summary = watch::channel(RunSummary::default()).1;
         let alerts = watch::channel(Vec::new()).1;
         let log = watch::channel((0, false)).1;
-        Ok((Self { shared, number: 0, commands, summary, alerts, log }, received))
+        Ok((Self { shared, commands, summary, alerts, log, health: crate::health::Health::new() }, received))
     }
 }

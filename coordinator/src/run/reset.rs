@@ -5,7 +5,7 @@
 //! example, SCAFFOLD's `c` remains the mean of all `c_i`, as in a new run. The reset happens while no worker
 //! is training, so that no update based on an old state is accepted.
 
-use super::{SharedRun, resume::ResumeError};
+use super::{RunContext, SharedRun, persistence::retry_on_full_disk, resume::ResumeError};
 use crate::{
     machine::{MemberState, RoundMachine, RunPhase},
     store::{RunRecord, Store},
@@ -58,11 +58,13 @@ impl PendingReset {
     /// Performs the pending reset, if any. Returns the new record and the event to log.
     pub(super) async fn apply(
         &mut self,
-        store: &Arc<Store>,
+        parts: &RunContext,
+        shared: &SharedRun,
         record: RunRecord,
     ) -> Result<(RunRecord, Option<RunEvent>), ResumeError> {
         let Some(reason) = self.reason.take() else { return Ok((record, None)) };
-        let record = with_empty_states(store, &record).await?;
+        let reset = retry_on_full_disk(parts, shared, || with_empty_states(&parts.store, &record)).await;
+        let record = reset.ok_or(ResumeError::Interrupted)??;
         self.is_done = true;
         let event = RunEvent::StatesReset { round: record.round, reason };
         Ok((record, Some(event)))

@@ -61,6 +61,9 @@ pub(crate) enum ResumeError {
     /// The run's files are damaged, or its record is invalid.
     #[error("cannot be resumed: {0}")]
     Damaged(String),
+    /// A shutdown or a cancellation ended the wait for disk space.
+    #[error("was interrupted while it waited for disk space")]
+    Interrupted,
     /// The new number of rounds is invalid.
     #[error("cannot be extended: {0}")]
     Rounds(String),

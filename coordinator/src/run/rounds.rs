@@ -5,10 +5,9 @@ use super::{
     ReplacementRun,
     actor::RunActor,
     aggregator::{AddOutcome, Aggregator, Contribution},
-    approvals::can_sign,
     asynchronous::asynchrony,
     commit::{CommitFailure, CommitJob, CommittedRound},
-    commit_lock::HeldUpload,
+    commit_lock::{Amendment, HeldUpload, SharedAmendment},
     context::BlockingContext,
     decision_in,
     ending::RunEnding,
@@ -16,6 +15,7 @@ use super::{
     missing_metrics::{explain_central, require_scores},
     persistence::save,
     privacy_policy::forget_secrets,
+    pruning::{drop_training_state, remove_superseded_vectors},
     recovery::{self, RecoveredRounds},
     reset::is_idle,
     resume::ResumeError,
@@ -34,8 +34,7 @@ use algorithms::{RoundMetadata, compress::DOWNLOAD_RESIDUAL, evaluation::is_due}
 use proto::{
     current::coordinator_message::Body,
     event::{RoundMetrics, RunEvent},
-    spec::RunSpec,
-    v1::{self, RejectReason, RunSummary},
+    v1::{self, RejectReason},
 };
 use std::{
     collections::BTreeSet,
@@ -60,6 +59,8 @@ impl RunActor {
         match (self.aggregate_if_wanted(upload).await, &mut event) {
             (Err(reason), _) => return self.handle(Event::Failed { reason }).await,
             (Ok(Some(AddOutcome::Dropped)), _) => return,
+            // The aggregator may have given up storing the update.
+            (Ok(Some(_)), _) if self.shared.store_wait.cancellation.is_cancelled() => return,
             (Ok(Some(AddOutcome::Stored(digest))), Event::Stored { kept, .. }) => {
                 self.parts.fleet.retain_vector(&self.shared.id, digest);
                 kept.digest = digest;
@@ -149,6 +150,7 @@ impl RunActor {
             self.shared.drop_interrupted();
         }
         // Write the pending events first, because later events are written while the commit runs.
+        self.display.expire();
         self.flush();
         let mut record = self.record_to_close();
         let excluded = self.display.ineligible().iter().chain(self.approvals.refusals());
@@ -169,7 +171,9 @@ impl RunActor {
         };
         privacy.redact_metrics(&mut metrics);
         let metadata = RoundMetadata { included: counted.len(), population, population_before };
+        self.commit_lock.amendment = SharedAmendment::default();
         let job = CommitJob {
+            amendment: self.commit_lock.amendment.clone(),
             context: BlockingContext::new(&self.parts, &self.shared),
             server_step: self.parts.host.server_step(spec),
             metadata: privacy.round_metadata(metadata),
@@ -213,7 +217,8 @@ impl RunActor {
                 self.log.put_back(events);
                 let event = if spent { Event::Spent { round, reason } } else { Event::Failed { reason } };
                 self.handle(event).await;
-                return self.deliver_held().await;
+                self.deliver_held().await;
+                return self.persist_if_due().await;
             }
         };
         self.display.end_commit(self.parts.clock.now());
@@ -227,7 +232,7 @@ impl RunActor {
             .then(|| super::empty_update::alert(&self.record, round, None));
         // An operator may have paused, cancelled or signed the run meanwhile.
         let before = std::mem::replace(&mut self.record, record);
-        (self.record.state, self.record.signature) = (before.state, before.signature);
+        Amendment::from_record(&before).apply(&mut self.record);
         if let (Some(secure), Some(before)) = (&mut self.record.secure, before.secure) {
             secure.introductions = before.introductions;
         }
@@ -262,6 +267,11 @@ impl RunActor {
             // No upload is expected soon, so free the memory.
             self.release_memory();
         }
+        self.persist_if_due().await;
+    }
+
+    /// Performs a write that was deferred during a commit.
+    pub(super) async fn persist_if_due(&mut self) {
         if std::mem::take(&mut self.commit_lock.persist_due) {
             self.persist().await;
         }
@@ -419,7 +429,7 @@ impl RunActor {
         }
         if self.commit_lock.is_taken {
             self.commit_lock.persist_due = true;
-            return;
+            return self.amend_stored_record().await;
         }
         self.record.opening = self.machine.opening();
         self.record.shards = self.shards.durable_claims();
@@ -440,36 +450,14 @@ impl RunActor {
                 self.shared.answer_length.store(progress.answer_length, Ordering::Relaxed);
             }
         }
+        drop_training_state(&mut self.record);
         let events = self.log.take_unwritten();
-        save(&self.parts, &self.record, &events, None).await;
-        self.announce();
-    }
-
-    /// Stores a new signature and repeats the offers with it. Returns `None` if `signed` is not this run's file.
-    pub(super) async fn sign(&mut self, signature: v1::RunSignature, signed: &RunSpec) -> Option<RunSummary> {
-        if !can_sign(&self.record, signed) {
-            return None;
+        if save(&self.parts, &self.shared, &self.record, events, self.pending_audit.as_deref().cloned()).await
+        {
+            self.pending_audit = None;
+            remove_superseded_vectors(&self.parts, &self.record).await;
         }
-        self.record.signature = Some(signature);
-        self.approvals.renew_offer();
-        self.persist().await;
-        for worker in self.approvals.offered() {
-            let offer = self.approvals.offer(&worker, &self.record, self.parts.clock.now());
-            self.send(&worker, Body::Offer(offer));
-        }
-        Some(self.display.summary())
-    }
-
-    /// Writes the pending events without syncing, and notifies watchers.
-    pub(super) fn flush(&mut self) {
-        self.refresh_alerts();
-        self.log.write(&self.shared.id, &self.parts.store, &self.parts.health);
         self.announce();
-    }
-
-    fn announce(&mut self) {
-        self.display.refresh(&self.record, &self.machine, &self.approvals, self.alerts.current());
-        self.log.announce(self.record.has_ended());
     }
 
     /// Marks this run as replaced, and deletes the vectors that the removed worker influenced. Returns false
@@ -498,16 +486,10 @@ impl RunActor {
             let events = self.log.take_unwritten();
             let note =
                 AuditNote::by_coordinator(audit::AuditAction::Retrained, subject).with_outcome(outcome);
-            save(&self.parts, &self.record, &events, Some(&note)).await;
+            save(&self.parts, &self.shared, &self.record, events, Some(note)).await;
             self.announce();
         }
-        if !keep {
-            // Collect twice, because each run keeps the vectors of its last two commits.
-            for _ in 0..2 {
-                self.parts.fleet.collect_vectors(&self.shared.id, self.record.digests());
-            }
-            self.release_memory();
-        }
+        remove_superseded_vectors(&self.parts, &self.record).await;
         true
     }
 
@@ -549,13 +531,6 @@ impl RunActor {
         }
     }
 
-    /// Keeps the run paused after the reset if an operator pauses it meanwhile.
-    pub(super) async fn keep_pause(&mut self, command: OperatorCommand) {
-        if command == OperatorCommand::Pause && self.reset.release_run() {
-            self.persist().await;
-        }
-    }
-
     /// Performs a pending reset of the client states once no worker is training.
     pub(super) async fn reset_if_due(&mut self) {
         if !self.reset.is_due() || !is_idle(&self.machine) {
@@ -570,6 +545,7 @@ impl RunActor {
         self.record.sync_from_machine(&self.machine, false);
         let record = match self.apply_pending_reset(self.record.clone()).await {
             Ok(record) => record,
+            Err(ResumeError::Interrupted) => return,
             Err(error) => {
                 return self.handle(Event::Failed { reason: format!("it {error}") }).await;
             }
@@ -590,7 +566,7 @@ impl RunActor {
 
     /// Applies the pending reset, if any, to `record`.
     pub(super) async fn apply_pending_reset(&mut self, record: RunRecord) -> Result<RunRecord, ResumeError> {
-        let (record, event) = self.reset.apply(&self.parts.store, record).await?;
+        let (record, event) = self.reset.apply(&self.parts, &self.shared, record).await?;
         if let Some(event) = event {
             self.publish(event);
         }

@@ -38,7 +38,9 @@ impl CsvHeaders {
         let applies =
             record.has_model() && !record.has_ended() && csv_header::reads_by_position(&record.spec);
         let Some(digest) = parts.fleet.csv_header(worker, dataset).filter(|_| applies) else { return Ok(()) };
-        if let Some((other, _)) = self.0.iter().find(|(other, theirs)| *other != worker && **theirs != digest)
+        // The registered headers are all equal, so one comparison suffices.
+        if let Some((other, theirs)) = self.0.iter().find(|(other, _)| *other != worker)
+            && *theirs != digest
         {
             return Err(csv_header::mismatch(dataset, other, worker));
         }
@@ -79,15 +81,13 @@ pub(super) async fn fresh_record(parts: &RunContext, record: &RunRecord) -> Opti
 
 /// Builds the run's model on the coordinator and stores it in the record.
 async fn with_model(parts: &RunContext, mut record: RunRecord) -> Result<RunRecord, String> {
-    let host = Arc::clone(&parts.host);
-    let store = Arc::clone(&parts.store);
-    let config = Arc::clone(&parts.config);
+    let context = parts.clone();
     let made = tokio::task::spawn_blocking(move || {
-        let own = host.open(&record.spec).map_err(|error| error.to_string())?;
-        memory::check_memory(own.initial.len(), &record.spec, &config).map_err(|error| error.to_string())?;
+        let own = memory::open_model(&context, &record.spec)?;
         let parts = ModelParts { tensors: own.tensors, ..ModelParts::default() };
         let first = InitialModelData { parts, weights: own.initial, ..InitialModelData::default() };
-        begin_run(store.blobs(), &mut record, first).map_err(|error: InitialModelError| error.to_string())?;
+        begin_run(context.store.blobs(), &mut record, first)
+            .map_err(|error: InitialModelError| error.to_string())?;
         Ok(record)
     });
     made.await.map_err(|error| error.to_string())?

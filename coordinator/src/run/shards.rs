@@ -11,7 +11,10 @@ use proto::{
     spec::{ModelSpec, RunSpec},
     v1::{DataShard, RunAlert},
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::OnceLock,
+};
 
 const REMEDY: &str = "give every worker the same `of` and a different `index` under `[share]`, and restart those that you change";
 
@@ -61,8 +64,8 @@ pub(super) struct ShardRegistry {
     refused: BTreeSet<String>,
     /// Workers of a private run that did not report whether they have a shard.
     unverified: BTreeSet<String>,
-    /// Derived from `holders` when it changes, because the run's status is refreshed after every event.
-    conflicts: Vec<RunAlert>,
+    /// Derived from `holders` when the run's status is next refreshed.
+    conflicts: OnceLock<Vec<RunAlert>>,
 }
 
 impl ShardRegistry {
@@ -75,7 +78,7 @@ impl ShardRegistry {
             holders,
             refused: BTreeSet::new(),
             unverified: BTreeSet::new(),
-            conflicts: Vec::new(),
+            conflicts: OnceLock::new(),
         }
     }
 
@@ -105,7 +108,7 @@ impl ShardRegistry {
             }
             _ => {}
         }
-        self.conflicts = shard_conflicts(&self.holders);
+        self.conflicts.take();
         Ok(())
     }
 
@@ -130,7 +133,7 @@ impl ShardRegistry {
         if !self.forget(worker, is_member) {
             return BTreeSet::new();
         }
-        self.conflicts = shard_conflicts(&self.holders);
+        self.conflicts.take();
         std::mem::take(&mut self.refused)
     }
 
@@ -153,7 +156,7 @@ impl ShardRegistry {
             );
             RunAlert::new(AlertKind::ShardConflict, worker, detail, "upgrade it, or check its `[share]` by hand")
         });
-        self.conflicts.iter().cloned().chain(unverified)
+        self.conflicts.get_or_init(|| shard_conflicts(&self.holders)).iter().cloned().chain(unverified)
     }
 }
 

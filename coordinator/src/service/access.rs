@@ -4,7 +4,7 @@ use super::{CoordinatorService, draining, peer_of};
 use crate::access::{AccessControl, audit};
 use futures::Stream;
 use proto::{
-    current::access_server::Access as AccessService,
+    current::{self, access_server::Access as AccessService},
     v1::{self, ErrorCode},
 };
 use std::{pin::Pin, sync::Arc};
@@ -39,9 +39,14 @@ impl AccessService for CoordinatorService {
 
     async fn list_identities(
         &self,
-        request: Request<v1::ListIdentitiesRequest>,
-    ) -> Result<Response<v1::IdentityList>, Status> {
-        decide(&self.parts.access, request, |access, _, _| access.identities()).await
+        request: Request<current::ListIdentitiesRequest>,
+    ) -> Result<Response<current::IdentityList>, Status> {
+        decide(&self.parts.access, request, |access, _, request| {
+            let mut list = access.identities()?.into();
+            request.page.clone().unwrap_or_default().apply_to_identities(&mut list);
+            Ok(list)
+        })
+        .await
     }
 
     async fn revoke_identity(

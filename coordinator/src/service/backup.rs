@@ -4,8 +4,9 @@
 use crate::{
     Clock,
     access::{audit::AuditAction, audit_note},
+    disk::free_bytes,
     run::RunContext,
-    store::{COPIES, DATABASE, Store, StoreError, StoreSnapshot},
+    store::{DATABASE, Store, StoreError, StoreSnapshot},
     transport::RemotePeer,
 };
 use proto::{
@@ -13,21 +14,19 @@ use proto::{
     limits::CHUNK_BYTES,
     v1::{self, BackupPart, ErrorCode, backup_part::Body},
 };
-use std::{
-    collections::BTreeSet,
-    fs::File,
-    io::{self, Read},
-    sync::Arc,
-};
+use rustix::fs::{MemfdFlags, memfd_create};
+use std::{collections::BTreeSet, fs::File, io, os::unix::fs::FileExt, sync::Arc};
 use tokio::sync::mpsc::{self, Sender};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 /// The number of messages that are buffered for sending.
 const QUEUE: usize = 4;
+/// The free space that a folder needs for a copy of the database to be tried there.
+const SCRATCH_BYTES: u64 = 1 << 30;
 
 /// Sends a copy of the data directory.
-pub(super) fn back_up(
+pub(super) async fn back_up(
     parts: &RunContext,
     peer: &RemotePeer,
     request: &v1::BackupRequest,
@@ -35,7 +34,7 @@ pub(super) fn back_up(
     let known =
         request.vectors.iter().map(|digest| Digest::from_bytes(digest)).collect::<Result<BTreeSet<_>, _>>();
     let known = known.map_err(|error| ErrorCode::Malformed.status(error.to_string()))?;
-    parts.access.audit(audit_note(peer, AuditAction::BackedUp, ""));
+    parts.access.audit(audit_note(peer, AuditAction::BackedUp, "")).await?;
     let (sender, queue) = mpsc::channel(QUEUE);
     let fleet = Arc::clone(&parts.fleet);
     let store = Arc::clone(&parts.store);
@@ -83,15 +82,14 @@ fn send(
     let tell =
         |body: Body| sender.blocking_send(Ok(BackupPart { body: Some(body) })).map_err(|_| BackupError::Gone);
     let send_file = |name: String, file: &File| {
-        tell(Body::File(v1::BackupFile { name, length: file.metadata()?.len() }))?;
-        let mut file = file;
-        loop {
-            let mut bytes = Vec::with_capacity(CHUNK_BYTES);
-            if file.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut bytes)? == 0 {
-                return Ok::<(), BackupError>(());
-            }
-            tell(Body::Data(bytes))?;
-        }
+        let length = file.metadata()?.len();
+        tell(Body::File(v1::BackupFile { name, length }))?;
+        // Concurrent backups share a vector's file, and so its position.
+        (0..length).step_by(CHUNK_BYTES).try_for_each(|offset| {
+            let mut bytes = vec![0; (length - offset).min(CHUNK_BYTES as u64) as usize];
+            file.read_exact_at(&mut bytes, offset)?;
+            tell(Body::Data(bytes))
+        })
     };
     let vectors = snapshot.vectors.iter().map(|digest| digest.0.to_vec()).collect();
     tell(Body::Start(v1::BackupStart { vectors, runs: snapshot.runs as u64 }))?;
@@ -102,9 +100,22 @@ fn send(
         };
         send_file(digest.to_string(), &file)?;
     }
-    let folder = tempfile::Builder::new().prefix(COPIES).tempdir_in(store.folder())?;
-    let copy = folder.path().join(DATABASE);
-    snapshot.write(&copy, now_ms)?;
-    send_file(DATABASE.to_owned(), &File::open(copy)?)?;
+    send_file(DATABASE.to_owned(), &copy_database(store, snapshot, now_ms)?)?;
     tell(Body::Done(v1::BackupDone {}))
+}
+
+/// Copies the database to an unnamed file: on a disk that has ample space, or else in memory.
+fn copy_database(store: &Store, snapshot: &StoreSnapshot, now_ms: u64) -> Result<File, BackupError> {
+    let copy_to = |file: File| -> Result<File, BackupError> {
+        snapshot.write_to(file.try_clone()?, now_ms)?;
+        Ok(file)
+    };
+    for folder in [store.folder(), &std::env::temp_dir()] {
+        if free_bytes(folder) >= Some(SCRATCH_BYTES)
+            && let Ok(Ok(copy)) = tempfile::tempfile_in(folder).map(copy_to)
+        {
+            return Ok(copy);
+        }
+    }
+    copy_to(memfd_create(DATABASE, MemfdFlags::CLOEXEC).map_err(io::Error::from)?.into())
 }

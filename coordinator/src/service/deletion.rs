@@ -12,7 +12,7 @@ use crate::{
     transport::RemotePeer,
 };
 use proto::v1::{self, ErrorCode};
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 use tonic::Status;
 
 /// The delay before a run that is still committing is asked again.
@@ -44,17 +44,30 @@ pub(crate) async fn enforce_retention(service: CoordinatorService) {
     let Some(seconds) = parts.config.retention_s else { return };
     let retention = Duration::from_secs(seconds.get());
     let cause = format!("after `retention_s` = {seconds}");
+    // The time of each run's last event can only grow, so the store is read again only once it has expired.
+    let mut ended_at = BTreeMap::new();
+    let is_expired = |time_ms| Duration::from_millis(Clock::unix_ms().saturating_sub(time_ms)) >= retention;
     loop {
         tokio::select! {
             biased;
             () = parts.stop.cancelled() => return,
             () = tokio::time::sleep(RETENTION_CHECK.min(retention / 4)) => {}
         }
+        ended_at.retain(|_, time_ms| !is_expired(*time_ms));
         for id in parts.fleet.runs().iter().map(|run| &run.shared.id) {
+            if ended_at.contains_key(id) {
+                continue;
+            }
             // Decide under the lock, because an operator may extend or delete the run meanwhile.
             let _one_at_a_time = service.submission.lock().await;
-            let run = parts.fleet.run(id).filter(|run| run.shared.id == *id);
-            let Some(run) = run.filter(|run| is_expired(&parts.store, run, retention)) else { continue };
+            let Some(run) = parts.fleet.run_by_id(id).filter(|run| !run.shared.is_placeholder) else {
+                continue;
+            };
+            let Some(time_ms) = end_time(&parts.store, &run) else { continue };
+            if !is_expired(time_ms) {
+                ended_at.insert(id.clone(), time_ms);
+                continue;
+            }
             if parts.stop.is_cancelled() {
                 return;
             }
@@ -66,15 +79,10 @@ pub(crate) async fn enforce_retention(service: CoordinatorService) {
     }
 }
 
-/// Returns whether a run has ended and its last event is older than `retention`.
-fn is_expired(store: &Store, run: &RunHandle, retention: Duration) -> bool {
-    let (next_sequence, has_ended) = *run.log.borrow();
-    if !has_ended {
-        return false;
-    }
-    let newest = store.events(&run.shared.id, next_sequence.saturating_sub(1), 1).unwrap_or_default();
-    let age = |time_ms| Duration::from_millis(Clock::unix_ms().saturating_sub(time_ms));
-    newest.first().is_some_and(|event| age(event.time_ms) >= retention)
+/// Returns the time of a run's last event, if the run has ended.
+fn end_time(store: &Store, run: &RunHandle) -> Option<u64> {
+    let (next_sequence, true) = *run.log.borrow() else { return None };
+    Some(store.events(&run.shared.id, next_sequence.saturating_sub(1), 1).ok()?.first()?.time_ms)
 }
 
 /// Deletes a run's rows and then its vectors. The caller holds the submission lock, so no run starts from this
@@ -88,7 +96,12 @@ async fn delete(
     let id = run.shared.id.clone();
     blocking(parts, {
         let id = id.clone();
-        move |parts| check_not_retraining(&parts.store.runs().map_err(store_failed)?, &id)
+        move |parts| {
+            let related = parts.fleet.run_registry().retrainings(&id);
+            let records: Result<Vec<_>, _> =
+                related.iter().filter_map(|id| parts.store.run(id).transpose()).collect();
+            check_not_retraining(&records.map_err(store_failed)?, &id)
+        }
     })
     .await?;
     let summary = run.summary.borrow().clone();
@@ -97,7 +110,7 @@ async fn delete(
     delete_rows(run, AuditNote { subject: id.clone(), outcome, ..note }).await?;
     let freed_bytes = blocking(parts, move |parts| {
         parts.fleet.remove_run(&id);
-        sweep_deleted_vectors(parts).map_err(|error| {
+        remove_released_vectors(parts).map_err(|error| {
             ErrorCode::Store.status(format!(
                 "run `{id}` is deleted, but its files cannot be removed ({error}); the coordinator tries again \
                  at its next start"
@@ -112,6 +125,7 @@ async fn delete(
 /// Has the run's actor delete the run's rows, once it is no longer committing.
 async fn delete_rows(run: &RunHandle, note: AuditNote) -> Result<(), Status> {
     let id = &run.shared.id;
+    super::store_wait::check_not_waiting(run)?;
     for _ in 0..COMMIT_POLLS {
         let request = |reply| ActorCommand::Delete(DeletionRequest { note: note.clone(), reply });
         match run.ask(request).await.ok_or_else(draining)? {
@@ -145,14 +159,19 @@ fn check_not_retraining(runs: &[RunRecord], id: &str) -> Result<(), Status> {
     Ok(())
 }
 
-/// Removes the vector files that deleted runs left, and returns their size in bytes. The vectors of all other
-/// runs must be registered with the fleet.
+/// Removes the vector files that no run refers to, which a deletion, a crash or an earlier release may have left.
+/// Returns their size in bytes. The vectors of all runs must be registered with the fleet.
 pub(crate) fn sweep_deleted_vectors(parts: &RunContext) -> Result<u64, StoreError> {
-    if !is_sweep_pending(&parts.store)? {
-        return Ok(0);
-    }
+    parts.store.blobs().mark_all_for_collection()?;
+    remove_released_vectors(parts)
+}
+
+/// Removes the files that have lost their last reference, without scanning the directory.
+fn remove_released_vectors(parts: &RunContext) -> Result<u64, StoreError> {
     let freed_bytes = parts.fleet.purge_vectors()?;
-    finish_sweep(&parts.store)?;
+    if is_sweep_pending(&parts.store)? {
+        finish_sweep(&parts.store)?;
+    }
     Ok(freed_bytes)
 }
 

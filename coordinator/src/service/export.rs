@@ -36,22 +36,20 @@ pub(super) async fn export(
     request: v1::ExportRequest,
 ) -> Result<impl Stream<Item = Result<ExportMessage, Status>> + Send + 'static, Status> {
     let run = find_run(&parts.fleet, &request.run)?;
-    parts.access.audit(audit_note(peer, AuditAction::Exported, run.shared.id.as_str()));
     let store = Arc::clone(&parts.store);
     let id = run.shared.id.clone();
-    let record = tokio::task::spawn_blocking(move || {
-        store.runs().map(|runs| runs.into_iter().find(|record| record.id == id))
-    })
-    .await
-    .map_err(|error| ErrorCode::Store.status(error.to_string()))?
-    .map_err(|error| ErrorCode::Store.status(error.to_string()))?
-    .ok_or_else(|| ErrorCode::NotFound.status("the run is not in the store"))?;
+    let record = tokio::task::spawn_blocking(move || store.run(&id))
+        .await
+        .map_err(|error| ErrorCode::Store.status(error.to_string()))?
+        .map_err(|error| ErrorCode::Store.status(error.to_string()))?
+        .ok_or_else(|| ErrorCode::NotFound.status("the run is not in the store"))?;
     let best = request.best.then(|| record_at_best_round(&run, &record)).transpose()?;
     let (record, best) = best.map_or((record, None), |(record, best)| (record, Some(best)));
     let sent = select_vector(&record, &request)?;
     let digest = Digest::from_bytes(&sent.digest).expect("it was made of one");
     let reader = parts.store.blobs().reader(digest).map_err(store_failed)?;
     let Some(reader) = reader else { return Err(explain_absence(&parts.store, &record.id, digest).await) };
+    parts.access.audit(audit_note(peer, AuditAction::Exported, run.shared.id.as_str())).await?;
     let offset = if request.digest == sent.digest { request.offset } else { 0 };
     let header = ExportHeader { best, ..export_header(&record, sent, request.average) };
     let header = stream::iter([Ok(Body::Header(header))]);
@@ -62,13 +60,13 @@ pub(super) async fn export(
 /// Explains why a vector has no file. If the run still refers to it, the file is lost. Otherwise a commit has
 /// replaced it.
 async fn explain_absence(store: &Arc<Store>, run: &str, digest: Digest) -> Status {
-    let reading = Arc::clone(store);
-    let runs = match tokio::task::spawn_blocking(move || reading.runs()).await {
-        Ok(Ok(runs)) => runs,
+    let (reading, id) = (Arc::clone(store), run.to_owned());
+    let record = match tokio::task::spawn_blocking(move || reading.run(&id)).await {
+        Ok(Ok(record)) => record,
         Ok(Err(error)) => return store_failed(error),
         Err(error) => return ErrorCode::Store.status(error.to_string()),
     };
-    let record = runs.iter().find(|record| record.id == run && record.digests().contains(&digest));
+    let record = record.as_ref().filter(|record| record.digests().contains(&digest));
     record.map_or_else(newer, |record| Status::data_loss(describe_missing(store.blobs(), record, digest)))
 }
 

@@ -5,6 +5,7 @@ use super::{CoordinatorService, find_run};
 use crate::{
     HostError,
     fleet::Fleet,
+    memory,
     run::RunContext,
     store::{RunRecord, newest_model},
 };
@@ -66,6 +67,7 @@ pub(super) fn initial_model(
             spec.pipeline().is_private() && given.is_none() && !proto::spec::pretrained::is_pretrained(spec);
         return if refused { Err(unpaid(&model.name)) } else { Ok(given) };
     }
+    memory::check_hosted_model(&service.parts, spec)?;
     let own = match service.parts.host.open(spec) {
         Ok(own) => own,
         Err(error) if given.is_none() && spec.asks_for_schema() => {
@@ -128,6 +130,7 @@ fn check_workers_can_describe(fleet: &Fleet, spec: &RunSpec, error: &HostError) 
 
 fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<InitialModelData, Status> {
     let run = find_run(&parts.fleet, run)?;
+    super::submit::check_loadable(parts, &run)?;
     let id = &run.shared.id;
     if run.shared.plan.pipeline().is_analysis() {
         return Err(
@@ -141,8 +144,7 @@ fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<Initial
         )));
     }
     let failed = |error: crate::StoreError| ErrorCode::Store.status(error.to_string());
-    let known = |record: &RunRecord| record.id == *id;
-    let record = parts.store.runs().map_err(failed)?.into_iter().find(known);
+    let record = parts.store.run(id).map_err(failed)?;
     let record =
         record.ok_or_else(|| ErrorCode::NotFound.status(format!("run `{id}` is not in the store")))?;
     let model = newest_model(parts.store.blobs(), &record).map_err(failed)?;

@@ -2,7 +2,10 @@
 
 use super::CoordinatorService;
 use crate::{
-    access::{audit::AuditAction, audit_note},
+    access::{
+        audit::{AuditAction, AuditNote},
+        audit_note,
+    },
     fleet::Fleet,
     private::{ActiveRun, PrivacyState, PrivateAggregator},
     run::{RunContext, RunHandle, payment},
@@ -60,20 +63,21 @@ pub(super) fn admit_private_run(
     aggregator.start().map_err(|error| ErrorCode::Store.status(error.to_string()))
 }
 
-/// Writes a run's first record, together with the privacy cost that is charged in advance.
+/// Writes a run's first record, together with its audit entry and the privacy cost that is charged in advance.
 pub(super) fn save_new_run(
     store: &Store,
     record: &RunRecord,
     events: &[StoredEvent],
     aggregator: Option<&PrivateAggregator>,
+    note: AuditNote,
 ) -> Result<(), Status> {
     let saved = match aggregator {
-        None => store.save(record, events, None).map(|()| None),
+        None => store.save_audited(record, events, Some(note)).map(|()| None),
         Some(aggregator) => {
             let mut payment = payment(aggregator, &record.spec.data.name, 0);
             // Evaluations are charged with the first round, so that a run which the sites decline costs nothing.
             payment.event.take_if(|_| aggregator.plan().evaluations().is_some());
-            store.release(record, events, None, &payment).map(Some)
+            store.release_audited(record, events, None, &payment, Some(note)).map(Some)
         }
     };
     match saved.map_err(|error| store_error(&error))? {
@@ -84,9 +88,10 @@ pub(super) fn save_new_run(
 
 /// Returns the active private runs on a dataset.
 fn active_private_runs(fleet: &Fleet, dataset: &str) -> impl Iterator<Item = RunHandle> {
-    fleet.runs().into_iter().filter(move |run| {
-        run.shared.privacy.mechanism().is_some() && run.shared.spec.data.name == dataset && !run.has_ended()
-    })
+    fleet
+        .active_runs()
+        .into_iter()
+        .filter(move |run| run.shared.privacy.mechanism().is_some() && run.shared.spec.data.name == dataset)
 }
 
 pub(super) async fn ledgers(
@@ -124,9 +129,9 @@ pub(super) async fn reset(
     }
     let store = Arc::clone(&service.parts.store);
     let name = dataset.clone();
-    let why = reason.clone();
+    let note = audit_note(peer, AuditAction::LedgerReset, format!("{dataset}: {reason}"));
     let reset = tokio::task::spawn_blocking(move || {
-        let known = store.reset_ledger(&name, &why)?;
+        let known = store.reset_ledger_audited(&name, &reason, Some(note))?;
         Ok((known, store.journals()?))
     });
     let reset = reset.await.map_err(|error| ErrorCode::Store.status(error.to_string()))?;
@@ -136,7 +141,6 @@ pub(super) async fn reset(
         let known: Vec<&str> = journals.iter().map(PrivacyJournal::dataset).collect();
         return Err(no_ledger(&dataset, &known));
     };
-    service.parts.access.audit(audit_note(peer, AuditAction::LedgerReset, format!("{dataset}: {reason}")));
     Ok(ledger(journal))
 }
 

@@ -4,6 +4,7 @@ mod access;
 mod backup;
 mod best_round;
 mod cohort_checks;
+mod deleted_runs;
 mod deletion;
 mod download;
 mod evaluation;
@@ -13,12 +14,14 @@ mod ledger;
 mod masked;
 mod operator;
 mod relay_sum;
+mod restart;
 mod rollback;
 mod routes;
 mod server_step;
 mod sessions;
 mod signature;
 mod site_check;
+mod store_wait;
 mod submit;
 mod unlearning;
 mod upload;
@@ -26,8 +29,8 @@ mod weights;
 
 pub(crate) use best_round::no_evaluation_warning;
 pub(crate) use deletion::{enforce_retention, sweep_deleted_vectors};
+pub(crate) use restart::restart_run;
 pub(crate) use routes::FleetRoutes;
-pub(crate) use submit::restart_run;
 pub(crate) use upload::UploadReplies;
 pub(crate) use weights::InitialModelUploads;
 
@@ -84,14 +87,26 @@ fn find_run(fleet: &Fleet, id: &str) -> Result<RunHandle, Status> {
             let text = format!(
                 "{} runs are called `{short}`; name one by its id: {}",
                 named.len(),
-                named.join(", ")
+                join_newest(&named)
             );
             return ErrorCode::NotFound.status(text);
         }
+        if let Some(text) = deleted_runs::explain(&fleet.store, id) {
+            return ErrorCode::NotFound.status(text);
+        }
         let known: Vec<String> = runs.iter().map(|run| run.shared.id.clone()).collect();
-        let known = if known.is_empty() { "there are none".to_owned() } else { known.join(", ") };
+        let known = if known.is_empty() { "there are none".to_owned() } else { join_newest(&known) };
         ErrorCode::NotFound.status(format!("no run `{short}`; known runs: {known}"))
     })
+}
+
+/// Joins the last few runs of a list. An error is sent in a header, so its size is limited.
+fn join_newest(runs: &[String]) -> String {
+    const LISTED: usize = 20;
+    match runs.len().saturating_sub(LISTED) {
+        0 => runs.join(", "),
+        older => format!("{} and {older} older ones", runs[older..].join(", ")),
+    }
 }
 
 /// Formats a run's id and state, for an error about an ambiguous name.

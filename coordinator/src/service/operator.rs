@@ -13,6 +13,7 @@ use super::{
     rollback::override_reconciliation,
     signature::sign,
     site_check::check_sites,
+    store_wait::{command_run, show_run},
     submit::{extend, resume_failed, submit},
     unlearning::forget,
     weights::receive_from_operator,
@@ -107,21 +108,25 @@ impl Operator for CoordinatorService {
         Ok(Response::new(Box::pin(ReceiverStream::new(replies))))
     }
 
-    async fn list_runs(&self, _: Request<v1::ListRunsRequest>) -> Result<Response<v1::RunList>, Status> {
-        let handles = self.fleet().runs();
-        let runs = handles.iter().map(|run| run.summary.borrow().clone()).collect();
+    async fn list_runs(
+        &self,
+        request: Request<current::ListRunsRequest>,
+    ) -> Result<Response<current::RunList>, Status> {
+        let page = request.into_inner().page.unwrap_or_default();
+        page.check_run_id().map_err(|why| ErrorCode::Malformed.status(why))?;
+        let (handles, next) = self.fleet().run_registry().page(&page);
+        let runs = handles.iter().map(RunHandle::status).collect();
         let alerts = handles
             .iter()
             .map(|run| (run.shared.id.clone(), v1::RunAlerts { alerts: run.alerts.borrow().clone() }))
             .filter(|(_, of_run)| !of_run.alerts.is_empty())
             .collect();
-        Ok(Response::new(v1::RunList { runs, alerts }))
+        Ok(Response::new(current::RunList { runs, alerts, next }))
     }
 
     async fn show_run(&self, request: Request<v1::RunRequest>) -> Result<Response<v1::RunDetail>, Status> {
         let run = find_run(self.fleet(), &request.into_inner().run)?;
-        let detail = run.ask(|reply| ActorCommand::Show { reply }).await.ok_or_else(draining)?;
-        Ok(Response::new(detail))
+        show_run(&self.parts.store, run).await.map(Response::new)
     }
 
     async fn watch_run(
@@ -186,8 +191,8 @@ impl Operator for CoordinatorService {
             let label = state.as_str_name().trim_start_matches("RUN_STATE_").to_lowercase();
             return Err(ErrorCode::State.status(format!("run `{}` is {label}", run.shared.id)));
         }
-        let summary = run.ask(|reply| ActorCommand::Control { command, reply }).await.ok_or_else(draining)?;
-        self.parts.access.audit(audit_note(&peer, action, summary.id.as_str()));
+        let note = Some(Box::new(audit_note(&peer, action, run.shared.id.as_str())));
+        let summary = command_run(&run, |reply| ActorCommand::Control { command, note, reply }).await?;
         Ok(Response::new(summary))
     }
 
@@ -221,15 +226,15 @@ impl Operator for CoordinatorService {
         request: Request<v1::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
         let peer = peer_of(&request)?;
-        let parts = back_up(&self.parts, &peer, &request.into_inner())?;
+        let parts = back_up(&self.parts, &peer, &request.into_inner()).await?;
         Ok(Response::new(Box::pin(parts)))
     }
 
     async fn list_workers(
         &self,
-        _: Request<v1::ListWorkersRequest>,
-    ) -> Result<Response<v1::WorkerList>, Status> {
-        Ok(Response::new(v1::WorkerList { workers: self.fleet().workers() }))
+        request: Request<current::ListWorkersRequest>,
+    ) -> Result<Response<current::WorkerList>, Status> {
+        Ok(Response::new(self.fleet().worker_page(&request.into_inner().page.unwrap_or_default())))
     }
 
     async fn read_ledgers(
@@ -268,12 +273,10 @@ impl Operator for CoordinatorService {
     ) -> Result<Response<v1::WorkerSummary>, Status> {
         let peer = peer_of(&request)?;
         let worker = request.into_inner().worker;
-        self.parts.access.audit(audit_note(
-            &peer,
-            AuditAction::Released,
-            worker.chars().take(80).collect::<String>(),
-        ));
-        self.fleet().set_quarantine(&worker, false).await;
+        let note = audit_note(&peer, AuditAction::Released, worker.as_str());
+        let (fleet, name) = (Arc::clone(self.fleet()), worker.clone());
+        let released = tokio::task::spawn_blocking(move || fleet.set_quarantine(&name, false, note)).await;
+        released.map_err(|error| ErrorCode::Store.status(error.to_string()))??;
         let known = self.fleet().workers().into_iter().find(|known| known.name == worker);
         known.map(Response::new).ok_or_else(|| {
             let short: String = worker.chars().take(80).collect();

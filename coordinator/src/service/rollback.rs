@@ -120,8 +120,8 @@ pub(super) async fn override_reconciliation(
 
 /// Call on a blocking thread.
 fn notify_private_runs(service: &CoordinatorService) {
-    for run in service.fleet().runs() {
-        if run.shared.plan.pipeline().is_private() && !run.has_ended() {
+    for run in service.fleet().active_runs() {
+        if run.shared.plan.pipeline().is_private() {
             run.send_blocking(ActorCommand::ReconciliationChanged);
         }
     }
@@ -160,7 +160,7 @@ fn compare(service: &CoordinatorService, worker: &str, observed: ObservedRounds)
         is_id_reused: service
             .fleet()
             .run(&run)
-            .is_some_and(|stored| is_other_run(&stored.shared.spec, &spec)),
+            .is_some_and(|stored| !stored.shared.is_placeholder && is_other_run(&stored.shared.spec, &spec)),
     };
     let mut claim = RoundsClaim { run, name, rounds, payments: None };
     if is_new_claim(store, &claim, context)? {
@@ -170,7 +170,12 @@ fn compare(service: &CoordinatorService, worker: &str, observed: ObservedRounds)
         }
         // The wait must be durable first, because a recorded claim is not detected again.
         reconciler.record_rollback(worker)?;
-        if let Some(lost) = record_claim(store, &claim, context)? {
+        let note = |lost: &MissingRounds| {
+            let (here, ledger) = describe_loss(&claim, lost);
+            let outcome = format!("worker {worker} knows {rounds} rounds, but this copy has {here}{ledger}");
+            Some(AuditNote::by_coordinator(AuditAction::Restored, claim.run.as_str()).with_outcome(outcome))
+        };
+        if let Some(lost) = record_claim(store, &claim, context, note)? {
             handle_loss(service, worker, claim, lost)?;
         }
     }
@@ -198,6 +203,7 @@ fn handle_loss(
     claimed: RoundsClaim,
     lost: MissingRounds,
 ) -> Result<(), StoreError> {
+    let (here, ledger) = describe_loss(&claimed, &lost);
     let (MissingRounds { known, paid }, rounds) = (lost, claimed.rounds);
     let dataset = claimed.payments.as_ref().map(|[payment, _]| payment.dataset.clone());
     let is_correlated = known.is_some() && claimed.payments.is_some_and(|[before, _]| before.event.is_some());
@@ -218,20 +224,9 @@ fn handle_loss(
         let reason = format!("a backup was restored, and `{worker}` knows later rounds");
         handle.send_blocking(ActorCommand::ResetStates { reason, is_restored: true });
     }
-    let here = known.map_or_else(|| "none".to_owned(), |known| known.to_string());
-    let ledger = match dataset {
-        None => String::new(),
-        Some(dataset) if paid => {
-            format!("; the privacy ledger of `{dataset}` was charged for the releases that it lacks")
-        }
-        Some(dataset) => {
-            let why = format!(
-                "the privacy ledger of `{dataset}` lacks its releases and tracks a different kind of guarantee"
-            );
-            service.parts.reconciler.record_uncharged(&run, why.clone())?;
-            format!("; {why}")
-        }
-    };
+    if let Some(dataset) = dataset.filter(|_| !paid) {
+        service.parts.reconciler.record_uncharged(&run, why_uncharged(&dataset))?;
+    }
     tracing::warn!(
         run,
         worker,
@@ -239,12 +234,23 @@ fn handle_loss(
          `{run}`, but this copy has {here}{ledger}. Repeat all revocations made since the copy, and submit \
          missing runs again"
     );
-    let outcome = format!("worker {worker} knows {rounds} rounds, but this copy has {here}{ledger}");
-    service
-        .parts
-        .access
-        .audit(AuditNote::by_coordinator(AuditAction::Restored, run.as_str()).with_outcome(&outcome));
     Ok(())
+}
+
+/// Returns the store's number of rounds, and a clause about the ledger if the run is private.
+fn describe_loss(claim: &RoundsClaim, lost: &MissingRounds) -> (String, String) {
+    let ledger = match claim.payments.as_ref().map(|[payment, _]| &payment.dataset) {
+        None => String::new(),
+        Some(dataset) if lost.paid => {
+            format!("; the privacy ledger of `{dataset}` was charged for the releases that it lacks")
+        }
+        Some(dataset) => format!("; {}", why_uncharged(dataset)),
+    };
+    (lost.known.map_or_else(|| "none".to_owned(), |known| known.to_string()), ledger)
+}
+
+fn why_uncharged(dataset: &str) -> String {
+    format!("the privacy ledger of `{dataset}` lacks its releases and tracks a different kind of guarantee")
 }
 
 /// Returns the key under which a claim is recorded. Each claimed run file gets a separate key.

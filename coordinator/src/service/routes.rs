@@ -6,7 +6,9 @@ use crate::transport::RemotePeer;
 use futures::{Stream, StreamExt, future::BoxFuture, stream};
 use http_body::Frame;
 use http_body_util::StreamBody;
+use identity::Role;
 use proto::{
+    chunk::TransferChecks,
     current::{CoordinatorMessage, WorkerMessage},
     limits::MESSAGE_BYTES,
     messages::{MessageStream, data},
@@ -105,13 +107,22 @@ fn upload(
     }
     let peer = caller(&request)?;
     let (replies, stream) = mpsc::channel(2);
-    let inbound = MessageStream::<UploadRequest>::from_request(request.into_body(), MESSAGE_BYTES);
+    // A relay's TLS connection does not cover the way from the worker to the relay.
+    let is_from_author = peer.identity.as_ref().is_some_and(|identity| identity.role == Role::Worker);
+    let checks = match TransferChecks::from_headers(request.headers()) {
+        TransferChecks::Digest if is_from_author => TransferChecks::Tls,
+        offered => offered,
+    };
+    let inbound =
+        MessageStream::<UploadRequest>::from_request(request.into_body(), MESSAGE_BYTES).with_checks(checks);
     let serving = service.clone();
     service.tasks.spawn(async move { upload::serve(&serving, &peer, inbound, replies).await });
     let encoder = ProstCodec::<_, UploadRequest>::default().encoder();
     let plain = SingleMessageCompressionOverride::default();
     let stream = ReceiverStream::new(stream);
-    Ok(response(Body::new(EncodeBody::new_server(encoder, stream, None, plain, None))))
+    let mut response = response(Body::new(EncodeBody::new_server(encoder, stream, None, plain, None)));
+    checks.add_header(response.headers_mut());
+    Ok(response)
 }
 
 fn caller(request: &http::Request<Body>) -> Result<RemotePeer, Status> {

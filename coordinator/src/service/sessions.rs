@@ -113,6 +113,7 @@ async fn serve_session(
         incarnation: joined
             .as_ref()
             .map_or_else(|| service.parts.reconciler.incarnation(), |above| above.incarnation),
+        epoch: joined.as_ref().map_or_else(|| service.parts.store.epoch(), |above| above.epoch),
     };
     let _ = outbox.send(Ok(to_message(Body::Welcome(welcome)))).await;
     // The guard ends the upstream session together with this one.
@@ -207,7 +208,7 @@ fn notify_ended_runs(parts: &RunContext, worker: &str, observed: &[HeardRun]) {
 
 /// Returns why a run ended and its number of rounds, even if it was deleted. `None` if it is active or unknown.
 fn how_run_ended(parts: &RunContext, id: &str) -> Option<(AbandonReason, u64)> {
-    let Some(run) = parts.fleet.run(id).filter(|run| run.shared.id == id) else {
+    let Some(run) = parts.fleet.run_by_id(id) else {
         let deleted = tombstone(&parts.store, id).ok()??;
         let reason = match deleted.state {
             StoredRunState::Finished { .. } => AbandonReason::Finished,
@@ -220,7 +221,8 @@ fn how_run_ended(parts: &RunContext, id: &str) -> Option<(AbandonReason, u64)> {
     let reason = match summary.state() {
         RunState::Finished | RunState::Exhausted => AbandonReason::Finished,
         RunState::Cancelled => AbandonReason::Cancelled,
-        RunState::Failed => AbandonReason::Failed,
+        // Sites keep the keys of a run that may continue after the next start.
+        RunState::Failed if !run.shared.is_placeholder => AbandonReason::Failed,
         _ => return None,
     };
     Some((reason, summary.committed))
@@ -232,9 +234,7 @@ async fn request_final_models(parts: &RunContext, worker: &str, observed: &[Hear
     let is_wanted = |observed: &&HeardRun| observed.wants_model && observed.history == history;
     // Each run sends two messages. The worker asks for any further runs in its next session.
     let ended: Vec<_> = (observed.iter().rev().filter(is_wanted))
-        .filter_map(|observed| {
-            parts.fleet.run(&observed.run).filter(|run| run.shared.id == observed.run && run.has_ended())
-        })
+        .filter_map(|observed| parts.fleet.run_by_id(&observed.run).filter(crate::run::RunHandle::has_ended))
         .take(limits::SESSION_QUEUE / 8)
         .collect();
     for run in ended {
@@ -336,8 +336,11 @@ async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBod
             (run, helper_command(worker, round, answer, &objection))
         }
         WorkerBody::Records(report) => (report.run.clone(), ActorCommand::Records { worker, report }),
+        WorkerBody::Stored(runs) => return super::deleted_runs::report(&service.parts, worker, runs).await,
         WorkerBody::Check(reply) => return service.checks.receive(worker, reply),
-        WorkerBody::Hello(_) | WorkerBody::Heartbeat(_) | WorkerBody::Releases(_) => return,
+        WorkerBody::Hello(_) | WorkerBody::Heartbeat(_) | WorkerBody::Releases(_) => {
+            return;
+        }
     };
     if let Some(run) = service.fleet().run(&run) {
         run.send(command).await;

@@ -1,7 +1,7 @@
 //! Signatures of run files. Workers decide whose signature they trust; the coordinator only checks that a signature
 //! belongs to its run, so that a mistake is reported to the submitter at once.
 
-use super::{CoordinatorService, draining, find_run, submit::invalid_spec};
+use super::{CoordinatorService, find_run, store_wait::command_run, submit::invalid_spec};
 use crate::{
     access::{audit::AuditAction, audit_note},
     run::ActorCommand,
@@ -11,6 +11,7 @@ use identity::SubmitterKey;
 use proto::{
     approval::signed_form,
     limits::SIGNED_SPEC_BYTES,
+    signature::SignatureTerms,
     spec::RunSpec,
     v1::{ErrorCode, RunSignature, RunSummary, SignRunRequest},
 };
@@ -35,20 +36,19 @@ pub(super) async fn sign(
     let signed = Box::new(signed_spec(&signature)?);
     let id = &run.shared.id;
     let subject = format!("{id}: signature of {}", signature.key);
-    let summary =
-        run.ask(|reply| ActorCommand::Sign { signature, signed, reply }).await.ok_or_else(draining)?;
+    let note = Box::new(audit_note(peer, AuditAction::Submitted, subject));
+    let summary = command_run(&run, |reply| ActorCommand::Sign { signature, signed, note, reply }).await?;
     let summary = summary.ok_or_else(|| {
         ErrorCode::Spec.status(format!(
             "the signed file is not the run file of `{id}`; `starling run show {id} --json` prints that as `spec`"
         ))
     })?;
-    service.parts.access.audit(audit_note(peer, AuditAction::Submitted, subject));
     Ok(summary)
 }
 
 /// Verifies a signature and returns the run file that it signs.
 fn signed_spec(signature: &RunSignature) -> Result<RunSpec, Status> {
-    let RunSignature { spec, key, signature } = signature;
+    let RunSignature { spec, key, .. } = signature;
     if spec.len() > SIGNED_SPEC_BYTES {
         return Err(ErrorCode::Spec.status(format!(
             "the signed run file has {} bytes as JSON, and at most {SIGNED_SPEC_BYTES} can be passed on; shorten its \
@@ -58,8 +58,15 @@ fn signed_spec(signature: &RunSignature) -> Result<RunSpec, Status> {
     }
     let key: SubmitterKey =
         key.parse().map_err(|error| ErrorCode::Malformed.status(format!("the submitter's key: {error}")))?;
-    if !key.verifies(spec, signature) {
-        return Err(ErrorCode::Malformed.status(format!("the signature was not made with the key {key}")));
+    let terms =
+        SignatureTerms::verify(signature, |text, bytes| key.verifies(text, bytes)).ok_or_else(|| {
+            ErrorCode::Malformed.status(format!("the signature was not made with the key {key}"))
+        })?;
+    if let Some(expired) = terms.expired(crate::Clock::unix_ms() / 1000) {
+        return Err(ErrorCode::Spec.status(format!(
+            "the signature expired at {}; check both clocks, or sign with a longer `--valid`",
+            page::table::instant(expired)
+        )));
     }
     RunSpec::from_json(spec).map_err(invalid_spec)
 }

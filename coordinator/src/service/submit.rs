@@ -9,6 +9,7 @@ use super::{
     ledger::{admit_private_run, readmit_private_run, save_new_run},
     server_step,
     signature::check_submission,
+    store_wait::{check_not_waiting, command_run},
     unlearning::{check_not_replaced, retire_replaced_run},
 };
 use crate::{
@@ -32,9 +33,6 @@ use proto::{
 };
 use std::sync::Arc;
 use tonic::Status;
-
-/// The operating system's errors for a full disk, an oversized file and an exhausted quota.
-const NO_ROOM: [&str; 3] = ["os error 28)", "os error 27)", "os error 122)"];
 
 /// A run that is ready to be stored, and its privacy mechanism if it has one.
 pub(super) type PreparedRun = (RunRecord, Option<Arc<PrivateAggregator>>);
@@ -80,7 +78,8 @@ pub(super) async fn submit(
     let record = RunRecord { signature, ..record };
     let event = RunEvent::Submitted { name: record.spec.name.clone() };
     let submitted = StoredEvent { sequence: 0, time_ms: Clock::unix_ms(), event };
-    save_new_run(&service.parts.store, &record, &[submitted], aggregator.as_deref())
+    let note = audit_note(peer, AuditAction::Submitted, record.id.as_str());
+    save_new_run(&service.parts.store, &record, &[submitted], aggregator.as_deref(), note)
         .inspect_err(|status| note_full_disk(service, status))?;
     service.parts.health.report_healthy(HealthComponent::Store);
     let advice = [record.spec.few_workers_warning(), record.spec.masks_without_noise_warning()]
@@ -100,7 +99,6 @@ pub(super) async fn submit(
     );
     notes.extend(plan.warnings().into_iter().chain(by_schema).map(|unused| unused.to_string()));
     let summary = start_run(service, record, aggregator)?;
-    service.parts.access.audit(audit_note(peer, AuditAction::Submitted, summary.id.as_str()));
     Ok(RunSummary { notes, ..summary })
 }
 
@@ -111,15 +109,15 @@ pub(super) async fn resume_failed(
     run: &RunHandle,
 ) -> Result<RunSummary, Status> {
     let _one_at_a_time = service.submission.lock().await;
+    check_loadable(&service.parts, run)?;
     check_not_replaced(service.fleet(), run)?;
     check_run_limit(&service.parts)?;
     let (parts, failed) = (service.parts.clone(), run.clone());
     let readmitted = tokio::task::spawn_blocking(move || readmit_private_run(&parts, &failed));
     readmitted.await.map_err(|error| ErrorCode::Store.status(error.to_string()))??;
-    let revived = run.ask(|reply| ActorCommand::Revive { reply }).await.ok_or_else(draining)?;
-    let summary = revived.map_err(|why| ErrorCode::State.status(format!("run `{}` {why}", run.shared.id)))?;
-    service.parts.access.audit(audit_note(peer, AuditAction::Resumed, summary.id.as_str()));
-    Ok(summary)
+    let note = Box::new(audit_note(peer, AuditAction::Resumed, run.shared.id.as_str()));
+    let revived = command_run(run, |reply| ActorCommand::Revive { note, reply }).await?;
+    revived.map_err(|why| ErrorCode::State.status(format!("run `{}` {why}", run.shared.id)))
 }
 
 /// Adds rounds to a finished run.
@@ -131,22 +129,21 @@ pub(super) async fn extend(
     let run = find_run(service.fleet(), &request.run)?;
     let rounds = request.rounds;
     let _one_at_a_time = service.submission.lock().await;
+    check_loadable(&service.parts, &run)?;
     check_not_replaced(service.fleet(), &run)?;
     check_run_limit(&service.parts)?;
-    let extended = run.ask(|reply| ActorCommand::Extend { rounds, reply }).await.ok_or_else(draining)?;
-    let summary =
-        extended.map_err(|why| ErrorCode::State.status(format!("run `{}` {why}", run.shared.id)))?;
+    check_not_waiting(&run)?;
     let unit = if rounds == 1 { "round" } else { "rounds" };
-    let subject = format!("{}: {rounds} more {unit}", summary.id);
-    service.parts.access.audit(audit_note(peer, AuditAction::Extended, subject));
-    Ok(summary)
+    let subject = format!("{}: {rounds} more {unit}", run.shared.id);
+    let note = Box::new(audit_note(peer, AuditAction::Extended, subject));
+    let extended = command_run(&run, |reply| ActorCommand::Extend { rounds, note, reply }).await?;
+    extended.map_err(|why| ErrorCode::State.status(format!("run `{}` {why}", run.shared.id)))
 }
 
 /// If the error indicates a full disk, reports the store as unhealthy until more space is free.
 pub(super) fn note_full_disk(service: &CoordinatorService, status: &Status) {
     let health = &service.parts.health;
-    let is_full = NO_ROOM.iter().any(|error| status.message().contains(error));
-    if !is_full || !health.is_working(HealthComponent::Store) {
+    if !disk::is_full(status.message()) || !health.is_working(HealthComponent::Store) {
         return;
     }
     health.report_failure(HealthComponent::Store, status.message());
@@ -158,9 +155,17 @@ pub(super) fn note_full_disk(service: &CoordinatorService, status: &Status) {
     service.tasks.spawn(waiting);
 }
 
+/// Rejects a run whose model cannot be loaded for more training. The memory limit may have fallen since it ended.
+pub(super) fn check_loadable(parts: &RunContext, run: &RunHandle) -> Result<(), Status> {
+    if run.shared.is_placeholder {
+        return Err(ErrorCode::State.status(run.summary.borrow().reason.clone()));
+    }
+    Ok(memory::check_memory(run.shared.length, &run.shared.spec, &parts.config)?)
+}
+
 /// Rejects another active run if `runs_max` is reached.
 pub(super) fn check_run_limit(parts: &RunContext) -> Result<(), Status> {
-    let active = parts.fleet.runs().iter().filter(|run| !run.has_ended()).count();
+    let active = parts.fleet.active_runs().len();
     if active < parts.config.runs_max {
         return Ok(());
     }
@@ -193,8 +198,7 @@ pub(super) fn prepare(
     };
     let first = initial_model(service, &spec, first)?;
     let length = first.as_ref().map_or(0, |first| first.weights.len());
-    memory::check_memory(length, &spec, &service.parts.config)
-        .map_err(|error| ErrorCode::Limit.status(error.to_string()))?;
+    memory::check_new_model(length, &spec, &service.parts.config)?;
     let aggregator = privacy_mechanism(&spec, length).map_err(invalid_spec)?;
     let privacy = aggregator
         .as_ref()
@@ -246,12 +250,6 @@ fn cannot_begin(error: InitialModelError) -> Status {
         InitialModelError::Spec(error) => invalid_spec(error),
         InitialModelError::Store(error) => store_failed(error),
     }
-}
-
-/// Starts the actor of a stored run.
-pub(crate) fn restart_run(service: &CoordinatorService, record: RunRecord) -> Result<RunSummary, Status> {
-    let aggregator = privacy_mechanism(&record.spec, record.length as usize).map_err(invalid_spec)?;
-    start_run(service, record, aggregator.map(Arc::new))
 }
 
 pub(super) fn start_run(

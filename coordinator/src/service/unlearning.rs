@@ -52,6 +52,7 @@ pub(super) async fn forget(
         return Err(draining());
     }
     let old = find_run(service.fleet(), &request.run)?;
+    super::submit::check_loadable(&service.parts, &old)?;
     if old.shared.plan.pipeline().is_analysis() {
         let text = "an analysis cannot be retrained; submit it again without the worker (`cohort.workers`), and delete this run";
         return Err(ErrorCode::State.status(text));
@@ -174,7 +175,7 @@ fn privacy_cost(parts: &RunContext, run: &str, spec: &RunSpec) -> Result<(Option
     Ok((guaranteed_epsilon, aggregator.added_epsilon(&journal, spec.rounds)))
 }
 
-/// Persists and starts the new run. The request is written to the audit log first.
+/// Persists and starts the new run.
 fn start_retraining(
     service: &CoordinatorService,
     peer: &RemotePeer,
@@ -191,17 +192,18 @@ fn start_retraining(
     let before = find_run(service.fleet(), &run)?.summary.borrow().model_digest.clone();
     let outcome = format!("ok: from round {round} on as {}; model before: {before}", record.id);
     let note = audit_note(peer, AuditAction::Forget, subject);
-    store.access().note(note.clone().with_outcome(outcome), now).map_err(store_failed)?;
+    let accepted = note.clone().with_outcome(outcome);
     let events = [
         RunEvent::Submitted { name: record.spec.name.clone() },
         RunEvent::TrainedAgain { run, worker, round },
     ];
     let events = (0..).zip(events).map(|(sequence, event)| StoredEvent { sequence, time_ms: now, event });
-    save_new_run(&service.parts.store, &record, &events.collect::<Vec<_>>(), aggregator.as_deref())
-        .inspect_err(|status| {
-            service.parts.access.audit(note.with_outcome(status.message()));
+    save_new_run(store, &record, &events.collect::<Vec<_>>(), aggregator.as_deref(), accepted).inspect_err(
+        |status| {
+            service.parts.access.audit_refusal(&note.with_outcome(status.message()));
             note_full_disk(service, status);
-        })?;
+        },
+    )?;
     start_run(service, record, aggregator)
 }
 
@@ -236,7 +238,7 @@ async fn replace(fleet: &Fleet, new: RunHandle, replaced: ReplacedRun) {
     let Some(old) = fleet.run(&replaced.run) else { return };
     if !old.has_ended() {
         let command = machine::OperatorCommand::Cancel;
-        old.ask(|reply| ActorCommand::Control { command, reply }).await;
+        old.ask(|reply| ActorCommand::Control { command, note: None, reply }).await;
     }
     let mut summary = new.summary.clone();
     let model_digest = loop {

@@ -16,6 +16,7 @@ use crate::{
 use algorithms::fold::UploadMetadata;
 use identity::Role;
 use proto::{
+    chunk::TransferChecks,
     digest::Digest,
     limits,
     messages::MessageStream,
@@ -226,6 +227,12 @@ pub(super) async fn receive(
     mut incoming: PartialUpload,
 ) -> ReceiveOutcome {
     let mut pace = TransferRateCheck { since: Instant::now(), from: incoming.received() };
+    let pipeline = run.shared.plan.pipeline();
+    let checks = match inbound.checks() {
+        // These values cannot be validated, so only the digest reveals damage in the worker's memory.
+        TransferChecks::Tls if pipeline.is_masked() || pipeline.is_analysis() => TransferChecks::Digest,
+        checks => checks,
+    };
     while !incoming.is_complete() {
         let message = tokio::time::timeout(limits::STALL, inbound.message()).await;
         let chunk = match message {
@@ -246,7 +253,7 @@ pub(super) async fn receive(
             }
         };
         run.shared.bytes_up.fetch_add(chunk.data.len() as u64, Ordering::Relaxed);
-        if let Err(error) = incoming.push(&chunk) {
+        if let Err(error) = incoming.push(&chunk, checks) {
             return ReceiveOutcome::Refused(UpdateRejection::new(error.reason(), error.to_string()));
         }
         if let Err(error) = incoming.flush_to_disk().await {

@@ -3,7 +3,8 @@
 
 use super::CoordinatorService;
 use crate::{
-    machine::{UpdateRejection, UploadDecision},
+    machine::{Event, UpdateRejection, UploadDecision},
+    memory,
     run::ActorCommand,
 };
 use futures::{Stream, StreamExt, stream};
@@ -107,6 +108,7 @@ impl InitialModelUploads {
     ) -> Result<Option<InitialModelData>, UpdateRejection> {
         let shape = |detail: String| UpdateRejection::new(RejectReason::Shape, detail);
         let (parts, length) = announced_layout(header).map_err(|error| shape(error.to_string()))?;
+        memory::check_vector(length).map_err(|error| shape(error.to_string()))?;
         let digest = Digest::from_bytes(&header.digest)
             .map_err(|error| UpdateRejection::new(RejectReason::Digest, error.to_string()))?;
         let _place = self.places.acquire().await.expect("the semaphore is never closed");
@@ -250,6 +252,12 @@ async fn receive_initial_model(
     let asked = run.ask(|reply| ActorCommand::Offer { worker, round: 0, reply }).await?;
     if let UploadDecision::Reject(refusal) = asked {
         return Some(Err(refusal));
+    }
+    let length = announced_layout(header).map_or(0, |(_, length)| length);
+    if let Err(error) = memory::check_new_model(length, &run.shared.spec, &service.parts.config) {
+        // All workers have the same model, so asking another would not help.
+        run.send(ActorCommand::Machine(Event::Failed { reason: error.to_string() })).await;
+        return Some(Err(UpdateRejection::new(RejectReason::Shape, error.to_string())));
     }
     let model = match service.arrivals.receive(header, inbound, replies).await {
         Ok(model) => Box::new(model?),

@@ -1,17 +1,16 @@
 //! Persists access control: join tokens, certificate subjects, revocations and the audit log. One transaction
 //! can change all of them.
 
-use super::{StoreError, backup::TableCopier, decode, encode, handle::DatabaseHandle};
-use crate::access::audit::{self, AuditNote, AuditRecord};
-use identity::{Role, SerialNumberHex};
-use redb::{ReadableTable, Table, TableDefinition, WriteTransaction};
+use super::{
+    StoreError,
+    backend::{Backend, Query, Writer},
+    decode, encode,
+    tables::{AUDIT, CERTIFICATES, HOLDERS, REVOKED, TOKENS},
+};
+use crate::access::audit::{self, AuditNote};
+use identity::{Identity, Role, SerialNumberHex};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-
-const TOKENS: TableDefinition<&str, &[u8]> = TableDefinition::new("tokens");
-const HOLDERS: TableDefinition<&str, &[u8]> = TableDefinition::new("holders");
-const REVOKED: TableDefinition<&str, u64> = TableDefinition::new("revoked");
-const AUDIT: TableDefinition<u64, &[u8]> = TableDefinition::new("audit");
 
 /// The subject of a certificate: a role and a name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,10 +94,7 @@ pub struct SubjectRecord {
 
 /// The access tables, opened in one write transaction.
 pub struct AccessTables<'t> {
-    tokens: Table<'t, &'static str, &'static [u8]>,
-    holders: Table<'t, &'static str, &'static [u8]>,
-    revoked: Table<'t, &'static str, u64>,
-    audit: Table<'t, u64, &'static [u8]>,
+    transaction: &'t dyn Writer,
 }
 
 impl std::fmt::Debug for AccessTables<'_> {
@@ -121,26 +117,26 @@ fn holder(key: &str) -> Result<CertificateSubject, StoreError> {
 impl AccessTables<'_> {
     /// Looks up a token by id.
     pub fn token(&self, id: &str) -> Result<Option<TokenRecord>, StoreError> {
-        self.tokens.get(id)?.map(|bytes| decode(id, bytes.value())).transpose()
+        self.transaction.get(TOKENS, id)?.map(|bytes| decode(id, &bytes)).transpose()
     }
 
     /// Adds or replaces a token.
     pub fn put_token(&mut self, id: &str, record: &TokenRecord) -> Result<(), StoreError> {
-        self.tokens.insert(id, encode(record).as_slice())?;
+        self.transaction.insert(TOKENS, id, encode(record))?;
         Ok(())
     }
 
     /// Removes the tokens that expired before this time, in seconds since 1970.
     pub fn drop_tokens(&mut self, before: u64) -> Result<(), StoreError> {
         let mut ended = Vec::new();
-        for row in self.tokens.iter()? {
+        for row in self.transaction.scan(TOKENS, ..) {
             let (id, bytes) = row?;
-            if decode::<TokenRecord>(id.value(), bytes.value())?.expires < before {
-                ended.push(id.value().to_owned());
+            if decode::<TokenRecord>(&id.name, &bytes)?.expires < before {
+                ended.push(id.name.clone());
             }
         }
         for id in ended {
-            self.tokens.remove(id.as_str())?;
+            self.transaction.remove(TOKENS, id.as_str())?;
         }
         Ok(())
     }
@@ -148,7 +144,7 @@ impl AccessTables<'_> {
     /// Looks up a certificate subject.
     pub fn holder(&self, holder: &CertificateSubject) -> Result<Option<SubjectRecord>, StoreError> {
         let key = key(holder);
-        self.holders.get(key.as_str())?.map(|bytes| decode(&key, bytes.value())).transpose()
+        self.transaction.get(HOLDERS, key.as_str())?.map(|bytes| decode(&key, &bytes)).transpose()
     }
 
     /// Adds or replaces a certificate subject.
@@ -157,72 +153,62 @@ impl AccessTables<'_> {
         holder: &CertificateSubject,
         record: &SubjectRecord,
     ) -> Result<(), StoreError> {
-        self.holders.insert(key(holder).as_str(), encode(record).as_slice())?;
+        self.transaction.insert(HOLDERS, key(holder).as_str(), encode(record))?;
         Ok(())
     }
 
     /// Revokes all certificates issued to a subject up to `until`. Also removes the unused tokens for this
     /// subject or created by it, and returns their number.
     pub fn revoke(&mut self, holder: &CertificateSubject, until: u64) -> Result<usize, StoreError> {
-        self.revoked.insert(key(holder).as_str(), until)?;
+        self.transaction.insert(REVOKED, key(holder).as_str(), until)?;
         let CertificateSubject { role, name } = holder;
         let maker = format!("{role} {name}");
         let mut voided = 0;
-        self.tokens.retain(|id, bytes| {
-            let Ok(token) = decode::<TokenRecord>(id, bytes) else { return true };
+        for row in self.transaction.scan(TOKENS, ..) {
+            let (id, bytes) = row?;
+            let Ok(token) = decode::<TokenRecord>(&id.name, &bytes) else { continue };
             let is_theirs =
                 token.creator == maker || (token.role == *role && token.name.as_ref() == Some(name));
-            let is_voided = is_theirs && token.used.is_none();
-            voided += usize::from(is_voided);
-            !is_voided
-        })?;
+            if is_theirs && token.used.is_none() {
+                self.transaction.remove(TOKENS, &id.name)?;
+                voided += 1;
+            }
+        }
         Ok(voided)
     }
 
     /// Appends to the audit log.
     pub fn note(&mut self, note: AuditNote, time_ms: u64) -> Result<(), StoreError> {
-        let (sequence, previous) = match self.audit.last()? {
+        self.append_entry(|previous| encode(&note.entry(time_ms, previous)))
+    }
+
+    /// Appends the audit entry that `body` encodes, given the digest of the previous one.
+    pub(super) fn append_entry(&mut self, body: impl FnOnce(String) -> Vec<u8>) -> Result<(), StoreError> {
+        let (sequence, previous) = match self.transaction.last(AUDIT, ..)? {
             Some((sequence, body)) => {
-                let body = std::str::from_utf8(body.value()).map_err(|error| StoreError::Record {
-                    what: format!("audit entry {}", sequence.value()),
+                let body = std::str::from_utf8(&body).map_err(|error| StoreError::Record {
+                    what: format!("audit entry {}", sequence.number),
                     detail: error.to_string(),
                 })?;
-                (sequence.value() + 1, audit::digest(body))
+                (sequence.number + 1, audit::digest(body))
             }
             None => (0, String::new()),
         };
-        let entry: AuditRecord = note.entry(time_ms, previous);
-        self.audit.insert(sequence, encode(&entry).as_slice())?;
+
+        self.transaction.insert(AUDIT, sequence, body(previous))?;
         Ok(())
     }
 }
 
-/// Creates the tables.
-pub(super) fn prepare(transaction: &WriteTransaction) -> Result<(), StoreError> {
-    tables(transaction).map(drop)
-}
-
-pub(super) fn copy(copying: &TableCopier<'_>) -> Result<(), StoreError> {
-    copying.table(TOKENS)?;
-    copying.table(HOLDERS)?;
-    copying.table(REVOKED)?;
-    copying.table(AUDIT)
-}
-
-/// Opens the tables in a transaction.
-pub(super) fn tables(transaction: &WriteTransaction) -> Result<AccessTables<'_>, StoreError> {
-    Ok(AccessTables {
-        tokens: transaction.open_table(TOKENS)?,
-        holders: transaction.open_table(HOLDERS)?,
-        revoked: transaction.open_table(REVOKED)?,
-        audit: transaction.open_table(AUDIT)?,
-    })
+/// Returns the access tables of a transaction.
+pub(super) fn tables(transaction: &dyn Writer) -> AccessTables<'_> {
+    AccessTables { transaction }
 }
 
 /// The part of the store that holds access control and the audit log.
 #[derive(Debug)]
 pub struct AccessStore<'a> {
-    pub(super) database: &'a DatabaseHandle,
+    pub(super) database: &'a dyn Backend,
 }
 
 impl AccessStore<'_> {
@@ -231,9 +217,9 @@ impl AccessStore<'_> {
         &self,
         change: impl FnOnce(&mut AccessTables<'_>) -> Result<T, E>,
     ) -> Result<T, E> {
-        let transaction = self.database.begin_write().map_err(StoreError::from)?;
-        let result = change(&mut tables(&transaction)?)?;
-        transaction.commit().map_err(StoreError::from)?;
+        let transaction = self.database.begin_write()?;
+        let result = change(&mut tables(&*transaction))?;
+        transaction.commit()?;
         Ok(result)
     }
 
@@ -244,50 +230,71 @@ impl AccessStore<'_> {
 
     /// Returns the revoked subjects, each with the issue time up to which its certificates are rejected.
     pub fn revoked(&self) -> Result<BTreeMap<CertificateSubject, u64>, StoreError> {
-        let table = self.database.begin_read()?.open_table(REVOKED)?;
-        table
-            .iter()?
+        let reader = self.database.begin_read()?;
+        reader
+            .scan(REVOKED, ..)
             .map(|row| {
                 let (key, until) = row?;
-                Ok((holder(key.value())?, until.value()))
+                Ok((holder(&key.name)?, until))
             })
             .collect()
     }
 
     /// Returns all certificate subjects.
     pub fn holders(&self) -> Result<BTreeMap<CertificateSubject, SubjectRecord>, StoreError> {
-        let table = self.database.begin_read()?.open_table(HOLDERS)?;
-        table
-            .iter()?
+        let reader = self.database.begin_read()?;
+        reader
+            .scan(HOLDERS, ..)
             .map(|row| {
                 let (key, bytes) = row?;
-                Ok((holder(key.value())?, decode(key.value(), bytes.value())?))
+                Ok((holder(&key.name)?, decode(&key.name, &bytes)?))
             })
             .collect()
     }
 
+    /// Records a certificate that a caller has presented, unless it is already known.
+    pub(crate) fn record_certificate(&self, identity: &Identity) -> Result<(), StoreError> {
+        let subject = key(&CertificateSubject { role: identity.role, name: identity.name.clone() });
+        let serial = identity.serial.0.as_str();
+        let reader = self.database.begin_read()?;
+        let enrolled = reader.get(HOLDERS, &subject)?.map(|bytes| decode::<SubjectRecord>(&subject, &bytes));
+        if enrolled.transpose()?.is_some_and(|record| record.serial == identity.serial)
+            || reader.get(CERTIFICATES, serial)?.is_some()
+        {
+            return Ok(());
+        }
+        drop(reader);
+        self.change(|tables| tables.transaction.insert(CERTIFICATES, serial, encode(identity)))
+    }
+
+    /// Returns the certificates that [`Self::record_certificate`] has stored.
+    pub(crate) fn recorded_certificates(&self) -> Result<Vec<Identity>, StoreError> {
+        let reader = self.database.begin_read()?;
+        reader.scan(CERTIFICATES, ..).map(|row| decode("a certificate", &row?.1)).collect()
+    }
+
     /// Returns all tokens, by id.
     pub fn tokens(&self) -> Result<BTreeMap<String, TokenRecord>, StoreError> {
-        let table = self.database.begin_read()?.open_table(TOKENS)?;
-        table
-            .iter()?
+        let reader = self.database.begin_read()?;
+        reader
+            .scan(TOKENS, ..)
             .map(|row| {
                 let (id, bytes) = row?;
-                Ok((id.value().to_owned(), decode(id.value(), bytes.value())?))
+                Ok((id.name.clone(), decode(&id.name, &bytes)?))
             })
             .collect()
     }
 
     /// Returns at most `limit` audit entries from sequence number `from`, exactly as they were written.
     pub fn audit(&self, from: u64, limit: usize) -> Result<Vec<(u64, String)>, StoreError> {
-        let table = self.database.begin_read()?.open_table(AUDIT)?;
-        table
-            .range(from..)?
+        let reader = self.database.begin_read()?;
+        reader
+            .scan(AUDIT, from..)
             .take(limit)
             .map(|row| {
                 let (sequence, body) = row?;
-                let text = String::from_utf8_lossy(body.value()).into_owned();
-                Ok((sequence.value(), text))
+                let text = String::from_utf8_lossy(&body).into_owned();
+                Ok((sequence.number, text))
             })
             .collect()
     }
@@ -296,7 +303,10 @@ impl AccessStore<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{access::audit::AuditAction, store::Store};
+    use crate::{
+        access::audit::{AuditAction, AuditRecord},
+        store::Store,
+    };
 
     fn worker(name: &str) -> CertificateSubject {
         CertificateSubject { role: Role::Worker, name: name.to_owned() }

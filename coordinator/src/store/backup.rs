@@ -1,19 +1,22 @@
 //! Copies the database consistently while it is in use, by writing one read transaction to a new file.
 
 use super::{
-    EVENTS, META, METRICS, QUARANTINE, RUNS, RunRecord, Store, StoreError, access, decode, deletion,
-    handle::CACHE_BYTES, incarnations, last_seen, ledger, reconciliation, rollback,
+    META, RUNS, Store, StoreError,
+    backend::{ALL_KEYS, Query, Reader},
+    embedded::put,
+    handle::CACHE_BYTES,
+    tables::{ALL_TABLES, RowValue},
+    unloadable::decode_run,
 };
 use proto::digest::Digest;
-use redb::{Key, ReadTransaction, ReadableTable, TableDefinition, TableError, Value, WriteTransaction};
-use std::{collections::BTreeSet, path::Path};
+use std::{collections::BTreeSet, fs::File, path::Path};
 
 /// The key of the backup time, in milliseconds since 1970. Only backups have it.
 pub(super) const COPIED: &str = "copied";
 
 /// A consistent view of the store at one moment.
 pub struct StoreSnapshot {
-    transaction: ReadTransaction,
+    transaction: Box<dyn Reader + Send + Sync>,
     /// The vectors that the snapshot's runs refer to.
     pub vectors: BTreeSet<Digest>,
     /// The number of runs in the snapshot.
@@ -32,7 +35,8 @@ impl std::fmt::Debug for StoreSnapshot {
 /// Fails if the database does.
 pub fn take_backup_time(store: &Store) -> Result<Option<u64>, StoreError> {
     let transaction = store.database.begin_write()?;
-    let copied = transaction.open_table(META)?.remove(COPIED)?.map(|at| at.value());
+    let copied = transaction.get(META, COPIED)?;
+    transaction.remove(META, COPIED)?;
     transaction.commit()?;
     Ok(copied)
 }
@@ -43,12 +47,16 @@ impl StoreSnapshot {
     /// # Errors
     /// Fails if the database does.
     pub fn new(store: &Store) -> Result<Self, StoreError> {
-        let transaction = store.database.begin_read()?;
+        let transaction = store.database.begin_snapshot()?;
         let mut vectors = BTreeSet::new();
         let mut runs = 0;
-        for row in transaction.open_table(RUNS)?.iter()? {
+        for row in transaction.scan(RUNS, ..) {
             let (id, bytes) = row?;
-            vectors.extend(decode::<RunRecord>(id.value(), bytes.value())?.digests());
+            let run = decode_run(&*transaction, &id.name, &bytes)?;
+            // Not every digest in an undecodable record names a vector.
+            let is_vector =
+                |digest: &Digest| !run.is_placeholder() || !matches!(store.blobs().reader(*digest), Ok(None));
+            vectors.extend(run.digests().into_iter().filter(is_vector));
             runs += 1;
         }
         Ok(Self { transaction, vectors, runs })
@@ -59,51 +67,24 @@ impl StoreSnapshot {
     /// # Errors
     /// Fails if either database does.
     pub fn write(&self, file: &Path, now_ms: u64) -> Result<(), StoreError> {
-        let target =
-            redb::Database::builder().set_cache_size(CACHE_BYTES).create(file).map_err(redb::Error::from)?;
-        let transaction = target.begin_write()?;
-        let copying = TableCopier { from: &self.transaction, to: &transaction };
-        copying.table(RUNS)?;
-        copying.table(EVENTS)?;
-        copying.table(METRICS)?;
-        copying.table(super::evaluations::EVALUATIONS)?;
-        copying.table(META)?;
-        copying.table(QUARANTINE)?;
-        access::copy(&copying)?;
-        ledger::copy(&copying)?;
-        last_seen::copy(&copying)?;
-        rollback::copy(&copying)?;
-        incarnations::copy(&copying)?;
-        reconciliation::copy(&copying)?;
-        deletion::copy(&copying)?;
-        transaction.open_table(META)?.insert(COPIED, now_ms)?;
-        transaction.commit()?;
-        Ok(())
+        let file = File::options().read(true).write(true).create(true).truncate(false).open(file);
+        self.write_to(file.map_err(redb::Error::Io)?, now_ms)
     }
-}
 
-/// The source and target transactions of a backup.
-pub(super) struct TableCopier<'a> {
-    from: &'a ReadTransaction,
-    to: &'a WriteTransaction,
-}
-
-impl TableCopier<'_> {
-    /// Copies a table if it exists.
-    pub(super) fn table<K: Key + 'static, V: Value + 'static>(
-        &self,
-        definition: TableDefinition<'static, K, V>,
-    ) -> Result<(), StoreError> {
-        let source = match self.from.open_table(definition) {
-            Err(TableError::TableDoesNotExist(_)) => return Ok(()),
-            opened => opened?,
-        };
-        let mut target = self.to.open_table(definition)?;
-        for row in source.iter()? {
-            let (key, value) = row?;
-            target.insert(key.value(), value.value())?;
+    /// Writes the database to an empty file that is open for reading and writing.
+    pub(crate) fn write_to(&self, file: File, now_ms: u64) -> Result<(), StoreError> {
+        let target = redb::Database::builder()
+            .set_cache_size(CACHE_BYTES)
+            .create_with_backend(redb::backends::FileBackend::new(file).map_err(redb::Error::from)?)
+            .map_err(redb::Error::from)?;
+        let transaction = target.begin_write()?;
+        for table in ALL_TABLES {
+            self.transaction
+                .scan_encoded(*table, ALL_KEYS)
+                .try_for_each(|row| put(&transaction, *table, &row?))?;
         }
-        Ok(())
+        put(&transaction, META.id, &(COPIED.into(), now_ms.into_bytes()))?;
+        Ok(transaction.commit()?)
     }
 }
 

@@ -6,7 +6,7 @@
 
 use super::{
     StoreError,
-    chunk_pool::ChunkPool,
+    chunk_pool::{ChunkPool, SharedChunks},
     vector_io::{VectorHasher, hash, read, read_cached, write},
 };
 use algorithms::Vectors;
@@ -37,10 +37,20 @@ const SPARE_BYTES: u64 = 256 * 1024;
 /// The number of unused files kept for reuse: a model, its momentum, its rounding error and its encoding.
 const SPARE_FILES: usize = 4;
 
+/// The durable home of vectors, if the directory is only a cache.
+pub(super) trait VectorOrigin: std::fmt::Debug + Send + Sync {
+    /// Copies a vector into the directory, unless it is there already or does not exist.
+    fn fetch(&self, digest: Digest) -> Result<(), StoreError>;
+
+    /// Returns whether a run refers to a vector that is known to be gone.
+    fn is_lost(&self, digest: Digest) -> bool;
+}
+
 /// A directory of vector files, each named by its digest.
 #[derive(Debug)]
 pub struct BlobStore {
     dir: PathBuf,
+    origin: Option<Arc<dyn VectorOrigin>>,
     recent: Mutex<Vec<(Digest, Arc<Vec<f32>>)>>,
     /// The chunk checksums of the newest vectors, computed once for all downloads.
     checksums: Mutex<Vec<(Digest, Arc<[u32]>)>>,
@@ -48,6 +58,8 @@ pub struct BlobStore {
     /// Vectors that were written but that no run refers to yet, which another run's commit must not delete.
     /// They are reference-counted, because two runs may write the same vector.
     unnamed: Mutex<BTreeMap<Digest, usize>>,
+    /// The vectors that the next collection examines.
+    marked: Mutex<BTreeSet<Digest>>,
     files: Mutex<BlobFiles>,
     partials: AtomicU64,
 }
@@ -67,6 +79,7 @@ pub struct BlobReader {
     source: BlobSource,
     length: u64,
     checksums: Option<Arc<[u32]>>,
+    shared: Arc<SharedChunks>,
     pool: Arc<ChunkPool>,
 }
 
@@ -90,13 +103,30 @@ impl BlobStore {
         }
         Ok(Self {
             dir,
+            origin: None,
             recent: Mutex::default(),
             checksums: Mutex::default(),
             pool: Arc::default(),
             unnamed: Mutex::default(),
+            marked: Mutex::default(),
             files: Mutex::default(),
             partials: AtomicU64::new(0),
         })
+    }
+
+    #[cfg(feature = "connectors")]
+    pub(super) fn with_origin(self, origin: Arc<dyn VectorOrigin>) -> Self {
+        Self { origin: Some(origin), ..self }
+    }
+
+    fn fetch(&self, digest: Digest) -> Result<(), StoreError> {
+        self.origin.as_ref().map_or(Ok(()), |origin| origin.fetch(digest))
+    }
+
+    /// Returns whether a vector that a run refers to is gone.
+    pub(super) fn is_missing(&self, digest: Digest) -> bool {
+        self.origin.as_ref().is_none_or(|origin| origin.is_lost(digest))
+            && self.path(digest).try_exists().is_ok_and(|exists| !exists)
     }
 
     /// Returns the path of a vector's file.
@@ -115,6 +145,7 @@ impl BlobStore {
 
     /// Opens a vector's file. Its content does not change while it is open.
     fn file(&self, digest: Digest) -> std::io::Result<Arc<File>> {
+        self.fetch(digest).map_err(std::io::Error::other)?;
         let mut files = self.files();
         if let Some(file) = files.open.get(&digest).and_then(Weak::upgrade) {
             return Ok(file);
@@ -158,6 +189,7 @@ impl BlobStore {
                 *count -= 1;
                 if *count == 0 {
                     unnamed.remove(digest);
+                    self.mark_for_collection(*digest);
                 }
             }
         }
@@ -286,6 +318,7 @@ impl BlobStore {
     /// Checks a vector's file against its digest.
     pub fn verify(&self, digest: Digest) -> Result<(), StoreError> {
         let fail = |detail: String| StoreError::Blob { digest, detail };
+        self.fetch(digest)?;
         let path = self.path(digest);
         let file =
             File::open(&path).map_err(|e| fail(format!("{} cannot be opened: {e}", path.display())))?;
@@ -317,50 +350,75 @@ impl BlobStore {
 
     fn reading(&self, digest: Digest, length: u64, source: BlobSource) -> BlobReader {
         let checksums = recall(&self.checksums, digest);
-        BlobReader { source, length, checksums, pool: Arc::clone(&self.pool) }
+        BlobReader {
+            source,
+            length,
+            checksums,
+            shared: self.pool.shared_chunks(digest),
+            pool: Arc::clone(&self.pool),
+        }
     }
 
     /// Deletes every vector that is not in `keep`, except newly written ones that are still protected.
     pub fn retain(&self, keep: &BTreeSet<Digest>) -> Result<(), StoreError> {
-        self.discard_all_but(keep).map(drop)
+        self.mark_all_for_collection()?;
+        self.collect(|digest| keep.contains(digest)).map(drop)
     }
 
-    /// Deletes vectors like [`Self::retain`], but durably and without keeping files for reuse. Returns the size
-    /// of the deleted vectors in bytes.
-    pub(crate) fn purge(&self, keep: &BTreeSet<Digest>) -> Result<u64, StoreError> {
-        let bytes = self.discard_all_but(keep)?;
+    /// Makes earlier deletions durable, without keeping files for reuse.
+    pub(crate) fn sync_deletions(&self) -> Result<(), StoreError> {
         self.shrink()?;
-        files::sync_folder(&self.dir).map_err(|error| self.failed(&error))?;
-        Ok(bytes)
+        files::sync_folder(&self.dir).map_err(|error| self.failed(&error))
     }
 
-    fn discard_all_but(&self, keep: &BTreeSet<Digest>) -> Result<u64, StoreError> {
-        let mut bytes = 0;
-        // Hold the lock throughout, so that a concurrent write is either protected or happens afterwards.
-        let unnamed = self.unnamed();
-        let is_kept = |digest: &Digest| keep.contains(digest) || unnamed.contains_key(digest);
-        // Also evict deleted vectors from the memory cache.
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner).retain(|(digest, _)| is_kept(digest));
+    /// Has the next [`Self::collect`] examine a vector.
+    pub(crate) fn mark_for_collection(&self, digest: Digest) {
+        self.marked.lock().unwrap_or_else(PoisonError::into_inner).insert(digest);
+    }
+
+    /// Marks every file in the directory, including those that an earlier process left.
+    pub(crate) fn mark_all_for_collection(&self) -> Result<(), StoreError> {
         for entry in fs::read_dir(&self.dir).map_err(|error| self.failed(&error))? {
-            let entry = entry.map_err(|error| self.failed(&error))?;
-            let digest = entry.file_name().to_str().and_then(|name| name.parse::<Digest>().ok());
-            if let Some(digest) = digest.filter(|digest| !is_kept(digest)) {
-                let length = entry.metadata().map_err(|error| self.failed(&error))?.len();
-                self.discard(digest, &entry, length).map_err(|error| self.failed(&error))?;
-                bytes += length;
+            let name = entry.map_err(|error| self.failed(&error))?.file_name();
+            if let Some(digest) = name.to_str().and_then(|name| name.parse().ok()) {
+                self.mark_for_collection(digest);
             }
         }
-        Ok(bytes)
+        Ok(())
     }
 
-    fn discard(&self, digest: Digest, entry: &fs::DirEntry, length: u64) -> std::io::Result<()> {
+    /// Deletes the marked vectors that are neither needed nor newly written, and returns their size in bytes. A vector
+    /// that cannot be deleted stays marked.
+    pub(crate) fn collect(&self, is_needed: impl Fn(&Digest) -> bool) -> Result<u64, StoreError> {
+        // Hold the lock throughout, so that a concurrent write is either protected or happens afterwards.
+        let unnamed = self.unnamed();
+        let is_kept = |digest: &Digest| is_needed(digest) || unnamed.contains_key(digest);
+        // Also evict deleted vectors from the memory cache.
+        self.recent.lock().unwrap_or_else(PoisonError::into_inner).retain(|(digest, _)| is_kept(digest));
+        let marked = std::mem::take(&mut *self.marked.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut freed = Ok(0);
+        for digest in marked.into_iter().filter(|digest| !is_kept(digest)) {
+            let length = fs::metadata(self.path(digest)).map(|file| file.len());
+            match length.and_then(|length| self.discard(digest, length).map(|()| length)) {
+                Ok(length) => freed = freed.map(|bytes| bytes + length),
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                Err(error) => {
+                    self.mark_for_collection(digest);
+                    freed = Err(self.failed(&error));
+                }
+            }
+        }
+        freed
+    }
+
+    fn discard(&self, digest: Digest, length: u64) -> std::io::Result<()> {
         let mut files = self.files();
         let read = files.open.get(&digest).is_some_and(|file| file.strong_count() > 0);
         if read || length < SPARE_BYTES {
-            return fs::remove_file(entry.path());
+            return fs::remove_file(self.path(digest));
         }
         let spare = self.partial();
-        fs::rename(entry.path(), &spare)?;
+        fs::rename(self.path(digest), &spare)?;
         files.spare.push((length, spare));
         if files.spare.len() > SPARE_FILES {
             fs::remove_file(files.spare.remove(0).1)?;
@@ -374,8 +432,10 @@ impl BlobReader {
     pub fn cached_chunk(&self, offset: u64) -> Option<Chunk> {
         let BlobSource::File(file) = &self.source else { return self.chunk(offset).ok()? };
         let whole = |buffer: &mut [u8]| (read_cached(file, buffer, offset)? == buffer.len()).then_some(());
-        let data = self.pool.fill(self.size_at(offset), |buffer| whole(buffer).ok_or(())).ok()?;
-        Some(self.summed(offset, data))
+        self.shared.get_or_read(offset, || {
+            let data = self.pool.fill(self.size_at(offset), |buffer| whole(buffer).ok_or(())).ok()?;
+            Some(self.summed(offset, data))
+        })
     }
 
     fn size_at(&self, offset: u64) -> usize {

@@ -1,15 +1,16 @@
 //! The coordinator's standing privacy budgets. Each ledger's budget state is written with the release that changes it.
 
-use super::{LedgerCharge, RunRecord, Store, StoreError, decode, encode};
+use super::{
+    LedgerCharge, RunRecord, Store, StoreError,
+    backend::{Query, Writer},
+    decode, encode,
+    tables::BUDGET_STATES,
+};
 use privacy::{
     Adjacency, JournalEntry, PrivacyBudget, PrivacyEvent, PrivacyJournal, PrivacyUnit,
     budget::{BudgetAccount, BudgetState, BudgetStatus},
 };
-use redb::{TableDefinition, WriteTransaction};
 use std::collections::BTreeMap;
-
-/// Budget states by data set and number of resets.
-pub(super) const STATES: TableDefinition<(&str, u64), &[u8]> = TableDefinition::new("budget_states");
 
 impl Store {
     /// Sets the budgets that every release is checked against.
@@ -20,10 +21,9 @@ impl Store {
 
     /// Returns a ledger under its standing budget.
     pub(crate) fn budget_account(&self, journal: &PrivacyJournal) -> Result<BudgetAccount, StoreError> {
-        let table = self.database.begin_read()?.open_table(STATES)?;
-        let stored = table.get((journal.dataset(), journal.resets()))?;
-        let state =
-            stored.map(|bytes| decode("privacy budget", bytes.value())).transpose()?.unwrap_or_default();
+        let reader = self.database.begin_read()?;
+        let stored = reader.get(BUDGET_STATES, (journal.dataset(), journal.resets()))?;
+        let state = stored.map(|bytes| decode("privacy budget", &bytes)).transpose()?.unwrap_or_default();
         Ok(BudgetAccount::new(self.budgets.get(journal.dataset()).copied(), journal.ledger(), state))
     }
 
@@ -58,9 +58,8 @@ impl Store {
         let mut account = self.budget_account(journal)?;
         // A new run must not take the steps that active runs have paid for.
         if journal.rounds(&record.id) == 0 {
-            let runs = self.runs()?;
-            let mut rests =
-                runs.iter().filter(|run| !run.has_ended()).filter_map(|run| rest_of_started(journal, run));
+            let runs = self.active_runs()?;
+            let mut rests = runs.iter().filter_map(|run| rest_of_started(journal, run));
             if let Err(error) = rests.try_for_each(|rest| account.add(rest)) {
                 return Ok(Err(error.to_string()));
             }
@@ -80,14 +79,12 @@ fn rest_of_started(journal: &PrivacyJournal, record: &RunRecord) -> Option<Priva
 }
 
 pub(super) fn save(
-    transaction: &WriteTransaction,
+    transaction: &dyn Writer,
     journal: &PrivacyJournal,
     state: Option<&BudgetState>,
 ) -> Result<(), StoreError> {
     if let Some(state) = state {
-        transaction
-            .open_table(STATES)?
-            .insert((journal.dataset(), journal.resets()), encode(state).as_slice())?;
+        transaction.insert(BUDGET_STATES, (journal.dataset(), journal.resets()), encode(state))?;
     }
     Ok(())
 }

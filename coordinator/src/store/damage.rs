@@ -20,13 +20,9 @@ pub(crate) fn is_damage(reason: &str) -> bool {
 pub(crate) fn verify_vectors(blobs: &BlobStore, run: &RunRecord) -> Result<(), String> {
     run.digests().into_iter().try_for_each(|digest| match blobs.verify(digest) {
         Ok(()) => Ok(()),
-        Err(_) if is_missing(blobs, digest) => Err(describe_missing(blobs, run, digest)),
+        Err(_) if blobs.is_missing(digest) => Err(describe_missing(blobs, run, digest)),
         Err(error) => Err(format!("{} of run `{}` is unusable ({error})", vector_name(run, digest), run.id)),
     })
-}
-
-fn is_missing(blobs: &BlobStore, digest: Digest) -> bool {
-    blobs.path(digest).try_exists().is_ok_and(|exists| !exists)
 }
 
 /// Names the run and the vector whose file is missing, and explains how to get it back.
@@ -77,8 +73,8 @@ fn vector_name(run: &RunRecord, digest: Digest) -> String {
 /// Fails if the database does.
 pub(crate) fn load_verified_runs(store: &Store, now_ms: u64) -> Result<Vec<RunRecord>, StoreError> {
     let mut runs = store.runs()?;
-    for run in &mut runs {
-        for digest in run.digests().into_iter().filter(|digest| is_missing(store.blobs(), *digest)) {
+    for run in runs.iter_mut().filter(|run| !run.is_placeholder()) {
+        for digest in run.digests().into_iter().filter(|digest| store.blobs().is_missing(*digest)) {
             tracing::error!(run = run.id, "{}", describe_missing(store.blobs(), run, digest));
         }
         // Hashing the vectors of all ended runs would make the start slow.
@@ -96,5 +92,6 @@ pub(crate) fn load_verified_runs(store: &Store, now_ms: u64) -> Result<Vec<RunRe
         let failed = StoredEvent { sequence, time_ms: now_ms, event: RunEvent::Failed { reason } };
         store.save(run, &[failed], None)?;
     }
+    store.index_runs(&runs)?;
     Ok(runs)
 }

@@ -5,15 +5,15 @@
 //! and the audit log are not touched, except that the deletion itself is audited.
 
 use super::{
-    EVENTS, META, METRICS, RUNS, RunRecord, Store, StoreError, StoredRunState, access, backup::TableCopier,
+    EVENTS, META, METRICS, RUNS, RunRecord, Store, StoreError, StoredRunState, access,
+    backend::Query,
     decode, encode,
+    tables::{DELETED, EVALUATIONS},
 };
 use crate::access::audit::AuditNote;
-use redb::{ReadableTable, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-const DELETED: TableDefinition<&str, &[u8]> = TableDefinition::new("deleted");
 /// The key that is present while the vector files of a deleted run may still exist.
 const SWEEP_PENDING: &str = "sweep";
 
@@ -57,15 +57,6 @@ impl Tombstone {
     }
 }
 
-pub(super) fn prepare(transaction: &WriteTransaction) -> Result<(), StoreError> {
-    transaction.open_table(DELETED)?;
-    Ok(())
-}
-
-pub(super) fn copy(copying: &TableCopier<'_>) -> Result<(), StoreError> {
-    copying.table(DELETED)
-}
-
 /// Deletes a run's rows and writes `note` to the audit log, all or nothing. The caller must ensure that
 /// nothing writes to the run any more.
 pub(crate) fn delete_run_rows(
@@ -75,49 +66,42 @@ pub(crate) fn delete_run_rows(
     time_ms: u64,
 ) -> Result<(), StoreError> {
     let id = record.id.as_str();
-    let is_origin = |origin: &Option<String>| origin.as_deref() == Some(id);
     let transaction = store.database.begin_write()?;
-    let mark = store.database.mark();
-    let has_descendant = store.runs()?.iter().any(|run| is_origin(&run.history.origin))
-        || tombstones(store)?.iter().any(|run| is_origin(&run.origin));
-    let tombstone = Tombstone::new(record, has_descendant);
-    transaction.open_table(RUNS)?.remove(id)?;
-    for table in [EVENTS, METRICS, super::evaluations::EVALUATIONS] {
-        transaction.open_table(table)?.retain_in((id, 0)..=(id, u64::MAX), |_, _| false)?;
+    let tombstone = Tombstone::new(record, store.has_descendant(id)?);
+    transaction.remove(RUNS, id)?;
+    for table in [EVENTS, METRICS, EVALUATIONS] {
+        transaction.delete(table.id, (id, 0).into(), (id, u64::MAX).into())?;
     }
-    transaction.open_table(DELETED)?.insert(id, encode(&tombstone).as_slice())?;
-    transaction.open_table(META)?.insert(SWEEP_PENDING, 1)?;
-    access::tables(&transaction)?.note(note, time_ms)?;
-    transaction.commit()?;
-    // Otherwise a later I/O error would write the run's unsynced events again.
-    store.database.forget_synced(mark);
-    Ok(())
+    transaction.insert(DELETED, id, encode(&tombstone))?;
+    transaction.insert(META, SWEEP_PENDING, 1)?;
+    access::tables(&*transaction).note(note, time_ms)?;
+    transaction.commit()
 }
 
 /// Returns whether vector files of a deleted run may still exist.
 pub(crate) fn is_sweep_pending(store: &Store) -> Result<bool, StoreError> {
-    Ok(store.database.begin_read()?.open_table(META)?.get(SWEEP_PENDING)?.is_some())
+    Ok(store.database.begin_read()?.get(META, SWEEP_PENDING)?.is_some())
 }
 
 /// Records that the vector files of all deleted runs are gone.
 pub(crate) fn finish_sweep(store: &Store) -> Result<(), StoreError> {
     let transaction = store.database.begin_write()?;
-    transaction.open_table(META)?.remove(SWEEP_PENDING)?;
-    Ok(transaction.commit()?)
+    transaction.remove(META, SWEEP_PENDING)?;
+    transaction.commit()
 }
 
 /// Returns the tombstone of a run, if the run was deleted.
 pub(crate) fn tombstone(store: &Store, run: &str) -> Result<Option<Tombstone>, StoreError> {
-    let table = store.database.begin_read()?.open_table(DELETED)?;
-    table.get(run)?.map(|bytes| decode(run, bytes.value())).transpose()
+    let reader = store.database.begin_read()?;
+    reader.get(DELETED, run)?.map(|bytes| decode(run, &bytes)).transpose()
 }
 
 /// Returns the tombstones of all deleted runs.
 pub(crate) fn tombstones(store: &Store) -> Result<Vec<Tombstone>, StoreError> {
-    let table = store.database.begin_read()?.open_table(DELETED)?;
-    let rows = table.iter()?.map(|row| {
+    let reader = store.database.begin_read()?;
+    let rows = reader.scan(DELETED, ..).map(|row| {
         let (run, bytes) = row?;
-        decode(run.value(), bytes.value())
+        decode(&run.name, &bytes)
     });
     rows.collect()
 }

@@ -1,14 +1,11 @@
 //! The summaries of federated evaluations, which operators receive as the key `evaluation` of a metrics record.
 
-use super::{Store, StoreError, decode, encode};
+use super::{Store, StoreError, backend::Query, decode, encode, tables::EVALUATIONS};
 use algorithms::evaluation::EvaluationSummary;
 use proto::{
     event::{RoundMetrics, RunEvent, SummarisedRecord},
     limits::MESSAGE_BYTES,
 };
-use redb::{Durability, TableDefinition};
-
-pub(super) const EVALUATIONS: TableDefinition<(&str, u64), &[u8]> = TableDefinition::new("evaluations");
 
 /// Writes a round's summary. Like its metrics, it becomes durable with the next commit.
 pub(crate) fn save(
@@ -17,17 +14,14 @@ pub(crate) fn save(
     round: u64,
     summary: &EvaluationSummary,
 ) -> Result<(), StoreError> {
-    let mut transaction = store.database.begin_write()?;
-    transaction.set_durability(Durability::None)?;
-    transaction.open_table(EVALUATIONS)?.insert((run, round), encode(summary).as_slice())?;
-    Ok(transaction.commit()?)
+    store.database.write_unsynced(vec![(EVALUATIONS.id, ((run, round).into(), encode(summary)))])
 }
 
 /// Reads a round's summary. Rounds of older releases have none, and an error is logged.
 pub(crate) fn read(store: &Store, run: &str, round: u64) -> Option<EvaluationSummary> {
     let read = || -> Result<_, StoreError> {
-        let row = store.database.begin_read()?.open_table(EVALUATIONS)?.get((run, round))?;
-        row.map(|row| decode("evaluation", row.value())).transpose()
+        let row = store.database.begin_read()?.get(EVALUATIONS, (run, round))?;
+        row.map(|row| decode("evaluation", &row)).transpose()
     };
     read().inspect_err(|error| tracing::error!(%error, "an evaluation cannot be read")).ok().flatten()
 }

@@ -4,10 +4,14 @@
 //!
 //! Reopening the same file would be unsafe. Linux marks pages that it failed to write as clean, so a later
 //! sync succeeds without them (fsync(2)) and the database would be damaged at the next start. Copying the
-//! file writes every page again.
+//! file writes every page again. A write that only lacked space loses no pages, so the file is then reopened in place.
 
-use super::{StoredEvent, write_events, write_metrics};
-use proto::event::RoundMetrics;
+use super::{
+    backend::Row,
+    embedded::put,
+    reserve::{FileFaults, ReservedFile, SpaceReserve},
+    tables::TableId,
+};
 use redb::{
     Database, DatabaseError, ReadTransaction, ReadableDatabase, StorageError, TransactionError,
     WriteTransaction,
@@ -18,7 +22,7 @@ use std::{
     io::{self, Read, Write},
     panic,
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, Once, PoisonError, RwLock, RwLockReadGuard},
+    sync::{Arc, Mutex, MutexGuard, Once, PoisonError, RwLock, RwLockReadGuard, atomic::Ordering},
 };
 
 /// The size of redb's page cache. The default is 1 GiB, but the coordinator rarely reads what it wrote.
@@ -40,9 +44,7 @@ const PART: usize = 1 << 20;
 #[derive(Debug)]
 struct UnsyncedRows {
     number: u64,
-    run: String,
-    events: Vec<StoredEvent>,
-    metrics: Option<RoundMetrics>,
+    rows: Vec<(TableId, Row)>,
 }
 
 #[derive(Debug, Default)]
@@ -57,17 +59,37 @@ pub(super) struct DatabaseHandle {
     file: PathBuf,
     database: RwLock<Option<Database>>,
     owed: Mutex<UnsyncedQueue>,
+    pub(super) reserve: Arc<SpaceReserve>,
+    faults: Arc<FileFaults>,
 }
 
 impl DatabaseHandle {
     /// Opens or creates the file and checks every page that is in use.
     pub(super) fn open(file: &Path) -> Result<Self, DatabaseError> {
-        let database = open_checked(|| Database::builder().set_cache_size(CACHE_BYTES).create(file))?;
+        let handle = Self {
+            file: file.to_owned(),
+            database: RwLock::default(),
+            owed: Mutex::default(),
+            reserve: Arc::new(SpaceReserve::new(file)),
+            faults: Arc::default(),
+        };
+        let database = handle.open_file(file, true)?;
         // Remove an unfinished copy left by a crash.
         let _ = fs::remove_file(file.with_extension(COPY));
-        let database = RwLock::new(Some(database));
-        let owed = Mutex::default();
-        Ok(Self { file: file.to_owned(), database, owed })
+        Ok(Self { database: RwLock::new(Some(database)), ..handle })
+    }
+
+    fn open_file(&self, path: &Path, may_create: bool) -> Result<Database, DatabaseError> {
+        let file = File::options().read(true).write(true).create(may_create).truncate(false).open(path)?;
+        if !may_create && file.metadata()?.len() == 0 {
+            return Err(damaged("it is empty"));
+        }
+        let file = ReservedFile::new(file, Arc::clone(&self.reserve), Arc::clone(&self.faults))?;
+        open_checked(|| Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(file))
+    }
+
+    pub(super) fn file(&self) -> &Path {
+        &self.file
     }
 
     fn database(&self) -> RwLockReadGuard<'_, Option<Database>> {
@@ -78,17 +100,25 @@ impl DatabaseHandle {
         self.owed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts a read transaction. After an I/O error, this fails until a writer has reopened the file.
-    pub(super) fn begin_read(&self) -> Result<ReadTransaction, TransactionError> {
+    /// Starts a read transaction, first reopening the file if an earlier I/O error closed it.
+    pub(super) fn read_transaction(&self) -> Result<ReadTransaction, TransactionError> {
+        // Waiting for the lock could deadlock, because the caller may have a write transaction open.
+        if self.faults.has_failed.load(Ordering::SeqCst)
+            && let Ok(mut slot) = self.database.try_write()
+        {
+            self.reopen(&mut slot)?;
+        }
         self.database().as_ref().ok_or(StorageError::PreviousIo)?.begin_read()
     }
 
     /// Starts a write transaction, first rewriting the file if an earlier I/O error closed it.
-    pub(super) fn begin_write(&self) -> Result<WriteTransaction, TransactionError> {
+    pub(super) fn write_transaction(&self) -> Result<WriteTransaction, TransactionError> {
+        // On a full disk, the next transaction tries again.
+        let _ = self.reserve.refill();
         let begin = || self.database().as_ref().ok_or(StorageError::PreviousIo)?.begin_write();
         match begin() {
             Err(TransactionError::Storage(_)) => {
-                self.reopen()?;
+                self.reopen(&mut self.database.write().unwrap_or_else(PoisonError::into_inner))?;
                 begin()
             }
             begun => begun,
@@ -96,21 +126,11 @@ impl DatabaseHandle {
     }
 
     /// Remembers rows that were written without a sync, or could not be written.
-    pub(super) fn remember_unsynced(
-        &self,
-        run: &str,
-        events: &[StoredEvent],
-        metrics: Option<&RoundMetrics>,
-    ) {
+    pub(super) fn remember_unsynced(&self, rows: Vec<(TableId, Row)>) {
         let mut owed = self.owed();
         let number = owed.next;
         owed.next += 1;
-        owed.rows.push(UnsyncedRows {
-            number,
-            run: run.to_owned(),
-            events: events.to_vec(),
-            metrics: metrics.cloned(),
-        });
+        owed.rows.push(UnsyncedRows { number, rows });
     }
 
     /// Returns the number of the next unsynced rows. All earlier rows become durable with the open
@@ -124,8 +144,7 @@ impl DatabaseHandle {
         self.owed().rows.retain(|rows| rows.number >= mark);
     }
 
-    fn reopen(&self) -> Result<(), TransactionError> {
-        let mut slot = self.database.write().unwrap_or_else(PoisonError::into_inner);
+    fn reopen(&self, slot: &mut Option<Database>) -> Result<(), TransactionError> {
         let fails =
             |database: &Database| matches!(database.try_begin_write(), Err(TransactionError::Storage(_)));
         if slot.as_ref().is_some_and(|database| !fails(database)) {
@@ -134,24 +153,39 @@ impl DatabaseHandle {
         // Close the database first, because it locks its file. Never create the file: a vanished database is
         // not an empty one.
         *slot = None;
-        let database = renewed(&self.file).map_err(|error| {
+        let needs_copy = self.faults.may_have_lost_pages.load(Ordering::SeqCst);
+        let database = if needs_copy { self.open_copy() } else { self.open_file(&self.file, false) };
+        let database = database.map_err(|error| {
             io::Error::other(format!("{} cannot be written again: {error}", self.file.display()))
         });
         let database = database.map_err(StorageError::Io)?;
         self.rewrite(&database).map_err(|error| {
             StorageError::Io(io::Error::other(format!("unsynced data cannot be written: {error}")))
         })?;
-        tracing::info!(file = %self.file.display(), "rewrote the database file");
+        tracing::info!(file = %self.file.display(), needs_copy, "reopened the database file");
+        self.faults.may_have_lost_pages.store(false, Ordering::SeqCst);
+        self.faults.has_failed.store(false, Ordering::SeqCst);
         *slot = Some(database);
         Ok(())
+    }
+
+    /// Replaces the database file with a copy of itself, and opens the copy.
+    fn open_copy(&self) -> Result<Database, DatabaseError> {
+        let copy = self.file.with_extension(COPY);
+        // An incomplete copy would occupy the last free space.
+        copy_bytes(&self.file, &copy).inspect_err(|_| drop(fs::remove_file(&copy)))?;
+        // Open and thereby lock the copy before another process can find it under the real name.
+        let database = self.open_file(&copy, false)?;
+        fs::rename(&copy, &self.file)?;
+        files::sync_folder(self.file.parent().unwrap_or(Path::new(".")))?;
+        Ok(database)
     }
 
     fn rewrite(&self, database: &Database) -> Result<(), super::StoreError> {
         let mut owed = self.owed();
         let transaction = database.begin_write()?;
-        for UnsyncedRows { run, events, metrics, .. } in &owed.rows {
-            write_events(&transaction, run, events)?;
-            write_metrics(&transaction, run, metrics.as_ref())?;
+        for (table, row) in owed.rows.iter().flat_map(|unsynced| &unsynced.rows) {
+            put(&transaction, *table, row)?;
         }
         transaction.commit()?;
         owed.rows.clear();
@@ -174,20 +208,6 @@ pub(super) fn empty_if_unfinished(path: &Path) -> io::Result<()> {
     }
     // Unlock explicitly, because a child process between fork and exec shares the descriptor.
     file.unlock()
-}
-
-/// Replaces a database file with a copy of itself, and opens the copy.
-fn renewed(file: &Path) -> Result<Database, DatabaseError> {
-    let copy = file.with_extension(COPY);
-    copy_bytes(file, &copy).map_err(StorageError::Io)?;
-    // Open and thereby lock the copy before another process can find it under the real name.
-    let database = open_checked(|| Database::builder().set_cache_size(CACHE_BYTES).open(&copy))?;
-    let place = || {
-        fs::rename(&copy, file)?;
-        files::sync_folder(file.parent().unwrap_or(Path::new(".")))
-    };
-    place().map_err(StorageError::Io)?;
-    Ok(database)
 }
 
 /// Copies a file byte by byte, because `fs::copy` may share disk blocks instead.

@@ -86,6 +86,9 @@ impl RunRecord {
     /// Returns whether a worker may have influenced the run's models. For a private run this includes every
     /// candidate, because actual participation may be secret.
     pub(crate) fn may_include_worker(&self, worker: &str) -> bool {
+        if self.is_placeholder() {
+            return self.members.is_empty() || self.members.contains(worker);
+        }
         let is_member = || self.spec.pipeline().is_private() && self.members.contains(worker);
         self.has_model() && (self.first_counted(worker).is_some() || is_member())
     }
@@ -119,6 +122,9 @@ impl RunRecord {
         let id = &self.id;
         match &self.history.replaced_by {
             Some(by) => format!("run `{id}` was retrained as run `{by}`, and its models are deleted"),
+            None if self.is_placeholder() => {
+                format!("run `{id}` cannot be loaded; `starling run show {id}` has the reason")
+            }
             None => format!("run `{id}` has no model yet: it waits for its initial weights"),
         }
     }

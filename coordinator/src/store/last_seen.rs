@@ -1,35 +1,19 @@
 //! Stores when each worker was last seen, so that a worker that does not reconnect after a restart is still
 //! listed.
 
-use super::{Store, StoreError, backup::TableCopier};
-use redb::{ReadableTable, TableDefinition, WriteTransaction};
+use super::{Store, StoreError, backend::Query, tables::SEEN};
 use std::collections::BTreeMap;
 
-const SEEN: TableDefinition<&str, u64> = TableDefinition::new("seen");
 /// Workers that have not been seen for this long are forgotten.
 const MEMORY_MS: u64 = 90 * 24 * 3600 * 1000;
-
-/// Creates the table.
-pub(super) fn prepare(transaction: &WriteTransaction) -> Result<(), StoreError> {
-    transaction.open_table(SEEN)?;
-    Ok(())
-}
-
-pub(super) fn copy(copying: &TableCopier<'_>) -> Result<(), StoreError> {
-    copying.table(SEEN)
-}
 
 /// Returns the time at which each worker was last seen, in milliseconds since 1970.
 ///
 /// # Errors
 /// Fails if the table cannot be read.
 pub fn last_seen(store: &Store) -> Result<BTreeMap<String, u64>, StoreError> {
-    let table = store.database.begin_read()?.open_table(SEEN)?;
-    table
-        .iter()?
-        .map(|row| row.map(|(name, at)| (name.value().to_owned(), at.value())))
-        .map(|row| Ok(row?))
-        .collect()
+    let reader = store.database.begin_read()?;
+    reader.scan(SEEN, ..).map(|row| row.map(|(name, at)| (name.name, at))).collect()
 }
 
 /// Stores when these workers were last seen, and removes workers not seen in the 90 days before `now_ms`.
@@ -38,15 +22,17 @@ pub fn last_seen(store: &Store) -> Result<BTreeMap<String, u64>, StoreError> {
 /// Fails if the table cannot be written.
 pub fn set_last_seen(store: &Store, workers: &BTreeMap<String, u64>, now_ms: u64) -> Result<(), StoreError> {
     let transaction = store.database.begin_write()?;
-    {
-        let mut table = transaction.open_table(SEEN)?;
-        for (name, at) in workers {
-            table.insert(name.as_str(), at)?;
+    let is_recent = |at: u64| now_ms.saturating_sub(at) < MEMORY_MS;
+    for row in transaction.scan(SEEN, ..) {
+        let (worker, at) = row?;
+        if !is_recent(at) {
+            transaction.remove(SEEN, &worker.name)?;
         }
-        table.retain(|_, at| now_ms.saturating_sub(at) < MEMORY_MS)?;
     }
-    transaction.commit()?;
-    Ok(())
+    for (name, at) in workers.iter().filter(|(_, at)| is_recent(**at)) {
+        transaction.insert(SEEN, name, *at)?;
+    }
+    transaction.commit()
 }
 
 #[cfg(test)]

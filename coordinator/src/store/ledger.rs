@@ -1,16 +1,23 @@
 //! The privacy ledgers: one append-only journal per dataset, with one row per entry. A round's entry is
 //! written in the transaction that commits the round, so a model is never released without being charged.
 
-use super::{RunRecord, Store, StoreError, StoredEvent, backup::TableCopier, budget};
+use super::{
+    RunRecord, Store, StoreError, StoredEvent, access,
+    audited::append_note,
+    backend::{Query, Writer},
+    budget, encode,
+    tables::{LEDGER, METRICS},
+};
+use crate::{
+    Clock,
+    access::audit::{self, AuditNote},
+};
 use privacy::{Adjacency, BudgetGate, PrivacyEvent, PrivacyJournal, PrivacyUnit};
 use proto::event::RoundMetrics;
-use redb::{ReadableTable, TableDefinition, WriteTransaction};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
-
-const LEDGER: TableDefinition<(&str, u64), &[u8]> = TableDefinition::new("ledger");
 
 /// The cached journals, by dataset. The lock is held while a journal is extended. Readers share a journal
 /// without copying it.
@@ -49,17 +56,6 @@ pub enum ReleaseOutcome {
     Refused(String),
 }
 
-pub(super) fn copy(copying: &TableCopier<'_>) -> Result<(), StoreError> {
-    copying.table(budget::STATES)?;
-    copying.table(LEDGER)
-}
-
-pub(super) fn prepare(transaction: &WriteTransaction) -> Result<(), StoreError> {
-    transaction.open_table(budget::STATES)?;
-    transaction.open_table(LEDGER)?;
-    Ok(())
-}
-
 impl Store {
     pub(super) fn ledgers(&self) -> MutexGuard<'_, BTreeMap<String, Arc<PrivacyJournal>>> {
         self.ledgers.lock().unwrap_or_else(PoisonError::into_inner)
@@ -71,11 +67,11 @@ impl Store {
     /// Fails if a journal cannot be read.
     pub fn journals(&self) -> Result<Vec<PrivacyJournal>, StoreError> {
         let mut lines: BTreeMap<String, String> = BTreeMap::new();
-        let table = self.database.begin_read()?.open_table(LEDGER)?;
-        for row in table.iter()? {
+        let reader = self.database.begin_read()?;
+        for row in reader.scan(LEDGER, ..) {
             let (key, line) = row?;
-            let text = lines.entry(key.value().0.to_owned()).or_default();
-            text.push_str(&String::from_utf8_lossy(line.value()));
+            let text = lines.entry(key.name).or_default();
+            text.push_str(&String::from_utf8_lossy(&line));
         }
         lines.iter().map(|(dataset, text)| parse(dataset, text)).collect()
     }
@@ -88,10 +84,10 @@ impl Store {
         if let Some(journal) = self.ledgers().get(dataset) {
             return Ok(Some(Arc::clone(journal)));
         }
-        let table = self.database.begin_read()?.open_table(LEDGER)?;
+        let reader = self.database.begin_read()?;
         let mut text = String::new();
-        for row in table.range((dataset, 0)..=(dataset, u64::MAX))? {
-            text.push_str(&String::from_utf8_lossy(row?.1.value()));
+        for row in reader.scan(LEDGER, (dataset, 0)..=(dataset, u64::MAX)) {
+            text.push_str(&String::from_utf8_lossy(&row?.1));
         }
         if text.is_empty() { Ok(None) } else { parse(dataset, &text).map(|journal| Some(Arc::new(journal))) }
     }
@@ -108,6 +104,18 @@ impl Store {
         metrics: Option<&mut RoundMetrics>,
         payment: &LedgerCharge,
     ) -> Result<ReleaseOutcome, StoreError> {
+        self.release_audited(record, events, metrics, payment, None)
+    }
+
+    /// Like [`Self::release`]. The transaction also holds `note`, followed by the release's own audit entry.
+    pub(crate) fn release_audited(
+        &self,
+        record: &RunRecord,
+        events: &[StoredEvent],
+        metrics: Option<&mut RoundMetrics>,
+        payment: &LedgerCharge,
+        note: Option<AuditNote>,
+    ) -> Result<ReleaseOutcome, StoreError> {
         let LedgerCharge { dataset, round, event, gate, delta, .. } = payment;
         let known = self.journal(dataset)?;
         let mut ledgers = self.ledgers();
@@ -120,7 +128,8 @@ impl Store {
             Ok(state) => state,
             Err(refusal) => return Ok(ReleaseOutcome::Refused(refusal)),
         };
-        if let Some(event) = event.as_ref().filter(|_| !journal.is_charged(&record.id, *round)) {
+        let due = event.as_ref().filter(|_| !journal.is_charged(&record.id, *round));
+        if let Some(event) = due {
             if let Some(Err(error)) = gate.as_ref().map(|gate| gate.admit(journal.ledger(), event)) {
                 return Ok(ReleaseOutcome::Refused(error.to_string()));
             }
@@ -138,7 +147,28 @@ impl Store {
             metrics.epsilon = Some(epsilon).filter(|epsilon| epsilon.is_finite());
             &*metrics
         });
+        let step = match (line, due) {
+            (Some(_), Some(_)) => Some("committed and charged"),
+            (None, Some(_)) => Some("charged in advance"),
+            (Some(line), None) => {
+                let stored = self.database.begin_read()?.get(METRICS, (record.id.as_str(), line.round))?;
+                stored.is_none().then_some("committed without a further charge")
+            }
+            (None, None) => None,
+        };
+        let outcome = step.map(|step| {
+            format!("ok: release {round} {step}; `{dataset}` is at epsilon {epsilon:.6}, delta {delta:e}")
+        });
+        // After a failed sync, only the database knows whether it has the charge.
+        ledgers.remove(dataset);
         self.save_with(record, events, line, |transaction| {
+            append_note(transaction, note)?;
+            if let Some(outcome) = outcome {
+                let entry = |previous| {
+                    encode(&audit::private_release(&record.id, outcome, Clock::unix_ms(), previous))
+                };
+                access::tables(transaction).append_entry(entry)?;
+            }
             budget::save(transaction, &journal, state.as_ref())?;
             append(transaction, dataset, &lines)
         })?;
@@ -154,14 +184,25 @@ impl Store {
     /// # Errors
     /// Fails if the store does. Nothing is changed then.
     pub fn reset_ledger(&self, dataset: &str, reason: &str) -> Result<Option<u64>, StoreError> {
+        self.reset_ledger_audited(dataset, reason, None)
+    }
+
+    /// Like [`Self::reset_ledger`], with `note` in the same transaction.
+    pub(crate) fn reset_ledger_audited(
+        &self,
+        dataset: &str,
+        reason: &str,
+        note: Option<AuditNote>,
+    ) -> Result<Option<u64>, StoreError> {
         let known = self.journal(dataset)?;
         let mut ledgers = self.ledgers();
-        let Some(journal) = ledgers.get(dataset).cloned().or(known) else { return Ok(None) };
+        let Some(journal) = ledgers.remove(dataset).or(known) else { return Ok(None) };
         let mut journal = Arc::unwrap_or_clone(journal);
         let sequence = journal.entries().len() as u64;
         let line = journal.reset(reason);
         let transaction = self.database.begin_write()?;
-        append(&transaction, dataset, &[(sequence, line)])?;
+        append(&*transaction, dataset, &[(sequence, line)])?;
+        append_note(&*transaction, note)?;
         transaction.commit()?;
         let resets = journal.resets();
         ledgers.insert(dataset.to_owned(), Arc::new(journal));
@@ -186,13 +227,12 @@ pub(super) fn open(
 }
 
 pub(super) fn append(
-    transaction: &WriteTransaction,
+    transaction: &dyn Writer,
     dataset: &str,
     lines: &[(u64, String)],
 ) -> Result<(), StoreError> {
-    let mut table = transaction.open_table(LEDGER)?;
     for (sequence, line) in lines {
-        table.insert((dataset, *sequence), line.as_bytes())?;
+        transaction.insert(LEDGER, (dataset, *sequence), line.clone().into_bytes())?;
     }
     Ok(())
 }

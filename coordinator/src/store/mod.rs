@@ -8,6 +8,8 @@
 
 mod access;
 mod analysis;
+mod audited;
+mod backend;
 mod backup;
 mod best_round;
 mod blobs;
@@ -16,6 +18,7 @@ mod chunk_pool;
 mod damage;
 mod deletion;
 mod directory;
+mod embedded;
 pub(crate) mod evaluations;
 mod handle;
 mod history;
@@ -23,12 +26,20 @@ mod incarnations;
 mod initial_model;
 mod last_seen;
 mod ledger;
+mod newer_release;
 mod reconciliation;
 mod record;
+mod reserve;
 mod rollback;
+mod run_index;
 mod secure;
+mod settings;
+#[cfg(feature = "connectors")]
+pub(crate) mod shared;
 mod size_round;
 mod slices;
+mod tables;
+mod unloadable;
 mod vector_io;
 
 pub use crate::compat::in_store::*;
@@ -53,28 +64,23 @@ pub use record::{ModelFile, RunRecord, StoredEvent, StoredRunState};
 pub(crate) use rollback::{ClaimContext, is_new_claim, record_claim, run_number};
 pub use rollback::{MissingRounds, RoundsClaim, charge_missing_rounds, detect_rollback, missing};
 pub use secure::{SecureState, StoredMaskedSet};
+pub use settings::StoreSettings;
 pub(crate) use size_round::request_sizes;
 pub(crate) use slices::{SliceReader, SliceWriter};
+pub(crate) use unloadable::{count_load, forget_loads};
 
-use crate::access::audit::AuditNote;
-use handle::DatabaseHandle;
+use backend::{Backend, Order, Query, Row, Writer, key_range};
 use proto::{digest::Digest, event::RoundMetrics};
-use redb::{Durability, ReadableTable, TableDefinition, WriteTransaction};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
 };
-
-const RUNS: TableDefinition<&str, &[u8]> = TableDefinition::new("runs");
-const EVENTS: TableDefinition<(&str, u64), &[u8]> = TableDefinition::new("events");
-const METRICS: TableDefinition<(&str, u64), &[u8]> = TableDefinition::new("metrics");
-const META: TableDefinition<&str, u64> = TableDefinition::new("meta");
-const QUARANTINE: TableDefinition<&str, u64> = TableDefinition::new("quarantine");
+use tables::{EVENTS, META, METRICS, QUARANTINE, RUNS, TableId};
 
 /// The database's file name in a data directory.
 pub(crate) const DATABASE: &str = "starling.redb";
-/// The name prefix of temporary directories for backups in progress.
+/// The name prefix of the temporary directories in which earlier releases assembled backups.
 pub(crate) const COPIES: &str = ".backup-";
 const FORMAT: u64 = 1;
 /// The folder of the vector files in a data directory.
@@ -119,7 +125,7 @@ pub enum StoreError {
     #[error("store: {0}")]
     Database(#[from] redb::Error),
     /// A record cannot be read.
-    #[error("store: record of {what} is damaged: {detail}")]
+    #[error("store: record of {what} {}", newer_release::describe_record(detail))]
     Record {
         /// The name of the record.
         what: String,
@@ -134,6 +140,18 @@ pub enum StoreError {
         /// The underlying error.
         detail: String,
     },
+}
+
+impl StoreError {
+    /// Returns whether the `[store]` settings are at fault, so that a restart cannot help.
+    pub fn is_misconfiguration(&self) -> bool {
+        matches!(self, Self::Database(redb::Error::Io(error)) if error.kind() == std::io::ErrorKind::InvalidInput && error.get_ref().is_some())
+    }
+}
+
+/// Describes a fault in the `[store]` settings. [`StoreError`] is exhaustive, so it has no variant of its own.
+pub(crate) fn misconfigured(detail: impl std::fmt::Display) -> StoreError {
+    redb::Error::Io(std::io::Error::new(std::io::ErrorKind::InvalidInput, detail.to_string())).into()
 }
 
 macro_rules! from_redb {
@@ -151,10 +169,12 @@ from_redb!(TransactionError, TableError, StorageError, CommitError, SetDurabilit
 #[derive(Debug)]
 pub struct Store {
     folder: PathBuf,
-    database: DatabaseHandle,
+    database: Box<dyn Backend>,
+    epoch: u64,
     blobs: BlobStore,
     budgets: BTreeMap<String, privacy::PrivacyBudget>,
     ledgers: ledger::JournalCache,
+    index: std::sync::Mutex<Option<run_index::RunIndex>>,
     history: u64,
     /// The number of rounds of each run when the store was opened.
     begun: BTreeMap<String, u64>,
@@ -163,8 +183,12 @@ pub struct Store {
 impl Store {
     /// Opens or creates the store of a data directory.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
+        let database = Box::new(directory::open_database(dir)?);
+        Self::with_backend(dir, database, BlobStore::open(dir.join(VECTORS))?)
+    }
+
+    fn with_backend(dir: &Path, database: Box<dyn Backend>, blobs: BlobStore) -> Result<Self, StoreError> {
         let fail = |detail: String| StoreError::Directory { path: dir.to_owned(), detail };
-        let database = directory::open_database(dir)?;
         for entry in std::fs::read_dir(dir).map_err(|error| fail(error.to_string()))?.flatten() {
             if entry.file_name().to_string_lossy().starts_with(COPIES) {
                 // Remove a temporary backup that a crash left behind.
@@ -172,36 +196,22 @@ impl Store {
             }
         }
         let transaction = database.begin_write()?;
-        let history = rollback::prepare(&transaction)?;
-        {
-            transaction.open_table(RUNS)?;
-            transaction.open_table(EVENTS)?;
-            transaction.open_table(METRICS)?;
-            transaction.open_table(evaluations::EVALUATIONS)?;
-            transaction.open_table(QUARANTINE)?;
-            access::prepare(&transaction)?;
-            ledger::prepare(&transaction)?;
-            last_seen::prepare(&transaction)?;
-            deletion::prepare(&transaction)?;
-            let mut meta = transaction.open_table(META)?;
-            let format = meta.get("format")?.map(|format| format.value());
-            match format {
-                None => drop(meta.insert("format", FORMAT)?),
-                Some(FORMAT) => {}
-                Some(other) => {
-                    return Err(fail(format!("has format {other}, this program reads {FORMAT}")));
-                }
-            }
+        let history = rollback::prepare(&*transaction)?;
+        match transaction.get(META, "format")? {
+            None => transaction.insert(META, "format", FORMAT)?,
+            Some(FORMAT) => {}
+            Some(other) => return Err(fail(newer_release::describe_format(other))),
         }
-        let begun = rollback::rounds_at_startup(&transaction)?;
+        let begun = rollback::rounds_at_startup(&*transaction)?;
         transaction.commit()?;
-        let blobs = BlobStore::open(dir.join(VECTORS))?;
         Ok(Self {
             folder: dir.to_owned(),
             database,
+            epoch: 0,
             blobs,
             budgets: BTreeMap::new(),
             ledgers: ledger::JournalCache::default(),
+            index: None.into(),
             history,
             begun,
         })
@@ -217,6 +227,11 @@ impl Store {
         self.history
     }
 
+    /// Returns the epoch of this coordinator's lease, which grows with each takeover. The embedded store has 0.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
     /// Returns the vector store.
     pub fn blobs(&self) -> &BlobStore {
         &self.blobs
@@ -224,16 +239,16 @@ impl Store {
 
     /// Returns the access control tables and the audit log.
     pub fn access(&self) -> AccessStore<'_> {
-        AccessStore { database: &self.database }
+        AccessStore { database: &*self.database }
     }
 
-    /// Returns all runs in order of submission.
+    /// Returns all runs in order of submission. A run that cannot be decoded appears as a failed run without a model.
     pub fn runs(&self) -> Result<Vec<RunRecord>, StoreError> {
-        let table = self.database.begin_read()?.open_table(RUNS)?;
+        let reader = self.database.begin_read()?;
         let mut runs = Vec::new();
-        for row in table.iter()? {
+        for row in reader.scan(RUNS, ..) {
             let (id, bytes) = row?;
-            runs.push(decode::<RunRecord>(id.value(), bytes.value())?);
+            runs.push(unloadable::decode_run(&*reader, &id.name, &bytes)?);
         }
         runs.sort_by_key(|run| run.number);
         Ok(runs)
@@ -242,12 +257,8 @@ impl Store {
     /// Allocates a unique run number.
     pub fn next_number(&self) -> Result<u64, StoreError> {
         let transaction = self.database.begin_write()?;
-        let number = {
-            let mut meta = transaction.open_table(META)?;
-            let number = meta.get("run")?.map_or(1, |number| number.value() + 1);
-            meta.insert("run", number)?;
-            number
-        };
+        let number = transaction.get(META, "run")?.unwrap_or(0) + 1;
+        transaction.insert(META, "run", number)?;
         transaction.commit()?;
         Ok(number)
     }
@@ -262,37 +273,27 @@ impl Store {
         self.save_with(record, events, metrics, |_| Ok(()))
     }
 
-    /// Durably writes a run's record together with an audit entry.
-    ///
-    /// # Errors
-    /// Fails if the store does. Nothing is written then.
-    pub(crate) fn save_with_audit(
-        &self,
-        record: &RunRecord,
-        events: &[StoredEvent],
-        note: AuditNote,
-        time_ms: u64,
-    ) -> Result<(), StoreError> {
-        self.save_with(record, events, None, |transaction| access::tables(transaction)?.note(note, time_ms))
-    }
-
     /// Saves like [`Self::save`], and runs `more` in the same transaction.
     fn save_with(
         &self,
         record: &RunRecord,
         events: &[StoredEvent],
         metrics: Option<&RoundMetrics>,
-        more: impl FnOnce(&WriteTransaction) -> Result<(), StoreError>,
+        more: impl FnOnce(&dyn Writer) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
+        if metrics.is_some() {
+            // Further rounds must not use up the space that a deletion needs.
+            self.database.check_headroom()?;
+        }
+        if record.is_placeholder() {
+            return Ok(());
+        }
+        self.database.stage(record)?;
         let transaction = self.database.begin_write()?;
-        let mark = self.database.mark();
-        transaction.open_table(RUNS)?.insert(record.id.as_str(), encode(record).as_slice())?;
-        write_events(&transaction, &record.id, events)?;
-        write_metrics(&transaction, &record.id, metrics)?;
-        more(&transaction)?;
-        transaction.commit()?;
-        self.database.forget_synced(mark);
-        Ok(())
+        transaction.insert(RUNS, &record.id, encode(record))?;
+        log_rows(&record.id, events, metrics).try_for_each(|(table, row)| transaction.put(table, row))?;
+        more(&*transaction)?;
+        self.commit_indexed(record, || transaction.commit())
     }
 
     /// Appends events and metrics without a sync. They become durable with the next [`Self::save`]. After an
@@ -303,46 +304,36 @@ impl Store {
         events: &[StoredEvent],
         metrics: Option<&RoundMetrics>,
     ) -> Result<(), StoreError> {
-        let write = || -> Result<(), StoreError> {
-            let mut transaction = self.database.begin_write()?;
-            transaction.set_durability(Durability::None)?;
-            write_events(&transaction, run, events)?;
-            write_metrics(&transaction, run, metrics)?;
-            Ok(transaction.commit()?)
-        };
-        let written = write();
-        self.database.remember_unsynced(run, if written.is_ok() { events } else { &[] }, metrics);
-        written
+        self.database.write_unsynced(log_rows(run, events, metrics).collect())
     }
 
     /// Returns at most `limit` events of a run, starting at sequence number `from`.
     pub fn events(&self, run: &str, from: u64, limit: usize) -> Result<Vec<StoredEvent>, StoreError> {
-        let table = self.database.begin_read()?.open_table(EVENTS)?;
-        table
-            .range((run, from)..=(run, u64::MAX))?
+        let reader = self.database.begin_read()?;
+        reader
+            .scan(EVENTS, (run, from)..=(run, u64::MAX))
             .take(limit)
             .map(|row| {
                 let (_, bytes) = row?;
-                decode(run, bytes.value())
+                decode(run, &bytes)
             })
             .collect()
     }
 
     /// Returns the sequence number of a run's next event.
     pub fn next_sequence(&self, run: &str) -> Result<u64, StoreError> {
-        let table = self.database.begin_read()?.open_table(EVENTS)?;
-        let last = table.range((run, 0)..=(run, u64::MAX))?.next_back().transpose()?;
-        Ok(last.map_or(0, |(key, _)| key.value().1 + 1))
+        let reader = self.database.begin_read()?;
+        Ok(reader.last(EVENTS, (run, 0)..=(run, u64::MAX))?.map_or(0, |(key, _)| key.number + 1))
     }
 
     /// Returns all metrics of a run, in round order.
     pub fn metrics(&self, run: &str) -> Result<Vec<RoundMetrics>, StoreError> {
-        let table = self.database.begin_read()?.open_table(METRICS)?;
-        table
-            .range((run, 0)..=(run, u64::MAX))?
+        let reader = self.database.begin_read()?;
+        reader
+            .scan(METRICS, (run, 0)..=(run, u64::MAX))
             .map(|row| {
                 let (_, bytes) = row?;
-                decode(run, bytes.value())
+                decode(run, &bytes)
             })
             .collect()
     }
@@ -352,9 +343,9 @@ impl Store {
     /// # Errors
     /// Fails if they cannot be read.
     pub fn metrics_from(&self, run: &str, round: u64, limit: usize) -> Result<Vec<RoundMetrics>, StoreError> {
-        let table = self.database.begin_read()?.open_table(METRICS)?;
-        let rows = table.range((run, round)..=(run, u64::MAX))?.take(limit);
-        rows.map(|row| decode(run, row?.1.value())).collect()
+        let reader = self.database.begin_read()?;
+        let rows = reader.scan(METRICS, (run, round)..=(run, u64::MAX)).take(limit);
+        rows.map(|row| decode(run, &row?.1)).collect()
     }
 
     /// Returns the metrics of the last `limit` rounds, in round order.
@@ -362,12 +353,10 @@ impl Store {
     /// # Errors
     /// Fails if they cannot be read.
     pub fn last_metrics(&self, run: &str, limit: usize) -> Result<Vec<RoundMetrics>, StoreError> {
-        let table = self.database.begin_read()?.open_table(METRICS)?;
-        let rows = table.range((run, 0)..=(run, u64::MAX))?.rev().take(limit);
-        let mut lines =
-            rows.map(|row| decode(run, row?.1.value())).collect::<Result<Vec<_>, StoreError>>()?;
-        lines.reverse();
-        Ok(lines)
+        let reader = self.database.begin_read()?;
+        let rows =
+            reader.rows(METRICS.id, &key_range(&((run, 0)..=(run, u64::MAX))), Order::Descending, limit)?;
+        rows.iter().rev().map(|(_, bytes)| decode(run, bytes)).collect()
     }
 
     /// Returns at most `limit` events starting at `from`, and stops once their size reaches `bytes`. A single
@@ -382,13 +371,13 @@ impl Store {
         limit: usize,
         bytes: usize,
     ) -> Result<Vec<StoredEvent>, StoreError> {
-        let table = self.database.begin_read()?.open_table(EVENTS)?;
+        let reader = self.database.begin_read()?;
         let mut events = Vec::new();
         let mut read = 0;
-        for row in table.range((run, from)..=(run, u64::MAX))?.take(limit) {
+        for row in reader.scan(EVENTS, (run, from)..=(run, u64::MAX)).take(limit) {
             let (_, row) = row?;
-            events.push(decode(run, row.value())?);
-            read += row.value().len();
+            events.push(decode(run, &row)?);
+            read += row.len();
             if read >= bytes {
                 break;
             }
@@ -398,43 +387,24 @@ impl Store {
 
     /// Returns the quarantined workers.
     pub fn quarantined(&self) -> Result<BTreeSet<String>, StoreError> {
-        let table = self.database.begin_read()?.open_table(QUARANTINE)?;
-        table.iter()?.map(|row| Ok(row?.0.value().to_owned())).collect()
+        let reader = self.database.begin_read()?;
+        reader.scan(QUARANTINE, ..).map(|row| Ok(row?.0.name)).collect()
     }
 
     /// Puts a worker into quarantine or releases it.
     pub fn set_quarantine(&self, worker: &str, on: bool) -> Result<(), StoreError> {
-        let transaction = self.database.begin_write()?;
-        {
-            let mut table = transaction.open_table(QUARANTINE)?;
-            if on {
-                table.insert(worker, 1)?;
-            } else {
-                table.remove(worker)?;
-            }
-        }
-        transaction.commit()?;
-        Ok(())
+        self.set_quarantine_audited(worker, on, None)
     }
 }
 
-fn write_events(transaction: &WriteTransaction, run: &str, events: &[StoredEvent]) -> Result<(), StoreError> {
-    let mut table = transaction.open_table(EVENTS)?;
-    for event in events {
-        table.insert((run, event.sequence), encode(event).as_slice())?;
-    }
-    Ok(())
-}
-
-fn write_metrics(
-    transaction: &WriteTransaction,
+/// Encodes a run's events and metrics.
+fn log_rows(
     run: &str,
+    events: &[StoredEvent],
     metrics: Option<&RoundMetrics>,
-) -> Result<(), StoreError> {
-    if let Some(metrics) = metrics {
-        transaction.open_table(METRICS)?.insert((run, metrics.round), encode(metrics).as_slice())?;
-    }
-    Ok(())
+) -> impl Iterator<Item = (TableId, Row)> {
+    let metrics = metrics.map(|metrics| (METRICS.id, ((run, metrics.round).into(), encode(metrics))));
+    events.iter().map(move |event| (EVENTS.id, ((run, event.sequence).into(), encode(event)))).chain(metrics)
 }
 
 fn encode<T: Serialize>(value: &T) -> Vec<u8> {

@@ -6,20 +6,21 @@
 //! run, the missing releases are charged, because a rollback must not refund privacy budget.
 
 use super::{
-    LedgerCharge, META, RUNS, RunRecord, Store, StoreError,
-    backup::TableCopier,
+    LedgerCharge, META, RUNS, Store, StoreError,
+    audited::append_note,
+    backend::{Query, Writer},
     budget, decode, encode,
     incarnations::{AssignedRounds, LostRounds, lost_rounds},
-    ledger, tombstone,
+    ledger,
+    tables::{LOST, LOST_RELEASES},
+    tombstone,
+    unloadable::decode_run,
 };
+use crate::access::audit::AuditNote;
 use privacy::{LedgerError, PrivacyEvent, PrivacyJournal, budget::BudgetState};
-use redb::{ReadableTable, ReadableTableMetadata, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, num::NonZeroU64, sync::Arc};
 
-const LOST: TableDefinition<&str, u64> = TableDefinition::new("lost");
-/// The [`LostReleases`] of each claim's name.
-const LOST_RELEASES: TableDefinition<&str, &[u8]> = TableDefinition::new("lost-releases");
 /// The maximum number of recorded runs, and of incarnations in each, so that workers' claims cannot fill the disk.
 const RUNS_MAX: u64 = 100_000;
 const INCARNATIONS_MAX: usize = 1_000;
@@ -96,33 +97,29 @@ struct NewLoss {
     counts: [u64; 2],
 }
 
-/// Creates the table, and generates the store's history id if it has none.
-pub(super) fn prepare(transaction: &WriteTransaction) -> Result<u64, StoreError> {
-    transaction.open_table(LOST)?;
-    let mut meta = transaction.open_table(META)?;
-    if let Some(history) = meta.get(HISTORY)?.map(|history| history.value()) {
+/// Returns the store's history id, and generates one if it has none.
+pub(super) fn prepare(transaction: &dyn Writer) -> Result<u64, StoreError> {
+    if let Some(history) = transaction.get(META, HISTORY)? {
         return Ok(history);
     }
     let history = u64::from_le_bytes(identity::random()).max(1);
-    meta.insert(HISTORY, history)?;
+    transaction.insert(META, HISTORY, history)?;
     Ok(history)
 }
 
-pub(super) fn copy(copying: &TableCopier<'_>) -> Result<(), StoreError> {
-    copying.table(LOST)?;
-    copying.table(LOST_RELEASES)
-}
-
 /// Returns the number of rounds of each stored run, for use at startup.
-pub(super) fn rounds_at_startup(transaction: &WriteTransaction) -> Result<BTreeMap<String, u64>, StoreError> {
+pub(super) fn rounds_at_startup(transaction: &dyn Writer) -> Result<BTreeMap<String, u64>, StoreError> {
     #[derive(Deserialize)]
     struct Begun {
         round: u64,
     }
-    let runs = transaction.open_table(RUNS)?;
-    let begun = runs.iter()?.map(|row| {
+    let begun = transaction.scan(RUNS, ..).map(|row| {
         let (run, record) = row?;
-        Ok((run.value().to_owned(), decode::<Begun>(run.value(), record.value())?.round))
+        let round = match decode::<Begun>(&run.name, &record) {
+            Ok(begun) => begun.round,
+            Err(_) => decode_run(transaction, &run.name, &record)?.round,
+        };
+        Ok((run.name, round))
     });
     begun.collect()
 }
@@ -157,7 +154,7 @@ pub fn charge_missing_rounds(
 /// # Errors
 /// Fails if the store does. Nothing is written then.
 pub fn detect_rollback(store: &Store, heard: &RoundsClaim) -> Result<Option<MissingRounds>, StoreError> {
-    record_claim(store, heard, ClaimContext::default())
+    record_claim(store, heard, ClaimContext::default(), |_| None)
 }
 
 /// Returns whether [`record_claim`] would change the store. It needs no payments, which are expensive to compute.
@@ -167,14 +164,16 @@ pub(crate) fn is_new_claim(
     context: ClaimContext,
 ) -> Result<bool, StoreError> {
     let uncommitted = store.database.begin_write()?;
-    Ok(note_loss(store, &uncommitted, claim, context)?.is_some())
+    Ok(note_loss(store, &*uncommitted, claim, context)?.is_some())
 }
 
-/// Like [`detect_rollback`], and also finds repeated rounds and runs whose id was reused.
+/// Like [`detect_rollback`], and also finds repeated rounds and runs whose id was reused. `note` describes a loss for the
+/// audit log.
 pub(crate) fn record_claim(
     store: &Store,
     claim: &RoundsClaim,
     context: ClaimContext,
+    note: impl FnOnce(&MissingRounds) -> Option<AuditNote>,
 ) -> Result<Option<MissingRounds>, StoreError> {
     let RoundsClaim { run, payments, .. } = claim;
     let journal = match payments {
@@ -183,24 +182,25 @@ pub(crate) fn record_claim(
     };
     let mut ledgers = store.ledgers();
     let transaction = store.database.begin_write()?;
-    let Some(NewLoss { known, counts }) = note_loss(store, &transaction, claim, context)? else {
+    let Some(NewLoss { known, counts }) = note_loss(store, &*transaction, claim, context)? else {
         return Ok(None);
     };
-    skip_number(&transaction, run)?;
-    let known_journal = payments.as_ref().and_then(|[payment, _]| ledgers.get(&payment.dataset).cloned());
+    skip_number(&*transaction, run)?;
+    let known_journal = payments.as_ref().and_then(|[payment, _]| ledgers.remove(&payment.dataset));
     let before = known_journal.or(journal);
     let paid = payments.as_ref().and_then(|payments| pay(before.clone(), payments, claim, counts));
     if let (Some((journal, lines)), Some(payments)) = (&paid, payments) {
         let state = budget_state(store, before, payments, run, counts, context.planned_rounds)?;
-        budget::save(&transaction, journal, state.as_ref())?;
-        ledger::append(&transaction, journal.dataset(), lines)?;
+        budget::save(&*transaction, journal, state.as_ref())?;
+        ledger::append(&*transaction, journal.dataset(), lines)?;
     }
+    let lost = (counts != [0, 0]).then_some(MissingRounds { known, paid: paid.is_some() });
+    append_note(&*transaction, lost.as_ref().and_then(note))?;
     transaction.commit()?;
-    let lost = MissingRounds { known, paid: paid.is_some() };
     if let Some((journal, _)) = paid {
         ledgers.insert(journal.dataset().to_owned(), Arc::new(journal));
     }
-    Ok((counts != [0, 0]).then_some(lost))
+    Ok(lost)
 }
 
 /// Names a run's lost releases in the ledger. The run may continue, and be charged for the same round numbers again.
@@ -232,15 +232,15 @@ fn budget_state(
 /// Adds a claim to the recorded losses. Returns `None` if that changes nothing.
 fn note_loss(
     store: &Store,
-    transaction: &WriteTransaction,
+    transaction: &dyn Writer,
     claim: &RoundsClaim,
     context: ClaimContext,
 ) -> Result<Option<NewLoss>, StoreError> {
     let (run, name) = (claim.run.as_str(), claim.name.as_str());
-    let progress = match transaction.open_table(RUNS)?.get(run)? {
+    let progress = match transaction.get(RUNS, run)? {
         Some(_) if context.is_id_reused => None,
         Some(bytes) => {
-            let record = decode::<RunRecord>(run, bytes.value())?;
+            let record = decode_run(transaction, run, &bytes)?;
             Some((record.round, record.spec.pipeline().is_asynchronous()))
         }
         None => tombstone(store, run)?.map(|deleted| (deleted.rounds, deleted.is_asynchronous)),
@@ -249,14 +249,14 @@ fn note_loss(
     // In an asynchronous run, an update is acknowledged before its version is committed.
     let committed = progress.map_or(0, |(rounds, is_asynchronous)| rounds + u64::from(is_asynchronous));
     let begun = known.map_or(0, |known| store.begun.get(run).copied().unwrap_or(known));
-    let (mut highest, mut table) = (transaction.open_table(LOST)?, transaction.open_table(LOST_RELEASES)?);
-    let noted = highest.get(name)?.map_or(0, |rounds| rounds.value());
-    let before = table.get(name)?.map(|bytes| decode::<LostReleases>(run, bytes.value())).transpose()?;
+    let noted = transaction.get(LOST, name)?.unwrap_or(0);
+    let before =
+        transaction.get(LOST_RELEASES, name)?.map(|bytes| decode::<LostReleases>(run, &bytes)).transpose()?;
     let before = before.unwrap_or_default();
     let mut after = before.clone();
     let beyond = missing(claim.rounds, committed, begun, noted);
     if beyond > 0 {
-        highest.insert(name, claim.rounds)?;
+        transaction.insert(LOST, name, claim.rounds)?;
         after.beyond = after.beyond.saturating_add(beyond);
         after.is_unknown |= known.is_none() && noted == 0;
     }
@@ -268,8 +268,8 @@ fn note_loss(
     if after == before {
         return Ok(None);
     }
-    table.insert(name, encode(&after).as_slice())?;
-    if table.len()? > RUNS_MAX || after.by_incarnation.len() > INCARNATIONS_MAX {
+    transaction.insert(LOST_RELEASES, name, encode(&after))?;
+    if transaction.count(LOST_RELEASES.id)? > RUNS_MAX || after.by_incarnation.len() > INCARNATIONS_MAX {
         let detail = "workers report more lost runs than it can record".to_owned();
         return Err(StoreError::Directory { path: store.folder.clone(), detail });
     }
@@ -282,12 +282,11 @@ pub(crate) fn run_number(run: &str) -> u64 {
 }
 
 /// Prevents later runs from reusing the number, and so the id, of a run that workers know.
-fn skip_number(transaction: &WriteTransaction, run: &str) -> Result<(), StoreError> {
+fn skip_number(transaction: &dyn Writer, run: &str) -> Result<(), StoreError> {
     let number = run_number(run);
-    let mut meta = transaction.open_table(META)?;
-    let last = meta.get("run")?.map_or(0, |number| number.value());
+    let last = transaction.get(META, "run")?.unwrap_or(0);
     if last < number {
-        meta.insert("run", number)?;
+        transaction.insert(META, "run", number)?;
     }
     Ok(())
 }

@@ -17,7 +17,7 @@ use page::{
 const DEFAULT_RUNS: usize = 4;
 
 pub(super) async fn html_page(State(data): DashboardState, uri: Uri) -> HttpResponse {
-    let candidates: Vec<String> = data.newest().iter().take(RUNS).map(|run| run.shared.id.clone()).collect();
+    let candidates: Vec<String> = data.newest(0, RUNS).iter().map(|run| run.shared.id.clone()).collect();
     respond(&data, &uri, |runs, evaluations| {
         http::html(html::compare_with_coverage(runs, &candidates, evaluations))
     })
@@ -36,7 +36,7 @@ async fn respond(
 ) -> HttpResponse {
     let mut selected: Vec<RunHandle> = Vec::new();
     if uri.query().is_none() {
-        selected.extend(data.newest().into_iter().take(DEFAULT_RUNS));
+        selected.extend(data.newest(0, DEFAULT_RUNS));
     }
     for id in http::values(uri, "run") {
         let Some(run) = data.find(id) else { return no_run(id) };

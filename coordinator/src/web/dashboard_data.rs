@@ -67,7 +67,7 @@ impl DashboardData {
             serving,
             trouble,
             fleet: fleet.worker_counts(),
-            runs: fleet.runs().len(),
+            runs: fleet.run_registry().iter().len(),
             free_bytes: disk::free_bytes(self.service.parts.store.folder()),
         }
     }
@@ -101,14 +101,12 @@ impl DashboardData {
 
     /// Finds a run by id only, because names need not be unique.
     pub(super) fn find(&self, id: &str) -> Option<RunHandle> {
-        self.service.fleet().run(id).filter(|run| run.shared.id == id)
+        self.service.fleet().run_by_id(id)
     }
 
-    /// Returns all runs, newest first.
-    pub(super) fn newest(&self) -> Vec<RunHandle> {
-        let mut runs = self.service.fleet().runs();
-        runs.reverse();
-        runs
+    /// Returns `count` runs, newest first, after skipping the `skip` newest.
+    pub(super) fn newest(&self, skip: usize, count: usize) -> Vec<RunHandle> {
+        self.service.fleet().run_registry().iter().rev().skip(skip).take(count).cloned().collect()
     }
 
     async fn run_view(&self, handle: &RunHandle) -> Arc<RunView> {
@@ -125,8 +123,8 @@ impl DashboardData {
 
     /// Returns one page of the list of runs.
     pub(super) async fn runs_page(&self, page: usize, size: usize) -> ListPage<RunView> {
-        let part = ListPage::new(self.newest(), page, size);
-        part.with(self.all(&part.items).await)
+        let part = ListPage::new(vec![(); self.service.fleet().run_registry().iter().len()], page, size);
+        part.with(self.all(&self.newest((part.page - 1) * size, size)).await)
     }
 
     /// Refreshes several runs concurrently, so that a busy run does not delay the others.
@@ -138,8 +136,11 @@ impl DashboardData {
 
     /// Returns the runs for Prometheus: the active ones and the newest ended ones.
     pub(super) async fn for_metrics(&self) -> Vec<RunView> {
-        let (ended, active): (Vec<_>, Vec<_>) = self.newest().into_iter().partition(RunHandle::has_ended);
-        let listed: Vec<RunHandle> = active.into_iter().chain(ended.into_iter().take(ENDED)).collect();
+        let mut listed = self.service.fleet().active_runs();
+        listed.reverse();
+        let mut ended = self.newest(0, listed.len() + ENDED);
+        ended.retain(|run| listed.iter().all(|active| active.shared.id != run.shared.id));
+        listed.extend(ended.into_iter().take(ENDED));
         self.all(&listed).await
     }
 

@@ -41,7 +41,7 @@ impl CachedRun {
             return Arc::clone(&self.run);
         }
         let mut run = RunView::clone(&self.run);
-        run.summary = handle.summary.borrow().clone();
+        run.summary = handle.status();
         run.alerts.clone_from(&handle.alerts.borrow());
         run.events = next;
         run.broken = handle.shared.broken_transfers();

@@ -92,6 +92,16 @@ pub async fn measure<C: Cluster>(
     gloo: Option<&GlooBaseline>,
     on_round: &dyn Fn(),
 ) -> Result<RoundReport, BenchmarkError> {
+    measure_on(async |plan| C::start(plan).await, case, gloo, on_round).await
+}
+
+/// Measures like [`measure`], on the cluster that `start` returns.
+pub async fn measure_on<C: Cluster>(
+    start: impl AsyncFnOnce(&ClusterPlan) -> Result<C, BenchmarkError>,
+    case: &RoundCase,
+    gloo: Option<&GlooBaseline>,
+    on_round: &dyn Fn(),
+) -> Result<RoundReport, BenchmarkError> {
     let RoundCase { workers, parameters, format, tls, .. } = *case;
     let gloo = match gloo {
         Some(gloo) => Some(C::interruptible(gloo.measure(case)).await?),
@@ -106,7 +116,7 @@ pub async fn measure<C: Cluster>(
         tls,
     };
     let before = measure_limit(workers, parameters, folder.path()).await?;
-    let mut fleet = C::interruptible(C::start(&plan)).await?;
+    let mut fleet = C::interruptible(start(&plan)).await?;
     let (coordinator_id, worker_ids) = fleet.ids();
     let mut metrics: Vec<RoundMetrics> = Vec::new();
     let mut cpu = Vec::new();

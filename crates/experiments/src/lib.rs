@@ -10,6 +10,7 @@ pub mod compare;
 pub mod custom_algorithm;
 mod error;
 pub mod fine_tuning;
+pub mod memory;
 pub mod release;
 pub mod run_file;
 mod storage;

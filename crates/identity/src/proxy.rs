@@ -3,7 +3,7 @@
 //! The usual environment variables select the proxy. TLS to the coordinator runs through a `CONNECT` tunnel
 //! (RFC 9110, section 9.3.6), so the proxy learns only the host and port.
 
-use crate::dial::{Dial, Socket, connect};
+use crate::dial::{Dial, Socket, TcpDialer, connect};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use futures::future::BoxFuture;
 use percent_encoding::percent_decode_str;
@@ -89,6 +89,15 @@ fn is_in_network(address: IpAddr, network: &str) -> bool {
 }
 
 impl Dial for ProxyDialer {
+    fn dial_nth(
+        &self,
+        host: String,
+        port: u16,
+        nth: usize,
+    ) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
+        if self.is_direct(&host) { TcpDialer.dial_nth(host, port, nth) } else { self.dial(host, port) }
+    }
+
     fn dial(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
         let proxy = (!self.is_direct(&host)).then(|| Proxy::read(&self.proxy));
         Box::pin(async move {

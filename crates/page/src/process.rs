@@ -50,21 +50,32 @@ pub fn available_memory() -> Option<u64> {
     kilobytes(&fs::read_to_string("/proc/meminfo").ok()?, "MemAvailable:")
 }
 
-/// Returns this process's memory limit in bytes: the smallest of its cgroup limits and the machine's memory.
+/// Returns this process's memory limit in bytes: the smallest of the machine's memory, its cgroup limits, `RLIMIT_AS`
+/// and `RLIMIT_DATA`.
 pub fn memory_limit() -> Option<u64> {
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let own = groups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
-    let root = Path::new("/sys/fs/cgroup");
-    let folder = root.join(own);
-    let files = folder
-        .ancestors()
-        .take_while(|folder| folder.starts_with(root))
-        .map(|folder| folder.join("memory.max"));
-    // Check the cgroup v1 limit as well as the v2 limits.
-    let files = files.chain([root.join("memory/memory.limit_in_bytes")]);
-    let limits = files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
-    let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| kilobytes(&text, "MemTotal:"));
-    limits.chain(machine).min()
+    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    let rlimits = read("/proc/self/limits");
+    let limits = [
+        kilobytes(&read("/proc/meminfo"), "MemTotal:"),
+        cgroup_limit(Path::new("/sys/fs/cgroup"), &read("/proc/self/cgroup")),
+        number(&rlimits, "Max address space"),
+        number(&rlimits, "Max data size"),
+    ];
+    limits.into_iter().flatten().min()
+}
+
+/// Returns the smallest memory limit of the listed control groups and their ancestors, in cgroup v2 or v1.
+fn cgroup_limit(root: &Path, groups: &str) -> Option<u64> {
+    let hierarchies = [("", "memory.max"), ("memory", "memory.limit_in_bytes")];
+    let files = hierarchies.into_iter().flat_map(|(controller, file)| {
+        let own = groups
+            .lines()
+            .find_map(|line| line.split_once(':')?.1.strip_prefix(controller)?.strip_prefix(":/"));
+        Path::new(own.unwrap_or_default())
+            .ancestors()
+            .map(move |group| root.join(controller).join(group).join(file))
+    });
+    files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok()).min()
 }
 
 /// Returns the number of files that a process has open, if available.
@@ -139,5 +150,22 @@ mod tests {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
         let age = now - usage.started_s.unwrap();
         assert!((-2.0..3_600.0).contains(&age), "{age}");
+    }
+
+    #[test]
+    fn the_limit_of_an_ancestor_applies_in_both_cgroup_versions() {
+        let root = std::env::temp_dir().join(format!("starling-cgroups-{}", std::process::id()));
+        for (file, limit) in [
+            ("pod/memory.max", "700"),
+            ("pod/app/memory.max", "max"),
+            ("memory/job/memory.limit_in_bytes", "500"),
+        ] {
+            fs::create_dir_all(root.join(file).parent().unwrap()).unwrap();
+            fs::write(root.join(file), limit).unwrap();
+        }
+        let limits =
+            ["0::/pod/app", "5:cpu:/pod\n4:memory:/job/step", "0::/"].map(|own| cgroup_limit(&root, own));
+        fs::remove_dir_all(root).unwrap();
+        assert_eq!(limits, [Some(700), Some(500), None]);
     }
 }

@@ -7,7 +7,7 @@ use analyses::{
     disclosure::{CountScope, ROWS_PER_PARAMETER, RowSelection, SiteLimits, SizeLayout},
 };
 use coordinator::{AnswerSum, adopt_schema, store::complete_report};
-use data::{AnalysisTables, DataError, DataSource, resident::KeyColumn};
+use data::{AnalysisTables, DataError, DataSource, TableColumns, resident::KeyColumn};
 use privacy::sampler::NoiseKey;
 use proto::spec::{
     ColumnSelection, PlannedAnalysis, RunSpec, SpecError,
@@ -112,17 +112,18 @@ pub fn simulate_with_policy(
     policy: SimulatedPolicy,
 ) -> Result<SimulatedAnalysis, AnalysisFailure> {
     let limits = policy.limits(spec)?;
-    let tables = AnalysisTables::open(&source.for_run(spec, None)?)?;
-    if options.sites.is_some() && tables.has_built_in_site() {
+    let PooledRows { spec, mut notes, mut sites, people, identifiers, cells } =
+        PooledRows::read(spec, &source.for_run(spec, None)?)?;
+    let has_built_in_site = || match &cells {
+        Cells::Exact(tables) => Ok(tables.has_built_in_site()),
+        Cells::Private(_) => data::uses_built_in_site(source, &spec),
+    };
+    if options.sites.is_some() && has_built_in_site()? {
         return Err(AnalysisFailure::Failed(
             "`site` has no meaning in a random split: give one table per site, or `--read key=COLUMN`"
                 .to_owned(),
         ));
     }
-    let (spec, mut notes) = with_schema(spec, &tables)?;
-    let mut sites = tables.sites()?;
-    let people = tables.people()?;
-    let identifiers = tables.identifiers(&spec)?;
     if let Some(count) = options.sites {
         sites = match identifiers.values().next().or(people.as_ref()) {
             Some(people) => random_sites_by_person(people, count, spec.seed)?,
@@ -142,9 +143,14 @@ pub fn simulate_with_policy(
     let privacy = PrivacyPlan::from_plan(&run, 0)?.map(Arc::new);
     let noise = privacy.as_ref().map(|privacy| privacy.numbers().noise_multiplier);
     let plan = Arc::new(PlannedAnalysis::for_sums(spec, noise, sites.names.len())?);
-    let mut exclusions = tables.cohort().exclusions_by_site(&sites.names).into_iter();
-    notes.extend(unreported_warnings(spec, &plan, &tables, &notes));
-    let values = split(tables.into_columns(&plan.columns)?.values, &sites);
+    let (exclusions, columns) = match cells {
+        Cells::Exact(tables) => {
+            notes.extend(unreported_warnings(spec, &plan, &tables, &notes));
+            (tables.cohort().exclusions_by_site(&sites.names), tables.into_columns(&plan.columns)?)
+        }
+        Cells::Private(columns) => (Vec::new(), columns),
+    };
+    let (mut exclusions, values) = (exclusions.into_iter(), split(columns.values, &sites));
     let KeyColumn { mut names, .. } = sites;
     let open = |((name, values), people): ((&String, _), _)| {
         open_site(spec, &plan, values, people, limits, exclusions.next().unwrap_or_default())
@@ -187,6 +193,44 @@ pub fn simulate_with_policy(
         "the analysis has no result after its limit of {} rounds",
         plan.round_limit
     )))
+}
+
+/// The rows of all sites, and the run file with their schema.
+struct PooledRows {
+    spec: RunSpec,
+    notes: Vec<String>,
+    sites: KeyColumn,
+    people: Option<Vec<u64>>,
+    identifiers: analyses::Identifiers,
+    cells: Cells,
+}
+
+enum Cells {
+    Exact(Box<AnalysisTables>),
+    Private(TableColumns),
+}
+
+impl PooledRows {
+    /// Uses the reader that a worker would use. In a private analysis, an unreadable cell is a missing value.
+    fn read(spec: &RunSpec, source: &DataSource) -> Result<Self, AnalysisFailure> {
+        if let Some(selection) = ColumnSelection::for_run(spec).filter(|_| spec.pipeline().is_private()) {
+            let (columns, sites, people) =
+                TableColumns::read_by_site(source, &selection.in_schema(&spec.data))?;
+            let warning = |(name, cells): (&String, &usize)| {
+                format!(
+                    "warning: cells of `{}` that cannot be read count as missing: {cells}. A real site only logs this",
+                    name.escape_debug()
+                )
+            };
+            let notes = columns.unmatched.iter().map(warning).collect();
+            let (identifiers, cells) = (analyses::Identifiers::new(), Cells::Private(columns));
+            return Ok(Self { spec: spec.clone(), notes, sites, people, identifiers, cells });
+        }
+        let tables = AnalysisTables::open(source)?;
+        let (spec, notes) = with_schema(spec, &tables)?;
+        let (sites, people, identifiers) = (tables.sites()?, tables.people()?, tables.identifiers(&spec)?);
+        Ok(Self { spec, notes, sites, people, identifiers, cells: Cells::Exact(Box::new(tables)) })
+    }
 }
 
 /// Returns each site's identifiers, and warns about clusters that may span sites.
@@ -305,7 +349,7 @@ fn unreported_warnings(
     notes: &[String],
 ) -> Vec<String> {
     let declared = DeclaredVariables::from_spec(spec);
-    let mut columns = if plan.context.privacy.is_none() { plan.columns.clone() } else { Vec::new() };
+    let mut columns = plan.columns.clone();
     columns.retain(|column| {
         let start = format!("{SITE_DIFFERENCE}{} at ", column.name);
         declared.get(&column.name).is_none_or(|variable| variable.values().is_empty())

@@ -10,8 +10,31 @@ pub fn nearest<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> Opt
         .map(|(_, candidate)| candidate)
 }
 
-/// Appends a "did you mean" suggestion to a serde error about an unknown field or variant.
+/// Replaces the Rust number types that a serde error expects with the values that they allow.
+fn describe_number_types(message: &str) -> String {
+    let describe = |expected: &str| {
+        let (least, rest) = expected.strip_prefix("a nonzero ").map_or((0, expected), |rest| (1, rest));
+        let after = rest.trim_start_matches(char::is_alphanumeric);
+        let up_to = |most: u32| format!("a whole number from {least} to {most}{after}");
+        match &rest[..rest.len() - after.len()] {
+            "u8" => up_to(u8::MAX.into()),
+            "u16" => up_to(u16::MAX.into()),
+            "u32" => up_to(u32::MAX),
+            "u64" | "usize" => format!("a whole number of at least {least}{after}"),
+            "i32" | "i64" => format!("a whole number{after}"),
+            "f32" | "f64" => format!("a number{after}"),
+            _ => expected.to_owned(),
+        }
+    };
+    match message.rsplit_once(", expected ") {
+        Some((found, expected)) => format!("{found}, expected {}", describe(expected)),
+        None => message.to_owned(),
+    }
+}
+
+/// Rewords a serde error for users. It describes number types, and suggests a name for an unknown field or variant.
 pub fn explain(message: &str) -> String {
+    let message = &describe_number_types(message);
     let mut starts = ["unknown field", "unknown variant"].iter().filter_map(|start| message.find(start));
     let quoted = |start: usize| message[start..].split('`').skip(1).step_by(2).collect::<Vec<&str>>();
     let quoted = starts.next().map(quoted).unwrap_or_default();

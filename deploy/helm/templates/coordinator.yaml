@@ -1,5 +1,15 @@
 {{- if .Values.coordinator.enabled }}
 {{- $name := include "starling.name" (dict "release" .Release "component" "coordinator") }}
+{{- $shared := include "starling.storeUrl" . }}
+{{- $store := .Values.coordinator.store | default dict }}
+{{- $storeSecret := $store.credentialsSecret | default "starling-store" }}
+{{- $pods := include "starling.coordinatorPods" . | fromJsonArray }}
+{{- $hosts := list }}
+{{- range prepend $pods $name }}
+{{- $qualified := printf "%s.%s" . $.Release.Namespace }}
+{{- $hosts = concat $hosts (list . $qualified (print $qualified ".svc") (print $qualified ".svc.cluster.local")) }}
+{{- end }}
+{{- $tables := list "tls" "page" }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -10,13 +20,19 @@ data:
     listen = "0.0.0.0:7077"
     # Served without TLS, for the kubelet's probes.
     health = "0.0.0.0:7082"
+    {{- if $shared }}
+    {{- $tables = concat $tables (list "store" "store.objects") }}
+    data_dir = "/var/lib/starling/cache"
+    {{- include "starling.store" $store | nindent 4 }}
+    {{- else }}
     data_dir = "/var/lib/starling/coordinator"
+    {{- end }}
     tls.authority = "/keys/authority.pem"
-    tls.hosts = {{ concat (list $name (printf "%s.%s" $name .Release.Namespace) (printf "%s.%s.svc" $name .Release.Namespace) (printf "%s.%s.svc.cluster.local" $name .Release.Namespace) "localhost" "127.0.0.1") .Values.coordinator.hosts | toJson }}
+    tls.hosts = {{ concat $hosts (list "localhost" "127.0.0.1") .Values.coordinator.hosts | toJson }}
     page.listen = "0.0.0.0:8080"
     # Clients need an observer or operator certificate.
     page.tls = true
-    {{- include "starling.config" (dict "value" "coordinator.config" "text" .Values.coordinator.config "tables" (list "tls" "page")) | nindent 4 }}
+    {{- include "starling.config" (dict "value" "coordinator.config" "text" .Values.coordinator.config "tables" $tables) | nindent 4 }}
 ---
 apiVersion: v1
 kind: Service
@@ -25,12 +41,42 @@ metadata:
   labels: {{- include "starling.labels" . | nindent 4 }}
 spec:
   type: {{ .Values.coordinator.service }}
+  {{- if not $shared }}
   # Keeps workers connected while the disk is full. The coordinator itself rejects requests that it cannot handle.
   publishNotReadyAddresses: true
+  {{- end }}
   selector: {{- include "starling.labels" . | nindent 4 }}
     app.kubernetes.io/component: coordinator
   ports:
     - { name: grpc, port: 7077, targetPort: grpc }
+{{- range $pods }}
+---
+# With an address for each coordinator, a takeover does not wait for Kubernetes to notice a failed node.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ . }}
+  labels: {{- include "starling.labels" $ | nindent 4 }}
+spec:
+  publishNotReadyAddresses: true
+  selector: { statefulset.kubernetes.io/pod-name: {{ . }} }
+  ports:
+    - { name: grpc, port: 7077, targetPort: grpc }
+{{- end }}
+{{- if gt (len $pods) 1 }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  labels: {{- include "starling.labels" . | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels: {{- include "starling.labels" . | nindent 6 }}
+      app.kubernetes.io/component: coordinator
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -38,7 +84,7 @@ metadata:
   name: {{ $name }}
   labels: {{- include "starling.labels" . | nindent 4 }}
 spec:
-  replicas: 1
+  replicas: {{ include "starling.coordinators" . }}
   serviceName: {{ $name }}
   podManagementPolicy: {{ include "starling.coordinatorPolicy" . }}
   selector:
@@ -56,14 +102,34 @@ spec:
     spec:
       {{- include "starling.pod" . | nindent 6 }}
       {{- include "starling.placement" .Values.coordinator | indent 6 }}
+      {{- if and $shared (not .Values.coordinator.affinity) }}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {{- include "starling.labels" . | nindent 20 }}
+                    app.kubernetes.io/component: coordinator
+      {{- end }}
       # A graceful shutdown takes at most 12 s.
       terminationGracePeriodSeconds: 20
       containers:
         - name: coordinator
           {{- include "starling.container" . | nindent 10 }}
           args: [coordinator, --config, /etc/starling/coordinator.toml, --log-format, json]
-          {{- with .Values.coordinator.env }}
-          env: {{ toJson . }}
+          {{- if or $shared .Values.coordinator.env }}
+          env:
+            {{- if $shared }}
+            - name: AWS_ACCESS_KEY_ID
+              valueFrom: { secretKeyRef: { name: {{ $storeSecret }}, key: access-key-id } }
+            - name: AWS_SECRET_ACCESS_KEY
+              valueFrom: { secretKeyRef: { name: {{ $storeSecret }}, key: secret-key } }
+            {{- end }}
+            {{- with .Values.coordinator.env }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           {{- end }}
           {{- with .Values.coordinator.envFrom }}
           envFrom: {{ toJson . }}
@@ -72,10 +138,16 @@ spec:
             - { name: grpc, containerPort: 7077 }
             - { name: health, containerPort: 7082 }
             - { name: page, containerPort: 8080 }
-          # A restart cannot fix a full disk or an expired certificate, so these fail only the readiness probe.
           startupProbe: { tcpSocket: { port: grpc }, periodSeconds: 2, failureThreshold: 150 }
+          {{- if $shared }}
+          # A standby counts as ready. Otherwise a rolling update would wait for it forever. Clients skip standbys.
+          livenessProbe: { grpc: { port: 7082, service: liveness }, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6 }
+          readinessProbe: { grpc: { port: 7082, service: liveness }, periodSeconds: 2, timeoutSeconds: 2 }
+          {{- else }}
+          # A restart cannot fix a full disk or an expired certificate, so these fail only the readiness probe.
           livenessProbe: { tcpSocket: { port: grpc }, periodSeconds: 10, failureThreshold: 6 }
           readinessProbe: { grpc: { port: 7082 }, periodSeconds: 5 }
+          {{- end }}
           resources:
             requests: { cpu: {{ .Values.coordinator.cpu | quote }}, memory: {{ .Values.coordinator.memory }} }
             limits: { memory: {{ .Values.coordinator.memory }} }
@@ -83,6 +155,12 @@ spec:
             - { name: config, mountPath: /etc/starling, readOnly: true }
             - { name: keys, mountPath: /keys, readOnly: true }
             - { name: data, mountPath: /var/lib/starling }
+            {{- if $shared }}
+            - { name: store, mountPath: /store, readOnly: true }
+            {{- if $store.caSecret }}
+            - { name: store-ca, mountPath: /store-ca, readOnly: true }
+            {{- end }}
+            {{- end }}
             {{- with .Values.coordinator.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -91,6 +169,14 @@ spec:
           configMap: { name: {{ $name }} }
         - name: keys
           secret: { secretName: {{ .Values.coordinator.authoritySecret }}, defaultMode: 0440 }
+        {{- if $shared }}
+        - name: store
+          secret: { secretName: {{ $storeSecret }}, defaultMode: 0440 }
+        {{- with $store.caSecret }}
+        - name: store-ca
+          secret: { secretName: {{ . }} }
+        {{- end }}
+        {{- end }}
         {{- with .Values.coordinator.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

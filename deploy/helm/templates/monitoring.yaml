@@ -14,6 +14,10 @@ spec:
     - port: page
       path: /metrics
       interval: {{ .Values.monitoring.interval }}
+      {{- if include "starling.storeUrl" . }}
+      # Tells the alert rules which coordinators stand in for each other.
+      relabelings: [{ targetLabel: federation, replacement: {{ printf "%s/%s" .Release.Namespace .Release.Name | quote }} }]
+      {{- end }}
       scheme: https
       tlsConfig:
         serverName: localhost

@@ -290,7 +290,7 @@ async fn a_token_lets_one_machine_join_once() {
 
     let listed = admin.access.list_identities(v1::ListIdentitiesRequest {}).await.unwrap().into_inner();
     let names: Vec<&str> = listed.identities.iter().map(|holder| holder.name.as_str()).collect();
-    assert_eq!(names, ["w1", "w4", "o"]);
+    assert_eq!(names, ["w1", "w4", "o", "admin"]);
     assert_eq!(listed.tokens.len(), 0, "used and expired ones are not shown");
     let outcomes: Vec<String> = admin.audit().await.into_iter().map(|entry| entry.outcome).collect();
     assert!(outcomes.iter().any(|outcome| outcome.contains("used already")), "{outcomes:?}");
@@ -554,4 +554,48 @@ async fn a_connection_flood_does_not_lock_out_clients() {
     assert_eq!(admin.runs().await.unwrap().len(), 0);
     assert_eq!(site.admin().await.runs().await.unwrap().len(), 0);
     drop((flood, quiet));
+}
+
+#[tokio::test]
+async fn only_a_workers_own_tls_connection_replaces_the_digest() {
+    use proto::chunk::{CHECKSUMS_HEADER, CHECKSUMS_OMITTED};
+    use v1::{RejectReason, upload_reply::Body as Reply, upload_request::Body as Part};
+    // No upload here has a valid checksum or digest. A role of `None` means plaintext.
+    for (role, offers, value, expected) in [
+        (Some((Role::Worker, "eu.w")), true, 0.1, RejectReason::Unspecified),
+        (Some((Role::Worker, "eu.w")), true, f32::NAN, RejectReason::NotFinite),
+        (Some((Role::Worker, "eu.w")), false, 0.1, RejectReason::Chunk),
+        (Some((Role::Relay, "eu")), true, 0.1, RejectReason::Digest),
+        (None, true, 0.1, RejectReason::Digest),
+    ] {
+        let (site, plain);
+        let (mut admin, channel) = if let Some((role, name)) = role {
+            site = TlsCoordinator::start(DAY, |_| {}).await;
+            (site.admin().await, site.channel(&site.issue(role, name)).await)
+        } else {
+            plain = starling_tests::federation::TestFederation::start().await;
+            let channel = starling_tests::operator::channel(plain.coordinator.address);
+            (Client::new(channel.clone()), channel)
+        };
+        admin.submit(1).await.unwrap();
+        let mut worker = ScriptedWorker::join_over(channel, "eu.w").await;
+        let assignment = worker.assignment().await;
+        let mut upload = worker.update(&assignment, &[value; 10]);
+        upload.header.digest[0] ^= 1;
+        let parts =
+            [Part::Header(upload.header), Part::Chunk(v1::Chunk { crc32c: 0, ..upload.chunks.remove(0) })];
+        let mut request =
+            tonic::Request::new(tokio_stream::iter(parts.map(|part| v1::UploadRequest { body: Some(part) })));
+        if offers {
+            request.metadata_mut().insert(CHECKSUMS_HEADER, CHECKSUMS_OMITTED.parse().unwrap());
+        }
+        let mut replies = worker.fleet.upload(request).await.unwrap();
+        assert_eq!(replies.metadata().contains_key(CHECKSUMS_HEADER), offers);
+        let _ready = replies.get_mut().message().await.unwrap();
+        let reply = replies.get_mut().message().await.unwrap().unwrap().body;
+        assert!(
+            matches!(&reply, Some(Reply::Verdict(verdict)) if verdict.reason() == expected),
+            "{role:?}: {reply:?}"
+        );
+    }
 }

@@ -21,6 +21,7 @@ mod masked_sums;
 mod observers;
 mod private;
 mod relay;
+mod relay_fencing;
 mod revoked_peers;
 mod run_alerts;
 mod selection;

@@ -7,10 +7,12 @@
 
 mod file;
 mod store;
+mod stored_runs;
 
 pub use crate::compat::in_client_state::*;
 pub use file::{StateFileError, StateOwner, read as read_file, write as write_file};
 pub use store::{ClientStateStore, StateError, lock};
+pub(crate) use stored_runs::StoredRunIndex;
 
 use algorithms::{
     Vectors,

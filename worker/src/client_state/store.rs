@@ -2,14 +2,18 @@
 //!
 //! Files are replaced atomically. An unreadable file is left in place for the site owner to inspect.
 
-use super::{DurableClientState, StateFileError, StateOwner, file};
+use super::{DurableClientState, StateFileError, StateOwner, StoredRunIndex, file};
 use crate::WorkerError;
 use algorithms::Vectors;
-use proto::names::{RunId, WorkerName};
+use proto::{
+    names::{RunId, WorkerName},
+    v1::HeardRun,
+};
 use std::{
     collections::BTreeMap,
     fs::{self, File, TryLockError},
     io::{self, BufReader},
+    panic::AssertUnwindSafe,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
@@ -56,6 +60,8 @@ pub struct ClientStateStore {
     runs: PathBuf,
     worker: WorkerName,
     records: BTreeMap<RunId, StateEntry>,
+    // The wrapper keeps this type unwind-safe. Each change of the index is a single map operation.
+    index: AssertUnwindSafe<StoredRunIndex>,
     _lock: File,
 }
 
@@ -75,7 +81,21 @@ impl ClientStateStore {
             path: dir.to_owned(),
             problem: format!("partial files from a crash cannot be removed: {error}"),
         })?;
-        Ok(Self { runs, worker: worker.clone(), records: BTreeMap::new(), _lock: lock })
+        let index = AssertUnwindSafe(StoredRunIndex::open(dir));
+        Ok(Self { runs, worker: worker.clone(), records: BTreeMap::new(), index, _lock: lock })
+    }
+
+    /// Returns the list of stored runs. Adds the `recent` runs whose state an earlier release wrote, newest first.
+    pub(crate) fn index(&self, recent: &[HeardRun]) -> StoredRunIndex {
+        for observed in recent.iter().rev() {
+            if let Ok(run) = observed.run.parse()
+                && self.index.history_of(&run).is_none()
+                && self.files(&run).iter().any(|file| file.exists())
+            {
+                self.index.insert(run, observed.history);
+            }
+        }
+        self.index.clone()
     }
 
     /// Name of the worker that these states belong to.
@@ -134,18 +154,23 @@ impl ClientStateStore {
         Ok(changed)
     }
 
-    /// Deletes the state of a run that has ended permanently.
+    /// Deletes the state of a run that has ended permanently, even if it is archived.
     pub fn forget(&mut self, run: &RunId) -> Result<(), StateError> {
         self.records.remove(run);
-        let path = self.path(run);
-        ignore_not_found(fs::remove_file(&path)).map_err(|error| StateError::Write { path, error })
+        for path in self.files(run) {
+            ignore_not_found(fs::remove_file(&path)).map_err(|error| StateError::Write { path, error })?;
+        }
+        self.index.remove(run);
+        Ok(())
     }
 
     /// Archives the state of a finished run for [`ARCHIVE_RETENTION`], because the run may be extended.
     pub fn archive(&mut self, run: &RunId) -> Result<(), StateError> {
         self.records.remove(run);
-        let path = self.path(run);
-        let aside = path.with_extension(FINISHED);
+        let [path, aside] = self.files(run);
+        if !path.exists() && !aside.exists() {
+            self.index.remove(run);
+        }
         let put = || {
             File::options().append(true).open(&path)?.set_modified(SystemTime::now())?;
             fs::rename(&path, &aside)
@@ -171,14 +196,18 @@ impl ClientStateStore {
         self.runs.join(format!("{run}.state"))
     }
 
+    /// Returns the paths of a run's active and archived state.
+    fn files(&self, run: &RunId) -> [PathBuf; 2] {
+        [self.path(run), self.path(run).with_extension(FINISHED)]
+    }
+
     fn read(&self, run: &RunId, algorithm: &str) -> Result<StateEntry, StateError> {
         let owner = StateOwner {
             worker: self.worker.to_string(),
             run: run.to_string(),
             algorithm: algorithm.to_owned(),
         };
-        let path = self.path(run);
-        let aside = path.with_extension(FINISHED);
+        let [path, aside] = self.files(run);
         if !path.exists() && aside.exists() {
             // The run was extended.
             fs::rename(&aside, &path).map_err(|error| StateError::Write { path: path.clone(), error })?;

@@ -1,8 +1,8 @@
 //! Opens and reads the session's gRPC stream, and converts outgoing messages to protobuf.
 
 use super::{
-    TaggedEvent, jobs::QueuedCheck, masked_scores::ScoreMasker, private_runs::PrivateRunLog,
-    rollback_detection::RoundHistory,
+    TaggedEvent, deleted_runs::DeletionListener, fencing::LeaderFence, jobs::QueuedCheck,
+    masked_scores::ScoreMasker, private_runs::PrivateRunLog, rollback_detection::RoundHistory,
 };
 use crate::site::data_description::DescribableDatasets;
 use crate::{
@@ -28,9 +28,11 @@ use tokio_stream::wrappers::ReceiverStream;
 
 /// What a connection needs for the messages that it answers without the session's state machine.
 pub(super) struct DirectReplies {
+    pub(super) fence: Arc<LeaderFence>,
     pub(super) out: mpsc::WeakSender<WorkerMessage>,
     pub(super) score_masker: Option<ScoreMasker>,
     pub(super) checks: mpsc::Sender<QueuedCheck>,
+    pub(super) deletions: DeletionListener,
 }
 
 /// Runs one connection until it ends, then reports the loss. Sets `is_arriving` whenever part of a message
@@ -54,7 +56,7 @@ pub(super) async fn run_connection(
 async fn read_session(
     route: &CoordinatorRoute,
     queue: mpsc::Receiver<WorkerMessage>,
-    DirectReplies { out, mut score_masker, checks }: DirectReplies,
+    DirectReplies { fence, out, mut score_masker, checks, mut deletions }: DirectReplies,
     events: &mpsc::Sender<TaggedEvent>,
     round_history: &Arc<RoundHistory>,
     is_arriving: &Arc<AtomicBool>,
@@ -64,7 +66,12 @@ async fn read_session(
     let mut fleet = channel::connect_session(route, Arc::clone(is_arriving)).await?;
     let _ = events.send((Some(id), SessionEvent::Opened)).await;
     let mut messages = fleet.session(ReceiverStream::new(queue)).await.map_err(failed)?.into_inner();
+    let mut is_admitted = false;
     while let Some(message) = messages.message().await.map_err(failed)? {
+        if !is_admitted {
+            is_admitted =
+                fence.admit(&message).await.inspect_err(|_| route.connector().skip_last_leader())?;
+        }
         // The message is complete and now counts as a heartbeat itself.
         is_arriving.store(false, Ordering::Relaxed);
         if round_history.observe(&message) {
@@ -96,6 +103,11 @@ async fn read_session(
             && checks.try_send(QueuedCheck::new(request.clone(), out.clone())).is_err()
         {
             tracing::warn!("ignoring a check of a run file, because too many are waiting");
+        }
+        for reply in deletions.observe(message.body.as_ref(), id) {
+            if let Some(out) = out.upgrade() {
+                let _ = out.send(reply).await;
+            }
         }
         let command = match message::parse(message) {
             Ok(Some(command)) => command,

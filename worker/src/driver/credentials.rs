@@ -8,7 +8,7 @@ use crate::{
     access::{self, CoordinatorRoute, Membership, now_s},
     session::SessionEvent,
 };
-use identity::{CurrentCertificate, Dial, Token};
+use identity::{CurrentCertificate, Dial, Role, Token};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -38,7 +38,9 @@ impl IdentityRejection {
                 Self::Refused(message.to_owned())
             });
         }
-        why.contains("the server uses another authority").then_some(Self::OtherAuthority)
+        // A failed search for the leader lists differing failures. One wrong address does not reject the worker.
+        (why.contains("the server uses another authority") && !why.starts_with("found no leader"))
+            .then_some(Self::OtherAuthority)
     }
 }
 
@@ -46,6 +48,7 @@ impl IdentityRejection {
 pub(super) struct Credentials {
     pub(super) route: CoordinatorRoute,
     pub(super) certificate: Option<Arc<CurrentCertificate>>,
+    role: Role,
     dial: Arc<dyn Dial>,
     renewal: AbortOnDropHandle<()>,
     /// Ids of the tokens that were tried after a rejection.
@@ -58,11 +61,16 @@ pub(super) struct Credentials {
 
 impl Credentials {
     /// Loads the certificate, enrolling first if necessary, and starts to renew it.
-    pub(super) async fn obtain(config: &Config, dial: Arc<dyn Dial>) -> Result<Self, WorkerError> {
-        let membership = access::join(config, Arc::clone(&dial)).await?;
+    pub(super) async fn obtain(
+        role: Role,
+        config: &Config,
+        dial: Arc<dyn Dial>,
+    ) -> Result<Self, WorkerError> {
+        let membership = access::join_as(role, config, Arc::clone(&dial)).await?;
         Ok(Self {
             route: membership.route.clone(),
             certificate: membership.certificate(),
+            role,
             dial,
             renewal: AbortOnDropHandle::new(tokio::spawn(Membership::renew_forever(membership))),
             tried: Vec::new(),
@@ -104,6 +112,7 @@ impl Credentials {
         rejection: IdentityRejection,
         connection: u64,
     ) -> Result<String, WorkerError> {
+        let role = self.role;
         let (why, is_certain) = match rejection {
             IdentityRejection::Refused(why) => (why, true),
             IdentityRejection::Expired if !self.has_expired() => {
@@ -111,7 +120,7 @@ impl Credentials {
                            both clocks"
                     .to_owned());
             }
-            IdentityRejection::Expired => ("this worker's certificate has expired".to_owned(), true),
+            IdentityRejection::Expired => (format!("this {role}'s certificate has expired"), true),
             IdentityRejection::OtherAuthority => {
                 let earlier = self.other_authority.filter(|(_, last)| last + 1 == connection);
                 let since = earlier.map_or_else(Instant::now, |(since, _)| since);
@@ -131,9 +140,9 @@ impl Credentials {
             match access::enrol_again(config, &self.dial, &token).await {
                 Ok(()) => {
                     self.renewal.abort();
-                    let renewed = Self::obtain(config, Arc::clone(&self.dial)).await?;
+                    let renewed = Self::obtain(self.role, config, Arc::clone(&self.dial)).await?;
                     *self = Self { tried: std::mem::take(&mut self.tried), ..renewed };
-                    return Ok(format!("{why}, so the worker has used its token to get a new certificate"));
+                    return Ok(format!("{why}, so the {role} has used its token to get a new certificate"));
                 }
                 Err(WorkerError::Denied { detail, .. }) => {
                     refusal = format!(", and so was its token ({detail})");
@@ -144,9 +153,10 @@ impl Credentials {
         if !is_certain {
             return Ok(why);
         }
+        let flag = if role == Role::Worker { String::new() } else { format!(" --role {role}") };
         let detail = format!(
-            "its identity {} was rejected ({why}){refusal}. Ask an operator to run `starling token create --name {}`, \
-             and start this worker with STARLING__TOKEN set to the new token",
+            "its identity {} was rejected ({why}){refusal}. Ask an operator to run `starling token create --name {}{flag}`, \
+             and start this {role} with STARLING__TOKEN set to the new token",
             config.identity_file().display(),
             config.name
         );

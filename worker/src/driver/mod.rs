@@ -7,12 +7,15 @@ mod activity;
 mod connection;
 mod consent;
 mod credentials;
+mod deleted_runs;
+mod fencing;
 mod health;
 mod job_channel;
 mod jobs;
 mod masked_scores;
 mod private_runs;
 mod progress;
+mod relay_identity;
 mod rollback_detection;
 mod secure;
 #[cfg(test)]
@@ -22,7 +25,7 @@ pub use crate::compat::in_driver::*;
 
 use crate::{
     Config, Settings, Trainers, WorkerError,
-    client_state::ClientStateStore,
+    client_state::{ClientStateStore, StoredRunIndex},
     message::CoordinatorCommand,
     results::ResultRecorder,
     session::{ConsentWork, JobId, LogLevel, Session, SessionAction, SessionEvent, Time, TimerToken},
@@ -38,6 +41,7 @@ use futures::future::BoxFuture;
 use identity::Dial;
 use jobs::{BlockingTrainer, JobRequest, JobRunner};
 use proto::{current::WorkerMessage, limits::SESSION_QUEUE, v1};
+pub use relay_identity::maintain_relay_identity;
 use rollback_detection::RoundHistory;
 use secure::SecureWorkSender;
 use std::{
@@ -148,7 +152,7 @@ async fn run_until(
     let credentials = tokio::select! {
         biased;
         () = stop.cancelled() => return Ok(()),
-        joined = Credentials::obtain(&config, dial) => joined?,
+        joined = Credentials::obtain(identity::Role::Worker, &config, dial) => joined?,
     };
     activity.set_certificate(credentials.certificate.clone());
     let round_history = Arc::new(RoundHistory::open(&config.state_dir, &config.coordinator));
@@ -175,6 +179,7 @@ async fn run_until(
     let results = ResultRecorder::new(&config, move || history.history());
     let history = Arc::clone(&round_history);
     let tables = jobs::AnalysedTables::new(&reading, move || history.history());
+    let stored_runs = states.index(&round_history.observed_runs());
     let trainer = BlockingTrainer::new(trainer, states, account, results, tables);
     let channel = job_channel::JobChannel::new(SessionWatch(listening));
     let score_masker =
@@ -185,6 +190,7 @@ async fn run_until(
     let (checks, queued_checks) = mpsc::channel(CHECKS);
     tasks.spawn(snapshots.sweep_during(jobs.serve(received, queued_checks, events.clone())));
     let mut driver = SessionDriver {
+        fence: fencing::LeaderFence::new(&config.state_dir),
         config,
         models,
         described,
@@ -192,6 +198,7 @@ async fn run_until(
         session,
         activity,
         round_history,
+        stored_runs,
         line,
         events,
         orders,
@@ -228,10 +235,12 @@ struct SessionDriver {
     /// Data sets for which the worker can send a description during schema negotiation.
     described: DescribableDatasets,
     credentials: Credentials,
+    fence: Arc<fencing::LeaderFence>,
     session: Session,
     activity: Arc<ActivityCounters>,
     /// Record of committed rounds, which lets the coordinator detect a rollback.
     round_history: Arc<RoundHistory>,
+    stored_runs: StoredRunIndex,
     line: watch::Sender<Option<LiveSession>>,
     events: mpsc::Sender<TaggedEvent>,
     orders: mpsc::Sender<JobRequest>,
@@ -392,9 +401,11 @@ impl SessionDriver {
             self.credentials.route.clone(),
             queue,
             connection::DirectReplies {
+                fence: Arc::clone(&self.fence),
                 out: out.downgrade(),
                 score_masker: self.score_masker.clone(),
                 checks: self.checks.clone(),
+                deletions: deleted_runs::DeletionListener::new(self.stored_runs.clone(), self.events.clone()),
             },
             self.events.clone(),
             Arc::clone(&self.round_history),
@@ -406,6 +417,9 @@ impl SessionDriver {
 
     fn publish_connection(&mut self) {
         let Some(connection) = &self.connection else { return };
+        if self.fence.has_lease() {
+            self.session.expect_standby();
+        }
         match channel::vector_client(&self.credentials.route) {
             Ok(vectors) => {
                 self.line.send_replace(Some(LiveSession { vectors, out: connection.out.clone() }));

@@ -13,8 +13,9 @@ use super::{
 use crate::{
     Config, WorkerError,
     admission::JobKind,
-    client_state,
+    client_state, consent,
     disclosures::DisclosureKind,
+    initial_weights::first_model,
     results::{ResultRecorder, SiteMetrics},
     site::{
         JobError,
@@ -27,7 +28,11 @@ use crate::{
 };
 use algorithms::{LocalRun, MODEL, Vectors};
 use data::Split;
-use proto::{digest::Digest, spec::RunSpec};
+use proto::{
+    digest::Digest,
+    signature::{SignedWeights, weights_digest},
+    spec::RunSpec,
+};
 use std::{
     fs::File,
     ops::ControlFlow,
@@ -105,6 +110,29 @@ impl SiteJobs {
     /// Returns whether others may see this site's loss and scores in its status.
     pub(super) fn tells_scores(&self) -> bool {
         self.run.site.tells_scores && !self.spec.pipeline().is_private()
+    }
+
+    /// Refuses this peer's initial model if the proposer signed another one.
+    pub(super) fn check_signed_weights(
+        &self,
+        opened: &InitialModel,
+        is_from_file: bool,
+    ) -> Result<(), String> {
+        if self.run.is_finished() {
+            return Ok(());
+        }
+        let Some(signed) = consent::signed_weights(&self.run.site, &self.run.id, &self.spec)? else {
+            return Ok(());
+        };
+        let matches = if signed == SignedWeights::Seed {
+            !is_from_file && self.spec.external().is_none()
+        } else {
+            let own = first_model(opened.clone());
+            let digest =
+                weights_digest(&[(&own.parts.tensors, &own.weights), (&own.parts.buffers, &own.buffers)]);
+            digest.map(SignedWeights::Digest) == Some(signed)
+        };
+        if matches { Ok(()) } else { Err(consent::other_weights(signed)) }
     }
 
     /// Checks the open model's data against the policy, and reserves the budget of a run that `is_new`.

@@ -73,6 +73,9 @@ pub(super) struct StoredCommitments {
     /// Digest of the update that the upload secret was generated for. The secret never masks any other
     /// update.
     pub(super) update: Option<Digest>,
+    /// Fingerprint of the federation secret with which the upload secret was used. Earlier releases did not store it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) federation: Option<String>,
     /// History id of the run's coordinator. Backups of a coordinator share its id.
     #[serde(default)]
     pub(super) history: u64,
@@ -154,7 +157,10 @@ impl KeyFolder {
             );
             other_histories.insert(before.history, before.record);
         }
-        self.store(run, &StoredCommitments { record, update: None, history, other_histories })
+        self.store(
+            run,
+            &StoredCommitments { record, update: None, federation: None, history, other_histories },
+        )
     }
 
     /// Durably binds an update with a noise share to a masking group. Returns false if it is bound to another group.

@@ -41,3 +41,8 @@ pub fn fingerprint(state_dir: &Path) -> Result<Fingerprint, KeyFileError> {
     let key = key_folder::read_or_generate(&key_folder::vouching_file(state_dir))?;
     Ok(Fingerprint(WorkerSigningKey::new(&key).public()))
 }
+
+/// Returns whether a state directory has a key, so that [`fingerprint`] creates none.
+pub fn has_key(state_dir: &Path) -> bool {
+    key_folder::vouching_file(state_dir).exists()
+}

@@ -218,7 +218,7 @@ impl SecureRounds {
     }
 
     /// Returns the masks for the update with digest `update` and `length` integers. The same update always
-    /// gets the same masks, even after a restart. A different update never does.
+    /// gets the same masks, even after a restart, unless `secure.secret` changes. A different update never does.
     ///
     /// # Errors
     /// Fails if the update must not be sent or the commitment cannot be stored.
@@ -236,7 +236,7 @@ impl SecureRounds {
         if found != expected {
             return Err(ProtocolRefusal::Length { found, expected }.into());
         }
-        if self.folder.stored(run)?.update == Some(update)
+        if self.prepare_repeat(run, &group, update)?
             && let Some(ParticipantAction::Upload { masked, .. }) = self.step(run, &group, None, None)?
         {
             return Ok(*masked);
@@ -247,6 +247,29 @@ impl SecureRounds {
             Some(ParticipantAction::Upload { masked, .. }) => Ok(*masked),
             _ => Err(ProtocolRefusal::NoCircle { round }.into()),
         }
+    }
+
+    /// Returns whether `update` is the pending upload for `group`, and renews its secret if `secure.secret` has changed.
+    ///
+    /// The key of the shares that a worker addresses to itself depends only on the upload secret, but their plaintext
+    /// depends on the federation secret. The old upload secret would therefore reuse a nonce. Unlike a second update,
+    /// masking the same update again is safe in a group of three.
+    fn prepare_repeat(
+        &self,
+        run: &RunId,
+        group: &MaskingGroup,
+        update: Digest,
+    ) -> Result<bool, KeyFileError> {
+        let mut stored = self.folder.stored(run)?;
+        let is_repeat = stored.update == Some(update)
+            && stored.record.uploaded.is_some_and(|last| last.to == *group.id());
+        let federation = Some(self.settings.secret.fingerprint());
+        if is_repeat && stored.federation != federation {
+            stored.record.secret = stored.record.secret.map(|_| UploadSecret(identity::random()));
+            stored.federation = federation;
+            self.folder.store(run, &stored)?;
+        }
+        Ok(is_repeat)
     }
 
     /// Returns the masks for the metrics of `model`, after committing to the group's sites. Returns `None` if the model or
@@ -441,6 +464,9 @@ impl SecureRounds {
                     let mut stored = self.folder.stored(run)?;
                     let kept = stored.update.filter(|_| record.secret.is_some());
                     (stored.record, stored.update) = (record, update.or(kept));
+                    if update.is_some() {
+                        stored.federation = Some(self.settings.secret.fingerprint());
+                    }
                     self.folder.store(run, &stored)?;
                 }
                 ParticipantAction::EraseKey => self.folder.erase_key(run)?,

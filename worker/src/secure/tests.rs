@@ -365,3 +365,27 @@ fn a_worker_name_with_shell_syntax_is_refused() {
     let group = MaskingGroup::new(terms, members.collect()).unwrap();
     assert!(matches!(workers[0].rounds.accept_group(&run(), group), Err(SecureAggregationError::Name(_))));
 }
+
+/// The keys of an upload's shares are derived from its salt, so a new salt means that no nonce is reused.
+#[test]
+fn a_pending_upload_gets_new_keys_whenever_the_federation_secret_may_have_changed() {
+    let mut workers = workers();
+    let group = meet(4, &mut workers);
+    let worker = &mut workers[0];
+    let mut uploads = vec![worker.mask(4, UPDATE).unwrap()];
+    for (secret, is_from_earlier_release) in [(8, false), (9, false), (7, true)] {
+        if is_from_earlier_release {
+            let file = worker.dir.path().join("secure/heart-1.record");
+            let mut record: BTreeMap<String, serde_json::Value> =
+                serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+            record.remove("federation").unwrap();
+            fs::write(file, serde_json::to_vec(&record).unwrap()).unwrap();
+        }
+        worker.reopen(&SecureConfig::new(FederationSecret([secret; 32])));
+        worker.rounds.accept_group(&run(), group.clone()).unwrap();
+        uploads.push(worker.mask(4, UPDATE).unwrap());
+        assert_eq!(worker.mask(4, UPDATE).ok().as_ref(), uploads.last());
+    }
+    assert_eq!(salts(&group, &uploads).into_values().collect::<BTreeSet<_>>().len(), 4);
+    assert_eq!(objection(worker.mask(4, [2; 32])), ProtocolRefusal::SecondUpload { round: 4 });
+}

@@ -17,6 +17,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Session duration after which the backoff is reset.
 const STABLE_SESSION: Duration = Duration::from_secs(10);
+/// Number of retries with a short backoff after losing a leader, during which a standby should take over.
+const TAKEOVER_RETRIES: u32 = 60;
+/// The backoff step that those retries do not exceed (0.8 s).
+const TAKEOVER_ATTEMPT: u32 = 2;
 
 /// Purpose of a timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,6 +58,8 @@ pub(super) struct CoordinatorLink {
     generation: u64,
     /// Number of failures since the last stable session.
     attempt: u32,
+    /// Remaining retries with a short backoff.
+    takeover_retries: u32,
     /// Total number of backoff delays sampled.
     draws: u64,
     key: u64,
@@ -62,11 +68,15 @@ pub(super) struct CoordinatorLink {
 impl CoordinatorLink {
     pub(super) fn new(name: &WorkerName) -> Self {
         let key = seed::hash_name(name.as_str());
-        Self { state: LinkState::Disconnected, generation: 0, attempt: 0, draws: 0, key }
+        Self { state: LinkState::Disconnected, generation: 0, attempt: 0, takeover_retries: 0, draws: 0, key }
     }
 
     pub(super) fn is_connected(&self) -> bool {
         matches!(self.state, LinkState::Connected { .. })
+    }
+
+    pub(super) fn expect_standby(&mut self) {
+        self.takeover_retries = TAKEOVER_RETRIES;
     }
 
     pub(super) fn start(&mut self, now: Time, out: &mut Vec<SessionAction>) {
@@ -153,6 +163,10 @@ impl CoordinatorLink {
                 self.attempt = 0;
             }
             _ => {}
+        }
+        if self.takeover_retries > 0 {
+            self.takeover_retries -= 1;
+            self.attempt = self.attempt.min(TAKEOVER_ATTEMPT);
         }
         let wait = backoff::delay(self.key, self.draws, self.attempt);
         self.draws += 1;

@@ -180,6 +180,11 @@ impl Session {
         self.link.is_connected()
     }
 
+    /// Keeps the backoff short after this session ends, because a standby can take over within seconds.
+    pub(crate) fn expect_standby(&mut self) {
+        self.link.expect_standby();
+    }
+
     /// Handles an event and returns the resulting actions. `now` must never decrease.
     pub fn handle(&mut self, event: SessionEvent, now: Time) -> Vec<SessionAction> {
         let mut out = Vec::new();

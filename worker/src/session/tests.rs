@@ -481,3 +481,18 @@ fn consent_does_not_cover_jobs_that_the_run_file_does_not_call_for() {
         );
     }
 }
+
+#[test]
+fn the_backoff_stays_short_only_while_a_standby_may_take_over() {
+    let mut bed = TestBed::connected();
+    bed.session.expect_standby();
+    let mut longest_of = |retries| {
+        let retry = |_| {
+            bed.event(SessionEvent::Lost("refused".into()));
+            bed.wait()
+        };
+        (0..retries).map(retry).max().unwrap()
+    };
+    assert!(longest_of(60) <= Duration::from_millis(800));
+    assert!(longest_of(20) > Duration::from_secs(5));
+}

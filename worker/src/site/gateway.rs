@@ -167,6 +167,11 @@ impl DisclosureGateway {
                 format!("the run file has no evaluation after round {round}"),
             ));
         }
+        // A peer counts its rounds itself, and never repeats a finished run.
+        if kind == JobKind::Training && self.target != Target::Peer {
+            consent::record_round(&self.config, run, spec, round)
+                .map_err(|why| JobError::Declined(DeclineReason::Privacy, why))?;
+        }
         self.permit(run, round, spec, kind, submitter)
     }
 
@@ -237,6 +242,12 @@ impl DisclosureGateway {
 }
 
 impl JobPermit {
+    /// Returns the initial weights that the run's signature names.
+    pub(crate) fn signed_weights(&self) -> Result<Option<proto::signature::SignedWeights>, JobError> {
+        consent::signed_weights(&self.config, &self.run, self.plan.spec())
+            .map_err(|why| JobError::Declined(DeclineReason::Privacy, why))
+    }
+
     /// Returns the kind of disclosure that the job's upload is.
     pub(crate) fn upload_kind(&self) -> DisclosureKind {
         if self.plan.pipeline().is_analysis() { DisclosureKind::Answer } else { DisclosureKind::Update }

@@ -1,16 +1,14 @@
 //! gRPC clients for the coordinator, with their HTTP/2 settings and method paths.
 
-use crate::{
-    ConfigError,
-    access::{CoordinatorRoute, format_error_chain},
-};
+use crate::{ConfigError, access::CoordinatorRoute};
 use futures::{Stream, StreamExt, future::BoxFuture, stream};
 use http_body_util::{BodyExt, StreamBody};
 use proto::{
+    chunk::TransferChecks,
     current::fleet_client::FleetClient,
+    leader::{LeaderChannel, is_leader},
     limits::{self, MESSAGE_BYTES},
     messages::{FramedMessage, MessageStream, data},
-    pacing::PacedChannel,
     v1::{Chunk, FetchRequest, UploadReply, UploadRequest},
 };
 use std::{
@@ -45,10 +43,9 @@ pub(crate) async fn connect_session(
     is_arriving: Arc<AtomicBool>,
 ) -> Result<FleetClient<SessionChannel>, String> {
     let endpoint = route.endpoint().map_err(|error| error.to_string())?.keep_alive_while_idle(true);
-    let channel = endpoint
-        .connect_with_connector(route.connector())
-        .await
-        .map_err(|error| format_error_chain(&error))?;
+    // The search ends before the session's own timeout, so that the log names the standbys.
+    let found = route.connector().find_leader(endpoint, is_leader, limits::SILENCE).await;
+    let channel = found.map_err(|status| status.message().to_owned())?;
     Ok(FleetClient::new(SessionChannel { channel, is_arriving })
         .max_decoding_message_size(MESSAGE_BYTES)
         .max_encoding_message_size(MESSAGE_BYTES))
@@ -96,14 +93,14 @@ pub(crate) fn vector_client(route: &CoordinatorRoute) -> Result<VectorClient, Co
         .initial_stream_window_size(limits::WINDOW_BYTES)
         .initial_connection_window_size(limits::WINDOW_BYTES)
         .max_frame_size(limits::FRAME_BYTES);
-    let channel = PacedChannel::from(endpoint.connect_with_connector_lazy(route.connector()));
+    let channel = route.leader_channel(endpoint);
     Ok(VectorClient { channel, frames: Arc::default() })
 }
 
 /// Client for vector transfers, which avoids the copies of a generic codec (`proto::messages`).
 #[derive(Debug, Clone)]
 pub struct VectorClient {
-    channel: PacedChannel,
+    channel: LeaderChannel,
     frames: Arc<AtomicU64>,
 }
 
@@ -118,29 +115,33 @@ impl VectorClient {
     /// # Errors
     /// Returns the coordinator's error or a connection error.
     pub(crate) async fn fetch(&mut self, request: FetchRequest) -> Result<MessageStream<Chunk>, Status> {
-        let response = self.call("/starling.v1.Fleet/Fetch", stream::iter([request])).await?;
+        let response =
+            self.call("/starling.v1.Fleet/Fetch", TransferChecks::All, stream::iter([request])).await?;
         Ok(MessageStream::from_response(response.into_body(), MESSAGE_BYTES)
             .counting(Arc::clone(&self.frames)))
     }
 
-    /// Starts uploading an update.
+    /// Starts uploading an update, and returns the checks that the coordinator has agreed to.
     ///
     /// # Errors
     /// Returns the coordinator's error or a connection error.
     pub(crate) async fn upload(
         &mut self,
+        offered: TransferChecks,
         requests: impl Stream<Item = UploadRequest> + Send + 'static,
-    ) -> Result<Streaming<UploadReply>, Status> {
-        let response = self.call("/starling.v1.Fleet/Upload", requests).await?;
+    ) -> Result<(Streaming<UploadReply>, TransferChecks), Status> {
+        let response = self.call("/starling.v1.Fleet/Upload", offered, requests).await?;
+        let agreed = TransferChecks::from_headers(response.headers());
         let decoder = ProstCodec::<UploadRequest, UploadReply>::default().decoder();
         let status = response.status();
         let body = response.into_body();
-        Ok(Streaming::new_response(decoder, body, status, None, Some(MESSAGE_BYTES)))
+        Ok((Streaming::new_response(decoder, body, status, None, Some(MESSAGE_BYTES)), agreed))
     }
 
     async fn call<M: FramedMessage + Send + 'static>(
         &mut self,
         path: &'static str,
+        offered: TransferChecks,
         messages: impl Stream<Item = M> + Send + 'static,
     ) -> Result<http::Response<Body>, Status> {
         let frames = messages.flat_map(|message| stream::iter(data(message).map(Ok::<_, Status>)));
@@ -150,9 +151,9 @@ impl VectorClient {
         *request.uri_mut() = http::Uri::from_static(path);
         request.headers_mut().insert(header::TE, http::HeaderValue::from_static("trailers"));
         request.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
-        let broken = |error: tonic::transport::Error| Status::from_error(error.into());
-        poll_fn(|cx| GrpcService::<Body>::poll_ready(&mut self.channel, cx)).await.map_err(broken)?;
-        let response = GrpcService::call(&mut self.channel, request).await.map_err(broken)?;
+        offered.add_header(request.headers_mut());
+        poll_fn(|cx| GrpcService::<Body>::poll_ready(&mut self.channel, cx)).await?;
+        let response = GrpcService::call(&mut self.channel, request).await?;
         match Status::from_header_map(response.headers()) {
             Some(status) if status.code() != Code::Ok => Err(status),
             None if response.status() != http::StatusCode::OK => {

@@ -1,7 +1,7 @@
 //! Downloads a vector in its compressed form where possible, and otherwise as plain `f32`.
 //!
 //! Each chunk is decoded as it arrives, and a difference is added to the previous model in place. The result is
-//! checked against the digest of the plain vector, so the encoding's own digest need not be computed.
+//! checked against the digest of the plain vector, so the encoding's own digest and checksums need not be computed.
 
 use super::{
     SessionWatch, TransferError, VectorCache,
@@ -9,7 +9,12 @@ use super::{
 };
 use crate::message::RemoteVector;
 use algorithms::compress::DownloadDecoder;
-use proto::{chunk::check_chunk, digest::Digest, download::ModelEncoding, names::RunId};
+use proto::{
+    chunk::{TransferChecks, check_chunk_with},
+    digest::Digest,
+    download::ModelEncoding,
+    names::RunId,
+};
 
 /// Downloads a vector whose length has been validated. Calls `report` with the bytes received and expected.
 ///
@@ -54,7 +59,7 @@ async fn fetch_encoded(
     let mut hasher = Box::new(blake3::Hasher::new());
     let mut received = 0;
     receive(line, run.as_str(), encoding.digest, bytes, &mut |chunk| {
-        received = check_chunk(chunk, received, bytes)?;
+        received = check_chunk_with(chunk, received, bytes, TransferChecks::Digest)?;
         hasher.update(bytemuck::cast_slice(decoder.push(&chunk.data)));
         report(received, bytes);
         Ok(())

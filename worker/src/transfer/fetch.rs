@@ -1,9 +1,12 @@
 //! Resumable vector downloads.
+//!
+//! The digest is always verified, because masking groups and signatures refer to a model by its digest. Chunk checksums
+//! are verified only after a download has failed that check, so that a link that corrupts data still makes progress.
 
 use super::{AttemptError, LiveSession, SessionWatch, TransferBackoff, TransferError};
 use algorithms::seed;
 use proto::{
-    chunk::{ChunkAssembler, ChunkError},
+    chunk::{ChunkAssembler, ChunkError, TransferChecks},
     digest::Digest,
     limits::STALL,
     v1::{Chunk, FetchRequest},
@@ -11,8 +14,8 @@ use proto::{
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// Maximum number of complete downloads of a vector whose digest is wrong. Each chunk passed its checksum, so
-/// the fault is the sender's.
+/// Maximum number of complete downloads of a vector whose digest is wrong. From the second on, each chunk
+/// passed its checksum, so the fault is the sender's.
 const WHOLE_TRIES: u32 = 3;
 
 /// Downloads a run's vector by digest into `room`, which must have the vector's length. Calls `report` with
@@ -31,8 +34,9 @@ pub async fn fetch(
     let length = room.len();
     let mut assembler = ChunkAssembler::filling(room, digest);
     loop {
+        let checks = if damaged == 0 { TransferChecks::Digest } else { TransferChecks::All };
         receive(line, run, digest, length as u64 * 4, &mut |chunk| {
-            assembler.push(chunk)?;
+            assembler.push_with(chunk, checks)?;
             report(assembler.received());
             Ok(())
         })

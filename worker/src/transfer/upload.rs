@@ -9,7 +9,7 @@ use algorithms::{Vectors, seed};
 use bytes::Bytes;
 use futures::{StreamExt, future, stream};
 use proto::{
-    chunk::{bytes_of, chunks},
+    chunk::{TransferChecks, bytes_of, chunks_with},
     v1::{
         Outcome, RejectReason, UploadHeader, UploadReply, UploadRequest, upload_reply::Body as Reply,
         upload_request::Body,
@@ -115,26 +115,31 @@ async fn attempt(
     let (start, started) = oneshot::channel();
     let parts = parts.to_vec();
     let counter = Arc::clone(sent);
-    let payload =
-        stream::once(started).filter_map(|offset| future::ready(offset.ok())).flat_map(move |offset| {
+    let payload = stream::once(started).filter_map(|start| future::ready(start.ok())).flat_map(
+        move |(offset, checks)| {
             let counter = Arc::clone(&counter);
             counter.store(offset, Ordering::Relaxed);
-            stream::iter(chunks(parts.clone(), offset).map(move |chunk| {
+            stream::iter(chunks_with(parts.clone(), offset, checks).map(move |chunk| {
                 counter.store(chunk.offset + chunk.data.len() as u64, Ordering::Relaxed);
                 UploadRequest { body: Some(Body::Chunk(chunk)) }
             }))
-        });
+        },
+    );
+    let offered = if header.model.is_some() { TransferChecks::All } else { TransferChecks::Digest };
     let header = UploadRequest { body: Some(Body::Header(header.clone())) };
     let requests = stream::iter([header]).chain(payload);
-    let mut replies =
-        timeout(QUEUE_TIMEOUT, live.vectors.upload(requests)).await.map_err(|_| stalled(QUEUE_TIMEOUT))??;
+    let (mut replies, checks) = timeout(QUEUE_TIMEOUT, live.vectors.upload(offered, requests))
+        .await
+        .map_err(|_| stalled(QUEUE_TIMEOUT))??;
     let mut start = Some(start);
     loop {
         let retry_policy = if start.is_some() { QUEUE_TIMEOUT } else { DRAIN_TIMEOUT };
         match reply(&mut replies, retry_policy, sent, report).await?.body {
             Some(Reply::Ready(ready)) => {
                 let start = start.take().ok_or_else(|| AttemptError::Again("asked twice to start".into()))?;
-                start.send(ready.offset).map_err(|_| AttemptError::Again("the connection closed".into()))?;
+                start
+                    .send((ready.offset, checks))
+                    .map_err(|_| AttemptError::Again("the connection closed".into()))?;
             }
             Some(Reply::Verdict(verdict)) => {
                 return match verdict.outcome() {

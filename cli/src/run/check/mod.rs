@@ -169,7 +169,7 @@ async fn ask_sites(args: &CheckArgs, target: Target) -> Result<Option<sites::Sit
             "--sites asks the workers of a coordinator, but this run is for peers or the simulator; check a site's file with --data instead",
         ));
     }
-    args.federation.ask(&args.file, args.model.weights.as_deref()).await.map(Some)
+    args.federation.ask(&args.file, args.model.weights.as_deref(), &args.model.base).await.map(Some)
 }
 
 /// Reads the file in the same way as the target's own command.

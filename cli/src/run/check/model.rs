@@ -23,7 +23,7 @@ pub(super) struct ModelArgs {
     #[arg(long, value_name = "FILE")]
     pub(super) weights: Option<PathBuf>,
     #[command(flatten)]
-    base: crate::pretrained::BaseModelArgs,
+    pub(super) base: crate::pretrained::BaseModelArgs,
     /// Number of trainable parameters; for a pretrained model, those of its adapters and head
     #[arg(long, value_name = "N", conflicts_with_all = ["weights", "data"], value_parser = clap::value_parser!(u32).range(1..))]
     parameters: Option<u32>,

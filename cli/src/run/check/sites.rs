@@ -36,12 +36,19 @@ pub(super) struct SiteCheckArgs {
     #[arg(long, value_name = "FILE", env = signing::KEY_VARIABLE)]
     signing_key: Option<PathBuf>,
     #[command(flatten)]
+    terms: crate::run::signature_terms::TermsArgs,
+    #[command(flatten)]
     connection: CoordinatorTarget,
 }
 
 impl SiteCheckArgs {
     /// Sends the run file as `run submit` would, and waits for the findings.
-    pub(super) async fn ask(&self, file: &Path, weights: Option<&Path>) -> Result<SiteCheck, CommandError> {
+    pub(super) async fn ask(
+        &self,
+        file: &Path,
+        weights: Option<&Path>,
+        base: &crate::pretrained::BaseModelArgs,
+    ) -> Result<SiteCheck, CommandError> {
         let (mut text, mut spec) = read_spec(file)?;
         if let Some(weights) = weights.filter(|_| !spec::pretrained::is_pretrained(&spec)) {
             adopt_schema_of_weights(&mut text, &mut spec, weights::read(weights)?.schema)?;
@@ -49,7 +56,7 @@ impl SiteCheckArgs {
         let key = self.signing_key.as_deref().map(signing::load_key).transpose()?;
         let mut request = tonic::Request::new(CheckSitesRequest {
             spec: text,
-            signature: key.map(|key| signing::signature(&spec, &key)),
+            signature: key.map(|key| self.terms.sign_with_file(&key, &spec, weights, base)).transpose()?,
             timeout_s: self.timeout,
             requests_approval: self.request_approval,
         });

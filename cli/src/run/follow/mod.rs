@@ -84,7 +84,7 @@ pub(crate) async fn follow(
     let mut cursor = LogCursor::new(from);
     let mut lost: Option<Instant> = None;
     loop {
-        let broken = match OperatorConnection::connect(target).await {
+        let broken = match OperatorConnection::connect_to_watch(target).await {
             Ok(mut operator) => {
                 // `listen` reports `Back` for every new stream, but it matters only after a loss.
                 let mut notify = |notice: RunNotice<'_>| match notice {

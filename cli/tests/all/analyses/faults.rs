@@ -58,15 +58,12 @@ fn a_missing_site_or_changed_rows_never_give_a_partial_result() {
     let mut fleet = wards(&format!("{ALL_KINDS}\ntrusts_coordinator = true"));
     fleet.start();
     let expected = simulate(&fleet, &long_analysis());
-    let run = submit_with_cohort(&fleet, &long_analysis(), "min_workers = 3, rejoin_s = 0, deadline_s = 1");
+    let run = submit_with_cohort(&fleet, &long_analysis(), "min_workers = 3, rejoin_s = 0");
     await_answer(&fleet, &run, 1);
     fleet.kill_worker(0);
     let mut watch = crate::relayed::ChildGuard(fleet.watch(&run));
-    wait_until("the wait for the site", || {
-        let events = fleet.watched();
-        let mut since = events.iter().skip_while(|event| event["event"] != "round_committed");
-        since.any(|event| event["event"] == "round_short" || event["event"] == "waiting").then_some(())
-    });
+    let reason = fleet.await_alert(&run, "worker_missing", "worker-1");
+    assert!(reason.contains("worker-1"), "{reason}");
     let report = fleet.path("report.json").display().to_string();
     let refusal = fleet.run_json(&["run", "export", &run, "--to", &report]).unwrap_err();
     assert!(refusal.contains("has not finished"), "{refusal}");
@@ -110,21 +107,19 @@ fn a_void_round_is_repeated_with_the_same_sites_unless_the_analysis_is_private()
 
 #[test]
 #[ignore = "slow: kills processes"]
-fn a_masked_round_waits_for_an_absent_site_beyond_its_attempts() {
+fn a_masked_analysis_names_an_absent_site_and_continues_when_it_returns() {
     let mut fleet = wards(ALL_KINDS);
     fleet.share_secret();
     fleet.start();
     let run = submit_with_cohort(
         &fleet,
         &format!("{}[secure]\n", long_analysis()),
-        "min_workers = 3, deadline_s = 1",
+        "min_workers = 3, rejoin_s = 0",
     );
-    await_answer(&fleet, &run, 0);
+    await_answer(&fleet, &run, 1);
     fleet.kill_worker(1);
-    // A round that already has the site's answer may still end.
-    let before = show(&fleet, &run)["committed"].as_u64().unwrap();
-    std::thread::sleep(Duration::from_secs(7));
-    assert!(show(&fleet, &run)["committed"].as_u64().unwrap() <= before + 1);
+    let reason = fleet.await_alert(&run, "worker_missing", "worker-2");
+    assert!(reason.contains("worker-2"), "{reason}");
     fleet.start_worker(1);
     assert_eq!(result(&fleet, &run).unwrap(), simulate(&fleet, &long_analysis()));
 }

@@ -4,7 +4,7 @@ mod faults;
 mod policy;
 
 use crate::{
-    fleet::{ProcessFleet, WORKERS, worker_name},
+    fleet::{ProcessFleet, WORKERS, output_in_time, worker_name},
     relayed::Region,
 };
 use serde_json::Value;
@@ -106,7 +106,7 @@ fn analyse(fleet: &ProcessFleet, analysis: &str) -> Result<Value, String> {
 
 /// Runs a command in the fleet's folder.
 fn starling(fleet: &ProcessFleet, args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_starling")).args(args).current_dir(fleet.folder.path()).output().unwrap()
+    output_in_time(Command::new(env!("CARGO_BIN_EXE_starling")).args(args).current_dir(fleet.folder.path()))
 }
 
 fn stdout(output: Output) -> String {

@@ -1,10 +1,14 @@
 //! Tests of an operator's routine and emergency tasks: deleting runs, restoring backups, probing health and
 //! using outside gRPC clients.
 
+mod audit;
 mod deletion;
+mod full_disk;
 mod recovery;
 mod reflection;
+mod sites;
 mod start_up;
+mod unloadable_runs;
 
 use crate::fleet::{ProcessFleet, terminate};
 use serde_json::Value;

@@ -185,3 +185,15 @@ fn a_permission_error_names_the_owner_and_the_user() {
         assert_eq!(status.code(), Some(code), "{log}");
     }
 }
+
+#[test]
+fn idle_connections_do_not_delay_the_dashboard() {
+    let mut fleet = crate::fleet::ProcessFleet::new(false);
+    fleet.start_coordinator();
+    let address = fs::read_to_string(fleet.path("page")).unwrap();
+    let idle: Vec<_> = (0..300).map(|_| std::net::TcpStream::connect(&address).unwrap()).collect();
+    fleet.page("/health.json");
+    // The answer has not waited for the timeout of the connections before it.
+    idle[200].set_nonblocking(true).unwrap();
+    assert_eq!(idle[200].peek(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
+}

@@ -66,10 +66,38 @@ impl Region {
         self.workers.push(start(fleet, "worker", &name, token.as_ref().and_then(Value::as_str)));
     }
 
+    /// Kills the fleet's worker with this index, which must be behind the relay.
+    pub(crate) fn kill_worker(&mut self, index: usize) {
+        let worker = &mut self.workers[index - 1].0;
+        worker.kill().unwrap();
+        worker.wait().unwrap();
+    }
+
+    /// Starts a killed worker again.
+    pub(crate) fn start_worker(&mut self, fleet: &ProcessFleet, index: usize) {
+        self.workers[index - 1] = start(fleet, "worker", &worker_name(index), None);
+    }
+
     /// Kills the relay and starts it again.
     pub(crate) fn restart_relay(&mut self, fleet: &ProcessFleet) {
         self.relay.0.kill().unwrap();
         self.relay.0.wait().unwrap();
         self.relay = start(fleet, "relay", "north", None);
     }
+}
+
+#[test]
+#[ignore = "slow: waits for the relay to test its certificate"]
+fn a_revoked_relay_exits_and_returns_with_a_new_token() {
+    let mut fleet = ProcessFleet::new(true);
+    let mut region = Region::start(&mut fleet);
+    fleet.run_json(&["identity", "revoke", "relay", "north"]).unwrap();
+    assert_eq!(wait_until("the relay's exit", || region.relay.0.try_wait().unwrap()).code(), Some(77));
+    assert!(fleet.log("north").contains("token create --name north --role relay"));
+    let made = fleet.run_json(&["token", "create", "--name", "north", "--role", "relay"]).unwrap();
+    region.relay = start(&fleet, "relay", "north", made[0]["token"].as_str());
+    wait_until("a worker behind the relay", || {
+        let workers = fleet.run_json(&["worker", "list"]).ok()?;
+        workers.into_iter().find(|worker| worker["name"] != "worker-1" && worker["connected"] == true)
+    });
 }

@@ -1,7 +1,7 @@
 //! Tests what a site keeps of a run, with real processes: its final models and its own metrics.
 
 use crate::{
-    fleet::{ProcessFleet, WORKERS, wait_until, worker_name},
+    fleet::{ProcessFleet, WORKERS, output_in_time, wait_until, worker_name},
     peer_fleet::{starling, text},
 };
 use serde_json::Value;
@@ -45,7 +45,7 @@ fn disagreeing_sites() -> ProcessFleet {
 fn run(fleet: &ProcessFleet, line: &str) -> (i32, Vec<Value>, String) {
     let mut command = starling(&line.split(' ').chain(["--json"]).collect::<Vec<_>>());
     let output =
-        command.current_dir(fleet.folder.path()).env("STARLING_COORDINATOR", fleet.url()).output().unwrap();
+        output_in_time(command.current_dir(fleet.folder.path()).env("STARLING_COORDINATOR", fleet.url()));
     let objects = String::from_utf8(output.stdout)
         .unwrap()
         .lines()

@@ -83,3 +83,17 @@ fn a_failure_names_every_site_that_declines_within_the_grace_period() {
     let reason = "sites `a`, `b` declined, and an analysis needs all of its sites: no; no reply yet from c";
     assert_eq!(*run.machine.phase(), RunPhase::Ended(RunOutcome::Failed(reason.to_owned())));
 }
+
+#[test]
+fn a_masked_round_waits_for_an_absent_site_beyond_its_attempts() {
+    let mut run = Scenario::new(MachineSettings { secure: true, fixed_members: true, ..rules() });
+    run.join(1, &["a", "b", "c"]);
+    run.update(2, "a", 0);
+    run.update(2, "b", 0);
+    lose_c(&mut run);
+    for attempt in 0..5 {
+        run.at(10_001 * u64::from(attempt + 1), Event::Timer(MachineTimer::Deadline { round: 0, attempt }));
+    }
+    assert!(run.commits().is_empty());
+    assert_eq!(assigned(&run.join(60_000, &["c"])), ["c"]);
+}

@@ -4,6 +4,7 @@
 mod asynchronous;
 mod eligibility;
 mod fixed_members;
+mod repairs;
 mod score_sums;
 mod secure;
 mod selection;

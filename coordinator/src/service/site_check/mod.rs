@@ -57,11 +57,11 @@ pub(super) async fn check_sites(
     }
     let json = spec.for_workers().to_json();
     let id = check_id(&json);
-    service.parts.access.audit(audit_note(
-        peer,
-        AuditAction::Submitted,
-        format!("{id}: site check of `{}`", spec.name),
-    ));
+    service
+        .parts
+        .access
+        .audit(audit_note(peer, AuditAction::Submitted, format!("{id}: site check of `{}`", spec.name)))
+        .await?;
     let request = SiteCheckRequest {
         number: 0,
         id,
@@ -261,10 +261,7 @@ fn coordinator_problems(parts: &RunContext, spec: &RunSpec, is_shape_known: bool
     // Only the cost of noise shares depends on the length, which is unknown for a custom model.
     let mut length = usize::from(!spec.pipeline().is_analysis());
     if is_shape_known && !spec.pipeline().is_analysis() && spec.external().is_none() {
-        let built = parts.host.open(spec).map_err(|error| error.to_string()).and_then(|model| {
-            length = model.initial.len();
-            memory::check_memory(length, spec, &parts.config).map_err(|error| error.to_string())
-        });
+        let built = memory::open_model(parts, spec).map(|model| length = model.initial.len());
         problems.extend(built.err().map(|why| CheckFinding::problem("model", &why)));
     }
     let mechanism =

@@ -77,29 +77,52 @@ impl TableColumns {
         rows_per_person: u32,
     ) -> Result<(Self, u64), DataError> {
         let mut rows = RowsRead::default();
+        let mut read = Self::read_records(source, columns, &mut rows)?;
+        if rows.people.is_empty() {
+            return Ok((read, rows.count));
+        }
+        bound_contributions(&mut read.values, &rows.kept_people, rows_per_person);
+        Ok((read, crate::people::distinct(rows.people).len() as u64))
+    }
+
+    /// Reads the rows of several simulated sites like [`Self::read_bounded`], but keeps all rows of a person. Also returns
+    /// each row's site and person, like [`AnalysisTables::sites`] and [`AnalysisTables::people`].
+    ///
+    /// # Errors
+    /// Those of [`Self::read_tolerant`].
+    pub fn read_by_site(
+        source: &DataSource,
+        columns: &[Column],
+    ) -> Result<(Self, KeyColumn, Option<Vec<u64>>), DataError> {
+        let mut rows = RowsRead { sites: Some(BTreeMap::new()), ..RowsRead::default() };
+        let read = Self::read_records(source, columns, &mut rows)?;
+        let names: BTreeMap<u32, String> =
+            rows.sites.into_iter().flatten().map(|(name, index)| (index, name)).collect();
+        let sites = KeyColumn { names: names.into_values().collect(), of: rows.kept_sites };
+        Ok((read, sites, (!rows.people.is_empty()).then_some(rows.kept_people)))
+    }
+
+    fn read_records(source: &DataSource, columns: &[Column], rows: &mut RowsRead) -> Result<Self, DataError> {
         let source = table_source(source)?;
         let mut read = Self::new(columns.len());
         let schema =
             columns.first().map(|first| TableSchema { label: first.clone(), columns: columns.to_vec() });
         for files in locate(&source, &source.path, false)? {
             let table = RecordTable::open(&files, ReadRequest::tolerant(&source.keys, schema.as_ref()))?;
-            read.add_records(&table, columns, &source.keys, &mut rows)
+            read.add_records(&table, &files.name, columns, &source.keys, rows)
                 .map_err(DataError::table(&files.path))?;
         }
-        if source.keys.person_column().is_some() {
-            if rows.people.is_empty() {
-                return Err(DataError::table(&source.path)(people::no_identifiers()));
-            }
-            bound_contributions(&mut read.values, &rows.kept_people, rows_per_person);
-            return Ok((read, crate::people::distinct(rows.people).len() as u64));
+        if source.keys.person_column().is_some() && rows.people.is_empty() {
+            return Err(DataError::table(&source.path)(people::no_identifiers()));
         }
-        Ok((read, rows.count))
+        Ok(read)
     }
 
     /// Appends the rows of a table that the filters keep.
     fn add_records(
         &mut self,
         table: &RecordTable,
+        table_name: &str,
         columns: &[Column],
         keys: &TableOptions,
         rows: &mut RowsRead,
@@ -122,6 +145,8 @@ impl TableColumns {
             bound.push((column, index, categories, 0));
         }
         let person_reader = PersonReader::new(table, keys)?.zip(keys.person_column());
+        let key = keys.key.as_deref().filter(|_| rows.sites.is_some());
+        let key = key.map(|key| header.require("key", key)).transpose()?;
         for record in table.records() {
             if let Some((reader, name)) = &person_reader {
                 let Some(person) = reader.read(&record) else {
@@ -132,6 +157,12 @@ impl TableColumns {
                 rows.kept_people.extend((!record.outcome.is_excluded).then_some(person));
             }
             rows.count += 1;
+            if let Some(sites) = &mut rows.sites {
+                let next = sites.len() as u32;
+                let site =
+                    *sites.entry(key.map_or(table_name, |key| record.cell(key)).to_owned()).or_insert(next);
+                rows.kept_sites.extend((!record.outcome.is_excluded).then_some(site));
+            }
             if let Some((name, _)) = record.outcome.fault {
                 *self.unmatched.entry(name.to_owned()).or_default() += 1;
             }
@@ -153,12 +184,15 @@ impl TableColumns {
     }
 }
 
-/// The rows that the tolerant reader has seen. The lists are empty without a `person` column.
+/// The rows that the tolerant reader has seen. The lists of people are empty without a `person` column.
 #[derive(Default)]
 struct RowsRead {
     count: u64,
     people: Vec<u64>,
     kept_people: Vec<u64>,
+    /// The index of each simulated site, or `None` at a real site.
+    sites: Option<BTreeMap<String, u32>>,
+    kept_sites: Vec<u32>,
 }
 
 /// The parsed tables of a source, from which an analysis takes its columns.
@@ -459,14 +493,18 @@ fn disclose_table(
     let people = people::read(sheet, keys)?;
     let rule = ReportRule { minimum, people: people.as_deref() };
     let disclose = |(index, request): (usize, Option<&ColumnRequest>)| {
-        Ok(inference::disclose_alone(sheet, keys, index, request, rule)?.map(|found| (index, found)))
+        Ok((index, inference::disclose_alone(sheet, keys, index, request, rule)?))
     };
     let found: Vec<Result<_, TableReadError>> = wanted.into_par_iter().map(disclose).collect();
     let mut table =
         TableDescription { site, label: placeholder_label(), columns: Vec::new(), is_ordered: true };
     let mut bases = Vec::new();
     for found in found {
-        let Some((index, (column, basis))) = found? else { continue };
+        let (index, found) = found?;
+        let Some((column, basis)) = found else {
+            remarks.extend(inference::free_text_remark(sheet, keys, index, rule));
+            continue;
+        };
         check_classes(sheet, keys, label, index)?;
         if matches!(column.told, ColumnSummary::Category { .. })
             && MergedSpellings::find(sheet, index, keys).is_reportable(rule)

@@ -79,6 +79,8 @@ pub struct TypedTable<'a> {
     left_out: Vec<(String, String)>,
     /// The columns that are left out because their names resemble others.
     similar: Vec<String>,
+    /// The indices of the columns that the owner allows, but that have no usable type.
+    unusable: Vec<usize>,
 }
 
 impl ParsedTable {
@@ -100,17 +102,22 @@ impl ParsedTable {
         let types = keys.types.iter().map(|(name, kind)| Ok((self.require("types", name)?, *kind)));
         let types: BTreeMap<usize, ColumnType> = types.collect::<Result<_, TableReadError>>()?;
         let client = keys.key.as_deref().map(|key| self.require("key", key)).transpose()?;
-        let infer = |index: usize| {
-            let is_label = index == at;
-            let is_excluded =
-                keys.leaves_out(&self.names()[index]) || !only.is_empty() && !only.contains(&index);
+        let exclusion = |index: usize| {
             if Some(index) == client {
-                return Ok(InferenceResult::LeftOut("names the client".to_owned()));
-            } else if is_excluded && !is_label {
-                return Ok(InferenceResult::LeftOut("as configured".to_owned()));
-            } else if !is_label && self.computed.share_a_source(index, at) {
-                return Ok(InferenceResult::LeftOut("has the same source as the label".to_owned()));
+                Some("names the client")
+            } else if index == at {
+                None
+            } else if keys.leaves_out(&self.names()[index]) || !only.is_empty() && !only.contains(&index) {
+                Some("as configured")
+            } else {
+                self.computed.share_a_source(index, at).then_some("has the same source as the label")
             }
+        };
+        let infer = |index: usize| {
+            if let Some(why) = exclusion(index) {
+                return Ok(InferenceResult::LeftOut(why.to_owned()));
+            }
+            let is_label = index == at;
             let is_person = keys.is_person(&self.names()[index]);
             let configured = if is_person { Some(ColumnType::Person) } else { types.get(&index).copied() };
             let is_requested = only.contains(&index) || configured.is_some();
@@ -120,7 +127,7 @@ impl ParsedTable {
         let mut columns = Vec::new();
         let mut label = Err(String::new());
         let mut left_out = Vec::new();
-        let mut similar = Vec::new();
+        let (mut similar, mut unusable) = (Vec::new(), Vec::new());
         // Workers of earlier releases reject a schema with similar names, so only `types` keeps a second one.
         let mut taken =
             BTreeMap::from([(normalise_name(&self.header().schema_name(at, keys)), &self.names()[at])]);
@@ -156,7 +163,10 @@ impl ParsedTable {
                         similar.push(reported);
                     }
                 }
-                InferenceResult::LeftOut(why) => left_out.push((shown, why)),
+                InferenceResult::LeftOut(why) => {
+                    unusable.extend(exclusion(index).is_none().then_some(index));
+                    left_out.push((shown, why));
+                }
             }
         }
         let label = label.map_err(|why| {
@@ -166,7 +176,7 @@ impl ParsedTable {
             );
             label::explain(TableReadError::new("label", text), self, at, keys)
         })?;
-        let typed = TypedTable { sheet: self, label, columns, left_out, similar };
+        let typed = TypedTable { sheet: self, label, columns, left_out, similar, unusable };
         if typed.columns.is_empty() {
             let text =
                 "has no column to learn from; it needs a column of numbers or categories besides the label";
@@ -296,6 +306,7 @@ impl TypedTable<'_> {
         });
         columns.extend(merged.map(|column| ColumnRemark::MergedSpellings.to_column(&column.name)));
         columns.extend(self.similar.iter().map(|name| ColumnRemark::SimilarName.to_column(name)));
+        columns.extend(self.unusable.iter().filter_map(|at| free_text_remark(self.sheet, keys, *at, rule)));
         bases.resize_with(columns.len(), ReportBasis::default);
         super::computed::disclose_inputs(self.sheet, rule, &mut columns, &mut bases);
         bases.push(basis);
@@ -354,6 +365,27 @@ impl TypedTable<'_> {
     }
 }
 
+/// Returns the remark about an allowed column without a usable type, if enough people have text in it. A column whose
+/// type the owner has set is not mentioned.
+pub(super) fn free_text_remark(
+    sheet: &ParsedTable,
+    keys: &TableOptions,
+    at: usize,
+    rule: ReportRule<'_>,
+) -> Option<ReportedColumn> {
+    let (name, raw) = (&sheet.names()[at], sheet.column(at));
+    if name.is_empty() || keys.is_person(name) || keys.types.keys().any(|typed| sheet.find(typed) == Some(at))
+    {
+        return None;
+    }
+    let missing =
+        raw.used_words().filter(|(_, word)| cell::is_missing_number(word) || keys.is_listed_in_gaps(word));
+    let missing: BTreeSet<usize> = missing.map(|(word, _)| word).chain([0]).collect();
+    let with_text = raw.cells.iter().map(|cell| (!missing.contains(&word_id(cell)?)).then_some(0));
+    rule.count_values(with_text, 1)[0]
+        .map(|_| ColumnRemark::FreeText.to_column(&sheet.header().schema_name(at, keys)))
+}
+
 /// Infers the type of one column for an analysis, and describes it for other machines. Returns `None` for an unusable
 /// column that the run file does not name.
 pub(super) fn disclose_alone(
@@ -375,8 +407,14 @@ pub(super) fn disclose_alone(
     {
         (InferenceResult::Kept(kind, meaning), _) => {
             let label = TypedColumn { name: sheet.header().schema_name(at, keys), at, kind, meaning };
-            let table =
-                TypedTable { sheet, label, columns: Vec::new(), left_out: Vec::new(), similar: Vec::new() };
+            let table = TypedTable {
+                sheet,
+                label,
+                columns: Vec::new(),
+                left_out: Vec::new(),
+                similar: Vec::new(),
+                unusable: Vec::new(),
+            };
             Ok(Some(table.disclose_column(&table.label, rule)))
         }
         (InferenceResult::LeftOut(_), None) => {

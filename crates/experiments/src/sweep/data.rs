@@ -3,6 +3,7 @@
 
 use crate::{ExperimentError, FailureKind, Notify};
 use data::{self, DataSource, Dataset, Split, TableOptions, TableSource, TrainTestSplit};
+use privacy::spec::MechanismKind;
 use proto::spec::{
     DataSpec, PartitionSpec, RunSpec,
     pretrained::{FineTuningTask, is_pretrained},
@@ -168,7 +169,13 @@ impl DatasetCache {
         let schema = schema.as_ref().map(Schema::to_json).unwrap_or_default();
         let negotiates = negotiates && matches!(source, DataSource::Table(_));
         let declared = proto::spec::schema::DeclaredVariables::from_spec(spec);
-        let form = format!("{schema} {size:?} {fit:?} {predicts:?} {negotiates} {declared:?} {source:?}");
+        let noise = spec
+            .privacy
+            .as_ref()
+            .filter(|_| spec.charges_workers())
+            .map(privacy::spec::PrivacySpec::mechanism);
+        let form =
+            format!("{schema} {size:?} {fit:?} {predicts:?} {negotiates} {noise:?} {declared:?} {source:?}");
         let key = (name.clone(), *sequence, if drawn { spec.partition_seed() } else { 0 }, form);
         if let Some(known) = self.loaded.get(&key) {
             return Ok(known.clone());
@@ -181,7 +188,10 @@ impl DatasetCache {
         } else if negotiates {
             source.load_sites(&run, coordinator::merge_descriptions)
         } else {
-            source.load_both(&run)
+            // The strict reader comes first, so that stored trials keep the digest of their data.
+            source
+                .load_both(&run)
+                .or_else(|error| noise.and_then(|noise| load_tolerant(&source, &run, noise)).ok_or(error))
         };
         let TrainTestSplit { train, test, notes } = split.map_err(|error| unreadable(spec, &error))?;
         if let Some(line) = train.summary() {
@@ -231,6 +241,18 @@ impl DatasetCache {
         }
         Ok(data)
     }
+}
+
+/// Loads both splits as a worker that adds noise does. DP-SGD keeps an unreadable record, with a zero gradient.
+fn load_tolerant(source: &DataSource, run: &DataSpec, noise: MechanismKind) -> Option<TrainTestSplit> {
+    let all = source.load_tolerant(run, Split::Train).ok()?;
+    let (readable, test) =
+        (all.without_blanks(), source.load_tolerant(run, Split::Test).ok()?.without_blanks());
+    if readable.is_empty() || test.is_empty() {
+        return None;
+    }
+    let train = if noise == MechanismKind::DpSgd { all } else { readable };
+    Some(TrainTestSplit { train, test, notes: Vec::new() })
 }
 
 fn unreadable(spec: &RunSpec, error: &data::DataError) -> ExperimentError {

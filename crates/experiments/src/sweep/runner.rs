@@ -248,6 +248,8 @@ impl SweepRunner<'_> {
             let loaded =
                 stored.load(&mut self.library.lock().unwrap_or_else(PoisonError::into_inner), &point.spec)?;
             let LoadedDataset { train, test, digest } = loaded;
+            crate::memory::check_model(&point.spec.model, train.info(), test.len(), 1)
+                .map_err(ExperimentError::usage)?;
             for unused in
                 train.schema().into_iter().flat_map(|schema| unused_with_schema(&point.spec, schema))
             {

@@ -5,6 +5,7 @@
 //! 8305).
 
 mod handshake_failure;
+mod leader_search;
 
 pub(crate) use handshake_failure::mark_foreign;
 
@@ -19,7 +20,7 @@ use rustls::{ClientConfig, pki_types::ServerName};
 use std::{
     fmt, io,
     net::SocketAddr,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicUsize},
     task::{Context, Poll},
     time::Duration,
 };
@@ -44,6 +45,16 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Socket for T {}
 pub trait Dial: Send + Sync + fmt::Debug {
     /// Opens a socket to `host` and `port`.
     fn dial(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Box<dyn Socket>>>;
+
+    /// Like `dial`, but prefers the host's `nth` address, counting cyclically. Several coordinators may share a name.
+    fn dial_nth(
+        &self,
+        host: String,
+        port: u16,
+        _nth: usize,
+    ) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
+        self.dial(host, port)
+    }
 }
 
 /// Opens operating system TCP sockets with Nagle's algorithm disabled.
@@ -54,6 +65,30 @@ impl Dial for TcpDialer {
     fn dial(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
         Box::pin(async move { Ok(Box::new(connect(&host, port).await?) as Box<dyn Socket>) })
     }
+
+    fn dial_nth(
+        &self,
+        host: String,
+        port: u16,
+        nth: usize,
+    ) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
+        Box::pin(async move {
+            let addresses = lookup_host((host.as_str(), port)).await?.collect();
+            let stream = connect_to_first(rotate(addresses, nth)).await?;
+            stream.set_nodelay(true)?;
+            Ok(Box::new(stream) as Box<dyn Socket>)
+        })
+    }
+}
+
+/// Orders a host's addresses from the `nth` on. They are sorted first, because name servers shuffle them.
+fn rotate(mut addresses: Vec<SocketAddr>, nth: usize) -> Vec<SocketAddr> {
+    let prefers_ipv6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
+    addresses.sort_by_key(|address| (address.is_ipv6() != prefers_ipv6, *address));
+    let mut addresses = interleave_families(addresses.into_iter());
+    let first = nth % addresses.len().max(1);
+    addresses.rotate_left(first);
+    addresses
 }
 
 /// Connects to whichever address of a host answers first.
@@ -107,12 +142,24 @@ pub struct Connector {
     /// Role and name required in the server's certificate. `None` accepts any identity.
     holder: Option<(Role, Arc<str>)>,
     revoked: SharedRevocations,
+    /// The URLs among which the leader is searched. If empty, only the endpoint's URL is used.
+    coordinators: Arc<[Uri]>,
+    /// The turn at which the next search starts. All clones share it.
+    first_turn: Arc<AtomicUsize>,
 }
 
 impl Connector {
     /// Creates a connector. If `tls` is `None`, connections are unencrypted.
     pub fn new(dial: Arc<dyn Dial>, tls: Option<Arc<ClientConfig>>) -> Self {
-        Self { dial, tls, host: None, holder: None, revoked: SharedRevocations::default() }
+        Self {
+            dial,
+            tls,
+            host: None,
+            holder: None,
+            revoked: SharedRevocations::default(),
+            coordinators: Arc::default(),
+            first_turn: Arc::default(),
+        }
     }
 
     /// Verifies the server's certificate against `host` instead of the dialled address.
@@ -136,6 +183,22 @@ impl Connector {
     #[must_use]
     pub fn with_expected_identity(self, role: Role, name: &str) -> Self {
         Self { holder: Some((role, name.into())), ..self }
+    }
+
+    /// Opens a connection to `uri`, preferring the `nth` address of its host if given.
+    fn open(&self, uri: Uri, nth: Option<usize>) -> BoxFuture<'static, io::Result<TokioIo<Box<dyn Socket>>>> {
+        let connector = self.clone();
+        Box::pin(async move {
+            let wrong = |why: &str| io::Error::new(io::ErrorKind::InvalidInput, format!("{uri}: {why}"));
+            // IPv6 addresses are enclosed in brackets.
+            let host = uri.host().ok_or_else(|| wrong("no host"))?.trim_matches(['[', ']']).to_owned();
+            let port = uri.port_u16().unwrap_or(if connector.tls.is_some() { 443 } else { 80 });
+            let socket = match nth {
+                Some(nth) => connector.dial.dial_nth(host.clone(), port, nth).await?,
+                None => connector.dial.dial(host.clone(), port).await?,
+            };
+            Ok(TokioIo::new(connector.handshake(socket, &host).await?.0))
+        })
     }
 
     /// Runs the TLS handshake, if configured, on an open socket to `host`. Returns the stream and the server's identity.
@@ -176,15 +239,7 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let connector = self.clone();
-        Box::pin(async move {
-            let wrong = |why: &str| io::Error::new(io::ErrorKind::InvalidInput, format!("{uri}: {why}"));
-            // IPv6 addresses are enclosed in brackets.
-            let host = uri.host().ok_or_else(|| wrong("no host"))?.trim_matches(['[', ']']).to_owned();
-            let port = uri.port_u16().unwrap_or(if connector.tls.is_some() { 443 } else { 80 });
-            let socket = connector.dial.dial(host.clone(), port).await?;
-            Ok(TokioIo::new(connector.handshake(socket, &host).await?.0))
-        })
+        self.open(uri, None)
     }
 }
 
@@ -230,6 +285,15 @@ mod tests {
         assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
         let nowhere = connect_to_first(Vec::new()).await.unwrap_err();
         assert_eq!(nowhere.to_string(), "the host has no address");
+    }
+
+    #[test]
+    fn each_address_of_a_name_has_its_turn_however_the_name_server_orders_them() {
+        let mut addresses: Vec<SocketAddr> = (1..=3).map(|port| ([127, 0, 0, 1], port).into()).collect();
+        for (nth, port) in [1, 2, 3, 1].into_iter().enumerate() {
+            addresses.rotate_right(1);
+            assert_eq!(rotate(addresses.clone(), nth)[0].port(), port);
+        }
     }
 
     #[test]

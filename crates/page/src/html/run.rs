@@ -138,6 +138,9 @@ fn privacy_section(privacy: &PrivacyView, section: &serde_json::Value) -> Markup
                     None => { span class="bad" { "not finite" } }
                 }
                 @match privacy.budget {
+                    Some(budget) if privacy.epsilon.is_some_and(|epsilon| epsilon > budget) => {
+                        " by all runs together, which is above this run's limit of " (budget)
+                    }
                     Some(budget) => { " of " (budget) @if let Some(epsilon) = privacy.epsilon { (progress_bar((epsilon * 1e6) as u64, (budget * 1e6) as u64)) } }
                     None => { span class="dim" { ", without a budget" } }
                 }

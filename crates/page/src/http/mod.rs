@@ -8,6 +8,7 @@ mod metrics_route;
 mod peers;
 mod public_url;
 mod query;
+mod waiting;
 
 pub use crate::compat::in_http::*;
 pub use metrics_route::with_metrics;
@@ -34,15 +35,16 @@ use rustls::ServerConfig;
 use std::{convert::Infallible, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
 use tokio::{
     net::TcpListener,
-    sync::{Semaphore, mpsc},
+    sync::{Mutex, Semaphore, mpsc},
     task::JoinSet,
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
+use waiting::{WAITING_MAX, WaitingConnections, WaitingTicket};
 
-/// Maximum number of concurrent connections. Further clients wait to be accepted.
-const CONNECTIONS: usize = 64;
+/// Maximum number of concurrent responses. Further requests wait.
+const RESPONSES: usize = 64;
 /// Timeout for the TLS handshake and for reading the request headers.
 const REQUEST: Duration = Duration::from_secs(5);
 /// Default timeout for producing a response. An [`AccessPolicy`] can override it.
@@ -118,6 +120,7 @@ struct ClientConnection {
     io: Pin<Box<dyn Socket>>,
     /// The reason why access was denied, if it was.
     refused: Option<IdentityError>,
+    ticket: WaitingTicket,
 }
 
 /// What the server needs to answer a request.
@@ -127,6 +130,7 @@ struct Responder {
     checks_host: bool,
     public_url: Option<PublicUrl>,
     timeout: Duration,
+    slots: Semaphore,
 }
 
 impl Responder {
@@ -178,30 +182,27 @@ pub async fn serve(
     // On loopback without TLS, reject other host names to prevent DNS rebinding attacks.
     let checks_host = policy.tls().is_none() && listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
     let time_limit = policy.patience();
-    let responder =
-        Arc::new(Responder { router, checks_host, public_url: policy.public_url(), timeout: time_limit });
+    let responder = Arc::new(Responder {
+        router,
+        checks_host,
+        public_url: policy.public_url(),
+        timeout: time_limit,
+        slots: Semaphore::new(RESPONSES),
+    });
     let policy = Arc::new(policy);
     let (sender, mut ready) = mpsc::channel(1);
-    let open = move |io, _: SocketAddr| open(Arc::clone(&policy), io);
-    let handshakes = HandshakeLimits { at_once: CONNECTIONS, within: REQUEST };
+    let waiting = WaitingConnections::default();
+    let open = move |io, _: SocketAddr| open(Arc::clone(&policy), io, waiting.add());
+    // The additional handshake displaces the oldest one.
+    let handshakes = HandshakeLimits { at_once: WAITING_MAX + 1, within: REQUEST };
     let complain = |why: &str| tracing::debug!("the page: {why}");
     let accepting = tokio::spawn(identity::accept(listener, handshakes, open, complain, sender));
-    let places = Arc::new(Semaphore::new(CONNECTIONS));
     let mut visits = JoinSet::new();
-    loop {
-        let place = Arc::clone(&places).acquire_owned();
-        let next = async { (place.await, ready.recv().await) };
-        let visitor = tokio::select! {
-            biased;
-            () = stop.cancelled() => break,
-            (place, visitor) = next => place.ok().zip(visitor),
-        };
-        let Some((place, visitor)) = visitor else { break };
+    while let Some(Some(visitor)) = stop.run_until_cancelled(ready.recv()).await {
         let Ok(visitor) = visitor else { continue };
         while visits.try_join_next().is_some() {}
         let responder = Arc::clone(&responder);
         visits.spawn(async move {
-            let _place = place;
             // A timeout only affects this client, so it needs no handling.
             let _ = timeout(time_limit + TRANSFER, serve_connection(visitor, &responder)).await;
         });
@@ -210,19 +211,31 @@ pub async fn serve(
     let _ = timeout(DRAIN, async { while visits.join_next().await.is_some() {} }).await;
 }
 
-async fn open<D: AccessPolicy>(policy: Arc<D>, io: impl Socket) -> Result<ClientConnection, IdentityError> {
+async fn open<D: AccessPolicy>(
+    policy: Arc<D>,
+    io: impl Socket,
+    ticket: WaitingTicket,
+) -> Result<ClientConnection, String> {
     let (io, who): (Pin<Box<dyn Socket>>, _) = match policy.tls() {
         None => (Box::pin(io), None),
-        Some(tls) => identity::accept_tls(io, tls).await?,
+        Some(tls) => {
+            let handshake = ticket.run_until_cancelled(identity::accept_tls(io, tls)).await;
+            handshake.ok_or("too many connections are idle")?.map_err(|error| error.to_string())?
+        }
     };
-    Ok(ClientConnection { io, refused: policy.admit(who.as_ref()).err() })
+    Ok(ClientConnection { io, refused: policy.admit(who.as_ref()).err(), ticket })
 }
 
 async fn serve_connection(visitor: ClientConnection, responder: &Responder) {
-    let ClientConnection { io, refused } = visitor;
+    let ClientConnection { io, refused, ticket } = visitor;
+    let displaced = CancellationToken::clone(&ticket);
+    // A request exchanges the ticket for a slot, which is held until the response has been sent.
+    let held = &Mutex::new((Some(ticket), None));
     let service = service_fn(|request: Request<Incoming>| {
         let refused = refused.clone();
         async move {
+            let slot = responder.slots.acquire().await.ok();
+            *held.lock().await = (None, slot);
             let answer = match refused {
                 Some(why) => failure(StatusCode::FORBIDDEN, &why.to_string()),
                 None => responder.respond(request).await,
@@ -235,9 +248,8 @@ async fn serve_connection(visitor: ClientConnection, responder: &Responder) {
         .header_read_timeout(REQUEST)
         .keep_alive(false)
         .max_buf_size(HEAD_BYTES)
-        .serve_connection(TokioIo::new(io), service)
-        .await;
-    if let Err(error) = served {
+        .serve_connection(TokioIo::new(io), service);
+    if let Some(Err(error)) = displaced.run_until_cancelled(served).await {
         tracing::debug!(%error, "dashboard connection failed");
     }
 }

@@ -13,6 +13,8 @@ pub enum ColumnRemark {
     MergedSpellings,
     /// The column is left out, because only case or punctuation distinguishes its name from another.
     SimilarName,
+    /// The column is left out, because its text cannot be read as numbers or categories.
+    FreeText,
 }
 
 impl ColumnRemark {
@@ -20,6 +22,7 @@ impl ColumnRemark {
         match self {
             Self::MergedSpellings => " (remark: spellings are merged)",
             Self::SimilarName => " (remark: another column has a similar name)",
+            Self::FreeText => " (remark: free text, identifiers or dates)",
         }
     }
 
@@ -30,7 +33,7 @@ impl ColumnRemark {
 
     /// Reverses [`Self::to_column`].
     pub(super) fn parse(column: &ReportedColumn) -> Option<(&str, Self)> {
-        let mut all = [Self::MergedSpellings, Self::SimilarName].into_iter();
+        let mut all = [Self::MergedSpellings, Self::SimilarName, Self::FreeText].into_iter();
         all.find_map(|remark| Some((column.name.strip_suffix(remark.suffix())?, remark)))
     }
 
@@ -40,6 +43,10 @@ impl ColumnRemark {
             Self::MergedSpellings => {
                 "has values that differ only in letter case or spacing, which are merged; to keep them apart or to \
                  confirm the merge, list its `values` in `[data.variables]`"
+            }
+            Self::FreeText => {
+                "is left out, because it looks like free text, identifiers or dates; to use it, declare its type in \
+                 `[data.variables]`"
             }
             Self::SimilarName => {
                 "is left out, because only case or punctuation distinguishes its name from another; to keep both, \

@@ -46,7 +46,9 @@ impl RunRequirements {
             columns.retain(|column| ColumnRemark::parse(column).is_none());
         }
         let warnings = sites.iter().map(|((name, remark), sites)| {
-            format!("{SITE_DIFFERENCE}{name} at {} {}", shorten(sites), remark.explanation())
+            // Most tables have an identifier or a date, so this remark raises no alert.
+            let start = if *remark == ColumnRemark::FreeText { "column " } else { SITE_DIFFERENCE };
+            format!("{start}{name} at {} {}", shorten(sites), remark.explanation())
         });
         warnings.collect()
     }

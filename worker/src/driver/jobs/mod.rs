@@ -36,7 +36,7 @@ use crate::{
     snapshots::SnapshotStore,
     transfer::{TransferError, UploadOutcome, VectorCache},
 };
-use algorithms::{Algorithm, MODEL, Vector, Vectors};
+use algorithms::{Algorithm, MODEL, Vector, Vectors, model_buffers::BUFFERS};
 pub(super) use analysed_tables::AnalysedTables;
 pub(super) use blocking_trainer::BlockingTrainer;
 use blocking_trainer::NextStep;
@@ -307,6 +307,10 @@ impl JobRunner {
             None => self.trainer.load_data(permit, Split::Train).await?,
         };
         let down = self.fetch_vectors(order, algorithm.as_ref(), length, cancel).await?;
+        if *round == 0 {
+            run_setup::check_signed_weights(&mut self.trainer, permit, &down[MODEL], down.get(BUFFERS))
+                .await?;
+        }
         let mut reporter = self.line.reporter(run, *round, Phase::Training, self.began);
         // The number of steps would reveal that of the records.
         let hides_steps = permit.plan.pipeline().hides_site_metrics();
@@ -374,9 +378,7 @@ impl JobRunner {
             algorithm.packed().and_then(|name| order.vectors.iter().find(|vector| vector.name == name));
         let named = others.iter().chain([&model]).chain(packed).map(|vector| vector.digest);
         self.cache.keep(&order.run, named.chain(model.base()));
-        let run = &order.run;
-        let round = order.round;
-        let spec = &order.spec;
+        let (run, round, spec) = (&order.run, order.round, &order.spec);
         let mut down = Vectors::new();
         down.insert(MODEL.to_owned(), self.fetch_model(run, round, spec, &model, packed, cancel).await?);
         for vector in others {
@@ -538,11 +540,12 @@ impl JobRunner {
         for vector in [&order.model].into_iter().chain(&order.packed).chain(&order.buffers) {
             self.cache.keep_also(&order.run, vector.digest);
         }
-        let run = &order.run;
-        let round = order.round;
-        let spec = &order.spec;
+        let (run, round, spec) = (&order.run, order.round, &order.spec);
         let model = self.fetch_model(run, round, spec, &order.model, order.packed.as_ref(), cancel).await?;
         let buffers = self.fetch_buffers(order, cancel).await?;
+        if spec.pipeline().is_evaluation() {
+            run_setup::check_signed_weights(&mut self.trainer, permit, &model, buffers.as_ref()).await?;
+        }
         Ok(EvaluateJob { spec: Arc::clone(&order.spec), model, buffers })
     }
 

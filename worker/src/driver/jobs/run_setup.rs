@@ -7,18 +7,22 @@ use super::{
     BlockingTrainer, Checked, Contents, DataDescriber, JobChannel, JobError, JobPermit, PendingDisclosure,
     digest_of, unless_cancelled,
 };
-use crate::{disclosures::DisclosureKind, message::RunSetupRequest, transfer::UploadOutcome};
+use crate::{
+    consent::other_weights, disclosures::DisclosureKind, initial_weights::first_model,
+    message::RunSetupRequest, transfer::UploadOutcome,
+};
+use algorithms::Vector;
 use proto::{
     current::worker_message::Body,
     limits::MESSAGE_BYTES,
-    model::{InitialModelData, ModelParts, Tensors},
+    model::{InitialModelData, ModelParts},
     names::WorkerName,
+    signature::{SignedWeights, weights_digest},
     v1::{self, DeclineReason, Phase},
 };
 use std::sync::Arc;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
-use training::InitialModel;
 
 /// Creates the initial weights with the trainer and uploads them.
 pub(super) async fn upload_weights(
@@ -105,13 +109,37 @@ pub(super) async fn description<T: Send + 'static>(
     Ok(released)
 }
 
-fn first_model(opened: InitialModel) -> InitialModelData {
-    let named = |tensors: Vec<(String, Vec<u64>)>| -> Tensors {
-        let extents = |shape: Vec<u64>| shape.into_iter().map(|extent| extent as usize).collect();
-        tensors.into_iter().map(|(name, shape)| (name, extents(shape))).collect()
+/// Refuses a run's initial model if the submitter signed another one.
+pub(super) async fn check_signed_weights(
+    trainer: &mut BlockingTrainer,
+    permit: &JobPermit,
+    model: &Vector,
+    buffers: Option<&Vector>,
+) -> Result<(), JobError> {
+    let Some(signed) = permit.signed_weights()? else { return Ok(()) };
+    let spec = permit.plan.spec();
+    let own = match spec.external() {
+        Some(custom) => {
+            let parts = ModelParts {
+                tensors: custom.tensors.clone(),
+                buffers: custom.buffers.clone(),
+                ..ModelParts::default()
+            };
+            InitialModelData { parts, ..InitialModelData::default() }
+        }
+        None => first_model(trainer.open(permit.run.clone(), Arc::clone(spec)).await?),
     };
-    let InitialModel { tensors, initial, buffers, first_buffers, frozen, .. } = opened;
-    let parts =
-        ModelParts { tensors: named(tensors), buffers: named(buffers), frozen, ..ModelParts::default() };
-    InitialModelData { parts, weights: initial, buffers: first_buffers, ..InitialModelData::default() }
+    let (model, buffers) = (Arc::clone(model), buffers.cloned().unwrap_or_default());
+    let matches = spawn_blocking(move || match signed {
+        SignedWeights::Seed => own.weights == *model,
+        _ => {
+            weights_digest(&[(&own.parts.tensors, &model), (&own.parts.buffers, &buffers)])
+                .map(SignedWeights::Digest)
+                == Some(signed)
+        }
+    });
+    if matches.await.map_err(|_| JobError::Cancelled)? {
+        return Ok(());
+    }
+    Err(JobError::Declined(DeclineReason::Privacy, other_weights(signed)))
 }

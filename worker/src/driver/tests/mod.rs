@@ -1,5 +1,6 @@
 //! Tests complete jobs against a mock coordinator on a real socket, with a toy objective.
 
+mod leader_search;
 mod overlap;
 mod policy;
 mod secure;

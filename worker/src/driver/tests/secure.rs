@@ -184,3 +184,27 @@ async fn a_noised_update_with_a_residual_is_charged_even_if_it_is_never_uploaded
     assert!(coordinator.state().offers.is_empty());
     worker.stop().await;
 }
+
+#[tokio::test]
+async fn a_restarted_worker_answers_no_request_of_a_former_leader() {
+    let (mut former, mut leader) = (MockCoordinator::start().await, MockCoordinator::start().await);
+    let unmask = CoordinatorBody::Open(proto::current::Open { run: "r-1".into(), ..Default::default() });
+    let introduce = CoordinatorBody::Introduce(v1::Introduce { run: "r-2".into() });
+    *former.state() = MockState { epoch: 7, after_welcome: vec![introduce, unmask], ..MockState::default() };
+    leader.state().epoch = 8;
+    let dir = tempfile::tempdir().unwrap();
+    let worker = masking(&leader, dir.path());
+    introduction(&mut leader.session().await).await;
+    worker.stop().await;
+
+    let worker = masking(&former, dir.path());
+    assert!(former.session().await.ends_unanswered().await);
+    worker.stop().await;
+
+    // The former leader is listed first and still claims to lead.
+    leader.address = format!("{},{}", former.address, leader.address);
+    let worker = masking(&leader, dir.path());
+    introduction(&mut leader.session().await).await;
+    worker.stop().await;
+    assert_eq!(["r-1", "r-2"].map(|run| crate::secure::has_keys(dir.path(), run)), [true, false]);
+}

@@ -384,6 +384,7 @@ impl RunSetup<'_> {
                 .open(&site.spec)
                 .map_err(|error| WorkerError::Training(error.to_string()))?;
             check_buffer_names(&site.spec, &opened.buffers).map_err(WorkerError::Run)?;
+            site.check_signed_weights(&opened, has_weights).map_err(WorkerError::Run)?;
             site.begin(is_new).map_err(fatal)?;
             Ok::<_, WorkerError>(opened)
         };

@@ -4,6 +4,7 @@
 //! [`check`] enforces both for every job, whether or not the coordinator sent an offer. The submodules are:
 //!
 //! * `verdict`: the consent rules.
+//! * `terms`: a signature's expiry, single use and initial weights.
 //! * `store`: requests and decisions in the state directory.
 //! * `offers`: answers to the coordinator.
 //! * `review`: the owner's commands.
@@ -15,6 +16,7 @@ mod review_details;
 mod store;
 mod study;
 mod summary;
+mod terms;
 #[cfg(test)]
 mod tests;
 mod verdict;
@@ -23,6 +25,7 @@ pub(crate) use offers::RunOffers;
 pub use review::{ConsentReview, ReviewError, ReviewState, Submitter, approve, list, refuse};
 pub use store::StoreError;
 pub use summary::RunSummary;
+pub(crate) use terms::{RequiredTerm, other_weights, record_round, signed_weights};
 pub(crate) use verdict::{ConsentVerdict, unplanned_job};
 
 use crate::{Config, policy::AllowedRuns};
@@ -154,6 +157,9 @@ fn decide_and_store(
         Ok(submitter) => submitter,
         Err(reason) => return ConsentVerdict::Refused(reason),
     };
+    if let Some(Err(reason)) = submitter.map(|signed| terms::record_use(config, &signed, run, None)) {
+        return ConsentVerdict::Refused(reason);
+    }
     let store = ConsentStore::new(&config.state_dir);
     let decided = store.decision(run).and_then(|decision| {
         let verdict = decide(&policy, spec, submitter, decision.as_ref());

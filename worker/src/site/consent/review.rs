@@ -4,7 +4,7 @@
 use super::{
     is_required,
     store::{ConsentDecision, ConsentRequest, ConsentStore, StoreError},
-    verdict::{ConsentVerdict, check_signature, decide, is_listed, signer},
+    verdict::{ConsentVerdict, check_signature, decide, is_listed, verify},
 };
 use crate::{Config, policy::SitePolicy};
 use proto::{names::RunId, spec::RunSpec};
@@ -165,7 +165,7 @@ fn decided(is_approved: bool) -> ReviewState {
 }
 
 fn review(policy: &SitePolicy, request: &ConsentRequest, state: ReviewState) -> ConsentReview {
-    let key = request.signature.as_ref().and_then(|signature| signer(&request.spec, signature));
+    let key = request.signature.as_ref().and_then(|signature| Some(verify(&request.spec, signature)?.key));
     ConsentReview {
         id: request.id(),
         run: request.run.clone(),

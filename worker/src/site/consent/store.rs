@@ -7,6 +7,7 @@ use proto::{digest::Digest, limits::MESSAGE_BYTES, names::RunId, spec::RunSpec, 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     collections::BTreeMap,
+    fmt::Display,
     fs,
     io::{self, Write},
     os::unix::fs::{MetadataExt, chown, fchown},
@@ -68,6 +69,13 @@ pub(super) struct ConsentDecision {
     pub(super) request: ConsentRequest,
 }
 
+/// The run that has used a single-use signature, and its latest training round. It is kept in `consent/signatures`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SignatureUse {
+    pub(super) run: RunId,
+    pub(super) round: u64,
+}
+
 /// A file's modification time and inode, which change whenever it is replaced.
 pub(super) type FileVersion = (SystemTime, u64);
 
@@ -77,6 +85,7 @@ pub(super) struct ConsentStore {
     state_dir: PathBuf,
     requests: PathBuf,
     decisions: PathBuf,
+    signatures: PathBuf,
 }
 
 impl ConsentStore {
@@ -86,6 +95,7 @@ impl ConsentStore {
             state_dir: state_dir.to_owned(),
             requests: folder.join("requests"),
             decisions: folder.join("decisions"),
+            signatures: folder.join("signatures"),
         }
     }
 
@@ -138,6 +148,14 @@ impl ConsentStore {
         self.write(&self.decisions, &decision.request.run, decision)
     }
 
+    pub(super) fn signature_use(&self, name: Digest) -> Result<Option<SignatureUse>, StoreError> {
+        read(&file(&self.signatures, name))
+    }
+
+    pub(super) fn save_signature_use(&self, name: Digest, used: &SignatureUse) -> Result<(), StoreError> {
+        self.write(&self.signatures, name, used)
+    }
+
     /// Returns a store whose requests are a peer's runs that need no approval. The owner can still refuse them.
     pub(super) fn unreviewed(state_dir: &Path) -> Self {
         let mut store = Self::new(state_dir);
@@ -146,8 +164,8 @@ impl ConsentStore {
     }
 
     /// Writes a file for the user who owns the state directory, since a site owner may run commands as root.
-    fn write(&self, folder: &Path, run: &RunId, value: &impl Serialize) -> Result<(), StoreError> {
-        let path = file(folder, run);
+    fn write(&self, folder: &Path, name: impl Display, value: &impl Serialize) -> Result<(), StoreError> {
+        let path = file(folder, name);
         let write = || {
             let owner = fs::metadata(&self.state_dir)?;
             // Only root may change a file's owner. Any other user is writing to their own state directory, so
@@ -170,8 +188,8 @@ impl ConsentStore {
     }
 }
 
-fn file(folder: &Path, run: &RunId) -> PathBuf {
-    folder.join(format!("{run}.json"))
+fn file(folder: &Path, name: impl Display) -> PathBuf {
+    folder.join(format!("{name}.json"))
 }
 
 fn version(metadata: &fs::Metadata) -> FileVersion {

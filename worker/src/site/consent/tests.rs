@@ -261,3 +261,39 @@ fn text_from_the_run_file_cannot_change_the_display() {
         assert!(text.is_ascii() && !text.contains(char::is_control) && text.contains("202e"), "{text}");
     }
 }
+
+fn sign_with(key: &SigningKey, terms: serde_json::Value) -> RunSignature {
+    let terms: proto::signature::SignatureTerms = serde_json::from_value(terms).unwrap();
+    terms.sign(spec(WARD).to_json(), key.public().to_string(), |text| key.sign(text))
+}
+
+#[test]
+fn the_terms_of_a_signature_cannot_be_removed_changed_or_replayed() {
+    let (folder, mut config) = site(AllowedRuns::All);
+    let anna = new_key(&folder, "anna");
+    config.policy.as_mut().unwrap().submitters = vec![anna.public().to_string()];
+    let answer =
+        |id, signature| offer(&mut RunOffers::new(Arc::new(config.clone())), id, WARD, Some(signature));
+    assert_eq!(sign_with(&anna, serde_json::json!({})), sign(&anna, WARD), "the released form");
+
+    let expired = sign_with(&anna, serde_json::json!({"expires": 1}));
+    assert!(answer("ward-1", expired.clone()).1.contains("expired at 1970"));
+    for terms in ["", "{}", r#"{"expires":99999999999}"#] {
+        let signature = [&expired.signature[..64], terms.as_bytes()].concat();
+        assert!(answer("ward-1", RunSignature { signature, ..expired.clone() }).1.contains("not valid"));
+    }
+    let accepted_earlier = ConsentRequest::new(&run("ward-1"), &spec(WARD), Some(expired), true);
+    ConsentStore::new(folder.path()).save_request(&accepted_earlier).unwrap();
+    assert!(check(&config, &run("ward-1"), &spec(WARD)).unwrap_err().contains("expired"));
+
+    let once = |id: &str| sign_with(&anna, serde_json::json!({"id": id.repeat(64)}));
+    let train = |round| record_round(&config, &run("ward-1"), &spec(WARD), round);
+    for round in [0, 2, 2] {
+        assert_eq!(answer("ward-1", once("a")).0, ApprovalState::Accepted);
+        train(round).unwrap();
+    }
+    assert!(answer("ward-2", once("a")).1.contains("already used for run ward-1"));
+    assert!(train(0).unwrap_err().contains("already used for the rounds up to 2"));
+    answer("ward-1", once("b"));
+    train(0).unwrap();
+}

@@ -6,7 +6,9 @@ use crate::{
     policy::{AllowedRuns, SitePolicy},
 };
 use identity::SubmitterKey;
-use proto::{approval::covers, limits::SIGNED_SPEC_BYTES, spec::RunSpec, v1::RunSignature};
+use proto::{
+    approval::covers, limits::SIGNED_SPEC_BYTES, signature::SignatureTerms, spec::RunSpec, v1::RunSignature,
+};
 
 /// Whether the site takes part in a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,24 +21,31 @@ pub(crate) enum ConsentVerdict {
     Refused(String),
 }
 
-/// Returns the key that signed `spec`, or that signed the run file from which `spec` was completed.
-pub(super) fn signer(spec: &RunSpec, signature: &RunSignature) -> Option<SubmitterKey> {
-    let key: SubmitterKey = signature.key.parse().ok()?;
-    let is_valid =
-        signature.spec.len() <= SIGNED_SPEC_BYTES && key.verifies(&signature.spec, &signature.signature);
-    (is_valid && covers(&RunSpec::from_json(&signature.spec).ok()?, spec)).then_some(key)
+/// The key and the terms of a valid signature.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct VerifiedSignature {
+    pub(super) key: SubmitterKey,
+    pub(super) terms: SignatureTerms,
+}
+
+/// Verifies a signature of `spec`, or of the run file from which `spec` was completed.
+pub(super) fn verify(spec: &RunSpec, signature: &RunSignature) -> Option<VerifiedSignature> {
+    let key: SubmitterKey =
+        signature.key.parse().ok().filter(|_| signature.spec.len() <= SIGNED_SPEC_BYTES)?;
+    let terms = SignatureTerms::verify(signature, |text, bytes| key.verifies(text, bytes))?;
+    covers(&RunSpec::from_json(&signature.spec).ok()?, spec).then_some(VerifiedSignature { key, terms })
 }
 
 pub(super) fn is_listed(policy: &SitePolicy, key: SubmitterKey) -> bool {
     policy.submitters.iter().any(|listed| listed.parse() == Ok(key))
 }
 
-/// Applies `policy.submitters`, and returns the listed key that has signed the run.
+/// Applies `policy.submitters` and `policy.signature_terms`, and returns the signature of a listed key.
 pub(super) fn check_signature(
     policy: &SitePolicy,
     spec: &RunSpec,
     signature: Option<&RunSignature>,
-) -> Result<Option<SubmitterKey>, String> {
+) -> Result<Option<VerifiedSignature>, String> {
     if policy.submitters.is_empty() {
         return Ok(None);
     }
@@ -51,9 +60,11 @@ pub(super) fn check_signature(
                     --signing-key` or `starling run sign`, and upgrade an older coordinator or relay"
             .to_owned());
     };
-    match signer(spec, signature) {
-        Some(key) if is_listed(policy, key) => Ok(Some(key)),
-        Some(key) => Err(format!(
+    match verify(spec, signature) {
+        Some(signed) if is_listed(policy, signed.key) => {
+            super::terms::check(policy, spec, &signed.terms).map(|()| Some(signed))
+        }
+        Some(VerifiedSignature { key, .. }) => Err(format!(
             "the run is signed by {key}, which this site's owner has not listed under `policy.submitters`"
         )),
         None => Err(
@@ -67,7 +78,7 @@ pub(super) fn check_signature(
 pub(super) fn decide(
     policy: &SitePolicy,
     spec: &RunSpec,
-    submitter: Option<SubmitterKey>,
+    signed: Option<VerifiedSignature>,
     decision: Option<&ConsentDecision>,
 ) -> ConsentVerdict {
     let needs_approval = policy.runs == AllowedRuns::Approved;
@@ -78,7 +89,7 @@ pub(super) fn decide(
             ConsentVerdict::Refused("this site's owner has refused the run".to_owned())
         }
         None if needs_approval => ConsentVerdict::Pending,
-        _ => ConsentVerdict::Accepted { submitter },
+        _ => ConsentVerdict::Accepted { submitter: signed.map(|signed| signed.key) },
     }
 }
 

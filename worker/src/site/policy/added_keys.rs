@@ -4,7 +4,7 @@
 //! added keys are therefore held in its one open map, under a name that no model can have.
 
 use super::{ModelPolicy, SitePolicy};
-use crate::site::check::AllowedChecks;
+use crate::site::{check::AllowedChecks, consent::RequiredTerm};
 use analyses::disclosure::{CountScope, ROWS_PER_PARAMETER};
 use proto::spec::added_keys::split;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
@@ -23,6 +23,7 @@ const KEYS: &[&str] = &[
     "compare_incomplete_rows",
     "counts",
     "rows_per_parameter",
+    "signature_terms",
 ];
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -57,6 +58,8 @@ pub(crate) struct AddedPolicyKeys {
     pub(crate) score_histograms: bool,
     /// What `starling run check --sites` may examine and report: `settings`, `header`, `run` or `causes`. Defaults to `run`.
     pub(crate) checks: AllowedChecks,
+    /// What each signature must carry: any of `expiry`, `single_use` and `weights`. Needs `submitters`. Empty by default.
+    pub(crate) signature_terms: Vec<RequiredTerm>,
 }
 
 impl Default for AddedPolicyKeys {
@@ -72,6 +75,7 @@ impl Default for AddedPolicyKeys {
             rows_per_parameter: ROWS_PER_PARAMETER,
             score_histograms: true,
             checks: AllowedChecks::default(),
+            signature_terms: Vec::new(),
         }
     }
 }

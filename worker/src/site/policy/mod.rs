@@ -141,6 +141,13 @@ impl SitePolicy {
                 "`ed25519:` and 64 hexadecimal digits, as `starling run key show` prints them",
             );
         }
+        if self.submitters.is_empty() && !self.added_keys().signature_terms.is_empty() {
+            return wrong(
+                "policy.submitters",
+                "empty".to_owned(),
+                "at least one key, because `signature_terms` is set",
+            );
+        }
         // The name of a ledger is a file name.
         let ledgers = self.model_names().filter_map(|name| self.models[name].data.as_ref());
         let mut names = self.model_names().filter(|name| *name != ANY_MODEL).chain(ledgers);

@@ -1,0 +1,71 @@
+//! Tests that a worker is asked again as soon as it may have been repaired.
+
+use crate::machine::{
+    tests::{DIGEST, Scenario, assigned, rules},
+    *,
+};
+use algorithms::staleness::StalenessWeight;
+use proto::{spec::AsyncSpec, v1::DeclineReason};
+
+fn open(settings: MachineSettings) -> Scenario {
+    let mut run = Scenario::new(settings);
+    run.join(1, &["a", "b", "c"]);
+    run
+}
+
+/// Restarts `c`, and returns whether it gets an assignment.
+fn restart(run: &mut Scenario) -> bool {
+    run.at(5, Event::Left { worker: "c".into() });
+    assigned(&run.join(6, &["c"])) == ["c"]
+}
+
+#[test]
+fn a_worker_that_declined_is_assigned_when_it_reconnects() {
+    let staleness = StalenessWeight::default();
+    let asynchronous =
+        Some(AsyncSpec::FedBuff { buffer_size: 3, concurrency: None, staleness, max_staleness: 3 });
+    for settings in [
+        rules(),
+        MachineSettings { secure: true, ..rules() },
+        MachineSettings { fixed_members: true, ..rules() },
+        MachineSettings { asynchronous, ..rules() },
+    ] {
+        for reason in [DeclineReason::State, DeclineReason::Model, DeclineReason::Transfer] {
+            let mut run = open(settings.clone());
+            run.at(2, Event::Declined { worker: "c".into(), round: 0, reason, detail: String::new() });
+            assert!(restart(&mut run), "{reason:?} with {settings:?}");
+            assert_eq!(run.machine.offer("c", 0), UploadDecision::Accept);
+        }
+    }
+}
+
+#[test]
+fn a_rejected_worker_is_assigned_if_it_is_needed_and_not_quarantined() {
+    let reject = || Event::Rejected {
+        worker: "c".into(),
+        round: 0,
+        reason: RejectReason::NotFinite,
+        detail: String::new(),
+    };
+    let mut run = open(rules());
+    run.at(2, reject());
+    assert!(!restart(&mut run), "two updates are enough");
+
+    let mut run = open(MachineSettings { min_updates: 3, ..rules() });
+    run.at(2, reject());
+    assert!(restart(&mut run));
+    run.at(7, reject());
+    assert!(!restart(&mut run), "it is quarantined");
+    assert_eq!(assigned(&run.at(8, Event::Quarantine { worker: "c".into(), on: false })), ["c"]);
+}
+
+#[test]
+fn a_worker_that_reconnects_while_its_void_round_commits_is_in_the_next_group() {
+    let mut run = open(MachineSettings { secure: true, min_updates: 3, ..rules() });
+    for worker in ["a", "b", "c"] {
+        run.update(2, worker, 0);
+    }
+    run.at(3, Event::Spoilt { round: 0, reason: "another secret".into(), worker: Some("c".into()) });
+    restart(&mut run);
+    assert_eq!(assigned(&run.at(7, Event::Committed { round: 0, digest: DIGEST })), ["a", "b", "c"]);
+}

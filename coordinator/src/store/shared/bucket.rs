@@ -1,0 +1,212 @@
+//! Stores encrypted objects and commit marks in S3-compatible storage.
+//!
+//! Each object has a random key, which reaches the database only with the commit that refers to the object. An
+//! uncommitted vector is therefore unreadable. Names hold the writer's epoch and are never reused.
+
+use super::{read_secret, unavailable};
+use crate::store::{StoreError, misconfigured, settings::ObjectSettings};
+use futures::{StreamExt, TryStreamExt, stream};
+use object_store::{
+    Certificate, ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig,
+    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key},
+    path::Path,
+};
+use proto::digest::Digest;
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeSet,
+    io::{self, Write},
+    time::Duration,
+};
+
+/// Objects are stored in parts of this size, which bounds the memory of a transfer.
+const PART_BYTES: u64 = 8 << 20;
+const PARTS_IN_FLIGHT: usize = 4;
+const OBJECTS: &str = "objects";
+const MARKS: &str = "marks";
+
+/// The name and the key of an object.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Object {
+    name: String,
+    key: Digest,
+    bytes: u64,
+}
+
+impl Object {
+    pub(super) fn new(epoch: i64, bytes: u64) -> Self {
+        let name = format!("{epoch}-{:032x}", u128::from_le_bytes(identity::random()));
+        Self { name, key: Digest(identity::random()), bytes }
+    }
+
+    /// Returns the names of the parts.
+    pub(super) fn parts(&self) -> Vec<String> {
+        (0..self.bytes.div_ceil(PART_BYTES)).map(|index| format!("{}.{index}", self.name)).collect()
+    }
+
+    fn cipher(&self, part: usize) -> (LessSafeKey, Nonce) {
+        let mut nonce = [0; NONCE_LEN];
+        nonce[..8].copy_from_slice(&(part as u64).to_le_bytes());
+        let key = UnboundKey::new(&AES_256_GCM, &self.key.0).expect("the key has 256 bits");
+        (LessSafeKey::new(key), Nonce::assume_unique_for_key(nonce))
+    }
+}
+
+/// Evidence outside the database of how far it had come.
+#[derive(Serialize, Deserialize)]
+pub(super) struct CommitMark {
+    pub(super) store: String,
+    pub(super) epoch: i64,
+    pub(super) commits: i64,
+}
+
+#[derive(Clone)]
+pub(super) struct Bucket {
+    client: AmazonS3,
+    prefix: String,
+}
+
+impl Bucket {
+    pub(super) fn new(settings: &ObjectSettings) -> Result<Self, StoreError> {
+        let location = settings
+            .url
+            .strip_prefix("s3://")
+            .ok_or_else(|| misconfigured("`store.objects.url` is not of the form s3://BUCKET/PREFIX"))?;
+        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
+        let secret = settings
+            .secret_key_file
+            .as_ref()
+            .map(|file| read_secret("store.objects.secret_key_file", file))
+            .transpose()?;
+        let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
+        for (key, value) in [
+            (Key::Endpoint, &settings.endpoint),
+            (Key::Region, &settings.region),
+            (Key::AccessKeyId, &settings.access_key_id),
+            (Key::SecretAccessKey, &secret),
+        ] {
+            if let Some(value) = value {
+                builder = builder.with_config(key, value);
+            }
+        }
+        if builder.get_config_value(&Key::AccessKeyId).is_none() && !settings.uses_role {
+            return Err(misconfigured(
+                "[store.objects] has no credentials; set `access_key_id` and `secret_key_file`, or `uses_role`",
+            ));
+        }
+        let is_plain = builder.get_config_value(&Key::Endpoint).is_some_and(|url| url.starts_with("http://"));
+        let mut options = ClientOptions::new()
+            .with_allow_http(is_plain)
+            .with_no_system_certificates(is_plain || settings.ca_file.is_some());
+        if let Some(file) = &settings.ca_file {
+            let roots = Certificate::from_pem_bundle(read_secret("store.objects.ca_file", file)?.as_bytes())
+                .map_err(misconfigured)?;
+            options = roots.into_iter().fold(options, ClientOptions::with_root_certificate);
+        }
+        let retry =
+            RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(5), ..RetryConfig::default() };
+        // The cipher authenticates the objects, so the signature need not hash them again.
+        let client =
+            builder.with_client_options(options).with_retry(retry).with_unsigned_payload(true).build();
+        Ok(Self { client: client.map_err(misconfigured)?, prefix: prefix.to_owned() })
+    }
+
+    fn path(&self, folder: &str, name: &str) -> Path {
+        Path::from(format!("{}/{folder}/{name}", self.prefix))
+    }
+
+    /// Uploads an object. `read` fills a buffer with the content at an offset.
+    pub(super) async fn upload(
+        &self,
+        object: &Object,
+        read: &dyn Fn(&mut [u8], u64) -> io::Result<()>,
+    ) -> Result<(), StoreError> {
+        let uploads = stream::iter(object.parts()).enumerate().map(|(index, name)| async move {
+            let offset = index as u64 * PART_BYTES;
+            let length = PART_BYTES.min(object.bytes - offset) as usize;
+            let mut part = vec![0; length + MAX_TAG_LEN];
+            part.truncate(length);
+            read(&mut part, offset).map_err(unavailable)?;
+            let (key, nonce) = object.cipher(index);
+            key.seal_in_place_append_tag(nonce, Aad::empty(), &mut part).map_err(unavailable)?;
+            self.client.put(&self.path(OBJECTS, &name), part.into()).await.map(drop).map_err(failure)
+        });
+        uploads.buffer_unordered(PARTS_IN_FLIGHT).try_collect().await
+    }
+
+    /// Downloads an object. Returns false if it is missing or damaged.
+    pub(super) async fn download(&self, object: &Object, to: &mut dyn Write) -> Result<bool, StoreError> {
+        let get =
+            |name: String| async move { self.client.get(&self.path(OBJECTS, &name)).await?.bytes().await };
+        let mut parts = stream::iter(object.parts()).map(get).buffered(PARTS_IN_FLIGHT).enumerate();
+        while let Some((index, part)) = parts.next().await {
+            let mut part = match part {
+                Err(object_store::Error::NotFound { .. }) => return Ok(false),
+                part => Vec::from(part.map_err(failure)?),
+            };
+            let (key, nonce) = object.cipher(index);
+            let Ok(content) = key.open_in_place(nonce, Aad::empty(), &mut part) else { return Ok(false) };
+            to.write_all(content).map_err(unavailable)?;
+        }
+        Ok(true)
+    }
+
+    async fn list(&self, folder: &str) -> Result<BTreeSet<String>, StoreError> {
+        let names = self
+            .client
+            .list(Some(&self.path(folder, "")))
+            .map_ok(|meta| meta.location.filename().unwrap_or_default().to_owned());
+        names.try_collect().await.map_err(failure)
+    }
+
+    async fn delete(&self, folder: &str, name: &str) -> Result<(), StoreError> {
+        match self.client.delete(&self.path(folder, name)).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(()),
+            deleted => deleted.map_err(failure),
+        }
+    }
+
+    /// Returns the parts that leaders before `epoch` have written.
+    pub(super) async fn parts_before(&self, epoch: i64) -> Result<BTreeSet<String>, StoreError> {
+        let mut parts = self.list(OBJECTS).await?;
+        parts.retain(|name| {
+            name.split_once('-')
+                .is_some_and(|(writer, _)| writer.parse().is_ok_and(|writer: i64| writer < epoch))
+        });
+        Ok(parts)
+    }
+
+    pub(super) async fn delete_part(&self, name: &str) -> Result<(), StoreError> {
+        self.delete(OBJECTS, name).await
+    }
+
+    pub(super) async fn marks(&self) -> Result<Vec<CommitMark>, StoreError> {
+        let mut marks = Vec::new();
+        for name in self.list(MARKS).await? {
+            let object = self.client.get(&self.path(MARKS, &name)).await.map_err(failure)?;
+            marks.push(crate::store::decode("commit mark", &object.bytes().await.map_err(failure)?)?);
+        }
+        Ok(marks)
+    }
+
+    pub(super) async fn put_mark(&self, mark: &CommitMark) -> Result<(), StoreError> {
+        let path = self.path(MARKS, &mark.epoch.to_string());
+        let stored = self.client.put(&path, crate::store::encode(mark).into()).await.map_err(failure)?;
+        if stored.version.is_some_and(|version| version != "null") {
+            return Err(misconfigured(
+                "the bucket keeps versions, so noise secrets cannot be destroyed; turn versioning off",
+            ));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn delete_mark(&self, mark: &CommitMark) -> Result<(), StoreError> {
+        self.delete(MARKS, &mark.epoch.to_string()).await
+    }
+}
+
+#[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
+fn failure(error: object_store::Error) -> StoreError {
+    unavailable(format!("object storage: {error}"))
+}

@@ -1,0 +1,233 @@
+//! The store that several coordinators share: rows in PostgreSQL, and vectors in S3-compatible storage.
+
+mod bucket;
+mod connection;
+mod database;
+mod lease;
+mod manifest;
+mod rows;
+mod transaction;
+
+use super::{
+    BlobStore, DATABASE, Store, StoreError, StoreSettings,
+    blobs::VectorOrigin,
+    misconfigured,
+    reconciliation::ROLLED_BACK,
+    tables::{META, RowValue},
+};
+use bucket::{Bucket, CommitMark};
+use connection::{Connection, failure};
+use database::SharedDatabase;
+use lease::Lease;
+use std::{
+    fmt::Display,
+    fs::{self, File},
+    path::{Path, PathBuf},
+    sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, atomic::Ordering},
+    time::Duration,
+};
+use tokio::{
+    runtime::{Builder, Runtime},
+    time::{Instant, timeout},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+/// The time for one attempt to reach both services.
+const ATTEMPT: Duration = Duration::from_secs(15);
+
+/// Drives the connections and the lease, so that a busy coordinator cannot delay a renewal.
+static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+    Builder::new_multi_thread()
+        .worker_threads(2)
+        .thread_name("store")
+        .enable_all()
+        .build()
+        .expect("threads can be started")
+});
+
+fn block_on<T>(work: impl Future<Output = T>) -> T {
+    tokio::task::block_in_place(|| RUNTIME.block_on(work))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.try_lock().unwrap_or_else(|error| {
+        drop(error);
+        tokio::task::block_in_place(|| mutex.lock().unwrap_or_else(PoisonError::into_inner))
+    })
+}
+
+/// Describes a failure that may end by itself.
+fn unavailable(detail: impl Display) -> StoreError {
+    redb::Error::Io(std::io::Error::other(detail.to_string())).into()
+}
+
+fn read_secret(key: &str, file: &Path) -> Result<String, StoreError> {
+    let text =
+        fs::read_to_string(file).map_err(|error| misconfigured(format!("cannot read `{key}`: {error}")))?;
+    Ok(text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).to_owned())
+}
+
+/// A coordinator that may become the leader.
+pub(crate) struct Candidate {
+    settings: StoreSettings,
+    folder: PathBuf,
+    connection: Connection,
+    bucket: Bucket,
+    is_checked: bool,
+    _folder_lock: File,
+}
+
+/// Holds the lease until it is dropped.
+pub(crate) struct Term(Arc<Lease>);
+
+impl Term {
+    /// Returns a token that is cancelled when the lease is lost.
+    pub(crate) fn ended(&self) -> CancellationToken {
+        self.0.ended.child_token()
+    }
+}
+
+impl Drop for Term {
+    fn drop(&mut self) {
+        block_on(self.0.release());
+    }
+}
+
+impl Candidate {
+    /// Validates the settings and locks the data directory, without connecting.
+    pub(crate) fn new(settings: &StoreSettings, folder: &Path) -> Result<Self, StoreError> {
+        if !(1..=3600).contains(&settings.lease_s) {
+            return Err(misconfigured(format!("`store.lease_s` is {}; give 1 to 3600", settings.lease_s)));
+        }
+        if folder.join(DATABASE).exists() {
+            return Err(misconfigured(format!(
+                "{} holds an embedded store, whose runs and privacy ledgers [store] would ignore; migrate it first",
+                folder.display()
+            )));
+        }
+        // This fails only if the process has a provider already.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let (connection, bucket) = (Connection::new(settings)?, Bucket::new(&settings.objects)?);
+        let failed = |error: std::io::Error| StoreError::Directory {
+            path: folder.to_owned(),
+            detail: error.to_string(),
+        };
+        let file = fs::create_dir_all(folder).and_then(|()| File::open(folder)).map_err(failed)?;
+        file.try_lock().map_err(|_| StoreError::InUse { path: folder.to_owned(), holder: String::new() })?;
+        Ok(Self {
+            settings: settings.clone(),
+            folder: folder.to_owned(),
+            connection,
+            bucket,
+            is_checked: false,
+            _folder_lock: file,
+        })
+    }
+
+    /// Returns whether the settings have worked once, so that a later refusal is an outage.
+    pub(crate) fn is_checked(&self) -> bool {
+        self.is_checked
+    }
+
+    /// Takes the lease and opens the store. Returns `None` while another coordinator leads.
+    pub(crate) fn try_lead(&mut self) -> Result<Option<(Store, Term)>, StoreError> {
+        let Ok(lease) = block_on(async { timeout(ATTEMPT, self.acquire()).await }) else {
+            self.connection = self.connection.clone();
+            return Err(unavailable("PostgreSQL or object storage does not answer"));
+        };
+        let opened =
+            lease?.map(Term).map(|term| self.open(&term.0).map(|store| (store, term))).transpose()?;
+        self.is_checked = true;
+        Ok(opened)
+    }
+
+    async fn acquire(&self) -> Result<Option<Arc<Lease>>, StoreError> {
+        if !self.is_checked {
+            self.connection.prepare(self.settings.allows_async_replicas).await?;
+        }
+        let client = self.connection.client().await.map_err(failure)?;
+        let row = client
+            .query_one("SELECT id, commits, expires < clock_timestamp() FROM lease", &[])
+            .await
+            .map_err(failure)?;
+        if self.is_checked && !row.get::<_, bool>(2) {
+            return Ok(None);
+        }
+        let marks = self.bucket.marks().await?;
+        check_pair(row.get(0), row.get(1), &marks)?;
+        // The time keeps epochs growing even if the database and the bucket are both restored.
+        let query = format!(
+            "UPDATE lease SET epoch = greatest(epoch, {}, extract(epoch FROM clock_timestamp())::bigint) + 1, \
+             expires = clock_timestamp() + make_interval(secs => {}) WHERE expires < clock_timestamp() RETURNING epoch, commits",
+            marks.iter().map(|mark| mark.epoch).max().unwrap_or(0),
+            self.settings.lease_s
+        );
+        let sent = Instant::now();
+        let Some(taken) = client.query_typed(&query, &[]).await.map_err(failure)?.pop() else {
+            return Ok(None);
+        };
+        let lease = Arc::new(Lease {
+            store: row.get(0),
+            epoch: taken.get(0),
+            duration: Duration::from_secs(self.settings.lease_s),
+            commits: taken.get::<_, i64>(1).into(),
+            marked: (-1).into(),
+            connection: self.connection.clone(),
+            bucket: self.bucket.clone(),
+            ended: CancellationToken::new(),
+            deletions: TaskTracker::new(),
+        });
+        tokio::spawn(Arc::clone(&lease).renew(sent));
+        Ok(Some(lease))
+    }
+
+    fn open(&self, lease: &Arc<Lease>) -> Result<Store, StoreError> {
+        let is_rolled_back = record_rollback(lease)?;
+        RUNTIME.spawn(Arc::clone(lease).keep_marking());
+        // Each term has its own folder, because threads of an earlier term may still delete files.
+        let caches = self.folder.join("vector-cache");
+        let _ = fs::remove_dir_all(&caches);
+        let cache = caches.join(lease.epoch.to_string());
+        let (database, orphans) = SharedDatabase::load(Arc::clone(lease), cache.clone())?;
+        // After a rollback, the operator may still return to the newer database.
+        if !is_rolled_back {
+            lease.discard(orphans);
+        }
+        let database = Arc::new(database);
+        let blobs = BlobStore::open(cache)?.with_origin(database.clone());
+        let store = Store::with_backend(&self.folder, Box::new(Arc::clone(&database)), blobs)?;
+        // An outage must fail the takeover here, or it would fail the runs as damaged.
+        for run in store.runs()?.iter().filter(|run| !run.has_ended()) {
+            run.digests().into_iter().try_for_each(|digest| database.fetch(digest))?;
+        }
+        Ok(Store { epoch: lease.epoch as u64, ..store })
+    }
+}
+
+/// Checks that the bucket belongs to the database, because a leader deletes the objects that it does not know.
+fn check_pair(store: &str, commits: i64, marks: &[CommitMark]) -> Result<(), StoreError> {
+    if marks.iter().any(|mark| mark.store != store) || (marks.is_empty() && commits > 0) {
+        return Err(misconfigured(
+            "the database and `store.objects.url` do not belong to the same store; correct them, or restore a backup \
+             into a new schema and prefix",
+        ));
+    }
+    Ok(())
+}
+
+/// Compares the database with the marks of former leaders, and replaces them. Returns whether it has lost commits.
+fn record_rollback(lease: &Lease) -> Result<bool, StoreError> {
+    let marks = lease.wait(lease.bucket.marks())?;
+    let highest = marks.iter().map(|mark| mark.commits).max().unwrap_or(0);
+    let is_rolled_back = highest > lease.commits.load(Ordering::SeqCst);
+    if is_rolled_back {
+        let mut changes = rows::Changes::default();
+        changes.put(META.id, (ROLLED_BACK.into(), 1_u64.into_bytes()));
+        lease.commit(&changes, highest)?;
+    }
+    lease.wait(lease.mark())?;
+    for mark in marks.iter().filter(|mark| mark.epoch < lease.epoch) {
+        lease.wait(lease.bucket.delete_mark(mark))?;
+    }
+    Ok(is_rolled_back)
+}

@@ -1,0 +1,67 @@
+//! What workers offer, and running totals of it, so that one worker's connection does not visit all others.
+
+use proto::v1;
+use std::collections::BTreeMap;
+
+/// The datasets, models and capabilities that a worker announced in its first message.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct WorkerOffers {
+    /// Names of the worker's datasets.
+    pub(crate) datasets: Vec<String>,
+    /// Custom models that the site owner provides.
+    pub(crate) models: Vec<v1::ModelOffer>,
+    /// Names of the optional features that the worker supports.
+    pub(crate) capabilities: Vec<String>,
+    /// Datasets that need a schema, for which the worker reports columns, classes and sums.
+    pub(crate) described: Vec<String>,
+    /// Datasets that the worker can describe in the same way if another worker's copy needs a schema.
+    pub(crate) describable: Vec<String>,
+    /// The worker's shard, in which `of` is 0 if it has none. `None` if the worker did not report it.
+    pub(crate) share: Option<v1::DataShard>,
+}
+
+/// The numbers of workers that hold a dataset.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct HolderCounts {
+    all: isize,
+    needing_schema: isize,
+    unable_to_describe: isize,
+}
+
+impl HolderCounts {
+    /// Adds a worker that holds the dataset if `change` is 1, or removes it if `change` is -1.
+    pub(crate) fn count(&mut self, dataset: &String, offers: &WorkerOffers, change: isize) {
+        self.all += change;
+        if offers.described.contains(dataset) {
+            self.needing_schema += change;
+        } else if !offers.describable.contains(dataset) {
+            self.unable_to_describe += change;
+        }
+    }
+
+    /// Returns whether a holder needs a schema and all can describe their data, or `None` if there is no holder.
+    pub(crate) fn needs_negotiation(self) -> Option<bool> {
+        (self.all > 0).then_some(self.needing_schema > 0 && self.unable_to_describe == 0)
+    }
+}
+
+/// Totals over the connected workers.
+#[derive(Debug, Default)]
+pub(crate) struct OfferTotals {
+    pub(crate) connected: usize,
+    pub(crate) datasets: BTreeMap<String, HolderCounts>,
+}
+
+impl OfferTotals {
+    /// Adds a session if `change` is 1, or removes it if `change` is -1.
+    pub(crate) fn count(&mut self, offers: &WorkerOffers, change: isize) {
+        self.connected = self.connected.saturating_add_signed(change);
+        for dataset in &offers.datasets {
+            let holders = self.datasets.entry(dataset.clone()).or_default();
+            holders.count(dataset, offers, change);
+            if holders.all == 0 {
+                self.datasets.remove(dataset);
+            }
+        }
+    }
+}
