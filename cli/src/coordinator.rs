@@ -128,6 +128,11 @@ pub(crate) fn configure(
     Ok((settings, config))
 }
 
+/// Extracts the configuration for a command that does not listen, and so needs neither TLS nor `plaintext`.
+pub(crate) fn service_settings(layers: &ConfigLayers) -> Result<::coordinator::Settings, CommandError> {
+    layers.extract_split::<CoordinatorSettings, _>(PROCESS_KEYS).map(|(_, config)| config)
+}
+
 /// A listener that notifies systemd of readiness on the first `accept`. By then the store is open and its
 /// runs have been resumed.
 pub(crate) struct NotifyingListener {

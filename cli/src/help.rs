@@ -184,6 +184,11 @@ starling audit
 starling audit --from 100 --json
 [backup]
 starling backup --out /backups/starling
+[store]
+starling store migrate --config coordinator.toml
+[store migrate]
+starling store migrate --config coordinator.toml
+starling store migrate --config coordinator.toml --from /backups/starling
 [topology]
 starling topology list
 starling topology report --kind ring --n 16

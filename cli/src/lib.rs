@@ -55,6 +55,7 @@ mod samples;
 mod schema;
 mod scoring;
 mod simulate;
+mod store;
 mod systemd;
 mod token;
 mod topology;
@@ -91,6 +92,7 @@ enum Command {
     Identity(identity::IdentityArgs),
     Audit(audit::AuditArgs),
     Backup(backup::BackupArgs),
+    Store(store::StoreArgs),
     Topology(topology::TopologyArgs),
     Privacy(Box<privacy::PrivacyArgs>),
     Doctor(doctor::DoctorArgs),
@@ -151,6 +153,7 @@ pub fn main() -> ExitCode {
         Command::Backup(args) => {
             lifecycle::runtime().and_then(|runtime| runtime.block_on(backup::main(&args)))
         }
+        Command::Store(args) => store::main(&args),
         Command::Topology(args) => topology::main(&args),
         Command::Privacy(args) => privacy::main(*args),
         Command::Doctor(args) => doctor::main(&args),

@@ -11,7 +11,7 @@ use crate::{
         self, ActorCommand, Ineligibility, RunHandle, RunRegistry, SharedRun, WorkerQueues,
         check_model_offer, check_relay,
     },
-    store::{Store, StoreError, StoreSnapshot},
+    store::{Store, StoreError, StoreSnapshot, audited},
     vector_references::VectorReferences,
     worker_offers::{HolderCounts, OfferTotals},
 };
@@ -428,7 +428,7 @@ impl Fleet {
         if lock(&self.quarantined).contains(worker) == on {
             return Ok(());
         }
-        self.store.set_quarantine_audited(worker, on, Some(note))?;
+        audited::set_quarantine_audited(&self.store, worker, on, Some(note))?;
         if on {
             lock(&self.quarantined).insert(worker.to_owned());
         } else {

@@ -42,6 +42,12 @@ pub(crate) struct Health {
     store_errors: Arc<AtomicU64>,
 }
 
+impl Default for Health {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Health {
     pub(crate) fn new() -> Self {
         Self { serving: watch::Sender::new(true), trouble: Arc::default(), store_errors: Arc::default() }

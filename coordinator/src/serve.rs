@@ -14,7 +14,7 @@ use crate::{
     relay::{self, Relay, Upstream},
     run::RunContext,
     service::{CoordinatorService, FleetRoutes, enforce_retention, restart_run, sweep_deleted_vectors},
-    store::{Store, StoreError, last_seen, load_verified_runs, misconfigured},
+    store::{Store, StoreError, audited, last_seen, load_verified_runs, misconfigured},
     transport::incoming,
     web,
 };
@@ -139,6 +139,8 @@ pub(crate) struct ServeOptions {
     pub(crate) page: Option<TcpListener>,
     pub(crate) health: Option<TcpListener>,
     pub(crate) above: Option<RelayOptions>,
+    /// Receives the failures of the components.
+    pub(crate) status: Health,
     /// Stops all sessions and runs.
     pub(crate) stop: CancellationToken,
 }
@@ -162,7 +164,7 @@ fn serve_as(
 
 /// Records the start in the audit log, and warns if the data directory was restored from a backup.
 fn audit_start(store: &Store) -> Result<(), ServeError> {
-    if let Some(made) = store.begin_serving()? {
+    if let Some(made) = audited::begin_serving(store)? {
         tracing::warn!(
             made,
             "this data directory is a backup: rounds, revocations and private releases since then are unknown here; \
@@ -190,7 +192,7 @@ async fn serve_until(
         }
         #[cfg(not(feature = "connectors"))]
         Some(_) => {
-            return Err(misconfigured("[store] needs a binary built with `--features connectors`").into());
+            return Err(crate::store::administration::missing_connectors().into());
         }
     }
     let store = tokio::select! {
@@ -211,7 +213,7 @@ pub(crate) async fn serve_store(
     options: ServeOptions,
     mut shutdown: BoxFuture<'_, ()>,
 ) -> Result<(), ServeError> {
-    let ServeOptions { page, health: health_listener, above, stop } = options;
+    let ServeOptions { page, health: health_listener, above, status: health, stop } = options;
     let store = Arc::new(store.with_budgets(config.added_keys().budgets().clone()));
     let clock = Clock::new();
     // If the caller drops this future, stop any commit that would otherwise retry forever.
@@ -221,7 +223,6 @@ pub(crate) async fn serve_store(
         seen.remove(&holder.name);
     }
     let fleet = Arc::new(Fleet::new(Arc::clone(&store), clock, store.quarantined()?, seen));
-    let health = Health::new();
     let mut access = AccessControl::open(&config, Arc::clone(&store), clock).map_err(ServeError::Identity)?;
     access.is_relay = above.is_some();
     let access = Arc::new(access);

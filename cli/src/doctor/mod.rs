@@ -225,8 +225,16 @@ fn coordinator(file: &Path) -> Vec<CheckResult> {
     }
     clock::check(&mut report, now, None, None);
     disk::folder(&mut report, "data directory", &config.data_dir);
-    if let Err(error) = coordinator::store::check_database_present(&config.data_dir) {
-        report.fail("database", error.to_string(), "restore the directory from a backup");
+    match coordinator::store::check_shared_store(&config) {
+        Ok(Some(state)) => report.ok("store", format!("PostgreSQL and object storage answer, and {state}")),
+        Err(error) => report.fail("store", error, "this coordinator cannot lead until that is fixed"),
+        Ok(None) => match coordinator::store::check_database_present(&config.data_dir) {
+            Ok(()) => {}
+            Err(error) if error.is_misconfiguration() => {
+                report.fail("database", error, "correct the configuration");
+            }
+            Err(error) => report.fail("database", error, "restore the directory from a backup"),
+        },
     }
     disk::data_sets(&mut report, &settings.data);
     report.findings

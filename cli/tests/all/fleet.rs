@@ -22,13 +22,14 @@ const COMMAND_TIMEOUT: Duration = Duration::from_mins(8);
 /// The coordinator and worker processes, which are killed on drop.
 pub(crate) struct ProcessFleet {
     pub(crate) folder: tempfile::TempDir,
-    port: u16,
+    /// The port of the coordinator, followed by those of its standbys.
+    ports: Vec<u16>,
     tls: bool,
     pub(crate) coordinator: Option<Child>,
     pub(crate) workers: [Option<Child>; WORKERS],
 }
 
-fn starling() -> Command {
+pub(crate) fn starling() -> Command {
     Command::new(env!("CARGO_BIN_EXE_starling"))
 }
 
@@ -102,9 +103,14 @@ fn kill(child: &mut Option<Child>) {
 impl ProcessFleet {
     /// Creates the folders, the configuration files and, with TLS, an authority. No process is started.
     pub(crate) fn new(tls: bool) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let port = loopback::free_addresses(1).unwrap()[0].port();
-        let fleet = Self { folder, port, tls, coordinator: None, workers: [const { None }; WORKERS] };
+        Self::with_ports(tls, vec![loopback::free_addresses(1).unwrap()[0].port()])
+    }
+
+    /// Like [`Self::new`]. The coordinator listens on the first port, and workers and commands know all of them.
+    pub(crate) fn with_ports(tls: bool, ports: Vec<u16>) -> Self {
+        let (folder, port) = (tempfile::tempdir().unwrap(), ports[0]);
+        let store = test_stores::inherited_section(&folder).unwrap_or_default();
+        let fleet = Self { folder, ports, tls, coordinator: None, workers: [const { None }; WORKERS] };
         let root = fleet.folder.path().display();
         let data = "[data.digits]\nkind = \"digits\"\ntrain = 600\ntest = 100\n";
         let how = if tls {
@@ -116,7 +122,7 @@ impl ProcessFleet {
         };
         let text = format!(
             "listen = \"127.0.0.1:{port}\"\nplaintext = {}\nthreads = 1\ndata_dir = \"{root}/coordinator\"\n\
-             {how}{data}",
+             {store}{how}{data}",
             !tls
         );
         fs::write(fleet.path("coordinator.toml"), text).unwrap();
@@ -137,7 +143,8 @@ impl ProcessFleet {
     }
 
     pub(crate) fn url(&self) -> String {
-        format!("{}://127.0.0.1:{}", if self.tls { "https" } else { "http" }, self.port)
+        let scheme = if self.tls { "https" } else { "http" };
+        self.ports.iter().map(|port| format!("{scheme}://127.0.0.1:{port}")).collect::<Vec<_>>().join(",")
     }
 
     pub(crate) fn log(&self, name: &str) -> String {
@@ -346,7 +353,7 @@ impl Drop for ProcessFleet {
         self.workers.iter_mut().for_each(kill);
         kill(&mut self.coordinator);
         if std::thread::panicking() {
-            for name in ["coordinator", "worker-1", "worker-2", "worker-3", "watch"] {
+            for name in ["coordinator", "a", "b", "worker-1", "worker-2", "worker-3", "watch"] {
                 let log = self.log(name);
                 let lines: Vec<&str> = log.lines().collect();
                 eprintln!("--- {name}\n{}", lines[lines.len().saturating_sub(30)..].join("\n"));

@@ -15,6 +15,8 @@ mod custom_algorithms;
 mod custom_model_peers;
 mod demo;
 mod downloads;
+#[cfg(feature = "connectors")]
+mod failover;
 mod fleet;
 mod forget;
 mod held_out_evaluation;

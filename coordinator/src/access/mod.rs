@@ -19,7 +19,7 @@ use crate::{
     Clock,
     config::{Config, TlsConfig},
     health::Health,
-    store::{CertificateSubject, Store, StoreError},
+    store::{CertificateSubject, Store, StoreError, audited},
     transport::RemotePeer,
 };
 use audit::{AuditAction, AuditNote};
@@ -187,8 +187,10 @@ impl AccessControl {
     /// Durably records an action that changes nothing in the store. No data may leave unless this succeeds.
     pub(crate) async fn audit(&self, note: AuditNote) -> Result<(), Status> {
         let store = Arc::clone(&self.store);
-        let written =
-            tokio::task::spawn_blocking(move || store.audit(note).map_err(|error| error.to_string())).await;
+        let written = tokio::task::spawn_blocking(move || {
+            audited::audit(&store, note).map_err(|error| error.to_string())
+        })
+        .await;
         written.map_err(|error| error.to_string()).flatten().map_err(|error| {
             tracing::error!(error, "a request is refused, because the audit log cannot be written");
             ErrorCode::Store.status(format!("refused, because the audit log cannot be written: {error}"))
@@ -197,7 +199,7 @@ impl AccessControl {
 
     /// Records a refusal, which stands even if the store fails. Call on a blocking thread.
     pub(crate) fn audit_refusal(&self, note: &AuditNote) {
-        if let Err(error) = self.store.audit(note.clone()) {
+        if let Err(error) = audited::audit(&self.store, note.clone()) {
             tracing::error!(%error, ?note, "a refusal cannot be written to the audit log");
         }
     }

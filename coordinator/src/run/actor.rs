@@ -19,7 +19,7 @@ use super::{
     busy_workers::PendingJobs,
     commit_lock::CommitLock,
     confirmation::SiteConfirmations,
-    decision_in,
+    control, decision_in,
     display::RunDisplay,
     event_log::EventLog,
     final_model,
@@ -39,7 +39,7 @@ use crate::{
     machine::{Action, Event, MachineTimer, RoundMachine, RunOutcome, SingleSiteTotals, UploadDecision},
     private::{PrivateAggregator, RoundSecret},
     status,
-    store::{InitialModelError, ReleaseOutcome, RunRecord, begin_run},
+    store::{InitialModelError, ReleaseOutcome, RunRecord, begin_run, take_log_length},
 };
 use algorithms::MODEL;
 use proto::{
@@ -108,7 +108,7 @@ impl RunActor {
     ) -> Result<(Self, RunHandle), InitialModelError> {
         let shared = Arc::new(SharedRun::new(&record, PrivacyPolicy::new(mechanism), &parts.config)?);
         let machine = new_machine(&record, &shared)?;
-        let next_sequence = parts.store.take_log_length(&record.id)?;
+        let next_sequence = take_log_length(&parts.store, &record.id)?;
         let (results, commands) = mpsc::channel(super::QUEUE);
         let actor = Self {
             log: EventLog::new(next_sequence, record.has_ended()),
@@ -224,7 +224,7 @@ impl RunActor {
             ActorCommand::Delete(request) => return super::deletion::delete(self, request).await,
             ActorCommand::OfferAnswered { worker, answer } => self.offer_answered(worker, &answer).await,
             ActorCommand::Sign { signature, signed, note, reply } => {
-                self.handle_sign(signature, &signed, note, reply).await;
+                control::handle_sign(self, signature, &signed, note, reply).await;
             }
             ActorCommand::Introduced { worker, introduction } => {
                 self.handle_keys(&worker, &introduction).await;
@@ -250,12 +250,14 @@ impl RunActor {
                 self.perform(actions).await;
                 let _ = reply.send(decision);
             }
-            ActorCommand::Control { command, note, reply } => self.handle_control(command, note, reply).await,
-            ActorCommand::Extend { rounds, note, reply } => {
-                self.handle_restart(Some(rounds), note, reply).await;
+            ActorCommand::Control { command, note, reply } => {
+                control::handle_control(self, command, note, reply).await;
             }
-            ActorCommand::Revive { note, reply } => self.handle_restart(None, note, reply).await,
-            ActorCommand::CommitAbandoned(events) => self.handle_abandoned_commit(events).await,
+            ActorCommand::Extend { rounds, note, reply } => {
+                control::handle_restart(self, Some(rounds), note, reply).await;
+            }
+            ActorCommand::Revive { note, reply } => control::handle_restart(self, None, note, reply).await,
+            ActorCommand::CommitAbandoned(events) => control::handle_abandoned_commit(self, events).await,
             ActorCommand::ResetStates { reason, is_restored } => {
                 self.reset.request(&self.shared, reason, is_restored);
             }
@@ -385,7 +387,7 @@ impl RunActor {
                 }
                 Action::DropUploads => self.release_memory(),
                 Action::Commit { .. } => self.commit(action),
-                Action::Quarantine { worker } => self.quarantine(worker).await,
+                Action::Quarantine { worker } => control::quarantine(self, worker).await,
                 Action::Verdict { .. } => {}
                 Action::End(end) => self.ending = Some(end),
             }

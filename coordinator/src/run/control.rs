@@ -10,7 +10,7 @@ use super::{
 use crate::{
     access::audit::{AuditAction, AuditNote},
     machine::{Event, OperatorCommand},
-    store::StoredEvent,
+    store::{StoredEvent, audited},
 };
 use proto::{
     current::coordinator_message::Body,
@@ -21,139 +21,137 @@ use proto::{
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-impl RunActor {
-    /// Pauses, resumes or cancels the run.
-    pub(super) async fn handle_control(
-        &mut self,
-        command: OperatorCommand,
-        note: Option<Box<AuditNote>>,
-        reply: oneshot::Sender<RunSummary>,
-    ) {
-        self.pending_audit = note;
-        self.handle(Event::Command(command)).await;
-        self.keep_pause(command).await;
-        if self.pending_audit.is_some() {
-            // The machine requests no write during a commit, or if the command changes nothing.
-            self.persist().await;
-        }
-        self.answer(reply, self.display.summary(), true);
+/// Pauses, resumes or cancels the run.
+pub(super) async fn handle_control(
+    actor: &mut RunActor,
+    command: OperatorCommand,
+    note: Option<Box<AuditNote>>,
+    reply: oneshot::Sender<RunSummary>,
+) {
+    actor.pending_audit = note;
+    actor.handle(Event::Command(command)).await;
+    keep_pause(actor, command).await;
+    if actor.pending_audit.is_some() {
+        // The machine requests no write during a commit, or if the command changes nothing.
+        actor.persist().await;
     }
+    answer(actor, reply, actor.display.summary(), true);
+}
 
-    /// Extends the run by `rounds`, or resumes it after a failure if that is `None`.
-    pub(super) async fn handle_restart(
-        &mut self,
-        rounds: Option<u64>,
-        note: Box<AuditNote>,
-        reply: oneshot::Sender<Result<RunSummary, ResumeError>>,
-    ) {
-        self.pending_audit = Some(note);
-        let result = match rounds {
-            Some(rounds) => self.extend(rounds).await,
-            None => self.resume_failed().await,
-        };
-        let is_accepted = result.is_ok();
-        self.answer(reply, result.map(|()| self.display.summary()), is_accepted);
+/// Extends the run by `rounds`, or resumes it after a failure if that is `None`.
+pub(super) async fn handle_restart(
+    actor: &mut RunActor,
+    rounds: Option<u64>,
+    note: Box<AuditNote>,
+    reply: oneshot::Sender<Result<RunSummary, ResumeError>>,
+) {
+    actor.pending_audit = Some(note);
+    let result = match rounds {
+        Some(rounds) => extend(actor, rounds).await,
+        None => resume_failed(actor).await,
+    };
+    let is_accepted = result.is_ok();
+    answer(actor, reply, result.map(|()| actor.display.summary()), is_accepted);
+}
+
+pub(super) async fn handle_sign(
+    actor: &mut RunActor,
+    signature: v1::RunSignature,
+    signed: &RunSpec,
+    note: Box<AuditNote>,
+    reply: oneshot::Sender<Option<RunSummary>>,
+) {
+    actor.pending_audit = Some(note);
+    let summary = sign(actor, signature, signed).await;
+    let is_accepted = summary.is_some();
+    answer(actor, reply, summary, is_accepted);
+}
+
+/// Replies, unless a shutdown has prevented an accepted command from being written.
+fn answer<T>(actor: &mut RunActor, reply: oneshot::Sender<T>, value: T, is_accepted: bool) {
+    if !is_accepted {
+        actor.pending_audit = None;
     }
-
-    pub(super) async fn handle_sign(
-        &mut self,
-        signature: v1::RunSignature,
-        signed: &RunSpec,
-        note: Box<AuditNote>,
-        reply: oneshot::Sender<Option<RunSummary>>,
-    ) {
-        self.pending_audit = Some(note);
-        let summary = self.sign(signature, signed).await;
-        let is_accepted = summary.is_some();
-        self.answer(reply, summary, is_accepted);
+    if actor.pending_audit.is_none() {
+        let _ = reply.send(value);
     }
+}
 
-    /// Replies, unless a shutdown has prevented an accepted command from being written.
-    fn answer<T>(&mut self, reply: oneshot::Sender<T>, value: T, is_accepted: bool) {
-        if !is_accepted {
-            self.pending_audit = None;
-        }
-        if self.pending_audit.is_none() {
-            let _ = reply.send(value);
-        }
-    }
-
-    /// Writes an operator's command during a commit, which may take long or wait for disk space.
-    pub(super) async fn amend_stored_record(&mut self) {
-        let Some(note) = self.pending_audit.as_deref().cloned() else { return };
-        let (store, run) = (Arc::clone(&self.parts.store), self.shared.id.clone());
-        let (amendment, durable) = (Amendment::from_record(&self.record), self.commit_lock.amendment.clone());
-        let events = self.log.take_unwritten();
-        let write = move || {
-            let mut durable = durable.lock();
-            store.amend_run(&run, |record| amendment.apply(record), &events, note.clone())?;
-            *durable = Some(amendment.clone());
-            Ok(())
-        };
-        if write_durably(&self.parts, &self.shared, write).await {
-            self.pending_audit = None;
-            self.flush();
-        }
-    }
-
-    /// Releases the record of a run that is being cancelled, so that it can be deleted.
-    pub(super) async fn handle_abandoned_commit(&mut self, events: Vec<StoredEvent>) {
-        self.commit_lock.is_taken = false;
-        self.commit_lock.held.clear();
-        self.log.put_back(events);
-        self.persist_if_due().await;
-    }
-
-    /// Quarantines a worker in all runs.
-    pub(super) async fn quarantine(&mut self, worker: String) {
-        let fleet = Arc::clone(&self.parts.fleet);
-        let note = AuditNote::by_coordinator(AuditAction::Quarantined, worker.as_str());
-        write_durably(&self.parts, &self.shared, move || fleet.set_quarantine(&worker, true, note.clone()))
-            .await;
-    }
-
-    /// Stores a new signature and repeats the offers with it. Returns `None` if `signed` is not this run's file.
-    async fn sign(&mut self, signature: v1::RunSignature, signed: &RunSpec) -> Option<RunSummary> {
-        if !can_sign(&self.record, signed) {
-            return None;
-        }
-        self.record.signature = Some(signature);
-        self.approvals.renew_offer();
-        self.persist().await;
-        for worker in self.approvals.offered() {
-            let offer = self.approvals.offer(&worker, &self.record, self.parts.clock.now());
-            self.send(&worker, Body::Offer(offer));
-        }
-        Some(self.display.summary())
-    }
-
-    /// Keeps the run paused after the reset if an operator pauses it meanwhile.
-    async fn keep_pause(&mut self, command: OperatorCommand) {
-        if command == OperatorCommand::Pause && self.reset.release_run() {
-            self.persist().await;
-        }
-    }
-
-    /// Resumes a failed run after its last committed round.
-    async fn resume_failed(&mut self) -> Result<(), ResumeError> {
-        let state = self.machine.phase().label();
-        let record = resume::resumed_record(&self.parts.store, &self.record, state).await?;
-        let record = self.apply_pending_reset(record).await?;
-        self.reload(record).map_err(|error| ResumeError::Damaged(error.to_string()))?;
-        self.publish(RunEvent::Resumed { round: self.record.round });
-        self.persist().await;
-        self.start().await;
+/// Writes an operator's command during a commit, which may take long or wait for disk space.
+pub(super) async fn amend_stored_record(actor: &mut RunActor) {
+    let Some(note) = actor.pending_audit.as_deref().cloned() else { return };
+    let (store, run) = (Arc::clone(&actor.parts.store), actor.shared.id.clone());
+    let (amendment, durable) = (Amendment::from_record(&actor.record), actor.commit_lock.amendment.clone());
+    let events = actor.log.take_unwritten();
+    let write = move || {
+        let mut durable = durable.lock();
+        audited::amend_run(&store, &run, |record| amendment.apply(record), &events, note.clone())?;
+        *durable = Some(amendment.clone());
         Ok(())
+    };
+    if write_durably(&actor.parts, &actor.shared, write).await {
+        actor.pending_audit = None;
+        actor.flush();
     }
+}
 
-    /// Extends a finished run by `rounds` rounds, keeping all its state.
-    async fn extend(&mut self, rounds: u64) -> Result<(), ResumeError> {
-        let record = resume::extended_record(&self.record, self.machine.phase().label(), rounds)?;
-        let record = self.apply_pending_reset(record).await?;
-        self.reload(record).map_err(|error| ResumeError::Rounds(error.to_string()))?;
-        self.publish(RunEvent::Extended { rounds: self.record.spec.rounds });
-        self.persist().await;
-        self.start().await;
-        Ok(())
+/// Releases the record of a run that is being cancelled, so that it can be deleted.
+pub(super) async fn handle_abandoned_commit(actor: &mut RunActor, events: Vec<StoredEvent>) {
+    actor.commit_lock.is_taken = false;
+    actor.commit_lock.held.clear();
+    actor.log.put_back(events);
+    actor.persist_if_due().await;
+}
+
+/// Quarantines a worker in all runs.
+pub(super) async fn quarantine(actor: &mut RunActor, worker: String) {
+    let fleet = Arc::clone(&actor.parts.fleet);
+    let note = AuditNote::by_coordinator(AuditAction::Quarantined, worker.as_str());
+    write_durably(&actor.parts, &actor.shared, move || fleet.set_quarantine(&worker, true, note.clone()))
+        .await;
+}
+
+/// Stores a new signature and repeats the offers with it. Returns `None` if `signed` is not this run's file.
+async fn sign(actor: &mut RunActor, signature: v1::RunSignature, signed: &RunSpec) -> Option<RunSummary> {
+    if !can_sign(&actor.record, signed) {
+        return None;
     }
+    actor.record.signature = Some(signature);
+    actor.approvals.renew_offer();
+    actor.persist().await;
+    for worker in actor.approvals.offered() {
+        let offer = actor.approvals.offer(&worker, &actor.record, actor.parts.clock.now());
+        actor.send(&worker, Body::Offer(offer));
+    }
+    Some(actor.display.summary())
+}
+
+/// Keeps the run paused after the reset if an operator pauses it meanwhile.
+async fn keep_pause(actor: &mut RunActor, command: OperatorCommand) {
+    if command == OperatorCommand::Pause && actor.reset.release_run() {
+        actor.persist().await;
+    }
+}
+
+/// Resumes a failed run after its last committed round.
+async fn resume_failed(actor: &mut RunActor) -> Result<(), ResumeError> {
+    let state = actor.machine.phase().label();
+    let record = resume::resumed_record(&actor.parts.store, &actor.record, state).await?;
+    let record = actor.apply_pending_reset(record).await?;
+    actor.reload(record).map_err(|error| ResumeError::Damaged(error.to_string()))?;
+    actor.publish(RunEvent::Resumed { round: actor.record.round });
+    actor.persist().await;
+    actor.start().await;
+    Ok(())
+}
+
+/// Extends a finished run by `rounds` rounds, keeping all its state.
+async fn extend(actor: &mut RunActor, rounds: u64) -> Result<(), ResumeError> {
+    let record = resume::extended_record(&actor.record, actor.machine.phase().label(), rounds)?;
+    let record = actor.apply_pending_reset(record).await?;
+    actor.reload(record).map_err(|error| ResumeError::Rounds(error.to_string()))?;
+    actor.publish(RunEvent::Extended { rounds: actor.record.spec.rounds });
+    actor.persist().await;
+    actor.start().await;
+    Ok(())
 }

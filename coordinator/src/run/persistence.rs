@@ -8,7 +8,7 @@ use crate::{
     access::audit::AuditNote,
     disk,
     health::HealthComponent,
-    store::{ReleaseOutcome, RunRecord, StoreError, StoredEvent},
+    store::{ReleaseOutcome, RunRecord, StoreError, StoredEvent, audited},
 };
 use std::{sync::Arc, time::Duration};
 
@@ -50,7 +50,7 @@ pub(super) async fn save(
         return false;
     }
     let (store, record) = (Arc::clone(&parts.store), record.clone());
-    write_durably(parts, shared, move || store.save_audited(&record, &events, note.clone())).await
+    write_durably(parts, shared, move || audited::save_audited(&store, &record, &events, note.clone())).await
 }
 
 /// Repeats a write on a blocking thread until it succeeds. Returns false if the coordinator stops first.

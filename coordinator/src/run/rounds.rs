@@ -9,7 +9,7 @@ use super::{
     commit::{CommitFailure, CommitJob, CommittedRound},
     commit_lock::{Amendment, HeldUpload, SharedAmendment},
     context::BlockingContext,
-    decision_in,
+    control, decision_in,
     ending::RunEnding,
     final_model,
     missing_metrics::{explain_central, require_scores},
@@ -429,7 +429,7 @@ impl RunActor {
         }
         if self.commit_lock.is_taken {
             self.commit_lock.persist_due = true;
-            return self.amend_stored_record().await;
+            return control::amend_stored_record(self).await;
         }
         self.record.opening = self.machine.opening();
         self.record.shards = self.shards.durable_claims();

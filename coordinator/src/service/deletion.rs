@@ -8,7 +8,7 @@ use crate::{
         audit_note,
     },
     run::{ActorCommand, DeletionError, DeletionRequest, RunContext, RunHandle},
-    store::{RunRecord, Store, StoreError, StoredRunState, finish_sweep, is_sweep_pending},
+    store::{RunRecord, Store, StoreError, StoredRunState, finish_sweep, is_sweep_pending, read_run},
     transport::RemotePeer,
 };
 use proto::v1::{self, ErrorCode};
@@ -99,7 +99,7 @@ async fn delete(
         move |parts| {
             let related = parts.fleet.run_registry().retrainings(&id);
             let records: Result<Vec<_>, _> =
-                related.iter().filter_map(|id| parts.store.run(id).transpose()).collect();
+                related.iter().filter_map(|id| read_run(&parts.store, id).transpose()).collect();
             check_not_retraining(&records.map_err(store_failed)?, &id)
         }
     })

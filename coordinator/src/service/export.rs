@@ -13,7 +13,7 @@ use crate::{
         RunContext,
         final_model::{buffers_and_constants, file_parts, reference},
     },
-    store::{RunRecord, Store, describe_missing},
+    store::{RunRecord, Store, describe_missing, read_run},
     transport::RemotePeer,
 };
 use algorithms::average::AveragingConfig;
@@ -38,7 +38,7 @@ pub(super) async fn export(
     let run = find_run(&parts.fleet, &request.run)?;
     let store = Arc::clone(&parts.store);
     let id = run.shared.id.clone();
-    let record = tokio::task::spawn_blocking(move || store.run(&id))
+    let record = tokio::task::spawn_blocking(move || read_run(&store, &id))
         .await
         .map_err(|error| ErrorCode::Store.status(error.to_string()))?
         .map_err(|error| ErrorCode::Store.status(error.to_string()))?
@@ -61,7 +61,7 @@ pub(super) async fn export(
 /// replaced it.
 async fn explain_absence(store: &Arc<Store>, run: &str, digest: Digest) -> Status {
     let (reading, id) = (Arc::clone(store), run.to_owned());
-    let record = match tokio::task::spawn_blocking(move || reading.run(&id)).await {
+    let record = match tokio::task::spawn_blocking(move || read_run(&reading, &id)).await {
         Ok(Ok(record)) => record,
         Ok(Err(error)) => return store_failed(error),
         Err(error) => return ErrorCode::Store.status(error.to_string()),

@@ -7,7 +7,7 @@ use crate::{
     fleet::Fleet,
     memory,
     run::RunContext,
-    store::{RunRecord, newest_model},
+    store::{RunRecord, newest_model, read_run},
 };
 use proto::{
     digest::Digest,
@@ -144,7 +144,7 @@ fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<Initial
         )));
     }
     let failed = |error: crate::StoreError| ErrorCode::Store.status(error.to_string());
-    let record = parts.store.run(id).map_err(failed)?;
+    let record = read_run(&parts.store, id).map_err(failed)?;
     let record =
         record.ok_or_else(|| ErrorCode::NotFound.status(format!("run `{id}` is not in the store")))?;
     let model = newest_model(parts.store.blobs(), &record).map_err(failed)?;

@@ -9,7 +9,7 @@ use crate::{
     fleet::Fleet,
     private::{ActiveRun, PrivacyState, PrivateAggregator},
     run::{RunContext, RunHandle, payment},
-    store::{ReleaseOutcome, RunRecord, Store, StoreError, StoredEvent},
+    store::{ReleaseOutcome, RunRecord, Store, StoreError, StoredEvent, audited},
     transport::RemotePeer,
 };
 use privacy::PrivacyJournal;
@@ -72,7 +72,7 @@ pub(super) fn save_new_run(
     note: AuditNote,
 ) -> Result<(), Status> {
     let saved = match aggregator {
-        None => store.save_audited(record, events, Some(note)).map(|()| None),
+        None => audited::save_audited(store, record, events, Some(note)).map(|()| None),
         Some(aggregator) => {
             let mut payment = payment(aggregator, &record.spec.data.name, 0);
             // Evaluations are charged with the first round, so that a run which the sites decline costs nothing.

@@ -305,7 +305,7 @@ mod tests {
     use super::*;
     use crate::{
         access::audit::{AuditAction, AuditRecord},
-        store::Store,
+        store::fixture::TestStore,
     };
 
     fn worker(name: &str) -> CertificateSubject {
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn access_changes_are_committed_atomically() {
-        let folder = tempfile::tempdir().unwrap();
+        let location = TestStore::new();
         let token = TokenRecord {
             digest: "d".into(),
             role: Role::Worker,
@@ -328,7 +328,7 @@ mod tests {
         let record =
             SubjectRecord { key: "k".into(), serial: SerialNumberHex("01".into()), issued: 5, not_after: 99 };
         {
-            let store = Store::open(folder.path()).unwrap();
+            let store = location.open();
             let failed: Result<(), StoreError> = store.access().change(|tables| {
                 tables.put_token("t0", &token)?;
                 Err(StoreError::Record { what: "x".into(), detail: "y".into() })
@@ -343,7 +343,7 @@ mod tests {
             });
             changed.unwrap();
         }
-        let store = Store::open(folder.path()).unwrap();
+        let store = location.open();
         assert_eq!(store.access().tokens().unwrap(), BTreeMap::from([("t1".to_owned(), token)]));
         assert_eq!(store.access().holders().unwrap(), BTreeMap::from([(worker("w"), record)]));
         assert_eq!(store.access().revoked().unwrap(), BTreeMap::from([(worker("v"), 7)]));
@@ -366,8 +366,8 @@ mod tests {
 
     #[test]
     fn audit_log_entries_form_a_hash_chain() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+        let location = TestStore::new();
+        let store = location.open();
         for (time, subject) in [(5, "a"), (6, "b"), (7, "c")] {
             store
                 .access()

@@ -91,14 +91,17 @@ impl StoreSnapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::audit::{AuditAction, AuditNote};
+    use crate::{
+        access::audit::{AuditAction, AuditNote},
+        store::fixture::TestStore,
+    };
 
     #[test]
     fn a_backup_opens_and_reports_its_backup_time_once() {
         let folder = tempfile::tempdir().unwrap();
-        let (source, copy) = (folder.path().join("a"), folder.path().join("b"));
+        let (source, copy) = (TestStore::new(), folder.path().join("b"));
         std::fs::create_dir(&copy).unwrap();
-        let store = Store::open(&source).unwrap();
+        let store = source.open();
         store.set_quarantine("w", true).unwrap();
         store.access().note(AuditNote::by_coordinator(AuditAction::Released, "x"), 5).unwrap();
         let snapshot = StoreSnapshot::new(&store).unwrap();

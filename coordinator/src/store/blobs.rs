@@ -119,6 +119,11 @@ impl BlobStore {
         Self { origin: Some(origin), ..self }
     }
 
+    /// Returns whether the durable copies are in object storage.
+    pub(super) fn is_cache(&self) -> bool {
+        self.origin.is_some()
+    }
+
     fn fetch(&self, digest: Digest) -> Result<(), StoreError> {
         self.origin.as_ref().map_or(Ok(()), |origin| origin.fetch(digest))
     }
@@ -210,7 +215,7 @@ impl BlobStore {
         let partial = self.scratch_path(bytes.len() as u64);
         let mut hasher = VectorHasher::default();
         // Hash while writing: the disk is slower, and only the final name needs the digest.
-        let (written, ()) = rayon::join(|| write(&partial, bytes), || hasher.update(bytes));
+        let (written, ()) = rayon::join(|| write(&partial, bytes, self.is_cache()), || hasher.update(bytes));
         self.publish(&partial, written, hasher)
     }
 
@@ -231,7 +236,7 @@ impl BlobStore {
         let place = || {
             written?;
             fs::rename(partial, self.path(digest))?;
-            files::sync_folder(&self.dir)
+            if self.is_cache() { Ok(()) } else { files::sync_folder(&self.dir) }
         };
         place().map_err(|error| {
             // Best effort: the next startup also removes the file.

@@ -3,7 +3,7 @@
 use super::{
     LedgerCharge, RunRecord, Store, StoreError,
     backend::{Query, Writer},
-    decode, encode,
+    decode, encode, run_index,
     tables::BUDGET_STATES,
 };
 use privacy::{
@@ -58,7 +58,7 @@ impl Store {
         let mut account = self.budget_account(journal)?;
         // A new run must not take the steps that active runs have paid for.
         if journal.rounds(&record.id) == 0 {
-            let runs = self.active_runs()?;
+            let runs = run_index::active_runs(self)?;
             let mut rests = runs.iter().filter_map(|run| rest_of_started(journal, run));
             if let Err(error) = rests.try_for_each(|rest| account.add(rest)) {
                 return Ok(Err(error.to_string()));

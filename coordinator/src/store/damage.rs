@@ -1,6 +1,6 @@
 //! Reports vector files that are missing or damaged, and fails their runs so that all others can continue.
 
-use super::{BlobStore, RunRecord, Store, StoreError, StoredEvent, StoredRunState};
+use super::{BlobStore, RunRecord, Store, StoreError, StoredEvent, StoredRunState, run_index};
 use proto::{digest::Digest, event::RunEvent, model::CONSTANTS};
 use std::collections::BTreeMap;
 
@@ -27,8 +27,9 @@ pub(crate) fn verify_vectors(blobs: &BlobStore, run: &RunRecord) -> Result<(), S
 
 /// Names the run and the vector whose file is missing, and explains how to get it back.
 pub(crate) fn describe_missing(blobs: &BlobStore, run: &RunRecord, digest: Digest) -> String {
+    let cause = if blobs.is_cache() { "object storage lacks it, and the leader has" } else { "there is" };
     format!(
-        "{} of run `{}` is missing: there is no file {}; copy it from the folder `vectors` of a backup",
+        "{} of run `{}` is missing: {cause} no file {}; copy it from the folder `vectors` of a backup",
         vector_name(run, digest),
         run.id,
         blobs.path(digest).display()
@@ -92,6 +93,6 @@ pub(crate) fn load_verified_runs(store: &Store, now_ms: u64) -> Result<Vec<RunRe
         let failed = StoredEvent { sequence, time_ms: now_ms, event: RunEvent::Failed { reason } };
         store.save(run, &[failed], None)?;
     }
-    store.index_runs(&runs)?;
+    run_index::index_runs(store, &runs)?;
     Ok(runs)
 }

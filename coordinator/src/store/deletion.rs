@@ -7,7 +7,7 @@
 use super::{
     EVENTS, META, METRICS, RUNS, RunRecord, Store, StoreError, StoredRunState, access,
     backend::Query,
-    decode, encode,
+    decode, encode, run_index,
     tables::{DELETED, EVALUATIONS},
 };
 use crate::access::audit::AuditNote;
@@ -67,7 +67,7 @@ pub(crate) fn delete_run_rows(
 ) -> Result<(), StoreError> {
     let id = record.id.as_str();
     let transaction = store.database.begin_write()?;
-    let tombstone = Tombstone::new(record, store.has_descendant(id)?);
+    let tombstone = Tombstone::new(record, run_index::has_descendant(store, id)?);
     transaction.remove(RUNS, id)?;
     for table in [EVENTS, METRICS, EVALUATIONS] {
         transaction.delete(table.id, (id, 0).into(), (id, u64::MAX).into())?;
@@ -111,9 +111,12 @@ mod tests {
     use super::*;
     use crate::{
         access::audit::AuditAction,
-        store::{MissingRounds, RoundsClaim, StoreSnapshot, StoredEvent, detect_rollback, tests::record},
+        store::{
+            MissingRounds, RoundsClaim, StoreSnapshot, StoredEvent, detect_rollback, fixture::TestStore,
+            tests::record,
+        },
     };
-    use proto::{digest::Digest, event::RunEvent};
+    use proto::event::RunEvent;
 
     fn delete(store: &Store, run: &RunRecord) {
         delete_run_rows(store, run, AuditNote::by_coordinator(AuditAction::Deleted, &run.id), 1).unwrap();
@@ -121,8 +124,8 @@ mod tests {
 
     #[test]
     fn a_deletion_removes_the_rows_of_one_run_only() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+        let location = TestStore::new();
+        let store = location.open();
         let event = [StoredEvent { sequence: 0, time_ms: 5, event: RunEvent::Paused {} }];
         let runs = [record("x-1", 1), record("x-10", 10)];
         for run in &runs {
@@ -139,8 +142,8 @@ mod tests {
     #[test]
     fn the_rounds_of_a_deleted_run_are_not_a_rollback_even_in_a_backup() {
         let folder = tempfile::tempdir().unwrap();
-        let [original, backup] = ["a", "b"].map(|name| folder.path().join(name));
-        let store = Store::open(&original).unwrap();
+        let (original, backup) = (TestStore::new(), folder.path().join("backup"));
+        let store = original.open();
         let run = RunRecord { round: 4, ..record("x-1", 1) };
         store.save(&run, &[], None).unwrap();
         delete(&store, &run);
@@ -157,12 +160,12 @@ mod tests {
 
     #[test]
     fn worker_names_are_kept_only_for_a_run_that_another_started_from() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+        let location = TestStore::new();
+        let store = location.open();
         let [mut parent, mut child] = [record("x-1", 1), record("x-2", 2)];
         child.history.origin = Some(parent.id.clone());
         for run in [&mut parent, &mut child] {
-            run.vectors.insert(algorithms::MODEL.into(), Digest([1; 32]));
+            run.vectors.insert(algorithms::MODEL.into(), store.blobs().put_bytes(&[0; 16]).unwrap());
             store.save(run, &[], None).unwrap();
         }
         delete(&store, &child);

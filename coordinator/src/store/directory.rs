@@ -4,8 +4,9 @@
 //! that was lost, for example in a failed copy.
 
 use super::{
-    DATABASE, StoreError, VECTORS,
+    DATABASE, MIGRATED_DATABASE, StoreError, VECTORS,
     handle::{self, DatabaseHandle},
+    misconfigured,
 };
 use redb::{DatabaseError, StorageError};
 use std::{fs, io::ErrorKind, path::Path};
@@ -20,6 +21,13 @@ const HOLDER: &str = "holder";
 pub fn check_database_present(dir: &Path) -> Result<(), StoreError> {
     let has_other_files = || fs::read_dir(dir).is_ok_and(|entries| entries.count() > 1);
     let detail = match fs::metadata(dir.join(DATABASE)) {
+        Err(_) if dir.join(MIGRATED_DATABASE).exists() => {
+            return Err(misconfigured(format!(
+                "{} was migrated to PostgreSQL; start the coordinator with that [store] section. If the migration \
+                 did not finish, rename {MIGRATED_DATABASE} to {DATABASE} and repeat it",
+                dir.display()
+            )));
+        }
         Err(error)
             if error.kind() == ErrorKind::NotFound
                 && (dir.join(HOLDER).exists() || dir.join(VECTORS).exists()) =>
@@ -37,8 +45,6 @@ pub fn check_database_present(dir: &Path) -> Result<(), StoreError> {
 /// Opens and locks the database in `dir`. Creates it only if the directory holds nothing else.
 pub(super) fn open_database(dir: &Path) -> Result<DatabaseHandle, StoreError> {
     let fail = |detail: String| StoreError::Directory { path: dir.to_owned(), detail };
-    let lost = |detail: String| StoreError::DatabaseLost { path: dir.to_owned(), detail };
-    let unopened = |error: &dyn std::fmt::Display| format!("{DATABASE} cannot be opened: {error}");
     fs::create_dir_all(dir).map_err(|error| fail(format!("cannot be created: {error}")))?;
     check_database_present(dir)?;
     let file = dir.join(DATABASE);
@@ -58,17 +64,28 @@ pub(super) fn open_database(dir: &Path) -> Result<DatabaseHandle, StoreError> {
         }
         Ok(_) => {}
     }
-    let database = DatabaseHandle::open(&file).map_err(|error| match error {
+    let database = lock_database(dir)?;
+    // This file only improves the error message for the next process. The actual lock is on the database.
+    let _ = fs::write(dir.join(HOLDER), format!(" (process {})", std::process::id()));
+    Ok(database)
+}
+
+/// Opens and locks the database file, without marking the directory as a coordinator's.
+pub(super) fn lock_database(dir: &Path) -> Result<DatabaseHandle, StoreError> {
+    DatabaseHandle::open(&dir.join(DATABASE)).map_err(|error| match error {
         DatabaseError::DatabaseAlreadyOpen => {
             let holder = fs::read_to_string(dir.join(HOLDER)).unwrap_or_default();
             StoreError::InUse { path: dir.to_owned(), holder: holder.chars().take(80).collect() }
         }
-        error if is_corruption(&error) => lost(unopened(&error)),
-        error => fail(unopened(&error)),
-    })?;
-    // This file only improves the error message for the next process. The actual lock is on the database.
-    let _ = fs::write(dir.join(HOLDER), format!(" (process {})", std::process::id()));
-    Ok(database)
+        error if is_corruption(&error) => {
+            StoreError::DatabaseLost { path: dir.to_owned(), detail: unopened(&error) }
+        }
+        error => StoreError::Directory { path: dir.to_owned(), detail: unopened(&error) },
+    })
+}
+
+fn unopened(error: &dyn std::fmt::Display) -> String {
+    format!("{DATABASE} cannot be opened: {error}")
 }
 
 /// Returns whether the file's content is at fault, and not the disk or the permissions.

@@ -38,14 +38,15 @@ pub fn set_last_seen(store: &Store, workers: &BTreeMap<String, u64>, now_ms: u64
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::fixture::TestStore;
 
     #[test]
     fn long_absent_workers_are_forgotten() {
-        let folder = tempfile::tempdir().unwrap();
+        let location = TestStore::new();
         let at = |ago_days: u64| MEMORY_MS * 2 - ago_days * 24 * 3600 * 1000;
         let workers = BTreeMap::from([("a".to_owned(), at(1)), ("b".to_owned(), at(100))]);
-        set_last_seen(&Store::open(folder.path()).unwrap(), &workers, at(0)).unwrap();
-        let store = Store::open(folder.path()).unwrap();
+        set_last_seen(&location.open(), &workers, at(0)).unwrap();
+        let store = location.open();
         assert_eq!(last_seen(&store).unwrap(), BTreeMap::from([("a".to_owned(), at(1))]));
         set_last_seen(&store, &BTreeMap::from([("c".to_owned(), at(0))]), at(0)).unwrap();
         assert_eq!(last_seen(&store).unwrap().into_keys().collect::<Vec<_>>(), ["a", "c"], "others stay");

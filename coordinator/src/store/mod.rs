@@ -1,5 +1,5 @@
-//! The coordinator's crash-safe storage. Runs, event logs and metrics are in one embedded database (redb),
-//! and vectors are files next to it ([`BlobStore`]).
+//! The coordinator's crash-safe storage. Runs, event logs and metrics are in a database, and vectors are files
+//! ([`BlobStore`]). The database is embedded (redb) by default. With PostgreSQL, the files are a cache of object storage.
 //!
 //! A commit first writes and syncs the new vectors under their digests, and then replaces the run's record in
 //! one transaction. A crash therefore leaves either the old round or the new one. Events between commits are
@@ -7,8 +7,9 @@
 //! nothing, because the database is rewritten at the next write ([`handle`]).
 
 mod access;
+pub(crate) mod administration;
 mod analysis;
-mod audited;
+pub(crate) mod audited;
 mod backend;
 mod backup;
 mod best_round;
@@ -44,6 +45,7 @@ mod vector_io;
 
 pub use crate::compat::in_store::*;
 pub use access::{AccessStore, AccessTables, CertificateSubject, SubjectRecord, TokenRecord};
+pub use administration::{MigrationReport, check_shared_store, migrate_store};
 pub(crate) use analysis::{AnalysisCheckpoint, begin_analysis, note_excluded_sites, read_report};
 pub use analysis::{AnalysisProgress, complete_report};
 pub use backup::{StoreSnapshot, take_backup_time};
@@ -63,6 +65,7 @@ pub(crate) use reconciliation::{read_origin, save_reconciliation};
 pub use record::{ModelFile, RunRecord, StoredEvent, StoredRunState};
 pub(crate) use rollback::{ClaimContext, is_new_claim, record_claim, run_number};
 pub use rollback::{MissingRounds, RoundsClaim, charge_missing_rounds, detect_rollback, missing};
+pub(crate) use run_index::{read_run, take_log_length};
 pub use secure::{SecureState, StoredMaskedSet};
 pub use settings::StoreSettings;
 pub(crate) use size_round::request_sizes;
@@ -82,6 +85,8 @@ use tables::{EVENTS, META, METRICS, QUARANTINE, RUNS, TableId};
 pub(crate) const DATABASE: &str = "starling.redb";
 /// The name prefix of the temporary directories in which earlier releases assembled backups.
 pub(crate) const COPIES: &str = ".backup-";
+/// The database's file name after `starling store migrate`.
+const MIGRATED_DATABASE: &str = "starling.redb.migrated";
 const FORMAT: u64 = 1;
 /// The folder of the vector files in a data directory.
 const VECTORS: &str = "vectors";
@@ -122,7 +127,7 @@ pub enum StoreError {
         detail: String,
     },
     /// The database failed.
-    #[error("store: {0}")]
+    #[error("store: {}", describe_database_error(.0))]
     Database(#[from] redb::Error),
     /// A record cannot be read.
     #[error("store: record of {what} {}", newer_release::describe_record(detail))]
@@ -154,6 +159,14 @@ pub(crate) fn misconfigured(detail: impl std::fmt::Display) -> StoreError {
     redb::Error::Io(std::io::Error::new(std::io::ErrorKind::InvalidInput, detail.to_string())).into()
 }
 
+/// Leaves out redb's prefix for the errors that only use its type.
+fn describe_database_error(error: &redb::Error) -> String {
+    match error {
+        redb::Error::Io(cause) if cause.get_ref().is_some() => cause.to_string(),
+        other => other.to_string(),
+    }
+}
+
 macro_rules! from_redb {
     ($($error:ident),*) => {$(
         impl From<redb::$error> for StoreError {
@@ -171,6 +184,8 @@ pub struct Store {
     folder: PathBuf,
     database: Box<dyn Backend>,
     epoch: u64,
+    /// Whether this process has led before, so that loading the runs again does not indicate a crash.
+    is_reopened: bool,
     blobs: BlobStore,
     budgets: BTreeMap<String, privacy::PrivacyBudget>,
     ledgers: ledger::JournalCache,
@@ -208,6 +223,7 @@ impl Store {
             folder: dir.to_owned(),
             database,
             epoch: 0,
+            is_reopened: false,
             blobs,
             budgets: BTreeMap::new(),
             ledgers: ledger::JournalCache::default(),
@@ -293,7 +309,7 @@ impl Store {
         transaction.insert(RUNS, &record.id, encode(record))?;
         log_rows(&record.id, events, metrics).try_for_each(|(table, row)| transaction.put(table, row))?;
         more(&*transaction)?;
-        self.commit_indexed(record, || transaction.commit())
+        run_index::commit_indexed(self, record, || transaction.commit())
     }
 
     /// Appends events and metrics without a sync. They become durable with the next [`Self::save`]. After an
@@ -393,7 +409,7 @@ impl Store {
 
     /// Puts a worker into quarantine or releases it.
     pub fn set_quarantine(&self, worker: &str, on: bool) -> Result<(), StoreError> {
-        self.set_quarantine_audited(worker, on, None)
+        audited::set_quarantine_audited(self, worker, on, None)
     }
 }
 
@@ -416,5 +432,7 @@ fn decode<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, StoreError
         .map_err(|error| StoreError::Record { what: what.to_owned(), detail: error.to_string() })
 }
 
+#[cfg(test)]
+mod fixture;
 #[cfg(test)]
 mod tests;

@@ -313,7 +313,7 @@ fn pay(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::{StoreSnapshot, tests::record};
+    use crate::store::{RunRecord, StoreSnapshot, fixture::TestStore, tests::record};
     use privacy::{Adjacency, Mechanism, NoiseMultiplier, PrivacyUnit, Sampling};
 
     fn payment(round: u64) -> LedgerCharge {
@@ -344,8 +344,8 @@ mod tests {
 
     #[test]
     fn rounds_missing_from_an_old_backup_are_charged_once() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+        let location = TestStore::new();
+        let store = location.open();
         store.save(&RunRecord { round: 4, ..record("a-1", 1) }, &[], None).unwrap();
         let find = |store: &Store, run: &str, rounds| detect_rollback(store, &heard(run, rounds)).unwrap();
         assert_eq!(find(&store, "a-1", 4), None, "nothing is missing");
@@ -359,15 +359,15 @@ mod tests {
         assert_eq!(find(&store, "b-7", 5), Some(MissingRounds { known: None, paid: true }));
         assert_eq!(releases(&store), 2 + 5);
         drop(store);
-        let store = Store::open(folder.path()).unwrap();
+        let store = location.open();
         assert_eq!((releases(&store), find(&store, "b-7", 5)), (7, None), "after a restart, too");
         assert_eq!(store.next_number().unwrap(), 8, "no other run is called b-7");
     }
 
     #[test]
     fn the_open_version_of_a_run_without_rounds_is_not_missing() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+        let location = TestStore::new();
+        let store = location.open();
         let mut run = RunRecord { round: 4, ..record("a-1", 1) };
         run.spec.asynchronous = Some(serde_json::from_str(r#"{"kind":"fedasync"}"#).unwrap());
         store.save(&run, &[], None).unwrap();

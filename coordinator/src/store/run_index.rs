@@ -41,69 +41,67 @@ impl RunIndex {
     }
 }
 
-impl Store {
-    fn index(&self) -> MutexGuard<'_, Option<RunIndex>> {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+fn lock_index(store: &Store) -> MutexGuard<'_, Option<RunIndex>> {
+    store.index.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
-    /// Builds the index from all stored runs. Call before any of them starts.
-    pub(super) fn index_runs(&self, runs: &[RunRecord]) -> Result<(), StoreError> {
-        let ended: Vec<&str> = runs.iter().filter(|run| run.has_ended()).map(|run| run.id.as_str()).collect();
-        let last = self.database.begin_read()?.last_numbers(EVENTS.id, &ended)?;
-        let log_lengths = last.into_iter().map(|key| (key.name, key.number + 1)).collect();
-        *self.index() = Some(RunIndex { log_lengths, ..RunIndex::new(self, runs)? });
-        Ok(())
-    }
+/// Builds the index from all stored runs. Call before any of them starts.
+pub(super) fn index_runs(store: &Store, runs: &[RunRecord]) -> Result<(), StoreError> {
+    let ended: Vec<&str> = runs.iter().filter(|run| run.has_ended()).map(|run| run.id.as_str()).collect();
+    let last = store.database.begin_read()?.last_numbers(EVENTS.id, &ended)?;
+    let log_lengths = last.into_iter().map(|key| (key.name, key.number + 1)).collect();
+    *lock_index(store) = Some(RunIndex { log_lengths, ..RunIndex::new(store, runs)? });
+    Ok(())
+}
 
-    /// Commits a record and updates the index. A commit that fails may still have happened, so entries are added
-    /// before it and removed only after it.
-    pub(super) fn commit_indexed(
-        &self,
-        run: &RunRecord,
-        commit: impl FnOnce() -> Result<(), StoreError>,
-    ) -> Result<(), StoreError> {
-        if let Some(index) = self.index().as_mut() {
-            index.add(run);
-            index.log_lengths.remove(&run.id);
-        }
-        commit()?;
-        if let Some(index) = self.index().as_mut().filter(|_| run.has_ended()) {
-            index.active.remove(&run.id);
-        }
-        Ok(())
+/// Commits a record and updates the index. A commit that fails may still have happened, so entries are added
+/// before it and removed only after it.
+pub(super) fn commit_indexed(
+    store: &Store,
+    run: &RunRecord,
+    commit: impl FnOnce() -> Result<(), StoreError>,
+) -> Result<(), StoreError> {
+    if let Some(index) = lock_index(store).as_mut() {
+        index.add(run);
+        index.log_lengths.remove(&run.id);
     }
+    commit()?;
+    if let Some(index) = lock_index(store).as_mut().filter(|_| run.has_ended()) {
+        index.active.remove(&run.id);
+    }
+    Ok(())
+}
 
-    fn query_index<T>(&self, query: impl FnOnce(&RunIndex) -> T) -> Result<T, StoreError> {
-        if let Some(index) = self.index().as_ref() {
-            return Ok(query(index));
-        }
-        Ok(query(&RunIndex::new(self, &self.runs()?)?))
+fn query_index<T>(store: &Store, query: impl FnOnce(&RunIndex) -> T) -> Result<T, StoreError> {
+    if let Some(index) = lock_index(store).as_ref() {
+        return Ok(query(index));
     }
+    Ok(query(&RunIndex::new(store, &store.runs()?)?))
+}
 
-    /// Reads one run's record.
-    pub(crate) fn run(&self, id: &str) -> Result<Option<RunRecord>, StoreError> {
-        let reader = self.database.begin_read()?;
-        reader.get(RUNS, id)?.map(|bytes| decode_run(&*reader, id, &bytes)).transpose()
-    }
+/// Reads one run's record.
+pub(crate) fn read_run(store: &Store, id: &str) -> Result<Option<RunRecord>, StoreError> {
+    let reader = store.database.begin_read()?;
+    reader.get(RUNS, id)?.map(|bytes| decode_run(&*reader, id, &bytes)).transpose()
+}
 
-    /// Reads the runs that have not ended, in order of submission.
-    pub(super) fn active_runs(&self) -> Result<Vec<RunRecord>, StoreError> {
-        let mut runs = Vec::new();
-        for id in self.query_index(|index| index.active.clone())? {
-            runs.extend(self.run(&id)?.filter(|run| !run.has_ended()));
-        }
-        runs.sort_by_key(|run| run.number);
-        Ok(runs)
+/// Reads the runs that have not ended, in order of submission.
+pub(super) fn active_runs(store: &Store) -> Result<Vec<RunRecord>, StoreError> {
+    let mut runs = Vec::new();
+    for id in query_index(store, |index| index.active.clone())? {
+        runs.extend(read_run(store, &id)?.filter(|run| !run.has_ended()));
     }
+    runs.sort_by_key(|run| run.number);
+    Ok(runs)
+}
 
-    /// Returns whether a stored or deleted run has started from this run's model.
-    pub(super) fn has_descendant(&self, id: &str) -> Result<bool, StoreError> {
-        self.query_index(|index| index.origins.contains(id))
-    }
+/// Returns whether a stored or deleted run has started from this run's model.
+pub(super) fn has_descendant(store: &Store, id: &str) -> Result<bool, StoreError> {
+    query_index(store, |index| index.origins.contains(id))
+}
 
-    /// Returns [`Self::next_sequence`] for a run whose actor starts. At start-up, an ended run needs no query.
-    pub(crate) fn take_log_length(&self, id: &str) -> Result<u64, StoreError> {
-        let known = self.index().as_mut().and_then(|index| index.log_lengths.remove(id));
-        known.map_or_else(|| self.next_sequence(id), Ok)
-    }
+/// Returns [`Store::next_sequence`] for a run whose actor starts. At start-up, an ended run needs no query.
+pub(crate) fn take_log_length(store: &Store, id: &str) -> Result<u64, StoreError> {
+    let known = lock_index(store).as_mut().and_then(|index| index.log_lengths.remove(id));
+    known.map_or_else(|| store.next_sequence(id), Ok)
 }

@@ -54,7 +54,7 @@ impl<'a> SliceWriter<'a> {
     /// Starts a vector of `length` elements.
     pub(crate) fn create(blobs: &'a BlobStore, length: usize) -> Result<Self, StoreError> {
         let path = blobs.scratch_path(length as u64 * 4);
-        let file = SyncingFile::open(&path).map_err(|error| blobs.failed(&error))?;
+        let file = SyncingFile::open(&path, blobs.is_cache()).map_err(|error| blobs.failed(&error))?;
         Ok(Self { blobs, path, file, hasher: VectorHasher::default(), missing: length })
     }
 

@@ -1,6 +1,6 @@
 //! Tests of the store on a real directory.
 
-use super::*;
+use super::{fixture::TestStore, *};
 use crate::machine::RoundOpening;
 use proto::{
     event::RunEvent,
@@ -54,21 +54,87 @@ fn event(sequence: u64) -> StoredEvent {
 
 #[test]
 fn what_was_saved_is_there_after_reopening() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path()).unwrap();
+    let location = TestStore::new();
+    let store = location.open();
     assert_eq!(store.next_number().unwrap(), 1);
     store.save(&record("x-2", 2), &[event(0)], None).unwrap();
     store.save(&record("x-1", 1), &[event(0), event(1)], None).unwrap();
     store.append("x-1", &[event(2)], None).unwrap();
     store.set_quarantine("bad", true).unwrap();
     drop(store);
-    let store = Store::open(dir.path()).unwrap();
+    let store = location.open();
     assert_eq!(store.next_number().unwrap(), 2);
     assert_eq!(store.runs().unwrap(), [record("x-1", 1), record("x-2", 2)]);
     assert_eq!(store.events("x-1", 1, 10).unwrap(), [event(1), event(2)]);
     assert_eq!(store.next_sequence("x-1").unwrap(), 3);
     assert_eq!(store.next_sequence("unknown").unwrap(), 0);
     assert_eq!(store.quarantined().unwrap(), BTreeSet::from(["bad".to_owned()]));
+}
+
+#[test]
+fn random_transactions_agree_with_an_ordered_map() {
+    const NAMES: [&str; 6] = ["", "a", "a\0", "B", "a-1", "é'%"];
+    const NUMBERS: [u64; 6] = [0, 1, 255, 256, 1 << 63, u64::MAX];
+    let location = TestStore::new();
+    let store = location.open();
+    let mut stream = blake3::Hasher::new().finalize_xof();
+    let mut below = |bound: usize| {
+        let mut byte = [0];
+        stream.fill(&mut byte);
+        usize::from(byte[0]) % bound
+    };
+    let mut committed = BTreeMap::<backend::RowKey, Vec<u8>>::new();
+    for step in 0..40 {
+        let (transaction, mut expected) = (store.database.begin_write().unwrap(), committed.clone());
+        for _ in 0..8 {
+            let mut keys = [(); 2].map(|()| (NAMES[below(6)], NUMBERS[below(6)]));
+            keys.sort_unstable();
+            let [first, last] = keys;
+            if first.0 == last.0 {
+                transaction.delete(EVENTS.id, first.into(), last.into()).unwrap();
+                expected.retain(|key, _| !(first..=last).contains(&(key.name.as_str(), key.number)));
+            }
+            let key = keys[below(2)];
+            transaction.insert(EVENTS, key, vec![step]).unwrap();
+            expected.insert(key.into(), vec![step]);
+            let (range, limit) = (key_range(&(first..=last)), 1 + below(5));
+            let mut rows: Vec<Row> =
+                expected.range(range.clone()).map(|(key, value)| (key.clone(), value.clone())).collect();
+            for order in [Order::Ascending, Order::Descending] {
+                assert_eq!(
+                    transaction.rows(EVENTS.id, &range, order, limit).unwrap(),
+                    rows[..limit.min(rows.len())]
+                );
+                rows.reverse();
+            }
+        }
+        assert_eq!(transaction.count(EVENTS.id).unwrap(), expected.len() as u64);
+        if below(4) > 0 {
+            transaction.commit().unwrap();
+            committed = expected;
+        }
+    }
+    drop(store);
+    let store = location.open();
+    let reader = store.database.begin_read().unwrap();
+    assert_eq!(reader.scan(EVENTS, ..).map(Result::unwrap).collect::<BTreeMap<_, _>>(), committed);
+}
+
+#[test]
+fn ledger_and_audit_rows_cannot_be_replaced() {
+    let location = TestStore::new();
+    let store = location.open();
+    for table in [tables::LEDGER.id, tables::AUDIT.id] {
+        let write = |value: u8| {
+            let transaction = store.database.begin_write()?;
+            transaction.insert(META, "written", value.into())?;
+            transaction.put(table, (7.into(), vec![value]))?;
+            transaction.commit()
+        };
+        write(1).unwrap();
+        write(2).unwrap_err();
+        assert_eq!(store.database.begin_read().unwrap().get(META, "written").unwrap(), Some(1));
+    }
 }
 
 #[test]
@@ -179,7 +245,7 @@ fn a_large_file_is_reused_but_not_while_it_is_being_read() {
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
-fn payment(round: u64, epsilon: f64) -> LedgerCharge {
+pub(super) fn payment(round: u64, epsilon: f64) -> LedgerCharge {
     let event = r#"{"mechanism":{"kind":"gaussian","noise_multiplier":2.0},"sampling":{"kind":"everyone"},"count":1}"#;
     let gate = format!(r#"{{"budget":{{"epsilon":{epsilon},"delta":1e-5}},"rule":{{"kind":"schedule"}}}}"#);
     LedgerCharge {
@@ -199,8 +265,8 @@ fn released(store: &Store, record: &RunRecord, round: u64) -> ReleaseOutcome {
 
 #[test]
 fn a_release_is_charged_once_and_only_within_the_budget() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path()).unwrap();
+    let location = TestStore::new();
+    let store = location.open();
     let record = record("x-1", 1);
     let ReleaseOutcome::Done { epsilon, last: None } = released(&store, &record, 1) else {
         panic!("refused")
@@ -208,7 +274,7 @@ fn a_release_is_charged_once_and_only_within_the_budget() {
     // A retry costs nothing.
     assert_eq!(released(&store, &record, 1), ReleaseOutcome::Done { epsilon, last: None });
     drop(store);
-    let store = Store::open(dir.path()).unwrap();
+    let store = location.open();
     assert_eq!(released(&store, &record, 1), ReleaseOutcome::Done { epsilon, last: None });
     assert_eq!(store.journal("d").unwrap().unwrap().ledger().events().len(), 1);
     let mut rounds = 1;
@@ -236,14 +302,14 @@ fn a_release_is_charged_once_and_only_within_the_budget() {
     assert_eq!(store.reset_ledger("e", "x").unwrap(), None);
     assert!(matches!(released(&store, &next, rounds + 1), ReleaseOutcome::Done { .. }));
     drop(store);
-    let journals = Store::open(dir.path()).unwrap().journals().unwrap();
+    let journals = location.open().journals().unwrap();
     assert_eq!((journals.len(), journals[0].resets(), journals[0].ledger().events().len()), (1, 1, 1));
 }
 
 #[test]
 fn a_run_stores_its_initial_model_and_passes_it_on() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path()).unwrap();
+    let location = TestStore::new();
+    let store = location.open();
     let spec = |rest: &str| {
         let model =
             "name='x'\nrounds=3\n[model]\nkind='external'\nname='cnn'\n[algorithm]\nkind='scaffold'\n";
@@ -276,7 +342,7 @@ fn a_run_stores_its_initial_model_and_passes_it_on() {
     assert_eq!((names, record.length_of("buffers")), (vec!["buffers", "c", "w"], 1));
     store.save(&record, &[], None).unwrap();
     drop(store);
-    let store = Store::open(dir.path()).unwrap();
+    let store = location.open();
     assert_eq!(store.runs().unwrap(), [record.clone()]);
     store.blobs().mark_referenced(&record.digests());
     store.blobs().retain(&record.digests()).unwrap();

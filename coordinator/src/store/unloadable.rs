@@ -37,6 +37,9 @@ pub(crate) fn count_load(store: &Store, record: &RunRecord) -> Result<u64, Store
     let ([round, count], transaction) = (load_keys(&record.id), store.database.begin_write()?);
     let is_same_round = transaction.get(META, &round)? == Some(record.round);
     let before = transaction.get(META, &count)?.filter(|_| is_same_round).unwrap_or(0);
+    if store.is_reopened {
+        return Ok(before.saturating_sub(1));
+    }
     transaction.insert(META, &round, record.round)?;
     transaction.insert(META, &count, before + 1)?;
     transaction.commit().map(|()| before)

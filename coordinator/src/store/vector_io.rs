@@ -46,6 +46,8 @@ pub(super) fn read(file: &File, start: usize, bytes: &mut [u8], sums: Option<&[u
 #[derive(Debug)]
 pub(super) struct SyncingFile {
     file: File,
+    /// A cached file is never synced, because the cache is discarded after a crash.
+    is_cached: bool,
     /// The number of bytes written since the last background sync was requested.
     unsynced: usize,
     background: Option<(mpsc::SyncSender<()>, thread::JoinHandle<io::Result<()>>)>,
@@ -53,16 +55,16 @@ pub(super) struct SyncingFile {
 
 impl SyncingFile {
     /// Creates a file, or opens a spare one to overwrite it with the same number of bytes.
-    pub(super) fn open(path: &Path) -> io::Result<Self> {
+    pub(super) fn open(path: &Path, is_cached: bool) -> io::Result<Self> {
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
-        Ok(Self { file, unsynced: 0, background: None })
+        Ok(Self { file, is_cached, unsynced: 0, background: None })
     }
 
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         /// The number of bytes written before each background sync.
         const AHEAD: usize = 8 * 1024 * 1024;
         for part in bytes.chunks(AHEAD) {
-            if self.unsynced >= AHEAD {
+            if self.unsynced >= AHEAD && !self.is_cached {
                 self.request_sync()?;
             }
             self.file.write_all(part)?;
@@ -94,13 +96,13 @@ impl SyncingFile {
             // Check every sync, because the system reports a failed write only once and a later sync succeeds.
             thread.join().unwrap_or_else(|_| Err(io::Error::other("the sync panicked")))?;
         }
-        self.file.sync_data()
+        if self.is_cached { Ok(()) } else { self.file.sync_data() }
     }
 }
 
 /// Durably writes a new file, or overwrites a spare one of the same length.
-pub(super) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = SyncingFile::open(path)?;
+pub(super) fn write(path: &Path, bytes: &[u8], is_cached: bool) -> io::Result<()> {
+    let mut file = SyncingFile::open(path, is_cached)?;
     file.append(bytes)?;
     file.sync()
 }

@@ -364,7 +364,7 @@ const PURE: &[&str] = &["simd", "keystream", "algorithms", "analyses", "gossip",
 /// Returns the workspace crates that `krate` may depend on.
 fn allowed(krate: &str) -> Option<Vec<&'static str>> {
     let layers: &[&[&str]] = &[
-        &["simd", "keystream"],
+        &["simd", "keystream", "test-stores"],
         &["algorithms", "gossip", "masks", "privacy"],
         &["expressions"],
         &["analyses"],

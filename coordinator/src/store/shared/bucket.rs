@@ -16,6 +16,7 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, U
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeSet,
+    error::Error,
     io::{self, Write},
     time::Duration,
 };
@@ -208,5 +209,17 @@ impl Bucket {
 
 #[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
 fn failure(error: object_store::Error) -> StoreError {
-    unavailable(format!("object storage: {error}"))
+    // The outer errors hold durations and request ids, which would make each repetition look new.
+    let causes = std::iter::successors(Some(&error as &dyn Error), |&error| error.source());
+    let cause = causes.last().unwrap_or(&error).to_string();
+    let code = cause.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>"));
+    let cause = code.map_or(cause.as_str(), |(code, _)| code);
+    let advice = match cause {
+        "NoSuchBucket" => "create the bucket, or correct `url`",
+        "AccessDenied" | "InvalidAccessKeyId" | "SignatureDoesNotMatch" => "check the credentials",
+        "AuthorizationHeaderMalformed" => "check `region`",
+        _ if cause.contains("certificate") => "check `endpoint` and `ca_file`",
+        _ => return unavailable(format!("object storage: {cause}")),
+    };
+    misconfigured(format!("object storage: {cause}; {advice} under [store.objects]"))
 }

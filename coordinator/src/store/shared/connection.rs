@@ -105,12 +105,21 @@ impl Connection {
         Ok(Arc::clone(slot.insert(Arc::new(client))))
     }
 
-    /// Checks the server's settings, and creates the tables if they are missing.
-    pub(super) async fn prepare(&self, allows_async_replicas: bool) -> Result<(), StoreError> {
+    /// Creates the schema and the tables in one transaction. If two coordinators race, one fails and tries again.
+    pub(super) async fn create_tables(&self) -> Result<(), StoreError> {
+        let client = self.client().await.map_err(failure)?;
+        // `IF NOT EXISTS` would need the right to create schemas even if this one exists.
+        let is_new = client.query_one("SELECT current_schema() IS NULL", &[]).await.map_err(failure)?.get(0);
+        let schema = if is_new { format!("CREATE SCHEMA {};", self.schema) } else { String::new() };
+        client.batch_execute(&(schema + include_str!("schema.sql"))).await.map_err(failure)
+    }
+
+    /// Checks the server's settings and the format. Returns whether the tables exist.
+    pub(super) async fn check(&self, allows_async_replicas: bool) -> Result<bool, StoreError> {
         let client = self.client().await.map_err(failure)?;
         let query = "SELECT current_setting('fsync') = 'off', current_setting('synchronous_standby_names') = '' AND \
             EXISTS (SELECT FROM pg_stat_replication WHERE application_name NOT IN ('pg_basebackup', 'pg_receivewal')), \
-            current_schema() IS NULL, to_regclass('lease') IS NULL";
+            to_regclass('lease') IS NULL";
         let server = client.query_one(query, &[]).await.map_err(failure)?;
         if server.get(0) {
             return Err(misconfigured("PostgreSQL has `fsync = off`, so it can lose commits; turn it on"));
@@ -121,14 +130,11 @@ impl Connection {
                  `synchronous_standby_names`, or `store.allows_async_replicas` if no replica is ever promoted",
             ));
         }
-        if server.get(3) {
-            // One implicit transaction. If two coordinators race, one fails and tries again.
-            let schema =
-                if server.get(2) { format!("CREATE SCHEMA {};", self.schema) } else { String::new() };
-            client.batch_execute(&(schema + include_str!("schema.sql"))).await.map_err(failure)?;
+        if server.get(2) {
+            return Ok(false);
         }
         match client.query_one("SELECT format FROM lease", &[]).await.map_err(failure)?.get(0) {
-            FORMAT => Ok(()),
+            FORMAT => Ok(true),
             other => {
                 Err(misconfigured(format!("the database {}", newer_release::describe_format(other as u64))))
             }

@@ -95,9 +95,12 @@ impl SharedDatabase {
     /// Uploads the vectors of a record that the bucket lacks.
     pub(super) fn stage_vectors(&self, record: &RunRecord) -> Result<(), StoreError> {
         for digest in record.digests() {
-            if [&self.manifests, &self.staged].iter().any(|known| {
+            let is_in = |known: &Mutex<BTreeMap<String, Manifest>>| {
                 lock(known).get(&record.id).is_some_and(|known| known.vectors.contains_key(&digest))
-            }) {
+            };
+            // An operator may have copied a lost vector into the cache.
+            let is_restored = self.is_lost(digest) && self.cache.join(digest.to_string()).exists();
+            if is_in(&self.staged) || (is_in(&self.manifests) && !is_restored) {
                 continue;
             }
             let failed = |error: std::io::Error| StoreError::Blob {
@@ -110,6 +113,7 @@ impl SharedDatabase {
                 file.read_exact_at(buffer, offset)
             })?;
             lock(&self.staged).entry(record.id.clone()).or_default().vectors.entry(digest).or_insert(object);
+            lock(&self.lost).remove(&digest);
         }
         Ok(())
     }
@@ -119,7 +123,7 @@ impl SharedDatabase {
         let mut record: RunRecord = decode(run, bytes)?;
         self.stage_vectors(&record)?;
         let known =
-            [&self.staged, &self.manifests].map(|known| lock(known).get(run).cloned().unwrap_or_default());
+            [&self.manifests, &self.staged].map(|known| lock(known).get(run).cloned().unwrap_or_default());
         let secrets = replace_secrets(&mut record, NoiseSecrets::default());
         let mut sealed_secrets = None;
         if secrets != NoiseSecrets::default() {

@@ -5,7 +5,10 @@ mod connection;
 mod database;
 mod lease;
 mod manifest;
+pub(super) mod migration;
 mod rows;
+#[cfg(test)]
+mod tests;
 mod transaction;
 
 use super::{
@@ -22,7 +25,7 @@ use lease::Lease;
 use std::{
     fmt::Display,
     fs::{self, File},
-    path::{Path, PathBuf},
+    path::Path,
     sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, atomic::Ordering},
     time::Duration,
 };
@@ -34,6 +37,9 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// The time for one attempt to reach both services.
 const ATTEMPT: Duration = Duration::from_secs(15);
+
+/// The key of the advisory lock that all standbys share, which tells the leader that they exist.
+const STANDBY_LOCK: &str = "'lease'::regclass::oid::bigint";
 
 /// Drives the connections and the lease, so that a busy coordinator cannot delay a renewal.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
@@ -70,11 +76,10 @@ fn read_secret(key: &str, file: &Path) -> Result<String, StoreError> {
 /// A coordinator that may become the leader.
 pub(crate) struct Candidate {
     settings: StoreSettings,
-    folder: PathBuf,
     connection: Connection,
     bucket: Bucket,
     is_checked: bool,
-    _folder_lock: File,
+    has_led: bool,
 }
 
 /// Holds the lease until it is dropped.
@@ -85,6 +90,17 @@ impl Term {
     pub(crate) fn ended(&self) -> CancellationToken {
         self.0.ended.child_token()
     }
+
+    /// Returns the time for which one renewal extends the lease.
+    pub(crate) fn lease_duration(&self) -> Duration {
+        self.0.duration
+    }
+
+    /// Returns whether another coordinator waits for the lease.
+    pub(crate) fn has_standby(&self) -> bool {
+        let query = format!("SELECT NOT pg_try_advisory_xact_lock({STANDBY_LOCK})");
+        self.0.execute(async |client| client.query_one(&query, &[]).await).is_ok_and(|row| row.get(0))
+    }
 }
 
 impl Drop for Term {
@@ -93,35 +109,47 @@ impl Drop for Term {
     }
 }
 
+/// Rejects a data directory whose embedded store would be ignored.
+pub(super) fn check_cache_folder(folder: &Path) -> Result<(), StoreError> {
+    if folder.join(DATABASE).exists() {
+        return Err(misconfigured(format!(
+            "{} holds an embedded store, whose runs and privacy ledgers [store] would ignore; move them with \
+             `starling store migrate`, or choose another `data_dir` if that is done",
+            folder.display()
+        )));
+    }
+    Ok(())
+}
+
+/// Creates the data directory, and locks it until the result is dropped.
+pub(crate) fn lock_cache_folder(folder: &Path) -> Result<File, StoreError> {
+    check_cache_folder(folder)?;
+    let failed =
+        |error: std::io::Error| StoreError::Directory { path: folder.to_owned(), detail: error.to_string() };
+    let file = fs::create_dir_all(folder).and_then(|()| File::open(folder)).map_err(failed)?;
+    file.try_lock().map_err(|_| StoreError::InUse { path: folder.to_owned(), holder: String::new() })?;
+    Ok(file)
+}
+
+/// Blocks for at most [`ATTEMPT`].
+fn attempt<T>(work: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
+    block_on(async { timeout(ATTEMPT, work).await })
+        .unwrap_or_else(|_| Err(unavailable("PostgreSQL or object storage does not answer")))
+}
+
 impl Candidate {
-    /// Validates the settings and locks the data directory, without connecting.
-    pub(crate) fn new(settings: &StoreSettings, folder: &Path) -> Result<Self, StoreError> {
+    /// Validates the settings, without connecting.
+    pub(crate) fn new(settings: &StoreSettings) -> Result<Self, StoreError> {
         if !(1..=3600).contains(&settings.lease_s) {
             return Err(misconfigured(format!("`store.lease_s` is {}; give 1 to 3600", settings.lease_s)));
         }
-        if folder.join(DATABASE).exists() {
-            return Err(misconfigured(format!(
-                "{} holds an embedded store, whose runs and privacy ledgers [store] would ignore; migrate it first",
-                folder.display()
-            )));
+        if !(1..=63).contains(&settings.schema.len()) {
+            return Err(misconfigured("`store.schema` must have 1 to 63 bytes"));
         }
         // This fails only if the process has a provider already.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let (connection, bucket) = (Connection::new(settings)?, Bucket::new(&settings.objects)?);
-        let failed = |error: std::io::Error| StoreError::Directory {
-            path: folder.to_owned(),
-            detail: error.to_string(),
-        };
-        let file = fs::create_dir_all(folder).and_then(|()| File::open(folder)).map_err(failed)?;
-        file.try_lock().map_err(|_| StoreError::InUse { path: folder.to_owned(), holder: String::new() })?;
-        Ok(Self {
-            settings: settings.clone(),
-            folder: folder.to_owned(),
-            connection,
-            bucket,
-            is_checked: false,
-            _folder_lock: file,
-        })
+        Ok(Self { settings: settings.clone(), connection, bucket, is_checked: false, has_led: false })
     }
 
     /// Returns whether the settings have worked once, so that a later refusal is an outage.
@@ -129,27 +157,49 @@ impl Candidate {
         self.is_checked
     }
 
-    /// Takes the lease and opens the store. Returns `None` while another coordinator leads.
-    pub(crate) fn try_lead(&mut self) -> Result<Option<(Store, Term)>, StoreError> {
-        let Ok(lease) = block_on(async { timeout(ATTEMPT, self.acquire()).await }) else {
-            self.connection = self.connection.clone();
-            return Err(unavailable("PostgreSQL or object storage does not answer"));
-        };
-        let opened =
-            lease?.map(Term).map(|term| self.open(&term.0).map(|store| (store, term))).transpose()?;
+    /// Checks both services without writing to them, and describes the state of the store.
+    pub(super) fn inspect(&self) -> Result<&'static str, StoreError> {
+        attempt(async {
+            if !self.connection.check(self.settings.allows_async_replicas).await? {
+                return check_pair("", 0, &self.bucket.marks().await?).map(|()| "the store is empty");
+            }
+            let client = self.connection.client().await.map_err(failure)?;
+            let query = "SELECT id, commits, expires < clock_timestamp() FROM lease";
+            let row = client.query_one(query, &[]).await.map_err(failure)?;
+            check_pair(row.get(0), row.get(1), &self.bucket.marks().await?)?;
+            Ok(if row.get(2) { "no coordinator leads" } else { "a coordinator leads" })
+        })
+    }
+
+    /// Takes the lease and opens the store with its cache in `folder`. Returns `None` while another coordinator leads.
+    pub(crate) fn try_lead(&mut self, folder: &Path) -> Result<Option<(Store, Term)>, StoreError> {
+        let opened = self
+            .try_lease()?
+            .map(|term| self.open(&term.0, folder).map(|store| (store, term)))
+            .transpose()?;
         self.is_checked = true;
+        self.has_led |= opened.is_some();
         Ok(opened)
     }
 
+    fn try_lease(&mut self) -> Result<Option<Term>, StoreError> {
+        let lease = attempt(self.acquire());
+        if !matches!(lease, Ok(None)) {
+            // Closing the connection releases the standby lock, and abandons a query that hangs.
+            self.connection = self.connection.clone();
+        }
+        Ok(lease?.map(Term))
+    }
+
     async fn acquire(&self) -> Result<Option<Arc<Lease>>, StoreError> {
-        if !self.is_checked {
-            self.connection.prepare(self.settings.allows_async_replicas).await?;
+        if !self.is_checked && !self.connection.check(self.settings.allows_async_replicas).await? {
+            self.connection.create_tables().await?;
         }
         let client = self.connection.client().await.map_err(failure)?;
-        let row = client
-            .query_one("SELECT id, commits, expires < clock_timestamp() FROM lease", &[])
-            .await
-            .map_err(failure)?;
+        let query = format!(
+            "SELECT id, commits, expires < clock_timestamp(), pg_try_advisory_lock_shared({STANDBY_LOCK}) FROM lease"
+        );
+        let row = client.query_one(&query, &[]).await.map_err(failure)?;
         if self.is_checked && !row.get::<_, bool>(2) {
             return Ok(None);
         }
@@ -181,11 +231,16 @@ impl Candidate {
         Ok(Some(lease))
     }
 
-    fn open(&self, lease: &Arc<Lease>) -> Result<Store, StoreError> {
+    fn open(&self, lease: &Arc<Lease>, folder: &Path) -> Result<Store, StoreError> {
+        if migration::is_unfinished(lease)? {
+            return Err(misconfigured(
+                "a migration into this store did not finish; repeat `starling store migrate`",
+            ));
+        }
         let is_rolled_back = record_rollback(lease)?;
         RUNTIME.spawn(Arc::clone(lease).keep_marking());
         // Each term has its own folder, because threads of an earlier term may still delete files.
-        let caches = self.folder.join("vector-cache");
+        let caches = folder.join("vector-cache");
         let _ = fs::remove_dir_all(&caches);
         let cache = caches.join(lease.epoch.to_string());
         let (database, orphans) = SharedDatabase::load(Arc::clone(lease), cache.clone())?;
@@ -195,12 +250,12 @@ impl Candidate {
         }
         let database = Arc::new(database);
         let blobs = BlobStore::open(cache)?.with_origin(database.clone());
-        let store = Store::with_backend(&self.folder, Box::new(Arc::clone(&database)), blobs)?;
+        let store = Store::with_backend(folder, Box::new(Arc::clone(&database)), blobs)?;
         // An outage must fail the takeover here, or it would fail the runs as damaged.
         for run in store.runs()?.iter().filter(|run| !run.has_ended()) {
             run.digests().into_iter().try_for_each(|digest| database.fetch(digest))?;
         }
-        Ok(Store { epoch: lease.epoch as u64, ..store })
+        Ok(Store { epoch: lease.epoch as u64, is_reopened: self.has_led, ..store })
     }
 }
 

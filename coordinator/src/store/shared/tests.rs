@@ -1,0 +1,214 @@
+//! Tests the fencing rules and the migration against real servers.
+
+use super::{migration::migrate, *};
+use crate::{
+    private::RoundSecret,
+    store::{
+        RunRecord, StoreSnapshot, VECTORS,
+        backend::{ALL_KEYS, Query},
+        count_load, encode,
+        fixture::{lead, parse_section},
+        read_origin, save_reconciliation,
+        tables::ALL_TABLES,
+        tests::{payment, record},
+    },
+};
+use std::{
+    collections::BTreeSet,
+    panic::{AssertUnwindSafe, catch_unwind},
+};
+use test_stores::StoreServers;
+
+/// No renewal happens during a test, so a former leader does not learn that it was replaced.
+const LEASE_S: u64 = 3600;
+
+fn take_over(servers: &StoreServers, cache: &str) -> (Store, Term) {
+    servers.sql("UPDATE test.lease SET expires = '-infinity'");
+    lead(&servers.section("test", LEASE_S), &servers.path(cache))
+}
+
+fn start() -> (StoreServers, Store, Term) {
+    let servers = StoreServers::start();
+    let (store, term) = lead(&servers.section("test", LEASE_S), &servers.path("a"));
+    (servers, store, term)
+}
+
+/// Returns a run whose model consists of `bytes`, and whose open round has a noise secret.
+fn run_with_model(store: &Store, bytes: &[u8]) -> RunRecord {
+    let mut run = record("x-1", 1);
+    run.vectors.insert(algorithms::MODEL.into(), store.blobs().put_bytes(bytes).unwrap());
+    run.opening.as_mut().unwrap().secret = Some(RoundSecret::draw().unwrap());
+    run
+}
+
+/// Lists the bucket once the leader's deletions are done.
+fn parts(term: &Term) -> BTreeSet<String> {
+    term.0.deletions.close();
+    block_on(term.0.deletions.wait());
+    block_on(term.0.bucket.parts_before(i64::MAX)).unwrap()
+}
+
+fn is_on_disk(path: &Path, text: &str) -> bool {
+    let found =
+        std::process::Command::new("grep").args(["-rqsaF", "--", text]).arg(path).env("LC_ALL", "C").status();
+    found.unwrap().success()
+}
+
+#[test]
+#[ignore = "needs PostgreSQL and SeaweedFS"]
+fn the_store_tests_pass_with_the_shared_store() {
+    assert!(StoreServers::start().run_tests(&["store::"], 30) >= 14);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL and SeaweedFS"]
+fn a_former_leader_can_neither_charge_nor_delete() {
+    let (servers, former, former_term) = start();
+    // The model has two parts, and the secret has one.
+    let run = run_with_model(&former, &vec![1; 9 << 20]);
+    former.release(&run, &[], None, &payment(1, 50.0)).unwrap();
+    let committed = parts(&former_term);
+    assert_eq!(committed.len(), 3);
+    let mut standby = Candidate::new(&parse_section(&servers.section("test", LEASE_S))).unwrap();
+    assert!(standby.try_lease().unwrap().is_none() && former_term.has_standby());
+
+    // The new leader has not committed yet, so only the epoch can stop the former one.
+    servers.sql("UPDATE test.lease SET expires = '-infinity'");
+    let term = standby.try_lease().unwrap().unwrap();
+    let error = former.release(&run_with_model(&former, &[2; 16]), &[], None, &payment(2, 50.0)).unwrap_err();
+    assert!(error.to_string().contains("taken over") && former_term.ended().is_cancelled(), "{error}");
+    assert!(former.runs().is_err());
+    drop(former_term);
+    assert_eq!(servers.sql("SELECT expires > now() FROM test.lease"), "t");
+    assert_eq!(parts(&term).len(), 5);
+
+    let (store, term) = take_over(&servers, "b");
+    assert!(store.epoch() > former.epoch());
+    assert_eq!(store.journal("d").unwrap().unwrap().ledger().events().len(), 1);
+    assert_eq!(parts(&term), committed);
+    store.blobs().verify(run.vectors[algorithms::MODEL]).unwrap();
+    assert_eq!(store.runs().unwrap(), std::slice::from_ref(&run));
+
+    // Only the first term of a process can follow a crash.
+    for _ in 0..4 {
+        servers.sql("UPDATE test.lease SET expires = '-infinity'");
+        let (store, _term) = standby.try_lead(&servers.path("c")).unwrap().unwrap();
+        assert_eq!(count_load(&store, &run).unwrap(), 0);
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL and SeaweedFS"]
+fn noise_secrets_and_vectors_reach_no_server_in_plaintext() {
+    let (servers, store, term) = start();
+    // Compression would hide a secret from the search.
+    servers.sql("ALTER TABLE test.records ALTER value SET STORAGE EXTERNAL");
+    let model = "a noised model that is not charged yet..";
+    let mut run = run_with_model(&store, model.as_bytes());
+    store.save(&run, &[], None).unwrap();
+    let secret = String::from_utf8(encode(&run.opening.as_ref().unwrap().secret)).unwrap();
+    assert!(is_on_disk(&servers.path("database/pg_wal"), "population_before"));
+    assert!(is_on_disk(&servers.path("objects"), &term.0.store));
+    for folder in ["database/pg_wal", "objects"] {
+        assert!(!is_on_disk(&servers.path(folder), &secret) && !is_on_disk(&servers.path(folder), model));
+    }
+    assert_eq!(parts(&term).len(), 2);
+    run.opening = None;
+    store.save(&run, &[], None).unwrap();
+    let [vector] = Vec::from_iter(parts(&term)).try_into().expect("the secret is destroyed");
+
+    // A lost vector is uploaded again once an operator has restored its file.
+    let digest = run.vectors[algorithms::MODEL];
+    block_on(term.0.bucket.delete_part(&vector)).unwrap();
+    let (store, _term) = take_over(&servers, "b");
+    assert!(store.blobs().is_missing(digest));
+    fs::write(store.blobs().path(digest), model).unwrap();
+    store.save(&run, &[], None).unwrap();
+    take_over(&servers, "c").0.blobs().verify(digest).unwrap();
+}
+
+#[test]
+#[ignore = "needs PostgreSQL and SeaweedFS"]
+fn unsafe_and_wrong_store_settings_are_named() {
+    let (servers, _store, _term) = start();
+    let refuses = |section: String, cause: &str| {
+        let opened =
+            Candidate::new(&parse_section(&section)).and_then(|mut new| new.try_lead(&servers.path("b")));
+        let error = opened.err().unwrap_or_else(|| panic!("accepted: {cause}"));
+        assert!(error.is_misconfiguration() && error.to_string().contains(cause), "{cause}: {error}");
+    };
+    let section = servers.section("test", LEASE_S);
+    for (from, to, cause) in [
+        ("?sslmode=disable", "", "TLS"),
+        ("/postgres?", "/other?", "does not exist"),
+        ("id = 'test'", "id = 'other'", "credentials"),
+        ("secret-key", "s3.json", "credentials"),
+        ("s3://starling", "s3://other", "create the bucket"),
+        ("starling/test", "starling/other", "the same store"),
+        ("schema = 'test'", "schema = 'other'", "the same store"),
+    ] {
+        refuses(section.replace(from, to), cause);
+    }
+    servers.weed_shell("s3.bucket.create -name versioned -withLock");
+    refuses(servers.section("new", LEASE_S).replace("s3://starling", "s3://versioned"), "keeps versions");
+
+    let mut replica = servers.unprivileged("pg_receivewal");
+    let mut replica = replica.args(["--no-loop", "-D.", "-dapplication_name=replica"]).spawn().unwrap();
+    while servers.sql("SELECT count(*) FROM pg_stat_replication") == "0" {
+        assert!(replica.try_wait().unwrap().is_none());
+    }
+    refuses(section.clone(), "asynchronous");
+    replica.kill().unwrap();
+    replica.wait().unwrap();
+    servers.sql("UPDATE test.lease SET format = 2");
+    refuses(section.replace("[store]", "[store]\nallows_async_replicas = true"), "newer release");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL and SeaweedFS"]
+fn an_interrupted_migration_is_refused_and_can_be_repeated() {
+    let servers = StoreServers::start();
+    let (from, backup, section) =
+        (servers.path("embedded"), servers.path("backup"), servers.section("test", 30));
+    let (source, settings) = (Store::open(&from).unwrap(), parse_section(&section));
+    save_reconciliation(&source, None, None).unwrap();
+    fs::create_dir(&backup).unwrap();
+    StoreSnapshot::new(&source).unwrap().write(&backup.join(DATABASE), 1).unwrap();
+    let run = run_with_model(&source, &[1; 16]);
+    source.release(&run, &[], None, &payment(1, 50.0)).unwrap();
+    let rows = |store: &Store| -> Vec<Vec<_>> {
+        let reader = store.database.begin_read().unwrap();
+        let tables = ALL_TABLES.iter().filter(|table| **table != META.id);
+        tables.map(|table| reader.scan_encoded(*table, ALL_KEYS).map(Result::unwrap).collect()).collect()
+    };
+    let (expected, history) = (rows(&source), source.history());
+    let refusal = |from: &Path| migrate(&settings, from, &mut |_| {}).unwrap_err().to_string();
+    assert!(refusal(&from).contains("in use"));
+    drop(source);
+    let file = from.join(VECTORS).join(run.vectors[algorithms::MODEL].to_string());
+    fs::write(&file, [2; 16]).unwrap();
+    assert!(refusal(&from).contains("run delete x-1"));
+    fs::write(&file, [1; 16]).unwrap();
+
+    for stop in ["copying runs", "verifying ledger", "verifying the vectors"] {
+        let interrupted = || migrate(&settings, &from, &mut |step| assert!(!step.starts_with(stop)));
+        catch_unwind(AssertUnwindSafe(interrupted)).unwrap_err();
+        servers.sql("UPDATE test.lease SET expires = '-infinity'");
+        let error = Candidate::new(&settings).unwrap().try_lead(&servers.path("a")).err().unwrap();
+        assert!(error.to_string().contains("did not finish"), "{error}");
+    }
+    assert_eq!(migrate(&settings, &from, &mut |_| {}).unwrap().runs, 1);
+    assert!(refusal(&backup).contains("not empty"));
+    let (store, term) = take_over(&servers, "a");
+    assert_eq!((rows(&store), store.history(), parts(&term).len()), (expected, history, 2));
+    assert_eq!(read_origin(&store).unwrap().copy, None);
+
+    assert!(Store::open(&from).unwrap_err().to_string().contains("was migrated"));
+    fs::rename(from.join("starling.redb.migrated"), from.join(DATABASE)).unwrap();
+    for (name, stale) in [("renamed", &from), ("restored", &backup)] {
+        let section = servers.section(name, 30);
+        migrate(&parse_section(&section), stale, &mut |_| {}).unwrap();
+        assert!(read_origin(&lead(&section, &servers.path(name)).0).unwrap().copy.is_some(), "{name}");
+    }
+    assert!(backup.join(DATABASE).exists() && !backup.join("holder").exists());
+}
