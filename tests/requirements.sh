@@ -29,13 +29,11 @@ export STARLING_PYTHON
 "$STARLING_PYTHON" -c 'import grpc_reflection' 2> /dev/null || leave_out "Python with grpcio-reflection"
 "$STARLING_PYTHON" -c 'import importlib.util as u; exit(not u.find_spec("xgboost"))' 2> /dev/null ||
   leave_out "Python with XGBoost"
-PATH=$PATH:$PWD/target/weed/bin
-for programs in "$PWD/target/postgres/bin" /usr/lib/postgresql/*/bin; do
-  # Under root, the tests start PostgreSQL as nobody, who may not be allowed to enter the checkout.
-  if [ "$(id -u)" != 0 ] || setpriv --reuid 65534 --regid 65534 --clear-groups test -x "$programs/initdb"; then
-    PATH=$PATH:$programs
-  fi
-done
+PATH=$PATH:$PWD/target/weed/bin$(printf ':%s' /usr/lib/postgresql/*/bin)
+# Under root, the tests start PostgreSQL as nobody, who may not be allowed to enter the checkout.
+if [ "$(id -u)" != 0 ] || setpriv --reuid 65534 --regid 65534 --clear-groups test -x "$PWD/target/postgres/bin/initdb"; then
+  PATH=$PWD/target/postgres/bin:$PATH
+fi
 { command -v initdb && command -v weed; } > /dev/null || leave_out "PostgreSQL and SeaweedFS"
 command -v grpcurl > /dev/null || leave_out grpcurl
 [ -n "${STARLING_NVRTC:-}" ] || leave_out NVRTC

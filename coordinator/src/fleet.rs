@@ -376,6 +376,10 @@ impl Fleet {
     pub(crate) fn send(&self, worker: &str, message: CoordinatorMessage) {
         let workers = lock(&self.workers);
         let Some(session) = workers.get(worker).and_then(|known| known.session.as_ref()) else { return };
+        // A stopped or fenced coordinator abandons its writes, so the message may describe uncommitted state.
+        if session.cancel.is_cancelled() {
+            return;
+        }
         if let Err(mpsc::error::TrySendError::Full(_)) = session.outbox.try_send(Ok(message)) {
             tracing::warn!(worker, "the session's queue is full; ending it");
             session.cancel.cancel();

@@ -26,7 +26,7 @@ impl SharedHealthState {
     /// Returns the status of a service, or `None` if it is unknown.
     fn status(&self, service: &str, serving: bool) -> Option<ServingStatus> {
         match service {
-            crate::leader::SERVICE => self.is_leader.map(status),
+            crate::leader::SERVICE if self.is_leader.is_some() => self.is_leader.map(status),
             "liveness" if self.is_leader.is_some() => Some(ServingStatus::Serving),
             _ => self.services.contains(&service).then(|| status(serving)),
         }

@@ -45,7 +45,7 @@ fn commands_skip_a_dead_address() {
 fn serve_health(leads: bool) -> String {
     let incoming = tonic::transport::server::TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
     let url = format!("http://{}", incoming.local_addr().unwrap());
-    let health = proto::health::server(&["", proto::leader::SERVICE], tokio::sync::watch::channel(leads).1);
+    let health = proto::health::coordinator_server(&[""], tokio::sync::watch::channel(leads).1, leads);
     tokio::spawn(tonic::transport::Server::builder().add_service(health).serve_with_incoming(incoming));
     url
 }

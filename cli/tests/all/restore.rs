@@ -2,6 +2,7 @@
 //! those releases must stay charged to the privacy budget.
 
 use crate::fleet::{ProcessFleet, WORKERS, terminate, wait_until};
+use coordinator::store::{RunRecord, Store};
 use std::{fs, process::Command};
 
 /// A private run that three clients take part in.
@@ -62,4 +63,40 @@ fn restoring_an_old_data_folder_refunds_no_privacy_budget() {
     assert!(log.contains("an older copy") && log.contains("`lost-1`"), "{log}");
     let refused = submit(&fleet, "again").unwrap_err();
     assert!(refused.contains("not even one round fits"), "{refused}");
+}
+
+#[test]
+#[ignore = "slow: starts real processes"]
+fn a_prepaid_run_that_is_set_aside_keeps_its_charge_and_never_reuses_its_noise() {
+    let mut fleet = ProcessFleet::new(false);
+    fleet.start_coordinator();
+    let file = fleet.path("private.toml");
+    let text = PRIVATE.replace("central_gaussian", "dp_ftrl").replace(
+        "sampling = { kind = \"poisson\", rate = 0.999 }",
+        "participation.most = 5\nstrategy = { kind = 'toeplitz', factor.kind = 'square_root' }",
+    );
+    fs::write(&file, format!("name = 'r'\n{text}")).unwrap();
+    fleet.run_json(&["run", "submit", file.to_str().unwrap()]).unwrap();
+    fleet.run_json(&["backup", "--to", fleet.path("yesterday").to_str().unwrap()]).unwrap();
+    (0..WORKERS).for_each(|index| fleet.start_worker(index));
+    fleet.events("r-1");
+    fleet.kill_coordinator();
+    fs::remove_dir_all(fleet.path("coordinator")).unwrap();
+    copy(&fleet, "yesterday", "coordinator");
+    let folder = fleet.path("coordinator");
+    let store = || Store::open(&folder).unwrap();
+    let intact = store().runs().unwrap().remove(0);
+    store().save(&RunRecord { length: 1 << 40, ..intact.clone() }, &[], None).unwrap();
+
+    fleet.start_coordinator();
+    let refused =
+        fleet.run_json(&["privacy", "ledger", "reset", "digits", "--reason", "new data"]).unwrap_err();
+    assert!(refused.contains("`r-1`") && refused.contains("can still continue"), "{refused}");
+    wait_until("a report", || fleet.log("coordinator").contains("knows later rounds of `r-1`").then_some(()));
+    fleet.kill_coordinator();
+    store().save(&intact, &[], None).unwrap();
+    fleet.start_coordinator();
+    wait_until("the failure", || {
+        fleet.run_json(&["run", "list"]).ok()?[0]["reason"].as_str()?.contains("used twice").then_some(())
+    });
 }

@@ -456,6 +456,8 @@ impl RunActor {
         {
             self.pending_audit = None;
             remove_superseded_vectors(&self.parts, &self.record).await;
+        } else if self.parts.stop.is_cancelled() {
+            return;
         }
         self.announce();
     }
@@ -465,6 +467,10 @@ impl RunActor {
     pub(super) async fn mark_replaced(&mut self, to: &ReplacementRun) -> bool {
         if !self.record.has_ended() || self.commit_lock.is_taken {
             return false;
+        }
+        // The stored run is marked at the first start that can load it.
+        if self.shared.is_placeholder {
+            return true;
         }
         let ReplacementRun { run, model_digest, replaced: ReplacedRun { worker, from, keep, .. } } = to;
         if self.record.history.replaced_by.is_none() {

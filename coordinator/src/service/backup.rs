@@ -94,11 +94,16 @@ fn send(
     let vectors = snapshot.vectors.iter().map(|digest| digest.0.to_vec()).collect();
     tell(Body::Start(v1::BackupStart { vectors, runs: snapshot.runs as u64 }))?;
     for digest in snapshot.vectors.difference(known) {
-        let Ok(file) = store.blobs().open_file(*digest) else {
-            tracing::warn!(vector = %digest, "a vector is missing: its run is incomplete in the backup");
-            continue;
-        };
-        send_file(digest.to_string(), &file)?;
+        match store.blobs().open_file(*digest) {
+            Ok(file) => send_file(digest.to_string(), &file)?,
+            // An outage of object storage must not replace a whole backup with an incomplete one.
+            Err(error) if store.blobs().is_cache() && !store.blobs().is_missing(*digest) => {
+                return Err(BackupError::Failed(format!("{error}; repeat the backup")));
+            }
+            Err(_) => {
+                tracing::warn!(vector = %digest, "a vector is missing: its run is incomplete in the backup");
+            }
+        }
     }
     send_file(DATABASE.to_owned(), &copy_database(store, snapshot, now_ms)?)?;
     tell(Body::Done(v1::BackupDone {}))

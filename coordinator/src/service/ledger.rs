@@ -129,6 +129,19 @@ pub(super) async fn reset(
     }
     let store = Arc::clone(&service.parts.store);
     let name = dataset.clone();
+    // Such a run may have paid in advance, and would release its remaining rounds for free.
+    for run in service.fleet().runs().into_iter().filter(super::restart::is_set_aside) {
+        let id = &run.shared.id;
+        if store
+            .journal(&dataset)
+            .map_err(|error| store_error(&error))?
+            .is_some_and(|journal| journal.has_run(id))
+        {
+            return Err(ErrorCode::State.status(format!(
+                "run `{id}` is charged to this ledger and can still continue; delete it first"
+            )));
+        }
+    }
     let note = audit_note(peer, AuditAction::LedgerReset, format!("{dataset}: {reason}"));
     let reset = tokio::task::spawn_blocking(move || {
         let known = store.reset_ledger_audited(&name, &reason, Some(note))?;

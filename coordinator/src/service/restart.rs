@@ -6,7 +6,8 @@ use super::{
 };
 use crate::{
     memory,
-    store::{RunRecord, StoredRunState, count_load, forget_loads},
+    run::RunHandle,
+    store::{RunRecord, StoredRunState, count_load, forget_loads, is_damage},
 };
 use proto::v1::RunSummary;
 use std::{
@@ -30,6 +31,11 @@ pub(crate) fn restart_run(service: &CoordinatorService, record: RunRecord) -> Re
         }
     };
     start_run(service, placeholder, None).inspect(|run| tracing::error!(run = run.id, "{}", run.reason))
+}
+
+/// Returns whether a run is listed as failed, but continues with its noise once it can be loaded or its file is restored.
+pub(super) fn is_set_aside(run: &RunHandle) -> bool {
+    run.shared.is_placeholder || is_damage(&run.summary.borrow().reason)
 }
 
 fn load(service: &CoordinatorService, record: &RunRecord) -> Result<RunSummary, String> {

@@ -134,6 +134,10 @@ enum ClaimError {
     Store(#[from] StoreError),
     #[error("its report of `{0}` is not that of a valid private run in this release")]
     Invalid(String),
+    #[error(
+        "it knows later rounds of `{0}`, which cannot be loaded; repair or delete that run, then restart its worker"
+    )]
+    SetAside(String),
 }
 
 /// Records the rounds that the store lacks, and charges their releases to the ledger. Call on a blocking
@@ -170,6 +174,14 @@ fn compare(service: &CoordinatorService, worker: &str, observed: ObservedRounds)
         }
         // The wait must be durable first, because a recorded claim is not detected again.
         reconciler.record_rollback(worker)?;
+        // The run must learn of the loss before it uses its noise or client states again, so the claim stays new.
+        if let Some(run) = service.fleet().run(&claim.run).filter(super::restart::is_set_aside) {
+            match &claim.payments {
+                Some([advance, _]) if advance.event.is_some() => return Err(ClaimError::SetAside(claim.run)),
+                None if run.shared.is_placeholder => return Ok(()),
+                _ => {}
+            }
+        }
         let note = |lost: &MissingRounds| {
             let (here, ledger) = describe_loss(&claim, lost);
             let outcome = format!("worker {worker} knows {rounds} rounds, but this copy has {here}{ledger}");

@@ -39,8 +39,8 @@ const SPARE_FILES: usize = 4;
 
 /// The durable home of vectors, if the directory is only a cache.
 pub(super) trait VectorOrigin: std::fmt::Debug + Send + Sync {
-    /// Copies a vector into the directory, unless it is there already or does not exist.
-    fn fetch(&self, digest: Digest) -> Result<(), StoreError>;
+    /// Downloads a vector into an unnamed file, if it exists. Exports and backups therefore do not fill the directory.
+    fn download(&self, digest: Digest) -> Result<Option<File>, StoreError>;
 
     /// Returns whether a run refers to a vector that is known to be gone.
     fn is_lost(&self, digest: Digest) -> bool;
@@ -120,16 +120,19 @@ impl BlobStore {
     }
 
     /// Returns whether the durable copies are in object storage.
-    pub(super) fn is_cache(&self) -> bool {
+    pub(crate) fn is_cache(&self) -> bool {
         self.origin.is_some()
     }
 
-    fn fetch(&self, digest: Digest) -> Result<(), StoreError> {
-        self.origin.as_ref().map_or(Ok(()), |origin| origin.fetch(digest))
+    fn download_if_uncached(&self, digest: Digest) -> Result<Option<File>, StoreError> {
+        self.origin
+            .as_ref()
+            .filter(|_| !self.path(digest).exists())
+            .map_or(Ok(None), |origin| origin.download(digest))
     }
 
     /// Returns whether a vector that a run refers to is gone.
-    pub(super) fn is_missing(&self, digest: Digest) -> bool {
+    pub(crate) fn is_missing(&self, digest: Digest) -> bool {
         self.origin.as_ref().is_none_or(|origin| origin.is_lost(digest))
             && self.path(digest).try_exists().is_ok_and(|exists| !exists)
     }
@@ -150,12 +153,17 @@ impl BlobStore {
 
     /// Opens a vector's file. Its content does not change while it is open.
     fn file(&self, digest: Digest) -> std::io::Result<Arc<File>> {
-        self.fetch(digest).map_err(std::io::Error::other)?;
-        let mut files = self.files();
-        if let Some(file) = files.open.get(&digest).and_then(Weak::upgrade) {
+        let shared = |files: &BlobFiles| files.open.get(&digest).and_then(Weak::upgrade);
+        if let Some(file) = shared(&self.files()) {
             return Ok(file);
         }
-        let file = Arc::new(File::open(self.path(digest))?);
+        let downloaded = self.download_if_uncached(digest).map_err(std::io::Error::other)?;
+        let mut files = self.files();
+        // Another thread may have opened it meanwhile.
+        if let Some(file) = shared(&files) {
+            return Ok(file);
+        }
+        let file = Arc::new(downloaded.map_or_else(|| File::open(self.path(digest)), Ok)?);
         files.open.retain(|_, file| file.strong_count() > 0);
         files.open.insert(digest, Arc::downgrade(&file));
         Ok(file)
@@ -323,10 +331,11 @@ impl BlobStore {
     /// Checks a vector's file against its digest.
     pub fn verify(&self, digest: Digest) -> Result<(), StoreError> {
         let fail = |detail: String| StoreError::Blob { digest, detail };
-        self.fetch(digest)?;
         let path = self.path(digest);
-        let file =
-            File::open(&path).map_err(|e| fail(format!("{} cannot be opened: {e}", path.display())))?;
+        let file = self
+            .download_if_uncached(digest)?
+            .map_or_else(|| File::open(&path), Ok)
+            .map_err(|e| fail(format!("{} cannot be opened: {e}", path.display())))?;
         let mut hasher = blake3::Hasher::new();
         hasher.update_reader(file).map_err(|e| fail(format!("{} cannot be read: {e}", path.display())))?;
         let got = Digest(*hasher.finalize().as_bytes());

@@ -117,8 +117,9 @@ impl StoreServers {
     pub fn unprivileged(&self, program: &str) -> Command {
         // Clients of another version may come earlier on the `PATH`.
         let path = std::env::var_os("PATH").unwrap_or_default();
-        let programs = std::env::split_paths(&path).find(|folder| folder.join("initdb").exists());
-        let mut command = Command::new(programs.unwrap_or_default().join(program));
+        let initdb =
+            std::env::split_paths(&path).find_map(|folder| folder.join("initdb").canonicalize().ok());
+        let mut command = Command::new(initdb.unwrap_or_default().with_file_name(program));
         command.current_dir(self.folder.path()).env("PGHOST", "127.0.0.1").env("PGUSER", "postgres");
         command.env("PGPORT", self.ports()[0].to_string());
         if geteuid().is_root() {

@@ -153,6 +153,14 @@ fn runs_survive_restarts_of_both_stores_and_a_failed_cache_disk() {
             assert_eq!(fleet.results(&run), undisturbed);
         }
     }
+    // The finished runs are not in the new leader's cache.
+    let folder = cluster.fleet.path("backup");
+    let backup = || cluster.fleet.run_json(&["backup", "--to", folder.to_str().unwrap()]);
+    let saved = backup().unwrap().remove(0);
+    assert_eq!(saved["new_vectors"], saved["vectors"]);
+    fs::remove_dir_all(&folder).unwrap();
+    cluster.servers.kill_objects();
+    assert!(backup().is_err() && !folder.join("starling.redb").exists());
 }
 
 #[test]

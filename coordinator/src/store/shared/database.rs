@@ -8,17 +8,22 @@ use super::{
     rows::{Changes, select},
     unavailable,
 };
-use crate::store::{
-    RunRecord, StoreError,
-    backend::{ALL_KEYS, Order},
-    blobs::VectorOrigin,
-    decode, encode,
-    tables::RUNS,
+use crate::{
+    disk::is_full,
+    store::{
+        RunRecord, StoreError,
+        backend::{ALL_KEYS, Order},
+        blobs::VectorOrigin,
+        decode, encode,
+        tables::RUNS,
+    },
 };
 use proto::digest::Digest;
+use rustix::fs::{MemfdFlags, memfd_create};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
+    io::Seek,
     os::unix::fs::FileExt,
     path::PathBuf,
     sync::{Arc, Mutex},
@@ -53,7 +58,10 @@ impl SharedDatabase {
         for (run, bytes) in lease.execute(async |client| {
             select(client, MANIFESTS, &ALL_KEYS, Order::Ascending, usize::MAX).await
         })? {
-            let mut manifest: Manifest = decode(&run.name, &bytes)?;
+            let mut manifest: Manifest = decode(&run.name, &bytes).unwrap_or_else(|error| {
+                tracing::error!(%error, "the run's list of objects cannot be read");
+                Manifest { is_unreadable: true, ..Manifest::default() }
+            });
             let mut secrets = Vec::new();
             if let Some(object) = &manifest.sealed_secrets
                 && lease.wait(lease.bucket.download(object, &mut secrets))?
@@ -68,6 +76,9 @@ impl SharedDatabase {
                 orphans.remove(&part);
             }
             manifests.insert(run.name, manifest);
+        }
+        if manifests.values().any(|manifest| manifest.is_unreadable) {
+            orphans.clear();
         }
         let database = Self {
             lease,
@@ -107,8 +118,8 @@ impl SharedDatabase {
                 digest,
                 detail: format!("cannot be uploaded: {error}"),
             };
-            self.fetch(digest)?;
-            let file = File::open(self.cache.join(digest.to_string())).map_err(failed)?;
+            let file = File::open(self.cache.join(digest.to_string()))
+                .or_else(|error| self.download(digest)?.ok_or_else(|| failed(error)))?;
             let object = self.upload(file.metadata().map_err(failed)?.len(), &|buffer, offset| {
                 file.read_exact_at(buffer, offset)
             })?;
@@ -152,7 +163,7 @@ impl SharedDatabase {
             .flat_map(|known| known.vectors)
             .filter(|(digest, _)| needed.contains(digest))
             .collect();
-        Ok(Manifest { vectors, sealed_secrets, secrets })
+        Ok(Manifest { vectors, sealed_secrets, secrets, is_unreadable: false })
     }
 
     /// Commits a transaction. The caller holds [`Self::writer`].
@@ -185,26 +196,53 @@ impl SharedDatabase {
         }
         Ok(())
     }
+
+    /// Copies a vector into the cache, unless it is there already, does not exist or does not fit.
+    pub(super) fn prefetch(&self, digest: Digest) -> Result<(), StoreError> {
+        let path = self.cache.join(digest.to_string());
+        let copy = || {
+            let mut file = tempfile::NamedTempFile::new_in(&self.cache).map_err(unavailable)?;
+            if !path.exists() && self.download_to(digest, file.as_file_mut())? {
+                file.persist(path).map_err(unavailable)?;
+            }
+            Ok(())
+        };
+        copy().or_else(|error: StoreError| if is_full(&error.to_string()) { Ok(()) } else { Err(error) })
+    }
+
+    /// Fills a file from the first intact object of a vector. Returns false if there is none.
+    fn download_to(&self, digest: Digest, file: &mut File) -> Result<bool, StoreError> {
+        let copies = || -> Vec<Object> {
+            lock(&self.manifests)
+                .values()
+                .filter_map(|manifest| manifest.vectors.get(&digest).cloned())
+                .collect()
+        };
+        let tried = copies();
+        for object in &tried {
+            let is_intact = self.lease.wait(self.lease.bucket.download(object, file))?;
+            file.rewind().map_err(unavailable)?;
+            if is_intact {
+                return Ok(true);
+            }
+        }
+        // A vector that a commit has dropped meanwhile is not lost.
+        if !tried.is_empty() && tried == copies() {
+            lock(&self.lost).insert(digest);
+        }
+        Ok(false)
+    }
 }
 
 impl VectorOrigin for SharedDatabase {
-    fn fetch(&self, digest: Digest) -> Result<(), StoreError> {
-        let path = self.cache.join(digest.to_string());
-        if path.exists() {
-            return Ok(());
-        }
-        let copies: Vec<Object> = lock(&self.manifests)
-            .values()
-            .filter_map(|manifest| manifest.vectors.get(&digest).cloned())
-            .collect();
-        for object in &copies {
-            let mut file = tempfile::NamedTempFile::new_in(&self.cache).map_err(unavailable)?;
-            if self.lease.wait(self.lease.bucket.download(object, &mut file))? {
-                return file.persist(path).map(drop).map_err(unavailable);
+    fn download(&self, digest: Digest) -> Result<Option<File>, StoreError> {
+        let fill = |mut file| Ok(self.download_to(digest, &mut file)?.then_some(file));
+        match tempfile::tempfile_in(&self.cache).map_err(unavailable).and_then(fill) {
+            Err(error) if is_full(&error.to_string()) => {
+                fill(memfd_create("vector", MemfdFlags::CLOEXEC).map_err(unavailable)?.into())
             }
+            result => result,
         }
-        lock(&self.lost).extend(copies.first().map(|_| digest));
-        Ok(())
     }
 
     fn is_lost(&self, digest: Digest) -> bool {

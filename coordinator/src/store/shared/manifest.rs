@@ -25,6 +25,8 @@ pub(super) struct Manifest {
     pub(super) sealed_secrets: Option<Object>,
     #[serde(skip)]
     pub(super) secrets: NoiseSecrets,
+    #[serde(skip)]
+    pub(super) is_unreadable: bool,
 }
 
 impl Manifest {
@@ -34,6 +36,10 @@ impl Manifest {
 
     /// Puts the secrets back into an encoded record. A run whose secrets are lost must not continue with other noise.
     pub(super) fn restore_secrets(&self, bytes: &mut Vec<u8>) {
+        if self.is_unreadable {
+            // The record is incomplete. One that cannot be decoded is set aside, and is never overwritten.
+            bytes.extend(b" without its manifest");
+        }
         let Some(Ok(mut record)) = self.sealed_secrets.as_ref().map(|_| decode::<RunRecord>("run", bytes))
         else {
             return;

@@ -13,7 +13,7 @@ mod transaction;
 
 use super::{
     BlobStore, DATABASE, Store, StoreError, StoreSettings,
-    blobs::VectorOrigin,
+    backend::Query,
     misconfigured,
     reconciliation::ROLLED_BACK,
     tables::{META, RowValue},
@@ -37,6 +37,11 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// The time for one attempt to reach both services.
 const ATTEMPT: Duration = Duration::from_secs(15);
+
+/// The key of the epoch until which unknown objects are kept. After a rollback, the operator has a day to return to the
+/// newer database. Epochs follow the Unix time.
+const KEEP_ORPHANS_UNTIL: &str = "keep-orphans-until";
+const DAY_S: u64 = 24 * 3600;
 
 /// The key of the advisory lock that all standbys share, which tells the leader that they exist.
 const STANDBY_LOCK: &str = "'lease'::regclass::oid::bigint";
@@ -203,6 +208,8 @@ impl Candidate {
         if self.is_checked && !row.get::<_, bool>(2) {
             return Ok(None);
         }
+        // The server may have changed since this standby started.
+        self.connection.check(self.settings.allows_async_replicas).await?;
         let marks = self.bucket.marks().await?;
         check_pair(row.get(0), row.get(1), &marks)?;
         // The time keeps epochs growing even if the database and the bucket are both restored.
@@ -237,23 +244,22 @@ impl Candidate {
                 "a migration into this store did not finish; repeat `starling store migrate`",
             ));
         }
-        let is_rolled_back = record_rollback(lease)?;
+        record_rollback(lease)?;
         RUNTIME.spawn(Arc::clone(lease).keep_marking());
         // Each term has its own folder, because threads of an earlier term may still delete files.
         let caches = folder.join("vector-cache");
         let _ = fs::remove_dir_all(&caches);
         let cache = caches.join(lease.epoch.to_string());
         let (database, orphans) = SharedDatabase::load(Arc::clone(lease), cache.clone())?;
-        // After a rollback, the operator may still return to the newer database.
-        if !is_rolled_back {
+        let database = Arc::new(database);
+        if database.get(META, KEEP_ORPHANS_UNTIL)? < Some(lease.epoch as u64) {
             lease.discard(orphans);
         }
-        let database = Arc::new(database);
         let blobs = BlobStore::open(cache)?.with_origin(database.clone());
         let store = Store::with_backend(folder, Box::new(Arc::clone(&database)), blobs)?;
         // An outage must fail the takeover here, or it would fail the runs as damaged.
         for run in store.runs()?.iter().filter(|run| !run.has_ended()) {
-            run.digests().into_iter().try_for_each(|digest| database.fetch(digest))?;
+            run.digests().into_iter().try_for_each(|digest| database.prefetch(digest))?;
         }
         Ok(Store { epoch: lease.epoch as u64, is_reopened: self.has_led, ..store })
     }
@@ -270,19 +276,19 @@ fn check_pair(store: &str, commits: i64, marks: &[CommitMark]) -> Result<(), Sto
     Ok(())
 }
 
-/// Compares the database with the marks of former leaders, and replaces them. Returns whether it has lost commits.
-fn record_rollback(lease: &Lease) -> Result<bool, StoreError> {
+/// Compares the database with the marks of former leaders, and replaces them.
+fn record_rollback(lease: &Lease) -> Result<(), StoreError> {
     let marks = lease.wait(lease.bucket.marks())?;
     let highest = marks.iter().map(|mark| mark.commits).max().unwrap_or(0);
-    let is_rolled_back = highest > lease.commits.load(Ordering::SeqCst);
-    if is_rolled_back {
+    if highest > lease.commits.load(Ordering::SeqCst) {
         let mut changes = rows::Changes::default();
         changes.put(META.id, (ROLLED_BACK.into(), 1_u64.into_bytes()));
+        changes.put(META.id, (KEEP_ORPHANS_UNTIL.into(), (lease.epoch as u64 + DAY_S).into_bytes()));
         lease.commit(&changes, highest)?;
     }
     lease.wait(lease.mark())?;
     for mark in marks.iter().filter(|mark| mark.epoch < lease.epoch) {
         lease.wait(lease.bucket.delete_mark(mark))?;
     }
-    Ok(is_rolled_back)
+    Ok(())
 }

@@ -125,6 +125,14 @@ fn noise_secrets_and_vectors_reach_no_server_in_plaintext() {
     fs::write(store.blobs().path(digest), model).unwrap();
     store.save(&run, &[], None).unwrap();
     take_over(&servers, "c").0.blobs().verify(digest).unwrap();
+
+    // Neither a damaged manifest nor a rollback lets a later leader delete the run's objects.
+    servers.sql("UPDATE test.records SET value = '?' WHERE kind = 'manifests'");
+    assert!(take_over(&servers, "c").0.runs().unwrap()[0].is_placeholder());
+    servers.sql("DELETE FROM test.records WHERE name = 'x-1'; UPDATE test.lease SET commits = 1");
+    for _ in 0..2 {
+        assert_eq!(parts(&take_over(&servers, "c").1).len(), 1);
+    }
 }
 
 #[test]
