@@ -38,6 +38,8 @@ def test_a_site_behind_a_relay_trains_only_from_the_signed_weights(processes, si
 
     (first,) = federation.run(ALONE, *SIGNED).models
     (second,) = federation.run(ALONE, *SIGNED, "--weights", first).models
+    uses = list(processes.folder.rglob("consent/signatures/*.json"))
+    wait_until(lambda: ['"has_ended":true' in use.read_text() for use in uses] == [True, True], "the end of both uses")
     assert client.check_sites(ALONE, **terms).status == "ready"
     shows(client.submit(ALONE, weights=second, **terms), "finished")
     evaluation = merged(ALONE, {"rounds": 1, "local": None, "evaluation": {"only": True, "federated": True}})
@@ -47,6 +49,7 @@ def test_a_site_behind_a_relay_trains_only_from_the_signed_weights(processes, si
         file = write_toml(processes.folder / "run.toml", settings)
         processes.run("starling", "run", "sign", run.id, file, *SIGNED, *flags)
         shows(run, "but the run starts from others")
+        assert any(processes.folder.rglob(f"consent/weight-mismatches/{run.id}.json"))
         if not flags:
             shows(run, "failed")
             processes.run("starling", "run", "sign", run.id, file, *SIGNED, "--weights", first)

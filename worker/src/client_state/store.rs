@@ -3,7 +3,7 @@
 //! Files are replaced atomically. An unreadable file is left in place for the site owner to inspect.
 
 use super::{DurableClientState, StateFileError, StateOwner, StoredRunIndex, file};
-use crate::WorkerError;
+use crate::{WorkerError, results::SiteResults};
 use algorithms::Vectors;
 use proto::{
     names::{RunId, WorkerName},
@@ -62,6 +62,7 @@ pub struct ClientStateStore {
     records: BTreeMap<RunId, StateEntry>,
     // The wrapper keeps this type unwind-safe. Each change of the index is a single map operation.
     index: AssertUnwindSafe<StoredRunIndex>,
+    results: SiteResults,
     _lock: File,
 }
 
@@ -82,7 +83,14 @@ impl ClientStateStore {
             problem: format!("partial files from a crash cannot be removed: {error}"),
         })?;
         let index = AssertUnwindSafe(StoredRunIndex::open(dir));
-        Ok(Self { runs, worker: worker.clone(), records: BTreeMap::new(), index, _lock: lock })
+        Ok(Self {
+            runs,
+            worker: worker.clone(),
+            records: BTreeMap::new(),
+            index,
+            results: SiteResults::new(dir),
+            _lock: lock,
+        })
     }
 
     /// Returns the list of stored runs. Adds the `recent` runs whose state an earlier release wrote, newest first.
@@ -90,12 +98,23 @@ impl ClientStateStore {
         for observed in recent.iter().rev() {
             if let Ok(run) = observed.run.parse()
                 && self.index.history_of(&run).is_none()
-                && self.files(&run).iter().any(|file| file.exists())
+                && self.needs_listing(&run, observed.history)
             {
                 self.index.insert(run, observed.history);
             }
         }
         self.index.clone()
+    }
+
+    /// Returns whether the site must learn of a run's deletion, to free its state or to stop waiting for its model.
+    fn needs_listing(&self, run: &RunId, history: u64) -> bool {
+        self.files(run).iter().any(|file| file.exists()) || self.results.lacks_model(run.as_str(), history)
+    }
+
+    fn unlist_if_unneeded(&self, run: &RunId) {
+        if self.index.history_of(run).is_some_and(|history| !self.needs_listing(run, history)) {
+            self.index.remove(run);
+        }
     }
 
     /// Name of the worker that these states belong to.
@@ -154,11 +173,24 @@ impl ClientStateStore {
         Ok(changed)
     }
 
-    /// Deletes the state of a run that has ended permanently, even if it is archived.
+    /// Deletes the state of a run that has ended permanently, even if it is archived. If the run was deleted before the
+    /// site wrote its personalised model, the state moves to the site's results instead.
     pub fn forget(&mut self, run: &RunId) -> Result<(), StateError> {
         self.records.remove(run);
-        for path in self.files(run) {
-            ignore_not_found(fs::remove_file(&path)).map_err(|error| StateError::Write { path, error })?;
+        let deleted_from = self.index.history_of(run).filter(|_| self.index.is_deleted(run));
+        let kept =
+            deleted_from.and_then(|history| self.results.path_for_personal_state(run.as_str(), history));
+        // The active state is newer than the archived one, so it is moved last.
+        for path in self.files(run).into_iter().rev() {
+            let free = || {
+                if let Some(kept) = &kept {
+                    let mut state = File::open(&path)?;
+                    files::replace_file(kept, files::SECRET, |out| io::copy(&mut state, out).map(drop))?;
+                    tracing::warn!(%run, file = %kept.display(), "the run was deleted before this site wrote its personalised model; keeping its client state");
+                }
+                fs::remove_file(&path)
+            };
+            ignore_not_found(free()).map_err(|error| StateError::Write { path, error })?;
         }
         self.index.remove(run);
         Ok(())
@@ -168,9 +200,7 @@ impl ClientStateStore {
     pub fn archive(&mut self, run: &RunId) -> Result<(), StateError> {
         self.records.remove(run);
         let [path, aside] = self.files(run);
-        if !path.exists() && !aside.exists() {
-            self.index.remove(run);
-        }
+        self.unlist_if_unneeded(run);
         let put = || {
             File::options().append(true).open(&path)?.set_modified(SystemTime::now())?;
             fs::rename(&path, &aside)
@@ -186,7 +216,10 @@ impl ClientStateStore {
             let path = entry?.path();
             let age = now.duration_since(fs::metadata(&path)?.modified()?).unwrap_or_default();
             if path.extension().is_some_and(|extension| extension == FINISHED) && age > ARCHIVE_RETENTION {
-                ignore_not_found(fs::remove_file(path))?;
+                ignore_not_found(fs::remove_file(&path))?;
+                if let Some(run) = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok()) {
+                    self.unlist_if_unneeded(&run);
+                }
             }
         }
         Ok(())
@@ -355,7 +388,9 @@ mod tests {
         assert!(!states.path(&run()).exists());
         assert_eq!(*states.get(&run(), "scaffold", true).unwrap(), before);
         states.archive(&run()).unwrap();
+        states.index.insert(run(), 7);
         states.drop_old(SystemTime::now() + ARCHIVE_RETENTION * 2).unwrap();
+        assert_eq!(StoredRunIndex::open(dir.path()).history_of(&run()), None);
         assert_eq!(fs::read_dir(dir.path().join("runs")).unwrap().count(), 0);
     }
 

@@ -5,7 +5,7 @@
 
 use proto::names::RunId;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
     sync::Arc,
@@ -19,6 +19,8 @@ const FOLDER: &str = "stored-runs";
 pub(crate) struct StoredRunIndex {
     folder: Arc<PathBuf>,
     runs: watch::Sender<BTreeMap<RunId, u64>>,
+    /// The listed runs that the coordinator has reported as deleted.
+    deleted: watch::Sender<BTreeSet<RunId>>,
 }
 
 impl StoredRunIndex {
@@ -32,7 +34,7 @@ impl StoredRunIndex {
             ))
         };
         let runs = fs::read_dir(&folder).into_iter().flatten().flatten().filter_map(read).collect();
-        Self { folder: Arc::new(folder), runs: watch::Sender::new(runs) }
+        Self { folder: Arc::new(folder), runs: watch::Sender::new(runs), deleted: watch::Sender::default() }
     }
 
     pub(crate) fn history_of(&self, run: &RunId) -> Option<u64> {
@@ -60,7 +62,16 @@ impl StoredRunIndex {
         }
     }
 
+    pub(crate) fn mark_deleted(&self, run: RunId) {
+        self.deleted.send_modify(|deleted| _ = deleted.insert(run));
+    }
+
+    pub(super) fn is_deleted(&self, run: &RunId) -> bool {
+        self.deleted.borrow().contains(run)
+    }
+
     pub(super) fn remove(&self, run: &RunId) {
+        self.deleted.send_modify(|deleted| _ = deleted.remove(run));
         let _ = fs::remove_file(self.folder.join(run.as_str()));
         self.runs.send_modify(|runs| _ = runs.remove(run));
     }

@@ -28,6 +28,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 /// What a connection needs for the messages that it answers without the session's state machine.
 pub(super) struct DirectReplies {
+    pub(super) config: Arc<Config>,
     pub(super) fence: Arc<LeaderFence>,
     pub(super) out: mpsc::WeakSender<WorkerMessage>,
     pub(super) score_masker: Option<ScoreMasker>,
@@ -53,10 +54,37 @@ pub(super) async fn run_connection(
     let _ = events.send((Some(id), SessionEvent::Lost(why))).await;
 }
 
+/// Makes the next search start at another address if a session ends or times out before its handshake completes. The
+/// server may be a former leader, or a proxy that answers every call with an error.
+struct HandshakeGuard<'a> {
+    route: &'a CoordinatorRoute,
+    is_complete: bool,
+}
+
+impl Drop for HandshakeGuard<'_> {
+    fn drop(&mut self) {
+        if !self.is_complete {
+            self.route.connector().skip_last_leader();
+        }
+    }
+}
+
+/// Returns the runs that a message ends. A failed run is not among them, because it can be resumed.
+fn ended_runs(message: &current::CoordinatorMessage) -> Option<Vec<String>> {
+    use current::{AbandonReason, coordinator_message::Body};
+    match message.body.as_ref()? {
+        Body::Abandon(end) if matches!(end.reason(), AbandonReason::Finished | AbandonReason::Cancelled) => {
+            Some(vec![end.run.clone()])
+        }
+        Body::Deleted(deleted) => Some(deleted.runs.clone()),
+        _ => None,
+    }
+}
+
 async fn read_session(
     route: &CoordinatorRoute,
     queue: mpsc::Receiver<WorkerMessage>,
-    DirectReplies { fence, out, mut score_masker, checks, mut deletions }: DirectReplies,
+    DirectReplies { config, fence, out, mut score_masker, checks, mut deletions }: DirectReplies,
     events: &mpsc::Sender<TaggedEvent>,
     round_history: &Arc<RoundHistory>,
     is_arriving: &Arc<AtomicBool>,
@@ -64,13 +92,12 @@ async fn read_session(
 ) -> Result<(), String> {
     let failed = |status: tonic::Status| format!("{:?}: {}", status.code(), status.message());
     let mut fleet = channel::connect_session(route, Arc::clone(is_arriving)).await?;
+    let mut handshake = HandshakeGuard { route, is_complete: false };
     let _ = events.send((Some(id), SessionEvent::Opened)).await;
     let mut messages = fleet.session(ReceiverStream::new(queue)).await.map_err(failed)?.into_inner();
-    let mut is_admitted = false;
     while let Some(message) = messages.message().await.map_err(failed)? {
-        if !is_admitted {
-            is_admitted =
-                fence.admit(&message).await.inspect_err(|_| route.connector().skip_last_leader())?;
+        if !handshake.is_complete {
+            handshake.is_complete = fence.admit(&message).await?;
         }
         // The message is complete and now counts as a heartbeat itself.
         is_arriving.store(false, Ordering::Relaxed);
@@ -93,6 +120,13 @@ async fn read_session(
                     let _ = out.send(WorkerMessage { body: Some(Body::Releases(report)) }).await;
                 }
             }
+        }
+        if let Some(runs) = ended_runs(&message).filter(|_| consent::is_required(&config)) {
+            // This must precede the next offer, which may bring a new signature for an extension.
+            let config = Arc::clone(&config);
+            spawn_blocking(move || consent::record_end(&config, &runs))
+                .await
+                .map_err(|error| error.to_string())?;
         }
         if let (Some(current::coordinator_message::Body::SumScores(request)), Some(masker)) =
             (&message.body, &mut score_masker)

@@ -1,7 +1,8 @@
 //! Frees the state of runs that the coordinator has deleted, also while this site was offline.
 //!
 //! A deletion is handled like a cancellation. It therefore removes client state, masking keys and database snapshots,
-//! and never results, privacy ledgers, disclosure records or masking commitments.
+//! and never results, privacy ledgers, disclosure records or masking commitments. Client state that is the only copy of
+//! a personalised model moves to the results.
 
 use super::TaggedEvent;
 use crate::{client_state::StoredRunIndex, message::CoordinatorCommand, session::SessionEvent};
@@ -69,6 +70,7 @@ async fn free(runs: Vec<RunId>, index: StoredRunIndex, events: mpsc::Sender<Tagg
     for batch in runs.chunks(BATCH) {
         for run in batch {
             tracing::info!(%run, "the coordinator has deleted this run; freeing its client state");
+            index.mark_deleted(run.clone());
             let end =
                 CoordinatorCommand::Abandon { run: run.clone(), round: 0, reason: AbandonReason::Cancelled };
             let _ = events.send((Some(connection), SessionEvent::Received(end))).await;

@@ -401,6 +401,7 @@ impl SessionDriver {
             self.credentials.route.clone(),
             queue,
             connection::DirectReplies {
+                config: Arc::clone(&self.config),
                 fence: Arc::clone(&self.fence),
                 out: out.downgrade(),
                 score_masker: self.score_masker.clone(),

@@ -13,7 +13,7 @@ use proto::{
     names::WorkerName,
     spec::{
         ColumnSelection, RunSpec,
-        schema::{DeclaredVariables, SiteDescription},
+        schema::{ColumnRemark, ColumnSummary, DeclaredVariables, SiteDescription},
     },
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -93,25 +93,36 @@ impl DataDescriber {
                 TrainError::Data(format!("this worker does not describe data set `{}`", run.name))
             })?;
         let source = &source.for_run(spec, Some(self.worker.as_str()))?;
+        let guesses_header = matches!(source, DataSource::Table(table) if table.keys.header.is_none());
         let mut sent: SentDescriptions = read(&self.file)?;
         let before = sent.0.entry(run.name.clone()).or_default();
         let history_file = self.file.with_file_name(HISTORY_FILE);
         let mut histories: BTreeMap<String, DescriptionHistory> = read(&history_file)?;
         let history = histories.entry(run.name.clone()).or_default();
         if let Some(columns) = &ColumnSelection::for_run(spec) {
-            let description = history.describe_columns_with_minimum(
+            let mut description = history.describe_columns_with_minimum(
                 &AnalysisTables::open(source)?,
                 columns,
                 self.worker.as_str(),
                 before,
                 self.min_records,
             )?;
+            if guesses_header {
+                // A column that the run file names and the table has confirms the header.
+                if columns.named.is_empty() && spec::Cohort::for_run(spec).is_empty() {
+                    refuse_only_unique_text(&description)?;
+                }
+                withhold_doubtful_names(&mut description);
+            }
             write(&history_file, &histories)?;
             return self.encode(description);
         }
         let source = &data::with_declared_types(source, &DeclaredVariables::from_spec(spec));
-        let description =
+        let mut description =
             history.describe_with_minimum(source, run, self.worker.as_str(), before, self.min_records)?;
+        if guesses_header {
+            withhold_doubtful_names(&mut description);
+        }
         let sites = &description.sites;
         let mut known = sites.clone();
         known.extend(before.iter().filter(|old| !sites.iter().any(|site| site.replaces(old))).cloned());
@@ -149,6 +160,42 @@ impl DataDescriber {
         contents.columns = Description::from_statistics(&description.sites).columns;
         Ok((json, contents))
     }
+}
+
+/// Refuses a table without numbers or recurring values. Nothing shows that its first row is a header and not a record.
+fn refuse_only_unique_text(description: &DataDescription) -> Result<(), TrainError> {
+    let is_unique_text = |summary: &ColumnSummary| match summary {
+        ColumnSummary::Category { values } => values.is_empty(),
+        other => matches!(other, ColumnSummary::Empty {}),
+    };
+    for site in &description.sites {
+        if let SiteDescription::Table(table) = site
+            && !table.columns.is_empty()
+            && table.columns.iter().all(|column| is_unique_text(&column.told))
+        {
+            let text = "the table has no numbers or categories, so its first row may be a record: name the columns in \
+                        the run file, or set `header` at the site";
+            return Err(TrainError::Data(text.to_owned()));
+        }
+    }
+    Ok(())
+}
+
+/// Removes the names of omitted text columns, unless a name above numbers or yes/no values shows that the first row is a
+/// header. A name above categories does not, because it may be a rare category.
+fn withhold_doubtful_names(description: &mut DataDescription) {
+    let remark = ColumnRemark::FreeText.to_column("").name;
+    let mut any_header = false;
+    for site in &mut description.sites {
+        let SiteDescription::Table(table) = site else { continue };
+        let label = (table.label.name != spec::schema::placeholder_label().name).then_some(&table.label);
+        let mut summaries = table.columns.iter().chain(label).map(|column| &column.told);
+        let has_header = summaries
+            .any(|summary| matches!(summary, ColumnSummary::Number { .. } | ColumnSummary::YesNo { .. }));
+        table.columns.retain(|column| has_header || !column.name.ends_with(&remark));
+        any_header |= has_header;
+    }
+    description.columns.retain(|(name, _)| any_header || !name.ends_with(&remark));
 }
 
 pub(crate) fn read<T: Default + DeserializeOwned>(file: &Path) -> Result<T, TrainError> {
@@ -229,5 +276,33 @@ mod tests {
         assert_eq!(describe(folder.path(), 41), first);
         assert_ne!(describe(folder.path(), 60), first);
         assert_eq!(describe(folder.path(), 41), first, "older versions count too");
+    }
+
+    #[test]
+    fn a_first_record_is_not_sent_as_column_names() {
+        let describe = |rows: usize, second: fn(usize) -> String, header: Option<bool>| {
+            let folder = tempfile::tempdir().unwrap();
+            let lines: Vec<_> = (1..rows).map(|row| format!("name{row}x,{}", second(row))).collect();
+            let path = folder.path().join("t.csv");
+            fs::write(&path, format!("Ada,rare\n{}\n", lines.join("\n"))).unwrap();
+            let source = serde_json::json!({"kind": "table", "path": path, "header": header});
+            let descriptions = DataDescriber {
+                worker: "w".parse().unwrap(),
+                sources: BTreeMap::from([("t".to_owned(), serde_json::from_value(source).unwrap())]),
+                file: folder.path().join(FILE),
+                min_records: 1,
+            };
+            let analysis =
+                RunSpec::from_toml("name='r'\ndata.name='t'\n[analysis]\nkind='describe'").unwrap();
+            descriptions.describe(&analysis).map(|(json, _)| json)
+        };
+        let text = |row| format!("street{row}x");
+        for rows in [8, 60] {
+            let error = describe(rows, text, None).unwrap_err().to_string();
+            assert!(error.contains("set `header`") && !error.contains("Ada"), "{error}");
+        }
+        assert!(!describe(60, |row| ["flu", "cold"][row % 2].to_owned(), None).unwrap().contains("Ada"));
+        assert!(describe(60, |row| (row % 7).to_string(), None).unwrap().contains("Ada"));
+        assert!(describe(60, text, Some(true)).unwrap().contains("Ada"));
     }
 }

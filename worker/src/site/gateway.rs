@@ -168,8 +168,8 @@ impl DisclosureGateway {
             ));
         }
         // A peer counts its rounds itself, and never repeats a finished run.
-        if kind == JobKind::Training && self.target != Target::Peer {
-            consent::record_round(&self.config, run, spec, round)
+        if self.target != Target::Peer {
+            consent::record_job(&self.config, run, spec, round, kind)
                 .map_err(|why| JobError::Declined(DeclineReason::Privacy, why))?;
         }
         self.permit(run, round, spec, kind, submitter)
@@ -246,6 +246,14 @@ impl JobPermit {
     pub(crate) fn signed_weights(&self) -> Result<Option<proto::signature::SignedWeights>, JobError> {
         consent::signed_weights(&self.config, &self.run, self.plan.spec())
             .map_err(|why| JobError::Declined(DeclineReason::Privacy, why))
+    }
+
+    /// Refuses this job and the run's later ones, because the run did not start from the `signed` weights.
+    pub(crate) fn refuse_weights(&self, signed: proto::signature::SignedWeights) -> JobError {
+        JobError::Declined(
+            DeclineReason::Privacy,
+            consent::record_weight_mismatch(&self.config, &self.run, signed),
+        )
     }
 
     /// Returns the kind of disclosure that the job's upload is.

@@ -8,8 +8,8 @@ use super::{
     digest_of, unless_cancelled,
 };
 use crate::{
-    consent::other_weights, disclosures::DisclosureKind, initial_weights::first_model,
-    message::RunSetupRequest, transfer::UploadOutcome,
+    disclosures::DisclosureKind, initial_weights::first_model, message::RunSetupRequest,
+    transfer::UploadOutcome,
 };
 use algorithms::Vector;
 use proto::{
@@ -141,5 +141,5 @@ pub(super) async fn check_signed_weights(
     if matches.await.map_err(|_| JobError::Cancelled)? {
         return Ok(());
     }
-    Err(JobError::Declined(DeclineReason::Privacy, other_weights(signed)))
+    Err(permit.refuse_weights(signed))
 }

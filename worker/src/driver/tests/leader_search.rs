@@ -79,3 +79,10 @@ async fn a_search_names_the_standby_or_waits_for_its_takeover() {
     promote.send_replace(true);
     waiting.await.unwrap().unwrap();
 }
+
+#[tokio::test]
+async fn a_server_that_passes_the_probe_but_has_no_sessions_is_skipped() {
+    let (promote, other) = standby().await;
+    promote.send_replace(true);
+    trains_past_faulty_coordinators(async |urls| format!("{other},{}", urls[3])).await;
+}

@@ -25,7 +25,9 @@ pub(crate) use offers::RunOffers;
 pub use review::{ConsentReview, ReviewError, ReviewState, Submitter, approve, list, refuse};
 pub use store::StoreError;
 pub use summary::RunSummary;
-pub(crate) use terms::{RequiredTerm, other_weights, record_round, signed_weights};
+pub(crate) use terms::{
+    RequiredTerm, other_weights, record_end, record_job, record_weight_mismatch, signed_weights,
+};
 pub(crate) use verdict::{ConsentVerdict, unplanned_job};
 
 use crate::{Config, policy::AllowedRuns};

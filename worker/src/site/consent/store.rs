@@ -3,7 +3,10 @@
 //! The worker writes requests and the owner's commands write decisions, each file atomically, so no lock is needed. A
 //! decision holds a copy of its request: a coordinator that changes the run cannot change what was approved.
 
-use proto::{digest::Digest, limits::MESSAGE_BYTES, names::RunId, spec::RunSpec, v1::RunSignature};
+use proto::{
+    digest::Digest, limits::MESSAGE_BYTES, names::RunId, signature::SignedWeights, spec::RunSpec,
+    v1::RunSignature,
+};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     collections::BTreeMap,
@@ -12,6 +15,7 @@ use std::{
     io::{self, Write},
     os::unix::fs::{MetadataExt, chown, fchown},
     path::{Path, PathBuf},
+    str::FromStr,
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -74,6 +78,9 @@ pub(super) struct ConsentDecision {
 pub(super) struct SignatureUse {
     pub(super) run: RunId,
     pub(super) round: u64,
+    /// Whether the coordinator has announced that the run finished, was cancelled or was deleted.
+    #[serde(default)]
+    pub(super) has_ended: bool,
 }
 
 /// A file's modification time and inode, which change whenever it is replaced.
@@ -86,6 +93,7 @@ pub(super) struct ConsentStore {
     requests: PathBuf,
     decisions: PathBuf,
     signatures: PathBuf,
+    weight_mismatches: PathBuf,
 }
 
 impl ConsentStore {
@@ -96,6 +104,7 @@ impl ConsentStore {
             requests: folder.join("requests"),
             decisions: folder.join("decisions"),
             signatures: folder.join("signatures"),
+            weight_mismatches: folder.join("weight-mismatches"),
         }
     }
 
@@ -126,7 +135,7 @@ impl ConsentStore {
     /// Stores a request, and removes the oldest others beyond the limits.
     pub(super) fn save_request(&self, request: &ConsentRequest) -> Result<(), StoreError> {
         self.write(&self.requests, &request.run, request)?;
-        let mut stored = entries(&self.requests)?;
+        let mut stored = entries::<RunId>(&self.requests)?;
         stored.sort_by_key(|(run, metadata)| std::cmp::Reverse((*run == request.run, version(metadata))));
         let mut bytes = 0;
         for (newer, (run, metadata)) in stored.iter().enumerate() {
@@ -154,6 +163,30 @@ impl ConsentStore {
 
     pub(super) fn save_signature_use(&self, name: Digest, used: &SignatureUse) -> Result<(), StoreError> {
         self.write(&self.signatures, name, used)
+    }
+
+    /// Marks every single-use signature of these runs as ended. An unreadable file already refuses its signature.
+    pub(super) fn end_signature_uses(&self, runs: &[String]) -> Result<(), StoreError> {
+        for (name, _) in entries::<String>(&self.signatures)? {
+            if let Ok(Some(used)) = read::<SignatureUse>(&file(&self.signatures, &name))
+                && !used.has_ended
+                && runs.iter().any(|run| run == used.run.as_str())
+            {
+                self.write(&self.signatures, name, &SignatureUse { has_ended: true, ..used })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the signed weights from which a run is known not to have started.
+    pub(super) fn weight_mismatches(&self, run: &RunId) -> Result<Vec<SignedWeights>, StoreError> {
+        read(&file(&self.weight_mismatches, run)).map(Option::unwrap_or_default)
+    }
+
+    pub(super) fn add_weight_mismatch(&self, run: &RunId, signed: SignedWeights) -> Result<(), StoreError> {
+        let mut all = self.weight_mismatches(run)?;
+        all.push(signed);
+        self.write(&self.weight_mismatches, run, &all)
     }
 
     /// Returns a store whose requests are a peer's runs that need no approval. The owner can still refuse them.
@@ -213,15 +246,15 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, StoreError> {
 }
 
 fn read_all<T: DeserializeOwned>(folder: &Path) -> Result<Vec<T>, StoreError> {
-    entries(folder)?.iter().filter_map(|(run, _)| read(&file(folder, run)).transpose()).collect()
+    entries::<RunId>(folder)?.iter().filter_map(|(run, _)| read(&file(folder, run)).transpose()).collect()
 }
 
-/// Lists the runs that have a file in `folder`. Partially written files have other names and are skipped.
-fn entries(folder: &Path) -> Result<Vec<(RunId, fs::Metadata)>, StoreError> {
+/// Lists the runs or signatures that have a file in `folder`. Partially written files have other names and are skipped.
+fn entries<Name: FromStr>(folder: &Path) -> Result<Vec<(Name, fs::Metadata)>, StoreError> {
     let listing = fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let entry = |entry: fs::DirEntry| {
-        let run = entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok()?;
-        Some((run, entry.metadata().ok()?))
+        let name = entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok()?;
+        Some((name, entry.metadata().ok()?))
     };
     Ok(unless_absent(listing, folder)?.into_iter().flatten().filter_map(entry).collect())
 }

@@ -2,10 +2,10 @@
 
 use super::{
     STORE_FAILED,
-    store::{ConsentStore, SignatureUse},
+    store::{ConsentStore, SignatureUse, StoreError},
     verdict::{VerifiedSignature, check_signature},
 };
-use crate::{Config, policy::SitePolicy, site::unix_time};
+use crate::{Config, admission::JobKind, policy::SitePolicy, site::unix_time};
 use proto::{
     digest::Digest,
     names::RunId,
@@ -18,6 +18,8 @@ use std::sync::{Mutex, PoisonError};
 
 /// Offers and jobs are handled on different threads, which must not both find an id unused.
 static USES: Mutex<()> = Mutex::new(());
+
+const ENDED_RUN: &str = "a run that has ended";
 
 /// A term that the site's owner requires of each signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -65,27 +67,45 @@ pub(super) fn record_use(
     run: &RunId,
     round: Option<u64>,
 ) -> Result<(), String> {
-    let Some(id) = signature.terms.id else { return Ok(()) };
-    // With the key in the name, one submitter cannot use up the id of another.
-    let name = Digest::hash(format!("{} {id}", signature.key).as_bytes());
-    let failed = |error| {
-        tracing::error!(%run, %error, "the run is refused");
-        STORE_FAILED.to_owned()
-    };
+    let Some(name) = use_name(signature) else { return Ok(()) };
+    let failed = |error| store_failure(run, &error);
     let store = ConsentStore::new(&config.state_dir);
     let _one_at_a_time = USES.lock().unwrap_or_else(PoisonError::into_inner);
     let earlier = match (store.signature_use(name).map_err(failed)?, round) {
         (Some(used), _) if used.run != *run => format!("run {}", used.run),
+        (Some(used), Some(_)) if used.has_ended => ENDED_RUN.to_owned(),
         (Some(used), Some(round)) if round < used.round => format!("the rounds up to {}", used.round),
         (Some(used), _) if round <= Some(used.round) => return Ok(()),
         _ => {
-            let used = SignatureUse { run: run.clone(), round: round.unwrap_or(0) };
+            let used = SignatureUse { run: run.clone(), round: round.unwrap_or(0), has_ended: false };
             return store.save_signature_use(name, &used).map_err(failed);
         }
     };
-    Err(format!(
+    Err(already_used(&earlier))
+}
+
+/// Names the record of a single-use signature. With the key in the name, one submitter cannot use up the id of another.
+fn use_name(signature: &VerifiedSignature) -> Option<Digest> {
+    signature.terms.id.map(|id| Digest::hash(format!("{} {id}", signature.key).as_bytes()))
+}
+
+fn already_used(earlier: &str) -> String {
+    format!(
         "the single-use signature was already used for {earlier}; ask the submitter to sign this run again"
-    ))
+    )
+}
+
+fn store_failure(run: &RunId, error: &StoreError) -> String {
+    tracing::error!(%run, %error, "the run is refused");
+    STORE_FAILED.to_owned()
+}
+
+/// Uses up the single-use signatures of runs that have finished, or were cancelled or deleted.
+pub(crate) fn record_end(config: &Config, runs: &[String]) {
+    let _one_at_a_time = USES.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Err(error) = ConsentStore::new(&config.state_dir).end_signature_uses(runs) {
+        tracing::error!(%error, "cannot record the end of a run, so its single-use signature stays valid for it");
+    }
 }
 
 /// Verifies the signature of a run's latest offer, if the site lists its submitters.
@@ -101,10 +121,41 @@ fn stored_signature(
     check_signature(policy, spec, signature.as_ref())
 }
 
-/// Records that a coordinator has assigned a training round, and refuses a replay of a single-use signature.
-pub(crate) fn record_round(config: &Config, run: &RunId, spec: &RunSpec, round: u64) -> Result<(), String> {
-    stored_signature(config, run, spec)?
-        .map_or(Ok(()), |signature| record_use(config, &signature, run, Some(round)))
+/// Records a coordinator's job. Refuses a replay of a single-use signature, and a run that started from other weights
+/// than the signed ones.
+pub(crate) fn record_job(
+    config: &Config,
+    run: &RunId,
+    spec: &RunSpec,
+    round: u64,
+    kind: JobKind,
+) -> Result<(), String> {
+    let Some(signature) = stored_signature(config, run, spec)? else { return Ok(()) };
+    let store = ConsentStore::new(&config.state_dir);
+    let failed = |error| store_failure(run, &error);
+    let still_applies =
+        |earlier: &SignedWeights| signature.terms.weights.is_none_or(|signed| signed == *earlier);
+    if let Some(signed) = store.weight_mismatches(run).map_err(failed)?.into_iter().find(still_applies) {
+        return Err(other_weights(signed));
+    }
+    if kind == JobKind::Training {
+        return record_use(config, &signature, run, Some(round));
+    }
+    let Some(name) = use_name(&signature) else { return Ok(()) };
+    // The evaluation of the last training round can follow the end.
+    let may_trail = kind == JobKind::Evaluation && !spec.pipeline().is_evaluation();
+    match store.signature_use(name).map_err(failed)? {
+        Some(used) if used.has_ended && !(may_trail && round >= used.round) => Err(already_used(ENDED_RUN)),
+        _ => Ok(()),
+    }
+}
+
+/// Records that a run did not start from the `signed` weights, which later rounds do not show. Returns the refusal.
+pub(crate) fn record_weight_mismatch(config: &Config, run: &RunId, signed: SignedWeights) -> String {
+    if let Err(error) = ConsentStore::new(&config.state_dir).add_weight_mismatch(run, signed) {
+        tracing::error!(%run, %error, "cannot record that the run starts from unsigned weights; use `starling worker refuse`");
+    }
+    other_weights(signed)
 }
 
 /// Returns the initial weights that a run's signature names.

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::{
+    admission::JobKind,
     message::RunOffer,
     policy::SitePolicy,
     session::{ConsentWork, SessionEvent},
@@ -287,7 +288,7 @@ fn the_terms_of_a_signature_cannot_be_removed_changed_or_replayed() {
     assert!(check(&config, &run("ward-1"), &spec(WARD)).unwrap_err().contains("expired"));
 
     let once = |id: &str| sign_with(&anna, serde_json::json!({"id": id.repeat(64)}));
-    let train = |round| record_round(&config, &run("ward-1"), &spec(WARD), round);
+    let train = |round| record_job(&config, &run("ward-1"), &spec(WARD), round, JobKind::Training);
     for round in [0, 2, 2] {
         assert_eq!(answer("ward-1", once("a")).0, ApprovalState::Accepted);
         train(round).unwrap();
@@ -296,4 +297,60 @@ fn the_terms_of_a_signature_cannot_be_removed_changed_or_replayed() {
     assert!(train(0).unwrap_err().contains("already used for the rounds up to 2"));
     answer("ward-1", once("b"));
     train(0).unwrap();
+}
+
+/// Offers `ward-1` to a restarted site under these terms, and returns the verdict on a job.
+fn signed_job(
+    config: &Config,
+    key: &SigningKey,
+    text: &str,
+    terms: &str,
+    round: u64,
+    kind: JobKind,
+) -> Result<(), String> {
+    let mut config = config.clone();
+    config.policy.as_mut().unwrap().submitters = vec![key.public().to_string()];
+    let terms: proto::signature::SignatureTerms = serde_json::from_str(terms).unwrap();
+    let signature = terms.sign(spec(text).to_json(), key.public().to_string(), |text| key.sign(text));
+    offer(&mut RunOffers::new(Arc::new(config.clone())), "ward-1", text, Some(signature));
+    record_job(&config, &run("ward-1"), &spec(text), round, kind)
+}
+
+#[test]
+fn a_weight_mismatch_refuses_all_jobs_until_other_weights_are_signed() {
+    let (folder, config) = site(AllowedRuns::All);
+    let anna = new_key(&folder, "anna");
+    let refusal = record_weight_mismatch(&config, &run("ward-1"), proto::signature::SignedWeights::Seed);
+    for kind in [JobKind::Training, JobKind::Evaluation, JobKind::Schema] {
+        let job = |terms: &str| signed_job(&config, &anna, WARD, terms, 1, kind);
+        assert_eq!(job(r#"{"weights":"seed"}"#).unwrap_err(), refusal);
+        assert_eq!(job("{}").unwrap_err(), refusal);
+        job(&serde_json::json!({"weights": {"digest": "a".repeat(64)}}).to_string()).unwrap();
+    }
+}
+
+#[test]
+fn after_the_end_a_single_use_signature_allows_only_a_trailing_evaluation() {
+    let (folder, config) = site(AllowedRuns::All);
+    let anna = new_key(&folder, "anna");
+    let job = |text, id: &str, kind| {
+        signed_job(&config, &anna, text, &serde_json::json!({"id": id.repeat(64)}).to_string(), 0, kind)
+    };
+    let evaluation = WARD.replace("rounds=3", "rounds=1\nevaluation={only=true,federated=true}");
+    let jobs = [
+        (WARD, "a", JobKind::Training),
+        (WARD, "a", JobKind::Schema),
+        (&evaluation, "b", JobKind::Evaluation),
+    ];
+    for ended in ["ward-2", "ward-1"] {
+        for (text, id, kind) in jobs {
+            job(text, id, kind).unwrap();
+        }
+        record_end(&config, &[ended.to_owned()]);
+    }
+    for (text, id, kind) in jobs {
+        assert!(job(text, id, kind).unwrap_err().contains("has ended"));
+    }
+    job(WARD, "a", JobKind::Evaluation).unwrap();
+    job(WARD, "c", JobKind::Training).unwrap();
 }

@@ -6,6 +6,7 @@
 //! STATE_DIR/results/RUN/metrics.jsonl         one line for each local run and each evaluation
 //! STATE_DIR/results/RUN/shared.safetensors    the final model
 //! STATE_DIR/results/RUN/personal.safetensors  the personalised model, if there is one
+//! STATE_DIR/results/RUN/personal.state        the client state, if the run was deleted before that was written
 //! STATE_DIR/final-models/MODEL.safetensors    a link for the process of a custom model
 //! ```
 //!
@@ -78,7 +79,7 @@ pub enum SiteRunState {
     AwaitingModel,
     /// The run has finished, and its final model is stored.
     Finished,
-    /// The run was cancelled, so it has no final model.
+    /// The run was cancelled, or was deleted before its final model arrived.
     Cancelled,
 }
 
@@ -211,6 +212,14 @@ impl SiteResults {
         let is_open =
             |run: &SiteRun| matches!(run.state, SiteRunState::Unfinished | SiteRunState::AwaitingModel);
         self.run(run).ok().flatten().is_some_and(|run| run.history == history && is_open(&run))
+    }
+
+    /// Returns where to keep a deleted run's client state, if the site lacks the run's final personalised model.
+    pub(crate) fn path_for_personal_state(&self, id: &str, history: u64) -> Option<PathBuf> {
+        let run = self.run(id).ok()??;
+        let is_written = run.state == SiteRunState::Finished && run.personal.is_some();
+        (run.history == history && run.is_personalised && !is_written)
+            .then(|| self.folder.join(id).join("personal.state"))
     }
 
     /// Reads a run's metrics, with one record for each round. If a round was repeated, the last attempt counts.

@@ -139,12 +139,14 @@ impl ResultRecorder {
         }
     }
 
-    /// Records that a run has finished or was cancelled.
+    /// Records that a run has finished, or was cancelled or deleted.
     pub(crate) fn end(&mut self, run: &RunId, finished: bool) {
         self.active.remove(run);
         let state = if finished { SiteRunState::AwaitingModel } else { SiteRunState::Cancelled };
         let ended = self.current(run).and_then(|known| match known {
-            Some(known) if known.state == SiteRunState::Unfinished => self.save(&SiteRun { state, ..known }),
+            Some(known) if matches!(known.state, SiteRunState::Unfinished | SiteRunState::AwaitingModel) => {
+                self.save(&SiteRun { state, ..known })
+            }
             _ => Ok(()),
         });
         warn_on_error(run, ended);

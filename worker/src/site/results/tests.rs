@@ -3,6 +3,7 @@
 use super::*;
 use crate::{
     Config,
+    client_state::ClientStateStore,
     message::{FinalModel, RemoteVector},
 };
 use proto::{
@@ -128,4 +129,45 @@ fn a_round_combines_its_evaluation_with_its_last_local_run() {
     let shared = BTreeMap::from([("accuracy".to_owned(), 0.75), ("loss".to_owned(), 0.5)]);
     let rounds = SiteResults::new(folder.path()).metrics(&runs(folder.path())[0]).unwrap();
     assert_eq!(rounds, [SiteMetrics { predictions: Some(4), shared, ..trained(0.25) }]);
+}
+
+#[test]
+fn a_run_that_awaits_its_model_stays_listed_until_it_is_deleted() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut states = ClientStateStore::open(folder.path(), &"w".parse().unwrap()).unwrap();
+    states.index(&[]).insert(run(), 1);
+    let mut recorder = recorder(folder.path(), 1);
+    recorder.begin(&run(), &spec(), 3, true);
+    recorder.end(&run(), true);
+    states.archive(&run()).unwrap();
+    assert_eq!(states.index(&[]).runs_of(1), ["r-1"]);
+    recorder.end(&run(), false);
+    assert_eq!(runs(folder.path())[0].state, SiteRunState::Cancelled);
+}
+
+#[test]
+fn deleting_a_run_keeps_the_only_copy_of_a_personalised_model() {
+    let ditto = "name='r'\nrounds=2\nmodel.kind='linear'\ndata.name='d'\nalgorithm={kind='ditto'}";
+    let ditto = Arc::new(RunSpec::from_toml(ditto).unwrap());
+    for (is_deleted, is_written) in [(true, false), (true, true), (false, false)] {
+        let folder = tempfile::tempdir().unwrap();
+        let mut states = ClientStateStore::open(folder.path(), &"w".parse().unwrap()).unwrap();
+        let (index, state) = (states.index(&[]), folder.path().join("runs/r-1.state"));
+        index.insert(run(), 1);
+        fs::write(&state, "state").unwrap();
+        let mut recorder = recorder(folder.path(), 1);
+        recorder.begin(&run(), &ditto, 3, true);
+        if is_written {
+            let vectors = ModelVectors { weights: Arc::new(vec![1.0; 3]), buffers: None, constants: None };
+            recorder.keep(&ditto, &announcement(3), &vectors, Some(&vectors)).unwrap();
+        }
+        if is_deleted {
+            index.mark_deleted(run());
+        }
+        recorder.end(&run(), false);
+        states.forget(&run()).unwrap();
+        let kept = fs::read_to_string(folder.path().join("results/r-1/personal.state")).ok();
+        assert_eq!(kept.as_deref(), (is_deleted && !is_written).then_some("state"));
+        assert!(!state.exists() && index.history_of(&run()).is_none());
+    }
 }
