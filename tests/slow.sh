@@ -3,7 +3,8 @@
 # another program. Arguments are filters, so `tests/slow.sh kill` runs the tests with "kill" in their name.
 #
 # Tests whose requirement is missing on this machine are left out and listed at the end. The script needs
-# cargo-nextest, which runs the tests of all binaries in one queue.
+# cargo-nextest, which runs the tests of all binaries in one queue. The long tests in .config/nextest.toml need
+# STARLING_NIGHTLY=1.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 

@@ -10,7 +10,7 @@ import pytest
 from safetensors.numpy import load_file
 
 import starling
-from federation import Processes, wait_until
+from federation import NIGHTLY, Processes, wait_until
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Peers, simulate
 from harness.targets import starling as run_command
@@ -190,6 +190,7 @@ def test_counting_the_noise_of_intermediate_peers_needs_plain_averaging(keys, pr
     assert ended.returncode == 0 and "counted only for plain averaging" in ended.stderr
 
 
+@NIGHTLY
 def test_six_frameworks_train_one_model(processes):
     kinds = "optimizer", "loop", "huggingface", "lightning", "numpy", "flower"
     outcome = peers(processes, kinds).run(merged(RUN, {"algorithm.kind": "sgp", "topology.nodes": 6, "local": None}))
