@@ -32,7 +32,7 @@ const DATABASE: &str = "starling.redb";
 /// the original. Do not copy a running coordinator's files in any other way, except with a snapshot of the
 /// whole volume. After a restore, private runs wait for the sites: see `starling privacy ledger reconcile`.
 ///
-/// JSON fields: folder, runs, vectors, new_vectors, bytes.
+/// JSON fields: folder, runs, vectors, new_vectors, missing_vectors, bytes.
 #[derive(Debug, clap::Args)]
 pub(crate) struct BackupArgs {
     /// Backup folder, created if it does not exist
@@ -72,7 +72,9 @@ pub(crate) async fn main(args: &BackupArgs) -> Result<(), CommandError> {
         fs::remove_file(vectors.join(digest.to_string())).map_err(failed)?;
     }
     let BackupWriter { needed, runs, new, bytes, .. } = copy;
-    for digest in needed.difference(&digests(&vectors).map_err(failed)?) {
+    let missing = &needed - &digests(&vectors).map_err(failed)?;
+    let saved = needed.len() - missing.len();
+    for digest in &missing {
         output::note(format!(
             "the backup lacks vector {digest}, whose file is missing or damaged at the coordinator; keep any \
              older backup that has it"
@@ -80,15 +82,20 @@ pub(crate) async fn main(args: &BackupArgs) -> Result<(), CommandError> {
     }
     if args.remote.json {
         return output::line(json!({
-            "folder": args.to, "runs": runs, "vectors": needed.len(), "new_vectors": new, "bytes": bytes,
+            "folder": args.to, "runs": runs, "vectors": needed.len(), "new_vectors": new,
+            "missing_vectors": missing.len(), "bytes": bytes,
         }));
     }
+    let lacks = match missing.len() {
+        0 => String::new(),
+        count => format!("; the backup is incomplete: it lacks {}", table::pluralise(count, "vector")),
+    };
     let size = table::bytes(bytes);
     output::line(format!(
-        "{} and {}, {new} of them new, in {} ({size} fetched); to restore, start a coordinator with this \
+        "{} and {}, {new} of them new, in {} ({size} fetched){lacks}; to restore, start a coordinator with this \
          folder as `data_dir`",
         table::pluralise(runs as usize, "run"),
-        table::pluralise(needed.len(), "vector"),
+        table::pluralise(saved, "vector"),
         args.to.display()
     ))
 }

@@ -370,8 +370,20 @@ pub(crate) fn failure(url: &str, status: &Status) -> CommandError {
             FailureCode::Unavailable,
             format!("{url} is not a coordinator of this version of starling: {text}"),
         ),
+        _ if ::coordinator::is_disk_full(text) => CommandError::internal(explain_full_disk(text)),
         code => CommandError::internal(format!("{code}: {text}")),
     }
+}
+
+/// Adds whose disk is full and the remedy, unless the coordinator's message has them.
+fn explain_full_disk(text: &str) -> String {
+    let cause = if text.contains("disk is full") { "" } else { "the coordinator's disk is full: " };
+    let remedy = if text.contains("run delete") {
+        ""
+    } else {
+        "; enlarge the disk, or free space with `starling run delete`"
+    };
+    format!("{cause}{text}{remedy}")
 }
 
 /// Wraps a message in a unary request with the protocol's standard deadline.

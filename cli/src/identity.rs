@@ -7,7 +7,7 @@ use crate::{
 };
 use ::identity::{Identity, IdentityBundle, ProxyDialer, Role, Token};
 use clap::Subcommand;
-use proto::{names::WorkerName, v1};
+use proto::{current::Page, names::WorkerName, v1};
 use serde_json::{Value, json};
 use std::{
     path::{Path, PathBuf},
@@ -167,8 +167,18 @@ fn show(file: &Path, json: bool) -> Result<(), CommandError> {
     ]))
 }
 
-async fn list(page: &proto::current::Page, remote: &RemoteArgs) -> Result<(), CommandError> {
-    let all = OperatorConnection::connect(&remote.target).await?.identities(page).await?;
+/// Requests the order of pages even for a whole list. Keys are `NAME/ROLE/SERIAL`, and a shorter `after` skips all
+/// certificates that it matches.
+fn sorted_page(page: &Page) -> Page {
+    let mut after = page.after.clone();
+    if !after.is_empty() && after.matches('/').count() < 2 {
+        after.push_str(if page.reverse { "/" } else { "/~" });
+    }
+    Page { limit: if page.limit == 0 { u32::MAX } else { page.limit }, after, reverse: page.reverse }
+}
+
+async fn list(page: &Page, remote: &RemoteArgs) -> Result<(), CommandError> {
+    let all = OperatorConnection::connect(&remote.target).await?.identities(&sorted_page(page)).await?;
     crate::listing::note_next_page(&all.next);
     if remote.json {
         all.identities.iter().try_for_each(|holder| output::line(holder_json(holder)))?;
@@ -217,9 +227,9 @@ fn holder_row(holder: &v1::IdentitySummary) -> Vec<String> {
         role(holder.role()).into(),
         holder.name.clone(),
         state,
-        table::instant(holder.not_after),
+        if holder.not_after == 0 { "–".into() } else { table::instant(holder.not_after) },
         holder.connections.to_string(),
-        holder.serial.clone(),
+        if holder.serial.is_empty() { "–".into() } else { holder.serial.clone() },
     ]
 }
 

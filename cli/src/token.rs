@@ -32,7 +32,7 @@ enum TokenCommand {
         /// Number of machines that can enrol with the token
         #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
         uses: u32,
-        /// Validity of the token, such as 90s, 30m, 12h or 7d
+        /// Validity of the token, such as 90s, 30m, 12h or 7d (at most 30d)
         #[arg(long, default_value = "1h", value_name = "TIME", value_parser = seconds)]
         valid: u64,
         #[command(flatten)]
@@ -52,7 +52,10 @@ pub(crate) fn seconds(text: &str) -> Result<u64, String> {
     if (1..=limits::TOKEN_MAX_S).contains(&seconds) {
         return Ok(seconds);
     }
-    Err(format!("`{text}`: expected at most {} days", limits::TOKEN_MAX_S / (24 * 3600)))
+    Err(format!(
+        "`{text}`: expected at least 1 second and at most {} days",
+        limits::TOKEN_MAX_S / (24 * 3600)
+    ))
 }
 
 /// Converts a role to its protobuf form. Fails for roles that cannot enrol with a token.

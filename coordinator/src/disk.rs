@@ -19,7 +19,7 @@ const REFRESH: Duration = Duration::from_mins(10);
 const NO_ROOM: [&str; 3] = ["os error 28)", "os error 27)", "os error 122)"];
 
 /// Returns whether an error message reports a lack of space.
-pub(crate) fn is_full(message: &str) -> bool {
+pub fn is_full(message: &str) -> bool {
     NO_ROOM.iter().any(|error| message.contains(error))
 }
 

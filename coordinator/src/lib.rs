@@ -49,6 +49,7 @@ use clock::Clock;
 
 pub use crate::compat::{in_root::*, in_serve::*};
 pub use config::{AddedKeys, Config, DashboardConfig, DashboardConfigError, Settings, TlsConfig};
+pub use disk::is_full as is_disk_full;
 pub use host::{EvaluationTotals, HostError, HostedModel, ModelEvaluation, ModelHost};
 pub use identity::Listen;
 pub use relay::Upstream;

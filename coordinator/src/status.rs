@@ -163,8 +163,8 @@ fn waiting_reason(record: &RunRecord, machine: &RoundMachine, unfit: &BTreeMap<S
         ),
         (None, Some(away)) => format!("{few}: {needed} needed, missing: {away}"),
         (None, None) => {
-            let connected = list_workers(machine.connected());
-            format!("{few}: {needed} needed, connected: {}", connected.as_deref().unwrap_or("none"))
+            let eligible = list_workers(machine.eligible_connected());
+            format!("{few}: {needed} needed, eligible: {}", eligible.as_deref().unwrap_or("none"))
         }
     }
 }

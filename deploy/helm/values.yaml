@@ -22,7 +22,7 @@ coordinator:
   hosts: []
   storage: 10Gi
   storageClass: ""
-  # At least six times the size of the largest model, plus 200 MB.
+  # 200 MB, plus 4 to 12 times the size of each active model. See "Coordinator memory" in docs/reference/limits.md.
   memory: 2Gi
   cpu: "1"
   # The Service type: ClusterIP, or LoadBalancer for workers outside the cluster.

@@ -10,5 +10,5 @@ def needs_extra(extra: str) -> Iterator[None]:
     try:
         yield
     except ModuleNotFoundError as error:
-        text = f'`{error.name}` is not installed; install it with: pip install "starling-fl[{extra}]"'
+        text = f'`{error.name}` is not installed; in a clone of Starling, run: pip install "./python[{extra}]"'
         raise ModuleNotFoundError(text, name=error.name) from error

@@ -299,7 +299,7 @@ def find_binary(name: str) -> str:
         installed.append(sysconfig.get_path("scripts", sysconfig.get_preferred_scheme("user")))
     binary = shutil.which(name, path=os.pathsep.join(installed)) or shutil.which(name)
     if binary is None:
-        raise FileNotFoundError(f"cannot find the `{name}` binary; install it with: pip install starling-fl")
+        raise FileNotFoundError(f"cannot find the `{name}` binary; in a clone of Starling, run: pip install ./python")
     return binary
 
 

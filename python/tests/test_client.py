@@ -116,7 +116,7 @@ with starling.LocalFederation() as federation:
 def test_the_base_package_needs_no_other_package():
     script = "import starling, starling.loggers; starling.loggers.TensorBoardLogger('logs')"
     ended = subprocess.run([sys.executable, "-S", "-c", script], capture_output=True, text=True)
-    assert ended.stderr.endswith('install it with: pip install "starling-fl[tensorboard]"\n')
+    assert ended.stderr.endswith('run: pip install "./python[tensorboard]"\n')
     project = tomli.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
     assert project["dependencies"] == []
     assert project["optional-dependencies"].keys() >= {"flower", "mlflow", "numpy", "peft", "tensorboard"}

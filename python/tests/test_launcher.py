@@ -21,7 +21,7 @@ STANDIN = [sys.executable, standin.__file__]
 
 def test_a_program_that_is_missing_or_fails_ends_the_script(capfd):
     own = Own(linear(), 3)
-    with pytest.raises(FileNotFoundError, match="pip install starling-fl"):
+    with pytest.raises(FileNotFoundError, match=r"pip install \./python"):
         next(rounds(own, command=["no-such-program"]))
     with pytest.raises(SystemExit) as ended:
         next(rounds(own, command=["sh", "-c", "exit 69"]))

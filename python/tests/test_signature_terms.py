@@ -64,6 +64,17 @@ def test_a_site_behind_a_relay_trains_only_from_the_signed_weights(processes, si
     assert federation.run(custom, *SIGNED, "--weights=mean.safetensors").error is None
 
 
+def test_a_site_that_declined_the_weights_trains_as_soon_as_they_are_signed(processes, site):
+    federation = Coordinator(processes, {"a": DIGITS, "b": site}, {"data": {"digits": DIGITS["data.digits"]}})
+    both = merged(RUN, {"cohort": {"min_workers": 2, "min_updates": 2, "deadline_s": 3600}})
+    (weights,) = federation.run(both, *SIGNED).models
+    file = write_toml(processes.folder / "run.toml", both)
+    processes.run("starling", "run", "submit", file, "--weights", weights, "--signing-key=key")
+    for flags, text in ([], "but the run starts from others"), (["--weights", weights], "finished"):
+        processes.run("starling", "run", "sign", "r-2", file, *SIGNED, *flags)
+        wait_until(lambda text=text: text in processes.run("starling", "run", "show", "r-2"), text)
+
+
 def test_masked_rounds_accept_a_signature_with_terms(processes, site):
     site = site | {"secure.secret": processes.run("starling", "worker", "secret").strip()}
     federation = Coordinator(processes, dict.fromkeys("abc", site), {"data": {"digits": DIGITS["data.digits"]}})

@@ -46,7 +46,7 @@ pub enum WorkerError {
         detail: String,
     },
     /// The coordinator and the worker are incompatible, so retrying would not help.
-    #[error("the coordinator at {coordinator} refuses this worker: {detail}")]
+    #[error("the coordinator at {coordinator} refuses this machine: {detail}")]
     Refused {
         /// Address of the coordinator.
         coordinator: String,
@@ -54,7 +54,7 @@ pub enum WorkerError {
         detail: String,
     },
     /// The coordinator rejected the join token or the worker's name.
-    #[error("the coordinator at {coordinator} does not let this worker join: {detail}")]
+    #[error("the coordinator at {coordinator} does not let this machine join: {detail}")]
     Denied {
         /// Address of the coordinator.
         coordinator: String,

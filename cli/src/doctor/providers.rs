@@ -29,7 +29,7 @@ pub(super) fn check(report: &mut DoctorReport, config: &Config) {
                 );
             }
             Err(error) => {
-                let advice = "restore the file: it is the only record of the queries used";
+                let advice = "restore the file only from a copy made after the last query: it is the only record of the queries used";
                 report.fail(&what, format!("its budget cannot be read: {error}"), advice);
             }
         }

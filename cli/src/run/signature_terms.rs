@@ -14,7 +14,7 @@ use std::{path::Path, time::UNIX_EPOCH};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct TermsArgs {
-    /// Makes the signature expire after this time, such as 12h or 7d; sites then refuse the run's jobs
+    /// Makes the signature expire after this time, such as 12h or 7d (at most 30d); sites then refuse the run's jobs
     #[arg(long, value_name = "TIME", value_parser = crate::token::seconds, requires = "signing_key")]
     valid: Option<u64>,
     /// Makes the signature valid for one run at each site

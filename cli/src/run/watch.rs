@@ -79,7 +79,9 @@ pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(
 fn outcome_without_model(run: &str, last: &RunEvent, is_private_analysis: bool) -> Result<(), CommandError> {
     match last {
         RunEvent::Failed { reason } if !reason.contains("`starling run ") => {
-            let advice = if is_private_analysis && !reason.contains("no site was charged") {
+            let advice = if reason.contains("this coordinator may use") {
+                "then submit the run again".to_owned()
+            } else if is_private_analysis && !reason.contains("no site was charged") {
                 format!(
                     "if a site can fix the cause, `starling run resume {run}` reuses the answers that were paid for, but a new \
                      submission is charged again"

@@ -57,8 +57,12 @@ pub(super) fn show_fingerprint(place: &LocalWorker, of_secret: bool, json: bool)
     };
     if !of_secret {
         // Owners exchange fingerprints before the first start, so the folder that a file names need not exist yet.
-        let is_configured = place.config.is_some() && place.state_dir.is_none();
-        let folder = if is_configured { config.state_dir } else { place.existing_state_dir()? };
+        let folder = if let (Some(file), None) = (&place.config, &place.state_dir) {
+            check_working_directory(file, &config.state_dir)?;
+            config.state_dir
+        } else {
+            place.existing_state_dir()?
+        };
         let (is_new, key) = (!has_key(&folder), fingerprint(&folder).map_err(failed)?);
         if is_new {
             output::note(format!(
@@ -73,6 +77,26 @@ pub(super) fn show_fingerprint(place: &LocalWorker, of_secret: bool, json: bool)
                   worker secret` and shares it with the others";
     let secure = config.secure.ok_or_else(|| CommandError::usage(advice))?;
     print("secret", secure.secret.fingerprint())
+}
+
+/// Refuses to create a relative state folder if the worker probably starts elsewhere. That is so if the folder exists
+/// next to the configuration file, or if this command runs in a subfolder of the file's folder.
+fn check_working_directory(file: &Path, state_dir: &Path) -> Result<(), CommandError> {
+    if state_dir.is_absolute() || state_dir.is_dir() {
+        return Ok(());
+    }
+    let home = file.parent().and_then(|parent| parent.canonicalize().ok());
+    let (Some(home), Ok(here)) = (home, Path::new(".").canonicalize()) else { return Ok(()) };
+    if here == home || !(here.starts_with(&home) || home.join(state_dir).is_dir()) {
+        return Ok(());
+    }
+    let text = format!(
+        "{}: no such directory; `state_dir` is relative, so run this command where the worker starts, probably in {}. \
+         If the worker will start here, create the directory first",
+        here.join(state_dir).display(),
+        home.display()
+    );
+    Err(CommandError::new(FailureCode::NotFound, text))
 }
 
 /// Accepts another worker's new key, which its owner has confirmed.

@@ -151,6 +151,31 @@ fn fingerprint_creates_no_key_in_a_mistyped_folder() {
 }
 
 #[test]
+fn fingerprint_creates_no_key_in_the_wrong_working_directory() {
+    let [home, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let below = tempfile::tempdir_in(&home).unwrap();
+    let file = config(&home, "name = 'a'\nstate_dir = 'a'");
+    let run_in = |folder: &tempfile::TempDir| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
+        command.args(["worker", "fingerprint", "--config", &file]).current_dir(folder).output().unwrap()
+    };
+    assert_fails(&run_in(&below), 66, &["where the worker starts"]);
+    assert!(run_in(&home).status.success());
+    assert_fails(&run_in(&other), 66, &["where the worker starts"]);
+    std::fs::create_dir(other.path().join("a")).unwrap();
+    assert!(run_in(&other).status.success());
+}
+
+#[test]
+fn a_validity_out_of_range_names_both_limits() {
+    assert_fails(
+        &starling(&["token", "create", "--valid", "0s"], &[]),
+        64,
+        &["at least 1 second", "30 days"],
+    );
+}
+
+#[test]
 fn a_closed_pipe_is_no_internal_error() {
     let (stdout, _reader) = std::os::unix::net::UnixStream::pair().unwrap();
     stdout.shutdown(std::net::Shutdown::Write).unwrap();

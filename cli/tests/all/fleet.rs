@@ -248,13 +248,17 @@ impl ProcessFleet {
 
     /// Fetches a path from the coordinator's status page and returns the body.
     pub(crate) fn page(&self, path: &str) -> String {
+        self.page_with_status(path, 200)
+    }
+
+    pub(crate) fn page_with_status(&self, path: &str, status: u16) -> String {
         let address = fs::read_to_string(self.path("page")).unwrap();
         let mut stream = TcpStream::connect(&address).unwrap();
         stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n\r\n").as_bytes()).unwrap();
         let mut reply = String::new();
         stream.read_to_string(&mut reply).unwrap();
         let (head, body) = reply.split_once("\r\n\r\n").unwrap();
-        assert!(head.starts_with("HTTP/1.1 200"), "{path}: {reply}");
+        assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {reply}");
         body.to_owned()
     }
 

@@ -33,4 +33,12 @@ fn listings_are_paged_and_errors_name_few_runs() {
     let last = &call("identity list --reverse --limit 1").unwrap()[0];
     let line = format!("identity list --reverse --limit 1 --after worker-3/worker/{}", last["serial"]);
     assert_eq!(column(&line, "name"), ["worker-2"]);
+    assert_eq!(column("identity list --after worker-2", "name"), ["worker-3"]);
+    assert_eq!(column("identity list --after worker-2 --reverse --limit 1", "name"), ["worker-1"]);
+    let before = column("identity list", "serial");
+    assert_eq!(before, column("identity list --limit 99", "serial"));
+    for _ in 0..2 {
+        call("identity renew").unwrap();
+    }
+    assert_eq!(column("identity list", "serial").len(), before.len() + 2);
 }

@@ -220,6 +220,10 @@ impl AccessControl {
             );
             return Err(ErrorCode::Name.status(text));
         }
+        // A retry with the same key replaces a certificate that never arrived.
+        if tables.holder(&holder)?.is_some_and(|known| known.key != key) {
+            tables.keep_predecessor(&holder, now)?;
+        }
         let certificate = closed.certify(tables, &holder, &request.request)?;
         tables.put_token(&request.token_id, &token.enrolled(key, holder.name.clone()))?;
         let subject = format!("{} {} with token {}", holder.role, holder.name, request.token_id);
@@ -240,6 +244,7 @@ impl AccessControl {
             return Err(ErrorCode::Forbidden.status("a coordinator renews its own certificate"));
         }
         self.store.access().change(|tables| {
+            tables.keep_predecessor(&holder, Clock::wall_s())?;
             let certificate = closed.certify(tables, &holder, &request.request)?;
             tables.note(audit_note(peer, AuditAction::Renewed, identity.to_string()), Clock::unix_ms())?;
             Ok(certificate)

@@ -40,7 +40,7 @@ impl AccessControl {
         }
     }
 
-    /// Returns the certificates that were used without an enrolment, by serial number.
+    /// Returns the certificates that were replaced, or used without an enrolment, by serial number.
     pub(super) fn used_certificates(&self) -> Result<BTreeMap<SerialNumberHex, Identity>, StoreError> {
         let mut used = lock(&self.used).unstored.clone();
         let stored = self.store.access().recorded_certificates()?;

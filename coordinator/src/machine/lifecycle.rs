@@ -24,6 +24,7 @@ impl RoundMachine {
         let was_lost = self.roster.connect(worker);
         self.open.declines.remove(worker);
         self.open.left_out.remove(worker);
+        self.open.exclusions.joined(worker, &mut self.roster);
         if let Some(search) = &mut self.search {
             search.ask_again(worker, out);
         }
@@ -71,6 +72,7 @@ impl RoundMachine {
     }
 
     pub(super) fn left(&mut self, worker: &str, out: &mut Vec<Action>) {
+        self.open.exclusions.forget(worker);
         if !self.roster.is_connected(worker) {
             return;
         }
@@ -101,6 +103,7 @@ impl RoundMachine {
     }
 
     pub(super) fn withdrawn(&mut self, worker: &str, out: &mut Vec<Action>) {
+        self.open.exclusions.forget(worker);
         if self.roster.is_expected(worker) {
             self.give_up_on(worker, out);
         }
@@ -114,6 +117,11 @@ impl RoundMachine {
     /// Returns the workers from which the next cohort would be sampled.
     pub(crate) fn candidates(&self) -> Vec<String> {
         self.roster.eligible(self.open.round, &self.rules).into_iter().map(str::to_owned).collect()
+    }
+
+    /// Returns the connected workers that may take part in the next round.
+    pub(crate) fn eligible_connected(&self) -> impl Iterator<Item = &String> {
+        self.roster.connected().filter(|worker| self.roster.is_allowed(worker, self.open.round, &self.rules))
     }
 
     /// Returns the workers that would take part if they were not quarantined.

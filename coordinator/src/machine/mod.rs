@@ -31,6 +31,7 @@ pub(crate) mod declines;
 mod evaluation;
 mod initial_model;
 mod lifecycle;
+mod mask_exclusions;
 mod noised_totals;
 mod objections;
 mod open_round;
@@ -274,6 +275,11 @@ impl RoundMachine {
     /// Sets each worker's label distribution for the sampler. Only a simulation knows these.
     pub fn set_label_histograms(&mut self, histograms: BTreeMap<String, Vec<f64>>) {
         self.roster.observations.histograms = histograms;
+    }
+
+    /// Takes the workers that are no longer excluded for their masks.
+    pub(crate) fn take_readmitted(&mut self) -> BTreeSet<String> {
+        std::mem::take(&mut self.open.exclusions.readmitted)
     }
 
     /// Returns whether the driver must provide a secret before the next event.

@@ -5,8 +5,9 @@
 
 use super::{
     AcceptedUpdate, Action, MachineSettings, MachineTimer, MemberState, Millis, RoundOpening, RunPhase,
-    UpdateRejection, UpdateStats, UploadDecision, declines::SiteDeclines, objections::MaskingObjections,
-    roster::WorkerRoster, schedule::RoundSchedule, secrets::RoundSecrets, stragglers::ProgressTracker,
+    UpdateRejection, UpdateStats, UploadDecision, declines::SiteDeclines, mask_exclusions::MaskExclusions,
+    objections::MaskingObjections, roster::WorkerRoster, schedule::RoundSchedule, secrets::RoundSecrets,
+    stragglers::ProgressTracker,
 };
 use masks::GroupSizes;
 use proto::{event::RunEvent, v1::RejectReason};
@@ -44,9 +45,11 @@ pub(super) struct OpenRound {
     pub(super) voids: u32,
     #[serde(skip)]
     pub(super) void: Option<String>,
-    /// Workers that are excluded from later masking groups until they reconnect.
+    /// Workers that are excluded from later masking groups when this round ends.
     #[serde(skip)]
     pub(super) left_out: BTreeSet<String>,
+    #[serde(skip)]
+    pub(super) exclusions: MaskExclusions,
     /// Members of a secure round whose site owners must resolve an objection.
     #[serde(skip)]
     pub(super) objections: MaskingObjections,
@@ -239,6 +242,7 @@ impl OpenRound {
         now: Millis,
         out: &mut Vec<Action>,
     ) {
+        self.exclusions.assigned(worker);
         self.motions.begin(worker, now);
         out.push(Action::Assign {
             worker: worker.to_owned(),
@@ -376,6 +380,8 @@ impl OpenRound {
 
     /// Excludes workers with mismatched masks from later masking groups, whose sums they would corrupt.
     pub(super) fn exclude_mismatched_masks(&mut self) {
+        let accepted = self.cohort.iter().filter(|(_, member)| matches!(member, MemberState::Counted(_)));
+        self.exclusions.accepted = accepted.map(|(worker, _)| worker.clone()).collect();
         let misfits = self.cohort.iter().filter(|(_, member)| **member == MISMATCHED_MASKS);
         self.left_out.extend(misfits.map(|(worker, _)| worker.clone()));
     }
@@ -418,7 +424,7 @@ impl OpenRound {
         (self.is_spent, self.gaps) = (false, 0);
         self.objections = MaskingObjections::default();
         for worker in std::mem::take(&mut self.left_out) {
-            roster.give_up(&worker);
+            self.exclusions.exclude(worker, roster);
         }
     }
 

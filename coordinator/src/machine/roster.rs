@@ -247,12 +247,15 @@ impl WorkerRoster {
     }
 
     fn allowed(&self, round: u64, rules: &MachineSettings) -> Vec<&str> {
+        self.expected().filter(|worker| self.is_allowed(worker, round, rules)).map(String::as_str).collect()
+    }
+
+    /// Returns whether membership, quarantine and the participation limit allow a worker to take part in a round.
+    pub(super) fn is_allowed(&self, worker: &str, round: u64, rules: &MachineSettings) -> bool {
         let is_open = !rules.fixed_members || self.members.is_empty();
-        self.expected()
-            .filter(|worker| is_open || self.members.contains(*worker))
-            .filter(|worker| !self.is_quarantined(worker) && self.has_rounds_left(worker, round, rules))
-            .map(String::as_str)
-            .collect()
+        (is_open || self.members.contains(worker))
+            && !self.is_quarantined(worker)
+            && self.has_rounds_left(worker, round, rules)
     }
 
     /// Returns whether the participation limit allows a worker to take part in this round.

@@ -114,18 +114,17 @@ impl Unmasking<'_> {
         }
     }
 
-    /// Commits the round without changing the model. `without` is a worker to exclude from masking groups
-    /// until it reconnects.
+    /// Commits the round without changing the model. `without` is a worker to exclude from masking groups.
     pub(super) fn void(&mut self, reason: String, without: Option<String>, out: &mut Vec<Action>) {
         *self.closing = None;
         self.open.voids += 1;
+        self.open.exclude_mismatched_masks();
         for member in self.open.cohort.values_mut().filter(|member| matches!(member, MemberState::Counted(_)))
         {
             *member = MemberState::Lost;
         }
         out.push(Action::Publish(RunEvent::RoundVoid { round: self.open.round, reason: reason.clone() }));
         self.open.void = Some(reason);
-        self.open.exclude_mismatched_masks();
         self.open.left_out.extend(without);
         self.open.commit(self.phase, self.pace, self.roster, out);
     }

@@ -231,7 +231,7 @@ impl Relay {
             })
             .ok()?;
         if let Err(error) =
-            crate::memory::check_memory(handle.shared.length, &handle.shared.spec, &self.parts.config)
+            crate::memory::check_relay(handle.shared.length, &handle.shared.spec, &self.parts.config)
         {
             tracing::warn!(run = order.run, %error, "cannot sum updates; forwarding them one by one");
             return None;

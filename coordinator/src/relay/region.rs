@@ -344,15 +344,16 @@ impl RegionTask {
         let Some(round) = self.round(answer.round).filter(|_| decision == UploadDecision::Accept) else {
             return decision;
         };
+        let elements = answer.elements.to_vec().expect("payloads of a relay are in memory");
         if round.accumulators.is_empty() {
             let fold = Fold { into: ANSWER, from: ANSWER, weighting: Weighting::Uniform, scale: Scale::One };
-            round.accumulators.push(Accumulator::new(fold, answer.elements.len()));
+            round.accumulators.push(Accumulator::new(fold, elements.len()));
         }
         let sum = &mut round.accumulators[0];
-        if sum.length() != answer.elements.len() {
+        if sum.length() != elements.len() {
             return UploadDecision::reject(RejectReason::Shape, "the answer belongs to another question");
         }
-        sum.merge(&answer.elements, &answer.metadata);
+        sum.merge(&elements, &answer.metadata);
         round.changed = Instant::now();
         round.members.record_summed(SummedUpdate {
             worker,

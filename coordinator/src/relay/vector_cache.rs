@@ -1,8 +1,8 @@
 //! A relay's download cache. Each vector is fetched once, stored on disk under its digest, and served from
-//! there.
+//! there. A vector that cannot be stored is streamed from the coordinator to each worker.
 
 use super::{lock, upstream::UpstreamLink};
-use crate::{fleet::Fleet, run::RunContext, store::Store};
+use crate::{disk, health::HealthComponent, run::RunContext, store::StoreError};
 use proto::{
     chunk::ChunkAssembler,
     current::{Assignment, Chunk, ErrorCode, FetchRequest, VectorRef},
@@ -27,13 +27,14 @@ struct RunVectors {
     round: u64,
     /// Their lengths by digest, for the current and the previous round.
     lengths: [BTreeMap<Digest, u64>; 2],
+    /// Those that could not be written in this round.
+    unwritable: BTreeSet<Digest>,
 }
 
 /// Tracks the vectors that workers will request, and fetches them from the coordinator on demand.
 pub(crate) struct VectorCache {
     link: Arc<UpstreamLink>,
-    store: Arc<Store>,
-    fleet: Arc<Fleet>,
+    parts: RunContext,
     runs: Mutex<BTreeMap<String, RunVectors>>,
     fetching: Mutex<BTreeMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
 }
@@ -41,9 +42,7 @@ pub(crate) struct VectorCache {
 impl VectorCache {
     /// Creates an empty cache.
     pub(super) fn new(link: Arc<UpstreamLink>, parts: &RunContext) -> Self {
-        let store = Arc::clone(&parts.store);
-        let fleet = Arc::clone(&parts.fleet);
-        Self { link, store, fleet, runs: Mutex::default(), fetching: Mutex::default() }
+        Self { link, parts: parts.clone(), runs: Mutex::default(), fetching: Mutex::default() }
     }
 
     /// Registers vectors that a run refers to.
@@ -62,19 +61,23 @@ impl VectorCache {
             named.round = round;
             named.lengths.swap(0, 1);
             named.lengths[0].clear();
+            named.unwritable.clear();
         }
         is_other
     }
 
+    /// Returns the length of a vector that should be cached.
     fn length(&self, run: &str, digest: Digest) -> Option<u64> {
-        lock(&self.runs).get(run)?.lengths.iter().find_map(|lengths| lengths.get(&digest).copied())
+        let runs = lock(&self.runs);
+        let named = runs.get(run).filter(|named| !named.unwritable.contains(&digest))?;
+        named.lengths.iter().find_map(|lengths| lengths.get(&digest).copied())
     }
 
     /// Registers the vectors of a round, and deletes those that no run needs any more.
     pub(super) fn expect_round(&self, order: &Assignment) {
         if self.switch_round(&order.run, order.round) {
             let digests = order.vectors.iter().flat_map(downloads).map(|(digest, _)| digest).collect();
-            self.fleet.collect_vectors(&order.run, digests);
+            self.parts.fleet.collect_vectors(&order.run, digests);
         }
         self.add(&order.run, order.vectors.iter());
     }
@@ -84,15 +87,15 @@ impl VectorCache {
         if lock(&self.runs).remove(run).is_some() {
             // Collect twice, because each call keeps the vectors of the previous call.
             for _ in 0..2 {
-                self.fleet.collect_vectors(run, BTreeSet::new());
+                self.parts.fleet.collect_vectors(run, BTreeSet::new());
             }
-            if let Err(error) = self.store.blobs().shrink() {
+            if let Err(error) = self.parts.store.blobs().shrink() {
                 tracing::warn!(%error, "spare files cannot be removed");
             }
         }
     }
 
-    /// Ensures that a vector is cached. For an unregistered vector, returns the coordinator's stream instead.
+    /// Ensures that a vector is cached. If it cannot be, returns the coordinator's stream instead.
     pub(crate) async fn provide(
         self: &Arc<Self>,
         request: &FetchRequest,
@@ -104,19 +107,21 @@ impl VectorCache {
         }
         // A vector that does not fit in memory is streamed through.
         let fits = |length: &u64| crate::memory::check_vector(*length as usize).is_ok();
-        let Some(length) = self.length(&request.run, digest).filter(fits) else {
-            return Ok(Some(self.link.vectors()?.fetch(request.clone()).await?.into_inner()));
-        };
-        // The fetch continues if the requesting worker gives up, so that the next request benefits.
-        let cache = Arc::clone(self);
-        let run = request.run.clone();
-        let fetched = tokio::spawn(async move { cache.fetch_once(&run, digest, length).await });
-        fetched.await.map_err(|error| Status::internal(error.to_string()))??;
-        Ok(None)
+        if let Some(length) = self.length(&request.run, digest).filter(fits) {
+            // The fetch continues if the requesting worker gives up, so that the next request benefits.
+            let cache = Arc::clone(self);
+            let run = request.run.clone();
+            let fetched = tokio::spawn(async move { cache.fetch_once(&run, digest, length).await });
+            fetched.await.map_err(|error| Status::internal(error.to_string()))??;
+            if self.holds(digest)? {
+                return Ok(None);
+            }
+        }
+        Ok(Some(self.link.vectors()?.fetch(request.clone()).await?.into_inner()))
     }
 
     fn holds(&self, digest: Digest) -> Result<bool, Status> {
-        Ok(self.store.blobs().reader(digest)?.is_some())
+        Ok(self.parts.store.blobs().reader(digest)?.is_some())
     }
 
     async fn fetch_once(&self, run: &str, digest: Digest, length: u64) -> Result<(), Status> {
@@ -128,16 +133,37 @@ impl VectorCache {
     }
 
     async fn fetch_and_keep(&self, run: &str, digest: Digest, length: u64) -> Result<(), Status> {
-        if self.holds(digest)? {
+        if self.holds(digest)? || self.length(run, digest).is_none() {
             return Ok(());
         }
         let vector = Arc::new(self.fetch(run, digest, length).await?);
-        let store = Arc::clone(&self.store);
-        tokio::task::spawn_blocking(move || store.blobs().put(&vector))
-            .await
-            .map_err(|error| Status::internal(error.to_string()))??;
-        self.fleet.retain_vector(run, digest);
+        let store = Arc::clone(&self.parts.store);
+        let written = tokio::task::spawn_blocking(move || store.blobs().put(&vector)).await;
+        match written.map_err(|error| Status::internal(error.to_string()))? {
+            Ok(_) => {
+                self.parts.fleet.retain_vector(run, digest);
+                self.parts.health.report_healthy(HealthComponent::Store);
+            }
+            Err(error) => self.report_unwritable(run, digest, &error),
+        }
         Ok(())
+    }
+
+    /// Reports a failed write, so that other requests in this round do not repeat the attempt.
+    fn report_unwritable(&self, run: &str, digest: Digest, error: &StoreError) {
+        if let Some(named) = lock(&self.runs).get_mut(run) {
+            named.unwritable.insert(digest);
+        }
+        let RunContext { store, health, stop, .. } = &self.parts;
+        if health.is_working(HealthComponent::Store) {
+            let state = if disk::is_full(&error.to_string()) { "is full" } else { "failed" };
+            let message = format!(
+                "the relay's disk {state} ({error}); each worker's download is forwarded until {} is writable again",
+                store.folder().display()
+            );
+            health.report_failure(HealthComponent::Store, &message);
+            tokio::spawn(disk::wait_for_free_space(Arc::clone(store), health.clone(), stop.clone()));
+        }
     }
 
     async fn fetch(&self, run: &str, digest: Digest, length: u64) -> Result<Vec<f32>, Status> {

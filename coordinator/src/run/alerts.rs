@@ -84,9 +84,9 @@ impl AlertBoard {
         self.records.insert(worker, alert);
     }
 
-    /// Ends the alert about a worker's decline, because the worker is asked again.
-    pub(super) fn reconnected(&mut self, worker: &str) {
-        self.declined.remove(worker);
+    /// Ends the alert about a worker's decline, because the worker is asked again. Returns whether it had declined.
+    pub(super) fn clear_decline(&mut self, worker: &str) -> bool {
+        self.declined.remove(worker).is_some()
     }
 
     /// Follows the run's event log.
@@ -207,9 +207,14 @@ fn exclusion(worker: &str, cause: &str, remedy: impl Into<String>) -> RunAlert {
     )
 }
 
+/// The phrases with which a site asks for a new signature.
+const SIGNATURE_ADVICE: [&str; 3] = ["`starling run sign`", "sign this run again", "sign it with"];
+
 fn decline_alert(run: &SharedRun, worker: &str, detail: &str) -> RunAlert {
     if !detail.starts_with(LOST_STATE) {
-        let remedy = if run.spec.pipeline().is_analysis() {
+        let remedy = if SIGNATURE_ADVICE.iter().any(|advice| detail.contains(advice)) {
+            "it rejoins after `starling run sign`; if the run has failed by then, also use `starling run resume`"
+        } else if run.spec.pipeline().is_analysis() {
             "this concerns only this run, and the worker still serves others; fix the cause in the run file or at the site"
         } else {
             "this concerns only this run; submit a corrected run file, or have the site owner fix the cause and restart \

@@ -120,6 +120,10 @@ async fn sign(actor: &mut RunActor, signature: v1::RunSignature, signed: &RunSpe
     actor.approvals.renew_offer();
     actor.persist().await;
     for worker in actor.approvals.offered() {
+        // The former signature may be why it declined, so it joins again when it accepts this one.
+        if actor.alerts.clear_decline(&worker) {
+            actor.approvals.reconnected(&worker);
+        }
         let offer = actor.approvals.offer(&worker, &actor.record, actor.parts.clock.now());
         actor.send(&worker, Body::Offer(offer));
     }

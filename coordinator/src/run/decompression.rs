@@ -19,6 +19,9 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
+/// The number of words above which a relay's sum is received into a file.
+const SUM_WORDS_IN_MEMORY: usize = 2 << 20;
+
 impl SharedRun {
     /// Returns the element type that uploads must declare.
     pub(crate) fn element(&self) -> ElementType {
@@ -34,12 +37,7 @@ impl SharedRun {
             return (PayloadSink::memory(words, announced), PayloadStats::new(std::iter::empty()));
         }
         let place = Arc::clone(&self.in_memory).try_acquire_owned().ok();
-        let folder = self.spill_folder.as_ref().filter(|_| place.is_none());
-        let spill = folder.filter(|_| !self.has_failed.load(Ordering::Relaxed)).and_then(|folder| {
-            SpillFile::create(folder, self.wire_words(), announced)
-                .map_err(|error| self.note_failure(&error))
-                .ok()
-        });
+        let spill = if place.is_none() { self.spill(self.wire_words(), announced) } else { None };
         let receptacle = spill.map_or_else(
             || {
                 PayloadSink::Memory(
@@ -50,6 +48,21 @@ impl SharedRun {
             PayloadSink::File,
         );
         (receptacle, self.survey())
+    }
+
+    /// Allocates the destination of a relay's sum. Large sums go to files, so that the memory estimate of a run holds
+    /// for any number of relays.
+    pub(crate) fn allocate_sum(&self, words: usize, announced: Digest) -> (PayloadSink, PayloadStats) {
+        match (words > SUM_WORDS_IN_MEMORY).then(|| self.spill(words, announced)).flatten() {
+            // A spill file writes only what the statistics have scanned.
+            Some(file) => (PayloadSink::File(file), PayloadStats::new(std::iter::once(words))),
+            None => (PayloadSink::memory(vec![0.0; words], announced), PayloadStats::new(std::iter::empty())),
+        }
+    }
+
+    fn spill(&self, words: usize, announced: Digest) -> Option<SpillFile> {
+        let folder = self.spill_folder.as_ref().filter(|_| !self.has_failed.load(Ordering::Relaxed))?;
+        SpillFile::create(folder, words, announced).map_err(|error| self.note_failure(&error)).ok()
     }
 
     /// Records that a spill file failed, so that later payloads stay in memory.

@@ -54,7 +54,7 @@ impl RunActor {
     /// Offers the run to a worker that requires approval. Any other worker joins, as does one that has
     /// already accepted.
     pub(super) async fn offer_or_join(&mut self, worker: String) {
-        self.alerts.reconnected(&worker);
+        self.alerts.clear_decline(&worker);
         if !self.parts.fleet.needs_offer(&worker) {
             self.approvals.forget(&worker);
             return self.join(worker).await;
@@ -250,6 +250,9 @@ impl RunActor {
     pub(super) fn refresh_alerts(&mut self) {
         let Self { record, machine, approvals, shards, jobs, display, alerts, .. } = self;
         track_pause(record, machine);
+        for worker in machine.take_readmitted() {
+            display.note_ineligible(&worker, None);
+        }
         let ineligible = display.ineligible();
         let hides_cohort = self.shared.privacy.hides_cohort();
         let has_session = &|worker: &str| self.parts.fleet.session_number(worker).is_some();

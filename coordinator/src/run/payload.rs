@@ -116,7 +116,7 @@ impl ReceivedPayload {
         Ok(())
     }
 
-    fn length(&self) -> usize {
+    pub(super) fn length(&self) -> usize {
         match self {
             Self::Memory(values, _) => values.len(),
             Self::File(stored) => stored.length,
@@ -130,7 +130,7 @@ impl ReceivedPayload {
         Ok(values)
     }
 
-    fn fill(&self, values: &mut [f32], start: usize) -> io::Result<()> {
+    pub(super) fn fill(&self, values: &mut [f32], start: usize) -> io::Result<()> {
         match self {
             Self::Memory(all, _) => values.copy_from_slice(&all[start..start + values.len()]),
             Self::File(stored) => {
@@ -322,6 +322,26 @@ mod tests {
 
     const FACTS: UploadMetadata = UploadMetadata { examples: 3, steps: 2, lr: 0.1 };
     const SHAPES: [(&str, usize); 2] = [("delta", 3 * PART + 5), ("steps", 7)];
+
+    #[tokio::test]
+    async fn a_large_sum_is_checked_and_added_from_a_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut elements: Vec<i64> = (-9..1 << 20).collect();
+        elements[BLOCK + 3] = i64::MAX;
+        let words: &[f32] = bytemuck::cast_slice(&elements);
+        let (mut sink, mut stats) = run(folder.path()).allocate_sum(words.len(), Digest::hash_vector(words));
+        for part in proto::chunk::chunks(vec![bytes::Bytes::copy_from_slice(bytemuck::cast_slice(words))], 0)
+        {
+            sink.push(&part, TransferChecks::All, &mut stats).unwrap();
+            let PayloadSink::File(file) = &mut sink else { panic!("the sum is in memory") };
+            file.flush(&stats).await.unwrap();
+        }
+        let received = crate::run::relay_sum::SumElements(sink.finish().unwrap());
+        assert_eq!(received.find_out_of_range(2).unwrap(), Some(BLOCK + 3));
+        let mut sum = vec![0; elements.len() - 5];
+        received.add_to(&mut sum, 5).unwrap();
+        assert!(sum.iter().eq(&elements[5..]));
+    }
 
     /// Returns a run with 100 parameters, configured so that every payload counts as large.
     fn run(folder: &Path) -> SharedRun {

@@ -3,9 +3,15 @@
 //! A relay accumulates its region's updates into the same fixed-point integers as the coordinator. Integer
 //! addition is associative, so the mean has the same bits as if each update had arrived separately.
 
-use super::{ActorCommand, RunHandle, SharedRun, privacy_policy::PrivacyPolicy};
+use super::{
+    ActorCommand, RunHandle, SharedRun, numerics::BLOCK, payload::ReceivedPayload,
+    privacy_policy::PrivacyPolicy,
+};
 use crate::{Config, machine::AcceptedUpdate, store::RunRecord};
-use algorithms::{MODEL, fold::UploadMetadata};
+use algorithms::{
+    MODEL,
+    fold::{UploadMetadata, find_out_of_range},
+};
 use proto::{
     current::{Assignment, RunSummary},
     spec::{
@@ -13,7 +19,7 @@ use proto::{
         plan::{RunPlan, Target},
     },
 };
-use std::sync::Arc;
+use std::{io, ops::Range, sync::Arc};
 use tokio::sync::{mpsc, watch};
 
 /// The number of 4-byte words per element of a sum.
@@ -27,7 +33,47 @@ pub(crate) struct RelaySum {
     /// The aggregation metadata of each update.
     pub(crate) metadata: Vec<UploadMetadata>,
     /// The concatenated sums of the run's accumulators.
-    pub(crate) elements: Vec<i64>,
+    pub(crate) elements: SumElements,
+}
+
+/// A payload of 8-byte integers. It is read block by block, because a copy would take twice the model's size.
+#[derive(Debug)]
+pub(crate) struct SumElements(pub(crate) ReceivedPayload);
+
+impl SumElements {
+    fn length(&self) -> usize {
+        self.0.length() / WORDS_PER_SUM_ELEMENT
+    }
+
+    fn read(&self, range: Range<usize>) -> io::Result<Vec<i64>> {
+        let mut elements = vec![0; range.len()];
+        self.0.fill(bytemuck::cast_slice_mut(&mut elements), range.start * WORDS_PER_SUM_ELEMENT)?;
+        Ok(elements)
+    }
+
+    pub(crate) fn to_vec(&self) -> io::Result<Vec<i64>> {
+        self.read(0..self.length())
+    }
+
+    /// Returns the index of the first element that this many updates cannot add up to.
+    pub(crate) fn find_out_of_range(&self, updates: usize) -> io::Result<Option<usize>> {
+        for start in (0..self.length()).step_by(BLOCK) {
+            if let Some(at) = find_out_of_range(&self.read(start..self.length().min(start + BLOCK))?, updates)
+            {
+                return Ok(Some(start + at));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Adds the elements from `start` on to `sum`. After an error, `sum` must be discarded.
+    pub(super) fn add_to(&self, sum: &mut [i64], start: usize) -> io::Result<()> {
+        for (block, start) in sum.chunks_mut(BLOCK).zip((start..).step_by(BLOCK)) {
+            let elements = self.read(start..start + block.len())?;
+            block.iter_mut().zip(elements).for_each(|(own, more)| *own = own.wrapping_add(more));
+        }
+        Ok(())
+    }
 }
 
 impl RunHandle {

@@ -55,11 +55,27 @@ impl StoreWait {
             Some(reason) => RunSummary { state: RunState::Waiting.into(), reason, ..summary },
             // Its workers may be held up by an upload to another run.
             None if summary.state() == RunState::Running && !health.is_working(HealthComponent::Store) => {
-                let mut reasons = health.status().1;
+                let is_full = health.status().1.iter().any(|failure| disk::is_full(failure));
+                let cause = if is_full { "disk is full" } else { "store failed" };
+                let mut reasons = vec![format!("the coordinator's {cause}, so this run may have to wait")];
                 reasons.extend(Some(summary.reason).filter(|reason| !reason.is_empty()));
                 RunSummary { reason: reasons.join("; "), ..summary }
             }
             None => summary,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_does_not_show_the_failed_write_of_another() {
+        let health = Health::new();
+        health.report_failure(HealthComponent::Store, "vector 0077: (os error 28)");
+        let running = RunSummary { state: RunState::Running.into(), ..RunSummary::default() };
+        let reason = StoreWait::default().explain(running, &health).reason;
+        assert_eq!(reason, "the coordinator's disk is full, so this run may have to wait");
     }
 }

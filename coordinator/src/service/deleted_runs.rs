@@ -28,7 +28,7 @@ pub(super) async fn report(parts: &RunContext, worker: String, stored: StoredRun
 
 /// Explains that the run with this id, or else the newest run with this name, was deleted. Clients recognise the words
 /// "was deleted", and then suggest no other run.
-pub(super) fn explain(store: &Store, run: &str) -> Option<String> {
+pub(crate) fn explain(store: &Store, run: &str) -> Option<String> {
     let has_name = |deleted: &Tombstone| deleted.id == format!("{run}-{}", deleted.number);
     let by_name =
         || tombstones(store).ok()?.into_iter().filter(has_name).max_by_key(|deleted| deleted.number);

@@ -4,7 +4,7 @@ mod access;
 mod backup;
 mod best_round;
 mod cohort_checks;
-mod deleted_runs;
+pub(crate) mod deleted_runs;
 mod deletion;
 mod download;
 mod evaluation;

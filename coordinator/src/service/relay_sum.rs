@@ -6,12 +6,10 @@ use crate::{
     machine::{AcceptedUpdate, UpdateRejection, UpdateStats, UploadDecision},
     run::{
         ActorCommand, Contribution, ReceivedUpload, RunHandle,
-        numerics::PayloadStats,
-        payload::PayloadSink,
-        relay_sum::{RelaySum, WORDS_PER_SUM_ELEMENT},
+        relay_sum::{RelaySum, SumElements, WORDS_PER_SUM_ELEMENT},
     },
 };
-use algorithms::fold::{UPLOADS_MAX, UploadMetadata, WEIGHT_MAX, find_out_of_range};
+use algorithms::fold::{UPLOADS_MAX, UploadMetadata, WEIGHT_MAX};
 use proto::{
     current::{
         ElementType, RejectReason, SummedUpdate, UploadHeader, UploadReady, UploadReply, UploadRequest,
@@ -75,26 +73,24 @@ async fn receive_elements(
         Err(error) => return Some(UploadDecision::reject(RejectReason::Digest, error.to_string())),
     };
     let words = header.vectors.iter().map(|vector| vector.length as usize * WORDS_PER_SUM_ELEMENT).sum();
-    let receptacle =
-        || (PayloadSink::memory(vec![0.0; words], digest), PayloadStats::new(std::iter::empty()));
+    let receptacle = || run.shared.allocate_sum(words, digest);
     let incoming = run.shared.begin_upload(&header.worker, round, digest, receptacle).await;
     let ready = UploadReady { offset: incoming.received() };
     replies.send(Ok(UploadReply { body: Some(Reply::Ready(ready)) })).await.ok()?;
-    let (payload, slot) = match receive(run, header, inbound, replies, incoming).await {
+    let (elements, slot) = match receive(run, header, inbound, replies, incoming).await {
         ReceiveOutcome::Broken => return None,
         ReceiveOutcome::Refused(refusal) => return Some(UploadDecision::Reject(refusal)),
         ReceiveOutcome::Decided(decision) => return Some(decision),
-        ReceiveOutcome::Whole(ReceivedUpload { payload, slot, .. }) => (payload.into_values().ok()?, slot),
+        ReceiveOutcome::Whole(ReceivedUpload { payload, slot, .. }) => (SumElements(payload), slot),
     };
     let count = updates.len();
     // The range of an answer depends on its number of rows, which the header does not reveal.
     let is_bounded = !run.shared.plan.pipeline().is_analysis();
     let read = tokio::task::spawn_blocking(move || {
-        let mut elements = vec![0_i64; payload.len() / WORDS_PER_SUM_ELEMENT];
-        bytemuck::cast_slice_mut::<i64, f32>(&mut elements).copy_from_slice(&payload);
-        (is_bounded.then(|| find_out_of_range(&elements, count)).flatten(), elements)
+        let invalid = if is_bounded { elements.find_out_of_range(count) } else { Ok(None) };
+        invalid.map(|at| (at, elements))
     });
-    let decision = match read.await.ok()? {
+    let decision = match read.await.ok()?.inspect_err(|error| run.shared.note_failure(error)).ok()? {
         (Some(at), _) => {
             let detail = format!("element {at} is more than {count} updates can add up to");
             Some(UploadDecision::reject(RejectReason::Range, detail))

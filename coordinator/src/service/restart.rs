@@ -41,8 +41,7 @@ pub(super) fn is_set_aside(run: &RunHandle) -> bool {
 fn load(service: &CoordinatorService, record: &RunRecord) -> Result<RunSummary, String> {
     let length = record.length as usize;
     if !record.has_ended() {
-        memory::check_memory(length, &record.spec, &service.parts.config)
-            .map_err(|error| error.to_string())?;
+        memory::check_stored(length, &record.spec, &service.parts).map_err(|error| error.to_string())?;
     }
     if matches!(record.state, StoredRunState::Active {}) && memory::is_large(length) {
         check_crashes(service, record)?;

@@ -160,7 +160,7 @@ pub(super) fn check_loadable(parts: &RunContext, run: &RunHandle) -> Result<(), 
     if run.shared.is_placeholder {
         return Err(ErrorCode::State.status(run.summary.borrow().reason.clone()));
     }
-    Ok(memory::check_memory(run.shared.length, &run.shared.spec, &parts.config)?)
+    Ok(memory::check_stored(run.shared.length, &run.shared.spec, parts)?)
 }
 
 /// Rejects another active run if `runs_max` is reached.
@@ -198,7 +198,7 @@ pub(super) fn prepare(
     };
     let first = initial_model(service, &spec, first)?;
     let length = first.as_ref().map_or(0, |first| first.weights.len());
-    memory::check_new_model(length, &spec, &service.parts.config)?;
+    memory::check_memory(length, &spec, &service.parts)?;
     let aggregator = privacy_mechanism(&spec, length).map_err(invalid_spec)?;
     let privacy = aggregator
         .as_ref()

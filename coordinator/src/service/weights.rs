@@ -254,7 +254,7 @@ async fn receive_initial_model(
         return Some(Err(refusal));
     }
     let length = announced_layout(header).map_or(0, |(_, length)| length);
-    if let Err(error) = memory::check_new_model(length, &run.shared.spec, &service.parts.config) {
+    if let Err(error) = memory::check_memory(length, &run.shared.spec, &service.parts) {
         // All workers have the same model, so asking another would not help.
         run.send(ActorCommand::Machine(Event::Failed { reason: error.to_string() })).await;
         return Some(Err(UpdateRejection::new(RejectReason::Shape, error.to_string())));

@@ -107,6 +107,10 @@ fn key(holder: &CertificateSubject) -> String {
     format!("{}/{}", holder.role, holder.name)
 }
 
+fn predecessor_key(subject: &str, serial: &str) -> String {
+    format!("{subject}/{serial}")
+}
+
 fn holder(key: &str) -> Result<CertificateSubject, StoreError> {
     let damaged = |detail: String| StoreError::Record { what: format!("holder {key}"), detail };
     let (role, name) = key.split_once('/').ok_or_else(|| damaged("expected ROLE/NAME".into()))?;
@@ -155,6 +159,27 @@ impl AccessTables<'_> {
     ) -> Result<(), StoreError> {
         self.transaction.insert(HOLDERS, key(holder).as_str(), encode(record))?;
         Ok(())
+    }
+
+    /// Keeps a subject's newest certificate before another replaces it, and removes its expired predecessors.
+    pub(crate) fn keep_predecessor(
+        &mut self,
+        holder: &CertificateSubject,
+        now: u64,
+    ) -> Result<(), StoreError> {
+        let Some(SubjectRecord { serial, issued, not_after, .. }) = self.holder(holder)? else {
+            return Ok(());
+        };
+        // Serial numbers are hexadecimal.
+        let [first, last, newest] = ["", "g", &serial.0].map(|serial| predecessor_key(&key(holder), serial));
+        for row in self.transaction.scan(CERTIFICATES, first.as_str()..last.as_str()) {
+            let (id, bytes) = row?;
+            if decode::<Identity>(&id.name, &bytes).is_ok_and(|earlier| earlier.not_after < now) {
+                self.transaction.remove(CERTIFICATES, &id.name)?;
+            }
+        }
+        let identity = Identity { role: holder.role, name: holder.name.clone(), serial, issued, not_after };
+        self.transaction.insert(CERTIFICATES, newest.as_str(), encode(&identity))
     }
 
     /// Revokes all certificates issued to a subject up to `until`. Also removes the unused tokens for this
@@ -260,6 +285,7 @@ impl AccessStore<'_> {
         let enrolled = reader.get(HOLDERS, &subject)?.map(|bytes| decode::<SubjectRecord>(&subject, &bytes));
         if enrolled.transpose()?.is_some_and(|record| record.serial == identity.serial)
             || reader.get(CERTIFICATES, serial)?.is_some()
+            || reader.get(CERTIFICATES, &predecessor_key(&subject, serial))?.is_some()
         {
             return Ok(());
         }
@@ -267,7 +293,7 @@ impl AccessStore<'_> {
         self.change(|tables| tables.transaction.insert(CERTIFICATES, serial, encode(identity)))
     }
 
-    /// Returns the certificates that [`Self::record_certificate`] has stored.
+    /// Returns the certificates that [`Self::record_certificate`] and [`AccessTables::keep_predecessor`] have stored.
     pub(crate) fn recorded_certificates(&self) -> Result<Vec<Identity>, StoreError> {
         let reader = self.database.begin_read()?;
         reader.scan(CERTIFICATES, ..).map(|row| decode("a certificate", &row?.1)).collect()
@@ -350,6 +376,26 @@ mod tests {
         let dropped: Result<(), StoreError> = store.access().change(|tables| tables.drop_tokens(11));
         dropped.unwrap();
         assert!(store.access().tokens().unwrap().is_empty());
+    }
+
+    #[test]
+    fn renewals_keep_valid_predecessors_and_remove_expired_ones() {
+        let location = TestStore::new();
+        let store = location.open();
+        for now in 0..6 {
+            let serial = SerialNumberHex(format!("f{now}"));
+            let record = SubjectRecord { key: "k".into(), serial, issued: now, not_after: now + 2 };
+            let renewed = store.access().change(|tables| {
+                tables.keep_predecessor(&worker("w"), now)?;
+                tables.put_holder(&worker("w"), &record)
+            });
+            renewed.unwrap();
+            for used in store.access().recorded_certificates().unwrap() {
+                store.access().record_certificate(&used).unwrap();
+            }
+        }
+        let kept = store.access().recorded_certificates().unwrap();
+        assert_eq!(kept.iter().map(|kept| kept.issued).collect::<Vec<_>>(), [3, 4]);
     }
 
     #[test]

@@ -66,7 +66,7 @@ tables! {
     SEEN<&str, u64> = "seen", NameToNumber;
     TOKENS<&str, Vec<u8>> = "tokens", NameToBytes;
     HOLDERS<&str, Vec<u8>> = "holders", NameToBytes;
-    /// Certificates that were used without an enrolment, by serial number.
+    /// Certificates that were used without an enrolment, by serial number, and replaced ones, by `ROLE/NAME/SERIAL`.
     CERTIFICATES<&str, Vec<u8>> = "certificates", NameToBytes;
     REVOKED<&str, u64> = "revoked", NameToNumber;
     AUDIT<u64, Vec<u8>> = "audit", NumberToBytes;

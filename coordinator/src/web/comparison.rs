@@ -39,7 +39,7 @@ async fn respond(
         selected.extend(data.newest(0, DEFAULT_RUNS));
     }
     for id in http::values(uri, "run") {
-        let Some(run) = data.find(id) else { return no_run(id) };
+        let Some(run) = data.find(id) else { return no_run(data, id).await };
         if selected.iter().all(|known| known.shared.id != id) {
             selected.push(run);
         }

@@ -58,6 +58,12 @@ impl DashboardData {
         }
     }
 
+    /// Explains that a run was deleted, if it was.
+    pub(super) async fn deletion(&self, id: &str) -> Option<String> {
+        let (store, id) = (Arc::clone(&self.service.parts.store), id.to_owned());
+        tokio::task::spawn_blocking(move || crate::service::deleted_runs::explain(&store, &id)).await.ok()?
+    }
+
     /// Returns the status of the coordinator itself.
     pub(super) fn site(&self) -> CoordinatorView {
         let fleet = self.service.fleet();

@@ -94,9 +94,10 @@ async fn runs_json(State(looks): DashboardState, uri: Uri) -> HttpResponse {
     http::json(&json::runs(&looks.runs_page(part(&uri), RUNS).await))
 }
 
-fn no_run(id: &str) -> HttpResponse {
+async fn no_run(data: &DashboardData, id: &str) -> HttpResponse {
     let short: String = id.chars().take(80).collect();
-    http::failure(StatusCode::NOT_FOUND, &format!("no run `{short}`"))
+    let text = data.deletion(id).await.unwrap_or_else(|| format!("no run `{short}`"));
+    http::failure(StatusCode::NOT_FOUND, &text)
 }
 
 /// Serves `/runs/ID` and `/runs/ID.json`.
@@ -107,7 +108,7 @@ async fn run(State(looks): DashboardState, Path(name): Path<String>) -> HttpResp
         _ => (name.as_str(), false),
     };
     match looks.detail(id, EVENTS).await {
-        None => no_run(id),
+        None => no_run(&looks, id).await,
         Some(Err(error)) => http::failure(StatusCode::INTERNAL_SERVER_ERROR, &error),
         Some(Ok(detail)) if is_json => {
             http::json(&json::detail_with_coverage(&detail, &looks.detail_evaluations(&detail).await))
@@ -122,7 +123,7 @@ async fn run(State(looks): DashboardState, Path(name): Path<String>) -> HttpResp
 async fn site(State(data): DashboardState, Path(id): Path<String>, uri: Uri) -> HttpResponse {
     let worker = http::values(&uri, "name").next().unwrap_or_default();
     match data.detail(&id, 0).await {
-        None => no_run(&id),
+        None => no_run(&data, &id).await,
         Some(Err(error)) => http::failure(StatusCode::INTERNAL_SERVER_ERROR, &error),
         Some(Ok(detail)) => html::site_results(&detail, worker).map_or_else(
             || {
@@ -139,7 +140,7 @@ async fn site(State(data): DashboardState, Path(id): Path<String>, uri: Uri) -> 
 
 async fn log(State(looks): DashboardState, Path(id): Path<String>, uri: Uri) -> HttpResponse {
     match looks.log(&id, http::number(&uri, "from"), EVENTS).await {
-        None => no_run(&id),
+        None => no_run(&looks, &id).await,
         Some(Err(error)) => http::failure(StatusCode::INTERNAL_SERVER_ERROR, &error),
         Some(Ok((run, from, lines))) => http::html(html::log(&run, &lines, from, EVENTS)),
     }
@@ -148,7 +149,7 @@ async fn log(State(looks): DashboardState, Path(id): Path<String>, uri: Uri) -> 
 /// Serves a JSON object with `run`, `events` (the total number), `from` and `log`.
 async fn log_json(State(looks): DashboardState, Path(id): Path<String>, uri: Uri) -> HttpResponse {
     match looks.log(&id, http::number(&uri, "from"), EVENTS).await {
-        None => no_run(&id),
+        None => no_run(&looks, &id).await,
         Some(Err(error)) => http::failure(StatusCode::INTERNAL_SERVER_ERROR, &error),
         Some(Ok((run, from, lines))) => {
             let log: Vec<_> = lines.iter().map(json::line).collect();

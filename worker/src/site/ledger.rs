@@ -45,8 +45,8 @@ pub enum LedgerError {
     },
     /// The ledger file is corrupt or was edited.
     #[error(
-        "privacy ledger {} is damaged: {error}; restore the file, which is the only record of what was \
-         released",
+        "privacy ledger {} is damaged: {error}; restore the file from a backup that was made after the last \
+         private round, because it is the only record of what was released",
         path.display()
     )]
     Damaged {
@@ -57,8 +57,8 @@ pub enum LedgerError {
     },
     /// A file is empty, truncated or missing, as after a failed copy.
     #[error(
-        "privacy ledger {} {problem}; restore the state directory from a backup that was made after the last private \
-         round. Without one, the budget that was spent is unknown: to continue anyway, {fallback}",
+        "privacy ledger {} {problem}; restore only `ledger/` and `ledger-entries.json` from a backup that was made \
+         after the last private round. Without one, the budget that was spent is unknown: to continue anyway, {fallback}",
         path.display()
     )]
     Incomplete {
@@ -321,7 +321,9 @@ impl PrivacyLedgers {
             }
             let mut file = File::options().write(true).open(&path)?;
             if file.metadata()?.len() < length {
-                return Err(io::Error::other("it was truncated while in use; restore it from a backup"));
+                return Err(io::Error::other(
+                    "it was truncated while in use; restore it from a backup that was made after the last private round",
+                ));
             }
             file.set_len(length)?;
             file.seek(SeekFrom::End(0))?;

@@ -86,6 +86,7 @@ fn exports_are_audited_or_refused_and_never_prevent_a_deletion() {
     disk.fill();
     let refused = export(&fleet, &run).unwrap_err();
     assert!(refused.contains("audit log") && refused.contains("starling run delete"), "{refused}");
+    assert!(refused.contains("the coordinator's disk is full") && !refused.contains("Internal"), "{refused}");
     fleet.kill_coordinator();
     disk.fill();
     // No folder has space for a copy of the database.

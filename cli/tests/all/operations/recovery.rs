@@ -54,6 +54,9 @@ fn a_missing_vector_is_reported_by_run_and_name() {
     );
     let (_, text) = at_coordinator(&["backup"], "backup");
     assert!(text.contains("the backup lacks vector"), "{text}");
+    let saved =
+        fleet.run_json(&["backup", "--to", fleet.path("backup").to_str().unwrap()]).unwrap().remove(0);
+    assert!(saved["vectors"] == 1 && saved["missing_vectors"] == 1, "{saved}");
 
     fs::rename(fleet.path("saved"), &file).unwrap();
     assert_eq!(export(&fleet, &ended), Ok(digest));

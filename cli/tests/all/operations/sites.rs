@@ -149,4 +149,5 @@ fn sites_free_the_state_of_deleted_runs_and_keep_their_results_and_history() {
         let (code, text) = outcome(starling().args(["run", command, run, "--coordinator", &fleet.url()]));
         assert!(code == Some(66) && text.contains("had 2 rounds and was deleted"), "{text}");
     }
+    assert!(fleet.page_with_status("/runs/r-1", 404).contains("was deleted"));
 }

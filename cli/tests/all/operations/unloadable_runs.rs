@@ -51,7 +51,7 @@ fn a_model_above_the_memory_limit_is_refused_before_it_is_built() {
         "--clients=2",
     ]))
     .1;
-    let run = submit(&fleet, &mlp("t", "6000, 6000"), &[]);
+    let run = submit(&fleet, &mlp("t", "7000, 7000"), &[]);
     let negotiated = wait_until("the failure", || failure(&fleet, &run));
     for refusal in [submitted, simulated, negotiated] {
         assert!(refusal.contains("may use 409.6 MB"), "{refusal}");

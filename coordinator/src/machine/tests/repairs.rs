@@ -69,3 +69,34 @@ fn a_worker_that_reconnects_while_its_void_round_commits_is_in_the_next_group() 
     restart(&mut run);
     assert_eq!(assigned(&run.at(7, Event::Committed { round: 0, digest: DIGEST })), ["a", "b", "c"]);
 }
+
+#[test]
+fn a_mask_mismatch_ends_when_either_side_has_restarted() {
+    // Each case lists who restarts before the mismatch of `c` is found, and who restarts after the void round.
+    for (before, after, has_left, returns) in [
+        (&["a", "b"][..], &[][..], false, true),
+        (&["c"], &[], false, true),
+        (&["a"], &["b"], false, true),
+        (&[], &["a", "b"], false, true),
+        (&["a"], &["a"], false, false),
+        (&[], &["a", "b"], true, false),
+    ] {
+        let mut run = open(MachineSettings { secure: true, min_updates: 3, ..rules() });
+        for worker in ["a", "b", "c"] {
+            run.update(2, worker, 0);
+        }
+        for &worker in before {
+            run.at(3, Event::Joined { worker: worker.into() });
+        }
+        run.at(4, Event::Spoilt { round: 0, reason: "another secret".into(), worker: Some("c".into()) });
+        run.at(5, Event::Committed { round: 0, digest: DIGEST });
+        if has_left {
+            run.at(6, Event::Left { worker: "c".into() });
+        }
+        for &worker in after {
+            run.at(7, Event::Joined { worker: worker.into() });
+        }
+        assert_eq!(run.machine.cohort().contains_key("c"), returns, "{before:?}, {after:?}");
+        assert_eq!(run.machine.take_readmitted().contains("c"), returns);
+    }
+}

@@ -58,6 +58,11 @@ impl fmt::Display for OverBudget {
         if let Some(run) = owner {
             write!(f, "the budget of run `{run}`: ")?;
         }
+        let mut error = error.clone();
+        if let GateError::Exceeded { after, .. } = &mut error {
+            // Rounding up keeps the figure above the budget.
+            after.epsilon = (after.epsilon * 1e4).ceil() / 1e4;
+        }
         write!(f, "{error}; {room} (the ledger of `{dataset}` holds ε = {spent:.4} already")?;
         for (at, (run, rest)) in reserved.iter().enumerate() {
             let before = if at == 0 { "; reserved by active runs: " } else { ", " };

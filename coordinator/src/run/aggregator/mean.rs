@@ -44,13 +44,19 @@ impl RunningMean {
     }
 
     /// Adds a relay's partial sum.
-    pub(super) fn merge(&mut self, sum: &RelaySum, run: &SharedRun) {
-        let mut rest = sum.elements.as_slice();
+    pub(super) fn merge(&mut self, sum: &RelaySum, run: &SharedRun) -> Result<AddOutcome, String> {
+        let (last, others) = sum.metadata.split_last().ok_or("a relay's sum has no updates")?;
+        let mut start = 0;
         for accumulator in self.accumulators(run) {
-            let (elements, after) = rest.split_at(accumulator.length());
-            accumulator.merge(elements, &sum.metadata);
-            rest = after;
+            // Each update adds its weight, and their values are added together.
+            for metadata in others {
+                accumulator.begin_parallel_add(metadata);
+            }
+            let added = sum.elements.add_to(accumulator.begin_parallel_add(last).0, start);
+            added.map_err(|error| format!("cannot aggregate a relay's sum: {error}"))?;
+            start += accumulator.length();
         }
+        Ok(AddOutcome::Added)
     }
 
     /// Returns the sum if the commit can stream the server step, and otherwise the means.

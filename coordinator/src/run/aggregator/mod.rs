@@ -169,16 +169,15 @@ impl Aggregator {
         let run = context.run();
         match (self, contribution) {
             (Self::Mean(mean), Contribution::Update(update)) => mean.add(update, draws, run),
-            (Self::Mean(mean), Contribution::RelaySum(sum)) => {
-                mean.merge(&sum, run);
-                Ok(AddOutcome::Added)
-            }
+            (Self::Mean(mean), Contribution::RelaySum(sum)) => mean.merge(&sum, run),
             (Self::Robust(spool), Contribution::Update(update)) => spool.add(update, draws, context),
             (Self::Buffered(_), Contribution::Update(update)) => UpdateBuffer::store(update, context),
             (Self::Private(sum), Contribution::Update(update)) => sum.add(update, privacy, run),
             (Self::Masked(sum), Contribution::Masked(update)) => Ok(sum.add(update, run)),
             (Self::Answers(sum), Contribution::RelaySum(answer)) => {
-                sum.add(answer.elements, run.answer_length().unwrap_or(0)).map(|()| AddOutcome::Added)
+                let elements =
+                    answer.elements.to_vec().map_err(|error| format!("cannot read an answer: {error}"))?;
+                sum.add(elements, run.answer_length().unwrap_or(0)).map(|()| AddOutcome::Added)
             }
             // The upload service rejects these combinations.
             _ => Err("an upload does not match the run's aggregation mode".to_owned()),

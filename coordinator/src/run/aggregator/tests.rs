@@ -200,7 +200,8 @@ fn a_relay_sum_counts_like_its_updates_and_only_in_a_mean() {
     let mut partial = accumulators_of(run.folds.clone(), &run.upload).remove(0);
     partial.accumulate(&[3.0, 0.0], &stats);
     let sum = || {
-        let elements = partial.sum().to_vec();
+        let elements =
+            crate::run::relay_sum::SumElements(bytemuck::cast_slice::<_, f32>(partial.sum()).to_vec().into());
         Contribution::RelaySum(RelaySum { round: 0, updates: Vec::new(), metadata: vec![stats], elements })
     };
     round.add([1.0, -4.0], 1, 1);

@@ -546,8 +546,8 @@ fn lost_state_message(ours: Option<u64>, counted: Option<u64>) -> String {
     };
     format!(
         "{cause} The coordinator last accepted {} from this worker, whose own state contains {}; continuing would bias \
-         the run permanently. Restore the side that is behind, or reset all workers' state once the run is paused \
-         or has failed: `starling run resume RUN --reset-client-state`",
+         the run permanently. Restore the side that is behind (on a worker, only `runs/`), or reset all workers' \
+         state once the run is paused or has failed: `starling run resume RUN --reset-client-state`",
         round(counted),
         round(ours)
     )

@@ -170,8 +170,9 @@ pub(crate) fn signed_weights(
 /// Returns the refusal of initial weights that differ from the signed ones.
 pub(crate) fn other_weights(signed: SignedWeights) -> String {
     let expected = match signed {
-        SignedWeights::Digest(digest) => format!("the weights {digest}"),
-        _ => "the weights that follow from `seed`".to_owned(),
+        // This digest also covers names and shapes, so it would not match the one that `run export` prints.
+        SignedWeights::Digest(_) => "the weights of a file",
+        _ => "the weights that follow from `seed`",
     };
     format!(
         "the submitter signed {expected}, but the run starts from others; sign it with its own `--weights`"
