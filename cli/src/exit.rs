@@ -203,7 +203,8 @@ pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     let mut cause = error.source();
     while let Some(inner) = cause {
         let inner_text = inner.to_string();
-        if !text.contains(&inner_text) {
+        // redb adds this prefix, which the store leaves out when it includes the cause.
+        if !text.contains(inner_text.trim_start_matches("I/O error: ")) {
             text.push_str(": ");
             text.push_str(&inner_text);
         }

@@ -83,14 +83,14 @@ pub(crate) fn check_memory(
     check(parameters, sizes.peak(&parts.config, is_evaluated), memory_limit())
 }
 
-/// Checks a stored run like [`check_memory`], but also accepts it if the sum and the uploads alone fit. Release e83ad368
-/// required no more, so an upgrade does not stop a run. If the run then causes crashes, it is set aside.
+/// Checks a stored run like [`check_memory`], but also accepts it if the sum and the uploads fit beside an idle process.
+/// Release e83ad368 required no more, so an upgrade does not stop a run. One crash then sets the run aside.
 pub(crate) fn check_stored(
     parameters: usize,
     spec: &RunSpec,
     parts: &RunContext,
 ) -> Result<(), ModelTooLarge> {
-    let least = least_memory(parameters, spec, &parts.config);
+    let least = IDLE_BYTES + least_memory(parameters, spec, &parts.config);
     check_memory(parameters, spec, parts)
         .or_else(|error| if least <= error.limit as f64 { Ok(()) } else { Err(error) })
 }

@@ -167,6 +167,24 @@ fn fingerprint_creates_no_key_in_the_wrong_working_directory() {
 }
 
 #[test]
+fn an_extra_comma_in_a_list_of_addresses_is_named() {
+    assert_fails(&starling(&["health", "http://127.0.0.1:1,"], &[]), 64, &["extra comma"]);
+}
+
+#[test]
+#[cfg(feature = "connectors")]
+fn a_wrong_store_setting_is_reported_once() {
+    let folder = tempfile::tempdir().unwrap();
+    let text = "listen = '127.0.0.1:0'\n[store]\nurl = 'postgresql://127.0.0.1:1/d'\nlease_s = 0\n\
+                objects.url = 's3://bucket/prefix'";
+    let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
+    let output =
+        command.args(["coordinator", "--config", &config(&folder, text)]).current_dir(&folder).output();
+    let error = String::from_utf8(output.unwrap().stderr).unwrap();
+    assert_eq!(error.matches("`store.lease_s` is 0").count(), 1, "{error}");
+}
+
+#[test]
 fn a_validity_out_of_range_names_both_limits() {
     assert_fails(
         &starling(&["token", "create", "--valid", "0s"], &[]),

@@ -8,7 +8,7 @@ use crate::{
     serve::{ServeOptions, bind_health, serve_store},
     store::{
         Store, StoreError, StoreSettings,
-        shared::{Candidate, Term, lock_cache_folder},
+        shared::{Candidate, Term, clear_cache, lock_cache_folder},
     },
 };
 use futures::{FutureExt, future::BoxFuture};
@@ -115,6 +115,7 @@ async fn await_lease(
     delay: Duration,
 ) -> Result<(Store, Term), StoreError> {
     tokio::time::sleep(delay).await;
+    tokio::task::block_in_place(|| clear_cache(folder));
     let mut logged = String::new();
     loop {
         let mut locked = Arc::clone(candidate).lock_owned().await;

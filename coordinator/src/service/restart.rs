@@ -50,7 +50,8 @@ fn load(service: &CoordinatorService, record: &RunRecord) -> Result<RunSummary, 
     start_run(service, record.clone(), mechanism.map(Arc::new)).map_err(|status| status.message().to_owned())
 }
 
-/// Ends a crash loop that the memory estimate did not predict, as when several large runs share the limit.
+/// Sets a run aside after one crash if its estimated peak exceeds the limit. Also ends a crash loop that the estimate did
+/// not predict, as when several large runs share the limit.
 fn check_crashes(service: &CoordinatorService, record: &RunRecord) -> Result<(), String> {
     let (parts, run) = (service.parts.clone(), record.id.clone());
     // A full disk must not keep the run from loading.
@@ -61,6 +62,10 @@ fn check_crashes(service: &CoordinatorService, record: &RunRecord) -> Result<(),
             tracing::warn!(%error, "the next start will count this stop as a crash");
         }
     });
+    if crashes > 0 {
+        memory::check_memory(record.length as usize, &record.spec, &service.parts)
+            .map_err(|error| format!("the coordinator crashed in round {}, and {error}", record.round))?;
+    }
     if crashes < CRASHES_MAX {
         return Ok(());
     }

@@ -93,5 +93,8 @@ impl Cluster {
         self.await_takeover(leader);
         self.proxy.release(leader, Stage::Standby);
         signal(process, Signal::CONT);
+        let cache = self.fleet.path(NAMES[leader]).join("vector-cache");
+        let is_leader = || self.proxy.stage(leader) != Stage::Standby;
+        wait_until("the former leader's empty cache", || (!cache.exists() || is_leader()).then_some(()));
     }
 }

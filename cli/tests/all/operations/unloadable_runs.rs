@@ -101,6 +101,22 @@ fn runs_that_cannot_be_loaded_are_listed_kept_and_deleted() {
 
 #[test]
 #[ignore = "slow: starts real processes"]
+fn a_stored_run_above_the_estimate_is_loaded_until_one_crash() {
+    let mut fleet = ProcessFleet::new(false);
+    fleet.start_coordinator();
+    // The model has 65 MB. Release e83ad368 required four times that, and the estimate is more than ten times.
+    let run = submit(&fleet, &(mlp("digits", "3650, 3650") + "\nalgorithm.kind = 'scaffold'"), &[]);
+    terminate(fleet.coordinator.take().unwrap());
+    start_limited(&mut fleet);
+    assert_eq!(failure(&fleet, &run), None);
+    fleet.kill_coordinator();
+    start_limited(&mut fleet);
+    let reason = failure(&fleet, &run).unwrap();
+    assert!(reason.contains("crashed in round 0") && reason.contains("may use 409.6 MB"), "{reason}");
+}
+
+#[test]
+#[ignore = "slow: starts real processes"]
 fn a_large_run_is_set_aside_after_repeated_crashes_until_a_clean_stop() {
     let mut fleet = ProcessFleet::new(false);
     start_limited(&mut fleet);

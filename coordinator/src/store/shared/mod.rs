@@ -35,6 +35,9 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
+/// The folder in the data directory that holds each term's vector files.
+const VECTOR_CACHE: &str = "vector-cache";
+
 /// The time for one attempt to reach both services.
 const ATTEMPT: Duration = Duration::from_secs(15);
 
@@ -136,6 +139,16 @@ pub(crate) fn lock_cache_folder(folder: &Path) -> Result<File, StoreError> {
     Ok(file)
 }
 
+/// Removes the cached vectors of earlier terms. A standby would otherwise keep the models of deleted runs.
+pub(crate) fn clear_cache(folder: &Path) {
+    let caches = folder.join(VECTOR_CACHE);
+    if let Err(error) = fs::remove_dir_all(&caches)
+        && caches.exists()
+    {
+        tracing::warn!(%error, folder = %caches.display(), "the vector cache was not emptied");
+    }
+}
+
 /// Blocks for at most [`ATTEMPT`].
 fn attempt<T>(work: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
     block_on(async { timeout(ATTEMPT, work).await })
@@ -162,16 +175,22 @@ impl Candidate {
         self.is_checked
     }
 
+    /// Reads the commit marks. The limit is below [`ATTEMPT`], so that the error names the silent service.
+    async fn marks(&self) -> Result<Vec<CommitMark>, StoreError> {
+        let marks = timeout(ATTEMPT * 2 / 3, self.bucket.marks()).await;
+        marks.unwrap_or_else(|_| Err(unavailable("object storage does not answer")))
+    }
+
     /// Checks both services without writing to them, and describes the state of the store.
     pub(super) fn inspect(&self) -> Result<&'static str, StoreError> {
         attempt(async {
             if !self.connection.check(self.settings.allows_async_replicas).await? {
-                return check_pair("", 0, &self.bucket.marks().await?).map(|()| "the store is empty");
+                return check_pair("", 0, &self.marks().await?).map(|()| "the store is empty");
             }
             let client = self.connection.client().await.map_err(failure)?;
             let query = "SELECT id, commits, expires < clock_timestamp() FROM lease";
             let row = client.query_one(query, &[]).await.map_err(failure)?;
-            check_pair(row.get(0), row.get(1), &self.bucket.marks().await?)?;
+            check_pair(row.get(0), row.get(1), &self.marks().await?)?;
             Ok(if row.get(2) { "no coordinator leads" } else { "a coordinator leads" })
         })
     }
@@ -210,7 +229,7 @@ impl Candidate {
         }
         // The server may have changed since this standby started.
         self.connection.check(self.settings.allows_async_replicas).await?;
-        let marks = self.bucket.marks().await?;
+        let marks = self.marks().await?;
         check_pair(row.get(0), row.get(1), &marks)?;
         // The time keeps epochs growing even if the database and the bucket are both restored.
         let query = format!(
@@ -247,9 +266,8 @@ impl Candidate {
         record_rollback(lease)?;
         RUNTIME.spawn(Arc::clone(lease).keep_marking());
         // Each term has its own folder, because threads of an earlier term may still delete files.
-        let caches = folder.join("vector-cache");
-        let _ = fs::remove_dir_all(&caches);
-        let cache = caches.join(lease.epoch.to_string());
+        clear_cache(folder);
+        let cache = folder.join(VECTOR_CACHE).join(lease.epoch.to_string());
         let (database, orphans) = SharedDatabase::load(Arc::clone(lease), cache.clone())?;
         let database = Arc::new(database);
         if database.get(META, KEEP_ORPHANS_UNTIL)? < Some(lease.epoch as u64) {
