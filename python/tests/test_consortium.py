@@ -96,7 +96,7 @@ def test_training_gives_the_pooled_model_or_names_the_cause(group, feature, plac
     if feature == "dp_sgd":
         # A private worker may report its data only to its owner.
         outcome.messages += "\n".join(re.findall(r"data set .*", "".join(outcome.site_logs.values())))
-    if (group, feature, place) == ("all", "dp_sgd", "real"):
+    if (group, feature) == ("all", "dp_sgd"):
         # The site with shifted codes contributes no row, and names its unit as the cause.
         causes.remove(CAUSES[Difference.NUMERIC_CODES])
     if not outcome.error:

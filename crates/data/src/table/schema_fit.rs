@@ -62,13 +62,15 @@ impl<'a> InputMeans<'a> {
     }
 
     /// Warns about categorical columns in which over a quarter of the rows have none of the schema's values.
-    pub(super) fn category_warnings(&self) -> impl Iterator<Item = String> {
+    /// `table` names one of several tables.
+    pub(super) fn category_warnings(&self, table: Option<&str>) -> impl Iterator<Item = String> {
+        let place = table.map(|name| format!(" in {}", name.escape_debug())).unwrap_or_default();
         let is_rarely_known = |(column, known): &(&Column, f64)| {
             matches!(column.kind, ColumnKind::Category { .. }) && *known < 0.75
         };
-        self.columns().filter(is_rarely_known).take(MAX_WARNINGS).map(|(column, known)| {
+        self.columns().filter(is_rarely_known).take(MAX_WARNINGS).map(move |(column, known)| {
             format!(
-                "{WARNING}about {:.0} % of the cells of {} not in the schema or empty, treated as missing: check its codes",
+                "{WARNING}about {:.0} % of the cells of {} not in the schema or empty, treated as missing: check its codes{place}",
                 100.0 * (1.0 - known),
                 column.name.escape_debug()
             )
@@ -90,7 +92,7 @@ mod tests {
         let schema = TableSchema { label: column("ill", ColumnKind::YesNo {}), columns };
         let warnings = |row: [f32; 3], count: usize, label: u32| {
             let means = InputMeans::new(&schema, &row.repeat(count), &vec![label; count]);
-            means.category_warnings().chain(means.scale_warnings("a")).collect::<String>()
+            means.category_warnings(None).chain(means.scale_warnings("a")).collect::<String>()
         };
         let text = warnings([0.0, 0.0, 9.0], 5_000, 1);
         assert!(

@@ -25,6 +25,8 @@ use std::{collections::BTreeMap, fmt::Write as _};
 
 /// Maximum number of distinct problems listed in the summary.
 const LISTED_FAULTS: usize = 5;
+/// Maximum number of listed warnings about columns that do not fit the schema.
+const LISTED_MISFITS: usize = 10;
 
 /// For each column and problem, the number of affected rows and the first affected line.
 type BlankCounts = BTreeMap<(String, &'static str), (usize, usize)>;
@@ -52,11 +54,20 @@ pub(crate) fn load(source: &TableSource, schema: &Schema, split: Split) -> Resul
         ..ReadRequest::tolerant(&source.keys, Some(table_schema))
     };
     let label = source.keys.label.as_ref().unwrap_or(&table_schema.label.name);
+    let mut misfits = Vec::new();
     for files in &tables {
-        let table = RecordTable::open(files, request)?;
+        let (table, first) = (RecordTable::open(files, request)?, loader.selected.labels.len());
         let by_partition = tables.len() == 1 && partitioned::are_clients(&table.parts, label);
         has_clients |= by_partition;
         loader.add(&table, (!by_partition).then_some(&files.name)).map_err(DataError::table(&files.path))?;
+        // Each table is compared alone, because the others would hide one simulated site's codes or units.
+        let SelectedRows { values, labels, .. } = &loader.selected;
+        let means =
+            InputMeans::new(table_schema, &values[first * table_schema.dimension()..], &labels[first..]);
+        let name = (tables.len() > 1).then_some(files.name.as_str());
+        misfits.extend(
+            means.category_warnings(name).chain(means.scale_warnings(name.unwrap_or("this data set"))),
+        );
     }
     let TolerantLoader { selected, faults, unidentified, .. } = loader;
     if selected.labels.is_empty() {
@@ -68,7 +79,6 @@ pub(crate) fn load(source: &TableSource, schema: &Schema, split: Split) -> Resul
             TableReadError::new("path", text).with_public_message(text),
         ));
     }
-    let means = InputMeans::new(table_schema, &selected.values, &selected.labels);
     let mut parts = vec![summary(&selected, table_schema, &faults)];
     parts.extend(unidentified.first().map(|line| {
         format!(
@@ -76,7 +86,9 @@ pub(crate) fn load(source: &TableSource, schema: &Schema, split: Split) -> Resul
             plural(unidentified.len(), "row")
         )
     }));
-    parts.extend(means.category_warnings().chain(means.scale_warnings("this data set")));
+    let unlisted = misfits.len().saturating_sub(LISTED_MISFITS);
+    parts.extend(misfits.into_iter().take(LISTED_MISFITS));
+    parts.extend((unlisted > 0).then(|| format!("and {unlisted} more")));
     Ok(selected.into_dataset(schema, has_clients).with_summary(parts.join("; ")))
 }
 
