@@ -3,8 +3,8 @@
 # another program. Arguments are filters, so `tests/slow.sh kill` runs the tests with "kill" in their name.
 #
 # Tests whose requirement is missing on this machine are left out and listed at the end. The script needs
-# cargo-nextest, which runs the tests of all binaries in one queue. The long tests in .config/nextest.toml need
-# STARLING_NIGHTLY=1.
+# cargo-nextest, which runs the tests of all binaries in one queue. The longest tests in .config/nextest.toml need
+# STARLING_NIGHTLY=1. STARLING_FILTERSET selects tests with a nextest expression, such as `not group(long)`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -19,6 +19,7 @@ export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 2))}
 [ "${STARLING_NIGHTLY:-}" != 1 ] || export NEXTEST_PROFILE=nightly
 
 status=0
-cargo nextest run --locked --features connectors --tests --run-ignored only -- "${filters[@]}" "$@" || status=$?
+cargo nextest run --locked --features connectors --tests --run-ignored only --filterset "${STARLING_FILTERSET:-all()}" \
+  -- "${filters[@]}" "$@" || status=$?
 printf 'ignored: %s\n' "${ignored[@]}"
 exit "$status"

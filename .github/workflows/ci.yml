@@ -29,6 +29,7 @@ jobs:
       options: --init ${{ (github.event_name == 'schedule' || inputs.nightly) && '--privileged' || '' }}
     timeout-minutes: ${{ (github.event_name == 'schedule' || inputs.nightly) && 360 || 90 }}
     env:
+      STARLING_CI_MINUTES: 80
       STARLING_NIGHTLY: ${{ (github.event_name == 'schedule' || inputs.nightly) && '1' || '0' }}
     steps:
       - uses: actions/checkout@v4

@@ -60,7 +60,9 @@ pub(crate) async fn main(args: &HealthArgs) -> Result<(), CommandError> {
 async fn check_several(args: &HealthArgs, addresses: &[&str]) -> Result<(), CommandError> {
     // A mistyped address is a usage error, even if another one is serving.
     if addresses.contains(&"") {
-        return Err(CommandError::usage("the list has an empty address; remove the extra comma"));
+        return Err(CommandError::usage(
+            "the list has an extra comma; expected https://HOST:PORT for each address",
+        ));
     }
     for address in addresses {
         route(address, args.identity.as_ref())?;

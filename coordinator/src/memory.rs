@@ -4,7 +4,7 @@
 use crate::{
     Config, HostedModel,
     private::PrivateAggregator,
-    run::{RunContext, masked::words_per_integer},
+    run::{RunContext, masked::words_per_integer, payload::needs_whole_payload},
 };
 use algorithms::{Algorithm, compress::Compressor};
 use page::{process::memory_limit, table};
@@ -186,7 +186,8 @@ impl<'a> RoundSizes<'a> {
         let pipeline = spec.pipeline();
         let in_flight = |size: f64| config.upload_slots(size as u64) as f64 * size;
         // Only a plain mean reads a spilled or encoded upload block by block.
-        let is_blockwise = spec.combiner.is_none() && matches!(pipeline.aggregation(), Aggregation::Mean);
+        let is_blockwise =
+            !needs_whole_payload(spec.combiner) && matches!(pipeline.aggregation(), Aggregation::Mean);
         let decoded = if is_blockwise { 0.0 } else { upload };
         if pipeline.is_masked() {
             return in_flight(upload * words_per_integer(width_of(spec)) as f64) + in_flight(upload);
@@ -259,7 +260,7 @@ mod tests {
             ("compression.kind='bf16'", 1 << 30, false, 3.0),
             ("compression.kind='sign'", 1 << 30, false, 8.0),
             ("combiner.kind='median'", 1 << 30, false, 5.0),
-            ("algorithm.kind='scaffold'", 1 << 30, false, 10.0),
+            ("algorithm.kind='scaffold'", 1 << 30, false, 8.0),
             ("cohort={min_workers=3,min_updates=3}\n[secure]", 1 << 30, false, 8.0),
         ] {
             let text = format!("name='r'\nrounds=9\nmodel.kind='linear'\ndata.name='d'\n{keys}");

@@ -36,6 +36,7 @@ def ledger(processes, *flags):
 
 
 @pytest.mark.parametrize("holder", ["site", "coordinator"])
+@pytest.mark.long
 def test_three_runs_share_a_budget_and_a_refusal_says_what_fits(processes, holder):
     is_site = holder == "site"
     site = merged(SITE, BUDGET, {} if is_site else {"budgets.ward.epsilon": 8.0})

@@ -75,6 +75,7 @@ def test_training_continues_without_a_site_that_it_does_not_need(processes):
 
 
 @LAYOUTS
+@pytest.mark.long
 def test_a_resumed_analysis_reuses_the_answers_that_were_charged(processes, masked, relay, released):
     sites = Sites(processes, released, relay)
     keys = merged(BUDGETED, secret(processes) if masked else {})
@@ -99,6 +100,7 @@ def test_a_resumed_analysis_reuses_the_answers_that_were_charged(processes, mask
     assert charges(sites) == [3] * 4
 
 
+@pytest.mark.long
 def test_only_an_analysis_that_is_repeated_with_other_sites_logs_a_warning(processes):
     sites = Sites(processes)
     sites.start("abcd", merged(secret(processes), {"policy.analyses": ["describe"]}))

@@ -55,6 +55,7 @@ def test_the_module_holds_the_final_model_after_the_loop(site, capfd):
     assert "local weights" not in capfd.readouterr().err
 
 
+@pytest.mark.long
 def test_a_script_that_a_daemon_starts_also_gets_the_final_model(site):
     site.serve(
         "a",

@@ -24,6 +24,7 @@ def two_ranks(program, tmp_path_factory):
 
 
 @pytest.mark.parametrize("scenario", distributed_scenarios.SCENARIOS, ids=lambda scenario: scenario.__name__)
+@pytest.mark.long
 def test_two_ranks_equal_one_rank_with_the_same_global_batch(two_ranks, site, scenario):
     fleet, results = two_ranks
     expected = distributed_scenarios.train(scenario, site.url)

@@ -30,6 +30,7 @@ def last_metrics(capsys):
     ("name", "metric", "low", "high"),
     [("cnn", "accuracy", 0.95, 1.0), ("regression", "rmse", 0.0, 0.6), ("lora", "f1", 0.9, 1.0)],
 )
+@pytest.mark.long
 def test_an_example_learns_alone(name, metric, low, high, base, monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", [name, "--local"])
     torch.manual_seed(1)

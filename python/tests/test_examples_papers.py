@@ -55,6 +55,7 @@ def tiny_autoencoder(*_, **settings):
 
 
 @pytest.mark.parametrize("name", PAPERS)
+@pytest.mark.long
 def test_a_short_run_trains_every_model_and_draws_its_plot(name, on_path, tmp_path, monkeypatch, capsys):
     """Runs the whole script in this process, without its assertions about the results."""
     runs = []

@@ -36,6 +36,7 @@ def federation(program, tmp_path):
         yield federation
 
 
+@pytest.mark.long
 def test_a_script_of_25_lines_makes_a_federation(program, tmp_path):
     assert len([line for line in SCRIPT.splitlines() if line]) <= 25
     with Federation(tmp_path, program, is_open=False) as federation:
@@ -55,6 +56,7 @@ def test_a_script_of_25_lines_makes_a_federation(program, tmp_path):
         pytest.param("nn.ReLU()", "nn.BatchNorm1d(32), nn.ReLU()", id="BatchNorm"),
     ],
 )
+@pytest.mark.long
 def test_loaders_and_statistics_come_along(old, new, federation):
     workers = [federation.work(f"site-{k}", changed(SCRIPT, old, new)) for k in range(2)]
     assert federation.train(run_file(rounds=3, lr=0.5))[1]["federated_accuracy"] > 0.9
@@ -62,6 +64,7 @@ def test_loaders_and_statistics_come_along(old, new, federation):
     federation.wait_for_nobody()
 
 
+@pytest.mark.long
 def test_masks_change_no_bit_of_a_model_with_statistics_and_frozen_layers(federation):
     secret = federation.run("starling", "worker", "secret").split()[0]
     layers = "nn.BatchNorm1d(32), nn.Linear(32, 32).requires_grad_(False), nn.ReLU()"
@@ -81,6 +84,7 @@ def test_masks_change_no_bit_of_a_model_with_statistics_and_frozen_layers(federa
         pytest.param("lora", run_file(rounds=1, lr=2e-3, batch=16), "f1", 0.9, 1.0, marks=NIGHTLY),
     ],
 )
+@pytest.mark.long
 def test_an_example_learns_in_a_federation(name, run, metric, low, high, federation):
     federation.environment.pop("BASE", None)  # The LoRA example then downloads its default model from Hugging Face.
     shown = 'name="site-3", coordinator="https://fl.example.org:7077"'
@@ -93,6 +97,7 @@ def test_an_example_learns_in_a_federation(name, run, metric, low, high, federat
     federation.wait_for_nobody()
 
 
+@pytest.mark.long
 def test_a_stalled_script_misses_rounds_without_failing_the_run(federation):
     """Simulates a machine that is swapping, or a script that is paused in a debugger."""
     for k in range(2):
@@ -122,6 +127,7 @@ ENDS = {
 
 
 @pytest.mark.parametrize("name", ENDS)
+@pytest.mark.long
 def test_script_and_program_end_together(name, federation):
     whom, how, code = ENDS[name]
     worker = federation.work("site-1", LOADERS)
@@ -139,6 +145,7 @@ def test_script_and_program_end_together(name, federation):
 
 
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.long
 def test_stopping_a_worker_service_stops_its_script(how, federation):
     worker = federation.serve("site-1", changed(LOADERS, JOINS, "starling.work(model, name='ignored')"))
     federation.submit(run_file(rounds=10_000, lr=0.1, workers=1))
@@ -225,6 +232,7 @@ def test_a_simulation_ends_with_the_model_of_the_federation(fleet):
     assert summary["model_digest"] == measured["model_digest"]
 
 
+@pytest.mark.long
 def test_a_killed_process_changes_no_bit_of_the_model(fleet, federation):
     run = changed(run_file(rounds=3, lr=0.1), "epochs = 2", "epochs = 40")
     for k in range(2):
@@ -240,6 +248,7 @@ def test_a_killed_process_changes_no_bit_of_the_model(fleet, federation):
     assert federation.last_metrics(name)["model_digest"] == undisturbed
 
 
+@pytest.mark.long
 def test_names_decide_which_tensor_is_which(federation):
     """One worker has a layer's bias before its weights, another has three classes."""
     turns = 'net[0].register_parameter("weight", net[0]._parameters.pop("weight"))'
@@ -252,6 +261,7 @@ def test_names_decide_which_tensor_is_which(federation):
     assert reason in federation.run("starling", "run", "watch", run)
 
 
+@pytest.mark.long
 def test_what_an_exception_quotes_stays_with_its_worker(federation):
     patient = "Jane Doe"
     faults = {
@@ -286,6 +296,7 @@ topology = { kind = "full", nodes = 2 }
 """
 
 
+@pytest.mark.long
 def test_scripts_are_peers_as_the_manual_shows(program, tmp_path):
     shown = 'starling.work(model, command=["starling", "peer"], config="peer.toml")'
     assert shown in (EXAMPLES.parents[1] / "docs/guides/models.md").read_text()

@@ -40,6 +40,7 @@ TRAINERS = {
 
 
 @pytest.mark.parametrize("kind", TRAINERS)
+@pytest.mark.long
 def test_three_rounds_at_one_site_equal_one_uninterrupted_training(site, kind):
     plain, net = Classifier(), Classifier()
     loss = TRAINERS[kind](plain, 3).train().training_loss

@@ -99,6 +99,7 @@ def test_a_new_loop_stops_the_binary_of_an_abandoned_loop(capfd):
     assert capfd.readouterr().out == "left\n"
 
 
+@pytest.mark.long
 def test_a_daemon_starts_a_custom_loop():
     binary = Binary.start([sys.executable, models.__file__, "own"]).open()
     assert binary.can == ["fit", "evaluate"]
@@ -123,6 +124,7 @@ def test_a_process_that_dies_is_noticed_although_its_loaders_live():
 
 
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
+@pytest.mark.long
 def test_stopping_the_python_parent_stops_the_binary(how):
     command = [sys.executable, models.__file__, "parent"]
     parent = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)

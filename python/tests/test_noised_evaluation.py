@@ -44,6 +44,7 @@ def check(processes, run, *flags):
 
 
 @pytest.mark.parametrize(("adjacency", "distance"), [("zero_out", 1), ("replace_one", 2)])
+@pytest.mark.long
 def test_the_simulator_adds_the_noise_that_it_charges(processes, adjacency, distance):
     write_tables(processes.folder)
     keys = {"rounds": 200, "evaluation.details": False, "privacy.adjacency": adjacency, "local.steps": 1}

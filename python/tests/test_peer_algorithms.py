@@ -84,6 +84,7 @@ def test_a_corrupt_site_is_rejected_and_then_quarantined(processes):
         assert "not evaluated" not in messages
 
 
+@pytest.mark.long
 def test_a_restart_resets_the_count_of_rejections(processes):
     run = merged(RUN, {"vetting": {"max_norm": 10.0, "quarantine_after": 3}, "model.options.pause": 2})
     outcome = peers(processes).run(run, restart_when_paused(processes, "worker-4"))
@@ -98,6 +99,7 @@ def test_a_private_update_is_validated_after_its_noise(processes):
 
 
 @pytest.mark.parametrize("kind", ["sgp", "dfedinit", "gradient-tracking", "qg-dsgdm", "choco-sgd", "gossip-diloco"])
+@pytest.mark.long
 def test_the_other_sites_reach_their_own_optimum_without_a_rejected_site(kind, processes):
     run = merged(RUN, {"rounds": 150, "algorithm.kind": kind, "vetting.max_norm": 20.0, "local.lr": 0.1})
     extra = {
@@ -144,6 +146,7 @@ def test_gossip_diloco_keeps_both_optimisers_across_a_kill(processes):
 
 
 @pytest.mark.parametrize(("kind", "graph"), [("push-diging", "directed-ring"), ("gossip-diloco", "ring")])
+@pytest.mark.long
 def test_real_and_simulated_peers_agree_on_bf16_transfers(kind, graph, processes):
     run = merged(RUN, BF16, {"algorithm.kind": kind, "topology.kind": graph})
     real, simulation = peers(processes).run(run), simulated(processes, run)

@@ -120,6 +120,7 @@ def sites(program, tmp_path):
 
 
 @needs_namespaces
+@pytest.mark.long
 def test_outbound_only_peers_with_one_address_train_through_a_member_that_restarts(sites):
     network = sites.isolate(4, [(1, 0), (2, 0)], "blackhole")
     sites.init([f"--address site0.test:{PORT}", "", "", ""])
@@ -140,6 +141,7 @@ def test_outbound_only_peers_with_one_address_train_through_a_member_that_restar
 
 @needs_namespaces
 @pytest.mark.parametrize(("size", "action"), [(7, "blackhole"), (4, "prohibit")])
+@pytest.mark.long
 def test_a_directed_ring_trains_when_firewalls_allow_only_a_ring(sites, size, action):
     network = sites.isolate(size, [(i, (i + 1) % size) for i in range(size)], action)
     sites.init([f"--address 10.0.{i}.2:{PORT}" for i in range(size)])
@@ -163,6 +165,7 @@ def test_peers_follow_a_host_name_to_a_new_address(sites):
     sites.wait_for_consensus(2, at=1)
 
 
+@pytest.mark.long
 def test_pinned_members_are_added_renewed_and_removed_while_peers_run(sites):
     first, second = free_address(), free_address()
     sites.init([f"--address {first}", f"--address {second}"])

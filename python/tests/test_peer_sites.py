@@ -47,6 +47,7 @@ def is_healthy(sites, name):
 
 
 @pytest.mark.parametrize(("killed", "stage", "is_evicted"), [("a", "promised", True), ("c", "accepted", False)])
+@pytest.mark.long
 def test_a_peer_that_is_killed_in_the_final_step_gets_the_same_model(sites, killed, stage, is_evicted):
     sites.create(merged(RUN), MEANS)
     sites.start("abcd", "--until-done")
@@ -67,6 +68,7 @@ def test_a_peer_that_is_killed_in_the_final_step_gets_the_same_model(sites, kill
     assert value == pytest.approx(25, abs=1e-3) or f"lacks `{killed}`" in run["warnings"][0]
 
 
+@pytest.mark.long
 def test_peers_pause_below_the_quorum_and_the_result_names_an_absent_member(sites):
     sites.create(merged(RUN, {"cohort.min_updates": 3}), MEANS)
     (sites.folder / "hold").touch()
@@ -101,6 +103,7 @@ def test_the_final_model_of_clipped_gossip_resists_a_corrupt_member_that_compute
 
 
 @pytest.mark.parametrize("is_killed", [True, False])
+@pytest.mark.long
 def test_a_split_graph_pauses_every_peer_and_an_owner_can_give_up_the_run(sites, is_killed):
     path = {"topology.kind": "edges", "topology.directed": False, "topology.edges": [["a", "b"], ["b", "c"]]}
     run = merged(RUN, path, {"rounds": 5000, "topology.nodes": 3, "cohort.min_updates": 2})
@@ -221,6 +224,7 @@ def test_models_and_scores_go_only_to_allowed_identities_and_downloads_are_recor
     assert final["digest"] == sites.result("a")["digest"]
 
 
+@pytest.mark.long
 def test_proposed_runs_need_approval_and_share_one_budget(sites):
     noise = privacy("dp_sgd", sampling={"kind": "poisson", "rate": 0.2})
     run = merged(PAIR, {"privacy": noise, "local.steps": 4})
@@ -296,6 +300,7 @@ def throttle(process):
 
 
 @pytest.mark.parametrize("is_private", [True, False])
+@pytest.mark.long
 def test_the_tutorial_survives_a_hidden_a_slow_and_a_killed_site(sites, is_private):
     processes, folder, names = sites.processes, sites.folder, ["north", "east", "south", "west"]
     page, (closed, *addresses) = blocks(DOCS / "tutorials/four-hospitals.md"), free_addresses(5)

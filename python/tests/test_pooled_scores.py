@@ -60,6 +60,7 @@ def test_binary_figures_match_for_rare_flat_confident_and_tied_scores(program, r
 
 @pytest.mark.parametrize("task", ["multiclass", "multilabel"])
 @pytest.mark.parametrize("average", ["macro", "micro", "weighted", "none"])
+@pytest.mark.long
 def test_every_average_matches(program, task, average):
     random = np.random.default_rng(0)
     shares = np.arange(1, 7) / 21

@@ -149,6 +149,7 @@ def test_a_text_classifier_has_the_tokens_gradients_and_loss_of_peft(binary, tmp
     assert_equal_to_peft(base, tmp_path, inputs, loss, served.gradient)
 
 
+@pytest.mark.long
 def test_a_chat_model_has_the_tokens_mask_gradients_and_loss_of_peft(binary, tmp_path):
     chats = [[{"role": role, "content": content} for role, content in chat] for chat in CHATS]
     data = json_lines(tmp_path, [{"messages": chat} for chat in chats])

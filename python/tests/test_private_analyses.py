@@ -41,6 +41,7 @@ def test_predict_gives_the_pooled_risks_from_a_private_model(consortium):
 @pytest.mark.parametrize(
     ("analysis", "table", "column"), [(LOGISTIC, "coefficients", "estimate"), (CURVES, "survival", "survival")]
 )
+@pytest.mark.long
 def test_sites_with_a_budget_give_the_pooled_answer(consortium, analysis, table, column, secure):
     private = consortium.deploy(run_file(analysis) | secure, config=lambda _: SITE)
     exact_run = {key: value for key, value in run_file(analysis).items() if key not in ("privacy", "cohort")}

@@ -70,6 +70,7 @@ def reported(model, rounds=1, net=None, batches=()):
         ({"max_steps": 15, "data": Stream()}, [24]),
     ],
 )
+@pytest.mark.long
 def test_a_hugging_face_trainer_reports_what_the_model_saw(arguments, expected):
     net = Classifier()
     assert reported(HuggingFaceModel(hugging_face(net, **arguments), examples=24), len(expected), net) == expected
@@ -203,6 +204,7 @@ federate(hugging_face(Classifier(), batch=23, max_steps=1), config="a.toml")
 """
 
 
+@pytest.mark.long
 def test_a_site_refuses_a_trainer_update_from_one_record(program, tmp_path):
     with Federation(tmp_path, program) as fleet:
         config = f"name = 'a'\ncoordinator = '{fleet.url}'\nstate_dir = 'a'\nthreads = 1\npolicy.min_records = 20\n"

@@ -34,6 +34,7 @@ def assert_refused(sites, text):
     assert refused.returncode and text in refused.stderr, refused
 
 
+@pytest.mark.long
 def test_a_restore_at_a_new_address_after_many_runs_waits_for_every_site(processes):
     sites = Sites(processes)
     sites.start("ab", {})

@@ -201,6 +201,7 @@ def test_an_unsupported_run_is_refused(keys, text, on_path):
         simulate(make_model(train=prompts(0)), **{"data": {"partition": {"kind": "iid"}}, **keys})
 
 
+@pytest.mark.long
 def test_every_method_of_the_example_learns_an_easy_reward(on_path, monkeypatch):
     """The example's own tasks need a base model that takes minutes to train."""
     monkeypatch.syspath_prepend(EXAMPLES)

@@ -89,6 +89,7 @@ def test_threads_do_not_change_the_noise(processes):
     assert len({(processes.folder / f"{threads}/model.safetensors").read_bytes() for threads in (1, 5)}) == 1
 
 
+@pytest.mark.long
 def test_a_federation_gives_the_bytes_of_the_simulator(processes):
     run = merged(RUN, EXTERNAL, algorithm("Everywhere"), {"cohort.min_workers": CLIENTS})
     digest = json.loads(processes.run("starling", "rule", "show", run["algorithm"]["rule"], "--json"))["digest"]

@@ -100,6 +100,7 @@ def test_the_tests_that_cases_refer_to_exist():
 
 @pytest.mark.parametrize("target", TARGETS)
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.long
 def test_a_scenario_repeats_exactly_or_is_refused(kind, target, bench):
     """Otherwise every key would seem to have an effect."""
     run = run_file(kind)
@@ -115,6 +116,7 @@ def test_a_scenario_repeats_exactly_or_is_refused(kind, target, bench):
 @pytest.mark.parametrize(
     "case", [pytest.param(case, id=str(case), marks=[NIGHTLY] * (case.kind == "resnet18-gn")) for case in CASES]
 )
+@pytest.mark.long
 def test_a_key_has_an_effect_or_is_reported(case, bench):
     verdicts = {scenario: verdict(bench, case, *scenario) for scenario in SCENARIOS if is_routine(case, *scenario)}
     faults = [

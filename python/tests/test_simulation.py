@@ -70,6 +70,7 @@ def test_a_script_sweeps_and_reads_what_was_measured(processes):
     assert len(set(digests("sweep/seed=0", "sweep/seed=1", "sweep/seed=2"))) == 3
 
 
+@pytest.mark.long
 def test_a_thousand_clients_are_the_same_in_one_process_and_in_three(processes):
     run = changed(run_file(rounds=2, lr=0.1, batch=5), "min_workers = 2", "size = 100") + IID
     run = changed(run, "federated = true", "every = 0")

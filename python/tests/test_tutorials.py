@@ -91,6 +91,7 @@ def run_tutorial(name, program, folder):
 
 
 @pytest.mark.parametrize("name", TUTORIALS)
+@pytest.mark.long
 def test_a_tutorial_runs_and_prints_what_it_shows(name, program, tmp_path):
     output = run_tutorial(name, program, tmp_path)
     accuracies = [float(value) for value in re.findall(r"^accuracy[ \w]*: ([\d.]+)$", output, re.MULTILINE)]

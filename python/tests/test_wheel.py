@@ -19,6 +19,8 @@ import pytest
 from federation import PATIENCE, Federation, run_file
 from test_federation import SCRIPT
 
+pytestmark = pytest.mark.long
+
 PACKAGE = Path(__file__).parents[1]
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
 

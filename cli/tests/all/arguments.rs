@@ -175,7 +175,7 @@ fn an_extra_comma_in_a_list_of_addresses_is_named() {
 #[cfg(feature = "connectors")]
 fn a_wrong_store_setting_is_reported_once() {
     let folder = tempfile::tempdir().unwrap();
-    let text = "listen = '127.0.0.1:0'\n[store]\nurl = 'postgresql://127.0.0.1:1/d'\nlease_s = 0\n\
+    let text = "listen = '127.0.0.1:0'\nplaintext = true\n[store]\nurl = 'postgresql://127.0.0.1:1/d'\nlease_s = 0\n\
                 objects.url = 's3://bucket/prefix'";
     let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
     let output =

@@ -181,8 +181,9 @@ impl Relay {
                 }
                 None
             }
+            // The offer of an extension must not overtake the end of the run, which withdraws the owner's request.
+            Body::Offer(offer) => Some(&offer.run),
             Body::Notice(_)
-            | Body::Offer(_)
             | Body::Model(_)
             | Body::Introduce(_)
             | Body::Mask(_)

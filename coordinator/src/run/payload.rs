@@ -100,8 +100,7 @@ impl ReceivedPayload {
             Self::Memory(values, _) => {
                 accumulate_scaled(combiner, 1.0, accumulators, shapes, values, metadata);
             }
-            // A combiner's factor can depend on the whole vector, so read it all.
-            _ if combiner.is_some() => {
+            _ if needs_whole_payload(combiner) => {
                 let values = self.read(0..self.length())?;
                 accumulate_scaled(combiner, 1.0, accumulators, shapes, &values, metadata);
             }
@@ -304,6 +303,11 @@ impl SpillFile {
         self.rest.copy_within(ready..held, 0);
         Ok(())
     }
+}
+
+/// Returns whether a payload must be in memory to be accumulated. A combiner's factor can depend on the whole vector.
+pub(crate) fn needs_whole_payload(combiner: Option<Combiner>) -> bool {
+    combiner.is_some()
 }
 
 #[cfg(test)]

@@ -104,7 +104,7 @@ fn runs_that_cannot_be_loaded_are_listed_kept_and_deleted() {
 fn a_stored_run_above_the_estimate_is_loaded_until_one_crash() {
     let mut fleet = ProcessFleet::new(false);
     fleet.start_coordinator();
-    // The model has 65 MB. Release e83ad368 required four times that, and the estimate is more than ten times.
+    // The model has 65 MB. Release e83ad368 required four times that, and the estimate is more than eight times.
     let run = submit(&fleet, &(mlp("digits", "3650, 3650") + "\nalgorithm.kind = 'scaffold'"), &[]);
     terminate(fleet.coordinator.take().unwrap());
     start_limited(&mut fleet);

@@ -107,7 +107,7 @@ fn a_revoked_relay_exits_and_returns_with_a_new_token() {
 fn a_relay_that_cannot_write_forwards_downloads_and_names_its_disk() {
     let mut fleet = ProcessFleet::new(false);
     let _region = Region::start(&mut fleet);
-    fs::remove_dir_all(fleet.path("north/vectors")).unwrap();
+    fs::remove_dir_all(fleet.path("north/store/vectors")).unwrap();
     let run = fleet.submit(2, 1);
     let mut watch = fleet.watch(&run);
     assert!(wait_until("the end of the run", || watch.try_wait().unwrap()).success());
