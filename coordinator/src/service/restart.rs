@@ -7,7 +7,7 @@ use super::{
 use crate::{
     memory,
     run::RunHandle,
-    store::{RunRecord, StoredRunState, count_load, forget_loads, is_damage},
+    store::{RunRecord, StoredRunState, count_load, forget_loads, has_crashed, is_damage},
 };
 use proto::v1::RunSummary;
 use std::{
@@ -55,6 +55,7 @@ fn load(service: &CoordinatorService, record: &RunRecord) -> Result<RunSummary, 
 fn check_crashes(service: &CoordinatorService, record: &RunRecord) -> Result<(), String> {
     let (parts, run) = (service.parts.clone(), record.id.clone());
     // A full disk must not keep the run from loading.
+    let follows_crash = has_crashed(&parts.store, &run).unwrap_or(false);
     let crashes = count_load(&parts.store, record).unwrap_or(0);
     service.tasks.spawn(async move {
         parts.stop.cancelled().await;
@@ -62,7 +63,7 @@ fn check_crashes(service: &CoordinatorService, record: &RunRecord) -> Result<(),
             tracing::warn!(%error, "the next start will count this stop as a crash");
         }
     });
-    if crashes > 0 {
+    if follows_crash {
         memory::check_memory(record.length as usize, &record.spec, &service.parts)
             .map_err(|error| format!("the coordinator crashed in round {}, and {error}", record.round))?;
     }

@@ -70,7 +70,7 @@ pub use secure::{SecureState, StoredMaskedSet};
 pub use settings::StoreSettings;
 pub(crate) use size_round::request_sizes;
 pub(crate) use slices::{SliceReader, SliceWriter};
-pub(crate) use unloadable::{count_load, forget_loads};
+pub(crate) use unloadable::{count_load, forget_loads, has_crashed};
 
 use backend::{Backend, Order, Query, Row, Writer, key_range};
 use proto::{digest::Digest, event::RoundMetrics};

@@ -45,6 +45,14 @@ pub(crate) fn count_load(store: &Store, record: &RunRecord) -> Result<u64, Store
     transaction.commit().map(|()| before)
 }
 
+/// Returns whether a coordinator has loaded a run, in any round, and has not stopped cleanly since. Call it before
+/// [`count_load`].
+pub(crate) fn has_crashed(store: &Store, run: &str) -> Result<bool, StoreError> {
+    let [_, count] = load_keys(run);
+    // A later term finds the load that this process has counted itself.
+    Ok(store.database.begin_read()?.get(META, &count)?.unwrap_or(0) > u64::from(store.is_reopened))
+}
+
 /// Resets the count of [`count_load`].
 pub(crate) fn forget_loads(store: &Store, run: &str) -> Result<(), StoreError> {
     let transaction = store.database.begin_write()?;

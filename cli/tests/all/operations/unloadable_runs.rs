@@ -110,9 +110,15 @@ fn a_stored_run_above_the_estimate_is_loaded_until_one_crash() {
     start_limited(&mut fleet);
     assert_eq!(failure(&fleet, &run), None);
     fleet.kill_coordinator();
+    // The crash may come some rounds after the start.
+    let store = Store::open(&fleet.path("coordinator")).unwrap();
+    let mut record = store.runs().unwrap().remove(0);
+    record.round = 1;
+    store.save(&record, &[], None).unwrap();
+    drop(store);
     start_limited(&mut fleet);
     let reason = failure(&fleet, &run).unwrap();
-    assert!(reason.contains("crashed in round 0") && reason.contains("may use 409.6 MB"), "{reason}");
+    assert!(reason.contains("crashed in round 1") && reason.contains("may use 409.6 MB"), "{reason}");
 }
 
 #[test]
