@@ -35,6 +35,8 @@ pub(crate) struct EngineHost {
     threads: usize,
     infos: Mutex<BTreeMap<DatasetCacheKey, DataInfo>>,
     held_out: Mutex<BTreeMap<DatasetCacheKey, Arc<Dataset>>>,
+    /// The header digests of the held-out sets that were loaded without a schema, by name.
+    csv_headers: Mutex<BTreeMap<String, String>>,
     /// Subprocesses that compute server steps, by algorithm name.
     server_steps: BTreeMap<String, Arc<ServerProcess>>,
 }
@@ -48,7 +50,15 @@ impl EngineHost {
         threads: usize,
     ) -> Self {
         let server_steps = BTreeMap::new();
-        Self { sources, shapes, threads, infos: Mutex::default(), held_out: Mutex::default(), server_steps }
+        Self {
+            sources,
+            shapes,
+            threads,
+            infos: Mutex::default(),
+            held_out: Mutex::default(),
+            csv_headers: Mutex::default(),
+            server_steps,
+        }
     }
 
     /// Registers the commands that compute the server steps of custom algorithms without a formula.
@@ -114,6 +124,9 @@ impl EngineHost {
         let name = &spec.data.name;
         let Some(source) = self.sources.get(name) else { return Ok(None) };
         let load = || {
+            if let Some(digest) = data::csv_header_digest(source).filter(|_| spec.data.schema.is_none()) {
+                self.csv_headers.lock().unwrap_or_else(PoisonError::into_inner).insert(name.clone(), digest);
+            }
             let data = source
                 .for_central_evaluation(spec)
                 .and_then(|source| source.load_for(&spec.data, Split::Test));
@@ -140,6 +153,10 @@ impl ModelHost for EngineHost {
     fn can_evaluate(&self, spec: &RunSpec) -> bool {
         // The coordinator never queries a provider.
         spec.external().is_none() && spec.provider().is_none() && self.sources.contains_key(&spec.data.name)
+    }
+
+    fn csv_header(&self, spec: &RunSpec) -> Option<String> {
+        self.csv_headers.lock().unwrap_or_else(PoisonError::into_inner).get(&spec.data.name).cloned()
     }
 
     fn server_step(&self, spec: &RunSpec) -> Option<Arc<dyn ServerStep>> {

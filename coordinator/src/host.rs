@@ -96,6 +96,11 @@ pub trait ModelHost: Send + Sync + 'static {
         true
     }
 
+    /// Returns the header digest of the run's held-out set, if that has been loaded from a `csv` source.
+    fn csv_header(&self, _spec: &RunSpec) -> Option<String> {
+        None
+    }
+
     /// Evaluates weights on the held-out set. Returns `None` if this host has no such set for the run's data.
     fn evaluate(&self, spec: &RunSpec, w: &[f32]) -> Result<Option<EvaluationTotals>, HostError>;
 

@@ -18,7 +18,6 @@ pub fn reads_by_position(spec: &RunSpec) -> bool {
 pub fn mismatch(dataset: &str, one: &str, other: &str) -> String {
     format!(
         "the columns of `{dataset}` differ in name or order between `{one}` and `{other}`, and `kind = \"csv\"` would \
-         match them by position: add `[data.schema]` to the run file, or give the files the same header and restart \
-         the sites that you change"
+         match them by position: add `[data.schema]` to the run file, or give the files the same header"
     )
 }

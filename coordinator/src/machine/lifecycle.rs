@@ -271,7 +271,7 @@ impl RoundMachine {
             self.close_schema_negotiation(out);
         } else if self.awaits(worker, round) {
             self.settle(worker, MemberState::Declined);
-            self.open.objections.forget(worker);
+            self.open.note_decline(worker, decline);
             if decline.is_lasting() && self.rules.rate.is_none() {
                 self.roster.note_unable(worker);
             }

@@ -7,7 +7,7 @@ use super::{
     AcceptedUpdate, Action, MachineSettings, MachineTimer, MemberState, Millis, RoundOpening, RunPhase,
     UpdateRejection, UpdateStats, UploadDecision, declines::SiteDeclines, mask_exclusions::MaskExclusions,
     objections::MaskingObjections, roster::WorkerRoster, schedule::RoundSchedule, secrets::RoundSecrets,
-    stragglers::ProgressTracker,
+    states::WorkerDecline, stragglers::ProgressTracker,
 };
 use masks::GroupSizes;
 use proto::{event::RunEvent, v1::RejectReason};
@@ -53,6 +53,9 @@ pub(super) struct OpenRound {
     /// Members of a secure round whose site owners must resolve an objection.
     #[serde(skip)]
     pub(super) objections: MaskingObjections,
+    /// Members whose last decline in this round had a cause that their site owners can repair.
+    #[serde(skip)]
+    repairable: BTreeSet<String>,
     /// The size of the last set of masked updates that left a member with too few neighbours, or 0.
     #[serde(skip)]
     pub(super) gaps: usize,
@@ -99,6 +102,13 @@ impl OpenRound {
             open.set_cohort(opening.cohort);
         }
         open
+    }
+
+    /// Replaces a member's earlier objection or decline.
+    pub(super) fn note_decline(&mut self, worker: &str, decline: &WorkerDecline) {
+        self.objections.forget(worker);
+        self.repairable.remove(worker);
+        self.repairable.extend(decline.is_repairable().then(|| worker.to_owned()));
     }
 
     /// Records why a worker declined or was rejected.
@@ -372,10 +382,24 @@ impl OpenRound {
     /// Returns whether waiting longer cannot bring another update.
     pub(super) fn is_waiting_futile(&self, roster: &WorkerRoster, rules: &MachineSettings) -> bool {
         if rules.secure || rules.fixed_members {
-            self.unanswered().is_empty() && !self.awaits_owners(roster, rules)
+            self.unanswered().is_empty()
+                && !self.awaits_owners(roster, rules)
+                && !self.awaits_repair(roster, rules)
         } else {
             self.all_have_refused()
         }
+    }
+
+    /// Returns whether a masked round waits for the repair of members that have trained before and failed a prompt
+    /// retry. Without other workers to sample, the next rounds would be void too, and would still cost privacy budget.
+    fn awaits_repair(&self, roster: &WorkerRoster, rules: &MachineSettings) -> bool {
+        let broken = self.repairable.iter().filter(|worker| {
+            self.cohort.get(*worker) == Some(&MemberState::Declined) && roster.committed.contains_key(*worker)
+        });
+        self.shortfalls > 0
+            && self.updates() > 0
+            && self.updates() + broken.count() >= self.needed(rules)
+            && roster.eligible(self.round, rules).iter().all(|worker| self.cohort.contains_key(*worker))
     }
 
     /// Excludes workers with mismatched masks from later masking groups, whose sums they would corrupt.
@@ -421,6 +445,7 @@ impl OpenRound {
         }
         self.circle.clear();
         self.ahead.clear();
+        self.repairable.clear();
         (self.is_spent, self.gaps) = (false, 0);
         self.objections = MaskingObjections::default();
         for worker in std::mem::take(&mut self.left_out) {

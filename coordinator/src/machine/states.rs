@@ -75,6 +75,11 @@ impl WorkerDecline {
         matches!(self.reason, DeclineReason::Model | DeclineReason::Spec)
     }
 
+    /// Returns whether the cause lies in the site's files or disk, which its owner can repair.
+    pub(super) fn is_repairable(&self) -> bool {
+        matches!(self.reason, DeclineReason::Data | DeclineReason::State)
+    }
+
     /// Returns whether a run that needs all of its members must fail. A transfer or a masking step can succeed when
     /// it is repeated.
     pub(super) fn ends_analysis(&self, rules: &MachineSettings) -> bool {

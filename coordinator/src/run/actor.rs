@@ -19,7 +19,9 @@ use super::{
     busy_workers::PendingJobs,
     commit_lock::CommitLock,
     confirmation::SiteConfirmations,
-    control, decision_in,
+    control,
+    csv_headers::CsvHeaders,
+    decision_in,
     display::RunDisplay,
     event_log::EventLog,
     final_model,
@@ -78,7 +80,7 @@ pub(crate) struct RunActor {
     pub(super) display: RunDisplay,
     pub(super) alerts: AlertBoard,
     pub(super) shards: ShardRegistry,
-    pub(super) csv_headers: schema_negotiation::CsvHeaders,
+    pub(super) csv_headers: CsvHeaders,
     pub(super) jobs: PendingJobs,
     pub(super) background: BackgroundJobs,
     pub(super) commit_lock: CommitLock,
@@ -123,7 +125,7 @@ impl RunActor {
             display: RunDisplay::new(&record, &machine),
             alerts: AlertBoard::new(&record),
             shards: ShardRegistry::new(&record),
-            csv_headers: schema_negotiation::CsvHeaders::default(),
+            csv_headers: CsvHeaders::default(),
             jobs: PendingJobs::default(),
             background: BackgroundJobs::new(results),
             commit_lock: CommitLock::default(),
@@ -282,7 +284,8 @@ impl RunActor {
             ActorCommand::Progress { worker, progress } => self.note_progress(worker, progress).await,
             ActorCommand::Central { round, result } => {
                 let host = self.parts.host.as_ref();
-                self.alerts.central = missing_metrics::explain_central(&self.shared.spec, host, &result);
+                self.alerts.central = missing_metrics::explain_central(&self.shared.spec, host, &result)
+                    .or_else(|| self.csv_headers.held_out_alert(&self.parts, &self.record));
                 self.metrics.record_central(round, result.ok().flatten());
                 self.process_metrics().await;
             }

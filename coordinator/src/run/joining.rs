@@ -7,6 +7,7 @@ use super::{
     actor::RunActor,
     alerts::{AlertSources, track_pause},
     confirmation::StartDecision,
+    csv_headers::HeaderConflict,
     key_exchange::key_exchange_timeout_ms,
     messages,
 };
@@ -173,12 +174,12 @@ impl RunActor {
     /// complete.
     async fn join(&mut self, worker: String) {
         let is_member = self.machine.members().contains(&worker);
-        let header = self.csv_headers.claim(&self.parts, &self.record, &worker);
-        // Only a newcomer to a model that has been trained is certain to be the one with the wrong columns.
-        if let (Err(reason), true) = (&header, is_member || self.record.round == 0) {
-            self.csv_headers.clear();
-            return self.handle(Event::Failed { reason: reason.clone() }).await;
-        }
+        let header =
+            match Box::pin(self.csv_headers.claim(&self.parts, &self.shared, &self.record, &worker)).await {
+                Ok(()) => Ok(()),
+                Err(HeaderConflict::Worker(why)) => Err(why),
+                Err(HeaderConflict::Run(reason)) => return self.handle(Event::Failed { reason }).await,
+            };
         if let Err(why) =
             header.and_then(|()| self.shards.claim(&worker, self.parts.fleet.share(&worker), is_member))
         {

@@ -19,6 +19,7 @@ mod commit_lock;
 mod confirmation;
 mod context;
 mod control;
+mod csv_headers;
 mod decompression;
 mod deletion;
 mod display;

@@ -7,7 +7,6 @@ use crate::{
 };
 use proto::{
     alert::AlertKind,
-    csv_header,
     event::RunEvent,
     model::{InitialModelData, ModelParts},
     spec::{
@@ -21,38 +20,6 @@ use proto::{
     v1::RunAlert,
 };
 use std::{collections::BTreeMap, sync::Arc};
-
-/// The header digests of the workers that have joined a run without a schema.
-#[derive(Debug, Default)]
-pub(super) struct CsvHeaders(BTreeMap<String, String>);
-
-impl CsvHeaders {
-    /// Registers the header of a joining worker. Fails if it differs from that of the others.
-    pub(super) fn claim(
-        &mut self,
-        parts: &RunContext,
-        record: &RunRecord,
-        worker: &str,
-    ) -> Result<(), String> {
-        let dataset = &record.spec.data.name;
-        let applies =
-            record.has_model() && !record.has_ended() && csv_header::reads_by_position(&record.spec);
-        let Some(digest) = parts.fleet.csv_header(worker, dataset).filter(|_| applies) else { return Ok(()) };
-        // The registered headers are all equal, so one comparison suffices.
-        if let Some((other, theirs)) = self.0.iter().find(|(other, _)| *other != worker)
-            && *theirs != digest
-        {
-            return Err(csv_header::mismatch(dataset, other, worker));
-        }
-        self.0.insert(worker.to_owned(), digest);
-        Ok(())
-    }
-
-    /// Forgets all headers, so that the run can be resumed after a repair.
-    pub(super) fn clear(&mut self) {
-        self.0.clear();
-    }
-}
 
 /// Returns a new record for a run that has not started, or `None` if the record stays. The new record has no
 /// model if all workers with the data can describe it. If one cannot, the model is built from the

@@ -69,6 +69,7 @@ pub(crate) fn delete_run_rows(
     let transaction = store.database.begin_write()?;
     let tombstone = Tombstone::new(record, run_index::has_descendant(store, id)?);
     transaction.remove(RUNS, id)?;
+    transaction.remove(META, &super::csv_headers::key(id))?;
     for table in [EVENTS, METRICS, EVALUATIONS] {
         transaction.delete(table.id, (id, 0).into(), (id, u64::MAX).into())?;
     }

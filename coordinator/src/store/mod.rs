@@ -16,6 +16,7 @@ mod best_round;
 mod blobs;
 mod budget;
 mod chunk_pool;
+pub(crate) mod csv_headers;
 mod damage;
 mod deletion;
 mod directory;

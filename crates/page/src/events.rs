@@ -213,7 +213,7 @@ fn round_line(event: &RunEvent) -> String {
             } else {
                 format!("also assigned: {}", names(substitutes))
             };
-            format!("round {round}: deadline passed with {updates} of {needed} updates; {more}")
+            format!("round {round}: only {updates} of {needed} updates; {more}")
         }
         RunEvent::StatesReset { round, reason } => {
             format!("round {round}: every worker begins with an empty client state, since {reason}")
@@ -440,11 +440,11 @@ pub(crate) mod tests {
             ),
             (
                 RunEvent::RoundShort { round, updates: 1, needed: 3, substitutes: vec![] },
-                "round 3: deadline passed with 1 of 3 updates; no other workers are available",
+                "round 3: only 1 of 3 updates; no other workers are available",
             ),
             (
                 RunEvent::RoundShort { round, updates: 1, needed: 3, substitutes: owned(&["c"]) },
-                "round 3: deadline passed with 1 of 3 updates; also assigned: c",
+                "round 3: only 1 of 3 updates; also assigned: c",
             ),
             (
                 RunEvent::RoundCommitted { round, participants: 2, model_digest: Digest::hash(b"") },

@@ -1,8 +1,9 @@
 //! Opens and reads the session's gRPC stream, and converts outgoing messages to protobuf.
 
 use super::{
-    TaggedEvent, deleted_runs::DeletionListener, fencing::LeaderFence, jobs::QueuedCheck,
-    masked_scores::ScoreMasker, private_runs::PrivateRunLog, rollback_detection::RoundHistory,
+    TaggedEvent, csv_headers::AnnouncedHeaders, deleted_runs::DeletionListener, fencing::LeaderFence,
+    jobs::QueuedCheck, masked_scores::ScoreMasker, private_runs::PrivateRunLog,
+    rollback_detection::RoundHistory,
 };
 use crate::site::data_description::DescribableDatasets;
 use crate::{
@@ -30,6 +31,7 @@ use tokio_stream::wrappers::ReceiverStream;
 pub(super) struct DirectReplies {
     pub(super) config: Arc<Config>,
     pub(super) fence: Arc<LeaderFence>,
+    pub(super) headers: Arc<AnnouncedHeaders>,
     pub(super) out: mpsc::WeakSender<WorkerMessage>,
     pub(super) score_masker: Option<ScoreMasker>,
     pub(super) checks: mpsc::Sender<QueuedCheck>,
@@ -47,9 +49,13 @@ pub(super) async fn run_connection(
     is_arriving: Arc<AtomicBool>,
     id: u64,
 ) {
-    let why = match read_session(&route, queue, replies, &events, &round_history, &is_arriving, id).await {
-        Ok(()) => "the coordinator closed the session".to_owned(),
-        Err(why) => why,
+    let headers = Arc::clone(&replies.headers);
+    let why = tokio::select! {
+        biased;
+        ended = read_session(&route, queue, replies, &events, &round_history, &is_arriving, id) => {
+            ended.err().unwrap_or_else(|| "the coordinator closed the session".to_owned())
+        }
+        why = headers.wait_for_change() => why,
     };
     let _ = events.send((Some(id), SessionEvent::Lost(why))).await;
 }
@@ -84,7 +90,7 @@ fn ended_runs(message: &current::CoordinatorMessage) -> Option<Vec<String>> {
 async fn read_session(
     route: &CoordinatorRoute,
     queue: mpsc::Receiver<WorkerMessage>,
-    DirectReplies { config, fence, out, mut score_masker, checks, mut deletions }: DirectReplies,
+    DirectReplies { config, fence, headers, out, mut score_masker, checks, mut deletions }: DirectReplies,
     events: &mpsc::Sender<TaggedEvent>,
     round_history: &Arc<RoundHistory>,
     is_arriving: &Arc<AtomicBool>,
@@ -99,6 +105,7 @@ async fn read_session(
         if !handshake.is_complete {
             handshake.is_complete = fence.admit(&message).await?;
         }
+        headers.admit(&message).await?;
         // The message is complete and now counts as a heartbeat itself.
         is_arriving.store(false, Ordering::Relaxed);
         if round_history.observe(&message) {
@@ -163,12 +170,13 @@ pub(super) fn to_worker_message(
     config: &Config,
     models: &[current::ModelOffer],
     described: &DescribableDatasets,
+    headers: &AnnouncedHeaders,
     round_history: &RoundHistory,
 ) -> WorkerMessage {
     let body = match outgoing {
         OutgoingMessage::Hello => Body::Hello(current::Hello {
             protocol_version: PROTOCOL_VERSION,
-            capabilities: capabilities(config),
+            capabilities: capabilities(config, headers),
             worker: config.name.to_string(),
             program: format!("starling {}", proto::build_info::version()),
             datasets: config.datasets.keys().cloned().collect(),
@@ -215,7 +223,7 @@ fn observed_runs(config: &Config, round_history: &RoundHistory) -> Vec<current::
 }
 
 /// Lists this worker's optional features. Masking is available only if the owner has configured a secret.
-fn capabilities(config: &Config) -> Vec<String> {
+fn capabilities(config: &Config, headers: &AnnouncedHeaders) -> Vec<String> {
     let masks = config.secure.as_ref().map(|_| MASKS);
     let offers = consent::is_required(config).then_some(OFFERS);
     let models = config.keeps_results().then_some(FINAL_MODELS);
@@ -228,8 +236,6 @@ fn capabilities(config: &Config) -> Vec<String> {
         .chain(offers)
         .chain(models)
         .map(ToOwned::to_owned)
-        .chain(config.datasets.iter().filter_map(|(name, source)| {
-            Some(proto::csv_header::capability_prefix(name) + &data::csv_header_digest(source)?)
-        }))
+        .chain(headers.capabilities.iter().cloned())
         .collect()
 }

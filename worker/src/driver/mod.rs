@@ -7,6 +7,7 @@ mod activity;
 mod connection;
 mod consent;
 mod credentials;
+mod csv_headers;
 mod deleted_runs;
 mod fencing;
 mod health;
@@ -224,6 +225,7 @@ struct SessionConnection {
     id: u64,
     out: mpsc::Sender<WorkerMessage>,
     task: AbortHandle,
+    headers: Arc<csv_headers::AnnouncedHeaders>,
     /// Whether part of a message has arrived since the last timer fired.
     is_arriving: Arc<AtomicBool>,
 }
@@ -341,16 +343,16 @@ impl SessionDriver {
             }
             SessionAction::Up => self.publish_connection(),
             SessionAction::Send(outgoing) => {
+                let Some(connection) = &self.connection else { return };
                 let message = connection::to_worker_message(
                     &outgoing,
                     &self.config,
                     &self.models,
                     &self.described,
+                    &connection.headers,
                     &self.round_history,
                 );
-                if let Some(connection) = &self.connection
-                    && connection.out.try_send(message).is_err()
-                {
+                if connection.out.try_send(message).is_err() {
                     self.own
                         .push_back(SessionEvent::Lost("the connection no longer accepts messages".into()));
                 }
@@ -397,12 +399,14 @@ impl SessionDriver {
         let id = self.opened;
         let (out, queue) = mpsc::channel(SESSION_QUEUE);
         let is_arriving = Arc::<AtomicBool>::default();
+        let headers = Arc::new(csv_headers::AnnouncedHeaders::new(&self.config));
         let task = self.tasks.spawn(connection::run_connection(
             self.credentials.route.clone(),
             queue,
             connection::DirectReplies {
                 config: Arc::clone(&self.config),
                 fence: Arc::clone(&self.fence),
+                headers: Arc::clone(&headers),
                 out: out.downgrade(),
                 score_masker: self.score_masker.clone(),
                 checks: self.checks.clone(),
@@ -413,7 +417,7 @@ impl SessionDriver {
             Arc::clone(&is_arriving),
             id,
         ));
-        self.connection = Some(SessionConnection { id, out, task, is_arriving });
+        self.connection = Some(SessionConnection { id, out, task, headers, is_arriving });
     }
 
     fn publish_connection(&mut self) {

@@ -256,7 +256,11 @@ impl PrivacyLedgers {
     pub(crate) fn journal_for(&self, payment: &PrivacyCharge) -> Result<PrivacyJournal, LedgerError> {
         let (mut journal, ..) = self.journal_for_append(&payment.dataset, payment.unit, payment.adjacency);
         let adopted = journal.adopt_guarantee(payment.unit, payment.adjacency);
-        adopted.map_err(|mismatch| LedgerError::Refused(format!("this worker: {mismatch}")))?;
+        adopted.map_err(|mismatch| {
+            LedgerError::Refused(format!(
+                "this worker: {mismatch}; the site owner must run it with `--state-dir`"
+            ))
+        })?;
         Ok(journal)
     }
 

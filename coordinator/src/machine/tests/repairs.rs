@@ -100,3 +100,33 @@ fn a_mask_mismatch_ends_when_either_side_has_restarted() {
         assert_eq!(run.machine.take_readmitted().contains("c"), returns);
     }
 }
+
+#[test]
+fn a_masked_round_waits_for_the_repair_of_a_site_that_it_cannot_replace() {
+    for (reason, has_trained, has_spare, waits) in [
+        (DeclineReason::Data, true, false, true),
+        (DeclineReason::State, true, false, true),
+        (DeclineReason::Privacy, true, false, false),
+        (DeclineReason::Data, false, false, false),
+        (DeclineReason::Data, true, true, false),
+    ] {
+        let mut run = open(MachineSettings { secure: true, min_updates: 3, ..rules() });
+        run.machine.roster.committed.extend(has_trained.then(|| ("c".to_owned(), 0)));
+        if has_spare {
+            run.join(1, &["d"]);
+        }
+        run.update(2, "a", 0);
+        run.update(2, "b", 0);
+        let ends_attempt = |run: &mut Scenario| {
+            let actions =
+                run.at(3, Event::Declined { worker: "c".into(), round: 0, reason, detail: String::new() });
+            actions
+                .iter()
+                .any(|action| matches!(action, Action::Arm { token: MachineTimer::Deadline { .. }, .. }))
+        };
+        assert!(ends_attempt(&mut run), "the first retry is prompt");
+        run.at(3, Event::Timer(MachineTimer::Deadline { round: 0, attempt: 0 }));
+        assert_eq!(ends_attempt(&mut run), !waits, "{reason:?}, {has_trained}, {has_spare}");
+        assert!(restart(&mut run));
+    }
+}

@@ -235,8 +235,9 @@ fn intern(keys: &[String]) -> KeyColumn {
 /// for a file without a readable header.
 pub fn csv_header_digest(source: &crate::DataSource) -> Option<String> {
     let crate::DataSource::Csv { path, label, key, header: true, .. } = source else { return None };
-    // A first line without the label may be a record.
-    let names = csv_header(path).ok().filter(|names| names.contains(label))?;
+    // The first line may be a record if it lacks the label's name, or if that name is a number.
+    let names =
+        csv_header(path).ok().filter(|names| names.contains(label) && label.parse::<f64>().is_err())?;
     let features = names.iter().filter(|name| *name != label && Some(*name) != key.as_ref());
     let features: Vec<_> =
         features.map(|name| spec::schema::normalise_name(name) + &analyses::name_symbols(name)).collect();
