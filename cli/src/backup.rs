@@ -93,7 +93,7 @@ pub(crate) async fn main(args: &BackupArgs) -> Result<(), CommandError> {
     let size = table::bytes(bytes);
     output::line(format!(
         "{} and {}, {new} of them new, in {} ({size} fetched){lacks}; to restore, start a coordinator with this \
-         folder as `data_dir`",
+         folder as `data_dir`, or pass it to `starling store migrate --from`",
         table::pluralise(runs as usize, "run"),
         table::pluralise(saved, "vector"),
         args.to.display()

@@ -17,6 +17,9 @@ use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 
+/// The advice if more than one address of a list reports that it leads.
+pub(crate) const SEVERAL_LEADERS: &str = "if they are separate coordinators, give them the same [store], or each keeps its own runs and privacy ledgers";
+
 /// Probes the health endpoint of a coordinator, relay, worker or peer.
 ///
 /// Exits with 0 if the process is serving, 1 if it is not, and 69 if it does not respond.
@@ -80,6 +83,9 @@ async fn check_several(args: &HealthArgs, addresses: &[&str]) -> Result<(), Comm
         } else {
             format!("{address:width$}  {:7}  {}", role.unwrap_or("-"), error.unwrap_or(status))
         })?;
+    }
+    if answers.iter().flatten().filter(|(role, _)| *role == Some("leader")).count() > 1 {
+        output::note(format!("warning: several addresses lead; {SEVERAL_LEADERS}"));
     }
     if answers.iter().flatten().any(|(_, status)| *status == ServingStatus::Serving) {
         return Ok(());

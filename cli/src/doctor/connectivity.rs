@@ -53,7 +53,9 @@ pub(super) async fn check(
                 report.ok("role", "standby");
             }
             Ok(Ok(true)) => {
-                if has_several {
+                if leader.is_some() {
+                    report.warn("role", "a second leader", crate::health::SEVERAL_LEADERS);
+                } else if has_several {
                     report.ok("role", "leader");
                 }
                 leader = Some(channel);

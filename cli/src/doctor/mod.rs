@@ -227,7 +227,11 @@ fn coordinator(file: &Path) -> Vec<CheckResult> {
     disk::folder(&mut report, "data directory", &config.data_dir);
     match coordinator::store::check_shared_store(&config) {
         Ok(Some(state)) => report.ok("store", format!("PostgreSQL and object storage answer, and {state}")),
-        Err(error) => report.fail("store", error, "this coordinator cannot lead until that is fixed"),
+        Err(error) => report.fail(
+            "store",
+            error.to_string().trim_start_matches("store: "),
+            "this coordinator cannot lead until that is fixed",
+        ),
         Ok(None) => match coordinator::store::check_database_present(&config.data_dir) {
             Ok(()) => {}
             Err(error) if error.is_misconfiguration() => {

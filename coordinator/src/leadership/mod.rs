@@ -55,7 +55,7 @@ pub(crate) async fn serve(
     if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
         return Err(crate::store::misconfigured("[store] needs Tokio's multi-thread runtime").into());
     }
-    let candidate = Arc::new(Mutex::new(Candidate::new(store)?));
+    let candidate = Arc::new(Mutex::new(Candidate::new(store)?.with_common_settings(config)?));
     let _folder_lock = lock_cache_folder(&config.data_dir)?;
     let (listener, health) = (SharedListener(Arc::new(Mutex::new(listener))), bind_health(config).await?);
     let shutdown = shutdown.shared();
@@ -130,7 +130,11 @@ async fn await_lease(
             Err(error) => return Err(error),
         };
         if reason != logged {
-            tracing::info!("this coordinator is a standby: {reason}");
+            if pause == POLL {
+                tracing::info!("this coordinator is a standby: {reason}");
+            } else {
+                tracing::warn!("this coordinator is a standby, and cannot take over: {reason}");
+            }
             logged = reason;
         }
         tokio::time::sleep(pause).await;

@@ -107,6 +107,7 @@ async fn delete(
     let summary = run.summary.borrow().clone();
     let model = if summary.model_digest.is_empty() { "none" } else { &summary.model_digest };
     let outcome = format!("ok: deleted {cause}; rounds: {}; model: {model}", summary.committed);
+    let remote_bytes = parts.store.blobs().remote_bytes(&id);
     delete_rows(run, AuditNote { subject: id.clone(), outcome, ..note }).await?;
     let freed_bytes = blocking(parts, move |parts| {
         parts.fleet.remove_run(&id);
@@ -118,6 +119,7 @@ async fn delete(
         })
     })
     .await?;
+    let freed_bytes = remote_bytes.unwrap_or(freed_bytes);
     tracing::info!(run = summary.id, freed_bytes, "deleted {cause}");
     Ok(v1::RunDeletion { run: summary.id, rounds: summary.committed, freed_bytes })
 }

@@ -44,7 +44,7 @@ pub fn migrate_store(
     }
 }
 
-/// Connects to the shared store without changing it, and describes its state. Returns `None` for an embedded store.
+/// Connects to the shared store without changing its records, and describes its state. Returns `None` for an embedded store.
 ///
 /// # Errors
 /// Names the service or the setting that would keep a coordinator from leading.
@@ -53,7 +53,7 @@ pub fn check_shared_store(config: &Settings) -> Result<Option<&'static str>, Sto
         None => Ok(None),
         #[cfg(feature = "connectors")]
         Some(settings) => {
-            let state = Candidate::new(settings)?.inspect()?;
+            let state = Candidate::new(settings)?.with_common_settings(config)?.inspect()?;
             check_cache_folder(&config.data_dir).map(|()| Some(state))
         }
         #[cfg(not(feature = "connectors"))]

@@ -44,6 +44,9 @@ pub(super) trait VectorOrigin: std::fmt::Debug + Send + Sync {
 
     /// Returns whether a run refers to a vector that is known to be gone.
     fn is_lost(&self, digest: Digest) -> bool;
+
+    /// Returns the size of a run's vectors.
+    fn stored_bytes(&self, run: &str) -> u64;
 }
 
 /// A directory of vector files, each named by its digest.
@@ -122,6 +125,11 @@ impl BlobStore {
     /// Returns whether the durable copies are in object storage.
     pub(crate) fn is_cache(&self) -> bool {
         self.origin.is_some()
+    }
+
+    /// Returns the size of a run's vectors in object storage, or `None` for the embedded store.
+    pub(crate) fn remote_bytes(&self, run: &str) -> Option<u64> {
+        self.origin.as_ref().map(|origin| origin.stored_bytes(run))
     }
 
     fn download_if_uncached(&self, digest: Digest) -> Result<Option<File>, StoreError> {

@@ -28,8 +28,14 @@ pub(crate) fn verify_vectors(blobs: &BlobStore, run: &RunRecord) -> Result<(), S
 /// Names the run and the vector whose file is missing, and explains how to get it back.
 pub(crate) fn describe_missing(blobs: &BlobStore, run: &RunRecord, digest: Digest) -> String {
     let cause = if blobs.is_cache() { "object storage lacks it, and the leader has" } else { "there is" };
+    // Only a commit uploads the file again.
+    let caveat = if blobs.is_cache() {
+        ", and resume or export the run before the leader changes or restarts"
+    } else {
+        ""
+    };
     format!(
-        "{} of run `{}` is missing: {cause} no file {}; copy it from the folder `vectors` of a backup",
+        "{} of run `{}` is missing: {cause} no file {}; copy it from the folder `vectors` of a backup{caveat}",
         vector_name(run, digest),
         run.id,
         blobs.path(digest).display()

@@ -4,7 +4,7 @@
 //! that was lost, for example in a failed copy.
 
 use super::{
-    DATABASE, MIGRATED_DATABASE, StoreError, VECTORS,
+    CACHE_MARKER, DATABASE, MIGRATED_DATABASE, StoreError, VECTORS,
     handle::{self, DatabaseHandle},
     misconfigured,
 };
@@ -25,6 +25,13 @@ pub fn check_database_present(dir: &Path) -> Result<(), StoreError> {
             return Err(misconfigured(format!(
                 "{} was migrated to PostgreSQL; start the coordinator with that [store] section. If the migration \
                  did not finish, rename {MIGRATED_DATABASE} to {DATABASE} and repeat it",
+                dir.display()
+            )));
+        }
+        Err(_) if dir.join(CACHE_MARKER).exists() => {
+            return Err(misconfigured(format!(
+                "{} is the cache of a shared store, and has no runs, privacy ledgers or revocations; add the [store] \
+                 section again, or restore a backup as `data_dir`",
                 dir.display()
             )));
         }

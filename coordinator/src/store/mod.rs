@@ -88,6 +88,8 @@ pub(crate) const DATABASE: &str = "starling.redb";
 pub(crate) const COPIES: &str = ".backup-";
 /// The database's file name after `starling store migrate`.
 const MIGRATED_DATABASE: &str = "starling.redb.migrated";
+/// The empty file that marks a data directory as the cache of a shared store.
+const CACHE_MARKER: &str = "shared-store";
 const FORMAT: u64 = 1;
 /// The folder of the vector files in a data directory.
 const VECTORS: &str = "vectors";

@@ -29,7 +29,8 @@ const WEED_PORTS: [&str; 8] = [
     "volume.port.grpc",
 ];
 const CREDENTIALS: &str = r#"{"identities": [{"name": "test", "actions": ["Admin", "Read", "Write", "List"],
-    "credentials": [{"accessKey": "test", "secretKey": "test-key"}]}]}"#;
+    "credentials": [{"accessKey": "test", "secretKey": "test-key"}]},
+    {"name": "reader", "actions": ["Read", "List"], "credentials": [{"accessKey": "reader", "secretKey": "test-key"}]}]}"#;
 
 /// Returns a `[store]` section for a new store if the test runs under [`StoreServers::run_tests`].
 pub fn inherited_section(folder: &TempDir) -> Option<String> {

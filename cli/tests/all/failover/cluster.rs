@@ -62,7 +62,7 @@ impl Cluster {
         wait_until("a leader", || self.fleet.run_json(&["run", "list"]).ok());
     }
 
-    fn start(&mut self, index: usize) {
+    pub(super) fn start(&mut self, index: usize) {
         let child = daemon(starling(), "coordinator", &self.fleet.path(NAMES[index])).spawn().unwrap();
         self.coordinators[index] = Some(ChildGuard(child));
     }

@@ -4,7 +4,7 @@ mod cluster;
 mod proxy;
 
 use crate::{
-    fleet::{ProcessFleet, WORKERS, wait_until},
+    fleet::{ProcessFleet, WORKERS, starling, wait_until},
     relayed::{ChildGuard, Region},
 };
 use cluster::{Cluster, NAMES};
@@ -189,4 +189,40 @@ fn a_database_rollback_blocks_private_runs_until_the_sites_report() {
     wait_until("reconciliation", || cluster.fleet.run_json(&["privacy", "ledger", "reconcile"]).ok());
     assert_eq!(charged_releases(&cluster.fleet), Some(5));
     submit_private(&cluster.fleet, 1).unwrap();
+}
+
+#[test]
+#[ignore = "needs PostgreSQL and SeaweedFS"]
+fn a_coordinator_whose_settings_differ_from_the_leaders_does_not_start() {
+    let mut cluster = Cluster::new();
+    cluster.start(0);
+    wait_until("a leader", || cluster.fleet.run_json(&["run", "list"]).ok());
+    cluster.command("ca init --dir other");
+    let file = cluster.fleet.path("b.toml");
+    let text = fs::read_to_string(&file).unwrap();
+    let with_budget = format!("{text}[budgets]\ndigits = {{ epsilon = 0.01, delta = 1e-5 }}\n");
+    let authority = text.split(['"', '\'']).find(|value| value.ends_with("authority.pem")).unwrap();
+    for (changed, cause) in [
+        (with_budget.clone(), "`[budgets]` differs"),
+        (
+            text.replace(authority, cluster.fleet.path("other/authority.pem").to_str().unwrap()),
+            "`tls.authority` differs",
+        ),
+        (text.split_once("[store]").unwrap().0.to_owned(), "the cache of a shared store"),
+    ] {
+        fs::write(&file, changed).unwrap();
+        for command in [["doctor", "--coordinator-config"], ["coordinator", "--config"]] {
+            let output = starling().args(command).arg(&file).output().unwrap();
+            let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            assert!(!output.status.success() && printed.contains(cause), "{cause}: {printed}");
+        }
+    }
+
+    // The settings can change once all coordinators have stopped.
+    cluster.coordinators[0] = None;
+    cluster.servers.sql("UPDATE test.lease SET expires = '-infinity'");
+    fs::write(&file, with_budget).unwrap();
+    cluster.start(1);
+    wait_until("a leader", || cluster.fleet.run_json(&["run", "list"]).ok());
+    assert!(submit_private(&cluster.fleet, 9).unwrap_err().contains("budget"));
 }

@@ -21,8 +21,9 @@ use std::{
     time::Duration,
 };
 
-/// Objects are stored in parts of this size, which bounds the memory of a transfer.
-const PART_BYTES: u64 = 8 << 20;
+/// The bounds of a part's size, which belong to the stored format. The upper one limits the memory of a transfer.
+const PART_BYTES_MIN: u64 = 2 << 20;
+const PART_BYTES_MAX: u64 = 8 << 20;
 const PARTS_IN_FLIGHT: usize = 4;
 const OBJECTS: &str = "objects";
 const MARKS: &str = "marks";
@@ -32,7 +33,7 @@ const MARKS: &str = "marks";
 pub(super) struct Object {
     name: String,
     key: Digest,
-    bytes: u64,
+    pub(super) bytes: u64,
 }
 
 impl Object {
@@ -41,9 +42,14 @@ impl Object {
         Self { name, key: Digest(identity::random()), bytes }
     }
 
+    /// Small models are split too, because a server hashes each part on one core.
+    fn part_bytes(&self) -> u64 {
+        self.bytes.div_ceil(4).clamp(PART_BYTES_MIN, PART_BYTES_MAX)
+    }
+
     /// Returns the names of the parts.
     pub(super) fn parts(&self) -> Vec<String> {
-        (0..self.bytes.div_ceil(PART_BYTES)).map(|index| format!("{}.{index}", self.name)).collect()
+        (0..self.bytes.div_ceil(self.part_bytes())).map(|index| format!("{}.{index}", self.name)).collect()
     }
 
     fn cipher(&self, part: usize) -> (LessSafeKey, Nonce) {
@@ -124,8 +130,8 @@ impl Bucket {
         read: &dyn Fn(&mut [u8], u64) -> io::Result<()>,
     ) -> Result<(), StoreError> {
         let uploads = stream::iter(object.parts()).enumerate().map(|(index, name)| async move {
-            let offset = index as u64 * PART_BYTES;
-            let length = PART_BYTES.min(object.bytes - offset) as usize;
+            let offset = index as u64 * object.part_bytes();
+            let length = object.part_bytes().min(object.bytes - offset) as usize;
             let mut part = vec![0; length + MAX_TAG_LEN];
             part.truncate(length);
             read(&mut part, offset).map_err(unavailable)?;
@@ -202,6 +208,11 @@ impl Bucket {
         Ok(())
     }
 
+    /// Checks that the bucket accepts writes.
+    pub(super) async fn probe(&self) -> Result<(), StoreError> {
+        self.client.put(&self.path("probes", "write"), "ok".into()).await.map(drop).map_err(failure)
+    }
+
     pub(super) async fn delete_mark(&self, mark: &CommitMark) -> Result<(), StoreError> {
         self.delete(MARKS, &mark.epoch.to_string()).await
     }
@@ -216,9 +227,12 @@ fn failure(error: object_store::Error) -> StoreError {
     let cause = code.map_or(cause.as_str(), |(code, _)| code);
     let advice = match cause {
         "NoSuchBucket" => "create the bucket, or correct `url`",
-        "AccessDenied" | "InvalidAccessKeyId" | "SignatureDoesNotMatch" => "check the credentials",
+        "AccessDenied" | "InvalidAccessKeyId" | "SignatureDoesNotMatch" => {
+            "check the credentials and their permissions"
+        }
         "AuthorizationHeaderMalformed" => "check `region`",
         _ if cause.contains("certificate") => "check `endpoint` and `ca_file`",
+        _ if cause.contains("InvalidContentType") => "the server does not use TLS, so check `endpoint`",
         _ => return unavailable(format!("object storage: {cause}")),
     };
     misconfigured(format!("object storage: {cause}; {advice} under [store.objects]"))

@@ -131,6 +131,13 @@ impl Connection {
             ));
         }
         if server.get(2) {
+            let query = "SELECT coalesce(has_schema_privilege(current_schema(), 'CREATE'), \
+                has_database_privilege(current_database(), 'CREATE'))";
+            if !client.query_one(query, &[]).await.map_err(failure)?.get::<_, bool>(0) {
+                return Err(misconfigured(format!(
+                    "PostgreSQL: the tables cannot be created; {PRIVILEGE_ADVICE}"
+                )));
+            }
             return Ok(false);
         }
         match client.query_one("SELECT format FROM lease", &[]).await.map_err(failure)?.get(0) {
@@ -141,6 +148,9 @@ impl Connection {
         }
     }
 }
+
+const PRIVILEGE_ADVICE: &str =
+    "grant the user CREATE on the database, or make it the owner of `store.schema`";
 
 /// Returns whether the statement may have taken effect despite this error.
 pub(super) fn is_uncertain(error: &tokio_postgres::Error) -> bool {
@@ -156,9 +166,11 @@ pub(super) fn failure(error: tokio_postgres::Error) -> StoreError {
         (None, Some(cause)) => format!("PostgreSQL: {error}: {cause}"),
         (None, None) => format!("PostgreSQL: {error}"),
     };
-    // Failed authentication, an unknown database and missing privileges.
-    let is_refused =
-        error.code().is_some_and(|state| ["28000", "28P01", "3D000", "42501"].contains(&state.code()));
+    if error.code() == Some(&tokio_postgres::error::SqlState::INSUFFICIENT_PRIVILEGE) {
+        return misconfigured(format!("{text}; {PRIVILEGE_ADVICE}"));
+    }
+    // Failed authentication and an unknown database.
+    let is_refused = error.code().is_some_and(|state| ["28000", "28P01", "3D000"].contains(&state.code()));
     if is_refused
         || ["certificate", "does not support TLS", "password missing"]
             .iter()

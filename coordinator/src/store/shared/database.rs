@@ -245,6 +245,12 @@ impl VectorOrigin for SharedDatabase {
         }
     }
 
+    fn stored_bytes(&self, run: &str) -> u64 {
+        lock(&self.manifests)
+            .get(run)
+            .map_or(0, |manifest| manifest.vectors.values().map(|object| object.bytes).sum())
+    }
+
     fn is_lost(&self, digest: Digest) -> bool {
         lock(&self.lost).contains(&digest)
     }

@@ -13,7 +13,7 @@ use super::{
 use crate::store::StoreError;
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicI64, Ordering::SeqCst},
     },
     time::Duration,
@@ -38,6 +38,7 @@ pub(super) struct Lease {
     pub(super) connection: Connection,
     pub(super) bucket: Bucket,
     pub(super) ended: CancellationToken,
+    pub(super) end_reason: OnceLock<String>,
     pub(super) deletions: TaskTracker,
 }
 
@@ -66,7 +67,7 @@ impl Lease {
                 Ok(Err(error)) if renewed.elapsed() < self.duration => {
                     tracing::warn!(error = %failure(error), "the lease was not renewed");
                 }
-                _ => drop(self.end("the lease has expired")),
+                _ => drop(self.end("its lease in PostgreSQL was not renewed in time")),
             }
         }
     }
@@ -96,6 +97,7 @@ impl Lease {
         if !self.ended.is_cancelled() {
             tracing::warn!(epoch = self.epoch, "this coordinator stops leading: {why}");
         }
+        self.end_reason.get_or_init(|| why.to_owned());
         self.ended.cancel();
         unavailable(why)
     }
@@ -103,7 +105,10 @@ impl Lease {
     /// Blocks until `work` is done or the term ends.
     pub(super) fn wait<T>(&self, work: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
         block_on(self.ended.run_until_cancelled(work))
-            .unwrap_or_else(|| Err(unavailable("this coordinator is no longer the leader")))
+            .unwrap_or_else(|| {
+            let why = self.end_reason.get().map_or("it has handed over", String::as_str);
+            Err(unavailable(format!("this coordinator is no longer the leader ({why}), and a write may or may not have been stored")))
+        })
     }
 
     /// Repeats an idempotent statement until the database has answered it.

@@ -34,7 +34,7 @@ use std::{
 };
 
 /// The key that is present while a migration is unfinished.
-const MIGRATING: &str = "migrating";
+pub(super) const MIGRATING: &str = "migrating";
 /// A commit ends once its rows reach this size.
 const BATCH_BYTES: usize = 1 << 20;
 const POLL: Duration = Duration::from_millis(250);

@@ -1,6 +1,7 @@
 //! The store that several coordinators share: rows in PostgreSQL, and vectors in S3-compatible storage.
 
 mod bucket;
+mod common_settings;
 mod connection;
 mod database;
 mod lease;
@@ -12,13 +13,14 @@ mod tests;
 mod transaction;
 
 use super::{
-    BlobStore, DATABASE, Store, StoreError, StoreSettings,
+    BlobStore, CACHE_MARKER, DATABASE, Store, StoreError, StoreSettings,
     backend::Query,
     misconfigured,
     reconciliation::ROLLED_BACK,
     tables::{META, RowValue},
 };
 use bucket::{Bucket, CommitMark};
+use common_settings::CommonSettings;
 use connection::{Connection, failure};
 use database::SharedDatabase;
 use lease::Lease;
@@ -26,17 +28,21 @@ use std::{
     fmt::Display,
     fs::{self, File},
     path::Path,
-    sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, atomic::Ordering},
+    sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError, atomic::Ordering},
     time::Duration,
 };
 use tokio::{
     runtime::{Builder, Runtime},
     time::{Instant, timeout},
 };
+use tokio_postgres::types::Type;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// The folder in the data directory that holds each term's vector files.
 const VECTOR_CACHE: &str = "vector-cache";
+
+const UNFINISHED_MIGRATION: &str =
+    "a migration into this store did not finish; repeat `starling store migrate`";
 
 /// The time for one attempt to reach both services.
 const ATTEMPT: Duration = Duration::from_secs(15);
@@ -86,6 +92,9 @@ pub(crate) struct Candidate {
     settings: StoreSettings,
     connection: Connection,
     bucket: Bucket,
+    common: CommonSettings,
+    /// When the bucket last accepted a write.
+    probed_at: Option<Instant>,
     is_checked: bool,
     has_led: bool,
 }
@@ -136,6 +145,8 @@ pub(crate) fn lock_cache_folder(folder: &Path) -> Result<File, StoreError> {
         |error: std::io::Error| StoreError::Directory { path: folder.to_owned(), detail: error.to_string() };
     let file = fs::create_dir_all(folder).and_then(|()| File::open(folder)).map_err(failed)?;
     file.try_lock().map_err(|_| StoreError::InUse { path: folder.to_owned(), holder: String::new() })?;
+    // A full disk must not prevent the start.
+    let _ = File::create(folder.join(CACHE_MARKER));
     Ok(file)
 }
 
@@ -167,7 +178,20 @@ impl Candidate {
         // This fails only if the process has a provider already.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let (connection, bucket) = (Connection::new(settings)?, Bucket::new(&settings.objects)?);
-        Ok(Self { settings: settings.clone(), connection, bucket, is_checked: false, has_led: false })
+        Ok(Self {
+            settings: settings.clone(),
+            connection,
+            bucket,
+            common: CommonSettings::default(),
+            probed_at: None,
+            is_checked: false,
+            has_led: false,
+        })
+    }
+
+    /// Makes this candidate compare its configuration with the leader's.
+    pub(crate) fn with_common_settings(self, config: &crate::Settings) -> Result<Self, StoreError> {
+        Ok(Self { common: CommonSettings::new(config)?, ..self })
     }
 
     /// Returns whether the settings have worked once, so that a later refusal is an outage.
@@ -175,23 +199,40 @@ impl Candidate {
         self.is_checked
     }
 
-    /// Reads the commit marks. The limit is below [`ATTEMPT`], so that the error names the silent service.
-    async fn marks(&self) -> Result<Vec<CommitMark>, StoreError> {
-        let marks = timeout(ATTEMPT * 2 / 3, self.bucket.marks()).await;
-        marks.unwrap_or_else(|_| Err(unavailable("object storage does not answer")))
+    /// Reads the commit marks and tries a write. The limit is below [`ATTEMPT`], so that the error names the silent service.
+    async fn probe_bucket(&self) -> Result<Vec<CommitMark>, StoreError> {
+        let probe = async {
+            // Some servers create a missing bucket on the first write.
+            let marks = self.bucket.marks().await?;
+            self.bucket.probe().await.map(|()| marks)
+        };
+        timeout(ATTEMPT * 2 / 3, probe)
+            .await
+            .unwrap_or_else(|_| Err(unavailable("object storage does not answer")))
     }
 
-    /// Checks both services without writing to them, and describes the state of the store.
+    /// Checks both services, and describes the state of the store.
     pub(super) fn inspect(&self) -> Result<&'static str, StoreError> {
         attempt(async {
             if !self.connection.check(self.settings.allows_async_replicas).await? {
-                return check_pair("", 0, &self.marks().await?).map(|()| "the store is empty");
+                return check_pair("", 0, &self.probe_bucket().await?).map(|()| "the store is empty");
             }
             let client = self.connection.client().await.map_err(failure)?;
-            let query = "SELECT id, commits, expires < clock_timestamp() FROM lease";
-            let row = client.query_one(query, &[]).await.map_err(failure)?;
-            check_pair(row.get(0), row.get(1), &self.marks().await?)?;
-            Ok(if row.get(2) { "no coordinator leads" } else { "a coordinator leads" })
+            let query = "SELECT id, commits, expires < clock_timestamp(), \
+                EXISTS (SELECT FROM records WHERE kind = $1 AND name = $2), settings FROM lease";
+            let row = client
+                .query_one(query, &[&META.id.name, &migration::MIGRATING.as_bytes()])
+                .await
+                .map_err(failure)?;
+            check_pair(row.get(0), row.get(1), &self.probe_bucket().await?)?;
+            if row.get(3) {
+                return Err(misconfigured(UNFINISHED_MIGRATION));
+            }
+            if row.get(2) {
+                Ok("no coordinator leads")
+            } else {
+                self.common.check(&row).map(|()| "a coordinator leads")
+            }
         })
     }
 
@@ -211,35 +252,52 @@ impl Candidate {
         if !matches!(lease, Ok(None)) {
             // Closing the connection releases the standby lock, and abandons a query that hangs.
             self.connection = self.connection.clone();
+            self.probed_at = None;
         }
         Ok(lease?.map(Term))
     }
 
-    async fn acquire(&self) -> Result<Option<Arc<Lease>>, StoreError> {
+    async fn acquire(&mut self) -> Result<Option<Arc<Lease>>, StoreError> {
         if !self.is_checked && !self.connection.check(self.settings.allows_async_replicas).await? {
             self.connection.create_tables().await?;
         }
         let client = self.connection.client().await.map_err(failure)?;
-        let query = format!(
-            "SELECT id, commits, expires < clock_timestamp(), pg_try_advisory_lock_shared({STANDBY_LOCK}) FROM lease"
-        );
-        let row = client.query_one(&query, &[]).await.map_err(failure)?;
-        if self.is_checked && !row.get::<_, bool>(2) {
+        let query = "SELECT id, commits, expires < clock_timestamp(), settings FROM lease";
+        let row = client.query_one(query, &[]).await.map_err(failure)?;
+        let is_free: bool = row.get(2);
+        if self.is_checked || !is_free {
+            self.common.check(&row)?;
+        } else if let Some(key) = self.common.difference(&row) {
+            tracing::warn!("{key} differs from the last leader's, and applies from now on");
+        }
+        if !is_free && self.probed_at.is_some_and(|at| at.elapsed().as_secs() < self.settings.lease_s) {
             return Ok(None);
         }
         // The server may have changed since this standby started.
         self.connection.check(self.settings.allows_async_replicas).await?;
-        let marks = self.marks().await?;
+        let marks = self.probe_bucket().await?;
         check_pair(row.get(0), row.get(1), &marks)?;
+        // The leader hands over only to a standby that has passed these checks.
+        client
+            .batch_execute(&format!("SELECT pg_advisory_lock_shared({STANDBY_LOCK})"))
+            .await
+            .map_err(failure)?;
+        self.probed_at = Some(Instant::now());
+        if !is_free {
+            return Ok(None);
+        }
         // The time keeps epochs growing even if the database and the bucket are both restored.
         let query = format!(
             "UPDATE lease SET epoch = greatest(epoch, {}, extract(epoch FROM clock_timestamp())::bigint) + 1, \
-             expires = clock_timestamp() + make_interval(secs => {}) WHERE expires < clock_timestamp() RETURNING epoch, commits",
+             expires = clock_timestamp() + make_interval(secs => {}), \
+             settings = coalesce(nullif($1, '{{}}'), settings) WHERE expires < clock_timestamp() RETURNING epoch, commits",
             marks.iter().map(|mark| mark.epoch).max().unwrap_or(0),
             self.settings.lease_s
         );
         let sent = Instant::now();
-        let Some(taken) = client.query_typed(&query, &[]).await.map_err(failure)?.pop() else {
+        let Some(taken) =
+            client.query_typed(&query, &[(&self.common.0, Type::TEXT_ARRAY)]).await.map_err(failure)?.pop()
+        else {
             return Ok(None);
         };
         let lease = Arc::new(Lease {
@@ -251,6 +309,7 @@ impl Candidate {
             connection: self.connection.clone(),
             bucket: self.bucket.clone(),
             ended: CancellationToken::new(),
+            end_reason: OnceLock::new(),
             deletions: TaskTracker::new(),
         });
         tokio::spawn(Arc::clone(&lease).renew(sent));
@@ -259,9 +318,7 @@ impl Candidate {
 
     fn open(&self, lease: &Arc<Lease>, folder: &Path) -> Result<Store, StoreError> {
         if migration::is_unfinished(lease)? {
-            return Err(misconfigured(
-                "a migration into this store did not finish; repeat `starling store migrate`",
-            ));
+            return Err(misconfigured(UNFINISHED_MIGRATION));
         }
         record_rollback(lease)?;
         RUNTIME.spawn(Arc::clone(lease).keep_marking());

@@ -1,6 +1,8 @@
 -- One row. `commits` numbers the transactions, so that a repeated one is applied once and a rollback is noticed.
 CREATE TABLE lease (
-  id text PRIMARY KEY, format bigint NOT NULL, epoch bigint NOT NULL, commits bigint NOT NULL, expires timestamptz NOT NULL
+  id text PRIMARY KEY, format bigint NOT NULL, epoch bigint NOT NULL, commits bigint NOT NULL, expires timestamptz NOT NULL,
+  -- Digests of the last leader's certificate authority and privacy budgets.
+  settings text[]
 );
 INSERT INTO lease VALUES (gen_random_uuid(), 1, 0, 0, '-infinity');
 

@@ -65,7 +65,7 @@ fn the_store_tests_pass_with_the_shared_store() {
 fn a_former_leader_can_neither_charge_nor_delete() {
     let (servers, former, former_term) = start();
     // The model has two parts, and the secret has one.
-    let run = run_with_model(&former, &vec![1; 9 << 20]);
+    let run = run_with_model(&former, &vec![1; 3 << 20]);
     former.release(&run, &[], None, &payment(1, 50.0)).unwrap();
     let committed = parts(&former_term);
     assert_eq!(committed.len(), 3);
@@ -85,7 +85,7 @@ fn a_former_leader_can_neither_charge_nor_delete() {
     let (store, term) = take_over(&servers, "b");
     assert!(store.epoch() > former.epoch());
     assert_eq!(store.journal("d").unwrap().unwrap().ledger().events().len(), 1);
-    assert_eq!(parts(&term), committed);
+    assert_eq!((parts(&term), store.blobs().remote_bytes(&run.id)), (committed, Some(3 << 20)));
     store.blobs().verify(run.vectors[algorithms::MODEL]).unwrap();
     assert_eq!(store.runs().unwrap(), std::slice::from_ref(&run));
 
@@ -150,6 +150,7 @@ fn unsafe_and_wrong_store_settings_are_named() {
         ("?sslmode=disable", "", "TLS"),
         ("/postgres?", "/other?", "does not exist"),
         ("id = 'test'", "id = 'other'", "credentials"),
+        ("id = 'test'", "id = 'reader'", "AccessDenied"),
         ("secret-key", "s3.json", "credentials"),
         ("s3://starling", "s3://other", "create the bucket"),
         ("starling/test", "starling/other", "the same store"),
@@ -157,6 +158,8 @@ fn unsafe_and_wrong_store_settings_are_named() {
     ] {
         refuses(section.replace(from, to), cause);
     }
+    servers.sql("CREATE USER guest");
+    refuses(servers.section("new", LEASE_S).replace("postgres@", "guest@"), "grant the user CREATE");
     servers.weed_shell("s3.bucket.create -name versioned -withLock");
     refuses(servers.section("new", LEASE_S).replace("s3://starling", "s3://versioned"), "keeps versions");
 
@@ -204,6 +207,7 @@ fn an_interrupted_migration_is_refused_and_can_be_repeated() {
         servers.sql("UPDATE test.lease SET expires = '-infinity'");
         let error = Candidate::new(&settings).unwrap().try_lead(&servers.path("a")).err().unwrap();
         assert!(error.to_string().contains("did not finish"), "{error}");
+        assert_eq!(Candidate::new(&settings).unwrap().inspect().unwrap_err().to_string(), error.to_string());
     }
     assert_eq!(migrate(&settings, &from, &mut |_| {}).unwrap().runs, 1);
     assert!(refusal(&backup).contains("not empty"));
@@ -219,4 +223,18 @@ fn an_interrupted_migration_is_refused_and_can_be_repeated() {
         assert!(read_origin(&lead(&section, &servers.path(name)).0).unwrap().copy.is_some(), "{name}");
     }
     assert!(backup.join(DATABASE).exists() && !backup.join("holder").exists());
+}
+
+#[test]
+#[ignore = "needs PostgreSQL and SeaweedFS"]
+fn a_standby_that_cannot_reach_the_bucket_is_not_offered_the_lease() {
+    let (mut servers, _store, term) = start();
+    let mut standby = Candidate::new(&parse_section(&servers.section("test", 1))).unwrap();
+    assert!(standby.try_lease().unwrap().is_none() && term.has_standby());
+    servers.kill_objects();
+    let has_withdrawn = |_| {
+        std::thread::sleep(Duration::from_millis(200));
+        standby.try_lease().is_err() && !term.has_standby()
+    };
+    assert!((0..50).any(has_withdrawn));
 }
