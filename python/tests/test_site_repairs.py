@@ -105,4 +105,4 @@ def test_a_masked_run_waits_for_a_missing_file_without_losing_a_round(processes)
     write(processes, "c")
     processes.restart("c")
     wait_until(lambda: committed(processes) > stopped_at, "the next round")
-    assert json.loads(show(processes))["metrics"][stopped_at]["updates"] == 3
+    assert json.loads(show(processes))["metrics"][stopped_at]["participants"] == 3
