@@ -100,11 +100,11 @@ pub(crate) async fn serve(
 /// network. A leader without a standby stays, so that operators can still list and delete runs.
 async fn await_lasting_failure(status: &Health, term: &Term) {
     let mut failing = 0;
-    while failing < FAILING_LEASES || !term.has_standby() {
+    while failing < FAILING_LEASES {
         let errors = status.store_errors();
         tokio::time::sleep(term.lease_duration()).await;
         let has_failed = status.store_errors() > errors || !status.is_working(HealthComponent::Store);
-        failing = if has_failed { failing + 1 } else { 0 };
+        failing = if has_failed && term.has_standby() { failing + 1 } else { 0 };
     }
     tracing::warn!("this coordinator stops leading: its writes keep failing, and a standby is available");
 }

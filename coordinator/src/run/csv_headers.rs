@@ -63,7 +63,9 @@ impl CsvHeaders {
             }
             // The run can then be resumed after a repair.
             self.workers.clear();
-            return Err(HeaderConflict::Run(reason));
+            return Err(HeaderConflict::Run(format!(
+                "{reason}. Workers need a few seconds to report a changed file"
+            )));
         }
         self.workers.insert(worker.to_owned(), digest);
         if record.round == 0 && self.stored.replace(digest) != Some(digest) {

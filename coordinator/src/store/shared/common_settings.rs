@@ -31,7 +31,8 @@ impl CommonSettings {
     pub(super) fn check(&self, lease: &tokio_postgres::Row) -> Result<(), StoreError> {
         self.difference(lease).map_or(Ok(()), |key| {
             Err(misconfigured(format!(
-                "{key} differs from the leader's; copy it from that coordinator, or stop all coordinators before you change it"
+                "{key} differs from the leader's; copy it from that coordinator, or to change it, stop all coordinators and \
+                 wait `lease_s` seconds"
             )))
         })
     }

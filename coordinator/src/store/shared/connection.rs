@@ -140,8 +140,11 @@ impl Connection {
             }
             return Ok(false);
         }
+        // PostgreSQL checks the privileges of a statement that it only explains.
+        let writes = "EXPLAIN UPDATE lease SET epoch = 0; EXPLAIN DELETE FROM records; \
+            EXPLAIN INSERT INTO records TABLE records; EXPLAIN UPDATE records SET value = ''";
         match client.query_one("SELECT format FROM lease", &[]).await.map_err(failure)?.get(0) {
-            FORMAT => Ok(true),
+            FORMAT => client.batch_execute(writes).await.map(|()| true).map_err(failure),
             other => {
                 Err(misconfigured(format!("the database {}", newer_release::describe_format(other as u64))))
             }
@@ -150,7 +153,7 @@ impl Connection {
 }
 
 const PRIVILEGE_ADVICE: &str =
-    "grant the user CREATE on the database, or make it the owner of `store.schema`";
+    "grant the user CREATE on the database, or make it the owner of `store.schema` and its tables";
 
 /// Returns whether the statement may have taken effect despite this error.
 pub(super) fn is_uncertain(error: &tokio_postgres::Error) -> bool {

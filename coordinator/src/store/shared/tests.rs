@@ -160,6 +160,8 @@ fn unsafe_and_wrong_store_settings_are_named() {
     }
     servers.sql("CREATE USER guest");
     refuses(servers.section("new", LEASE_S).replace("postgres@", "guest@"), "grant the user CREATE");
+    servers.sql("GRANT pg_read_all_data TO guest");
+    refuses(section.replace("postgres@", "guest@"), "permission denied for table");
     servers.weed_shell("s3.bucket.create -name versioned -withLock");
     refuses(servers.section("new", LEASE_S).replace("s3://starling", "s3://versioned"), "keeps versions");
 
