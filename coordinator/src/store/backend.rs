@@ -7,6 +7,7 @@ use super::{
 use std::{
     fmt::Debug,
     ops::{Bound, RangeBounds},
+    panic::{RefUnwindSafe, UnwindSafe},
 };
 
 /// A scan fetches this many rows first, and then doubles the number up to [`BATCH_MAX`].
@@ -33,7 +34,7 @@ pub(super) enum Order {
 }
 
 /// A database that holds the store's tables.
-pub(super) trait Backend: Debug + Send + Sync {
+pub(super) trait Backend: Debug + Send + Sync + UnwindSafe + RefUnwindSafe {
     /// Starts reading. Successive reads may see different commits.
     fn begin_read(&self) -> Result<Box<dyn Reader + Send + Sync>, StoreError>;
 
@@ -88,7 +89,7 @@ pub(super) trait Reader {
 }
 
 /// A transaction, which reads its own changes.
-pub(super) trait Writer: Reader {
+pub(super) trait Writer: Reader + Sync {
     /// Adds or replaces a row. Replacing one in an insert-only table fails here or at the commit.
     fn put(&self, table: TableId, row: Row) -> Result<(), StoreError>;
 

@@ -38,7 +38,7 @@ const SPARE_BYTES: u64 = 256 * 1024;
 const SPARE_FILES: usize = 4;
 
 /// The durable home of vectors, if the directory is only a cache.
-pub(super) trait VectorOrigin: std::fmt::Debug + Send + Sync {
+pub(super) trait VectorOrigin: std::fmt::Debug + Send + Sync + std::panic::RefUnwindSafe {
     /// Downloads a vector into an unnamed file, if it exists. Exports and backups therefore do not fill the directory.
     fn download(&self, digest: Digest) -> Result<Option<File>, StoreError>;
 

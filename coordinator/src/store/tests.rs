@@ -437,3 +437,11 @@ fn a_database_that_is_open_has_the_lock_which_keeps_it_from_being_emptied() {
     let _store = Store::open(folder.path()).unwrap();
     assert!(fs::File::open(folder.path().join(DATABASE)).unwrap().try_lock().is_err());
 }
+
+/// The released types keep their auto traits, although they hold trait objects.
+const _: () = {
+    const fn is_unwind_safe<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>() {}
+    const fn is_shareable<T: Send + Sync>() {}
+    is_unwind_safe::<(Store, BlobStore, AccessStore<'_>)>();
+    is_shareable::<AccessTables<'_>>();
+};

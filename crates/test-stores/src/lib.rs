@@ -82,17 +82,17 @@ impl StoreServers {
         servers.wait_until("the bucket", || {
             servers.weed_shell("s3.bucket.create -name starling").contains("created")
         });
-        servers.wait_until("the first write", || {
-            servers.write_file().is_ok_and(|reply| reply.contains(" 201 "))
+        servers.wait_until("the volumes", || {
+            servers.create_volumes().is_ok_and(|reply| reply.contains(" 200 "))
         });
         servers
     }
 
-    /// Writes to the bucket through the filer. A new server can take over ten seconds for its first write.
-    fn write_file(&self) -> std::io::Result<String> {
-        let mut filer = TcpStream::connect(("127.0.0.1", self.ports[4].0))?;
-        filer.write_all(b"PUT /buckets/starling/ready HTTP/1.0\r\nContent-Length: 2\r\n\r\nok")?;
-        std::io::read_to_string(filer)
+    /// Creates the bucket's volumes. For its first 15 seconds, SeaweedFS delays the writes that would do so.
+    fn create_volumes(&self) -> std::io::Result<String> {
+        let mut master = TcpStream::connect(("127.0.0.1", self.ports[2].0))?;
+        master.write_all(b"GET /vol/grow?collection=starling&count=7 HTTP/1.0\r\n\r\n")?;
+        std::io::read_to_string(master)
     }
 
     /// Returns a path in the servers' folder. PostgreSQL's files are in `database`.

@@ -44,6 +44,9 @@ pub(super) struct SharedDatabase {
     lost: Mutex<BTreeSet<Digest>>,
 }
 
+// The public `Store` is unwind-safe. A panic discards the open transaction.
+impl std::panic::RefUnwindSafe for SharedDatabase {}
+
 impl std::fmt::Debug for SharedDatabase {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("SharedDatabase").field("epoch", &self.lease.epoch).finish_non_exhaustive()
