@@ -1,0 +1,1 @@
+//! Archives of model code that runs deliver to sites.

@@ -1,0 +1,1 @@
+//! Python environments and confinement for delivered code.
