@@ -8,6 +8,7 @@
 pub mod alerts;
 mod compat;
 pub mod confusion;
+pub mod console;
 pub mod describe;
 pub mod events;
 mod figures;

@@ -24,7 +24,7 @@ pub(super) fn alert_list(alerts: &[RunAlert], limit: usize, root: &str) -> Marku
 }
 
 /// Renders the parts of `text` between backticks as code. All of it stays escaped.
-pub(super) fn with_code(text: &str) -> Markup {
+pub fn with_code(text: &str) -> Markup {
     let is_balanced = text.matches('`').count().is_multiple_of(2);
     html! {
         @if is_balanced {

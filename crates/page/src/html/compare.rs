@@ -1,13 +1,17 @@
 //! The page that overlays the metrics of several runs.
 
 use super::{
+    Page,
     charts::{overlay_charts, swatch},
-    document, metric_heading, navigation,
+    document, metric_heading,
     results::omitted,
     runs::state_label,
+    settings::differences,
+    widgets::introduction,
 };
 use crate::{RunEvaluations, metric_names::SHOWN, plot::PALETTE, series, table::or_dash, view::RunView};
 use maud::{Markup, html};
+use serde_json::Value;
 
 /// Maximum number of runs in one comparison. Each needs a distinct colour.
 pub const MAX_COMPARED_RUNS: usize = PALETTE.len();
@@ -24,13 +28,23 @@ pub fn compare_with_coverage(
     candidates: &[String],
     evaluations: &[RunEvaluations],
 ) -> String {
+    document("/compare", &comparison_page(runs, candidates, evaluations, &[]))
+}
+
+/// Like [`compare_with_coverage`], for any frame. `settings` is in the order of `runs`.
+pub fn comparison_page(
+    runs: &[RunView],
+    candidates: &[String],
+    evaluations: &[RunEvaluations],
+    settings: &[Value],
+) -> Page {
     let runs = &runs[..runs.len().min(MAX_COMPARED_RUNS)];
     let metrics = series::run_metrics(runs);
+    let settings: Vec<_> = runs.iter().map(|run| run.summary.id.as_str()).zip(settings).collect();
     let body = html! {
-        (navigation("./", &html! {}))
-        h1 { "Compare runs" }
+        (introduction("Compare runs", "The latest results of several runs, and the settings in which they differ."))
         (selection_form(runs, candidates))
-        @if !runs.is_empty() {
+        @if !runs.is_empty() { div class="card" {
             h2 { "Latest values" }
             div class="scroll" { table id="latest" {
                 tr {
@@ -56,24 +70,30 @@ pub fn compare_with_coverage(
                 }
             } }
             (omitted(series::custom_names(runs).len(), SHOWN, "metrics"))
-            h2 { "Curves" }
-            @if metrics.is_empty() { p class="dim" { "These runs have no metrics yet." } }
-            (overlay_charts(&metrics, runs))
-        }
+        } }
+        @if settings.len() > 1 { div class="card" { h2 { "Settings that differ" } (differences(&settings)) } }
+        @if !metrics.is_empty() { div class="card" { h2 { "Curves" } (overlay_charts(&metrics, runs)) } }
     };
-    document("compare runs", false, &body)
+    Page::new("Compare runs", body).in_section("compare")
 }
 
 fn selection_form(runs: &[RunView], candidates: &[String]) -> Markup {
     let selected: Vec<&String> = runs.iter().map(|run| &run.summary.id).collect();
     let others = candidates.iter().filter(|id| !selected.contains(id));
     html! {
-        form action="./compare" {
-            p class="dim" { "Select up to " (MAX_COMPARED_RUNS) " runs." }
-            @for id in selected.iter().copied().chain(others) {
-                label { input type="checkbox" name="run" value=(id) checked[selected.contains(&id)]; (id) }
+        details class="card" open[runs.len() < 2] {
+            summary { "Select runs" }
+            form action="./compare" {
+                fieldset {
+                    legend { "Up to " (MAX_COMPARED_RUNS) " runs" }
+                    div class="choices" {
+                        @for id in selected.iter().copied().chain(others) {
+                            label class="choice" { input type="checkbox" name="run" value=(id) checked[selected.contains(&id)]; (id) }
+                        }
+                    }
+                }
+                button class="primary" { "Compare" }
             }
-            button { "Compare" }
         }
     }
 }

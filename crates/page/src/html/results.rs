@@ -2,7 +2,7 @@
 //!
 //! A metrics record names only the sites whose owners allow it, so everything in it may be shown.
 
-use super::{alerts::with_code, document, metric_heading, navigation};
+use super::{Page, alerts::with_code, document, metric_heading, widgets::heading};
 use crate::{
     RunEvaluations,
     figures::{central_figures, displayed_figures},
@@ -88,20 +88,26 @@ pub(super) fn site_section(
 
 /// Renders the page of one site's results, or returns `None` if the latest evaluation does not name the site.
 pub fn site_results(detail: &RunDetailView, worker: &str) -> Option<String> {
+    site_page(detail, worker).map(|page| document("/runs/ID/site", &page))
+}
+
+/// Like [`site_results`], for any frame.
+pub fn site_page(detail: &RunDetailView, worker: &str) -> Option<Page> {
     let record = detail.run.evaluation.as_deref()?;
     let scores = record.by_worker.get(worker)?;
     let id = &detail.run.summary.id;
     let title = format!("{worker} in {id}");
     let body = html! {
-        (navigation("../../", &html! { a href=(format!("../{id}")) { (id) } }))
-        h1 { (title) }
-        dl {
-            dt { "round" } dd { (record.round) }
-            @for (name, value) in &scores.metrics { dt { (display_name(name)) } dd { (Unit::from_name(name).format(*value)) } }
+        (heading(&title, &html! { p { a href=(format!("../{id}")) { "Back to " (id) } } }, &html! {}))
+        div class="card" {
+            dl {
+                dt { "round" } dd { (record.round) }
+                @for (name, value) in &scores.metrics { dt { (display_name(name)) } dd { (Unit::from_name(name).format(*value)) } }
+            }
+            (class_sections(scores, None, record.round, &class_names(&detail.spec.to_string()), ""))
         }
-        (class_sections(scores, None, record.round, &class_names(&detail.spec.to_string()), ""))
     };
-    Some(document(&title, false, &body))
+    Some(Page::new(title, body).in_section(""))
 }
 
 fn site_table(record: &RoundMetrics, linked_run: Option<&str>, id_prefix: &str) -> Markup {

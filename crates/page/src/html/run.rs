@@ -1,12 +1,15 @@
 //! The detail page and the event log page of a run.
 
 use super::{
+    Page,
     alerts::{alert_list, with_code},
     analysis::report_section,
     charts::run_charts,
-    document, metric_heading, navigation, progress_bar,
+    document, metric_heading, progress_bar,
     results::{omitted, result_sections},
-    runs::{cohort_summary, state_label},
+    runs::{cohort_summary, round_progress, state_label},
+    settings::{inline, settings_table},
+    widgets::heading,
 };
 use crate::{
     RunEvaluations,
@@ -23,6 +26,20 @@ use proto::{event::RoundMetrics, v1::RunState};
 /// Number of events on a run's page. The log page has the others.
 const NEWEST_EVENTS: usize = 10;
 
+/// What a console adds to a run's page. Each part may be empty.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct RunAdditions {
+    /// Text below the title.
+    pub caption: Markup,
+    /// Buttons beside the title.
+    pub actions: Markup,
+    /// What the run is waiting for. It precedes the results.
+    pub notices: Markup,
+    /// Links to files. They follow the results.
+    pub downloads: Markup,
+}
+
 /// Renders the detail page of a run.
 pub fn detail(detail: &RunDetailView) -> String {
     detail_with_coverage(detail, &RunEvaluations::default())
@@ -30,58 +47,82 @@ pub fn detail(detail: &RunDetailView) -> String {
 
 /// Like [`detail`], with the coverage of federated figures.
 pub fn detail_with_coverage(detail: &RunDetailView, evaluations: &RunEvaluations) -> String {
+    document("/runs/ID", &run_page(detail, evaluations, &RunAdditions::default()))
+}
+
+/// Like [`detail_with_coverage`], for any frame.
+pub fn run_page(detail: &RunDetailView, evaluations: &RunEvaluations, additions: &RunAdditions) -> Page {
     let run = &detail.run;
     let id = &run.summary.id;
-    let links = html! {
-        a href=(format!("./{id}/log")) { "events" }
-        a href=(format!("../compare?run={id}")) { "compare this run" }
-        a href=(format!("./{id}.json")) { "JSON" }
+    let status = html! {
+        p { (state_label(run.summary.state)) " " (with_code(&run.summary.reason)) }
+        (additions.caption)
+    };
+    let actions = html! {
+        (additions.actions)
+        a class="button" href=(format!("../compare?run={id}")) aria-label="Compare this run" { "Compare" }
     };
     // A run that only evaluates has one round, which the tables show better than a plot.
     let has_curves = run.summary.rounds != 1 && !series::run_metrics(std::slice::from_ref(run)).is_empty();
     let body = html! {
-        (navigation("../", &links))
-        h1 { (id) }
+        (heading(id, &status, &actions))
         (alert_list(&run.alerts, usize::MAX, "../"))
-        (summary_section(run, &detail.spec, evaluations))
-        @if let Some(report) = &run.report { (report_section(report)) }
-        @if let Some(privacy) = &run.privacy { (privacy_section(privacy, &detail.spec["privacy"])) }
-        @if has_curves { h2 { "Curves" } (run_charts(run, evaluations)) }
-        (result_sections(detail, evaluations))
-        (members(run))
+        (additions.notices)
+        @if let Some(report) = &run.report { (card(&report_section(report))) }
+        (card(&result_sections(detail, evaluations)))
+        @if has_curves { div class="card" { h2 { "Curves" } (run_charts(run, evaluations)) } }
+        (card(&additions.downloads))
+        div class="columns" {
+            div class="card" { h2 { "Summary" } (summary_section(run, &detail.spec, evaluations)) }
+            @if let Some(privacy) = &run.privacy { (card(&privacy_section(privacy, &detail.spec["privacy"]))) }
+            (card(&members(run)))
+        }
         @if !run.rejections.is_empty() {
-            h2 { "Rejected updates" }
-            p class="dim" { "Since the coordinator started." }
-            table {
-                tr { th { "reason" } th class="n" { "updates" } }
-                @for (reason, count) in &run.rejections { tr { td { (reason) } td class="n" { (count) } } }
+            div class="card" {
+                h2 { "Rejected updates" }
+                p class="dim" { "Since the coordinator started." }
+                table {
+                    tr { th { "reason" } th class="n" { "updates" } }
+                    @for (reason, count) in &run.rejections { tr { td { (reason) } td class="n" { (count) } } }
+                }
             }
         }
-        @if !detail.metrics.is_empty() { h2 { "Newest rounds" } (rounds(&detail.metrics, evaluations, TRAFFIC_COLUMNS.len())) }
-        h2 { "Newest events" }
-        (lines(&detail.events[detail.events.len().saturating_sub(NEWEST_EVENTS)..]))
-        p { a href=(format!("./{id}/log")) { "All events" } }
-        h2 { "Run file" }
-        pre { (serde_json::to_string_pretty(&crate::describe::shown_spec(detail.spec.clone())).unwrap_or_default()) }
+        @if !detail.metrics.is_empty() && !crate::describe::is_analysis(&run.summary) {
+            div class="card" { h2 { "Newest rounds" } (rounds(&detail.metrics, evaluations, TRAFFIC_COLUMNS.len())) }
+        }
+        details class="card" open[is_active(run)] {
+            summary { "Newest events" }
+            (lines(&detail.events[detail.events.len().saturating_sub(NEWEST_EVENTS)..]))
+            p { a href=(format!("./{id}/log")) { "All events" } }
+        }
+        details class="card" id="settings" { summary { "Settings" } (settings_table(&detail.spec)) }
     };
-    document(id, is_active(run), &body)
+    let footer = html! { a href=(format!("./{id}.json")) { "JSON" } };
+    Page::new(id, body).in_section("").refreshing(is_active(run)).with_footer(footer)
+}
+
+/// Puts `content` in a card, unless it is empty.
+fn card(content: &Markup) -> Markup {
+    html! { @if !content.0.is_empty() { div class="card" { (content) } } }
 }
 
 /// Renders one page of a run's event log, starting at sequence number `from`.
 pub fn log(run: &RunView, events: &[LogEntry], from: u64, size: u64) -> String {
+    document("/runs/ID/log", &log_page(run, events, from, size))
+}
+
+/// Like [`log`], for any frame.
+pub fn log_page(run: &RunView, events: &[LogEntry], from: u64, size: u64) -> Page {
     let id = &run.summary.id;
+    let title = format!("Events of {id}");
+    let details =
+        html! { p class="dim" { (run.events) " so far. " a href=(format!("../{id}")) { "Back to " (id) } } };
     let links = html! {
-        a href=(format!("../{id}")) { (id) }
-        @if from > 0 { a href=(format!("./log?from={}", from.saturating_sub(size))) { "older" } }
-        @if from.saturating_add(size) < run.events { a href=(format!("./log?from={}", from + size)) { "newer" } }
+        @if from > 0 { a class="button sentence" href=(format!("./log?from={}", from.saturating_sub(size))) { "older" } }
+        @if from.saturating_add(size) < run.events { a class="button sentence" href=(format!("./log?from={}", from + size)) { "newer" } }
     };
-    let body = html! {
-        (navigation("../../", &links))
-        h1 { "Events of " (id) }
-        p class="dim" { (run.events) " so far" }
-        (lines(events))
-    };
-    document(&format!("events of {id}"), false, &body)
+    let body = html! { (heading(&title, &details, &links)) (card(&lines(events))) };
+    Page::new(title, body).in_section("")
 }
 
 fn is_active(run: &RunView) -> bool {
@@ -92,8 +133,7 @@ fn summary_section(run: &RunView, spec: &serde_json::Value, evaluations: &RunEva
     let summary = &run.summary;
     html! {
         dl {
-            dt { "state" } dd { (state_label(summary.state)) @if !summary.reason.is_empty() { ": " (with_code(&summary.reason)) } }
-            dt { "rounds" } dd { (crate::describe::committed_rounds(summary, " of ")) " committed" (progress_bar(summary.committed, summary.rounds)) }
+            dt { "rounds" } dd { (round_progress(summary, " committed")) }
             @if let Some(round) = run.cohort.round { dt { "round" } dd { (round) " is open" } }
             @if !run.cohort.states.is_empty() || run.cohort.hidden { dt { "cohort" } dd { (cohort_summary(run)) } }
             @for metric in series::run_metrics(std::slice::from_ref(run)) {
@@ -149,7 +189,7 @@ fn privacy_section(privacy: &PrivacyView, section: &serde_json::Value) -> Markup
             dt { "unit" } dd { (plain(privacy.unit)) }
             dt { "adjacency" } dd { (plain(privacy.adjacency)) }
             dt { "mechanism" } dd { (privacy.mechanism) ", noise multiplier " (format!("{:.6}", privacy.noise_multiplier)) }
-            dt { "sampling" } dd { (privacy.sampling.to_string()) }
+            dt { "sampling" } dd { (inline(&privacy.sampling)) }
             dt { "accountant" } dd { (privacy.accountant) }
             dt { "ledger" } dd { (privacy.dataset) ": " (privacy.releases) " releases since the last of " (privacy.resets) " resets" }
         }
@@ -215,11 +255,11 @@ pub(super) fn rounds(records: &[RoundMetrics], evaluations: &RunEvaluations, tra
 
 fn lines(events: &[LogEntry]) -> Markup {
     html! {
-        div class="scroll" { table {
+        div class="scroll" { table class="stack" {
             tr { th class="n" { "event" } th { "time" } th { "description" } }
             @for event in events.iter().rev() {
                 tr {
-                    td class="n" { (event.sequence) } td class="id" { (instant(event.time_ms / 1000)) }
+                    td class="n" data-label="event" { (event.sequence) } td class="id dim" { (instant(event.time_ms / 1000)) }
                     td class="w" { (event.text) }
                 }
             }

@@ -1,12 +1,14 @@
 //! The overview page: coordinator health, worker counts and the list of runs.
 
 use super::{
+    Page,
     alerts::{alert_list, with_code},
-    document, navigation, pagination, progress_bar,
+    document, pagination, progress_bar,
+    widgets::{Tone, badge, empty, heading, notice},
 };
 use crate::{
     RunEvaluations,
-    describe::state,
+    describe::{committed_rounds, is_analysis, state},
     metric_names::display_name,
     plot::PlotPoint,
     table::{bytes, percent},
@@ -14,9 +16,24 @@ use crate::{
 };
 use algorithms::evaluation::{ACCURACY, LOSS};
 use maud::{Markup, html};
+use proto::v1::RunSummary;
 
 /// Maximum number of alerts per run. The run's page lists all of them.
 const ALERTS: usize = 3;
+
+/// What a console adds to the overview. Each part may be empty.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct OverviewAdditions {
+    /// Buttons beside the title.
+    pub actions: Markup,
+    /// A search form. A page with one does not refresh itself.
+    pub search: Option<Markup>,
+    /// The URL of the list with its filters, if any are set.
+    pub filtered_url: Option<String>,
+    /// Text below each run's name, in the order of the runs.
+    pub captions: Vec<Markup>,
+}
 
 /// Renders the overview page.
 pub fn overview(site: &CoordinatorView, runs: &ListPage<RunView>) -> String {
@@ -29,58 +46,63 @@ pub fn overview_with_coverage(
     runs: &ListPage<RunView>,
     evaluations: &[RunEvaluations],
 ) -> String {
+    document("/", &overview_page(site, runs, evaluations, &OverviewAdditions::default()))
+}
+
+/// Like [`overview_with_coverage`], for any frame.
+pub fn overview_page(
+    site: &CoordinatorView,
+    runs: &ListPage<RunView>,
+    evaluations: &[RunEvaluations],
+    additions: &OverviewAdditions,
+) -> Page {
     let body = html! {
-        (navigation("./", &html! { a href="./runs.json" { "JSON" } }))
-        h1 { "Coordinator" }
-        (health(site))
-        h2 { "Runs" }
-        @if runs.items.is_empty() {
-            p class="dim" { "No runs yet: " code { "starling run submit FILE" } }
+        (heading("Runs", &health(site), &additions.actions))
+        @for why in &site.trouble { (notice(Tone::Bad, why)) }
+        @if let Some(search) = &additions.search { div class="card" { (search) } }
+        @if !runs.items.is_empty() {
+            div class="card scroll" { (table(&runs.items, evaluations, &additions.captions)) }
+            (pagination(additions.filtered_url.as_deref().unwrap_or("./"), runs.page, runs.pages))
+        } @else if additions.filtered_url.is_some() {
+            (empty("No run matches this search."))
         } @else {
-            div class="scroll" { (table(&runs.items, evaluations)) }
-            (pagination("./", runs.page, runs.pages))
+            (empty("No runs yet. Submitted runs appear here."))
         }
     };
-    document("runs", true, &body)
+    let footer = html! {
+        a href="./runs.json" { "JSON" } a href="./metrics" { "Prometheus metrics" } "Version " (site.version) ". "
+    };
+    Page::new("Runs", body).in_section("").refreshing(additions.search.is_none()).with_footer(footer)
 }
 
 fn health(site: &CoordinatorView) -> Markup {
     html! {
-        dl {
-            dt { "state" }
-            dd {
-                @if site.serving { span class="good" { "serving" } } @else { span class="bad" { "not serving" } }
-                @for why in &site.trouble { " · " span class="bad" { (why) } }
-            }
-            dt { "workers" }
-            dd {
-                (site.fleet.connected) " online of " (site.fleet.known) " known, "
-                a href="./workers" { (site.fleet.quarantined) " quarantined" }
-            }
-            dt { "runs" } dd { (site.runs) }
-            dt { "version" } dd { (site.version) }
+        p class="dim" {
+            "The coordinator is "
+            @if site.serving { span class="good" { "serving" } } @else { span class="bad" { "not serving" } }
+            ". Workers: " (site.fleet.connected) " online of " (site.fleet.known) " known, "
+            (site.fleet.quarantined) " quarantined."
         }
     }
 }
 
-fn table(runs: &[RunView], evaluations: &[RunEvaluations]) -> Markup {
+fn table(runs: &[RunView], evaluations: &[RunEvaluations], captions: &[Markup]) -> Markup {
     html! {
         table id="runs" {
             tr {
-                @for name in ["run", "state", "rounds", "cohort"] { th { (name) } }
-                @for name in ["accuracy", "loss", "ε", "rejected", "down", "up"] { th class="n" { (name) } }
-                th { "over rounds" }
+                th { "run" } th { "state" } th class="optional" { "rounds" }
+                @for name in ["score", "loss", "ε", "traffic"] { th class="n optional" { (name) } }
+                th class="optional" { "trend" }
             }
-            @for (index, run) in runs.iter().enumerate() { (row(run, evaluations.get(index))) }
+            @for (index, run) in runs.iter().enumerate() { (row(run, evaluations.get(index), captions.get(index))) }
         }
     }
 }
 
-fn row(run: &RunView, evaluations: Option<&RunEvaluations>) -> Markup {
+fn row(run: &RunView, evaluations: Option<&RunEvaluations>, caption: Option<&Markup>) -> Markup {
     let summary = &run.summary;
     let last = run.last.as_ref();
     let shown = |value: Option<String>| value.unwrap_or_else(|| "–".to_owned());
-    let count = |text: String| shown((!run.cohort.hidden).then_some(text));
     let coverage =
         |point: &PlotPoint, name: &str| evaluations.filter(|_| !point.is_central(name))?.latest_label(name);
     let score = run.points.iter().rev().find_map(|point| {
@@ -97,21 +119,28 @@ fn row(run: &RunView, evaluations: Option<&RunEvaluations>) -> Markup {
     let has_notes = !summary.reason.is_empty() || !run.alerts.is_empty();
     html! {
         tr class=[has_notes.then_some("continued")] {
-            td { a href=(format!("./runs/{}", summary.id)) { (summary.id) } br; span class="dim" { (summary.algorithm) " · " (summary.model) " · " (summary.data) } }
-            td { (state_label(summary.state)) }
-            td class="id" { (crate::describe::committed_rounds(summary, " of ")) (progress_bar(summary.committed, summary.rounds)) }
-            td { (cohort_summary(run)) }
-            @for (value, label) in [score.unzip(), loss.unzip()] {
-                td class="n" { (shown(value)) @if let Some(label) = label.flatten() { small { (label) } } }
+            td {
+                a href=(format!("./runs/{}", summary.id)) { (summary.id) }
+                small { (summary.algorithm) " · " (summary.model) " · " (summary.data) }
+                @if let Some(caption) = caption { (caption) }
             }
-            td class="n" { (shown(epsilon.map(|epsilon| format!("{epsilon:.4}")))) }
-            td class="n" { (count(run.totals.rejected.to_string())) }
-            td class="n" { (count(bytes(run.totals.bytes_down))) }
-            td class="n" { (count(bytes(run.totals.bytes_up))) }
-            td { (spark(&run.points, run.best_metric())) }
+            td {
+                (state_label(summary.state))
+                @if !run.cohort.states.is_empty() { small { (cohort_summary(run)) } }
+                @if !run.cohort.hidden && run.totals.rejected > 0 { small { (run.totals.rejected) " rejected" } }
+            }
+            td class="id optional" { (round_progress(summary, "")) }
+            @for (value, label) in [score.unzip(), loss.unzip()] {
+                td class="n optional" { (shown(value)) @if let Some(label) = label.flatten() { small { (label) } } }
+            }
+            td class="n optional" { (shown(epsilon.map(|epsilon| format!("{epsilon:.4}")))) }
+            td class="n optional" {
+                @if run.cohort.hidden { "–" } @else { (bytes(run.totals.bytes_down)) " down" br; (bytes(run.totals.bytes_up)) " up" }
+            }
+            td class="optional" { (spark(&run.points, run.best_metric())) }
         }
         @if has_notes {
-            tr { td colspan="11" class="w" {
+            tr { td colspan="8" class="w" {
                 span class="dim" { (with_code(&summary.reason)) }
                 (alert_list(&run.alerts, ALERTS, "./"))
             } }
@@ -122,12 +151,21 @@ fn row(run: &RunView, evaluations: Option<&RunEvaluations>) -> Markup {
 /// Renders a run state as a coloured label.
 pub(super) fn state_label(code: i32) -> Markup {
     let word = state(code);
-    let class = match word {
-        "failed" | "exhausted" => "bad",
-        "finished" | "running" => "good",
-        _ => "dim",
+    let tone = match word {
+        "failed" | "exhausted" => Tone::Bad,
+        "finished" | "running" => Tone::Good,
+        "waiting" | "paused" => Tone::Open,
+        _ => Tone::Neutral,
     };
-    html! { span class=(class) { (word) } }
+    badge(tone, word)
+}
+
+/// Renders the committed rounds and `suffix`. An analysis has no bar, because its number of rounds is not known.
+pub(super) fn round_progress(summary: &RunSummary, suffix: &str) -> Markup {
+    html! {
+        (committed_rounds(summary, " of ")) (suffix)
+        @if !is_analysis(summary) { (progress_bar(summary.committed, summary.rounds)) }
+    }
 }
 
 /// Renders the number of cohort members in each state for the current round.
@@ -163,7 +201,7 @@ fn spark(points: &[PlotPoint], best: Option<&str>) -> Markup {
         })
         .collect();
     html! {
-        svg width="120" height="24" viewBox="0 0 120 24" role="img" {
+        svg width="120" height="24" viewBox="0 0 120 24" role="img" aria-label="score by round" {
             polyline points=(text.join(" ")) fill="none" stroke="#1f64b4" stroke-width="1.5" {}
         }
     }

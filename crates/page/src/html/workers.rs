@@ -1,6 +1,9 @@
 //! The page that lists workers.
 
-use super::{document, navigation, pagination};
+use super::{
+    Page, document, pagination,
+    widgets::{Tone, badge, introduction},
+};
 use crate::{
     describe::{worker_models, worker_state},
     table::ago,
@@ -10,29 +13,39 @@ use maud::html;
 
 /// Renders one page of the worker list.
 pub fn workers(workers: &WorkerListView) -> String {
+    document("/workers", &workers_page(workers))
+}
+
+/// Like [`workers`], for any frame.
+pub fn workers_page(workers: &WorkerListView) -> Page {
     let counts = workers.census;
     let part = &workers.part;
+    let summary =
+        format!("{} online of {} known, {} quarantined", counts.connected, counts.known, counts.quarantined);
     let body = html! {
-        (navigation("./", &html! { a href="./workers.json" { "JSON" } }))
-        h1 { "Workers" }
-        p { (counts.connected) " online of " (counts.known) " known, " (counts.quarantined) " quarantined" }
-        div class="scroll" { table {
+        (introduction("Workers", &summary))
+        div class="card scroll" { table {
             tr {
-                @for name in ["worker", "state", "address", "data", "models", "program"] { th { (name) } }
-                @for name in ["seen", "applied", "rejected"] { th class="n" { (name) } }
+                @for name in ["worker", "state", "data"] { th { (name) } }
+                @for name in ["models", "address", "program"] { th class="optional" { (name) } }
+                th class="n" { "seen" }
+                @for name in ["applied", "rejected"] { th class="n optional" { (name) } }
             }
             @for worker in &part.items {
                 tr {
-                    td class="w" { (worker.name) }
-                    td { @if worker.quarantined { span class="bad" { "quarantined" } } @else { (worker_state(worker)) } }
-                    td { (worker.address) } td class="w" { (worker.datasets.join(", ")) }
-                    td class="w" { (worker_models(worker)) } td class="w" { (worker.program) }
+                    td { (worker.name) }
+                    @let tone = if worker.quarantined { Tone::Bad } else if worker.connected { Tone::Good } else { Tone::Neutral };
+                    td { (badge(tone, worker_state(worker))) } td { (worker.datasets.join(", ")) }
+                    @for text in [&worker_models(worker), &worker.address, &worker.program] { td class="w optional" { (text) } }
                     td class="n" { @if worker.connected || worker.silent_ms > 0 { (ago(worker.silent_ms)) } @else { "–" } }
-                    td class="n" { (worker.applied) } td class="n" { (worker.rejected) }
+                    td class="n optional" { (worker.applied) } td class="n optional" { (worker.rejected) }
                 }
             }
         } }
         (pagination("./workers", part.page, part.pages))
     };
-    document("workers", true, &body)
+    Page::new("Workers", body)
+        .in_section("workers")
+        .refreshing(true)
+        .with_footer(html! { a href="./workers.json" { "JSON" } })
 }

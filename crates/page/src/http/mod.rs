@@ -1,4 +1,4 @@
-//! A read-only HTTP/1.1 server for the dashboard, with strict resource limits.
+//! An HTTP/1.1 server for the dashboard and the consoles, with strict resource limits.
 //!
 //! It accepts few connections, serves one request on each, and bounds the time and size of requests. A slow
 //! or misbehaving client loses only its own connection. The [`AccessPolicy`] decides on TLS and access. Routing uses
@@ -16,11 +16,15 @@ pub use peers::peers_router;
 pub use public_url::{PublicUrl, PublicUrlError};
 pub use query::{number, values};
 
+use crate::{
+    console::DownloadSize,
+    html::{Frame, Page},
+};
 use axum::{
     Router,
     body::Body,
     http::{
-        HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode,
+        HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode,
         header::{
             CACHE_CONTROL, CONTENT_LENGTH, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, REFERRER_POLICY,
             X_CONTENT_TYPE_OPTIONS,
@@ -35,9 +39,9 @@ use rustls::ServerConfig;
 use std::{convert::Infallible, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
 use tokio::{
     net::TcpListener,
-    sync::{Mutex, Semaphore, mpsc},
+    sync::{Mutex, Semaphore, mpsc, watch},
     task::JoinSet,
-    time::timeout,
+    time::{Instant, sleep_until, timeout},
 };
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
@@ -49,6 +53,10 @@ const RESPONSES: usize = 64;
 const REQUEST: Duration = Duration::from_secs(5);
 /// Default timeout for producing a response. An [`AccessPolicy`] can override it.
 const ANSWER: Duration = Duration::from_secs(10);
+/// Minimum timeout for a form. Submitting a run may have to build its initial model.
+const FORM_ANSWER: Duration = Duration::from_mins(1);
+/// A download gets the time that it needs at this rate, in bytes per second.
+const SLOWEST_DOWNLOAD: u64 = 100_000;
 /// Extra time allowed for sending the request and reading the response.
 const TRANSFER: Duration = Duration::from_secs(20);
 /// Maximum size of the request headers, in bytes.
@@ -118,6 +126,8 @@ impl AccessPolicy for OpenAccessWithTimeout {
 
 struct ClientConnection {
     io: Pin<Box<dyn Socket>>,
+    /// The identity in the client's certificate. Handlers find it in the request's extensions.
+    who: Option<Identity>,
     /// The reason why access was denied, if it was.
     refused: Option<IdentityError>,
     ticket: WaitingTicket,
@@ -134,6 +144,10 @@ struct Responder {
 }
 
 impl Responder {
+    fn time_limit(&self, method: &Method) -> Duration {
+        if method == Method::POST { self.timeout.max(FORM_ANSWER) } else { self.timeout }
+    }
+
     async fn respond(&self, mut request: Request<Incoming>) -> Response<Body> {
         let public_url = self.public_url.as_ref();
         let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
@@ -153,16 +167,18 @@ impl Responder {
         if let Some(uri) = public_url.and_then(|url| url.strip_prefix(request.uri())) {
             *request.uri_mut() = uri;
         }
-        let path = request.uri().path().to_owned();
-        let mut response = match timeout(self.timeout, self.router.clone().oneshot(request)).await {
+        let (uri, time_limit) = (request.uri().clone(), self.time_limit(request.method()));
+        let mut response = match timeout(time_limit, self.router.clone().oneshot(request)).await {
             Ok(Ok(response)) => response,
             Ok(Err(never)) => match never {},
             Err(_) => failure(StatusCode::SERVICE_UNAVAILABLE, "this took too long; try again"),
         };
-        if let Some(FailureReason(why)) = response.extensions_mut().remove() {
-            let page = crate::html::error_page_at(&path, &response.status().to_string(), &why);
+        let (status, extensions) = (response.status().to_string(), response.extensions_mut());
+        let error = extensions.remove().map(|FailureReason(why)| Page::error(uri.path(), &status, &why));
+        if let Some(page) = error.or_else(|| extensions.remove()) {
+            let text = extensions.remove::<Frame>().unwrap_or_default().render(&uri, &page);
             response.headers_mut().remove(CONTENT_LENGTH);
-            *response.body_mut() = Body::from(page);
+            *response.body_mut() = Body::from(text);
         }
         response
     }
@@ -181,12 +197,11 @@ pub async fn serve(
 ) {
     // On loopback without TLS, reject other host names to prevent DNS rebinding attacks.
     let checks_host = policy.tls().is_none() && listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
-    let time_limit = policy.patience();
     let responder = Arc::new(Responder {
         router,
         checks_host,
         public_url: policy.public_url(),
-        timeout: time_limit,
+        timeout: policy.patience(),
         slots: Semaphore::new(RESPONSES),
     });
     let policy = Arc::new(policy);
@@ -202,10 +217,7 @@ pub async fn serve(
         let Ok(visitor) = visitor else { continue };
         while visits.try_join_next().is_some() {}
         let responder = Arc::clone(&responder);
-        visits.spawn(async move {
-            // A timeout only affects this client, so it needs no handling.
-            let _ = timeout(time_limit + TRANSFER, serve_connection(visitor, &responder)).await;
-        });
+        visits.spawn(async move { serve_connection(visitor, &responder).await });
     }
     accepting.abort();
     let _ = timeout(DRAIN, async { while visits.join_next().await.is_some() {} }).await;
@@ -223,15 +235,20 @@ async fn open<D: AccessPolicy>(
             handshake.ok_or("too many connections are idle")?.map_err(|error| error.to_string())?
         }
     };
-    Ok(ClientConnection { io, refused: policy.admit(who.as_ref()).err(), ticket })
+    Ok(ClientConnection { io, refused: policy.admit(who.as_ref()).err(), who, ticket })
 }
 
 async fn serve_connection(visitor: ClientConnection, responder: &Responder) {
-    let ClientConnection { io, refused, ticket } = visitor;
+    let ClientConnection { io, who, refused, ticket } = visitor;
     let displaced = CancellationToken::clone(&ticket);
     // A request exchanges the ticket for a slot, which is held until the response has been sent.
     let held = &Mutex::new((Some(ticket), None));
-    let service = service_fn(|request: Request<Incoming>| {
+    let deadline = &watch::Sender::new(Instant::now() + responder.timeout + TRANSFER);
+    let service = service_fn(|mut request: Request<Incoming>| {
+        if let Some(who) = &who {
+            request.extensions_mut().insert(who.clone());
+        }
+        deadline.send_replace(Instant::now() + responder.time_limit(request.method()) + TRANSFER);
         let refused = refused.clone();
         async move {
             let slot = responder.slots.acquire().await.ok();
@@ -240,6 +257,9 @@ async fn serve_connection(visitor: ClientConnection, responder: &Responder) {
                 Some(why) => failure(StatusCode::FORBIDDEN, &why.to_string()),
                 None => responder.respond(request).await,
             };
+            if let Some(DownloadSize(bytes)) = answer.extensions().get() {
+                deadline.send_modify(|deadline| *deadline += Duration::from_secs(bytes / SLOWEST_DOWNLOAD));
+            }
             Ok::<_, Infallible>(with_security_headers(answer))
         }
     });
@@ -249,13 +269,27 @@ async fn serve_connection(visitor: ClientConnection, responder: &Responder) {
         .keep_alive(false)
         .max_buf_size(HEAD_BYTES)
         .serve_connection(TokioIo::new(io), service);
-    if let Some(Err(error)) = displaced.run_until_cancelled(served).await {
-        tracing::debug!(%error, "dashboard connection failed");
+    let expired = async {
+        loop {
+            let until = *deadline.borrow();
+            sleep_until(until).await;
+            if *deadline.borrow() <= until {
+                break;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        outcome = displaced.run_until_cancelled(served) => if let Some(Err(error)) = outcome {
+            tracing::debug!(%error, "dashboard connection failed");
+        },
+        // A timeout only affects this client, so it needs no handling.
+        () = expired => {}
     }
 }
 
 /// Returns true if the `Host` header is an IP address or `localhost`.
-fn is_local(headers: &HeaderMap) -> bool {
+pub(crate) fn is_local(headers: &HeaderMap) -> bool {
     let Some(host) = headers.get(HOST).and_then(|host| host.to_str().ok()) else { return false };
     if host.parse::<SocketAddr>().is_ok() {
         return true;

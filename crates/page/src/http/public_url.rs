@@ -61,8 +61,28 @@ impl From<PublicUrl> for String {
 }
 
 impl PublicUrl {
+    /// Returns the URL of the overview, with a trailing slash.
+    pub fn base(&self) -> String {
+        format!("{}/", self.text.trim_end_matches('/'))
+    }
+
+    pub(crate) fn is_https(&self) -> bool {
+        self.text.parse::<Uri>().is_ok_and(|uri| uri.scheme_str() == Some("https"))
+    }
+
+    /// Returns whether an `Origin` header has this URL's scheme, host and port.
+    pub(crate) fn has_origin(&self, origin: &str) -> bool {
+        let parts = |text: &str| {
+            let uri: Uri = text.parse().ok()?;
+            let is_https = uri.scheme_str()? == "https";
+            let port = uri.port_u16().unwrap_or(if is_https { 443 } else { 80 });
+            Some((is_https, uri.host()?.to_ascii_lowercase(), port))
+        };
+        parts(origin) == parts(&self.text)
+    }
+
     /// Returns whether a `Host` header names this URL's host. Proxies may drop or change the port.
-    pub(super) fn matches_host(&self, header: &str) -> bool {
+    pub(crate) fn matches_host(&self, header: &str) -> bool {
         header.parse::<Authority>().is_ok_and(|authority| authority.host().eq_ignore_ascii_case(&self.host))
     }
 

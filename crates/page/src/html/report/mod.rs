@@ -37,7 +37,7 @@ const ROUNDS: usize = 30;
 const FIGURES: usize = 30;
 
 const STYLE: &str = "
-body{max-width:1000px;overflow-wrap:break-word}h1{font-size:1.6rem}
+body{max-width:1032px;margin:1.2rem auto;padding:0 1rem}th,td{padding-block:.25rem}h1{font-size:1.6rem}
 body>section>h2:first-child{font-size:1.25rem;margin-top:2rem;border-bottom:2px solid #3c4048}
 .squares{display:grid;grid-template-columns:repeat(auto-fill,minmax(14rem,1fr));gap:1rem;margin-top:1rem}
 .squares:not(:has(figure:nth-child(3))){grid-template-columns:repeat(auto-fit,minmax(14rem,22rem))}
@@ -135,7 +135,7 @@ impl RunReport {
             (privacy_cost::section(self))
             (settings::section(&self.spec))
         };
-        styled_document(&title, false, STYLE, &body)
+        styled_document(&title, &html! {}, STYLE, &html! { body { (body) } })
     }
 
     fn is_training(&self) -> bool {
