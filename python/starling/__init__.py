@@ -6,6 +6,7 @@ PyTorch, wrap your module in `starling.torch.Torch`. For another framework, use 
 """
 
 from starling.client import Client, Run
+from starling.data_paths import data
 from starling.errors import ExitError, StarlingError
 from starling.launcher import simulate, work
 from starling.local_federation import LocalFederation
@@ -29,6 +30,7 @@ __all__ = [
     "StarlingError",
     "Tensor",
     "Unsupported",
+    "data",
     "plot",
     "simulate",
     "work",

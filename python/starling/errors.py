@@ -6,6 +6,8 @@ import sys
 import traceback
 from typing import Any
 
+from starling.delivered.job import current_job
+
 
 class StarlingError(Exception):
     """A Starling command failed. The message states the reason.
@@ -72,7 +74,10 @@ class ErrorLog:
         stack = tuple((frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__))
         place, message = (type(error), stack), summarise(error)
         if place not in self._messages:
-            self._pending.append("".join(traceback.format_exception(error)))
+            job = current_job()
+            self._pending.append(
+                f"{job.format_traceback(error)}\n" if job else "".join(traceback.format_exception(error))
+            )
         elif self._messages[place] != message and not self._defer:
             self._pending.append(f"again at the same place: {message}\n")
         self._messages[place] = message

@@ -199,6 +199,8 @@ class _Node:
         self._weights: dict[str, Any] = {}
         self._server_round, self._warn = 0, warn
         self.is_verified = False
+        # Replaces `config` in evaluations.
+        self.evaluation_config: RoundConfig | None = None
 
     @property
     def has_trained(self) -> bool:
@@ -250,8 +252,9 @@ class _Node:
     def _evaluate(self) -> tuple[Any, Mapping[str, Any]]:
         raise NotImplementedError
 
-    def _round_config(self) -> dict[str, Any]:
-        more = self._config(self._server_round) if self._config else {}
+    def _round_config(self, message_type: str) -> dict[str, Any]:
+        config = (self.evaluation_config if message_type == "evaluate" else None) or self._config
+        more = config(self._server_round) if config else {}
         return {**self._settings, "server-round": self._server_round, **more}
 
     def _send(self, message_type: str, content: RecordDict) -> RecordDict:
@@ -270,7 +273,7 @@ class _MessageNode(_Node):
     def _train(self) -> tuple[dict[str, Any], Any, Mapping[str, Any]]:
         if "train.default" not in self._app._registered_funcs:
             raise Failure(NO_TRAINING, "model")
-        reply = self._send("train", self._content())
+        reply = self._send("train", self._content("train"))
         if len(reply.array_records) != 1:
             raise Failure("the train function must reply with exactly one ArrayRecord", "model")
         return _to_dictionary(next(iter(reply.array_records.values()))), *self._metrics(reply)
@@ -278,11 +281,11 @@ class _MessageNode(_Node):
     def _evaluate(self) -> tuple[Any, Mapping[str, Any]]:
         if "evaluate.default" not in self._app._registered_funcs:
             return 0, {}
-        return self._metrics(self._send("evaluate", self._content()))
+        return self._metrics(self._send("evaluate", self._content("evaluate")))
 
-    def _content(self) -> RecordDict:
+    def _content(self, message_type: str) -> RecordDict:
         arrays = ArrayRecord({name: Array(array) for name, array in self._weights.items()})
-        return RecordDict({"arrays": arrays, "config": ConfigRecord(self._round_config())})
+        return RecordDict({"arrays": arrays, "config": ConfigRecord(self._round_config(message_type))})
 
     def _metrics(self, reply: RecordDict) -> tuple[Any, Mapping[str, Any]]:
         records = [dict(record) for record in reply.metric_records.values()]
@@ -303,7 +306,8 @@ class _ClientFnNode(_Node):
         return _to_named(reply.parameters)
 
     def _train(self) -> tuple[dict[str, Any], Any, Mapping[str, Any]]:
-        request = recorddict_compat.fitins_to_recorddict(FitIns(self._parameters(), self._round_config()), True)
+        instruction = FitIns(self._parameters(), self._round_config("train"))
+        request = recorddict_compat.fitins_to_recorddict(instruction, True)
         reply = recorddict_compat.recorddict_to_fitres(self._send("train", request), True)
         if reply.status.code == Code.FIT_NOT_IMPLEMENTED:
             raise Failure(NO_TRAINING, "model")
@@ -315,7 +319,7 @@ class _ClientFnNode(_Node):
         return dict(zip(self._weights, arrays, strict=True)), reply.num_examples, reply.metrics
 
     def _evaluate(self) -> tuple[Any, Mapping[str, Any]]:
-        instruction = EvaluateIns(self._parameters(), self._round_config())
+        instruction = EvaluateIns(self._parameters(), self._round_config("evaluate"))
         request = recorddict_compat.evaluateins_to_recorddict(instruction, True)
         reply = recorddict_compat.recorddict_to_evaluateres(self._send("evaluate", request))
         if reply.status.code not in (Code.OK, Code.EVALUATE_NOT_IMPLEMENTED):

@@ -23,6 +23,7 @@ from contextlib import suppress
 from numbers import Real
 from typing import IO, Any
 
+from starling.delivered.job import current_job
 from starling.errors import ErrorLog, ExitError, summarise
 from starling.metric_encoding import encode_metrics
 from starling.model import Cancelled, Failure, Model, Unsupported
@@ -89,7 +90,8 @@ class Connection:
 
     def close(self) -> None:
         """Disconnects and releases the socket."""
-        self.disconnect()
+        if current_job() is None:  # The runner of delivered code may still have to report an exception.
+            self.disconnect()
         self._end.close()
 
     def _read_exactly(self, length: int) -> bytes | None:
@@ -176,7 +178,8 @@ class Responder:
         except Cancelled:
             return {"error": {"kind": "cancelled", "text": "the round is over"}}
         except Unsupported as refusal:  # The binary may only be probing, so it decides whether to log this.
-            return {"error": {"kind": refusal.kind, "text": str(refusal)}}
+            job = current_job()
+            return {"error": {"kind": refusal.kind, "text": job.describe_refusal(refusal) if job else str(refusal)}}
         except Exception as error:
             self._errors.record(error)  # Logged locally only, because it may quote private data.
             if self._is_private and request["ask"] == "clipped_gradient":
@@ -305,10 +308,12 @@ def _handshake(model: Model, protocols: list[int]) -> Json:
 
 
 def _error_response(request: Json, error: Exception) -> Json:
+    kind, text = _error_kind(request["ask"]), f"{type(error).__name__}; see the worker's log for details"
     if isinstance(error, Failure):
-        return {"error": {"kind": error.kind, "text": str(error)}}
-    text = f"{type(error).__name__}; see the worker's log for details"
-    return {"error": {"kind": _error_kind(request["ask"]), "text": text}}
+        kind, text = error.kind, str(error)
+    if (job := current_job()) is not None:  # The site's owner did not write the messages of delivered code.
+        text = job.describe(error)
+    return {"error": {"kind": kind, "text": text}}
 
 
 def _error_kind(request: str) -> str:

@@ -1,1 +1,117 @@
 //! Python environments and confinement for delivered code.
+//!
+//! A [`Sandbox`] turns a bundle into a command line. That command runs [`launch`] in a new process, which
+//! confines the code. All functions block. `docs/reference/code-bundles.md` lists what is restricted.
+
+mod cache;
+mod environment;
+mod error;
+mod installer;
+mod interpreter;
+mod job;
+mod launcher;
+mod locking;
+mod plan;
+mod settings;
+mod view;
+
+pub use environment::Environment;
+pub use error::SandboxError;
+pub use job::Job;
+pub use launcher::launch;
+pub use locking::{lock_project, pack_project};
+pub use settings::{CodeSettings, Confinement, ConfinementChoice};
+
+use bundle::Bundle;
+use plan::Plan;
+use std::path::{Path, PathBuf};
+use view::{Secrets, View};
+
+/// A working confinement, and the caches of code and environments of one worker.
+#[derive(Debug, Clone)]
+pub struct Sandbox {
+    settings: CodeSettings,
+    launcher: Vec<String>,
+    confinement: Confinement,
+    secrets: Secrets,
+}
+
+impl Sandbox {
+    /// Finds a confinement that works on this machine.
+    ///
+    /// `launcher` is a command that passes its further arguments to [`launch`]. `folder` is created for the
+    /// caches, and may lie inside a `hidden` path. No confined process can read the `hidden` paths.
+    pub fn new(
+        settings: &CodeSettings,
+        launcher: &[String],
+        folder: &Path,
+        hidden: &[PathBuf],
+    ) -> Result<Self, SandboxError> {
+        let confinement = probe(settings, launcher)?;
+        let secrets = Secrets::new(cache::create_private_folder(folder)?, hidden);
+        Ok(Self { settings: settings.clone(), launcher: launcher.to_vec(), confinement, secrets })
+    }
+
+    /// Names the site's data sets, so that one inside a system folder is readable only if a job grants it.
+    #[must_use]
+    pub fn with_data_sets(mut self, paths: &[PathBuf]) -> Self {
+        self.secrets.add_data_sets(paths);
+        self
+    }
+
+    /// Returns the confinement in use.
+    pub fn confinement(&self) -> Confinement {
+        self.confinement
+    }
+
+    /// Checks the owner's environment against the bundle's lock file, or else installs the locked wheels.
+    /// The first installation of a lock file can take minutes.
+    pub fn environment(&self, bundle: &Bundle) -> Result<Environment, SandboxError> {
+        environment::prepare(self, bundle.requirements())
+    }
+
+    /// Returns the command that runs the bundle confined. It passes on its standard input, and needs no
+    /// environment variables or working directory.
+    pub fn command(
+        &self,
+        bundle: &Bundle,
+        environment: &Environment,
+        job: &Job,
+    ) -> Result<Vec<String>, SandboxError> {
+        job.plan(self, bundle, environment)?.command()
+    }
+
+    fn plan(&self, view: View) -> Plan {
+        Plan::new(&self.launcher, self.confinement, view)
+    }
+}
+
+/// Runs a confined process, and returns the confinement that worked. The error has the reason for each.
+pub fn probe(settings: &CodeSettings, launcher: &[String]) -> Result<Confinement, SandboxError> {
+    // Succeeds only if it can write to its scratch folder, and cannot read the file next to that folder.
+    const SCRIPT: &str =
+        r#"echo > written && if (: < "$1") 2> /dev/null; then echo "it hid nothing"; exit 1; fi"#;
+    settings.validate()?;
+    let temporary = tempfile::tempdir().map_err(SandboxError::io(&std::env::temp_dir()))?;
+    let folder = cache::create_private_folder(temporary.path())?;
+    let (scratch, secret) = (cache::create_private_folder(&folder.join("scratch"))?, folder.join("secret"));
+    std::fs::write(&secret, "").map_err(SandboxError::io(&secret))?;
+    let view = View::new(&Secrets::new(folder, &[]), &scratch)?;
+    let mut reasons = Vec::new();
+    for confinement in settings.confinement.candidates() {
+        let mut plan = Plan::new(launcher, *confinement, view.clone());
+        plan.program = ["/bin/sh", "-c", SCRIPT, "sh", &secret.to_string_lossy()].map(str::to_owned).into();
+        match plan.run() {
+            Ok(_) => return Ok(*confinement),
+            Err(reason) => reasons.push(format!("{confinement} does not work: {reason}")),
+        }
+    }
+    Err(SandboxError::new(
+        "this machine cannot confine delivered code",
+        format!(
+            "{}\nInstall bubblewrap (`apt install bubblewrap`) and allow unprivileged user namespaces, or use \
+             Linux 6.2 or newer with Landlock enabled.",
+            reasons.join("\n")
+        ),
+    ))
+}

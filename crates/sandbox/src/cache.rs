@@ -1,0 +1,83 @@
+//! Folders that appear completely or not at all: unpacked code, the Python package and environments.
+
+use crate::SandboxError;
+use bundle::Bundle;
+use std::{
+    fs::{self, DirBuilder, File},
+    io,
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    path::{Path, PathBuf},
+};
+
+/// The path and text of each file in `python/starling`.
+const PACKAGE: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/package.rs"));
+
+/// Creates a folder that only this user can enter, and returns its resolved path.
+pub(crate) fn create_private_folder(path: &Path) -> Result<PathBuf, SandboxError> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    created.and_then(|()| path.canonicalize()).map_err(SandboxError::io(path))
+}
+
+/// Returns the folder that holds the bundle's files.
+pub(crate) fn code(root: &Path, bundle: &Bundle) -> Result<PathBuf, SandboxError> {
+    let files: Vec<_> = bundle.files().iter().map(|(path, text)| (path.as_str(), text.as_str())).collect();
+    write_files(&root.join("code"), bundle.digest(), &files)
+}
+
+/// Returns the folder that holds the embedded `starling` package.
+pub(crate) fn runtime(root: &Path) -> Result<PathBuf, SandboxError> {
+    let mut hasher = blake3::Hasher::new();
+    for (path, text) in PACKAGE {
+        hasher.update(format!("{path}\0{text}\0").as_bytes());
+    }
+    write_files(&root.join("runtime"), &hasher.finalize().to_hex()[..32], PACKAGE)
+}
+
+fn write_files(parent: &Path, name: &str, files: &[(&str, &str)]) -> Result<PathBuf, SandboxError> {
+    let is_intact = |folder: &Path| {
+        files
+            .iter()
+            .all(|(path, text)| fs::read(folder.join(path)).is_ok_and(|bytes| bytes == text.as_bytes()))
+    };
+    get_or_build(parent, name, is_intact, |staging| {
+        let folder = staging.join("files");
+        for (path, text) in files {
+            let path = folder.join(path);
+            fs::create_dir_all(path.parent().unwrap_or(&folder))
+                .and_then(|()| fs::write(&path, text))
+                .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o444)))
+                .map_err(SandboxError::io(&path))?;
+        }
+        Ok(folder)
+    })
+}
+
+/// Returns `parent/name`, after building it unless it is intact. `build` gets an empty staging folder, and
+/// returns the subfolder to keep. A lock makes concurrent callers wait for one build.
+pub(crate) fn get_or_build(
+    parent: &Path,
+    name: &str,
+    is_intact: impl Fn(&Path) -> bool,
+    build: impl FnOnce(&Path) -> Result<PathBuf, SandboxError>,
+) -> Result<PathBuf, SandboxError> {
+    let folder = create_private_folder(parent)?.join(name);
+    let (lock_path, staging) = (folder.with_extension("lock"), folder.with_extension("partial"));
+    let lock = File::create(&lock_path).map_err(SandboxError::io(&lock_path))?;
+    lock.lock().map_err(SandboxError::io(&lock_path))?;
+    if !is_intact(&folder) {
+        remove(&staging)?;
+        let published = build(&create_private_folder(&staging)?).and_then(|built| {
+            remove(&folder)?;
+            fs::rename(built, &folder).map_err(SandboxError::io(&folder))
+        });
+        published.and(remove(&staging))?;
+    }
+    Ok(folder)
+}
+
+fn remove(folder: &Path) -> Result<(), SandboxError> {
+    match fs::remove_dir_all(folder) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(SandboxError::io(folder)(error)),
+        _ => Ok(()),
+    }
+}

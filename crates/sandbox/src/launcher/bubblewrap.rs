@@ -1,0 +1,53 @@
+//! Builds the `bwrap` command, which runs a program in new namespaces with an empty root folder.
+
+use crate::{
+    interpreter::find_program,
+    plan::{Plan, Role},
+};
+use rustix::fs::{MemfdFlags, memfd_create};
+use seccompiler::sock_filter;
+use std::{
+    fs::File,
+    io::{self, Seek, Write},
+    os::fd::IntoRawFd,
+    process::Command,
+};
+
+pub(super) fn command(plan: &Plan, filter: &[sock_filter]) -> io::Result<Command> {
+    let program = find_program("bwrap").ok_or_else(|| io::Error::other("`bwrap` is not on PATH"))?;
+    let mut command = Command::new(program);
+    command.args(["--unshare-all", "--die-with-parent", "--new-session", "--cap-drop", "ALL"]);
+    if plan.role == Role::OnlineInstaller {
+        command.arg("--share-net");
+    }
+    command.args(["--hostname", "starling", "--proc", "/proc", "--dev", "/dev", "--tmpfs", "/dev/shm"]);
+    for path in plan.view.readable() {
+        command.arg("--ro-bind").args([path, path]);
+    }
+    for (link, target) in plan.view.links() {
+        command.arg("--symlink").args([target, link]);
+    }
+    for device in &plan.devices {
+        command.arg("--dev-bind").args([device, device]);
+    }
+    let scratch = &plan.view.scratch;
+    command.arg("--bind").args([scratch, scratch]).arg("--chdir").arg(scratch);
+    command.args(["--remount-ro", "/dev", "--remount-ro", "/"]);
+    command.arg("--seccomp").arg(inheritable_file(filter)?.to_string());
+    command.arg("--").args(&plan.program);
+    Ok(command)
+}
+
+/// Returns a descriptor that stays open across `exec`. `bwrap` reads and closes it.
+fn inheritable_file(filter: &[sock_filter]) -> io::Result<i32> {
+    let mut bytes = Vec::new();
+    for instruction in filter {
+        bytes.extend(instruction.code.to_ne_bytes());
+        bytes.extend([instruction.jt, instruction.jf]);
+        bytes.extend(instruction.k.to_ne_bytes());
+    }
+    let mut file = File::from(memfd_create("seccomp", MemfdFlags::empty())?);
+    file.write_all(&bytes)?;
+    file.rewind()?;
+    Ok(file.into_raw_fd())
+}

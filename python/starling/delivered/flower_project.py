@@ -1,0 +1,108 @@
+"""Runs a Flower project as `flwr new` writes it.
+
+The project's `ServerApp` runs only until it starts its strategy. That yields the initial weights and the configuration
+that it would send. The run file's `[algorithm]` replaces the strategy.
+"""
+
+from __future__ import annotations
+
+import pkgutil
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, NoReturn
+from unittest import mock
+
+from flwr.app import Context, RecordDict
+from flwr.common import parameters_to_ndarrays
+from flwr.serverapp.strategy import Strategy
+
+from starling.delivered.job import DataNotGranted, Job
+from starling.flower import Flower, _Node, _to_dictionary
+from starling.flower_support import app_problem
+from starling.launcher import work
+from starling.model import Options, Unsupported
+from starling.settings import flatten_keys
+
+RoundConfig = Callable[[int], Mapping[str, Any]]
+
+
+def serve(job: Job) -> None:
+    """Serves the project's `ClientApp` to the worker."""
+    # Each site holds one whole data set, unless its owner says otherwise.
+    node_config: dict[str, Any] = {"partition-id": 0, "num-partitions": 1}
+    with suppress(DataNotGranted):
+        node_config["data-path"] = str(job.data_path(None))
+    entry = job.entry
+    server = entry["server_app"] and pkgutil.resolve_name(entry["server_app"])
+    client = pkgutil.resolve_name(entry["client_app"])
+    work(_Project(client, server, node_config | entry["node_config"], flatten_keys(entry["run_config"])))
+
+
+class _StrategyStarted(BaseException):
+    """Stops a `ServerApp`, even one that catches `Exception`. The arguments are the weights and two configurations."""
+
+
+class _NoGrid:
+    def __getattr__(self, name: str) -> NoReturn:
+        raise Unsupported(
+            "the ServerApp sends messages itself; pass the initial weights to `strategy.start`, "
+            "or name a script that builds `starling.flower.Flower` as `entry` in `[tool.starling]`"
+        )
+
+
+class _Project(Flower):
+    """Asks the `ServerApp` again for each run, because the run's options may change the model."""
+
+    def __init__(self, client: Any, server: Any, node_config: dict[str, Any], run_config: dict[str, Any]) -> None:
+        self._server = server
+        super().__init__(client, node_config=node_config, run_config=run_config)
+
+    def _problem(self) -> str | None:
+        return None  # The weights are not known until a run opens the model.
+
+    def _build(self, index: int, options: Options) -> _Node:
+        if problem := app_problem(self._client, None):
+            raise Unsupported(problem)
+        if not self._server:
+            return super()._build(index, options)
+        settings = flatten_keys(options)
+        arrays, train, evaluate = _start(
+            self._server, Context(1, 0, {}, RecordDict(), {**self._run_config, **settings})
+        )
+        self._arrays = None if arrays is None else _to_dictionary(arrays)
+        self._config = train
+        node = super()._build(index, options)
+        node.evaluation_config = evaluate
+        return node
+
+
+def _start(server: Any, context: Context) -> tuple[Any, RoundConfig | None, RoundConfig | None]:
+    """Returns the initial weights, and the configurations for training and for evaluation."""
+    if server._main is None:
+        strategy = server._server_fn(context).strategy if server._server_fn else server._strategy
+        parameters = getattr(strategy, "initial_parameters", None)
+        train, evaluate = (getattr(strategy, f"on_{step}_config_fn", None) for step in ("fit", "evaluate"))
+        return parameters and parameters_to_ndarrays(parameters), train, evaluate
+
+    def start(
+        strategy: Any,
+        grid: Any,
+        initial_arrays: Any,
+        num_rounds: int = 0,
+        timeout: float = 0,
+        train_config: Any = None,
+        evaluate_config: Any = None,
+        *others: Any,
+        **options: Any,
+    ) -> NoReturn:
+        print(f"note: the run's `[algorithm]` and `rounds` replace {type(strategy).__name__}", file=sys.stderr)
+        raise _StrategyStarted(initial_arrays, dict(train_config or {}), dict(evaluate_config or {}))
+
+    try:
+        with mock.patch.object(Strategy, "start", start):
+            server._main(_NoGrid(), context)
+    except _StrategyStarted as started:
+        arrays, train_config, evaluate_config = started.args
+        return arrays, lambda _: train_config, lambda _: evaluate_config
+    return None, None, None
