@@ -41,6 +41,18 @@ nvidia-smi -L > /dev/null 2>&1 || leave_out "a GPU"
 strace -o /dev/null true 2> /dev/null || leave_out strace
 compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' > /dev/null || leave_out faketime
 unshare -rm mount -t tmpfs tmpfs /tmp 2> /dev/null || leave_out "user namespaces"
+# Under root, the tests of crates/sandbox mount the build for nobody, and run it with the system's Python.
+confined_python=("$STARLING_PYTHON")
+[ "$(id -u)" != 0 ] || confined_python=(unshare --mount setpriv --reuid 65534 --regid 65534 --clear-groups /usr/bin/python3)
+python_version='import sys; print(sys.version_info[:2])'
+if ! "${confined_python[@]}" -c 'import ctypes, subprocess
+assert ctypes.CDLL(None).syscall(444, 0, 0, 1) >= 3  # The version of Landlock.
+subprocess.run("bwrap --unshare-all --ro-bind / / --proc /proc true".split(), check=True)' 2> /dev/null; then
+  leave_out "bubblewrap and Landlock"
+elif [ "$("${confined_python[@]}" -c "$python_version")" != "$("$STARLING_PYTHON" -c "$python_version")" ] ||
+  ! "$STARLING_PYTHON" -c 'import importlib.util as u; exit(not all(map(u.find_spec, ["flwr", "torch", "uv"])))'; then
+  leave_out "bubblewrap and Landlock with the development packages"
+fi
 command -v g++ > /dev/null || leave_out g++
 command -v openssl > /dev/null || leave_out OpenSSL
 [ -d /sys/kernel/mm/transparent_hugepage ] || leave_out "transparent huge pages"

@@ -11,10 +11,13 @@ fn main() -> io::Result<()> {
         ["../../python", "../.."].map(Path::new).into_iter().find(|root| root.join("starling").is_dir());
     let root =
         root.ok_or_else(|| io::Error::other("python/starling is missing; build from a complete clone"))?;
-    println!("cargo::rerun-if-changed={}", root.join("starling").display());
     let mut names = Vec::new();
     list_sources(root, "starling", &mut names)?;
     names.sort();
+    // Watching the folder would rebuild whenever Python writes bytecode. A new module changes its importer.
+    for name in &names {
+        println!("cargo::rerun-if-changed={}", root.join(name).display());
+    }
     let entries = names.iter().map(|name| {
         let path = format!("/{}/{name}", root.display());
         format!("({name:?}, include_str!(concat!(env!(\"CARGO_MANIFEST_DIR\"), {path:?})))")

@@ -56,8 +56,6 @@ impl fmt::Display for LeftOut {
 pub struct UnlockedDependencies {
     /// Requirements as the project declares them, such as `torch>=2.4`.
     pub requirements: Vec<String>,
-    /// The project's `requires-python`.
-    pub requires_python: Option<String>,
 }
 
 impl UnlockedDependencies {
@@ -72,7 +70,7 @@ impl UnlockedDependencies {
         }
         let requirements = lock::declared(&files, &project);
         let is_unlocked = lock::find(&files).is_none() && !requirements.is_empty();
-        Ok(is_unlocked.then_some(Self { requirements, requires_python: project.metadata.requires_python }))
+        Ok(is_unlocked.then_some(Self { requirements }))
     }
 }
 

@@ -129,6 +129,9 @@ pub(crate) fn read(
             Some(first) => {
                 Err(BundleError::new(format!("the project needs `{first}` but has no lock file; {advice}")))
             }
+            None if project.has_indirect_dependencies() => Err(BundleError::new(format!(
+                "the project's dependencies are dynamic or in `[tool.poetry]`, and it has no lock file; {advice}"
+            ))),
             None => Ok(Vec::new()),
         };
     };

@@ -51,10 +51,10 @@ pub(crate) struct Project {
 }
 
 #[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "kebab-case")]
+#[serde(default)]
 pub(crate) struct Metadata {
     pub(crate) dependencies: Vec<String>,
-    pub(crate) requires_python: Option<String>,
+    dynamic: Vec<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -62,6 +62,7 @@ pub(crate) struct Metadata {
 struct Tools {
     starling: Settings,
     flwr: FlowerTool,
+    poetry: toml::Table,
 }
 
 /// The table `[tool.starling]`.
@@ -106,6 +107,12 @@ impl Project {
 
     pub(crate) fn settings(&self) -> &Settings {
         &self.tool.starling
+    }
+
+    /// Returns whether only a build tool can list the dependencies.
+    pub(crate) fn has_indirect_dependencies(&self) -> bool {
+        self.metadata.dynamic.iter().any(|key| key == "dependencies")
+            || self.tool.poetry.contains_key("dependencies")
     }
 
     pub(crate) fn is_flower(&self) -> bool {

@@ -75,7 +75,7 @@ pub(crate) fn get_or_build(
     Ok(folder)
 }
 
-fn remove(folder: &Path) -> Result<(), SandboxError> {
+pub(crate) fn remove(folder: &Path) -> Result<(), SandboxError> {
     match fs::remove_dir_all(folder) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(SandboxError::io(folder)(error)),
         _ => Ok(()),

@@ -10,6 +10,7 @@ use serde_json::json;
 use std::{
     collections::BTreeMap,
     fs,
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
 
@@ -99,6 +100,20 @@ impl Job {
         plan.log = Some((log, mebibytes(settings.log_mb)));
         Ok(plan)
     }
+}
+
+/// Removes a scratch folder after its processes have ended, even if they made parts of it read-only. A missing
+/// folder is not an error.
+pub fn remove_scratch(scratch: &Path) -> Result<(), SandboxError> {
+    let mut folders = vec![scratch.to_owned()];
+    while let Some(folder) = folders.pop() {
+        if folder.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+            // The removal below reports any problem that remains.
+            let _ = fs::set_permissions(&folder, fs::Permissions::from_mode(0o700));
+            folders.extend(fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()));
+        }
+    }
+    cache::remove(scratch)
 }
 
 fn mebibytes(count: u32) -> u64 {

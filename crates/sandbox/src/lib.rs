@@ -17,7 +17,7 @@ mod view;
 
 pub use environment::Environment;
 pub use error::SandboxError;
-pub use job::Job;
+pub use job::{Job, remove_scratch};
 pub use launcher::launch;
 pub use locking::{lock_project, pack_project};
 pub use settings::{CodeSettings, Confinement, ConfinementChoice};

@@ -8,6 +8,8 @@ use std::{
     process::Command,
 };
 
+const COMPILE: &str = "pip compile - --universal --generate-hashes --only-binary :all:";
+const EXPORT: &str = "export --locked --no-default-groups --no-emit-project";
 /// The worker supplies this package, so a lock file lists only the dependencies of its extras.
 const OWN_PACKAGE: &str = "starling-fl";
 /// The extras in `python/pyproject.toml`.
@@ -44,32 +46,33 @@ pub fn lock_project(dir: &Path, uv: &Path) -> Result<Option<String>, SandboxErro
     if requirements.is_empty() {
         return Ok(Some(String::new()));
     }
-    let mut command = Command::new(uv);
-    if dir.join("uv.lock").is_file() {
-        command.args(["export", "--locked", "--no-default-groups", "--no-emit-project"]);
-        command.args(["--no-emit-package", OWN_PACKAGE]);
-        let needs_ray = declared.requirements.iter().any(|requirement| split(requirement).0 == "ray");
-        if !needs_ray && declared.requirements.iter().any(|requirement| split(requirement).0 == "flwr") {
-            command.args(["--prune", "ray"]);
-        }
-    } else {
-        command.args(["pip", "compile", "-", "--universal", "--generate-hashes", "--only-binary", ":all:"]);
-        command.args(["--no-emit-package", OWN_PACKAGE]);
+    let run = |arguments: &str, input: &str| run_uv(uv, dir, arguments, input).map_err(fail);
+    if !dir.join("uv.lock").is_file() {
+        return run(COMPILE, &requirements.join("\n")).map(Some);
     }
-    command.args(["--no-header", "--no-annotate", "--no-progress", "--color", "never"]).current_dir(dir);
-    let output = input_file(&requirements.join("\n")).and_then(|input| command.stdin(input).output());
-    let output = output.map_err(|error| {
-        fail(format!(
-            "cannot start {}: {error}; run `pip install uv`, or write {LOCK_FILE} yourself",
-            uv.display()
-        ))
+    let declares = |name| declared.requirements.iter().any(|requirement| split(requirement).0 == name);
+    let prune = if declares("flwr") && !declares("ray") { " --prune ray" } else { "" };
+    let exported = run(&format!("{EXPORT}{prune}"), "")?;
+    // `uv.lock` has no hashes for wheels from a folder.
+    if exported.lines().any(|line| !line.starts_with(' ') && !line.ends_with('\\')) {
+        return run(COMPILE, &exported).map(Some);
+    }
+    Ok(Some(exported))
+}
+
+fn run_uv(uv: &Path, dir: &Path, arguments: &str, input: &str) -> Result<String, String> {
+    let mut command = Command::new(uv);
+    command.args(arguments.split(' ')).args(["--no-emit-package", OWN_PACKAGE]).current_dir(dir);
+    command.args(["--no-header", "--no-annotate", "--no-progress", "--color", "never"]);
+    let output = input_file(input).and_then(|input| command.stdin(input).output()).map_err(|error| {
+        format!("cannot start {}: {error}; run `pip install uv`, or write {LOCK_FILE} yourself", uv.display())
     })?;
     if !output.status.success() {
-        return Err(fail(String::from_utf8_lossy(&output.stderr).into_owned()));
+        return Err(String::from_utf8_lossy(&output.stderr).into_owned());
     }
-    // The analyst's configuration can add index options, which may hold credentials and mean nothing at a site.
+    // The analyst's configuration can add index options, which may hold credentials.
     let text = String::from_utf8_lossy(&output.stdout);
-    Ok(Some(text.split_inclusive('\n').filter(|line| !line.starts_with("--")).collect()))
+    Ok(text.split_inclusive('\n').filter(|line| !line.starts_with("--")).collect())
 }
 
 fn input_file(text: &str) -> io::Result<std::fs::File> {

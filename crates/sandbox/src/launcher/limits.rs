@@ -16,8 +16,13 @@ pub(super) fn apply(limits: &Limits) -> io::Result<()> {
         (Resource::Nproc, limits.processes.map(|more| more + threads_of_user())),
     ] {
         if let Some(limit) = limit {
-            let limit = Some(limit.min(getrlimit(resource).current.unwrap_or(u64::MAX)));
-            setrlimit(resource, Rlimit { current: limit, maximum: limit })?;
+            let inherited = getrlimit(resource).current.unwrap_or(u64::MAX);
+            // The extra second lets SIGXCPU arrive before SIGKILL, which would look like a lack of memory.
+            let maximum = limit + u64::from(resource == Resource::Cpu);
+            setrlimit(
+                resource,
+                Rlimit { current: Some(limit.min(inherited)), maximum: Some(maximum.min(inherited)) },
+            )?;
         }
     }
     Ok(())

@@ -23,6 +23,7 @@ use std::{
     env,
     ffi::OsString,
     io::{self, PipeReader, Read, Write},
+    mem::ManuallyDrop,
     os::unix::process::{CommandExt, ExitStatusExt},
     process::{Command, ExitStatus, Stdio, exit},
     time::Duration,
@@ -69,16 +70,25 @@ fn supervise(json: &str) -> io::Result<Infallible> {
         command.args(prefix).arg(name);
         command
     };
-    // The watchdog's input closes when this process ends, however that happens.
+    // The watchdog's input closes when this process ends, however that happens, and not before.
     let group = std::process::id().to_string();
-    let _watchdog =
-        stage(WATCH).arg(group).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+    let cannot_start = |error| io::Error::other(format!("cannot start {program}: {error}"));
+    let _watchdog = ManuallyDrop::new(
+        stage(WATCH)
+            .arg(group)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .map_err(cannot_start)?,
+    );
     let (mut output, writer) = io::pipe()?;
-    let mut child = stage(ENTER).arg(json).stdout(writer.try_clone()?).stderr(writer).spawn()?;
+    let mut child =
+        stage(ENTER).arg(json).stdout(writer.try_clone()?).stderr(writer).spawn().map_err(cannot_start)?;
     while process::getppid() == worker {
         if let Some(status) = child.try_wait()? {
             copy_output(&mut output, &mut log, &Timespec::default())?;
-            exit_like(status, plan.confinement);
+            exit_like(status, &mut log);
         }
         copy_output(&mut output, &mut log, &CHECK_INTERVAL)?;
     }
@@ -99,12 +109,16 @@ fn copy_output(output: &mut PipeReader, log: &mut impl Write, timeout: &Timespec
     Ok(())
 }
 
-/// Repeats SIGKILL, from which the worker infers a lack of memory. Another signal becomes 128 plus its number.
-fn exit_like(status: ExitStatus, confinement: Confinement) -> ! {
+/// Reports a signal as 128 plus its number, as bubblewrap does. SIGKILL is repeated instead, because the worker
+/// infers a lack of memory from it.
+fn exit_like(status: ExitStatus, log: &mut impl Write) -> ! {
     let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default());
-    let is_signal = status.signal().is_some() || confinement == Confinement::Bubblewrap;
-    if is_signal && code == 128 + libc::SIGKILL {
-        let _ = process::kill_process(process::getpid(), Signal::KILL);
+    match code - 128 {
+        libc::SIGKILL => _ = process::kill_process(process::getpid(), Signal::KILL),
+        libc::SIGXCPU => {
+            _ = writeln!(log, "the code used all the processor time that `policy.code.cpu_s` allows")
+        }
+        _ => {}
     }
     exit(code)
 }

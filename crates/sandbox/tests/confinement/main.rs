@@ -1,0 +1,12 @@
+//! Runs real confined processes under bubblewrap and under Landlock.
+//!
+//! Each test runs again in its own process, as an unprivileged user with a new home folder. It touches only
+//! files, listeners and processes that it created.
+
+#![allow(clippy::unwrap_used, reason = "helpers of tests")]
+
+mod environments;
+mod model;
+mod restrictions;
+mod runtime;
+mod site;
