@@ -11,6 +11,9 @@ use serde_json::json;
 /// Maximum number of column names per line of text. `--json` lists all of them.
 const COLUMNS_SHOWN: usize = 24;
 
+pub(super) const HEADINGS: [&str; 9] =
+    ["time", "run", "round", "sent", "data", "size", "based on", "protection", "content"];
+
 /// Shows everything that the local worker has sent that depends on its records, oldest first.
 ///
 /// JSON fields (one object per disclosure): time, coordinator, run, round, kind, data, columns, run_file,
@@ -52,10 +55,7 @@ pub(super) fn main(args: &HistoryArgs) -> Result<(), CommandError> {
         }
     }
     if !rows.is_empty() {
-        output::line(table::table(
-            &["time", "run", "round", "sent", "data", "size", "based on", "protection", "content"],
-            &rows,
-        ))?;
+        output::line(table::table(&HEADINGS, &rows))?;
     } else if !args.json && damage.is_none() {
         output::line(if args.run.is_some() {
             "no disclosure is recorded for that run"
@@ -67,7 +67,7 @@ pub(super) fn main(args: &HistoryArgs) -> Result<(), CommandError> {
 }
 
 /// Returns true if `run` is the entry's run ID or run name. An ID is the name, a dash and a number.
-fn is_of_run(entry: &Disclosure, run: &str) -> bool {
+pub(super) fn is_of_run(entry: &Disclosure, run: &str) -> bool {
     entry.run == run || entry.run.rsplit_once('-').is_some_and(|(name, _)| name == run)
 }
 
@@ -129,7 +129,8 @@ fn content(entry: &Disclosure, description: &Description) -> String {
     parts.join("; ")
 }
 
-fn row(entry: &DisclosureEntry, description: &Description) -> Vec<String> {
+/// Returns the cells under [`HEADINGS`].
+pub(super) fn row(entry: &DisclosureEntry, description: &Description) -> Vec<String> {
     let budget = entry
         .budget
         .zip(entry.remaining)

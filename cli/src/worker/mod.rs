@@ -1,6 +1,7 @@
 //! `starling worker`: runs a worker, manages the local worker, or queries the coordinator about its workers.
 
 mod approval;
+mod console;
 mod devices;
 pub(crate) mod final_model_link;
 mod history;
@@ -76,6 +77,7 @@ enum WorkerCommand {
         #[command(flatten)]
         remote: RemoteArgs,
     },
+    Console(console::ConsoleArgs),
     History(history::HistoryArgs),
     Results(results::ResultsArgs),
     Export(results::ExportArgs),
@@ -92,7 +94,8 @@ enum WorkerCommand {
     ///
     /// Shows what each run would read and what would leave the site.
     ///
-    /// JSON fields (one object per run): id, run, state, received, submitter, trains, reads, sends, spec.
+    /// JSON fields (one object per run): id, run, state, received, submitter, trains, reads, sends, spec,
+    /// decisions (is_approved, digest, time, account, approver, in_console).
     Pending {
         /// Also shows the runs that were approved or refused
         #[arg(long)]
@@ -162,6 +165,7 @@ enum WorkerCommand {
 pub(crate) fn main(args: WorkerArgs) -> Result<(), CommandError> {
     match args.ask {
         Some(WorkerCommand::Devices { json }) => devices::main(json),
+        Some(WorkerCommand::Console(args)) => console::main(args),
         Some(WorkerCommand::History(args)) => history::main(&args),
         Some(WorkerCommand::Results(args)) => results::show(&args),
         Some(WorkerCommand::Export(args)) => results::export(&args),

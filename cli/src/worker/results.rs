@@ -10,8 +10,10 @@ use proto::model_file::untrained_warning;
 use serde_json::json;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
+
+pub(super) const RUN_HEADINGS: [&str; 5] = ["run", "started", "state", "last round", "models"];
 
 /// Lists the runs that the local worker took part in, or shows its own metrics of one run.
 ///
@@ -69,15 +71,19 @@ impl From<ResultsError> for CommandError {
 }
 
 /// The readable records of a site's runs, and the error for the first other one.
-struct LocalRuns {
-    results: SiteResults,
-    runs: Vec<SiteRun>,
-    damage: Option<ResultsError>,
+pub(super) struct LocalRuns {
+    pub(super) results: SiteResults,
+    pub(super) runs: Vec<SiteRun>,
+    pub(super) damage: Option<ResultsError>,
 }
 
 impl LocalRuns {
     fn read(place: &LocalWorker) -> Result<Self, CommandError> {
-        let results = SiteResults::new(&place.existing_state_dir()?);
+        Self::in_folder(&place.existing_state_dir()?)
+    }
+
+    pub(super) fn in_folder(state_dir: &Path) -> Result<Self, CommandError> {
+        let results = SiteResults::new(state_dir);
         let mut damage = None;
         let mut runs = Vec::new();
         for run in results.runs()? {
@@ -91,7 +97,7 @@ impl LocalRuns {
     }
 
     /// Finds a run by its id, or by its name if that is unique.
-    fn find(&mut self, wanted: &str) -> Result<SiteRun, CommandError> {
+    pub(super) fn find(&mut self, wanted: &str) -> Result<SiteRun, CommandError> {
         if let Some(run) = self.runs.iter().find(|run| run.id == wanted) {
             return Ok(run.clone());
         }
@@ -150,7 +156,6 @@ fn show_warnings(run: &SiteRun) {
 }
 
 fn list(runs: &[SiteRun], json: bool) -> Result<(), CommandError> {
-    let round = |run: &SiteRun| run.shared.as_ref().and_then(|model| model.round);
     if json {
         return runs.iter().try_for_each(|run| {
             let digest = |kind| run.model(kind).map(|model| model.digest);
@@ -165,27 +170,37 @@ fn list(runs: &[SiteRun], json: bool) -> Result<(), CommandError> {
     if runs.is_empty() {
         return output::line("this site has no results yet");
     }
-    let row = |run: &SiteRun| {
-        let state = match run.state {
-            SiteRunState::Unfinished => "unfinished",
-            SiteRunState::AwaitingModel => "awaiting model",
-            SiteRunState::Finished => "finished",
-            SiteRunState::Cancelled => "cancelled",
-        };
-        let models = match (&run.shared, &run.personal) {
-            (None, _) => "–",
-            (Some(_), None) => "shared",
-            (Some(_), Some(_)) => "shared, personalised",
-        };
-        let round = table::or_dash(round(run), |round| round.to_string());
-        vec![run.id.clone(), table::instant(run.started), state.to_owned(), round, models.to_owned()]
-    };
-    let rows: Vec<Vec<String>> = runs.iter().map(row).collect();
-    output::line(table::table(&["run", "started", "state", "last round", "models"], &rows))
+    output::line(table::table(&RUN_HEADINGS, &runs.iter().map(run_row).collect::<Vec<_>>()))
 }
 
-/// Formats one row per round and one column per metric.
+fn round(run: &SiteRun) -> Option<u64> {
+    run.shared.as_ref().and_then(|model| model.round)
+}
+
+/// Returns the cells under [`RUN_HEADINGS`].
+pub(super) fn run_row(run: &SiteRun) -> Vec<String> {
+    let state = match run.state {
+        SiteRunState::Unfinished => "unfinished",
+        SiteRunState::AwaitingModel => "awaiting model",
+        SiteRunState::Finished => "finished",
+        SiteRunState::Cancelled => "cancelled",
+    };
+    let models = match (&run.shared, &run.personal) {
+        (None, _) => "–",
+        (Some(_), None) => "shared",
+        (Some(_), Some(_)) => "shared, personalised",
+    };
+    let round = table::or_dash(round(run), |round| round.to_string());
+    vec![run.id.clone(), table::instant(run.started), state.to_owned(), round, models.to_owned()]
+}
+
 fn metrics_table(rounds: &[SiteMetrics]) -> String {
+    let (heading, rows) = metrics_rows(rounds);
+    table::table(&heading.iter().map(String::as_str).collect::<Vec<_>>(), &rows)
+}
+
+/// Returns the headings, with one column per metric, and one row per round.
+pub(super) fn metrics_rows(rounds: &[SiteMetrics]) -> (Vec<String>, Vec<Vec<String>>) {
     let shared: BTreeSet<&String> = rounds.iter().flat_map(|round| round.shared.keys()).collect();
     let personal: BTreeSet<&String> = rounds.iter().flat_map(|round| round.personal.keys()).collect();
     let mut heading = ["round", "examples", "train loss"].map(str::to_owned).to_vec();
@@ -203,8 +218,7 @@ fn metrics_table(rounds: &[SiteMetrics]) -> String {
         row.extend(personal.iter().map(|name| cell(&round.personal, name)));
         row
     };
-    let heading: Vec<&str> = heading.iter().map(String::as_str).collect();
-    table::table(&heading, &rounds.iter().map(row).collect::<Vec<_>>())
+    (heading, rounds.iter().map(row).collect())
 }
 
 /// Runs `starling worker export`.
@@ -245,7 +259,7 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), CommandError> {
     ))
 }
 
-fn why_no_model(run: &SiteRun) -> String {
+pub(super) fn why_no_model(run: &SiteRun) -> String {
     let id = &run.id;
     match run.state {
         _ if run.shared.is_some() => format!(

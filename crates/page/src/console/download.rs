@@ -1,5 +1,6 @@
 //! Responses that a browser saves as a file.
 
+use analyses::{AnalysisKind, Report, report::Table};
 use axum::{
     body::Body,
     http::header::{CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_TYPE},
@@ -17,6 +18,13 @@ pub(crate) struct DownloadSize(pub(crate) u64);
 pub fn download(stem: &str, extension: &'static str, content: impl Into<Vec<u8>>) -> Response {
     let content = content.into();
     streamed_download(stem, extension, content.len() as u64, Body::from(content))
+}
+
+/// Offers a table as `STEM.csv`. A text that a spreadsheet would run as a formula stays text.
+pub fn csv_download(stem: &str, table: Table) -> Response {
+    let mut report = Report::new(AnalysisKind::Describe, "");
+    report.tables.push(table);
+    download(stem, "csv", report.to_csv(None).unwrap_or_default())
 }
 
 /// Like [`download`], for a body of `size` bytes. A browser reports a shorter body as a failed download.

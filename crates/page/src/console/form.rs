@@ -59,6 +59,11 @@ impl Form {
     /// Replaces every value of a field.
     pub fn set(&mut self, name: &str, value: impl Into<String>) {
         self.0.retain(|(key, _)| key != name);
+        self.add(name, value);
+    }
+
+    /// Adds a value to a field.
+    pub fn add(&mut self, name: &str, value: impl Into<String>) {
         self.0.push((name.to_owned(), value.into()));
     }
 

@@ -10,7 +10,7 @@ mod form;
 mod tokens;
 
 pub(crate) use download::DownloadSize;
-pub use download::{download, streamed_download};
+pub use download::{csv_download, download, streamed_download};
 pub use form::Form;
 pub use tokens::{LINK_LIFETIME, OneTimeLinks, SESSION_LIFETIME, Session};
 

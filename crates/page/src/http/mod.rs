@@ -126,7 +126,8 @@ impl AccessPolicy for OpenAccessWithTimeout {
 
 struct ClientConnection {
     io: Pin<Box<dyn Socket>>,
-    /// The identity in the client's certificate. Handlers find it in the request's extensions.
+    /// The client's address, and the identity in its certificate. Handlers find both in the request's extensions.
+    address: SocketAddr,
     who: Option<Identity>,
     /// The reason why access was denied, if it was.
     refused: Option<IdentityError>,
@@ -207,7 +208,7 @@ pub async fn serve(
     let policy = Arc::new(policy);
     let (sender, mut ready) = mpsc::channel(1);
     let waiting = WaitingConnections::default();
-    let open = move |io, _: SocketAddr| open(Arc::clone(&policy), io, waiting.add());
+    let open = move |io, address| open(Arc::clone(&policy), io, address, waiting.add());
     // The additional handshake displaces the oldest one.
     let handshakes = HandshakeLimits { at_once: WAITING_MAX + 1, within: REQUEST };
     let complain = |why: &str| tracing::debug!("the page: {why}");
@@ -226,6 +227,7 @@ pub async fn serve(
 async fn open<D: AccessPolicy>(
     policy: Arc<D>,
     io: impl Socket,
+    address: SocketAddr,
     ticket: WaitingTicket,
 ) -> Result<ClientConnection, String> {
     let (io, who): (Pin<Box<dyn Socket>>, _) = match policy.tls() {
@@ -235,16 +237,17 @@ async fn open<D: AccessPolicy>(
             handshake.ok_or("too many connections are idle")?.map_err(|error| error.to_string())?
         }
     };
-    Ok(ClientConnection { io, refused: policy.admit(who.as_ref()).err(), who, ticket })
+    Ok(ClientConnection { io, refused: policy.admit(who.as_ref()).err(), address, who, ticket })
 }
 
 async fn serve_connection(visitor: ClientConnection, responder: &Responder) {
-    let ClientConnection { io, who, refused, ticket } = visitor;
+    let ClientConnection { io, address, who, refused, ticket } = visitor;
     let displaced = CancellationToken::clone(&ticket);
     // A request exchanges the ticket for a slot, which is held until the response has been sent.
     let held = &Mutex::new((Some(ticket), None));
     let deadline = &watch::Sender::new(Instant::now() + responder.timeout + TRANSFER);
     let service = service_fn(|mut request: Request<Incoming>| {
+        request.extensions_mut().insert(address);
         if let Some(who) = &who {
             request.extensions_mut().insert(who.clone());
         }

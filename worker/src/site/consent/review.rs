@@ -3,11 +3,11 @@
 
 use super::{
     is_required,
-    store::{ConsentDecision, ConsentRequest, ConsentStore, StoreError},
+    store::{ConsentDecision, ConsentRequest, ConsentStore, DecisionRecord, StoreError},
     verdict::{ConsentVerdict, check_signature, decide, is_listed, verify},
 };
 use crate::{Config, policy::SitePolicy};
-use proto::{names::RunId, spec::RunSpec};
+use proto::{approval::covers, names::RunId, spec::RunSpec};
 use serde::Serialize;
 use std::path::PathBuf;
 
@@ -26,6 +26,39 @@ pub struct ConsentReview {
     pub submitter: Option<Submitter>,
     /// The run's settings. Strings in them are untrusted.
     pub spec: RunSpec,
+}
+
+impl ConsentReview {
+    /// Returns the recorded decisions on this run, oldest first.
+    pub fn decisions(&self, config: &Config) -> Result<Vec<DecisionRecord>, ReviewError> {
+        let decision = ConsentStore::new(&config.state_dir).decision(&self.run)?;
+        Ok(decision.map(|decision| decision.records).unwrap_or_default())
+    }
+
+    /// Approves or refuses this request, which the console has displayed to `approver`.
+    ///
+    /// # Errors
+    /// Returns [`ReviewError::Unknown`] instead of approving a run whose settings have changed since.
+    pub fn decide_in_console(
+        &self,
+        config: &Config,
+        is_approved: bool,
+        approver: Option<&str>,
+    ) -> Result<Self, ReviewError> {
+        // An earlier decision keeps its request listed, even if the coordinator now offers other settings.
+        let current = ConsentStore::new(&config.state_dir).request(&self.run);
+        if is_approved && current.is_some_and(|current| !covers(&self.spec, &current.spec)) {
+            return Err(ReviewError::Unknown(self.id.clone()));
+        }
+        record_decision(config, &self.id, is_approved, Channel::Console { approver })
+    }
+}
+
+/// How a decision was made.
+#[derive(Clone, Copy)]
+enum Channel<'a> {
+    Command,
+    Console { approver: Option<&'a str> },
 }
 
 /// The state of a request.
@@ -101,15 +134,20 @@ pub fn list(config: &Config) -> Result<Vec<ConsentReview>, ReviewError> {
 
 /// Approves the request with this id, even if it was refused before.
 pub fn approve(config: &Config, id: &str) -> Result<ConsentReview, ReviewError> {
-    record_decision(config, id, true)
+    record_decision(config, id, true, Channel::Command)
 }
 
 /// Refuses the request with this id, or the run with this id. This withdraws any approval of the run.
 pub fn refuse(config: &Config, id: &str) -> Result<ConsentReview, ReviewError> {
-    record_decision(config, id, false)
+    record_decision(config, id, false, Channel::Command)
 }
 
-fn record_decision(config: &Config, id: &str, is_approved: bool) -> Result<ConsentReview, ReviewError> {
+fn record_decision(
+    config: &Config,
+    id: &str,
+    is_approved: bool,
+    channel: Channel<'_>,
+) -> Result<ConsentReview, ReviewError> {
     let all = load(config)?;
     let by_id = all.iter().find(|(_, review)| review.id == id);
     let by_run = all.iter().find(|(request, _)| request.run.as_str() == id);
@@ -127,8 +165,32 @@ fn record_decision(config: &Config, id: &str, is_approved: bool) -> Result<Conse
             (request, review)
         }
     };
-    ConsentStore::new(&config.state_dir).save_decision(&ConsentDecision { is_approved, request })?;
+    let (in_console, approver) = match channel {
+        Channel::Command => (false, None),
+        Channel::Console { approver } => (true, approver.map(str::to_owned)),
+    };
+    let (digest, time) = (review.id.clone(), crate::site::unix_time());
+    let mut records = review.decisions(config)?;
+    records.push(DecisionRecord { is_approved, digest, time, account: account(), approver, in_console });
+    ConsentStore::new(&config.state_dir).save_decision(&ConsentDecision { is_approved, request, records })?;
     Ok(ConsentReview { state: decided(is_approved), ..review })
+}
+
+/// Names the system account of this process, and the one that `sudo` was run from.
+fn account() -> String {
+    let id = rustix::process::getuid().as_raw().to_string();
+    let accounts = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let listed = accounts
+        .lines()
+        .find(|line| line.split(':').nth(2) == Some(&id))
+        .and_then(|line| line.split(':').next());
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    // Accounts of a directory service are not in the file.
+    let name = listed.map_or_else(
+        || format!("{} (uid {id})", variable("USER").as_deref().unwrap_or("unknown")),
+        str::to_owned,
+    );
+    variable("SUDO_USER").map_or_else(|| name.clone(), |caller| format!("{caller} as {name}"))
 }
 
 /// Loads the requests that have no applicable decision, followed by the decided ones.

@@ -71,6 +71,38 @@ impl ConsentRequest {
 pub(super) struct ConsentDecision {
     pub(super) is_approved: bool,
     pub(super) request: ConsentRequest,
+    /// Every decision on the run, oldest first. Earlier releases recorded none.
+    #[serde(default)]
+    pub(super) records: Vec<DecisionRecord>,
+}
+
+/// Who approved or refused a run, and what they were shown.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DecisionRecord {
+    /// Whether the run was approved.
+    pub is_approved: bool,
+    /// The id of the request that was decided on. It is a digest of the run's id and settings, including its code.
+    pub digest: String,
+    /// Time of the decision, in Unix seconds.
+    pub time: u64,
+    /// The system account that ran the command or the console.
+    pub account: String,
+    /// The person for whom the console was started, if one was named.
+    pub approver: Option<String>,
+    /// Whether the decision was made in the console instead of with a command.
+    pub in_console: bool,
+}
+
+impl DecisionRecord {
+    /// Describes who decided and how, as in "Ada Berg (console, account fl)".
+    pub fn decider(&self) -> String {
+        let (account, way) = (&self.account, if self.in_console { "console" } else { "command line" });
+        match &self.approver {
+            Some(name) => format!("{name} ({way}, account {account})"),
+            None => format!("{account} ({way})"),
+        }
+    }
 }
 
 /// The run that has used a single-use signature, and its latest training round. It is kept in `consent/signatures`.
