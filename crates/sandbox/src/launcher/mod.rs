@@ -116,7 +116,7 @@ fn exit_like(status: ExitStatus, log: &mut impl Write) -> ! {
     match code - 128 {
         libc::SIGKILL => _ = process::kill_process(process::getpid(), Signal::KILL),
         libc::SIGXCPU => {
-            _ = writeln!(log, "the code used all the processor time that `policy.code.cpu_s` allows")
+            let _ = writeln!(log, "the code used all the processor time that `policy.code.cpu_s` allows");
         }
         _ => {}
     }
