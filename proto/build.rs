@@ -22,7 +22,7 @@ use std::{
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=starling");
     let out = PathBuf::from(env::var("OUT_DIR")?);
-    let files = ["access", "fleet", "operator", "peer_network", "peers", "provider"]
+    let files = ["access", "catalogue", "fleet", "operator", "peer_network", "peers", "projects", "provider"]
         .map(|name| format!("starling/v1/{name}.proto"));
     let current = protox::compile(files, ["."])?;
     fs::write(out.join("starling.bin"), current.encode_to_vec())?;
@@ -43,6 +43,10 @@ fn generator() -> tonic_prost_build::Builder {
         .type_attribute(".starling.v1.RunSignature", SERDE)
         // A private run stores the shards of its workers.
         .type_attribute(".starling.v1.DataShard", SERDE)
+        // Sites and coordinators store catalogue entries.
+        .type_attribute(".starling.v1.CatalogueEntry", format!("{SERDE} #[serde(default)]"))
+        .type_attribute(".starling.v1.CatalogueColumn", SERDE)
+        .type_attribute(".starling.v1.CatalogueBudget", SERDE)
         // Alerts are part of the event log and of JSON output.
         .type_attribute(".starling.v1.RunAlert", format!("{SERDE} #[serde(default)]"))
 }

@@ -24,7 +24,7 @@ use tonic::{Request, Status};
 use worker::{access::CoordinatorRoute, addresses};
 
 /// Timeout for calls in which the coordinator may write a model of many gigabytes.
-const MODEL_WRITE_TIMEOUT: Duration = Duration::from_mins(10);
+pub(crate) const MODEL_WRITE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The default coordinator address.
 pub(crate) const DEFAULT_URL: &str = "https://127.0.0.1:7077";
@@ -35,7 +35,7 @@ pub(crate) struct CoordinatorTarget {
     /// Coordinator URL, or several separated by commas; use http:// if it serves plaintext
     #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", default_value = DEFAULT_URL)]
     pub(crate) coordinator: String,
-    /// Your key and certificate, from `starling ca init` or `starling identity enrol`
+    /// Your key and certificate, from `starling ca init` or `starling identity enrol` [default: your `starling login`]
     #[arg(long, value_name = "FILE", env = "STARLING_IDENTITY")]
     pub(crate) identity: Option<PathBuf>,
     /// Allows an unencrypted connection to a host other than loopback
@@ -57,7 +57,9 @@ pub(crate) struct RemoteArgs {
 #[derive(Debug, Clone)]
 pub(crate) struct OperatorConnection {
     pub(crate) client: OperatorClient<LeaderChannel>,
-    access: AccessClient<LeaderChannel>,
+    pub(crate) access: AccessClient<LeaderChannel>,
+    /// Whether the caller is a member of projects, who may not read the federation's own state.
+    pub(crate) is_member: bool,
     url: String,
 }
 
@@ -84,9 +86,10 @@ impl CoordinatorTarget {
     }
 
     fn load_identity(&self) -> Result<ClientIdentity, CommandError> {
-        let Some(file) = &self.identity else {
+        let login = crate::login::certificate_file(&self.coordinator).filter(|file| file.exists());
+        let Some(file) = self.identity.as_ref().or(login.as_ref()) else {
             return Err(CommandError::usage(format!(
-                "{} requires a client certificate: pass --identity FILE or STARLING_IDENTITY (`starling ca init` \
+                "{} requires a client certificate: run `starling login`, or pass --identity FILE or STARLING_IDENTITY (`starling ca init` \
                  creates the first operator's, `starling identity enrol` obtains others; use http:// for \
                  a coordinator that serves plaintext)",
                 self.coordinator
@@ -99,6 +102,13 @@ impl CoordinatorTarget {
         let bundle = bundle.ok_or_else(none)?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let ended = bundle.identity().not_after;
+        if ended <= now && crate::login::is_from_sign_in(bundle.identity()) {
+            let text = format!(
+                "your sign-in expired at {}; run `starling login` again",
+                crate::table::instant(ended)
+            );
+            return Err(CommandError::new(FailureCode::Denied, text));
+        }
         if ended <= now {
             let text = format!(
                 "--identity {}: the certificate expired at {}; enrol again with a token from another \
@@ -141,18 +151,27 @@ impl OperatorConnection {
             None if status.message().contains("is a standby") => no_leader(status.message()),
             None => unreachable(url, status.message()),
         })?;
+        let is_member = held.as_ref().is_some_and(|held| held.bundle.identity().member().is_some());
         if let Some(held) = held {
             held.renew_if_due(&route).await;
         }
         let client =
             OperatorClient::new(channel.clone()).max_decoding_message_size(limits::OPERATOR_REPLY_BYTES);
         let access = AccessClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES);
-        Ok(Self { client, access, url: url.clone() })
+        Ok(Self { client, access, is_member, url: url.clone() })
     }
 
     /// Converts a gRPC status into a user-facing error.
     pub(crate) fn failure(&self, status: &Status) -> CommandError {
         failure(&self.url, status)
+    }
+
+    /// Returns the reply to a call that coordinators without projects do not know.
+    pub(crate) fn project_reply<T>(
+        &self,
+        reply: Result<tonic::Response<T>, Status>,
+    ) -> Result<T, CommandError> {
+        reply.map(tonic::Response::into_inner).map_err(|status| project_failure(&self.url, &status))
     }
 
     /// Like `failure`, but lists the known runs if `run` has never existed.
@@ -202,13 +221,17 @@ impl OperatorConnection {
     }
 
     pub(crate) async fn runs(&mut self) -> Result<Vec<v1::RunSummary>, CommandError> {
-        Ok(self.run_list(&Page::default()).await?.runs)
+        Ok(self.run_list(&Page::default(), None).await?.runs)
     }
 
     /// Lists the runs together with their alerts.
-    pub(crate) async fn run_list(&mut self, page: &Page) -> Result<current::RunList, CommandError> {
+    pub(crate) async fn run_list(
+        &mut self,
+        page: &Page,
+        filter: Option<current::RunFilter>,
+    ) -> Result<current::RunList, CommandError> {
         page.check_run_id().map_err(CommandError::usage)?;
-        let request = request_with_deadline(current::ListRunsRequest { page: Some(page.clone()) });
+        let request = request_with_deadline(current::ListRunsRequest { page: Some(page.clone()), filter });
         let mut list =
             self.client.list_runs(request).await.map_err(|status| self.failure(&status))?.into_inner();
         page.apply(&mut list.runs, &mut list.next, |run| RunKey::from(run.id.as_str()));
@@ -216,6 +239,10 @@ impl OperatorConnection {
     }
 
     pub(crate) async fn show(&mut self, run: &str) -> Result<v1::RunDetail, CommandError> {
+        self.show_with_metadata(run).await.map(Into::into)
+    }
+
+    pub(crate) async fn show_with_metadata(&mut self, run: &str) -> Result<current::RunDetail, CommandError> {
         let reply = self.client.show_run(request_with_deadline(v1::RunRequest { run: run.to_owned() })).await;
         match reply {
             Ok(reply) => Ok(reply.into_inner()),
@@ -320,7 +347,7 @@ impl OperatorConnection {
 
     pub(crate) async fn create_token(
         &mut self,
-        request: v1::CreateTokenRequest,
+        request: current::CreateTokenRequest,
     ) -> Result<v1::JoinToken, CommandError> {
         let reply = self.access.create_token(request_with_deadline(request)).await;
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
@@ -336,8 +363,8 @@ impl OperatorConnection {
 
     pub(crate) async fn revoke(
         &mut self,
-        request: v1::RevokeIdentityRequest,
-    ) -> Result<v1::IdentitySummary, CommandError> {
+        request: current::RevokeIdentityRequest,
+    ) -> Result<current::IdentitySummary, CommandError> {
         let reply = self.access.revoke_identity(request_with_deadline(request)).await;
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
@@ -373,6 +400,16 @@ pub(crate) fn failure(url: &str, status: &Status) -> CommandError {
         _ if ::coordinator::is_disk_full(text) => CommandError::internal(explain_full_disk(text)),
         code => CommandError::internal(format!("{code}: {text}")),
     }
+}
+
+/// Like [`failure`], for a call that coordinators without projects do not know.
+pub(crate) fn project_failure(url: &str, status: &Status) -> CommandError {
+    if !crate::run::signing::is_unknown_call(status) {
+        return failure(url, status);
+    }
+    let text =
+        format!("{url} does not support this command: it is a peer, or a coordinator that must be upgraded");
+    CommandError::new(FailureCode::Unavailable, text)
 }
 
 /// Adds whose disk is full and the remedy, unless the coordinator's message has them.

@@ -107,7 +107,7 @@ impl FleetPlan {
         let name = loopback::name(index);
         let token = match operator {
             Some(operator) => {
-                let request = v1::CreateTokenRequest {
+                let request = proto::current::CreateTokenRequest {
                     uses: 1,
                     role: v1::Role::Worker.into(),
                     name: name.clone(),

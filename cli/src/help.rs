@@ -87,6 +87,10 @@ starling run check run.toml --parameters 1200000 --ledger ward.jsonl --strict --
 starling run submit run.toml --watch
 starling run submit run.toml --weights pretrained.safetensors
 starling run submit run.toml --from ward-1 --signing-key signing.key
+starling run submit run.toml --project cardio --tag pilot --description 'First look at 2024'
+[run copy]
+starling run copy ward-1 --tag repeat --watch
+starling run copy ward-1 --out run.toml
 [run sign]
 starling run sign ward-1 run.toml --signing-key signing.key
 starling run sign ward-1 run.toml --signing-key signing.key --valid 7d --single-use --sign-weights
@@ -100,6 +104,7 @@ starling run key show signing.key
 starling run list --coordinator https://fl.example.org:7077 --identity ca/operator.pem
 starling run list --json
 starling run list --reverse --limit 20
+starling run list --project cardio --submitter me --tag pilot --long
 [run show]
 starling run show ward-1
 [run watch]
@@ -128,6 +133,32 @@ starling run report ward-1
 starling run report ward-1 --out report.html --force
 [run plot]
 starling run plot ward-1 --out progress.svg
+[project]
+starling project create cardio --site 'hospital-*' --dataset heart
+starling project add-member cardio ada --role analyst
+[project list]
+starling project list
+[project show]
+starling project show cardio
+[project create]
+starling project create cardio --site 'hospital-*' --dataset heart --allowance heart=3,1e-5
+[project update]
+starling project update cardio --site lab --remove-site hospital-c --runs-max 4
+[project add-member]
+starling project add-member cardio ada --role lead
+starling project add-member cardio group:cardiology --role analyst
+[project remove-member]
+starling project remove-member cardio ada
+[project delete]
+starling project delete cardio
+[catalogue]
+starling catalogue
+starling catalogue heart --project cardio --json
+[login]
+starling login --coordinator https://fl.example.org:7077 --authority ca.pem
+starling login --web --identity ada.pem
+[logout]
+starling logout
 [rule]
 starling rule list
 starling rule check my_algorithm.py:MyAlgorithm

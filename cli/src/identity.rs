@@ -3,11 +3,15 @@
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     exit::{CommandError, FailureCode},
-    lifecycle, output, table, token,
+    lifecycle, output, table,
+    token::{parse_role, role_label as role},
 };
-use ::identity::{Identity, IdentityBundle, ProxyDialer, Role, Token};
+use ::identity::{Identity, IdentityBundle, ProxyDialer, Token};
 use clap::Subcommand;
-use proto::{current::Page, names::WorkerName, v1};
+use proto::{
+    current::{self, Page, Role},
+    names::WorkerName,
+};
 use serde_json::{Value, json};
 use std::{
     path::{Path, PathBuf},
@@ -37,14 +41,15 @@ enum IdentityCommand {
     ///
     /// JSON fields: role, name, serial, not_after, revoked, connections.
     Revoke {
-        /// Role of the holder: worker, operator, observer or relay
+        /// Role of the holder: worker, operator, observer, relay or member
+        #[arg(value_parser = parse_role)]
         role: Role,
-        /// Name of the holder
-        name: WorkerName,
+        /// Name of the holder; for a person of the identity provider, `oidc:ID` or `subject:SUBJECT`
+        name: String,
         #[command(flatten)]
         remote: RemoteArgs,
     },
-    /// Exchanges a join token for an operator or observer certificate.
+    /// Exchanges a join token for the certificate of an operator, an observer or a member.
     ///
     /// Workers enrol automatically and do not need this command.
     ///
@@ -93,15 +98,14 @@ pub(crate) fn main(args: IdentityArgs) -> Result<(), CommandError> {
     match args.what {
         IdentityCommand::Show { file, json } => show(&file, json),
         IdentityCommand::List { page, remote } => lifecycle::runtime()?.block_on(list(&page.into(), &remote)),
-        IdentityCommand::Revoke { role, name, remote } => lifecycle::runtime()?.block_on(async {
-            let request =
-                v1::RevokeIdentityRequest { role: token::role_to_proto(role)?.into(), name: name.into() };
+        IdentityCommand::Revoke { role: kind, name, remote } => lifecycle::runtime()?.block_on(async {
+            let request = current::RevokeIdentityRequest { role: kind.into(), name };
             let ended = OperatorConnection::connect(&remote.target).await?.revoke(request).await?;
             if remote.json {
                 return output::line(holder_json(&ended));
             }
             let cut = ended.connections;
-            output::line(format!("{role} {} is revoked; {cut} connections were closed", ended.name))
+            output::line(format!("{} {} is revoked; {cut} connections were closed", role(kind), ended.name))
         }),
         IdentityCommand::Renew { remote } => lifecycle::runtime()?.block_on(renew(&remote)),
         IdentityCommand::Enrol { token, name, to, coordinator, json } => {
@@ -143,8 +147,9 @@ async fn renew(RemoteArgs { target, json }: &RemoteArgs) -> Result<(), CommandEr
     output::line(format!("the certificate of {} is valid until {until}", bundle.identity()))
 }
 
-fn identity_file_json(holder: &Identity, file: &Path) -> Value {
-    json!({ "role": holder.role, "name": holder.name, "not_after": holder.not_after, "file": file })
+pub(crate) fn identity_file_json(holder: &Identity, file: &Path) -> Value {
+    let (role, name) = holder.subject();
+    json!({ "role": role, "name": name, "not_after": holder.not_after, "file": file })
 }
 
 fn show(file: &Path, json: bool) -> Result<(), CommandError> {
@@ -152,15 +157,16 @@ fn show(file: &Path, json: bool) -> Result<(), CommandError> {
     let none = || CommandError::new(FailureCode::NotFound, format!("{}: no such file", file.display()));
     let bundle = bundle.ok_or_else(none)?;
     let holder = bundle.identity();
+    let (role, name) = holder.subject();
     if json {
         return output::line(json!({
-            "role": holder.role, "name": holder.name, "serial": holder.serial, "issued": holder.issued,
+            "role": role, "name": name, "serial": holder.serial, "issued": holder.issued,
             "not_after": holder.not_after,
         }));
     }
     output::line(table::pairs(&[
-        ("role", holder.role.to_string()),
-        ("name", holder.name.clone()),
+        ("role", role.to_owned()),
+        ("name", name.to_owned()),
         ("serial", holder.serial.to_string()),
         ("issued", table::instant(holder.issued)),
         ("valid until", table::instant(holder.not_after)),
@@ -194,31 +200,21 @@ async fn list(page: &Page, remote: &RemoteArgs) -> Result<(), CommandError> {
     output::line(table::table(&["role", "name", "state", "until", "connections", "serial"], &rows))
 }
 
-fn role(role: v1::Role) -> &'static str {
-    match role {
-        v1::Role::Worker => "worker",
-        v1::Role::Operator => "operator",
-        v1::Role::Observer => "observer",
-        v1::Role::Relay => "relay",
-        v1::Role::Unspecified => "unknown",
-    }
-}
-
-fn holder_json(holder: &v1::IdentitySummary) -> Value {
+fn holder_json(holder: &current::IdentitySummary) -> Value {
     json!({
         "role": role(holder.role()), "name": holder.name, "serial": holder.serial,
         "not_after": holder.not_after, "revoked": holder.revoked, "connections": holder.connections,
     })
 }
 
-fn token_json(token: &v1::TokenSummary) -> Value {
+fn token_json(token: &current::TokenSummary) -> Value {
     json!({
         "token": token.id, "role": role(token.role()), "name": token.name, "expires": token.expires,
         "creator": token.creator, "uses": token.uses.max(1),
     })
 }
 
-fn holder_row(holder: &v1::IdentitySummary) -> Vec<String> {
+fn holder_row(holder: &current::IdentitySummary) -> Vec<String> {
     let state = match holder.revoked {
         0 => "enrolled".to_owned(),
         at => format!("revoked {}", table::instant(at)),
@@ -233,7 +229,7 @@ fn holder_row(holder: &v1::IdentitySummary) -> Vec<String> {
     ]
 }
 
-fn token_row(token: &v1::TokenSummary) -> Vec<String> {
+fn token_row(token: &current::TokenSummary) -> Vec<String> {
     let name = if token.name.is_empty() { "(any)".to_owned() } else { token.name.clone() };
     let uses = if token.uses > 1 { format!(" for {}", token.uses) } else { String::new() };
     let state = format!("token {}{uses} by {}", token.id, token.creator);

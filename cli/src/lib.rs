@@ -10,6 +10,7 @@ mod audit;
 mod backup;
 mod bench;
 mod ca;
+mod catalogue;
 mod client;
 mod compare;
 mod compute_metrics;
@@ -29,6 +30,7 @@ mod json_schema;
 mod lifecycle;
 mod listing;
 mod log;
+mod login;
 #[doc(hidden)]
 pub mod loopback;
 mod manual;
@@ -43,6 +45,7 @@ mod pretrained;
 mod privacy;
 mod process;
 mod progress;
+mod project;
 mod provider;
 mod read_options;
 mod relay;
@@ -86,6 +89,10 @@ enum Command {
     Relay(relay::RelayArgs),
     Peer(peer::PeerArgs),
     Run(run::RunArgs),
+    Project(project::ProjectArgs),
+    Catalogue(catalogue::CatalogueArgs),
+    Login(login::LoginArgs),
+    Logout(login::LogoutArgs),
     Rule(rule::RuleArgs),
     Ca(ca::CaArgs),
     Token(token::TokenArgs),
@@ -145,6 +152,10 @@ pub fn main() -> ExitCode {
         Command::Relay(args) => relay::main(&args),
         Command::Peer(args) => peer::main(args),
         Command::Run(args) => run::main(args),
+        Command::Project(args) => project::main(args),
+        Command::Catalogue(args) => catalogue::main(args),
+        Command::Login(args) => login::main(&args),
+        Command::Logout(args) => login::logout(&args),
         Command::Rule(args) => rule::main(args),
         Command::Ca(args) => ca::main(&args),
         Command::Token(args) => token::main(args),

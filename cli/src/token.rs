@@ -6,8 +6,10 @@ use crate::{
     lifecycle, output, table,
 };
 use clap::Subcommand;
-use identity::Role;
-use proto::{limits, v1};
+use proto::{
+    current::{CreateTokenRequest, Role},
+    limits,
+};
 use serde_json::json;
 
 /// Creates join tokens for enrolling with a coordinator.
@@ -23,8 +25,8 @@ enum TokenCommand {
     ///
     /// JSON fields: token, id, expires.
     Create {
-        /// Role to enrol as: worker, operator, observer or relay
-        #[arg(long, default_value = "worker")]
+        /// Role to enrol as: worker, operator, observer, relay, or member (of projects)
+        #[arg(long, default_value = "worker", value_parser = parse_role)]
         role: Role,
         /// The holder's name, or a prefix pattern such as 'edge-*' [default: the holder chooses]
         #[arg(long)]
@@ -58,16 +60,29 @@ pub(crate) fn seconds(text: &str) -> Result<u64, String> {
     ))
 }
 
-/// Converts a role to its protobuf form. Fails for roles that cannot enrol with a token.
-pub(crate) fn role_to_proto(role: Role) -> Result<v1::Role, CommandError> {
+/// Parses the role of a holder that can enrol with a token.
+pub(crate) fn parse_role(text: &str) -> Result<Role, String> {
+    const EXPECTED: &str = "expected worker, operator, observer, relay or member";
+    let roles = [Role::Worker, Role::Operator, Role::Observer, Role::Relay, Role::Member];
+    roles.into_iter().find(|role| role_label(*role) == text).ok_or_else(|| match text {
+        "coordinator" | "peer" => format!("a {text} needs no token: it has the authority's file; {EXPECTED}"),
+        "lead" | "analyst" | "viewer" | "metrics" => {
+            format!(
+                "`{text}` is a role in a project; use `member` here, and then `starling project add-member`"
+            )
+        }
+        _ => EXPECTED.to_owned(),
+    })
+}
+
+pub(crate) fn role_label(role: Role) -> &'static str {
     match role {
-        Role::Worker => Ok(v1::Role::Worker),
-        Role::Operator => Ok(v1::Role::Operator),
-        Role::Observer => Ok(v1::Role::Observer),
-        Role::Relay => Ok(v1::Role::Relay),
-        Role::Coordinator | Role::Peer => Err(CommandError::usage(
-            "a coordinator needs no token: it has the authority's file; expected worker, operator, observer or relay",
-        )),
+        Role::Worker => "worker",
+        Role::Operator => "operator",
+        Role::Observer => "observer",
+        Role::Relay => "relay",
+        Role::Member => "member",
+        Role::Unspecified => "unknown",
     }
 }
 
@@ -76,13 +91,13 @@ pub(crate) fn main(args: TokenArgs) -> Result<(), CommandError> {
     let TokenCommand::Create { role, name, uses, valid, remote } = args.what;
     lifecycle::runtime()?.block_on(async {
         let name = name.unwrap_or_default();
-        let request =
-            v1::CreateTokenRequest { role: role_to_proto(role)?.into(), name, valid_s: valid, uses };
+        let request = CreateTokenRequest { role: role.into(), name, valid_s: valid, uses };
         let made = OperatorConnection::connect(&remote.target).await?.create_token(request).await?;
         if remote.json {
             return output::line(json!({ "token": made.token, "id": made.id, "expires": made.expires }));
         }
         // Print only the token on stdout, so that it can be piped. It cannot be shown again.
+        let role = role_label(role);
         let whom = if uses == 1 { format!("one {role}") } else { format!("{uses} {role}s") };
         output::note(format!("valid until {}, for {whom}", table::instant(made.expires)));
         output::line(made.token)

@@ -20,6 +20,9 @@ pub struct AddedKeys {
     /// Keeps the state in PostgreSQL and object storage, where a standby can take it over. `data_dir` is then only a
     /// cache. Not allowed on a relay. Default: an embedded store in `data_dir`.
     pub(crate) store: Option<crate::store::StoreSettings>,
+    /// The OpenID Connect provider through which people sign in, with `starling login` and in a browser. Needs `[tls]`.
+    /// Not allowed on a relay. Default: none.
+    pub(crate) oidc: Option<oidc::ProviderSettings>,
 }
 
 impl AddedKeys {

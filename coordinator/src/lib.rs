@@ -29,6 +29,7 @@ pub mod machine;
 mod memory;
 mod placeholder;
 pub mod private;
+mod projects;
 mod reconciliation;
 mod relay;
 mod retrain;

@@ -4,7 +4,7 @@
 use crate::{
     Clock, Config, DashboardConfigError, ModelHost, Settings,
     access::{
-        AccessControl, AccessLayer,
+        AccessControl, AccessLayer, SignIn,
         audit::{AuditAction, AuditNote},
     },
     disk,
@@ -225,6 +225,8 @@ pub(crate) async fn serve_store(
     let fleet = Arc::new(Fleet::new(Arc::clone(&store), clock, store.quarantined()?, seen));
     let mut access = AccessControl::open(&config, Arc::clone(&store), clock).map_err(ServeError::Identity)?;
     access.is_relay = above.is_some();
+    let page_address = page.as_ref().and_then(|page| page.local_addr().ok());
+    access.sign_in = SignIn::new(&config, page_address, access.is_relay).map_err(ServeError::Identity)?;
     let access = Arc::new(access);
     let reconciler = Arc::new(LedgerReconciler::open(Arc::clone(&store), access.is_relay)?);
     audit_start(&store)?;

@@ -40,6 +40,12 @@ pub(crate) struct RemotePeer {
     pub(crate) speed: ConnectionSpeed,
 }
 
+impl RemotePeer {
+    pub(crate) fn new(address: SocketAddr, identity: Option<&Identity>) -> Self {
+        Self { address, identity: identity.cloned().map(Arc::new), speed: ConnectionSpeed::default() }
+    }
+}
+
 /// An accepted connection that is ready for HTTP/2.
 pub(crate) struct AcceptedConnection {
     io: Pin<Box<dyn Socket>>,
@@ -153,10 +159,9 @@ async fn open(
         (None, true) => None,
     };
     let now = Instant::now();
-    let identity = identity.map(Arc::new);
     Ok(AcceptedConnection {
         io,
-        peer: RemotePeer { address, identity, speed: ConnectionSpeed::default() },
+        peer: RemotePeer::new(address, identity.as_ref()),
         received: 0,
         cut: Box::pin(cancel.cancelled_owned()),
         until: Box::pin(sleep_until(now + limits::HANDSHAKE)),

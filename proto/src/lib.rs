@@ -9,6 +9,9 @@ pub mod alert;
 pub mod analysis;
 pub mod approval;
 pub mod build_info;
+#[cfg(not(doc))]
+#[doc(hidden)]
+pub mod catalogue;
 pub mod chunk;
 mod compat;
 pub mod confirmation;
@@ -127,6 +130,8 @@ pub const RELEASE_REPORTS: &str = "release-reports";
 pub const RELAYED_RELEASE_REPORTS: &str = "relayed-release-reports";
 /// Capability of a worker that knows the run file key `privacy.run_epsilon`.
 pub const RUN_EPSILON: &str = "run_epsilon";
+/// Capability of a worker that knows the run file key `project`.
+pub const PROJECTS: &str = "projects";
 /// The capabilities that every worker of this build has in addition to [`CAPABILITIES`].
 pub const ADDED_CAPABILITIES: &[&str] = &[
     EVALUATION_ONLY,
@@ -137,6 +142,7 @@ pub const ADDED_CAPABILITIES: &[&str] = &[
     analysis::SCREENING,
     analysis::STUDIES,
     RUN_EPSILON,
+    PROJECTS,
     NOISE_POST_PROCESSING,
     score_sums::CAPABILITY,
 ];

@@ -160,7 +160,7 @@ async fn demo(args: &DemoArgs, planned: &DemoPlan, folder: &folder::DemoFolder) 
         output::line(planned.describe(args.workers))?;
     }
     let mut fleet = lifecycle::interruptible(Fleet::start(&plan)).await?;
-    let trained = lifecycle::interruptible(train(args, &mut fleet, spec, folder)).await;
+    let trained = Box::pin(lifecycle::interruptible(train(args, &mut fleet, spec, folder))).await;
     let stopped = fleet.stop().await;
     let trained = trained?;
     stopped?;

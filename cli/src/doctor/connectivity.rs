@@ -262,8 +262,10 @@ async fn call(report: &mut DoctorReport, channel: Channel, role: Option<Role>) {
             }
         }
         Some(_) => {
-            let mut request =
-                Request::new(ListRunsRequest { page: Some(Page { limit: 1, ..Page::default() }) });
+            let mut request = Request::new(ListRunsRequest {
+                page: Some(Page { limit: 1, ..Page::default() }),
+                filter: None,
+            });
             request.set_timeout(limits::CALL);
             let mut operator = OperatorClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES);
             operator.list_runs(request).await.map(drop)

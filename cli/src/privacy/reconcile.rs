@@ -31,7 +31,9 @@ async fn read(connection: &mut OperatorConnection) -> Result<Reconciliation, Sta
 
 /// Warns if the coordinator's ledgers may lack releases. A coordinator of an earlier release cannot report that.
 pub(super) async fn warn_if_pending(connection: &mut OperatorConnection) {
-    if let Ok(Reconciliation { is_pending: true, cause, .. }) = read(connection).await {
+    if !connection.is_member
+        && let Ok(Reconciliation { is_pending: true, cause, .. }) = read(connection).await
+    {
         output::note(format!(
             "warning: {cause}, and the ledgers may lack releases; see `starling privacy ledger reconcile`"
         ));

@@ -6,6 +6,7 @@ pub(crate) mod export;
 mod follow;
 mod forget;
 mod html_report;
+mod metadata;
 mod report;
 pub(crate) mod signature_terms;
 pub(crate) mod signing;
@@ -118,8 +119,11 @@ enum RunSubcommand {
         #[command(flatten)]
         terms: signature_terms::TermsArgs,
         #[command(flatten)]
+        labels: metadata::LabelArgs,
+        #[command(flatten)]
         remote: RemoteArgs,
     },
+    Copy(metadata::CopyArgs),
     /// Signs an existing run.
     ///
     /// Use this for an unsigned run, an expired signature, a retrained run, or a finished run before `run extend`.
@@ -137,8 +141,14 @@ enum RunSubcommand {
     /// Lists the runs in order of submission, and the alerts of those that are active.
     ///
     /// JSON fields (one object per run): id, name, state, committed, rounds, algorithm, model, data, reason,
-    /// model_digest, best. This command adds alerts, each with kind, worker, detail, remedy and other_run.
+    /// model_digest, best. This command adds project, submitter, submitter_name, submitted_ms, description, tags, and
+    /// alerts, each with kind, worker, detail, remedy and other_run.
     List {
+        #[command(flatten)]
+        filter: metadata::FilterArgs,
+        /// Shows each run's project, submitter, time, tags and description
+        #[arg(long)]
+        long: bool,
         #[command(flatten)]
         page: crate::listing::PageArgs,
         #[command(flatten)]
@@ -242,7 +252,7 @@ pub(crate) fn main(args: RunArgs) -> Result<(), CommandError> {
 async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
     match what {
         RunSubcommand::Check(args) => check::main(&args).await,
-        RunSubcommand::Submit { file, watch, weights, base, from, signing_key, terms, remote } => {
+        RunSubcommand::Submit { file, watch, weights, base, from, signing_key, terms, labels, remote } => {
             if weights.is_none() {
                 base.refuse_without_weights()?;
             }
@@ -256,13 +266,16 @@ async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
                 (None, Some(run)) => InitialWeightsSource::Run(run),
                 (None, None) => InitialWeightsSource::Alone,
             };
-            let run = submit(&file, begins, signing_key.as_deref(), &terms, &remote).await?;
+            let run = submit(&file, begins, signing_key.as_deref(), &terms, &labels, &remote).await?;
             if watch { watch::watch(&run, 0, &remote).await } else { Ok(()) }
         }
         RunSubcommand::Sign { one, args } => signing::sign(&one.run, &args, &one.remote).await,
         RunSubcommand::Key(command) => signing::key(&command),
-        RunSubcommand::List { page, remote } => status::list(&page.into(), &remote).await,
-        RunSubcommand::Show(one) => show(&one).await,
+        RunSubcommand::Copy(args) => metadata::copy(args).await,
+        RunSubcommand::List { filter, long, page, remote } => {
+            status::list(&page.into(), filter.into_filter(), long, &remote).await
+        }
+        RunSubcommand::Show(one) => metadata::show(&one).await,
         RunSubcommand::Watch { one, from } => watch::watch(&one.run, from, &one.remote).await,
         RunSubcommand::Pause(one) => control(&one, RunCommand::Pause).await,
         RunSubcommand::Resume { one, reset_client_state } => {
@@ -298,9 +311,11 @@ async fn submit(
     begins: InitialWeightsSource,
     key: Option<&Path>,
     terms: &signature_terms::TermsArgs,
+    labels: &metadata::LabelArgs,
     remote: &RemoteArgs,
 ) -> Result<String, CommandError> {
     let (mut text, mut spec, defaults) = read_with_defaults(file)?;
+    labels.apply(&mut text, &mut spec)?;
     crate::pretrained::check_template(&spec)?;
     defaults.note().into_iter().for_each(output::note);
     let key = key.map(signing::load_key).transpose()?;
@@ -352,14 +367,6 @@ fn adopt_schema_of_weights(
         *text = toml::to_string(spec).map_err(CommandError::internal)?;
     }
     Ok(())
-}
-
-async fn show(one: &RunSelector) -> Result<(), CommandError> {
-    let detail = OperatorConnection::connect(&one.remote.target).await?.show(&one.run).await?;
-    if one.remote.json {
-        return output::line(describe::detail_json(&detail));
-    }
-    output::line(describe::detail_text(&detail))
 }
 
 async fn control(one: &RunSelector, command: RunCommand) -> Result<(), CommandError> {

@@ -36,6 +36,9 @@ const SUBMISSION: Duration = Duration::from_mins(10);
 pub(super) struct SignArgs {
     /// Your own copy of the run file; before `extend`, with the new total in `rounds`
     file: PathBuf,
+    /// Project of the run, if it was submitted with --project
+    #[arg(long, value_name = "NAME")]
+    project: Option<String>,
     /// Signing key from `run key create`
     #[arg(long, value_name = "FILE", env = KEY_VARIABLE)]
     signing_key: PathBuf,
@@ -113,11 +116,12 @@ pub(super) async fn submit(
 
 /// Signs the run file of an existing run.
 pub(super) async fn sign(run: &str, args: &SignArgs, remote: &RemoteArgs) -> Result<(), CommandError> {
-    let SignArgs { file, signing_key, terms, weights, base } = args;
+    let SignArgs { file, project, signing_key, terms, weights, base } = args;
     if weights.is_none() {
         base.refuse_without_weights()?;
     }
-    let (_, spec, defaults) = read_with_defaults(file)?;
+    let (mut text, mut spec, defaults) = read_with_defaults(file)?;
+    super::metadata::LabelArgs::from_project(project.clone()).apply(&mut text, &mut spec)?;
     let key = load_key(signing_key)?;
     let mut operator = OperatorConnection::connect(&remote.target).await?;
     let detail = operator.show(run).await?;
@@ -153,7 +157,7 @@ pub(super) async fn sign(run: &str, args: &SignArgs, remote: &RemoteArgs) -> Res
 }
 
 /// Returns whether the server does not know a call. With TLS, an older coordinator denies such a call.
-pub(super) fn is_unknown_call(status: &Status) -> bool {
+pub(crate) fn is_unknown_call(status: &Status) -> bool {
     status.code() == tonic::Code::Unimplemented
         || (status.code() == tonic::Code::PermissionDenied && status.message().contains("nothing is served"))
 }

@@ -1,23 +1,47 @@
 //! Prints the list of runs with their alerts, and the results of an evaluation-only run.
 
+use super::metadata::{HEADINGS, cells, with_metadata};
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     describe,
-    exit::CommandError,
-    output,
+    exit::{CommandError, FailureCode},
+    output, table,
 };
 use page::alerts::{run_list_json, run_list_text};
+use proto::current::{Page, RunFilter, RunList, RunSummary};
 
 /// Implements `starling run list`.
-pub(super) async fn list(page: &proto::current::Page, remote: &RemoteArgs) -> Result<(), CommandError> {
-    let list = OperatorConnection::connect(&remote.target).await?.run_list(page).await?;
-    crate::listing::note_next_page(&list.next);
-    let list = proto::v1::RunList { runs: list.runs, alerts: list.alerts };
-    if remote.json {
-        return run_list_json(&list).into_iter().try_for_each(output::line);
+pub(super) async fn list(
+    page: &Page,
+    filter: Option<RunFilter>,
+    long: bool,
+    remote: &RemoteArgs,
+) -> Result<(), CommandError> {
+    let is_filtered = filter.is_some();
+    let RunList { runs, alerts, next, metadata } =
+        OperatorConnection::connect(&remote.target).await?.run_list(page, filter).await?;
+    if (is_filtered || long) && metadata.len() < runs.len() {
+        let text = "the coordinator is too old for filters and --long; upgrade it, or leave these flags out";
+        return Err(CommandError::new(FailureCode::Unavailable, text));
     }
+    crate::listing::note_next_page(&next);
+    let list = proto::v1::RunList { runs, alerts };
+    if remote.json {
+        let mut objects = run_list_json(&list).into_iter().zip(&list.runs);
+        return objects
+            .try_for_each(|(object, run)| output::line(with_metadata(object, metadata.get(&run.id))));
+    }
+    let row = |run: &RunSummary| {
+        let cells = metadata.get(&run.id).map(cells).unwrap_or_default();
+        [run.id.clone(), describe::state(run.state).to_owned()].into_iter().chain(cells).collect()
+    };
     output::line(if list.runs.is_empty() && page.after.is_empty() {
-        "no runs yet".to_owned()
+        if is_filtered { "no run matches" } else { "no runs yet" }.to_owned()
+    } else if long {
+        table::table(
+            &[&["run", "state"][..], &HEADINGS].concat(),
+            &list.runs.iter().map(row).collect::<Vec<_>>(),
+        )
     } else {
         run_list_text(&list)
     })

@@ -153,9 +153,18 @@ impl AuditNote {
 
 /// Returns the entry of a private release. Released clients read its action as `released`.
 pub(crate) fn private_release(run: &str, outcome: String, time_ms: u64, previous: String) -> impl Serialize {
-    let entry =
-        AuditNote::by_coordinator(AuditAction::Released, run).with_outcome(outcome).entry(time_ms, previous);
-    StoredAuditRecord { exact_action: Some("private_release".to_owned()), ..entry.into() }
+    let note = AuditNote::by_coordinator(AuditAction::Released, run).with_outcome(outcome);
+    exact_entry(note, "private_release", time_ms, previous)
+}
+
+/// Returns the entry of an action that [`AuditAction`] lacks. Released clients read the action of `note`.
+pub(crate) fn exact_entry(
+    note: AuditNote,
+    action: &str,
+    time_ms: u64,
+    previous: String,
+) -> impl Serialize + use<> {
+    StoredAuditRecord { exact_action: Some(action.to_owned()), ..note.entry(time_ms, previous).into() }
 }
 
 /// Returns the digest of an entry, which the next entry contains.

@@ -4,13 +4,14 @@
 use super::{AccessControl, TlsState, audit::AuditAction, audit_note, caller_name, lock};
 use crate::{
     Clock,
+    projects::{PERSON, member_key},
     store::{AccessTables, CertificateSubject, StoreError, SubjectRecord, TokenRecord},
     transport::RemotePeer,
 };
 use identity::{Identity, Role, Token, ValidityPeriod};
 use page::view::CertificateExpiry;
 use proto::{
-    limits,
+    current, limits,
     names::WorkerName,
     v1::{self, ErrorCode},
 };
@@ -52,27 +53,37 @@ impl EnrolmentLimiter {
     }
 }
 
-/// Converts a `Role` to its protobuf value.
-pub(crate) fn role_to_proto(role: Role) -> v1::Role {
-    match role {
-        Role::Worker => v1::Role::Worker,
-        Role::Operator => v1::Role::Operator,
-        Role::Observer => v1::Role::Observer,
-        Role::Relay => v1::Role::Relay,
-        Role::Coordinator | Role::Peer => v1::Role::Unspecified,
-    }
+/// Returns the protobuf role of a certificate subject, and the name by which people know it.
+fn subject_to_proto(role: Role, name: &str) -> (i32, String) {
+    let (label, name) = Identity::describe_subject(role, name);
+    let role = current::Role::from_str_name(&format!("ROLE_{}", label.to_uppercase()));
+    (role.unwrap_or_default().into(), name.to_owned())
 }
 
-fn role_from(role: v1::Role) -> Result<Role, Status> {
-    match role {
-        v1::Role::Worker => Ok(Role::Worker),
-        v1::Role::Operator => Ok(Role::Operator),
-        v1::Role::Observer => Ok(Role::Observer),
-        v1::Role::Relay => Ok(Role::Relay),
-        v1::Role::Unspecified => {
-            Err(ErrorCode::Malformed.status("role: expected worker, operator, observer or relay"))
+/// Returns the subject that a request names. The name is not validated.
+fn subject_from(role: current::Role, name: &str) -> Result<CertificateSubject, Status> {
+    let role = match role {
+        current::Role::Worker => Role::Worker,
+        current::Role::Operator => Role::Operator,
+        current::Role::Observer => Role::Observer,
+        current::Role::Relay => Role::Relay,
+        current::Role::Member => {
+            let (role, name) = Identity::member_subject(name);
+            return Ok(CertificateSubject { role, name });
         }
-    }
+        current::Role::Unspecified => {
+            return Err(
+                ErrorCode::Malformed.status("role: expected worker, operator, observer, relay or member")
+            );
+        }
+    };
+    Ok(CertificateSubject { role, name: name.to_owned() })
+}
+
+/// Names a subject as the audit log does.
+fn describe(role: Role, name: &str) -> String {
+    let (role, name) = Identity::describe_subject(role, name);
+    format!("{role} {name}")
 }
 
 fn name_from(name: &str) -> Result<String, Status> {
@@ -91,11 +102,16 @@ impl AccessControl {
     pub(crate) fn create_token(
         &self,
         peer: &RemotePeer,
-        request: &v1::CreateTokenRequest,
+        request: &current::CreateTokenRequest,
     ) -> Result<v1::JoinToken, Status> {
         let closed = self.closed()?;
-        let role = role_from(request.role())?;
+        let CertificateSubject { role, name } = subject_from(request.role(), &request.name)?;
         let name = match request.name.strip_suffix('*') {
+            // A holder who could choose the name could take another member's roles.
+            _ if request.role() == current::Role::Member => {
+                let text = "a member's token needs --name with the exact name that projects list";
+                name_from(&request.name).map(|_| Some(name)).map_err(|_| ErrorCode::Malformed.status(text))?
+            }
             _ if request.name.is_empty() => None,
             // Validate the prefix by replacing the star with a sample character.
             Some(beginning) => name_from(&format!("{beginning}0")).map(|_| Some(request.name.clone()))?,
@@ -124,7 +140,8 @@ impl AccessControl {
             uses,
             keys: BTreeMap::new(),
         };
-        let subject = format!("{} for {role} {}", token.id(), record.name.as_deref().unwrap_or("(any name)"));
+        let subject =
+            format!("{} for {}", token.id(), describe(role, record.name.as_deref().unwrap_or("(any name)")));
         let note = audit_note(peer, AuditAction::TokenCreated, subject);
         self.store.access().change::<_, Status>(|tables| {
             tables.drop_tokens(now)?;
@@ -154,11 +171,7 @@ impl AccessControl {
 
     fn try_enrol(&self, peer: &RemotePeer, request: &v1::EnrolRequest) -> Result<v1::Certificate, Status> {
         let closed = self.closed()?;
-        if !lock(&closed.enrolments).take(self.clock.now() / 1_000) {
-            let most = closed.settings.enrolments_per_minute;
-            let text = format!("more than {most} enrolments a minute, `enrolments_per_minute`; try later");
-            return Err(ErrorCode::Limit.status(text));
-        }
+        closed.count_enrolment(self.clock)?;
         let id: String = request.token_id.chars().take(32).collect();
         let done = self.store.access().change(|tables| Self::enrol_in(tables, closed, peer, request));
         if let Err(status) = &done {
@@ -182,18 +195,19 @@ impl AccessControl {
         if token.digest != Token::digest(&request.secret) || token.expires < now {
             return Err(unknown());
         }
+        let (role, wanted) =
+            Identity::describe_subject(token.role, token.name.as_deref().unwrap_or_default());
         let name = match &token.name {
             Some(name)
                 if name.strip_suffix('*').is_some_and(|beginning| request.name.starts_with(beginning)) =>
             {
                 name_from(&request.name)?
             }
-            Some(name) if !name.ends_with('*') && (request.name.is_empty() || request.name == *name) => {
+            Some(name) if !name.ends_with('*') && (request.name.is_empty() || request.name == wanted) => {
                 name.clone()
             }
-            Some(name) => {
-                let text =
-                    format!("the token is for {} `{name}`, the caller is `{}`", token.role, request.name);
+            Some(_) => {
+                let text = format!("the token is for {role} `{wanted}`, the caller is `{}`", request.name);
                 return Err(ErrorCode::Forbidden.status(text));
             }
             None => name_from(&request.name)?,
@@ -214,9 +228,9 @@ impl AccessControl {
             && !closed.is_revoked(&holder, known.issued, now)
         {
             let text = format!(
-                "{} `{}` has a certificate already; choose another name, or ask an operator to revoke that \
+                "{role} `{}` has a certificate already; choose another name, or ask an operator to revoke that \
                  one",
-                holder.role, holder.name
+                Identity::describe_subject(holder.role, &holder.name).1
             );
             return Err(ErrorCode::Name.status(text));
         }
@@ -224,9 +238,9 @@ impl AccessControl {
         if tables.holder(&holder)?.is_some_and(|known| known.key != key) {
             tables.keep_predecessor(&holder, now)?;
         }
-        let certificate = closed.certify(tables, &holder, &request.request)?;
+        let certificate = closed.certify(tables, &holder, &request.request, closed.settings.certificate_s)?;
         tables.put_token(&request.token_id, &token.enrolled(key, holder.name.clone()))?;
-        let subject = format!("{} {} with token {}", holder.role, holder.name, request.token_id);
+        let subject = format!("{} with token {}", describe(holder.role, &holder.name), request.token_id);
         tables.note(audit_note(peer, AuditAction::Enrolled, subject), Clock::unix_ms())?;
         Ok(certificate)
     }
@@ -240,12 +254,17 @@ impl AccessControl {
         let closed = self.closed()?;
         let identity = peer.identity.as_ref().ok_or_else(|| refused("renewal requires a certificate"))?;
         let holder = CertificateSubject { role: identity.role, name: identity.name.clone() };
-        if holder.role == Role::Coordinator {
+        if identity.member().is_some_and(|member| member.starts_with(PERSON)) {
+            return Err(ErrorCode::Forbidden
+                .status("a certificate from a sign-in cannot be renewed; run `starling login` again"));
+        }
+        if holder.role == Role::Coordinator && identity.member().is_none() {
             return Err(ErrorCode::Forbidden.status("a coordinator renews its own certificate"));
         }
         self.store.access().change(|tables| {
             tables.keep_predecessor(&holder, Clock::wall_s())?;
-            let certificate = closed.certify(tables, &holder, &request.request)?;
+            let certificate =
+                closed.certify(tables, &holder, &request.request, closed.settings.certificate_s)?;
             tables.note(audit_note(peer, AuditAction::Renewed, identity.to_string()), Clock::unix_ms())?;
             Ok(certificate)
         })
@@ -255,24 +274,32 @@ impl AccessControl {
     pub(crate) fn revoke(
         &self,
         peer: &RemotePeer,
-        request: &v1::RevokeIdentityRequest,
-    ) -> Result<v1::IdentitySummary, Status> {
+        request: &current::RevokeIdentityRequest,
+    ) -> Result<current::IdentitySummary, Status> {
         let closed = self.closed()?;
-        let holder = CertificateSubject { role: role_from(request.role())?, name: name_from(&request.name)? };
+        let name =
+            if request.role() == current::Role::Member && !request.name.starts_with(crate::projects::GROUP) {
+                member_key(&request.name, self.sign_in.issuer())
+                    .map_err(|why| ErrorCode::Malformed.status(why))?
+                    .0
+            } else {
+                name_from(&request.name)?
+            };
+        let holder = subject_from(request.role(), &name)?;
         let (until, voided_tokens) = self.store.access().change::<_, Status>(|tables| {
             // If the clock is behind, the current time may precede the last issue time.
             let issued = tables.holder(&holder)?.map_or(0, |record| record.issued);
             let until = Clock::wall_s().max(issued);
             let voided = tables.revoke(&holder, until)?;
-            let note = audit_note(peer, AuditAction::Revoked, format!("{} {}", holder.role, holder.name));
+            let note = audit_note(peer, AuditAction::Revoked, describe(holder.role, &holder.name));
             tables.note(note, Clock::unix_ms())?;
             Ok((until, voided))
         })?;
         closed.revoked.write().unwrap_or_else(PoisonError::into_inner).insert(holder.clone(), until);
         let cut = self.connections.close_all(&holder);
         tracing::warn!(
-            role = holder.role.label(),
-            name = holder.name,
+            role = Identity::describe_subject(holder.role, &holder.name).0,
+            name,
             cut,
             voided_tokens,
             by = caller_name(peer),
@@ -283,7 +310,7 @@ impl AccessControl {
     }
 
     /// Lists the newest certificate of each enrolled subject, all others that were used, and the unused tokens.
-    pub(crate) fn identities(&self) -> Result<v1::IdentityList, Status> {
+    pub(crate) fn identities(&self) -> Result<current::IdentityList, Status> {
         let closed = self.closed()?;
         let mut holders = self.store.access().holders()?;
         let revoked = closed.revoked.read().unwrap_or_else(PoisonError::into_inner).clone();
@@ -311,18 +338,21 @@ impl AccessControl {
             let holder = CertificateSubject { role, name };
             let until = closed.revoked_until(&holder).filter(|_| closed.is_revoked(&holder, issued, now));
             let subject = summary(&holder, None, until.unwrap_or(0), self.connections.count_for(&holder));
-            identities.push(v1::IdentitySummary { serial: serial.0, not_after, ..subject });
+            identities.push(current::IdentitySummary { serial: serial.0, not_after, ..subject });
         }
         let tokens = self.store.access().tokens()?.into_iter().filter(|(_, token)| token.left() > 0);
-        let tokens = tokens.filter(|(_, token)| token.expires >= now).map(|(id, token)| v1::TokenSummary {
-            id,
-            role: role_to_proto(token.role).into(),
-            uses: token.left(),
-            name: token.name.unwrap_or_default(),
-            expires: token.expires,
-            creator: token.creator,
+        let tokens = tokens.filter(|(_, token)| token.expires >= now).map(|(id, token)| {
+            let (role, name) = subject_to_proto(token.role, token.name.as_deref().unwrap_or_default());
+            current::TokenSummary {
+                id,
+                role,
+                uses: token.left(),
+                name,
+                expires: token.expires,
+                creator: token.creator,
+            }
         });
-        Ok(v1::IdentityList { identities, tokens: tokens.collect() })
+        Ok(current::IdentityList { identities, tokens: tokens.collect(), next: String::new() })
     }
 }
 
@@ -368,24 +398,42 @@ impl TlsState {
         Err(ErrorCode::Limit.status(text))
     }
 
-    fn certify(
+    /// Counts an attempt to enrol or to sign in, and refuses it if there were too many.
+    pub(super) fn count_enrolment(&self, clock: Clock) -> Result<(), Status> {
+        if lock(&self.enrolments).take(clock.now() / 1_000) {
+            return Ok(());
+        }
+        let most = self.settings.enrolments_per_minute;
+        Err(ErrorCode::Limit
+            .status(format!("more than {most} enrolments a minute, `enrolments_per_minute`; try later")))
+    }
+
+    /// Returns the validity of a new certificate. It starts after any revocation, which would otherwise cover it.
+    pub(super) fn validity(
+        &self,
+        holder: &CertificateSubject,
+        lifetime_s: u64,
+    ) -> Result<ValidityPeriod, Status> {
+        let from = self.time()?.max(self.revoked_until(holder).map_or(0, |until| until + 1));
+        Ok(ValidityPeriod::lasting(from, lifetime_s))
+    }
+
+    pub(super) fn certify(
         &self,
         tables: &mut AccessTables<'_>,
         holder: &CertificateSubject,
         request: &[u8],
+        lifetime_s: u64,
     ) -> Result<v1::Certificate, Status> {
         let key = key_of(request)?;
-        let now = self.time()?;
-        // Date the certificate after any revocation, which would otherwise cover it.
-        let from = now.max(self.revoked_until(holder).map_or(0, |until| until + 1));
-        let validity = ValidityPeriod::lasting(from, self.settings.certificate_s);
+        let validity = self.validity(holder, lifetime_s)?;
         let certificate = self
             .authority
             .sign(request, holder.role, &holder.name, validity)
             .map_err(|error| ErrorCode::State.status(error.to_string()))?;
         let Identity { serial, not_after, .. } = Identity::from_certificate(&certificate)
             .map_err(|error| ErrorCode::State.status(error.to_string()))?;
-        tables.put_holder(holder, &SubjectRecord { key, serial, issued: from, not_after })?;
+        tables.put_holder(holder, &SubjectRecord { key, serial, issued: validity.from, not_after })?;
         let authority = self.authority.certificate().to_vec();
         Ok(v1::Certificate { certificate: certificate.to_vec(), authority })
     }
@@ -403,10 +451,11 @@ fn summary(
     record: Option<&SubjectRecord>,
     revoked: u64,
     open: usize,
-) -> v1::IdentitySummary {
-    v1::IdentitySummary {
-        role: role_to_proto(holder.role).into(),
-        name: holder.name.clone(),
+) -> current::IdentitySummary {
+    let (role, name) = subject_to_proto(holder.role, &holder.name);
+    current::IdentitySummary {
+        role,
+        name,
         serial: record.map(|record| record.serial.to_string()).unwrap_or_default(),
         not_after: record.map_or(0, |record| record.not_after),
         revoked,
@@ -415,7 +464,7 @@ fn summary(
 }
 
 /// Returns the digest that identifies the key in a signing request.
-fn key_of(request: &[u8]) -> Result<String, Status> {
+pub(super) fn key_of(request: &[u8]) -> Result<String, Status> {
     if request.len() > limits::REQUEST_BYTES {
         let text = format!("a signing request of {} bytes, at most {}", request.len(), limits::REQUEST_BYTES);
         return Err(ErrorCode::Malformed.status(text));
@@ -455,7 +504,7 @@ mod tests {
             identity: None,
             speed: ConnectionSpeed::default(),
         };
-        let request = v1::RevokeIdentityRequest { role: v1::Role::Worker.into(), name: "w".into() };
+        let request = current::RevokeIdentityRequest { role: current::Role::Worker.into(), name: "w".into() };
         access.revoke(&peer, &request).unwrap();
         let closed = access.closed().unwrap();
         let is_revoked = |issued| closed.is_revoked(&holder, issued, now + 1_100);

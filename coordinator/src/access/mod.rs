@@ -5,15 +5,18 @@
 //! every call is allowed.
 
 pub mod audit;
+mod authorisation;
 mod connections;
 mod enrol;
 mod layer;
 mod permissions;
-
+mod sign_in;
 mod used_certificates;
 
+pub(crate) use authorisation::{Action, Caller, Resource, authorise};
 pub(crate) use connections::{ConnectionRegistry, ConnectionSlot};
 pub(crate) use layer::AccessLayer;
+pub(crate) use sign_in::{SignIn, create_link, exchange_token};
 
 use crate::{
     Clock,
@@ -30,6 +33,7 @@ use permissions::AllowedCallers;
 use proto::v1::ErrorCode;
 use std::{
     collections::BTreeMap,
+    net::SocketAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, atomic::AtomicU64},
     time::Duration,
 };
@@ -64,6 +68,7 @@ pub(crate) struct AccessControl {
     closed: Option<TlsState>,
     /// Whether this is a relay, whose runs are controlled at the upstream coordinator.
     pub(crate) is_relay: bool,
+    pub(crate) sign_in: SignIn,
     store: Arc<Store>,
     clock: Clock,
     connections: ConnectionRegistry,
@@ -94,6 +99,7 @@ impl AccessControl {
         Ok(Self {
             closed,
             is_relay: false,
+            sign_in: SignIn::default(),
             store,
             clock,
             connections: ConnectionRegistry::new(config.connections_max),
@@ -133,7 +139,7 @@ impl AccessControl {
         }
         let Some(closed) = &self.closed else { return Ok(()) };
         let allowed = permissions::allowed_callers(path);
-        if allowed == Some(AllowedCallers::All) {
+        if matches!(allowed, Some(AllowedCallers::All)) {
             return Ok(());
         }
         let Some(identity) = &peer.identity else {
@@ -147,13 +153,65 @@ impl AccessControl {
         let forbidden = |why: &str| Err(self.denied(peer, path, ErrorCode::Forbidden, why));
         match allowed {
             Some(AllowedCallers::All | AllowedCallers::Known) => Ok(()),
-            Some(AllowedCallers::Roles(roles)) if roles.contains(&identity.role) => Ok(()),
-            Some(AllowedCallers::Roles(roles)) => {
-                let roles: Vec<&str> = roles.iter().map(|role| role.label()).collect();
-                forbidden(&format!("{identity} may not do this; it is for: {}", roles.join(", ")))
+            Some(AllowedCallers::Sites) if matches!(identity.role, Role::Worker | Role::Relay) => Ok(()),
+            Some(AllowedCallers::Sites) => {
+                forbidden(&format!("{identity} may not do this; it is for: worker, relay"))
+            }
+            Some(AllowedCallers::People(action, resource)) => {
+                let caller = Caller::authenticated(peer.clone(), &self.store.projects);
+                authorise(&caller, action, resource).or_else(|status| forbidden(status.message()))
             }
             None => forbidden(&format!("nothing is served at `{path}`")),
         }
+    }
+
+    /// Returns a client with its present rights. Fails if its certificate is missing, expired or revoked.
+    pub(crate) fn caller(&self, address: SocketAddr, identity: Option<&Identity>) -> Result<Caller, Status> {
+        if let Some(closed) = &self.closed {
+            let valid =
+                identity.ok_or(IdentityError::NoReader).and_then(|who| closed.valid(who, Clock::wall_s()));
+            valid.map_err(|why| ErrorCode::Unauthenticated.status(why.to_string()))?;
+        }
+        Ok(Caller::authenticated(RemotePeer::new(address, identity), &self.store.projects))
+    }
+
+    /// Returns the caller of a dashboard that is served without TLS, until it signs in.
+    pub(crate) fn dashboard_visitor(&self, address: SocketAddr) -> Caller {
+        let has_provider = self.sign_in.provider().is_some();
+        Caller::visitor(RemotePeer::new(address, None), &self.store.projects, self.is_open(), has_provider)
+    }
+
+    /// Records that the identity provider has authenticated a person in a browser, and returns the identity for the
+    /// session. Call on a blocking thread.
+    pub(crate) fn sign_in_person(
+        &self,
+        address: SocketAddr,
+        person: &oidc::Person,
+    ) -> Result<Identity, Status> {
+        sign_in::admit_person(self, address, person, None)
+    }
+
+    /// Like [`authorise`], and records a refusal in the audit log.
+    pub(crate) async fn require(
+        self: &Arc<Self>,
+        caller: &Caller,
+        action: Action,
+        resource: Resource<'_>,
+    ) -> Result<(), Status> {
+        let Err(status) = authorise(caller, action, resource) else { return Ok(()) };
+        let Denial { note, .. } =
+            self.denied(caller.peer(), &resource.to_string(), ErrorCode::Forbidden, status.message());
+        if let Some(note) = note {
+            let access = Arc::clone(self);
+            let _ = tokio::task::spawn_blocking(move || access.audit_refusal(&note)).await;
+        }
+        Err(status)
+    }
+
+    /// Returns whether an operator has ever revoked a worker's certificates.
+    pub(crate) fn was_revoked(&self, worker: &str) -> bool {
+        let holder = CertificateSubject { role: Role::Worker, name: worker.to_owned() };
+        self.closed.as_ref().is_some_and(|closed| closed.revoked_until(&holder).is_some())
     }
 
     /// Checks that a caller has read-only access or more.
@@ -350,9 +408,8 @@ pub(crate) fn check_behind_relay(relay: &str, worker: &str) -> Result<(), String
 
 /// Returns a caller's name for the audit log.
 pub(crate) fn caller_name(peer: &RemotePeer) -> String {
-    peer.identity
-        .as_ref()
-        .map_or_else(|| "?".to_owned(), |identity| format!("{} {}", identity.role, identity.name))
+    let subject = peer.identity.as_deref().map(Identity::subject);
+    subject.map_or_else(|| "?".to_owned(), |(role, name)| format!("{role} {name}"))
 }
 
 /// Creates an audit note for a caller's action.

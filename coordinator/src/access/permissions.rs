@@ -1,54 +1,69 @@
-//! The table of which roles may make which calls. Unlisted calls are denied, so every new call must be added
-//! here.
+//! The table of who may make which call. Unlisted calls are denied, so every new call must be added here. A call that is
+//! open to the members of any project must also authorise or filter the resources that it touches.
 
-use identity::Role;
+use super::{Action, Resource};
 
 /// The callers that may make a call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) enum AllowedCallers {
     /// Any caller, even without a certificate.
     All,
     /// Any caller with a valid certificate.
     Known,
-    /// Callers with one of these roles.
-    Roles(&'static [Role]),
+    /// Workers and relays.
+    Sites,
+    /// The people whom `authorise` allows this action.
+    People(Action, Resource<'static>),
 }
 
-const OPERATORS: AllowedCallers = AllowedCallers::Roles(&[Role::Operator]);
-const READERS: AllowedCallers = AllowedCallers::Roles(&[Role::Operator, Role::Observer]);
-const WORKERS: AllowedCallers = AllowedCallers::Roles(&[Role::Worker, Role::Relay]);
+const fn members(action: Action) -> AllowedCallers {
+    AllowedCallers::People(action, Resource::AnyProject)
+}
+
+const OPERATORS: AllowedCallers = AllowedCallers::People(Action::Administer, Resource::Federation);
+const OBSERVERS: AllowedCallers = AllowedCallers::People(Action::Read, Resource::Federation);
 
 const RULES: &[(&str, AllowedCallers)] = &[
     ("/grpc.health.v1.Health/", AllowedCallers::All),
-    // The join token authenticates this call instead of a certificate.
+    // A join token or an ID token authenticates these calls instead of a certificate.
     ("/starling.v1.Access/Enrol", AllowedCallers::All),
+    ("/starling.v1.Access/ReadSignInSettings", AllowedCallers::All),
+    ("/starling.v1.Access/SignIn", AllowedCallers::All),
     ("/starling.v1.Access/Renew", AllowedCallers::Known),
+    ("/starling.v1.Access/CreateSignInLink", members(Action::ReadMetrics)),
     ("/starling.v1.Access/CreateToken", OPERATORS),
-    ("/starling.v1.Access/ListIdentities", READERS),
+    ("/starling.v1.Access/ListIdentities", OBSERVERS),
     ("/starling.v1.Access/RevokeIdentity", OPERATORS),
-    ("/starling.v1.Access/ReadAudit", READERS),
-    ("/starling.v1.Fleet/Session", WORKERS),
-    ("/starling.v1.Fleet/Fetch", WORKERS),
-    ("/starling.v1.Fleet/Upload", WORKERS),
-    ("/starling.v1.Operator/SubmitRun", OPERATORS),
-    ("/starling.v1.Operator/SubmitRunFrom", OPERATORS),
-    ("/starling.v1.Operator/SubmitSignedRun", OPERATORS),
-    ("/starling.v1.Operator/CheckSites", OPERATORS),
-    ("/starling.v1.Operator/SignRun", OPERATORS),
-    ("/starling.v1.Operator/OfferWeights", OPERATORS),
-    ("/starling.v1.Operator/ExtendRun", OPERATORS),
-    ("/starling.v1.Operator/ForgetWorker", OPERATORS),
-    ("/starling.v1.Operator/ControlRun", OPERATORS),
-    ("/starling.v1.Operator/DeleteRun", OPERATORS),
-    ("/starling.v1.Operator/ReleaseWorker", OPERATORS),
-    ("/starling.v1.Operator/ListRuns", READERS),
-    ("/starling.v1.Operator/ShowRun", READERS),
-    ("/starling.v1.Operator/WatchRun", READERS),
-    ("/starling.v1.Operator/ExportRun", READERS),
-    ("/starling.v1.Operator/ListWorkers", READERS),
-    ("/starling.v1.Operator/ReadLedgers", READERS),
+    ("/starling.v1.Access/ReadAudit", OBSERVERS),
+    ("/starling.v1.Fleet/Session", AllowedCallers::Sites),
+    ("/starling.v1.Fleet/Fetch", AllowedCallers::Sites),
+    ("/starling.v1.Fleet/Upload", AllowedCallers::Sites),
+    ("/starling.v1.Operator/SubmitRun", members(Action::Submit)),
+    ("/starling.v1.Operator/SubmitRunFrom", members(Action::Submit)),
+    ("/starling.v1.Operator/SubmitSignedRun", members(Action::Submit)),
+    ("/starling.v1.Operator/CheckSites", members(Action::Submit)),
+    ("/starling.v1.Operator/OfferWeights", members(Action::Submit)),
+    // A dry run only reads.
+    ("/starling.v1.Operator/CopyRun", members(Action::Read)),
+    ("/starling.v1.Operator/SignRun", members(Action::Control)),
+    ("/starling.v1.Operator/ExtendRun", members(Action::Control)),
+    ("/starling.v1.Operator/ForgetWorker", members(Action::Control)),
+    ("/starling.v1.Operator/ControlRun", members(Action::Control)),
+    ("/starling.v1.Operator/DeleteRun", members(Action::Control)),
+    ("/starling.v1.Operator/ReleaseWorker", members(Action::Control)),
+    ("/starling.v1.Operator/ListRuns", members(Action::Read)),
+    ("/starling.v1.Operator/ShowRun", members(Action::Read)),
+    ("/starling.v1.Operator/WatchRun", members(Action::Read)),
+    ("/starling.v1.Operator/ExportRun", members(Action::Export)),
+    ("/starling.v1.Operator/ListWorkers", members(Action::Read)),
+    ("/starling.v1.Operator/ReadLedgers", members(Action::Read)),
+    ("/starling.v1.Operator/ReadCatalogue", members(Action::Read)),
+    ("/starling.v1.Operator/ListProjects", members(Action::ReadMetrics)),
+    ("/starling.v1.Operator/SetProjectMember", members(Action::ManageMembers)),
+    ("/starling.v1.Operator/ChangeProject", OPERATORS),
+    ("/starling.v1.Operator/DeleteProject", OPERATORS),
     ("/starling.v1.Operator/ResetLedger", OPERATORS),
-    ("/starling.v1.Operator/ReadReconciliation", READERS),
+    ("/starling.v1.Operator/ReadReconciliation", OBSERVERS),
     ("/starling.v1.Operator/OverrideReconciliation", OPERATORS),
     ("/starling.v1.Operator/Backup", OPERATORS),
     ("/grpc.reflection.v1.ServerReflection/", AllowedCallers::Known),
@@ -75,12 +90,14 @@ mod tests {
         assert!(served.len() > 10, "{served:?}");
         for path in &served {
             let allowed = allowed_callers(path).unwrap_or_else(|| panic!("{path} has no rule"));
-            assert!(allowed != AllowedCallers::All || path.ends_with("/Enrol"), "{path} is open to all");
+            let is_public =
+                ["/Enrol", "/SignIn", "/ReadSignInSettings"].iter().any(|call| path.ends_with(call));
+            assert_eq!(matches!(allowed, AllowedCallers::All), is_public, "{path}");
         }
         for (rule, _) in RULES.iter().filter(|(rule, _)| rule.starts_with("/starling.")) {
             assert!(served.iter().any(|path| path == rule), "{rule} is not served");
         }
-        assert_eq!(allowed_callers("/starling.v1.Fleet/Other"), None);
-        assert_eq!(allowed_callers("/"), None);
+        assert!(allowed_callers("/starling.v1.Fleet/Other").is_none());
+        assert!(allowed_callers("/").is_none());
     }
 }

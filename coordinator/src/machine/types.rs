@@ -499,7 +499,7 @@ pub enum Action {
         /// Result of the evaluation.
         found: Box<FederatedEvaluation>,
     },
-    /// Quarantine a worker in all runs.
+    /// Store the quarantine of a worker.
     Quarantine {
         /// Name of the worker.
         worker: String,

@@ -450,7 +450,7 @@ impl RunActor {
         // After a restart, masked updates may arrive before any assignment is sent, so build the masking
         // group now.
         self.secure_round().masking_group();
-        for worker in self.parts.fleet.quarantined() {
+        for worker in self.parts.fleet.quarantined_in(&self.shared.id) {
             self.handle(Event::Quarantine { worker, on: true }).await;
         }
         for worker in self.parts.fleet.eligible(&self.shared) {

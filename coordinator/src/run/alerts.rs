@@ -12,7 +12,7 @@ use super::{
     shards::ShardRegistry,
     stalls::{StallTracker, missing_alerts},
 };
-use crate::{machine::RoundMachine, store::RunRecord};
+use crate::{machine::RoundMachine, projects::ProjectRegistry, store::RunRecord};
 use proto::{
     alert::AlertKind,
     current::RecordReport,
@@ -38,6 +38,7 @@ pub(super) struct AlertSources<'a> {
     pub(super) hides_cohort: bool,
     /// Whether a worker is connected, even if it has not joined the run.
     pub(super) has_session: &'a dyn Fn(&str) -> bool,
+    pub(super) projects: &'a ProjectRegistry,
 }
 
 /// Collects a run's alerts and decides which of them are new.
@@ -241,6 +242,16 @@ fn decline_alert(run: &SharedRun, worker: &str, detail: &str) -> RunAlert {
 fn busy_workers(sources: &AlertSources<'_>) -> impl Iterator<Item = RunAlert> {
     let waiting = sources.jobs.busy().filter(|(worker, _)| sources.machine.is_waiting_for(worker));
     waiting.map(|(worker, other)| {
+        if sources.projects.owner(other).project != sources.projects.owner(&sources.record.id).project {
+            let detail =
+                format!("waiting for worker `{worker}`, which is busy with a run of another project");
+            return RunAlert::new(
+                AlertKind::WorkerBusy,
+                worker,
+                detail,
+                "runs take turns, so no action is needed",
+            );
+        }
         let detail = format!("waiting for worker `{worker}`, which is busy with run {other}");
         let remedy = format!("a worker runs one job at a time, and `starling run pause {other}` frees it");
         RunAlert { other_run: other.clone(), ..RunAlert::new(AlertKind::WorkerBusy, worker, detail, remedy) }

@@ -8,7 +8,7 @@ use super::{
     resume::{self, ResumeError},
 };
 use crate::{
-    access::audit::{AuditAction, AuditNote},
+    access::audit::AuditNote,
     machine::{Event, OperatorCommand},
     store::{StoredEvent, audited},
 };
@@ -103,12 +103,10 @@ pub(super) async fn handle_abandoned_commit(actor: &mut RunActor, events: Vec<St
     actor.persist_if_due().await;
 }
 
-/// Quarantines a worker in all runs.
+/// Stores the quarantine of a worker that this run has rejected repeatedly.
 pub(super) async fn quarantine(actor: &mut RunActor, worker: String) {
-    let fleet = Arc::clone(&actor.parts.fleet);
-    let note = AuditNote::by_coordinator(AuditAction::Quarantined, worker.as_str());
-    write_durably(&actor.parts, &actor.shared, move || fleet.set_quarantine(&worker, true, note.clone()))
-        .await;
+    let (fleet, run) = (Arc::clone(&actor.parts.fleet), Arc::clone(&actor.shared));
+    write_durably(&actor.parts, &actor.shared, move || fleet.quarantine(&run, &worker)).await;
 }
 
 /// Stores a new signature and repeats the offers with it. Returns `None` if `signed` is not this run's file.

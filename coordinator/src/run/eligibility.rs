@@ -7,6 +7,7 @@ use proto::spec::{
     plan::{RunPlan, Target},
     pretrained::is_pretrained,
     private_evaluation::is_protected,
+    project,
 };
 
 /// Why a worker cannot take part in a run.
@@ -56,6 +57,7 @@ pub(crate) fn check_offers(
     check_relay(spec, offers).map_err(|error| Ineligibility::Lacks(error.detail))?;
     let pipeline = plan.pipeline();
     let needed = [
+        (project::project(spec) != project::DEFAULT, proto::PROJECTS),
         (serde_json::json!(spec.privacy).get(proto::RUN_EPSILON).is_some(), proto::RUN_EPSILON),
         (pipeline.post_processes_noise(), proto::NOISE_POST_PROCESSING),
         (is_protected(spec) || needs_pooled_scores(spec), proto::score_sums::CAPABILITY),
@@ -94,6 +96,9 @@ pub(crate) fn check_offers(
             };
             Err(Ineligibility::Lacks(format!("its version of starling cannot use {feature}; upgrade it")))
         }
+        Some((_, proto::PROJECTS)) => Err(Ineligibility::Lacks(
+            "its version of starling serves only the project `default`; upgrade it".into(),
+        )),
         Some((_, proto::analysis::STUDIES)) => Err(Ineligibility::Lacks(
             "its version of starling cannot use this run's filters, variables or analyses; upgrade it".into(),
         )),

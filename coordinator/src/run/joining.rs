@@ -173,6 +173,10 @@ impl RunActor {
     /// Reports a worker to the machine. In a secure run, this waits until all pending key exchanges are
     /// complete.
     async fn join(&mut self, worker: String) {
+        // The site may have left the project while its owner considered the offer.
+        if !self.parts.fleet.projects.project_of(&self.shared.spec).has_site(&worker) {
+            return;
+        }
         let is_member = self.machine.members().contains(&worker);
         let header =
             match Box::pin(self.csv_headers.claim(&self.parts, &self.shared, &self.record, &worker)).await {
@@ -266,6 +270,7 @@ impl RunActor {
             ineligible,
             hides_cohort,
             has_session,
+            projects: &self.parts.fleet.projects,
         });
         display.stall = if *machine.phase() == RunPhase::Waiting {
             self.introductions.reason_to_wait()

@@ -1,7 +1,7 @@
 //! The `starling.v1.Access` service: certificates, join tokens, revocation and the audit log.
 
 use super::{CoordinatorService, draining, peer_of};
-use crate::access::{AccessControl, audit};
+use crate::access::{AccessControl, audit, create_link, exchange_token};
 use futures::Stream;
 use proto::{
     current::{self, access_server::Access as AccessService},
@@ -32,7 +32,7 @@ impl AccessService for CoordinatorService {
 
     async fn create_token(
         &self,
-        request: Request<v1::CreateTokenRequest>,
+        request: Request<current::CreateTokenRequest>,
     ) -> Result<Response<v1::JoinToken>, Status> {
         decide(&self.parts.access, request, AccessControl::create_token).await
     }
@@ -42,7 +42,7 @@ impl AccessService for CoordinatorService {
         request: Request<current::ListIdentitiesRequest>,
     ) -> Result<Response<current::IdentityList>, Status> {
         decide(&self.parts.access, request, |access, _, request| {
-            let mut list = access.identities()?.into();
+            let mut list = access.identities()?;
             request.page.clone().unwrap_or_default().apply_to_identities(&mut list);
             Ok(list)
         })
@@ -51,9 +51,31 @@ impl AccessService for CoordinatorService {
 
     async fn revoke_identity(
         &self,
-        request: Request<v1::RevokeIdentityRequest>,
-    ) -> Result<Response<v1::IdentitySummary>, Status> {
+        request: Request<current::RevokeIdentityRequest>,
+    ) -> Result<Response<current::IdentitySummary>, Status> {
         decide(&self.parts.access, request, AccessControl::revoke).await
+    }
+
+    async fn read_sign_in_settings(
+        &self,
+        _: Request<current::ReadSignInSettingsRequest>,
+    ) -> Result<Response<current::SignInSettings>, Status> {
+        self.parts.access.sign_in.settings().map(Response::new)
+    }
+
+    async fn sign_in(
+        &self,
+        request: Request<current::SignInRequest>,
+    ) -> Result<Response<current::SignInReply>, Status> {
+        let address = peer_of(&request)?.address;
+        exchange_token(&self.parts.access, address, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn create_sign_in_link(
+        &self,
+        request: Request<current::CreateSignInLinkRequest>,
+    ) -> Result<Response<current::SignInLink>, Status> {
+        create_link(&self.parts.access, &peer_of(&request)?).await.map(Response::new)
     }
 
     async fn read_audit(

@@ -24,7 +24,8 @@ pub(super) fn check_connected_workers(fleet: &Fleet, spec: &RunSpec) -> Result<V
         let detail = format!("each record may belong to only one worker, but {}", conflict.message());
         return Err(SpecError::new("privacy", detail));
     }
-    let connected = fleet.connected();
+    let (mut connected, project) = (fleet.connected(), fleet.projects.project_of(spec));
+    connected.retain(|worker| project.has_site(worker));
     let unmatched = spec.cohort.unmatched_entries(&connected).into_iter().take(NOTES_MAX).map(|entry| {
         let near = nearest(entry, connected.iter().map(String::as_str));
         let hint = near.map_or_else(String::new, |near| format!(" (did you mean `{near}`?)"));
@@ -33,5 +34,11 @@ pub(super) fn check_connected_workers(fleet: &Fleet, spec: &RunSpec) -> Result<V
              `cohort.min_workers` workers are connected"
         )
     });
-    Ok(conflicts.iter().take(NOTES_MAX).map(RunAlert::message).chain(unmatched).collect())
+    let no_site = (connected.is_empty() && !project.has_all_sites()).then(|| {
+        format!(
+            "no site of project `{0}` is connected; `starling project show {0}` lists its sites",
+            project.name
+        )
+    });
+    Ok(conflicts.iter().take(NOTES_MAX).map(RunAlert::message).chain(unmatched).chain(no_site).collect())
 }

@@ -1,6 +1,8 @@
 //! Answers operators and workers that ask about a deleted run.
 
+use super::visibility::is_known_to;
 use crate::{
+    access::Caller,
     run::RunContext,
     store::{Store, Tombstone, tombstone, tombstones},
 };
@@ -28,11 +30,18 @@ pub(super) async fn report(parts: &RunContext, worker: String, stored: StoredRun
 
 /// Explains that the run with this id, or else the newest run with this name, was deleted. Clients recognise the words
 /// "was deleted", and then suggest no other run.
-pub(crate) fn explain(store: &Store, run: &str) -> Option<String> {
+pub(crate) fn explain(store: &Store, caller: &Caller, run: &str) -> Option<String> {
+    let is_known = |deleted: &Tombstone| is_known_to(&store.projects, caller, &deleted.id);
     let has_name = |deleted: &Tombstone| deleted.id == format!("{run}-{}", deleted.number);
-    let by_name =
-        || tombstones(store).ok()?.into_iter().filter(has_name).max_by_key(|deleted| deleted.number);
-    let Tombstone { id, rounds, .. } = tombstone(store, run).ok()?.or_else(by_name)?;
+    let by_name = || {
+        tombstones(store)
+            .ok()?
+            .into_iter()
+            .filter(has_name)
+            .filter(is_known)
+            .max_by_key(|deleted| deleted.number)
+    };
+    let Tombstone { id, rounds, .. } = tombstone(store, run).ok()?.filter(is_known).or_else(by_name)?;
     let subject = if id == run { "it".to_owned() } else { format!("`{id}`") };
     let rounds = page::table::pluralise(rounds as usize, "round");
     Some(format!(

@@ -1,15 +1,14 @@
 //! Deletes runs that have ended, at an operator's request or when their retention period is over.
 
-use super::{CoordinatorService, draining, find_run, submit::store_failed};
+use super::{CoordinatorService, blocking, draining, run_by_id, submit::store_failed};
 use crate::{
     Clock,
     access::{
+        Action, Caller,
         audit::{AuditAction, AuditNote},
-        audit_note,
     },
     run::{ActorCommand, DeletionError, DeletionRequest, RunContext, RunHandle},
     store::{RunRecord, Store, StoreError, StoredRunState, finish_sweep, is_sweep_pending, read_run},
-    transport::RemotePeer,
 };
 use proto::v1::{self, ErrorCode};
 use std::{collections::BTreeMap, time::Duration};
@@ -25,15 +24,18 @@ const RETENTION_CHECK: Duration = Duration::from_mins(1);
 /// Deletes a run at an operator's request.
 pub(super) async fn delete_run(
     service: &CoordinatorService,
-    peer: &RemotePeer,
+    caller: &Caller,
     run: String,
 ) -> Result<v1::RunDeletion, Status> {
-    let note = audit_note(peer, AuditAction::Deleted, "");
+    let note = caller.note(AuditAction::Deleted, "");
+    let run = service.run_for(caller, Action::Control, &run).await?.shared.id.clone();
+    let is_member = caller.identity().is_some_and(|identity| identity.member().is_some());
+    let cause = if is_member { "by a member" } else { "by an operator" };
     let deleting = service.clone();
     // A separate task finishes the deletion even if the caller disconnects.
     let task = service.tasks.spawn(async move {
         let _one_at_a_time = deleting.submission.lock().await;
-        delete(&deleting.parts, &find_run(deleting.fleet(), &run)?, note, "by an operator").await
+        delete(&deleting.parts, &run_by_id(deleting.fleet(), &run)?, note, cause).await
     });
     task.await.map_err(|error| ErrorCode::Store.status(error.to_string()))?
 }
@@ -175,13 +177,4 @@ fn remove_released_vectors(parts: &RunContext) -> Result<u64, StoreError> {
         finish_sweep(&parts.store)?;
     }
     Ok(freed_bytes)
-}
-
-async fn blocking<T: Send + 'static>(
-    parts: &RunContext,
-    work: impl FnOnce(&RunContext) -> Result<T, Status> + Send + 'static,
-) -> Result<T, Status> {
-    let parts = parts.clone();
-    let done = tokio::task::spawn_blocking(move || work(&parts)).await;
-    done.map_err(|error| ErrorCode::Store.status(error.to_string()))?
 }

@@ -4,17 +4,15 @@
 use super::{
     best_round::record_at_best_round,
     download::{self, VectorDownload},
-    find_run,
     submit::store_failed,
 };
 use crate::{
-    access::{audit::AuditAction, audit_note},
+    access::{Caller, audit::AuditAction},
     run::{
-        RunContext,
+        RunContext, RunHandle,
         final_model::{buffers_and_constants, file_parts, reference},
     },
     store::{RunRecord, Store, describe_missing, read_run},
-    transport::RemotePeer,
 };
 use algorithms::average::AveragingConfig;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -32,10 +30,10 @@ const REPORT: &str = "report";
 /// Streams the header and chunks of the vector that an operator requests.
 pub(super) async fn export(
     parts: &RunContext,
-    peer: &RemotePeer,
+    caller: &Caller,
+    run: &RunHandle,
     request: v1::ExportRequest,
-) -> Result<impl Stream<Item = Result<ExportMessage, Status>> + Send + 'static, Status> {
-    let run = find_run(&parts.fleet, &request.run)?;
+) -> Result<impl Stream<Item = Result<ExportMessage, Status>> + Send + use<>, Status> {
     let store = Arc::clone(&parts.store);
     let id = run.shared.id.clone();
     let record = tokio::task::spawn_blocking(move || read_run(&store, &id))
@@ -43,13 +41,13 @@ pub(super) async fn export(
         .map_err(|error| ErrorCode::Store.status(error.to_string()))?
         .map_err(|error| ErrorCode::Store.status(error.to_string()))?
         .ok_or_else(|| ErrorCode::NotFound.status("the run is not in the store"))?;
-    let best = request.best.then(|| record_at_best_round(&run, &record)).transpose()?;
+    let best = request.best.then(|| record_at_best_round(run, &record)).transpose()?;
     let (record, best) = best.map_or((record, None), |(record, best)| (record, Some(best)));
     let sent = select_vector(&record, &request)?;
     let digest = Digest::from_bytes(&sent.digest).expect("it was made of one");
     let reader = parts.store.blobs().reader(digest).map_err(store_failed)?;
     let Some(reader) = reader else { return Err(explain_absence(&parts.store, &record.id, digest).await) };
-    parts.access.audit(audit_note(peer, AuditAction::Exported, run.shared.id.as_str())).await?;
+    parts.access.audit(caller.note(AuditAction::Exported, run.shared.id.as_str())).await?;
     let offset = if request.digest == sent.digest { request.offset } else { 0 };
     let header = ExportHeader { best, ..export_header(&record, sent, request.average) };
     let header = stream::iter([Ok(Body::Header(header))]);

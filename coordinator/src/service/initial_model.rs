@@ -1,7 +1,7 @@
 //! Finds a run's initial weights: uploaded by an operator, taken from another run, or generated from the
 //! seed.
 
-use super::{CoordinatorService, find_run};
+use super::{CoordinatorService, run_by_id};
 use crate::{
     HostError,
     fleet::Fleet,
@@ -26,7 +26,7 @@ pub(super) enum InitialWeights {
     Own,
     /// Weights that an operator has uploaded.
     Offered(Digest),
-    /// The newest model of the run with this id or name.
+    /// The newest model of the run with this id or name. `submit` authorises it and replaces a name by the id.
     Run(String),
     /// The initial model of a run that is being retrained.
     Kept(Box<RunRecord>),
@@ -95,7 +95,7 @@ pub(super) fn check_model_to_evaluate(
             "evaluation.only: the run has no model to evaluate; submit it with `--from RUN` or `--weights FILE`",
         )),
         InitialWeights::Run(run) if spec.pipeline().is_evaluation() => {
-            let source = find_run(fleet, run)?.shared;
+            let source = run_by_id(fleet, run)?.shared;
             Ok(source.spec.has_personal_tensors().then(|| {
                 format!(
                     "the `[personal]` tensors of run {} stayed at the sites, so this run evaluates its model with their \
@@ -116,7 +116,7 @@ fn check_workers_can_describe(fleet: &Fleet, spec: &RunSpec, error: &HostError) 
     let held = fleet.datasets(spec);
     match fleet.needs_schema_negotiation(spec) {
         Some(true) => Ok(()),
-        None if is_unknown && !fleet.connected().iter().any(|worker| spec.cohort.selects(worker)) => Ok(()),
+        None if is_unknown && fleet.count_selected(spec) == 0 => Ok(()),
         None if is_unknown && !held.is_empty() => {
             let held: Vec<&str> = held.iter().map(String::as_str).collect();
             let near = nearest::nearest(data, held.iter().copied());
@@ -129,7 +129,7 @@ fn check_workers_can_describe(fleet: &Fleet, spec: &RunSpec, error: &HostError) 
 }
 
 fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<InitialModelData, Status> {
-    let run = find_run(&parts.fleet, run)?;
+    let run = run_by_id(&parts.fleet, run)?;
     super::submit::check_loadable(parts, &run)?;
     let id = &run.shared.id;
     if run.shared.plan.pipeline().is_analysis() {

@@ -1,23 +1,26 @@
 //! Serves the privacy ledgers to operators, and checks that a submitted run fits the budget.
 
-use super::CoordinatorService;
+use super::{CoordinatorService, blocking, visibility::is_known_to};
 use crate::{
     access::{
+        Action, Caller, Resource,
         audit::{AuditAction, AuditNote},
-        audit_note,
     },
     fleet::Fleet,
-    private::{ActiveRun, PrivacyState, PrivateAggregator},
+    private::{ActiveRun, BUDGET_SOURCE, PrivacyState, PrivateAggregator},
+    projects::RunOwner,
     run::{RunContext, RunHandle, payment},
-    store::{ReleaseOutcome, RunRecord, Store, StoreError, StoredEvent, audited},
-    transport::RemotePeer,
+    store::{
+        ReleaseOutcome, RunRecord, Store, StoreError, StoredEvent, allowances, audited, projects::save_owner,
+    },
 };
-use privacy::PrivacyJournal;
+use privacy::{JournalEntry, PrivacyJournal};
 use proto::{
-    spec::RunSpec,
+    current::LedgerList,
+    spec::{RunSpec, project::project},
     v1::{self, ErrorCode},
 };
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 use tonic::Status;
 
 /// The maximum length of the reason for a reset or an override, in characters.
@@ -38,13 +41,20 @@ pub(super) fn admit_private_run(
     aggregator: &PrivateAggregator,
     spec: &RunSpec,
 ) -> Result<PrivacyState, Status> {
-    let refuse = |detail: String| ErrorCode::Spec.status(format!("privacy: {detail}"));
     // Read this before the ledger, which is complete only once the wait is over.
     let wait = parts.reconciler.reason_to_wait();
     let privacy = aggregator.spec();
     // List the runs before reading the ledger, so that a concurrent charge is counted twice instead of
     // missed.
     let runs: Vec<_> = active_private_runs(&parts.fleet, &spec.data.name).collect();
+    let (own, foreign): (Vec<_>, Vec<_>) =
+        runs.iter().partition(|run| project(&run.shared.spec) == project(spec));
+    let refuse = |detail: String| {
+        let hide = |text: String, run: &&RunHandle| {
+            text.replace(&format!("`{}`", run.shared.id), "(another project's)")
+        };
+        ErrorCode::Spec.status(format!("privacy: {}", foreign.iter().fold(detail, hide)))
+    };
     let known = parts.store.journal(&spec.data.name).map_err(|error| store_error(&error))?;
     let empty = || PrivacyJournal::open(&spec.data.name, privacy.unit(), privacy.adjacency());
     let mut journal = known.map_or_else(empty, Arc::unwrap_or_clone);
@@ -55,12 +65,37 @@ pub(super) fn admit_private_run(
     });
     let active: Vec<_> = active.collect();
     let account = parts.store.budget_account(&journal).map_err(|error| store_error(&error))?;
-    aggregator.admit_to_budget(account, &journal, spec.rounds, &active).map_err(refuse)?;
+    aggregator.admit_to_budget(account, &journal, spec.rounds, &active, BUDGET_SOURCE).map_err(refuse)?;
+    let team = parts.fleet.projects.project_of(spec);
+    if team.allowances.contains_key(&spec.data.name) {
+        let share = allowances::project_ledger(&parts.store, &journal, &team)?;
+        let mut active = active.clone();
+        active.retain(|other| own.iter().any(|run| run.shared.id == other.run));
+        aggregator
+            .admit_to_budget(share.account, &share.journal, spec.rounds, &active, &share.source)
+            .map_err(|why| refuse(format!("for project `{}`, {why}", team.name)))?;
+    }
     aggregator.admit(&journal, spec.rounds, &active).map_err(|error| refuse(error.to_string()))?;
     if let Some(reason) = wait {
         return Err(ErrorCode::State.status(reason));
     }
     aggregator.start().map_err(|error| ErrorCode::Store.status(error.to_string()))
+}
+
+/// Records the caller as the submitter of a run that is about to be stored.
+pub(super) fn save_new_owner(
+    store: &Store,
+    caller: &Caller,
+    record: &RunRecord,
+    file: Option<&str>,
+) -> Result<(), Status> {
+    let owner = RunOwner {
+        project: project(&record.spec).to_owned(),
+        submitter: caller.identity().map(|_| caller.name()).unwrap_or_default(),
+        submitter_name: caller.display_name().to_owned(),
+        submitted_ms: crate::Clock::unix_ms(),
+    };
+    Ok(save_owner(store, &record.id, owner, file)?)
 }
 
 /// Writes a run's first record, together with its audit entry and the privacy cost that is charged in advance.
@@ -94,29 +129,49 @@ fn active_private_runs(fleet: &Fleet, dataset: &str) -> impl Iterator<Item = Run
         .filter(move |run| run.shared.privacy.mechanism().is_some() && run.shared.spec.data.name == dataset)
 }
 
+/// Returns the ledgers of the caller's data sets. They show every release, because all projects share the budget.
 pub(super) async fn ledgers(
-    store: &Arc<Store>,
-    request: v1::ReadLedgersRequest,
-) -> Result<proto::current::LedgerList, Status> {
-    let store = Arc::clone(store);
-    let dataset = request.dataset.clone();
-    let journals =
-        tokio::task::spawn_blocking(move || Ok((store.journals()?, store.budget_reports(&dataset)?)));
-    let journals = journals.await.map_err(|error| ErrorCode::Store.status(error.to_string()))?;
-    let (journals, budgets) = journals.map_err(|error: StoreError| store_error(&error))?;
-    let wanted =
-        |journal: &&PrivacyJournal| request.dataset.is_empty() || journal.dataset() == request.dataset;
-    let ledgers: Vec<v1::Ledger> = journals.iter().filter(wanted).map(ledger).collect();
-    if ledgers.is_empty() && !request.dataset.is_empty() {
-        let known: Vec<&str> = journals.iter().map(PrivacyJournal::dataset).collect();
-        return Err(no_ledger(&request.dataset, &known));
+    parts: &RunContext,
+    caller: Caller,
+    wanted: String,
+) -> Result<LedgerList, Status> {
+    blocking(parts, move |parts| {
+        let is_visible = |dataset: &str| caller.may(Action::Read, Resource::Dataset(dataset));
+        let (mut journals, mut budgets) = (parts.store.journals()?, parts.store.budget_reports(&wanted)?);
+        journals.retain(|journal| is_visible(journal.dataset()));
+        budgets.retain(|dataset, _| is_visible(dataset));
+        let selected = journals.iter().filter(|journal| wanted.is_empty() || journal.dataset() == wanted);
+        let ledgers: Vec<_> = selected.map(|journal| ledger_for(&parts.store, &caller, journal)).collect();
+        if ledgers.is_empty() && !wanted.is_empty() {
+            let known: Vec<&str> = journals.iter().map(PrivacyJournal::dataset).collect();
+            return Err(no_ledger(&wanted, &known));
+        }
+        Ok(LedgerList { ledgers, budgets })
+    })
+    .await
+}
+
+/// Converts a journal, with numbers in place of the ids of other projects' runs.
+fn ledger_for(store: &Store, caller: &Caller, journal: &PrivacyJournal) -> v1::Ledger {
+    if caller.may(Action::Read, Resource::Federation) {
+        return ledger(journal);
     }
-    Ok(proto::current::LedgerList { ledgers, budgets })
+    let mut hidden = BTreeMap::new();
+    let lines = journal.entries().iter().cloned().map(|mut entry| {
+        if let JournalEntry::Released { run, .. } = &mut entry
+            && !is_known_to(&store.projects, caller, run)
+        {
+            let next = hidden.len() + 1;
+            *run = format!("(other project, run {})", hidden.entry(run.clone()).or_insert(next));
+        }
+        entry.to_line()
+    });
+    v1::Ledger { dataset: journal.dataset().to_owned(), journal: lines.collect() }
 }
 
 pub(super) async fn reset(
     service: &CoordinatorService,
-    peer: &RemotePeer,
+    caller: &Caller,
     request: v1::ResetLedgerRequest,
 ) -> Result<v1::Ledger, Status> {
     let v1::ResetLedgerRequest { dataset, reason } = request;
@@ -142,7 +197,7 @@ pub(super) async fn reset(
             )));
         }
     }
-    let note = audit_note(peer, AuditAction::LedgerReset, format!("{dataset}: {reason}"));
+    let note = caller.note(AuditAction::LedgerReset, format!("{dataset}: {reason}"));
     let reset = tokio::task::spawn_blocking(move || {
         let known = store.reset_ledger_audited(&name, &reason, Some(note))?;
         Ok((known, store.journals()?))

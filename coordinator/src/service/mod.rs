@@ -3,7 +3,9 @@
 mod access;
 mod backup;
 mod best_round;
+mod catalogue;
 mod cohort_checks;
+mod copy;
 pub(crate) mod deleted_runs;
 mod deletion;
 mod download;
@@ -13,6 +15,7 @@ mod initial_model;
 mod ledger;
 mod masked;
 mod operator;
+mod projects;
 mod relay_sum;
 mod restart;
 mod rollback;
@@ -25,12 +28,14 @@ mod store_wait;
 mod submit;
 mod unlearning;
 mod upload;
+mod visibility;
 mod weights;
 
 pub(crate) use best_round::no_evaluation_warning;
 pub(crate) use deletion::{enforce_retention, sweep_deleted_vectors};
 pub(crate) use restart::restart_run;
 pub(crate) use routes::FleetRoutes;
+pub(crate) use submit::validate;
 pub(crate) use upload::UploadReplies;
 pub(crate) use weights::InitialModelUploads;
 
@@ -76,43 +81,19 @@ impl CoordinatorService {
     }
 }
 
-/// Finds a run by id or name. The error lists the known runs.
-fn find_run(fleet: &Fleet, id: &str) -> Result<RunHandle, Status> {
-    fleet.run(id).ok_or_else(|| {
-        let short: String = id.chars().take(80).collect();
-        let runs = fleet.runs();
-        let named: Vec<String> =
-            runs.iter().filter(|run| run.shared.spec.name == id).map(id_and_state).collect();
-        if !named.is_empty() {
-            let text = format!(
-                "{} runs are called `{short}`; name one by its id: {}",
-                named.len(),
-                join_newest(&named)
-            );
-            return ErrorCode::NotFound.status(text);
-        }
-        if let Some(text) = deleted_runs::explain(&fleet.store, id) {
-            return ErrorCode::NotFound.status(text);
-        }
-        let known: Vec<String> = runs.iter().map(|run| run.shared.id.clone()).collect();
-        let known = if known.is_empty() { "there are none".to_owned() } else { join_newest(&known) };
-        ErrorCode::NotFound.status(format!("no run `{short}`; known runs: {known}"))
-    })
+/// Returns the run with an id that [`CoordinatorService::run_for`] has resolved, unless it was deleted since.
+fn run_by_id(fleet: &Fleet, id: &str) -> Result<RunHandle, Status> {
+    fleet.run_by_id(id).ok_or_else(|| ErrorCode::NotFound.status(format!("run `{id}` was deleted just now")))
 }
 
-/// Joins the last few runs of a list. An error is sent in a header, so its size is limited.
-fn join_newest(runs: &[String]) -> String {
-    const LISTED: usize = 20;
-    match runs.len().saturating_sub(LISTED) {
-        0 => runs.join(", "),
-        older => format!("{} and {older} older ones", runs[older..].join(", ")),
-    }
-}
-
-/// Formats a run's id and state, for an error about an ambiguous name.
-fn id_and_state(run: &RunHandle) -> String {
-    let summary = run.summary.borrow();
-    format!("{} ({})", summary.id, page::describe::state(summary.state))
+/// Runs work that reads or writes the store on a blocking thread.
+async fn blocking<T: Send + 'static>(
+    parts: &RunContext,
+    work: impl FnOnce(&RunContext) -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    let parts = parts.clone();
+    let done = tokio::task::spawn_blocking(move || work(&parts)).await;
+    done.map_err(|error| ErrorCode::Store.status(error.to_string()))?
 }
 
 /// Returns the caller of a request.

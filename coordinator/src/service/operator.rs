@@ -3,13 +3,14 @@
 use super::{
     CoordinatorService,
     backup::back_up,
+    blocking, catalogue,
+    copy::copy,
     deletion::delete_run,
     draining,
     export::export,
-    find_run,
     initial_model::InitialWeights,
     ledger::{ledgers, reset},
-    peer_of,
+    projects::{self, exclusively},
     rollback::override_reconciliation,
     signature::sign,
     site_check::check_sites,
@@ -19,10 +20,9 @@ use super::{
     weights::receive_from_operator,
 };
 use crate::{
-    access::{audit::AuditAction, audit_note},
+    access::{Action, Caller, Resource, audit::AuditAction, authorise},
     machine,
-    run::{ActorCommand, RunHandle, check_reset},
-    store::Store,
+    run::{ActorCommand, RunContext, RunHandle, check_reset},
 };
 use futures::Stream;
 use proto::{
@@ -48,52 +48,56 @@ impl Operator for CoordinatorService {
 
     async fn submit_run(
         &self,
-        request: Request<v1::SubmitRunRequest>,
+        mut request: Request<v1::SubmitRunRequest>,
     ) -> Result<Response<RunSummary>, Status> {
-        let peer = peer_of(&request)?;
-        submit(self, &peer, &request.into_inner().spec, InitialWeights::Own, None).await.map(Response::new)
+        let caller = self.caller(&mut request, Action::Submit).await?;
+        submit(self, &caller, &request.into_inner().spec, InitialWeights::Own, None).await.map(Response::new)
     }
 
     async fn submit_run_from(
         &self,
-        request: Request<v1::SubmitRunFromRequest>,
+        mut request: Request<v1::SubmitRunFromRequest>,
     ) -> Result<Response<RunSummary>, Status> {
-        let peer = peer_of(&request)?;
+        let caller = self.caller(&mut request, Action::Submit).await?;
         let v1::SubmitRunFromRequest { spec, first } = request.into_inner();
         let first = first.ok_or_else(|| ErrorCode::Malformed.status("expected weights or a run"))?;
-        submit(self, &peer, &spec, InitialWeights::read(first)?, None).await.map(Response::new)
+        submit(self, &caller, &spec, InitialWeights::read(first)?, None).await.map(Response::new)
     }
 
     async fn submit_signed_run(
         &self,
-        request: Request<v1::SubmitSignedRunRequest>,
+        mut request: Request<v1::SubmitSignedRunRequest>,
     ) -> Result<Response<RunSummary>, Status> {
-        let peer = peer_of(&request)?;
+        let caller = self.caller(&mut request, Action::Submit).await?;
         let v1::SubmitSignedRunRequest { run: Some(run), signature: Some(signature) } = request.into_inner()
         else {
             return Err(ErrorCode::Malformed.status("expected a run file and a signature"));
         };
         let first = run.first.map_or(Ok(InitialWeights::Own), InitialWeights::read)?;
-        submit(self, &peer, &run.spec, first, Some(signature)).await.map(Response::new)
+        submit(self, &caller, &run.spec, first, Some(signature)).await.map(Response::new)
     }
 
     async fn check_sites(
         &self,
-        request: Request<current::CheckSitesRequest>,
+        mut request: Request<current::CheckSitesRequest>,
     ) -> Result<Response<current::SiteCheckReport>, Status> {
-        let peer = peer_of(&request)?;
-        check_sites(self, &peer, request.into_inner()).await.map(Response::new)
+        let caller = self.caller(&mut request, Action::Submit).await?;
+        check_sites(self, &caller, request.into_inner()).await.map(Response::new)
     }
 
-    async fn sign_run(&self, request: Request<v1::SignRunRequest>) -> Result<Response<RunSummary>, Status> {
-        let peer = peer_of(&request)?;
-        sign(self, &peer, request.into_inner()).await.map(Response::new)
+    async fn sign_run(
+        &self,
+        mut request: Request<v1::SignRunRequest>,
+    ) -> Result<Response<RunSummary>, Status> {
+        let caller = self.caller(&mut request, Action::Control).await?;
+        sign(self, &caller, request.into_inner()).await.map(Response::new)
     }
 
     async fn offer_weights(
         &self,
-        request: Request<Streaming<v1::UploadRequest>>,
+        mut request: Request<Streaming<v1::UploadRequest>>,
     ) -> Result<Response<Self::OfferWeightsStream>, Status> {
+        self.caller(&mut request, Action::Submit).await?;
         let (sender, replies) = mpsc::channel(2);
         let service = self.clone();
         let inbound = request.into_inner();
@@ -110,31 +114,29 @@ impl Operator for CoordinatorService {
 
     async fn list_runs(
         &self,
-        request: Request<current::ListRunsRequest>,
+        mut request: Request<current::ListRunsRequest>,
     ) -> Result<Response<current::RunList>, Status> {
-        let page = request.into_inner().page.unwrap_or_default();
-        page.check_run_id().map_err(|why| ErrorCode::Malformed.status(why))?;
-        let (handles, next) = self.fleet().run_registry().page(&page);
-        let runs = handles.iter().map(RunHandle::status).collect();
-        let alerts = handles
-            .iter()
-            .map(|run| (run.shared.id.clone(), v1::RunAlerts { alerts: run.alerts.borrow().clone() }))
-            .filter(|(_, of_run)| !of_run.alerts.is_empty())
-            .collect();
-        Ok(Response::new(current::RunList { runs, alerts, next }))
+        let caller = self.caller(&mut request, Action::Read).await?;
+        self.run_list(&caller, request.into_inner()).map(Response::new)
     }
 
-    async fn show_run(&self, request: Request<v1::RunRequest>) -> Result<Response<v1::RunDetail>, Status> {
-        let run = find_run(self.fleet(), &request.into_inner().run)?;
-        show_run(&self.parts.store, run).await.map(Response::new)
+    async fn show_run(
+        &self,
+        mut request: Request<v1::RunRequest>,
+    ) -> Result<Response<current::RunDetail>, Status> {
+        let caller = self.caller(&mut request, Action::Read).await?;
+        let run = self.run_for(&caller, Action::Read, &request.into_inner().run).await?;
+        let metadata = Some(self.run_metadata(&run));
+        Ok(Response::new(current::RunDetail { metadata, ..show_run(&self.parts.store, run).await?.into() }))
     }
 
     async fn watch_run(
         &self,
-        request: Request<v1::WatchRunRequest>,
+        mut request: Request<v1::WatchRunRequest>,
     ) -> Result<Response<Self::WatchRunStream>, Status> {
+        let caller = self.caller(&mut request, Action::Read).await?;
         let request = request.into_inner();
-        let run = find_run(self.fleet(), &request.run)?;
+        let run = self.run_for(&caller, Action::Read, &request.run).await?;
         let length = self.parts.store.next_sequence(&run.shared.id);
         let (sender, events) = mpsc::channel(PAGE);
         let service = self.clone();
@@ -143,7 +145,7 @@ impl Operator for CoordinatorService {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => drop(sender.try_send(Err(draining()))),
-                () = follow(&service.parts.store, run, request.from, &sender) => {}
+                () = follow(&service.parts, &caller, run, request.from, &sender) => {}
             }
         });
         let mut response: Response<Self::WatchRunStream> =
@@ -156,19 +158,19 @@ impl Operator for CoordinatorService {
 
     async fn delete_run(
         &self,
-        request: Request<v1::RunRequest>,
+        mut request: Request<v1::RunRequest>,
     ) -> Result<Response<v1::RunDeletion>, Status> {
-        let peer = peer_of(&request)?;
-        delete_run(self, &peer, request.into_inner().run).await.map(Response::new)
+        let caller = self.caller(&mut request, Action::Control).await?;
+        delete_run(self, &caller, request.into_inner().run).await.map(Response::new)
     }
 
     async fn control_run(
         &self,
-        request: Request<v1::ControlRunRequest>,
+        mut request: Request<v1::ControlRunRequest>,
     ) -> Result<Response<RunSummary>, Status> {
-        let peer = peer_of(&request)?;
+        let caller = self.caller(&mut request, Action::Control).await?;
         let request = request.into_inner();
-        let run = find_run(self.fleet(), &request.run)?;
+        let run = self.run_for(&caller, Action::Control, &request.run).await?;
         let (command, action) = match request.command() {
             v1::RunCommand::Pause => (machine::OperatorCommand::Pause, AuditAction::Paused),
             v1::RunCommand::Resume | v1::RunCommand::ResumeAnew => {
@@ -184,106 +186,196 @@ impl Operator for CoordinatorService {
             reset_states(&run, state).await?;
         }
         if state == RunState::Failed && command == machine::OperatorCommand::Resume {
-            return resume_failed(self, &peer, &run).await.map(Response::new);
+            return resume_failed(self, &caller, &run).await.map(Response::new);
         }
         if matches!(state, RunState::Finished | RunState::Cancelled | RunState::Failed | RunState::Exhausted)
         {
             let label = state.as_str_name().trim_start_matches("RUN_STATE_").to_lowercase();
             return Err(ErrorCode::State.status(format!("run `{}` is {label}", run.shared.id)));
         }
-        let note = Some(Box::new(audit_note(&peer, action, run.shared.id.as_str())));
+        let note = Some(Box::new(caller.note(action, run.shared.id.as_str())));
         let summary = command_run(&run, |reply| ActorCommand::Control { command, note, reply }).await?;
         Ok(Response::new(summary))
     }
 
     async fn extend_run(
         &self,
-        request: Request<v1::ExtendRunRequest>,
+        mut request: Request<v1::ExtendRunRequest>,
     ) -> Result<Response<RunSummary>, Status> {
-        let peer = peer_of(&request)?;
-        extend(self, &peer, &request.into_inner()).await.map(Response::new)
+        let caller = self.caller(&mut request, Action::Control).await?;
+        extend(self, &caller, &request.into_inner()).await.map(Response::new)
     }
 
     async fn forget_worker(
         &self,
-        request: Request<v1::ForgetWorkerRequest>,
+        mut request: Request<v1::ForgetWorkerRequest>,
     ) -> Result<Response<v1::Retraining>, Status> {
-        let peer = peer_of(&request)?;
-        forget(self, &peer, request.into_inner()).await.map(Response::new)
+        let caller = self.caller(&mut request, Action::Control).await?;
+        forget(self, &caller, request.into_inner()).await.map(Response::new)
     }
 
     async fn export_run(
         &self,
-        request: Request<v1::ExportRequest>,
+        mut request: Request<v1::ExportRequest>,
     ) -> Result<Response<Self::ExportRunStream>, Status> {
-        let peer = peer_of(&request)?;
-        let messages = export(&self.parts, &peer, request.into_inner()).await?;
+        let caller = self.caller(&mut request, Action::Export).await?;
+        let run = self.run_for(&caller, Action::Export, &request.get_ref().run).await?;
+        let messages = export(&self.parts, &caller, &run, request.into_inner()).await?;
         Ok(Response::new(Box::pin(messages)))
     }
 
     async fn backup(
         &self,
-        request: Request<v1::BackupRequest>,
+        mut request: Request<v1::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
-        let peer = peer_of(&request)?;
-        let parts = back_up(&self.parts, &peer, &request.into_inner()).await?;
+        let caller = self.caller(&mut request, Action::Administer).await?;
+        let parts = back_up(&self.parts, caller.peer(), &request.into_inner()).await?;
         Ok(Response::new(Box::pin(parts)))
     }
 
     async fn list_workers(
         &self,
-        request: Request<current::ListWorkersRequest>,
+        mut request: Request<current::ListWorkersRequest>,
     ) -> Result<Response<current::WorkerList>, Status> {
-        Ok(Response::new(self.fleet().worker_page(&request.into_inner().page.unwrap_or_default())))
+        let caller = self.caller(&mut request, Action::Read).await?;
+        Ok(Response::new(self.worker_list(&caller, &request.into_inner().page.unwrap_or_default())))
     }
 
     async fn read_ledgers(
         &self,
-        request: Request<v1::ReadLedgersRequest>,
+        mut request: Request<v1::ReadLedgersRequest>,
     ) -> Result<Response<proto::current::LedgerList>, Status> {
-        ledgers(&self.parts.store, request.into_inner()).await.map(Response::new)
+        let caller = self.caller(&mut request, Action::Read).await?;
+        ledgers(&self.parts, caller, request.into_inner().dataset).await.map(Response::new)
     }
 
     async fn reset_ledger(
         &self,
-        request: Request<v1::ResetLedgerRequest>,
+        mut request: Request<v1::ResetLedgerRequest>,
     ) -> Result<Response<v1::Ledger>, Status> {
-        let peer = peer_of(&request)?;
-        reset(self, &peer, request.into_inner()).await.map(Response::new)
+        let caller = self.caller(&mut request, Action::Administer).await?;
+        reset(self, &caller, request.into_inner()).await.map(Response::new)
     }
 
     async fn read_reconciliation(
         &self,
-        _: Request<current::ReadReconciliationRequest>,
+        mut request: Request<current::ReadReconciliationRequest>,
     ) -> Result<Response<current::Reconciliation>, Status> {
+        let caller = self.caller(&mut request, Action::Read).await?;
+        self.parts.access.require(&caller, Action::Read, Resource::Federation).await?;
         Ok(Response::new(self.parts.reconciler.status()))
     }
 
     async fn override_reconciliation(
         &self,
-        request: Request<current::OverrideReconciliationRequest>,
+        mut request: Request<current::OverrideReconciliationRequest>,
     ) -> Result<Response<current::Reconciliation>, Status> {
-        let peer = peer_of(&request)?;
-        override_reconciliation(self, &peer, &request.into_inner().reason).await.map(Response::new)
+        let caller = self.caller(&mut request, Action::Administer).await?;
+        override_reconciliation(self, caller.peer(), &request.into_inner().reason).await.map(Response::new)
     }
 
     async fn release_worker(
         &self,
-        request: Request<v1::ReleaseWorkerRequest>,
+        mut request: Request<v1::ReleaseWorkerRequest>,
     ) -> Result<Response<v1::WorkerSummary>, Status> {
-        let peer = peer_of(&request)?;
+        let caller = self.caller(&mut request, Action::Control).await?;
         let worker = request.into_inner().worker;
-        let note = audit_note(&peer, AuditAction::Released, worker.as_str());
-        let (fleet, name) = (Arc::clone(self.fleet()), worker.clone());
-        let released = tokio::task::spawn_blocking(move || fleet.set_quarantine(&name, false, note)).await;
-        released.map_err(|error| ErrorCode::Store.status(error.to_string()))??;
-        let known = self.fleet().workers().into_iter().find(|known| known.name == worker);
-        known.map(Response::new).ok_or_else(|| {
-            let short: String = worker.chars().take(80).collect();
-            ErrorCode::NotFound
-                .status(format!("no worker `{short}` has connected since the coordinator started"))
-        })
+        release(self, caller, worker).await.map(Response::new)
     }
+
+    async fn copy_run(
+        &self,
+        mut request: Request<current::CopyRunRequest>,
+    ) -> Result<Response<current::RunCopy>, Status> {
+        let caller = self.caller(&mut request, Action::Read).await?;
+        copy(self, &caller, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_projects(
+        &self,
+        mut request: Request<current::ListProjectsRequest>,
+    ) -> Result<Response<current::ProjectList>, Status> {
+        let caller = self.caller(&mut request, Action::ReadMetrics).await?;
+        projects::list(&self.parts, caller, &request.into_inner().project).await.map(Response::new)
+    }
+
+    async fn change_project(
+        &self,
+        mut request: Request<current::ChangeProjectRequest>,
+    ) -> Result<Response<current::Project>, Status> {
+        let caller = self.caller(&mut request, Action::Administer).await?;
+        exclusively(self, |parts| projects::change(parts, caller, request.into_inner()))
+            .await
+            .map(Response::new)
+    }
+
+    async fn set_project_member(
+        &self,
+        mut request: Request<current::SetProjectMemberRequest>,
+    ) -> Result<Response<current::Project>, Status> {
+        let caller = self.caller(&mut request, Action::ManageMembers).await?;
+        exclusively(self, |parts| projects::set_member(parts, caller, request.into_inner()))
+            .await
+            .map(Response::new)
+    }
+
+    async fn delete_project(
+        &self,
+        mut request: Request<current::DeleteProjectRequest>,
+    ) -> Result<Response<current::Project>, Status> {
+        let caller = self.caller(&mut request, Action::Administer).await?;
+        exclusively(self, |parts| projects::delete(parts, caller, request.into_inner().project))
+            .await
+            .map(Response::new)
+    }
+
+    async fn read_catalogue(
+        &self,
+        mut request: Request<current::ReadCatalogueRequest>,
+    ) -> Result<Response<current::Catalogue>, Status> {
+        let caller = self.caller(&mut request, Action::Read).await?;
+        catalogue::read(&self.parts, &caller, request.get_ref()).await.map(Response::new)
+    }
+}
+
+/// Ends a worker's quarantine in each run that the caller controls. Only an operator ends one that applies to all runs.
+async fn release(
+    service: &CoordinatorService,
+    caller: Caller,
+    worker: String,
+) -> Result<v1::WorkerSummary, Status> {
+    let summary =
+        || service.workers_for(&caller, Action::Read).into_iter().find(|known| known.name == worker);
+    let unknown = || {
+        ErrorCode::NotFound
+            .status(format!("no worker `{worker:.80}` has connected since the coordinator started"))
+    };
+    if !caller.may(Action::Control, Resource::Site(&worker)) {
+        return Err(unknown());
+    }
+    let fleet = service.fleet();
+    let mut scopes = Vec::new();
+    if fleet.quarantined().contains(&worker) {
+        service.parts.access.require(&caller, Action::Administer, Resource::Federation).await?;
+        scopes.push(None);
+    }
+    let mut runs = fleet.runs_quarantining(&worker);
+    runs.retain(|run| caller.may(Action::Read, Resource::Run(&fleet.projects.owner(run))));
+    let (own, others): (Vec<_>, Vec<_>) = runs
+        .into_iter()
+        .partition(|run| caller.may(Action::Control, Resource::Run(&fleet.projects.owner(run))));
+    if let Some(other) = others.first().filter(|_| own.is_empty()) {
+        service.run_for(&caller, Action::Control, other).await?;
+    }
+    scopes.extend(own.into_iter().map(Some));
+    let (name, note) = (worker.clone(), caller.note(AuditAction::Released, worker.as_str()));
+    blocking(&service.parts, move |parts| {
+        Ok(scopes
+            .iter()
+            .try_for_each(|run| parts.fleet.set_quarantine(run.as_deref(), &name, false, note.clone()))?)
+    })
+    .await?;
+    summary().ok_or_else(unknown)
 }
 
 /// Requests a reset of all client states for a run that is about to be resumed.
@@ -299,9 +391,10 @@ async fn reset_states(run: &RunHandle, state: RunState) -> Result<(), Status> {
     Ok(())
 }
 
-/// Streams a run's event log from a sequence number, and follows it until the run ends.
+/// Streams a run's event log from a sequence number, and follows it until the run ends or the caller leaves its project.
 async fn follow(
-    store: &Arc<Store>,
+    parts: &RunContext,
+    caller: &Caller,
     run: RunHandle,
     mut from: u64,
     sender: &mpsc::Sender<Result<Event, Status>>,
@@ -310,7 +403,15 @@ async fn follow(
     loop {
         let (next, ended) = *log.borrow_and_update();
         while from < next {
-            let store = Arc::clone(store);
+            if caller.identity().is_some_and(|identity| identity.member().is_some()) {
+                let owner = parts.fleet.projects.owner(&run.shared.id);
+                let now = parts.access.caller(caller.peer().address, caller.identity());
+                if let Err(status) = now.and_then(|now| authorise(&now, Action::Read, Resource::Run(&owner)))
+                {
+                    return drop(sender.send(Err(status)).await);
+                }
+            }
+            let store = Arc::clone(&parts.store);
             let id = run.shared.id.clone();
             let page = tokio::task::spawn_blocking(move || {
                 let encode = |stored: crate::store::StoredEvent| Event {

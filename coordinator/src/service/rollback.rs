@@ -187,6 +187,9 @@ fn compare(service: &CoordinatorService, worker: &str, observed: ObservedRounds)
             let outcome = format!("worker {worker} knows {rounds} rounds, but this copy has {here}{ledger}");
             Some(AuditNote::by_coordinator(AuditAction::Restored, claim.run.as_str()).with_outcome(outcome))
         };
+        if let Ok(spec) = RunSpec::from_json(&spec) {
+            crate::store::projects::save_lost_owner(store, &claim.run, proto::spec::project::project(&spec))?;
+        }
         if let Some(lost) = record_claim(store, &claim, context, note)? {
             handle_loss(service, worker, claim, lost)?;
         }

@@ -106,7 +106,11 @@ async fn serve_session(
     let history = joined.as_ref().map_or_else(|| service.parts.store.history(), |above| above.history);
     let welcome = current::Welcome {
         protocol_version: hello.protocol_version.min(PROTOCOL_VERSION),
-        capabilities: CAPABILITIES.iter().chain(&[proto::SUMS]).map(|name| (*name).to_owned()).collect(),
+        capabilities: CAPABILITIES
+            .iter()
+            .chain(&[proto::SUMS, proto::PROJECTS])
+            .map(|name| (*name).to_owned())
+            .collect(),
         heartbeat_ms: limits::HEARTBEAT.as_millis() as u32,
         silence_ms: limits::SILENCE.as_millis() as u32,
         history,
@@ -337,6 +341,9 @@ async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBod
         }
         WorkerBody::Records(report) => (report.run.clone(), ActorCommand::Records { worker, report }),
         WorkerBody::Stored(runs) => return super::deleted_runs::report(&service.parts, worker, runs).await,
+        WorkerBody::Catalogue(update) => {
+            return super::catalogue::receive(&service.parts, worker, update.entries).await;
+        }
         WorkerBody::Check(reply) => return service.checks.receive(worker, reply),
         WorkerBody::Hello(_) | WorkerBody::Heartbeat(_) | WorkerBody::Releases(_) => {
             return;

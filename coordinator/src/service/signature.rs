@@ -1,11 +1,10 @@
 //! Signatures of run files. Workers decide whose signature they trust; the coordinator only checks that a signature
 //! belongs to its run, so that a mistake is reported to the submitter at once.
 
-use super::{CoordinatorService, find_run, store_wait::command_run, submit::invalid_spec};
+use super::{CoordinatorService, store_wait::command_run, submit::invalid_spec};
 use crate::{
-    access::{audit::AuditAction, audit_note},
+    access::{Action, Caller, audit::AuditAction},
     run::ActorCommand,
-    transport::RemotePeer,
 };
 use identity::SubmitterKey;
 use proto::{
@@ -28,15 +27,15 @@ pub(super) fn check_submission(signature: &RunSignature, run_file: &RunSpec) -> 
 /// Adds a signature to a run, or replaces its signature.
 pub(super) async fn sign(
     service: &CoordinatorService,
-    peer: &RemotePeer,
+    caller: &Caller,
     request: SignRunRequest,
 ) -> Result<RunSummary, Status> {
-    let run = find_run(service.fleet(), &request.run)?;
+    let run = service.run_for(caller, Action::Control, &request.run).await?;
     let signature = request.signature.ok_or_else(|| ErrorCode::Malformed.status("expected a signature"))?;
     let signed = Box::new(signed_spec(&signature)?);
     let id = &run.shared.id;
     let subject = format!("{id}: signature of {}", signature.key);
-    let note = Box::new(audit_note(peer, AuditAction::Submitted, subject));
+    let note = Box::new(caller.note(AuditAction::Submitted, subject));
     let summary = command_run(&run, |reply| ActorCommand::Sign { signature, signed, note, reply }).await?;
     let summary = summary.ok_or_else(|| {
         ErrorCode::Spec.status(format!(

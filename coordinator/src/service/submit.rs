@@ -2,26 +2,28 @@
 //! its first record.
 
 use super::{
-    CoordinatorService, best_round,
+    CoordinatorService, best_round, blocking,
     cohort_checks::check_connected_workers,
-    draining, find_run,
+    draining,
     initial_model::{InitialWeights, check_model_to_evaluate, initial_model},
-    ledger::{admit_private_run, readmit_private_run, save_new_run},
-    server_step,
+    ledger::{admit_private_run, readmit_private_run, save_new_owner, save_new_run},
+    projects::{check_data_access, check_run_limit, project_for},
+    run_by_id, server_step,
     signature::check_submission,
+    site_check::coordinator_problems,
     store_wait::{check_not_waiting, command_run},
     unlearning::{check_not_replaced, retire_replaced_run},
 };
 use crate::{
     Clock,
-    access::{audit::AuditAction, audit_note},
+    access::{Action, Caller, audit::AuditAction},
     disk,
+    fleet::Fleet,
     health::HealthComponent,
     memory,
     private::PrivateAggregator,
     run::{ActorCommand, RunActor, RunContext, RunHandle},
     store::{InitialModelError, RunRecord, StoreError, StoredEvent, begin_analysis, begin_run},
-    transport::RemotePeer,
 };
 use proto::{
     event::RunEvent,
@@ -47,29 +49,70 @@ pub(super) fn store_failed(error: StoreError) -> Status {
     ErrorCode::Store.status(error.to_string())
 }
 
+/// Parses a run file, and checks that the caller may submit it to its project.
+pub(super) async fn authorised_plan(
+    parts: &RunContext,
+    caller: &Caller,
+    file: &str,
+) -> Result<RunPlan, Status> {
+    let spec = RunSpec::from_toml(file).map_err(invalid_spec)?;
+    let project = project_for(parts, caller, Action::Submit, proto::spec::project::project(&spec)).await?;
+    project.check_run(&spec).map_err(invalid_spec)?;
+    RunPlan::compile(spec, Target::Coordinator).map_err(invalid_spec)
+}
+
+/// Compares a run with the connected workers, and returns the notes for the submitter.
+fn check_workers(fleet: &Fleet, spec: &RunSpec) -> Result<Vec<String>, Status> {
+    let checked = fleet.check_model(spec).and_then(|()| fleet.check_relays(spec));
+    checked.and_then(|()| check_connected_workers(fleet, spec)).map_err(invalid_spec)
+}
+
+/// Checks a run file as [`submit`] would, without storing anything or asking a site. Returns the notes.
+pub(crate) async fn validate(
+    service: &CoordinatorService,
+    caller: &Caller,
+    file: &str,
+) -> Result<Vec<String>, Status> {
+    let plan = authorised_plan(&service.parts, caller, file).await?;
+    let spec = RunSpec::clone(plan.spec());
+    let mut notes = check_workers(service.fleet(), &spec)?;
+    check_run_limit(&service.parts, &spec)?;
+    let problems = blocking(&service.parts, move |parts| {
+        Ok(coordinator_problems(parts, &spec, !spec.asks_for_schema()))
+    });
+    if let Some(problem) = problems.await?.into_iter().next() {
+        return Err(ErrorCode::Spec.status(problem.message));
+    }
+    notes.extend(plan.warnings().iter().map(ToString::to_string));
+    Ok(notes)
+}
+
 /// Validates a run file and starts the run.
 pub(super) async fn submit(
     service: &CoordinatorService,
-    peer: &RemotePeer,
-    spec: &str,
-    first: InitialWeights,
+    caller: &Caller,
+    file: &str,
+    mut first: InitialWeights,
     signature: Option<v1::RunSignature>,
 ) -> Result<RunSummary, Status> {
     if service.parts.stop.is_cancelled() {
         return Err(draining());
     }
-    let spec = RunSpec::from_toml(spec).map_err(invalid_spec)?;
-    let plan = RunPlan::compile(spec.clone(), Target::Coordinator).map_err(invalid_spec)?;
+    let plan = authorised_plan(&service.parts, caller, file).await?;
+    let spec = RunSpec::clone(plan.spec());
     if let Some(signature) = &signature {
         check_submission(signature, &spec)?;
     }
-    service.parts.config.added_keys().check_budgeted(&spec).map_err(invalid_spec)?;
-    service.fleet().check_model(&spec).map_err(invalid_spec)?;
-    service.fleet().check_relays(&spec).map_err(invalid_spec)?;
-    let mut notes = check_connected_workers(service.fleet(), &spec).map_err(invalid_spec)?;
-    notes.extend(check_model_to_evaluate(service.fleet(), &spec, &first)?);
+    if let InitialWeights::Run(source) = &mut first {
+        let run = service.run_for(caller, Action::Export, source).await?;
+        source.clone_from(&run.shared.id);
+    }
     let _one_at_a_time = service.submission.lock().await;
-    check_run_limit(&service.parts)?;
+    // Projects change under the same lock.
+    check_data_access(&service.parts, &spec)?;
+    let mut notes = check_workers(service.fleet(), &spec)?;
+    notes.extend(check_model_to_evaluate(service.fleet(), &spec, &first)?);
+    check_run_limit(&service.parts, &spec)?;
     let preparing = service.clone();
     let (record, aggregator) = tokio::task::spawn_blocking(move || prepare(&preparing, spec, first))
         .await
@@ -78,8 +121,9 @@ pub(super) async fn submit(
     let record = RunRecord { signature, ..record };
     let event = RunEvent::Submitted { name: record.spec.name.clone() };
     let submitted = StoredEvent { sequence: 0, time_ms: Clock::unix_ms(), event };
-    let note = audit_note(peer, AuditAction::Submitted, record.id.as_str());
-    save_new_run(&service.parts.store, &record, &[submitted], aggregator.as_deref(), note)
+    let note = caller.note(AuditAction::Submitted, record.id.as_str());
+    save_new_owner(&service.parts.store, caller, &record, Some(file))
+        .and_then(|()| save_new_run(&service.parts.store, &record, &[submitted], aggregator.as_deref(), note))
         .inspect_err(|status| note_full_disk(service, status))?;
     service.parts.health.report_healthy(HealthComponent::Store);
     let advice = [record.spec.few_workers_warning(), record.spec.masks_without_noise_warning()]
@@ -89,8 +133,7 @@ pub(super) async fn submit(
     let advice = advice.chain(record.spec.measured_schema_warning());
     notes.extend(best_round::no_evaluation_warning(&record.spec, service.parts.host.as_ref()));
     notes.extend(advice.chain(plan.weighting_note()));
-    let connected =
-        service.fleet().connected().iter().filter(|worker| record.spec.cohort.selects(worker)).count();
+    let connected = service.fleet().count_selected(&record.spec);
     notes.extend(plan.cohort_warnings(connected.max(plan.fewest_workers())));
     // A run that starts from another one has now inherited its schema.
     let by_schema = record.spec.data.schema.iter().flat_map(|schema| unused_with_schema(plan.spec(), schema));
@@ -105,17 +148,17 @@ pub(super) async fn submit(
 /// Resumes a failed run after its last committed round.
 pub(super) async fn resume_failed(
     service: &CoordinatorService,
-    peer: &RemotePeer,
+    caller: &Caller,
     run: &RunHandle,
 ) -> Result<RunSummary, Status> {
     let _one_at_a_time = service.submission.lock().await;
     check_loadable(&service.parts, run)?;
     check_not_replaced(service.fleet(), run)?;
-    check_run_limit(&service.parts)?;
+    check_continuation(&service.parts, &run.shared.spec)?;
     let (parts, failed) = (service.parts.clone(), run.clone());
     let readmitted = tokio::task::spawn_blocking(move || readmit_private_run(&parts, &failed));
     readmitted.await.map_err(|error| ErrorCode::Store.status(error.to_string()))??;
-    let note = Box::new(audit_note(peer, AuditAction::Resumed, run.shared.id.as_str()));
+    let note = Box::new(caller.note(AuditAction::Resumed, run.shared.id.as_str()));
     let revived = command_run(run, |reply| ActorCommand::Revive { note, reply }).await?;
     revived.map_err(|why| ErrorCode::State.status(format!("run `{}` {why}", run.shared.id)))
 }
@@ -123,21 +166,27 @@ pub(super) async fn resume_failed(
 /// Adds rounds to a finished run.
 pub(super) async fn extend(
     service: &CoordinatorService,
-    peer: &RemotePeer,
+    caller: &Caller,
     request: &v1::ExtendRunRequest,
 ) -> Result<RunSummary, Status> {
-    let run = find_run(service.fleet(), &request.run)?;
+    let run = service.run_for(caller, Action::Control, &request.run).await?;
     let rounds = request.rounds;
     let _one_at_a_time = service.submission.lock().await;
     check_loadable(&service.parts, &run)?;
     check_not_replaced(service.fleet(), &run)?;
-    check_run_limit(&service.parts)?;
+    check_continuation(&service.parts, &run.shared.spec)?;
     check_not_waiting(&run)?;
     let unit = if rounds == 1 { "round" } else { "rounds" };
     let subject = format!("{}: {rounds} more {unit}", run.shared.id);
-    let note = Box::new(audit_note(peer, AuditAction::Extended, subject));
+    let note = Box::new(caller.note(AuditAction::Extended, subject));
     let extended = command_run(&run, |reply| ActorCommand::Extend { rounds, note, reply }).await?;
     extended.map_err(|why| ErrorCode::State.status(format!("run `{}` {why}", run.shared.id)))
+}
+
+/// Checks that the project of an ended run still allows it, and has room for another active run.
+fn check_continuation(parts: &RunContext, spec: &RunSpec) -> Result<(), Status> {
+    parts.fleet.projects.project_of(spec).check_run(spec).map_err(invalid_spec)?;
+    check_run_limit(parts, spec)
 }
 
 /// If the error indicates a full disk, reports the store as unhealthy until more space is free.
@@ -163,16 +212,6 @@ pub(super) fn check_loadable(parts: &RunContext, run: &RunHandle) -> Result<(), 
     Ok(memory::check_stored(run.shared.length, &run.shared.spec, parts)?)
 }
 
-/// Rejects another active run if `runs_max` is reached.
-pub(super) fn check_run_limit(parts: &RunContext) -> Result<(), Status> {
-    let active = parts.fleet.active_runs().len();
-    if active < parts.config.runs_max {
-        return Ok(());
-    }
-    let detail = format!("{active} runs are active, the operator's limit; cancel one or raise `runs_max`");
-    Err(ErrorCode::Limit.status(detail))
-}
-
 /// Builds a new run's record and stores its initial model. Call on a blocking thread.
 pub(super) fn prepare(
     service: &CoordinatorService,
@@ -183,7 +222,7 @@ pub(super) fn prepare(
         && spec.asks_for_schema()
     {
         // Reuse the source run's schema, so that the model's inputs keep their meaning.
-        spec.data.schema.clone_from(&find_run(service.fleet(), run)?.shared.spec.data.schema);
+        spec.data.schema.clone_from(&run_by_id(service.fleet(), run)?.shared.spec.data.schema);
     }
     if spec.pipeline().is_analysis() {
         return prepare_analysis(service, spec, &first);
@@ -191,11 +230,7 @@ pub(super) fn prepare(
     best_round::check(&spec, service.parts.host.as_ref())?;
     server_step::check(&spec, service.parts.host.as_ref())?;
     let is_given = !matches!(first, InitialWeights::Own);
-    let origin = if let InitialWeights::Run(run) = &first {
-        Some(find_run(service.fleet(), run)?.shared.id.clone())
-    } else {
-        None
-    };
+    let origin = if let InitialWeights::Run(run) = &first { Some(run.clone()) } else { None };
     let first = initial_model(service, &spec, first)?;
     let length = first.as_ref().map_or(0, |first| first.weights.len());
     memory::check_memory(length, &spec, &service.parts)?;

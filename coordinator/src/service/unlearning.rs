@@ -2,20 +2,22 @@
 //! The remaining work follows from the stored records, so it continues after a restart.
 
 use super::{
-    CoordinatorService, draining, find_run,
+    CoordinatorService, draining,
     initial_model::InitialWeights,
-    ledger::{admit_private_run, save_new_run},
-    submit::{PreparedRun, check_run_limit, invalid_spec, note_full_disk, prepare, start_run, store_failed},
+    ledger::{admit_private_run, save_new_owner, save_new_run},
+    projects::{check_data_access, check_run_limit},
+    run_by_id,
+    submit::{PreparedRun, invalid_spec, note_full_disk, prepare, start_run, store_failed},
+    visibility::is_known_to,
 };
 use crate::{
     Clock,
-    access::{audit::AuditAction, audit_note},
+    access::{Action, Caller, audit::AuditAction},
     fleet::Fleet,
     machine,
     retrain::{InitialWeightsSource, RecordError, RetrainError, RetrainingPlan},
     run::{ActorCommand, ReplacementRun, RunContext, RunHandle},
     store::{ReplacedRun, RunRecord, Store, StoredEvent, newest_model, tombstones},
-    transport::RemotePeer,
 };
 use privacy::{PrivacyJournal, PrivacyUnit};
 use proto::{
@@ -45,13 +47,13 @@ fn refused(error: RetrainError) -> Status {
 /// Retrains a run without a worker, or in a dry run only reports what that would involve.
 pub(super) async fn forget(
     service: &CoordinatorService,
-    peer: &RemotePeer,
+    caller: &Caller,
     request: v1::ForgetWorkerRequest,
 ) -> Result<v1::Retraining, Status> {
     if service.parts.stop.is_cancelled() {
         return Err(draining());
     }
-    let old = find_run(service.fleet(), &request.run)?;
+    let old = service.run_for(caller, Action::Control, &request.run).await?;
     super::submit::check_loadable(&service.parts, &old)?;
     if old.shared.plan.pipeline().is_analysis() {
         let text = "an analysis cannot be retrained; submit it again without the worker (`cohort.workers`), and delete this run";
@@ -61,17 +63,18 @@ pub(super) async fn forget(
     let is_over = old.has_ended();
     if is_over && !request.dry_run {
         // Only an ended run needs this check, because an active one is cancelled and frees its slot.
-        check_run_limit(&service.parts)?;
+        check_run_limit(&service.parts, &old.shared.spec)?;
     }
-    let planning = service.clone();
+    let (planning, asking) = (service.clone(), caller.clone());
     let wanted = request;
     let id = old.shared.id.clone();
-    let (mut retraining, prepared) = tokio::task::spawn_blocking(move || plan(&planning, &id, &wanted))
-        .await
-        .map_err(|error| ErrorCode::Store.status(error.to_string()))?
-        .inspect_err(|status| note_full_disk(service, status))?;
+    let (mut retraining, prepared) =
+        tokio::task::spawn_blocking(move || plan(&planning, &asking, &id, &wanted))
+            .await
+            .map_err(|error| ErrorCode::Store.status(error.to_string()))?
+            .inspect_err(|status| note_full_disk(service, status))?;
     if let Some(prepared) = prepared {
-        retraining.replacement = Some(start_retraining(service, peer, prepared, &retraining)?);
+        retraining.replacement = Some(start_retraining(service, caller, prepared, &retraining)?);
     }
     Ok(retraining)
 }
@@ -79,6 +82,7 @@ pub(super) async fn forget(
 /// Plans the retraining and prepares the new run. Call on a blocking thread.
 fn plan(
     service: &CoordinatorService,
+    caller: &Caller,
     run: &str,
     wanted: &v1::ForgetWorkerRequest,
 ) -> Result<PlannedRetraining, Status> {
@@ -91,6 +95,12 @@ fn plan(
     let stale = if wanted.keep { Vec::new() } else { plan.stale().iter().map(ToString::to_string).collect() };
     let (promised_epsilon, epsilon) = privacy_cost(&service.parts, run, &record.spec)?;
     let connected = service.fleet().connected();
+    let (mut known, all) = (runs.clone(), runs.len());
+    known.retain(|other| is_known_to(&service.fleet().projects, caller, &other.id));
+    let mut remains = plan.remaining_traces(&known, wanted.keep);
+    remains.extend(
+        (known.len() < all).then(|| "possibly runs of other projects, which an operator can list".to_owned()),
+    );
     let workers = plan.workers().into_iter().collect::<Vec<_>>();
     let retraining = v1::Retraining {
         run: run.to_owned(),
@@ -101,7 +111,7 @@ fn plan(
         rounds: record.spec.rounds,
         others: plan.others() as u64,
         deleted: stale,
-        remains: plan.remaining_traces(&runs, wanted.keep),
+        remains,
         promised_epsilon,
         epsilon,
         replacement: None,
@@ -162,8 +172,8 @@ fn prepare_from_checkpoint(
 /// Returns a private run's per-client ε, and the ε that retraining would add to its ledger. Fails if that
 /// exceeds the budget.
 fn privacy_cost(parts: &RunContext, run: &str, spec: &RunSpec) -> Result<(Option<f64>, Option<f64>), Status> {
-    let handle = find_run(&parts.fleet, run)?;
-    parts.config.added_keys().check_budgeted(spec).map_err(invalid_spec)?;
+    let handle = run_by_id(&parts.fleet, run)?;
+    check_data_access(parts, spec)?;
     let Some(aggregator) = handle.shared.privacy.mechanism() else { return Ok((None, None)) };
     admit_private_run(parts, aggregator, spec)?;
     let privacy = aggregator.spec();
@@ -178,7 +188,7 @@ fn privacy_cost(parts: &RunContext, run: &str, spec: &RunSpec) -> Result<(Option
 /// Persists and starts the new run.
 fn start_retraining(
     service: &CoordinatorService,
-    peer: &RemotePeer,
+    caller: &Caller,
     prepared: PreparedRun,
     retraining: &v1::Retraining,
 ) -> Result<RunSummary, Status> {
@@ -189,15 +199,16 @@ fn start_retraining(
     let worker = retraining.worker.clone();
     let round = retraining.from_round;
     let subject = format!("{run}/{worker}");
-    let before = find_run(service.fleet(), &run)?.summary.borrow().model_digest.clone();
+    let before = run_by_id(service.fleet(), &run)?.summary.borrow().model_digest.clone();
     let outcome = format!("ok: from round {round} on as {}; model before: {before}", record.id);
-    let note = audit_note(peer, AuditAction::Forget, subject);
+    let note = caller.note(AuditAction::Forget, subject);
     let accepted = note.clone().with_outcome(outcome);
     let events = [
         RunEvent::Submitted { name: record.spec.name.clone() },
         RunEvent::TrainedAgain { run, worker, round },
     ];
     let events = (0..).zip(events).map(|(sequence, event)| StoredEvent { sequence, time_ms: now, event });
+    save_new_owner(store, caller, &record, None).inspect_err(|status| note_full_disk(service, status))?;
     save_new_run(store, &record, &events.collect::<Vec<_>>(), aggregator.as_deref(), accepted).inspect_err(
         |status| {
             service.parts.access.audit_refusal(&note.with_outcome(status.message()));

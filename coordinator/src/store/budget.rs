@@ -43,30 +43,31 @@ impl Store {
             .map(|dataset| Ok((dataset.clone(), serde_json::json!(self.budget_status(dataset)?).to_string())))
             .collect()
     }
+}
 
-    /// Returns the state to write with a release, or why the budget refuses it. A free release has no state.
-    pub(super) fn budget_state_for(
-        &self,
-        journal: &PrivacyJournal,
-        record: &RunRecord,
-        charge: &LedgerCharge,
-    ) -> Result<Result<Option<BudgetState>, String>, StoreError> {
-        let Some(event) = charge.event.as_ref().filter(|_| !journal.is_charged(&record.id, charge.round))
-        else {
-            return Ok(Ok(None));
-        };
-        let mut account = self.budget_account(journal)?;
-        // A new run must not take the steps that active runs have paid for.
-        if journal.rounds(&record.id) == 0 {
-            let runs = run_index::active_runs(self)?;
-            let mut rests = runs.iter().filter_map(|run| rest_of_started(journal, run));
-            if let Err(error) = rests.try_for_each(|rest| account.add(rest)) {
-                return Ok(Err(error.to_string()));
-            }
+/// Returns the state to write with a release, or why the limit that `source` names refuses it. `account` returns
+/// `journal` under that limit. A free release has no state.
+pub(super) fn charge_account(
+    store: &Store,
+    journal: &PrivacyJournal,
+    account: impl FnOnce() -> Result<BudgetAccount, StoreError>,
+    (record, charge): (&RunRecord, &LedgerCharge),
+    source: &str,
+) -> Result<Result<Option<BudgetState>, String>, StoreError> {
+    let Some(event) = charge.event.as_ref().filter(|_| !journal.is_charged(&record.id, charge.round)) else {
+        return Ok(Ok(None));
+    };
+    let mut account = account()?;
+    // A new run must not take the steps that active runs have paid for.
+    if journal.rounds(&record.id) == 0 {
+        let runs = run_index::active_runs(store)?;
+        let mut rests = runs.iter().filter_map(|run| rest_of_started(journal, run));
+        if let Err(error) = rests.try_for_each(|rest| account.add(rest)) {
+            return Ok(Err(error.to_string()));
         }
-        let rounds = if charge.round == 0 { 1 } else { record.spec.rounds.saturating_sub(charge.round) + 1 };
-        Ok(account.start(event, rounds, crate::private::BUDGET_SOURCE).map(Some))
     }
+    let rounds = if charge.round == 0 { 1 } else { record.spec.rounds.saturating_sub(charge.round) + 1 };
+    Ok(account.start(event, rounds, source).map(Some))
 }
 
 /// Returns the cost of a run's remaining rounds, if one of its rounds is charged to this ledger.

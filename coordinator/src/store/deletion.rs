@@ -8,7 +8,7 @@ use super::{
     EVENTS, META, METRICS, RUNS, RunRecord, Store, StoreError, StoredRunState, access,
     backend::Query,
     decode, encode, run_index,
-    tables::{DELETED, EVALUATIONS},
+    tables::{DELETED, EVALUATIONS, QUARANTINE, RUN_FILES},
 };
 use crate::access::audit::AuditNote;
 use serde::{Deserialize, Serialize};
@@ -69,6 +69,10 @@ pub(crate) fn delete_run_rows(
     let transaction = store.database.begin_write()?;
     let tombstone = Tombstone::new(record, run_index::has_descendant(store, id)?);
     transaction.remove(RUNS, id)?;
+    transaction.remove(RUN_FILES, id)?;
+    // `~` follows every character of a worker's name.
+    let [first, last] = ["", "~"].map(|worker| format!("{id}/{worker}"));
+    transaction.delete(QUARANTINE.id, first.as_str().into(), last.as_str().into())?;
     transaction.remove(META, &super::csv_headers::key(id))?;
     for table in [EVENTS, METRICS, EVALUATIONS] {
         transaction.delete(table.id, (id, 0).into(), (id, u64::MAX).into())?;

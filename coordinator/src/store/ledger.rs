@@ -2,7 +2,7 @@
 //! written in the transaction that commits the round, so a model is never released without being charged.
 
 use super::{
-    RunRecord, Store, StoreError, StoredEvent, access,
+    RunRecord, Store, StoreError, StoredEvent, access, allowances,
     audited::append_note,
     backend::{Query, Writer},
     budget, encode,
@@ -11,6 +11,7 @@ use super::{
 use crate::{
     Clock,
     access::audit::{self, AuditNote},
+    private::BUDGET_SOURCE,
 };
 use privacy::{Adjacency, BudgetGate, PrivacyEvent, PrivacyJournal, PrivacyUnit};
 use proto::event::RoundMetrics;
@@ -124,9 +125,11 @@ impl Store {
             Ok(opened) => opened,
             Err(refusal) => return Ok(ReleaseOutcome::Refused(refusal)),
         };
-        let state = match self.budget_state_for(&journal, record, payment)? {
-            Ok(state) => state,
-            Err(refusal) => return Ok(ReleaseOutcome::Refused(refusal)),
+        let account = || self.budget_account(&journal);
+        let state = budget::charge_account(self, &journal, account, (record, payment), BUDGET_SOURCE)?;
+        let (state, allowance) = match (state, allowances::state_for(self, &journal, record, payment)?) {
+            (Ok(state), Ok(allowance)) => (state, allowance),
+            (Err(refusal), _) | (_, Err(refusal)) => return Ok(ReleaseOutcome::Refused(refusal)),
         };
         let due = event.as_ref().filter(|_| !journal.is_charged(&record.id, *round));
         if let Some(event) = due {
@@ -170,6 +173,7 @@ impl Store {
                 access::tables(transaction).append_entry(entry)?;
             }
             budget::save(transaction, &journal, state.as_ref())?;
+            allowances::save(transaction, &journal, record, allowance.as_ref())?;
             append(transaction, dataset, &lines)
         })?;
         let next = gate.as_ref().zip(event.as_ref());

@@ -8,6 +8,7 @@
 
 mod access;
 pub(crate) mod administration;
+pub(crate) mod allowances;
 mod analysis;
 pub(crate) mod audited;
 mod backend;
@@ -29,6 +30,7 @@ mod initial_model;
 mod last_seen;
 mod ledger;
 mod newer_release;
+pub(crate) mod projects;
 mod reconciliation;
 mod record;
 mod reserve;
@@ -192,6 +194,7 @@ pub struct Store {
     blobs: BlobStore,
     budgets: BTreeMap<String, privacy::PrivacyBudget>,
     ledgers: ledger::JournalCache,
+    pub(crate) projects: std::sync::Arc<crate::projects::ProjectRegistry>,
     index: std::sync::Mutex<Option<run_index::RunIndex>>,
     history: u64,
     /// The number of rounds of each run when the store was opened.
@@ -223,6 +226,7 @@ impl Store {
         let begun = rollback::rounds_at_startup(&*transaction)?;
         transaction.commit()?;
         Ok(Self {
+            projects: projects::load(&*database)?.into(),
             folder: dir.to_owned(),
             database,
             epoch: 0,
@@ -404,7 +408,7 @@ impl Store {
         Ok(events)
     }
 
-    /// Returns the quarantined workers.
+    /// Returns the quarantined workers. A quarantine in one run is listed as `RUN/WORKER`.
     pub fn quarantined(&self) -> Result<BTreeSet<String>, StoreError> {
         let reader = self.database.begin_read()?;
         reader.scan(QUARANTINE, ..).map(|row| Ok(row?.0.name)).collect()

@@ -204,7 +204,7 @@ pub(crate) fn record_claim(
 }
 
 /// Names a run's lost releases in the ledger. The run may continue, and be charged for the same round numbers again.
-fn lost_label(run: &str) -> String {
+pub(super) fn lost_label(run: &str) -> String {
     format!("{run} (not in this copy)")
 }
 

@@ -62,6 +62,7 @@ tables! {
     METRICS<SeriesKey, Vec<u8>> = "metrics", SeriesToBytes;
     EVALUATIONS<SeriesKey, Vec<u8>> = "evaluations", SeriesToBytes;
     DELETED<&str, Vec<u8>> = "deleted", NameToBytes;
+    /// Quarantines in all runs by `WORKER`, and in one run by `RUN/WORKER`.
     QUARANTINE<&str, u64> = "quarantine", NameToNumber;
     SEEN<&str, u64> = "seen", NameToNumber;
     TOKENS<&str, Vec<u8>> = "tokens", NameToBytes;
@@ -81,6 +82,16 @@ tables! {
     INCARNATIONS<u64, u64> = "incarnations", NumberToNumber;
     /// A run's progress when the incarnation with a sequence number started. Only changes are stored.
     PROGRESS<SeriesKey, Progress> = "progress", SeriesToProgress;
+    PROJECTS<&str, Vec<u8>> = "projects", NameToBytes;
+    /// The project and submitter of each stored, deleted or lost run.
+    RUN_OWNERS<&str, Vec<u8>> = "run_owners", NameToBytes;
+    /// Each stored run's file, as it was submitted.
+    RUN_FILES<&str, Vec<u8>> = "run_files", NameToBytes;
+    /// Budget states of allowances, by `PROJECT/DATASET` and the ledger's number of resets.
+    ALLOWANCE_STATES<SeriesKey, Vec<u8>> = "allowance_states", SeriesToBytes;
+    PEOPLE<&str, Vec<u8>> = "people", NameToBytes;
+    /// The published entries of each site.
+    CATALOGUE<&str, Vec<u8>> = "catalogue", NameToBytes;
     RECONCILIATION<(), Vec<u8>> = "reconciliation", SingleRow;
 }
 

@@ -61,7 +61,10 @@ impl DashboardData {
     /// Explains that a run was deleted, if it was.
     pub(super) async fn deletion(&self, id: &str) -> Option<String> {
         let (store, id) = (Arc::clone(&self.service.parts.store), id.to_owned());
-        tokio::task::spawn_blocking(move || crate::service::deleted_runs::explain(&store, &id)).await.ok()?
+        let visitor = self.service.parts.access.dashboard_visitor(([0; 4], 0).into());
+        tokio::task::spawn_blocking(move || crate::service::deleted_runs::explain(&store, &visitor, &id))
+            .await
+            .ok()?
     }
 
     /// Returns the status of the coordinator itself.

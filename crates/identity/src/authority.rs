@@ -2,7 +2,7 @@
 
 use crate::{
     bundle::{self, BundleError},
-    name::{Identity, Role},
+    name::{Identity, Role, member_name},
     random,
     revocation::RevocationList,
     token::Fingerprint,
@@ -223,6 +223,7 @@ impl CertificateAuthority {
         let serves = ExtendedKeyUsagePurpose::ServerAuth;
         let calls = ExtendedKeyUsagePurpose::ClientAuth;
         params.extended_key_usages = match role {
+            _ if member_name(role, name).is_some() => vec![calls],
             Role::Coordinator => vec![serves],
             Role::Worker | Role::Operator | Role::Observer | Role::Relay => vec![calls],
             Role::Peer => vec![serves, calls],

@@ -90,10 +90,36 @@ pub struct Identity {
 }
 
 const SCHEME: &str = "starling:";
+/// The role in the URI of a project member. Releases without projects do not know it, and reject the certificate.
+const MEMBER: &str = "member";
 
 impl Identity {
+    /// Returns the `role` and `name` that represent a member of projects.
+    ///
+    /// [`Role`] cannot gain a variant. A member therefore has the one role to which no server grants anything, so code
+    /// that does not call [`Self::member`] denies it. Its certificate names the role `member`, and cannot serve.
+    pub fn member_subject(member: &str) -> (Role, String) {
+        (Role::Coordinator, format!("{MEMBER}/{member}"))
+    }
+
+    /// Returns the role's label and the name by which people know a holder.
+    pub fn describe_subject(role: Role, name: &str) -> (&'static str, &str) {
+        member_name(role, name).map_or((role.label(), name), |member| (MEMBER, member))
+    }
+
+    /// Returns the role's label and the name by which people know this holder.
+    pub fn subject(&self) -> (&'static str, &str) {
+        Self::describe_subject(self.role, &self.name)
+    }
+
+    /// Returns the name of a member of projects, or `None` for any other holder.
+    pub fn member(&self) -> Option<&str> {
+        member_name(self.role, &self.name)
+    }
+
     /// Returns the URI that encodes a role and a name.
     pub(crate) fn uri(role: Role, name: &str) -> String {
+        let (role, name) = Self::describe_subject(role, name);
         format!("{SCHEME}{role}/{name}")
     }
 
@@ -114,9 +140,11 @@ impl Identity {
             .ok_or(IdentityError::Foreign)?;
         let (role, name) = uri.split_once('/').ok_or_else(|| IdentityError::Holder(uri.to_owned()))?;
         let seconds = |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
+        let (role, name) =
+            if role == MEMBER { Self::member_subject(name) } else { (role.parse()?, name.to_owned()) };
         Ok(Self {
-            role: role.parse()?,
-            name: name.to_owned(),
+            role,
+            name,
             serial: SerialNumberHex(hex(parsed.raw_serial())),
             issued: seconds(parsed.validity().not_before) + SKEW_S,
             not_after: seconds(parsed.validity().not_after),
@@ -124,9 +152,14 @@ impl Identity {
     }
 }
 
+pub(crate) fn member_name(role: Role, name: &str) -> Option<&str> {
+    name.strip_prefix(MEMBER)?.strip_prefix('/').filter(|_| role == Role::Coordinator)
+}
+
 impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} `{}`", self.role, self.name)
+        let (role, name) = self.subject();
+        write!(f, "{role} `{name}`")
     }
 }
 
@@ -136,4 +169,24 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
         let _ = write!(text, "{byte:02x}");
         text
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{IdentityBundle, ValidityPeriod};
+
+    #[test]
+    fn a_member_certificate_names_a_role_that_older_releases_reject_and_cannot_serve() {
+        let (role, name) = Identity::member_subject("ada");
+        let bundle = IdentityBundle::self_issued(role, &name, ValidityPeriod::lasting(1_000, 60)).unwrap();
+        assert_eq!(bundle.identity().member(), Some("ada"));
+        assert_eq!(bundle.identity().to_string(), "member `ada`");
+        assert_eq!(Identity::uri(role, &name), "starling:member/ada");
+        assert!(MEMBER.parse::<Role>().is_err());
+        let certified = bundle.certified().unwrap();
+        let (_, parsed) = X509Certificate::from_der(&certified.cert[0]).unwrap();
+        let usage = parsed.extended_key_usage().unwrap().unwrap().value;
+        assert!(usage.client_auth && !usage.server_auth);
+    }
 }

@@ -317,7 +317,7 @@ impl RunSpec {
     pub fn for_workers(&self) -> Self {
         let mut spec = crate::with_buffer_hashes(Self { history: None, download: None, ..self.clone() }, []);
         spec.cohort.workers = None;
-        spec
+        crate::project::without_annotations(spec)
     }
 
     // === Privacy ===

@@ -54,6 +54,7 @@ mod printable;
 mod private;
 pub mod private_evaluation;
 mod private_peers;
+pub mod project;
 pub mod schema;
 pub mod secure;
 mod simulated;

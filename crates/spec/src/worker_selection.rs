@@ -22,7 +22,7 @@ impl CohortSpec {
 }
 
 /// Returns whether `name` matches `pattern`, in which `*` stands for any number of characters.
-fn matches(pattern: &str, name: &str) -> bool {
+pub(crate) fn matches(pattern: &str, name: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(rest) = name.strip_prefix(parts.next().unwrap_or_default()) else { return false };
     let Some(suffix) = parts.next_back() else { return rest.is_empty() };

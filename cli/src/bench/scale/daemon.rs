@@ -167,7 +167,7 @@ pub(super) async fn wait_for_rounds(
 ) -> Result<(), CommandError> {
     let newest = Page { limit: 1, reverse: true, ..Page::default() };
     wait_until("a round", async || {
-        let run = operator.run_list(&newest).await?.runs.pop().unwrap_or_default();
+        let run = operator.run_list(&newest, None).await?.runs.pop().unwrap_or_default();
         if run.state() == RunState::Failed {
             return Err(CommandError::new(
                 FailureCode::Failed,

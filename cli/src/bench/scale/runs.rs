@@ -54,7 +54,7 @@ async fn measure_size(args: &ScaleArgs, count: u32) -> Result<(), CommandError> 
     let mut operator = coordinator.start().await?;
     coordinator.record("start-up", start, 1);
     let page = Page { limit: PAGE_SIZE, reverse: true, ..Page::default() };
-    coordinator.repeat("list one page", async || operator.run_list(&page).await.map(drop)).await?;
+    coordinator.repeat("list one page", async || operator.run_list(&page, None).await.map(drop)).await?;
     coordinator.repeat("list all", async || operator.runs().await.map(drop)).await?;
     coordinator.view("dashboard", "/").await?;
     coordinator.view("metrics", "/metrics").await?;

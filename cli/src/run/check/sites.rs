@@ -32,6 +32,9 @@ pub(super) struct SiteCheckArgs {
     /// Asks owners who approve each run to approve this check, so that repeating it also checks their rows
     #[arg(long, requires = "sites")]
     request_approval: bool,
+    /// Project of the run, instead of `project` in the run file
+    #[arg(long, value_name = "NAME", requires = "sites")]
+    project: Option<String>,
     /// Signs the check with this key from `run key create`, for sites that list their submitters
     #[arg(long, value_name = "FILE", env = signing::KEY_VARIABLE)]
     signing_key: Option<PathBuf>,
@@ -50,6 +53,7 @@ impl SiteCheckArgs {
         base: &crate::pretrained::BaseModelArgs,
     ) -> Result<SiteCheck, CommandError> {
         let (mut text, mut spec) = read_spec(file)?;
+        crate::run::metadata::LabelArgs::from_project(self.project.clone()).apply(&mut text, &mut spec)?;
         if let Some(weights) = weights.filter(|_| !spec::pretrained::is_pretrained(&spec)) {
             adopt_schema_of_weights(&mut text, &mut spec, weights::read(weights)?.schema)?;
         }

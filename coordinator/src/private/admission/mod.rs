@@ -150,7 +150,7 @@ impl PrivateAggregator {
         })))
     }
 
-    /// Checks that a whole run fits the data set's standing budget, together with the active runs' remaining rounds.
+    /// Checks that a whole run fits the budget or allowance that `source` names, together with the active runs' remaining rounds.
     /// `account` holds `journal`.
     pub(crate) fn admit_to_budget(
         &self,
@@ -158,6 +158,7 @@ impl PrivateAggregator {
         journal: &PrivacyJournal,
         rounds: u64,
         active: &[ActiveRun<'_>],
+        source: &str,
     ) -> Result<(), String> {
         let guarantee = |aggregator: &Self| (aggregator.spec().unit(), aggregator.spec().adjacency());
         if let Some(other) = active.iter().find(|other| guarantee(other.aggregator) != guarantee(self)) {
@@ -185,7 +186,7 @@ impl PrivateAggregator {
         }
         let (event, times) = each.map_or((&whole, 1), |each| (each, rounds));
         account
-            .refusal(event, times, BUDGET_SOURCE)
+            .refusal(event, times, source)
             .map_or(Ok(()), |reason| Err(format!("{}; {reason}", used.join(", and "))))
     }
 

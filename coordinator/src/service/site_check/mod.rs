@@ -13,14 +13,13 @@ use super::{
     draining,
     ledger::admit_private_run,
     signature::check_submission,
-    submit::{invalid_spec, privacy_mechanism},
+    submit::{authorised_plan, privacy_mechanism},
 };
 use crate::{
-    access::{audit::AuditAction, audit_note},
+    access::{Caller, audit::AuditAction},
     fleet::{Fleet, WorkerOffers},
     memory,
     run::{Ineligibility, RunContext, check_offers, schema_negotiation::adopt_schema},
-    transport::RemotePeer,
 };
 use futures::future::join_all;
 use proto::{
@@ -30,11 +29,7 @@ use proto::{
         SiteCheckRequest, SiteFindings,
     },
     site_check::{CAPABILITY, DEFAULT_TIMEOUT_S, MAX_TIMEOUT_S, RELAYED, check_id},
-    spec::{
-        RunSpec,
-        plan::{RunPlan, Target},
-        schema::negotiate_for_run,
-    },
+    spec::{RunSpec, plan::RunPlan, schema::negotiate_for_run},
 };
 use std::collections::BTreeMap;
 use tokio::task::spawn_blocking;
@@ -46,12 +41,12 @@ type Replies = BTreeMap<String, SiteCheckReply>;
 /// Serves `CheckSites`.
 pub(super) async fn check_sites(
     service: &CoordinatorService,
-    peer: &RemotePeer,
+    caller: &Caller,
     request: CheckSitesRequest,
 ) -> Result<SiteCheckReport, Status> {
     let CheckSitesRequest { spec, signature, timeout_s, requests_approval } = request;
-    let spec = RunSpec::from_toml(&spec).map_err(invalid_spec)?;
-    let plan = RunPlan::compile(spec.clone(), Target::Coordinator).map_err(invalid_spec)?;
+    let plan = authorised_plan(&service.parts, caller, &spec).await?;
+    let spec = RunSpec::clone(plan.spec());
     if let Some(signature) = &signature {
         check_submission(signature, &spec)?;
     }
@@ -60,7 +55,7 @@ pub(super) async fn check_sites(
     service
         .parts
         .access
-        .audit(audit_note(peer, AuditAction::Submitted, format!("{id}: site check of `{}`", spec.name)))
+        .audit(caller.note(AuditAction::Submitted, format!("{id}: site check of `{}`", spec.name)))
         .await?;
     let request = SiteCheckRequest {
         number: 0,
@@ -256,7 +251,11 @@ fn negotiate(
 }
 
 /// Returns why the coordinator itself would refuse the run. The model can be built only if `is_shape_known`.
-fn coordinator_problems(parts: &RunContext, spec: &RunSpec, is_shape_known: bool) -> Vec<CheckFinding> {
+pub(super) fn coordinator_problems(
+    parts: &RunContext,
+    spec: &RunSpec,
+    is_shape_known: bool,
+) -> Vec<CheckFinding> {
     let mut problems = Vec::new();
     // Only the cost of noise shares depends on the length, which is unknown for a custom model.
     let mut length = usize::from(!spec.pipeline().is_analysis());

@@ -22,6 +22,9 @@ pub(crate) const ENTRY: &str = "$added";
 
 /// The dotted path of each key in [`AddedKeys`].
 pub(crate) const PATHS: &[&str] = &[
+    "project",
+    "description",
+    "tags",
     "analyses",
     crate::schema::variables::KEY,
     "privacy.rows_per_person",
@@ -40,6 +43,16 @@ pub(crate) const PATHS: &[&str] = &[
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct AddedKeys {
+    /// The project that the run belongs to. Signatures and approvals cover it. Default: `default`.
+    #[serde(skip_serializing_if = "crate::project::is_default")]
+    pub(crate) project: Option<String>,
+    /// The purpose of the run, in at most 2,000 characters. It is not sent to sites. Default: none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) description: String,
+    /// Up to 32 labels by which runs can be filtered, each of 1 to 64 letters, digits and `-_.:=/`. They are not sent to
+    /// sites. Default: none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) tags: Vec<String>,
     /// Up to 50 named analyses of the same rows, each with the keys of `[analysis]`. Set either this key or `analysis`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) analyses: Option<analyses::study::Definitions>,
@@ -82,8 +95,10 @@ impl AddedKeys {
 
     /// Returns `spec` with these keys.
     pub(crate) fn attach_to(&self, mut spec: RunSpec) -> RunSpec {
-        if *self != Self::default() {
-            let keys = serde_json::to_value(self).expect("a run file has string keys only");
+        let keys = serde_json::to_value(self).expect("a run file has string keys only");
+        if keys.as_object().is_some_and(serde_json::Map::is_empty) {
+            spec.algorithm.params.remove(ENTRY);
+        } else {
             spec.algorithm.params.insert(ENTRY.to_owned(), keys);
         }
         spec

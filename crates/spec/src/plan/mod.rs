@@ -120,7 +120,7 @@ impl RunPlan {
         let is_new = plan.pipeline.post_processes_noise()
             || plan.is_new_to_peers()
             || crate::private_evaluation::is_protected(&plan.spec)
-            || plan.added != AddedKeys::default();
+            || crate::project::has_other_keys(&plan.added);
         match is_new.then(|| unused::on_every_target(&plan)).into_iter().flatten().next() {
             Some(unused) => Err(unused.into()),
             None => Ok(plan),

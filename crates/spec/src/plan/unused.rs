@@ -291,6 +291,11 @@ fn experiment(spec: &RunSpec, report: &mut KeyReport) {
 fn real_sites(plan: &RunPlan, report: &mut KeyReport) {
     let spec = plan.spec();
     report.add(spec.data.partition.is_none(), &["data.partition_seed"], "`data.partition` is not set");
+    report.add(
+        plan.target() == Target::Peer,
+        &["description", "tags"],
+        "only a coordinator lists runs by it",
+    );
     let is_submitted = plan.target() != Target::Peer && !crate::pretrained::is_pretrained(spec);
     report.add(
         is_submitted,
@@ -327,5 +332,6 @@ fn simulator(plan: &RunPlan, report: &mut KeyReport) {
     );
     report.add(plan.pipeline().is_gossip(), &["cohort.min_updates"], "simulated peers never disconnect");
     report.add(plan.pipeline().is_analysis(), &["cohort.deadline_s"], "a simulated analysis has no clock");
+    report.add(true, &["project", "description", "tags"], "only a coordinator lists runs by it");
     report.add(spec.history.is_some(), &["history"], "only a coordinator keeps these checkpoints");
 }

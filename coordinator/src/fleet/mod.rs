@@ -2,21 +2,23 @@
 //!
 //! Locks in this module are held only for a lookup, never across an await.
 
+mod quarantine;
+
 pub(crate) use crate::worker_offers::WorkerOffers;
 use crate::{
     Clock,
-    access::audit::AuditNote,
     machine::Event,
+    projects::ProjectRegistry,
     run::{
         self, ActorCommand, Ineligibility, RunHandle, RunRegistry, SharedRun, WorkerQueues,
         check_model_offer, check_relay,
     },
-    store::{Store, StoreError, StoreSnapshot, audited},
+    store::{Store, StoreError, StoreSnapshot},
     vector_references::VectorReferences,
     worker_offers::{HolderCounts, OfferTotals},
 };
 use proto::{
-    current::{CoordinatorMessage, Page, WorkerList, coordinator_message::Body},
+    current::{CoordinatorMessage, Page, WorkerList},
     digest::Digest,
     event::RunEvent,
     limits,
@@ -80,24 +82,17 @@ impl Default for LastSeen {
 #[derive(Debug)]
 pub(crate) struct Fleet {
     pub(crate) store: Arc<Store>,
+    pub(crate) projects: Arc<ProjectRegistry>,
     clock: Clock,
     workers: Mutex<BTreeMap<String, KnownWorker>>,
     runs: Mutex<RunRegistry>,
+    /// `WORKER` for all runs, or `RUN/WORKER` for one.
     quarantined: Mutex<BTreeSet<String>>,
     vectors: Mutex<VectorReferences>,
     sessions: AtomicU64,
     /// Changes only while `workers` is locked.
     totals: Mutex<OfferTotals>,
     pub(crate) queues: WorkerQueues,
-}
-
-/// Returns the names and offers of the connected workers that a run's `cohort.workers` selects.
-fn selected<'a>(
-    workers: &'a BTreeMap<String, KnownWorker>,
-    spec: &RunSpec,
-) -> impl Iterator<Item = (&'a String, &'a WorkerOffers)> {
-    let connected = workers.iter().filter_map(|(name, known)| Some((name, &known.session.as_ref()?.offers)));
-    connected.filter(|(name, _)| spec.cohort.selects(name))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -116,6 +111,7 @@ impl Fleet {
             (name, KnownWorker { seen: LastSeen::Earlier(seen_ms), ..KnownWorker::default() })
         };
         Self {
+            projects: Arc::clone(&store.projects),
             store,
             clock,
             workers: Mutex::new(seen.into_iter().map(away).collect()),
@@ -126,6 +122,36 @@ impl Fleet {
             totals: Mutex::default(),
             queues: WorkerQueues::default(),
         }
+    }
+
+    /// Returns the names and offers of the connected workers that a run's project and `cohort.workers` select.
+    fn selected<'a>(
+        &self,
+        workers: &'a BTreeMap<String, KnownWorker>,
+        spec: &RunSpec,
+    ) -> impl Iterator<Item = (&'a String, &'a WorkerOffers)> {
+        let selects = self.projects.selection(spec);
+        let connected =
+            workers.iter().filter_map(|(name, known)| Some((name, &known.session.as_ref()?.offers)));
+        connected.filter(move |(name, _)| selects(name))
+    }
+
+    /// Returns the number of connected workers that a run selects.
+    pub(crate) fn count_selected(&self, spec: &RunSpec) -> usize {
+        self.selected(&lock(&self.workers), spec).count()
+    }
+
+    /// Checks whether a worker is a site of the run's project and can train the run.
+    fn check_eligibility(
+        &self,
+        run: &SharedRun,
+        worker: &str,
+        offers: &WorkerOffers,
+    ) -> Result<(), Ineligibility> {
+        if !self.projects.project_of(&run.spec).has_site(worker) {
+            return Err(Ineligibility::Stranger);
+        }
+        run::check_eligibility(run, worker, offers)
     }
 
     /// Returns a unique session number.
@@ -209,7 +235,8 @@ impl Fleet {
     /// Returns each worker that a run selects, with its latest offers and whether it is connected.
     pub(crate) fn known_offers(&self, spec: &RunSpec) -> Vec<(String, WorkerOffers, bool)> {
         let workers = lock(&self.workers);
-        let chosen = workers.iter().filter(|(name, _)| spec.cohort.selects(name));
+        let selects = self.projects.selection(spec);
+        let chosen = workers.iter().filter(|(name, _)| selects(name));
         chosen.map(|(name, known)| (name.clone(), known.offers.clone(), known.session.is_some())).collect()
     }
 
@@ -217,7 +244,7 @@ impl Fleet {
     /// capability receives the reason instead.
     pub(crate) async fn notify_runs(&self, worker: &str, session: &Session, joined: bool) {
         for run in self.active_runs() {
-            let fits = run::check_eligibility(&run.shared, worker, &session.offers);
+            let fits = self.check_eligibility(&run.shared, worker, &session.offers);
             if let (Err(Ineligibility::Lacks(why)), true) = (&fits, joined) {
                 tracing::warn!(worker, run = run.shared.id, "cannot take part: {why}");
             }
@@ -240,7 +267,7 @@ impl Fleet {
                 known
                     .session
                     .as_ref()
-                    .is_some_and(|session| run::check_eligibility(run, worker, &session.offers).is_ok())
+                    .is_some_and(|session| self.check_eligibility(run, worker, &session.offers).is_ok())
             })
             .map(|(worker, _)| worker.clone())
             .collect()
@@ -248,7 +275,7 @@ impl Fleet {
 
     /// Returns the connected workers that miss one of a run's requirements, each with the reason.
     pub(crate) fn ineligible(&self, run: &SharedRun) -> BTreeMap<String, String> {
-        let lacks = |worker: &str, known: &KnownWorker| match run::check_eligibility(
+        let lacks = |worker: &str, known: &KnownWorker| match self.check_eligibility(
             run,
             worker,
             &known.session.as_ref()?.offers,
@@ -269,7 +296,8 @@ impl Fleet {
     pub(crate) fn check_model(&self, spec: &RunSpec) -> Result<(), SpecError> {
         let Some(model) = spec.external() else { return Ok(()) };
         let workers = lock(&self.workers);
-        let can: Vec<_> = selected(&workers, spec)
+        let can: Vec<_> = self
+            .selected(&workers, spec)
             .filter_map(|(_, offers)| check_model_offer(spec, model, offers))
             .collect();
         if can.iter().any(Result::is_ok) { Ok(()) } else { can.into_iter().next().unwrap_or(Ok(())) }
@@ -282,14 +310,14 @@ impl Fleet {
     pub(crate) fn check_relays(&self, spec: &RunSpec) -> Result<(), SpecError> {
         let workers = lock(&self.workers);
         let holders =
-            selected(&workers, spec).filter(|(_, offers)| offers.datasets.contains(&spec.data.name));
+            self.selected(&workers, spec).filter(|(_, offers)| offers.datasets.contains(&spec.data.name));
         let can: Vec<_> = holders.map(|(_, offers)| check_relay(spec, offers)).collect();
         if can.iter().any(Result::is_ok) { Ok(()) } else { can.into_iter().next().unwrap_or(Ok(())) }
     }
 
     /// Returns the shards of the connected workers that a run selects and that have its data or model.
     pub(crate) fn shards(&self, spec: &RunSpec) -> BTreeMap<String, v1::DataShard> {
-        selected(&lock(&self.workers), spec)
+        self.selected(&lock(&self.workers), spec)
             .filter(|(_, offers)| run::has_data_or_model(spec, offers))
             .filter_map(|(name, offers)| Some((name.clone(), offers.share.filter(|share| share.of > 0)?)))
             .collect()
@@ -394,6 +422,7 @@ impl Fleet {
     /// Forgets a deleted run, so that its vectors are no longer protected.
     pub(crate) fn remove_run(&self, id: &str) {
         lock(&self.runs).remove(id);
+        lock(&self.quarantined).retain(|key| key.split_once('/').is_none_or(|(run, _)| run != id));
         lock(&self.vectors).remove(self.store.blobs(), id);
     }
 
@@ -419,38 +448,6 @@ impl Fleet {
     /// Locks the registry of runs for one lookup.
     pub(crate) fn run_registry(&self) -> MutexGuard<'_, RunRegistry> {
         lock(&self.runs)
-    }
-
-    /// Returns the quarantined workers, whose updates are rejected.
-    pub(crate) fn quarantined(&self) -> Vec<String> {
-        lock(&self.quarantined).iter().cloned().collect()
-    }
-
-    /// Quarantines or releases a worker, stores the change and notifies every run.
-    /// Nothing changes unless `note` is stored too. Call on a blocking thread.
-    pub(crate) fn set_quarantine(&self, worker: &str, on: bool, note: AuditNote) -> Result<(), StoreError> {
-        if lock(&self.quarantined).contains(worker) == on {
-            return Ok(());
-        }
-        audited::set_quarantine_audited(&self.store, worker, on, Some(note))?;
-        if on {
-            lock(&self.quarantined).insert(worker.to_owned());
-        } else {
-            lock(&self.quarantined).remove(worker);
-        }
-        let text = if on {
-            "quarantined after repeated rejections: updates are refused until an operator releases this worker"
-        } else {
-            "released from quarantine"
-        };
-        let notice = v1::Notice { text: text.to_owned() };
-        self.send(worker, CoordinatorMessage { body: Some(Body::Notice(notice)) });
-        for run in self.runs() {
-            let event = Event::Quarantine { worker: worker.to_owned(), on };
-            // A run's own task also calls this method, so waiting for its queue could deadlock.
-            run.try_send(ActorCommand::Machine(event));
-        }
-        Ok(())
     }
 
     /// Updates a worker's counts of accepted and rejected updates from an event.
@@ -532,23 +529,25 @@ impl Fleet {
     /// it. Returns `None` if no such worker is connected.
     pub(crate) fn needs_schema_negotiation(&self, spec: &RunSpec) -> Option<bool> {
         let (dataset, mut holders) = (&spec.data.name, HolderCounts::default());
-        if spec.cohort.workers.is_none() {
+        if spec.cohort.workers.is_none() && self.projects.project_of(spec).has_all_sites() {
             return lock(&self.totals).datasets.get(dataset)?.needs_negotiation();
         }
-        selected(&lock(&self.workers), spec)
+        self.selected(&lock(&self.workers), spec)
             .filter(|(_, offers)| offers.datasets.contains(dataset))
             .for_each(|(_, offers)| holders.count(dataset, offers, 1));
         holders.needs_negotiation()
     }
 
-    /// Returns the names of the datasets of the connected workers that a run selects.
+    /// Returns the names of the datasets of a run's project that its connected workers have.
     pub(crate) fn datasets(&self, spec: &RunSpec) -> BTreeSet<String> {
-        selected(&lock(&self.workers), spec).flat_map(|(_, offers)| offers.datasets.iter().cloned()).collect()
+        let (workers, project) = (lock(&self.workers), self.projects.project_of(spec));
+        let held = self.selected(&workers, spec).flat_map(|(_, offers)| &offers.datasets);
+        held.filter(|dataset| project.has_dataset(dataset)).cloned().collect()
     }
 
     /// Returns the numbers of known, connected and quarantined workers.
     pub(crate) fn worker_counts(&self) -> page::view::WorkerCounts {
-        let quarantined = lock(&self.quarantined).len();
+        let quarantined = self.quarantined().len();
         let workers = lock(&self.workers);
         let connected = lock(&self.totals).connected;
         page::view::WorkerCounts { known: workers.len(), connected, quarantined }

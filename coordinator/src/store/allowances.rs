@@ -1,0 +1,96 @@
+//! Privacy allowances: limits on one project's part of a data set's ledger.
+//!
+//! A data set has one ledger, because all projects share its records. An allowance applies the rules of a standing budget
+//! to the entries of the project's runs. Those entries and their owners outlive the runs, so a deletion refunds nothing.
+
+use super::{
+    LedgerCharge, RunRecord, Store, StoreError,
+    backend::{Query, Writer},
+    budget::charge_account,
+    decode, encode,
+    tables::ALLOWANCE_STATES,
+};
+use crate::projects::Project;
+use privacy::{
+    Adjacency, JournalEntry, PrivacyJournal, PrivacyUnit,
+    budget::{BudgetAccount, BudgetState, BudgetStatus},
+};
+use proto::spec::project::DEFAULT;
+
+/// One project's part of a ledger, under its allowance.
+pub(crate) struct ProjectLedger {
+    /// The project's entries since the last reset.
+    pub(crate) journal: PrivacyJournal,
+    pub(crate) account: BudgetAccount,
+    /// Names the allowance in a refusal.
+    pub(crate) source: String,
+}
+
+fn state_key(project: &str, journal: &PrivacyJournal) -> String {
+    format!("{project}/{}", journal.dataset())
+}
+
+/// Returns a project's part of a ledger.
+pub(crate) fn project_ledger(
+    store: &Store,
+    whole: &PrivacyJournal,
+    project: &Project,
+) -> Result<ProjectLedger, StoreError> {
+    let (dataset, ledger) = (whole.dataset(), whole.ledger());
+    let mut journal = PrivacyJournal::open(dataset, ledger.unit(), ledger.adjacency());
+    let current = whole.entries().rsplit(|entry| matches!(entry, JournalEntry::Reset { .. })).next();
+    for entry in current.unwrap_or_default() {
+        if let JournalEntry::Released { run, round, event, .. } = entry
+            && store.projects.owner(run).project == project.name
+        {
+            journal.release(run, *round, event.clone()).map_err(|error| StoreError::Record {
+                what: format!("privacy ledger of {dataset}"),
+                detail: error.to_string(),
+            })?;
+        }
+    }
+    let key = state_key(&project.name, whole);
+    let stored = store.database.begin_read()?.get(ALLOWANCE_STATES, (key.as_str(), whole.resets()))?;
+    let state = stored.map(|bytes| decode("privacy allowance", &bytes)).transpose()?.unwrap_or_default();
+    let account = BudgetAccount::new(project.allowances.get(dataset).copied(), journal.ledger(), state);
+    Ok(ProjectLedger { journal, account, source: format!("the allowance of project `{}`", project.name) })
+}
+
+/// Returns how much of a project's allowance for a data set is used.
+pub(crate) fn status(
+    store: &Store,
+    project: &Project,
+    dataset: &str,
+) -> Result<Option<BudgetStatus>, StoreError> {
+    let empty = || PrivacyJournal::open(dataset, PrivacyUnit::Record, Adjacency::ZeroOut).into();
+    Ok(project_ledger(store, &store.journal(dataset)?.unwrap_or_else(empty), project)?.account.status())
+}
+
+/// Returns the state to write with a release, or why the project's allowance refuses it.
+pub(super) fn state_for(
+    store: &Store,
+    whole: &PrivacyJournal,
+    record: &RunRecord,
+    charge: &LedgerCharge,
+) -> Result<Result<Option<BudgetState>, String>, StoreError> {
+    let project = store.projects.project_of(&record.spec);
+    // Other projects keep a state even without an allowance, so that a later one counts their runs exactly.
+    let is_tracked = project.name != DEFAULT || project.allowances.contains_key(whole.dataset());
+    if !is_tracked || charge.event.is_none() {
+        return Ok(Ok(None));
+    }
+    let ProjectLedger { journal, account, source } = project_ledger(store, whole, &project)?;
+    charge_account(store, &journal, || Ok(account), (record, charge), &source)
+}
+
+pub(super) fn save(
+    transaction: &dyn Writer,
+    whole: &PrivacyJournal,
+    record: &RunRecord,
+    state: Option<&BudgetState>,
+) -> Result<(), StoreError> {
+    let key = state_key(proto::spec::project::project(&record.spec), whole);
+    state.map_or(Ok(()), |state| {
+        transaction.insert(ALLOWANCE_STATES, (key.as_str(), whole.resets()), encode(state))
+    })
+}

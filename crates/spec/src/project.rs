@@ -1,0 +1,181 @@
+//! The run-file keys `project`, `description` and `tags`.
+//!
+//! The project is sent to sites and signed, so that a site need not trust the coordinator's label. `default` is never
+//! written out, so older workers can still serve that project. The description and the tags stay at the coordinator.
+
+use crate::{AddedKeys, RunSpec, SpecError, added_keys::ENTRY, check::require};
+use serde_json::Value;
+
+/// The project of every run whose file names none.
+pub const DEFAULT: &str = "default";
+const DESCRIPTION_CHARS: usize = 2_000;
+const TAGS_MAX: usize = 32;
+
+fn added<'a>(spec: &'a RunSpec, key: &str) -> Option<&'a Value> {
+    spec.algorithm.params.get(ENTRY)?.get(key)
+}
+
+/// Returns the project of a run.
+pub fn project(spec: &RunSpec) -> &str {
+    added(spec, "project").and_then(Value::as_str).unwrap_or(DEFAULT)
+}
+
+/// Returns the description of a run, which may be empty.
+pub fn description(spec: &RunSpec) -> &str {
+    added(spec, "description").and_then(Value::as_str).unwrap_or_default()
+}
+
+/// Returns the tags of a run.
+pub fn tags(spec: &RunSpec) -> Vec<&str> {
+    added(spec, "tags").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str).collect()
+}
+
+/// Returns the names that select a run's records at a site: its data set, and its custom model if it has one. A custom
+/// model reads its own data, whatever `data.name` is.
+pub fn data_names(spec: &RunSpec) -> impl Iterator<Item = &str> {
+    let model = spec.external().filter(|_| !crate::pretrained::is_pretrained(spec));
+    std::iter::once(spec.data.name.as_str()).chain(model.map(|model| model.name.as_str()))
+}
+
+/// Returns whether one of `patterns` matches `name`. In a pattern, `*` stands for any number of characters.
+pub fn matches_any<'a>(patterns: impl IntoIterator<Item = &'a String>, name: &str) -> bool {
+    patterns.into_iter().any(|pattern| crate::worker_selection::matches(pattern, name))
+}
+
+/// Validates the name of a project.
+///
+/// # Errors
+/// States the value and the allowed form.
+pub fn check_name(name: &str) -> Result<(), String> {
+    name.parse::<crate::names::RunId>().map(drop).map_err(|_| {
+        format!(
+            "`{:.80}` is not a valid project name: expected 1 to 64 letters, digits, `-`, `_` or `.`, not starting with `.`",
+            name.escape_debug().to_string()
+        )
+    })
+}
+
+/// Replaces top-level keys in the text of a run file. A key that is `None` or has no tags keeps its value.
+///
+/// # Errors
+/// Fails if a key is given and the text is not TOML.
+pub fn relabel(text: &str, keys: &[(&str, Option<&str>)], tags: &[String]) -> Result<String, SpecError> {
+    let strings = keys.iter().filter_map(|(key, value)| Some((*key, toml::Value::from((*value)?))));
+    let changes: Vec<_> = strings.chain((!tags.is_empty()).then(|| ("tags", tags.to_vec().into()))).collect();
+    if changes.is_empty() {
+        return Ok(text.to_owned());
+    }
+    let invalid = |error: &dyn std::fmt::Display| SpecError::new("run file", error.to_string());
+    let mut file: toml::Table = toml::from_str(text).map_err(|error| invalid(&error))?;
+    file.extend(changes.into_iter().map(|(key, value)| (key.to_owned(), value)));
+    toml::to_string(&file).map_err(|error| invalid(&error))
+}
+
+/// Writes a stored run as a run file.
+///
+/// # Errors
+/// Fails if a value has no form in TOML.
+pub fn to_run_file(spec: &RunSpec) -> Result<String, SpecError> {
+    fn remove_nulls(value: &mut Value) {
+        if let Value::Object(keys) = value {
+            keys.retain(|_, value| !value.is_null());
+        }
+        match value {
+            Value::Object(keys) => keys.values_mut().for_each(remove_nulls),
+            Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+            _ => {}
+        }
+    }
+    let invalid = |error: &dyn std::fmt::Display| SpecError::new("run file", error.to_string());
+    // Parsing the text keeps the short decimal form of single-precision numbers.
+    let text = serde_json::to_string(spec).map_err(|error| invalid(&error))?;
+    let mut file: Value = serde_json::from_str(&text).map_err(|error| invalid(&error))?;
+    crate::remove_training_keys(&mut file);
+    remove_nulls(&mut file);
+    toml::to_string(&file).map_err(|error| invalid(&error))
+}
+
+#[allow(clippy::ref_option, reason = "serde passes a reference")]
+pub(crate) fn is_default(project: &Option<String>) -> bool {
+    project.as_deref().is_none_or(|project| project == DEFAULT)
+}
+
+/// Returns whether a run has added keys besides these three, which do not change how it is validated.
+pub(crate) fn has_other_keys(added: &AddedKeys) -> bool {
+    let mut others = added.clone();
+    (others.project, others.description, others.tags) = Default::default();
+    others != AddedKeys::default()
+}
+
+/// Removes the description and the tags.
+pub(crate) fn without_annotations(mut spec: RunSpec) -> RunSpec {
+    if let Some(Value::Object(added)) = spec.algorithm.params.get_mut(ENTRY) {
+        added.retain(|key, _| key != "description" && key != "tags");
+        if added.is_empty() {
+            spec.algorithm.params.remove(ENTRY);
+        }
+    }
+    spec
+}
+
+pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
+    let AddedKeys { description, tags, .. } = AddedKeys::from_spec(spec)?;
+    check_name(project(spec)).map_err(|why| SpecError::new("project", why))?;
+    let length = description.chars().count();
+    require(length <= DESCRIPTION_CHARS, "description", || {
+        format!("{length} characters, expected at most {DESCRIPTION_CHARS}")
+    })?;
+    require(tags.len() <= TAGS_MAX, "tags", || format!("{} tags, expected at most {TAGS_MAX}", tags.len()))?;
+    tags.iter().try_for_each(|tag| {
+        let is_allowed = |c: char| c.is_alphanumeric() || "-_.:=/".contains(c);
+        require((1..=64).contains(&tag.chars().count()) && tag.chars().all(is_allowed), "tags", || {
+            let shown: String = tag.chars().take(80).collect();
+            format!("{shown:?} is not a valid tag; expected 1 to 64 letters, digits and `-_.:=/`")
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TRAINING: &str =
+        "name = 'a'\nrounds = 2\nmodel = { kind = 'flat', parameters = 3 }\ndata.name = 'd'\n";
+    const ANALYSIS: &str = "name = 'a'\ndata.name = 'd'\nanalysis.kind = 'describe'\n";
+
+    fn parse(keys: &str, rest: &str) -> RunSpec {
+        RunSpec::from_toml(&format!("{keys}\n{rest}")).unwrap()
+    }
+
+    #[test]
+    fn workers_receive_the_project_but_no_description_or_tags() {
+        for file in [TRAINING, ANALYSIS] {
+            let plain = parse("", file).to_job_json();
+            let annotated = parse("project = 'default'\ndescription = 'Pilot'\ntags = ['a:1']", file);
+            assert_eq!((description(&annotated), tags(&annotated)), ("Pilot", vec!["a:1"]));
+            assert_eq!(annotated.to_job_json(), plain);
+            let sent =
+                RunSpec::from_json(&parse("project = 'cardio'\ntags = ['a']", file).to_job_json()).unwrap();
+            assert_eq!((project(&sent), tags(&sent).len()), ("cardio", 0));
+        }
+    }
+
+    #[test]
+    fn a_stored_run_can_be_written_as_its_run_file() {
+        for file in [TRAINING, ANALYSIS] {
+            let spec = parse("project = 'cardio'", file);
+            assert_eq!(RunSpec::from_toml(&to_run_file(&spec).unwrap()).unwrap(), spec);
+        }
+    }
+
+    #[test]
+    fn invalid_values_are_refused_by_key() {
+        let long = format!("description = '{}'", "x".repeat(2_001));
+        for (keys, key) in
+            [("project = 'a b'", "project"), ("tags = ['a b']", "tags"), (&long, "description")]
+        {
+            let error = RunSpec::from_toml(&format!("{keys}\n{TRAINING}")).unwrap_err().to_string();
+            assert!(error.starts_with(key), "{error}");
+        }
+    }
+}
