@@ -28,6 +28,15 @@ starling worker devices
 [worker list]
 starling worker list --identity ca/operator.pem
 starling worker list --json
+[worker catalogue]
+starling worker catalogue publish heart --config worker.toml
+[worker catalogue publish]
+starling worker catalogue publish heart --description 'Admissions, 2019-2024' --config worker.toml
+starling worker catalogue publish heart --column age:number --rows 1200 --config worker.toml
+[worker catalogue withdraw]
+starling worker catalogue withdraw heart --config worker.toml
+[worker catalogue list]
+starling worker catalogue list --config worker.toml
 [worker history]
 starling worker history --config worker.toml --run ward-1
 [worker results]

@@ -5,6 +5,7 @@ PyTorch, wrap your module in `starling.torch.Torch`. For another framework, use 
 `Model`. `Client` submits and follows runs. Importing this package does not import PyTorch.
 """
 
+from starling.catalogue import Catalogue
 from starling.client import Client, Run
 from starling.data_paths import data
 from starling.errors import ExitError, StarlingError
@@ -17,6 +18,7 @@ from starling.scores import Scores, SiteMean
 from starling.site_check import SiteCheck
 
 __all__ = [
+    "Catalogue",
     "Client",
     "ExitError",
     "Failure",

@@ -16,10 +16,12 @@ import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
+from datetime import datetime, timezone
 from functools import partial
 from pathlib import Path
 from typing import IO, Any, Literal
 
+from starling.catalogue import Catalogue
 from starling.errors import StarlingError
 from starling.launcher import describe_exit, find_binary, shell_exit_code, to_arguments
 from starling.report import Report
@@ -51,6 +53,11 @@ class Run:
         model_digest: The digest of the latest model.
         metrics: One dictionary per round, as from `starling.simulate`. Only `show` and `watch` fill it in.
         details: Every field that the command prints with `--json`.
+        project: The run's project. Only `list_runs`, `show` and `watch` fill in this and the following attributes.
+        submitter: The name of the person who submitted the run, if it is known.
+        submitted: The time of submission, if it is known.
+        description: The purpose of the run.
+        tags: The run's labels.
 
     Example:
         >>> run = client.watch(client.submit("run.toml"))  # doctest: +SKIP
@@ -66,6 +73,11 @@ class Run:
     model_digest: str
     metrics: list[Round] = field(repr=False)
     details: Mapping[str, Any] = field(repr=False)
+    project: str | None = field(default=None, repr=False)
+    submitter: str | None = field(default=None, repr=False)
+    submitted: datetime | None = field(default=None, repr=False)
+    description: str = field(default="", repr=False)
+    tags: tuple[str, ...] = field(default=(), repr=False)
 
 
 class Client:
@@ -77,7 +89,7 @@ class Client:
     Args:
         coordinator: The coordinator's URL, or a list of URLs if it has standbys. The default is
             `STARLING_COORDINATOR`, or else `https://127.0.0.1:7077`.
-        identity: The operator's key and certificate. The default is `STARLING_IDENTITY`.
+        identity: Your key and certificate. The default is `STARLING_IDENTITY`, or else that of `starling login`.
         insecure: Whether to allow an unencrypted connection to a host other than loopback.
 
     Example:
@@ -108,6 +120,9 @@ class Client:
         single_use: bool = False,
         sign_weights: bool = False,
         base: str | os.PathLike[str] | None = None,
+        project: str | None = None,
+        description: str | None = None,
+        tags: str | Sequence[str] = (),
     ) -> Run:
         """Validates and submits a run, without waiting for it.
 
@@ -120,6 +135,9 @@ class Client:
             single_use: Whether each site accepts the signature only once.
             sign_weights: Whether the signature covers `weights`, or else the weights that follow from the seed.
             base: A folder with the base model of the adapter in `weights`. The default is the cache or hub.
+            project: The run's project, instead of `project` in the settings.
+            description: The purpose of the run, instead of `description` in the settings.
+            tags: Labels for filtering, instead of `tags` in the settings.
 
         Returns:
             The new run.
@@ -127,8 +145,45 @@ class Client:
         origin = from_run and _id(from_run)
         flags: dict[str, Any] = {"weights": weights, "from": origin, "signing_key": signing_key, "base": base}
         flags |= {"valid": valid, "single_use": single_use, "sign_weights": sign_weights}
+        flags |= {"project": project, "description": description, "tag": _names(tags)}
         with run_file(settings) as file:
             return _parse_run(self._call(["run", "submit"], flags, file)[0])
+
+    def copy(
+        self,
+        run: Run | str,
+        *,
+        name: str | None = None,
+        project: str | None = None,
+        description: str | None = None,
+        tags: str | Sequence[str] = (),
+    ) -> Run:
+        """Submits the settings of an existing run again. The copy is not signed.
+
+        Args:
+            run: The run to copy.
+            name: The name of the new run. By default, this and the following values are the original's.
+            project: Its project.
+            description: Its purpose.
+            tags: Its labels.
+
+        Returns:
+            The new run.
+        """
+        flags = {"name": name, "project": project, "description": description, "tag": _names(tags)}
+        return _parse_run(self._call(["run", "copy"], flags, _id(run))[0])
+
+    def catalogue(self, dataset: str | None = None, *, project: str | None = None) -> Catalogue:
+        """Reads what site owners have published about the data sets of your projects.
+
+        Args:
+            dataset: The only data set to read.
+            project: The only project whose sites and data sets are read.
+
+        Returns:
+            The entries, which `Catalogue.columns` arranges by site.
+        """
+        return Catalogue(self._call(["catalogue"], {"project": project}, *([] if dataset is None else [dataset])))
 
     def check_sites(
         self,
@@ -141,6 +196,7 @@ class Client:
         single_use: bool = False,
         sign_weights: bool = False,
         request_approval: bool = False,
+        project: str | None = None,
     ) -> SiteCheck:
         """Lists every site's problems with a run, without starting it or charging a budget.
 
@@ -153,12 +209,13 @@ class Client:
             single_use: Whether each site accepts the signature only once.
             sign_weights: Whether the signature covers `weights`, or else the weights that follow from the seed.
             request_approval: Whether to ask owners who approve each run to approve this check of their rows.
+            project: The run's project, instead of `project` in the settings.
 
         Returns:
             The findings. A problem at a site does not raise an exception.
         """
         self._wait_for_workers()
-        flags: dict[str, Any] = {"timeout": timeout, "weights": weights, "signing_key": signing_key}
+        flags: dict[str, Any] = {"timeout": timeout, "weights": weights, "signing_key": signing_key, "project": project}
         flags |= {"valid": valid, "single_use": single_use, "sign_weights": sign_weights}
         with run_file(settings) as file:
             command = self._command(["run", "check", "--sites"], {**flags, "request_approval": request_approval}, file)
@@ -169,20 +226,40 @@ class Client:
         return SiteCheck(found["id"], found["status"], found["sites"], found["findings"])
 
     def list_runs(
-        self, *, limit: int | None = None, after: Run | str | None = None, reverse: bool = False
+        self,
+        *,
+        limit: int | None = None,
+        after: Run | str | None = None,
+        reverse: bool = False,
+        project: str | None = None,
+        submitter: str | None = None,
+        tags: str | Sequence[str] = (),
+        states: RunState | Sequence[RunState] = (),
+        dataset: str | None = None,
+        search: str | None = None,
+        days: int | None = None,
     ) -> list[Run]:
-        """Lists the coordinator's runs in order of submission, or one page of them.
+        """Lists the runs of your projects that meet all filters, in order of submission, or one page of them.
 
         Args:
             limit: The maximum number of runs. By default, all are listed.
             after: The last run of the previous page, or its id.
             reverse: Whether to list the newest run first.
+            project: The runs' project.
+            submitter: The name of their submitter, or `"me"`.
+            tags: Labels that each run must all have.
+            states: The states, one of which each run must be in.
+            dataset: The runs' data set.
+            search: A text in each run's ID, description or tags.
+            days: The number of past days in which the runs were submitted.
 
         Returns:
             The runs, without their metrics. The list is empty after the last page.
         """
         page = {"limit": limit, "after": None if after is None else _id(after), "reverse": reverse}
-        return [_parse_run(record) for record in self._call(["run", "list"], page)]
+        filters = {"project": project, "submitter": submitter, "tag": _names(tags), "state": _names(states)}
+        flags = {**page, **filters, "dataset": dataset, "search": search, "days": days}
+        return [_parse_run(record) for record in self._call(["run", "list"], flags)]
 
     def show(self, run: Run | str) -> Run:
         """Reads the current state of a run.
@@ -454,7 +531,12 @@ def _id(run: Run | str) -> str:
     return run.id if isinstance(run, Run) else run
 
 
+def _names(names: str | Sequence[str]) -> list[str]:
+    return [names] if isinstance(names, str) else list(names)
+
+
 def _parse_run(record: Mapping[str, Any]) -> Run:
+    submitted_ms = record.get("submitted_ms")
     return Run(
         id=record["id"],
         name=record["name"],
@@ -465,4 +547,9 @@ def _parse_run(record: Mapping[str, Any]) -> Run:
         model_digest=record["model_digest"] or "",
         metrics=[flatten_metrics(line) for line in record.get("metrics", [])],
         details=record,
+        project=record.get("project"),
+        submitter=record.get("submitter_name"),
+        submitted=datetime.fromtimestamp(submitted_ms / 1000, timezone.utc) if submitted_ms else None,
+        description=record.get("description", ""),
+        tags=tuple(record.get("tags", ())),
     )

@@ -41,6 +41,9 @@ pub use algorithms::evaluation;
 pub use config::{Config, ConfigError, DataShard, Settings};
 pub use driver::{run, run_on, run_with_engine, run_with_model, run_worker};
 pub use error::WorkerError;
+#[cfg(not(doc))]
+#[doc(hidden)]
+pub use site::catalogue;
 pub use site::people::had_person_column;
 pub use site::record_counting::describe_record_counting;
 pub use site::{admission, budget, consent, disclosures, ledger, policy, results};

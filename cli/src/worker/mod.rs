@@ -1,6 +1,7 @@
 //! `starling worker`: runs a worker, manages the local worker, or queries the coordinator about its workers.
 
 mod approval;
+mod catalogue;
 mod console;
 mod devices;
 pub(crate) mod final_model_link;
@@ -78,10 +79,13 @@ enum WorkerCommand {
         remote: RemoteArgs,
     },
     Console(console::ConsoleArgs),
+    /// Publishes and withdraws descriptions of the local worker's data sets
+    #[command(subcommand)]
+    Catalogue(catalogue::CatalogueCommand),
     History(history::HistoryArgs),
     Results(results::ResultsArgs),
     Export(results::ExportArgs),
-    /// Releases a worker from quarantine.
+    /// Releases a worker from quarantine, in every run that you control.
     ///
     /// JSON fields: the same as `worker list`.
     Release {
@@ -166,6 +170,7 @@ pub(crate) fn main(args: WorkerArgs) -> Result<(), CommandError> {
     match args.ask {
         Some(WorkerCommand::Devices { json }) => devices::main(json),
         Some(WorkerCommand::Console(args)) => console::main(args),
+        Some(WorkerCommand::Catalogue(command)) => catalogue::main(command),
         Some(WorkerCommand::History(args)) => history::main(&args),
         Some(WorkerCommand::Results(args)) => results::show(&args),
         Some(WorkerCommand::Export(args)) => results::export(&args),

@@ -1,6 +1,6 @@
 //! Finds out which run occupies a worker that another run is waiting for.
 //!
-//! A worker executes one job at a time, in order of arrival. The coordinator has sent all of those jobs, so it can
+//! A worker executes one job at a time, in order of arrival, except that an analysis may run concurrently. The coordinator has sent all of those jobs, so it can
 //! infer the current one without asking. This also works for older workers and through relays. Each run compares its
 //! pending jobs with those of the other runs once a second, and not at all while it has none.
 
@@ -101,7 +101,8 @@ impl PendingJobs {
             let others =
                 runs.iter().filter_map(|(run, jobs)| Some((jobs.get(worker)?.queue_position(), run)));
             let (position, other) = others.min()?;
-            let has_waited = now >= job.sent_at + REPORT_AFTER_MS;
+            // A job with progress has started, even if another has reported since.
+            let has_waited = now >= job.sent_at + REPORT_AFTER_MS && job.progress_at.is_none();
             (has_waited && position < job.queue_position()).then(|| (worker.clone(), other.clone()))
         };
         self.busy = self.jobs.iter().filter_map(occupier).collect();

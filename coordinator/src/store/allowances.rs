@@ -94,3 +94,94 @@ pub(super) fn save(
         transaction.insert(ALLOWANCE_STATES, (key.as_str(), whole.resets()), encode(state))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        access::audit::{AuditAction, AuditNote},
+        projects::RunOwner,
+        store::{
+            ReleaseOutcome, StoreSnapshot, StoredRunState, delete_run_rows,
+            fixture::TestStore,
+            projects::{save_owner, save_project},
+        },
+    };
+    use privacy::{Mechanism, NoiseMultiplier, PrivacyBudget, PrivacyEvent, Sampling};
+    use proto::spec::RunSpec;
+
+    fn note() -> AuditNote {
+        AuditNote::by_coordinator(AuditAction::Submitted, "test")
+    }
+
+    fn allow(store: &Store, name: &str, epsilon: f64) {
+        let allowances = [("d".to_owned(), PrivacyBudget::new(epsilon, 1e-5).unwrap())].into();
+        let project = Project { name: name.to_owned(), allowances, ..Project::default() };
+        save_project(store, name, Some(project), (note(), "project_changed")).unwrap();
+    }
+
+    fn start(store: &Store, project: &str, number: u64, rounds: u64) -> RunRecord {
+        let file = format!(
+            "name='r'\nproject='{project}'\nrounds={rounds}\nmodel={{kind='flat',parameters=1}}\ndata.name='d'"
+        );
+        let record = RunRecord::accepted(number, RunSpec::from_toml(&file).unwrap());
+        save_owner(store, &record.id, RunOwner::in_project(project), Some(&file)).unwrap();
+        record
+    }
+
+    /// Charges one round, which alone costs an ε of about 2, and two rounds about 2.9. Returns the refusal.
+    fn charge(store: &Store, record: &RunRecord, round: u64) -> Option<String> {
+        let mechanism = Mechanism::Gaussian { noise_multiplier: NoiseMultiplier::new(2.0).unwrap() };
+        let payment = LedgerCharge {
+            dataset: "d".into(),
+            unit: PrivacyUnit::Client,
+            adjacency: Adjacency::ZeroOut,
+            round,
+            event: Some(PrivacyEvent {
+                mechanism,
+                sampling: Sampling::Everyone,
+                count: std::num::NonZeroU64::MIN,
+            }),
+            gate: None,
+            delta: 1e-5,
+        };
+        match store.release(record, &[], None, &payment).unwrap() {
+            ReleaseOutcome::Done { .. } => None,
+            ReleaseOutcome::Refused(why) => Some(why),
+        }
+    }
+
+    #[test]
+    fn an_allowance_counts_only_its_project_and_survives_deletion_restart_and_backup() {
+        let place = TestStore::new();
+        let store = place.open();
+        allow(&store, "a", 2.5);
+        allow(&store, "b", 2.5);
+        let mut first = start(&store, "a", 1, 1);
+        assert_eq!(charge(&store, &first, 1), None);
+        assert_eq!(charge(&store, &start(&store, "b", 2, 1), 1), None);
+        assert_eq!(store.journal("d").unwrap().unwrap().ledger().events().len(), 2, "both share one ledger");
+        first.state = StoredRunState::Cancelled {};
+        delete_run_rows(&store, &first, note(), 0).unwrap();
+        drop(store);
+
+        let (store, backup) = (place.open(), tempfile::tempdir().unwrap());
+        StoreSnapshot::new(&store).unwrap().write(&backup.path().join("starling.redb"), 7).unwrap();
+        for store in [&store, &Store::open(backup.path()).unwrap()] {
+            let refusal = charge(store, &start(store, "a", 3, 1), 1).unwrap();
+            assert!(refusal.contains("the allowance of project `a`"), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn a_lowered_allowance_stops_a_run_at_its_next_charge() {
+        let place = TestStore::new();
+        let store = place.open();
+        allow(&store, "a", 10.0);
+        let run = start(&store, "a", 1, 2);
+        assert_eq!(charge(&store, &run, 1), None);
+        allow(&store, "a", 2.5);
+        assert!(charge(&store, &run, 2).unwrap().contains("allowance"));
+        assert_eq!(store.journal("d").unwrap().unwrap().rounds(&run.id), 1);
+    }
+}

@@ -20,6 +20,12 @@ def top_level():
     yield Case("name", "other")
     yield Case("rounds", 2)
     yield Case("seed", 5)
+    labels = "tests/tests/all/projects.rs::runs_record_their_project_submitter_description_and_tags"
+    served = *TRAINING, *ANALYSES, *EVALUATIONS
+    policy = "worker/src/site/policy/projects.rs::a_site_serves_only_the_listed_projects_with_their_data_sets"
+    yield Case("project", "other", shown_by=policy, shown_in=(*served, *PEERS))
+    yield Case("description", "A pilot", shown_by=labels, shown_in=served)
+    yield Case("tags", ["pilot"], shown_by=labels, shown_in=served)
     yield Case("analyses", {"first": {"kind": "describe"}}, also={"analysis": None})
     yield Case("mode", "federated", {"mode": "decentralised"}, also={"topology": None, "algorithm": None})
 

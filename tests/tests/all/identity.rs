@@ -44,7 +44,7 @@ fn now() -> u64 {
 }
 
 /// A coordinator with a certificate authority. It stops when dropped.
-struct TlsCoordinator {
+pub(crate) struct TlsCoordinator {
     address: SocketAddr,
     authority: CertificateAuthority,
     dir: TempDir,
@@ -60,7 +60,7 @@ impl Drop for TlsCoordinator {
 }
 
 impl TlsCoordinator {
-    async fn start(authority_s: u64, change: impl FnOnce(&mut coordinator::TlsConfig)) -> Self {
+    pub(crate) async fn start(authority_s: u64, change: impl FnOnce(&mut coordinator::TlsConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let authority =
             CertificateAuthority::create("test", ValidityPeriod::lasting(now(), authority_s)).unwrap();
@@ -86,11 +86,11 @@ impl TlsCoordinator {
         self.dir.path().join(name)
     }
 
-    fn issue(&self, role: Role, name: &str) -> IdentityBundle {
+    pub(crate) fn issue(&self, role: Role, name: &str) -> IdentityBundle {
         IdentityBundle::issue(&self.authority, role, name, &[], ValidityPeriod::lasting(now(), DAY)).unwrap()
     }
 
-    async fn channel(&self, bundle: &IdentityBundle) -> Channel {
+    pub(crate) async fn channel(&self, bundle: &IdentityBundle) -> Channel {
         let (route, _) =
             CoordinatorRoute::with_certificate(&self.url(), Arc::new(TcpDialer), bundle).unwrap();
         route.endpoint().unwrap().connect_with_connector(route.connector()).await.unwrap()

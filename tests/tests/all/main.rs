@@ -20,6 +20,7 @@ mod masked_runs;
 mod masked_sums;
 mod observers;
 mod private;
+mod projects;
 mod relay;
 mod relay_fencing;
 mod revoked_peers;

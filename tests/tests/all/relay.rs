@@ -203,9 +203,13 @@ async fn updates_that_a_relay_refuses_lead_to_quarantine() {
     let run = operator.submit(&spec.replace("rounds=3", "rounds=6")).await;
     operator.wait_until_finished(&run).await;
     let faulty = operator.worker("north.0").await.expect("it was connected");
-    assert!(faulty.quarantined && faulty.rejected == 2, "{faulty:?}");
-    let others = operator.workers().await.into_iter().filter(|worker| worker.quarantined).count();
-    assert_eq!(others, 1);
+    assert!(!faulty.quarantined && faulty.rejected == 2, "only this run has shut out {faulty:?}");
+    let events =
+        operator.watch(&run, |event| matches!(event, proto::event::RunEvent::Quarantined { .. })).await;
+    assert_eq!(
+        events.last(),
+        Some(&proto::event::RunEvent::Quarantined { worker: "north.0".into(), rejections: 2 })
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -79,16 +79,39 @@ async fn a_worker_that_lost_its_state_is_shut_out_until_the_remedy_is_applied() 
 async fn a_quarantined_worker_is_shut_out_of_later_runs_until_it_is_released() {
     let mut federation = TestFederation::start().await;
     let mut worker = ScriptedWorker::join(federation.coordinator.address, "a").await;
-    let spec = format!("name='r'\nrounds=2\n{FLAT}vetting={{quarantine_after=1}}");
-    federation.operator.submit(&spec).await;
-    let assignment = worker.assignment().await;
-    worker.send(worker.update(&assignment, &[f32::NAN; 8])).await;
+    let spec = format!("name='r'\nrounds=9\n{FLAT}");
+    let mut other = ScriptedWorker::join(federation.coordinator.address, "b").await;
+    federation.operator.submit(&format!("{spec}cohort={{min_workers=2}}")).await;
+    for _ in 0..3 {
+        let assignment = worker.assignment().await;
+        worker.send(worker.update(&assignment, &[f32::NAN; 8])).await;
+        other.complete_round().await;
+    }
     worker.notice().await;
     let run = federation.operator.submit(&spec).await;
     let alert = logged_alert(&mut federation, &run, AlertKind::WorkerExcluded).await;
     assert_eq!(alert.remedy, "`starling worker release a` readmits it");
     federation.operator.release("a").await;
     wait_until_no_alert(&mut federation, &run).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_runs_own_thresholds_quarantine_a_worker_only_in_that_run() {
+    let mut federation = TestFederation::start().await;
+    let mut worker = ScriptedWorker::join(federation.coordinator.address, "a").await;
+    let spec = format!("name='r'\nrounds=1\n{FLAT}");
+    let strict =
+        federation.operator.submit(&format!("{spec}vetting={{max_norm=0.1,quarantine_after=1}}")).await;
+    let assignment = worker.assignment().await;
+    worker.send(worker.update(&assignment, &[1.0; 8])).await;
+    assert!(worker.notice().await.starts_with(&format!("quarantined in run {strict}")));
+    let other = federation.operator.submit(&spec).await;
+    worker.complete_round().await;
+    federation.operator.wait_until_finished(&other).await;
+    assert!(!federation.operator.worker("a").await.unwrap().quarantined);
+    assert!(federation.operator.show(&strict).await.alerts[0].detail.contains("quarantined"));
+    federation.operator.release("a").await;
+    wait_until_no_alert(&mut federation, &strict).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

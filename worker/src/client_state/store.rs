@@ -93,6 +93,22 @@ impl ClientStateStore {
         })
     }
 
+    /// Returns a store in the same directory, for runs that this one never loads. Both hold the lock.
+    pub(crate) fn for_other_runs(&self, dir: &Path) -> Result<Self, WorkerError> {
+        let problem = |error| format!("its lock cannot be shared: {error}");
+        let Self { runs, worker, index, _lock: lock, .. } = self;
+        Ok(Self {
+            runs: runs.clone(),
+            worker: worker.clone(),
+            records: BTreeMap::new(),
+            index: AssertUnwindSafe(index.0.clone()),
+            results: SiteResults::new(dir),
+            _lock: lock
+                .try_clone()
+                .map_err(|error| WorkerError::StateDir { path: dir.to_owned(), problem: problem(error) })?,
+        })
+    }
+
     /// Returns the list of stored runs. Adds the `recent` runs whose state an earlier release wrote, newest first.
     pub(crate) fn index(&self, recent: &[HeardRun]) -> StoredRunIndex {
         for observed in recent.iter().rev() {
@@ -214,8 +230,9 @@ impl ClientStateStore {
     fn drop_old(&self, now: SystemTime) -> io::Result<()> {
         for entry in fs::read_dir(&self.runs)? {
             let path = entry?.path();
-            let age = now.duration_since(fs::metadata(&path)?.modified()?).unwrap_or_default();
-            if path.extension().is_some_and(|extension| extension == FINISHED) && age > ARCHIVE_RETENTION {
+            let age =
+                || io::Result::Ok(now.duration_since(fs::metadata(&path)?.modified()?).unwrap_or_default());
+            if path.extension().is_some_and(|extension| extension == FINISHED) && age()? > ARCHIVE_RETENTION {
                 ignore_not_found(fs::remove_file(&path))?;
                 if let Some(run) = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok()) {
                     self.unlist_if_unneeded(&run);

@@ -36,6 +36,7 @@ pub(super) struct DirectReplies {
     pub(super) score_masker: Option<ScoreMasker>,
     pub(super) checks: mpsc::Sender<QueuedCheck>,
     pub(super) deletions: DeletionListener,
+    pub(super) catalogue: (Arc<super::catalogue::CataloguePublisher>, crate::transfer::SessionWatch),
 }
 
 /// Runs one connection until it ends, then reports the loss. Sets `is_arriving` whenever part of a message
@@ -90,7 +91,7 @@ fn ended_runs(message: &current::CoordinatorMessage) -> Option<Vec<String>> {
 async fn read_session(
     route: &CoordinatorRoute,
     queue: mpsc::Receiver<WorkerMessage>,
-    DirectReplies { config, fence, headers, out, mut score_masker, checks, mut deletions }: DirectReplies,
+    DirectReplies { config, fence, headers, out, mut score_masker, checks, mut deletions, catalogue }: DirectReplies,
     events: &mpsc::Sender<TaggedEvent>,
     round_history: &Arc<RoundHistory>,
     is_arriving: &Arc<AtomicBool>,
@@ -101,11 +102,19 @@ async fn read_session(
     let mut handshake = HandshakeGuard { route, is_complete: false };
     let _ = events.send((Some(id), SessionEvent::Opened)).await;
     let mut messages = fleet.session(ReceiverStream::new(queue)).await.map_err(failed)?.into_inner();
+    // Dropping the set ends its task with the session.
+    let mut publishing = tokio::task::JoinSet::new();
     while let Some(message) = messages.message().await.map_err(failed)? {
         if !handshake.is_complete {
             handshake.is_complete = fence.admit(&message).await?;
         }
         headers.admit(&message).await?;
+        if let Some(current::coordinator_message::Body::Welcome(welcome)) = &message.body
+            && publishing.is_empty()
+        {
+            let is_supported = welcome.capabilities.iter().any(|name| name == proto::PROJECTS);
+            publishing.spawn(Arc::clone(&catalogue.0).serve(catalogue.1.clone(), is_supported));
+        }
         // The message is complete and now counts as a heartbeat itself.
         is_arriving.store(false, Ordering::Relaxed);
         if round_history.observe(&message) {

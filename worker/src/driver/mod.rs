@@ -1,9 +1,10 @@
 //! Runs the session state machine with real sockets, timers and threads.
 //!
-//! One task drives the state machine, one holds the connection, and one executes jobs. All of them end with
+//! One task drives the state machine, one holds the connection, and one for each lane executes jobs. All of them end with
 //! the driver. The driver makes no protocol decisions, which belong to the state machine.
 
 mod activity;
+mod catalogue;
 mod connection;
 mod consent;
 mod credentials;
@@ -142,7 +143,7 @@ async fn run_until(
         .bind_models(&trainer.offers().into_iter().map(|offer| offer.name).collect::<Vec<_>>())?;
     let states = ClientStateStore::open(&config.state_dir, &config.name)?;
     crate::site::people::record(&config.state_dir, &config.datasets)?;
-    let account = PrivacyAccount::open(&config)?;
+    let account = jobs::SharedAccount::new(PrivacyAccount::open(&config)?);
     let (line, listening) = watch::channel(None);
     let secure = secure::open(&config, &SessionWatch(listening.clone()))?;
     let activity = Arc::new(ActivityCounters::new(&config));
@@ -159,7 +160,6 @@ async fn run_until(
     let round_history = Arc::new(RoundHistory::open(&config.state_dir, &config.coordinator));
     let config = Arc::new(config);
     let (events, inbox) = mpsc::channel(EVENTS);
-    let (orders, received) = mpsc::channel(1);
     let mut tasks = JoinSet::new();
     let offer = |offer: OfferedModel| v1::ModelOffer { name: offer.name, can: offer.can };
     let models = trainer.offers().into_iter().map(offer).collect();
@@ -175,20 +175,26 @@ async fn run_until(
     });
     let session = Session::new(&config.name).until_done(config.until_done).masking(masking.is_some());
     let consent = consent::start(&config, &events, &mut tasks);
-    let session = session.requiring_consent(consent.is_some());
-    let history = Arc::clone(&round_history);
-    let results = ResultRecorder::new(&config, move || history.history());
-    let history = Arc::clone(&round_history);
-    let tables = jobs::AnalysedTables::new(&reading, move || history.history());
+    let session = session.requiring_consent(consent.is_some()).with_analysis_lane();
+    let lend = |trainer, states| {
+        let [first, second] = [(); 2].map(|()| Arc::clone(&round_history));
+        let results = ResultRecorder::new(&config, move || first.history());
+        let tables = jobs::AnalysedTables::new(&reading, move || second.history());
+        BlockingTrainer::new(trainer, states, account.clone(), results, tables)
+    };
     let stored_runs = states.index(&round_history.observed_runs());
-    let trainer = BlockingTrainer::new(trainer, states, account, results, tables);
+    let analyses = lend(Box::new(jobs::NoModel), states.for_other_runs(&config.state_dir)?);
+    let trainer = lend(trainer, states);
     let channel = job_channel::JobChannel::new(SessionWatch(listening));
     let score_masker =
         masking.clone().map(|masking| masked_scores::ScoreMasker { masking, line: channel.clone() });
     let history = Arc::clone(&round_history);
     let snapshots = crate::snapshots::SnapshotStore::new(&config, move || history.history());
     let jobs = JobRunner::new(&config, channel, trainer, descriptions, masking, Arc::clone(&snapshots));
+    let catalogue = catalogue::CataloguePublisher::new(Arc::clone(&config), jobs.gateway.clone());
     let (checks, queued_checks) = mpsc::channel(CHECKS);
+    let [(main_orders, received), (analysis_orders, questions)] = [(); 2].map(|()| mpsc::channel(1));
+    tasks.spawn(jobs.for_analyses(&config, analyses).serve(questions, mpsc::channel(1).1, events.clone()));
     tasks.spawn(snapshots.sweep_during(jobs.serve(received, queued_checks, events.clone())));
     let mut driver = SessionDriver {
         fence: fencing::LeaderFence::new(&config.state_dir),
@@ -202,7 +208,8 @@ async fn run_until(
         stored_runs,
         line,
         events,
-        orders,
+        orders: [main_orders, analysis_orders],
+        catalogue,
         checks,
         secure,
         score_masker,
@@ -210,7 +217,7 @@ async fn run_until(
         tasks,
         connection: None,
         opened: 0,
-        job: None,
+        jobs: [None, None],
         timers: BTreeSet::new(),
         frames: 0,
         own: VecDeque::from([SessionEvent::Start]),
@@ -245,7 +252,9 @@ struct SessionDriver {
     stored_runs: StoredRunIndex,
     line: watch::Sender<Option<LiveSession>>,
     events: mpsc::Sender<TaggedEvent>,
-    orders: mpsc::Sender<JobRequest>,
+    /// The queues of the main lane and of the lane for analyses.
+    orders: [mpsc::Sender<JobRequest>; 2],
+    catalogue: Arc<catalogue::CataloguePublisher>,
     checks: mpsc::Sender<jobs::QueuedCheck>,
     /// Queue for secure aggregation work. `None` if the worker cannot mask.
     secure: Option<SecureWorkSender>,
@@ -256,7 +265,8 @@ struct SessionDriver {
     connection: Option<SessionConnection>,
     /// Number of connections opened so far.
     opened: u64,
-    job: Option<(JobId, CancellationToken)>,
+    /// The latest job of each lane.
+    jobs: [Option<(JobId, CancellationToken)>; 2],
     timers: BTreeSet<(Time, TimerToken)>,
     /// Number of vector frames that had arrived when the last timer fired.
     frames: u64,
@@ -362,13 +372,14 @@ impl SessionDriver {
             }
             SessionAction::Begin(id, work) => {
                 let cancel = CancellationToken::new();
-                self.job = Some((id, cancel.clone()));
-                if self.orders.try_send(JobRequest { id, work, cancel }).is_err() {
+                let lane = usize::from(id.is_in_analysis_lane());
+                self.jobs[lane] = Some((id, cancel.clone()));
+                if self.orders[lane].try_send(JobRequest { id, work, cancel }).is_err() {
                     tracing::error!("a second job was started before the first had ended");
                 }
             }
             SessionAction::Cancel(id) => {
-                if let Some((_, cancel)) = self.job.as_ref().filter(|(running, _)| *running == id) {
+                if let Some((_, cancel)) = self.jobs.iter().flatten().find(|(running, _)| *running == id) {
                     cancel.cancel();
                 }
             }
@@ -410,6 +421,7 @@ impl SessionDriver {
                 out: out.downgrade(),
                 score_masker: self.score_masker.clone(),
                 checks: self.checks.clone(),
+                catalogue: (Arc::clone(&self.catalogue), SessionWatch(self.line.subscribe())),
                 deletions: deleted_runs::DeletionListener::new(self.stored_runs.clone(), self.events.clone()),
             },
             self.events.clone(),
@@ -435,7 +447,7 @@ impl SessionDriver {
 
     /// Waits for the running job to finish. It has been cancelled or is writing client state.
     async fn finish(self) {
-        if let Some((_, cancel)) = &self.job {
+        for (_, cancel) in self.jobs.iter().flatten() {
             cancel.cancel();
         }
         let Self { orders, secure, consent, events, line, mut tasks, round_history, .. } = self;

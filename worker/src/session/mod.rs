@@ -21,6 +21,7 @@ use link::CoordinatorLink;
 pub use link::{TimerKind, TimerToken};
 use proto::{
     names::{RunId, WorkerName},
+    spec::RunSpec,
     v1::{AbandonReason, DeclineReason, OfferAnswer},
 };
 use scheduler::JobScheduler;
@@ -140,6 +141,8 @@ pub enum LogLevel {
 pub struct Session {
     link: CoordinatorLink,
     scheduler: JobScheduler,
+    /// Schedules the jobs of analyses, if they need not wait for other jobs.
+    analyses: Option<JobScheduler>,
     until_done: bool,
     masks: bool,
     needs_consent: bool,
@@ -151,6 +154,7 @@ impl Session {
         Self {
             link: CoordinatorLink::new(name),
             scheduler: JobScheduler::default(),
+            analyses: None,
             until_done: false,
             masks: false,
             needs_consent: false,
@@ -175,6 +179,18 @@ impl Session {
         Self { needs_consent, ..self }
     }
 
+    /// Lets one job of an analysis run concurrently with one other job.
+    pub(crate) fn with_analysis_lane(self) -> Self {
+        Self { analyses: Some(JobScheduler::for_analyses()), ..self }
+    }
+
+    /// Returns the scheduler of a run. A command without a run file follows the run's earlier jobs.
+    fn scheduler_for(&mut self, run: &RunId, spec: Option<&RunSpec>) -> &mut JobScheduler {
+        let is_analysis =
+            |lane: &&mut JobScheduler| spec.map_or(lane.has_run(run), |spec| spec.pipeline().is_analysis());
+        self.analyses.as_mut().filter(is_analysis).unwrap_or(&mut self.scheduler)
+    }
+
     /// Returns whether the handshake has completed and the connection is still up.
     pub fn is_connected(&self) -> bool {
         self.link.is_connected()
@@ -194,8 +210,12 @@ impl Session {
             SessionEvent::Lost(why) => self.link.lost(&why, now, &mut out),
             SessionEvent::Fired(token) => self.link.fired(token, now, &mut out),
             SessionEvent::Ended(id) => {
-                self.scheduler.ended(id, &mut out);
-                if self.until_done && self.scheduler.is_done() {
+                self.analyses
+                    .as_mut()
+                    .filter(|_| id.is_in_analysis_lane())
+                    .unwrap_or(&mut self.scheduler)
+                    .ended(id, &mut out);
+                if self.until_done && JobScheduler::are_done(self.analyses.iter().chain([&self.scheduler])) {
                     out.push(SessionAction::Log(
                         LogLevel::Info,
                         "all of this worker's runs have ended; exiting".into(),
@@ -219,7 +239,7 @@ impl Session {
             }
             SessionEvent::Withdrawn(run) => {
                 // As for a paused run, client state is kept: the owner may approve the run again.
-                self.scheduler.abandon(&run, u64::MAX, AbandonReason::Paused, &mut out);
+                self.scheduler_for(&run, None).abandon(&run, u64::MAX, AbandonReason::Paused, &mut out);
                 out.retain(|action| !matches!(action, SessionAction::Log(..)));
                 out.push(SessionAction::Log(
                     LogLevel::Info,
@@ -227,7 +247,7 @@ impl Session {
                 ));
             }
             SessionEvent::Stop => {
-                self.scheduler.stop(&mut out);
+                self.analyses.iter_mut().chain([&mut self.scheduler]).for_each(|lane| lane.stop(&mut out));
                 self.link.stop(&mut out);
             }
         }
@@ -243,15 +263,19 @@ impl Session {
             out.extend(secure_work(&order).map(SessionAction::Secure));
         }
         match order {
-            CoordinatorCommand::Assign(assignment) => self.scheduler.assign(*assignment, out),
+            CoordinatorCommand::Assign(assignment) => {
+                self.scheduler_for(&assignment.run, Some(&assignment.spec)).assign(*assignment, out)
+            }
             CoordinatorCommand::Evaluate(evaluation) => self.scheduler.evaluate(*evaluation, out),
-            CoordinatorCommand::Open(opening) => self.scheduler.open(*opening, out),
+            CoordinatorCommand::Open(opening) => {
+                self.scheduler_for(&opening.run, Some(&opening.spec)).open(*opening, out)
+            }
             CoordinatorCommand::FinalModel(model) => self.scheduler.keep_model(*model, out),
             CoordinatorCommand::Closed { run, round, included } => {
-                self.scheduler.closed(run, round, included, out);
+                self.scheduler_for(&run, None).closed(run, round, included, out);
             }
             CoordinatorCommand::Abandon { run, round, reason } => {
-                self.scheduler.abandon(&run, round, reason, out);
+                self.scheduler_for(&run, None).abandon(&run, round, reason, out);
             }
             CoordinatorCommand::Notice(text) => {
                 out.push(SessionAction::Log(LogLevel::Warn, format!("notice from the coordinator: {text}")));

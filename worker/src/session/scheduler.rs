@@ -91,10 +91,30 @@ pub(super) struct JobScheduler {
     finished: VecDeque<RunId>,
 }
 
+/// The id after which the jobs of analyses are numbered, if they have their own scheduler.
+const ANALYSIS_IDS: u64 = 1 << 63;
+
+impl JobId {
+    /// Returns whether the job may run concurrently with one that is not in the lane for analyses.
+    pub(crate) fn is_in_analysis_lane(self) -> bool {
+        self.0 > ANALYSIS_IDS
+    }
+}
+
 impl JobScheduler {
+    pub(super) fn for_analyses() -> Self {
+        Self { issued: ANALYSIS_IDS, ..Self::default() }
+    }
+
     /// Returns whether at least one run has assigned work and all such runs have ended.
-    pub(super) fn is_done(&self) -> bool {
-        self.any_over && self.runs.is_empty() && self.current.is_none()
+    pub(super) fn are_done<'a>(mut schedulers: impl Iterator<Item = &'a Self> + Clone) -> bool {
+        schedulers.clone().any(|one| one.any_over)
+            && schedulers.all(|one| one.runs.is_empty() && one.current.is_none())
+    }
+
+    /// Returns whether a run has assigned work to this scheduler, and has not been forgotten.
+    pub(super) fn has_run(&self, run: &RunId) -> bool {
+        self.runs.contains(run)
     }
 
     pub(super) fn assign(&mut self, assignment: Assignment, out: &mut Vec<SessionAction>) {

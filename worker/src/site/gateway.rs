@@ -207,6 +207,40 @@ impl DisclosureGateway {
         Ok((permit, findings, depth))
     }
 
+    /// Writes an admitted catalogue entry to the disclosure record. Call on a blocking thread.
+    pub(crate) fn record_catalogue_entry(
+        &self,
+        entry: &proto::current::CatalogueEntry,
+    ) -> std::io::Result<()> {
+        let json = serde_json::to_string(entry)?;
+        let digest = Digest::hash(json.as_bytes());
+        let disclosure = Disclosure {
+            time: super::unix_time(),
+            coordinator: self.config.coordinator.clone(),
+            run: super::catalogue::RUN.to_owned(),
+            round: None,
+            kind: DisclosureKind::Statistics,
+            data: entry.dataset.clone(),
+            run_file: digest,
+            submitter: None,
+            bytes: json.len() as u64,
+            digest,
+            masked: false,
+            epsilon: None,
+            delta: None,
+            message: Some(format!(
+                "a catalogue entry, {}",
+                if entry.declared { "as declared" } else { "read from the data" }
+            )),
+        };
+        let columns = Some(entry.columns.iter().map(|column| column.name.clone()).collect());
+        let notes = entry.budget.map(|_| "the remaining budget is kept up to date".to_owned());
+        let description = Description { columns, notes: Vec::from_iter(notes), ..Description::default() };
+        let mut log = self.log.lock().unwrap_or_else(PoisonError::into_inner);
+        log.store(&json)?;
+        log.append_described(disclosure, description, None)
+    }
+
     fn permit(
         &self,
         run: &RunId,

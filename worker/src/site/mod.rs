@@ -7,6 +7,9 @@
 pub mod admission;
 pub(crate) mod analysed_rows;
 pub mod budget;
+#[cfg(not(doc))]
+#[doc(hidden)]
+pub mod catalogue;
 pub(crate) mod check;
 pub mod consent;
 pub(crate) mod data_description;

@@ -80,8 +80,13 @@ fn assert_charged_once(fleet: &ProcessFleet, run: &str, rounds: u64) {
 /// Finishes a run on the embedded store, migrates it, and checks that nothing was lost. Returns the run's digests.
 fn migrate_after(cluster: &mut Cluster, run: &str) -> Vec<String> {
     let before = (cluster.fleet.events(run), cluster.fleet.results(run));
-    let audit: Vec<Value> = cluster.fleet.run_json(&["audit"]).unwrap();
+    cluster.command("project create cardio --site a --dataset heart --allowance heart=1,1e-5");
+    cluster.command("project add-member cardio ada --role lead");
+    let teams =
+        |cluster: &Cluster| ["project list --json", "run list --long"].map(|line| cluster.command(line));
+    let (audit, projects): (Vec<Value>, _) = (cluster.fleet.run_json(&["audit"]).unwrap(), teams(cluster));
     cluster.migrate();
+    assert_eq!(teams(cluster), projects);
     assert_eq!((cluster.fleet.events(run), cluster.fleet.results(run)), before);
     assert!(cluster.fleet.run_json(&["audit"]).unwrap().starts_with(&audit));
     before.1

@@ -1,13 +1,14 @@
 //! The job that answers one question of an analysis: it loads the rows, downloads the question and computes the sums.
 
-use super::{JobError, JobRunner, confirmation, limits};
-use crate::{client_state::PendingUpload, memory::limit_bytes, message::Assignment};
+use super::{BlockingTrainer, JobError, JobPermit, JobRunner, confirmation, limits, unless_cancelled};
+use crate::{Config, client_state::PendingUpload, memory::limit_bytes, message::Assignment};
 use algorithms::Vectors;
 use proto::{
     analysis::{PACKING_BYTES, POOLED_COUNTS, parse_question, unpack},
     v1::{DeclineReason, Phase},
 };
 use spec::plan::RunPlan;
+use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 /// A question is in memory as downloaded, as parsed, and in the cache of the analysis.
@@ -16,6 +17,45 @@ const QUESTION_COPIES: u64 = 3;
 const MAX_POOLED_LENGTH: u64 = 1 << 22;
 
 impl JobRunner {
+    /// Returns the runner of the lane for analyses, which shares this one's session, masks and disclosure record.
+    pub(in crate::driver) fn for_analyses(&self, config: &Config, trainer: BlockingTrainer) -> Self {
+        let Self { line, descriptions, masking, snapshots, gateway, lane, .. } = self;
+        let runner = Self::new(
+            config,
+            line.clone(),
+            trainer,
+            descriptions.clone(),
+            masking.clone(),
+            Arc::clone(snapshots),
+        );
+        Self { gateway: gateway.clone(), lane: lane.for_analyses(), ..runner }
+    }
+
+    /// Prepares the rows of a job whose data set is a database query. An analysis that cannot run concurrently with the
+    /// other lane's job waits here.
+    pub(super) async fn select_snapshot(
+        &mut self,
+        permit: &JobPermit,
+        has_contributed: bool,
+        cancel: &CancellationToken,
+    ) -> Result<(), JobError> {
+        let (spec, snapshots) = (permit.plan.spec(), Arc::clone(&self.snapshots));
+        let select = async || {
+            let selecting = unless_cancelled(cancel, snapshots.select(&permit.run, spec, has_contributed));
+            if snapshots.is_needed(spec) { Ok(selecting.await??) } else { Ok(()) }
+        };
+        let Some(other) = self.lane.concurrent_job() else { return select().await };
+        if !(snapshots.is_needed(spec) && snapshots.is_needed(&other.spec)) {
+            select().await?;
+            if self.lane.fits_with(spec, other).await {
+                return Ok(());
+            }
+        }
+        tracing::info!(run = %permit.run, "waiting for another run's job, which needs the memory or the database snapshot");
+        unless_cancelled(cancel, self.lane.run_alone()).await?;
+        select().await
+    }
+
     /// Downloads and stores the totals of the size round, if the assignment has them.
     async fn receive_pooled_counts(
         &mut self,
@@ -48,7 +88,7 @@ impl JobRunner {
         if spec.charges_workers() {
             self.trainer.admit(order, plan.clone(), 0).await?;
             if let Err(confirmed) = vectors.iter().try_for_each(confirmation::stop_if_withheld) {
-                let spec = std::sync::Arc::clone(spec);
+                let spec = Arc::clone(spec);
                 self.trainer.with_tables(move |tables| tables.check_header(&spec)).await?;
                 return Err(confirmed);
             }

@@ -4,7 +4,7 @@
 //! run cannot take the worker down for the others.
 
 use super::{
-    AnalysedTables, Contents, JobError, JobPermit, PrivacyAccount, PrivacySpent, ProgressReporter,
+    AnalysedTables, Contents, JobError, JobPermit, PrivacySpent, ProgressReporter, SharedAccount,
     local_round::{TrainingTask, local_run, personal_tensors},
     lookahead::{LookaheadTrainer, TimedResult},
 };
@@ -62,7 +62,7 @@ pub(super) enum NextStep {
 struct JobContext {
     trainer: LookaheadTrainer,
     states: ClientStateStore,
-    account: PrivacyAccount,
+    account: SharedAccount,
     results: ResultRecorder,
     tables: AnalysedTables,
     /// The digest and the description of each run's last update.
@@ -127,7 +127,7 @@ impl BlockingTrainer {
     pub(in crate::driver) fn new(
         trainer: Box<dyn Train>,
         states: ClientStateStore,
-        account: PrivacyAccount,
+        account: SharedAccount,
         results: ResultRecorder,
         tables: AnalysedTables,
     ) -> Self {
@@ -228,13 +228,14 @@ impl BlockingTrainer {
         length: usize,
     ) -> Result<(), JobError> {
         let order = order.clone();
-        self.run_blocking(move |context| context.account.admit(&order.run, order.round, &plan, length)).await
+        self.run_blocking(move |context| context.account.lock().admit(&order.run, order.round, &plan, length))
+            .await
     }
 
     /// Frees a run's reserved budget after one of its jobs has failed, because the run may never continue.
     pub(super) async fn release_budget(&mut self, run: &RunId) {
         let run = run.clone();
-        log_state_error(self.run_blocking(move |context| context.account.release(&run)).await);
+        log_state_error(self.run_blocking(move |context| context.account.lock().release(&run)).await);
     }
 
     /// Charges a pending upload to the ledger, if its run has noise that this worker adds.
@@ -256,7 +257,7 @@ impl BlockingTrainer {
                 context.trainer.acquire().begin_job(order.run.as_str(), &order.spec)?;
                 context.trainer.acquire().prepare(&order.spec)?
             };
-            context.account.charge(&order.run, order.round, &plan, length, pending.digest)
+            context.account.lock().charge(&order.run, order.round, &plan, length, pending.digest)
         })
         .await
     }
@@ -303,7 +304,7 @@ impl BlockingTrainer {
             let stateful = task.order.spec.has_client_state(task.algorithm.as_ref());
             let keeps = must_persist_state(&task.order.spec, stateful);
             let length = task.down[MODEL].len();
-            let private = context.account.local_noise(&permit.plan, length)?;
+            let private = context.account.lock().local_noise(&permit.plan, length)?;
             let worker = context.states.worker().clone();
             let (order, algorithm) = (task.order.clone(), Arc::clone(&task.algorithm));
             let (pending, local, used) =
@@ -322,7 +323,13 @@ impl BlockingTrainer {
             if stateful && private.is_some() {
                 // The coordinator could confirm this round without ever taking its upload. The next upload would then
                 // carry this one's state, such as the compression residual, so it is charged now.
-                context.account.charge(&order.run, order.round, &permit.plan, length, pending.digest)?;
+                context.account.lock().charge(
+                    &order.run,
+                    order.round,
+                    &permit.plan,
+                    length,
+                    pending.digest,
+                )?;
             }
             context.results.record(&run, &local);
             Ok(pending)
@@ -375,7 +382,7 @@ impl BlockingTrainer {
     ) -> Result<PendingUpload, JobError> {
         self.run_blocking(move |context| {
             let Assignment { run, spec, .. } = &order;
-            let noise = context.account.local_noise(&plan, 0)?;
+            let noise = context.account.lock().local_noise(&plan, 0)?;
             let pending = context.tables.answer(&order, &question, noise.as_ref())?;
             if cancel.is_cancelled() {
                 return Err(JobError::Cancelled);
@@ -436,7 +443,7 @@ impl BlockingTrainer {
         cancel: CancellationToken,
     ) -> Result<ChargedSums, JobError> {
         self.run_blocking(move |JobContext { trainer, account, results, .. }| {
-            request.run(trainer.acquire(), account, &mut |_| check_cancelled(&cancel), |exact| {
+            request.run(trainer.acquire(), &mut account.lock(), &mut |_| check_cancelled(&cancel), |exact| {
                 results.record(
                     &request.permit.run,
                     &SiteMetrics::from_evaluation(request.round, &exact.into(), None),
@@ -499,7 +506,7 @@ impl BlockingTrainer {
             context.trainer.discard(&run);
             context.trainer.acquire().release_run(run.as_str());
             context.tables.release(&run);
-            context.account.release(&run)
+            context.account.lock().release(&run)
         });
         log_state_error(released.await);
     }
@@ -511,7 +518,7 @@ impl BlockingTrainer {
             context.trainer.acquire().release_run(run.as_str());
             context.updates.remove(&run);
             context.results.end(&run, finished);
-            let released = context.account.release(&run).and(context.tables.forget(&run));
+            let released = context.account.lock().release(&run).and(context.tables.forget(&run));
             forget(&mut context.states, &run)?;
             released
         });

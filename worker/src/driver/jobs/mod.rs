@@ -1,4 +1,4 @@
-//! The task that executes jobs one at a time: it reconciles client state, downloads, trains and uploads.
+//! The task that executes the jobs of one lane: it reconciles client state, downloads, trains and uploads.
 //!
 //! This task owns the trainer and the client state, and lends them to a blocking thread for computation and
 //! disk I/O. Cancellation is immediate during network waits and takes effect at the next step during
@@ -9,6 +9,7 @@ mod analysis;
 mod blocking_trainer;
 mod confirmation;
 mod final_model;
+mod lanes;
 mod local_round;
 mod lookahead;
 mod masked_upload;
@@ -31,7 +32,7 @@ use crate::{
         description::Contents,
         gateway::{Checked, DisclosureGateway, JobPermit, PendingDisclosure},
         limits,
-        privacy_account::{PrivacyAccount, PrivacySpent},
+        privacy_account::PrivacySpent,
     },
     snapshots::SnapshotStore,
     transfer::{TransferError, UploadOutcome, VectorCache},
@@ -42,6 +43,7 @@ pub(super) use blocking_trainer::BlockingTrainer;
 use blocking_trainer::NextStep;
 use bytes::Bytes;
 use data::Split;
+pub(super) use lanes::{NoModel, SharedAccount};
 use proto::{
     chunk::bytes_of,
     current::worker_message::Body,
@@ -95,7 +97,8 @@ pub(super) struct JobRunner {
     trainer: BlockingTrainer,
     descriptions: DataDescriber,
     snapshots: Arc<SnapshotStore>,
-    gateway: DisclosureGateway,
+    pub(super) gateway: DisclosureGateway,
+    lane: lanes::Lane,
     policy: SitePolicy,
     /// Runs whose step counts are in the disclosure record.
     reported: BTreeSet<RunId>,
@@ -130,6 +133,7 @@ impl JobRunner {
             descriptions,
             snapshots,
             gateway: DisclosureGateway::new(config, Target::Coordinator),
+            lane: lanes::Lane::main(config),
             policy: config.effective_policy(),
             reported: BTreeSet::new(),
             counted: BTreeSet::new(),
@@ -151,6 +155,7 @@ impl JobRunner {
         while let Some(JobRequest { id, work, cancel }) =
             site_check::answer_until_job(&mut self, &mut orders, &mut checks).await
         {
+            self.lane.begin().await;
             self.began = Instant::now();
             match work {
                 JobSpec::Train(assignment) => self.train_or_decline(&assignment, &cancel).await,
@@ -179,22 +184,9 @@ impl JobRunner {
                     self.trainer.forget(run, finished).await;
                 }
             }
+            self.lane.end();
             let _ = events.send((None, SessionEvent::Ended(id))).await;
         }
-    }
-
-    /// Prepares the rows of a job whose data set is a database query.
-    async fn select_snapshot(
-        &mut self,
-        permit: &JobPermit,
-        has_contributed: bool,
-        cancel: &CancellationToken,
-    ) -> Result<(), JobError> {
-        if !self.snapshots.is_needed(permit.plan.spec()) {
-            return Ok(());
-        }
-        Ok(unless_cancelled(cancel, self.snapshots.select(&permit.run, permit.plan.spec(), has_contributed))
-            .await??)
     }
 
     async fn train_or_decline(&mut self, order: &Assignment, cancel: &CancellationToken) {
@@ -306,6 +298,7 @@ impl JobRunner {
             Some(length) => length,
             None => self.trainer.load_data(permit, Split::Train).await?,
         };
+        self.lane.share(spec, length);
         let down = self.fetch_vectors(order, algorithm.as_ref(), length, cancel).await?;
         if *round == 0 {
             run_setup::check_signed_weights(&mut self.trainer, permit, &down[MODEL], down.get(BUFFERS))
@@ -537,6 +530,7 @@ impl JobRunner {
     ) -> Result<EvaluateJob, JobError> {
         let length = self.trainer.load_data(permit, Split::Test).await?;
         check_length(&order.model, length)?;
+        self.lane.share(&order.spec, length);
         for vector in [&order.model].into_iter().chain(&order.packed).chain(&order.buffers) {
             self.cache.keep_also(&order.run, vector.digest);
         }

@@ -59,7 +59,10 @@ pub(super) async fn answer_until_job(
         if Instant::now() >= deadline {
             continue;
         }
-        let reply = match Box::pin(answer(runner, &request, deadline)).await {
+        runner.lane.begin().await;
+        let answered = Box::pin(answer(runner, &request, deadline)).await;
+        runner.lane.end();
+        let reply = match answered {
             Ok(reply) => reply.into_inner(),
             Err(JobError::Declined(_, why)) => {
                 tracing::warn!(why, "cannot check a run file");

@@ -4,7 +4,11 @@
 //! refusal therefore reveals nothing about the site's records and can be sent in full. [`crate::budget`]
 //! checks afterwards whether enough privacy budget remains.
 
-use crate::{Config, consent, memory, policy::SitePolicy, pretrained, secure};
+use crate::{
+    Config, consent, memory,
+    policy::{SitePolicy, projects},
+    pretrained, secure,
+};
 use analyses::study::{NamedAnalysis, Study};
 use privacy::spec::MechanismKind;
 use proto::{names::RunId, v1::DeclineReason};
@@ -139,6 +143,10 @@ type RunCheck = fn(&Config, &RunSpec) -> Result<(), JobRefusal>;
 
 /// The independent checks of a valid run file, in the order in which a job applies them.
 const RUN_CHECKS: &[RunCheck] = &[
+    |config, spec| {
+        projects::check_run(&config.effective_policy(), spec)
+            .map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))
+    },
     |config, spec| {
         secure::admit(spec, config.secure.as_ref()).map_err(|why| JobRefusal::new(DeclineReason::Secure, why))
     },

@@ -5,7 +5,7 @@
 //! [`privacy::budget`] has the rules.
 
 mod plan;
-mod preview;
+pub(crate) mod preview;
 
 pub use preview::LedgerStatus;
 pub(crate) use preview::{BudgetPreview, preview};

@@ -87,6 +87,12 @@ pub(crate) fn preview(
     }))
 }
 
+/// Returns the ε of a ledger's budget and the largest ε of one further run, if the ledger has a budget.
+pub(crate) fn remaining(config: &Config, ledger: &str) -> Result<Option<(f64, f64)>, LedgerError> {
+    Ok(PrivacyBudgets::load(config, PrivacyLedgers::open(&config.state_dir)?.into_dry_run())?
+        .remaining(ledger))
+}
+
 /// Binds the budgets as a running worker does. The file does not list the model of a script that starts its own worker,
 /// and that model may be unnamed.
 fn with_bound_model(config: &Config, spec: &RunSpec) -> Config {

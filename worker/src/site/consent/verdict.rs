@@ -62,6 +62,7 @@ pub(super) fn check_signature(
     };
     match verify(spec, signature) {
         Some(signed) if is_listed(policy, signed.key) => {
+            crate::policy::projects::check_submitter(policy, spec, &signed.key.to_string())?;
             super::terms::check(policy, spec, &signed.terms).map(|()| Some(signed))
         }
         Some(VerifiedSignature { key, .. }) => Err(format!(

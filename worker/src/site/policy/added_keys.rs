@@ -3,7 +3,7 @@
 //! Released functions take the policy as part of a bare `Config`, and must not lose a key on the way. In memory, the
 //! added keys are therefore held in its one open map, under a name that no model can have.
 
-use super::{ModelPolicy, SitePolicy};
+use super::{ModelPolicy, SitePolicy, projects::ProjectPolicy};
 use crate::site::{check::AllowedChecks, consent::RequiredTerm};
 use analyses::disclosure::{CountScope, ROWS_PER_PARAMETER};
 use proto::spec::added_keys::split;
@@ -24,6 +24,7 @@ const KEYS: &[&str] = &[
     "counts",
     "rows_per_parameter",
     "signature_terms",
+    "projects",
 ];
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -60,6 +61,10 @@ pub(crate) struct AddedPolicyKeys {
     pub(crate) checks: AllowedChecks,
     /// What each signature must carry: any of `expiry`, `single_use` and `weights`. Needs `submitters`. Empty by default.
     pub(crate) signature_terms: Vec<RequiredTerm>,
+    /// The projects that this site serves, by name. A run file without `project` belongs to `default`. By default, the site
+    /// serves every project.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) projects: Option<std::collections::BTreeMap<String, ProjectPolicy>>,
 }
 
 impl Default for AddedPolicyKeys {
@@ -76,6 +81,7 @@ impl Default for AddedPolicyKeys {
             score_histograms: true,
             checks: AllowedChecks::default(),
             signature_terms: Vec::new(),
+            projects: None,
         }
     }
 }

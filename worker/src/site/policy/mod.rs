@@ -2,6 +2,7 @@
 
 mod added_keys;
 mod noise_exemption;
+pub(crate) mod projects;
 
 use crate::ConfigError;
 use analyses::{
@@ -148,6 +149,7 @@ impl SitePolicy {
                 "at least one key, because `signature_terms` is set",
             );
         }
+        projects::check_settings(self)?;
         // The name of a ledger is a file name.
         let ledgers = self.model_names().filter_map(|name| self.models[name].data.as_ref());
         let mut names = self.model_names().filter(|name| *name != ANY_MODEL).chain(ledgers);
