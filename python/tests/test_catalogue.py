@@ -7,7 +7,6 @@ from contextlib import closing
 import pytest
 
 from federation import Processes, wait_until
-from harness.settings import merged
 from harness.sites import BUDGETED, SUMMARY, Sites
 from harness.targets import json_lines, starling
 from starling import Client
@@ -69,7 +68,7 @@ def test_entries_pass_the_policy_and_the_disclosure_record_and_reach_projects_th
     # The coordinator keeps the entry of a site that is offline, and a later restriction removes a column.
     sites.stop("a")
     wait_for_entries(sites, lambda entries: not entries["a"]["connected"])
-    sites.start("a", merged(restricted, {"data.ward.leave_out": ["hiv", "unit"]}))
+    sites.start("a", restricted | {"data.ward.leave_out": ["hiv", "unit"]})
     wait_for_entries(sites, lambda entries: [column["name"] for column in entries["a"]["columns"]] == ["crp"])
     sites.query("worker", "catalogue", "withdraw", "ward", "--config", "b.toml")
     wait_for_entries(sites, lambda entries: list(entries) == ["a"])
@@ -112,7 +111,7 @@ def test_a_small_table_is_refused_and_a_database_query_leaves_no_rows_behind(pro
     with closing(sqlite3.connect(sites.folder / "clinic.db")) as database, database:
         database.execute("CREATE TABLE visits (crp REAL)")
         database.executemany("INSERT INTO visits VALUES (?)", [(row / 3,) for row in range(57)])
-    source = {"kind": "sql", "path": "clinic.db", "query": "SELECT crp FROM visits"}
+    source = {"kind": "sql", "path": "clinic.db", "query": "SELECT crp, crp > 9 AS high FROM visits"}
     (sites.folder / "b.toml").write_text(
         f"coordinator = 'http://{sites.address}'\nstate_dir = 'b'\n[data.ward]\n"
         + "".join(f"{key} = {json.dumps(value)}\n" for key, value in source.items())
@@ -120,5 +119,6 @@ def test_a_small_table_is_refused_and_a_database_query_leaves_no_rows_behind(pro
     published = publish(sites, "b", "--json")
     if "--features connectors" in published.stderr:
         pytest.skip("needs a build with `--features connectors`")
-    assert json.loads(published.stdout)["rows"] == 60, published.stderr
+    assert published.returncode == 0, published.stderr
+    assert json.loads(published.stdout)["rows"] == 60
     assert [file.name for file in (sites.folder / "b").rglob("*")] == ["catalogue", "ward.json"]

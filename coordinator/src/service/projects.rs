@@ -197,17 +197,18 @@ pub(super) async fn change(
     Ok(saved)
 }
 
-/// Admits the sites that have joined an active run's project, and dismisses those that have left it.
+/// Dismisses the sites that have left an active run's project, and then admits those that have joined it. In the other
+/// order, a new site could open a round that includes a dismissed one.
 async fn apply_sites(parts: &RunContext, run: &RunHandle, before: &Project, after: &Project) {
-    for worker in parts.fleet.eligible(&run.shared).into_iter().filter(|worker| !before.has_site(worker)) {
-        run.send(ActorCommand::Machine(Event::Joined { worker })).await;
-    }
     for worker in
         parts.fleet.connected().into_iter().filter(|site| before.has_site(site) && !after.has_site(site))
     {
         run.send(ActorCommand::Unfit { worker: worker.clone(), why: None }).await;
         run.send(ActorCommand::Machine(Event::Left { worker: worker.clone() })).await;
         run.send(ActorCommand::Machine(Event::Withdrawn { worker })).await;
+    }
+    for worker in parts.fleet.eligible(&run.shared).into_iter().filter(|worker| !before.has_site(worker)) {
+        run.send(ActorCommand::Machine(Event::Joined { worker })).await;
     }
 }
 
