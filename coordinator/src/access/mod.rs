@@ -214,18 +214,11 @@ impl AccessControl {
         self.closed.as_ref().is_some_and(|closed| closed.revoked_until(&holder).is_some())
     }
 
-    /// Checks that a caller has read-only access or more.
-    pub(crate) fn may_read(&self, who: Option<&Identity>) -> Result<(), IdentityError> {
-        let Some(closed) = &self.closed else { return Ok(()) };
-        let who = who.ok_or(IdentityError::NoReader)?;
-        closed.valid(who, Clock::wall_s())?;
+    /// Records a valid certificate that a client of the web pages has presented, unless it is known.
+    pub(crate) fn record_first_use(&self, who: &Identity) {
         if self.is_unrecorded(who) {
             self.record_use(who);
         }
-        if matches!(who.role, Role::Operator | Role::Observer) {
-            return Ok(());
-        }
-        Err(IdentityError::NotForReading(who.to_string()))
     }
 
     fn denied(&self, peer: &RemotePeer, path: &str, code: ErrorCode, why: &str) -> Denial {

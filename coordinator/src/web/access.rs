@@ -1,28 +1,31 @@
-//! Access control for the dashboard. With TLS, only operators and observers are admitted, and their
-//! certificates are checked as for gRPC calls.
+//! The connections of the web pages. A browser needs no client certificate, so each request is authorised instead.
 
 use crate::{DashboardConfig, access::AccessControl};
 use identity::{Identity, IdentityError};
-use page::http::{AccessPolicy, PublicUrl};
+use page::http::{AccessPolicy, OpenAccess, PublicUrl};
 use rustls::ServerConfig;
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-/// Admits clients to the coordinator's dashboard.
+/// The timeout of a response if it may involve the sign-in provider, whose own timeout gives the better message.
+const PROVIDER_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// Admits clients to the coordinator's pages.
 pub(super) struct DashboardAccess {
-    access: Arc<AccessControl>,
     tls: Option<Arc<ServerConfig>>,
     public_url: Option<PublicUrl>,
+    has_provider: bool,
 }
 
 impl DashboardAccess {
-    pub(super) fn new(access: Arc<AccessControl>, config: Option<&DashboardConfig>) -> Self {
+    pub(super) fn new(access: &AccessControl, config: Option<&DashboardConfig>) -> Self {
         let secure = config.is_some_and(|config| config.tls);
         let tls = access.tls().filter(|_| secure).map(|tls| {
             let mut tls = ServerConfig::clone(&tls);
             tls.alpn_protocols = vec![b"http/1.1".to_vec()];
             Arc::new(tls)
         });
-        Self { access, tls, public_url: config.and_then(|config| config.public_url.clone()) }
+        let public_url = config.and_then(|config| config.public_url.clone());
+        Self { tls, public_url, has_provider: access.sign_in.provider().is_some() }
     }
 }
 
@@ -31,8 +34,12 @@ impl AccessPolicy for DashboardAccess {
         self.tls.clone()
     }
 
-    fn admit(&self, who: Option<&Identity>) -> Result<(), IdentityError> {
-        if self.tls.is_none() { Ok(()) } else { self.access.may_read(who) }
+    fn admit(&self, _: Option<&Identity>) -> Result<(), IdentityError> {
+        Ok(())
+    }
+
+    fn patience(&self) -> Duration {
+        if self.has_provider { PROVIDER_TIMEOUT } else { OpenAccess.patience() }
     }
 
     fn public_url(&self) -> Option<PublicUrl> {

@@ -1,54 +1,63 @@
 //! Serves `/compare`, which overlays the runs that the query names: `?run=ID&run=ID`.
 
-use super::{DashboardState, HttpResponse, RUNS, dashboard_data::DashboardData, no_run};
-use crate::run::RunHandle;
+use super::{Answer, ConsoleState, RUNS, Visitor, WebConsole, run_pages::find};
+use crate::{access::Action, run::RunHandle};
 use axum::{
+    Extension,
     extract::State,
     http::{StatusCode, Uri},
+    response::IntoResponse,
 };
 use page::{
-    RunEvaluations,
+    console::Refusal,
     html::{self, MAX_COMPARED_RUNS},
     http, json,
-    view::RunView,
 };
+use proto::current::RunFilter;
 
 /// The number of newest runs that are compared if the request has no query.
 const DEFAULT_RUNS: usize = 4;
 
-pub(super) async fn html_page(State(data): DashboardState, uri: Uri) -> HttpResponse {
-    let candidates: Vec<String> = data.newest(0, RUNS).iter().map(|run| run.shared.id.clone()).collect();
-    respond(&data, &uri, |runs, evaluations| {
-        http::html(html::compare_with_coverage(runs, &candidates, evaluations))
-    })
-    .await
+pub(super) async fn html_page(
+    State(console): ConsoleState,
+    Extension(visitor): Extension<Visitor>,
+    uri: Uri,
+) -> Answer {
+    let selected = selection(&console, &visitor, &uri).await?;
+    let newest = console.data.runs_page(&visitor.caller, &RunFilter::default(), 1, RUNS).items;
+    let candidates: Vec<String> = newest.iter().map(|run| run.shared.id.clone()).collect();
+    let settings = |run: &RunHandle| serde_json::from_str(&run.shared.spec.to_json()).unwrap_or_default();
+    let settings: Vec<_> = selected.iter().map(settings).collect();
+    let runs = console.data.all(&selected).await;
+    let evaluations = console.data.latest_evaluations(&runs).await;
+    Ok(html::comparison_page(&runs, &candidates, &evaluations, &settings).into_response())
 }
 
-pub(super) async fn json_page(State(data): DashboardState, uri: Uri) -> HttpResponse {
-    respond(&data, &uri, |runs, _| http::json(&json::comparison(runs))).await
+pub(super) async fn json_page(
+    State(console): ConsoleState,
+    Extension(visitor): Extension<Visitor>,
+    uri: Uri,
+) -> Answer {
+    let selected = selection(&console, &visitor, &uri).await?;
+    Ok(http::json(&json::comparison(&console.data.all(&selected).await)))
 }
 
-/// Renders the selected runs, or an error if one is unknown or there are too many.
-async fn respond(
-    data: &DashboardData,
-    uri: &Uri,
-    render: impl FnOnce(&[RunView], &[RunEvaluations]) -> HttpResponse,
-) -> HttpResponse {
-    let mut selected: Vec<RunHandle> = Vec::new();
+/// Returns the selected runs, or an error if one is unknown or there are too many.
+async fn selection(console: &WebConsole, visitor: &Visitor, uri: &Uri) -> Result<Vec<RunHandle>, Refusal> {
+    let caller = visitor.allowed(Action::Read)?;
     if uri.query().is_none() {
-        selected.extend(data.newest(0, DEFAULT_RUNS));
+        return Ok(console.data.runs_page(caller, &RunFilter::default(), 1, DEFAULT_RUNS).items);
     }
+    let mut selected: Vec<RunHandle> = Vec::new();
     for id in http::values(uri, "run") {
-        let Some(run) = data.find(id) else { return no_run(data, id).await };
         if selected.iter().all(|known| known.shared.id != id) {
-            selected.push(run);
+            selected.push(find(console, visitor, Action::Read, id).await?);
         }
     }
     if selected.len() > MAX_COMPARED_RUNS {
         let why =
             format!("{} runs are selected. Go back and select at most {MAX_COMPARED_RUNS}.", selected.len());
-        return http::failure(StatusCode::BAD_REQUEST, &why);
+        return Err(Refusal::new(StatusCode::BAD_REQUEST, why));
     }
-    let runs = data.all(&selected).await;
-    render(&runs, &data.latest_evaluations(&runs).await)
+    Ok(selected)
 }

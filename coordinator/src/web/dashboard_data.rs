@@ -1,7 +1,9 @@
-//! Collects the data that the dashboard and the Prometheus endpoint show.
+//! Collects the data that the dashboard and the Prometheus endpoint show. Lists and counts cover only what the caller
+//! may read.
 
 use super::CachedRun;
 use crate::{
+    access::{Action, Caller, Resource},
     disk,
     run::RunHandle,
     service::CoordinatorService,
@@ -17,7 +19,10 @@ use page::{
         WorkerCounts, WorkerListView,
     },
 };
-use proto::v1::{RunState, RunSummary, WorkerSummary};
+use proto::{
+    current::RunFilter,
+    v1::{RunState, RunSummary, WorkerSummary},
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, PoisonError},
@@ -40,11 +45,14 @@ const LOG_BYTES: usize = 1 << 20;
 /// The cached view of each requested run. Its lock allows one refresh at a time.
 type RunCaches = Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<CachedRun>>>>;
 
+/// The workers that each caller may see, by the caller's name and by whether they are for a page or for metrics.
+type WorkerLists = Mutex<BTreeMap<(Option<String>, bool), (Instant, Arc<Vec<WorkerSummary>>)>>;
+
 /// The dashboard's cached access to a coordinator.
 pub(super) struct DashboardData {
     service: CoordinatorService,
     memory: RunCaches,
-    workers: Mutex<Option<(Instant, Arc<Vec<WorkerSummary>>)>>,
+    workers: WorkerLists,
     certificates: tokio::sync::Mutex<Option<(Instant, Vec<CertificateExpiry>)>>,
 }
 
@@ -58,35 +66,50 @@ impl DashboardData {
         }
     }
 
-    /// Explains that a run was deleted, if it was.
-    pub(super) async fn deletion(&self, id: &str) -> Option<String> {
-        let (store, id) = (Arc::clone(&self.service.parts.store), id.to_owned());
-        let visitor = self.service.parts.access.dashboard_visitor(([0; 4], 0).into());
-        tokio::task::spawn_blocking(move || crate::service::deleted_runs::explain(&store, &visitor, &id))
-            .await
-            .ok()?
+    /// Returns whether the coordinator is serving, and otherwise why not.
+    pub(super) fn health(&self, caller: &Caller) -> (bool, Vec<String>) {
+        let (serving, mut trouble) = self.service.parts.health.status();
+        if caller.identity().is_some() && !caller.may(Action::ReadMetrics, Resource::Federation) {
+            // The cause may name another project's run.
+            for text in &mut trouble {
+                text.truncate(text.find(':').unwrap_or(text.len()));
+            }
+        }
+        (serving, trouble)
     }
 
     /// Returns the status of the coordinator itself.
-    pub(super) fn site(&self) -> CoordinatorView {
-        let fleet = self.service.fleet();
-        let (serving, trouble) = self.service.parts.health.status();
+    pub(super) fn site(&self, caller: &Caller, action: Action) -> CoordinatorView {
+        let (fleet, (serving, trouble)) = (self.service.fleet(), self.health(caller));
+        let (workers, runs) = if caller.may(action, Resource::Federation) {
+            (fleet.worker_counts(), fleet.run_registry().iter().len())
+        } else {
+            (
+                count_workers(&self.visible_workers(caller, action)),
+                self.service.runs_for(caller, action, &RunFilter::default()).len(),
+            )
+        };
         CoordinatorView {
             version: proto::build_info::version().to_owned(),
             serving,
             trouble,
-            fleet: fleet.worker_counts(),
-            runs: fleet.run_registry().iter().len(),
+            fleet: workers,
+            runs,
             free_bytes: disk::free_bytes(self.service.parts.store.folder()),
         }
     }
 
     /// Returns the operational figures that only the Prometheus endpoint shows.
-    pub(super) async fn operation(&self) -> OperationalMetrics {
+    pub(super) async fn operation(&self, caller: &Caller) -> OperationalMetrics {
         let parts = &self.service.parts;
+        let may_see = |site: &str| caller.may(Action::ReadMetrics, Resource::Site(site));
+        let (mut certificates, mut seen_ms) = (self.certificates().await, parts.fleet.last_seen_times());
+        certificates
+            .retain(|holder| matches!(holder.role, "authority" | "coordinator") || may_see(&holder.name));
+        seen_ms.retain(|site, _| may_see(site));
         OperationalMetrics {
-            certificates: self.certificates().await,
-            seen_ms: parts.fleet.last_seen_times(),
+            certificates,
+            seen_ms,
             store_errors: parts.health.store_errors(),
             enrolments_refused: parts.access.enrolments_refused(),
             usage: ResourceUsage::of_this_process(),
@@ -108,14 +131,12 @@ impl DashboardData {
         certificates
     }
 
-    /// Finds a run by id only, because names need not be unique.
-    pub(super) fn find(&self, id: &str) -> Option<RunHandle> {
-        self.service.fleet().run_by_id(id)
-    }
-
-    /// Returns `count` runs, newest first, after skipping the `skip` newest.
-    pub(super) fn newest(&self, skip: usize, count: usize) -> Vec<RunHandle> {
-        self.service.fleet().run_registry().iter().rev().skip(skip).take(count).cloned().collect()
+    /// Makes the next request for a run show its current state.
+    pub(super) async fn invalidate(&self, id: &str) {
+        let known = self.memory.lock().unwrap_or_else(PoisonError::into_inner).get(id).cloned();
+        if let Some(known) = known {
+            known.lock().await.invalidate();
+        }
     }
 
     async fn run_view(&self, handle: &RunHandle) -> Arc<RunView> {
@@ -130,10 +151,23 @@ impl DashboardData {
         known.refresh(handle, &self.service.parts.store).await
     }
 
-    /// Returns one page of the list of runs.
-    pub(super) async fn runs_page(&self, page: usize, size: usize) -> ListPage<RunView> {
-        let part = ListPage::new(vec![(); self.service.fleet().run_registry().iter().len()], page, size);
-        part.with(self.all(&self.newest((part.page - 1) * size, size)).await)
+    /// Returns one page of the runs that match `filter`, newest first.
+    pub(super) fn runs_page(
+        &self,
+        caller: &Caller,
+        filter: &RunFilter,
+        page: usize,
+        size: usize,
+    ) -> ListPage<RunHandle> {
+        if *filter == RunFilter::default() && caller.may(Action::Read, Resource::Federation) {
+            let registry = self.service.fleet().run_registry();
+            let part = ListPage::new(vec![(); registry.iter().len()], page, size);
+            return part
+                .with(registry.iter().rev().skip((part.page - 1) * size).take(size).cloned().collect());
+        }
+        let mut runs = self.service.runs_for(caller, Action::Read, filter);
+        runs.reverse();
+        ListPage::new(runs, page, size)
     }
 
     /// Refreshes several runs concurrently, so that a busy run does not delay the others.
@@ -144,27 +178,21 @@ impl DashboardData {
     }
 
     /// Returns the runs for Prometheus: the active ones and the newest ended ones.
-    pub(super) async fn for_metrics(&self) -> Vec<RunView> {
-        let mut listed = self.service.fleet().active_runs();
-        listed.reverse();
-        let mut ended = self.newest(0, listed.len() + ENDED);
-        ended.retain(|run| listed.iter().all(|active| active.shared.id != run.shared.id));
+    pub(super) async fn for_metrics(&self, caller: &Caller) -> Vec<RunView> {
+        let runs = self.service.runs_for(caller, Action::ReadMetrics, &RunFilter::default());
+        let (ended, mut listed): (Vec<_>, Vec<_>) = runs.into_iter().rev().partition(RunHandle::has_ended);
         listed.extend(ended.into_iter().take(ENDED));
         self.all(&listed).await
     }
 
-    /// Returns a run with its latest metrics and events, or `None` if there is no run with this id.
-    pub(super) async fn detail(&self, id: &str, events: u64) -> Option<Result<RunDetailView, String>> {
-        let handle = self.find(id)?;
-        let mut run = RunView::clone(&*self.run_view(&handle).await);
+    /// Returns a run with its latest metrics and events.
+    pub(super) async fn detail(&self, handle: &RunHandle, events: u64) -> Result<RunDetailView, String> {
+        let mut run = RunView::clone(&*self.run_view(handle).await);
         let has_report =
             handle.shared.plan.pipeline().is_analysis() && run.summary.state() == RunState::Finished;
         if let Some(digest) = run.summary.model_digest.parse().ok().filter(|_| has_report) {
             let store = Arc::clone(&self.service.parts.store);
-            match blocking(move || read_report(store.blobs(), digest)).await {
-                Ok(report) => run.report = Some(report),
-                Err(error) => return Some(Err(error)),
-            }
+            run.report = Some(blocking(move || read_report(store.blobs(), digest)).await?);
         }
         let from = run.events.saturating_sub(events);
         let store = Arc::clone(&self.service.parts.store);
@@ -172,12 +200,12 @@ impl DashboardData {
         let read =
             move || Ok((store.last_metrics(&summary.id, LINES)?, read_log(&store, &summary, from, events)?));
         let read = blocking(read).await;
-        Some(read.map(|(metrics, events)| RunDetailView {
+        read.map(|(metrics, events)| RunDetailView {
             run,
             spec: serde_json::from_str(&handle.shared.spec.to_json()).unwrap_or_default(),
             metrics,
             events,
-        }))
+        })
     }
 
     /// Reads the evaluation summaries of a run's latest evaluation and of `rounds`.
@@ -210,48 +238,48 @@ impl DashboardData {
     /// Returns one page of a run's log, starting at `from` or else ending at the newest event.
     pub(super) async fn log(
         &self,
-        id: &str,
+        handle: &RunHandle,
         from: Option<u64>,
         size: u64,
-    ) -> Option<Result<(Arc<RunView>, u64, Vec<LogEntry>), String>> {
-        let handle = self.find(id)?;
-        let run = self.run_view(&handle).await;
+    ) -> Result<(Arc<RunView>, u64, Vec<LogEntry>), String> {
+        let run = self.run_view(handle).await;
         let from = from.unwrap_or_else(|| run.events.saturating_sub(size));
         let store = Arc::clone(&self.service.parts.store);
         let summary = run.summary.clone();
         let read = blocking(move || read_log(&store, &summary, from, size)).await;
-        Some(read.map(|events| (run, from, events)))
+        read.map(|events| (run, from, events))
     }
 
-    /// Returns one page of workers: quarantined first, then connected, then the rest. Listing takes the lock
-    /// that sessions use, so the list is refreshed at most once a second.
-    pub(super) fn workers(&self, page: usize, size: usize) -> WorkerListView {
-        let all = {
-            let mut listed = self.workers.lock().unwrap_or_else(PoisonError::into_inner);
-            let fresh = listed.as_ref().filter(|(at, _)| at.elapsed() < FRESH);
-            let all = fresh.map_or_else(|| Arc::new(self.list()), |(_, all)| Arc::clone(all));
-            if fresh.is_none() {
-                *listed = Some((Instant::now(), Arc::clone(&all)));
-            }
-            all
-        };
-        let count = |of: fn(&WorkerSummary) -> bool| all.iter().filter(|worker| of(worker)).count();
-        let worker_counts = WorkerCounts {
-            known: all.len(),
-            connected: count(|worker| worker.connected),
-            quarantined: count(|worker| worker.quarantined),
-        };
+    /// Returns one page of workers: quarantined first, then connected, then the rest.
+    pub(super) fn workers(&self, caller: &Caller, page: usize, size: usize) -> WorkerListView {
+        let all = self.visible_workers(caller, Action::Read);
         let part = ListPage::new(all.iter().collect(), page, size);
         WorkerListView {
-            census: worker_counts,
+            census: count_workers(&all),
             part: part.with(part.items.iter().copied().cloned().collect()),
         }
     }
 
-    fn list(&self) -> Vec<WorkerSummary> {
-        let mut all = self.service.fleet().workers();
-        all.sort_by_key(|worker| (!worker.quarantined, !worker.connected));
-        all
+    /// Listing takes the lock that sessions use, so each caller's list is refreshed at most once a second.
+    fn visible_workers(&self, caller: &Caller, action: Action) -> Arc<Vec<WorkerSummary>> {
+        let mut lists = self.workers.lock().unwrap_or_else(PoisonError::into_inner);
+        lists.retain(|_, (at, _)| at.elapsed() < FRESH);
+        let list = || {
+            let mut all = self.service.workers_for(caller, action);
+            all.sort_by_key(|worker| (!worker.quarantined, !worker.connected));
+            (Instant::now(), Arc::new(all))
+        };
+        let key = (caller.identity().map(|_| caller.name()), action == Action::Read);
+        Arc::clone(&lists.entry(key).or_insert_with(list).1)
+    }
+}
+
+fn count_workers(all: &[WorkerSummary]) -> WorkerCounts {
+    let count = |of: fn(&WorkerSummary) -> bool| all.iter().filter(|worker| of(worker)).count();
+    WorkerCounts {
+        known: all.len(),
+        connected: count(|worker| worker.connected),
+        quarantined: count(|worker| worker.quarantined),
     }
 }
 

@@ -1,38 +1,57 @@
-//! The coordinator's dashboard. This module collects the data, and the `page` crate renders it.
+//! The coordinator's web pages: a read-only dashboard, which becomes a console for a person who signs in.
+//!
+//! `visitor` turns each request into a `Caller`, for whom every route asks `authorise`. Changes and downloads call the
+//! gRPC handlers, so they have the same checks and audit entries.
 //!
 //! A viewer can never slow down a run. Lists are paginated, histories are bounded, and results are cached for
 //! a second across all viewers. A busy run is shown with its previous status, and store reads do not block
 //! writers.
 
 mod access;
+mod analysis_form;
+mod catalogue;
 mod comparison;
+mod control;
 mod dashboard_data;
+mod downloads;
 mod privacy_cost;
 mod run_cache;
+mod run_list;
+mod run_pages;
+mod sign_in;
+mod submission;
+mod visitor;
 
-use crate::{Config, ServeError, service::CoordinatorService};
+use crate::{Config, ServeError, access::Action, service::CoordinatorService};
 use access::DashboardAccess;
 use axum::{
-    Router,
-    body::Body,
-    extract::{Path, State},
-    http::{Response, StatusCode, Uri},
-    routing::get,
+    Extension, Router,
+    extract::State,
+    http::{StatusCode, Uri},
+    middleware,
+    response::{IntoResponse, Response},
+    routing::{get, post},
 };
 use dashboard_data::DashboardData;
-use page::{html, http, json, metrics};
+use identity::Identity;
+use page::{
+    console::{Console, OneTimeLinks, Refusal},
+    html,
+    http::{self, PublicUrl},
+    json, metrics,
+};
 use run_cache::CachedRun;
 use serde_json::json;
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+use visitor::Visitor;
 
 /// The number of runs per page.
 const RUNS: usize = 50;
 /// The number of workers per page.
 const WORKERS: usize = 200;
-/// The number of events per page.
-const EVENTS: u64 = 50;
 
 /// Binds the dashboard's address, if one is configured.
 ///
@@ -47,136 +66,115 @@ pub async fn bind_page(config: &Config) -> Result<Option<TcpListener>, ServeErro
     Ok(Some(listener))
 }
 
-/// Serves the dashboard until `stop` is cancelled.
-pub(crate) async fn serve(service: CoordinatorService, listener: TcpListener, stop: CancellationToken) {
-    let secure = service.parts.config.page.as_ref().is_some_and(|page| page.tls);
-    let access_policy =
-        DashboardAccess::new(Arc::clone(&service.parts.access), service.parts.config.page.as_ref());
-    if let Ok(address) = listener.local_addr() {
-        let scheme = if secure { "https" } else { "http" };
-        tracing::info!("the dashboard is at {scheme}://{address}/");
-    }
-    http::serve(listener, router(service), access_policy, stop).await;
+/// What all routes share.
+struct WebConsole {
+    service: CoordinatorService,
+    data: DashboardData,
+    sessions: Console<Identity>,
+    /// The warnings of a submission, until the page after it has shown them.
+    submission_notes: OneTimeLinks<Vec<String>>,
+    /// The URL of the overview, to which the sign-in provider sends browsers back. It never depends on a request.
+    base_url: String,
+    has_tls: bool,
 }
 
-type HttpResponse = Response<Body>;
-type DashboardState = State<Arc<DashboardData>>;
+type ConsoleState = State<Arc<WebConsole>>;
+type Answer = Result<Response, Refusal>;
 
-fn router(service: CoordinatorService) -> Router {
+/// Serves the pages until `stop` is cancelled.
+pub(crate) async fn serve(service: CoordinatorService, listener: TcpListener, stop: CancellationToken) {
+    let config = &service.parts.config;
+    let has_tls = config.page.as_ref().is_some_and(|page| page.tls);
+    let public_url = config.page.as_ref().and_then(|page| page.public_url.clone());
+    let access_policy = DashboardAccess::new(&service.parts.access, config.page.as_ref());
+    let address = listener.local_addr().map(|address| address.to_string()).unwrap_or_default();
+    let own_url = format!("{}://{address}/", if has_tls { "https" } else { "http" });
+    tracing::info!("the dashboard is at {own_url}");
+    let tls_hosts = config.tls.as_ref().filter(|_| has_tls).map(|tls| tls.hosts.clone());
+    let console = WebConsole {
+        base_url: public_url.as_ref().map_or(own_url, PublicUrl::base),
+        sessions: Console::new(public_url, tls_hosts),
+        submission_notes: OneTimeLinks::default(),
+        data: DashboardData::new(service.clone()),
+        service,
+        has_tls,
+    };
+    http::serve(listener, router(Arc::new(console)), access_policy, stop).await;
+}
+
+fn router(console: Arc<WebConsole>) -> Router {
     Router::new()
-        .route("/", get(overview))
-        .route("/runs.json", get(runs_json))
-        .route("/runs/{run}", get(run))
-        .route("/runs/{run}/log", get(log))
-        .route("/runs/{run}/log.json", get(log_json))
-        .route("/runs/{run}/site", get(site))
+        .route("/", get(run_list::html_page))
+        .route("/runs.json", get(run_list::json_page))
+        .route("/runs/{run}", get(run_pages::run))
+        .route("/runs/{run}/log", get(run_pages::log))
+        .route("/runs/{run}/log.json", get(run_pages::log_json))
+        .route("/runs/{run}/site", get(run_pages::site))
+        .route("/runs/{run}/download", get(downloads::download))
+        .route("/runs/{run}/cancel", get(control::confirm_cancel))
+        .route("/runs/{run}/control", post(control::control))
+        .route("/runs/{run}/submitted", get(submission::notes))
         .route("/compare", get(comparison::html_page))
         .route("/compare.json", get(comparison::json_page))
+        .route("/catalogue", get(catalogue::page))
+        .route("/new-run", get(submission::start))
+        .route("/new-analysis", get(analysis_form::show).post(analysis_form::receive))
+        .route("/run-file", get(submission::editor).post(submission::receive))
         .route("/workers", get(workers))
         .route("/workers.json", get(workers_json))
         .route("/metrics", get(prometheus))
         .route("/health.json", get(health))
         .fallback(http::not_found)
-        .with_state(Arc::new(DashboardData::new(service)))
+        .layer(middleware::from_fn_with_state(Arc::clone(&console), visitor::identify))
+        .route("/sign-in", get(sign_in::page).post(sign_in::receive))
+        .route("/sign-in-with-provider", get(sign_in::leave_for_provider))
+        .route("/signed-in", get(sign_in::return_from_provider))
+        .route("/sign-out", post(sign_in::sign_out))
+        .with_state(console)
 }
 
-fn part(uri: &Uri) -> usize {
+/// Converts the outcome of a service function to an error page.
+#[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
+fn refusal(status: Status) -> Refusal {
+    let code = match status.code() {
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::PermissionDenied | Code::Unauthenticated => StatusCode::FORBIDDEN,
+        Code::InvalidArgument => StatusCode::BAD_REQUEST,
+        Code::FailedPrecondition | Code::AlreadyExists | Code::ResourceExhausted => StatusCode::CONFLICT,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        _ => StatusCode::INTERNAL_SERVER_ERROR,
+    };
+    Refusal::new(code, status.message())
+}
+
+fn page_number(uri: &Uri) -> usize {
     http::number(uri, "page").and_then(|page| usize::try_from(page).ok()).unwrap_or(1)
 }
 
-async fn overview(State(looks): DashboardState, uri: Uri) -> HttpResponse {
-    let runs = looks.runs_page(part(&uri), RUNS).await;
-    let evaluations = looks.latest_evaluations(&runs.items).await;
-    http::html(html::overview_with_coverage(&looks.site(), &runs, &evaluations))
+async fn workers(State(console): ConsoleState, Extension(visitor): Extension<Visitor>, uri: Uri) -> Answer {
+    let list = console.data.workers(visitor.allowed(Action::Read)?, page_number(&uri), WORKERS);
+    Ok(html::workers_page(&list).into_response())
 }
 
-async fn runs_json(State(looks): DashboardState, uri: Uri) -> HttpResponse {
-    http::json(&json::runs(&looks.runs_page(part(&uri), RUNS).await))
+async fn workers_json(
+    State(console): ConsoleState,
+    Extension(visitor): Extension<Visitor>,
+    uri: Uri,
+) -> Answer {
+    let list = console.data.workers(visitor.allowed(Action::Read)?, page_number(&uri), WORKERS);
+    Ok(http::json(&json::workers(&list)))
 }
 
-async fn no_run(data: &DashboardData, id: &str) -> HttpResponse {
-    let short: String = id.chars().take(80).collect();
-    let text = data.deletion(id).await.unwrap_or_else(|| format!("no run `{short}`"));
-    http::failure(StatusCode::NOT_FOUND, &text)
-}
-
-/// Serves `/runs/ID` and `/runs/ID.json`.
-async fn run(State(looks): DashboardState, Path(name): Path<String>) -> HttpResponse {
-    // A run's name may contain a dot, and may even end in `.json`.
-    let (id, is_json) = match name.strip_suffix(".json") {
-        Some(id) if looks.find(&name).is_none() => (id, true),
-        _ => (name.as_str(), false),
-    };
-    match looks.detail(id, EVENTS).await {
-        None => no_run(&looks, id).await,
-        Some(Err(error)) => http::failure(StatusCode::INTERNAL_SERVER_ERROR, &error),
-        Some(Ok(detail)) if is_json => {
-            http::json(&json::detail_with_coverage(&detail, &looks.detail_evaluations(&detail).await))
-        }
-        Some(Ok(detail)) => {
-            http::html(html::detail_with_coverage(&detail, &looks.detail_evaluations(&detail).await))
-        }
-    }
-}
-
-/// Serves the results of the site that the query parameter `name` selects.
-async fn site(State(data): DashboardState, Path(id): Path<String>, uri: Uri) -> HttpResponse {
-    let worker = http::values(&uri, "name").next().unwrap_or_default();
-    match data.detail(&id, 0).await {
-        None => no_run(&data, &id).await,
-        Some(Err(error)) => http::failure(StatusCode::INTERNAL_SERVER_ERROR, &error),
-        Some(Ok(detail)) => html::site_results(&detail, worker).map_or_else(
-            || {
-                let why = format!(
-                    "the latest evaluation of `{id}` has no results for the site `{worker}`. A site appears only if its \
-                     owner sets `tells_scores = true`."
-                );
-                http::failure(StatusCode::NOT_FOUND, &why)
-            },
-            http::html,
-        ),
-    }
-}
-
-async fn log(State(looks): DashboardState, Path(id): Path<String>, uri: Uri) -> HttpResponse {
-    match looks.log(&id, http::number(&uri, "from"), EVENTS).await {
-        None => no_run(&looks, &id).await,
-        Some(Err(error)) => http::failure(StatusCode::INTERNAL_SERVER_ERROR, &error),
-        Some(Ok((run, from, lines))) => http::html(html::log(&run, &lines, from, EVENTS)),
-    }
-}
-
-/// Serves a JSON object with `run`, `events` (the total number), `from` and `log`.
-async fn log_json(State(looks): DashboardState, Path(id): Path<String>, uri: Uri) -> HttpResponse {
-    match looks.log(&id, http::number(&uri, "from"), EVENTS).await {
-        None => no_run(&looks, &id).await,
-        Some(Err(error)) => http::failure(StatusCode::INTERNAL_SERVER_ERROR, &error),
-        Some(Ok((run, from, lines))) => {
-            let log: Vec<_> = lines.iter().map(json::line).collect();
-            http::json(&json!({"run": run.summary.id, "events": run.events, "from": from, "log": log}))
-        }
-    }
-}
-
-async fn workers(State(looks): DashboardState, uri: Uri) -> HttpResponse {
-    http::html(html::workers(&looks.workers(part(&uri), WORKERS)))
-}
-
-async fn workers_json(State(looks): DashboardState, uri: Uri) -> HttpResponse {
-    http::json(&json::workers(&looks.workers(part(&uri), WORKERS)))
-}
-
-async fn prometheus(State(looks): DashboardState) -> HttpResponse {
-    let runs = looks.for_metrics().await;
-    http::metrics(metrics::encode_coordinator(&looks.site(), &looks.operation().await, &runs))
+async fn prometheus(State(console): ConsoleState, Extension(visitor): Extension<Visitor>) -> Answer {
+    let (data, caller) = (&console.data, visitor.allowed(Action::ReadMetrics)?);
+    let runs = data.for_metrics(caller).await;
+    let site = data.site(caller, Action::ReadMetrics);
+    Ok(http::metrics(metrics::encode_coordinator(&site, &data.operation(caller).await, &runs)))
 }
 
 /// Serves a JSON object with `serving` and `trouble`. The status is 503 while the coordinator is not serving.
-async fn health(State(looks): DashboardState) -> HttpResponse {
-    let site = looks.site();
-    let mut answer = http::json(&json!({"serving": site.serving, "trouble": site.trouble}));
-    if !site.serving {
-        *answer.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-    }
-    answer
+async fn health(State(console): ConsoleState, Extension(visitor): Extension<Visitor>) -> Answer {
+    let (serving, trouble) = console.data.health(visitor.allowed(Action::ReadMetrics)?);
+    let status = if serving { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    Ok((status, http::json(&json!({"serving": serving, "trouble": trouble}))).into_response())
 }

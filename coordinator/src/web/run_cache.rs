@@ -17,7 +17,7 @@ use std::{
 /// How long a cached view is reused.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 /// If the run's actor does not reply within this time, the previous status is shown.
-const ACTOR_TIMEOUT: Duration = Duration::from_millis(500);
+pub(super) const ACTOR_TIMEOUT: Duration = Duration::from_millis(500);
 /// The most metrics records that one refresh reads. The next refresh continues from there.
 const LINES: usize = 20_000;
 
@@ -33,6 +33,11 @@ pub(super) struct CachedRun {
 }
 
 impl CachedRun {
+    /// Makes the next request refresh the view.
+    pub(super) fn invalidate(&mut self) {
+        self.seen = None;
+    }
+
     /// Returns the run's view, refreshing it if it is out of date.
     pub(super) async fn refresh(&mut self, handle: &RunHandle, store: &Arc<Store>) -> Arc<RunView> {
         let (next, ended) = *handle.log.borrow();

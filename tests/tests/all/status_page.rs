@@ -405,7 +405,7 @@ async fn with_tls_only_operators_and_observers_read() {
     for role in [Role::Worker, Role::Peer] {
         let reply = site.get(role, "anna", "/metrics").await;
         assert!(
-            reply.status == 403 && reply.body.contains("for operators and observers"),
+            reply.status == 403 && reply.body.contains("it is for: operator, observer"),
             "{role}: {reply:?}"
         );
     }

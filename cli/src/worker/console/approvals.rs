@@ -127,7 +127,7 @@ fn lists(config: &Config, reviews: &[ConsentReview], query: &Form) -> Result<Mar
 }
 
 fn origin(review: &ConsentReview) -> String {
-    let (project, data) = ("default", &review.spec.data.name);
+    let (project, data) = (spec::project::project(&review.spec), &review.spec.data.name);
     format!("Project {project}, data set {data}, received {}", table::instant(review.received))
 }
 

@@ -48,7 +48,8 @@ pub fn comparison_page(
             h2 { "Latest values" }
             div class="scroll" { table id="latest" {
                 tr {
-                    th { "run" } th { "state" } th { "algorithm" } th class="n" { "rounds" }
+                    th { "run" } th class="optional" { "state" } th class="optional" { "algorithm" }
+                    th class="n optional" { "rounds" }
                     @for metric in &metrics { (metric_heading(&metric.name)) }
                 }
                 @for (index, (run, colour)) in runs.iter().zip(PALETTE).enumerate() {
@@ -58,8 +59,8 @@ pub fn comparison_page(
                     });
                     tr class=[coverage.is_some().then_some("continued")] {
                         td class="id" { (swatch(colour)) a href=(format!("./runs/{}", summary.id)) { (summary.id) } }
-                        td { (state_label(summary.state)) } td { (summary.algorithm) }
-                        td class="n" { (crate::describe::committed_rounds(summary, " of ")) }
+                        td class="optional" { (state_label(summary.state)) } td class="optional" { (summary.algorithm) }
+                        td class="n optional" { (crate::describe::committed_rounds(summary, " of ")) }
                         @for metric in &metrics {
                             td class="n" { (or_dash(metric.latest(&run.points), |value| metric.unit.format(value))) }
                         }

@@ -70,8 +70,8 @@ pub fn run_page(detail: &RunDetailView, evaluations: &RunEvaluations, additions:
         (additions.notices)
         @if let Some(report) = &run.report { (card(&report_section(report))) }
         (card(&result_sections(detail, evaluations)))
-        @if has_curves { div class="card" { h2 { "Curves" } (run_charts(run, evaluations)) } }
         (card(&additions.downloads))
+        @if has_curves { div class="card" { h2 { "Curves" } (run_charts(run, evaluations)) } }
         div class="columns" {
             div class="card" { h2 { "Summary" } (summary_section(run, &detail.spec, evaluations)) }
             @if let Some(privacy) = &run.privacy { (card(&privacy_section(privacy, &detail.spec["privacy"]))) }
@@ -260,7 +260,7 @@ fn lines(events: &[LogEntry]) -> Markup {
             @for event in events.iter().rev() {
                 tr {
                     td class="n" data-label="event" { (event.sequence) } td class="id dim" { (instant(event.time_ms / 1000)) }
-                    td class="w" { (event.text) }
+                    td class="w" { (with_code(&event.text)) }
                 }
             }
         } }
