@@ -151,6 +151,9 @@ class LocalFederation(Client):
         single_use: bool = False,
         sign_weights: bool = False,
         base: str | os.PathLike[str] | None = None,
+        project: str | None = None,
+        description: str | None = None,
+        tags: str | Sequence[str] = (),
     ) -> Run:
         """Waits up to a minute for the workers to connect, so that all take part from the first round, and submits.
 
@@ -163,6 +166,9 @@ class LocalFederation(Client):
             single_use: Whether each site accepts the signature only once.
             sign_weights: Whether the signature covers `weights`, or else the weights that follow from the seed.
             base: A folder with the base model of the adapter in `weights`. The default is the cache or hub.
+            project: The run's project, instead of `project` in the settings.
+            description: The purpose of the run, instead of `description` in the settings.
+            tags: Labels for filtering, instead of `tags` in the settings.
 
         Returns:
             The new run.
@@ -177,6 +183,9 @@ class LocalFederation(Client):
             single_use=single_use,
             sign_weights=sign_weights,
             base=base,
+            project=project,
+            description=description,
+            tags=tags,
         )
 
     def _wait_for_workers(self) -> None:

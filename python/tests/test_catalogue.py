@@ -59,7 +59,7 @@ def test_entries_pass_the_policy_and_the_disclosure_record_and_reach_projects_th
     assert list(client.catalogue("ward", project="onco").columns("ward")) == ["relay.a"]
     assert client.catalogue(project="small").entries == []
     text = processes.run("starling", "catalogue")
-    assert "\x1b" not in text and ["unit", "category", "–"] in map(str.split, text.splitlines())
+    assert "\x1b" not in text and ["unit", "category", "\N{EN DASH}"] in map(str.split, text.splitlines())
 
     [recorded] = sites.query("worker", "history", "--config", "a.toml")
     assert (recorded["run"], recorded["columns"]) == ("catalogue", ["crp", "unit"])

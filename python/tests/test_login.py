@@ -1,4 +1,4 @@
-"""Members get certificates from join tokens or from a real OpenID Connect provider, and have only their projects' roles."""
+"""Members get certificates from join tokens or an OpenID Connect provider, and have only their projects' roles."""
 
 import json
 import re

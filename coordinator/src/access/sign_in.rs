@@ -35,7 +35,7 @@ const TOKEN_BYTES: usize = 64 << 10;
 pub(crate) struct SignIn {
     provider: Option<(ProviderSettings, Provider)>,
     /// The address of the web pages, with a trailing slash.
-    page_url: Option<String>,
+    pub(crate) page_url: Option<String>,
     pub(crate) links: OneTimeLinks<Identity>,
     /// Serialises changes to people's records.
     recording: Mutex<()>,
@@ -241,4 +241,56 @@ pub(crate) async fn create_link(access: &AccessControl, peer: &RemotePeer) -> Re
     access.audit(audit_note(peer, AuditAction::TokenCreated, "a sign-in link for a browser")).await?;
     let url = link_url(base, &access.sign_in.links.issue(identity.clone()));
     Ok(SignInLink { url, expires: Clock::wall_s() + LINK_LIFETIME.as_secs() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Config, TlsConfig,
+        access::audit::AuditNote,
+        projects::{Membership, Project, ProjectRole},
+        store::{Store, projects::save_project},
+    };
+    use identity::{CertificateAuthority, ValidityPeriod};
+
+    #[test]
+    fn an_id_token_works_once_even_after_a_restart_and_only_while_it_is_fresh() {
+        let folder = tempfile::tempdir().unwrap();
+        let (now, file) = (Clock::wall_s(), folder.path().join("authority.pem"));
+        let authority = CertificateAuthority::create("test", ValidityPeriod::lasting(now, 90_000)).unwrap();
+        authority.save(&file).unwrap();
+        let config = Config { tls: Some(TlsConfig::new(file)), ..Config::default() };
+        let open = || {
+            let store = Store::open(&folder.path().join("data")).unwrap();
+            AccessControl::open(&config, Arc::new(store), Clock::new()).unwrap()
+        };
+        let admit = |access: &AccessControl, token, issued_s| {
+            let person = Person {
+                issuer: "https://login.example.org".into(),
+                subject: "ada".into(),
+                username: None,
+                name: None,
+                email: None,
+                groups: vec!["g".into()],
+                issued_s,
+                expires_s: now + 3_600,
+            };
+            admit_person(access, ([127, 0, 0, 1], 1).into(), &person, Some(token)).map_err(|why| why.code())
+        };
+        let access = open();
+        let members =
+            [("group:g".into(), Membership { role: ProjectRole::Viewer, subject: String::new() })].into();
+        let project = Project { name: "p".into(), members, ..Project::default() };
+        let note = AuditNote::by_coordinator(AuditAction::Submitted, "p");
+        save_project(&access.store, "p", Some(project), (note, "project_created")).unwrap();
+        admit(&access, "header.first.signature", now).unwrap();
+        drop(access);
+
+        let (access, refused) = (open(), Err(tonic::Code::Unauthenticated));
+        assert_eq!(admit(&access, "header.first.signature", now), refused);
+        assert_eq!(admit(&access, "header.first.another-signature", now), refused);
+        assert_eq!(admit(&access, "header.old.signature", now - TOKEN_AGE_S - 1), refused);
+        admit(&access, "header.second.signature", now).unwrap();
+    }
 }

@@ -264,11 +264,11 @@ impl Session {
         }
         match order {
             CoordinatorCommand::Assign(assignment) => {
-                self.scheduler_for(&assignment.run, Some(&assignment.spec)).assign(*assignment, out)
+                self.scheduler_for(&assignment.run, Some(&assignment.spec)).assign(*assignment, out);
             }
             CoordinatorCommand::Evaluate(evaluation) => self.scheduler.evaluate(*evaluation, out),
             CoordinatorCommand::Open(opening) => {
-                self.scheduler_for(&opening.run, Some(&opening.spec)).open(*opening, out)
+                self.scheduler_for(&opening.run, Some(&opening.spec)).open(*opening, out);
             }
             CoordinatorCommand::FinalModel(model) => self.scheduler.keep_model(*model, out),
             CoordinatorCommand::Closed { run, round, included } => {
