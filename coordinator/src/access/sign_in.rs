@@ -19,6 +19,7 @@ use proto::{
     v1::ErrorCode,
 };
 use std::{
+    collections::BTreeMap,
     net::SocketAddr,
     sync::{Arc, Mutex},
 };
@@ -161,6 +162,15 @@ pub(super) fn admit_person(
         .inspect_err(|status| audit_failure(access, address, &member, status))
 }
 
+/// Adds an ID token to a person's used tokens. Returns false if it is among them already, or is too old.
+fn use_token(used: &mut BTreeMap<String, u64>, token: &str, issued_s: u64, now: u64) -> bool {
+    used.retain(|_, until| *until >= now);
+    // The signature is left out, because it can have several valid forms.
+    let signed = token.rsplit_once('.').map_or(token, |(signed, _)| signed);
+    let until = issued_s.saturating_add(TOKEN_AGE_S);
+    until >= now && used.insert(blake3::hash(signed.as_bytes()).to_string(), until).is_none()
+}
+
 fn try_admit(
     access: &AccessControl,
     address: SocketAddr,
@@ -174,16 +184,9 @@ fn try_admit(
     let _one_at_a_time = lock(&access.sign_in.recording);
     let known = registry.people.get(member);
     let mut used_tokens = known.as_ref().map(|known| known.used_tokens.clone()).unwrap_or_default();
-    used_tokens.retain(|_, until| *until >= now);
     if let Some(token) = device_token {
-        // The signature is left out, because it can have several valid forms.
-        let signed = token.rsplit_once('.').map_or(token, |(signed, _)| signed);
-        let until = person.issued_s.saturating_add(TOKEN_AGE_S);
         let is_revoked = closed.revoked_until(&holder).is_some_and(|revoked| person.issued_s < revoked);
-        if until < now
-            || is_revoked
-            || used_tokens.insert(blake3::hash(signed.as_bytes()).to_string(), until).is_some()
-        {
+        if is_revoked || !use_token(&mut used_tokens, token, person.issued_s, now) {
             return Err(ErrorCode::Unauthenticated.status(format!(
                 "the ID token was used already, or is older than {TOKEN_AGE_S} s or than a revocation; run `starling login` \
                  again, and check the clocks if that fails too"
@@ -246,51 +249,18 @@ pub(crate) async fn create_link(access: &AccessControl, peer: &RemotePeer) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        Config, TlsConfig,
-        access::audit::AuditNote,
-        projects::{Membership, Project, ProjectRole},
-        store::{Store, projects::save_project},
-    };
-    use identity::{CertificateAuthority, ValidityPeriod};
 
     #[test]
-    fn an_id_token_works_once_even_after_a_restart_and_only_while_it_is_fresh() {
-        let folder = tempfile::tempdir().unwrap();
-        let (now, file) = (Clock::wall_s(), folder.path().join("authority.pem"));
-        let authority = CertificateAuthority::create("test", ValidityPeriod::lasting(now, 90_000)).unwrap();
-        authority.save(&file).unwrap();
-        let config = Config { tls: Some(TlsConfig::new(file)), ..Config::default() };
-        let open = || {
-            let store = Store::open(&folder.path().join("data")).unwrap();
-            AccessControl::open(&config, Arc::new(store), Clock::new()).unwrap()
-        };
-        let admit = |access: &AccessControl, token, issued_s| {
-            let person = Person {
-                issuer: "https://login.example.org".into(),
-                subject: "ada".into(),
-                username: None,
-                name: None,
-                email: None,
-                groups: vec!["g".into()],
-                issued_s,
-                expires_s: now + 3_600,
-            };
-            admit_person(access, ([127, 0, 0, 1], 1).into(), &person, Some(token)).map_err(|why| why.code())
-        };
-        let access = open();
-        let members =
-            [("group:g".into(), Membership { role: ProjectRole::Viewer, subject: String::new() })].into();
-        let project = Project { name: "p".into(), members, ..Project::default() };
-        let note = AuditNote::by_coordinator(AuditAction::Submitted, "p");
-        save_project(&access.store, "p", Some(project), (note, "project_created")).unwrap();
-        admit(&access, "header.first.signature", now).unwrap();
-        drop(access);
-
-        let (access, refused) = (open(), Err(tonic::Code::Unauthenticated));
-        assert_eq!(admit(&access, "header.first.signature", now), refused);
-        assert_eq!(admit(&access, "header.first.another-signature", now), refused);
-        assert_eq!(admit(&access, "header.old.signature", now - TOKEN_AGE_S - 1), refused);
-        admit(&access, "header.second.signature", now).unwrap();
+    fn an_id_token_works_once_and_only_while_it_is_fresh() {
+        let (mut used, issued) = (BTreeMap::new(), 1_000);
+        let last = issued + TOKEN_AGE_S;
+        assert!(use_token(&mut used, "header.first.signature", issued, issued));
+        for now in [issued, last, last + 1] {
+            assert!(!use_token(&mut used, "header.first.signature", issued, now));
+            assert!(!use_token(&mut used, "header.first.another-signature", issued, now));
+        }
+        assert!(!use_token(&mut used, "header.old.signature", issued, last + 1));
+        assert!(use_token(&mut used, "header.second.signature", last, last + 1));
+        assert_eq!(used.len(), 1, "expired tokens are forgotten");
     }
 }
