@@ -80,7 +80,7 @@ pub(super) fn state_for(
         return Ok(Ok(None));
     }
     let ProjectLedger { journal, account, source } = project_ledger(store, whole, &project)?;
-    charge_account(store, &journal, || Ok(account), (record, charge), &source)
+    charge_account(store, &journal, || Ok(account), record, charge, &source)
 }
 
 pub(super) fn save(
@@ -162,7 +162,11 @@ mod tests {
         assert_eq!(charge(&store, &start(&store, "b", 2, 1), 1), None);
         assert_eq!(store.journal("d").unwrap().unwrap().ledger().events().len(), 2, "both share one ledger");
         first.state = StoredRunState::Cancelled {};
+        for key in ["r-1/a", "r-10/a", "a"] {
+            store.set_quarantine(key, true).unwrap();
+        }
         delete_run_rows(&store, &first, note(), 0).unwrap();
+        assert_eq!(Vec::from_iter(store.quarantined().unwrap()), ["a", "r-10/a"]);
         drop(store);
 
         let (store, backup) = (place.open(), tempfile::tempdir().unwrap());

@@ -51,7 +51,8 @@ pub(super) fn charge_account(
     store: &Store,
     journal: &PrivacyJournal,
     account: impl FnOnce() -> Result<BudgetAccount, StoreError>,
-    (record, charge): (&RunRecord, &LedgerCharge),
+    record: &RunRecord,
+    charge: &LedgerCharge,
     source: &str,
 ) -> Result<Result<Option<BudgetState>, String>, StoreError> {
     let Some(event) = charge.event.as_ref().filter(|_| !journal.is_charged(&record.id, charge.round)) else {

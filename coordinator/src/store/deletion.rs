@@ -65,14 +65,15 @@ pub(crate) fn delete_run_rows(
     note: AuditNote,
     time_ms: u64,
 ) -> Result<(), StoreError> {
-    let id = record.id.as_str();
+    let (id, quarantines) = (record.id.as_str(), store.quarantined()?);
     let transaction = store.database.begin_write()?;
     let tombstone = Tombstone::new(record, run_index::has_descendant(store, id)?);
     transaction.remove(RUNS, id)?;
     transaction.remove(RUN_FILES, id)?;
-    // `~` follows every character of a worker's name.
-    let [first, last] = ["", "~"].map(|worker| format!("{id}/{worker}"));
-    transaction.delete(QUARANTINE.id, first.as_str().into(), last.as_str().into())?;
+    let prefix = format!("{id}/");
+    for key in quarantines.iter().filter(|key| key.starts_with(&prefix)) {
+        transaction.remove(QUARANTINE, key.as_str())?;
+    }
     transaction.remove(META, &super::csv_headers::key(id))?;
     for table in [EVENTS, METRICS, EVALUATIONS] {
         transaction.delete(table.id, (id, 0).into(), (id, u64::MAX).into())?;

@@ -126,7 +126,7 @@ impl Store {
             Err(refusal) => return Ok(ReleaseOutcome::Refused(refusal)),
         };
         let account = || self.budget_account(&journal);
-        let state = budget::charge_account(self, &journal, account, (record, payment), BUDGET_SOURCE)?;
+        let state = budget::charge_account(self, &journal, account, record, payment, BUDGET_SOURCE)?;
         let (state, allowance) = match (state, allowances::state_for(self, &journal, record, payment)?) {
             (Ok(state), Ok(allowance)) => (state, allowance),
             (Err(refusal), _) | (_, Err(refusal)) => return Ok(ReleaseOutcome::Refused(refusal)),

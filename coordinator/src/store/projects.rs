@@ -45,7 +45,8 @@ pub(super) fn load(database: &dyn Backend) -> Result<ProjectRegistry, StoreError
 /// Replaces or removes one row, and runs `more` in the same transaction.
 fn save_row<T: Serialize>(
     store: &Store,
-    (table, cache): (Table<&str, Vec<u8>>, &CachedTable<T>),
+    table: Table<&str, Vec<u8>>,
+    cache: &CachedTable<T>,
     name: &str,
     value: Option<T>,
     more: impl FnOnce(&dyn Writer) -> Result<(), StoreError>,
@@ -77,7 +78,7 @@ pub(crate) fn save_project(
     project: Option<Project>,
     note: ExactNote,
 ) -> Result<(), StoreError> {
-    save_row(store, (PROJECTS, &store.projects.projects), name, project, |writer| append(writer, Some(note)))
+    save_row(store, PROJECTS, &store.projects.projects, name, project, |writer| append(writer, Some(note)))
 }
 
 /// Stores the owner and the file of a run. Call this before the run's first record is written, so that the run never
@@ -88,7 +89,7 @@ pub(crate) fn save_owner(
     owner: RunOwner,
     file: Option<&str>,
 ) -> Result<(), StoreError> {
-    save_row(store, (RUN_OWNERS, &store.projects.owners), run, Some(owner), |writer| {
+    save_row(store, RUN_OWNERS, &store.projects.owners, run, Some(owner), |writer| {
         file.map_or(Ok(()), |file| writer.insert(RUN_FILES, run, file.as_bytes().to_vec()))
     })
 }
@@ -114,7 +115,7 @@ pub(crate) fn save_person(
     person: PersonRecord,
     note: ExactNote,
 ) -> Result<(), StoreError> {
-    save_row(store, (PEOPLE, &store.projects.people), name, Some(person), |writer| append(writer, Some(note)))
+    save_row(store, PEOPLE, &store.projects.people, name, Some(person), |writer| append(writer, Some(note)))
 }
 
 /// Replaces all catalogue entries of a site.
@@ -125,5 +126,5 @@ pub(crate) fn save_catalogue(
     note: Option<ExactNote>,
 ) -> Result<(), StoreError> {
     let entries = Some(entries).filter(|entries| !entries.is_empty());
-    save_row(store, (CATALOGUE, &store.projects.catalogue), site, entries, |writer| append(writer, note))
+    save_row(store, CATALOGUE, &store.projects.catalogue, site, entries, |writer| append(writer, note))
 }
