@@ -13,7 +13,7 @@ pub(crate) struct DaemonArgs {
     /// Configuration file (TOML); see worker.toml or peer.toml in deploy/samples. Optional if a training
     /// script starts this process
     #[arg(long, value_name = "FILE", required_unless_present = "name")]
-    config: Option<PathBuf>,
+    pub(crate) config: Option<PathBuf>,
     /// Name, unique within the federation or run
     #[arg(long)]
     name: Option<String>,

@@ -104,8 +104,12 @@ pub(crate) fn main(args: IdentityArgs) -> Result<(), CommandError> {
             if remote.json {
                 return output::line(holder_json(&ended));
             }
-            let cut = ended.connections;
-            output::line(format!("{} {} is revoked; {cut} connections were closed", role(kind), ended.name))
+            let cut = if ended.connections == 1 {
+                "1 connection was".to_owned()
+            } else {
+                format!("{} connections were", ended.connections)
+            };
+            output::line(format!("{} {} is revoked; {cut} closed", role(kind), ended.name))
         }),
         IdentityCommand::Renew { remote } => lifecycle::runtime()?.block_on(renew(&remote)),
         IdentityCommand::Enrol { token, name, to, coordinator, json } => {

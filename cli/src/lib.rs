@@ -131,6 +131,7 @@ pub fn command() -> clap::Command {
 
 /// Parses the command line, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
+    ::worker::code::run_launcher_if_requested();
     allocator::settle();
     proto::build_info::set_version(VERSION);
     let cli = match command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches)) {

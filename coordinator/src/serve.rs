@@ -249,6 +249,7 @@ pub(crate) async fn serve_store(
         arrivals: Arc::default(),
         compared: Arc::default(),
         checks: Arc::default(),
+        code_uploads: Arc::default(),
         relay,
     };
     resume_runs(&service)?;

@@ -24,6 +24,8 @@ pub enum AlertKind {
     RecordsIncomplete,
     /// The run cannot continue until a disconnected worker returns.
     WorkerMissing,
+    /// Sites have installed different code for a custom model.
+    CodeMismatch,
 }
 
 impl AlertKind {
@@ -43,6 +45,7 @@ impl AlertKind {
             Self::AnalysisPaused => "analysis_paused",
             Self::RecordsIncomplete => "records_incomplete",
             Self::WorkerMissing => "worker_missing",
+            Self::CodeMismatch => "code_mismatch",
         }
     }
 }

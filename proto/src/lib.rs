@@ -13,6 +13,7 @@ pub mod build_info;
 #[doc(hidden)]
 pub mod catalogue;
 pub mod chunk;
+pub mod code;
 mod compat;
 pub mod confirmation;
 pub mod csv_header;

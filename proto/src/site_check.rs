@@ -31,7 +31,12 @@ impl crate::current::CheckFinding {
         let printable = |text: &str, length| {
             text.chars().take(length).map(|c| if c.is_control() { ' ' } else { c }).collect()
         };
-        Self { severity: severity.into(), topic: printable(topic, 32), message: printable(message, 2_000) }
+        let message = if topic == crate::code::TRACEBACK {
+            crate::code::tail(&crate::code::printable_lines(message), 16_000).to_owned()
+        } else {
+            printable(message, 2_000)
+        };
+        Self { severity: severity.into(), topic: printable(topic, 32), message }
     }
 
     /// Creates a finding that would stop the site or the run.

@@ -123,6 +123,7 @@ class Client:
         project: str | None = None,
         description: str | None = None,
         tags: str | Sequence[str] = (),
+        code: str | os.PathLike[str] | None = None,
     ) -> Run:
         """Validates and submits a run, without waiting for it.
 
@@ -138,13 +139,14 @@ class Client:
             project: The run's project, instead of `project` in the settings.
             description: The purpose of the run, instead of `description` in the settings.
             tags: Labels for filtering, instead of `tags` in the settings.
+            code: A folder with the code of a custom model, which is sent to the sites for their owners' approval.
 
         Returns:
             The new run.
         """
         origin = from_run and _id(from_run)
         flags: dict[str, Any] = {"weights": weights, "from": origin, "signing_key": signing_key, "base": base}
-        flags |= {"valid": valid, "single_use": single_use, "sign_weights": sign_weights}
+        flags |= {"valid": valid, "single_use": single_use, "sign_weights": sign_weights, "code": code}
         flags |= {"project": project, "description": description, "tag": _names(tags)}
         with run_file(settings) as file:
             return _parse_run(self._call(["run", "submit"], flags, file)[0])
@@ -197,6 +199,7 @@ class Client:
         sign_weights: bool = False,
         request_approval: bool = False,
         project: str | None = None,
+        code: str | os.PathLike[str] | None = None,
     ) -> SiteCheck:
         """Lists every site's problems with a run, without starting it or charging a budget.
 
@@ -210,13 +213,14 @@ class Client:
             sign_weights: Whether the signature covers `weights`, or else the weights that follow from the seed.
             request_approval: Whether to ask owners who approve each run to approve this check of their rows.
             project: The run's project, instead of `project` in the settings.
+            code: A folder with the code of a custom model. Each site trains one step on its synthetic data.
 
         Returns:
             The findings. A problem at a site does not raise an exception.
         """
         self._wait_for_workers()
         flags: dict[str, Any] = {"timeout": timeout, "weights": weights, "signing_key": signing_key, "project": project}
-        flags |= {"valid": valid, "single_use": single_use, "sign_weights": sign_weights}
+        flags |= {"valid": valid, "single_use": single_use, "sign_weights": sign_weights, "code": code}
         with run_file(settings) as file:
             command = self._command(["run", "check", "--sites"], {**flags, "request_approval": request_approval}, file)
             ended = subprocess.run([find_binary("starling"), *command], stdin=subprocess.DEVNULL, capture_output=True)

@@ -23,6 +23,7 @@ from contextlib import suppress
 from numbers import Real
 from typing import IO, Any
 
+from starling.code_digest import code_digest
 from starling.delivered.job import current_job
 from starling.errors import ErrorLog, ExitError, summarise
 from starling.metric_encoding import encode_metrics
@@ -302,7 +303,7 @@ def fit_response(result: Mapping[str, Any]) -> Json:
 def _handshake(model: Model, protocols: list[int]) -> Json:
     lowest, highest = protocols
     if lowest <= PROTOCOL <= highest:
-        return {"protocol": PROTOCOL, "can": list(model.can)}
+        return {"protocol": PROTOCOL, "can": list(model.can), "code": code_digest()}
     text = f"the package uses protocol {PROTOCOL}, the binary {lowest} to {highest}; install equal versions of both"
     return {"error": {"kind": "protocol", "text": text}}
 

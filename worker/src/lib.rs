@@ -46,7 +46,7 @@ pub use error::WorkerError;
 pub use site::catalogue;
 pub use site::people::had_person_column;
 pub use site::record_counting::describe_record_counting;
-pub use site::{admission, budget, consent, disclosures, ledger, policy, results};
+pub use site::{admission, budget, code, consent, disclosures, ledger, policy, results};
 pub use trainers::{ParentProcess, Trainers};
 pub use training::{Train, objective};
 // Re-exported under their former paths, for compatibility.

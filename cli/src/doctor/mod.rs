@@ -264,7 +264,15 @@ async fn worker(file: &Path, beside_coordinator: bool) -> Vec<CheckResult> {
         }
         secure::check(&mut report, settings, beside_coordinator || secure::has_local_coordinator(&config));
     }
-    if config.datasets.is_empty() {
+    let confinement = ::worker::code::check_confinement(&config);
+    match &confinement {
+        Some(Ok(name)) => report.ok("delivered code", format!("a test process ran confined by {name}")),
+        Some(Err(why)) => {
+            report.fail("delivered code", why, "runs with delivered code are declined until this is fixed");
+        }
+        None => {}
+    }
+    if config.datasets.is_empty() && confinement.is_none() {
         let advice = "add a [data.NAME] section for each data set that this machine has";
         report.warn("data", "no data set is configured, so no run can train here", advice);
     }

@@ -1,6 +1,7 @@
 //! `starling run`: submits, watches and controls runs, and exports their results.
 
 mod check;
+mod code;
 mod delete;
 pub(crate) mod export;
 mod follow;
@@ -11,6 +12,7 @@ mod report;
 pub(crate) mod signature_terms;
 pub(crate) mod signing;
 mod status;
+mod submit;
 mod upload;
 mod watch;
 pub(crate) mod weights;
@@ -23,18 +25,11 @@ use crate::{
     describe,
     exit::CommandError,
     lifecycle, output, plot,
-    pretrained::{BaseModelArgs, ConversionArgs, Format},
-    privacy::warn_if_run_delta_too_large,
-    provider::print_provider_cost,
-    run_file::{locate, read_with_defaults},
+    pretrained::{ConversionArgs, Format},
 };
 use clap::Subcommand;
-use proto::{
-    analysis::ALGORITHM,
-    spec::RunSpec,
-    v1::{RunCommand, submit_run_from_request::First},
-};
-use std::path::{Path, PathBuf};
+use proto::{analysis::ALGORITHM, spec::RunSpec, v1::RunCommand};
+use std::path::PathBuf;
 
 /// Submits, watches and controls runs.
 #[derive(Debug, clap::Args)]
@@ -99,30 +94,8 @@ enum RunSubcommand {
     /// Validates a run file and submits it to the coordinator.
     ///
     /// JSON fields: the same as `run list`. With --watch, events follow as in `run watch`.
-    Submit {
-        /// Run file (TOML); see deploy/samples/run.toml
-        file: PathBuf,
-        /// Follows the run until it ends
-        #[arg(long)]
-        watch: bool,
-        /// Initial weights (safetensors), as written by `starling.torch.save` or `run export`, or a PEFT adapter
-        #[arg(long, value_name = "FILE")]
-        weights: Option<PathBuf>,
-        #[command(flatten)]
-        base: BaseModelArgs,
-        /// Starts from the latest model of another run
-        #[arg(long, value_name = "RUN", conflicts_with = "weights")]
-        from: Option<String>,
-        /// Signs the run file with this key from `run key create`, for sites that list their submitters
-        #[arg(long, value_name = "FILE", env = signing::KEY_VARIABLE)]
-        signing_key: Option<PathBuf>,
-        #[command(flatten)]
-        terms: signature_terms::TermsArgs,
-        #[command(flatten)]
-        labels: metadata::LabelArgs,
-        #[command(flatten)]
-        remote: RemoteArgs,
-    },
+    Submit(Box<submit::SubmitArgs>),
+    Code(code::CodeArgs),
     Copy(metadata::CopyArgs),
     /// Signs an existing run.
     ///
@@ -252,23 +225,8 @@ pub(crate) fn main(args: RunArgs) -> Result<(), CommandError> {
 async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
     match what {
         RunSubcommand::Check(args) => check::main(&args).await,
-        RunSubcommand::Submit { file, watch, weights, base, from, signing_key, terms, labels, remote } => {
-            if weights.is_none() {
-                base.refuse_without_weights()?;
-            }
-            let begins = match (weights, from) {
-                (Some(file), _) => InitialWeightsSource::File(file, base),
-                (None, Some(run)) if terms.sign_weights => {
-                    return Err(CommandError::usage(format!(
-                        "--sign-weights needs your own copy of the weights; use `starling run export {run}` and --weights"
-                    )));
-                }
-                (None, Some(run)) => InitialWeightsSource::Run(run),
-                (None, None) => InitialWeightsSource::Alone,
-            };
-            let run = submit(&file, begins, signing_key.as_deref(), &terms, &labels, &remote).await?;
-            if watch { watch::watch(&run, 0, &remote).await } else { Ok(()) }
-        }
+        RunSubcommand::Submit(args) => submit::main(&args).await,
+        RunSubcommand::Code(args) => code::show(&args).await,
         RunSubcommand::Sign { one, args } => signing::sign(&one.run, &args, &one.remote).await,
         RunSubcommand::Key(command) => signing::key(&command),
         RunSubcommand::Copy(args) => metadata::copy(args).await,
@@ -293,67 +251,6 @@ async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
         RunSubcommand::Report(args) => html_report::write(args).await,
         RunSubcommand::Plot { one, output } => draw(&one, &output).await,
     }
-}
-
-/// The source of a submitted run's initial weights.
-enum InitialWeightsSource {
-    /// The initialisation that the run file specifies.
-    Alone,
-    /// The weights in a file.
-    File(PathBuf, BaseModelArgs),
-    /// The newest model of a run.
-    Run(String),
-}
-
-/// Submits a run file to the coordinator and returns the run's ID.
-async fn submit(
-    file: &Path,
-    begins: InitialWeightsSource,
-    key: Option<&Path>,
-    terms: &signature_terms::TermsArgs,
-    labels: &metadata::LabelArgs,
-    remote: &RemoteArgs,
-) -> Result<String, CommandError> {
-    let (mut text, mut spec, defaults) = read_with_defaults(file)?;
-    labels.apply(&mut text, &mut spec)?;
-    crate::pretrained::check_template(&spec)?;
-    defaults.note().into_iter().for_each(output::note);
-    let key = key.map(signing::load_key).transpose()?;
-    warn_if_run_delta_too_large(&spec, spec.cohort.population);
-    print_provider_cost(&spec);
-    let mut operator = OperatorConnection::connect(&remote.target).await?;
-    let sign = |text: &str, weights: Option<&_>| {
-        let sign = |key| terms.sign(key, &RunSpec::from_toml(text).map_err(CommandError::usage)?, weights);
-        key.as_ref().map(sign).transpose()
-    };
-    let (signature, first) = match begins {
-        InitialWeightsSource::Alone => (sign(&text, None)?, None),
-        InitialWeightsSource::Run(run) => (sign(&text, None)?, Some(First::Run(run))),
-        InitialWeightsSource::File(file, base) => {
-            let weights::InitialWeightsFile { model, schema } = base.initial_weights(&file, &spec)?;
-            adopt_schema_of_weights(&mut text, &mut spec, schema)?;
-            let signature = sign(&text, Some(&model))?;
-            let digest = upload::upload_weights(&mut operator, model, !remote.json).await?;
-            (signature, Some(First::Weights(digest)))
-        }
-    };
-    let run = match (signature, first) {
-        (Some(signature), first) => signing::submit(&mut operator, text, first, signature).await,
-        (None, Some(first)) => operator.submit_from(text, first).await,
-        (None, None) => operator.submit(text).await,
-    };
-    let run = run.map_err(|error| locate(file, error))?;
-    run.notes.iter().for_each(|note| output::note(format!("note: {note}")));
-    if remote.json {
-        output::line(describe::run_json(&run))?;
-    } else if let Some(study) = spec::study(&spec) {
-        output::line(format!("submitted {}: `{}` analysis", run.id, study.kind_names()))?;
-    } else if spec.pipeline().is_evaluation() {
-        output::line(format!("submitted {}: evaluation without training", run.id))?;
-    } else {
-        output::line(format!("submitted {}: {} rounds of {}", run.id, run.rounds, run.algorithm))?;
-    }
-    Ok(run.id)
 }
 
 /// Keeps the schema that initial weights were trained with, so that their inputs keep their meaning.

@@ -39,6 +39,9 @@ pub(super) struct SignArgs {
     /// Project of the run, if it was submitted with --project
     #[arg(long, value_name = "NAME")]
     project: Option<String>,
+    /// Your own copy of the code, if the run was submitted with --code
+    #[arg(long, value_name = "DIR")]
+    code: Option<PathBuf>,
     /// Signing key from `run key create`
     #[arg(long, value_name = "FILE", env = KEY_VARIABLE)]
     signing_key: PathBuf,
@@ -116,12 +119,15 @@ pub(super) async fn submit(
 
 /// Signs the run file of an existing run.
 pub(super) async fn sign(run: &str, args: &SignArgs, remote: &RemoteArgs) -> Result<(), CommandError> {
-    let SignArgs { file, project, signing_key, terms, weights, base } = args;
+    let SignArgs { file, project, code, signing_key, terms, weights, base } = args;
     if weights.is_none() {
         base.refuse_without_weights()?;
     }
     let (mut text, mut spec, defaults) = read_with_defaults(file)?;
     super::metadata::LabelArgs::from_project(project.clone()).apply(&mut text, &mut spec)?;
+    if let Some(folder) = code {
+        super::code::name_in_run_file(&super::code::pack(folder, file, &spec)?, &mut text, &mut spec)?;
+    }
     let key = load_key(signing_key)?;
     let mut operator = OperatorConnection::connect(&remote.target).await?;
     let detail = operator.show(run).await?;

@@ -33,6 +33,12 @@ impl ApprovalArgs {
         layers.flag("state_dir", self.state_dir.as_ref()).extract_site()
     }
 
+    /// Returns these flags, for a suggested command.
+    pub(super) fn flags(&self) -> String {
+        let state_dir = self.state_dir.as_ref().map(|folder| format!(" --state-dir {}", folder.display()));
+        format!("--config {}{}", self.config.display(), state_dir.unwrap_or_default())
+    }
+
     /// Returns the configuration with the folder of the ledgers as its state directory.
     pub(super) fn at_ledgers(&self, config: &Config) -> Result<Config, CommandError> {
         let state_dir =
@@ -94,6 +100,7 @@ fn as_json(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
         "decisions": review.decisions(config).map_err(|error| failure(&error, FailureCode::Data))?,
         "id": review.id, "run": review.run, "state": review.state.label(), "received": review.received,
         "submitter": review.submitter, "trains": trains, "reads": reads, "sends": sends,
+        "code": ::worker::code::review(config, &review.spec).as_ref().map(super::code::review_json),
         // Convert through text, so that 32-bit floats keep their written form.
         "spec": serde_json::from_str::<Value>(&review.spec.to_json()).unwrap_or_default(),
     }))
@@ -112,8 +119,7 @@ fn as_text(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
     let RunSummary { trains, reads, sends } = RunSummary::for_review(&site.at_ledgers(config)?, review);
     let ConsentReview { id, run, state, received, .. } = review;
     let bullets = |lines: Vec<String>| lines.join("\n  - ");
-    let state_dir = site.state_dir.as_ref().map(|folder| format!(" --state-dir {}", folder.display()));
-    let flags = format!("--config {}{}", site.config.display(), state_dir.unwrap_or_default());
+    let flags = site.flags();
     let mut lines = vec![
         format!("Run {run}: {}, received {}", state.label(), table::instant(*received)),
         signature_text(review),
@@ -121,6 +127,7 @@ fn as_text(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
         format!("It reads:\n  - {}", bullets(reads)),
         format!("What leaves this site:\n  - {}", bullets(sends)),
     ];
+    lines.extend(::worker::code::review(config, &review.spec).as_ref().map(super::code::review_text));
     for record in review.decisions(config).map_err(|error| failure(&error, FailureCode::Data))? {
         let verb = if record.is_approved { "Approved" } else { "Refused" };
         let (time, digest) = (table::instant(record.time), &record.digest);

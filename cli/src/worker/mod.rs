@@ -2,6 +2,7 @@
 
 mod approval;
 mod catalogue;
+mod code;
 mod console;
 mod devices;
 pub(crate) mod final_model_link;
@@ -78,6 +79,8 @@ enum WorkerCommand {
         #[command(flatten)]
         remote: RemoteArgs,
     },
+    #[command(subcommand)]
+    Code(code::CodeCommand),
     Console(console::ConsoleArgs),
     /// Publishes and withdraws descriptions of the local worker's data sets
     #[command(subcommand)]
@@ -98,7 +101,7 @@ enum WorkerCommand {
     ///
     /// Shows what each run would read and what would leave the site.
     ///
-    /// JSON fields (one object per run): id, run, state, received, submitter, trains, reads, sends, spec,
+    /// JSON fields (one object per run): id, run, state, received, submitter, trains, reads, sends, code, spec,
     /// decisions (is_approved, digest, time, account, approver, in_console).
     Pending {
         /// Also shows the runs that were approved or refused
@@ -169,6 +172,7 @@ enum WorkerCommand {
 pub(crate) fn main(args: WorkerArgs) -> Result<(), CommandError> {
     match args.ask {
         Some(WorkerCommand::Devices { json }) => devices::main(json),
+        Some(WorkerCommand::Code(command)) => code::main(command),
         Some(WorkerCommand::Console(args)) => console::main(args),
         Some(WorkerCommand::Catalogue(command)) => catalogue::main(command),
         Some(WorkerCommand::History(args)) => history::main(&args),
@@ -205,6 +209,9 @@ fn serve(args: &WorkerDaemonArgs) -> Result<(), CommandError> {
     let layers = layers.flag("final_model", args.final_model.as_ref());
     let mut config = configure(&layers.flag("until_done", args.until_done.then_some(true)))?;
     final_model_link::apply(args.final_model_link.as_deref(), &mut config.final_model)?;
+    if let Some(file) = &args.daemon.config {
+        ::worker::code::hide_from_code(&mut config, file);
+    }
     tracing::info!(name = %config.name, coordinator = config.coordinator, "starting");
     missing_data::warn(&config.datasets);
     let stop = CancellationToken::new();

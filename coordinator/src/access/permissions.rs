@@ -43,6 +43,8 @@ const RULES: &[(&str, AllowedCallers)] = &[
     ("/starling.v1.Operator/SubmitSignedRun", members(Action::Submit)),
     ("/starling.v1.Operator/CheckSites", members(Action::Submit)),
     ("/starling.v1.Operator/OfferWeights", members(Action::Submit)),
+    ("/starling.v1.Operator/UploadCode", members(Action::Submit)),
+    ("/starling.v1.Operator/ReadRunCode", members(Action::Export)),
     // A dry run only reads.
     ("/starling.v1.Operator/CopyRun", members(Action::Read)),
     ("/starling.v1.Operator/SignRun", members(Action::Control)),

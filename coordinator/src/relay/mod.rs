@@ -189,6 +189,7 @@ impl Relay {
             | Body::Mask(_)
             | Body::SumScores(_)
             | Body::Check(_)
+            | Body::Code(_)
             | Body::Close(_)
             | Body::Open(_) => None,
         };

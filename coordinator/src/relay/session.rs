@@ -102,6 +102,7 @@ impl Relay {
             RELAYED_RELEASE_REPORTS,
             proto::score_sums::RELAYED,
             proto::site_check::RELAYED,
+            proto::code::RELAYED,
         ]
         .map(str::to_owned)
         .into_iter()

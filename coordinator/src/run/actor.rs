@@ -281,6 +281,11 @@ impl RunActor {
             ActorCommand::Records { worker, report } => {
                 self.alerts.note_records(&self.shared, worker, &report);
             }
+            // A digest would reveal that a site is in a secret cohort.
+            ActorCommand::InstalledCode(report) if is_hidden || !self.machine.is_connected(&report.site) => {}
+            ActorCommand::InstalledCode(report) => {
+                super::code::record_installed(&self.parts, &mut self.record, report).await;
+            }
             ActorCommand::Progress { worker, progress } => self.note_progress(worker, progress).await,
             ActorCommand::Central { round, result } => {
                 let host = self.parts.host.as_ref();

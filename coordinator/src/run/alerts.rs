@@ -123,6 +123,7 @@ impl AlertBoard {
                     || alert.is(AlertKind::ShardConflict)
                     || alert.is(AlertKind::DataMismatch)
                     || alert.is(AlertKind::RecordsIncomplete)
+                    || alert.is(AlertKind::CodeMismatch)
             });
             return Vec::new();
         }
@@ -169,8 +170,8 @@ impl AlertBoard {
 
 /// Returns the alerts that cannot be derived again, and are therefore stored while the run is active.
 pub(super) fn permanent(record: &RunRecord) -> Vec<RunAlert> {
-    let is_stored =
-        |alert: &&RunAlert| alert.is(AlertKind::DataMismatch) || alert.is(AlertKind::AnalysisPaused);
+    let kinds = [AlertKind::DataMismatch, AlertKind::AnalysisPaused, AlertKind::CodeMismatch];
+    let is_stored = |alert: &&RunAlert| kinds.iter().any(|kind| alert.is(*kind));
     record.alerts.iter().filter(is_stored).cloned().collect()
 }
 

@@ -3,7 +3,7 @@
 use super::SharedRun;
 use crate::fleet::WorkerOffers;
 use proto::spec::{
-    ExternalModel, ModelSpec, RunSpec, SpecError,
+    ExternalModel, ModelSpec, RunSpec, SpecError, code,
     plan::{RunPlan, Target},
     pretrained::is_pretrained,
     private_evaluation::is_protected,
@@ -39,7 +39,9 @@ pub(crate) fn check_offers(
     offers: &WorkerOffers,
 ) -> Result<(), Ineligibility> {
     let spec: &RunSpec = plan.spec();
-    if !has_data_or_model(spec, offers) {
+    if code::digest(spec).is_some() {
+        check_code_offer(spec, offers)?;
+    } else if !has_data_or_model(spec, offers) {
         let (what, name) = spec
             .external()
             .filter(|_| !is_pretrained(spec))
@@ -114,6 +116,29 @@ pub(crate) fn check_offers(
     }
 }
 
+/// Checks that a worker runs delivered code on the run's data. A site that seems to have that data is named if it does not.
+fn check_code_offer(spec: &RunSpec, offers: &WorkerOffers) -> Result<(), Ineligibility> {
+    let name = &spec.data.name;
+    let has_model = |model: &ExternalModel| offers.models.iter().any(|offer| offer.name == model.name);
+    let is_expected = spec.cohort.workers.is_some()
+        || offers.datasets.contains(name)
+        || spec.external().is_some_and(has_model);
+    let why = if has_data_or_model(spec, offers) {
+        if !has_capability(offers, proto::RELAYED) || has_capability(offers, proto::code::RELAYED) {
+            return Ok(());
+        }
+        "its relay's version of starling does not forward code; upgrade the relay".to_owned()
+    } else if !is_expected {
+        return Err(Ineligibility::Stranger);
+    } else if has_capability(offers, proto::code::CAPABILITY) {
+        format!("its owner has not granted `{name}` to delivered code (`policy.code.data`)")
+    } else {
+        "it does not run delivered code; its owner must set `[policy.code]`, and upgrade an older worker"
+            .to_owned()
+    };
+    Err(Ineligibility::Lacks(why))
+}
+
 /// Returns whether the run defines its rows, variables or analyses with keys that older workers reject.
 fn defines_study(spec: &RunSpec) -> bool {
     let keys = serde_json::json!(spec);
@@ -133,6 +158,9 @@ fn needs_pooled_scores(spec: &RunSpec) -> bool {
 /// Returns whether a worker offers the run's custom model, or else has its data set.
 pub(crate) fn has_data_or_model(spec: &RunSpec, offers: &WorkerOffers) -> bool {
     match &spec.model {
+        _ if code::digest(spec).is_some() => {
+            has_capability(offers, &proto::code::data_capability(&spec.data.name))
+        }
         ModelSpec::External(model) if !is_pretrained(spec) => {
             check_model_offer(spec, model, offers).is_some()
         }
@@ -177,8 +205,8 @@ pub(crate) fn check_model_offer(
     model: &ExternalModel,
     offers: &WorkerOffers,
 ) -> Option<Result<(), SpecError>> {
-    if is_pretrained(spec) {
-        // A script that accepts any model name cannot stand in for a pretrained model.
+    if is_pretrained(spec) || code::digest(spec).is_some() {
+        // An installed script cannot stand in for a pretrained model or for delivered code.
         return None;
     }
     let offer = offers.models.iter().find(|offer| offer.name == model.name || offer.name == ANY)?;

@@ -60,6 +60,7 @@ impl RunActor {
             self.approvals.forget(&worker);
             return self.join(worker).await;
         }
+        super::code::deliver(&self.parts, &self.record.spec, &worker).await;
         let offer = self.approvals.offer(&worker, &self.record, self.parts.clock.now());
         self.send(&worker, Body::Offer(offer));
         if self.approvals.has_accepted(&worker) {

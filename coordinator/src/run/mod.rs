@@ -13,6 +13,7 @@ pub(crate) mod asynchronous;
 mod background;
 mod buffer_pool;
 mod busy_workers;
+mod code;
 pub(crate) mod combine;
 mod commit;
 mod commit_lock;
@@ -170,6 +171,8 @@ pub(crate) enum ActorCommand {
     Progress { worker: String, progress: Progress },
     /// A worker reports dropped or truncated records.
     Records { worker: String, report: proto::current::RecordReport },
+    /// A site has reported the digest of the code that it installed.
+    InstalledCode(proto::current::SiteText),
     /// The central evaluation of a round is done.
     Central { round: u64, result: Result<Option<metrics::CentralEvaluation>, String> },
     /// A commit gave up waiting for the store, because the run is being cancelled. It has not written these events.

@@ -111,8 +111,10 @@ async fn delete(
     let outcome = format!("ok: deleted {cause}; rounds: {}; model: {model}", summary.committed);
     let remote_bytes = parts.store.blobs().remote_bytes(&id);
     delete_rows(run, AuditNote { subject: id.clone(), outcome, ..note }).await?;
+    let shared = std::sync::Arc::clone(&run.shared);
     let freed_bytes = blocking(parts, move |parts| {
         parts.fleet.remove_run(&id);
+        super::code::remove_if_unused(parts, &shared.spec);
         remove_released_vectors(parts).map_err(|error| {
             ErrorCode::Store.status(format!(
                 "run `{id}` is deleted, but its files cannot be removed ({error}); the coordinator tries again \

@@ -4,6 +4,7 @@ mod access;
 mod backup;
 mod best_round;
 mod catalogue;
+mod code;
 mod cohort_checks;
 mod copy;
 pub(crate) mod deleted_runs;
@@ -66,6 +67,7 @@ pub(crate) struct CoordinatorService {
     /// For each run, the round up to which workers' claims have been checked for a rollback.
     pub(crate) compared: Arc<std::sync::Mutex<BTreeMap<String, u64>>>,
     pub(crate) checks: Arc<site_check::PendingChecks>,
+    pub(crate) code_uploads: Arc<code::CodeUploads>,
     /// Present if this process is a relay for an upstream coordinator.
     pub(crate) relay: Option<Arc<Relay>>,
 }
@@ -103,5 +105,5 @@ fn peer_of<T>(request: &tonic::Request<T>) -> Result<crate::transport::RemotePee
 }
 
 fn draining() -> Status {
-    ErrorCode::Draining.status("the coordinator is shutting down")
+    ErrorCode::Draining.status("the coordinator is shutting down or handing over to a standby")
 }

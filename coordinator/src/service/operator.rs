@@ -85,6 +85,22 @@ impl Operator for CoordinatorService {
         check_sites(self, &caller, request.into_inner()).await.map(Response::new)
     }
 
+    async fn upload_code(
+        &self,
+        mut request: Request<current::CodeArchive>,
+    ) -> Result<Response<current::UploadedCode>, Status> {
+        let caller = self.caller(&mut request, Action::Submit).await?;
+        super::code::upload(self, &caller, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn read_run_code(
+        &self,
+        mut request: Request<current::RunCodeRequest>,
+    ) -> Result<Response<current::RunCode>, Status> {
+        let caller = self.caller(&mut request, Action::Export).await?;
+        super::code::read(self, &caller, request.into_inner()).await.map(Response::new)
+    }
+
     async fn sign_run(
         &self,
         mut request: Request<v1::SignRunRequest>,

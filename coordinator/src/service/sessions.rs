@@ -340,6 +340,11 @@ async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBod
             (run, helper_command(worker, round, answer, &objection))
         }
         WorkerBody::Records(report) => (report.run.clone(), ActorCommand::Records { worker, report }),
+        WorkerBody::InstalledCode(code) if !proto::spec::code::is_digest(&code.digest) => return,
+        WorkerBody::InstalledCode(code) => {
+            (code.run, ActorCommand::InstalledCode(current::SiteText { site: worker, text: code.digest }))
+        }
+        WorkerBody::Log(log) => return super::code::receive_log(service, worker, log).await,
         WorkerBody::Stored(runs) => return super::deleted_runs::report(&service.parts, worker, runs).await,
         WorkerBody::Catalogue(update) => {
             return super::catalogue::receive(&service.parts, worker, update.entries).await;

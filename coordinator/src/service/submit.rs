@@ -77,6 +77,7 @@ pub(crate) async fn validate(
     let spec = RunSpec::clone(plan.spec());
     let mut notes = check_workers(service.fleet(), &spec)?;
     check_run_limit(&service.parts, &spec)?;
+    super::code::archive_for(service, caller, &spec).await?;
     let problems = blocking(&service.parts, move |parts| {
         Ok(coordinator_problems(parts, &spec, !spec.asks_for_schema()))
     });
@@ -113,6 +114,7 @@ pub(super) async fn submit(
     let mut notes = check_workers(service.fleet(), &spec)?;
     notes.extend(check_model_to_evaluate(service.fleet(), &spec, &first)?);
     check_run_limit(&service.parts, &spec)?;
+    let code = super::code::archive_for(service, caller, &spec).await?;
     let preparing = service.clone();
     let (record, aggregator) = tokio::task::spawn_blocking(move || prepare(&preparing, spec, first))
         .await
@@ -122,7 +124,8 @@ pub(super) async fn submit(
     let event = RunEvent::Submitted { name: record.spec.name.clone() };
     let submitted = StoredEvent { sequence: 0, time_ms: Clock::unix_ms(), event };
     let note = caller.note(AuditAction::Submitted, record.id.as_str());
-    save_new_owner(&service.parts.store, caller, &record, Some(file))
+    super::code::save(&service.parts, &record.spec, code.as_deref())
+        .and_then(|()| save_new_owner(&service.parts.store, caller, &record, Some(file)))
         .and_then(|()| save_new_run(&service.parts.store, &record, &[submitted], aggregator.as_deref(), note))
         .inspect_err(|status| note_full_disk(service, status))?;
     service.parts.health.report_healthy(HealthComponent::Store);

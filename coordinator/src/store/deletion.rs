@@ -75,6 +75,7 @@ pub(crate) fn delete_run_rows(
         transaction.remove(QUARANTINE, key.as_str())?;
     }
     transaction.remove(META, &super::csv_headers::key(id))?;
+    super::code::delete_reports(&*transaction, id)?;
     for table in [EVENTS, METRICS, EVALUATIONS] {
         transaction.delete(table.id, (id, 0).into(), (id, u64::MAX).into())?;
     }

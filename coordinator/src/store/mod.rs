@@ -17,6 +17,7 @@ mod best_round;
 mod blobs;
 mod budget;
 mod chunk_pool;
+pub(crate) mod code;
 pub(crate) mod csv_headers;
 mod damage;
 mod deletion;

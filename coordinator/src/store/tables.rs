@@ -92,6 +92,8 @@ tables! {
     PEOPLE<&str, Vec<u8>> = "people", NameToBytes;
     /// The published entries of each site.
     CATALOGUE<&str, Vec<u8>> = "catalogue", NameToBytes;
+    /// Archives of delivered code, and the reports of sites about a run's code.
+    CODE<&str, Vec<u8>> = "code", NameToBytes;
     RECONCILIATION<(), Vec<u8>> = "reconciliation", SingleRow;
 }
 

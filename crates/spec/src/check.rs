@@ -101,6 +101,7 @@ impl RunSpec {
         self.name.parse::<RunId>().map_err(|error| SpecError::new("name", error.to_string()))?;
         require(self.name.len() <= 48, "name", || "expected at most 48 characters".into())?;
         crate::project::check(self)?;
+        crate::code::check(self)?;
         crate::person_bound::check(self)?;
         crate::private_evaluation::check(self)?;
         crate::schema::variables::check(self)?;

@@ -22,6 +22,7 @@ mod asynchronous;
 mod buffer_hashes;
 mod buffers;
 mod check;
+pub mod code;
 mod cohort;
 mod combiner;
 mod compat;

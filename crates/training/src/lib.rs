@@ -287,6 +287,11 @@ pub trait Train: Send {
         None
     }
 
+    /// Returns the digest of the source files of the run's custom model, if the site installed it and its process reports one.
+    fn code_digest(&mut self, _spec: &RunSpec) -> Option<String> {
+        None
+    }
+
     /// Sets the commit of a pretrained model's base for the run with the id `run`. Peers use this, because their run file
     /// does not record it.
     fn set_base_commit(&mut self, _run: &str, _commit: &str) {}

@@ -556,7 +556,9 @@ fn files_follow_the_layout(files: &[File]) -> Vec<String> {
         let parts: Vec<&str> = without_crates(path).strip_suffix(".rs")?.split('/').collect();
         match parts[..] {
             [_, "tests", _] => Some("an integration test belongs in tests/all/"),
-            [name, "build"] if name != "proto" && name != "cli" => Some("list modules by hand"),
+            [name, "build"] if name != "proto" && name != "sandbox" && name != "cli" => {
+                Some("list modules by hand")
+            }
             [.., name] if name.starts_with("tests_") || name.ends_with("_tests") => {
                 Some("unit tests belong in a module called `tests`")
             }
@@ -854,6 +856,7 @@ fn unsafe_code_is_in_the_kernels(files: &[File]) -> Vec<String> {
             "crates/engine/src/",
             "crates/kernels/src/",
             "crates/keystream/src/",
+            "crates/sandbox/src/launcher/privileges.rs",
             "crates/simd/src/",
             "crates/transformer/src/allocator.rs",
             "crates/transformer/src/ops/gpu/",

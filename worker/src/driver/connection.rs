@@ -149,6 +149,13 @@ async fn read_session(
         {
             masker.answer(request).await;
         }
+        if let Some(current::coordinator_message::Body::Code(code)) = &message.body {
+            // The code must be on disk before the offer that follows it is answered.
+            let (config, archive) = (Arc::clone(&config), code.archive.clone());
+            spawn_blocking(move || crate::code::receive(&config, &archive))
+                .await
+                .map_err(|error| error.to_string())?;
+        }
         if let Some(current::coordinator_message::Body::Check(request)) = &message.body
             && checks.try_send(QueuedCheck::new(request.clone(), out.clone())).is_err()
         {
@@ -245,6 +252,7 @@ fn capabilities(config: &Config, headers: &AnnouncedHeaders) -> Vec<String> {
         .chain(offers)
         .chain(models)
         .map(ToOwned::to_owned)
+        .chain(crate::code::capabilities(config))
         .chain(headers.capabilities.iter().cloned())
         .collect()
 }

@@ -87,6 +87,17 @@ impl JobChannel {
             .await;
     }
 
+    /// Sends the digest of a model's source files, which does not depend on the site's records.
+    pub(super) async fn report_installed_code(
+        &mut self,
+        run: &RunId,
+        digest: String,
+        cancel: &CancellationToken,
+    ) {
+        let code = proto::current::InstalledCode { run: run.to_string(), digest };
+        self.send_unchecked(Body::InstalledCode(code), cancel).await;
+    }
+
     pub(super) fn reporter(
         &self,
         run: &RunId,

@@ -18,6 +18,7 @@ mod masked_scores;
 mod private_runs;
 mod progress;
 mod relay_identity;
+mod released_logs;
 mod rollback_detection;
 mod secure;
 #[cfg(test)]
@@ -192,6 +193,9 @@ async fn run_until(
     let snapshots = crate::snapshots::SnapshotStore::new(&config, move || history.history());
     let jobs = JobRunner::new(&config, channel, trainer, descriptions, masking, Arc::clone(&snapshots));
     let catalogue = catalogue::CataloguePublisher::new(Arc::clone(&config), jobs.gateway.clone());
+    if crate::code::CodePolicy::from_config(&config).is_some() {
+        tasks.spawn(released_logs::serve(jobs.gateway.clone(), SessionWatch(line.subscribe())));
+    }
     let (checks, queued_checks) = mpsc::channel(CHECKS);
     let [(main_orders, received), (analysis_orders, questions)] = [(); 2].map(|()| mpsc::channel(1));
     tasks.spawn(jobs.for_analyses(&config, analyses).serve(questions, mpsc::channel(1).1, events.clone()));

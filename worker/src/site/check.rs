@@ -32,6 +32,8 @@ pub(crate) enum CheckDepth {
     Settings,
     Header,
     Rows,
+    /// One step of delivered code, on synthetic data.
+    Code,
 }
 
 /// Returns the findings that need no data file, and how far the check may go.
@@ -64,6 +66,19 @@ pub(crate) fn check_settings(
 
     let allowed = config.effective_policy().added_keys().checks;
     let unadmitted = if allowed == AllowedChecks::Run { CheckDepth::Settings } else { CheckDepth::Header };
+    if spec::code::digest(spec).is_some() {
+        let why = if allowed == AllowedChecks::Settings {
+            "the site's owner allows checks of the settings only (`policy.checks`)"
+        } else if !refusals.is_empty() {
+            "the site's policy must allow the run first"
+        } else if super::code::needs_review(config, spec) {
+            "the site's owner has not approved this code; ask with --request-approval, and repeat the check afterwards"
+        } else {
+            return (findings, CheckDepth::Code);
+        };
+        findings.push(CheckFinding::unchecked("code", why));
+        return (findings, CheckDepth::Settings);
+    }
     let (depth, why) = if spec.external().is_some() {
         (CheckDepth::Settings, "a custom or pretrained model opens its data only in a run")
     } else if allowed == AllowedChecks::Settings {

@@ -55,6 +55,9 @@ pub struct Description {
     /// The run's analyses, each as `KIND` or `NAME (KIND)`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub analyses: Vec<String>,
+    /// The digest of the code that the run delivered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub code: Option<String>,
 }
 
 impl Description {
@@ -70,6 +73,7 @@ impl Description {
         Self {
             person_column,
             analyses,
+            code: spec::code::digest(spec).map(str::to_owned),
             expressions: super::expressions::list(spec),
             ..Self::from_run_file(spec)
         }

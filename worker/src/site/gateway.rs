@@ -22,7 +22,7 @@ use analyses::{
     disclosure::{Figure, SiteLimits, Violation},
 };
 use proto::{
-    current::{CheckFinding, SiteCheckRequest},
+    current::{CheckFinding, SiteCheckRequest, worker_message::Body},
     digest::Digest,
     names::RunId,
     spec::{
@@ -241,6 +241,22 @@ impl DisclosureGateway {
         log.append_described(disclosure, description, None)
     }
 
+    /// Records the logs that the owner has released, and returns them for sending. Call on a blocking thread.
+    pub(crate) fn released_logs(&self) -> Vec<Checked<Body>> {
+        let release = |(run, spec, text): (RunId, RunSpec, String)| {
+            let permit = JobPermit {
+                round: None,
+                ..self.permit(&run, 0, &Arc::new(spec), JobKind::Training, None).ok()?
+            };
+            let disclosure = PendingDisclosure::text(DisclosureKind::Failure, &text);
+            let contents = Contents::without_figures("the log of delivered code, which the owner released");
+            let log = Body::Log(proto::current::ReleasedLog { run: run.to_string(), text });
+            let checked = permit.release_blocking(log, disclosure, contents).ok()?;
+            super::code::unqueue_log(&self.config, &run).ok().map(|()| checked)
+        };
+        super::code::queued_logs(&self.config).into_iter().filter_map(release).collect()
+    }
+
     fn permit(
         &self,
         run: &RunId,
@@ -420,7 +436,7 @@ impl JobPermit {
     /// Calls `read` with the site's configuration and the run file, on a thread that may block.
     pub(crate) async fn inspect<T: Send + 'static>(
         &self,
-        read: fn(&Config, &RunSpec) -> T,
+        read: impl FnOnce(&Config, &RunSpec) -> T + Send + 'static,
     ) -> Result<T, JobError> {
         let permit = self.clone();
         spawn_blocking(move || read(&permit.config, permit.plan.spec()))

@@ -12,7 +12,13 @@ const TRAINING_RECORDS: &str = "training records";
 /// Announces a job to the trainer. A pretrained model is also opened, which reads no data. Every site can therefore
 /// report a missing or different base model, even if it hides the causes of failures.
 pub(crate) fn begin_job(trainer: &mut dyn Train, run: &RunId, spec: &RunSpec) -> Result<(), JobError> {
-    trainer.begin_job(run.as_str(), spec)?;
+    match trainer.begin_job(run.as_str(), spec) {
+        // Delivered code has not started yet, so a failure to install or confine it cannot depend on records.
+        Err(TrainError::Model(text)) if spec::code::digest(spec).is_some() => {
+            return Err(JobError::Declined(DeclineReason::Model, text));
+        }
+        other => other?,
+    }
     if !spec::pretrained::is_pretrained(spec) {
         return Ok(());
     }

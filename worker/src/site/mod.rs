@@ -11,6 +11,7 @@ pub mod budget;
 #[doc(hidden)]
 pub mod catalogue;
 pub(crate) mod check;
+pub mod code;
 pub mod consent;
 pub(crate) mod data_description;
 pub(crate) mod description;

@@ -27,10 +27,12 @@ impl Config {
         !self.budgets.is_empty() || self.secure.is_some() || !self.describes_data
     }
 
-    /// Returns the name of the ledger that a run is charged to. A run cannot choose a new ledger: a built-in or
-    /// pretrained model uses that of its data set, and a custom model uses the one that the owner assigned.
+    /// Returns the name of the ledger that a run is charged to. A run cannot choose a new ledger: a built-in,
+    /// pretrained or delivered model uses that of its data set, and an installed model uses the one that the owner assigned.
     pub fn ledger_name(&self, spec: &RunSpec) -> String {
-        let Some(model) = spec.external().filter(|_| !is_pretrained(spec)) else {
+        let Some(model) =
+            spec.external().filter(|_| !is_pretrained(spec) && spec::code::digest(spec).is_none())
+        else {
             return spec.data.name.clone();
         };
         let policy = self.effective_policy();
@@ -53,7 +55,8 @@ impl Config {
         let policy = self.effective_policy();
         let models = self.models.keys().chain(policy.model_names());
         let of_models = models.map(|model| policy.ledger_of_model(model).to_owned());
-        self.datasets.keys().cloned().chain(of_models).collect()
+        let granted = policy.added_keys().code.into_iter().flat_map(|code| code.access.data.into_keys());
+        self.datasets.keys().cloned().chain(of_models).chain(granted).collect()
     }
 
     /// Binds `[budgets]` and `[policy.model]` to the custom models that the worker offers, including that of

@@ -5,6 +5,7 @@
 
 use crate::{
     Config, DataShard, WorkerError,
+    code::CodeRunner,
     initial_weights::{check_same_base, load_initial_weights},
     memory::limit_bytes,
     pretrained::PretrainedSite,
@@ -35,6 +36,8 @@ use training::{
 
 /// Model name that matches every run with a custom model.
 const ANY: &str = "*";
+/// Start of the keys of delivered code. A model's name cannot contain a slash.
+const DELIVERED: &str = "code/";
 /// Time without a job after which a run of a built-in model is released.
 const BUILT_IN_IDLE: Duration = Duration::from_mins(15);
 /// Idle time for a custom model. It is longer because the process may hold optimiser state, which a slow
@@ -65,6 +68,7 @@ struct TrainerPool {
     engine: EngineTrainer,
     custom: BTreeMap<String, ObjectiveTrainer<ModelProcess>>,
     pretrained: PretrainedSite,
+    delivered: CodeRunner,
     /// Name and shard of this worker, for the trainers of pretrained models, which are created on demand.
     worker: (String, Option<DataShard>),
     /// Memory limit for a job in bytes.
@@ -87,6 +91,13 @@ impl TrainerPool {
     /// creates its trainer.
     fn custom_key(&mut self, spec: &RunSpec) -> Result<Option<String>, TrainError> {
         let Some(model) = spec.external() else { return Ok(None) };
+        if spec::code::digest(spec).is_some() {
+            let key = self.current.as_ref().and_then(|(run, _)| delivered_key(run, spec));
+            let key = key.filter(|key| self.custom.contains_key(key));
+            return key
+                .map(Some)
+                .ok_or_else(|| TrainError::Model("delivered code runs only in a worker's job".into()));
+        }
         if is_pretrained(spec) {
             let key = PretrainedSite::process_name(spec);
             if let Entry::Vacant(entry) = self.custom.entry(key.clone()) {
@@ -111,7 +122,10 @@ impl TrainerPool {
     }
 
     fn begin_job(&mut self, run: &str, spec: &RunSpec) -> Result<(), TrainError> {
-        let key = self.custom_key(spec)?;
+        let key = match delivered_key(run, spec) {
+            Some(key) => Some(self.add_delivered(key, run, spec)?),
+            None => self.custom_key(spec)?,
+        };
         if let Some(custom) = key.as_ref().and_then(|key| self.custom.get_mut(key)) {
             memory::check_run(spec, self.memory_limit)?;
             custom.pin_base(self.base_commits.get(run).cloned());
@@ -130,6 +144,20 @@ impl TrainerPool {
         self.trainer(key.as_deref()).begin_job(run, spec)
     }
 
+    /// Creates the trainer for a run's delivered code, unless it exists. The code does not start yet.
+    fn add_delivered(&mut self, key: String, run: &str, spec: &RunSpec) -> Result<String, TrainError> {
+        if !self.custom.contains_key(&key) {
+            // The run's id may have belonged to other code or data before.
+            self.release_run(run);
+            memory::check_run(spec, self.memory_limit)?;
+            let process = self.delivered.process(run, spec).map_err(TrainError::Model)?;
+            let (worker, share) = &self.worker;
+            let trainer = ObjectiveTrainer::new(ANY, process.with_memory_limit(self.memory_limit), worker);
+            self.custom.insert(key.clone(), trainer.with_share(*share));
+        }
+        Ok(key)
+    }
+
     /// Marks the current job's run as recently used.
     fn touch(&mut self) {
         if let Some((run, model)) = self.current.clone() {
@@ -140,6 +168,10 @@ impl TrainerPool {
     fn release_run(&mut self, run: &str) {
         let Some(ActiveRun { model, .. }) = self.runs.remove(run) else { return };
         self.trainer(model.as_deref()).release_run(run);
+        if let Some(key) = model.as_ref().filter(|key| key.starts_with(DELIVERED)) {
+            self.custom.remove(key);
+            return self.delivered.release(run);
+        }
         let is_needed = self.runs.values().any(|other| other.model == model);
         if let Some(custom) = model.filter(|_| !is_needed).and_then(|key| self.custom.get_mut(&key)) {
             custom.objective().stop();
@@ -172,6 +204,11 @@ impl TrainerPool {
         let examples = custom.objective().examples(None, Split::Train).unwrap_or(1);
         memory::check_planned_batches(&job.spec, job.round, examples, self.memory_limit)
     }
+}
+
+/// Returns the key of the trainer for a run's delivered code. Runs never share its process or its scratch folder.
+fn delivered_key(run: &str, spec: &RunSpec) -> Option<String> {
+    Some(format!("{DELIVERED}{run}/{}/{}", spec::code::digest(spec)?, spec.data.name))
 }
 
 /// Locks the pool. A trainer that panicked has failed one job and stays in use.
@@ -222,6 +259,7 @@ impl Trainers {
             engine,
             custom,
             pretrained: PretrainedSite::new(config),
+            delivered: CodeRunner::new(config),
             worker: (worker.to_owned(), config.share),
             memory_limit,
             runs: BTreeMap::new(),
@@ -308,6 +346,12 @@ impl Train for Trainers {
         let custom = pool.custom.get_mut(&key)?;
         custom.open_model(spec).ok()?;
         custom.objective().record_counts()
+    }
+
+    fn code_digest(&mut self, spec: &RunSpec) -> Option<String> {
+        let mut pool = lock(&self.pool);
+        let key = pool.custom_key(spec).ok()??;
+        pool.custom.get_mut(&key)?.objective().code_digest().map(str::to_owned)
     }
 
     fn release_run(&mut self, run: &str) {

@@ -59,6 +59,9 @@ pub(super) struct CheckArgs {
     workers: Option<u32>,
     #[command(flatten)]
     model: ModelArgs,
+    /// Folder with the code of a custom model; with --sites, each site trains one step on its synthetic data
+    #[arg(long, value_name = "DIR")]
+    code: Option<PathBuf>,
     /// Ledger from `privacy ledger export`, to include the cost of earlier runs
     #[arg(long, value_name = "FILE")]
     ledger: Option<PathBuf>,
@@ -123,6 +126,14 @@ pub(super) async fn main(args: &CheckArgs) -> Result<(), CommandError> {
     let mut datasets = args.model.datasets()?;
     let mut has_warnings = false;
     for (index, mut run) in read_runs(args, &text)?.into_iter().enumerate() {
+        let code = args
+            .code
+            .as_deref()
+            .map(|folder| super::code::pack(folder, &args.file, &run.spec))
+            .transpose()?;
+        if let Some(code) = &code {
+            run.spec = spec::code::with_digest(run.spec, code.digest()).map_err(CommandError::usage)?;
+        }
         let mut caveats = Caveats::default();
         let layout = args.model.layout(&mut run.spec, &mut datasets, &mut caveats);
         let report = layout.and_then(|layout| {
@@ -136,7 +147,7 @@ pub(super) async fn main(args: &CheckArgs) -> Result<(), CommandError> {
             None => locate(&args.file, error),
         })?;
         has_warnings |= report.warnings.iter().any(|warning| warning.key.is_some());
-        let sites = ask_sites(args, run.target).await?;
+        let sites = ask_sites(args, run.target, code.as_ref()).await?;
         if args.json {
             let mut json = serde_json::json!(report);
             if let Some(sites) = &sites {
@@ -160,7 +171,11 @@ pub(super) async fn main(args: &CheckArgs) -> Result<(), CommandError> {
 }
 
 /// Returns the sites' findings, or `None` without --sites.
-async fn ask_sites(args: &CheckArgs, target: Target) -> Result<Option<sites::SiteCheck>, CommandError> {
+async fn ask_sites(
+    args: &CheckArgs,
+    target: Target,
+    code: Option<&bundle::Bundle>,
+) -> Result<Option<sites::SiteCheck>, CommandError> {
     if !args.federation.sites {
         return Ok(None);
     }
@@ -169,7 +184,7 @@ async fn ask_sites(args: &CheckArgs, target: Target) -> Result<Option<sites::Sit
             "--sites asks the workers of a coordinator, but this run is for peers or the simulator; check a site's file with --data instead",
         ));
     }
-    args.federation.ask(&args.file, args.model.weights.as_deref(), &args.model.base).await.map(Some)
+    args.federation.ask(&args.file, args.model.weights.as_deref(), &args.model.base, code).await.map(Some)
 }
 
 /// Reads the file in the same way as the target's own command.

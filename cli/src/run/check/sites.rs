@@ -51,12 +51,14 @@ impl SiteCheckArgs {
         file: &Path,
         weights: Option<&Path>,
         base: &crate::pretrained::BaseModelArgs,
+        code: Option<&bundle::Bundle>,
     ) -> Result<SiteCheck, CommandError> {
         let (mut text, mut spec) = read_spec(file)?;
         crate::run::metadata::LabelArgs::from_project(self.project.clone()).apply(&mut text, &mut spec)?;
         if let Some(weights) = weights.filter(|_| !spec::pretrained::is_pretrained(&spec)) {
             adopt_schema_of_weights(&mut text, &mut spec, weights::read(weights)?.schema)?;
         }
+        code.map_or(Ok(()), |code| crate::run::code::name_in_run_file(code, &mut text, &mut spec))?;
         let key = self.signing_key.as_deref().map(signing::load_key).transpose()?;
         let mut request = tonic::Request::new(CheckSitesRequest {
             spec: text,
@@ -66,6 +68,9 @@ impl SiteCheckArgs {
         });
         request.set_timeout(2 * (Duration::from_secs(self.timeout.into()) + limits::CALL));
         let mut operator = OperatorConnection::connect(&self.connection).await?;
+        if let Some(code) = code {
+            crate::run::code::upload(&mut operator, code).await?;
+        }
         match operator.client.check_sites(request).await {
             Ok(reply) => Ok(SiteCheck::new(reply.into_inner())),
             Err(status) if signing::is_unknown_call(&status) => Err(CommandError::new(
@@ -184,6 +189,7 @@ impl fmt::Display for SiteCheck {
                 (_, Some(_)) => write!(f, "\n  {}:", site.unwrap_or("the run as a whole"))?,
             }
             for Finding { severity, topic, message, .. } in findings {
+                let message = message.replace('\n', "\n      ");
                 write!(f, "\n    {} ({topic}): {message}", <&str>::from(*severity))?;
             }
         }

@@ -25,8 +25,8 @@ use futures::future::join_all;
 use proto::{
     csv_header,
     current::{
-        CheckFinding, CheckSeverity, CheckSitesRequest, ErrorCode, SiteCheckReply, SiteCheckReport,
-        SiteCheckRequest, SiteFindings,
+        CheckFinding, CheckSeverity, CheckSitesRequest, CodeArchive, CoordinatorMessage, ErrorCode,
+        SiteCheckReply, SiteCheckReport, SiteCheckRequest, SiteFindings, coordinator_message::Body,
     },
     site_check::{CAPABILITY, DEFAULT_TIMEOUT_S, MAX_TIMEOUT_S, RELAYED, check_id},
     spec::{RunSpec, plan::RunPlan, schema::negotiate_for_run},
@@ -50,6 +50,7 @@ pub(super) async fn check_sites(
     if let Some(signature) = &signature {
         check_submission(signature, &spec)?;
     }
+    let code = super::code::archive_for(service, caller, &spec).await?;
     let json = spec.for_workers().to_json();
     let id = check_id(&json);
     service
@@ -68,15 +69,27 @@ pub(super) async fn check_sites(
         timeout_s: if timeout_s == 0 { DEFAULT_TIMEOUT_S } else { timeout_s.min(MAX_TIMEOUT_S) },
         requests_approval,
     };
-    service.parts.stop.run_until_cancelled(collect(service, &plan, request)).await.ok_or_else(draining)?
+    service
+        .parts
+        .stop
+        .run_until_cancelled(collect(service, &plan, request, code))
+        .await
+        .ok_or_else(draining)?
 }
 
 async fn collect(
     service: &CoordinatorService,
     plan: &RunPlan,
     request: SiteCheckRequest,
+    code: Option<Vec<u8>>,
 ) -> Result<SiteCheckReport, Status> {
     let (mut replies, mut findings) = select_sites(service.fleet(), plan);
+    if let Some(archive) = code {
+        let message = CoordinatorMessage { body: Some(Body::Code(CodeArchive { archive })) };
+        for (site, _) in replies.iter().filter(|(_, reply)| reply.findings.is_empty()) {
+            service.fleet().send(site, message.clone());
+        }
+    }
     ask(service, &mut replies, |reply| reply.findings.is_empty(), &request).await;
     if !request.wants_description && csv_header::reads_by_position(plan.spec()) {
         findings.extend(header_conflicts(service.fleet(), &plan.spec().data.name, &replies));

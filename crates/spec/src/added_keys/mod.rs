@@ -27,6 +27,7 @@ pub(crate) const PATHS: &[&str] = &[
     "tags",
     "analyses",
     crate::schema::variables::KEY,
+    crate::code::KEY,
     "privacy.rows_per_person",
     crate::cohort::WHERE,
     crate::cohort::DERIVE,
@@ -60,6 +61,10 @@ pub struct AddedKeys {
     /// private run, which then uses only the declared ones and needs no `[data.schema]`.
     #[serde(rename = "data.variables", skip_serializing_if = "Option::is_none")]
     pub(crate) variables: Option<std::collections::BTreeMap<String, crate::schema::DeclaredVariable>>,
+    /// For a custom model, the digest of the code that the run delivers. `run submit --code DIR` sets it. Default: sites
+    /// install the code themselves.
+    #[serde(rename = "model.code", skip_serializing_if = "Option::is_none")]
+    pub(crate) code: Option<String>,
     /// For a private analysis, the most rows of one person that a site with a `person` column uses, from 1 to 1,000. The
     /// noise at every site grows in proportion. Default: 1.
     #[serde(rename = "privacy.rows_per_person", skip_serializing_if = "Option::is_none")]

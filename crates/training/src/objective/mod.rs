@@ -25,7 +25,8 @@ pub use pretrained::{check_pretrained_data, find_pretrained_binary, pretrained_c
 #[doc(hidden)]
 pub use pretrained::{compute_precision, request_command, serve_action};
 pub use process::{
-    ModelProcess, ProcessCommand, ServerProcess, SharedVector, metrics::parse_evaluation, wait_until_closed,
+    ModelProcess, ProcessCommand, ServerProcess, SharedVector, Supervision, metrics::parse_evaluation,
+    wait_until_closed,
 };
 pub use run_context::RunContext;
 pub use saved_state::SavedModelState;

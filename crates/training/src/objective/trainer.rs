@@ -112,8 +112,8 @@ impl<O: Objective> ObjectiveTrainer<O> {
             self.opened = None;
             let anatomy =
                 self.objective.open(&asked.at_recorded_commit(self.base_commit.as_deref()), spec.seed)?;
-            // In a federated run, the coordinator compares the capabilities before it assigns a round.
-            if spec.pipeline().is_gossip() {
+            // The coordinator compares the capabilities of installed models before it assigns a round.
+            if spec.pipeline().is_gossip() || spec::code::digest(spec).is_some() {
                 let can = capability_names(&self.objective);
                 spec.check_abilities(&can).map_err(|error| TrainError::Model(error.to_string()))?;
             }

@@ -211,6 +211,13 @@ impl BlockingTrainer {
         self.run_blocking(move |context| record_report::release(context.trainer.acquire(), &permit)).await
     }
 
+    pub(super) async fn code_digest(&mut self, spec: Arc<RunSpec>) -> Result<Option<String>, JobError> {
+        self.run_blocking(move |context| {
+            Ok(context.trainer.if_idle().and_then(|trainer| trainer.code_digest(&spec)))
+        })
+        .await
+    }
+
     /// Builds the run's initial model.
     pub(super) async fn open(&mut self, run: RunId, spec: Arc<RunSpec>) -> Result<InitialModel, JobError> {
         self.run_blocking(move |context| {

@@ -104,6 +104,8 @@ pub(super) struct JobRunner {
     reported: BTreeSet<RunId>,
     /// Runs whose dropped and truncated records have been counted.
     counted: BTreeSet<RunId>,
+    /// The digest of installed code that was last reported for each run.
+    installed_code: BTreeMap<RunId, String>,
     masking: Option<MaskingHandle>,
     /// Whether the owner allows scores to be shown under the worker's name.
     tells_scores: bool,
@@ -137,6 +139,7 @@ impl JobRunner {
             policy: config.effective_policy(),
             reported: BTreeSet::new(),
             counted: BTreeSet::new(),
+            installed_code: BTreeMap::new(),
             masking,
             tells_scores: config.tells_scores,
             threads: config.training_threads(),
@@ -180,6 +183,7 @@ impl JobRunner {
                     }
                     self.reported.remove(&run);
                     self.counted.remove(&run);
+                    self.installed_code.remove(&run);
                     self.snapshots.end(&run, finished);
                     self.trainer.forget(run, finished).await;
                 }
@@ -335,6 +339,7 @@ impl JobRunner {
         {
             self.line.send(report, cancel).await;
         }
+        run_setup::report_installed_code(self, permit, cancel).await?;
         let task = local_round::TrainingTask {
             order: order.clone(),
             algorithm: Arc::clone(algorithm),
@@ -531,6 +536,7 @@ impl JobRunner {
         let length = self.trainer.load_data(permit, Split::Test).await?;
         check_length(&order.model, length)?;
         self.lane.share(&order.spec, length);
+        run_setup::report_installed_code(self, permit, cancel).await?;
         for vector in [&order.model].into_iter().chain(&order.packed).chain(&order.buffers) {
             self.cache.keep_also(&order.run, vector.digest);
         }

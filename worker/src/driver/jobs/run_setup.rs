@@ -143,3 +143,21 @@ pub(super) async fn check_signed_weights(
     }
     Err(permit.refuse_weights(signed))
 }
+
+/// Reports the digest of a custom model that the site installed itself, once for each run and after each change.
+pub(super) async fn report_installed_code(
+    runner: &mut super::JobRunner,
+    permit: &JobPermit,
+    cancel: &CancellationToken,
+) -> Result<(), JobError> {
+    let spec = permit.plan.spec();
+    if spec.external().is_none() || spec::code::digest(spec).is_some() {
+        return Ok(());
+    }
+    let digest = runner.trainer.code_digest(Arc::clone(spec)).await?;
+    if let Some(digest) = digest.filter(|digest| runner.installed_code.get(&permit.run) != Some(digest)) {
+        runner.installed_code.insert(permit.run.clone(), digest.clone());
+        runner.line.report_installed_code(&permit.run, digest, cancel).await;
+    }
+    Ok(())
+}

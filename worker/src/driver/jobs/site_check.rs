@@ -99,7 +99,15 @@ async fn answer(
     let admitted = tokio::task::spawn_blocking(move || gateway.admit_check(&id, &spec, kind, request));
     let (permit, findings, depth) = admitted.await.map_err(|_| JobError::Cancelled)??;
     let mut reply = SiteCheckReply { findings, ..SiteCheckReply::default() };
-    if depth != CheckDepth::Settings {
+    if depth == CheckDepth::Code {
+        let (id, timeout) = (
+            permit.run.clone(),
+            deadline.saturating_duration_since(Instant::now()).max(Duration::from_secs(1)),
+        );
+        let step = permit
+            .inspect(move |config, spec| crate::code::synthetic_step(config, id.as_str(), spec, timeout));
+        reply.findings.extend(step.await?);
+    } else if depth != CheckDepth::Settings {
         // The same file may have been checked before, and the owner may have corrected the database since.
         runner.snapshots.discard(&permit.run);
         let examined = examine(runner, &permit, kind, depth, deadline, &mut reply).await;

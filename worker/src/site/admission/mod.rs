@@ -153,6 +153,7 @@ const RUN_CHECKS: &[RunCheck] = &[
     |config, spec| check_expressions(&config.effective_policy(), spec),
     |config, spec| spec::study(spec).map_or(Ok(()), |study| check_kinds(config, &study)),
     |config, spec| spec::study(spec).map_or(Ok(()), |study| check_analysis(config, spec, &study)),
+    super::code::check_run,
     check_inputs,
     |config, spec| {
         config.budgeted_ledger(spec).map_or(Ok(()), |ledger| check_budgeted(config, spec, &ledger))

@@ -30,7 +30,11 @@ pub(crate) use terms::{
 };
 pub(crate) use verdict::{ConsentVerdict, unplanned_job};
 
-use crate::{Config, policy::AllowedRuns};
+use crate::{
+    Config,
+    code::{self, CodePolicy},
+    policy::AllowedRuns,
+};
 use identity::SubmitterKey;
 use proto::{approval::covers, names::RunId, spec::RunSpec, v1::RunSignature};
 use store::{ConsentRequest, ConsentStore};
@@ -39,10 +43,33 @@ use verdict::decide;
 /// Sent instead of a [`StoreError`], which names paths of the site.
 const STORE_FAILED: &str = "this worker cannot read or write its owner's approvals; its log has the details";
 
-/// Returns whether the owner requires approval or a signature.
+/// Returns whether the owner requires approval or a signature for any run.
 pub fn is_required(config: &Config) -> bool {
     let policy = config.policy.as_ref();
     policy.is_some_and(|policy| policy.runs == AllowedRuns::Approved || !policy.submitters.is_empty())
+        || CodePolicy::from_config(config).is_some()
+}
+
+/// Returns the id, the run file and the arrival time of each run that the owner has approved, newest first.
+pub(crate) fn approved_runs(config: &Config) -> Result<Vec<(String, RunSpec, u64)>, StoreError> {
+    let store = ConsentStore::new(&config.state_dir);
+    let (mut decisions, versions) = (store.decisions()?, store.decision_versions()?);
+    decisions.retain(|decision| decision.is_approved);
+    decisions.sort_by_key(|decision| std::cmp::Reverse(versions.get(&decision.request.run).copied()));
+    let requests = decisions.into_iter().map(|decision| decision.request);
+    Ok(requests.map(|request| (request.run.to_string(), request.spec, request.received)).collect())
+}
+
+/// Returns the digests of the code that is offered or approved.
+pub(crate) fn referenced_code(config: &Config) -> Result<Vec<String>, StoreError> {
+    let offered = ConsentStore::new(&config.state_dir).requests()?.into_iter().map(|request| request.spec);
+    let specs = offered.chain(approved_runs(config)?.into_iter().map(|(_, spec, _)| spec));
+    Ok(specs.filter_map(|spec| spec::code::digest(&spec).map(str::to_owned)).collect())
+}
+
+/// Returns whether a run waits until the owner approves it, either for itself or for its code.
+fn needs_approval(config: &Config, spec: &RunSpec) -> bool {
+    config.effective_policy().runs == AllowedRuns::Approved || code::needs_review(config, spec)
 }
 
 /// Checks the entries of `policy.submitters`.
@@ -164,7 +191,7 @@ fn decide_and_store(
     }
     let store = ConsentStore::new(&config.state_dir);
     let decided = store.decision(run).and_then(|decision| {
-        let verdict = decide(&policy, spec, submitter, decision.as_ref());
+        let verdict = decide(needs_approval(config, spec), spec, submitter, decision.as_ref());
         if origin == RequestOrigin::Offer
             || (origin == RequestOrigin::Job && verdict == ConsentVerdict::Pending)
         {

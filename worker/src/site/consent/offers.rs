@@ -99,7 +99,29 @@ impl RunOffers {
         let before = std::mem::replace(&mut self.decisions, current);
         let runs = before.keys().chain(self.decisions.keys());
         let changed: BTreeSet<_> = runs.filter(|run| before.get(run) != self.decisions.get(run)).collect();
-        changed.into_iter().flat_map(|run| self.follow_decision(run)).collect()
+        let mut events: Vec<_> = changed.iter().flat_map(|run| self.follow_decision(run)).collect();
+        if !changed.is_empty() {
+            let others = self.versions.iter().filter(|(run, _)| !changed.contains(run));
+            events.extend(others.flat_map(|(run, version)| self.follow_code_decision(run, *version)));
+        }
+        events
+    }
+
+    /// Answers an offer with code again, because a decision on another run may have approved or revoked that code.
+    fn follow_code_decision(&self, run: &RunId, version: u64) -> Vec<SessionEvent> {
+        let Some(request) =
+            self.store.request(run).filter(|request| spec::code::digest(&request.spec).is_some())
+        else {
+            return Vec::new();
+        };
+        let verdict =
+            decide_and_store(&self.config, run, &request.spec, request.signature, RequestOrigin::Offer);
+        let is_accepted = matches!(verdict, ConsentVerdict::Accepted { .. });
+        let withdrawn = (!is_accepted).then(|| SessionEvent::Withdrawn(run.clone()));
+        withdrawn
+            .into_iter()
+            .chain([SessionEvent::Answered(to_offer_answer(run, version, verdict))])
+            .collect()
     }
 
     fn follow_decision(&self, run: &RunId) -> Vec<SessionEvent> {

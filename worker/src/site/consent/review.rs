@@ -208,7 +208,7 @@ fn load(config: &Config) -> Result<Vec<(ConsentRequest, ConsentReview)>, ReviewE
         // The list of submitters may have changed since the request was stored.
         let submitter = check_signature(&policy, &request.spec, request.signature.as_ref()).ok()?;
         let decision = decisions.iter().find(|decision| decision.request.run == request.run);
-        match decide(&policy, &request.spec, submitter, decision) {
+        match decide(super::needs_approval(config, &request.spec), &request.spec, submitter, decision) {
             ConsentVerdict::Pending => Some((request, ReviewState::Pending)),
             _ if decision.is_none() => Some((request, ReviewState::Approved)),
             _ => None,

@@ -40,7 +40,7 @@ impl RunSummary {
         Self {
             trains: trains(spec),
             reads: [reads(config, spec), study::definitions(spec)].concat(),
-            sends: sends(config, spec, None),
+            sends: [sends(config, spec, None), crate::code::describe_risk(spec)].concat(),
         }
     }
 
@@ -52,7 +52,11 @@ impl RunSummary {
         Self {
             trains: trains(spec),
             reads,
-            sends: sends(config, spec, review_details::cost(config, review.run.as_str(), spec)),
+            sends: [
+                sends(config, spec, review_details::cost(config, review.run.as_str(), spec)),
+                crate::code::describe_risk(spec),
+            ]
+            .concat(),
         }
     }
 
@@ -82,6 +86,8 @@ fn trains(spec: &RunSpec) -> String {
     }
     let model = if let Some(model) = spec.external().and_then(spec::ExternalModel::fine_tuning) {
         format!("LoRA adapters for the pretrained model {}", quote(&model.base))
+    } else if let Some((model, digest)) = spec.external().zip(spec::code::digest(spec)) {
+        format!("the model {} from the submitter's code {digest}", quote(&model.name))
     } else if let Some(model) = spec.external() {
         format!("your custom model {}", quote(&model.name))
     } else {
@@ -112,7 +118,10 @@ fn fine_tuning_settings(mut model: FineTuning) -> Vec<String> {
 
 fn reads(config: &Config, spec: &RunSpec) -> Vec<String> {
     if let Some(model) = spec.external().filter(|_| !is_pretrained(spec)) {
-        let mut lines = vec![format!("Whatever your program for the model {} loads.", quote(&model.name))];
+        let mut lines = vec![match spec::code::digest(spec) {
+            Some(_) => crate::code::describe_access(config, spec),
+            None => format!("Whatever your program for the model {} loads.", quote(&model.name)),
+        }];
         if !model.options.is_empty() {
             let options = serde_json::Value::from(model.options.clone()).to_string();
             let options = escape(&options, OPTIONS_CHARS).replace("\\\"", "\"");

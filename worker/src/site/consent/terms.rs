@@ -91,7 +91,7 @@ fn use_name(signature: &VerifiedSignature) -> Option<Digest> {
 
 fn already_used(earlier: &str) -> String {
     format!(
-        "the single-use signature was already used for {earlier}; ask the submitter to sign this run again"
+        "the single-use signature was already used for {earlier}; ask the submitter to sign this run again, and to resume it if it has failed"
     )
 }
 

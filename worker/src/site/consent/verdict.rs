@@ -1,10 +1,7 @@
 //! Consent rules, as pure functions of the policy, the run and the owner's decision.
 
 use super::store::ConsentDecision;
-use crate::{
-    message::CoordinatorCommand,
-    policy::{AllowedRuns, SitePolicy},
-};
+use crate::{message::CoordinatorCommand, policy::SitePolicy};
 use identity::SubmitterKey;
 use proto::{
     approval::covers, limits::SIGNED_SPEC_BYTES, signature::SignatureTerms, spec::RunSpec, v1::RunSignature,
@@ -77,12 +74,11 @@ pub(super) fn check_signature(
 
 /// Applies the owner's decision to a run that has passed the signature check.
 pub(super) fn decide(
-    policy: &SitePolicy,
+    needs_approval: bool,
     spec: &RunSpec,
     signed: Option<VerifiedSignature>,
     decision: Option<&ConsentDecision>,
 ) -> ConsentVerdict {
-    let needs_approval = policy.runs == AllowedRuns::Approved;
     // Where runs need no approval, a changed run must not escape its refusal.
     let applies = |decision: &&ConsentDecision| !needs_approval || covers(&decision.request.spec, spec);
     match decision.filter(applies) {

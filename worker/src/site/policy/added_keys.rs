@@ -4,7 +4,7 @@
 //! added keys are therefore held in its one open map, under a name that no model can have.
 
 use super::{ModelPolicy, SitePolicy, projects::ProjectPolicy};
-use crate::site::{check::AllowedChecks, consent::RequiredTerm};
+use crate::site::{check::AllowedChecks, code::CodePolicy, consent::RequiredTerm};
 use analyses::disclosure::{CountScope, ROWS_PER_PARAMETER};
 use proto::spec::added_keys::split;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
@@ -18,6 +18,7 @@ const KEYS: &[&str] = &[
     "compare_analyses",
     "score_histograms",
     "checks",
+    "code",
     "expressions",
     "site_variable",
     "compare_incomplete_rows",
@@ -59,6 +60,9 @@ pub(crate) struct AddedPolicyKeys {
     pub(crate) score_histograms: bool,
     /// What `starling run check --sites` may examine and report: `settings`, `header`, `run` or `causes`. Defaults to `run`.
     pub(crate) checks: AllowedChecks,
+    /// Lets runs deliver code, which runs in a sandbox. Without this section, such runs are declined.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) code: Option<CodePolicy>,
     /// What each signature must carry: any of `expiry`, `single_use` and `weights`. Needs `submitters`. Empty by default.
     pub(crate) signature_terms: Vec<RequiredTerm>,
     /// The projects that this site serves, by name. A run file without `project` belongs to `default`. By default, the site
@@ -80,6 +84,7 @@ impl Default for AddedPolicyKeys {
             rows_per_parameter: ROWS_PER_PARAMETER,
             score_histograms: true,
             checks: AllowedChecks::default(),
+            code: None,
             signature_terms: Vec::new(),
             projects: None,
         }
@@ -92,7 +97,7 @@ impl SitePolicy {
         json.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default()
     }
 
-    fn with_added_keys(mut self, added: &AddedPolicyKeys) -> Self {
+    pub(crate) fn with_added_keys(mut self, added: &AddedPolicyKeys) -> Self {
         if *added != AddedPolicyKeys::default() {
             let data = Some(serde_json::json!(added).to_string());
             self.models.insert(ENTRY.to_owned(), ModelPolicy { data, options: None });

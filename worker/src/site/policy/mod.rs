@@ -150,6 +150,7 @@ impl SitePolicy {
             );
         }
         projects::check_settings(self)?;
+        self.added_keys().code.map_or(Ok(()), |code| code.check(&self.submitters))?;
         // The name of a ledger is a file name.
         let ledgers = self.model_names().filter_map(|name| self.models[name].data.as_ref());
         let mut names = self.model_names().filter(|name| *name != ANY_MODEL).chain(ledgers);

@@ -20,6 +20,15 @@ pub(super) fn declare(spec: &RunSpec, steps: &mut Steps) {
         model(spec, steps);
         alternation(spec, steps);
     }
+    if crate::code::digest(spec).is_some() {
+        let step = steps.add_key(Train, crate::code::KEY);
+        step.describe("delivered code, which runs in a sandbox at each site");
+        step.needs(Property::Coordinator, "is delivered by a coordinator")
+            .not_built()
+            .remedy("install the script at each peer");
+        step.needs(Property::RealSites, "delivers code to real workers")
+            .remedy("leave it out, and pass the model to `starling.simulate`");
+    }
     simulation(spec, steps);
     if spec.cohort.workers.is_some() {
         let step = steps.add_key(Train, "cohort.workers");

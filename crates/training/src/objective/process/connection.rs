@@ -20,7 +20,11 @@ const WAIT_LOG_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The worker's end of the socket.
 #[derive(Debug)]
-pub(super) struct ProcessConnection(UnixStream);
+pub(super) struct ProcessConnection {
+    stream: UnixStream,
+    /// The longest time to wait for a response. By default there is no limit.
+    deadline: Option<Duration>,
+}
 
 impl ProcessConnection {
     /// Wraps a socket, using the default read timeout.
@@ -37,7 +41,13 @@ impl ProcessConnection {
     /// Fails if the read timeout cannot be set.
     pub(super) fn with_read_timeout(stream: UnixStream, pause: Duration) -> io::Result<Self> {
         stream.set_read_timeout(Some(pause))?;
-        Ok(Self(stream))
+        Ok(Self { stream, deadline: None })
+    }
+
+    /// Like [`Self::new`], but a response that takes longer than `deadline` is an error of the kind `TimedOut`.
+    pub(super) fn with_deadline(stream: UnixStream, deadline: Option<Duration>) -> io::Result<Self> {
+        let pause = deadline.map_or(WAIT_LOG_INTERVAL, |deadline| deadline.min(WAIT_LOG_INTERVAL));
+        Ok(Self { deadline, ..Self::with_read_timeout(stream, pause)? })
     }
 
     /// Sends a request and waits for the response. If `file` is given, its descriptor is passed to the
@@ -71,7 +81,7 @@ impl ProcessConnection {
         let frame = [&length.to_le_bytes(), body.as_bytes()].concat();
         match file {
             Some(file) => self.send_with(&frame, file),
-            None => self.0.write_all(&frame),
+            None => self.stream.write_all(&frame),
         }
     }
 
@@ -81,14 +91,14 @@ impl ProcessConnection {
     /// Fails if the process has disconnected.
     pub(super) fn cancel(&mut self) -> io::Result<()> {
         let body = br#"{"ask":"cancel"}"#;
-        self.0.write_all(&[&(body.len() as u32).to_le_bytes(), &body[..]].concat())
+        self.stream.write_all(&[&(body.len() as u32).to_le_bytes(), &body[..]].concat())
     }
 
     /// Sends a close request and shuts down the socket. The process may already have exited.
     pub(super) fn close(&mut self) {
         let body = br#"{"ask":"close"}"#;
-        let _ = self.0.write_all(&[&(body.len() as u32).to_le_bytes(), &body[..]].concat());
-        let _ = self.0.shutdown(std::net::Shutdown::Both);
+        let _ = self.stream.write_all(&[&(body.len() as u32).to_le_bytes(), &body[..]].concat());
+        let _ = self.stream.shutdown(std::net::Shutdown::Both);
     }
 
     fn send_with(&mut self, frame: &[u8], file: &dyn AsFd) -> io::Result<()> {
@@ -98,8 +108,8 @@ impl ProcessConnection {
         if !ancillary.push(SendAncillaryMessage::ScmRights(&files)) {
             return Err(invalid("no room for a descriptor"));
         }
-        let sent = sendmsg(&self.0, &[IoSlice::new(frame)], &mut ancillary, SendFlags::empty())?;
-        self.0.write_all(&frame[sent..])
+        let sent = sendmsg(&self.stream, &[IoSlice::new(frame)], &mut ancillary, SendFlags::empty())?;
+        self.stream.write_all(&frame[sent..])
     }
 
     /// Waits for the next response to a request that has several.
@@ -107,9 +117,12 @@ impl ProcessConnection {
     /// # Errors
     /// Same as [`Self::request`].
     pub(super) fn read_response(&mut self) -> io::Result<Value> {
-        let mut waited = Duration::ZERO;
+        let (mut waited, deadline) = (Duration::ZERO, self.deadline);
         self.read_response_with_poll(&mut || {
             waited += WAIT_LOG_INTERVAL;
+            if deadline.is_some_and(|deadline| waited >= deadline) {
+                return Err(ErrorKind::TimedOut.into());
+            }
             tracing::warn!(seconds = waited.as_secs(), "the model's process has not answered yet");
             Ok(())
         })
@@ -130,7 +143,7 @@ impl ProcessConnection {
 
     fn read(&mut self, mut into: &mut [u8], pause: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
         while !into.is_empty() {
-            match self.0.read(into) {
+            match self.stream.read(into) {
                 Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
                 Ok(read) => into = &mut into[read..],
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}

@@ -7,17 +7,19 @@
 mod child;
 mod command;
 mod connection;
-mod context;
 mod custom_loop;
 pub(super) mod metrics;
+mod requests;
 mod responses;
 mod server_step;
 mod shared_memory;
+mod supervision;
 
 pub use command::ProcessCommand;
 pub use connection::wait_until_closed;
 pub use server_step::ServerProcess;
 pub use shared_memory::SharedVector;
+pub use supervision::Supervision;
 
 use super::{
     ClientData, CustomLoopRound, FitRequest, FitResult, MiniBatch, ModelCapabilities, ModelTensors,
@@ -30,14 +32,13 @@ use crate::{ProgressCallback, RecordBound, StepProgress, memory::check_custom_mo
 use algorithms::{Vectors, custom::intern_names, evaluation::Metrics};
 use child::ChildProcess;
 use connection::ProcessConnection;
-use context::with_context;
 use custom_loop::StepCorrection;
 use data::Split;
 use responses::{abilities, field, parse_tensors};
 use serde_json::{Map, Value, json};
 use shared_memory::{SharedMemory, new_memory};
 use spec::ExternalModel;
-use std::{fs::File, io, os::unix::net::UnixStream};
+use std::{fs::File, os::unix::net::UnixStream};
 
 /// Range of protocol versions that the worker supports.
 const PROTOCOL: [u32; 2] = [1, 1];
@@ -65,6 +66,9 @@ pub struct ModelProcess {
     records_used: Option<u64>,
     /// The correction for the next round of a custom loop, or `None` if the process cannot apply one.
     correction: Option<StepCorrection>,
+    /// Digest of the source files, if the most recent process reported one.
+    code_digest: Option<String>,
+    supervision: Option<Supervision>,
 }
 
 #[derive(Debug)]
@@ -154,74 +158,9 @@ impl ModelProcess {
             lr_scale: None,
             records_used: None,
             correction: None,
+            code_digest: None,
+            supervision: None,
         }
-    }
-
-    fn handshake(&mut self) -> Result<(), ObjectiveError> {
-        let answer = self.request(&json!({"ask": "hello", "protocol": PROTOCOL}))?;
-        self.abilities = abilities(&answer)?;
-        self.correction = StepCorrection::from_handshake(&answer)?;
-        Ok(())
-    }
-
-    /// Starts the process if it is not running.
-    fn ensure_running(&mut self) -> Result<(), ObjectiveError> {
-        if self.live.is_some() {
-            return Ok(());
-        }
-        let Some(command) = &self.command else {
-            return Err(ObjectiveError::Model(format!("the process of model `{}` is gone", self.name)));
-        };
-        if self.deaths >= MAX_CONSECUTIVE_EXITS {
-            return Err(ObjectiveError::Model(format!(
-                "the process of model `{}` ended {MAX_CONSECUTIVE_EXITS} times without a finished step; fix it and restart \
-                 this worker",
-                self.name
-            )));
-        }
-        let started =
-            ChildProcess::start(command).and_then(|(child, line)| Ok((child, ProcessConnection::new(line)?)));
-        let (child, line) = started.map_err(|error| {
-            let program = command.command.first().map_or("", String::as_str);
-            tracing::warn!(model = self.name, program, %error, "the model's process cannot be started");
-            ObjectiveError::Model(format!("the process of model `{}` cannot be started here", self.name))
-        })?;
-        self.live = Some(ConnectedProcess { line, is_kept: false, model: None, child: Some(child) });
-        self.handshake()
-    }
-
-    fn request(&mut self, question: &Value) -> Result<Value, ObjectiveError> {
-        let Some(live) = &mut self.live else {
-            return Err(ObjectiveError::Model(format!("the process of model `{}` is gone", self.name)));
-        };
-        let answered = live.line.request(&with_context(question, &self.context), None);
-        self.check_response(answered)
-    }
-
-    fn check_response(&mut self, answered: io::Result<Value>) -> Result<Value, ObjectiveError> {
-        let answer = answered.map_err(|error| self.handle_disconnect(&error))?;
-        let Some(error) = answer.get("error") else { return Ok(answer) };
-        let text = error["text"].as_str().unwrap_or("no reason given").to_owned();
-        Err(match error["kind"].as_str() {
-            Some("data") => ObjectiveError::Data(text),
-            Some("cancelled") => ObjectiveError::Cancelled,
-            Some("model" | "protocol" | "unsupported") => ObjectiveError::Model(text),
-            _ => ObjectiveError::Training(text),
-        })
-    }
-
-    /// Handles a broken connection: discards the process and returns an error that describes its exit.
-    fn handle_disconnect(&mut self, error: &io::Error) -> ObjectiveError {
-        self.deaths += 1;
-        tracing::warn!(model = self.name, %error, "lost the connection to the model's process");
-        let child = self.live.as_mut().and_then(|live| {
-            live.is_kept = false;
-            live.child.take()
-        });
-        self.live = None;
-        let ending =
-            child.map_or_else(|| "is gone".to_owned(), |mut child| child.describe_exit("this worker's log"));
-        ObjectiveError::Gone(format!("the process of model `{}` {ending}", self.name))
     }
 
     fn model(&mut self) -> Result<&mut OpenProcessModel, ObjectiveError> {

@@ -1,0 +1,155 @@
+//! Starts a model's process on demand, sends it requests, and handles its errors and its exit.
+
+use super::{
+    ChildProcess, ConnectedProcess, MAX_CONSECUTIVE_EXITS, ModelProcess, PROTOCOL, ProcessCommand,
+    ProcessConnection, StepCorrection, Supervision,
+    responses::{abilities, field},
+};
+use crate::objective::{ObjectiveError, RunContext};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use spec::pretrained::{PRETRAINED, protocol::RecordCounts};
+use std::{borrow::Cow, io, time::Duration};
+
+/// Adds the key `context` to the requests that may depend on it.
+fn with_context<'a>(request: &'a Value, context: &RunContext) -> Cow<'a, Value> {
+    let mut request = Cow::Borrowed(request);
+    if matches!(request["ask"].as_str(), Some("open" | "fit" | "evaluate")) {
+        request.to_mut()["context"] = json!(context);
+    }
+    request
+}
+
+impl ModelProcess {
+    /// Creates a supervised process, which starts when its model is first opened.
+    pub fn supervised(name: &str, command: ProcessCommand, threads: usize, supervision: Supervision) -> Self {
+        Self { supervision: Some(supervision), ..Self::new(name, Some(command), threads) }
+    }
+
+    /// Stops a process that has exceeded its timeout. It is not restarted, because it would hang again.
+    fn handle_timeout(&mut self, timeout: Duration) -> ObjectiveError {
+        self.deaths = MAX_CONSECUTIVE_EXITS;
+        self.live.take().iter_mut().filter_map(|live| live.child.as_mut()).for_each(ChildProcess::kill);
+        let seconds = timeout.as_secs();
+        ObjectiveError::Training(format!(
+            "the delivered code was stopped, because it did not answer for {seconds} s"
+        ))
+    }
+
+    pub(super) fn handshake(&mut self) -> Result<(), ObjectiveError> {
+        let answer = self.request(&json!({"ask": "hello", "protocol": PROTOCOL}))?;
+        self.abilities = abilities(&answer)?;
+        self.correction = StepCorrection::from_handshake(&answer)?;
+        self.code_digest =
+            answer["code"].as_str().filter(|code| spec::code::is_digest(code)).map(str::to_owned);
+        Ok(())
+    }
+
+    /// Starts the process if it is not running.
+    pub(super) fn ensure_running(&mut self) -> Result<(), ObjectiveError> {
+        if self.live.is_some() {
+            return Ok(());
+        }
+        let Some(command) = &self.command else {
+            return Err(ObjectiveError::Model(format!("the process of model `{}` is gone", self.name)));
+        };
+        if self.deaths >= MAX_CONSECUTIVE_EXITS {
+            let next = if self.supervision.is_some() { "submit a new run" } else { "restart this worker" };
+            return Err(ObjectiveError::Model(format!(
+                "the process of model `{}` ended {MAX_CONSECUTIVE_EXITS} times without a finished step; fix it and {next}",
+                self.name
+            )));
+        }
+        let timeout = self.supervision.as_ref().map(|supervision| supervision.timeout);
+        let started = ChildProcess::start(command)
+            .and_then(|(child, line)| Ok((child, ProcessConnection::with_deadline(line, timeout)?)));
+        let (child, line) = started.map_err(|error| {
+            let program = command.command.first().map_or("", String::as_str);
+            tracing::warn!(model = self.name, program, %error, "the model's process cannot be started");
+            ObjectiveError::Model(format!("the process of model `{}` cannot be started here", self.name))
+        })?;
+        self.live = Some(ConnectedProcess { line, is_kept: false, model: None, child: Some(child) });
+        self.handshake()
+    }
+
+    pub(super) fn request(&mut self, question: &Value) -> Result<Value, ObjectiveError> {
+        let Some(live) = &mut self.live else {
+            return Err(ObjectiveError::Model(format!("the process of model `{}` is gone", self.name)));
+        };
+        let answered = live.line.request(&with_context(question, &self.context), None);
+        self.check_response(answered)
+    }
+
+    pub(super) fn check_response(&mut self, answered: io::Result<Value>) -> Result<Value, ObjectiveError> {
+        let answer = answered.map_err(|error| self.handle_disconnect(&error))?;
+        let Some(error) = answer.get("error") else { return Ok(answer) };
+        let text = error["text"].as_str().unwrap_or("no reason given").to_owned();
+        let text = match &self.supervision {
+            Some(supervision) if error["kind"] != "cancelled" => supervision.redact(text),
+            _ => text,
+        };
+        Err(match error["kind"].as_str() {
+            Some("data") => ObjectiveError::Data(text),
+            Some("cancelled") => ObjectiveError::Cancelled,
+            Some("model" | "protocol" | "unsupported") => ObjectiveError::Model(text),
+            _ => ObjectiveError::Training(text),
+        })
+    }
+
+    /// Handles a broken connection: discards the process and returns an error that describes its exit.
+    pub(super) fn handle_disconnect(&mut self, error: &io::Error) -> ObjectiveError {
+        if let Some(supervision) =
+            self.supervision.as_ref().filter(|_| error.kind() == io::ErrorKind::TimedOut)
+        {
+            return self.handle_timeout(supervision.timeout);
+        }
+        self.deaths += 1;
+        tracing::warn!(model = self.name, %error, "lost the connection to the model's process");
+        let child = self.live.as_mut().and_then(|live| {
+            live.is_kept = false;
+            live.child.take()
+        });
+        self.live = None;
+        let log = if self.supervision.is_some() {
+            "`starling worker code log` at the site"
+        } else {
+            "this worker's log"
+        };
+        let ending = child.map_or_else(|| "is gone".to_owned(), |mut child| child.describe_exit(log));
+        ObjectiveError::Gone(format!("the process of model `{}` {ending}", self.name))
+    }
+
+    /// Returns the digest of the model's source files, if its process has reported one.
+    pub fn code_digest(&self) -> Option<&str> {
+        self.code_digest.as_deref()
+    }
+
+    /// Returns the process id, if the model runs in a child process.
+    pub fn child_id(&self) -> Option<u32> {
+        Some(self.live.as_ref()?.child.as_ref()?.id())
+    }
+
+    /// Returns the open model's fingerprint of its layers, if it reports one.
+    pub fn architecture(&self) -> Option<&str> {
+        self.live.as_ref()?.model.as_ref()?.architecture.as_deref()
+    }
+
+    /// Returns the field `key` of the response, or `None` for another kind of model.
+    pub(super) fn ask_pretrained<T: DeserializeOwned>(
+        &mut self,
+        request: &str,
+        key: &str,
+    ) -> Result<Option<T>, ObjectiveError> {
+        if self.name == PRETRAINED {
+            field(&self.request(&json!({ "ask": request }))?, key)
+        } else {
+            Ok(None)
+        }
+    }
+
+    /// Returns the counts of the open model's training records. A private run has none.
+    #[doc(hidden)]
+    pub fn record_counts(&mut self) -> Option<RecordCounts> {
+        self.ask_pretrained("record_counts", "counts").ok()?
+    }
+}

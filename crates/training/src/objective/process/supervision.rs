@@ -1,0 +1,88 @@
+//! Limits on a model's process whose code the site's owner did not write.
+
+use std::time::Duration;
+
+/// How long a process may be silent, and what its error messages may say.
+#[derive(Debug, Clone)]
+pub struct Supervision {
+    pub(super) timeout: Duration,
+    /// The name and the number of lines of each source file. `None` if error messages are kept whole.
+    sources: Option<Vec<(String, usize)>>,
+}
+
+/// Exception types that an error message may name. Any other name could be made from a record.
+const EXCEPTIONS: &str = "DataNotGranted ModelNotStarted Unsupported AssertionError AttributeError EOFError FileNotFoundError FloatingPointError ImportError \
+    IndexError IsADirectoryError KeyError MemoryError ModuleNotFoundError NameError NotADirectoryError \
+    NotImplementedError OSError OutOfMemoryError OverflowError PermissionError RecursionError RuntimeError \
+    StopIteration SyntaxError TimeoutError TypeError UnboundLocalError UnicodeDecodeError ValueError ZeroDivisionError";
+
+impl Supervision {
+    /// Stops a process that sends nothing for `timeout`.
+    pub fn new(timeout: Duration) -> Self {
+        Self { timeout, sources: None }
+    }
+
+    /// Reduces each error message to a standard exception type and a line in one of these files, given by name and text.
+    #[must_use]
+    pub fn redacting_errors<'a>(self, files: impl IntoIterator<Item = (&'a String, &'a String)>) -> Self {
+        let sources = files.into_iter().map(|(name, text)| (name.clone(), text.lines().count()));
+        Self { sources: Some(sources.collect()), ..self }
+    }
+
+    pub(super) fn redact(&self, text: String) -> String {
+        let Some(sources) = &self.sources else { return text };
+        tracing::warn!(error = spec::escape_control_characters(&text), "the delivered code failed");
+        let mut words = text.split(|character: char| !character.is_ascii_alphabetic());
+        let exception = words.find(|word| EXCEPTIONS.split(' ').any(|known| known == *word));
+        let locations = sources.iter().filter_map(|(name, lines)| {
+            let line = text
+                .match_indices(name.as_str())
+                .find_map(|(at, _)| line_number(&text[at + name.len()..]))?;
+            (line <= *lines).then(|| format!(" at {name}:{line}"))
+        });
+        format!(
+            "the delivered code raised {}{}; the site's owner can read and release its log with `starling worker code log`",
+            exception.unwrap_or("an error"),
+            locations.max_by_key(String::len).unwrap_or_default()
+        )
+    }
+}
+
+/// Parses the `:12` or `, line 12` that follows a file name.
+fn line_number(text: &str) -> Option<usize> {
+    let text = text.strip_prefix(':').or_else(|| text.strip_prefix(", line "))?;
+    text.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::objective::{ModelProcess, Objective, ProcessCommand};
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn only_a_standard_type_and_a_real_line_survive_redaction() {
+        let files = BTreeMap::from([("model.py".to_owned(), "x\n".repeat(20))]);
+        let supervision = Supervision::new(Duration::MAX).redacting_errors(&files);
+        for (text, expected) in [
+            ("KeyError at model.py:12: 'Ada'", "KeyError at model.py:12;"),
+            ("ValueError in model.py, line 3", "ValueError at model.py:3;"),
+            ("AdaError at model.py:19700101", "an error;"),
+            ("KeyError at Ada.py:1", "KeyError;"),
+        ] {
+            let redacted = supervision.redact(text.to_owned());
+            assert!(redacted.starts_with(&format!("the delivered code raised {expected}")), "{redacted}");
+        }
+    }
+
+    #[test]
+    fn a_silent_process_is_stopped() {
+        let command =
+            ProcessCommand { command: vec!["sleep".into(), "600".into()], dir: None, env: BTreeMap::new() };
+        let mut process =
+            ModelProcess::supervised("m", command, 1, Supervision::new(Duration::from_millis(50)));
+        let error = process.open(&spec::ExternalModel::default(), 0).unwrap_err();
+        assert!(error.to_string().contains("did not answer"), "{error}");
+        assert_eq!(process.child_id(), None);
+    }
+}

@@ -1,0 +1,241 @@
+"""A run delivers its model's code, which site owners review and which runs confined."""
+
+import json
+import re
+import shutil
+import struct
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from federation import Processes, wait_until
+from harness.settings import merged, privacy, write_toml
+from harness.targets import Coordinator, starling
+
+GUIDE = (Path(__file__).parents[2] / "docs/guides/code-delivery.md").read_text()
+MODEL = re.search(r"```python\n(# mean/model.py.*?)```", GUIDE, re.S)[1]
+RUN = merged({"name": "r", "rounds": 1, "model": {"kind": "external", "name": "mean"}, "data.name": "visits"})
+# The sites differ in size and in column order.
+AGES = {name: [20 + 7 * index + row for row in range(6 + 5 * index)] for index, name in enumerate("abcde")}
+
+
+class Consortium:
+    """Sites that run delivered code in the tests' own environment."""
+
+    def __init__(self, processes, sites, relay=False):
+        self.processes, self.folder, self.sites = processes, processes.folder, list(sites)
+        for index, name in enumerate(sites):
+            rows = [("age", "ward"), *((age, 1) for age in AGES[name])]
+            text = "".join(",".join(map(str, row[:: (-1) ** index])) + "\n" for row in rows)
+            (self.folder / f"{name}.csv").write_text(text)
+        code = {name: {"policy.code": {"environment": sys.prefix, "data": {"visits": f"{name}.csv"}}} for name in sites}
+        self.federation = Coordinator(processes, {name: merged(code[name], sites[name]) for name in sites}, relay=relay)
+        (self.folder / "mean/synthetic").mkdir(parents=True)
+        (self.folder / "mean/synthetic/visits.csv").write_text("age\n40\n50\n60\n")
+        self.write(MODEL)
+
+    def write(self, code):
+        (self.folder / "mean/model.py").write_text(code)
+
+    def command(self, *words):
+        return self.processes.run("starling", *words)
+
+    def owner(self, site, *words):
+        return self.command("worker", *words, "--config", f"{site}.toml")
+
+    def run_file(self, keys):
+        return write_toml(self.folder / "run.toml", merged(RUN, {"cohort.min_workers": len(self.sites)}, keys))
+
+    def submit(self, keys=None, *flags):
+        file = self.run_file(keys or {})
+        return json.loads(self.command("run", "submit", file, "--code=mean", "--json", *flags))["id"]
+
+    def check(self, *flags):
+        return starling(self.processes, "run", "check", self.run_file({}), "--code=mean", "--sites", *flags)
+
+    def pending(self, site):
+        return [json.loads(line) for line in self.owner(site, "pending", "--json").splitlines()]
+
+    def approve(self, *sites):
+        for site in sites or self.sites:
+            wait_until(lambda site=site: self.pending(site), f"a request at {site}")
+            (request,) = self.pending(site)
+            self.owner(site, "approve", request["id"])
+
+    def shows(self, run, text):
+        wait_until(lambda: text in self.command("run", "show", run), lambda: self.command("run", "show", run))
+
+    def result(self, run):
+        """Returns the one weight of a finished run, and the model's metadata."""
+        self.command("run", "watch", run)
+        self.command("run", "export", run, "--to", f"{run}.safetensors")
+        file = (self.folder / f"{run}.safetensors").read_bytes()
+        header = json.loads(file[8 : 8 + int.from_bytes(file[:8], "little")])
+        return struct.unpack("<f", file[-4:])[0], header["__metadata__"]
+
+    def code(self, run):
+        return json.loads(self.command("run", "code", run, "--json"))
+
+
+@pytest.fixture
+def processes(program, tmp_path):
+    with Processes(tmp_path, program) as processes:
+        yield processes
+
+
+def pooled_mean(sites):
+    ages = [age for site in sites for age in AGES[site]]
+    return sum(ages) / len(ages)
+
+
+def test_a_one_line_change_reaches_five_sites_with_one_approval_each(processes):
+    sites = Consortium(processes, {site: {} for site in AGES})
+    first = sites.submit()
+    sites.shows(first, "waiting for approval by the owners of a, b, c, d, e")
+    assert [path.name for path in processes.folder.glob("state-a/code/*")] == ["archives"], "nothing is unpacked yet"
+    assert "can still encode records in its updates" in sites.owner("a", "pending")
+    sites.approve()
+    mean, metadata = sites.result(first)
+    assert mean == pytest.approx(pooled_mean(AGES))
+    assert metadata["code"] == sites.code(first)["digest"]
+    assert metadata["code"] in sites.owner("a", "history", "--json")
+
+    sites.write(MODEL.replace("[ages.mean()]", "[ages.mean() / 2]"))
+    second = sites.submit()
+    wait_until(lambda: sites.pending("a"), "the second request")
+    changed = [line.strip() for line in sites.owner("a", "pending").splitlines() if "self.mean = " in line]
+    assert [line[0] for line in changed if "ages" in line] == ["-", "+"], changed
+    assert "import numpy" not in sites.owner("a", "pending")
+    sites.approve()
+    assert sites.result(second)[0] == pytest.approx(pooled_mean(AGES) / 2)
+
+    # Approved code needs no second review, and outlives the deletion of another run that has it.
+    third = sites.submit({"model.options": {"width": 2}, "cohort": {"min_workers": 1, "workers": ["a"]}})
+    assert sites.result(third)[0] == pytest.approx(pooled_mean("a") / 2)
+    sites.command("run", "delete", second)
+    sites.command("run", "code", third, "--to=copy")
+    assert (processes.folder / "copy/model.py").read_text() == (processes.folder / "mean/model.py").read_text()
+    sites.command("run", "delete", first)
+    refused = starling(processes, "run", "submit", sites.run_file({"model.code": metadata["code"]}))
+    assert "--code DIR" in refused.stderr
+
+    sites.owner("a", "code", "revoke", sites.code(third)["digest"])
+    assert [json.loads(line)["digest"] for line in sites.owner("a", "code", "list", "--json").splitlines()] == [
+        metadata["code"]
+    ]
+    sites.shows(
+        sites.submit({"cohort": {"min_workers": 1, "workers": ["a"]}}), "waiting for approval by the owners of a"
+    )
+
+
+def test_masked_sites_behind_a_relay_run_signed_code(processes):
+    key = processes.run("starling", "run", "key", "create", "--to=key").strip()
+    secret = processes.run("starling", "worker", "secret").strip()
+    site = {"policy.submitters": [key], "policy.code.accept": "signed", "secure.secret": secret}
+    sites = Consortium(processes, dict.fromkeys("abc", site), relay=True)
+    run = sites.submit({"secure": {}})
+    sites.shows(run, "only in signed runs")
+    sites.write(MODEL + "# other code\n")
+    other = starling(processes, "run", "sign", run, "run.toml", "--signing-key=key", "--code=mean")
+    assert "model.code" in other.stderr
+    sites.write(MODEL)
+    sites.command("run", "sign", run, "run.toml", "--signing-key=key", "--code=mean")
+    assert sites.result(run)[0] == pytest.approx(pooled_mean("abc"), abs=1e-3)
+
+
+def test_sites_decline_code_that_would_bypass_their_policy(processes):
+    key = processes.run("starling", "run", "key", "create", "--to=key").strip()
+    table = lambda name, **keys: {"kind": "table", "path": f"{name}.csv", **keys}  # noqa: E731
+    budget = {"epsilon": 50.0, "delta": 1e-5}
+    sites = Consortium(
+        processes,
+        {
+            "a": {"policy": None, "data.visits": table("a")},
+            "b": {"data.other": table("b", leave_out=["ward"])},
+            "c": {"data.other": table("c"), "budgets.other": budget},
+            "d": {"policy.code.accept": ["0" * 64]},
+            "e": {"policy.submitters": [key], "policy.code.accept": "signed", "budgets.visits": budget},
+        },
+    )
+    header = b'{"mean":{"dtype":"F32","shape":[1],"data_offsets":[0,4]}}'
+    (processes.folder / "zero.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + bytes(4))
+    keys = {"cohort.min_workers": 1, "privacy": privacy("local_gaussian")}
+    run = sites.submit(keys, "--signing-key=key", "--weights=zero.safetensors")
+    for reason in (
+        "does not run delivered code",
+        "`leave_out` could not be enforced",
+        "whose privacy budget would not be charged",
+        "has not listed the code",
+        "waiting for approval by the owners of e",
+    ):
+        sites.shows(run, reason)
+    assert not (processes.folder / "state-a/code").exists()
+    sites.approve("e")
+    sites.result(run)
+    history = [json.loads(line) for line in sites.owner("e", "history", "--json").splitlines()]
+    assert [entry["data"] for entry in history if entry.get("epsilon")] == ["visits"]
+
+
+def test_a_check_returns_the_traceback_and_a_real_failure_needs_the_owners_release(processes):
+    sites = Consortium(processes, {"b": {}})
+    sites.write(MODEL.replace("[ages.mean()]", "[ages.average()]"))
+    assert "has not approved this code" in sites.check("--request-approval").stdout
+    sites.approve()
+    failed = sites.check()
+    assert failed.returncode == 1
+    assert re.search(r'File "model.py", line \d+, in fit\n.*ages.average', failed.stdout), failed.stdout
+
+    # This code fails only on real data, and tries to put a record into its error.
+    failure = "if len(ages) > 3:\n    raise KeyError(f'patient of age {ages[-1]}')\n"
+    sites.write(MODEL.replace("\n\nclass Mean", f"{failure}\n\nclass Mean"))
+    sites.check("--request-approval")
+    sites.approve()
+    assert "Sites (1 of 1 ready)" in sites.check().stdout
+    run, record = sites.submit(), f"patient of age {AGES['b'][-1]}"
+    sites.shows(run, "raised KeyError at model.py:9")
+    assert record not in sites.command("run", "show", run, "--json") + processes.log("coordinator")
+    assert sites.code(run)["logs"] == []
+
+    log = json.loads(sites.owner("b", "code", "log", run, "--json"))
+    assert record in log["text"]
+    assert starling(processes, "worker", "code", "log", run, "--release=0", "--config=b.toml").returncode == 64
+    sites.owner("b", "code", "log", run, "--release", log["id"])
+    wait_until(lambda: sites.code(run)["logs"] == [{"site": "b", "text": log["text"]}], "the released log")
+    assert record in sites.owner("b", "history", "--json")
+
+
+def test_delivered_code_cannot_read_the_workers_files_and_a_site_without_a_sandbox_declines(processes):
+    sites = Consortium(processes, {"a": {}, "b": {"policy.code.confinement": "bubblewrap"}})
+    paths = [str(processes.folder / name) for name in ("a.toml", "b.csv", "state-a/consent/decisions/r-1.json")]
+    sites.write(f"import os\nassert not any(os.access(path, os.R_OK) and open(path) for path in {paths!r})\n{MODEL}")
+    if not shutil.which("bwrap") or subprocess.run(["bwrap", "--unshare-all", "--bind", "/", "/", "true"]).returncode:
+        pytest.skip("needs bubblewrap")
+    run = sites.submit({"cohort": {"min_workers": 1, "workers": ["a"]}})
+    sites.approve("a")
+    assert sites.result(run)[0] == pytest.approx(pooled_mean("a"))
+
+    processes.start("b", *processes.kill("b"), PATH=str(processes.folder / "bin"))
+    run = sites.submit({"cohort": {"min_workers": 1, "workers": ["b"]}})
+    sites.approve("b")
+    sites.shows(run, "cannot confine")
+
+
+def test_a_run_notes_that_sites_have_installed_different_code(processes):
+    sites = {}
+    for name, code in {"a": MODEL, "b": MODEL.replace("\n", "\r\n"), "c": MODEL.replace("ages.mean()", "0.0")}.items():
+        (processes.folder / f"{name}.py").write_bytes(code.encode())
+        (processes.folder / f"{name}.csv").write_text("age\n40\n50\n")
+        sites[name] = {
+            "model.mean": {"command": [sys.executable, f"{name}.py"], "env": {"STARLING_DATA": f"{name}.csv"}}
+        }
+    federation = Coordinator(processes, sites)
+    for workers, alerts in ("ab", []), ("abc", ["code_mismatch"]):
+        summary = federation.run(
+            merged(RUN, {"cohort": {"min_workers": len(workers), "workers": list(workers)}})
+        ).summary
+        assert [alert["kind"] for alert in summary["alerts"]] == alerts
+    digests = json.loads(processes.run("starling", "run", "code", summary["id"], "--json"))["sites"]
+    a, b, c = (site["digest"] for site in digests)
+    assert a == b != c

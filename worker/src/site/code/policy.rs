@@ -1,0 +1,230 @@
+//! `[policy.code]`: whether a site runs delivered code, and which data that code may read.
+
+use crate::{Config, ConfigError, admission::JobRefusal};
+use data::{DataSource, DatabaseSource};
+use proto::{names::RunId, v1::DeclineReason};
+use sandbox::CodeSettings;
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize};
+use spec::{RunSpec, added_keys::split, code::is_digest};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
+
+/// The most data sets that delivered code can be granted. Each is one of the worker's capabilities.
+const GRANTS_MAX: usize = 64;
+
+/// The owner's settings for delivered code.
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct CodePolicy {
+    #[serde(flatten)]
+    pub(crate) access: CodeAccess,
+    #[serde(flatten)]
+    pub(crate) sandbox: CodeSettings,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct CodeAccess {
+    /// Code that may run: `approved` after the owner's review, `signed` by one of `policy.submitters`, a list of digests, or
+    /// `refused`. Data with a privacy budget always needs approved or listed code. Defaults to `approved`.
+    #[serde(default = "approved")]
+    #[schemars(!default)]
+    pub(crate) accept: AcceptedCode,
+    /// The file or folder that the code can read, by the name that runs give as `data.name`. A run gets only the one that it
+    /// names.
+    #[serde(default)]
+    #[schemars(!default)]
+    pub(crate) data: BTreeMap<String, PathBuf>,
+    /// Files and folders that the code must not see, in addition to the worker's configuration, keys and state directory.
+    #[serde(default)]
+    #[schemars(!default)]
+    pub(crate) hide: Vec<PathBuf>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "expected \"approved\", \"signed\", \"refused\" or a list of digests")]
+pub(crate) enum AcceptedCode {
+    Rule(AcceptanceRule),
+    Digests(Vec<String>),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum AcceptanceRule {
+    Approved,
+    Signed,
+    Refused,
+}
+
+fn approved() -> AcceptedCode {
+    AcceptedCode::Rule(AcceptanceRule::Approved)
+}
+
+impl<'de> Deserialize<'de> for CodePolicy {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        split(deserializer, &["accept", "data", "hide"]).map(|(sandbox, access)| Self { access, sandbox })
+    }
+}
+
+impl CodePolicy {
+    /// Returns the site's settings, or `None` if its owner has not opted in.
+    pub(crate) fn from_config(config: &Config) -> Option<Self> {
+        let code = config.policy.as_ref()?.added_keys().code?;
+        (code.access.accept != AcceptedCode::Rule(AcceptanceRule::Refused)).then_some(code)
+    }
+
+    /// Validates the constraints that the types do not enforce.
+    pub(crate) fn check(&self, submitters: &[String]) -> Result<(), ConfigError> {
+        let wrong =
+            |key, value, expected: &str| Err(ConfigError { key, value, expected: expected.to_owned() });
+        let CodeAccess { accept, data, .. } = &self.access;
+        match accept {
+            AcceptedCode::Rule(AcceptanceRule::Refused) => return Ok(()),
+            AcceptedCode::Rule(AcceptanceRule::Signed) if submitters.is_empty() => {
+                let expected = "at least one key, because `policy.code.accept` is \"signed\"";
+                return wrong("policy.submitters", "empty".to_owned(), expected);
+            }
+            AcceptedCode::Digests(digests) if !digests.iter().all(|digest| is_digest(digest)) => {
+                return wrong(
+                    "policy.code.accept",
+                    format!("{digests:?}"),
+                    "digests of 64 hexadecimal digits",
+                );
+            }
+            _ => {}
+        }
+        if data.is_empty() || data.len() > GRANTS_MAX {
+            let expected =
+                format!("1 to {GRANTS_MAX} names with a path each, such as `{{ scans = \"/data/scans\" }}`");
+            return wrong("policy.code.data", format!("a table of {} entries", data.len()), &expected);
+        }
+        if let Some(name) = data.keys().find(|name| name.parse::<RunId>().is_err()) {
+            return wrong(
+                "policy.code.data",
+                format!("`{name}`"),
+                "letters, digits, `-`, `_` and `.`, at most 64",
+            );
+        }
+        self.sandbox.validate().or_else(|error| {
+            wrong("policy.code", "invalid".to_owned(), &format!("this to be corrected: {error}"))
+        })
+    }
+}
+
+/// Hides a file from delivered code. The caller must pass the configuration file, which can hold secrets.
+pub fn hide_from_code(config: &mut Config, file: &Path) {
+    if let Some(policy) = &mut config.policy {
+        let mut keys = policy.added_keys();
+        keys.code.iter_mut().for_each(|code| code.access.hide.push(file.to_owned()));
+        *policy = std::mem::take(policy).with_added_keys(&keys);
+    }
+}
+
+/// Returns what a worker announces about delivered code.
+pub(crate) fn capabilities(config: &Config) -> Vec<String> {
+    let Some(policy) = CodePolicy::from_config(config) else { return Vec::new() };
+    let data = policy.access.data.keys().map(|name| proto::code::data_capability(name));
+    data.chain([proto::code::CAPABILITY.to_owned()]).collect()
+}
+
+/// Returns the path that a run's code may read.
+pub(crate) fn data_path(config: &Config, spec: &RunSpec) -> Option<PathBuf> {
+    CodePolicy::from_config(config)?.access.data.remove(&spec.data.name)
+}
+
+/// Decides whether the site could run a run's code, apart from the owner's review. It opens no data file.
+pub(crate) fn check_run(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
+    let Some(digest) = spec::code::digest(spec) else { return Ok(()) };
+    let refuse = |reason, detail: String| Err(JobRefusal { reason, detail });
+    let Some(CodePolicy { access, .. }) = CodePolicy::from_config(config) else {
+        let detail = "this site does not run delivered code; its owner can allow that with `[policy.code]`";
+        return refuse(DeclineReason::Model, detail.to_owned());
+    };
+    if matches!(&access.accept, AcceptedCode::Digests(listed) if !listed.iter().any(|known| known == digest))
+    {
+        return refuse(
+            DeclineReason::Model,
+            format!("this site's owner has not listed the code {digest} in `policy.code.accept`"),
+        );
+    }
+    let name = &spec.data.name;
+    let Some(path) = access.data.get(name) else {
+        return refuse(
+            DeclineReason::Data,
+            format!("this site's owner has not granted `{name}` to delivered code (`policy.code.data`)"),
+        );
+    };
+    check_restrictions(config, name, path).or_else(|detail| refuse(DeclineReason::Privacy, detail))?;
+    if super::store::contains(config, digest) {
+        return Ok(());
+    }
+    refuse(
+        DeclineReason::State,
+        format!("this worker has not stored the code {digest}; its log has the cause"),
+    )
+}
+
+/// Refuses a grant that would bypass the limits of a `[data]` section. The code reads files itself, so the worker cannot
+/// apply them.
+fn check_restrictions(config: &Config, name: &str, path: &Path) -> Result<(), String> {
+    for (dataset, source) in &config.datasets {
+        let shares_files = source.paths().into_iter().any(|other| overlaps(path, other));
+        if let Some(key) = column_restriction(source).filter(|_| shares_files) {
+            return Err(format!(
+                "delivered code would read whole files of `{dataset}`, so `{key}` could not be enforced; the site's owner \
+                 can grant a copy with only the allowed columns in `policy.code.data`"
+            ));
+        }
+        if (shares_files || dataset == name) && source.person_column().is_some() {
+            return Err(format!(
+                "`{dataset}` has a `person` column, but delivered code counts and protects single records; the site's \
+                 owner can grant a table with one row per person under another name"
+            ));
+        }
+        if shares_files && dataset != name && config.budgets.contains_key(dataset) {
+            return Err(format!(
+                "`{name}` contains files of `{dataset}`, whose privacy budget would not be charged; the site's owner must \
+                 grant them under the name `{dataset}`"
+            ));
+        }
+    }
+    let data = CodePolicy::from_config(config).map(|policy| policy.access.data).unwrap_or_default();
+    match data
+        .iter()
+        .find(|(other, files)| *other != name && config.budgets.contains_key(*other) && overlaps(path, files))
+    {
+        Some((other, _)) => {
+            Err(format!("`{name}` contains files of `{other}`, whose privacy budget would not be charged"))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Names a key that keeps runs from reading a part of a table.
+fn column_restriction(source: &DataSource) -> Option<&'static str> {
+    match source {
+        _ if DatabaseSource::from_source(source).is_some() => Some("query"),
+        DataSource::Table(table) => {
+            let keys = &table.keys;
+            let restrictions = [
+                ("leave_out", !keys.leave_out.is_empty()),
+                ("use", !keys.only.is_empty()),
+                ("key", keys.key.is_some()),
+                ("sheet", keys.sheet.is_some()),
+            ];
+            restrictions.into_iter().find_map(|(key, is_set)| is_set.then_some(key))
+        }
+        DataSource::Csv { key: Some(_), .. } => Some("key"),
+        _ => None,
+    }
+}
+
+/// Returns whether one path is or contains the other, after following links.
+fn overlaps(one: &Path, other: &Path) -> bool {
+    let resolve =
+        |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).unwrap_or_default();
+    let (one, other) = (resolve(one), resolve(other));
+    one.starts_with(&other) || other.starts_with(&one)
+}
