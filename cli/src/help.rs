@@ -37,6 +37,8 @@ starling worker catalogue publish heart --column age:number --rows 1200 --config
 starling worker catalogue withdraw heart --config worker.toml
 [worker catalogue list]
 starling worker catalogue list --config worker.toml
+[worker console]
+starling worker console --config worker.toml
 [worker history]
 starling worker history --config worker.toml --run ward-1
 [worker results]
