@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Usage: run.sh BINARY [PYTEST-ARGUMENT...]
 #
-# Tests the dashboard of a real federation in Chromium, directly and behind nginx. Screenshots are left in
-# target/screenshots. Needs Python 3.10 with venv and the Debian packages chromium and nginx-light. Exits with 77 if one
-# is missing.
+# Tests the dashboard and both consoles of real federations in Chromium, directly and behind nginx. Screenshots are left
+# in target/screenshots. Needs Python 3.10 with venv and the Debian packages chromium and nginx-light. Exits with 77 if
+# one is missing. Tests with a sign-in provider need a binary with the feature `connectors`, and are skipped without npm.
 set -euo pipefail
 STARLING_BINARY=$(realpath "${1:?path of the starling binary}")
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -15,4 +15,4 @@ done
 tools=target/browser
 [ -x "$tools/bin/python" ] || python3 -m venv "$tools"
 "$tools/bin/pip" install --quiet --disable-pip-version-check --requirement tests/dashboard/requirements.txt
-exec "$tools/bin/pytest" --quiet -p no:cacheprovider tests/dashboard "${@:2}"
+exec "$tools/bin/pytest" --quiet -rs -p no:cacheprovider tests/dashboard "${@:2}"

@@ -1,17 +1,16 @@
 """Tests what Chromium displays of a real federation. Start them with run.sh."""
 
 import json
-import shutil
 from collections.abc import Iterator
 from itertools import pairwise
-from pathlib import Path
 from urllib.parse import urljoin
 
 import pytest
+from consortium import Client
 from federation import MARKUP, PUBLIC_HOST, Federation
-from playwright.sync_api import Browser, Page, expect, sync_playwright
+from pages import inspect, screenshot, table
+from playwright.sync_api import Page, expect
 
-SCREENSHOTS = Path(__file__).parents[2] / "target" / "screenshots"
 WARD = "model = { kind = 'linear' }\ndata = { name = 'ward' }\ncohort = { min_workers = 3 }\n"
 EVALUATION = "[evaluation]\nfederated = true\ncentral = false\ndetails = true\n"
 
@@ -29,41 +28,6 @@ def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]
         yield federation
     finally:
         federation.close()
-
-
-@pytest.fixture(scope="session")
-def browser() -> Iterator[Browser]:
-    """Chromium, which resolves the test's host names to loopback and no others."""
-    flags = [
-        "--host-resolver-rules=MAP *.example.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-        *["--no-proxy-server", "--disable-gpu", "--disable-quic", "--disable-sync"],
-    ]
-    with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=shutil.which("chromium"), args=flags)
-
-
-@pytest.fixture
-def page(browser: Browser) -> Iterator[Page]:
-    """A page that fails the test on a dialogue or a violation of the content security policy."""
-    page = browser.new_page(viewport={"width": 1200, "height": 800})
-    messages: list[str] = []
-    page.on("console", lambda message: messages.append(message.text))
-    page.on("dialog", lambda dialog: messages.append("dialogue"))
-    yield page
-    page.close()
-    assert [text for text in messages if not text.startswith("Failed to load resource")] == []
-
-
-def screenshot(page: Page, name: str) -> None:
-    """Save a screenshot, and check that the page is no wider than the window."""
-    page.screenshot(path=SCREENSHOTS / f"{name}.png", full_page=True)
-    assert page.evaluate("document.documentElement.scrollWidth <= window.innerWidth")
-
-
-def table(page: Page, name: str) -> list[dict[str, str]]:
-    """Return the rows of a table, keyed by column heading."""
-    heading, *rows = (text.split("\t") for text in page.locator(f"#{name} tr").all_inner_texts())
-    return [dict(zip(heading, row, strict=True)) for row in rows]
 
 
 def percent(fraction: float) -> str:
@@ -142,7 +106,7 @@ def test_every_link_works_behind_a_proxy(federation: Federation, page: Page, pre
         response = page.goto(url)
         assert response is not None and response.status == 200, url
         links = page.locator("a, form").evaluate_all("all => all.map(link => link.href ?? link.action)")
-        pending |= {link for link in links if "slow-2" not in link} - visited
+        pending |= {link.split("#")[0] for link in links if "slow-2" not in link} - visited
     assert {urljoin(root, path) for path in ["workers", "runs/fast-1/log", "runs/fast-1/site?name=east"]} <= visited
 
     page.goto(f"{root}runs/unknown-9/log")
@@ -188,10 +152,23 @@ def test_alerts_name_the_worker_and_the_remedy(federation: Federation, page: Pag
 
 
 def test_pages_fit_a_narrow_screen(federation: Federation, page: Page) -> None:
-    page.set_viewport_size({"width": 400, "height": 800})
-    for name, path in [("overview", ""), ("run", "runs/fast-1"), ("compare", "compare"), ("workers", "workers")]:
+    pages = [("overview", ""), ("run", "runs/fast-1"), ("compare", "compare"), ("site", "runs/fast-1/site?name=east")]
+    for name, path in pages:
         page.goto(f"{federation.url}/{path}")
-        screenshot(page, f"narrow-{name}")
+        inspect(page, name)
+
+
+def test_the_dashboard_changes_nothing_without_a_sign_in(federation: Federation, page: Page) -> None:
+    for path in ["", "runs/fast-1"]:
+        page.goto(f"{federation.url}/{path}")
+        expect(page.locator("form, #downloads")).to_have_count(0)
+    client, runs = Client(f"{federation.url}/"), len(federation.json("runs.json")["runs"])
+    for path in ["run-file", "new-analysis", "runs/fast-1/control", "sign-in"]:
+        fields = {"text": f"name = 'a'\nrounds = 1\n{WARD}", "action": "submit", "command": "cancel"}
+        assert client.send(path, fields).status == 403
+    for path in ["new-run", "catalogue", "run-file?copy=fast-1", "runs/fast-1/download?file=model"]:
+        assert client.send(path).status == 403
+    assert len(federation.json("runs.json")["runs"]) == runs
 
 
 def open_report(federation: Federation, page: Page, run: str) -> None:

@@ -74,7 +74,8 @@ struct WebConsole {
     /// The warnings of a submission, until the page after it has shown them.
     submission_notes: OneTimeLinks<Vec<String>>,
     /// The URL of the overview, to which the sign-in provider sends browsers back. It never depends on a request.
-    base_url: String,
+    /// It is unknown if the pages listen on all addresses and have no `public_url`.
+    base_url: Option<String>,
     has_tls: bool,
 }
 
@@ -88,11 +89,12 @@ pub(crate) async fn serve(service: CoordinatorService, listener: TcpListener, st
     let public_url = config.page.as_ref().and_then(|page| page.public_url.clone());
     let access_policy = DashboardAccess::new(&service.parts.access, config.page.as_ref());
     let address = listener.local_addr().map(|address| address.to_string()).unwrap_or_default();
+    let is_specific = listener.local_addr().is_ok_and(|address| !address.ip().is_unspecified());
     let own_url = format!("{}://{address}/", if has_tls { "https" } else { "http" });
     tracing::info!("the dashboard is at {own_url}");
     let tls_hosts = config.tls.as_ref().filter(|_| has_tls).map(|tls| tls.hosts.clone());
     let console = WebConsole {
-        base_url: public_url.as_ref().map_or(own_url, PublicUrl::base),
+        base_url: public_url.as_ref().map(PublicUrl::base).or(is_specific.then_some(own_url)),
         sessions: Console::new(public_url, tls_hosts),
         submission_notes: OneTimeLinks::default(),
         data: DashboardData::new(service.clone()),

@@ -122,8 +122,11 @@ fn provider(console: &WebConsole) -> Result<&Provider, Refusal> {
     })
 }
 
-fn redirect_url(console: &WebConsole) -> String {
-    format!("{}signed-in", console.base_url)
+/// Returns the absolute URL of a top-level route.
+fn absolute_url(console: &WebConsole, route: &str) -> Result<String, Refusal> {
+    console.base_url.as_ref().map(|base| format!("{base}{route}")).ok_or_else(|| {
+        Refusal::internal("the provider needs this console's address. Set `page.public_url` in the coordinator's configuration.")
+    })
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
@@ -139,13 +142,15 @@ pub(super) async fn leave_for_provider(State(console): ConsoleState, headers: He
     let destination = safe_destination(query.get("next"));
     if !query.has("canonical") {
         // The provider returns to the base URL, so the cookie must be set under that host name.
-        let url = format!("{}sign-in-with-provider", console.base_url);
+        let url = absolute_url(&console, "sign-in-with-provider")?;
         return Ok(
             Redirect::to(&Form::url(&url, &[("next", destination), ("canonical", "")])).into_response()
         );
     }
-    let (url, started) =
-        provider.start_browser_sign_in(&redirect_url(&console)).await.map_err(provider_refusal)?;
+    let (url, started) = provider
+        .start_browser_sign_in(&absolute_url(&console, "signed-in")?)
+        .await
+        .map_err(provider_refusal)?;
     let mut response = Redirect::to(&url).into_response();
     let pending = format!("{}:{destination}", started.encode());
     console.sessions.set_cookie(&mut response, PENDING_COOKIE, &pending, PENDING_LIFETIME);
@@ -178,7 +183,12 @@ async fn finish(console: &WebConsole, address: SocketAddr, headers: &HeaderMap, 
         return Err(provider_refusal(OidcError::Refused(code)));
     }
     let person = provider(console)?
-        .finish_browser_sign_in(&redirect_url(console), started, query.get("state"), query.get("code"))
+        .finish_browser_sign_in(
+            &absolute_url(console, "signed-in")?,
+            started,
+            query.get("state"),
+            query.get("code"),
+        )
         .await
         .map_err(provider_refusal)?;
     let access = Arc::clone(&console.service.parts.access);

@@ -1,6 +1,6 @@
 //! The pages on which the owner reviews runs and decides on them.
 
-use super::{Answer, ConsoleState, CsrfToken, FORM_BYTES, SiteConsole};
+use super::{Answer, ConsoleState, CsrfToken, FORM_BYTES, SiteConsole, code};
 use crate::{table, worker::approval::signature_text};
 use ::worker::{
     Config,
@@ -159,6 +159,8 @@ fn review_page(
         RunSummary::for_review(&console.site.at_ledgers(config)?, review);
     let list = |lines: &[String]| html! { ul { @for line in lines { li { (with_code(line)) } } } };
     let settings = serde_json::from_str(&review.spec.to_json()).unwrap_or_default();
+    let delivered = ::worker::code::review(config, &review.spec);
+    let can_be_read = delivered.as_ref().is_none_or(|code| code.changes.is_ok());
     let title = format!("Run {}", review.run);
     let body = html! {
         (heading(&title, &html! { p { (state_badge(review.state)) " " span class="dim" { (origin(review)) } } }, &html! {}))
@@ -169,13 +171,14 @@ fn review_page(
             h2 { "What it reads" } (list(&reads))
             h2 { "What leaves this site" } (list(&sends))
         }
-        details class="card" { summary { "All settings" } (settings_table(&settings)) }
+        @if let Some(delivered) = &delivered { (code::review_section(delivered)) }
+        details class="card" id="settings" { summary { "All settings" } (settings_table(&settings)) }
         form class="card" method="post" action={ "./" (review.id) } {
             h2 { "Your decision" }
             p { "It applies to exactly these settings, whose digest is " code id="digest" { (review.id) } ". It is recorded with your name, and you can change it later." }
             (csrf_field(&csrf.0))
             div class="actions" {
-                @if review.state != ReviewState::Approved { button class="primary" name="decision" value="approve" { "Approve" } }
+                @if review.state != ReviewState::Approved && can_be_read { button class="primary" name="decision" value="approve" { "Approve" } }
                 @if review.state != ReviewState::Refused { button class="danger" name="decision" value="refuse" { "Refuse" } }
             }
         }

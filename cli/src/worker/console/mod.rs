@@ -4,6 +4,7 @@
 //! connection to the coordinator, which therefore cannot approve anything.
 
 mod approvals;
+mod code;
 mod records;
 mod results;
 
@@ -192,6 +193,9 @@ fn router(console: &Arc<SiteConsole>) -> Router {
     Router::new()
         .route("/", get(approvals::overview))
         .route("/requests/{id}", get(approvals::request).post(approvals::decide))
+        .route("/code", get(code::overview))
+        .route("/code/{digest}/revoke", post(code::revoke))
+        .route("/logs/{run}", get(code::log).post(code::release_log))
         .route("/history", get(records::history))
         .route("/budgets", get(records::budgets))
         .route("/results", get(results::overview))

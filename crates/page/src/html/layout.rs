@@ -140,7 +140,7 @@ impl Frame {
                 a class="skip" href="#content" { "Skip to the content" }
                 @if refreshes { a class="skip" href=(without_refresh(query)) { "Stop refreshing" } }
                 header class="top" { div {
-                    div class="brand" { "Starling" @if !self.console.is_empty() { " " span { (self.console) } } }
+                    a class="brand" href=(root) { "Starling" @if !self.console.is_empty() { " " span { (self.console) } } }
                     @if !self.links.is_empty() {
                         nav aria-label="Main" {
                             @for (label, path) in &self.links {

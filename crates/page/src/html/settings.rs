@@ -95,6 +95,11 @@ pub(super) fn inline(value: &Value) -> String {
     };
     match value {
         Value::String(text) => text.clone(),
+        // Single-precision settings arrive widened, so that 0.1 would be shown as 0.10000000149011612.
+        Value::Number(number) if number.is_f64() => match number.as_f64() {
+            Some(wide) if f64::from(wide as f32) == wide => format!("{:?}", wide as f32),
+            _ => number.to_string(),
+        },
         Value::Array(items) if items.is_empty() => "none".to_owned(),
         Value::Array(items) => items.iter().map(nested).collect::<Vec<_>>().join(", "),
         Value::Object(table) => {
@@ -113,11 +118,11 @@ mod tests {
 
     #[test]
     fn only_differing_settings_are_compared() {
-        let first = json!({"name": "a", "seed": 1, "local": {"lr": 0.1}, "columns": ["x, y"]});
+        let first = json!({"name": "a", "seed": 1, "local": {"lr": 0.1_f32}, "columns": ["x, y"]});
         let second =
             json!({"name": "b", "seed": 1, "local": {"lr": 0.2}, "columns": ["x", "y"], "secure": {}});
         let table = differences(&[("a-1", &first), ("b-2", &second)]).into_string();
-        for text in ["local.lr", "0.1", "0.2", "columns", "secure", "not set"] {
+        for text in ["local.lr", ">0.1<", "0.2", "columns", "secure", "not set"] {
             assert!(table.contains(text), "{text}: {table}");
         }
         assert!(!table.contains("seed") && !table.contains("name"), "{table}");
