@@ -89,7 +89,11 @@ pub(crate) fn reports(
 /// Removes what the sites have reported about a run.
 pub(super) fn delete_reports(transaction: &dyn Writer, run: &str) -> Result<(), StoreError> {
     let [first, last] = bounds(&format!("run/{run}"));
-    transaction.delete(CODE.id, first.as_str().into(), last.as_str().into())
+    // The shared store deletes ranges only within one name.
+    let keys = transaction.scan(CODE, first.as_str()..last.as_str()).map(|row| Ok(row?.0.name));
+    keys.collect::<Result<Vec<_>, StoreError>>()?
+        .iter()
+        .try_for_each(|key| transaction.remove(CODE, key.as_str()))
 }
 
 #[cfg(test)]

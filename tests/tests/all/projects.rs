@@ -138,9 +138,9 @@ fn least_member(call: &str) -> Option<&'static str> {
         "Enrol" | "Renew" | "ReadSignInSettings" | "SignIn" => Some("removed"),
         "ListProjects" | "CreateSignInLink" => Some("metrics"),
         "ListRuns" | "ShowRun" | "WatchRun" | "ExportRun" | "ListWorkers" | "ReadLedgers"
-        | "ReadCatalogue" => Some("viewer"),
+        | "ReadCatalogue" | "ReadRunCode" => Some("viewer"),
         "SubmitRun" | "SubmitRunFrom" | "SubmitSignedRun" | "CheckSites" | "OfferWeights" | "CopyRun"
-        | "ReleaseWorker" => Some("analyst"),
+        | "ReleaseWorker" | "UploadCode" => Some("analyst"),
         "SignRun" | "ControlRun" | "DeleteRun" | "ExtendRun" | "ForgetWorker" | "SetProjectMember" => {
             Some("lead")
         }
@@ -171,6 +171,9 @@ async fn call_about_run(
         }
         "SignRun" => text(operator.sign_run(current::SignRunRequest { run, signature }).await),
         "CopyRun" => text(operator.copy_run(current::CopyRunRequest { run, ..Default::default() }).await),
+        "ReadRunCode" => {
+            text(operator.read_run_code(current::RunCodeRequest { run, wants_archive: true }).await)
+        }
         "ShowRun" => text(operator.show_run(current::RunRequest { run }).await),
         "WatchRun" => first(operator.watch_run(current::WatchRunRequest { run, from: 0 }).await).await,
         "ControlRun" => {
@@ -225,6 +228,7 @@ async fn call_about_project(channel: Channel, call: &str, project: &str) -> Opti
         "SetProjectMember" => text(operator.set_project_member(membership(&project, "guest", "lead")).await),
         "DeleteProject" => text(operator.delete_project(current::DeleteProjectRequest { project }).await),
         "OfferWeights" => first(operator.offer_weights(stream::empty()).await).await,
+        "UploadCode" => text(operator.upload_code(current::CodeArchive::default()).await),
         "Backup" => first(operator.backup(current::BackupRequest::default()).await).await,
         "ReadReconciliation" => {
             text(operator.read_reconciliation(current::ReadReconciliationRequest {}).await)
