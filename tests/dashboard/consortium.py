@@ -112,7 +112,8 @@ class Consortium(Federation):
             self._write_table(site, seed)
             self.start_site(
                 site,
-                f'[secure]\nsecret = "{secret}"\nrequired = false\n[data.{dataset}]\nkind = "table"\npath = "{site}.csv"\n'
+                f'[secure]\nsecret = "{secret}"\nrequired = false\n'
+                f'[data.{dataset}]\nkind = "table"\npath = "{site}.csv"\n'
                 f'[policy]\nruns = "{"approved" if site == "north" else "all"}"\nanalyses = ["describe", "glm"]\n',
             )
             text = HOSTILE if site == "south" else f"Admissions to the {site} hospital"

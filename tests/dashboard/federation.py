@@ -18,7 +18,8 @@ NGINX = """
 daemon off; master_process off; pid nginx.pid; events {{}}
 http {{
   access_log off;
-  client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
+  # As root, nginx gives these folders to another user.
+  client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
   proxy_buffering off;
   server {{
     listen 127.0.0.1:{port};

@@ -185,13 +185,13 @@ def test_a_run_is_copied_compared_found_and_downloaded(consortium: Consortium, p
 
 def test_the_warnings_of_a_submission_are_shown(consortium: Consortium, page: Page) -> None:
     sign_in_at_provider(page, f"{consortium.url}run-file", "ada")
-    page.get_by_role("textbox", name="Run file").fill(f"name = 'warned'\nstragglers.sigma = 1.0\n{TRAINING}")
-    for button in ["Check", "Submit"]:
-        press(page, button)
-        expect(page.get_by_role("status").last).to_contain_text("stragglers")
+    run_file = TRAINING.replace('workers = ["south"]', "min_workers = 3, min_updates = 3").split("evaluation")[0]
+    page.get_by_role("textbox", name="Run file").fill(f"name = 'warned'\nsecure = {{}}\n{run_file}")
+    press(page, "Submit")
+    expect(page.locator("main")).to_contain_text("with three workers every round needs all of them")
     inspect(page, "submitted")
     follow(page, "Open the run")
-    wait_for_state(page, "finished")
+    consortium.command("run", "cancel", page.locator("h1").inner_text())
 
 
 def tab_to(page: Page, name: str) -> None:

@@ -3,6 +3,7 @@
 import csv
 import getpass
 import json
+import os
 import re
 import subprocess
 import sys
@@ -169,6 +170,23 @@ def test_code_is_reviewed_as_a_diff_and_its_log_is_edited_and_released(consortiu
     page.locator("#approved tr", has_text=runs[1]).get_by_role("button").click()
     assert [row["runs"] for row in table(page, "approved")] == [runs[0]]
     assert consortium.requests("lab")[runs[1]]["decisions"][-1]["approver"] == "Dr Olsen"
+
+
+def test_enter_prints_a_new_link(consortium: Consortium) -> None:
+    keyboard, terminal = os.openpty()
+    command = ["setsid", "--ctty", consortium.binary, "worker", "console", "--config=north.toml"]
+    with subprocess.Popen(command, cwd=consortium.folder, stdin=terminal, stdout=subprocess.PIPE, text=True) as console:
+        try:
+            assert console.stdout
+            first = console.stdout.readline().strip()
+            os.write(keyboard, b"\n")
+            for link in [first, console.stdout.readline().strip()]:
+                assert signed_in(link).send("").status == 200
+        finally:
+            console.terminate()
+    os.close(keyboard)
+    os.close(terminal)
+    assert console.returncode == 0
 
 
 def test_the_console_listens_only_on_loopback(consortium: Consortium) -> None:

@@ -155,7 +155,9 @@ fn page_number(uri: &Uri) -> usize {
 
 async fn workers(State(console): ConsoleState, Extension(visitor): Extension<Visitor>, uri: Uri) -> Answer {
     let list = console.data.workers(visitor.allowed(Action::Read)?, page_number(&uri), WORKERS);
-    Ok(html::workers_page(&list).into_response())
+    // The service withholds these figures from members, because they include other projects.
+    let is_member = visitor.caller.identity().is_some_and(|identity| identity.member().is_some());
+    Ok(html::workers_page(&list, !is_member).into_response())
 }
 
 async fn workers_json(

@@ -49,7 +49,7 @@ impl Page {
 
     pub(crate) fn error(path: &str, title: &str, why: &str) -> Self {
         let body = html! {
-            p class="sentence" { (with_code(why)) }
+            p.sentence.quoting[why.starts_with('`')] { (with_code(why)) }
             p { a href=(root_of(path)) { "Back to the overview" } }
         };
         Self::dialog(title, &body)

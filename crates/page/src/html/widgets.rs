@@ -47,7 +47,7 @@ pub fn badge(tone: Tone, text: &str) -> Markup {
 /// Renders a message that stands out.
 pub fn notice(tone: Tone, text: &str) -> Markup {
     let role = if tone == Tone::Bad { "alert" } else { "status" };
-    html! { p class={ "notice sentence " (tone.class()) } role=(role) { (with_code(text)) } }
+    html! { p.notice.sentence.(tone.class()).quoting[text.starts_with('`')] role=(role) { (with_code(text)) } }
 }
 
 /// Renders the message that replaces an empty list.
