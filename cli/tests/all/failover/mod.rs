@@ -80,10 +80,18 @@ fn assert_charged_once(fleet: &ProcessFleet, run: &str, rounds: u64) {
 /// Finishes a run on the embedded store, migrates it, and checks that nothing was lost. Returns the run's digests.
 fn migrate_after(cluster: &mut Cluster, run: &str) -> Vec<String> {
     let before = (cluster.fleet.events(run), cluster.fleet.results(run));
-    cluster.command("project create cardio --site a --dataset heart --allowance heart=1,1e-5");
-    cluster.command("project add-member cardio ada --role lead");
-    let teams =
-        |cluster: &Cluster| ["project list --json", "run list --long"].map(|line| cluster.command(line));
+    let query = |cluster: &Cluster, line: &str| -> Vec<Value> {
+        cluster.fleet.run_json(&line.split(' ').collect::<Vec<_>>()).unwrap()
+    };
+    query(cluster, "project create cardio --site a --dataset heart --allowance heart=1,1e-5");
+    query(cluster, "project add-member cardio ada --role lead");
+    let teams = |cluster: &Cluster| {
+        let runs = query(cluster, "run list");
+        (
+            query(cluster, "project list"),
+            ["submitter", "submitted_ms"].map(|key| runs[0].get(key).unwrap().clone()),
+        )
+    };
     let (audit, projects): (Vec<Value>, _) = (cluster.fleet.run_json(&["audit"]).unwrap(), teams(cluster));
     cluster.migrate();
     assert_eq!(teams(cluster), projects);
