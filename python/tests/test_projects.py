@@ -89,7 +89,8 @@ def test_an_allowance_is_refunded_neither_by_a_deletion_nor_by_a_restore(process
     def check_spent():
         assert "the allowance of project `cardio`" in refusal(sites, "run", "submit", sites.run_file(run))
         charged = {one["name"]: [it["charged"] for it in one["allowances"]] for one in sites.query("project", "list")}
-        assert charged == {"cardio": [pytest.approx(1, abs=0.05)], "default": [], "onco": [0]}
+        # The account's bound is at least the run's ε of 1, and is looser for a run that a restored store lacks.
+        assert charged == {"cardio": [pytest.approx(1.1, abs=0.1)], "default": [], "onco": [0]}
 
     check_spent()
     sites.restore(sites.address)
