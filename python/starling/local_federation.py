@@ -154,6 +154,7 @@ class LocalFederation(Client):
         project: str | None = None,
         description: str | None = None,
         tags: str | Sequence[str] = (),
+        code: str | os.PathLike[str] | None = None,
     ) -> Run:
         """Waits up to a minute for the workers to connect, so that all take part from the first round, and submits.
 
@@ -169,6 +170,7 @@ class LocalFederation(Client):
             project: The run's project, instead of `project` in the settings.
             description: The purpose of the run, instead of `description` in the settings.
             tags: Labels for filtering, instead of `tags` in the settings.
+            code: A folder with the code of a custom model, which is sent to the sites for their owners' approval.
 
         Returns:
             The new run.
@@ -186,6 +188,7 @@ class LocalFederation(Client):
             project=project,
             description=description,
             tags=tags,
+            code=code,
         )
 
     def _wait_for_workers(self) -> None:
