@@ -129,12 +129,21 @@ def test_a_private_run_appears_in_the_budget(consortium: Consortium, page: Page)
     page.get_by_role("link", name="Budgets").click()
     expect(page.locator("dd").first).to_have_text("0.0000 of 8")
     run_file = (samples / "run-ward-private.toml").read_text()
-    consortium.wait_until_finished(consortium.submit(re.sub(r"(min_workers|min_updates) = \d", r"\1 = 1", run_file)))
+    run = consortium.submit(re.sub(r"(min_workers|min_updates) = \d", r"\1 = 1", run_file))
+    consortium.wait_until_finished(run)
     page.reload()
     inspect(page, "site-budgets")
     ledger = json.loads(consortium.command("privacy", "ledger", "show", "--state-dir=private", "--json"))
     assert ledger["budget"]["charged"] > 2.9
     expect(page.locator("dd").first).to_have_text(f"{ledger['budget']['charged']:.4f} of 8")
+
+    open_link(page, consortium.link())
+    page.goto(f"{consortium.url}runs/{run}")
+    page.locator("#settings > summary").click()
+    inspect(page, "run-private")
+    consortium.command("run", "report", run, "--to=report.html")
+    reports = [download(page, "report (HTML)"), consortium.folder / "report.html"]
+    assert len({re.sub("Written at .*? by", "", report.read_text()) for report in reports}) == 1
 
 
 def test_code_is_reviewed_as_a_diff_and_its_log_is_edited_and_released(consortium: Consortium, page: Page) -> None:
