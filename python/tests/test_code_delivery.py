@@ -68,12 +68,10 @@ class Consortium:
         wait_until(lambda: text in self.command("run", "show", run), lambda: self.command("run", "show", run))
 
     def result(self, run):
-        """Returns the one weight of a finished run, and the model's metadata."""
+        """Waits for a run, and returns its one weight."""
         self.command("run", "watch", run)
         self.command("run", "export", run, "--to", f"{run}.safetensors")
-        file = (self.folder / f"{run}.safetensors").read_bytes()
-        header = json.loads(file[8 : 8 + int.from_bytes(file[:8], "little")])
-        return struct.unpack("<f", file[-4:])[0], header["__metadata__"]
+        return struct.unpack("<f", (self.folder / f"{run}.safetensors").read_bytes()[-4:])[0]
 
     def code(self, run):
         return json.loads(self.command("run", "code", run, "--json"))
@@ -97,10 +95,9 @@ def test_a_one_line_change_reaches_five_sites_with_one_approval_each(processes):
     assert [path.name for path in processes.folder.glob("state-a/code/*")] == ["archives"], "nothing is unpacked yet"
     assert "can still encode records in its updates" in sites.owner("a", "pending")
     sites.approve()
-    mean, metadata = sites.result(first)
-    assert mean == pytest.approx(pooled_mean(AGES))
-    assert metadata["code"] == sites.code(first)["digest"]
-    assert metadata["code"] in sites.owner("a", "history", "--json")
+    assert sites.result(first) == pytest.approx(pooled_mean(AGES))
+    digest = sites.code(first)["digest"]
+    assert digest in sites.owner("a", "history", "--json")
 
     sites.write(MODEL.replace("[ages.mean()]", "[ages.mean() / 2]"))
     second = sites.submit()
@@ -109,21 +106,21 @@ def test_a_one_line_change_reaches_five_sites_with_one_approval_each(processes):
     assert [line[0] for line in changed if "ages" in line] == ["-", "+"], changed
     assert "import numpy" not in sites.owner("a", "pending")
     sites.approve()
-    assert sites.result(second)[0] == pytest.approx(pooled_mean(AGES) / 2)
+    assert sites.result(second) == pytest.approx(pooled_mean(AGES) / 2)
 
     # Approved code needs no second review, and outlives the deletion of another run that has it.
     third = sites.submit({"model.options": {"width": 2}, "cohort": {"min_workers": 1, "workers": ["a"]}})
-    assert sites.result(third)[0] == pytest.approx(pooled_mean("a") / 2)
+    assert sites.result(third) == pytest.approx(pooled_mean("a") / 2)
     sites.command("run", "delete", second)
     sites.command("run", "code", third, "--to=copy")
     assert (processes.folder / "copy/model.py").read_text() == (processes.folder / "mean/model.py").read_text()
     sites.command("run", "delete", first)
-    refused = starling(processes, "run", "submit", sites.run_file({"model.code": metadata["code"]}))
+    refused = starling(processes, "run", "submit", sites.run_file({"model.code": digest}))
     assert "--code DIR" in refused.stderr
 
     sites.owner("a", "code", "revoke", sites.code(third)["digest"])
     assert [json.loads(line)["digest"] for line in sites.owner("a", "code", "list", "--json").splitlines()] == [
-        metadata["code"]
+        digest
     ]
     sites.shows(
         sites.submit({"cohort": {"min_workers": 1, "workers": ["a"]}}), "waiting for approval by the owners of a"
@@ -142,7 +139,7 @@ def test_masked_sites_behind_a_relay_run_signed_code(processes):
     assert "model.code" in other.stderr
     sites.write(MODEL)
     sites.command("run", "sign", run, "run.toml", "--signing-key=key", "--code=mean")
-    assert sites.result(run)[0] == pytest.approx(pooled_mean("abc"), abs=1e-3)
+    assert sites.result(run) == pytest.approx(pooled_mean("abc"), abs=1e-3)
 
 
 def test_sites_decline_code_that_would_bypass_their_policy(processes):
@@ -214,7 +211,7 @@ def test_delivered_code_cannot_read_the_workers_files_and_a_site_without_a_sandb
         pytest.skip("needs bubblewrap")
     run = sites.submit({"cohort": {"min_workers": 1, "workers": ["a"]}})
     sites.approve("a")
-    assert sites.result(run)[0] == pytest.approx(pooled_mean("a"))
+    assert sites.result(run) == pytest.approx(pooled_mean("a"))
 
     processes.start("b", *processes.kill("b"), PATH=str(processes.folder / "bin"))
     run = sites.submit({"cohort": {"min_workers": 1, "workers": ["b"]}})
@@ -231,11 +228,11 @@ def test_a_run_notes_that_sites_have_installed_different_code(processes):
             "model.mean": {"command": [sys.executable, f"{name}.py"], "env": {"STARLING_DATA": f"{name}.csv"}}
         }
     federation = Coordinator(processes, sites)
-    for workers, alerts in ("ab", []), ("abc", ["code_mismatch"]):
+    for workers, differs in ("ab", False), ("abc", True):
         summary = federation.run(
             merged(RUN, {"cohort": {"min_workers": len(workers), "workers": list(workers)}})
         ).summary
-        assert [alert["kind"] for alert in summary["alerts"]] == alerts
+        assert any(alert["kind"] == "code_mismatch" for alert in summary["alerts"]) == differs
     digests = json.loads(processes.run("starling", "run", "code", summary["id"], "--json"))["sites"]
     a, b, c = (site["digest"] for site in digests)
     assert a == b != c

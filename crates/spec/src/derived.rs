@@ -55,8 +55,7 @@ impl RunSpec {
     pub fn model_metadata_with(&self, schema: Option<&schema::Schema>) -> BTreeMap<String, String> {
         let reads_text = matches!(self.model, ModelSpec::CharLstm { .. } | ModelSpec::CharGpt { .. });
         if schema.is_none() && !reads_text {
-            let code = crate::code::digest(self).map(|digest| ("code".to_owned(), digest.to_owned()));
-            return crate::pretrained::model_metadata(self).unwrap_or_else(|| code.into_iter().collect());
+            return crate::pretrained::model_metadata(self).unwrap_or_default();
         }
         let network = serde_json::to_string(&self.model).expect("names and finite numbers only");
         let schema = schema

@@ -30,10 +30,10 @@ pub fn tags(spec: &RunSpec) -> Vec<&str> {
     added(spec, "tags").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
-/// Returns the names that select a run's records at a site: its data set, and its custom model if it has one. A custom
-/// model reads its own data, whatever `data.name` is.
+/// Returns the names that select a run's records at a site: its data set, and its custom model if it has one. A model
+/// that a site installed reads its own data, whatever `data.name` is.
 pub fn data_names(spec: &RunSpec) -> impl Iterator<Item = &str> {
-    let model = spec.external().filter(|_| !crate::pretrained::is_pretrained(spec));
+    let model = spec.external().filter(|_| !crate::pretrained::is_pretrained(spec) && crate::code::digest(spec).is_none());
     std::iter::once(spec.data.name.as_str()).chain(model.map(|model| model.name.as_str()))
 }
 
