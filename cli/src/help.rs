@@ -39,6 +39,15 @@ starling worker catalogue withdraw heart --config worker.toml
 starling worker catalogue list --config worker.toml
 [worker console]
 starling worker console --config worker.toml
+[worker code]
+starling worker code list --config worker.toml
+[worker code list]
+starling worker code list --config worker.toml
+[worker code revoke]
+starling worker code revoke DIGEST --config worker.toml
+[worker code log]
+starling worker code log ward-1 --config worker.toml
+starling worker code log ward-1 --release LOG_ID --config worker.toml
 [worker history]
 starling worker history --config worker.toml --run ward-1
 [worker results]
@@ -95,6 +104,7 @@ starling run check run.toml --sites
 starling run check run.toml --data patients.csv --workers 5 --target relay
 starling run check run.toml --parameters 1200000 --ledger ward.jsonl --strict --json
 [run submit]
+starling run submit run.toml --code my-model
 starling run submit run.toml --watch
 starling run submit run.toml --weights pretrained.safetensors
 starling run submit run.toml --from ward-1 --signing-key signing.key
@@ -116,6 +126,9 @@ starling run list --coordinator https://fl.example.org:7077 --identity ca/operat
 starling run list --json
 starling run list --reverse --limit 20
 starling run list --project cardio --submitter me --tag pilot --long
+[run code]
+starling run code scans-1
+starling run code scans-1 --to reviewed
 [run show]
 starling run show ward-1
 [run watch]

@@ -7,6 +7,7 @@ import hashlib
 import sys
 import sysconfig
 from pathlib import Path
+from types import ModuleType
 
 
 @functools.cache
@@ -21,8 +22,8 @@ def code_digest() -> str | None:
 
 def _source(name: str, module: object) -> str | None:
     """Returns the name and the hash of a module, or `None` if it is a library."""
-    # `getattr` could trigger the import of a lazy module.
-    file = object.__getattribute__(module, "__dict__").get("__file__") if isinstance(module, type(sys)) else None
+    # `getattr` could import a lazy module, and some objects only claim to be modules.
+    file = object.__getattribute__(module, "__dict__").get("__file__") if issubclass(type(module), ModuleType) else None
     if not isinstance(file, str) or not file.endswith(".py") or name.partition(".")[0] in _IGNORED:
         return None
     path = Path(file)

@@ -20,6 +20,46 @@ RUN = merged({"name": "r", "rounds": 1, "model": {"kind": "external", "name": "m
 # The sites differ in size and in column order.
 AGES = {name: [20 + 7 * index + row for row in range(6 + 5 * index)] for index, name in enumerate("abcde")}
 
+FLOWER_PROJECT = {
+    "pyproject.toml": """
+[project]
+name = "app"
+version = "1.0.0"
+
+[tool.flwr.app.components]
+serverapp = "app.server_app:app"
+clientapp = "app.client_app:app"
+""",
+    "app/__init__.py": "",
+    "app/server_app.py": """
+import numpy as np
+from flwr.app import ArrayRecord
+from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import FedAvg
+
+app = ServerApp()
+
+
+@app.main()
+def main(grid, context):
+    FedAvg().start(grid=grid, initial_arrays=ArrayRecord([np.zeros(1, np.float32)]), num_rounds=1)
+""",
+    "app/client_app.py": """
+import numpy as np
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+
+app = ClientApp()
+
+
+@app.train()
+def train(message, context):
+    ages = np.genfromtxt(context.node_config["data-path"], delimiter=",", names=True)["age"]
+    arrays = ArrayRecord([np.array([ages.mean()], np.float32)])
+    return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": len(ages)})}), reply_to=message)
+""",
+}
+
 
 class Consortium:
     """Sites that run delivered code in the tests' own environment."""
@@ -92,6 +132,7 @@ def test_a_one_line_change_reaches_five_sites_with_one_approval_each(processes):
     sites = Consortium(processes, {site: {} for site in AGES})
     first = sites.submit()
     sites.shows(first, "waiting for approval by the owners of a, b, c, d, e")
+    assert "code that you have approved reads all of `visits`" in starling(processes, "doctor", "--worker-config=a.toml").stdout
     assert [path.name for path in processes.folder.glob("state-a/code/*")] == ["archives"], "nothing is unpacked yet"
     assert "can still encode records in its updates" in sites.owner("a", "pending")
     sites.approve()
@@ -115,7 +156,7 @@ def test_a_one_line_change_reaches_five_sites_with_one_approval_each(processes):
     sites.command("run", "code", third, "--to=copy")
     assert (processes.folder / "copy/model.py").read_text() == (processes.folder / "mean/model.py").read_text()
     sites.command("run", "delete", first)
-    refused = starling(processes, "run", "submit", sites.run_file({"model.code": digest}))
+    refused = starling(processes, "run", "submit", sites.run_file({"model.code": "0" * 64}))
     assert "--code DIR" in refused.stderr
 
     sites.owner("a", "code", "revoke", sites.code(third)["digest"])
@@ -191,7 +232,7 @@ def test_a_check_returns_the_traceback_and_a_real_failure_needs_the_owners_relea
     sites.approve()
     assert "Sites (1 of 1 ready)" in sites.check().stdout
     run, record = sites.submit(), f"patient of age {AGES['b'][-1]}"
-    sites.shows(run, "raised KeyError at model.py:9")
+    sites.shows(run, "no site could send the initial weights (b: the delivered code raised KeyError at model.py:9")
     assert record not in sites.command("run", "show", run, "--json") + processes.log("coordinator")
     assert sites.code(run)["logs"] == []
 
@@ -236,3 +277,29 @@ def test_a_run_notes_that_sites_have_installed_different_code(processes):
     digests = json.loads(processes.run("starling", "run", "code", summary["id"], "--json"))["sites"]
     a, b, c = (site["digest"] for site in digests)
     assert a == b != c
+
+
+def test_code_that_hangs_is_named_by_a_check_and_killed_when_it_is_revoked(processes):
+    sites = Consortium(processes, {"a": {}})
+    hang = "        print('hanging', flush=True)\n        __import__('time').sleep(3600)\n"
+    sites.write(MODEL.replace("    def fit(self, config):\n", f"    def fit(self, config):\n{hang}"))
+    run = sites.submit()
+    sites.approve()
+    wait_until(lambda: "hanging" in sites.owner("a", "code", "log", "--json"), "the start of training")
+    sites.owner("a", "code", "revoke", sites.code(run)["digest"])
+    sites.command("run", "cancel", run)
+    # The worker does one job at a time, so it answers only after it has killed the code.
+    sites.check("--request-approval")
+    sites.approve()
+    assert "did not finish in time" in sites.check("--timeout=6").stdout
+
+
+def test_a_flower_project_runs_as_it_is(processes):
+    sites = Consortium(processes, {"a": {}, "b": {}})
+    (processes.folder / "mean/model.py").unlink()
+    for name, text in FLOWER_PROJECT.items():
+        (processes.folder / "mean" / name).parent.mkdir(exist_ok=True)
+        (processes.folder / "mean" / name).write_text(text)
+    run = sites.submit()
+    sites.approve()
+    assert sites.result(run) == pytest.approx(pooled_mean("ab"))

@@ -50,6 +50,9 @@ pub(super) fn check(report: &mut DoctorReport, config: &Config) {
          or [secure] replaces them with one fixed sentence"
     };
     report.ok("exposure through failures", failures);
+    if let Some(detail) = ::worker::code::describe_exposure(config) {
+        report.ok("exposure through delivered code", detail);
+    }
 }
 
 /// Warns if a data set with a budget shares a file with another data set, whose runs that budget does not cover.

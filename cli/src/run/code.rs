@@ -33,11 +33,9 @@ pub(super) fn pack(folder: &Path, run_file: &Path, spec: &RunSpec) -> Result<Bun
         )));
     }
     packed.left_out.iter().for_each(|left_out| output::note(format!("note: not packed: {left_out}")));
-    output::note(format!(
-        "code {digest}: {}, {}",
-        table::pluralise(bundle.files().len(), "file"),
-        table::pluralise(bundle.requirements().len(), "pinned package")
-    ));
+    let files: Vec<String> = bundle.files().keys().map(|name| bundle::escape(name)).collect();
+    let packages = table::pluralise(bundle.requirements().len(), "pinned package");
+    output::note(format!("code {digest}, with {packages}: {}", files.join(", ")));
     Ok(packed.bundle)
 }
 
@@ -99,6 +97,7 @@ pub(super) async fn show(args: &CodeArgs) -> Result<(), CommandError> {
         .into_inner();
     if let Some(folder) = &args.to {
         unpack(&code, folder)?;
+        output::note(format!("wrote the code to {}", folder.display()));
     }
     let RunCode { run, digest, sites, logs, .. } = code;
     if args.remote.json {

@@ -131,6 +131,12 @@ pub(super) async fn sign(run: &str, args: &SignArgs, remote: &RemoteArgs) -> Res
     let key = load_key(signing_key)?;
     let mut operator = OperatorConnection::connect(&remote.target).await?;
     let detail = operator.show(run).await?;
+    let has_code = |spec: &RunSpec| spec::code::digest(spec).is_some();
+    if !has_code(&spec) && RunSpec::from_json(&detail.spec).is_ok_and(|run| has_code(&run)) {
+        return Err(CommandError::usage(format!(
+            "{run} delivers code; give your own copy of it with --code DIR"
+        )));
+    }
     // A run from before the fine-tuning defaults is signed without them. `extend` changes only the rounds.
     let is_stored = |earlier: &&RunSpec| {
         RunSpec::from_json(&detail.spec)

@@ -18,7 +18,7 @@ pub(super) const HEADINGS: [&str; 9] =
 ///
 /// JSON fields (one object per disclosure): time, coordinator, run, round, kind, data, columns, run_file,
 /// run_file_path, statistics_path, submitter, bytes, digest, masked, epsilon, delta, budget, remaining, message,
-/// person_column, people, notes, expressions, analyses.
+/// person_column, people, notes, expressions, analyses, code.
 #[derive(Debug, clap::Args)]
 pub(super) struct HistoryArgs {
     /// Shows only this run, by its id or its name
@@ -81,6 +81,7 @@ fn as_json(log: &DisclosureLog, entry: &DisclosureEntry, description: &Descripti
     object["notes"] = json!(description.notes);
     object["expressions"] = json!(description.expressions);
     object["analyses"] = json!(description.analyses);
+    object["code"] = json!(description.code);
     object["budget"] = json!(budget);
     object["remaining"] = json!(remaining);
     object["run_file_path"] = json!(path(&disclosure.run_file));
@@ -117,10 +118,12 @@ fn content(entry: &Disclosure, description: &Description) -> String {
         Some((shown, others @ [_, ..])) => format!("{} and {} more columns", shown.join(", "), others.len()),
         _ => columns.join(", "),
     });
+    let code = description.code.as_ref().map(|digest| format!("code {digest}"));
     let parts: Vec<&str> = entry
         .message
         .iter()
         .chain(&columns)
+        .chain(&code)
         .chain(&description.analyses)
         .chain(&description.expressions)
         .chain(&description.notes)

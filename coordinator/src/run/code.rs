@@ -26,6 +26,16 @@ pub(super) async fn deliver(parts: &RunContext, run: &RunSpec, worker: &str) {
     }
 }
 
+/// Returns why a run fails if no site could build the model of its code. Unlike an installed script, no owner can repair it.
+pub(super) fn failure_to_start(run: &RunSpec, machine: &crate::machine::RoundMachine) -> Option<String> {
+    spec::code::digest(run)?;
+    let (worker, why) = machine.model_search().filter(|search| search.asked().is_none())?.refusal()?;
+    Some(format!(
+        "no site could send the initial weights ({worker}: {why}); `starling run check --code DIR --sites` tests the code, and \
+         `starling run resume` asks the sites again"
+    ))
+}
+
 /// Records the digest of a site's installed code, and adds an alert to the run if it differs from an earlier one.
 pub(super) async fn record_installed(parts: &RunContext, record: &mut RunRecord, report: SiteText) {
     let (store, run) = (Arc::clone(&parts.store), record.id.clone());

@@ -48,7 +48,13 @@ impl RunActor {
             _ => true,
         };
         if is_for_machine {
+            let is_decline = matches!(event, Event::Declined { .. });
             self.handle(event).await;
+            if let Some(reason) =
+                super::code::failure_to_start(&self.record.spec, &self.machine).filter(|_| is_decline)
+            {
+                self.handle(Event::Failed { reason }).await;
+            }
         }
     }
 

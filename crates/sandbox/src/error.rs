@@ -36,6 +36,6 @@ impl fmt::Display for SandboxError {
 
 impl From<bundle::BundleError> for SandboxError {
     fn from(error: bundle::BundleError) -> Self {
-        Self::new("the code cannot be packed", error.to_string())
+        Self::new("invalid code", error.to_string())
     }
 }

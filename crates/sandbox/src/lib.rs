@@ -109,7 +109,7 @@ pub fn probe(settings: &CodeSettings, launcher: &[String]) -> Result<Confinement
     Err(SandboxError::new(
         "this machine cannot confine delivered code",
         format!(
-            "{}\nInstall bubblewrap (`apt install bubblewrap`) and allow unprivileged user namespaces, or use \
+            "{}.\nInstall bubblewrap (`apt install bubblewrap`) and allow unprivileged user namespaces, or use \
              Linux 6.2 or newer with Landlock enabled.",
             reasons.join("\n")
         ),

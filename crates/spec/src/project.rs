@@ -33,7 +33,9 @@ pub fn tags(spec: &RunSpec) -> Vec<&str> {
 /// Returns the names that select a run's records at a site: its data set, and its custom model if it has one. A model
 /// that a site installed reads its own data, whatever `data.name` is.
 pub fn data_names(spec: &RunSpec) -> impl Iterator<Item = &str> {
-    let model = spec.external().filter(|_| !crate::pretrained::is_pretrained(spec) && crate::code::digest(spec).is_none());
+    let model = spec
+        .external()
+        .filter(|_| !crate::pretrained::is_pretrained(spec) && crate::code::digest(spec).is_none());
     std::iter::once(spec.data.name.as_str()).chain(model.map(|model| model.name.as_str()))
 }
 

@@ -287,6 +287,11 @@ pub trait Train: Send {
         None
     }
 
+    /// Returns a flag that kills delivered code while it is set. Such code cannot be relied on to stop between steps.
+    fn interrupt_flag(&self) -> Arc<std::sync::atomic::AtomicBool> {
+        Arc::default()
+    }
+
     /// Returns the digest of the source files of the run's custom model, if the site installed it and its process reports one.
     fn code_digest(&mut self, _spec: &RunSpec) -> Option<String> {
         None

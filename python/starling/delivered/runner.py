@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import faulthandler
 import os
 import runpy
 import shutil
@@ -21,6 +22,7 @@ def main() -> None:
     """Runs the job that the environment describes. Standard input is the socket to the worker."""
     job = current_job()
     assert job is not None, "only a worker starts this module"
+    faulthandler.enable()  # A crash in native code leaves its traceback in the log.
     # This copy of the socket outlives the model's own, which is closed while an exception unwinds.
     connection = Connection(socket.socket(fileno=os.dup(0)))
     try:

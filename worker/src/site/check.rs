@@ -72,7 +72,7 @@ pub(crate) fn check_settings(
         } else if !refusals.is_empty() {
             "the site's policy must allow the run first"
         } else if super::code::needs_review(config, spec) {
-            "the site's owner has not approved this code; ask with --request-approval, and repeat the check afterwards"
+            "the site's owner has not approved this code yet; --request-approval asks for that, and a check after the approval runs it"
         } else {
             return (findings, CheckDepth::Code);
         };

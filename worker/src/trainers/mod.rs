@@ -259,7 +259,7 @@ impl Trainers {
             engine,
             custom,
             pretrained: PretrainedSite::new(config),
-            delivered: CodeRunner::new(config),
+            delivered: CodeRunner::new(config, Arc::default()),
             worker: (worker.to_owned(), config.share),
             memory_limit,
             runs: BTreeMap::new(),
@@ -346,6 +346,10 @@ impl Train for Trainers {
         let custom = pool.custom.get_mut(&key)?;
         custom.open_model(spec).ok()?;
         custom.objective().record_counts()
+    }
+
+    fn interrupt_flag(&self) -> Arc<std::sync::atomic::AtomicBool> {
+        Arc::clone(&lock(&self.pool).delivered.interrupt)
     }
 
     fn code_digest(&mut self, spec: &RunSpec) -> Option<String> {

@@ -115,7 +115,11 @@ impl JobContext {
 }
 
 /// Owns the `JobContext` and lends it to one blocking job at a time.
-pub(in crate::driver) struct BlockingTrainer(Option<JobContext>);
+pub(in crate::driver) struct BlockingTrainer {
+    context: Option<JobContext>,
+    /// The trainer's [`Train::interrupt_flag`], which is needed while the trainer is lent.
+    pub(super) interrupt: Arc<std::sync::atomic::AtomicBool>,
+}
 
 impl From<StateError> for JobError {
     fn from(error: StateError) -> Self {
@@ -131,22 +135,26 @@ impl BlockingTrainer {
         results: ResultRecorder,
         tables: AnalysedTables,
     ) -> Self {
+        let interrupt = trainer.interrupt_flag();
         let trainer = LookaheadTrainer::new(trainer);
-        Self(Some(JobContext { trainer, states, account, results, tables, updates: BTreeMap::new() }))
+        Self {
+            context: Some(JobContext { trainer, states, account, results, tables, updates: BTreeMap::new() }),
+            interrupt,
+        }
     }
 
     async fn run_blocking<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&mut JobContext) -> Result<T, JobError> + Send + 'static,
     ) -> Result<T, JobError> {
-        let mut context = self.0.take().ok_or(JobError::Cancelled)?;
+        let mut context = self.context.take().ok_or(JobError::Cancelled)?;
         let lent = spawn_blocking(move || {
             let done = catch_unwind(AssertUnwindSafe(|| work(&mut context)));
             (context, done)
         });
         // The task fails to run only if the runtime is shutting down.
         let (context, done) = lent.await.map_err(|_| JobError::Cancelled)?;
-        self.0 = Some(context);
+        self.context = Some(context);
         done.unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
@@ -351,7 +359,7 @@ impl BlockingTrainer {
         permit: &JobPermit,
         pending: &PendingUpload,
     ) -> Result<Contents, JobError> {
-        let known = self.0.as_ref().and_then(|context| context.updates.get(&order.run));
+        let known = self.context.as_ref().and_then(|context| context.updates.get(&order.run));
         if let Some((_, contents)) = known.filter(|(digest, _)| *digest == pending.digest) {
             return Ok(contents.clone());
         }

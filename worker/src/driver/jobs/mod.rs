@@ -9,6 +9,7 @@ mod analysis;
 mod blocking_trainer;
 mod confirmation;
 mod final_model;
+mod interrupt;
 mod lanes;
 mod local_round;
 mod lookahead;
@@ -16,6 +17,7 @@ mod masked_upload;
 mod run_setup;
 mod score_sums;
 mod site_check;
+mod vector_checks;
 
 use super::{TaggedEvent, job_channel::JobChannel, progress::ProgressReporter, secure::MaskingHandle};
 use crate::{
@@ -60,6 +62,7 @@ use std::{
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 use training::{EvaluateJob, WorkerEvaluation, overlapped_job};
+use vector_checks::{check_length, find_vector};
 
 /// A job to execute, with its id and cancellation token.
 pub(super) struct JobRequest {
@@ -160,6 +163,7 @@ impl JobRunner {
         {
             self.lane.begin().await;
             self.began = Instant::now();
+            let _interrupt = interrupt::on_cancel(&self.trainer.interrupt, &cancel);
             match work {
                 JobSpec::Train(assignment) => self.train_or_decline(&assignment, &cancel).await,
                 JobSpec::Evaluate(evaluation) => self.evaluate_or_report(&evaluation, &cancel).await,
@@ -571,25 +575,6 @@ async fn unless_cancelled<T>(
         () = cancel.cancelled() => Err(JobError::Cancelled),
         done = work => Ok(done),
     }
-}
-
-fn find_vector<'a>(order: &'a Assignment, name: &str) -> Result<&'a RemoteVector, JobError> {
-    let found = order.vectors.iter().find(|vector| vector.name == name);
-    found.ok_or_else(|| {
-        JobError::Declined(DeclineReason::Spec, format!("the assignment lacks vector `{name}`"))
-    })
-}
-
-/// Checks a vector's length. A mismatch counts as data-dependent, because the model's length can depend on
-/// the number of classes.
-fn check_length(vector: &RemoteVector, length: usize) -> Result<(), JobError> {
-    if vector.length == length as u64 {
-        return Ok(());
-    }
-    let RemoteVector { name, length: given, .. } = vector;
-    let detail =
-        format!("vector `{name}` has {given} elements, but the model has {length} on this worker's data");
-    Err(JobError::Failed(DeclineReason::Spec, detail))
 }
 
 /// Returns the payload digest from a header that this worker built.

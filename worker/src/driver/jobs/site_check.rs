@@ -27,6 +27,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+/// Interval at which a running check looks whether the worker is stopping.
+const STOP_POLL: Duration = Duration::from_millis(250);
+/// Time that is kept for reporting code that hangs, before the coordinator stops waiting.
+const REPLY_TIME: Duration = Duration::from_secs(3);
+
 /// A request that waits for the current job to end.
 pub(in crate::driver) struct QueuedCheck {
     request: SiteCheckRequest,
@@ -60,7 +65,20 @@ pub(super) async fn answer_until_job(
             continue;
         }
         runner.lane.begin().await;
-        let answered = Box::pin(answer(runner, &request, deadline)).await;
+        let stopping = CancellationToken::new();
+        let _interrupt = super::interrupt::on_cancel(&runner.trainer.interrupt, &stopping);
+        let watch_for_stop = async {
+            while !jobs.is_closed() {
+                tokio::time::sleep(STOP_POLL).await;
+            }
+            stopping.cancel();
+            std::future::pending().await
+        };
+        let answered = tokio::select! {
+            biased;
+            answered = Box::pin(answer(runner, &request, deadline)) => answered,
+            never = watch_for_stop => never,
+        };
         runner.lane.end();
         let reply = match answered {
             Ok(reply) => reply.into_inner(),
@@ -100,12 +118,12 @@ async fn answer(
     let (permit, findings, depth) = admitted.await.map_err(|_| JobError::Cancelled)??;
     let mut reply = SiteCheckReply { findings, ..SiteCheckReply::default() };
     if depth == CheckDepth::Code {
-        let (id, timeout) = (
-            permit.run.clone(),
-            deadline.saturating_duration_since(Instant::now()).max(Duration::from_secs(1)),
-        );
-        let step = permit
-            .inspect(move |config, spec| crate::code::synthetic_step(config, id.as_str(), spec, timeout));
+        let (id, interrupt) = (permit.run.clone(), Arc::clone(&runner.trainer.interrupt));
+        let until =
+            (deadline - REPLY_TIME.min(deadline.saturating_duration_since(Instant::now()) / 2)).into_std();
+        let step = permit.inspect(move |config, spec| {
+            crate::code::CodeRunner::new(config, interrupt).synthetic_step(id.as_str(), spec, until)
+        });
         reply.findings.extend(step.await?);
     } else if depth != CheckDepth::Settings {
         // The same file may have been checked before, and the owner may have corrected the database since.

@@ -14,9 +14,9 @@ mod store;
 
 pub use logs::{RunLog, logs, release_log};
 pub(crate) use logs::{queued_logs, unqueue_log};
-pub use policy::hide_from_code;
 pub(crate) use policy::{CodePolicy, capabilities, check_run, data_path};
-pub(crate) use process::{CodeRunner, synthetic_step};
+pub use policy::{describe_exposure, hide_from_code};
+pub(crate) use process::CodeRunner;
 pub use process::{check_confinement, run_launcher_if_requested};
 pub use review::{ApprovedCode, CodeReview, approved, review, revoke};
 pub(crate) use review::{describe_access, describe_risk, needs_review};

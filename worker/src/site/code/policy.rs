@@ -122,6 +122,22 @@ pub fn hide_from_code(config: &mut Config, file: &Path) {
     }
 }
 
+/// States which code can read which data, or returns `None` if the site refuses delivered code.
+pub fn describe_exposure(config: &Config) -> Option<String> {
+    let CodeAccess { accept, data, .. } = CodePolicy::from_config(config)?.access;
+    let code = match accept {
+        AcceptedCode::Digests(_) => "code that you have listed",
+        AcceptedCode::Rule(AcceptanceRule::Signed) => {
+            "signed code, which you review only for data with a budget,"
+        }
+        AcceptedCode::Rule(_) => "code that you have approved",
+    };
+    Some(format!(
+        "{code} reads all of `{}`, and can encode records in its updates; its errors leave as at most a type and a line",
+        data.into_keys().collect::<Vec<_>>().join("`, `")
+    ))
+}
+
 /// Returns what a worker announces about delivered code.
 pub(crate) fn capabilities(config: &Config) -> Vec<String> {
     let Some(policy) = CodePolicy::from_config(config) else { return Vec::new() };
@@ -168,7 +184,7 @@ pub(crate) fn check_run(config: &Config, spec: &RunSpec) -> Result<(), JobRefusa
 
 /// Refuses a grant that would bypass the limits of a `[data]` section. The code reads files itself, so the worker cannot
 /// apply them.
-fn check_restrictions(config: &Config, name: &str, path: &Path) -> Result<(), String> {
+pub(super) fn check_restrictions(config: &Config, name: &str, path: &Path) -> Result<(), String> {
     for (dataset, source) in &config.datasets {
         let shares_files = source.paths().into_iter().any(|other| overlaps(path, other));
         if let Some(key) = column_restriction(source).filter(|_| shares_files) {

@@ -12,8 +12,8 @@ use std::{
     fs,
     ops::ControlFlow,
     path::{Path, PathBuf},
-    sync::{Arc, OnceLock},
-    time::Duration,
+    sync::{Arc, OnceLock, atomic::AtomicBool},
+    time::{Duration, Instant},
 };
 use training::{
     EvaluateJob, Train, TrainError, TrainJob,
@@ -50,41 +50,93 @@ fn launcher() -> Result<&'static [String; 2], String> {
     })
 }
 
-/// Runs a confined test process, and returns the name of the confinement or the reason why there is none. Returns `None`
-/// if the site refuses delivered code.
+/// Tests the site's settings for delivered code, and runs a confined process. Returns the name of the confinement, or the
+/// first problem. Returns `None` if the site refuses delivered code.
 pub fn check_confinement(config: &Config) -> Option<Result<String, String>> {
     let policy = CodePolicy::from_config(config)?;
-    let probe =
-        |launcher: &[String; 2]| sandbox::probe(&policy.sandbox, launcher).map_err(|error| error.to_string());
-    let absent = policy.access.data.iter().find(|(_, path)| !path.exists());
-    Some(match absent {
-        Some((name, path)) => {
-            Err(format!("`policy.code.data.{name}` is {}, which does not exist", path.display()))
+    let test = || -> Result<String, Box<dyn std::error::Error>> {
+        // The caller may be another user than the worker, so nothing is written to the state directory.
+        let temporary = tempfile::tempdir()?;
+        let (source, folder) = (temporary.path().join("source"), temporary.path().join("code"));
+        fs::create_dir(&source)?;
+        fs::write(source.join("model.py"), "")?;
+        let bundle = Bundle::pack(&source)?.bundle;
+        let sandbox = open_sandbox(config, &policy, launcher()?, &folder)?;
+        let environment = sandbox.environment(&bundle)?;
+        for (name, path) in &policy.access.data {
+            let found = path
+                .canonicalize()
+                .map_err(|error| format!("`policy.code.data.{name}`: {}: {error}", path.display()))?;
+            super::policy::check_restrictions(config, name, path)?;
+            let job = Job::real(
+                &folder.join("scratch"),
+                &folder.join("log"),
+                BTreeMap::from([(name.clone(), found)]),
+            );
+            sandbox.command(&bundle, &environment, &job)?;
         }
-        None => launcher().and_then(probe).map(|confinement| confinement.to_string()),
-    })
+        let name = sandbox.confinement().to_string();
+        sandbox::remove_scratch(&folder)?;
+        Ok(name)
+    };
+    Some(test().map_err(|error| error.to_string()))
+}
+
+/// Returns a sandbox that keeps its files in `folder`, and hides the worker's private files and all data.
+fn open_sandbox(
+    config: &Config,
+    policy: &CodePolicy,
+    launcher: &[String],
+    folder: &Path,
+) -> Result<Sandbox, SandboxError> {
+    let private = [Some(config.state_dir.clone()), Some(config.identity_file()), config.token_file.clone()];
+    let hidden: Vec<PathBuf> =
+        private.iter().flatten().chain(&policy.access.hide).map(|path| absolute(path)).collect();
+    let datasets = config.datasets.values().flat_map(data::DataSource::paths);
+    let datasets: Vec<PathBuf> =
+        datasets.chain(policy.access.data.values().map(PathBuf::as_path)).map(absolute).collect();
+    Ok(Sandbox::new(&policy.sandbox, launcher, &absolute(folder), &hidden)?.with_data_sets(&datasets))
 }
 
 /// Logs the whole error, and returns the part that may leave the site.
 #[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
 fn public_reason(error: SandboxError) -> String {
     tracing::warn!(%error, "delivered code cannot be run");
-    error.public_reason().to_owned()
+    format!("{}; the worker's log has the details", error.public_reason())
 }
 
 /// Creates the processes of delivered code. No error depends on the site's records.
 #[derive(Debug)]
 pub(crate) struct CodeRunner {
     config: Config,
+    /// Kills the code while it is set.
+    pub(crate) interrupt: Arc<AtomicBool>,
 }
 
 impl CodeRunner {
-    pub(crate) fn new(config: &Config) -> Self {
-        Self { config: config.clone() }
+    pub(crate) fn new(config: &Config, interrupt: Arc<AtomicBool>) -> Self {
+        Self { config: config.clone(), interrupt }
     }
 
     /// Installs the environment of a run's code, and returns a process that starts when the model is opened.
     pub(crate) fn process(&self, run: &str, spec: &RunSpec) -> Result<ModelProcess, String> {
+        let log = logs::prepare(&self.config, run, spec).map_err(|error| {
+            tracing::warn!(%error, "the log of delivered code cannot be created");
+            "this worker cannot write to its state directory".to_owned()
+        })?;
+        let job = self.real_job(run, spec, &log)?;
+        let limit = self.config.effective_policy().round_seconds.map_or(u64::MAX, std::num::NonZero::get);
+        let timeout = Duration::from_secs(spec.cohort.deadline_s.min(limit)).max(MIN_TIMEOUT);
+        let bundle = self.bundle(spec)?;
+        self.confine(
+            spec,
+            &bundle,
+            job,
+            Supervision::new(timeout, Arc::clone(&self.interrupt)).redacting_errors(bundle.files()),
+        )
+    }
+
+    fn real_job(&self, run: &str, spec: &RunSpec, log: &Path) -> Result<Job, String> {
         let name = &spec.data.name;
         let path =
             data_path(&self.config, spec).and_then(|path| path.canonicalize().ok()).ok_or_else(|| {
@@ -92,15 +144,41 @@ impl CodeRunner {
                     "the data `{name}` is missing at this site; its owner must correct `policy.code.data`"
                 )
             })?;
-        let log = logs::prepare(&self.config, run, spec).map_err(|error| {
-            tracing::warn!(%error, "the log of delivered code cannot be created");
-            "this worker cannot write to its state directory".to_owned()
-        })?;
-        let job = Job::real(&self.fresh_scratch(run), &log, BTreeMap::from([(name.clone(), path)]));
-        let limit = self.config.effective_policy().round_seconds.map_or(u64::MAX, std::num::NonZero::get);
-        let timeout = Duration::from_secs(spec.cohort.deadline_s.min(limit)).max(MIN_TIMEOUT);
-        let bundle = self.bundle(spec)?;
-        self.confine(spec, &bundle, job, Supervision::new(timeout).redacting_errors(bundle.files()))
+        Ok(Job::real(&self.fresh_scratch(run), log, BTreeMap::from([(name.clone(), path)])))
+    }
+
+    /// Trains one step of approved code on its own synthetic data. No real data is visible, so its errors are returned whole.
+    pub(crate) fn synthetic_step(&self, id: &str, spec: &RunSpec, until: Instant) -> Option<CheckFinding> {
+        let log = self.scratch(id).with_added_extension("log");
+        let supervision = Supervision::new(Duration::MAX, Arc::clone(&self.interrupt)).until(until);
+        let process = self.bundle(spec).and_then(|bundle| {
+            // This process never starts. Creating it shows whether the real data could be granted.
+            self.confine(spec, &bundle, self.real_job(id, spec, &log)?, supervision.clone())?;
+            let process =
+                self.confine(spec, &bundle, Job::synthetic(&self.fresh_scratch(id), &log), supervision)?;
+            Ok(bundle.has_synthetic_data().then_some(process))
+        });
+        let finding = match process {
+            Err(why) => Some(CheckFinding::problem("code", &why)),
+            Ok(None) => {
+                let why = format!(
+                    "the code has no synthetic data; add `synthetic/{}.csv` or `synthetic/generate.py`",
+                    spec.data.name
+                );
+                Some(CheckFinding::unchecked("code", &why))
+            }
+            Ok(Some(process)) => train_one_step(&self.config, id, spec, process).err().map(|error| {
+                // A process that crashed or hung has left its cause only in the log.
+                let (error, mut output) = (error.to_string(), logs::read(&log).unwrap_or_default());
+                if error.contains("Traceback") || output.ends_with(error.trim_end()) {
+                    output.clear();
+                }
+                CheckFinding::problem(TRACEBACK, format!("{output}\n{error}").trim_start())
+            }),
+        };
+        self.release(id);
+        let _ = fs::remove_file(log);
+        finding
     }
 
     /// Deletes the scratch folder of a run whose process has ended.
@@ -134,19 +212,9 @@ impl CodeRunner {
         supervision: Supervision,
     ) -> Result<ModelProcess, String> {
         let config = &self.config;
-        let CodePolicy { access, sandbox: settings } =
-            CodePolicy::from_config(config).ok_or("this site does not run delivered code")?;
-        let private =
-            [Some(config.state_dir.clone()), Some(config.identity_file()), config.token_file.clone()];
-        let hidden: Vec<PathBuf> =
-            private.into_iter().flatten().chain(access.hide).map(|path| absolute(&path)).collect();
-        let datasets = config.datasets.values().flat_map(data::DataSource::paths);
-        let datasets: Vec<PathBuf> =
-            datasets.chain(access.data.values().map(PathBuf::as_path)).map(absolute).collect();
-        let sandbox =
-            Sandbox::new(&settings, launcher()?, &absolute(&config.state_dir.join("code")), &hidden)
-                .map_err(public_reason)?
-                .with_data_sets(&datasets);
+        let policy = CodePolicy::from_config(config).ok_or("this site does not run delivered code")?;
+        let sandbox = open_sandbox(config, &policy, launcher()?, &config.state_dir.join("code"))
+            .map_err(public_reason)?;
         let environment = sandbox.environment(bundle).map_err(public_reason)?;
         let command = sandbox
             .command(bundle, &environment, &job.with_default_data(&spec.data.name))
@@ -159,50 +227,6 @@ impl CodeRunner {
 
 fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
-}
-
-/// Trains one step of approved code on its own synthetic data. No real data is visible, so its errors are returned whole.
-pub(crate) fn synthetic_step(
-    config: &Config,
-    id: &str,
-    spec: &RunSpec,
-    timeout: Duration,
-) -> Vec<CheckFinding> {
-    let runner = CodeRunner::new(config);
-    let mut findings = Vec::new();
-    if !data_path(config, spec).is_some_and(|path| path.exists()) {
-        let why = format!("the data `{}` is missing at this site (`policy.code.data`)", spec.data.name);
-        findings.push(CheckFinding::problem("data", &why));
-    }
-    let log = runner.scratch(id).with_added_extension("log");
-    let process = runner.bundle(spec).and_then(|bundle| {
-        let job = Job::synthetic(&runner.fresh_scratch(id), &log);
-        let process = runner.confine(spec, &bundle, job, Supervision::new(timeout))?;
-        Ok(bundle.has_synthetic_data().then_some(process))
-    });
-    findings.extend(match process {
-        Err(why) => Some(CheckFinding::problem("code", &why)),
-        Ok(None) => {
-            let why = format!(
-                "the code has no synthetic data; add `synthetic/{}.csv` or `synthetic/generate.py`",
-                spec.data.name
-            );
-            Some(CheckFinding::unchecked("code", &why))
-        }
-        Ok(Some(process)) => train_one_step(config, id, spec, process).err().map(|error| {
-            // A process that crashed or hung has left its cause only in the log.
-            let error = error.to_string();
-            let output = if error.contains("Traceback") {
-                String::new()
-            } else {
-                logs::read(&log).unwrap_or_default()
-            };
-            CheckFinding::problem(TRACEBACK, format!("{output}\n{error}").trim_start())
-        }),
-    });
-    runner.release(id);
-    let _ = fs::remove_file(log);
-    findings
 }
 
 fn train_one_step(

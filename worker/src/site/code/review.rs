@@ -106,7 +106,8 @@ pub(crate) fn describe_access(config: &Config, spec: &RunSpec) -> String {
         .map_or_else(|| "which is not granted".to_owned(), |path| format!("in {}", path.display()));
     format!(
         "Every file, row and column of {:?}, {place}. The code runs in a sandbox without a network, and cannot see this \
-         worker's keys or ledgers.",
+         worker's keys or ledgers. Approving this run also approves its code, with any options and any data in \
+         `policy.code.data`.",
         spec.data.name
     )
 }
@@ -120,6 +121,5 @@ pub(crate) fn describe_risk(spec: &RunSpec) -> Vec<String> {
         "Whatever the code chooses to put into its results. Confined code can still encode records in its updates, metrics, \
          failures or timing. Minimum counts and per-record privacy hold only if the code is honest, so read it."
             .to_owned(),
-        "Approving this run also approves its code, with any options and any data in `policy.code.data`.".to_owned(),
     ]
 }

@@ -23,7 +23,7 @@ mod verdict;
 
 pub(crate) use offers::RunOffers;
 pub use review::{ConsentReview, ReviewError, ReviewState, Submitter, approve, list, refuse};
-pub use store::StoreError;
+pub use store::{DecisionRecord, StoreError};
 pub use summary::RunSummary;
 pub(crate) use terms::{
     RequiredTerm, other_weights, record_end, record_job, record_weight_mismatch, signed_weights,

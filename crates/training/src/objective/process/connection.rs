@@ -2,6 +2,7 @@
 //!
 //! Each frame is a little-endian `u32` length followed by a JSON object.
 
+use super::Supervision;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use serde_json::Value;
@@ -9,7 +10,7 @@ use std::{
     io::{self, ErrorKind, IoSlice, Read, Write},
     mem::MaybeUninit,
     os::{fd::AsFd, unix::net::UnixStream},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 /// Maximum response size in bytes. Vectors are passed in shared memory instead.
@@ -17,13 +18,14 @@ const FRAME_MAX: u32 = 64 << 20;
 /// Interval at which the worker logs that it is still waiting. A step has no timeout, because an initial
 /// compilation may take minutes and the round has its own deadline.
 const WAIT_LOG_INTERVAL: Duration = Duration::from_mins(1);
+/// Interval at which a supervised process's limits are checked.
+const SUPERVISION_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The worker's end of the socket.
 #[derive(Debug)]
 pub(super) struct ProcessConnection {
     stream: UnixStream,
-    /// The longest time to wait for a response. By default there is no limit.
-    deadline: Option<Duration>,
+    supervision: Option<Supervision>,
 }
 
 impl ProcessConnection {
@@ -41,13 +43,13 @@ impl ProcessConnection {
     /// Fails if the read timeout cannot be set.
     pub(super) fn with_read_timeout(stream: UnixStream, pause: Duration) -> io::Result<Self> {
         stream.set_read_timeout(Some(pause))?;
-        Ok(Self { stream, deadline: None })
+        Ok(Self { stream, supervision: None })
     }
 
-    /// Like [`Self::new`], but a response that takes longer than `deadline` is an error of the kind `TimedOut`.
-    pub(super) fn with_deadline(stream: UnixStream, deadline: Option<Duration>) -> io::Result<Self> {
-        let pause = deadline.map_or(WAIT_LOG_INTERVAL, |deadline| deadline.min(WAIT_LOG_INTERVAL));
-        Ok(Self { deadline, ..Self::with_read_timeout(stream, pause)? })
+    /// Like [`Self::new`], but waiting for a response fails as soon as `supervision` requires.
+    pub(super) fn supervised(stream: UnixStream, supervision: Option<Supervision>) -> io::Result<Self> {
+        let pause = if supervision.is_some() { SUPERVISION_INTERVAL } else { WAIT_LOG_INTERVAL };
+        Ok(Self { supervision, ..Self::with_read_timeout(stream, pause)? })
     }
 
     /// Sends a request and waits for the response. If `file` is given, its descriptor is passed to the
@@ -117,12 +119,15 @@ impl ProcessConnection {
     /// # Errors
     /// Same as [`Self::request`].
     pub(super) fn read_response(&mut self) -> io::Result<Value> {
-        let (mut waited, deadline) = (Duration::ZERO, self.deadline);
+        if let Some(supervision) = self.supervision.clone() {
+            let started = Instant::now();
+            // A process that keeps reporting progress never causes a read timeout.
+            supervision.check(Duration::ZERO)?;
+            return self.read_response_with_poll(&mut || supervision.check(started.elapsed()));
+        }
+        let mut waited = Duration::ZERO;
         self.read_response_with_poll(&mut || {
             waited += WAIT_LOG_INTERVAL;
-            if deadline.is_some_and(|deadline| waited >= deadline) {
-                return Err(ErrorKind::TimedOut.into());
-            }
             tracing::warn!(seconds = waited.as_secs(), "the model's process has not answered yet");
             Ok(())
         })

@@ -9,7 +9,7 @@ use crate::objective::{ObjectiveError, RunContext};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use spec::pretrained::{PRETRAINED, protocol::RecordCounts};
-use std::{borrow::Cow, io, time::Duration};
+use std::{borrow::Cow, io};
 
 /// Adds the key `context` to the requests that may depend on it.
 fn with_context<'a>(request: &'a Value, context: &RunContext) -> Cow<'a, Value> {
@@ -26,14 +26,20 @@ impl ModelProcess {
         Self { supervision: Some(supervision), ..Self::new(name, Some(command), threads) }
     }
 
-    /// Stops a process that has exceeded its timeout. It is not restarted, because it would hang again.
-    fn handle_timeout(&mut self, timeout: Duration) -> ObjectiveError {
-        self.deaths = MAX_CONSECUTIVE_EXITS;
+    /// Kills a supervised process if `error` says that it was late or interrupted.
+    fn enforce_supervision(&mut self, error: &io::Error) -> Option<ObjectiveError> {
+        let supervision = self.supervision.as_ref()?;
+        let ending = match error.kind() {
+            io::ErrorKind::ConnectionAborted => ObjectiveError::Cancelled,
+            io::ErrorKind::TimedOut => {
+                // It would hang again.
+                self.deaths = MAX_CONSECUTIVE_EXITS;
+                ObjectiveError::Training(supervision.describe_timeout())
+            }
+            _ => return None,
+        };
         self.live.take().iter_mut().filter_map(|live| live.child.as_mut()).for_each(ChildProcess::kill);
-        let seconds = timeout.as_secs();
-        ObjectiveError::Training(format!(
-            "the delivered code was stopped, because it did not answer for {seconds} s"
-        ))
+        Some(ending)
     }
 
     pub(super) fn handshake(&mut self) -> Result<(), ObjectiveError> {
@@ -60,9 +66,9 @@ impl ModelProcess {
                 self.name
             )));
         }
-        let timeout = self.supervision.as_ref().map(|supervision| supervision.timeout);
-        let started = ChildProcess::start(command)
-            .and_then(|(child, line)| Ok((child, ProcessConnection::with_deadline(line, timeout)?)));
+        let started = ChildProcess::start(command).and_then(|(child, line)| {
+            Ok((child, ProcessConnection::supervised(line, self.supervision.clone())?))
+        });
         let (child, line) = started.map_err(|error| {
             let program = command.command.first().map_or("", String::as_str);
             tracing::warn!(model = self.name, program, %error, "the model's process cannot be started");
@@ -98,10 +104,8 @@ impl ModelProcess {
 
     /// Handles a broken connection: discards the process and returns an error that describes its exit.
     pub(super) fn handle_disconnect(&mut self, error: &io::Error) -> ObjectiveError {
-        if let Some(supervision) =
-            self.supervision.as_ref().filter(|_| error.kind() == io::ErrorKind::TimedOut)
-        {
-            return self.handle_timeout(supervision.timeout);
+        if let Some(ending) = self.enforce_supervision(error) {
+            return ending;
         }
         self.deaths += 1;
         tracing::warn!(model = self.name, %error, "lost the connection to the model's process");
@@ -110,11 +114,7 @@ impl ModelProcess {
             live.child.take()
         });
         self.live = None;
-        let log = if self.supervision.is_some() {
-            "`starling worker code log` at the site"
-        } else {
-            "this worker's log"
-        };
+        let log = self.supervision.as_ref().map_or("this worker's log", Supervision::log_hint);
         let ending = child.map_or_else(|| "is gone".to_owned(), |mut child| child.describe_exit(log));
         ObjectiveError::Gone(format!("the process of model `{}` {ending}", self.name))
     }

@@ -1,25 +1,62 @@
 //! Limits on a model's process whose code the site's owner did not write.
 
-use std::time::Duration;
+use std::{
+    io::{self, ErrorKind},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
 
 /// How long a process may be silent, and what its error messages may say.
 #[derive(Debug, Clone)]
 pub struct Supervision {
-    pub(super) timeout: Duration,
+    timeout: Duration,
+    deadline: Option<Instant>,
+    interrupt: Arc<AtomicBool>,
     /// The name and the number of lines of each source file. `None` if error messages are kept whole.
-    sources: Option<Vec<(String, usize)>>,
+    sources: Option<Arc<[(String, usize)]>>,
 }
 
 /// Exception types that an error message may name. Any other name could be made from a record.
 const EXCEPTIONS: &str = "DataNotGranted ModelNotStarted Unsupported AssertionError AttributeError EOFError FileNotFoundError FloatingPointError ImportError \
     IndexError IsADirectoryError KeyError MemoryError ModuleNotFoundError NameError NotADirectoryError \
     NotImplementedError OSError OutOfMemoryError OverflowError PermissionError RecursionError RuntimeError \
-    StopIteration SyntaxError TimeoutError TypeError UnboundLocalError UnicodeDecodeError ValueError ZeroDivisionError";
+    StopIteration SystemExit Failure SyntaxError TimeoutError TypeError UnboundLocalError UnicodeDecodeError ValueError ZeroDivisionError";
 
 impl Supervision {
-    /// Stops a process that sends nothing for `timeout`.
-    pub fn new(timeout: Duration) -> Self {
-        Self { timeout, sources: None }
+    /// Kills a process that takes longer than `timeout` to answer, or that is at work while `interrupt` is set.
+    pub fn new(timeout: Duration, interrupt: Arc<AtomicBool>) -> Self {
+        Self { timeout, deadline: None, interrupt, sources: None }
+    }
+
+    /// Also kills a process that is at work at this time.
+    #[must_use]
+    pub fn until(self, deadline: Instant) -> Self {
+        Self { deadline: Some(deadline), ..self }
+    }
+
+    /// Fails with `TimedOut` or `ConnectionAborted` if the worker must no longer wait for an answer.
+    pub(super) fn check(&self, waited: Duration) -> io::Result<()> {
+        if self.interrupt.load(Ordering::Relaxed) {
+            return Err(ErrorKind::ConnectionAborted.into());
+        }
+        let is_late =
+            waited >= self.timeout || self.deadline.is_some_and(|deadline| Instant::now() >= deadline);
+        if is_late { Err(ErrorKind::TimedOut.into()) } else { Ok(()) }
+    }
+
+    pub(super) fn describe_timeout(&self) -> String {
+        match self.deadline {
+            Some(_) => "the delivered code was stopped, because it did not finish in time; it hangs, or needs a higher --timeout".to_owned(),
+            None => format!("the delivered code was stopped, because it did not answer for {} s", self.timeout.as_secs()),
+        }
+    }
+
+    /// Names the place where the process's output can be read.
+    pub(super) fn log_hint(&self) -> &'static str {
+        if self.sources.is_some() { "`starling worker code log` at the site" } else { "any output above" }
     }
 
     /// Reduces each error message to a standard exception type and a line in one of these files, given by name and text.
@@ -63,7 +100,7 @@ mod tests {
     #[test]
     fn only_a_standard_type_and_a_real_line_survive_redaction() {
         let files = BTreeMap::from([("model.py".to_owned(), "x\n".repeat(20))]);
-        let supervision = Supervision::new(Duration::MAX).redacting_errors(&files);
+        let supervision = Supervision::new(Duration::MAX, Arc::default()).redacting_errors(&files);
         for (text, expected) in [
             ("KeyError at model.py:12: 'Ada'", "KeyError at model.py:12;"),
             ("ValueError in model.py, line 3", "ValueError at model.py:3;"),
@@ -79,8 +116,12 @@ mod tests {
     fn a_silent_process_is_stopped() {
         let command =
             ProcessCommand { command: vec!["sleep".into(), "600".into()], dir: None, env: BTreeMap::new() };
-        let mut process =
-            ModelProcess::supervised("m", command, 1, Supervision::new(Duration::from_millis(50)));
+        let mut process = ModelProcess::supervised(
+            "m",
+            command,
+            1,
+            Supervision::new(Duration::from_millis(50), Arc::default()),
+        );
         let error = process.open(&spec::ExternalModel::default(), 0).unwrap_err();
         assert!(error.to_string().contains("did not answer"), "{error}");
         assert_eq!(process.child_id(), None);
