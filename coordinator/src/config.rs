@@ -79,15 +79,15 @@ pub struct Config {
     pub retention_s: Option<NonZeroU64>,
 }
 
-/// The read-only dashboard and Prometheus endpoint, served over HTTP.
+/// The web pages and the Prometheus endpoint. The pages are read-only until a person signs in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DashboardConfig {
     /// The address and port to listen on.
     #[schemars(extend("format" = "socket-address"))]
     pub listen: SocketAddr,
-    /// Serves HTTPS with the certificate of `[tls]`, and admits only operators and observers with a client
-    /// certificate. Otherwise anyone who can reach the address can read the dashboard. Default: false.
+    /// Serves HTTPS with the certificate of `[tls]`, and admits only people who sign in or have a client
+    /// certificate. Otherwise anyone who can reach the address can read the project `default`, unless `[oidc]` is set. Default: false.
     #[serde(default)]
     pub tls: bool,
     /// Allows unencrypted serving on an address other than loopback. Default: false.
