@@ -131,11 +131,21 @@ pub(super) async fn sign(run: &str, args: &SignArgs, remote: &RemoteArgs) -> Res
     let key = load_key(signing_key)?;
     let mut operator = OperatorConnection::connect(&remote.target).await?;
     let detail = operator.show(run).await?;
-    let has_code = |spec: &RunSpec| spec::code::digest(spec).is_some();
-    if !has_code(&spec) && RunSpec::from_json(&detail.spec).is_ok_and(|run| has_code(&run)) {
-        return Err(CommandError::usage(format!(
-            "{run} delivers code; give your own copy of it with --code DIR"
-        )));
+    let stored = RunSpec::from_json(&detail.spec).ok();
+    if let Some(delivered) = stored.as_ref().and_then(spec::code::digest) {
+        match spec::code::digest(&spec) {
+            None => {
+                return Err(CommandError::usage(format!(
+                    "{run} delivers code; give your own copy of it with --code DIR"
+                )));
+            }
+            Some(own) if own != delivered => {
+                return Err(CommandError::usage(format!(
+                    "{run} delivers other code than yours (`model.code`); `starling run code {run} --to DIR` returns it for comparison"
+                )));
+            }
+            Some(_) => {}
+        }
     }
     // A run from before the fine-tuning defaults is signed without them. `extend` changes only the rounds.
     let is_stored = |earlier: &&RunSpec| {

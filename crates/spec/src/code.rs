@@ -20,7 +20,8 @@ pub fn digest(spec: &RunSpec) -> Option<&str> {
 /// # Errors
 /// Fails if the run cannot deliver code.
 pub fn with_digest(spec: RunSpec, digest: &str) -> Result<RunSpec, SpecError> {
-    let keys = AddedKeys { code: Some(digest.to_owned()), ..AddedKeys::from_spec(&spec)? };
+    let mut keys = AddedKeys::from_spec(&spec)?;
+    keys.code = Some(digest.to_owned());
     let spec = keys.attach_to(spec);
     spec.check().map(|()| spec)
 }

@@ -60,7 +60,10 @@ impl ModelProcess {
             return Err(ObjectiveError::Model(format!("the process of model `{}` is gone", self.name)));
         };
         if self.deaths >= MAX_CONSECUTIVE_EXITS {
-            let next = if self.supervision.is_some() { "submit a new run" } else { "restart this worker" };
+            let next = self.supervision.as_ref().map_or_else(
+                || "restart this worker".to_owned(),
+                |supervision| format!("submit a new run ({} has the details)", supervision.log_hint()),
+            );
             return Err(ObjectiveError::Model(format!(
                 "the process of model `{}` ended {MAX_CONSECUTIVE_EXITS} times without a finished step; fix it and {next}",
                 self.name
