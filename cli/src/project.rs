@@ -247,7 +247,7 @@ fn print(project: &Project, remote: &RemoteArgs) -> Result<(), CommandError> {
     for PrivacyAllowance { dataset, epsilon, delta, charged, remaining } in &project.allowances {
         let used = table::or_dash(*charged, |charged| round_up(charged).to_string());
         let text = format!(
-            "{dataset}: ε = {used} of {epsilon} used at δ = {delta:e}; a run may have up to {remaining}"
+            "{dataset}: ε = {used} of {epsilon} used at δ = {delta:e}; a run may have up to {remaining}, less what active runs have reserved"
         );
         rows.push(("allowance", text));
     }

@@ -41,7 +41,6 @@ pub use algorithms::evaluation;
 pub use config::{Config, ConfigError, DataShard, Settings};
 pub use driver::{run, run_on, run_with_engine, run_with_model, run_worker};
 pub use error::WorkerError;
-#[cfg(not(doc))]
 #[doc(hidden)]
 pub use site::catalogue;
 pub use site::people::had_person_column;

@@ -58,6 +58,12 @@ pub(super) async fn authorised_plan(
     let spec = RunSpec::from_toml(file).map_err(invalid_spec)?;
     let project = project_for(parts, caller, Action::Submit, proto::spec::project::project(&spec)).await?;
     project.check_run(&spec).map_err(invalid_spec)?;
+    let limits_ledger = serde_json::json!(spec.privacy)["epsilon"].is_number();
+    if limits_ledger && !caller.may(Action::Administer, crate::access::Resource::Federation) {
+        let why = "this key limits the data set's whole ledger, and so other projects' runs; give this run's own cost as \
+                   `run_epsilon`";
+        return Err(invalid_spec(SpecError::new("privacy.epsilon", why)));
+    }
     RunPlan::compile(spec, Target::Coordinator).map_err(invalid_spec)
 }
 

@@ -25,6 +25,9 @@ use page::{
 };
 use toml::{Table, Value};
 
+/// The fewest sites among which a worker accepts secure aggregation by default.
+const SECURE_SITES: usize = 3;
+
 /// A key of `[analysis]` that names one column.
 struct ColumnKey {
     key: &'static str,
@@ -200,6 +203,12 @@ impl AnalysisForm {
         if !form.has("sites") {
             return Err("choose at least one site.".into());
         }
+        if form.has("secure") && form.all("sites").count() < SECURE_SITES {
+            return Err(format!(
+                "sites accept secure aggregation only among {SECURE_SITES} or more. Add a site or untick it. If the owners \
+                 have lowered `secure.least`, use Edit as a run file."
+            ));
+        }
         let (columns, chosen) = (catalogue::columns(&self.sites), self.chosen_columns());
         for site in form.all("sites") {
             let entry = self.sites.iter().find(|entry| entry.site == site);
@@ -210,6 +219,26 @@ impl AnalysisForm {
                 return Err(format!(
                     "the site `{site}` does not allow `{}` analyses. Leave it out, or ask its owner.",
                     self.kind.method
+                ));
+            }
+            if entry.budget.is_some() {
+                return Err(format!(
+                    "the site `{site}` has a privacy budget for this data set, and this form adds no noise. Leave the site \
+                     out, or use Edit as a run file and add `[privacy]`."
+                ));
+            }
+            let numeric = if matches!(self.kind.id, "linear" | "poisson") {
+                form.get("outcome")
+            } else {
+                form.get("time")
+            };
+            let is_text = |kind: &str| matches!(kind, "category" | "text");
+            if let Some(column) =
+                entry.columns.iter().find(|column| column.name == numeric && is_text(&column.kind))
+            {
+                return Err(format!(
+                    "`{numeric}` is a {} column at the site `{site}`, but must be numeric. Choose another column or analysis.",
+                    column.kind
                 ));
             }
             if let Some(name) = chosen
@@ -266,7 +295,7 @@ pub(super) async fn show(
     let token = visitor.csrf_token()?;
     let mut form = AnalysisForm::new(&console, &visitor, Form::from_query(&uri)).await?;
     form.fields.set("name", form.kind.id);
-    if form.sites.len() > 1 {
+    if form.sites.len() >= SECURE_SITES {
         form.fields.set("secure", "yes");
     }
     for entry in &form.sites {

@@ -7,7 +7,6 @@
 pub mod admission;
 pub(crate) mod analysed_rows;
 pub mod budget;
-#[cfg(not(doc))]
 #[doc(hidden)]
 pub mod catalogue;
 pub(crate) mod check;

@@ -50,7 +50,10 @@ fn state_badge(state: ReviewState) -> Markup {
 pub(super) async fn overview(State(console): ConsoleState, uri: Uri) -> Answer {
     console
         .with_config(move |_, config| {
-            let content = match consent::list(&config) {
+            let reviews = consent::list(&config);
+            // A refresh resets the keyboard's focus, so it only serves to wait for a request.
+            let is_idle = !reviews.iter().flatten().any(|review| review.state == ReviewState::Pending);
+            let content = match reviews {
                 Ok(reviews) => lists(&config, &reviews, &Form::from_query(&uri))?,
                 Err(error @ ReviewError::NotRequired) => notice(Tone::Open, &format!("{error}.")),
                 Err(error) => return Err(refusal(&error)),
@@ -59,7 +62,7 @@ pub(super) async fn overview(State(console): ConsoleState, uri: Uri) -> Answer {
                 "Runs that ask to use this site's data, and your decisions. Only you can approve them.";
             Ok(Page::new("Approvals", html! { (introduction("Approvals", text)) (content) })
                 .in_section("")
-                .refreshing(true))
+                .refreshing(is_idle))
         })
         .await
 }

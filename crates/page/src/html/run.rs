@@ -182,7 +182,7 @@ fn privacy_section(privacy: &PrivacyView, section: &serde_json::Value) -> Markup
                         " by all runs together, which is above this run's limit of " (budget)
                     }
                     Some(budget) => { " of " (budget) @if let Some(epsilon) = privacy.epsilon { (progress_bar((epsilon * 1e6) as u64, (budget * 1e6) as u64)) } }
-                    None => { span class="dim" { ", without a budget" } }
+                    None => { span class="dim" { " by all runs on this data set, without a budget" } }
                 }
             }
             dt { "at δ" } dd { (format!("{:e}", privacy.delta)) }

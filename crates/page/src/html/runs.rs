@@ -91,7 +91,7 @@ fn table(runs: &[RunView], evaluations: &[RunEvaluations], captions: &[Markup]) 
         table id="runs" {
             tr {
                 th { "run" } th { "state" } th class="optional" { "rounds" }
-                @for name in ["score", "loss", "ε", "traffic"] { th class="n optional" { (name) } }
+                @for name in ["score", "loss", "ledger ε", "traffic"] { th class="n optional" { (name) } }
                 th class="optional" { "trend" }
             }
             @for (index, run) in runs.iter().enumerate() { (row(run, evaluations.get(index), captions.get(index))) }

@@ -46,7 +46,13 @@ pub(super) fn differences(runs: &[(&str, &Value)]) -> Markup {
                     tr {
                         td class="w" { (key) }
                         @for run in &settings {
-                            td class="w" { @if let Some(value) = run.get(key) { (expandable(value)) } @else { span class="dim" { "not set" } } }
+                            td class="w" {
+                                @match run.get(key) {
+                                    Some(value) if key == "data.schema.columns" => { details { summary { "columns" } (value) } }
+                                    Some(value) => { (expandable(value)) }
+                                    None => { span class="dim" { "not set" } }
+                                }
+                            }
                         }
                     }
                 }

@@ -455,7 +455,7 @@ impl JobRunner {
         let round = header.round;
         if let Some((_, why)) = self.faulty.get(run).filter(|(faulty, _)| *faulty == basis) {
             let detail = format!("the coordinator has already rejected this update: {why}");
-            return Err(JobError::Failed(DeclineReason::Training, detail));
+            return Err(JobError::Declined(DeclineReason::Training, detail));
         }
         let bytes = parts.iter().map(|part| part.len() as u64).sum();
         let disclosure = PendingDisclosure::vectors(permit.upload_kind(), bytes, digest_of(&header), spent);

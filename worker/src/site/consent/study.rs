@@ -13,6 +13,13 @@ pub(super) fn definitions(spec: &RunSpec) -> Vec<String> {
         let name = if name.is_empty() { String::new() } else { format!(" {}", quote(name)) };
         lines.push(format!("Analysis{name}: {}", whole(&keys.to_string())));
     }
+    let file = serde_json::json!(spec);
+    let is_set = |value: &serde_json::Value| {
+        !value.is_null() && value.as_array().is_none_or(|items| !items.is_empty())
+    };
+    let settings = file["analysis"].as_object().into_iter().flatten().filter(|(_, value)| is_set(value));
+    let settings: Vec<String> = settings.map(|(key, value)| format!("{key} = {value}")).collect();
+    lines.extend((!settings.is_empty()).then(|| format!("Analysis: {}", whole(&settings.join(", ")))));
     lines
 }
 
