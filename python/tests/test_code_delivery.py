@@ -56,7 +56,8 @@ app = ClientApp()
 def train(message, context):
     ages = np.genfromtxt(context.node_config["data-path"], delimiter=",", names=True)["age"]
     arrays = ArrayRecord([np.array([ages.mean()], np.float32)])
-    return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": len(ages)})}), reply_to=message)
+    metrics = MetricRecord({"num-examples": len(ages)})
+    return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
 """,
 }
 
@@ -132,7 +133,10 @@ def test_a_one_line_change_reaches_five_sites_with_one_approval_each(processes):
     sites = Consortium(processes, {site: {} for site in AGES})
     first = sites.submit()
     sites.shows(first, "waiting for approval by the owners of a, b, c, d, e")
-    assert "code that you have approved reads all of `visits`" in starling(processes, "doctor", "--worker-config=a.toml").stdout
+    assert (
+        "code that you have approved reads all of `visits`"
+        in starling(processes, "doctor", "--worker-config=a.toml").stdout
+    )
     assert [path.name for path in processes.folder.glob("state-a/code/*")] == ["archives"], "nothing is unpacked yet"
     assert "can still encode records in its updates" in sites.owner("a", "pending")
     sites.approve()
@@ -160,9 +164,7 @@ def test_a_one_line_change_reaches_five_sites_with_one_approval_each(processes):
     assert "--code DIR" in refused.stderr
 
     sites.owner("a", "code", "revoke", sites.code(third)["digest"])
-    assert [json.loads(line)["digest"] for line in sites.owner("a", "code", "list", "--json").splitlines()] == [
-        digest
-    ]
+    assert [json.loads(line)["digest"] for line in sites.owner("a", "code", "list", "--json").splitlines()] == [digest]
     sites.shows(
         sites.submit({"cohort": {"min_workers": 1, "workers": ["a"]}}), "waiting for approval by the owners of a"
     )

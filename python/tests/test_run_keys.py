@@ -77,6 +77,8 @@ def test_every_key_of_the_schema_has_a_case():
         ("", None, "sweep"),
         ("Simulation", None, "clients"),
         ("Simulation", None, "seeds"),
+        # `run submit --code` sets this. test_code_delivery.py covers it.
+        ("ModelSpec", None, "code"),
         # These are not part of the run. test_peer_networks.py covers them.
         *(("MemberEntry", None, key) for key in ("name", "role", "fingerprint", "address")),
     }

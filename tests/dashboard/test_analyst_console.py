@@ -3,6 +3,7 @@
 import csv
 import json
 import re
+from pathlib import Path
 
 import pytest
 from consortium import FORMULA, HOSTILE, SITES, Consortium
@@ -78,6 +79,7 @@ def test_a_regression_goes_from_sign_in_through_approval_to_a_csv_file(consortiu
     follow(owner, f"Review {run}")
     inspect(owner, "site-review")
     expect(owner.locator("#approval-text")).to_contain_text("smoker")
+    expect(owner.locator("#approval-text")).to_contain_text("logistic")
     press(owner, "Approve")
     assert table(owner, "decisions")[0]["by"].startswith("Dr Olsen (console")
     inspect(owner, "site-decided")
@@ -124,6 +126,23 @@ def test_mistakes_are_explained_and_the_input_is_kept(consortium: Consortium, pa
         expect(editor).to_have_value(text)
     inspect(page, "run-file")
     assert consortium.command("run", "list", "--json").count("\n") == runs
+
+
+def test_a_check_finds_runs_that_sites_or_other_projects_would_suffer_from(consortium: Consortium, page: Page) -> None:
+    sign_in_at_provider(page, f"{consortium.url}new-analysis?project=cardio&dataset=heart&kind=linear", "ada")
+    page.get_by_label("Outcome").select_option("age")
+    page.get_by_role("checkbox", name="crp").check()
+    page.get_by_role("checkbox", name="north").uncheck()
+    press(page, "Check")
+    expect(page.get_by_role("alert")).to_contain_text("secure aggregation only among 3 or more")
+
+    page.goto(f"{consortium.url}run-file")
+    run_file = (Path(__file__).parents[2] / "deploy/samples/run-ward-private.toml").read_text()
+    page.get_by_role("textbox", name="Run file").fill(
+        'project = "cardio"\n' + re.sub(r"(?m)^(run_)?epsilon", "epsilon", run_file)
+    )
+    press(page, "Check")
+    expect(page.get_by_role("alert")).to_contain_text("limits the data set's whole ledger")
 
 
 def test_the_editors_example_and_every_kind_of_analysis_are_valid(consortium: Consortium, page: Page) -> None:
