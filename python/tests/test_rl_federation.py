@@ -90,7 +90,18 @@ def test_a_partitioned_simulation_learns_and_sends_only_aggregates(dtype, on_pat
     rounds = simulate(model, clients=2, rounds=5, data={"partition": {"kind": "iid"}})
     assert -rounds[0]["train_loss"] < 0.5 and rounds[-1]["pass_at_8"] >= rounds[-1]["pass_at_1"] > 0.9
     assert {step.client for step in steps} == {0, 1}
-    setup = {"protocol", "can", "tensors", "architecture", "frozen", "fixed_buffers", "keeps_state", "train", "test"}
+    setup = {
+        "protocol",
+        "can",
+        "code",
+        "tensors",
+        "architecture",
+        "frozen",
+        "fixed_buffers",
+        "keeps_state",
+        "train",
+        "test",
+    }
     assert {key for message in sent for key in message} - setup - {"step", "records_used"} == {
         "steps",
         "loss",

@@ -73,7 +73,7 @@ def test_three_dialects_of_the_breast_cancer_data_train_as_well_as_their_pool(tr
 def test_rates_of_classes_are_shown_of_all_sites_and_of_those_that_allow_it(trained):
     federation, run = trained
     shown = federation.run("starling", "run", "show", run)
-    rows = [line.split()[:2] for line in shown[shown.index("sensitivity") :].splitlines()[1:]]
+    rows = [line.split()[:2] for line in shown[shown.index("sensitivity") :].split("\n\n")[0].splitlines()[1:]]
     assert rows == [[who, name] for who in ("(all)", "site-1") for name in ("benign", "malignant")]
 
 
