@@ -266,7 +266,9 @@ impl Session {
             CoordinatorCommand::Assign(assignment) => {
                 self.scheduler_for(&assignment.run, Some(&assignment.spec)).assign(*assignment, out);
             }
-            CoordinatorCommand::Evaluate(evaluation) => self.scheduler.evaluate(*evaluation, out),
+            CoordinatorCommand::Evaluate(evaluation) => {
+                self.scheduler_for(&evaluation.run, Some(&evaluation.spec)).evaluate(*evaluation, out);
+            }
             CoordinatorCommand::Open(opening) => {
                 self.scheduler_for(&opening.run, Some(&opening.spec)).open(*opening, out);
             }
