@@ -283,7 +283,7 @@ def observe(target, run, outcome):
     if target == "peer":
         return exported, [(line["model_digest"], line["eval_loss"]) for line in outcome.rounds]
     ignored = {"seconds", "peak_bytes", "metrics_file", "model_file", "plot_file", "seed", "algorithm"}
-    ignored |= {"id", "spec", "metrics", "alerts", "data", "model"}
+    ignored |= {"id", "spec", "metrics", "alerts", "data", "model", "project", "description", "tags", "submitted_ms"}
     # Simulated time is virtual. What a real worker downloads depends on the model that it already has.
     varying = () if target == "simulator" else ("seconds", "bytes_down")
     rounds = [{key: value for key, value in line.items() if key not in varying} for line in outcome.rounds]

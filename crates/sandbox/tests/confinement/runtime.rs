@@ -22,10 +22,21 @@ class Rows(torch.utils.data.Dataset):
 def loss(model, batch):
     return torch.nn.functional.mse_loss(model(batch[0]), batch[1])
 
-for attempt in [socket.socket, lambda: open(starling.data().parent / 'state/ledger')]:
+root = starling.data().parent
+attempts = {
+    'TCP': socket.socket,
+    'UDP': lambda: socket.socket(type=socket.SOCK_DGRAM),
+    'ledger': lambda: open(root / 'state/ledger'),
+    'key': lambda: open(root / 'state/identity.pem'),
+    'policy': lambda: open(root / 'worker.toml'),
+    'other data': lambda: open(root / 'other/b.txt'),
+    'changing the data': lambda: open(root / 'scans/a.txt', 'a'),
+    'adding to the data': lambda: torch.save({}, open(root / 'scans/new.pt', 'wb')),
+}
+for name, attempt in attempts.items():
     try:
         attempt()
-        raise SystemExit('not confined')
+        raise SystemExit(f'not confined: {name}')
     except OSError:
         pass
 if __name__ == '__main__':
