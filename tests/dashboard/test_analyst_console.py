@@ -240,6 +240,23 @@ def test_a_run_is_paused_resumed_and_cancelled_with_the_keyboard(consortium: Con
     assert consortium.show(run)["state"] == "cancelled"
 
 
+def test_without_secure_aggregation_a_summary_runs_and_a_curve_is_refused(consortium: Consortium, page: Page) -> None:
+    form = f"{consortium.url}new-analysis?project=cardio&dataset=heart"
+    sign_in_at_provider(page, f"{form}&kind=kaplan-meier", "ada")
+    page.get_by_label("Time").select_option("age")
+    page.get_by_label("Event").select_option("crp")
+    page.get_by_role("checkbox", name="Secure aggregation").uncheck()
+    press(page, "Check")
+    expect(page.get_by_role("alert")).to_contain_text("needs secure aggregation")
+
+    page.goto(f"{form}&kind=describe")
+    page.get_by_role("checkbox", name="age").first.check()
+    page.get_by_role("checkbox", name="north").uncheck()
+    page.get_by_role("checkbox", name="Secure aggregation").uncheck()
+    submit(page)
+    wait_for_state(page, "finished")
+
+
 def test_hostile_text_stays_text(consortium: Consortium, page: Page) -> None:
     sign_in_at_provider(page, f"{consortium.url}catalogue", HOSTILE)
     expect(page.locator(".account span")).to_contain_text("<img src=x")

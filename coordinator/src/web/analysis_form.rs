@@ -168,7 +168,7 @@ impl AnalysisForm {
                 section class="card" {
                     h2 { "Sites" }
                     (field("sites", "Sites to include").hint("The analysis starts when all of them take part.").checkboxes(self.sites.iter().map(|entry| (entry.site.as_str(), html! { (entry.site) }))))
-                    (field("secure", "Protection").hint("The coordinator then receives only sums over all sites. Sites may require it, and quantiles and survival curves need it.").checkboxes([("yes", html! { "Secure aggregation" })]))
+                    (field("secure", "Protection").hint("The coordinator then receives only sums over all sites. Sites may require it. Survival curves need it, and without it a summary has no quantiles or histograms.").checkboxes([("yes", html! { "Secure aggregation" })]))
                 }
                 section class="card" {
                     h2 { "Name and purpose" }
@@ -207,6 +207,12 @@ impl AnalysisForm {
             return Err(format!(
                 "sites accept secure aggregation only among {SECURE_SITES} or more. Add a site or untick it. If the owners \
                  have lowered `secure.least`, use Edit as a run file."
+            ));
+        }
+        if !form.has("secure") && self.kind.method == "kaplan-meier" {
+            return Err(format!(
+                "a site's survival curve can describe single rows, so it needs secure aggregation among {SECURE_SITES} or \
+                 more sites. If the owners have set `trusts_coordinator`, use Edit as a run file."
             ));
         }
         let (columns, chosen) = (catalogue::columns(&self.sites), self.chosen_columns());
@@ -262,6 +268,10 @@ impl AnalysisForm {
         analysis
             .extend(table([("family", if self.kind.method == "glm" { self.kind.id } else { "" }.into())]));
         analysis.extend(table(self.kind.keys.iter().map(|key| (key.key, form.get(key.key).into()))));
+        if !form.has("secure") && self.kind.method == "describe" {
+            analysis.insert("quantiles".into(), Value::Array(Vec::new()));
+            analysis.insert("bins".into(), 0.into());
+        }
         let cohort =
             table([("workers", list("sites")), ("min_workers", (form.all("sites").count() as i64).into())]);
         let mut file =

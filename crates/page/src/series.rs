@@ -20,7 +20,7 @@ const BUILT_IN: [(&str, Unit, Option<&str>, Field); 8] = [
     ("loss", Unit::Loss, None, |point| point.eval_loss),
     ("workers' loss", Unit::Loss, Some(LOSS), |point| point.federated_loss),
     ("train loss", Unit::Loss, None, |point| point.train_loss),
-    ("ε", Unit::Other, None, |point| point.epsilon),
+    ("ledger ε", Unit::Other, None, |point| point.epsilon),
 ];
 
 /// What a metric measures. Accuracies share one plot, and so do losses.
