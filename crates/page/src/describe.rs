@@ -210,7 +210,10 @@ pub fn detail_text(detail: &RunDetail) -> String {
     if is_analysis {
         fields.extend([("analysis", run.model), ("data", run.data)]);
         let spent = metrics.last().and_then(|line| line.epsilon);
-        fields.extend(spent.map(|epsilon| ("ε spent", format!("{epsilon:.4} by all runs on the data set"))));
+        fields
+            .extend(spent.map(|epsilon| {
+                ("ε spent", format!("{epsilon:.4} by this and earlier runs on the data set"))
+            }));
         fields.extend(result.map(|text| ("result", text)));
     } else {
         fields.extend([
