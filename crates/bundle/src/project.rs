@@ -9,6 +9,7 @@ const DEFAULT_SCRIPT: &str = "model.py";
 
 /// What a worker runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Entry {
     /// The path of a script, which runs as `__main__`.
     Script(String),

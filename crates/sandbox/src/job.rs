@@ -81,6 +81,7 @@ impl Job {
                 "run_config": config,
                 "node_config": settings.node_config,
             }),
+            _ => return Err(SandboxError::new("this version cannot start the code's entry point", "")),
         };
         let description = json!({
             "code": code.to_string_lossy(),
