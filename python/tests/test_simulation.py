@@ -5,8 +5,11 @@ import sys
 from ast import literal_eval
 
 import pytest
+import torch
 
+import starling
 from federation import Processes, changed, run_file
+from starling.torch import Torch
 from test_federation import JOINS, SCRIPT
 
 IID = "data = { name = 'points', partition = { kind = 'iid' } }\n"
@@ -93,3 +96,28 @@ def test_statistics_of_raw_pixels_stay_positive_under_a_servers_adam(processes):
     rounds = simulate(processes, script, run, "--clients=4")[1]
     assert [measured["participants"] for measured in rounds] == [4] * 20
     assert rounds[-1]["federated_accuracy"] > 0.8
+
+
+def test_unequal_clients_evaluate_their_personal_models_on_their_own_data(on_path, tmp_path):
+    def data(client):
+        size = 20 + 30 * client
+        return torch.utils.data.TensorDataset(torch.zeros(size, 1), torch.full((size,), client))
+
+    def loss(model, batch):
+        return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    def measure(model, batch):
+        return {"accuracy": ((model(batch[0]).argmax(1) == batch[1]).sum(), len(batch[1]))}
+
+    run = {
+        "name": "personal",
+        "rounds": 3,
+        "model": {"kind": "custom", "name": "linear"},
+        "local": {"lr": 1.0, "steps": 5},
+        "personalisation": {"tensors": ["bias"]},
+        "evaluation": {"federated": True},
+    }
+    model = Torch(torch.nn.Linear(1, 3), loss, data, data, measure)
+    starling.simulate(model, run, clients=3, out="out", quiet=True)
+    last = json.loads((tmp_path / "out/metrics.jsonl").read_text().splitlines()[-1])
+    assert last["personal"]["mean_accuracy"] == 1

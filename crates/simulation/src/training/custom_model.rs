@@ -52,6 +52,13 @@ struct PerClientData {
     held_out: Vec<usize>,
 }
 
+impl PerClientData {
+    /// Returns the index of the data set that holds a row of [`CustomModelInfo::train`].
+    fn owner(&self, row: usize) -> usize {
+        self.begins.partition_point(|begin| *begin <= row) - 1
+    }
+}
+
 /// A simulated client, with the indices of its examples in [`CustomModelInfo::train`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClientRows<'a> {
@@ -134,15 +141,15 @@ impl CustomModelPool {
         member: ClientRows<'_>,
         go: &mut dyn FnMut(StepProgress) -> ControlFlow<()>,
     ) -> Result<LocalResult, TrainError> {
-        let Some(PerClientData { begins, .. }) = &model.natural else {
+        let Some(natural) = &model.natural else {
             let client =
                 ClientData { name: member.name, number: Some(member.number), examples: Some(member.rows) };
             return self.lend(|process| process.train_client(job, client, go));
         };
         let first =
             *member.rows.first().ok_or_else(|| TrainError::Data("a client without examples".into()))?;
-        let number = begins.partition_point(|begin| *begin <= first) - 1;
-        let rows: Vec<usize> = member.rows.iter().map(|row| row - begins[number]).collect();
+        let number = natural.owner(first);
+        let rows: Vec<usize> = member.rows.iter().map(|row| row - natural.begins[number]).collect();
         let client = ClientData { name: member.name, number: Some(number), examples: Some(&rows) };
         self.lend(|process| process.train_client(job, client, go))
     }
@@ -195,9 +202,10 @@ impl CustomModelInfo {
         self.architecture.as_deref()
     }
 
-    /// Returns true if each client has its own data set.
-    pub(super) fn has_own_data(&self) -> bool {
-        self.natural.is_some()
+    /// Returns the index of the data set behind a client's training shard, if each client has its own. Clients are ordered
+    /// by size, so this can differ from the client's index.
+    pub(super) fn data_index(&self, shard: &Dataset) -> Option<usize> {
+        Some(self.natural.as_ref()?.owner(*shard.rows().first()?))
     }
 }
 

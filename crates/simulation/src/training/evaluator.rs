@@ -197,9 +197,9 @@ impl Evaluator<'_> {
                 ControlFlow::Continue(())
             });
         };
-        let rows = (!own.has_own_data()).then(|| examples.rows());
-        let data =
-            ClientData { name: "", number: own.has_own_data().then_some(client), examples: rows.as_deref() };
+        let number = own.data_index(&self.shares.shard(client));
+        let rows = number.is_none().then(|| examples.rows());
+        let data = ClientData { name: "", number, examples: rows.as_deref() };
         processes.measure_bounded(&self.committed_model(server), data, layout)
     }
 
@@ -207,8 +207,10 @@ impl Evaluator<'_> {
         let go = &mut |_| ControlFlow::Continue(());
         let mut run_evaluation = |job: &EvaluateJob| match self.trained_by {
             None => measure(self.model, examples, &job.model, go),
-            Some((processes, own)) if own.has_own_data() => processes.evaluate_client(job, client),
-            Some((processes, own)) => processes.evaluate(own, job, Some(&examples.rows())),
+            Some((processes, own)) => match own.data_index(&self.shares.shard(client)) {
+                Some(index) => processes.evaluate_client(job, index),
+                None => processes.evaluate(own, job, Some(&examples.rows())),
+            },
         };
         let w = &server[MODEL];
         let detailed = (self.spec.evaluation.details && self.trained_by.is_none())
