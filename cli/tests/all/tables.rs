@@ -114,6 +114,28 @@ fn sites_with_different_export_formats_train_one_model_that_scores_new_rows() {
 }
 
 #[test]
+fn a_site_whose_targets_are_near_the_mean_still_reports_r_squared() {
+    let table = |spread: f64| {
+        let with_days = |[id, crp, age, sex, _]: [String; 5]| {
+            let days = 100.0 + spread * (age.parse::<f64>().unwrap() - 55.0);
+            [id, crp, age, sex, format!("{days:.4}")]
+        };
+        pandas(&patients(0, 100).into_iter().map(with_days).collect::<Vec<_>>())
+    };
+    let mut fleet = with_tables([0.01, 1.01, 1.02].map(table));
+    let config = fleet.path("worker-1.toml");
+    fs::write(&config, fs::read_to_string(&config).unwrap() + "\n[policy]\nmin_records = 5\n").unwrap();
+    fs::write(fleet.path("run.toml"), run_file("")).unwrap();
+    fleet.start();
+    wait_until("three workers", || (0..3).all(|index| fleet.is_connected(index)).then_some(()));
+    let submitted = fleet.run_json(&["run", "submit", fleet.path("run.toml").to_str().unwrap()]).unwrap();
+    fleet.events(submitted[0]["id"].as_str().unwrap());
+    let history = ["worker", "history", "--json", "--config", config.to_str().unwrap()];
+    let history = starling(fleet.folder.path(), &history).unwrap();
+    assert!(history.contains("scores") && !history.contains("withheld: metric"), "{history}");
+}
+
+#[test]
 fn a_number_is_predicted_in_its_own_unit() {
     let stays = |from, count| -> Vec<[String; 5]> {
         let with_days = |[id, crp, age, sex, _]: [String; 5]| {
