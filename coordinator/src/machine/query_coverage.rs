@@ -112,8 +112,7 @@ impl RemainingRounds<'_> {
 
     fn samples_everyone(&self) -> bool {
         let rules = self.rules;
-        let is_uniform = rules.sampler.unwrap_or_default() == cohort::sampler::CohortSampler::default();
-        is_uniform
+        !matches!(rules.sampler, Some(cohort::sampler::CohortSampler::WithReplacement {}))
             && rules.asynchronous.is_none()
             && rules.rate.is_none()
             && self.cohort_size() == self.workers.len()
@@ -274,6 +273,8 @@ mod tests {
             "{ size = 3, min_updates = 2 }",
             "{ min_updates = 3 }",
             "{ size = 2, sampler = { kind = 'with-replacement' } }",
+            "{ size = 4, sampler = { kind = 'size-weighted' } }",
+            "{ size = 4, sampler = { kind = 'power-of-choice', candidates = 4 } }",
             POISSON,
         ];
         for cohort in cohorts {
