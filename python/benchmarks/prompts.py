@@ -58,7 +58,7 @@ class Setting(NamedTuple):
             f"cohort.size = {self.clients}",
             f'data.partition.path = "{self.division}.json"',
             f"local.lr = {self.lr / DEVIATION**2}",
-            f"local.estimate.draws = {self.draws}",
+            f"local.estimate.directions = {self.draws}",
         ]
         if self.steps != "constant":
             keys.append('local.schedule.kind = "inverse-root"')

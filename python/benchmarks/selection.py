@@ -6,6 +6,7 @@ The digits are scikit-learn's. The synthetic records belong to 200 topics, of wh
 """
 
 import numpy as np
+from numpy.typing import NDArray
 from sklearn.datasets import load_digits
 
 from starling.select import datamask, greedy, objective
@@ -13,12 +14,12 @@ from starling.select import datamask, greedy, objective
 SEEDS = 3
 
 
-def digits(generator):
+def digits(generator: np.random.Generator) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     images = load_digits().data
     return images - images.mean(0), generator.random(len(images))
 
 
-def topics(generator):
+def topics(generator: np.random.Generator) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     topic = np.arange(10_000) // 50
     embeddings = generator.normal(size=(200, 32))[topic] + 0.3 * generator.normal(size=(len(topic), 32))
     return embeddings, generator.random(len(topic)) + (topic < 40)

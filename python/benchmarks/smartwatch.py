@@ -6,12 +6,14 @@ includes the recordings, has the BSD 3-clause licence. Install it with `pip inst
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cache
 from importlib.metadata import distribution
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 PEOPLE, CLASSES = 10, 7
 # Samples per window, at 50 Hz. Windows do not overlap.
@@ -29,12 +31,12 @@ class Windows(NamedTuple):
 
 
 @cache
-def _recordings():
+def _recordings() -> Any:
     file = distribution("seglearn").locate_file("seglearn/data/watch_dataset.npy")
-    return np.load(file, allow_pickle=True).item()
+    return np.load(str(file), allow_pickle=True).item()
 
 
-def _features(windows):
+def _features(windows: NDArray[np.float64]) -> torch.Tensor:
     """Summarises three axes. The fixed `arcsinh` replaces a standardisation, which would need pooled statistics."""
     centred, spread = windows - windows.mean(1, keepdims=True), windows.std(1)
     correlations = (centred * np.roll(centred, 1, axis=2)).mean(1) / (spread * np.roll(spread, 1, axis=1))
@@ -44,7 +46,7 @@ def _features(windows):
 
 
 @cache
-def windows(person, split):
+def windows(person: int, split: str) -> Windows:
     """Returns the windows of a person, numbered from 0, in one split."""
     data, found, labels = _recordings(), [], []
     for signal, label, subject in zip(data["X"], data["y"], data["subject"], strict=True):
@@ -57,11 +59,11 @@ def windows(person, split):
     return Windows(_features(stacked[..., :3]), _features(stacked[..., 3:]), torch.tensor(labels))
 
 
-def pooled(people, split):
+def pooled(people: Sequence[int], split: str) -> Windows:
     """Returns the windows of several people."""
     return Windows(*map(torch.cat, zip(*(windows(person, split) for person in people), strict=True)))
 
 
-def shuffled_people(seed):
+def shuffled_people(seed: int) -> list[int]:
     """Returns the people in the order in which a seed assigns their roles."""
-    return np.random.default_rng(seed).permutation(PEOPLE).tolist()
+    return [int(person) for person in np.random.default_rng(seed).permutation(PEOPLE)]
