@@ -50,6 +50,10 @@ jobs:
           python3 -m venv target/python
           target/python/bin/pip install --quiet --upgrade pip
           target/python/bin/pip install --quiet torch --index-url https://download.pytorch.org/whl/cpu
+      # Without it, .ci/run skips the manual, the shared store and the other platforms.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - uses: actions/cache@v4
         with:
           path: target/tools

@@ -67,5 +67,5 @@ jobs:
     steps:
       - uses: actions/download-artifact@v4
       - run: |
-          grep 'demo digest' ./*/CHECKS
+          for folder in ./*/; do grep -H 'demo digest' "$folder/CHECKS"; done
           test "$(grep -h 'demo digest' ./*/CHECKS | tr -d '\r' | sort -u | wc -l)" = 1
