@@ -20,6 +20,15 @@ class RunContext(NamedTuple):
     only_averages: bool = True
     # The names of the run's buffers, or `None` until a model has fixed the run's tensors.
     buffers: Sequence[str] | None = None
+    # Which of "privacy", "secure" and "gossip" the run uses, or `None` if that is unknown.
+    features: Sequence[str] | None = None
+    # The run's seed and `[local]` section.
+    local_settings: Any = None
+    # The keys of the worker's policy with these names. A simulation has no policy.
+    min_records: int = 0
+    rows_per_parameter: float | None = None
+    # The worker's `secure.min_updates`.
+    min_updates: int = 0
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> RunContext:

@@ -57,6 +57,27 @@ def test_a_convolutional_network_matches_the_pooled_rows_and_is_unchanged():
     assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
 
 
+def test_a_probe_learns_from_discrete_inputs():
+    torch.manual_seed(0)
+    classes = np.arange(120) % 3
+    model = nn.Sequential(nn.Linear(3, 6), nn.Linear(6, 3))
+    assert explain(local([(np.eye(3)[classes], classes)]), model).probes == {"0": 1.0}
+
+
+def test_a_site_with_equal_weights_but_another_activation_is_refused():
+    other = convolutional()
+    other[2] = nn.GELU()
+    with pytest.raises(ComputationError, match="other outputs"):
+        explain(local([Site(IMAGES, LABELS, allow=[Explain], model=other)]), convolutional(), input_shape=(1, 4, 4))
+
+
+def test_an_input_shape_does_not_bypass_the_checks_of_a_table():
+    model, rare = nn.Linear(10, 1), X.assign(sex=(X.index == 7).astype(float)).to_numpy()
+    for x, message in [(X, "named columns"), (rare, "`x1` is constant except")]:
+        with pytest.raises(ComputationError, match=message):
+            explain(local([Site(x, Y, allow=[Explain], model=model)]), model, input_shape=(10,), task="regression")
+
+
 def test_a_probe_withholds_small_classes():
     found = explain(local([(IMAGES, LABELS)]), convolutional(), input_shape=(1, 4, 4), min_count=20)
     assert found.withheld >= 20 and np.isnan(found.probes["0"])

@@ -128,6 +128,9 @@ def test_the_guide_prints_what_it_shows(on_path, capsys):
     script, output = re.findall(r"```(?:python|text)\n(.*?)```", page, re.DOTALL)[:2]
     exec(script, {})
     assert capsys.readouterr().out == output
+    for heading, expected in [("Explanations", "petal"), ("Confidence intervals", "95 % wald interval")]:
+        exec(re.search(rf"## {heading}.*?```python\n(.*?)```", page, re.DOTALL)[1], {})
+        assert expected in capsys.readouterr().out
 
 
 def worker_command(federation, name, *words):
@@ -186,13 +189,16 @@ def test_an_owner_sees_the_sums_and_the_policy_applies_to_each_group(on_path):
     with starling.LocalFederation() as federation, ThreadPoolExecutor() as pool:
         config = owner_config(federation, "a", runs="approved", min_records=20)
         federation.add_worker(
-            Site(np.repeat([[0.0], [9.0]], [40, 10], axis=0), allow=[explore.KMeans]), name="a", config=config
+            Site(np.repeat([[0.0], [9.0]], [40, 10], axis=0), allow=[explore.KMeans], rare_values=True),
+            name="a",
+            config=config,
         )
         real = Federation(federation, ["a"], timeout=PATIENCE)
         result = pool.submit(explore.kmeans, real, 2, columns=1, init=[[1], [8]])
         wait_until(lambda: real.last_run and "To approve" in worker_command(federation, "a", "pending"), "the request")
         request = worker_command(federation, "a", "pending")
         assert "the size, column sums and spread of each cluster that has at least 5 rows here" in request
+        assert "can differ by a single row" in request
         worker_command(federation, "a", "approve", re.search(r"worker approve (\w+)", request)[1])
         with pytest.raises(starling.StarlingError, match="min_records"):
             result.result()
@@ -210,3 +216,17 @@ def test_the_documented_comparisons_hold():
     assert scores["silhouette gain"].mean() > 0.015
     assert scores["LaptSNE, trustworthiness"].mean() > scores["t-SNE, trustworthiness"].mean() - 0.005
     assert scores["separation of the inverted site"].min() == 1 > 2 * scores["largest separation of another site"].max()
+
+
+def test_a_map_warns_that_withheld_rows_make_a_small_site_look_different():
+    x = np.random.default_rng(0).normal(size=(660, 3))
+    with pytest.warns(UserWarning, match=r"withheld \d+ of 660 rows.*`separation` overstates"):
+        explore.joint_map(local([x[:600], x[600:]]), 16, by_site=True)
+
+
+def test_a_reduction_refuses_a_rare_class_and_warns_of_divergence():
+    x, y = datasets.load_wine(return_X_y=True)
+    with pytest.raises(ComputationError, match="a class of the target has fewer than 5 rows"):
+        explore.supervised_reduction(local([Site(x[:131], y[:131], allow=[explore.StoNet])]), 2, classes=[0, 1, 2])
+    with pytest.warns(UserWarning, match="the loss rose"):
+        explore.supervised_reduction(local([(x, y)]), 2, classes=[0, 1, 2], lr=500, iterations=5)

@@ -91,7 +91,30 @@ def test_a_problem_is_named(keywords, message):
         in_process(**{"sites": SITES, **keywords})
 
 
-def test_a_masked_federation_equals_the_pooled_core(program, on_path):
+def test_starting_values_are_matched_by_name():
+    assert in_process(SITES, start=dict(reversed(START.items()))) == in_process(SITES)
+    with pytest.raises(ComputationError, match="the curve takes top, ec50, slope"):
+        in_process(SITES, start={"ec50": 1, "maximum": 80, "slope": 1})
+
+
+@pytest.mark.parametrize(
+    ("policy", "message"),
+    [({"rows_per_parameter": 50}, "fewer than 100 rows"), ({"min_records": 20}, "except in fewer than 20 rows")],
+)
+def test_the_policy_of_a_worker_applies_to_a_curve(policy, message, on_path, capfd):
+    def line(x, intercept, slope):
+        return intercept + slope * x
+
+    site = Site((np.arange(60) < 8)[:, None], np.sin(np.arange(60)), model=line, allow=[CurveFit])
+    with starling.LocalFederation() as local:
+        names = [local.add_worker(site, config={"policy": policy})]
+        federation = Federation(local, names, settings={"cohort": {"timeout_s": 100}}, timeout=200)
+        with pytest.raises(starling.StarlingError, match="needs every site"):
+            confidence_intervals(federation, line, {"intercept": 1, "slope": 1}, columns=1)
+        assert message in capfd.readouterr().err
+
+
+def test_a_masked_federation_equals_the_pooled_computation(program, on_path):
     def growth(bmi, baseline, rate):
         return baseline * np.exp(rate * (bmi - 25))
 

@@ -120,6 +120,23 @@ def test_a_sum_that_lacks_a_site_of_the_part_is_uniformly_random():
         assert (counts / counts.mean() - 1).abs().max() < 0.15
 
 
+def test_the_top_digits_do_not_reveal_the_signs_of_changes():
+    round = Round(4)
+    assert (round.changes[:, :5] < 0).any()
+    assert not any(round.encoding._fields(round.upload(site)).digits[-1, :5].any() for site in range(4))
+
+
+def test_other_local_settings_give_other_masks():
+    model = Partwise(network(), loss, records, parts=PARTS, secret="s" * 32)
+    (tensor,) = model.open({}, 0, 0)
+    model.bind({"weights": memoryview(bytearray(4 * tensor.shape[0]))})
+    keys = set()
+    for steps in (1, 2):
+        model._run_context = RunContext(run="a-1", local_settings=[0, {"steps": steps}])
+        keys.add(model._round_key(0, 0.1))
+    assert len(keys) == 2
+
+
 def test_a_lost_site_costs_its_part_one_round_and_groups_never_fall_below_the_minimum():
     round = Round(5)
     state = round.commit([round.upload(site) for site in (0, 1, 2, 4)])
@@ -156,6 +173,9 @@ def test_different_secrets_and_huge_updates_are_errors():
         ("compression", {"compression": {"kind": "top-k"}}),
         ("local.weight_decay", {"local": {"weight_decay": 0.1}}),
         ("mode", {"mode": "decentralised"}),
+        ("personalisation", {"personalisation": {"kind": "layers"}}),
+        ("update_validation.max_norm", {"update_validation": {"max_norm": 1}}),
+        ("evaluation.fine_tuning_epochs", {"evaluation": {"fine_tuning_epochs": 1}, "secure": {}}),
         ("privacy", {"privacy": {"clip_norm": 1}}),
         ("secure.bits", {"secure": {"bits": 32}}),
     ],
@@ -192,18 +212,25 @@ def test_a_site_that_does_not_use_its_part_declines(on_path, tmp_path, capfd):
 
 
 @pytest.mark.parametrize(
-    ("parts", "secret", "reason", "message"),
+    ("parts", "secret", "features", "message"),
     [
-        (PARTS, None, "`[secure]` does not mask them", "pass the same `secret`"),
-        (Parts({"worker-1": ["a"], "x": ["a"], "y": []}), "s" * 32, "`[secure]` does not mask them", "only by"),
-        (PARTS, "s" * 32, "the guarantee of `[privacy]` does not cover them", "does not support `.privacy"),
-        (PARTS, "s" * 32, "a reason of a newer binary", "cannot tell"),
+        (PARTS, None, ["secure"], "pass the same `secret`"),
+        (Parts({"worker-1": ["a"], "x": ["a"], "y": []}), "s" * 32, ["secure"], "only by"),
+        (PARTS, "s" * 32, ["privacy", "secure"], "does not support `.privacy"),
+        (PARTS, "s" * 32, None, "cannot tell"),
     ],
 )
-def test_a_site_declines_before_it_trains(parts, secret, reason, message):
+def test_a_site_declines_before_it_trains(parts, secret, features, message):
     model = Partwise(network(), loss, records, parts=parts, secret=secret)
-    model._run_context = RunContext(worker="worker-1", training_metrics_withheld=reason)
+    model._run_context = RunContext(worker="worker-1", features=features)
     with pytest.raises(starling.Unsupported, match=message):
+        model.fit(0, 0.1, lambda step: None)
+
+
+def test_the_owners_minimum_applies_to_each_part():
+    model = Partwise(network(), loss, records, parts=PARTS, secret="s" * 32)
+    model._run_context = RunContext(worker="worker-1", features=["secure"], min_updates=4)
+    with pytest.raises(starling.Unsupported, match=r"`secure.min_updates` is 4"):
         model.fit(0, 0.1, lambda step: None)
 
 
@@ -260,10 +287,12 @@ def test_a_masked_federation_with_a_declining_site_equals_the_simulation_without
 
 def test_the_example_of_the_guide_runs(on_path, capsys):
     (_, code), (_, shown) = blocks(GUIDE)[:2]
-    exec(code, {"__name__": "__main__"})
+    exec(code, scope := {"__name__": "__main__"})
     output = capsys.readouterr().out
     assert_shown(shown, output)
     assert float(re.search(r"accuracy: ([\d.]+)", output)[1]) > 0.8
+    exec(blocks(GUIDE)[2][1], scope)
+    assert float(capsys.readouterr().out) > 0.7
 
 
 @NIGHTLY

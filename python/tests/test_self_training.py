@@ -2,6 +2,7 @@
 
 import copy
 import subprocess
+from contextlib import suppress
 
 import partial_data
 import pytest
@@ -17,6 +18,7 @@ import starling.torch
 from federation import NIGHTLY
 from starling.partial import SelfTraining
 from starling.partial.pseudo_labels import align_to_shares, cluster_targets, density_clusters
+from starling.wire import FAILURES_MAX
 
 
 def blobs(size=30):
@@ -88,6 +90,29 @@ def test_a_site_that_cannot_train_says_why(label, keywords, message):
         one_round(module, TensorDataset(blobs()[0], torch.full((90,), label)), **keywords)
 
 
+def test_the_training_loss_is_a_mean_over_the_used_records():
+    (x, y), module = blobs(), nn.Linear(8, 3)
+    y[9:] = -1
+    expected = functional.cross_entropy(module(x), y, ignore_index=-1).item()
+    assert one_round(module, TensorDataset(x, y))["loss"] == pytest.approx(expected, rel=1e-5)
+
+
+def test_unsuitable_runs_do_not_stop_a_site(on_path):
+    def stop_at_refusal(event):
+        if event.get("kind") == "worker_excluded":
+            raise LookupError(event["detail"])
+
+    model = SelfTraining(nn.Linear(8, 3), TensorDataset(blobs()[0], torch.full((90,), -1)))
+    with starling.LocalFederation() as federation:
+        federation.add_worker(model)
+        for _ in range(FAILURES_MAX + 1):
+            run = federation.submit({**partial_data.run_settings(1, 0, batch=32), "cohort": {"min_workers": 1}})
+            with pytest.raises((LookupError, starling.StarlingError), match="no record of this round has a label"):
+                federation.watch(run, on_event=stop_at_refusal, timeout=100)
+            with suppress(starling.StarlingError):  # The run may have failed already.
+                federation.cancel(run)
+
+
 def test_a_masked_federation_equals_the_simulation(program, on_path):
     data = [partial_data.both_sensors(smartwatch.windows(at, "train"), is_labelled=at == 0) for at in range(3)]
     tests = [partial_data.both_sensors(smartwatch.windows(at, "test")) for at in range(3)]
@@ -114,6 +139,6 @@ def test_a_masked_federation_equals_the_simulation(program, on_path):
 
 
 @NIGHTLY
-def test_the_default_is_not_worse_than_the_methods_that_assume_nothing(on_path):
+def test_labels_alone_are_not_worse_than_pseudo_labels_or_clusters(on_path):
     scores = {name: values.mean() for name, values in partial_data.measure(partial_data.unlabelled).items()}
     assert scores["labels only"] > max(scores["pseudo-labels"], scores["clusters"]) - 2

@@ -220,3 +220,19 @@ def test_a_real_site_s_refusal_is_named_and_leaves_it_running(on_path):
                 sites.run(computation)
             assert federation.show(sites.last_run).state in ("cancelled", "failed")
         assert np.array_equal(sites.run(Remembering(columns=tuple(FRAME))), 2 * FRAME.sum())
+
+
+def test_a_computation_that_no_site_allows_ends_with_the_reason(on_path):
+    with starling.LocalFederation() as federation:
+        federation.add_worker(Site(FRAME, allow=[Remembering]), name="a")
+        with pytest.raises(starling.StarlingError, match="does not allow the computation"):
+            Federation(federation, ["a"], timeout=PATIENCE).run(Totals(columns=("age",)))
+
+
+def test_rounds_after_the_result_are_not_empty_updates():
+    rounds = Rounds(Totals(columns=tuple(FRAME), sites=("a",)))
+    vectors = [rounds.encoding.initial()]
+    for _ in range(rounds.computation.steps() + 3):
+        vectors.append(rounds.contribute(vectors[-1], Rows(FRAME.to_numpy(float)))[0])
+    assert not np.array_equal(vectors[-1], vectors[-2])
+    assert np.array_equal(rounds.result(vectors[-1]), rounds.result(vectors[-2]))

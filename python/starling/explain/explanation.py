@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 import numpy as np
-from numpy.typing import ArrayLike
+from numpy.typing import ArrayLike, NDArray
 from torch import nn
 
 from starling.explain.network import Network, default_layers, fingerprint
@@ -72,6 +73,7 @@ class Explain(Computation[Explanation]):
 
     Attributes:
         weights: The hash of the model's weights, which each site's copy must match.
+        test_outputs: The model's outputs for fixed inputs, which each site's copy must reproduce.
         input_shape: The shape of one row.
         outputs: The number of classes, or 1 for a regression.
         layers: The names of the layers.
@@ -89,6 +91,7 @@ class Explain(Computation[Explanation]):
     name = "explain"
     needs_target = True
     weights: str
+    test_outputs: tuple[float, ...]
     input_shape: tuple[int, ...]
     outputs: int
     layers: tuple[str, ...]
@@ -131,6 +134,8 @@ class Explain(Computation[Explanation]):
             raise ComputationError(f"a row has the shape {rows.x.shape[1:]}; expected {self.input_shape}")
         if self._network(rows).measure(self.input_shape) != (self.outputs, self.units):
             raise ComputationError("this site's model has other layer sizes than the analyst's; use the same code")
+        if not self._network(rows).reproduces(self.input_shape, self.test_outputs):
+            raise ComputationError("this site's model gives other outputs than the analyst's; use the same code")
         self._targets(rows)
 
     def _network(self, rows: Rows) -> Network:
@@ -152,9 +157,8 @@ class Explain(Computation[Explanation]):
         if step == MEANS:
             units = np.concatenate([np.zeros(0), *(values.sum(axis=0) for values in activations)])
             return {"rows": len(x), "inputs": x.sum(axis=0), "units": units}
-        # The last group is held out. A row's hash assigns it, so the split does not depend on the sites.
-        is_held_out = np.array([hashlib.sha256(row.tobytes()).digest()[0] % 2 for row in x], dtype=bool)
-        members = rows.groups(np.where(is_held_out, self.outputs, y.argmax(axis=1)), self.outputs + 1) > 0
+        # The last group is held out.
+        members = rows.groups(np.where(_is_held_out(x), self.outputs, y.argmax(axis=1)), self.outputs + 1) > 0
         fitted, scored, means = members[:, :-1].any(axis=1), members[:, -1], self._by_layer(state["units"])
         designs = [np.column_stack([a - mean, np.ones(len(x))]) for a, mean in zip(activations, means, strict=True)]
         if step == SCORE:
@@ -239,7 +243,8 @@ def explain(
     Args:
         sites: A pair `(x, y)` for each site, a `Simulation` or a `Federation`. Classes are indices from 0.
         model: A module that maps one floating-point tensor to logits, to one logit for two classes, or to one number.
-            It is used in evaluation mode and left unchanged. Real sites receive only the hash of its weights.
+            It is used in evaluation mode and left unchanged. Real sites receive only the hash of its weights and a few
+            test outputs.
         input_shape: The shape of one row, such as `(1, 28, 28)`, if the data is not a table.
         columns: For a table, the names of the columns in the model's order, or their number if the sites have arrays.
             A simulation uses those of its first site by default.
@@ -278,10 +283,12 @@ def explain(
     shape = (len(names),) if input_shape is None else tuple(input_shape)
     listed = default_layers(model) if layers is None else [layers] if isinstance(layers, str) else layers
     chosen = tuple(dict.fromkeys(listed))
-    outputs, units = Network(model, chosen, unit_axis, task == "regression").measure(shape)
+    network = Network(model, chosen, unit_axis, task == "regression")
+    outputs, units = network.measure(shape)
     computation = Explain(
         columns=names,
         weights=fingerprint(model),
+        test_outputs=tuple(network.test_outputs(shape).tolist()),
         input_shape=shape,
         outputs=outputs,
         layers=chosen,
@@ -292,6 +299,20 @@ def explain(
         min_count=min_count,
     )
     return sites.run(computation, model=model)
+
+
+def _is_held_out(x: Array) -> NDArray[np.bool_]:
+    """Splits the rows by their hashes, so that the split of distinct rows does not depend on the sites.
+
+    Each repetition of a row is assigned separately. Otherwise no category of a discrete input would be in both halves.
+    """
+    seen: Counter[bytes] = Counter()
+    halves = []
+    for row in x:
+        key = hashlib.sha256(row.tobytes()).digest()
+        halves.append((hashlib.sha256(key + str(seen[key]).encode()).digest() if seen[key] else key)[0] % 2)
+        seen[key] += 1
+    return np.array(halves, dtype=bool)
 
 
 def _table_columns(sites: Any, columns: Columns | None) -> tuple[str, ...]:

@@ -16,6 +16,8 @@ from torch import Tensor, nn
 from starling.sums import Array, ComputationError
 
 BATCH = 256
+# The most outputs by which two copies of a model are compared.
+TEST_OUTPUTS = 16
 
 
 def fingerprint(module: nn.Module) -> str:
@@ -52,6 +54,20 @@ class Network:
             text = f"the model must accept one floating-point tensor with rows of the shape {tuple(input_shape)}"
             raise ComputationError(text) from error
         return outputs, tuple(values.shape[1] for values in self.activations(x))
+
+    def test_outputs(self, input_shape: Sequence[int]) -> Array:
+        """Returns some outputs for fixed inputs. Unlike a hash of the weights, they depend on the model's code."""
+        x = np.sin(np.arange(4.0 * np.prod(input_shape)) ** 2).reshape(4, *input_shape)
+        with self._evaluating(), torch.no_grad():
+            outputs = _array(self._outputs(self._tensor(x)))
+        finite: Array = np.nan_to_num(outputs.T.ravel()[:TEST_OUTPUTS], posinf=0, neginf=0)
+        return finite
+
+    def reproduces(self, input_shape: Sequence[int], expected: Sequence[float]) -> bool:
+        """Returns whether `test_outputs` gives these values, apart from the rounding of another device."""
+        own = self.test_outputs(input_shape)
+        tolerance = max(2e-3, 4 * torch.finfo(self._tensor(own).dtype).eps) * np.abs(own).max()
+        return len(own) == len(expected) and np.allclose(own, expected, rtol=0, atol=tolerance)
 
     def activations(self, x: Array) -> list[Array]:
         """Returns each layer's units for each row, averaged over any other axes such as positions."""

@@ -86,7 +86,10 @@ class Lloyd(Computation[Result]):
 
     def declare(self) -> Mapping[str, Sum]:
         shape, width = (self.restarts, self.clusters), len(self.columns)
-        text = f"the size, column sums and spread of each cluster that has at least {self.min_count} rows here"
+        text = (
+            f"the size, column sums and spread of each cluster that has at least {self.min_count} rows here (two "
+            "rounds can differ by a single row, which reveals that row even under masks)"
+        )
         return {
             **moments.declare(width),
             "clusters": Sum((*shape, width + 2), text),

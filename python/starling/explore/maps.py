@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -145,6 +146,13 @@ class JointMap(Lloyd[SiteMap]):
 
     def result(self, state: Arrays) -> SiteMap:
         found = self._best(state)
+        if found.withheld:
+            effect = ", and `separation` overstates how much small sites differ" if self.by_site else ""
+            warnings.warn(
+                f"the sites withheld {found.withheld} of {found.withheld + found.sizes.sum()} rows because of "
+                f"`min_count`, so the map omits them{effect}; use fewer centroids to include more",
+                stacklevel=2,
+            )
         kept = found.sizes > 0
         counts = dict(zip(self.sites, state["counts"][:, kept].astype(np.int64), strict=self.by_site))
         centroids = replace(found, centres=found.centres[kept], sizes=found.sizes[kept])

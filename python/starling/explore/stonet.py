@@ -12,6 +12,7 @@ step, and updates the weights with Adam on all rows.
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -139,6 +140,9 @@ class StoNet(Computation[Reduction]):
     def check(self, rows: Rows) -> None:
         self._targets(rows)
 
+    def _sums_every_class(self) -> bool:
+        return bool(self.classes)
+
     def _targets(self, rows: Rows) -> Array:
         assert rows.y is not None
         if rows.y.shape[1:] not in ((), (1,)):
@@ -184,6 +188,8 @@ class StoNet(Computation[Reduction]):
         return {"weights": weights, "velocity": velocity, "squares": squares, "losses": losses}
 
     def result(self, state: Arrays) -> Reduction:
+        if (last := state["losses"][-1]) > (first := state["losses"][0]):
+            warnings.warn(f"the loss rose from {first:.3g} to {last:.3g}; lower `lr`", stacklevel=2)
         mean, scale = (values[: len(self.columns)] for values in (state["mean"], moments.scale(state, True)))
         return Reduction(self.columns, mean, scale, tuple(self._layers(state["weights"])[:2]), state["losses"])
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,8 +14,6 @@ from numpy.typing import ArrayLike
 from starling.sums.computation import Array, Arrays, Computation, ComputationError, Result, Rows, Sum
 
 Curve = Callable[..., ArrayLike]
-# The default of `policy.rows_per_parameter`, which the worker applies only to built-in regressions.
-ROWS_PER_PARAMETER = 3
 # The relative step of a central difference, which balances its truncation and rounding errors.
 STEP = 6e-6
 # A point at which a sum exceeds this bound counts as undefined, so that a poor trial cannot overflow the sums.
@@ -40,10 +39,10 @@ class CurveComputation(Computation[Result]):
             raise ComputationError("this site has no curve; pass the function as `Site(model=...)`")
         if rows.y is None or rows.y.ndim != 1 or rows.y.dtype.kind not in "iuf":
             raise ComputationError("the target is not one number for each row")
-        if len(rows.x) < (needed := ROWS_PER_PARAMETER * len(self.parameters)):
+        if len(rows.x) < (needed := math.ceil(rows.rows_per_parameter * len(self.parameters))):
             raise ComputationError(
-                f"this site has fewer than {needed} rows, which is {ROWS_PER_PARAMETER} for each parameter; leave it "
-                "out, or use fewer parameters"
+                f"this site has fewer than {needed} rows, which is {rows.rows_per_parameter:g} for each parameter "
+                "(`policy.rows_per_parameter`); leave it out, or use fewer parameters"
             )
         own = probe_values(rows.model, len(self.columns), self.initial, self.scales)
         if len(own) != len(self.probe) or not np.allclose(own, self.probe, rtol=1e-6, atol=1e-300):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -81,8 +82,8 @@ def confidence_intervals(
         curve: A smooth function `curve(x, *parameters)` that returns a NumPy array with the mean of each row. `x` is a
             vector if there is one column, and otherwise has a row for each record. Real sites pass their own copy to
             `Site`, and compare it with this one at a few fixed inputs.
-        start: The starting value of each parameter by name, in the order of the curve's arguments. Its magnitude sets
-            the step of numerical derivatives, and zero counts as 1.
+        start: The starting value of each parameter by the name of the curve's argument, or under other names in the
+            arguments' order. Its magnitude sets the step of numerical derivatives, and zero counts as 1.
         columns: The names of the columns of `x`, or their number. A `Federation` requires it.
         method: `"wald"` linearises the curve at the estimate. `"fiducial"` follows its curvature and gives asymmetric
             intervals. It takes a second run, which reveals more about the rows.
@@ -120,7 +121,7 @@ def confidence_intervals(
     require_count("draws", draws, least=100)
     require_count("seed", seed, least=0)
     runner = as_sites(sites)
-    names, column_names = tuple(start), runner.column_names(columns)
+    names, column_names = _in_argument_order(curve, tuple(start)), runner.column_names(columns)
 
     def settings(initial: Array, scales: Array) -> dict[str, Any]:
         try:
@@ -133,7 +134,7 @@ def confidence_intervals(
         values = {"initial": tuple(initial.tolist()), "scales": tuple(scales.tolist()), "probe": probe}
         return {"columns": column_names, "min_count": min_count, "parameters": names, **values}
 
-    initial = np.array(list(start.values()), np.float64)
+    initial = np.array([start[name] for name in names], np.float64)
     scales = np.where(initial == 0, 1.0, np.abs(initial))
     fit = runner.run(CurveFit(**settings(initial, scales), iterations=iterations), model=curve)
     errors, effective = np.sqrt(np.diag(fit.covariance)), None
@@ -148,6 +149,23 @@ def confidence_intervals(
         lower, upper, effective = _fiducial_limits(runner.run(sampling, model=curve), level)
     estimates, lowers, uppers = (dict(zip(names, one.tolist(), strict=True)) for one in (fit.estimate, lower, upper))
     return Intervals(estimates, lowers, uppers, level, method, fit.rows, fit.sigma, effective)
+
+
+def _in_argument_order(curve: Curve, names: tuple[str, ...]) -> tuple[str, ...]:
+    """Orders the parameters as the curve takes them, because they are passed by position."""
+    try:
+        declared = list(inspect.signature(curve).parameters.values())
+    except (TypeError, ValueError):  # A compiled function may have no signature.
+        return names
+    arguments = [one.name for one in declared[1:] if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
+    if set(names) == set(arguments[: len(names)]):
+        return tuple(arguments[: len(names)])
+    if any(name in arguments and arguments.index(name) != at for at, name in enumerate(names)):
+        raise ComputationError(
+            f"`start` names {', '.join(names)}, but the curve takes {', '.join(arguments)}; use the curve's names, and "
+            "move any fixed arguments to the end"
+        )
+    return names
 
 
 def _fiducial_limits(sample: WeightedDraws, level: float) -> tuple[Array, Array, float]:

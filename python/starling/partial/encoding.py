@@ -32,7 +32,7 @@ DIGITS, DIGIT_BITS = 3, 15
 BASE, MODULUS = 1 << DIGIT_BITS, 1 << (DIGITS * DIGIT_BITS)
 # The fixed-point scale of a change that has been multiplied by a number of examples.
 SCALE = 1 << 16
-# A bound on the float32 rounding of a mean of values in [0, 1]: the subtraction, the mean and the addition.
+# A bound on the float32 rounding of a mean of values that span at most 1: the subtraction, the mean and the addition.
 ROUNDING = 2.0**-23
 # With this many sites, `ROUNDING` moves the sum of a digit by at most a quarter.
 MAX_SITES = 64
@@ -134,8 +134,10 @@ class PartEncoding:
                 successor = group[(group.index(site) + 1) % len(group)]
                 own += _mask(key, part.name, group, site, len(own)) - _mask(key, part.name, group, successor, len(own))
             words[self._word_positions(number)] = own % MODULUS
+        # The digits are signed. Otherwise the sum of the top digits would count the sites whose change is negative.
         for place in range(DIGITS):
-            fields.digits[place] = ((words >> (place * DIGIT_BITS)) % BASE) / BASE
+            digit = (words + BASE // 2) % BASE - BASE // 2
+            fields.digits[place], words = digit / BASE, (words - digit) >> DIGIT_BITS
         return upload
 
     def decode(self, mean: Tensor) -> GlobalState:

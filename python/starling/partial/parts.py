@@ -28,7 +28,7 @@ ENCODED, LAYOUT = "encoded_parts", "assignment of parts"
 _CHANGES_THE_MEAN = "it changes the mean, from which the sum of each part is recovered"
 _READS_UPDATES = "it treats an upload as a change of weights, but an upload holds encoded sums"
 _OWN_OPTIMISER = "configure the local steps through `optimizer`, which changes only the parts that a site trains"
-# Each refused key or section, with the reason.
+# Each refused key or section, under all of its names, with the reason.
 REFUSED = {
     "async": "the sums of different rounds cannot be mixed",
     "attack": _READS_UPDATES,
@@ -41,14 +41,14 @@ REFUSED = {
     "local.clip": _OWN_OPTIMISER,
     "local.optimizer": _OWN_OPTIMISER,
     "local.weight_decay": _OWN_OPTIMISER,
-    "personal": "every part is shared among its sites",
+    **dict.fromkeys(("personal", "personalisation"), "every part is shared among its sites"),
     "privacy": "clipping and noise destroy the encoded sums",
     "secure.range": "32-bit masks round the encoded sums",
     "topology": "peers do not compute a common mean",
-    "vetting.max_norm": _READS_UPDATES,
+    **dict.fromkeys(("update_validation.max_norm", "vetting.max_norm"), _READS_UPDATES),
 }
 REFUSED_UNDER_MASKS = dict.fromkeys(
-    ("cohort.fraction", "cohort.size", "evaluation.tuned"),
+    ("cohort.fraction", "cohort.size", "evaluation.fine_tuning_epochs", "evaluation.tuned"),
     "under `[secure]`, a part is updated only if all of its sites are in the sum",
 )
 REQUIRED = {

@@ -116,6 +116,7 @@ class Partwise(Torch):
         if self._is_alone:
             return super().fit(round, lr, report)
         is_masked = self._check_run()
+        report(0)  # A process exits after repeated failures before any report, but an unsuitable run must not stop it.
         client, indices = self._round_request.get("client"), self._round_request.get("indices")
         site, encoding = self._site_index(client), self._encoding
         state = encoding.decode(self._encoded)
@@ -179,23 +180,25 @@ class Partwise(Torch):
     def _check_run(self) -> bool:
         """Refuses what the run's context reveals to be unsuitable, and returns whether the run has `[secure]`."""
         context = self._run_context
-        # This text is the context's only description of the run's protection. An unknown text is refused, so that a
-        # site never mistakes a masked run for an unmasked one.
-        reason = context.training_metrics_withheld
-        if reason is not None and "`[privacy]`" in reason:
-            raise Unsupported(f"`Partwise` does not support `[privacy]`: {REFUSED['privacy']}")
-        if reason is not None and reason.startswith("peers"):
-            raise Unsupported(f"`Partwise` needs a coordinator: {REFUSED['topology']}")
-        if not context.only_averages:
-            raise Unsupported('`Partwise` needs `algorithm.kind = "fedavg"` without `algorithm.server_lr`')
-        if reason is None or "`evaluation.federated`" in reason or "simulate --model" in reason:
-            return False
-        if "`[secure]`" not in reason:
+        if context.features is None:
             raise Unsupported(
                 "cannot tell whether the run has `[secure]`; install equal versions of package and binary"
             )
+        if "privacy" in context.features:
+            raise Unsupported(f"`Partwise` does not support `[privacy]`: {REFUSED['privacy']}")
+        if "gossip" in context.features:
+            raise Unsupported(f"`Partwise` needs a coordinator: {REFUSED['topology']}")
+        if not context.only_averages:
+            raise Unsupported('`Partwise` needs `algorithm.kind = "fedavg"` without `algorithm.server_lr`')
+        if "secure" not in context.features:
+            return False
         if problem := self._parts._masking_problem():
             raise Unsupported(problem)
+        if self._parts._min_sites < context.min_updates:
+            raise Unsupported(
+                f"a part could be summed over {self._parts._min_sites} sites, but this worker's `secure.min_updates` "
+                f"is {context.min_updates}; raise `min_sites` of `Parts` at every site"
+            )
         if self._secret is None and context.worker is not None:
             raise Unsupported(
                 "under `[secure]`, a sum could expose this site's parts if other sites drop out; pass the same "
@@ -206,7 +209,8 @@ class Partwise(Torch):
     def _round_key(self, round: int, lr: float) -> bytes:
         """Derives the key of the masks. It covers the task, so that no mask hides the updates of two tasks."""
         received = hashlib.sha256(self._memory[: 4 * self._encoding.length]).hexdigest()
-        task = [self._parts._fingerprint(self.weights), self._run_context.run, round, lr, self._options, received]
+        context, layout = self._run_context, self._parts._fingerprint(self.weights)
+        task = [layout, context.run, context.local_settings, round, lr, self._options, received]
         return hashlib.sha256(
             json.dumps(["starling part masks v1", self._secret, task], sort_keys=True).encode()
         ).digest()

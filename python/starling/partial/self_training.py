@@ -105,6 +105,7 @@ class SelfTraining(Torch):
         self._targets = self._label(announced.data, request.get("indices") or range(len(announced.data)), progress)
         sampled = sorted({index for batch in announced.examples for index in batch})
         used = int(self._targets[sampled].any(1).sum())
+        report(0)  # The model works, so a run that leaves it no labels must not count towards ending the process.
         # An update of zero would dilute the mean, and would not hide the other sites' updates under masks.
         if not used and self._method == "labels-only":
             raise Failure("no record of this round has a label; leave this site out, or choose another `method`")
@@ -113,7 +114,10 @@ class SelfTraining(Torch):
                 f"no record of this round has a label or a pseudo-label with probability {self._threshold}; start from "
                 "a model that the sites with labels have trained, or lower `threshold`"
             )
-        return {**super().fit(round, lr, report), "records_used": used}
+        # Unused records add zeros to the mean loss of a batch, which must not lower the reported loss.
+        shares = [float(self._targets[list(batch)].any(1).float().mean()) for batch in announced.examples]
+        result = super().fit(round, lr, report)
+        return {**result, "loss": result["loss"] * len(shares) / sum(shares), "records_used": used}
 
     def _label(self, data: Any, records: Sequence[int], progress: float) -> Tensor:
         """Returns the soft label of each record of the data set. Only `records` belong to this site."""

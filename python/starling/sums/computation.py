@@ -61,6 +61,7 @@ class Rows:
         min_count: The fewest rows that a sum may describe.
         memory: Values that stay at the site from one step to the next. They must support pickling.
         smallest_group: The fewest rows in a group of this step. The worker checks it against `policy.min_records`.
+        rows_per_parameter: The rows that a regression needs for each parameter, from the worker's policy.
 
     Example:
         >>> import numpy as np
@@ -77,6 +78,7 @@ class Rows:
     min_count: int = 5
     memory: dict[str, Any] = field(default_factory=dict)
     smallest_group: int | None = None
+    rows_per_parameter: float = 3.0
 
     def groups(self, labels: ArrayLike, count: int) -> Array:
         """Assigns the rows to groups, and withholds each group that has fewer than `min_count` rows.
@@ -229,6 +231,10 @@ class Computation(ABC, Generic[Result]):
         Raises:
             ComputationError: If the site cannot take part.
         """
+
+    def _sums_every_class(self) -> bool:
+        """Returns whether some sums describe each class of the target, without the protection of `Rows.groups`."""
+        return False
 
     def describe(self) -> str:
         """Describes what leaves a site. The text is part of the run's options, so the owner sees it before approving.

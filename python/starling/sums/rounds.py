@@ -20,7 +20,7 @@ from starling.sums.encoding import PLACES, Encoding, Vector, is_in_range
 Shapes = Mapping[str, tuple[int, ...]]
 # The most numbers in the state and the sums. Each takes about 32 bytes in an update.
 MAX_NUMBERS = 2_000_000
-# The step that marks a final state.
+# The step that marks a final state. Later rounds count further down, because an unchanged model raises an alert.
 FINISHED = -1
 # How far the sites' fingerprints of the state may differ, because their linear algebra libraries round differently.
 TOLERANCE = 1e-7
@@ -51,7 +51,7 @@ class Rounds(Generic[Result]):
         flat_state, rows = _flatten(state, self._state_shapes, "state"), replace(rows, smallest_group=None)
         if step == 0:
             rows.memory.clear()
-        sums = {} if step == FINISHED else self.computation.local_sums(state, rows, step)
+        sums = {} if step <= FINISHED else self.computation.local_sums(state, rows, step)
         flat_sums = np.append(_fingerprint(flat_state), self._place(sums, rows.site))
         encoded = self.encoding.encode(rows.site, np.append(float(step), flat_state), flat_sums)
         return encoded, rows.smallest_group or len(rows.x)
@@ -62,8 +62,8 @@ class Rounds(Generic[Result]):
             return 0, self.computation.start()
         flat_state, totals = decoded
         step, state = int(flat_state[0]), _split(flat_state[1:], self._state_shapes)
-        if step == FINISHED:
-            return step, state
+        if step <= FINISHED:
+            return step - 1, state
         if abs(totals[0] / len(self.computation.sites) - _fingerprint(flat_state[1:])) > TOLERANCE:
             raise ComputationError(
                 f"the sites computed different states before step {step}; install the same versions everywhere, and "
@@ -77,7 +77,7 @@ class Rounds(Generic[Result]):
     def result(self, vector: Vector) -> Result:
         """Returns the result in a run's final model."""
         step, state = self.advance(vector)
-        if step != FINISHED:
+        if step > FINISHED:
             raise ComputationError(
                 f"the run ended after {step} of {self.computation.steps()} steps, because it has too few rounds or "
                 "some were void; run it again"

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import math
 import os
+import sys
 import tempfile
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 from safetensors import SafetensorError
@@ -31,14 +34,18 @@ ALLOWED_SETTINGS: Mapping[str, Sequence[str]] = {
     "description": (),
     "tags": (),
     "secure": (),
-    "cohort": ("deadline_s", "rejoin_s"),
+    "cohort": ("timeout_s", "deadline_s", "rejoin_s"),
     "model": ("name",),
 }
 # Part of the fixed message of a site that hides why it failed.
 HIDDEN_CAUSE = "finds the cause in the worker's log"
+# Part of the state of a run that no site could start, for which the coordinator sends no event.
+CANNOT_START = "cannot send the initial weights"
+# The seconds before the state of a run is first checked, and the most between two checks.
+FIRST_CHECK, LONGEST_WAIT = 3.0, 60.0
 COMMON_CAUSES = (
     "; common causes are a computation or `by_site` that the site does not allow, a higher `min_count` there, too few "
-    "rows, and a column that is missing, incomplete or nearly constant"
+    "rows, a rare class, another curve or model, and a column that is missing, incomplete or nearly constant"
 )
 
 
@@ -137,7 +144,7 @@ class Federation:
     Args:
         client: The coordinator's `Client`, or a `LocalFederation`.
         sites: The names of the workers. Every round needs all of them.
-        settings: More run settings: `secure`, `name`, `project`, `description`, `tags`, `cohort.deadline_s`,
+        settings: More run settings: `secure`, `name`, `project`, `description`, `tags`, `cohort.timeout_s`,
             `cohort.rejoin_s`, and `model.name` if the workers do not call their model `sums`. Other keys, such as
             `privacy` and `compression`, are refused because the sums would not be exact.
         timeout: The maximum number of seconds to wait for a run, which continues afterwards.
@@ -218,19 +225,31 @@ class Federation:
     def _watch(self, run: Run) -> Run:
         printed: set[str] = set()
 
-        def on_event(event: Event) -> None:
+        def abandon(cause: str) -> NoReturn:
             # The coordinator would wait for the site's repair, for as long as it takes.
+            with suppress(StarlingError):  # The run may have failed already.
+                self._client.cancel(run)
+            causes = COMMON_CAUSES if HIDDEN_CAUSE in cause else ""
+            raise StarlingError(f"run {run.id} has ended, because it needs every site: {cause}{causes}")
+
+        def on_event(event: Event) -> None:
             if event.get("kind") == "worker_excluded" and event.get("worker") in self._names:
-                with suppress(StarlingError):  # The run may have failed already.
-                    self._client.cancel(run)
-                causes = COMMON_CAUSES if HIDDEN_CAUSE in event["detail"] else ""
-                raise StarlingError(f"run {run.id} has ended, because it needs every site: {event['detail']}{causes}")
+                abandon(event["detail"])
             _print_warning(event, printed)
 
-        try:
-            return self._client.watch(run, on_event=on_event, timeout=self._timeout)
-        except TimeoutError as error:
-            raise TimeoutError(": ".join(filter(None, [str(error), self._client.show(run).reason]))) from None
+        deadline, wait = time.monotonic() + (math.inf if self._timeout is None else self._timeout), FIRST_CHECK
+        while True:
+            with suppress(TimeoutError):
+                return self._client.watch(run, on_event=on_event, timeout=min(wait, deadline - time.monotonic()))
+            reason, wait = self._client.show(run).reason or "", min(2 * wait, LONGEST_WAIT)
+            if CANNOT_START in reason:
+                abandon(reason)
+            if time.monotonic() >= deadline:
+                text = f"run {run.id} has not ended after {self._timeout} s, and continues"
+                raise TimeoutError(f"{text}: {reason}" if reason else text)
+            if reason and reason not in printed:
+                printed.add(reason)
+                print(f"note: run {run.id}: {reason}", file=sys.stderr)
 
 
 Sites = Simulation | Federation | Sequence[Any] | Mapping[str, Any]

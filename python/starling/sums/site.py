@@ -14,7 +14,7 @@ from starling.heartbeat import heartbeat
 from starling.model import Failure, Model, Options, Report, Tensor, Unsupported
 from starling.sums.computation import Computation, ComputationError, Rows, from_options, require_count
 from starling.sums.rounds import Rounds
-from starling.sums.tables import has_rare_values, select, to_targets
+from starling.sums.tables import column_names, has_rare_values, select, to_targets
 
 
 class SumsModel(Model):
@@ -59,8 +59,9 @@ class Site(SumsModel):
         model: An object that a computation needs, such as the PyTorch module to explain.
         min_count: The fewest rows that a sum may describe.
         per_site: Whether sums may be reported for this site alone, which masks do not hide.
-        rare_values: Whether to accept a column or target that is constant except in fewer than `min_count` rows. Sums
-            of products with such a column describe only those rows.
+        rare_values: Whether to accept a column or target that is constant except in fewer than `min_count` or
+            `policy.min_records` rows. Sums of products with such a column describe only those rows. Arrays with more
+            than two axes, such as images, are not checked.
 
     Example:
         >>> import starling
@@ -113,14 +114,23 @@ class Site(SumsModel):
             raise ComputationError(f"`{computation.name}` needs a target; pass `y` for this site")
         y = to_targets(self._y, len(x)) if computation.needs_target else None
         if not self._rare_values:
-            columns = {f"the column `{name}`": x[:, at] for at, name in enumerate(computation.columns)}
+            # A table is checked even if the computation reads it as a plain array.
+            names = computation.columns or (column_names(x) if x.ndim == 2 else ())
+            columns = {f"the column `{name}`": x[:, at] for at, name in enumerate(names)}
+            fewest = max(self._min_count, self._run_context.min_records)
             for what, values in (columns if y is None else {**columns, "the target": y}).items():
-                if has_rare_values(values, self._min_count):
+                if has_rare_values(values, fewest):
                     raise ComputationError(
-                        f"{what} is constant except in fewer than {self._min_count} rows, which its sums would "
+                        f"{what} is constant except in fewer than {fewest} rows, which its sums would "
                         "reveal; leave it out, or ask the owner for `rare_values=True`"
                     )
+            if y is not None and computation._sums_every_class() and np.unique(y, return_counts=True)[1].min() < fewest:
+                raise ComputationError(
+                    f"a class of the target has fewer than {fewest} rows, which its sums would reveal; remove them, or "
+                    "ask the owner for `rare_values=True`"
+                )
         rows = Rows(x, y, self._model, index, computation.min_count)
+        rows.rows_per_parameter = self._run_context.rows_per_parameter or rows.rows_per_parameter
         computation.check(rows)
         return rows
 

@@ -39,6 +39,8 @@ def column_names(data: Any) -> tuple[str, ...]:
 def select(data: Any, columns: Sequence[str]) -> Array:
     """Returns the named columns in that order. Without names, returns an array of any shape as it is."""
     if not columns:
+        if _has_names(data):
+            raise ComputationError("the data has named columns, whose order may differ between sites; pass `columns`")
         return _numbers(_array(data), "the data")
     own = column_names(data)
     if not _has_names(data):

@@ -31,7 +31,7 @@ use std::{
 use training::{
     EngineTrainer, EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalResult, OfferedModel,
     ProgressCallback, Train, TrainError, TrainJob, memory,
-    objective::{ModelProcess, Objective, ObjectiveTrainer},
+    objective::{ModelProcess, Objective, ObjectiveTrainer, RecordLimits},
 };
 
 /// Model name that matches every run with a custom model.
@@ -73,6 +73,7 @@ struct TrainerPool {
     worker: (String, Option<DataShard>),
     /// Memory limit for a job in bytes.
     memory_limit: u64,
+    record_limits: RecordLimits,
     runs: BTreeMap<String, ActiveRun>,
     /// The commit of the base in each of a peer's pretrained runs.
     base_commits: BTreeMap<String, String>,
@@ -153,7 +154,7 @@ impl TrainerPool {
             let process = self.delivered.process(run, spec).map_err(TrainError::Model)?;
             let (worker, share) = &self.worker;
             let trainer = ObjectiveTrainer::new(ANY, process.with_memory_limit(self.memory_limit), worker);
-            self.custom.insert(key.clone(), trainer.with_share(*share));
+            self.custom.insert(key.clone(), trainer.with_share(*share).with_limits(self.record_limits));
         }
         Ok(key)
     }
@@ -232,12 +233,16 @@ impl Trainers {
     /// # Errors
     /// Names the model and its problem.
     pub fn start(config: &Config, parent: Option<ParentProcess>) -> Result<Self, WorkerError> {
-        let memory_limit = limit_bytes(&config.effective_policy().memory).map_err(WorkerError::Model)?;
+        let policy = config.effective_policy();
+        let min_updates = config.secure.as_ref().map_or(0, |secure| secure.least);
+        let record_limits =
+            RecordLimits::new(policy.min_records, policy.added_keys().rows_per_parameter, min_updates);
+        let memory_limit = limit_bytes(&policy.memory).map_err(WorkerError::Model)?;
         let mut custom = BTreeMap::new();
         let worker = config.name.as_str();
         let mut add = |name: &str, process: ModelProcess| {
             let trainer = ObjectiveTrainer::new(name, process.with_memory_limit(memory_limit), worker);
-            custom.insert(name.to_owned(), trainer.with_share(config.share));
+            custom.insert(name.to_owned(), trainer.with_share(config.share).with_limits(record_limits));
         };
         for (name, command) in &config.models {
             let mut command = command.clone();
@@ -262,6 +267,7 @@ impl Trainers {
             delivered: CodeRunner::new(config, Arc::default()),
             worker: (worker.to_owned(), config.share),
             memory_limit,
+            record_limits,
             runs: BTreeMap::new(),
             base_commits: BTreeMap::new(),
             current: None,

@@ -28,7 +28,7 @@ pub use process::{
     ModelProcess, ProcessCommand, ServerProcess, SharedVector, Supervision, metrics::parse_evaluation,
     wait_until_closed,
 };
-pub use run_context::RunContext;
+pub use run_context::{RecordLimits, RunContext};
 pub use saved_state::SavedModelState;
 pub use trainer::ObjectiveTrainer;
 

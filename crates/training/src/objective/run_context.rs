@@ -1,4 +1,4 @@
-//! Tells a custom model whom it serves, and whether its evaluation may include training metrics.
+//! Tells a custom model whom it serves, how the run is protected, and whether it may report training metrics.
 //!
 //! Training metrics other than the loss are sent with the evaluation of their round. Each carries the number of records
 //! behind it, so the site's disclosure check treats it like any other metric.
@@ -6,8 +6,23 @@
 use serde::Serialize;
 use spec::RunSpec;
 
+/// The limits of a site's policy that only the model can apply, because the worker does not see its records.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
+pub struct RecordLimits {
+    min_records: u64,
+    rows_per_parameter: Option<f64>,
+    min_updates: usize,
+}
+
+impl RecordLimits {
+    /// Takes `policy.min_records`, `policy.rows_per_parameter` and `secure.min_updates`.
+    pub fn new(min_records: u64, rows_per_parameter: f64, min_updates: usize) -> Self {
+        Self { min_records, rows_per_parameter: Some(rows_per_parameter), min_updates }
+    }
+}
+
 /// The worker and the run that a custom model's next requests belong to.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct RunContext {
     /// `None` in a simulation.
     worker: Option<String>,
@@ -21,6 +36,12 @@ pub struct RunContext {
     only_averages: bool,
     /// The names of the run's buffers, or `None` until a model has fixed the run's tensors.
     buffers: Option<Vec<String>>,
+    /// Which of `privacy`, `secure` and `gossip` the run uses.
+    features: Vec<&'static str>,
+    /// The run's seed and `[local]` section, which together with the received model determine an update.
+    local_settings: serde_json::Value,
+    #[serde(flatten)]
+    limits: RecordLimits,
 }
 
 impl RunContext {
@@ -35,7 +56,14 @@ impl RunContext {
             training_metrics_withheld: reason_to_withhold(spec, is_simulation),
             only_averages: only_averages(spec),
             buffers: opened.map(|model| model.buffers.iter().map(|(name, _)| name.clone()).collect()),
+            features: features(spec),
+            local_settings: serde_json::json!([spec.seed, spec.local]),
+            limits: RecordLimits::default(),
         }
+    }
+
+    pub(super) fn with_limits(self, limits: RecordLimits) -> Self {
+        Self { limits, ..self }
     }
 
     /// Adapts the context to a child process. A simulation may train a client in one child and evaluate it in another.
@@ -47,6 +75,14 @@ impl RunContext {
         }
         self
     }
+}
+
+fn features(spec: &RunSpec) -> Vec<&'static str> {
+    let pipeline = spec.pipeline();
+    [("privacy", pipeline.is_private()), ("secure", pipeline.is_masked()), ("gossip", pipeline.is_gossip())]
+        .into_iter()
+        .filter_map(|(name, is_used)| is_used.then_some(name))
+        .collect()
 }
 
 fn only_averages(spec: &RunSpec) -> bool {

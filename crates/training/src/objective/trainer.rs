@@ -1,8 +1,8 @@
 //! Serves the jobs of a custom model: opens it for a run, restores its state, and retries if its process exits.
 
 use super::{
-    ClientData, ModelTensors, Objective, ObjectiveError, RunContext, SavedModelState, TensorInfo,
-    capability_names,
+    ClientData, ModelTensors, Objective, ObjectiveError, RecordLimits, RunContext, SavedModelState,
+    TensorInfo, capability_names,
     local_run::{CountedRun, ObjectiveRun, thread_limit},
     private_steps::PrivateRecords,
 };
@@ -34,6 +34,7 @@ pub struct ObjectiveTrainer<O> {
     /// Name of the worker.
     worker: String,
     share: Option<DataShard>,
+    limits: RecordLimits,
     opened: Option<OpenModel>,
     /// Id of the run that the last job belonged to.
     run: Option<String>,
@@ -75,6 +76,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
             objective,
             worker: worker.to_owned(),
             share: None,
+            limits: RecordLimits::default(),
             opened: None,
             run: None,
             evaluated_round: None,
@@ -88,6 +90,12 @@ impl<O: Objective> ObjectiveTrainer<O> {
     #[must_use]
     pub fn with_share(self, share: Option<DataShard>) -> Self {
         Self { share, ..self }
+    }
+
+    /// Sets the limits of the site's policy that are passed on to the model.
+    #[must_use]
+    pub fn with_limits(self, limits: RecordLimits) -> Self {
+        Self { limits, ..self }
     }
 
     /// Sets the commit at which a pretrained model's base is opened if the run records none.
@@ -105,7 +113,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
             TrainError::Model(text.into())
         })?;
         let context = RunContext::new(&self.worker, self.run.as_deref(), spec, self.evaluated_round);
-        self.objective.set_run_context(context);
+        self.objective.set_run_context(context.with_limits(self.limits));
         let is_open = self.objective.is_open()
             && self.opened.as_ref().is_some_and(|open| open.asked == *asked && open.seed == spec.seed);
         if !is_open {

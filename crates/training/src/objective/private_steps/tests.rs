@@ -218,7 +218,7 @@ fn each_run_opens_the_model_anew_and_repeats_the_trial() {
 }
 
 #[test]
-fn records_are_counted_in_the_workers_own_part() {
+fn records_are_counted_in_the_workers_shard() {
     let mut trainer = trainer(vec![Record::Good; 30]).with_share(Some(DataShard { index: 1, of: 3 }));
     let mut spec = RunSpec::clone(&job(1).spec);
     assert_eq!(trainer.count_records(&spec, Split::Train), Ok(Some(30)));
