@@ -119,7 +119,7 @@ fn unreadable(error: &DataError) -> CommandError {
         DataError::Table { refusal, .. } => match refusal.key {
             "label" => "\nName the column to predict with --target COLUMN.",
             "predicts" => "\nAdd `--read predicts=classes` or `--read predicts=number`.",
-            "use" => "\nFree text needs a pretrained model; see `starling preview --help`.",
+            "use" => "\nIf the inputs are free text, use a pretrained model; see `starling preview --help`.",
             _ if refusal.text.contains('`') => "\nSet a reading option with --read KEY=VALUE.",
             _ => "",
         },

@@ -64,7 +64,7 @@ pub(super) fn main(args: &InitRunArgs) -> Result<(), CommandError> {
     }
     let next = vec![
         ("Try it on this machine", simulate_command(args, &data)),
-        ("Configure each site with its own file", site_command(&data)),
+        ("Configure each site with its own file", site_command(args, &data)),
     ];
     args.shared.finish(&args.out, &data, &Draft { text, notes, next })
 }
@@ -128,7 +128,11 @@ fn simulate_command(args: &InitRunArgs, data: &Inspection) -> String {
     }
 }
 
-fn site_command(data: &Inspection) -> String {
+fn site_command(args: &InitRunArgs, data: &Inspection) -> String {
     let target = data.target.as_ref().map(|target| flag("target", target)).unwrap_or_default();
-    format!("starling init site FILE{}{target} --name SITE", flag("dataset", &data.name))
+    // `--target` already names the label, and the two cannot be combined.
+    let options = args.shared.reading.as_given();
+    let options = options.iter().filter(|option| option.split('=').next().map(str::trim) != Some("label"));
+    let reading: String = options.map(|option| flag("read", option)).collect();
+    format!("starling init site FILE{}{target}{reading} --name SITE", flag("dataset", &data.name))
 }

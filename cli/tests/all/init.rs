@@ -43,6 +43,16 @@ fn the_run_file_for_a_table_learns_and_holds_no_values() {
 }
 
 #[test]
+fn the_suggested_site_command_keeps_the_reading_options() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("ward.csv"), german(&patients(0, 150))).unwrap();
+    let printed =
+        init(folder.path(), &["run", "ward.csv", "--read", "missing_values=999", "--read", "label=Sex"]);
+    let command = printed["next"][1].as_str().unwrap();
+    assert!(command.contains("missing_values=999") && !command.contains("label="), "{command}");
+}
+
+#[test]
 fn the_run_files_for_images_and_text_pass_the_check() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
