@@ -217,7 +217,7 @@ pub async fn join_as(role: Role, config: &Config, dial: Arc<dyn Dial>) -> Result
     };
     let holder = bundle.identity();
     if holder.role != role || holder.name != config.name.as_str() {
-        return Err(wrong(format!("it is for {holder}, this is {role} `{}`", config.name)));
+        return Err(wrong(format!("it was issued to {holder}, but this is {role} `{}`", config.name)));
     }
     let (route, current) =
         CoordinatorRoute::with_certificate(url, dial, &bundle).map_err(|error| wrong(error.to_string()))?;

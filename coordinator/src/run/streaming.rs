@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn encodings_and_averages_stream_to_the_same_bits() {
+    fn streaming_does_not_change_compressed_downloads_or_averaged_models() {
         for kind in ["bf16", "int8", "int4"] {
             let mut run = MirroredRun::new(&format!("download.kind='{kind}'\naverage.swa.start=1"));
             (0..3).for_each(|_| run.close().unwrap());

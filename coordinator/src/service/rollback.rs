@@ -132,7 +132,7 @@ fn notify_private_runs(service: &CoordinatorService) {
 enum ClaimError {
     #[error("{0}; restart its worker when that is fixed")]
     Store(#[from] StoreError),
-    #[error("its report of `{0}` is not that of a valid private run in this release")]
+    #[error("its report of `{0}` does not describe a private run that this release accepts")]
     Invalid(String),
     #[error(
         "it knows later rounds of `{0}`, which cannot be loaded; repair or delete that run, then restart its worker"

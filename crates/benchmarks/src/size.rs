@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn small_sizes_have_units_and_bounds() {
+    fn sizes_accept_suffixes_and_are_range_checked() {
         assert_eq!(parse_small_size::<1>("0.1M"), Ok(100_000));
         assert_eq!(
             parse_small_size::<1000>("999").unwrap_err(),

@@ -429,8 +429,9 @@ impl DataSource {
         let data = tables.into_dataset(schema, RowSelection::Of(Split::Test))?;
         let line = data.summary().unwrap_or_default();
         let part = source.keys.held_out_part();
-        let note =
-            &format!("the model was trained on this table: evaluated on {part}, which training left out");
+        let note = &format!(
+            "the model was trained on this table: evaluated on {part}, which training left out unless the file joins several sites' tables"
+        );
         Ok(data.clone().with_summary(crate::table::add_summary_note(line, note)))
     }
 

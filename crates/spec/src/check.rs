@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_setting() {
         for (from, to, want) in [
             ("rounds = 20", "rouns = 20", "did you mean `rounds`"),
             ("rounds = 20", "rounds = 0", "rounds"),

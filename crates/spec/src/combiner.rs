@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_setting() {
         for (section, want) in [
             ("[combiner]\nkind='trimed-mean'", "did you mean `trimmed-mean`"),
             ("[combiner]\nkind='trimmed-mean'\ntrim=0.5", "`trim`"),

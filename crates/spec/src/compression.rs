@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_setting() {
         for (section, want) in [
             ("[compression]\nkind='lowrank'", "did you mean `low-rank`"),
             ("[compression]\nkind='int8'\nblok=3", "did you mean `block`"),

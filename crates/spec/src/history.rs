@@ -35,7 +35,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_setting() {
         let peers = "mode='decentralised'\ntopology={kind='ring',nodes=4}\n";
         for (keys, want) in [
             ("[history]\nevery=0\n", "history.every: expected at least 1"),

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_setting() {
         let own = RUN.replace("{kind='linear'}", "{kind='external',name='cnn'}");
         let flat = RUN.replace("{kind='linear'}", "{kind='flat',parameters=3}");
         let private = format!("{RUN}{PRIVATE}");

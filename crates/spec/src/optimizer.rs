@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_setting() {
         let peers = |kind: &str| {
             format!("mode='decentralised'\nalgorithm={{kind='{kind}'}}\ntopology={{kind='ring',nodes=8}}\n")
         };

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_setting() {
         const CNN: &str = "[model]\nkind='cnn'\n";
         let with = |rest: &str| read(&format!("{CNN}{rest}")).unwrap_err().to_string();
         for (rest, want) in [

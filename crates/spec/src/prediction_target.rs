@@ -45,7 +45,7 @@ mod tests {
         columns=[{name='x',kind='number',mean=0.0,std=1.0}]\n";
 
     #[test]
-    fn the_key_or_a_metric_of_numbers_says_what_is_predicted() {
+    fn the_task_follows_from_predicts_or_from_a_regression_metric() {
         let specified =
             |keys: &str| RunSpec::from_toml(&format!("{RUN}{keys}")).unwrap().data_to_read().predicts;
         assert_eq!(specified(""), None);

@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_setting() {
         for (keys, want) in [
             ("data={name='d',noise=-1.0}", "data.noise: -1, expected 0 to 1000"),
             ("data={name='d'}\nevaluation={held_out_clients=1.0}", "below 1"),

@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_setting() {
         for (from, to, want) in [
             ("peers = 2", "pers = 2", "pers"),
             ("k-peer-exponential", "k-per-exponential", "did you mean `k-peer-exponential`"),

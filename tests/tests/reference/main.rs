@@ -36,7 +36,7 @@ const PAGES: &[Page] = &[
             "A run file is a TOML file that specifies one run. [Configuring a \
              run](../guides/run-file.md) introduces it, and [`run.toml`](../../deploy/samples/run.toml) is a \
              commented sample. [Algorithms](algorithms.md) compares the built-in algorithms. For `kind = \
-             \"own\"`, see [Custom algorithms](../guides/custom-algorithms.md).",
+             \"custom\"`, see [Custom algorithms](../guides/custom-algorithms.md).",
         ],
         schema: "run.json",
     },

@@ -111,7 +111,7 @@ fn noise_that_workers_add_together() {
 
 #[test]
 #[ignore = "slow: runs fault schedules"]
-fn noise_of_each_worker_and_its_ledger() {
+fn local_noise_and_worker_ledgers_survive_faults() {
     often(&survives("ledgers"), &["coordinator_crashes", "worker_crashes", "full_disks", "retries"]);
 }
 

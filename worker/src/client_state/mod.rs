@@ -215,7 +215,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn lost_state_is_found_on_either_side() {
+    fn state_loss_at_the_worker_or_the_coordinator_is_detected() {
         let lost =
             |mut state: DurableClientState, committed| state.on_assignment(9, basis(9), committed, true);
         assert_eq!(lost(DurableClientState::default(), Some(6)), AssignmentAction::Lost { ours: None });

@@ -137,7 +137,7 @@ fn peers(places: &[PathBuf], spec: &RunSpec) -> Result<Vec<PeerRecords>, Command
         for folder in folders.iter().filter(|folder| receipts_file(folder, spec).is_file()) {
             let peer = read(folder, spec)?;
             if peers.iter().any(|known| known.name == peer.name) {
-                return Err(CommandError::usage(format!("peer `{}` is there twice", peer.name)));
+                return Err(CommandError::usage(format!("peer `{}` is listed twice", peer.name)));
             }
             peers.push(peer);
         }

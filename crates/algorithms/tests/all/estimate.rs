@@ -168,7 +168,7 @@ fn of_a_line(slope: &[f64], law: PerturbationDistribution, estimates: u64) -> Ve
 }
 
 #[test]
-fn estimates_have_no_bias_and_the_least_variance_with_signs() {
+fn gradient_estimates_are_unbiased_and_random_signs_minimise_their_variance() {
     const MANY: u64 = 4_000;
     let slope: Vec<f64> = (0..50).map(|i| (f64::from(i) * 0.7).sin()).collect();
     let square: f64 = slope.iter().map(|g| g * g).sum();

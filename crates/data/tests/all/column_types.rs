@@ -202,7 +202,10 @@ fn the_note_on_held_out_rows_is_not_part_of_a_warning() {
     let run = DataSpec { schema: table.load().train.schema().cloned(), ..DataSpec::default() };
     let report = data::format_summary(table.source.load_unseen(&run).unwrap().summary().unwrap(), &[]);
     let (summary, warning) = report.split_once('\n').unwrap();
-    assert!(summary.ends_with("which training left out") && warning.ends_with("`not_missing`"), "{report}");
+    assert!(
+        summary.ends_with("joins several sites' tables") && warning.ends_with("`not_missing`"),
+        "{report}"
+    );
 }
 
 #[test]

@@ -41,7 +41,9 @@ pub(super) fn exact_values(asked: &ReleaseRequest, source: &DataSource) -> Resul
         (ReleaseQuery::Classes, _) => {
             let histogram: Vec<i64> = data.class_histogram().iter().map(|count| *count as i64).collect();
             if histogram.is_empty() {
-                return Err(ExperimentError::usage("`--what classes`: text has none; expected `records`"));
+                return Err(ExperimentError::usage(
+                    "`--what classes`: text has no classes; use `--what records`",
+                ));
             }
             Ok(histogram)
         }

@@ -123,7 +123,7 @@ impl PeerEventLoop<'_, '_> {
             }
             let working = self.clock.due.first_key_value().map(|(key, _)| key.0);
             let Some(at) = working.into_iter().chain(self.clock.wakes.values().copied()).min() else {
-                return Err(SimulationError::Failed("nothing is left to wait for".into()));
+                return Err(SimulationError::Failed("the peers have stalled, with no pending events".into()));
             };
             self.clock.now = self.clock.now.max(at);
             let events = self.events()?;

@@ -136,7 +136,7 @@ impl Credentials {
         let bundle = read_bundle(&self.file.path)?;
         let (old, new) = (self.bundle.identity(), bundle.identity());
         if (old.role, &old.name) != (new.role, &new.name) {
-            return Err(format!("it is for {new}, this is {old}"));
+            return Err(format!("it was issued to {new}, but this is {old}"));
         }
         self.check_trusted(&bundle)?;
         self.current.replace(&bundle).map_err(|error| error.to_string())?;

@@ -76,7 +76,7 @@ impl PeerNetwork {
         if holder.role != Role::Peer || holder.name != config.name.as_str() {
             return Err(unusable(
                 &config.identity,
-                format!("it is for {holder}, this is peer `{}`", config.name),
+                format!("it was issued to {holder}, but this is peer `{}`", config.name),
             ));
         }
         let advertised = config.added_keys().advertise.clone().unwrap_or_else(|| address.to_string());

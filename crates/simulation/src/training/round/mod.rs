@@ -236,7 +236,7 @@ impl<'a, 'w> EventLoop<'a, 'w> {
         let Some((at, token)) = self.agenda.timers.pop_first() else {
             let cap = self.server.spec.privacy.as_ref().and_then(privacy::PrivacySpec::participation);
             let cause = cap.map_or("", |_| ": `privacy.participation` leaves too few clients; relax it, or lower `rounds` or `cohort.size`");
-            let text = format!("nothing is left to wait for in round {}{cause}", self.machine.round());
+            let text = format!("the simulation has stalled in round {}{cause}", self.machine.round());
             return Err(SimulationError::Failed(text));
         };
         self.agenda.now = self.agenda.now.max(at);
