@@ -7,7 +7,7 @@ use super::{
     MachineSettings, masked_updates_needed,
     sampling::{SamplerStatistics, needs_profiles},
 };
-use algorithms::cohort;
+use algorithms::cohort::{self, sampler::CohortSampler};
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::RangeInclusive,
@@ -112,7 +112,7 @@ impl RemainingRounds<'_> {
 
     fn samples_everyone(&self) -> bool {
         let rules = self.rules;
-        !matches!(rules.sampler, Some(cohort::sampler::CohortSampler::WithReplacement {}))
+        !matches!(rules.sampler, Some(CohortSampler::WithReplacement {} | CohortSampler::Poisson { .. }))
             && rules.asynchronous.is_none()
             && rules.rate.is_none()
             && self.cohort_size() == self.workers.len()
@@ -215,8 +215,7 @@ mod tests {
         // Only a private run can ask for Poisson sampling, but the state machine needs nothing else from it.
         let mut spec = RunSpec::from_toml(&text.replace(POISSON, "{}")).unwrap();
         if text.contains(POISSON) {
-            spec.cohort.sampler =
-                Some(algorithms::cohort::sampler::CohortSampler::Poisson { probability: 0.4 });
+            spec.cohort.sampler = Some(CohortSampler::Poisson { probability: 0.4 });
         }
         MachineSettings::from(&spec)
     }
