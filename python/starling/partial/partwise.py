@@ -194,7 +194,8 @@ class Partwise(Torch):
             return False
         if problem := self._parts._masking_problem():
             raise Unsupported(problem)
-        if self._parts._min_sites < context.min_updates:
+        has_subgroups = any(len(part.sites) < len(self._parts._sites) for part in self._encoding.parts)
+        if has_subgroups and self._parts._min_sites < context.min_updates:
             raise Unsupported(
                 f"a part could be summed over {self._parts._min_sites} sites, but this worker's `secure.min_updates` "
                 f"is {context.min_updates}; raise `min_sites` of `Parts` at every site"

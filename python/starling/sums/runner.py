@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import math
 import os
 import sys
 import tempfile
-import time
+import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import numpy as np
 from safetensors import SafetensorError
@@ -224,32 +223,45 @@ class Federation:
 
     def _watch(self, run: Run) -> Run:
         printed: set[str] = set()
+        causes: list[str] = []
+        has_ended = threading.Event()
 
-        def abandon(cause: str) -> NoReturn:
+        def abandon(cause: str) -> None:
             # The coordinator would wait for the site's repair, for as long as it takes.
+            causes.append(cause + (COMMON_CAUSES if HIDDEN_CAUSE in cause else ""))
             with suppress(StarlingError):  # The run may have failed already.
                 self._client.cancel(run)
-            causes = COMMON_CAUSES if HIDDEN_CAUSE in cause else ""
-            raise StarlingError(f"run {run.id} has ended, because it needs every site: {cause}{causes}")
 
         def on_event(event: Event) -> None:
             if event.get("kind") == "worker_excluded" and event.get("worker") in self._names:
                 abandon(event["detail"])
+                raise StarlingError(event["detail"])
             _print_warning(event, printed)
 
-        deadline, wait = time.monotonic() + (math.inf if self._timeout is None else self._timeout), FIRST_CHECK
-        while True:
-            with suppress(TimeoutError):
-                return self._client.watch(run, on_event=on_event, timeout=min(wait, deadline - time.monotonic()))
-            reason, wait = self._client.show(run).reason or "", min(2 * wait, LONGEST_WAIT)
-            if CANNOT_START in reason:
-                abandon(reason)
-            if time.monotonic() >= deadline:
-                text = f"run {run.id} has not ended after {self._timeout} s, and continues"
-                raise TimeoutError(f"{text}: {reason}" if reason else text)
-            if reason and reason not in printed:
-                printed.add(reason)
-                print(f"note: run {run.id}: {reason}", file=sys.stderr)
+        def check_state() -> None:
+            wait = FIRST_CHECK
+            while not has_ended.wait(wait):
+                wait = min(2 * wait, LONGEST_WAIT)
+                with suppress(StarlingError):  # The coordinator may be restarting.
+                    if CANNOT_START in (reason := self._client.show(run).reason or ""):
+                        abandon(reason)
+                    elif reason and reason not in printed:
+                        printed.add(reason)
+                        print(f"note: run {run.id}: {reason}", file=sys.stderr)
+
+        checker = threading.Thread(target=check_state, daemon=True)
+        checker.start()
+        try:
+            return self._client.watch(run, on_event=on_event, timeout=self._timeout)
+        except TimeoutError as error:
+            raise TimeoutError(": ".join(filter(None, [str(error), self._client.show(run).reason]))) from None
+        except StarlingError:
+            if not causes:
+                raise
+            raise StarlingError(f"run {run.id} has ended, because it needs every site: {causes[0]}") from None
+        finally:
+            has_ended.set()
+            checker.join()
 
 
 Sites = Simulation | Federation | Sequence[Any] | Mapping[str, Any]
