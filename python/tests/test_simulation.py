@@ -120,4 +120,4 @@ def test_unequal_clients_evaluate_their_personal_models_on_their_own_data(on_pat
     model = Torch(torch.nn.Linear(1, 3), loss, data, data, measure)
     starling.simulate(model, run, clients=3, out="out", quiet=True)
     last = json.loads((tmp_path / "out/metrics.jsonl").read_text().splitlines()[-1])
-    assert last["personal"]["mean_accuracy"] == 1
+    assert last["clients"]["personal"]["mean_accuracy"] == 1

@@ -23,6 +23,9 @@ EXCEPTIONS = [
     (r"data\.name", r"custom-(coordinator|relay)"),
     # The coordinator cannot evaluate a custom model, and `run submit` notes that nothing is evaluated.
     (r"evaluation\.(every|central)", r"custom-(coordinator|relay)"),
+    # This model returns no scores, which is known only once it runs. A coordinator then raises an alert, but the
+    # simulator does not.
+    (r"evaluation\.details", r"custom-.*"),
     # The quotas do not bind for this model's labels. The built-in model shows their effect.
     (r"cohort\.sampler\.quotas-diverse", r"custom-simulator"),
     # Secret noise hides the effect, and private peers cannot be simulated.
