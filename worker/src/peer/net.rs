@@ -102,6 +102,11 @@ impl PeerConnections {
         self.router.as_ref().map(|router| router.members()).unwrap_or_default()
     }
 
+    /// Returns the addresses behind a bootstrap address, or else that address.
+    pub(super) fn resolved(&self, name: &str) -> Vec<String> {
+        self.router.as_ref().and_then(|router| router.resolved(name)).unwrap_or_else(|| vec![name.to_owned()])
+    }
+
     /// Reaches a named peer that cannot be dialled through the peers that this pool has already reached.
     #[must_use]
     pub fn with_forwarding(self) -> Self {

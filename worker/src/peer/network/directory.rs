@@ -18,7 +18,8 @@ const FORGET_FAILURE: Duration = Duration::from_secs(15);
 pub(super) struct Directory {
     me: String,
     own_address: String,
-    bootstrap: Vec<String>,
+    /// The addresses to dial for each configured bootstrap address.
+    bootstrap: BTreeMap<String, Vec<String>>,
     /// The peers in the members file, with their addresses.
     listed: Vec<(String, Option<String>)>,
     /// The address that each member advertised, and when there last was a route to it.
@@ -32,6 +33,7 @@ pub(super) struct Directory {
 
 impl Directory {
     pub(super) fn new(me: String, own_address: String, bootstrap: Vec<String>) -> Self {
+        let bootstrap = bootstrap.into_iter().map(|address| (address.clone(), vec![address])).collect();
         Self { me, own_address, bootstrap, ..Self::default() }
     }
 
@@ -57,7 +59,7 @@ impl Directory {
         let advertised =
             self.members().filter_map(|(_, address)| address).filter(|address| !is_unspecified(address));
         let addresses: BTreeSet<String> = advertised
-            .chain(&self.bootstrap)
+            .chain(self.bootstrap.values().flatten())
             .filter(|address| **address != self.own_address)
             .cloned()
             .collect();
@@ -76,6 +78,15 @@ impl Directory {
     pub(super) fn is_routed(&self, address: &str) -> bool {
         self.members()
             .any(|(name, known)| known.is_some_and(|known| known == address) && self.routed.contains(name))
+    }
+
+    pub(super) fn record_lookup(&mut self, name: &str, addresses: Vec<String>) {
+        self.bootstrap.insert(name.to_owned(), addresses);
+    }
+
+    /// Returns the addresses to dial for a configured bootstrap address.
+    pub(super) fn resolved(&self, name: &str) -> Option<Vec<String>> {
+        self.bootstrap.get(name).cloned()
     }
 
     pub(super) fn record_dial(&mut self, address: &str, answer: Result<String, String>) {
@@ -107,7 +118,7 @@ impl Directory {
             );
             problems.insert(name.clone(), text);
         }
-        for address in &self.bootstrap {
+        for address in self.bootstrap.values().flatten() {
             if let Some(Err(why)) = self.dialled.get(address)
                 && !self.members().any(|(_, known)| known == Some(address))
             {

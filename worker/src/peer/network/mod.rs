@@ -8,6 +8,7 @@
 pub(super) mod credentials;
 pub(super) mod dialer;
 mod directory;
+mod discovery;
 pub(super) mod gateways;
 mod link;
 pub(super) mod member_list;
@@ -93,6 +94,9 @@ impl PeerNetwork {
             detector_address: address.to_string(),
         };
         let router = Arc::new(Router::new(own, dialer.clone(), config.bootstrap.clone(), arrivals));
+        for name in config.bootstrap.iter().filter(|name| name.parse::<SocketAddr>().is_err()) {
+            router.spawn(discovery::follow(Arc::clone(&router), name.clone(), address));
+        }
         let connections = PeerConnections::from_dialer(dialer, Some(Arc::clone(&router)));
         let monitor = Arc::new(NetworkMonitor { router, credentials: Mutex::new(credentials) });
         monitor.router.spawn(accepting);

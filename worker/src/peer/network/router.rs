@@ -145,6 +145,11 @@ impl Router {
             .collect()
     }
 
+    /// Returns the addresses to dial for a configured bootstrap address.
+    pub(in crate::peer) fn resolved(&self, name: &str) -> Option<Vec<String>> {
+        lock(&self.directory).resolved(name)
+    }
+
     /// Returns an address at which this peer has an outbound link to `member`.
     fn linked_address(&self, member: &str) -> Option<String> {
         lock(&self.links).open.values().rev().find_map(|(neighbour, direction)| match direction {
