@@ -97,7 +97,7 @@ def test_a_killed_worker_gives_the_model_of_a_linux_worker(platform, request, pr
 
 def test_the_arm_binary_runs_a_simulation_and_a_pretrained_model(arm, program, tmp_path):
     (tmp_path / "run.toml").write_text("name = 'a'\nrounds = 1\nmodel = { kind = 'lenet' }\ndata = { name = 'digits' }")
-    simulate = ["simulate", "run.toml", "--clients=2", "--examples=64", "--out"]
+    simulate = ["simulate", "run.toml", "--clients=2", "--examples=64", "--set=data.partition.kind=iid", "--out"]
     with Processes(tmp_path, program) as processes:
         processes.run(*arm, *simulate, "arm")
         processes.run("starling", *simulate, "linux")

@@ -54,6 +54,8 @@ case $platform in
     require aarch64-linux-gnu-gcc qemu-aarch64
     export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
     export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=$here/qemu.sh
+    # Its half-precision assembly compiles only if it is inlined, so it keeps the level of a development build.
+    options+=(--config profile.dev.package.gemm-f16.opt-level=1)
     exec cargo "$command" "${options[@]}" -Zbuild-std --target aarch64-unknown-linux-gnu "$@"
     ;;
   *)
