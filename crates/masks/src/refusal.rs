@@ -51,7 +51,9 @@ pub enum ProtocolRefusal {
     },
     /// The group is smaller than the site owner's minimum.
     #[error(
-        "{members} members and sums of at least {least} updates are too few: this worker's `secure.min_updates` is {floor}"
+        "{members} members and sums of at least {least} updates are too few: this worker's `secure.min_updates` is \
+         {floor}, which {} members and sums of {floor} updates would satisfy",
+        crate::participant::members_needed(*members, *floor).max(*members)
     )]
     TooFew {
         /// Number of members in the group.

@@ -352,6 +352,7 @@ fn a_higher_owner_minimum_refuses_a_small_group() {
     workers[0].reopen(&SecureConfig { least: 4, ..settings() });
     let group = circle_of(4, &workers, TASK);
     let few = ProtocolRefusal::TooFew { members: 3, least: 3, floor: 4 };
+    assert!(few.to_string().contains("7 members and sums of 4 updates would satisfy"), "{few}");
     assert_eq!(objection(workers[0].rounds.accept_group(&run(), group)), few);
 }
 
