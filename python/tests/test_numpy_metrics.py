@@ -34,6 +34,12 @@ def test_scores_give_the_pooled_auroc(on_path):
     assert rounds[-1]["auroc"] == pytest.approx(roc_auc_score(targets.ravel(), logits.ravel()), abs=0.002)
 
 
+def test_the_simulator_explains_why_details_are_missing(on_path, capfd):
+    run = {**RUN, "evaluation": {"federated": True, "details": True}}
+    starling.simulate(NumPy(per_client=Halfway), run, clients=2)
+    assert capfd.readouterr().err.count("`evaluation.details` has no effect for 2 of 2 clients") == 1
+
+
 def test_a_model_that_scores_other_weights_fails(on_path):
     class Stale(Halfway):
         def set_weights(self, weights):

@@ -23,8 +23,7 @@ EXCEPTIONS = [
     (r"data\.name", r"custom-(coordinator|relay)"),
     # The coordinator cannot evaluate a custom model, and `run submit` notes that nothing is evaluated.
     (r"evaluation\.(every|central)", r"custom-(coordinator|relay)"),
-    # This model returns no scores, which is known only once it runs. A coordinator then raises an alert, but the
-    # simulator does not.
+    # This model returns no scores, which is known only once it runs. The run then raises an alert.
     (r"evaluation\.details", r"custom-.*"),
     # The quotas do not bind for this model's labels. The built-in model shows their effect.
     (r"cohort\.sampler\.quotas-diverse", r"custom-simulator"),

@@ -18,7 +18,7 @@ use algorithms::{
     model_buffers::BUFFERS,
     personal::PersonalLayers,
 };
-use coordinator::machine::{PredictionTotals, WorkerReport};
+use coordinator::machine::{FederatedEvaluation, MissingScores, PredictionTotals, WorkerReport};
 use data::{DataInfo, Dataset, sample_matching_labels};
 use engine::Model;
 use proto::{
@@ -55,6 +55,26 @@ pub(super) struct Evaluator<'a> {
 /// Converts scores to the state machine's type.
 fn sums(EvaluationScores { predictions, correct, loss_sum }: EvaluationScores) -> PredictionTotals {
     PredictionTotals { predictions, correct, loss_sum }
+}
+
+/// Explains what a federated evaluation lacks. It names only the first client that failed, because there may be thousands.
+pub(super) fn explain_omissions(spec: &RunSpec, found: &FederatedEvaluation) -> Vec<String> {
+    let failure = found.missing.iter().find_map(|(client, why)| {
+        let cause = match why {
+            MissingScores::Withheld(reason) => reason,
+            MissingScores::Invalid => "its loss is not finite, or its totals are impossible",
+            MissingScores::Empty | MissingScores::NoReport => return None,
+        };
+        Some(format!("client `{client}` reported no scores: {cause}"))
+    });
+    let details = (spec.evaluation.details && found.without_details > 0).then(|| {
+        format!(
+            "`evaluation.details` has no effect for {} of {} clients, because their model gives no class scores; a \
+             custom classifier must return `starling.Scores`",
+            found.without_details, found.reported
+        )
+    });
+    failure.into_iter().chain(details).collect()
 }
 
 impl Evaluator<'_> {

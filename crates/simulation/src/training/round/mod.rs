@@ -429,13 +429,7 @@ impl<'a, 'w> EventLoop<'a, 'w> {
                 .evaluation_summary(line.metrics.round)
                 .into_iter()
                 .flat_map(|summary| summary.notes.clone());
-            let failure = found.missing.iter().find_map(|(client, why)| match why {
-                coordinator::machine::MissingScores::Withheld(reason) => {
-                    Some(format!("client `{client}` reported no scores: {reason}"))
-                }
-                _ => None,
-            });
-            for note in notes.chain(failure) {
+            for note in notes.chain(super::evaluator::explain_omissions(&self.server.spec, &found)) {
                 let alert = proto::v1::RunAlert::new(proto::alert::AlertKind::MetricMissing, "", note, "");
                 (self.watch)(SimulationEvent::Event(&proto::event::RunEvent::Alert { alert }));
             }
