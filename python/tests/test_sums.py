@@ -1,6 +1,7 @@
 """Sums over sites are exact, or are refused with their cause. Each site enforces its owner's limits."""
 
 import math
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -8,7 +9,9 @@ import pandas as pd
 import pytest
 
 import starling
-from federation import PATIENCE
+from federation import PATIENCE, wait_until
+from federation import Federation as Daemons
+from starling.explore import pca
 from starling.sums import Computation, ComputationError, Federation, Rows, Simulation, Site, Sum, load
 from starling.sums.computation import from_options, to_options
 from starling.sums.rounds import Rounds
@@ -160,6 +163,7 @@ def test_columns_are_matched_by_name():
         (FRAME.replace(3.0, np.inf), None, "the column `age` has missing or infinite"),
         (FRAME.assign(age="Ada"), None, "the column `age` is not numeric; encode it as numbers, or leave it out$"),
         (FRAME[:4], None, "fewer than `min_count` = 5 rows"),
+        (Site(FRAME[:5], allow=[Totals]), None, "this site needs more than 5 rows"),
         (Site(FRAME, allow=[]), None, "does not allow the computation `totals`"),
         (Site(FRAME, allow=[Totals], min_count=10), None, "this site needs 10 or more"),
         (Site(FRAME.assign(age=FRAME.age > 17), allow=[Totals]), None, "`age` is constant except in fewer than 5"),
@@ -227,6 +231,40 @@ def test_a_computation_that_no_site_allows_ends_with_the_reason(on_path):
         federation.add_worker(Site(FRAME, allow=[Remembering]), name="a")
         with pytest.raises(starling.StarlingError, match="does not allow the computation"):
             Federation(federation, ["a"], timeout=PATIENCE).run(Totals(columns=("age",)))
+
+
+SITE = """
+import sys, numpy, starling
+from starling.explore import PCA
+from starling.sums import Site
+x = numpy.random.default_rng(0).normal(size=(40, 2))
+starling.work(Site(x, allow=[PCA]), name=sys.argv[1], coordinator=sys.argv[2])
+"""
+
+
+def test_a_computation_survives_a_restart_of_the_coordinator(on_path, program, tmp_path_factory):
+    events, failed_checks = [], []
+
+    class Client(starling.Client):
+        def watch(self, run, on_event, timeout):
+            return super().watch(run, on_event=lambda event: events.append(event) or on_event(event), timeout=timeout)
+
+        def show(self, run):
+            try:
+                return super().show(run)
+            except starling.StarlingError as error:
+                failed_checks.append(error)
+                raise
+
+    with ThreadPoolExecutor() as pool, Daemons(tmp_path_factory.mktemp("restart"), program) as daemons:
+        sites = Federation(Client(daemons.url), ["a"], timeout=PATIENCE)
+        result = pool.submit(pca, sites, 2, columns=2)
+        wait_until(lambda: result.done() or events, "the first event")
+        command = daemons.kill("coordinator")
+        wait_until(lambda: result.done() or failed_checks, "a status check without a coordinator")
+        daemons.start("coordinator", *command)
+        daemons.work("a", SITE)
+        assert result.result().mean == pytest.approx(np.random.default_rng(0).normal(size=(40, 2)).mean(axis=0))
 
 
 def test_rounds_after_the_result_are_not_empty_updates():

@@ -119,11 +119,17 @@ class Site(SumsModel):
             columns = {f"the column `{name}`": x[:, at] for at, name in enumerate(names)}
             fewest = max(self._min_count, self._run_context.min_records)
             for what, values in (columns if y is None else {**columns, "the target": y}).items():
-                if has_rare_values(values, fewest):
+                if not has_rare_values(values, fewest):
+                    continue
+                if len(x) <= fewest:  # Any column that varies would fail, so the column is not the cause.
                     raise ComputationError(
-                        f"{what} is constant except in fewer than {fewest} rows, which its sums would "
-                        "reveal; leave it out, or ask the owner for `rare_values=True`"
+                        f"this site needs more than {fewest} rows, by its `min_count` and `policy.min_records`; "
+                        "leave it out"
                     )
+                raise ComputationError(
+                    f"{what} is constant except in fewer than {fewest} rows, which its sums would "
+                    "reveal; leave it out, or ask the owner for `rare_values=True`"
+                )
             if y is not None and computation._sums_every_class() and np.unique(y, return_counts=True)[1].min() < fewest:
                 raise ComputationError(
                     f"a class of the target has fewer than {fewest} rows, which its sums would reveal; remove them, or "
