@@ -9,4 +9,6 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 # Unpublished crates are skipped unless they are named.
 [ $# -gt 0 ] || set -- algorithms analyses benchmarks coordinator data engine experiments files gossip identity kernels \
   keystream masks page privacy proto simd simulation spec training transformer transformer-kernels worker
+# The tool builds each crate and its baseline in separate folders. With this, they share compiled dependencies.
+export CARGO_BUILD_BUILD_DIR=${CARGO_BUILD_BUILD_DIR:-$PWD/target/semver-build}
 exec cargo semver-checks --baseline-rev "${RELEASE:-e83ad368}" --release-type minor --default-features "${@/#/--package=}"
