@@ -110,12 +110,15 @@ mod tests {
 
     #[test]
     fn a_replacement_gets_the_permissions_of_its_original() {
-        let folder = tempfile::tempdir().unwrap();
-        let [original, copy] = ["original", "copy"].map(|name| folder.path().join(name));
+        let scratch = tempfile::tempdir().unwrap();
+        // The folder is private because Wine adds its entries to a new list, even if that list is protected.
+        let folder = scratch.path().join("state");
+        create_private_folder(&folder).unwrap();
+        let [original, copy] = ["original", "copy"].map(|name| folder.join(name));
         fs::write(&original, "").unwrap();
         publish(&original);
         let file = create_new(&copy, 0o600).unwrap();
-        give_file_to_owner(&file, folder.path()).unwrap();
+        give_file_to_owner(&file, &folder).unwrap();
         assert_eq!(exposure(&copy).unwrap(), None);
         copy_permissions(&original, &file).unwrap();
         assert!(exposure(&copy).unwrap().is_some());
