@@ -16,7 +16,6 @@ mod shared_memory;
 mod supervision;
 
 pub use command::ProcessCommand;
-pub use platform::channel::wait_until_closed;
 pub use server_step::ServerProcess;
 pub use shared_memory::SharedVector;
 pub use supervision::Supervision;
@@ -535,4 +534,10 @@ impl Objective for ModelProcess {
         copy_out(buffers, found, &mut values);
         Ok(values)
     }
+}
+
+/// Blocks until the process at the other end closes the socket or exits.
+pub fn wait_until_closed(socket: &Socket) {
+    // This is not a re-export, because `tests/semver.sh` cannot follow one into another crate.
+    platform::channel::wait_until_closed(socket);
 }
