@@ -34,10 +34,16 @@ def test_scores_give_the_pooled_auroc(on_path):
     assert rounds[-1]["auroc"] == pytest.approx(roc_auc_score(targets.ravel(), logits.ravel()), abs=0.002)
 
 
-def test_the_simulator_explains_why_details_are_missing(on_path, capfd):
-    run = {**RUN, "evaluation": {"federated": True, "details": True}}
-    starling.simulate(NumPy(per_client=Halfway), run, clients=2)
-    assert capfd.readouterr().err.count("`evaluation.details` has no effect for 2 of 2 clients") == 1
+@pytest.mark.parametrize("settings", [{}, {"secure": {}}])
+def test_the_simulator_explains_why_details_are_missing(on_path, capfd, settings):
+    class Classifier(Halfway):
+        def evaluate(self):
+            return {**super().evaluate(), "scores": starling.Scores(np.linspace(0, 1, 60), np.arange(60) % 2)}
+
+    run = {**RUN, "evaluation": {"federated": True, "details": True}, **settings}
+    for model, warnings in [(Halfway, 1), (Classifier, 0)]:
+        starling.simulate(NumPy(per_client=model), run, clients=3)
+        assert capfd.readouterr().err.count("`evaluation.details` has no effect for 3 of 3 clients") == warnings
 
 
 def test_a_model_that_scores_other_weights_fails(on_path):

@@ -147,8 +147,12 @@ impl ScoreSums {
         }
         current.explain_gaps(&metrics, &mut summary);
         let reported = current.asked - current.missing.len();
+        // Failed and noised sums have their own explanations.
+        let lacks_scores =
+            self.noised.is_none() && metrics.iter().next().is_some() && metrics.scores().next().is_none();
         (
             FederatedEvaluation {
+                without_details: if lacks_scores { reported } else { 0 },
                 metrics,
                 reported,
                 missing: current.missing,

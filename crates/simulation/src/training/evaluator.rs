@@ -69,8 +69,8 @@ pub(super) fn explain_omissions(spec: &RunSpec, found: &FederatedEvaluation) -> 
     });
     let details = (spec.evaluation.details && found.without_details > 0).then(|| {
         format!(
-            "`evaluation.details` has no effect for {} of {} clients, because their model gives no class scores; a \
-             custom classifier must return `starling.Scores`",
+            "`evaluation.details` has no effect for {} of {} clients that reported, because class scores are \
+             missing; a custom classifier must return `starling.Scores` at every client",
             found.without_details, found.reported
         )
     });
