@@ -53,6 +53,10 @@ pub(super) fn main(args: &InitSiteArgs) -> Result<(), CommandError> {
             ));
         }
     }
+    notes.push(format!(
+        "the data set is named `{}`, and a run needs the same name at every site; set it with --dataset",
+        data.name
+    ));
     let name = args.name.as_str();
     let text = [
         entry("name", name),

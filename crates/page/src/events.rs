@@ -150,7 +150,7 @@ fn round_line(event: &RunEvent) -> String {
         }
         // A masked update reveals no example count, loss or duration.
         RunEvent::UpdateApplied { round, worker, examples: 1, train_loss: None, seconds: 0.0 } => {
-            format!("round {round}: {worker} counted")
+            format!("round {round}: {worker} accepted")
         }
         RunEvent::UpdateApplied { round, worker, examples, train_loss, seconds } => {
             let loss = train_loss.map_or_else(String::new, |loss| format!(", loss {loss:.4}"));
