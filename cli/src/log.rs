@@ -59,7 +59,12 @@ pub(crate) fn init(args: &LogArgs) -> Result<(), CommandError> {
         .into_iter()
         .flat_map(str::parse)
         .fold(filter, EnvFilter::add_directive);
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    // A line that cannot be written, as on a full disk, is dropped. By default the failure is reported with `eprintln!`,
+    // which fails too, and panics in the task that was logging.
+    let builder = tracing_subscriber::fmt()
+        .log_internal_errors(false)
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr);
     let started = match args.log_format {
         LogFormat::Text => {
             builder.fmt_fields(TextFields).with_ansi(std::io::stderr().is_terminal()).try_init()
@@ -72,6 +77,7 @@ pub(crate) fn init(args: &LogArgs) -> Result<(), CommandError> {
 /// Prints warnings about the quality of updates to stderr, for a command that trains but has no log.
 pub(crate) fn print_update_warnings() -> Result<(), CommandError> {
     tracing_subscriber::fmt()
+        .log_internal_errors(false)
         .with_env_filter(format!("{}=warn", training::UPDATE_WARNINGS))
         .with_writer(std::io::stderr)
         .fmt_fields(TextFields)
