@@ -74,6 +74,12 @@ impl ProgressDisplay {
         self.bar.suspend(|| output::note(text));
     }
 
+    /// Returns a function like [`Self::note`] that does not borrow the display.
+    pub(crate) fn note_printer(&self) -> impl Fn(&str) + use<> {
+        let bar = self.bar.clone();
+        move |text| bar.suspend(|| output::note(text))
+    }
+
     /// Updates the bar for an event.
     pub(crate) fn event(&mut self, event: &RunEvent) {
         self.update(event, None);

@@ -28,6 +28,8 @@ pub enum AlertKind {
     CodeMismatch,
     /// The workers' query budgets do not cover a black-box run, or may not. It is only in the event log.
     QueryBudget,
+    /// A worker does not describe its data, and the coordinator cannot build the model without that.
+    ModelUnavailable,
 }
 
 impl AlertKind {
@@ -49,6 +51,7 @@ impl AlertKind {
             Self::WorkerMissing => "worker_missing",
             Self::CodeMismatch => "code_mismatch",
             Self::QueryBudget => "query_budget",
+            Self::ModelUnavailable => "model_unavailable",
         }
     }
 }

@@ -465,12 +465,15 @@ class Client:
     def _events(self, run: str, timeout: float | None) -> Generator[Event, None, None]:
         command, began = [find_binary("starling"), *self._command(["run", "watch"], {}, run)], time.monotonic()
         lines: queue.SimpleQueue[bytes] = queue.SimpleQueue()
-        with (
-            tempfile.TemporaryFile() as log,
-            subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log) as process,
-        ):
-            reader = threading.Thread(target=_forward_lines, args=(process.stdout, lines), daemon=True)
-            reader.start()
+        log: list[str] = []
+        pipe = subprocess.PIPE
+        with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe) as process:
+            readers = [
+                threading.Thread(target=_forward_lines, args=(process.stdout, lines), daemon=True),
+                threading.Thread(target=_collect_log, args=(process.stderr, log), daemon=True),
+            ]
+            for reader in readers:
+                reader.start()
             try:
                 while True:
                     if timeout is not None and time.monotonic() - began > timeout:
@@ -486,10 +489,10 @@ class Client:
                 code = process.wait()
             finally:
                 process.kill()
-                reader.join()
-            log.seek(0)
+                for reader in readers:
+                    reader.join()
             if code not in (0, EXHAUSTED):
-                raise command_error(code, log.read().decode(errors="replace"))
+                raise command_error(code, "".join(log))
 
 
 def run_binary(arguments: Sequence[str], *, quiet: bool = False) -> bytes:
@@ -513,6 +516,14 @@ def _forward_lines(source: IO[bytes], lines: queue.SimpleQueue[bytes]) -> None:
     for line in source:
         lines.put(line)
     lines.put(b"")
+
+
+def _collect_log(source: IO[bytes], log: list[str]) -> None:
+    """Keeps the log of `run watch`, and prints its warnings about the coordinator, such as a full disk."""
+    for line in source:
+        log.append(line.decode(errors="replace"))
+        if line.startswith(b"warning: the coordinator"):
+            print(log[-1], end="", file=sys.stderr)
 
 
 def _print_warning(event: Event, printed: set[str]) -> None:

@@ -41,7 +41,7 @@ pub async fn get(address: SocketAddr, path: &str) -> HttpResponse {
     send_request(address, "GET", path, &address.to_string()).await
 }
 
-/// Sends a request with the given method and `TestModelHost` header.
+/// Sends a request with the given method and `Host` header.
 pub async fn send_request(address: SocketAddr, method: &str, path: &str, host: &str) -> HttpResponse {
     let stream = TcpStream::connect(address).await.expect("the page is there");
     send_raw(stream, &format!("{method} {path} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\n\r\n")).await

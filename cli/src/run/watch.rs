@@ -2,12 +2,20 @@
 
 use super::follow::{LoggedEvent, RunNotice, follow, run_outcome};
 use crate::{
-    client::{OperatorConnection, RemoteArgs},
+    client::{CoordinatorTarget, OperatorConnection, RemoteArgs},
     exit::{CommandError, FailureCode},
     output,
     progress::ProgressDisplay,
 };
 use proto::{event::RunEvent, spec::RunSpec};
+use std::{convert::Infallible, time::Duration};
+use tokio::{sync::Notify, time::timeout};
+
+/// The time without events after which the run's status is requested. It doubles while the run stays quiet.
+const FIRST_STATUS_CHECK: Duration = Duration::from_secs(5);
+const MAX_STATUS_INTERVAL: Duration = Duration::from_mins(1);
+/// How the status of a run begins while the coordinator cannot write.
+const STORE_FAILURES: [&str; 2] = ["the coordinator's disk is full", "the coordinator's store failed"];
 
 /// Follows a run until it ends. Ctrl-C stops watching without affecting the run.
 pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(), CommandError> {
@@ -21,6 +29,7 @@ pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(
     if is_analysis {
         board.omit_routine_events();
     }
+    let (activity, warn) = (Notify::new(), board.note_printer());
     let mut show = |seen: RunNotice<'_>| match seen {
         RunNotice::Event(logged) if remote.json => output::line(logged.json()),
         RunNotice::Event(logged) => board.show(logged),
@@ -46,11 +55,13 @@ pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(
             seen,
             RunNotice::Event(LoggedEvent { event: Some(RunEvent::RoundCommitted { .. }), .. })
         );
+        activity.notify_one();
         show(seen)
     };
     let ended = tokio::select! {
         biased;
         ended = follow(&remote.target, &id, from, observe) => ended,
+        never = report_store_failures(&remote.target, &id, &activity, warn) => match never {},
         _ = tokio::signal::ctrl_c() => {
             let text = format!("no longer watching; run {id} continues (`starling run watch {id}`)");
             Err(CommandError::new(FailureCode::Interrupted, text))
@@ -72,6 +83,33 @@ pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(
         super::status::print_evaluation(&id, remote).await?;
     }
     Ok(())
+}
+
+/// Warns if a run is quiet because the coordinator cannot write. No event reports that, since events are stored first.
+async fn report_store_failures(
+    target: &CoordinatorTarget,
+    run: &str,
+    activity: &Notify,
+    warn: impl Fn(&str),
+) -> Infallible {
+    let (mut interval, mut has_warned) = (FIRST_STATUS_CHECK, false);
+    loop {
+        if timeout(interval, activity.notified()).await.is_ok() {
+            (interval, has_warned) = (FIRST_STATUS_CHECK, false);
+        } else if !has_warned {
+            interval = (interval * 2).min(MAX_STATUS_INTERVAL);
+            if let Some(reason) = store_failure(target, run).await {
+                warn(&format!("warning: {reason}"));
+                has_warned = true;
+            }
+        }
+    }
+}
+
+/// Returns the store failure that holds up a run. Connection errors are left to the event stream.
+async fn store_failure(target: &CoordinatorTarget, run: &str) -> Option<String> {
+    let reason = OperatorConnection::connect(target).await.ok()?.show(run).await.ok()?.summary?.reason;
+    STORE_FAILURES.iter().any(|failure| reason.starts_with(failure)).then_some(reason)
 }
 
 /// Like [`run_outcome`], for an analysis or a run without a committed round. Neither leaves a model from which

@@ -44,6 +44,7 @@ use crate::{
     store::{InitialModelError, ReleaseOutcome, RunRecord, begin_run, take_log_length},
 };
 use algorithms::MODEL;
+use futures::FutureExt;
 use proto::{
     current::{CoordinatorMessage, coordinator_message::Body},
     event::RunEvent,
@@ -54,7 +55,11 @@ use proto::{
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     ops::ControlFlow,
-    sync::Arc,
+    panic::AssertUnwindSafe,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -93,6 +98,7 @@ pub(crate) struct RunActor {
     /// The audit entry of the operator's command in progress, until it is written with the record.
     pub(super) pending_audit: Option<Box<AuditNote>>,
     commands: mpsc::Receiver<ActorCommand>,
+    has_panicked: Arc<AtomicBool>,
 }
 
 fn new_machine(record: &RunRecord, shared: &SharedRun) -> Result<RoundMachine, SpecError> {
@@ -133,6 +139,7 @@ impl RunActor {
             ending: None,
             reset: PendingReset::default(),
             pending_audit: None,
+            has_panicked: Arc::default(),
             parts,
             shared,
             machine,
@@ -152,12 +159,24 @@ impl RunActor {
             alerts: self.display.subscribe_to_alerts(),
             log: self.log.subscribe(),
             health: self.parts.health.clone(),
+            has_panicked: Arc::clone(&self.has_panicked),
         }
     }
 
     /// Runs until the coordinator stops. The actor of an ended run stays alive to answer late uploads and
     /// queries.
     pub(crate) async fn run(mut self) {
+        // After a panic the record in memory may be half updated, so it is never written, not even to fail the run.
+        if AssertUnwindSafe(Box::pin(self.serve())).catch_unwind().await.is_err() {
+            self.has_panicked.store(true, Ordering::Release);
+            tracing::error!(
+                run = self.shared.id,
+                "the run's task panicked; restart the coordinator to continue it"
+            );
+        }
+    }
+
+    async fn serve(&mut self) {
         if self.record.has_ended() {
             self.machine.set_ended(status::outcome_from_state(&self.record.state));
         } else {
@@ -535,7 +554,9 @@ impl RunActor {
         if !self.machine.members().is_empty() {
             return false;
         }
-        let Some(record) = schema_negotiation::fresh_record(&self.parts, &self.record).await else {
+        let fresh = schema_negotiation::fresh_record(&self.parts, &self.shared, &self.record).await;
+        self.alerts.model = fresh.as_ref().and_then(|fresh| fresh.as_ref().err().cloned());
+        let Some(Ok(record)) = fresh else {
             return false;
         };
         let reloaded = self.reload(record);

@@ -46,6 +46,8 @@ pub(super) struct AlertSources<'a> {
 pub(super) struct AlertBoard {
     /// Workers that have declined a round and have neither reconnected nor had an update accepted since.
     declined: BTreeMap<String, RunAlert>,
+    /// Why the coordinator could not build the initial model.
+    pub(super) model: Option<RunAlert>,
     /// The gaps in the latest central evaluation.
     pub(super) central: Option<RunAlert>,
     /// The gaps in the latest federated evaluation.
@@ -131,6 +133,10 @@ impl AlertBoard {
         let mut disconnected = missing_alerts(sources.machine, sources.hides_cohort, LISTED);
         disconnected.retain(|alert| !(sources.has_session)(&alert.worker));
         self.current = [
+            limited(
+                AlertKind::ModelUnavailable,
+                self.model.iter().filter(|_| !sources.record.has_model()).cloned(),
+            ),
             limited(AlertKind::WorkerExcluded, self.excluded_workers(sources)),
             disconnected,
             limited(AlertKind::WorkerBusy, busy_workers(sources)),
@@ -272,16 +278,17 @@ fn limited(kind: AlertKind, mut alerts: impl Iterator<Item = RunAlert>) -> Vec<R
     listed
 }
 
-/// Adds the busy and excluded workers to the one-line `reason` of a run's summary.
+/// Adds a missing model, and the busy and excluded workers, to the one-line `reason` of a run's summary.
 pub(super) fn extend_reason(reason: String, alerts: &[RunAlert]) -> String {
-    let busy = alerts.iter().find(|alert| alert.is(AlertKind::WorkerBusy)).map(|alert| alert.detail.clone());
+    let [model, busy] = [AlertKind::ModelUnavailable, AlertKind::WorkerBusy]
+        .map(|kind| alerts.iter().find(|alert| alert.is(kind)).map(|alert| alert.detail.clone()));
     let excluded: Vec<&str> = alerts
         .iter()
         .filter(|alert| alert.is(AlertKind::WorkerExcluded))
         .map(|alert| if alert.worker.is_empty() { "and others" } else { alert.worker.as_str() })
         .collect();
     let excluded = (!excluded.is_empty()).then(|| format!("shut out: {}", excluded.join(", ")));
-    let parts = [Some(reason).filter(|reason| !reason.is_empty()), busy, excluded];
+    let parts = [model, Some(reason).filter(|reason| !reason.is_empty()), busy, excluded];
     parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 

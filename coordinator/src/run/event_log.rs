@@ -68,8 +68,25 @@ impl EventLog {
 
     /// Notifies readers of new events, once all of them are written.
     pub(super) fn announce(&mut self, has_ended: bool) {
-        if std::mem::take(&mut self.is_stale) && self.unwritten.is_empty() {
+        if self.unwritten.is_empty() && std::mem::take(&mut self.is_stale) {
             self.newest.send_replace((self.next_sequence, has_ended));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn readers_are_notified_of_events_that_were_written_late() {
+        let mut log = EventLog::new(0, false);
+        let reader = log.subscribe();
+        log.push(RunEvent::Cancelled {}, 0);
+        log.announce(true);
+        assert_eq!(*reader.borrow(), (0, false));
+        log.take_unwritten();
+        log.announce(true);
+        assert_eq!(*reader.borrow(), (1, true));
     }
 }

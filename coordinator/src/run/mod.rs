@@ -93,7 +93,9 @@ use proto::{
         RunSpec, SpecError,
         plan::{RunPlan, Target},
     },
-    v1::{Chunk, Introduction, OfferAnswer, Progress, RunAlert, RunDetail, RunSignature, RunSummary},
+    v1::{
+        Chunk, Introduction, OfferAnswer, Progress, RunAlert, RunDetail, RunSignature, RunState, RunSummary,
+    },
 };
 use resume::ResumeError;
 use secure::CurrentMaskingGroup;
@@ -524,6 +526,7 @@ pub(crate) struct RunHandle {
     /// The sequence number after the newest event, and whether the run has ended.
     pub(crate) log: watch::Receiver<(u64, bool)>,
     health: crate::health::Health,
+    has_panicked: Arc<AtomicBool>,
 }
 
 impl RunHandle {
@@ -532,9 +535,23 @@ impl RunHandle {
         self.explain(self.summary.borrow().clone())
     }
 
-    /// Adds a wait for the store to a summary of this run.
+    /// Adds a wait for the store, or for a restart after a panic, to a summary of this run.
     pub(crate) fn explain(&self, summary: RunSummary) -> RunSummary {
-        self.shared.store_wait.explain(summary, &self.health)
+        match self.crash_reason().filter(|_| !self.has_ended()) {
+            Some(reason) => RunSummary { state: RunState::Waiting.into(), reason, ..summary },
+            None => self.shared.store_wait.explain(summary, &self.health),
+        }
+    }
+
+    /// Returns the explanation for operators if the run's task has panicked.
+    pub(crate) fn crash_reason(&self) -> Option<String> {
+        self.has_panicked.load(Ordering::Acquire).then(|| {
+            format!(
+                "an internal error stopped run `{}`; restart the coordinator to continue from the last committed round, \
+                 and report the panic in its log as a bug",
+                self.shared.id
+            )
+        })
     }
 
     /// Returns whether the run has ended.
@@ -542,7 +559,7 @@ impl RunHandle {
         self.log.borrow().1
     }
 
-    /// Sends a command. Returns false if the run's task has exited because the coordinator is stopping.
+    /// Sends a command. Returns false if the run's task has exited, for example because the coordinator is stopping.
     pub(crate) async fn send(&self, command: ActorCommand) -> bool {
         self.commands.send(command).await.is_ok()
     }

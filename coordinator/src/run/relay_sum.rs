@@ -102,6 +102,7 @@ impl RunHandle {
         let summary = watch::channel(RunSummary::default()).1;
         let alerts = watch::channel(Vec::new()).1;
         let log = watch::channel((0, false)).1;
-        Ok((Self { shared, commands, summary, alerts, log, health: crate::health::Health::new() }, received))
+        let health = crate::health::Health::new();
+        Ok((Self { shared, commands, summary, alerts, log, health, has_panicked: Arc::default() }, received))
     }
 }

@@ -1,6 +1,6 @@
 //! Schema negotiation for data that only workers know: decides which runs need it, and merges the answers.
 
-use super::RunContext;
+use super::{RunContext, SharedRun, persistence::retry_on_full_disk};
 use crate::{
     memory,
     store::{InitialModelError, RunRecord, StoredRunState, begin_analysis, begin_run},
@@ -23,8 +23,12 @@ use std::{collections::BTreeMap, sync::Arc};
 
 /// Returns a new record for a run that has not started, or `None` if the record stays. The new record has no
 /// model if all workers with the data can describe it. If one cannot, the model is built from the
-/// coordinator's view of the data.
-pub(super) async fn fresh_record(parts: &RunContext, record: &RunRecord) -> Option<RunRecord> {
+/// coordinator's view of the data, or an alert explains why that failed.
+pub(super) async fn fresh_record(
+    parts: &RunContext,
+    shared: &SharedRun,
+    record: &RunRecord,
+) -> Option<Result<RunRecord, RunAlert>> {
     let RunRecord { spec, state, round, is_given, number, .. } = record;
     let is_new = *state == StoredRunState::Active {} && *round == 0;
     if !is_new || *is_given || !spec.asks_for_schema() || spec.pipeline().is_analysis() {
@@ -34,14 +38,15 @@ pub(super) async fn fresh_record(parts: &RunContext, record: &RunRecord) -> Opti
         (Some(true), true) => {
             let history = record.history.clone();
             let signature = record.signature.clone();
-            Some(RunRecord { history, signature, ..RunRecord::accepted(*number, spec.clone()) })
+            Some(Ok(RunRecord { history, signature, ..RunRecord::accepted(*number, spec.clone()) }))
         }
-        (Some(false), false) => with_model(parts, record.clone())
-            .await
-            .inspect_err(|why| {
-                tracing::warn!(run = record.id, why, "only workers that describe their data can take part");
-            })
-            .ok(),
+        (Some(false), false) => {
+            let built = retry_on_full_disk(parts, shared, || with_model(parts, record.clone())).await?;
+            Some(built.map_err(|why| {
+                let detail = format!("only workers that describe their data can take part, because {why}");
+                RunAlert::new(AlertKind::ModelUnavailable, "", detail, "")
+            }))
+        }
         _ => None,
     }
 }

@@ -1,6 +1,6 @@
 //! Deletes runs that have ended, at an operator's request or when their retention period is over.
 
-use super::{CoordinatorService, blocking, draining, run_by_id, submit::store_failed};
+use super::{CoordinatorService, blocking, run_by_id, submit::store_failed};
 use crate::{
     Clock,
     access::{
@@ -134,7 +134,7 @@ async fn delete_rows(run: &RunHandle, note: AuditNote) -> Result<(), Status> {
     super::store_wait::check_not_waiting(run)?;
     for _ in 0..COMMIT_POLLS {
         let request = |reply| ActorCommand::Delete(DeletionRequest { note: note.clone(), reply });
-        match run.ask(request).await.ok_or_else(draining)? {
+        match run.ask(request).await.ok_or_else(|| super::store_wait::no_reply(run))? {
             Ok(()) => return Ok(()),
             Err(DeletionError::Committing) => tokio::time::sleep(COMMIT_POLL).await,
             Err(DeletionError::Store(error)) => return Err(ErrorCode::Store.status(error)),

@@ -456,6 +456,9 @@ async fn follow(
             }
         }
         if ended || log.changed().await.is_err() {
+            if let Some(reason) = run.crash_reason().filter(|_| !ended) {
+                let _ = sender.send(Err(ErrorCode::State.status(reason))).await;
+            }
             return;
         }
     }

@@ -1,4 +1,4 @@
-//! Answers operators while a run's actor cannot, because it waits for the store.
+//! Answers operators while a run's actor cannot, because it waits for the store or has panicked.
 
 use super::draining;
 use crate::{
@@ -17,10 +17,15 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Returns a run's full status. If the actor is blocked, the cohort and the approvals are left out.
 pub(super) async fn show_run(store: &Arc<Store>, run: RunHandle) -> Result<RunDetail, Status> {
-    let mut detail = tokio::select! {
+    let reply = tokio::select! {
         biased;
-        detail = run.ask(|reply| ActorCommand::Show { reply }) => detail.ok_or_else(draining)?,
-        _ = run.shared.store_wait.lasts(SHOW_TIMEOUT) => {
+        detail = run.ask(|reply| ActorCommand::Show { reply }) => Ok(detail),
+        reason = run.shared.store_wait.lasts(SHOW_TIMEOUT) => Err(reason),
+    };
+    let mut detail = match reply {
+        Ok(Some(detail)) => detail,
+        Ok(None) if run.crash_reason().is_none() => return Err(draining()),
+        _ => {
             let (store, run) = (Arc::clone(store), run.clone());
             let read = tokio::task::spawn_blocking(move || stored_detail(&store, &run)).await;
             read.map_err(|error| ErrorCode::Store.status(error.to_string()))?
@@ -55,12 +60,17 @@ pub(super) async fn command_run<T>(
 ) -> Result<T, Status> {
     tokio::select! {
         biased;
-        reply = run.ask(command) => reply.ok_or_else(draining),
+        reply = run.ask(command) => reply.ok_or_else(|| no_reply(run)),
         reason = run.shared.store_wait.lasts(COMMAND_TIMEOUT) => Err(ErrorCode::Store.status(format!(
             "run `{}` has not performed the command yet, and may do so when it resumes: {reason}",
             run.shared.id
         ))),
     }
+}
+
+/// Explains why a run's actor has exited without a reply.
+pub(super) fn no_reply(run: &RunHandle) -> Status {
+    run.crash_reason().map_or_else(draining, |reason| ErrorCode::State.status(reason))
 }
 
 /// Rejects a command for ended runs if the run waits for the store. Asking its actor would hold up all deletions.

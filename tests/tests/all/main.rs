@@ -25,6 +25,7 @@ mod relay;
 mod relay_fencing;
 mod revoked_peers;
 mod run_alerts;
+mod run_panic;
 mod selection;
 mod simulate;
 mod simulated_pipelines;

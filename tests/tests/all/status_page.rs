@@ -193,7 +193,7 @@ async fn missing_pages_and_forbidden_requests_get_error_responses() {
     for path in ["/?page=0", "/?page=999999999", "/?page=x", "/workers?page=18446744073709551615"] {
         assert_eq!(get(page, path).await.status, 200, "{path}");
     }
-    // Reject foreign `TestModelHost` headers, which a DNS rebinding attack would send.
+    // Reject foreign `Host` headers, which a DNS rebinding attack would send.
     for host in ["evil.example", "evil.example:8080", ""] {
         assert_eq!(send_request(page, "GET", "/", host).await.status, 421, "{host}");
     }

@@ -1,0 +1,108 @@
+"""A federation whose logs cannot be written, and whose coordinator runs out of disk space during a run."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from federation import PATIENCE, Processes, free_addresses, wait_until
+from harness.settings import write_toml
+
+DATA = {"digits": {"kind": "digits", "train": 60, "test": 20}}
+RUN = {
+    "name": "r",
+    "rounds": 2,
+    "model": {"kind": "linear"},
+    "data": {"name": "digits"},
+    "cohort": {"min_workers": 3},
+    "secure": {},
+}
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    """A tmpfs in the mount namespace of a child process, which ends when its input is closed."""
+    point = tmp_path / "disk"
+    point.mkdir()
+    command = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=16m tmpfs "$0" && echo && exec cat', point]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as owner:
+        if not owner.stdout.readline():
+            pytest.skip("needs user namespaces")
+        yield Path(f"/proc/{owner.pid}/root{point}")
+
+
+@pytest.fixture
+def processes(program, tmp_path):
+    with Processes(tmp_path, program) as processes:
+        processes.environment["STARLING_COORDINATOR"] = f"http://{free_addresses(1)[0]}"
+        yield processes
+
+
+def start_without_log(processes, name, role, config, *flags):
+    file = write_toml(processes.folder / f"{name}.toml", config)
+    processes.start(name, "sh", "-c", 'exec starling "$@" 2> /dev/full', "sh", role, "--config", file, *flags)
+
+
+def start_coordinator(processes, disk, data):
+    listen = processes.environment["STARLING_COORDINATOR"].removeprefix("http://")
+    config = {"listen": listen, "plaintext": True, "data_dir": disk / "data", "data": data}
+    address = processes.folder / "address"
+    address.unlink(missing_ok=True)
+    start_without_log(processes, "coordinator", "coordinator", config, "--address-file", address)
+    wait_until(lambda: address.exists() or processes.has_exited("coordinator"), "the coordinator")
+
+
+def start_workers(processes):
+    secure = {"secret": processes.run("starling", "worker", "secret").strip()}
+    common = {"coordinator": processes.environment["STARLING_COORDINATOR"], "data": DATA, "secure": secure}
+    for name in "abc":
+        start_without_log(processes, name, "worker", {"name": name, "state_dir": name, **common})
+
+
+def submit(processes, *flags):
+    processes.run("starling", "run", "submit", write_toml(processes.folder / "run.toml", RUN), *flags)
+
+
+def show(processes, run):
+    return json.loads(processes.run("starling", "run", "show", run, "--json"))
+
+
+def fill(disk):
+    with pytest.raises(OSError, match="No space"):
+        (disk / "filler").write_bytes(bytes(16 << 20))
+
+
+def check_warning_and_recovery(processes, disk):
+    watchers = {
+        "command": processes.start("command", "starling", "run", "watch", "r-1"),
+        "client": processes.start("client", sys.executable, "-c", "import starling; starling.Client().watch('r-1')"),
+    }
+    for name in watchers:
+        processes.wait_for("warning: the coordinator's disk is full", name)
+    (disk / "filler").unlink()
+    assert [watcher.wait(PATIENCE) for watcher in watchers.values()] == [0, 0]
+    submit(processes, "--watch")
+    assert show(processes, "r-1")["model_digest"] == show(processes, "r-2")["model_digest"] != ""
+
+
+def test_a_masked_round_reports_a_full_disk_and_resumes(processes, small_disk):
+    start_coordinator(processes, small_disk, DATA)
+    submit(processes)
+    fill(small_disk)
+    start_workers(processes)
+    check_warning_and_recovery(processes, small_disk)
+
+
+def test_a_run_says_why_its_model_cannot_be_built_and_resumes(processes, small_disk):
+    start_coordinator(processes, small_disk, {})
+    submit(processes)
+    start_workers(processes)
+    wait_until(lambda: show(processes, "r-1").get("alerts"), "an alert")
+    assert "does not know the data set `digits`" in show(processes, "r-1")["reason"]
+    processes.kill("coordinator")
+    fill(small_disk)
+    start_coordinator(processes, small_disk, DATA)
+    check_warning_and_recovery(processes, small_disk)
+    assert not show(processes, "r-1").get("alerts")
