@@ -104,7 +104,7 @@ class Coordinator:
             lines.extend(new)
             return has_exited or any(line.get("event") in until for line in new)
 
-        wait_until(is_over, log.read_text)
+        wait_until(is_over, lambda: f"the end of the run, whose log ends with:\n{log.read_text()[-2000:]}")
         if not lines:
             return Outcome(error=log.read_text())
         name = lines[0]["id"]
