@@ -159,10 +159,20 @@ fn show(
         })
         .collect();
     let heading = ["round", "members", "train loss", "accuracy", "distance", "predicted", "mass", "seconds"];
-    output::line(format!("\n{} (as {} saw it)\n", table::table(&heading, &rows), name(0)))?;
+    output::line(format!(
+        "\nThe last rounds of {}, evaluated on its share of the held-out data:\n{}\n",
+        name(0),
+        table::table(&heading, &rows)
+    ))?;
     let path = |name: &str| folder.path(name).display().to_string();
     let pairs = [
-        ("accuracy", format!("{} (consensus model)", table::or_dash(trained.accuracy, table::percent))),
+        (
+            "accuracy",
+            format!(
+                "{} (consensus model, on all held-out data)",
+                table::or_dash(trained.accuracy, table::percent)
+            ),
+        ),
         ("loss", table::or_dash(trained.loss, |loss| format!("{loss:.4}"))),
         ("time", format!("{:.1} s", trained.seconds)),
         ("traffic", format!("{} sent by {}", table::bytes(sent), name(0))),
