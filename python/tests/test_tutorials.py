@@ -16,6 +16,7 @@ from urllib.parse import unquote
 import pytest
 
 from federation import PATIENCE, Processes, free_addresses
+from harness.settings import privacy, write_toml
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -210,3 +211,37 @@ def test_a_search_for_a_standard_term_finds_it_in_the_index(term):
 
 def test_no_benchmark_is_marked_as_unreliable():
     assert not re.search(r"\bbusy\b|not measured", (DOCS / "reference/benchmarks.md").read_text(), re.IGNORECASE)
+
+
+def pages_matching(pattern):
+    return [page.relative_to(ROOT).as_posix() for page in PAGES if re.search(pattern, page.read_text())]
+
+
+def test_only_the_upgrade_page_names_older_releases():
+    assert pages_matching("0cf2663|8af0c3c3|e83ad368") == ["docs/upgrading.md"]
+
+
+def test_no_page_installs_the_unpublished_package_by_name():
+    assert pages_matching(r"pip install \W?starling-fl") == []
+
+
+def test_there_is_one_procedure_for_restoring_a_worker():
+    assert pages_matching(r"# Restoring a worker") == ["docs/guides/operations.md"]
+    linking = pages_matching(r"operations\.md#restoring-a-worker")
+    assert {"docs/concepts/fault-tolerance.md", "docs/guides/troubleshooting.md"} <= set(linking)
+
+
+def test_the_fuzzing_figure_counts_every_target():
+    targets = len(list((ROOT / "tests/fuzz/fuzz_targets").glob("*.rs")))
+    assert pages_matching(rf"Fuzzing of \d+ of the {targets} decoders") == ["docs/reference/benchmarks.md"]
+
+
+def test_the_defences_against_another_site_can_be_combined(program, tmp_path):
+    (row,) = re.findall(r"\| Another site \|.*", (DOCS / "concepts/privacy.md").read_text())
+    *mechanisms, section = re.findall(r"`(.+?)`", row)
+    assert mechanisms and section == "[combiner]"
+    run = {"name": "r", "rounds": 2, "model.kind": "linear", "data.name": "digits", "combiner.kind": "median"}
+    with Processes(tmp_path, program) as processes:
+        for mechanism in mechanisms:
+            file = write_toml(tmp_path / "run.toml", {**run, "local.steps": 1, "privacy": privacy(mechanism)})
+            processes.run("starling", "run", "check", file)
