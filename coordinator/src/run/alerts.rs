@@ -24,7 +24,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The most alerts of one kind that are listed. One more alert counts the rest.
 const LISTED: usize = 20;
 /// The words with which workers of every release report lost client state.
-const LOST_STATE: &str = "client state is lost";
+pub(super) const LOST_STATE: &str = "client state is lost";
+/// The words with which a worker reports that it has no space for its disclosure record.
+const FULL_DISK: &str = "its disk is full";
 
 /// The parts of a run from which its alerts are derived.
 pub(super) struct AlertSources<'a> {
@@ -222,6 +224,9 @@ fn decline_alert(run: &SharedRun, worker: &str, detail: &str) -> RunAlert {
     if !detail.starts_with(LOST_STATE) {
         let remedy = if SIGNATURE_ADVICE.iter().any(|advice| detail.contains(advice)) {
             "it rejoins after `starling run sign`; if the run has failed by then, also use `starling run resume`"
+        } else if detail.ends_with(FULL_DISK) || crate::disk::is_full(detail) {
+            "its owner must free disk space and restart the worker; if the run has stopped by then, also use `starling run \
+             resume`"
         } else if run.spec.pipeline().is_analysis() {
             "this concerns only this run, and the worker still serves others; fix the cause in the run file or at the site"
         } else {

@@ -10,6 +10,7 @@ use super::{
     csv_headers::HeaderConflict,
     key_exchange::key_exchange_timeout_ms,
     messages,
+    reset::is_outdated_decline,
 };
 use crate::machine::{Event, MachineTimer, RunPhase, query_coverage::RemainingRounds};
 use proto::{
@@ -44,6 +45,9 @@ impl RunActor {
             }
             Event::Declined { worker, round: 0, reason: DeclineReason::Secure, detail } => {
                 !self.dismiss(worker, Some(detail.clone())).await
+            }
+            Event::Declined { worker, reason: DeclineReason::State, detail, .. } => {
+                !is_outdated_decline(&self.record, worker, detail)
             }
             _ => true,
         };

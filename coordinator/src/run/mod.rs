@@ -30,6 +30,7 @@ mod ending;
 mod evaluation;
 mod event_log;
 pub(crate) mod final_model;
+mod handle;
 mod joining;
 mod key_exchange;
 pub(crate) mod masked;
@@ -63,6 +64,7 @@ pub(crate) use deletion::{DeletionError, DeletionRequest};
 pub(crate) use eligibility::{
     Ineligibility, check_eligibility, check_model_offer, check_offers, check_relay, has_data_or_model,
 };
+pub(crate) use handle::RunHandle;
 pub(crate) use privacy_policy::payment;
 pub(crate) use registry::RunRegistry;
 pub(crate) use reset::check_reset;
@@ -93,9 +95,7 @@ use proto::{
         RunSpec, SpecError,
         plan::{RunPlan, Target},
     },
-    v1::{
-        Chunk, Introduction, OfferAnswer, Progress, RunAlert, RunDetail, RunSignature, RunState, RunSummary,
-    },
+    v1::{Chunk, Introduction, OfferAnswer, Progress, RunDetail, RunSignature, RunSummary},
 };
 use resume::ResumeError;
 use secure::CurrentMaskingGroup;
@@ -109,7 +109,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 /// The capacity of a run's command queue. Senders wait when it is full.
 const QUEUE: usize = 1_024;
@@ -513,94 +513,5 @@ impl<'a> WaiterGuard<'a> {
 impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// The handle through which services reach a run.
-#[derive(Debug, Clone)]
-pub(crate) struct RunHandle {
-    pub(crate) shared: Arc<SharedRun>,
-    commands: mpsc::Sender<ActorCommand>,
-    pub(crate) summary: watch::Receiver<RunSummary>,
-    pub(crate) alerts: watch::Receiver<Vec<RunAlert>>,
-    /// The sequence number after the newest event, and whether the run has ended.
-    pub(crate) log: watch::Receiver<(u64, bool)>,
-    health: crate::health::Health,
-    has_panicked: Arc<AtomicBool>,
-}
-
-impl RunHandle {
-    /// Returns the summary for operators, which includes a wait for the store.
-    pub(crate) fn status(&self) -> RunSummary {
-        self.explain(self.summary.borrow().clone())
-    }
-
-    /// Adds a wait for the store, or for a restart after a panic, to a summary of this run.
-    pub(crate) fn explain(&self, summary: RunSummary) -> RunSummary {
-        match self.crash_reason().filter(|_| !self.has_ended()) {
-            Some(reason) => RunSummary { state: RunState::Waiting.into(), reason, ..summary },
-            None => self.shared.store_wait.explain(summary, &self.health),
-        }
-    }
-
-    /// Returns the explanation for operators if the run's task has panicked.
-    pub(crate) fn crash_reason(&self) -> Option<String> {
-        self.has_panicked.load(Ordering::Acquire).then(|| {
-            format!(
-                "an internal error stopped run `{}`; restart the coordinator to continue from the last committed round, \
-                 and report the panic in its log as a bug",
-                self.shared.id
-            )
-        })
-    }
-
-    /// Returns whether the run has ended.
-    pub(crate) fn has_ended(&self) -> bool {
-        self.log.borrow().1
-    }
-
-    /// Sends a command. Returns false if the run's task has exited, for example because the coordinator is stopping.
-    pub(crate) async fn send(&self, command: ActorCommand) -> bool {
-        self.commands.send(command).await.is_ok()
-    }
-
-    /// Sends a command from a blocking thread, waiting for room so that it is not dropped under load.
-    pub(crate) fn send_blocking(&self, command: ActorCommand) {
-        if self.commands.blocking_send(command).is_err() {
-            tracing::warn!(run = self.shared.id, "dropped a command because the coordinator is stopping");
-        }
-    }
-
-    /// Sends a command without waiting, and drops it if the queue is full.
-    pub(crate) fn try_send(&self, command: ActorCommand) {
-        if let Err(error) = self.commands.try_send(command) {
-            tracing::warn!(run = self.shared.id, %error, "a command was dropped");
-        }
-    }
-
-    /// Sends a request on a best-effort basis. Returns `None` if the queue is full or the reply times out.
-    pub(crate) async fn ask_if_idle<T>(
-        &self,
-        timeout: Duration,
-        command: impl FnOnce(oneshot::Sender<T>) -> ActorCommand,
-    ) -> Option<T> {
-        let (reply, answer) = oneshot::channel();
-        self.commands.try_send(command(reply)).ok()?;
-        tokio::time::timeout(timeout, answer).await.ok()?.ok()
-    }
-
-    /// Sends a request and waits for the reply.
-    pub(crate) async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> ActorCommand) -> Option<T> {
-        let (reply, answer) = oneshot::channel();
-        let command = command(reply);
-        if matches!(command, ActorCommand::Control { command: machine::OperatorCommand::Cancel, .. }) {
-            // The queue of a blocked actor may be full. A task delivers the command even if the caller disconnects.
-            let commands = self.commands.clone();
-            self.shared.store_wait.cancellation.cancel();
-            tokio::spawn(async move { commands.send(command).await.is_ok() });
-        } else {
-            self.commands.send(command).await.ok()?;
-        }
-        answer.await.ok()
     }
 }

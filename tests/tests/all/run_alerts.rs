@@ -3,7 +3,7 @@
 use proto::{
     alert::AlertKind,
     event::RunEvent,
-    v1::{RunAlert, RunCommand, RunState},
+    v1::{Decline, DeclineReason, RunAlert, RunCommand, RunState, worker_message::Body},
 };
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
@@ -71,8 +71,35 @@ async fn a_worker_that_lost_its_state_is_shut_out_until_the_remedy_is_applied() 
     let resumed = federation.operator.reset_states(&run).await.committed;
     let is_back = |event: &RunEvent| matches!(event, RunEvent::RoundCommitted { round, participants: 2, .. } if *round >= resumed);
     let events = federation.operator.watch(&run, is_back).await;
-    assert_eq!(alerts_in(&events).len(), 1, "a lasting condition is logged once");
+    assert_eq!(alerts_in(&events).len(), 1, "a lasting condition is logged once: {events:?}");
     wait_until_no_alert(&mut federation, &run).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_report_of_lost_state_that_arrives_after_the_reset_is_ignored() {
+    let mut federation = TestFederation::start().await;
+    let mut worker = ScriptedWorker::join(federation.coordinator.address, "a").await;
+    let run =
+        federation.operator.submit(&format!("name='r'\nrounds=9\n{FLAT}algorithm={{kind='ditto'}}")).await;
+    worker.complete_round().await;
+    let round = worker.assignment().await.round;
+    federation.operator.control(&run, RunCommand::Pause).await;
+    federation.operator.reset_states(&run).await;
+    let opened = std::cell::Cell::new(0);
+    let is_reopened = |event: &RunEvent| {
+        opened.set(opened.get() + usize::from(matches!(event, RunEvent::RoundOpened { .. })));
+        opened.get() == 3
+    };
+    federation.operator.watch(&run, is_reopened).await;
+    // The messages of a session stay in order, so the second one shows that the first was handled.
+    for detail in ["client state is lost. The coordinator last accepted round 0", "another cause"] {
+        let reason = DeclineReason::State.into();
+        let decline =
+            Decline { run: run.clone(), round, reason, detail: detail.into(), ..Decline::default() };
+        worker.send_message(Body::Decline(decline)).await;
+    }
+    let alert = logged_alert(&mut federation, &run, AlertKind::WorkerExcluded).await;
+    assert!(alert.detail.contains("another cause"), "{alert:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -395,7 +395,9 @@ impl JobPermit {
         self.write(disclosure, contents).map(|()| Checked(payload)).map_err(|error| {
             let folder = self.config.state_dir.display();
             tracing::error!(%error, "cannot write the disclosure record in {folder}; nothing is sent until it can");
-            JobError::Declined(DeclineReason::State, "this worker cannot write its disclosure record".to_owned())
+            let is_full = platform::fs::mentions_lack_of_space(&error.to_string());
+            let cause = if is_full { ", because its disk is full" } else { "" };
+            JobError::Declined(DeclineReason::State, format!("this worker cannot write its disclosure record{cause}"))
         })
     }
 
