@@ -24,6 +24,7 @@ from typing import Any
 from starling.channel import SOCKET as SOCKET
 from starling.channel import inherited_socket, start_connected
 from starling.errors import ErrorLog, ExitError, summarise
+from starling.lossy_log import lossy_stderr
 from starling.model import Model
 from starling.results import MetricsFollower, OnRound, Round, RoundCallbacks, read_rounds
 from starling.settings import RunSettings, run_file
@@ -117,7 +118,8 @@ def work(model: Model, *, command: Sequence[str] = ("starling", "worker"), **fla
         >>> starling.work(model, name="site-3", coordinator="https://fl.example.org:7077")  # doctest: +SKIP
     """
     try:
-        _serve_model(model, command, flags, ErrorLog())
+        with lossy_stderr():
+            _serve_model(model, command, flags, ErrorLog())
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
 

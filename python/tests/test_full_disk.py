@@ -1,6 +1,7 @@
-"""A federation whose logs cannot be written, and whose coordinator runs out of disk space during a run."""
+"""Federations whose logs cannot be written, and whose coordinator or worker runs out of disk space."""
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -8,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from federation import PATIENCE, Processes, free_addresses, wait_until
-from harness.settings import write_toml
+from harness.settings import merged, write_toml
 
 DATA = {"digits": {"kind": "digits", "train": 60, "test": 20}}
 RUN = {
@@ -61,8 +62,8 @@ def start_workers(processes):
         start_without_log(processes, name, "worker", {"name": name, "state_dir": name, **common})
 
 
-def submit(processes, *flags):
-    processes.run("starling", "run", "submit", write_toml(processes.folder / "run.toml", RUN), *flags)
+def submit(processes, *flags, run=RUN):
+    processes.run("starling", "run", "submit", write_toml(processes.folder / "run.toml", run), *flags)
 
 
 def show(processes, run):
@@ -106,3 +107,46 @@ def test_a_run_says_why_its_model_cannot_be_built_and_resumes(processes, small_d
     start_coordinator(processes, small_disk, DATA)
     check_warning_and_recovery(processes, small_disk)
     assert not show(processes, "r-1").get("alerts")
+
+
+def test_the_alert_about_a_worker_names_its_full_disk(processes, small_disk):
+    start_coordinator(processes, processes.folder, DATA)
+    url = processes.environment["STARLING_COORDINATOR"]
+    start_without_log(
+        processes, "a", "worker", {"name": "a", "state_dir": small_disk / "a", "coordinator": url, "data": DATA}
+    )
+    wait_until(lambda: processes.run("starling", "worker", "list", "--json"), "the worker")
+    fill(small_disk)
+    submit(processes, run=merged(RUN, {"secure": None, "cohort": None}))
+    wait_until(lambda: show(processes, "r-1").get("alerts"), "an alert")
+    alert = show(processes, "r-1")["alerts"][0]
+    assert "its disk is full" in alert["detail"] and "free disk space and restart" in alert["remedy"]
+    (small_disk / "filler").unlink()
+    processes.restart("a")
+    processes.run("starling", "run", "watch", "r-1")
+
+
+LOGGING_MODEL = """
+import os, sys
+import starling
+from starling.numpy import NumPy
+from test_numpy import Mean
+
+class Logging(Mean):
+    def fit(self, *arguments):
+        print("training", file=sys.stderr)
+        return super().fit(*arguments)
+
+os.dup2(os.open("/dev/full", os.O_WRONLY), 2)
+model = NumPy(lambda options: Logging(0, options))
+starling.work(model, name="a", coordinator=os.environ["STARLING_COORDINATOR"])
+"""
+
+
+def test_a_python_worker_trains_without_a_log(processes):
+    start_coordinator(processes, processes.folder, {})
+    path = os.pathsep.join([str(Path(__file__).parent), os.environ["PYTHONPATH"]])
+    processes.start("a", sys.executable, "-c", LOGGING_MODEL, PYTHONPATH=path)
+    submit(processes, run={"name": "r", "rounds": 2, "model": {"kind": "custom", "name": "mean"}})
+    wait_until(lambda: processes.has_exited("a") or show(processes, "r-1")["state"] == "finished", "the run")
+    assert not processes.has_exited("a")

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from types import SimpleNamespace
 from typing import Any, NoReturn, TypeVar
 
+from starling.lossy_log import lossy_stderr
 from starling.rule.compiler import LIVE, Rule, source_digest
 from starling.rule.formula import RuleError
 from starling.rule.noise import IN_LIVE_STEP
@@ -149,5 +150,6 @@ def main(rule: Any) -> int:
         print("`serve` must be started by a coordinator; add [algorithms.NAME] to its configuration", file=sys.stderr)
         return 2
     os.dup2(2, 1)  # Keeps the rule's output out of the results of `simulate --json`.
-    serve(rule, connection)
+    with lossy_stderr():
+        serve(rule, connection)
     return 0

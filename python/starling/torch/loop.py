@@ -13,6 +13,7 @@ from typing import Any
 
 from starling.errors import ExitError
 from starling.launcher import BinaryProcess
+from starling.lossy_log import lossy_stderr
 from starling.model import Unsupported
 from starling.settings import RunSettings, run_file
 from starling.torch.custom_loop import Own
@@ -122,7 +123,7 @@ def _run_leader(
     final, has_trained = FinalModelFile(command, flags, folder), False
     binary = BinaryProcess(command, final.flags)
     try:
-        with binary:
+        with lossy_stderr(), binary:
             _unfinished = binary, own
             responder = Responder(own, binary.connection, is_child=binary.is_parent)
             while True:
