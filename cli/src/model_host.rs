@@ -111,7 +111,7 @@ impl EngineHost {
         };
         Err(format!(
             "the coordinator does not know the data set `{name}`; known: {known}. {advice} [data.{name}] (with a \
-             held-out set) or [shapes.{name}] (the shape of an input only) to its configuration"
+             held-out set) or [shapes.{name}] (the shape of an input only) to the coordinator's configuration, and restart it"
         ))
     }
 

@@ -143,3 +143,17 @@ def test_a_correct_model_may_keep_its_estimator(on_path, score, extra_calls):
 def test_a_model_of_one_site_is_not_asked_for_a_partition(on_path):
     with pytest.raises(starling.ExitError, match="`node_config`"):
         starling.simulate(NumPy(Halfway(0)), RUN, clients=2)
+
+
+def test_the_simulator_explains_that_its_clients_have_no_held_out_examples(on_path, tmp_path, capfd):
+    (tmp_path / "rows.csv").write_text("x,label\n" + "".join(f"{row / 7},{row % 2}\n" for row in range(100)))
+    run = {
+        "name": "r",
+        "rounds": 1,
+        "model": {"kind": "linear"},
+        "data": {"name": "rows", "partition": {"kind": "iid"}},
+        "evaluation": {"federated": True},
+    }
+    for clients, warnings in [(40, 1), (2, 0)]:
+        starling.simulate(None, run, clients=clients, data="rows.csv", out=f"out-{clients}")
+        assert capfd.readouterr().err.count("they have no held-out examples") == warnings

@@ -28,6 +28,10 @@ struct PeerDemoResult {
     topology: Value,
 }
 
+/// Explains the columns that only decentralised training has.
+const LEGEND: &str = "`distance` is how far the peers' models are apart, and `predicted` is its theoretical estimate.\n\
+    `mass` is the sum of the peers' averaging weights, which should equal their number.";
+
 /// Runs the decentralised demo.
 pub(super) fn main(args: &DemoArgs, planned: &DemoPlan, folder: &DemoFolder) -> Result<(), CommandError> {
     lifecycle::runtime()?.block_on(async {
@@ -35,7 +39,9 @@ pub(super) fn main(args: &DemoArgs, planned: &DemoPlan, folder: &DemoFolder) -> 
         let report = mixing.report(planned.spec.rounds);
         if !args.json {
             output::line(planned.describe(args.workers).replace(" workers ", " peers "))?;
-            output::line(report.to_string().trim_end())?;
+            if args.topology.is_some() || !report.accepted() {
+                output::line(report.to_string().trim_end())?;
+            }
         }
         if !report.accepted() {
             return Err(CommandError::new(
@@ -160,7 +166,7 @@ fn show(
         .collect();
     let heading = ["round", "members", "train loss", "accuracy", "distance", "predicted", "mass", "seconds"];
     output::line(format!(
-        "\nThe last rounds of {}, evaluated on its share of the held-out data:\n{}\n",
+        "\nThe last rounds of {}, evaluated on its share of the held-out data:\n{}\n{LEGEND}\n",
         name(0),
         table::table(&heading, &rows)
     ))?;

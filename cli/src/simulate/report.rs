@@ -67,7 +67,7 @@ fn text(summary: &Value) -> String {
     let word = |key: &str| summary[key].as_str().map(str::to_owned);
     let calibration = || {
         let [ece, low, high] = ["ece", "ece_low", "ece_high"].map(|key| number(&summary[key]));
-        Some(format!("{} (95 %: {} to {})", ece?, low?, high?))
+        Some(format!("{} (95 %: {} to {}), debiased ℓ2 estimate", ece?, low?, high?))
     };
     let clients = || {
         // Custom models and regression models are evaluated by the clients themselves.

@@ -79,12 +79,15 @@ pub struct GroupPolicy {
 /// Returns whether a group of `members`, with sums of at least `min_set_size` updates, satisfies [`GroupPolicy::least`].
 pub fn is_large_enough(members: usize, min_set_size: usize, least: usize) -> bool {
     let floor = least.max(2);
-    // A smaller group could not tolerate that many colluders. As an exception, three members tolerate one.
-    min_set_size >= floor && (members >= members_needed(members, floor) || (members, floor) == (3, 3))
+    min_set_size >= floor && members >= members_needed(members, floor)
 }
 
 /// Returns the group size that tolerates `floor - 2` colluders, for a group that can only grow from `members`.
 pub(crate) fn members_needed(members: usize, floor: usize) -> usize {
+    // As an exception, three members tolerate one colluder.
+    if floor == 3 && members <= 3 {
+        return 3;
+    }
     let colluders = floor.saturating_sub(2);
     let complete = colluders.saturating_mul(3).saturating_add(1);
     if members.max(complete) > crate::sizes::COMPLETE_MAX { colluders.saturating_mul(10) } else { complete }

@@ -443,7 +443,7 @@ impl RunSpec {
         match self.cohort.size.unwrap_or(self.cohort.min_workers).max(self.required_updates()) {
             2 => Some(
                 "with two workers, each can infer the other's update from the model; three or more \
-                 prevent this. To accept the risk, both site owners must set `least = 2` under \
+                 prevent this. To accept the risk, both site owners must set `min_updates = 2` under \
                  [secure] in their worker configuration",
             ),
             3 if self.analysis.is_none() => {

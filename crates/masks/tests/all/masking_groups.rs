@@ -121,6 +121,16 @@ fn the_owner_sets_the_minimum_group_size() {
 }
 
 #[test]
+fn a_refusal_names_the_smallest_group_that_would_be_accepted() {
+    for floor in 3..12 {
+        let smallest =
+            (2..100).find(|members| masks::participant::is_large_enough(*members, floor, floor)).unwrap();
+        let refusal = masks::ProtocolRefusal::TooFew { members: 2, least: 2, floor }.to_string();
+        assert!(refusal.contains(&format!("which {smallest} members")), "{refusal}");
+    }
+}
+
+#[test]
 fn different_round_parameters_give_different_masks() {
     let parameters = terms(5);
     let others = [

@@ -74,7 +74,14 @@ pub(super) fn explain_omissions(spec: &RunSpec, found: &FederatedEvaluation) -> 
             found.without_details, found.reported
         )
     });
-    failure.into_iter().chain(details).collect()
+    let is_empty =
+        found.reported == 0 && found.missing.iter().any(|(_, why)| matches!(why, MissingScores::Empty));
+    let empty = is_empty.then(|| {
+        "the clients' metrics are missing, because they have no held-out examples; hold out more examples, or simulate \
+         fewer clients"
+            .to_owned()
+    });
+    failure.or(empty).into_iter().chain(details).collect()
 }
 
 impl Evaluator<'_> {
