@@ -1,17 +1,16 @@
 //! The registry of workers and runs, through which worker sessions and run actors reach each other.
 //!
-//! Locks in this module are held only for a lookup, never across an await.
+//! Locks in this module are held only for a lookup, never across an await, except in `presence`.
 
+mod presence;
 mod quarantine;
 
 pub(crate) use crate::worker_offers::WorkerOffers;
 use crate::{
     Clock,
-    machine::Event,
     projects::ProjectRegistry,
     run::{
-        self, ActorCommand, Ineligibility, RunHandle, RunRegistry, SharedRun, WorkerQueues,
-        check_model_offer, check_relay,
+        self, Ineligibility, RunHandle, RunRegistry, SharedRun, WorkerQueues, check_model_offer, check_relay,
     },
     store::{Store, StoreError, StoreSnapshot},
     vector_references::VectorReferences,
@@ -60,6 +59,8 @@ struct KnownWorker {
     applied: u64,
     rejected: u64,
     seen: LastSeen,
+    /// Held while the runs are notified of the start or end of a session.
+    notifying: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The time at which a worker's last session ended.
@@ -238,25 +239,6 @@ impl Fleet {
         let selects = self.projects.selection(spec);
         let chosen = workers.iter().filter(|(name, _)| selects(name));
         chosen.map(|(name, known)| (name.clone(), known.offers.clone(), known.session.is_some())).collect()
-    }
-
-    /// Notifies the active runs that a worker connected or disconnected. A run for which the worker lacks a
-    /// capability receives the reason instead.
-    pub(crate) async fn notify_runs(&self, worker: &str, session: &Session, joined: bool) {
-        for run in self.active_runs() {
-            let fits = self.check_eligibility(&run.shared, worker, &session.offers);
-            if let (Err(Ineligibility::Lacks(why)), true) = (&fits, joined) {
-                tracing::warn!(worker, run = run.shared.id, "cannot take part: {why}");
-            }
-            let worker = worker.to_owned();
-            let command = match fits {
-                Ok(()) if joined => ActorCommand::Machine(Event::Joined { worker }),
-                Ok(()) => ActorCommand::Machine(Event::Left { worker }),
-                Err(Ineligibility::Lacks(why)) => ActorCommand::Unfit { worker, why: joined.then_some(why) },
-                Err(Ineligibility::Stranger) => continue,
-            };
-            run.send(command).await;
-        }
     }
 
     /// Returns the connected workers that can train a run.

@@ -132,12 +132,9 @@ async fn serve_session(
         request_final_models(&service.parts, &worker, &hello.heard).await;
         check_for_rollback(service, &worker, hello).await;
     }
-    service.fleet().notify_runs(&worker, &session, true).await;
+    service.fleet().announce_session(&worker, &session).await;
     let why = listen(service, &worker, &session, &mut inbound).await;
-    if service.fleet().remove_session(&worker, session.number) {
-        tracing::info!(worker, why, "disconnected");
-        service.fleet().notify_runs(&worker, &session, false).await;
-    }
+    service.fleet().close_session(&worker, &session, why).await;
 }
 
 /// Registers a worker's session. A relay also opens the worker's upstream session.

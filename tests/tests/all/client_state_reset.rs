@@ -14,9 +14,12 @@ use std::{path::Path, process::Command, time::Duration};
 const WORKERS: usize = 3;
 const ROUNDS: usize = 16;
 
+fn trainer(index: usize) -> TrainerKind {
+    TrainerKind::Bowl(QuadraticTrainer { centre: index as f32, pause: Duration::from_millis(5) })
+}
+
 fn add(federation: &mut TestFederation, index: usize) {
-    let bowl = QuadraticTrainer { centre: index as f32, pause: Duration::from_millis(5) };
-    federation.add(&format!("w{index}"), TrainerKind::Bowl(bowl));
+    federation.add(&format!("w{index}"), trainer(index));
 }
 
 /// Starts a SCAFFOLD run and waits for a few rounds.
@@ -70,8 +73,9 @@ async fn an_operator_readmits_a_worker_that_lost_its_state() {
     let (mut federation, run) = begin().await;
     federation.operator.control(&run, RunCommand::Pause).await;
     federation.workers.remove(0).kill().await;
-    std::fs::remove_dir_all(federation.workers_dir().join("w0")).expect("the folder is there");
-    add(&mut federation, 0);
+    // A thread of the killed worker may still write to its folder, so the new worker gets another one.
+    let empty = federation.workers_dir().join("new-disk");
+    federation.add_with("w0", trainer(0), |config| config.state_dir = empty);
     federation.wait_for_workers(WORKERS).await;
     federation.operator.reset_states(&run).await;
     let (lines, resets) = end(&mut federation, &run).await;
