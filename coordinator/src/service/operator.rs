@@ -429,13 +429,15 @@ async fn follow(
             }
             let store = Arc::clone(&parts.store);
             let id = run.shared.id.clone();
+            // Later events may be stored already, but the run's status does not reflect them yet.
+            let count = (next - from).min(PAGE as u64) as usize;
             let page = tokio::task::spawn_blocking(move || {
                 let encode = |stored: crate::store::StoredEvent| Event {
                     sequence: stored.sequence,
                     time_ms: stored.time_ms,
                     body: crate::store::evaluations::event_json(&store, &id, &stored.event),
                 };
-                store.events(&id, from, PAGE).map(|page| page.into_iter().map(encode).collect::<Vec<_>>())
+                store.events(&id, from, count).map(|page| page.into_iter().map(encode).collect::<Vec<_>>())
             })
             .await;
             let events = match page {
