@@ -29,7 +29,7 @@ struct PeerDemoResult {
 }
 
 /// Explains the columns that only decentralised training has.
-const LEGEND: &str = "`distance` is how far the peers' models are apart, and `predicted` is its theoretical estimate.\n\
+const LEGEND: &str = "`distance` is how far apart the peers' models are, and `predicted` is its theoretical estimate.\n\
     `mass` is the sum of the peers' averaging weights, which should equal their number.";
 
 /// Runs the decentralised demo.

@@ -98,6 +98,8 @@ fn a_run_with_only_void_rounds_fails_and_reports_it_everywhere() {
         ["failed", "finished"].contains(&shown["state"].as_str()?).then_some(shown)
     });
     assert!(shown["reason"].as_str().unwrap().starts_with("2 rounds in a row are void"), "{shown}");
+    let error = fleet.run_json(&["run", "watch", &run]).unwrap_err();
+    assert!(error.contains("no round is left") && !error.contains("run resume"), "{error}");
     wait_until("the page", || {
         fleet.page(&format!("/runs/{run}")).contains("and no single one").then_some(())
     });

@@ -463,7 +463,13 @@ impl OpenRound {
         let reason = self.void.take().unwrap_or_default();
         let count =
             if voids == 1 { "its one round is".to_owned() } else { format!("{voids} rounds in a row are") };
-        Some(format!("{count} void; the last one: {reason}"))
+        // Resuming would finish such a run with its initial model.
+        let advice = if u64::from(voids) >= rounds {
+            "; no round is left, so fix the cause and use `starling run submit` again"
+        } else {
+            ""
+        };
+        Some(format!("{count} void; the last one: {reason}{advice}"))
     }
 }
 

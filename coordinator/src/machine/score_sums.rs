@@ -171,7 +171,8 @@ impl ScoreSums {
         match plan {
             None if self.is_masked => {
                 return Err(
-                    "too few sites answered with a metric in common; a masked sum needs as many sites as a round does (`cohort.min_updates`, normally at least 3)",
+                    "too few sites answered with a metric in common, for example for lack of held-out examples; \
+                     a masked sum needs as many sites as a round does (`cohort.min_updates`, normally at least 3)",
                 );
             }
             Some((plan, _)) if added.len() < plan.nonces.len() => {

@@ -89,8 +89,11 @@ pub(super) fn explain_federated(
                 "check whether training has diverged",
             ),
             MissingScores::NoReport if machine.is_connected(worker) => {
-                timeout = format!("it did not answer within {} s", spec.evaluation.deadline_s);
-                (timeout.as_str(), "raise `evaluation.timeout_s`")
+                timeout = format!(
+                    "it did not answer within {} s, or was disconnected meanwhile",
+                    spec.evaluation.deadline_s
+                );
+                (timeout.as_str(), "if it is slow, raise `evaluation.timeout_s`")
             }
             MissingScores::NoReport => ("it was disconnected", "see `starling worker list`"),
         };
