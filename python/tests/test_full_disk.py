@@ -11,6 +11,8 @@ import pytest
 from federation import PATIENCE, Processes, free_addresses, wait_until
 from harness.settings import merged, write_toml
 
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs mount namespaces and /dev/full")
+
 DATA = {"digits": {"kind": "digits", "train": 60, "test": 20}}
 RUN = {
     "name": "r",
