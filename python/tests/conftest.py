@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from harness.processes import Processes
+
 # The tests' processes share a few cores. These variables must be set before torch is imported.
 os.environ["OMP_NUM_THREADS"] = "1"
 os.environ["OMP_WAIT_POLICY"] = "passive"
@@ -29,6 +31,13 @@ def program():
         pytest.skip("no `starling` program; `cargo build` makes it, or set STARLING_PROGRAM")
     assert found.exists(), f"expected the `starling` program at {found}"
     return found
+
+
+@pytest.fixture
+def processes(program, tmp_path):
+    """Starts processes in the test's folder, and kills those that remain when the test ends."""
+    with Processes(tmp_path, program) as started:
+        yield started
 
 
 @pytest.fixture

@@ -2,120 +2,13 @@
 
 import json
 import os
-import signal
-import socket
-import subprocess
 import sys
-import threading
-import time
-import uuid
-from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
-# Seconds after which a process counts as hung. The slowest takes 40 s on a dedicated core, and tests share cores.
-PATIENCE = 400
+from harness.processes import Processes, wait_until
 
 NIGHTLY = pytest.mark.skipif(os.getenv("STARLING_NIGHTLY") != "1", reason="trains for long; set STARLING_NIGHTLY=1")
-
-
-class Processes:
-    """The processes that a test starts in a directory. An environment variable identifies them and
-    their descendants.
-    """
-
-    def __init__(self, folder, program):
-        # The package starts the `starling` that is on the path.
-        (folder / "bin").mkdir()
-        (folder / "bin/starling").symlink_to(program)
-        name, value = "STARLING_TEST", str(uuid.uuid4())
-        self.environment = {**os.environ, "PATH": f"{folder / 'bin'}:{os.environ['PATH']}", name: value}
-        self.folder, self._mark = folder, f"{name}={value}".encode()
-        self._started: dict[str, subprocess.Popen] = {}
-        self._restarting = threading.Lock()
-
-    def start(self, name, *command, **environment):
-        """Starts a process whose output goes to a file of this name."""
-        with (self.folder / f"{name}.log").open("ab") as log:
-            process = subprocess.Popen(
-                [str(part) for part in command],
-                cwd=self.folder,
-                env={**self.environment, **environment},
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,  # As in a terminal, Ctrl-C reaches the script and its loader processes.
-            )
-        self._started[name] = process
-        return process
-
-    def kill(self, name):
-        """Kills a process and returns the command that restarts it."""
-        process = self._started[name]
-        process.kill()
-        process.wait()
-        return process.args
-
-    def send_signal(self, name, number):
-        """Sends a signal to a process."""
-        self._started[name].send_signal(number)
-
-    def has_exited(self, name):
-        """Whether a process has ended."""
-        with self._restarting:
-            return self._started[name].poll() is not None
-
-    def restart(self, name):
-        """Kills a process and starts it again. Other threads never see it as ended."""
-        with self._restarting:
-            self.start(name, *self.kill(name))
-
-    def run(self, *command, **environment):
-        """Runs a command that must succeed, and returns its output."""
-        ended = subprocess.run(
-            [str(part) for part in command],
-            cwd=self.folder,
-            env={**self.environment, **environment},
-            capture_output=True,
-            text=True,
-            timeout=PATIENCE,
-        )
-        assert ended.returncode == 0, f"{command}: exit code {ended.returncode}\n{ended.stdout}{ended.stderr}"
-        return ended.stdout
-
-    def log(self, name):
-        """Returns a process's output so far."""
-        return (self.folder / f"{name}.log").read_text()
-
-    def wait_for(self, text, name):
-        """Waits until a process has printed a text."""
-        wait_until(lambda: text in self.log(name), f"`{text}` from {name}")
-
-    def alive(self):
-        """Returns the ID and command of each process that is still running."""
-        found = {}
-        for folder in Path("/proc").glob("[0-9]*"):
-            with suppress(OSError):
-                if self._mark in (folder / "environ").read_bytes().split(b"\0"):
-                    found[int(folder.name)] = (folder / "cmdline").read_bytes().replace(b"\0", b" ").decode()
-        return found
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *error):
-        """Kills the remaining processes."""
-        for number in self.alive():
-            with suppress(ProcessLookupError):
-                os.kill(number, signal.SIGKILL)
-        for process in self._started.values():
-            process.wait()
-        self.show_logs()
-
-    def show_logs(self):
-        """Prints all logs, which pytest shows if the test failed."""
-        for log in sorted(self.folder.glob("*.log")):
-            print(f"== {log.stem}\n{log.read_text(errors='replace')}")
 
 
 class Federation(Processes):
@@ -184,15 +77,6 @@ class Federation(Processes):
         )
 
 
-def free_addresses(count):
-    """Returns unused loopback addresses."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    addresses = [f"127.0.0.1:{end.getsockname()[1]}" for end in sockets]
-    for end in sockets:
-        end.close()
-    return addresses
-
-
 def changed(text, old, new):
     """Replaces `old`, which must occur in the text, with `new`."""
     assert old in text
@@ -209,12 +93,3 @@ local = {{ lr = {lr}, batch = {batch}, epochs = 2 }}
 cohort = {{ min_workers = {workers} }}
 evaluation = {{ federated = true }}
 """
-
-
-def wait_until(condition, what):
-    """Waits for a condition. `what` describes it in the timeout message."""
-    end, pause = time.monotonic() + PATIENCE, 0.005
-    while not condition():
-        assert time.monotonic() < end, f"waited {PATIENCE} s for {what() if callable(what) else what}"
-        time.sleep(pause)
-        pause = min(1.2 * pause, 0.05)

@@ -3,7 +3,7 @@
 import json
 import sys
 
-from federation import PATIENCE, free_addresses, wait_until
+from harness.processes import PATIENCE, free_addresses, wait_until
 from harness.settings import merged, write_toml
 from harness.targets import starling
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import tomllib
 
-from federation import Processes, free_addresses, wait_until
+from harness.processes import free_addresses, wait_until
 from harness.settings import merged, privacy
 from harness.targets import Coordinator, simulate, starling
 
@@ -19,12 +19,6 @@ SUMMARY = merged({"name": "summary", "analysis.kind": "describe", "data": SAMPLE
 SITE = {"data.ward": {"kind": "table", "path": SAMPLES / "ward-2.csv"}, "policy.analyses": ["describe"]}
 BUDGET = {"budgets": {"ward": {"epsilon": 3.0, "delta": 1e-5}}}
 AT_SITE = "--state-dir", "state-a"
-
-
-@pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as processes:
-        yield processes
 
 
 def costing(run, epsilon, **keys):

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from federation import Processes, wait_until
+from harness.processes import Processes, wait_until
 from harness.sites import BUDGETED, SUMMARY, Sites
 from harness.targets import json_lines, starling
 from starling import Client

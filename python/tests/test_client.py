@@ -10,7 +10,7 @@ import pytest
 import tomli
 
 import starling
-from federation import Processes, wait_until
+from harness.processes import Processes, wait_until
 from starling.numpy import NumPy
 from starling.settings import to_toml
 from test_numpy import SETTINGS, Mean

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from federation import Processes, wait_until
+from harness.processes import wait_until
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Coordinator, starling
 
@@ -116,12 +116,6 @@ class Consortium:
 
     def code(self, run):
         return json.loads(self.command("run", "code", run, "--json"))
-
-
-@pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as processes:
-        yield processes
 
 
 def pooled_mean(sites):

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 from safetensors.numpy import load_file
 
-from federation import Processes
+from harness.processes import Processes
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Coordinator, Peers, simulate
 from starling import Report

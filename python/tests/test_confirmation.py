@@ -2,7 +2,6 @@
 
 import pytest
 
-from federation import Processes
 from harness.settings import merged, privacy
 from harness.sites import BUDGETED, NEEDS_RELEASE, SUMMARY, TRAINING, Sites
 
@@ -19,12 +18,6 @@ LAYOUTS = pytest.mark.parametrize(
         pytest.param(True, False, ["a", "b"], marks=NEEDS_RELEASE),
     ],
 )
-
-
-@pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as started:
-        yield started
 
 
 def secret(processes):

@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import starling
-from federation import PATIENCE, wait_until
+from harness.processes import PATIENCE, wait_until
 from loop_fixtures import (
     Classifier,
     X,

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from federation import Processes, wait_until
 from harness import postgresql
+from harness.processes import Processes, wait_until
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Coordinator, Peers, starling
 

@@ -9,7 +9,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from federation import Processes, free_addresses, wait_until
+from harness.processes import Processes, free_addresses, wait_until
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Coordinator, Peers, simulate
 

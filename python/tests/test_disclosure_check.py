@@ -6,7 +6,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from federation import Federation, Processes, wait_until
+from federation import Federation
+from harness.processes import wait_until
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Coordinator, simulate, starling
 
@@ -18,12 +19,6 @@ SCHEMA = {
     "columns": [{"name": "crp", "kind": "number", "range": [0, 100]}],
 }
 BUDGET = {"budgets.ward": {"epsilon": 3.0, "delta": 1e-5}}
-
-
-@pytest.fixture
-def processes(tmp_path, program):
-    with Processes(tmp_path, program) as started:
-        yield started
 
 
 def visits(people, seed=0):

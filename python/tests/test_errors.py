@@ -6,7 +6,7 @@ import sys
 import pytest
 
 import starling
-from federation import Processes
+from harness.processes import Processes
 
 SETTINGS = {"name": "a", "rounds": 2, "model": {"kind": "external", "name": "m"}}
 BROKEN = """

@@ -10,7 +10,8 @@ from functools import partial
 import pytest
 
 import starling
-from federation import NIGHTLY, PATIENCE, Federation, Processes
+from federation import NIGHTLY, Federation
+from harness.processes import PATIENCE, Processes
 from starling.select import datamask
 from starling.torch import Torch
 from test_examples import EXAMPLES

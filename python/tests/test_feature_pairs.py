@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from federation import Processes
+from harness.processes import Processes
 from harness.settings import merged, privacy
 from harness.targets import simulate
 

@@ -13,7 +13,8 @@ from torch import nn
 from torch.utils.data import default_collate
 
 import client
-from federation import NIGHTLY, PATIENCE, Federation, Processes, changed, free_addresses, run_file, wait_until
+from federation import NIGHTLY, Federation, changed, run_file
+from harness.processes import PATIENCE, Processes, free_addresses, wait_until
 from starling.torch import load, save
 from test_examples import EXAMPLES
 

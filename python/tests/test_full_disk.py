@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from federation import PATIENCE, Processes, free_addresses, wait_until
+from harness.processes import PATIENCE, Processes, free_addresses, wait_until
 from harness.settings import merged, write_toml
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs mount namespaces and /dev/full")

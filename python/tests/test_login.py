@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from federation import Processes, wait_until
 from harness import oidc_provider
+from harness.processes import Processes, wait_until
 from harness.settings import write_toml
 from harness.sites import NEEDS_RELEASE, RELEASED, TRAINING
 from harness.targets import starling

@@ -7,7 +7,7 @@ import pytest
 from scipy.special import expit
 
 import starling
-from federation import Processes, free_addresses, wait_until
+from harness.processes import free_addresses, wait_until
 from harness.settings import merged, write_toml
 from harness.targets import Coordinator, json_lines, simulate
 from starling import Scores, SiteMean
@@ -19,12 +19,6 @@ pytestmark = pytest.mark.usefixtures("on_path")
 MASKED = merged(LINEAR, {"secure": {}})
 IID = {"data.partition.kind": "iid"}
 FOLDER = "--data=all", "--clients=3"
-
-
-@pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as started:
-        yield started
 
 
 def new_secret(processes):

@@ -8,7 +8,8 @@ import pytest
 from safetensors.numpy import save_file
 from scipy.stats import norm
 
-from federation import NIGHTLY, Processes, free_addresses, wait_until
+from federation import NIGHTLY
+from harness.processes import free_addresses, wait_until
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Coordinator, json_lines, simulate, starling
 from test_masked_evaluation import FOLDER, IID, new_secret
@@ -27,12 +28,6 @@ NOISED = merged(
 )
 # Sites with a minimum number of records refuse so little noise.
 NEARLY_EXACT = merged(NOISED, {"privacy.run_epsilon": 900.0, "evaluation.budget_share": 0.5})
-
-
-@pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as started:
-        yield started
 
 
 def charges(file):

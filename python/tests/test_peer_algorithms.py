@@ -10,7 +10,8 @@ import pytest
 from safetensors.numpy import load_file
 
 import starling
-from federation import NIGHTLY, Processes, wait_until
+from federation import NIGHTLY
+from harness.processes import wait_until
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Peers, simulate
 from harness.targets import starling as run_command
@@ -32,12 +33,6 @@ IID = {"data.partition.kind": "iid"}
 DIGITS = {"model": {"kind": "linear"}, "data.name": "digits", **IID, "local": {"steps": 3, "batch": 20, "lr": 0.02}}
 FEDERATED = {"mode": None, "topology": None}
 BF16 = {"compression.kind": "bf16"}
-
-
-@pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as processes:
-        yield processes
 
 
 def peers(processes, kinds=("gradient",) * 4):

@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from federation import Processes, changed, free_addresses, wait_until
+from federation import changed
+from harness.processes import Processes, free_addresses, wait_until
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Coordinator, json_lines, starling
 from peer_sites import Sites, mean_site

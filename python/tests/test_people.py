@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from federation import Processes
+from harness.processes import Processes
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Coordinator, Peers, simulate, starling
 

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from federation import PATIENCE, Federation, Processes, wait_until
+from federation import Federation
+from harness.processes import PATIENCE, Processes, wait_until
 
 ROOT = Path(__file__).parents[2]
 SCRIPTS = ROOT / "tests/platforms"

@@ -8,7 +8,7 @@ import pytest
 from scipy.special import expit
 
 import starling
-from federation import Processes
+from harness.processes import Processes
 from harness.settings import merged
 from harness.targets import Coordinator, simulate
 from peer_sites import Sites

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from federation import Processes
+from harness.processes import Processes
 from harness.settings import merged
 from harness.targets import Coordinator, simulate
 

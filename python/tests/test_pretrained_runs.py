@@ -10,7 +10,8 @@ import pytest
 from safetensors import safe_open
 from safetensors.numpy import load_file
 
-from federation import NIGHTLY, Processes, free_addresses, wait_until
+from federation import NIGHTLY
+from harness.processes import Processes, free_addresses, wait_until
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Coordinator, Peers, json_lines, simulate, starling
 from starling import Client

@@ -4,7 +4,7 @@ from datetime import datetime, timedelta, timezone
 
 import pytest
 
-from federation import Processes, wait_until
+from harness.processes import Processes, wait_until
 from harness.settings import merged, privacy
 from harness.sites import BUDGETED, NEEDS_RELEASE, SUMMARY, TRAINING, Sites
 from harness.targets import json_lines, starling

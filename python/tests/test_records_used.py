@@ -11,7 +11,8 @@ from flwr.client import NumPyClient
 from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, IterableDataset, Subset, TensorDataset
 from transformers import TrainerCallback
 
-from federation import Federation, wait_until
+from federation import Federation
+from harness.processes import wait_until
 from loop_fixtures import RECORDS, Classifier, X, run_text
 from rl_fixtures import TOKENIZER, language_model, prompts, starts_with_a
 from standin import Binary, Refused

@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from federation import Processes
+from harness.processes import Processes
 from standin import Binary, Refused
 from starling.torch import Torch
 

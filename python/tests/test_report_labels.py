@@ -2,7 +2,7 @@
 
 import re
 
-from federation import Processes
+from harness.processes import Processes
 from harness.settings import write_toml
 
 

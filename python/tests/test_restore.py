@@ -4,18 +4,12 @@ import shutil
 
 import pytest
 
-from federation import Processes, wait_until
+from harness.processes import wait_until
 from harness.settings import merged, privacy
 from harness.sites import BUDGETED, NEEDS_RELEASE, SUMMARY, TRAINING, Sites
 from harness.targets import starling
 
 PRIVATE = merged(TRAINING, {"privacy": privacy("central_gaussian"), "cohort.population": 1})
-
-
-@pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as started:
-        yield started
 
 
 def train(sites, site, run=PRIVATE):

@@ -11,7 +11,8 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from safetensors.torch import load_file
 
 import starling
-from federation import NIGHTLY, PATIENCE, Federation, Processes, changed
+from federation import NIGHTLY, Federation, changed
+from harness.processes import PATIENCE, Processes
 from rl_fixtures import TOKENIZER, language_model, prompts, starts_with_a
 from starling.peft import save_adapter
 from starling.rl import GRPO, HORA, PREPO, GRPOConfig, IcePop, TokenBudget, evaluate

@@ -10,7 +10,7 @@ from safetensors.numpy import load_file
 from scipy import stats
 
 import noisy_rules
-from federation import Processes, wait_until
+from harness.processes import wait_until
 from harness.settings import merged, write_toml
 from harness.sites import NEEDS_RELEASE, TRAINING, Sites
 from harness.targets import Coordinator, Peers, simulate
@@ -26,12 +26,6 @@ SITES = {
     f"worker-{n + 1}": {"model.m.command": [sys.executable, MODELS, "gradient", str(n)], "rules.own": "allowed"}
     for n in range(CLIENTS)
 }
-
-
-@pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as processes:
-        yield processes
 
 
 def algorithm(name, **keys):

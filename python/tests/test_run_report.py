@@ -12,7 +12,6 @@ from scipy.optimize import brentq
 from scipy.stats import norm
 
 import starling
-from federation import Processes
 from harness import targets
 from harness.settings import merged, privacy, write_toml
 from harness.sites import BUDGETED, NEEDS_RELEASE, SUMMARY, TRAINING, Sites
@@ -22,12 +21,6 @@ from test_pooled_evaluation import Counter
 
 THREE = {"cohort.min_workers": 3}
 EVALUATED = merged(TRAINING, THREE, {"evaluation": {"federated": True, "details": True}})
-
-
-@pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as started:
-        yield started
 
 
 def visible(page):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from federation import Processes, wait_until
+from harness.processes import wait_until
 from harness.settings import merged, write_toml
 from harness.targets import Coordinator, simulate, starling
 from peer_sites import Sites, mean_site
@@ -12,12 +12,6 @@ RUN = merged({"name": "r", "rounds": 2, "model.kind": "linear", "data.name": "di
 ALONE = merged(RUN, {"cohort.min_workers": 1})
 DIGITS = {"data.digits": {"kind": "digits", "train": 40, "test": 20}}
 SIGNED = "--signing-key=key", "--valid=1h", "--single-use", "--sign-weights"
-
-
-@pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as processes:
-        yield processes
 
 
 @pytest.fixture

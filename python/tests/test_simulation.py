@@ -8,18 +8,12 @@ import pytest
 import torch
 
 import starling
-from federation import Processes, changed, run_file
+from federation import changed, run_file
 from starling.torch import Torch
 from test_federation import JOINS, SCRIPT
 
 IID = "data = { name = 'points', partition = { kind = 'iid' } }\n"
 SERVES = "starling.work(model)"
-
-
-@pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as processes:
-        yield processes
 
 
 def simulate(processes, script, run, *flags, out="out"):

@@ -7,7 +7,6 @@ from contextlib import closing
 
 import pytest
 
-from federation import Processes
 from harness.settings import merged, privacy
 from harness.sites import BUDGETED, NEEDS_RELEASE, SUMMARY, TRAINING, Sites
 from harness.targets import json_lines, starling
@@ -22,12 +21,6 @@ GLM = {
 NEGOTIATED = merged(TRAINING, {"data.schema": None})
 DECLARED = {"data.variables": {"ill": {"values": ["0", "1"]}, "crp": {"range": [0, 100]}}}
 HIDDEN = "this site cannot do the job"
-
-
-@pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as started:
-        yield started
 
 
 def masking(processes):

@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from federation import Processes, wait_until
+from harness.processes import Processes, wait_until
 from harness.settings import merged, privacy, write_toml
 from harness.sites import NEEDS_RELEASE, Sites
 from harness.targets import Coordinator, Peers, simulate

@@ -9,8 +9,8 @@ import pandas as pd
 import pytest
 
 import starling
-from federation import PATIENCE, wait_until
 from federation import Federation as Daemons
+from harness.processes import PATIENCE, wait_until
 from starling.explore import pca
 from starling.sums import Computation, ComputationError, Federation, Rows, Simulation, Site, Sum, load
 from starling.sums.computation import from_options, to_options

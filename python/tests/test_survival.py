@@ -7,19 +7,12 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-from federation import Processes
 from harness.settings import write_toml
 from harness.targets import Coordinator, starling
 
 GOLDEN = json.loads((Path(__file__).parents[2] / "crates/analyses/tests/fixtures/survival.json").read_text())
 ROWS = pd.DataFrame(GOLDEN["table"])
 PLAIN = {"kind": "cox", "time": "stop", "event": "died", "columns": ["age", "arm"], "reference": {"arm": "0"}}
-
-
-@pytest.fixture
-def processes(tmp_path, program):
-    with Processes(tmp_path, program) as processes:
-        yield processes
 
 
 def write_sites(processes):

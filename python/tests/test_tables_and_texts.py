@@ -7,7 +7,8 @@ import random
 import pytest
 from sklearn.datasets import load_breast_cancer
 
-from federation import Federation, Processes
+from federation import Federation
+from harness.processes import Processes
 
 RUN = "name = 'cancer'\nrounds = 30\nmodel = { kind = 'linear' }\nlocal = { lr = 0.1, batch = 20 }\n"
 FEDERATED = """

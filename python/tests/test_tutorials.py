@@ -15,7 +15,7 @@ from urllib.parse import unquote
 
 import pytest
 
-from federation import PATIENCE, Processes, free_addresses
+from harness.processes import PATIENCE, Processes, free_addresses
 from harness.settings import privacy, write_toml
 
 ROOT = Path(__file__).parents[2]

@@ -2,18 +2,9 @@
 
 import json
 
-import pytest
-
-from federation import Processes
 from harness.settings import merged
 from harness.targets import Coordinator, simulate
 from test_budgets import SAMPLE, SAMPLES, SUMMARY, costing
-
-
-@pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as processes:
-        yield processes
 
 
 def test_an_omitted_text_column_is_named_unless_its_owner_excludes_it(processes):

@@ -16,7 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from federation import PATIENCE, Federation, run_file
+from federation import Federation, run_file
+from harness.processes import PATIENCE
 from test_federation import SCRIPT
 
 pytestmark = pytest.mark.long

@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
-from federation import Processes
+from harness.processes import Processes
 from harness.settings import Settings, is_analysis, merged
 from harness.targets import Coordinator, Outcome, Peers, simulate
 

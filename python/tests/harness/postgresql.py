@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from federation import free_addresses
+from harness.processes import free_addresses
 from harness.settings import Settings
 
 USER, PASSWORD = "research_reader", "correct horse:@/%"

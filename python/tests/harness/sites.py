@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from federation import Processes, wait_until
+from harness.processes import Processes, wait_until
 from harness.settings import Settings, merged, write_toml
 from harness.targets import json_lines, starling
 

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from federation import PATIENCE, Processes, free_addresses, wait_until
+from harness.processes import PATIENCE, Processes, free_addresses, wait_until
 from harness.settings import Settings, is_analysis, merged, write_toml
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from safetensors import safe_open
 
-from federation import Processes, wait_until
+from harness.processes import Processes, wait_until
 from harness.settings import is_analysis, merged, write_toml
 from harness.targets import Coordinator, Outcome, Peers, simulate, starling
 
