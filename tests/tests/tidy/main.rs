@@ -6,6 +6,7 @@
 //!
 //! To add a check, write a module with a `CHECKS` constant and list it in [`CHECKS`].
 
+mod api;
 mod comments;
 mod crates;
 mod files;
