@@ -10,6 +10,7 @@ mod api;
 mod comments;
 mod crates;
 mod files;
+mod internal;
 mod isolation;
 mod layout;
 mod parameters;
@@ -34,6 +35,7 @@ struct Check {
 const CHECKS: &[&[Check]] = &[
     comments::CHECKS,
     crates::CHECKS,
+    internal::CHECKS,
     isolation::CHECKS,
     layout::CHECKS,
     parameters::CHECKS,
