@@ -1,14 +1,11 @@
 """Small models, data and training loops for the tests of custom loops, trainers and several ranks."""
 
-import json
-import os
-
 import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
 
-from federation import Federation
+from harness.federation import Federation
 from standin import Binary
 
 EXAMPLES = 24
@@ -72,12 +69,12 @@ class Site(Federation):
         return {"name": "a", "coordinator": self.url, "state_dir": "a", "threads": 1, "until_done": True}
 
     def metrics(self, run):
-        return json.loads(self.run("starling", "run", "show", run, "--json"))["metrics"]
+        return self.show(run)["metrics"]
 
 
 @pytest.fixture
 def site(program, tmp_path, monkeypatch):
     with Site(tmp_path, program) as site:
-        monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}{os.pathsep}{os.environ['PATH']}")
+        monkeypatch.setenv("PATH", site.environment["PATH"])
         monkeypatch.chdir(tmp_path)
         yield site

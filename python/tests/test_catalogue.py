@@ -6,17 +6,16 @@ from contextlib import closing
 
 import pytest
 
-from harness.processes import Processes, wait_until
+from harness.processes import wait_until
 from harness.sites import BUDGETED, SUMMARY, Sites
 from harness.targets import json_lines, starling
 from starling import Client
 
 
 @pytest.fixture
-def processes(program, tmp_path, monkeypatch):
-    with Processes(tmp_path, program) as started:
-        monkeypatch.setenv("PATH", started.environment["PATH"])
-        yield started
+def processes(processes, monkeypatch):
+    monkeypatch.setenv("PATH", processes.environment["PATH"])
+    return processes
 
 
 def publish(sites, site, *flags):

@@ -10,7 +10,7 @@ import pytest
 import tomli
 
 import starling
-from harness.processes import Processes, wait_until
+from harness.processes import wait_until
 from starling.numpy import NumPy
 from starling.settings import to_toml
 from test_numpy import SETTINGS, Mean
@@ -81,11 +81,10 @@ def test_a_local_federation_shows_the_warnings_of_a_secure_run_that_trains_nothi
     assert "worker-3: warning: round 0 of `mean`: local training changed nothing" in printed
 
 
-def test_a_killed_notebook_leaves_no_process(program, tmp_path):
+def test_a_killed_notebook_leaves_no_process(processes, tmp_path):
     script = "import os, starling\nwith starling.LocalFederation():\n    os.kill(os.getpid(), 9)"
-    with Processes(tmp_path, program) as processes:
-        assert processes.start("kernel", sys.executable, "-c", script, TMPDIR=str(tmp_path)).wait() == -9
-        wait_until(lambda: not processes.alive(), "the end of the coordinator")
+    assert processes.start("kernel", sys.executable, "-c", script, TMPDIR=str(tmp_path)).wait() == -9
+    wait_until(lambda: not processes.alive(), "the end of the coordinator")
 
 
 def test_a_dictionary_becomes_the_same_toml():

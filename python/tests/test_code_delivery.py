@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from harness.processes import wait_until
-from harness.settings import merged, privacy, write_toml
+from harness.settings import merged, privacy
 from harness.targets import Coordinator, starling
 
 GUIDE = (Path(__file__).parents[2] / "docs/guides/code-delivery.md").read_text()
@@ -62,17 +62,17 @@ def train(message, context):
 }
 
 
-class Consortium:
+class CodeSites(Coordinator):
     """Sites that run delivered code in the tests' own environment."""
 
     def __init__(self, processes, sites, relay=False):
-        self.processes, self.folder, self.sites = processes, processes.folder, list(sites)
+        self.sites = list(sites)
         for index, name in enumerate(sites):
             rows = [("age", "ward"), *((age, 1) for age in AGES[name])]
             text = "".join(",".join(map(str, row[:: (-1) ** index])) + "\n" for row in rows)
-            (self.folder / f"{name}.csv").write_text(text)
+            (processes.folder / f"{name}.csv").write_text(text)
         code = {name: {"policy.code": {"environment": sys.prefix, "data": {"visits": f"{name}.csv"}}} for name in sites}
-        self.federation = Coordinator(processes, {name: merged(code[name], sites[name]) for name in sites}, relay=relay)
+        super().__init__(processes, {name: merged(code[name], sites[name]) for name in sites}, relay=relay)
         (self.folder / "mean/synthetic").mkdir(parents=True)
         (self.folder / "mean/synthetic/visits.csv").write_text("age\n40\n50\n60\n")
         self.write(MODEL)
@@ -87,17 +87,16 @@ class Consortium:
         return self.command("worker", *words, "--config", f"{site}.toml")
 
     def run_file(self, keys):
-        return write_toml(self.folder / "run.toml", merged(RUN, {"cohort.min_workers": len(self.sites)}, keys))
+        return super().run_file(merged(RUN, {"cohort.min_workers": len(self.sites)}, keys))
 
     def submit(self, keys=None, *flags):
-        file = self.run_file(keys or {})
-        return json.loads(self.command("run", "submit", file, "--code=mean", "--json", *flags))["id"]
+        return super().submit(keys or {}, "--code=mean", *flags)
 
     def check(self, *flags):
         return starling(self.processes, "run", "check", self.run_file({}), "--code=mean", "--sites", *flags)
 
     def pending(self, site):
-        return [json.loads(line) for line in self.owner(site, "pending", "--json").splitlines()]
+        return self.query("worker", "pending", "--config", f"{site}.toml")
 
     def approve(self, *sites):
         for site in sites or self.sites:
@@ -124,7 +123,7 @@ def pooled_mean(sites):
 
 
 def test_a_one_line_change_reaches_five_sites_with_one_approval_each(processes):
-    sites = Consortium(processes, {site: {} for site in AGES})
+    sites = CodeSites(processes, {site: {} for site in AGES})
     first = sites.submit()
     sites.shows(first, "waiting for approval by the owners of a, b, c, d, e")
     assert (
@@ -166,9 +165,9 @@ def test_a_one_line_change_reaches_five_sites_with_one_approval_each(processes):
 
 def test_masked_sites_behind_a_relay_run_signed_code(processes):
     key = processes.run("starling", "run", "key", "create", "--to=key").strip()
-    secret = processes.run("starling", "worker", "secret").strip()
+    secret = processes.new_secret()
     site = {"policy.submitters": [key], "policy.code.accept": "signed", "secure.secret": secret}
-    sites = Consortium(processes, dict.fromkeys("abc", site), relay=True)
+    sites = CodeSites(processes, dict.fromkeys("abc", site), relay=True)
     run = sites.submit({"secure": {}})
     sites.shows(run, "only in signed runs")
     sites.write(MODEL + "# other code\n")
@@ -183,7 +182,7 @@ def test_sites_decline_code_that_would_bypass_their_policy(processes):
     key = processes.run("starling", "run", "key", "create", "--to=key").strip()
     table = lambda name, **keys: {"kind": "table", "path": f"{name}.csv", **keys}  # noqa: E731
     budget = {"epsilon": 50.0, "delta": 1e-5}
-    sites = Consortium(
+    sites = CodeSites(
         processes,
         {
             "a": {"policy": None, "data.visits": table("a")},
@@ -213,7 +212,7 @@ def test_sites_decline_code_that_would_bypass_their_policy(processes):
 
 
 def test_a_check_returns_the_traceback_and_a_real_failure_needs_the_owners_release(processes):
-    sites = Consortium(processes, {"b": {}})
+    sites = CodeSites(processes, {"b": {}})
     sites.write(MODEL.replace("[ages.mean()]", "[ages.average()]"))
     assert "has not approved this code" in sites.check("--request-approval").stdout
     sites.approve()
@@ -241,7 +240,7 @@ def test_a_check_returns_the_traceback_and_a_real_failure_needs_the_owners_relea
 
 
 def test_delivered_code_cannot_read_the_workers_files_and_a_site_without_a_sandbox_declines(processes):
-    sites = Consortium(processes, {"a": {}, "b": {"policy.code.confinement": "bubblewrap"}})
+    sites = CodeSites(processes, {"a": {}, "b": {"policy.code.confinement": "bubblewrap"}})
     paths = [str(processes.folder / name) for name in ("a.toml", "b.csv", "state-a/consent/decisions/r-1.json")]
     sites.write(f"import os\nassert not any(os.access(path, os.R_OK) and open(path) for path in {paths!r})\n{MODEL}")
     if not shutil.which("bwrap") or subprocess.run(["bwrap", "--unshare-all", "--bind", "/", "/", "true"]).returncode:
@@ -276,7 +275,7 @@ def test_a_run_notes_that_sites_have_installed_different_code(processes):
 
 
 def test_code_that_hangs_is_named_by_a_check_and_killed_when_it_is_revoked(processes):
-    sites = Consortium(processes, {"a": {}})
+    sites = CodeSites(processes, {"a": {}})
     hang = "        print('hanging', flush=True)\n        __import__('time').sleep(3600)\n"
     sites.write(MODEL.replace("    def fit(self, config):\n", f"    def fit(self, config):\n{hang}"))
     run = sites.submit()
@@ -291,7 +290,7 @@ def test_code_that_hangs_is_named_by_a_check_and_killed_when_it_is_revoked(proce
 
 
 def test_a_flower_project_runs_as_it_is(processes):
-    sites = Consortium(processes, {"a": {}, "b": {}})
+    sites = CodeSites(processes, {"a": {}, "b": {}})
     (processes.folder / "mean/model.py").unlink()
     for name, text in FLOWER_PROJECT.items():
         (processes.folder / "mean" / name).parent.mkdir(exist_ok=True)

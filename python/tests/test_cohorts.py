@@ -7,7 +7,6 @@ import pandas as pd
 import pytest
 from safetensors.numpy import load_file
 
-from harness.processes import Processes
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Coordinator, Peers, simulate
 from starling import Report
@@ -67,14 +66,13 @@ def write(processes, folder, edit=lambda rows: rows):
 
 
 @pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as started:
-        write(started, "raw")
-        west = TRUTH["west"]
-        west = west.assign(sex=west.sex.map({"male": 1, "female": 2}), bili=(16 * west.bili).fillna(-9))
-        west.rename(columns={"sex": "Geschlecht", "bili": "umol"}).to_csv(tmp_path / "raw/west.csv", index=False)
-        write_toml(tmp_path / "sites.toml", {"sites": {"west": {"variables": WEST}}})
-        yield started
+def processes(processes, tmp_path):
+    write(processes, "raw")
+    west = TRUTH["west"]
+    west = west.assign(sex=west.sex.map({"male": 1, "female": 2}), bili=(16 * west.bili).fillna(-9))
+    west.rename(columns={"sex": "Geschlecht", "bili": "umol"}).to_csv(tmp_path / "raw/west.csv", index=False)
+    write_toml(tmp_path / "sites.toml", {"sites": {"west": {"variables": WEST}}})
+    return processes
 
 
 def on_raw_files(processes, run, *flags):
@@ -145,7 +143,7 @@ def test_training_matches_edited_files_without_the_source_of_the_label(processes
 
 
 def test_masked_sites_equal_the_simulation_with_site_as_a_variable(processes):
-    secure = {"secure.secret": processes.run("starling", "worker", "secret").strip(), "policy": POLICY}
+    secure = {"secure.secret": processes.new_secret(), "policy": POLICY}
     run = merged(RUN, COHORT, {"secure": {}, "analysis": ANALYSES["glm"]}, {"analysis.columns": [*INPUTS, "site"]})
     tables = report(Coordinator(processes, sites(secure)).run(run)).tables
     assert tables == report(on_raw_files(processes, run)).tables

@@ -18,7 +18,7 @@ from comparison.studies import SPECTRAL_GAP, STUDIES, unbalanced_edges
 from comparison.trials import CHANCE, Simulator
 from scipy import stats
 
-from federation import NIGHTLY
+from harness.marks import NIGHTLY
 
 REFERENCE = Path(__file__).parents[2] / "docs/reference"
 BY_NAME = {study.name: study for study in STUDIES}

@@ -2,8 +2,9 @@
 
 import pytest
 
+from harness.marks import NEEDS_RELEASE
 from harness.settings import merged, privacy
-from harness.sites import BUDGETED, NEEDS_RELEASE, SUMMARY, TRAINING, Sites
+from harness.sites import BUDGETED, SUMMARY, TRAINING, Sites
 
 THREE = {"cohort.min_workers": 3}
 DP_SGD = merged(TRAINING, THREE, {"privacy": privacy("dp_sgd", noise_multiplier=4.0), "cohort.min_updates": 3})
@@ -21,7 +22,7 @@ LAYOUTS = pytest.mark.parametrize(
 
 
 def secret(processes):
-    return {"secure.secret": processes.run("starling", "worker", "secret").strip()}
+    return {"secure.secret": processes.new_secret()}
 
 
 def charges(sites):

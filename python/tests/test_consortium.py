@@ -6,8 +6,8 @@ from itertools import product
 
 import pytest
 
-from federation import NIGHTLY
 from harness.consortium import DATA, FAILING_SITE, LABEL, ROWS, Consortium, Difference
+from harness.marks import NIGHTLY
 from harness.pooled import NUMERIC, SilentlyWrong, assert_pooled_or_explained, logistic_risks, predicted_risks
 from harness.settings import merged, privacy
 

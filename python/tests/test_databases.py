@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from harness import postgresql
-from harness.processes import Processes, wait_until
+from harness.processes import wait_until
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Coordinator, Peers, starling
 
@@ -48,11 +48,10 @@ def as_file(processes, header, rows):
 
 
 @pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as processes:
-        insert(processes)
-        require("--features connectors" not in inspect(processes, SQLITE), "a build with `--features connectors`")
-        yield processes
+def processes(processes):
+    insert(processes)
+    require("--features connectors" not in inspect(processes, SQLITE), "a build with `--features connectors`")
+    return processes
 
 
 @pytest.fixture(scope="module")
@@ -192,7 +191,7 @@ def test_the_omop_example_gives_one_row_per_patient(processes, server):
 def test_a_federation_mixes_databases_and_files_and_leaks_no_sql(processes, server):
     processes.environment["STARLING_LOG"] = "info,worker=trace,tokio_postgres=trace,postgres=trace"
     common = {
-        "secure": {"secret": processes.run("starling", "worker", "secret").strip()},
+        "secure": {"secret": processes.new_secret()},
         "policy.analyses": ["describe"],
     }
     file = as_file(processes, "age crp ward ill", ROWS)

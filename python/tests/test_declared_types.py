@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-from harness.processes import Processes
 from harness.settings import merged, write_toml
 from harness.targets import simulate, starling
 
@@ -12,10 +11,9 @@ CURVE = {"name": "r", "data": {"name": "ward"}, "analysis": {"kind": "kaplan-mei
 
 
 @pytest.fixture
-def processes(tmp_path, program):
+def processes(tmp_path, processes):
     (tmp_path / "all").mkdir()
-    with Processes(tmp_path, program) as started:
-        yield started
+    return processes
 
 
 def check(processes, *keys):

@@ -11,7 +11,7 @@ import pytest
 
 from harness.processes import Processes, free_addresses, wait_until
 from harness.settings import merged, privacy, write_toml
-from harness.targets import Coordinator, Peers, simulate
+from harness.targets import Coordinator, Peers, peer_config, simulate
 
 GENOTYPES = ["aa", "Aa", "AA"]
 TWINS = {"genotype": {"values": GENOTYPES}, "cd4": {"range": [0, 2000]}, "cd4%": {"range": [0, 100]}}
@@ -70,10 +70,9 @@ def write_sites(folder):
 
 
 @pytest.fixture
-def processes(program, tmp_path):
+def processes(processes, tmp_path):
     write_sites(tmp_path)
-    with Processes(tmp_path, program) as processes:
-        yield processes
+    return processes
 
 
 @pytest.fixture(scope="module")
@@ -81,7 +80,7 @@ def federation(program, tmp_path_factory):
     with Processes(tmp_path_factory.mktemp("differing"), program) as processes:
         write_sites(processes.folder)
         common = {
-            "secure.secret": processes.run("starling", "worker", "secret").strip(),
+            "secure.secret": processes.new_secret(),
             "secure.required": False,
             "policy": {"analyses": ["describe", "glm", "kaplan-meier"], "compare_analyses": False, "expressions": True},
         }
@@ -242,11 +241,11 @@ def test_workers_never_match_differing_csv_headers_by_position(federation):
 def test_peers_mix_only_if_their_csv_headers_agree(processes):
     run = merged(TRAINING, GOSSIP)
     assert not Peers(processes, {site: {"data.t": csv_source(site)} for site in "ab"}).run(run).error
-    file, addresses = write_toml(processes.folder / "run.toml", run), list(free_addresses(2))
+    write_toml(processes.folder / "run.toml", run)
+    addresses = free_addresses(2)
     for name, site, address in zip("ab", "ac", addresses, strict=True):
-        keys = {"name": name, "run": file, "identity": f"{name}.pem", "state_dir": f"state-{name}"}
-        keys |= {"listen": address, "bootstrap": addresses, "data": {"t": csv_source(site)}}
-        processes.start(name, "starling", "peer", "--config", write_toml(processes.folder / f"{name}.toml", keys))
+        keys = {"state_dir": f"state-{name}", "listen": address, "bootstrap": addresses, "data.t": csv_source(site)}
+        processes.start_daemon(name, "peer", peer_config(name, keys))
     wait_until(lambda: all("differ in name or order" in processes.log(name) for name in "ab"), "both refusals")
 
 

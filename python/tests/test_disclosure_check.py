@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from federation import Federation
+from harness.federation import Federation
 from harness.processes import wait_until
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Coordinator, simulate, starling
@@ -40,12 +40,12 @@ def private(epsilon, delta=1e-5):
 
 
 def owner(processes, command):
-    return list(map(json.loads, processes.run("starling", "worker", command, "--config=a.toml", "--json").splitlines()))
+    return processes.query("worker", command, "--config=a.toml")
 
 
 @pytest.mark.parametrize("relay", [False, True])
 def test_masked_results_count_people_as_the_simulator_does(processes, relay):
-    secret = {"secure.secret": processes.run("starling", "worker", "secret").strip()}
+    secret = {"secure.secret": processes.new_secret()}
     (processes.folder / "all").mkdir()
     sites = {}
     for seed, name in enumerate("abc"):

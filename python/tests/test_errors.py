@@ -6,7 +6,6 @@ import sys
 import pytest
 
 import starling
-from harness.processes import Processes
 
 SETTINGS = {"name": "a", "rounds": 2, "model": {"kind": "external", "name": "m"}}
 BROKEN = """
@@ -41,15 +40,14 @@ def test_the_exception_of_a_model_is_the_cause(on_path, clients):
     assert isinstance(raised.value.__cause__, ValueError)
 
 
-def test_a_script_keeps_its_exit_code_and_shows_its_error_once_and_last(program, tmp_path):
-    with Processes(tmp_path, program) as processes:
-        script = f"{BROKEN}starling.simulate(model, {SETTINGS}, clients=4)"
-        assert processes.start("broken", sys.executable, "-c", script).wait() == 1
-        script = "import starling; starling.simulate(None, {'rouns': 2})"
-        assert processes.start("usage", sys.executable, "-c", script).wait() == 64
-        log = processes.log("broken")
-        assert log.count("Traceback") == 1 and log.splitlines()[-1].startswith("ValueError: matmul")
-        assert "Traceback" not in processes.log("usage")
+def test_a_script_keeps_its_exit_code_and_shows_its_error_once_and_last(processes):
+    script = f"{BROKEN}starling.simulate(model, {SETTINGS}, clients=4)"
+    assert processes.start("broken", sys.executable, "-c", script).wait() == 1
+    script = "import starling; starling.simulate(None, {'rouns': 2})"
+    assert processes.start("usage", sys.executable, "-c", script).wait() == 64
+    log = processes.log("broken")
+    assert log.count("Traceback") == 1 and log.splitlines()[-1].startswith("ValueError: matmul")
+    assert "Traceback" not in processes.log("usage")
 
 
 def test_a_worker_shows_a_repeated_error_once(on_path, capsys):

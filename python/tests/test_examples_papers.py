@@ -10,8 +10,9 @@ from functools import partial
 import pytest
 
 import starling
-from federation import NIGHTLY, Federation
-from harness.processes import PATIENCE, Processes
+from harness.federation import Federation
+from harness.marks import NIGHTLY
+from harness.processes import PATIENCE
 from starling.select import datamask
 from starling.torch import Torch
 from test_examples import EXAMPLES
@@ -93,10 +94,9 @@ def test_a_short_run_trains_every_model_and_draws_its_plot(name, on_path, tmp_pa
 
 @NIGHTLY
 @pytest.mark.parametrize("name", PAPERS)
-def test_a_full_run_reproduces_its_findings(name, program, tmp_path):
-    with Processes(tmp_path, program) as processes:
-        told = processes.run(sys.executable, example(name))
-        assert not processes.alive()
+def test_a_full_run_reproduces_its_findings(name, processes, tmp_path):
+    told = processes.run(sys.executable, example(name))
+    assert not processes.alive()
     assert len(told.splitlines()) >= 2, "the result and a baseline"
     assert (tmp_path / f"{name}.svg").read_text().startswith("<svg")
 

@@ -10,7 +10,7 @@ from exploring import local, over_seeds, shortcut
 from sklearn import datasets, linear_model, pipeline, preprocessing
 from torch import nn
 
-from federation import NIGHTLY
+from harness.marks import NIGHTLY
 from starling.explain import Explain, explain
 from starling.sums import ComputationError, Site
 

@@ -14,7 +14,7 @@ from exploring import classifier, inverted_sites, local, maps, marked_sites, ove
 from sklearn import cluster, datasets, decomposition, neighbors, preprocessing
 
 import starling
-from federation import NIGHTLY
+from harness.marks import NIGHTLY
 from harness.processes import PATIENCE, wait_until
 from starling import explore, sums
 from starling.client import run_binary

@@ -13,8 +13,9 @@ from torch import nn
 from torch.utils.data import default_collate
 
 import client
-from federation import NIGHTLY, Federation, changed, run_file
-from harness.processes import PATIENCE, Processes, free_addresses, wait_until
+from harness.federation import Federation, changed, run_file
+from harness.marks import NIGHTLY
+from harness.processes import PATIENCE, free_addresses, wait_until
 from starling.torch import load, save
 from test_examples import EXAMPLES
 
@@ -67,7 +68,7 @@ def test_data_loaders_and_statistics_work_in_a_federation(old, new, federation):
 
 @pytest.mark.long
 def test_masking_does_not_change_a_model_with_statistics_and_frozen_layers(federation):
-    secret = federation.run("starling", "worker", "secret").split()[0]
+    secret = federation.new_secret()
     layers = "nn.BatchNorm1d(32), nn.Linear(32, 32).requires_grad_(False), nn.ReLU()"
     for k in range(3):
         keys = f"[secure]\nsecret = '{secret}'\nrequired = false"
@@ -108,7 +109,7 @@ def test_a_stalled_script_misses_rounds_without_failing_the_run(federation):
     name = federation.submit(run)
 
     def participants():
-        metrics = json.loads(federation.run("starling", "run", "show", name, "--json"))["metrics"]
+        metrics = federation.show(name)["metrics"]
         return metrics[-1]["participants"] if metrics else 0
 
     wait_until(lambda: participants() == 2, "a round of both")
@@ -298,23 +299,21 @@ topology = { kind = "full", nodes = 2 }
 
 
 @pytest.mark.long
-def test_scripts_are_peers_as_the_manual_shows(program, tmp_path):
+def test_scripts_are_peers_as_the_manual_shows(processes, tmp_path):
     shown = 'starling.work(model, command=["starling", "peer"], config="peer.toml")'
     assert shown in (EXAMPLES.parents[1] / "docs/guides/models.md").read_text()
     (tmp_path / "run.toml").write_text(PEERS)
     names, addresses = ["peer-1", "peer-2"], free_addresses(2)
-    with Processes(tmp_path, program) as processes:
-        processes.run("starling", "ca", "init", "--dir", "ca")
-        for name, address in zip(names, addresses, strict=True):
-            processes.run("starling", "ca", "peer", "--dir", "ca", "--name", name, "--to", f"{name}.pem")
-            (tmp_path / f"{name}.toml").write_text(
-                f"name = '{name}'\nrun = 'run.toml'\nlisten = '{address}'\nbootstrap = {addresses}\n"
-                f"identity = '{name}.pem'\nstate_dir = '{name}'\nuntil_done = true\n"
-            )
-            script = changed(SERVICE, "starling.work(model)", changed(shown, "peer.toml", f"{name}.toml"))
-            (tmp_path / f"{name}.py").write_text(script)
-        peers = [processes.start(name, sys.executable, f"{name}.py") for name in names]
-        assert [peer.wait(PATIENCE) for peer in peers] == [0, 0]
+    processes.create_authority(*names)
+    for name, address in zip(names, addresses, strict=True):
+        (tmp_path / f"{name}.toml").write_text(
+            f"name = '{name}'\nrun = 'run.toml'\nlisten = '{address}'\nbootstrap = {addresses}\n"
+            f"identity = '{name}.pem'\nstate_dir = '{name}'\nuntil_done = true\n"
+        )
+        script = changed(SERVICE, "starling.work(model)", changed(shown, "peer.toml", f"{name}.toml"))
+        (tmp_path / f"{name}.py").write_text(script)
+    peers = [processes.start(name, sys.executable, f"{name}.py") for name in names]
+    assert [peer.wait(PATIENCE) for peer in peers] == [0, 0]
     for name in names:
         last = json.loads((tmp_path / name / "metrics.jsonl").read_text().splitlines()[-1])
         assert last["eval_accuracy"] > 0.9

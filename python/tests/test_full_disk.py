@@ -1,6 +1,5 @@
 """Federations whose logs cannot be written, and whose coordinator or worker runs out of disk space."""
 
-import json
 import os
 import subprocess
 import sys
@@ -8,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.processes import PATIENCE, Processes, free_addresses, wait_until
+from harness.processes import PATIENCE, free_addresses, wait_until
 from harness.settings import merged, write_toml
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs mount namespaces and /dev/full")
@@ -37,10 +36,9 @@ def small_disk(tmp_path):
 
 
 @pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as processes:
-        processes.environment["STARLING_COORDINATOR"] = f"http://{free_addresses(1)[0]}"
-        yield processes
+def processes(processes):
+    processes.environment["STARLING_COORDINATOR"] = f"http://{free_addresses(1)[0]}"
+    return processes
 
 
 def start_without_log(processes, name, role, config, *flags):
@@ -58,7 +56,7 @@ def start_coordinator(processes, disk, data):
 
 
 def start_workers(processes):
-    secure = {"secret": processes.run("starling", "worker", "secret").strip()}
+    secure = {"secret": processes.new_secret()}
     common = {"coordinator": processes.environment["STARLING_COORDINATOR"], "data": DATA, "secure": secure}
     for name in "abc":
         start_without_log(processes, name, "worker", {"name": name, "state_dir": name, **common})
@@ -66,10 +64,6 @@ def start_workers(processes):
 
 def submit(processes, *flags, run=RUN):
     processes.run("starling", "run", "submit", write_toml(processes.folder / "run.toml", run), *flags)
-
-
-def show(processes, run):
-    return json.loads(processes.run("starling", "run", "show", run, "--json"))
 
 
 def fill(disk):
@@ -87,7 +81,7 @@ def check_warning_and_recovery(processes, disk):
     (disk / "filler").unlink()
     assert [watcher.wait(PATIENCE) for watcher in watchers.values()] == [0, 0]
     submit(processes, "--watch")
-    assert show(processes, "r-1")["model_digest"] == show(processes, "r-2")["model_digest"] != ""
+    assert processes.show("r-1")["model_digest"] == processes.show("r-2")["model_digest"] != ""
 
 
 def test_a_masked_round_reports_a_full_disk_and_resumes(processes, small_disk):
@@ -102,13 +96,13 @@ def test_a_run_says_why_its_model_cannot_be_built_and_resumes(processes, small_d
     start_coordinator(processes, small_disk, {})
     submit(processes)
     start_workers(processes)
-    wait_until(lambda: show(processes, "r-1").get("alerts"), "an alert")
-    assert "does not know the data set `digits`" in show(processes, "r-1")["reason"]
+    wait_until(lambda: processes.show("r-1").get("alerts"), "an alert")
+    assert "does not know the data set `digits`" in processes.show("r-1")["reason"]
     processes.kill("coordinator")
     fill(small_disk)
     start_coordinator(processes, small_disk, DATA)
     check_warning_and_recovery(processes, small_disk)
-    assert not show(processes, "r-1").get("alerts")
+    assert not processes.show("r-1").get("alerts")
 
 
 def test_the_alert_about_a_worker_names_its_full_disk(processes, small_disk):
@@ -120,8 +114,8 @@ def test_the_alert_about_a_worker_names_its_full_disk(processes, small_disk):
     wait_until(lambda: processes.run("starling", "worker", "list", "--json"), "the worker")
     fill(small_disk)
     submit(processes, run=merged(RUN, {"secure": None, "cohort": None}))
-    wait_until(lambda: show(processes, "r-1").get("alerts"), "an alert")
-    alert = show(processes, "r-1")["alerts"][0]
+    wait_until(lambda: processes.show("r-1").get("alerts"), "an alert")
+    alert = processes.show("r-1")["alerts"][0]
     assert "its disk is full" in alert["detail"] and "free disk space and restart" in alert["remedy"]
     (small_disk / "filler").unlink()
     processes.restart("a")
@@ -150,5 +144,5 @@ def test_a_python_worker_trains_without_a_log(processes):
     path = os.pathsep.join([str(Path(__file__).parent), os.environ["PYTHONPATH"]])
     processes.start("a", sys.executable, "-c", LOGGING_MODEL, PYTHONPATH=path)
     submit(processes, run={"name": "r", "rounds": 2, "model": {"kind": "custom", "name": "mean"}})
-    wait_until(lambda: processes.has_exited("a") or show(processes, "r-1")["state"] == "finished", "the run")
+    wait_until(lambda: processes.has_exited("a") or processes.show("r-1")["state"] == "finished", "the run")
     assert not processes.has_exited("a")

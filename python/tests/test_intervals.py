@@ -10,7 +10,7 @@ from interval_coverage import START, Pooled, diabetes_by_age, dose_responses, hi
 from scipy import optimize, stats
 
 import starling
-from federation import NIGHTLY
+from harness.marks import NIGHTLY
 from starling.intervals import CurveFit, FiducialSampling, confidence_intervals
 from starling.intervals.inference import student_quantile
 from starling.sums import ComputationError, Federation, Simulation, Site

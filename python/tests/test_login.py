@@ -7,9 +7,10 @@ import time
 import pytest
 
 from harness import oidc_provider
-from harness.processes import Processes, wait_until
+from harness.marks import NEEDS_RELEASE, RELEASED
+from harness.processes import StartupError, wait_until
 from harness.settings import write_toml
-from harness.sites import NEEDS_RELEASE, RELEASED, TRAINING
+from harness.sites import TRAINING
 from harness.targets import starling
 
 OPERATOR = "--identity", "ca/operator.pem"
@@ -19,25 +20,22 @@ class Team:
     """A coordinator with TLS and the project `cardio`. Commands have no identity unless they name one."""
 
     def __init__(self, processes):
-        self.processes = processes
+        self.processes, self.query = processes, processes.query
         processes.environment["XDG_CONFIG_HOME"] = str(processes.folder / "config")
-        processes.run("starling", "ca", "init", "--dir", "ca")
+        processes.create_authority()
         write_toml(processes.folder / "run.toml", TRAINING)
 
     def serve(self, program="starling", name="coordinator", **keys):
-        folder, address = self.processes.folder, self.processes.folder / f"{name}.address"
-        keys |= {"listen": "127.0.0.1:0", "data_dir": name, "tls": {"authority": "ca/authority.pem"}}
-        config = write_toml(folder / f"{name}.toml", {**keys, "page": {"listen": "127.0.0.1:0"}})
-        self.processes.start(name, program, "coordinator", "--config", config, "--address-file", address)
-        wait_until(lambda: self.processes.has_exited(name) or (address.exists() and address.read_text()), name)
-        if "--features connectors" in self.processes.log(name):
-            pytest.skip("needs a build with `--features connectors`")
-        self.processes.environment["STARLING_COORDINATOR"] = f"https://{address.read_text().strip()}"
+        keys |= {"data_dir": name, "tls": {"authority": "ca/authority.pem"}, "page": {"listen": "127.0.0.1:0"}}
+        try:
+            address = self.processes.start_server(name, "coordinator", keys, program=program)
+        except StartupError as error:
+            if "--features connectors" in str(error):
+                pytest.skip("needs a build with `--features connectors`")
+            raise
+        self.processes.environment["STARLING_COORDINATOR"] = f"https://{address}"
         if program == "starling":
             self.query("project", "create", "cardio", "--site", "*", "--dataset", "ward", *OPERATOR)
-
-    def query(self, *arguments):
-        return list(map(json.loads, self.processes.run("starling", *arguments, "--json").splitlines()))
 
     def denial(self, *arguments):
         ended = starling(self.processes, *arguments)
@@ -59,9 +57,8 @@ class Team:
 
 
 @pytest.fixture
-def team(program, tmp_path):
-    with Processes(tmp_path, program) as processes:
-        yield Team(processes)
+def team(processes):
+    return Team(processes)
 
 
 def test_a_member_with_a_join_token_has_only_the_roles_of_its_projects(team):

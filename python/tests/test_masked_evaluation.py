@@ -1,14 +1,13 @@
 """Under `[secure]`, sites' metrics are pooled as masked sums."""
 
-import os
-
 import numpy as np
 import pytest
 from scipy.special import expit
 
 import starling
+from harness.marks import NEEDS_RELEASE, RELEASED
 from harness.processes import free_addresses, wait_until
-from harness.settings import merged, write_toml
+from harness.settings import merged
 from harness.targets import Coordinator, json_lines, simulate
 from starling import Scores, SiteMean
 from starling.numpy import NumPy
@@ -19,10 +18,6 @@ pytestmark = pytest.mark.usefixtures("on_path")
 MASKED = merged(LINEAR, {"secure": {}})
 IID = {"data.partition.kind": "iid"}
 FOLDER = "--data=all", "--clients=3"
-
-
-def new_secret(processes):
-    return processes.run("starling", "worker", "secret").strip()
 
 
 def test_python_models_with_different_metrics_stop_early_on_pooled_auroc(processes, capfd):
@@ -47,7 +42,7 @@ def test_python_models_with_different_metrics_stop_early_on_pooled_auroc(process
 
         return NumPy(Counter(score))
 
-    config = {"threads": 1, "tells_scores": True, "secure": {"secret": new_secret(processes)}}
+    config = {"threads": 1, "tells_scores": True, "secure": {"secret": processes.new_secret()}}
     keys = {"rounds": 9, "model": {"kind": "external", "name": "m"}, "cohort.min_workers": 5}
     evaluation = {"federated": True, "best": "auroc", "stop": {"after": 2}}
     with starling.LocalFederation() as federation:
@@ -68,7 +63,7 @@ def test_python_models_with_different_metrics_stop_early_on_pooled_auroc(process
 
 
 def test_a_built_in_model_has_one_set_of_sites_even_after_restarts(processes):
-    sites, secret = write_tables(processes.folder), new_secret(processes)
+    sites, secret = write_tables(processes.folder), processes.new_secret()
     sites = {name: {**keys, "secure": {"secret": secret}} for name, keys in {**sites, "d": sites["a"]}.items()}
     coordinator = Coordinator(processes, sites, relay=True)
     three = {"cohort.workers": ["relay.a", "relay.b", "relay.c"]}
@@ -88,7 +83,7 @@ def test_a_built_in_model_has_one_set_of_sites_even_after_restarts(processes):
 
 def test_masks_of_different_secrets_give_no_figures(processes):
     sites = write_tables(processes.folder)
-    sites = {name: {**keys, "secure.secret": new_secret(processes)} for name, keys in sites.items()}
+    sites = {name: {**keys, "secure.secret": processes.new_secret()} for name, keys in sites.items()}
     model = simulate(processes, merged(LINEAR, IID), *FOLDER).models[0]
     only = merged(MASKED, {"rounds": 1, "evaluation.only": True})
     assert "masks do not cancel" in Coordinator(processes, sites).run(only, "--weights", model).error
@@ -103,18 +98,16 @@ def test_the_simulator_gives_the_figures_of_an_unmasked_run(processes):
     assert masked["best"] == plain["best"] and masked["evaluation"]["masked"] and "clients" not in masked
 
 
-@pytest.mark.skipif("STARLING_RELEASED_PROGRAM" not in os.environ, reason="needs STARLING_RELEASED_PROGRAM")
+@NEEDS_RELEASE
 def test_older_workers_and_relays_are_asked_to_upgrade(processes):
-    released, folder = os.environ["STARLING_RELEASED_PROGRAM"], processes.folder
-    Coordinator(processes, {})
+    folder, coordinator = processes.folder, Coordinator(processes, {})
     url = processes.environment["STARLING_COORDINATOR"]
     relay = {"name": "relay", "coordinator": url, "listen": free_addresses(1)[0], "plaintext": True}
-    processes.start("relay", released, "relay", "--config", write_toml(folder / "relay.toml", relay))
-    site = {**write_tables(folder)["a"], "secure.secret": new_secret(processes)}
-    run = write_toml(folder / "run.toml", MASKED)
-    processes.run("starling", "run", "submit", run)
-    for name, program, upstream in [("old", released, url), ("relay.new", "starling", f"http://{relay['listen']}")]:
+    processes.start_daemon("relay", "relay", relay, program=RELEASED)
+    site = {**write_tables(folder)["a"], "secure.secret": processes.new_secret()}
+    coordinator.submit(MASKED)
+    for name, program, upstream in [("old", RELEASED, url), ("relay.new", "starling", f"http://{relay['listen']}")]:
         keys = merged(site, {"name": name, "coordinator": upstream, "state_dir": name})
-        processes.start(name, program, "worker", "--config", write_toml(folder / f"{name}.toml", keys))
+        processes.start_daemon(name, "worker", keys, program=program)
     reasons = "cannot use `evaluation.federated` with [secure]", "upgrade the relay"
     wait_until(lambda: all(reason in processes.run("starling", "run", "show", "r-1") for reason in reasons), reasons)

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Subset, default_collate
 
-from federation import NIGHTLY
+from harness.marks import NIGHTLY
 from starling.torch.batch_stream import BatchStream
 from starling.torch.data import BatchDataset, IsolatedBatchDataset
 

@@ -8,11 +8,11 @@ import pytest
 from safetensors.numpy import save_file
 from scipy.stats import norm
 
-from federation import NIGHTLY
+from harness.marks import NIGHTLY
 from harness.processes import free_addresses, wait_until
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Coordinator, json_lines, simulate, starling
-from test_masked_evaluation import FOLDER, IID, new_secret
+from test_masked_evaluation import FOLDER, IID
 from test_pooled_evaluation import LINEAR, pooled_figures, write_tables
 
 SCHEMA = {
@@ -59,7 +59,7 @@ def test_the_simulator_adds_the_noise_that_it_charges(processes, adjacency, dist
 @pytest.mark.parametrize("is_masked", [False, True])
 def test_a_run_fits_a_budget_of_its_own_epsilon(processes, is_masked):
     budget = {"budgets": {"d": {"epsilon": 8.0, "delta": 1e-5}}}
-    secret = {"secure.secret": new_secret(processes)} if is_masked else {}
+    secret = {"secure.secret": processes.new_secret()} if is_masked else {}
     sites = {name: {**keys, **budget, **secret} for name, keys in write_tables(processes.folder).items()}
     coordinator = Coordinator(processes, sites, {"listen": free_addresses(1)[0], **budget})
     keys = {"rounds": 4, "evaluation.every": 2, "privacy.sampling": {"kind": "poisson", "rate": 0.5}}
@@ -123,7 +123,7 @@ def test_a_python_model_is_clipped_per_record_and_restarts_cost_nothing(processe
     folder = processes.folder
     (folder / "model.py").write_text(MODEL)
     (folder / "b.blocked").touch()
-    keys = {"policy.min_records": 1, "secure": {"secret": new_secret(processes), "least": 2}}
+    keys = {"policy.min_records": 1, "secure": {"secret": processes.new_secret(), "least": 2}}
     sites = {name: {"model.m.command": [sys.executable, "model.py", name], **keys} for name in "ab"}
     Coordinator(processes, sites, {"listen": free_addresses(1)[0]})
     run = merged(

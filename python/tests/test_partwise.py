@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 import starling
-from federation import NIGHTLY
+from harness.marks import NIGHTLY
 from starling.partial import Parts, Partwise
 from starling.partial.encoding import BASE, Part, PartEncoding
 from starling.run_context import RunContext

@@ -10,7 +10,7 @@ import pytest
 from safetensors.numpy import load_file
 
 import starling
-from federation import NIGHTLY
+from harness.marks import NIGHTLY
 from harness.processes import wait_until
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Peers, simulate

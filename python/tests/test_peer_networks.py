@@ -1,22 +1,18 @@
 """Real peers behind firewalls, with keys that each site creates."""
 
 import json
-import os
 import re
 import shutil
-import socket
-import subprocess
 import sys
-import time
 from contextlib import ExitStack
 
 import pytest
 
 import namespaces
+from harness.processes import free_addresses, wait_until
 from namespaces import PORT, PROXY_PORT, Network
 
 needs_namespaces = pytest.mark.skipif(not namespaces.is_available(), reason="needs root and iproute2")
-ENVIRONMENT = {key: value for key, value in os.environ.items() if not key.lower().endswith("_proxy")}
 DIGITS = '\n[data.d]\nkind = "digits"\ntrain = 40\ntest = 10\nseed = {}\n'
 RUN = """name = "r"
 mode = "decentralised"
@@ -31,36 +27,26 @@ evict_after_s = 120.0
 """
 
 
-def free_address():
-    with socket.create_server(("127.0.0.1", 0)) as held:
-        return f"127.0.0.1:{held.getsockname()[1]}"
-
-
-class Sites:
+class Machines:
     """Site `i` is the peer `p{i}` in the folder of that name. Sites run on loopback until `isolate` is called."""
 
-    def __init__(self, program, folder, stack):
-        self.program, self.folder, self.stack = program, folder, stack
+    def __init__(self, processes, stack):
+        self.processes, self.folder, self.stack = processes, processes.folder, stack
         self.network = None
-        self.shared = folder / "run.toml"
+        self.shared = self.folder / "run.toml"
 
     def isolate(self, size, allowed, action):
         self.network = Network(self.stack, self.folder, size, allowed, action)
         return self.network
 
-    def command(self, line, at):
-        return [*(self.network.machines[at].prefix if self.network else []), self.program, *line.split()]
+    def command(self, line, at=0):
+        return [*(self.network.machines[at].prefix if self.network else []), "starling", *line.split()]
 
-    def run(self, line, at=0, check=True, wrapper=()):
-        command = [*wrapper, *self.command(line, at)]
-        done = subprocess.run(
-            command, cwd=self.folder, env=ENVIRONMENT, capture_output=True, text=True, timeout=90, check=False
-        )
-        assert done.returncode == 0 or not check, done.stderr
-        return done
+    def run(self, line):
+        return self.processes.run(*self.command(line))
 
     def refusal(self, line):
-        done = self.run(line, check=False)
+        done = self.processes.attempt(*self.command(line))
         assert done.returncode != 0, done.stdout
         return done.stderr
 
@@ -72,29 +58,15 @@ class Sites:
             config.write_text(config.read_text() + "threads = 1\n" + DIGITS.format(i))
         self.run("peer key --name admin --role operator --to admin.pem")
 
-    def spawn(self, name, command, **environment):
-        with (self.folder / f"{name}.log").open("a") as log:
-            process = subprocess.Popen(command, cwd=self.folder, env=ENVIRONMENT | environment, stdout=log, stderr=log)
-        self.stack.enter_context(process)
-        self.stack.callback(process.kill)
-        return process
-
     def start(self, i, **environment):
-        return self.spawn(f"p{i}", self.command(f"peer --config p{i}/peer.toml", i), **environment)
+        self.processes.start(f"p{i}", *self.command(f"peer --config p{i}/peer.toml", i), **environment)
 
     def ask(self, line, peer, at=0, identity="admin.pem --members run.toml"):
-        done = self.run(f"peer {line} --peer {peer} --identity {identity} --json", at, check=False)
+        done = self.processes.attempt(*self.command(f"peer {line} --peer {peer} --identity {identity} --json", at))
         return json.loads(done.stdout.splitlines()[-1]) if done.returncode == 0 else {}
 
-    def wait(self, condition):
-        deadline = time.monotonic() + 90
-        while not condition():
-            logs = (f"{log.name}:\n{log.read_text()[-2000:]}" for log in self.folder.glob("*.log"))
-            assert time.monotonic() < deadline, "\n".join(logs)
-            time.sleep(0.3)
-
     def wait_for_log(self, i, pattern):
-        self.wait(lambda: re.search(pattern, (self.folder / f"p{i}.log").read_text()))
+        wait_until(lambda: re.search(pattern, self.processes.log(f"p{i}")), f"`{pattern}` from p{i}")
 
     def bytes_received(self, i):
         text = "".join(file.read_text() for file in (self.folder / f"p{i}").rglob("metrics.jsonl"))
@@ -102,21 +74,27 @@ class Sites:
 
     def wait_until_trained(self, size):
         for i in range(size):
-            self.wait(lambda i=i: self.ask("status", f"127.0.0.1:{PORT}", i).get("phase") == "finished")
+            wait_until(
+                lambda i=i: self.ask("status", f"127.0.0.1:{PORT}", i).get("phase") == "finished",
+                f"the last round of p{i}",
+            )
             status = self.ask("status", f"127.0.0.1:{PORT}", i)
-            self.wait(lambda i=i: self.bytes_received(i) > 0)
+            wait_until(lambda i=i: self.bytes_received(i) > 0, f"the traffic of p{i}")
             assert sum(member["live"] for member in status["members"]) == size
 
     def wait_for_consensus(self, size, at):
         """Downloads every peer's model through the peer on one machine."""
         line = "consensus --to model.safetensors --force"
-        self.wait(lambda: len(self.ask(line, f"127.0.0.1:{PORT}", at).get("peers", [])) == size)
+        wait_until(lambda: len(self.ask(line, f"127.0.0.1:{PORT}", at).get("peers", [])) == size, "every peer's model")
 
 
 @pytest.fixture
-def sites(program, tmp_path):
+def sites(processes):
+    processes.environment = {
+        key: value for key, value in processes.environment.items() if not key.lower().endswith("_proxy")
+    }
     with ExitStack() as stack:
-        yield Sites(program, tmp_path, stack)
+        yield Machines(processes, stack)
 
 
 @needs_namespaces
@@ -124,8 +102,8 @@ def sites(program, tmp_path):
 def test_outbound_only_peers_with_one_address_train_through_a_member_that_restarts(sites):
     network = sites.isolate(4, [(1, 0), (2, 0)], "blackhole")
     sites.init([f"--address site0.test:{PORT}", "", "", ""])
-    sites.spawn("proxy", [*network.router.prefix, sys.executable, namespaces.__file__])
-    hub = sites.start(0)
+    sites.processes.start("proxy", *network.router.prefix, sys.executable, namespaces.__file__)
+    sites.start(0)
     sites.start(1)
     sites.start(2)
     sites.start(3, HTTPS_PROXY=f"http://10.0.0.1:{PROXY_PORT}")
@@ -133,7 +111,7 @@ def test_outbound_only_peers_with_one_address_train_through_a_member_that_restar
     assert not network.can_connect(3, 0)
     observed = sites.ask("observe", f"site0.test:{PORT}", at=1)
     assert [peer["phase"] for peer in observed["peers"]] == ["finished"] * 4
-    hub.kill()
+    sites.processes.kill("p0")
     sites.wait_for_log(1, f"member `p0` cannot be reached at site0.test:{PORT}: Connection refused")
     sites.start(0)
     sites.wait_for_consensus(4, at=1)
@@ -167,23 +145,23 @@ def test_peers_follow_a_host_name_to_a_new_address(sites):
 
 @pytest.mark.long
 def test_pinned_members_are_added_renewed_and_removed_while_peers_run(sites):
-    first, second = free_address(), free_address()
+    first, second = free_addresses(2)
     sites.init([f"--address {first}", f"--address {second}"])
     sites.start(0)
     sites.start(1)
-    sites.wait(lambda: sites.ask("status", first).get("phase") == "finished")
+    wait_until(lambda: sites.ask("status", first).get("phase") == "finished", "the last round")
 
     shutil.copy(sites.shared, sites.folder / "other.toml")
-    entry = sites.run("peer key --name admin --role operator --to new.pem --members other.toml").stdout
+    entry = sites.run("peer key --name admin --role operator --to new.pem --members other.toml")
     assert not sites.ask("status", first, identity="new.pem --members other.toml")
     sites.wait_for_log(0, "entry lists operator `admin` with the fingerprint")
     sites.shared.write_text(f"{sites.shared.read_text()}\n{entry}")
-    sites.wait(lambda: sites.ask("status", first, identity="new.pem --members other.toml"))
+    wait_until(lambda: sites.ask("status", first, identity="new.pem --members other.toml"), "the new operator's access")
 
     def remove_oldest_entry():
         sites.shared.write_text(re.sub(r'\[\[member]]\nname = "p1"[^[]*', "", sites.shared.read_text(), count=1))
 
-    assert second in sites.run("peer key --name p1 --to next.pem").stdout
+    assert second in sites.run("peer key --name p1 --to next.pem")
     (sites.folder / "next.pem").replace(sites.folder / "p1/peer.pem")
     sites.wait_for_log(1, "reloaded the certificate")
     remove_oldest_entry()
@@ -215,11 +193,11 @@ def test_init_writes_a_site_and_refuses_mistakes(sites):
 
 @pytest.mark.skipif(not shutil.which("faketime"), reason="needs faketime")
 def test_a_signing_request_renews_an_expired_certificate_of_a_running_peer(sites):
-    address, closed = free_address(), free_address()
-    fingerprint = json.loads(sites.run("ca init --dir ca --json").stdout)["fingerprint"]
+    address, closed = free_addresses(2)
+    fingerprint = json.loads(sites.run("ca init --dir ca --json"))["fingerprint"]
     sites.run("ca request --to p0/peer.pem")
     sign = "ca peer --dir ca --name p0 --request p0/peer.csr --days 1 --to"
-    sites.run(f"{sign} old.crt", wrapper=["faketime", "-f", "-2d"])
+    sites.processes.run("faketime", "-f", "-2d", *sites.command(f"{sign} old.crt"))
     assert all("PRIVATE" not in (sites.folder / sent).read_text() for sent in ["p0/peer.csr", "old.crt"])
     accept = "ca accept old.crt --to p0/peer.pem"
     assert "--fingerprint" in sites.refusal(accept)
@@ -236,5 +214,5 @@ def test_a_signing_request_renews_an_expired_certificate_of_a_running_peer(sites
     assert "does not belong" in sites.refusal(accept)
     sites.run(f"{sign} new.crt")
     sites.run("ca accept new.crt --to p0/peer.pem")
-    sites.wait(lambda: sites.ask("status", address, identity="ca/operator.pem"))
+    wait_until(lambda: sites.ask("status", address, identity="ca/operator.pem"), "the renewed certificate")
     sites.wait_for_log(0, f"the bootstrap address {closed} cannot be reached: Connection refused")

@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from federation import changed
-from harness.processes import Processes, free_addresses, wait_until
+from harness.federation import changed
+from harness.peer_sites import PeerSites, mean_site
+from harness.processes import free_addresses, wait_until
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Coordinator, json_lines, starling
-from peer_sites import Sites, mean_site
 from test_tutorials import DOCS, PRELUDE, blocks
 
 RUN = {
@@ -33,9 +33,8 @@ DIGITS = {"data.d": {"kind": "digits", "train": 100, "test": 20}}
 
 
 @pytest.fixture
-def sites(program, tmp_path):
-    with Processes(tmp_path, program) as processes:
-        yield Sites(processes)
+def sites(processes):
+    return PeerSites(processes)
 
 
 def mean(file):

@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-from harness.processes import Processes
 from harness.settings import merged, privacy, write_toml
 from harness.targets import Coordinator, Peers, simulate, starling
 
@@ -37,7 +36,7 @@ TRAINING = {
 
 
 @pytest.fixture
-def processes(program, tmp_path):
+def processes(processes, tmp_path):
     """Writes a table for each site. Five patients have most of its rows, and only they are ill."""
     (tmp_path / "sites").mkdir()
     for site in SITES:
@@ -46,8 +45,7 @@ def processes(program, tmp_path):
             for person in range(PEOPLE)
         ]
         (tmp_path / f"sites/{site}.csv").write_text("patient,age,ill\n" + "".join(rows))
-    with Processes(tmp_path, program) as started:
-        yield started
+    return processes
 
 
 def config(site, **keys):

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from federation import Federation
-from harness.processes import PATIENCE, Processes, wait_until
+from harness.federation import Federation
+from harness.processes import PATIENCE, wait_until
 
 ROOT = Path(__file__).parents[2]
 SCRIPTS = ROOT / "tests/platforms"
@@ -61,7 +61,7 @@ def start_linux_sites(federation, sites):
 
 
 def history(federation, run):
-    return json.loads(federation.run("starling", "run", "show", run, "--json"))["metrics"]
+    return federation.show(run)["metrics"]
 
 
 def outcome(federation, run):
@@ -96,13 +96,12 @@ def test_a_killed_worker_gives_the_model_of_a_linux_worker(platform, request, pr
         assert federation.log("site-1").count(" starting ") == 2
 
 
-def test_the_arm_binary_runs_a_simulation_and_a_pretrained_model(arm, program, tmp_path):
+def test_the_arm_binary_runs_a_simulation_and_a_pretrained_model(arm, processes, tmp_path):
     (tmp_path / "run.toml").write_text("name = 'a'\nrounds = 1\nmodel = { kind = 'lenet' }\ndata = { name = 'digits' }")
     simulate = ["simulate", "run.toml", "--clients=2", "--examples=64", "--set=data.partition.kind=iid", "--out"]
-    with Processes(tmp_path, program) as processes:
-        processes.run(*arm, *simulate, "arm")
-        processes.run("starling", *simulate, "linux")
-        assert "starling-pretrained" in processes.run(arm[0], f"{arm[1]}-pretrained", "--version")
+    processes.run(*arm, *simulate, "arm")
+    processes.run("starling", *simulate, "linux")
+    assert "starling-pretrained" in processes.run(arm[0], f"{arm[1]}-pretrained", "--version")
     assert (tmp_path / "arm/model.safetensors").read_bytes() == (tmp_path / "linux/model.safetensors").read_bytes()
 
 
@@ -127,13 +126,12 @@ def test_a_windows_service_is_approved_trains_and_stops(windows, program, tmp_pa
             federation.run(WINE, "sc", "delete", name)
 
 
-def test_windows_keys_are_private_and_a_published_key_is_refused(windows, program, tmp_path):
+def test_windows_keys_are_private_and_a_published_key_is_refused(windows, processes, tmp_path):
     """Wine stores an access control list as the nearest Unix mode, and derives the list from the mode.
 
     The administrators become the group, so only the bits for others tell a private file from an ordinary one.
     """
-    with Processes(tmp_path, program) as processes:
-        processes.run(*windows, "ca", "init", "--dir", "ca")
+    processes.run(*windows, "ca", "init", "--dir", "ca")
     key = tmp_path / "ca/operator.pem"
     assert stat.S_IMODE(key.stat().st_mode) & stat.S_IRWXO == 0
     key.chmod(0o644)
@@ -149,22 +147,19 @@ def test_windows_refuses_delivered_code_with_the_reason(windows, tmp_path):
     assert report.returncode and "confinement needs Linux" in report.stdout, report
 
 
-def test_windows_fine_tunes_through_the_second_binary(windows, program, tmp_path):
+def test_windows_fine_tunes_through_the_second_binary(windows, processes):
     checkpoint = ROOT / "pretrained/tests/fixtures/llama"
     generate = ["generate", checkpoint, "hello", "--max-tokens=2", "--chat=false", "--temperature=0"]
-    with Processes(tmp_path, program) as processes:
-        assert processes.run(*windows, *generate) == processes.run("starling", *generate)
+    assert processes.run(*windows, *generate) == processes.run("starling", *generate)
 
 
-def test_windows_python_trains_a_numpy_model(windows, program, tmp_path):
+def test_windows_python_trains_a_numpy_model(windows, processes):
     python, folder = required("STARLING_WINDOWS_PYTHON"), Path(windows[1]).parent
-    with Processes(tmp_path, program) as processes:
-        paths = {"PYTHONPATH": f"Z:{ROOT / 'python'}", "WINEPATH": f"Z:{folder}"}
-        checked = processes.run(WINE, python, SCRIPTS / "installed.py", **paths)
-        assert checked.count("passed:") == 4
-        assert processes.run(sys.executable, SCRIPTS / "installed.py", "demo").splitlines()[0] in checked
+    paths = {"PYTHONPATH": f"Z:{ROOT / 'python'}", "WINEPATH": f"Z:{folder}"}
+    checked = processes.run(WINE, python, SCRIPTS / "installed.py", **paths)
+    assert checked.count("passed:") == 4
+    assert processes.run(sys.executable, SCRIPTS / "installed.py", "demo").splitlines()[0] in checked
 
 
-def test_the_checks_of_an_installed_package_pass_on_linux(program, tmp_path):
-    with Processes(tmp_path, program) as processes:
-        assert processes.run(sys.executable, SCRIPTS / "installed.py").count("passed:") == 4
+def test_the_checks_of_an_installed_package_pass_on_linux(processes):
+    assert processes.run(sys.executable, SCRIPTS / "installed.py").count("passed:") == 4

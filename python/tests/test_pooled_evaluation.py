@@ -8,10 +8,9 @@ import pytest
 from scipy.special import expit
 
 import starling
-from harness.processes import Processes
+from harness.peer_sites import PeerSites
 from harness.settings import merged
 from harness.targets import Coordinator, simulate
-from peer_sites import Sites
 from starling import Scores, SiteMean
 from starling.numpy import NumPy
 from test_peer_sites import PAIR
@@ -146,31 +145,29 @@ DETAILS = {"federated": True, "details": True}
 LINEAR = {"name": "r", "rounds": 2, "model.kind": "linear", "data.name": "d", "evaluation": DETAILS}
 
 
-def test_a_built_in_model_is_pooled_behind_a_relay_and_in_the_simulator(tmp_path, program):
+def test_a_built_in_model_is_pooled_behind_a_relay_and_in_the_simulator(tmp_path, processes):
     run = merged(LINEAR, {"cohort.min_workers": 3, "evaluation.best": "auroc"})
-    with Processes(tmp_path, program) as processes:
-        coordinator = Coordinator(processes, write_tables(tmp_path), relay=True)
-        real = coordinator.run(run)
-        assert real.error is None
-        assert real.rounds[-1]["eval_metrics"] == pytest.approx(pooled_figures(processes, real.models[0]), abs=0.002)
-        selected = coordinator.run(merged(LINEAR, {"cohort.workers": ["relay.a"]}))
-        assert selected.error is None
-        assert selected.rounds[-1]["federated_loss"] is None and "clients" not in selected.rounds[-1]
-        assert "report_metrics" in selected.messages
-        outcome = simulate(processes, merged(run, {"data.partition.kind": "natural"}), "--data=all")
-        assert outcome.error is None
-        simulated = outcome.rounds[-1]
-        assert outcome.summary["federated"] == simulated["evaluation"] and "client_metrics" not in real.rounds[-1]
-        auroc = simulated["evaluation"]["figures"]["auroc"]
-        assert (auroc["sites"], auroc["rows"], simulated["best"]["metric"]) == (3, 150, "auroc")
+    coordinator = Coordinator(processes, write_tables(tmp_path), relay=True)
+    real = coordinator.run(run)
+    assert real.error is None
+    assert real.rounds[-1]["eval_metrics"] == pytest.approx(pooled_figures(processes, real.models[0]), abs=0.002)
+    selected = coordinator.run(merged(LINEAR, {"cohort.workers": ["relay.a"]}))
+    assert selected.error is None
+    assert selected.rounds[-1]["federated_loss"] is None and "clients" not in selected.rounds[-1]
+    assert "report_metrics" in selected.messages
+    outcome = simulate(processes, merged(run, {"data.partition.kind": "natural"}), "--data=all")
+    assert outcome.error is None
+    simulated = outcome.rounds[-1]
+    assert outcome.summary["federated"] == simulated["evaluation"] and "client_metrics" not in real.rounds[-1]
+    auroc = simulated["evaluation"]["figures"]["auroc"]
+    assert (auroc["sites"], auroc["rows"], simulated["best"]["metric"]) == (3, 150, "auroc")
 
 
-def test_peers_pool_the_scores_of_their_final_model(tmp_path, program):
-    with Processes(tmp_path, program) as processes:
-        sites = Sites(processes)
-        sites.create(merged(PAIR, {"topology.nodes": 3, "evaluation": DETAILS}), write_tables(tmp_path))
-        sites.start("abc")
-        pooled = [sites.result(name)["pooled"] for name in "abc"]
-        expected = pooled_figures(processes, sites.model("abc"))
-        assert {name: pooled[0]["metrics"][name] for name in expected} == pytest.approx(expected, abs=0.002)
-        assert pooled[0]["evaluation"]["figures"]["auroc"]["rows"] == 1500
+def test_peers_pool_the_scores_of_their_final_model(tmp_path, processes):
+    sites = PeerSites(processes)
+    sites.create(merged(PAIR, {"topology.nodes": 3, "evaluation": DETAILS}), write_tables(tmp_path))
+    sites.start("abc")
+    pooled = [sites.result(name)["pooled"] for name in "abc"]
+    expected = pooled_figures(processes, sites.model("abc"))
+    assert {name: pooled[0]["metrics"][name] for name in expected} == pytest.approx(expected, abs=0.002)
+    assert pooled[0]["evaluation"]["figures"]["auroc"]["rows"] == 1500

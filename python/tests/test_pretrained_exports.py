@@ -20,7 +20,7 @@ import transformers
 from safetensors.torch import load_file
 from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers, processors, trainers
 
-from federation import NIGHTLY
+from harness.marks import NIGHTLY
 from test_pretrained_peft import CHAT_MODEL, SEED, command, save_model, serve
 
 FIXTURES = Path(__file__).parents[2] / "pretrained/tests/fixtures"

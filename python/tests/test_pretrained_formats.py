@@ -3,7 +3,6 @@
 import json
 from pathlib import Path
 
-from harness.processes import Processes
 from harness.settings import merged
 from harness.targets import Coordinator, simulate
 
@@ -20,7 +19,7 @@ RUN = {
 }
 
 
-def test_sites_with_alpaca_sharegpt_and_parquet_files_train_together(tmp_path, program):
+def test_sites_with_alpaca_sharegpt_and_parquet_files_train_together(tmp_path, processes):
     turns = [{"from": "human", "value": "the sky"}, {"from": "gpt", "value": "blue"}]
     (tmp_path / "alpaca.json").write_text(json.dumps([{"instruction": "the sky", "output": "blue"}] * 20, indent=2))
     (tmp_path / "sharegpt.jsonl").write_text("\n".join([json.dumps({"conversations": turns})] * 20))
@@ -34,8 +33,7 @@ def test_sites_with_alpaca_sharegpt_and_parquet_files_train_together(tmp_path, p
         for path in paths
     }
     local = merged(RUN, {"model.base": base, "data.partition.kind": "iid"})
-    with Processes(tmp_path, program) as processes:
-        outcomes = [simulate(processes, local, f"--data={path}", "--clients=2") for path in paths]
-        outcomes.append(Coordinator(processes, sites).run(merged(RUN, {"cohort.min_workers": 3})))
+    outcomes = [simulate(processes, local, f"--data={path}", "--clients=2") for path in paths]
+    outcomes.append(Coordinator(processes, sites).run(merged(RUN, {"cohort.min_workers": 3})))
     assert [outcome.error for outcome in outcomes if outcome.error] == []
     assert outcomes[0].summary["model_digest"] == outcomes[1].summary["model_digest"]

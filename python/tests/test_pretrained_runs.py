@@ -10,10 +10,10 @@ import pytest
 from safetensors import safe_open
 from safetensors.numpy import load_file
 
-from federation import NIGHTLY
-from harness.processes import Processes, free_addresses, wait_until
+from harness.marks import NIGHTLY
+from harness.processes import free_addresses, wait_until
 from harness.settings import merged, privacy, write_toml
-from harness.targets import Coordinator, Peers, json_lines, simulate, starling
+from harness.targets import Coordinator, json_lines, peer_config, simulate, starling
 from starling import Client
 
 ROOT = Path(__file__).parents[2]
@@ -44,7 +44,7 @@ def move_branch(processes, commit):
 
 
 @pytest.fixture
-def processes(tmp_path, program):
+def processes(tmp_path, processes):
     """Provides data, and an offline cache with two commits whose chat templates differ."""
     cache = tmp_path / "hub/models--lab--tiny"
     for commit in OLD, NEW:
@@ -53,10 +53,9 @@ def processes(tmp_path, program):
     template.write_text(template.read_text() + "{# edited #}")
     (cache / "refs").mkdir()
     write_chats(tmp_path / "chats.jsonl")
-    with Processes(tmp_path, program) as processes:
-        processes.environment |= {"HF_HUB_CACHE": str(tmp_path / "hub"), "HF_HUB_OFFLINE": "1"}
-        move_branch(processes, OLD)
-        yield processes
+    processes.environment |= {"HF_HUB_CACHE": str(tmp_path / "hub"), "HF_HUB_OFFLINE": "1"}
+    move_branch(processes, OLD)
+    return processes
 
 
 def model_of(outcome):
@@ -196,7 +195,7 @@ def test_each_alternate_round_changes_one_factor(processes, keys):
 
 def test_masked_alternation_in_four_bits_matches_the_plain_simulation(processes):
     write_chats(processes.folder / "chats.jsonl", long=10)
-    site = {**SITE, "secure.secret": processes.run("starling", "worker", "secret").strip()}
+    site = {**SITE, "secure.secret": processes.new_secret()}
     sites = {f"worker-{i + 1}": {**site, "share": {"index": i, "of": 3}} for i in range(3)}
     sites["worker-3"]["pretrained.folders"] = {"lab/tiny": LLAMA}
     run = merged(RUN, IID, ALTERNATE, {"rounds": 3, "cohort.min_workers": 3, "model.base_precision": "q4"})
@@ -231,16 +230,15 @@ def test_the_precision_reaches_the_model(processes):
 @NIGHTLY
 def test_peers_agree_on_a_commit_and_keep_it(processes):
     folder, addresses = processes.folder, dict(zip("abcd", free_addresses(4), strict=True))
-    Peers(processes, dict.fromkeys(addresses, SITE))
+    processes.create_authority(*addresses)
     run = merged(RUN, GOSSIP, {"rounds": 100_000})
     write_toml(folder / "run.toml", merged(run, {"model.fine_tuning_defaults": False}))
     shutil.copytree(folder / "hub", folder / "stale")
     move_branch(processes, NEW)
 
     def start(name, keys=None, **environment):
-        network = {"listen": addresses[name], "bootstrap": [addresses["b"], addresses["c"]], "identity": f"{name}.pem"}
-        own = {"name": name, "run": "run.toml", "state_dir": name, "threads": 1}
-        config = write_toml(folder / f"{name}.toml", merged(SITE, network, own, keys or {}))
+        network = {"listen": addresses[name], "bootstrap": [addresses["b"], addresses["c"]]}
+        config = write_toml(folder / f"{name}.toml", peer_config(name, SITE, network, keys or {}))
         processes.start(name, "starling", "peer", "--config", config, **environment)
 
     def commit_at(name):

@@ -4,9 +4,10 @@ from datetime import datetime, timedelta, timezone
 
 import pytest
 
-from harness.processes import Processes, wait_until
+from harness.marks import NEEDS_RELEASE
+from harness.processes import wait_until
 from harness.settings import merged, privacy
-from harness.sites import BUDGETED, NEEDS_RELEASE, SUMMARY, TRAINING, Sites
+from harness.sites import BUDGETED, SUMMARY, TRAINING, Sites
 from harness.targets import json_lines, starling
 from starling import Client, StarlingError
 
@@ -14,10 +15,9 @@ PRIVATE = merged(SUMMARY, {"privacy": {"run_epsilon": 1.0, "delta": 1e-5}})
 
 
 @pytest.fixture
-def processes(program, tmp_path, monkeypatch):
-    with Processes(tmp_path, program) as started:
-        monkeypatch.setenv("PATH", started.environment["PATH"])
-        yield started
+def processes(processes, monkeypatch):
+    monkeypatch.setenv("PATH", processes.environment["PATH"])
+    return processes
 
 
 def refusal(sites, *arguments):
@@ -131,7 +131,7 @@ def test_an_analysis_finishes_during_another_runs_long_job(processes, protection
     # This job would take hours.
     training = merged(TRAINING, {"model": {"kind": "mlp", "hidden": [1024, 1024]}, "local.steps": 500_000})
     if protection == "masks":
-        names, secret = "abc", processes.run("starling", "worker", "secret").strip()
+        names, secret = "abc", processes.new_secret()
         sites.start(names, {"secure.secret": secret, "policy.analyses": ["describe"]})
         masked = {"secure": {}, "cohort.min_workers": 3}
         training, analysis = merged(training, masked), merged(SUMMARY, masked, {"privacy": None, "data.schema": None})

@@ -1,6 +1,5 @@
 """Adapters report the distinct records that a round trained on, and a site's minimum applies to that number."""
 
-import json
 import sys
 from pathlib import Path
 
@@ -11,7 +10,7 @@ from flwr.client import NumPyClient
 from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, IterableDataset, Subset, TensorDataset
 from transformers import TrainerCallback
 
-from federation import Federation
+from harness.federation import Federation
 from harness.processes import wait_until
 from loop_fixtures import RECORDS, Classifier, X, run_text
 from rl_fixtures import TOKENIZER, language_model, prompts, starts_with_a
@@ -214,4 +213,4 @@ def test_a_site_refuses_a_trainer_update_from_one_record(program, tmp_path):
         run = fleet.submit(run_text(2, "local = { steps = 50, batch = 32 }"))
         wait_until(lambda: "min_records" in fleet.log("coordinator") or fleet.has_exited("a"), "the refusal")
         assert "min_records" in fleet.log("coordinator")
-        assert json.loads(fleet.run("starling", "run", "show", run, "--json"))["metrics"], "23 records are enough"
+        assert fleet.show(run)["metrics"], "23 records are enough"

@@ -10,7 +10,6 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from harness.processes import Processes
 from standin import Binary, Refused
 from starling.torch import Torch
 
@@ -101,11 +100,10 @@ evaluation = { every = 0 }
 """
 
 
-def test_clients_that_want_to_stay_near_the_received_model_stay_there(program, tmp_path):
+def test_clients_that_want_to_stay_near_the_received_model_stay_there(processes, tmp_path):
     for name, text in {"client.py": CLIENT, "idea.py": IDEA, "run.toml": RUN}.items():
         (tmp_path / name).write_text(text)
-    with Processes(tmp_path, program) as processes:
-        processes.run(sys.executable, "client.py")
+    processes.run(sys.executable, "client.py")
     rounds = [json.loads(line) for line in (tmp_path / "out/metrics.jsonl").read_text().splitlines()]
     assert [measured["train_loss"] for measured in rounds] == [0, 0, 0]
     assert len({measured["model_digest"] for measured in rounds}) == 1

@@ -2,11 +2,10 @@
 
 import re
 
-from harness.processes import Processes
 from harness.settings import write_toml
 
 
-def test_a_study_is_labelled_and_counts_only_true_flags(program, tmp_path):
+def test_a_study_is_labelled_and_counts_only_true_flags(processes, tmp_path):
     (tmp_path / "sites").mkdir()
     # This rating has the sum and the sum of squares of a 0/1 flag.
     rating = [0.5] * 8 + [2] + [0] * 11
@@ -20,10 +19,7 @@ def test_a_study_is_labelled_and_counts_only_true_flags(program, tmp_path):
         "data": {"name": "sites", "variables": {"ascites": {"label": "Ascites"}}},
         "analyses": {"table": {"kind": "describe"}, "model": {**model, "labels": {"groups": {"arm = x": "Placebo"}}}},
     }
-    with Processes(tmp_path, program) as processes:
-        text = processes.run(
-            "starling", "simulate", write_toml(tmp_path / "run.toml", run), "--data=sites", "--out=out"
-        )
+    text = processes.run("starling", "simulate", write_toml(tmp_path / "run.toml", run), "--data=sites", "--out=out")
     assert re.search(r"Ascites = 1 +75 \(25.0%\)", text) and "rating, mean (SD)" in text
     plot = next(tmp_path.glob("out/model/*.svg")).read_text()
     assert plot.index(">Placebo<") < plot.index(">reference<") < plot.index(">arm = y<")

@@ -4,9 +4,10 @@ import shutil
 
 import pytest
 
+from harness.marks import NEEDS_RELEASE
 from harness.processes import wait_until
 from harness.settings import merged, privacy
-from harness.sites import BUDGETED, NEEDS_RELEASE, SUMMARY, TRAINING, Sites
+from harness.sites import BUDGETED, SUMMARY, TRAINING, Sites
 from harness.targets import starling
 
 PRIVATE = merged(TRAINING, {"privacy": privacy("central_gaussian"), "cohort.population": 1})

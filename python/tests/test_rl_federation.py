@@ -11,8 +11,9 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from safetensors.torch import load_file
 
 import starling
-from federation import NIGHTLY, Federation, changed
-from harness.processes import PATIENCE, Processes
+from harness.federation import Federation, changed
+from harness.marks import NIGHTLY
+from harness.processes import PATIENCE
 from rl_fixtures import TOKENIZER, language_model, prompts, starts_with_a
 from starling.peft import save_adapter
 from starling.rl import GRPO, HORA, PREPO, GRPOConfig, IcePop, TokenBudget, evaluate
@@ -254,8 +255,7 @@ def test_the_example_joins_a_real_federation(program, tmp_path):
 
 
 @NIGHTLY
-def test_the_script_of_the_guide_improves_a_pretrained_model(program, tmp_path):
+def test_the_script_of_the_guide_improves_a_pretrained_model(processes, tmp_path):
     script = next(text for language, text in blocks(DOCS / "guides/pretrained.md") if language == "python")
-    with Processes(tmp_path, program) as processes:
-        rewards = [float(line.split()[-1]) for line in processes.run(sys.executable, "-c", script).splitlines()]
+    rewards = [float(line.split()[-1]) for line in processes.run(sys.executable, "-c", script).splitlines()]
     assert rewards[-1] > rewards[0] and (tmp_path / "adapter/adapter_config.json").exists()

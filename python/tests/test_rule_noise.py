@@ -10,9 +10,10 @@ from safetensors.numpy import load_file
 from scipy import stats
 
 import noisy_rules
+from harness.marks import NEEDS_RELEASE
 from harness.processes import wait_until
 from harness.settings import merged, write_toml
-from harness.sites import NEEDS_RELEASE, TRAINING, Sites
+from harness.sites import TRAINING, Sites
 from harness.targets import Coordinator, Peers, simulate
 
 MODELS = Path(__file__).with_name("peer_models.py")
@@ -87,7 +88,7 @@ def test_threads_do_not_change_the_noise(processes):
 def test_a_federation_matches_the_simulator_exactly(processes):
     run = merged(RUN, EXTERNAL, algorithm("Everywhere"), {"cohort.min_workers": CLIENTS})
     digest = json.loads(processes.run("starling", "rule", "show", run["algorithm"]["rule"], "--json"))["digest"]
-    secure = {"secret": processes.run("starling", "worker", "secret").strip(), "required": False}
+    secure = {"secret": processes.new_secret(), "required": False}
     sites = {name: merged(keys, {"rules.own": [digest], "secure": secure}) for name, keys in SITES.items()}
     coordinator = Coordinator(processes, sites)
     for variant in (run, merged(run, {"compression.kind": "bf16"}), {**run, "secure": {}}):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from federation import NIGHTLY
+from harness.marks import NIGHTLY
 from run_keys.cases import CASES
 from run_keys.exceptions import is_excepted
 from run_keys.scenarios import KINDS, SUPPORTED, TARGETS, Bench, is_repeatable, observe, run_file

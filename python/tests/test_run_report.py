@@ -13,8 +13,9 @@ from scipy.stats import norm
 
 import starling
 from harness import targets
+from harness.marks import NEEDS_RELEASE
 from harness.settings import merged, privacy, write_toml
-from harness.sites import BUDGETED, NEEDS_RELEASE, SUMMARY, TRAINING, Sites
+from harness.sites import BUDGETED, SUMMARY, TRAINING, Sites
 from starling.client import run_binary
 from starling.numpy import NumPy
 from test_pooled_evaluation import Counter
@@ -124,7 +125,7 @@ def test_secure_and_noised_evaluations_are_labelled(processes):
     sites = Sites(processes)
     for name in "abc":
         sites.write_table(name, rows=3000)
-    sites.start("abc", {"secure.secret": processes.run("starling", "worker", "secret").strip(), "tells_scores": True})
+    sites.start("abc", {"secure.secret": processes.new_secret(), "tells_scores": True})
     for is_noised in [False, True]:
         protection = {"privacy": privacy("dp_sgd", noise_multiplier=1.0), "local.batch": None} if is_noised else {}
         run, watched = watch(sites, merged(EVALUATED, {"secure": {}}, protection))

@@ -13,7 +13,7 @@ import torch
 from sklearn.metrics.pairwise import cosine_similarity
 from sklearn.preprocessing import minmax_scale
 
-from federation import NIGHTLY
+from harness.marks import NIGHTLY
 from starling import greedy_selection
 from starling.select import _sample, datamask, greedy, objective
 

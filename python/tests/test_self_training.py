@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 
 import starling
 import starling.torch
-from federation import NIGHTLY
+from harness.marks import NIGHTLY
 from starling.partial import SelfTraining
 from starling.partial.pseudo_labels import align_to_shares, cluster_targets, density_clusters
 from starling.wire import FAILURES_MAX

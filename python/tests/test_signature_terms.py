@@ -2,10 +2,10 @@
 
 import pytest
 
+from harness.peer_sites import PeerSites, mean_site
 from harness.processes import wait_until
 from harness.settings import merged, write_toml
 from harness.targets import Coordinator, simulate, starling
-from peer_sites import Sites, mean_site
 from starling import Client
 
 RUN = merged({"name": "r", "rounds": 2, "model.kind": "linear", "data.name": "digits", "local.steps": 1})
@@ -70,7 +70,7 @@ def test_a_site_that_declined_the_weights_trains_as_soon_as_they_are_signed(proc
 
 
 def test_masked_rounds_accept_a_signature_with_terms(processes, site):
-    site = site | {"secure.secret": processes.run("starling", "worker", "secret").strip()}
+    site = site | {"secure.secret": processes.new_secret()}
     federation = Coordinator(processes, dict.fromkeys("abc", site), {"data": {"digits": DIGITS["data.digits"]}})
     assert federation.run(merged(RUN, {"secure": {}, "cohort.min_workers": 3}), *SIGNED).error is None
 
@@ -80,7 +80,7 @@ def test_peers_enforce_the_terms_of_a_proposal(processes, site):
         processes, merged(RUN, {"data.partition.kind": "iid"}), "--examples=100", "--clients=2"
     ).models
     run = merged(RUN, {"mode": "decentralised", "algorithm.kind": "dfedavg", "topology": {"kind": "full", "nodes": 2}})
-    sites = Sites(processes)
+    sites = PeerSites(processes)
     sites.create(run, {"a": DIGITS | {"weights": weights}, "b": site | {"weights": weights}})
     assert "--single-use" in sites.owner("b", "peer", "propose", "run.toml", *SIGNED[:2]).stderr
     sites.start("ab")

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import starling
-from federation import changed, run_file
+from harness.federation import changed, run_file
 from starling.torch import Torch
 from test_federation import JOINS, SCRIPT
 

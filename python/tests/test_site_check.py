@@ -7,8 +7,9 @@ from contextlib import closing
 
 import pytest
 
+from harness.marks import NEEDS_RELEASE
 from harness.settings import merged, privacy
-from harness.sites import BUDGETED, NEEDS_RELEASE, SUMMARY, TRAINING, Sites
+from harness.sites import BUDGETED, SUMMARY, TRAINING, Sites
 from harness.targets import json_lines, starling
 from starling import Client, StarlingError
 
@@ -24,7 +25,7 @@ HIDDEN = "this site cannot do the job"
 
 
 def masking(processes):
-    return merged(OPEN, {"secure.secret": processes.run("starling", "worker", "secret").strip()})
+    return merged(OPEN, {"secure.secret": processes.new_secret()})
 
 
 def check(sites, run, code, *flags):

@@ -1,13 +1,12 @@
 """Owners replace and repair their files while workers and runs are active."""
 
-import json
 import time
 
 import numpy as np
 import pandas as pd
 import pytest
 
-from harness.processes import Processes, free_addresses, wait_until
+from harness.processes import free_addresses, wait_until
 from harness.settings import merged, write_toml
 from harness.targets import Coordinator
 
@@ -27,15 +26,14 @@ def source(site, label="ill"):
 
 
 @pytest.fixture
-def processes(program, tmp_path):
-    with Processes(tmp_path, program) as processes:
-        for site in "abch":
-            write(processes, site)
-        yield processes
+def processes(processes):
+    for site in "abch":
+        write(processes, site)
+    return processes
 
 
 def start(processes, label="ill"):
-    secure = {"secret": processes.run("starling", "worker", "secret").strip(), "required": False}
+    secure = {"secret": processes.new_secret(), "required": False}
     workers = {site: {"data": {"d": source(site, label)}, "secure": secure} for site in "abc"}
     (address,) = free_addresses(1)
     return Coordinator(processes, workers, {"listen": address, "data": {"d": source("h")}})
@@ -46,7 +44,7 @@ def show(processes):
 
 
 def committed(processes):
-    return json.loads(show(processes))["committed"]
+    return processes.show("r")["committed"]
 
 
 def start_long_run(processes, keys):
@@ -105,4 +103,4 @@ def test_a_masked_run_waits_for_a_missing_file_without_losing_a_round(processes)
     write(processes, "c")
     processes.restart("c")
     wait_until(lambda: committed(processes) > stopped_at, "the next round")
-    assert json.loads(show(processes))["metrics"][stopped_at]["participants"] == 3
+    assert processes.show("r")["metrics"][stopped_at]["participants"] == 3

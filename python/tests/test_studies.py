@@ -39,7 +39,7 @@ def test_each_analysis_has_its_own_result_in_the_rounds_of_the_longest(consortiu
 
 def test_masked_sites_equal_the_simulation_and_each_analysis_is_exported(consortium, tmp_path, on_path):
     with consortium.processes() as processes:
-        secret = processes.run("starling", "worker", "secret").strip()
+        secret = processes.new_secret()
     settings = {**RUN, "analyses": ANALYSES, "secure": {}}
     policy = {"analyses": ["describe", "glm", "trees"], "expressions": True}
     with starling.LocalFederation() as federation:

@@ -6,9 +6,10 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from harness.processes import Processes, wait_until
+from harness.marks import NEEDS_RELEASE
+from harness.processes import wait_until
 from harness.settings import merged, privacy, write_toml
-from harness.sites import NEEDS_RELEASE, Sites
+from harness.sites import Sites
 from harness.targets import Coordinator, Peers, simulate
 
 MEANS = {"kind": "describe", "columns": ["age"], "quantiles": [], "bins": 0}
@@ -21,10 +22,9 @@ OPEN = {"policy.expressions": True, "policy.trusts_coordinator": True}
 
 
 @pytest.fixture
-def processes(tmp_path, program):
+def processes(tmp_path, processes):
     (tmp_path / "all").mkdir()
-    with Processes(tmp_path, program) as started:
-        yield started
+    return processes
 
 
 def patients(rows):
@@ -42,7 +42,7 @@ def site(processes, name, table, *keys):
 
 
 def secret(processes):
-    return {"secure.secret": processes.run("starling", "worker", "secret").strip()}
+    return {"secure.secret": processes.new_secret()}
 
 
 def run(*keys, **data):
@@ -54,8 +54,7 @@ def formula(text, **keys):
 
 
 def owner(processes, command, name="a"):
-    lines = processes.run("starling", "worker", command, f"--config={name}.toml", "--json")
-    return list(map(json.loads, lines.splitlines()))
+    return processes.query("worker", command, f"--config={name}.toml")
 
 
 def tables(outcome):

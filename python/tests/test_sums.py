@@ -9,7 +9,7 @@ import pandas as pd
 import pytest
 
 import starling
-from federation import Federation as Daemons
+from harness.federation import Federation as Daemons
 from harness.processes import PATIENCE, wait_until
 from starling.explore import pca
 from starling.sums import Computation, ComputationError, Federation, Rows, Simulation, Site, Sum, load

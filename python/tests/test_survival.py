@@ -1,13 +1,12 @@
 """Survival analyses on real masked workers, against the results of R in the fixture of `crates/analyses`."""
 
 import json
-import os
 from pathlib import Path
 
 import pandas as pd
 import pytest
 
-from harness.settings import write_toml
+from harness.marks import NEEDS_RELEASE
 from harness.targets import Coordinator, starling
 
 GOLDEN = json.loads((Path(__file__).parents[2] / "crates/analyses/tests/fixtures/survival.json").read_text())
@@ -16,7 +15,7 @@ PLAIN = {"kind": "cox", "time": "stop", "event": "died", "columns": ["age", "arm
 
 
 def write_sites(processes):
-    secret = processes.run("starling", "worker", "secret").strip()
+    secret = processes.new_secret()
     sites = {}
     for centre, rows in ROWS.groupby("centre"):
         path = processes.folder / f"centre-{centre}.csv"
@@ -62,14 +61,10 @@ def test_masked_sites_match_r_and_export_a_model_and_a_plot(processes):
     assert ">cumulative incidence<" in (processes.folder / "causes.svg").read_text()
 
 
-@pytest.mark.skipif("STARLING_RELEASED_PROGRAM" not in os.environ, reason="needs STARLING_RELEASED_PROGRAM")
+@NEEDS_RELEASE
 def test_an_older_worker_takes_part_without_the_diagnostics(processes):
     sites = write_sites(processes)
-    name, keys = sites.popitem()
-    coordinator = Coordinator(processes, sites)
-    keys |= {"name": name, "coordinator": processes.environment["STARLING_COORDINATOR"], "state_dir": "old"}
-    config = write_toml(processes.folder / "old.toml", keys)
-    processes.start(name, os.environ["STARLING_RELEASED_PROGRAM"], "worker", "--config", config)
+    coordinator = Coordinator(processes, sites, released=list(sites)[-1:])
     report = analyse(coordinator, "plain", PLAIN)
     assert_column(report, "coefficients", "estimate", GOLDEN["cox"]["plain"]["estimate"])
     assert "proportional_hazards" not in report["tables"]

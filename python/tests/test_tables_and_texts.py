@@ -7,8 +7,7 @@ import random
 import pytest
 from sklearn.datasets import load_breast_cancer
 
-from federation import Federation
-from harness.processes import Processes
+from harness.federation import Federation
 
 RUN = "name = 'cancer'\nrounds = 30\nmodel = { kind = 'linear' }\nlocal = { lr = 0.1, batch = 20 }\n"
 FEDERATED = """
@@ -47,10 +46,8 @@ def trained(program, tmp_path):
     with Federation(tmp_path, program) as federation:
         for site in range(3):
             name = f"site-{site}"
-            keys = f"name = '{name}'\nstate_dir = '{name}'\ntells_scores = {str(site == 1).lower()}\n"
-            data = f"[data.cancer]\nkind = 'table'\npath = '{name}.csv'\n"
-            (tmp_path / f"{name}.toml").write_text(f"coordinator = '{federation.url}'\n{keys}{data}")
-            federation.start(name, "starling", "worker", "--config", f"{name}.toml")
+            keys = {"name": name, "coordinator": federation.url, "state_dir": name, "tells_scores": site == 1}
+            federation.start_daemon(name, "worker", {**keys, "data.cancer": {"kind": "table", "path": f"{name}.csv"}})
         yield federation, federation.train(RUN + FEDERATED)[0]
 
 
@@ -79,7 +76,7 @@ def test_per_class_rates_are_shown_pooled_and_for_consenting_sites(trained):
 
 
 @pytest.mark.parametrize("word", ["garden", "огороды"])
-def test_a_text_model_predicts_the_next_character_of_each_line(word, program, tmp_path):
+def test_a_text_model_predicts_the_next_character_of_each_line(word, processes, tmp_path):
     (tmp_path / "text.txt").write_text(f"{word} " * 1000)
     (tmp_path / "new.txt").write_text(f"{word[:3]}\n\n{word} {word} {word[:5]}\n")
     (tmp_path / "run.toml").write_text("""
@@ -89,7 +86,6 @@ def test_a_text_model_predicts_the_next_character_of_each_line(word, program, tm
         data = { name = 'text', sequence = 12, partition = { kind = 'iid' } }
         local = { steps = 100, batch = 10, lr = 0.02, optimizer = { kind = 'adam' } }
     """)
-    with Processes(tmp_path, program) as processes:
-        processes.run("starling", "simulate", "run.toml", "--clients", 1, "--data", "text.txt", "--out", "out")
-        rows = predicted(processes, "out/model.safetensors", "new.txt")
+    processes.run("starling", "simulate", "run.toml", "--clients", 1, "--data", "text.txt", "--out", "out")
+    rows = predicted(processes, "out/model.safetensors", "new.txt")
     assert [row["prediction"] for row in rows] == [word[3], word[5]]

@@ -83,7 +83,7 @@ def test_three_unequal_sites_match_the_reference(site, monkeypatch, build, optim
         **sections,
         "algorithm": {"kind": algorithm, **({"prox": PROX} if algorithm == "fedprox" else {})},
     }
-    secure = {"secret": site.run("starling", "worker", "secret").strip()}
+    secure = {"secret": site.new_secret()}
     with starling.LocalFederation() as federation:
         for model in models:
             federation.add_worker(model, config={"threads": 1, **({"secure": secure} if sections else {})})

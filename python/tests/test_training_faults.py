@@ -1,6 +1,5 @@
 """Common PyTorch code either trains correctly or causes a message. The tests use the real binary."""
 
-import json
 import os
 import resource
 import threading
@@ -13,7 +12,7 @@ from torch import nn
 from torch.utils.data import BatchSampler, SequentialSampler, TensorDataset, WeightedRandomSampler
 
 import starling
-from federation import Federation
+from harness.federation import Federation
 from reference_fedavg import Recording, assert_same_model, federated_average, loaded, simulate
 from standin import Binary, Refused
 from starling.numpy import NumPy
@@ -344,7 +343,7 @@ def test_a_federation_reports_empty_updates_and_different_buffers_and_passes_thr
             workers[-1].daemon = True
             workers[-1].start()
         run = federation.submit(RUN.format(seed=0) + "[cohort]\nmin_workers = 2\n")
-        events = [json.loads(line) for line in federation.run("starling", "run", "watch", run, "--json").splitlines()]
+        events = federation.query("run", "watch", run)
         for worker in workers:
             worker.join(60)
     assert [event["worker"] for event in events if event.get("kind") == "empty_update"] == ["a"] * 4

@@ -112,11 +112,10 @@ def test_every_tutorial_is_run_by_a_test():
     assert pages == {*TUTORIALS, *RUN_BY_RUST}
 
 
-def test_the_python_example_of_the_readme_learns(program, tmp_path):
+def test_the_python_example_of_the_readme_learns(processes, tmp_path):
     (example,) = [text for language, text in blocks(ROOT / "README.md") if language == "python"]
     (tmp_path / "example.py").write_text(example)
-    with Processes(tmp_path, program) as processes:
-        output = processes.run(sys.executable, "example.py")
+    output = processes.run(sys.executable, "example.py")
     assert float(output.removeprefix("training loss:")) < 0.6
 
 
@@ -126,11 +125,10 @@ def readme_commands(word):
     return [line.partition(" #")[0].strip() for line in lines if word in line]
 
 
-def test_the_decentralised_example_of_the_readme_learns(program, tmp_path):
+def test_the_decentralised_example_of_the_readme_learns(processes, tmp_path):
     (command,) = readme_commands("decentralised")
     shutil.copytree(ROOT / "deploy/samples", tmp_path / "deploy/samples")
-    with Processes(tmp_path, program) as processes:
-        result = json.loads(processes.run(*command.split(), "--json"))
+    result = json.loads(processes.run(*command.split(), "--json"))
     assert result["peers"] == 4 and result["accuracy"] > 0.7
     assert (tmp_path / "starling-demo/model.safetensors").is_file()
 
@@ -236,12 +234,11 @@ def test_the_fuzzing_figure_counts_every_target():
     assert pages_matching(rf"Fuzzing of \d+ of the {targets} decoders") == ["docs/reference/benchmarks.md"]
 
 
-def test_the_defences_against_another_site_can_be_combined(program, tmp_path):
+def test_the_defences_against_another_site_can_be_combined(processes, tmp_path):
     (row,) = re.findall(r"\| Another site \|.*", (DOCS / "concepts/privacy.md").read_text())
     *mechanisms, section = re.findall(r"`(.+?)`", row)
     assert mechanisms and section == "[combiner]"
     run = {"name": "r", "rounds": 2, "model.kind": "linear", "data.name": "digits", "combiner.kind": "median"}
-    with Processes(tmp_path, program) as processes:
-        for mechanism in mechanisms:
-            file = write_toml(tmp_path / "run.toml", {**run, "local.steps": 1, "privacy": privacy(mechanism)})
-            processes.run("starling", "run", "check", file)
+    for mechanism in mechanisms:
+        file = write_toml(tmp_path / "run.toml", {**run, "local.steps": 1, "privacy": privacy(mechanism)})
+        processes.run("starling", "run", "check", file)

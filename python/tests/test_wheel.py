@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from federation import Federation, run_file
+from harness.federation import Federation, run_file
 from harness.processes import PATIENCE
 from test_federation import SCRIPT
 

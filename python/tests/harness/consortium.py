@@ -108,7 +108,7 @@ class Consortium:
         with self.processes() as processes:
             common = {f"data.{DATA}": {"kind": "table", "label": LABEL}}
             if "secure" in run:
-                common["secure"] = {"secret": processes.run("starling", "worker", "secret").strip()}
+                common["secure"] = {"secret": processes.new_secret()}
             sites = {}
             for site in ROWS:
                 paths = {f"data.{DATA}.path": self.table(site), f"data.{DATA}.test": self.table(site, "test")}

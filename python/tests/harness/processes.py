@@ -1,5 +1,6 @@
 """The processes that a test starts, and ways to wait for them."""
 
+import json
 import os
 import signal
 import socket
@@ -12,10 +13,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
+from harness.settings import Settings, write_toml
+
 # Seconds after which a process counts as hung. The slowest takes 40 s on a dedicated core, and tests share cores.
 PATIENCE = 400
 
 _Self = TypeVar("_Self", bound="Processes")
+
+
+class StartupError(AssertionError):
+    """A server exited before it listened. The message is its log."""
 
 
 class Processes:
@@ -41,12 +48,35 @@ class Processes:
                 [str(part) for part in command],
                 cwd=self.folder,
                 env={**self.environment, **environment},
+                stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,  # As in a terminal, Ctrl-C reaches the script and its loader processes.
             )
         self._started[name], self._commands[name] = process, command
         return process
+
+    def start_daemon(
+        self, name: str, role: str, config: Settings, *flags: object, program: str = "starling"
+    ) -> subprocess.Popen[bytes]:
+        """Starts a coordinator, relay, worker or peer, whose configuration becomes `NAME.toml`."""
+        return self.start(name, program, role, "--config", write_toml(self.folder / f"{name}.toml", config), *flags)
+
+    def start_server(self, name: str, role: str, config: Settings, *flags: object, program: str = "starling") -> str:
+        """Starts a coordinator or relay and returns its address. The default is a free port."""
+        file = self.folder / f"{name}.address"
+        file.unlink(missing_ok=True)
+        config = {"listen": "127.0.0.1:0", **config}
+        self.start_daemon(name, role, config, "--address-file", file, *flags, program=program)
+        return self.address(name, file.name)
+
+    def address(self, name: str, file_name: str) -> str:
+        """Waits until a process has written its address to a file. Raises `StartupError` if it exits instead."""
+        file = self.folder / file_name
+        wait_until(lambda: self.has_exited(name) or (file.exists() and file.read_text().strip()), file_name)
+        if not file.exists():
+            raise StartupError(self.log(name))
+        return file.read_text().strip()
 
     def kill(self, name: str) -> tuple[object, ...]:
         """Kills a process and returns the command that restarts it."""
@@ -69,9 +99,9 @@ class Processes:
         with self._restarting:
             self.start(name, *self.kill(name))
 
-    def run(self, *command: object, **environment: str) -> str:
-        """Runs a command that must succeed, and returns its output."""
-        ended = subprocess.run(
+    def attempt(self, *command: object, **environment: str) -> subprocess.CompletedProcess[str]:
+        """Runs a command that may fail."""
+        return subprocess.run(
             [str(part) for part in command],
             cwd=self.folder,
             env={**self.environment, **environment},
@@ -79,8 +109,38 @@ class Processes:
             text=True,
             timeout=PATIENCE,
         )
+
+    def run(self, *command: object, **environment: str) -> str:
+        """Runs a command that must succeed, and returns its output."""
+        ended = self.attempt(*command, **environment)
         assert ended.returncode == 0, f"{command}: exit code {ended.returncode}\n{ended.stdout}{ended.stderr}"
         return ended.stdout
+
+    def query(self, *arguments: object) -> list[Settings]:
+        """Returns the JSON lines of a `starling` command that must succeed."""
+        return list(map(json.loads, self.run("starling", *arguments, "--json").splitlines()))
+
+    def show(self, run: str) -> Settings:
+        """Returns a run's details."""
+        (details,) = self.query("run", "show", run)
+        return details
+
+    def wait_for_state(self, run: str, state: str) -> Settings:
+        """Waits until a run ends or pauses, checks its state and returns its details."""
+        wait_until(lambda: self.show(run)["state"] not in ("waiting", "running"), run)
+        details = self.show(run)
+        assert details["state"] == state, details["reason"]
+        return details
+
+    def new_secret(self) -> str:
+        """Returns a secret for a masking group."""
+        return self.run("starling", "worker", "secret").strip()
+
+    def create_authority(self, *peers: str) -> None:
+        """Creates a certificate authority in the folder `ca`, and the identity `NAME.pem` for each peer."""
+        self.run("starling", "ca", "init", "--dir", "ca")
+        for name in peers:
+            self.run("starling", "ca", "peer", "--dir", "ca", "--name", name, "--to", f"{name}.pem")
 
     def log(self, name: str) -> str:
         """Returns a process's output so far."""
@@ -108,6 +168,7 @@ class Processes:
             with suppress(ProcessLookupError):
                 os.kill(number, signal.SIGKILL)
         for process in self._started.values():
+            process.kill()  # A process that overwrites its environment is not in `alive`.
             process.wait()
         self.show_logs()
 

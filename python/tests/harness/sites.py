@@ -1,64 +1,29 @@
 """A coordinator and sites that a test can stop, restore, upgrade and move to another address."""
 
 import json
-import os
 import shutil
 import signal
 from collections.abc import Collection
-from pathlib import Path
-
-import pytest
 
 from harness.processes import Processes, wait_until
-from harness.settings import Settings, merged, write_toml
-from harness.targets import json_lines, starling
-
-RELEASED = os.getenv("STARLING_RELEASED_PROGRAM", "")
-NEEDS_RELEASE = pytest.mark.skipif(not RELEASED, reason="set STARLING_RELEASED_PROGRAM to the last release's binary")
+from harness.settings import Settings
+from harness.targets import Coordinator, json_lines, starling
 
 
-class Sites:
-    """The processes whose names are in `released` run the last release."""
+class Sites(Coordinator):
+    """Each site has the table `NAME.csv` as the data set `ward`, and the state folder `NAME`."""
 
     def __init__(self, processes: Processes, released: Collection[str] = (), relay: bool = False) -> None:
-        self.processes, self.folder, self.released = processes, processes.folder, set(released)
-        self._has_relay = relay
-        self.serve()
-
-    def serve(self, address: str = "127.0.0.1:0") -> None:
-        """Starts the coordinator, and the relay if there is one."""
-        self.address = self._serve("coordinator", {"listen": address})
-        self._url = self.processes.environment["STARLING_COORDINATOR"] = f"http://{self.address}"
-        if self._has_relay:
-            keys = {"listen": "127.0.0.1:0", "name": "relay", "coordinator": self._url}
-            self._url = f"http://{self._serve('relay', keys)}"
-
-    def _start(self, name: str, role: str, keys: Settings, *flags: object) -> None:
-        config = write_toml(self.folder / f"{name}.toml", keys)
-        self.processes.start(name, RELEASED if name in self.released else "starling", role, "--config", config, *flags)
-
-    def _serve(self, role: str, keys: Settings) -> str:
-        file: Path = self.folder / f"{role}.address"
-        file.unlink(missing_ok=True)
-        self._start(role, role, {"plaintext": True, "data_dir": role, **keys}, "--address-file", file)
-        wait_until(lambda: self.processes.has_exited(role) or (file.exists() and file.read_text()), f"the {role}")
-        return file.read_text().strip()
+        super().__init__(processes, {}, relay=relay, released=released)
 
     def start(self, names: Collection[str], keys: Settings) -> None:
-        """Starts workers and waits until they are connected. Each one's table is `NAME.csv`."""
-        prefix = "relay." if self._has_relay else ""
+        """Starts workers and waits until they are connected."""
+        workers = {}
         for name in names:
-            common = {"name": prefix + name, "coordinator": self._url, "state_dir": name, "threads": 1, "device": "cpu"}
             if not (self.folder / f"{name}.csv").exists():
                 self.write_table(name)
-            self._start(name, "worker", merged(common, {"data.ward": {"kind": "table", "path": f"{name}.csv"}}, keys))
-
-        def are_connected() -> bool:
-            assert not any(map(self.processes.has_exited, names))
-            connected = {worker["name"] for worker in self.query("worker", "list") if worker["connected"]}
-            return connected >= {prefix + name for name in names}
-
-        wait_until(are_connected, "the workers")
+            workers[name] = {"state_dir": name, "data.ward": {"kind": "table", "path": f"{name}.csv"}, **keys}
+        self.start_workers(workers)
 
     def write_table(self, name: str, header: str = "crp,ill", rows: int = 200, extra: str = "") -> None:
         """Writes a site's table, with `extra` after its rows."""
@@ -79,24 +44,9 @@ class Sites:
         shutil.copytree(self.folder / "backup", self.folder / "coordinator")
         self.serve(address)
 
-    def query(self, *arguments: object) -> list[Settings]:
-        """Returns the JSON output of a command that must succeed."""
-        return list(map(json.loads, self.processes.run("starling", *arguments, "--json").splitlines()))
-
-    def run_file(self, run: Settings) -> Path:
-        """Writes a run file."""
-        return write_toml(self.folder / "run.toml", run)
-
-    def submit(self, run: Settings) -> str:
-        """Returns the id of a new run."""
-        return str(self.query("run", "submit", self.run_file(run))[0]["id"])
-
     def expect(self, run: str, state: str) -> Settings:
         """Waits until a run ends or pauses, checks its state and returns its details."""
-        wait_until(lambda: self.query("run", "show", run)[0]["state"] not in ("waiting", "running"), run)
-        shown = self.query("run", "show", run)[0]
-        assert shown["state"] == state, shown["reason"]
-        return shown
+        return self.processes.wait_for_state(run, state)
 
     def releases(self) -> int:
         """Counts the releases in the coordinator's ledgers."""

@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from harness.marks import RELEASED
 from harness.processes import PATIENCE, Processes, free_addresses, wait_until
 from harness.settings import Settings, is_analysis, merged, write_toml
 
@@ -32,10 +33,7 @@ class Outcome:
 
 def starling(processes: Processes, *arguments: object) -> subprocess.CompletedProcess[str]:
     """Runs a command, which may fail but must not crash."""
-    command = ["starling", *map(str, arguments)]
-    ended = subprocess.run(
-        command, cwd=processes.folder, env=processes.environment, capture_output=True, text=True, timeout=PATIENCE
-    )
+    ended = processes.attempt("starling", *arguments)
     assert ended.returncode >= 0 and "panicked" not in ended.stderr, ended
     return ended
 
@@ -66,29 +64,64 @@ class Coordinator:
     """A coordinator and its workers, which serve any number of runs."""
 
     def __init__(
-        self, processes: Processes, workers: dict[str, Settings], config: Settings | None = None, relay: bool = False
+        self,
+        processes: Processes,
+        workers: dict[str, Settings],
+        config: Settings | None = None,
+        relay: bool = False,
+        released: Collection[str] = (),
     ) -> None:
-        """`workers` holds each worker's configuration. With `relay`, their names get the prefix `relay.`."""
-        self.processes = processes
-        url = processes.environment["STARLING_COORDINATOR"] = self._serve("coordinator", config or {})
-        if relay:
-            url = self._serve("relay", {"name": "relay", "coordinator": url})
-        for name, keys in workers.items():
-            common = {"coordinator": url, "state_dir": f"state-{name}", "threads": 1, "device": "cpu"}
-            keys = merged({"name": f"relay.{name}" if relay else name}, common, keys)
-            processes.start(name, "starling", "worker", "--config", write_toml(processes.folder / f"{name}.toml", keys))
-        wait_until(lambda: sum(worker["connected"] for worker in self._workers()) >= len(workers), "the workers")
+        """`workers` holds each worker's configuration. With `relay`, their names get the prefix `relay.`.
+
+        The processes whose names are in `released` run the last release.
+        """
+        self.processes, self.folder, self.released = processes, processes.folder, set(released)
+        self._config, self._has_relay = config or {}, relay
+        self.serve()
+        if workers:
+            self.start_workers(workers)
+
+    def serve(self, address: str = "127.0.0.1:0") -> None:
+        """Starts the coordinator, and the relay if there is one."""
+        self.address = self._serve("coordinator", {"listen": address, **self._config})
+        self._url = self.processes.environment["STARLING_COORDINATOR"] = f"http://{self.address}"
+        if self._has_relay:
+            self._url = "http://" + self._serve("relay", {"name": "relay", "coordinator": self._url})
 
     def _serve(self, role: str, config: Settings) -> str:
-        folder = self.processes.folder
-        file = write_toml(folder / f"{role}.toml", {"listen": "127.0.0.1:0", "plaintext": True, **config})
-        address = folder / f"{role}.address"
-        server = self.processes.start(role, "starling", role, "--config", file, "--address-file", address)
-        wait_until(lambda: server.poll() is not None or (address.exists() and address.read_text()), f"the {role}")
-        return f"http://{address.read_text().strip()}"
+        config = {"plaintext": True, "data_dir": role, **config}
+        return self.processes.start_server(role, role, config, program=self._program(role))
 
-    def _workers(self) -> list[Settings]:
-        return list(map(json.loads, self.processes.run("starling", "worker", "list", "--json").splitlines()))
+    def _program(self, name: str) -> str:
+        return RELEASED if name in self.released else "starling"
+
+    def start_workers(self, workers: dict[str, Settings]) -> None:
+        """Starts workers with these configurations, and waits until they are connected."""
+        common = {"coordinator": self._url, "threads": 1, "device": "cpu"}
+        expected = set()
+        for name, keys in workers.items():
+            own = {"name": f"relay.{name}" if self._has_relay else name, "state_dir": f"state-{name}"}
+            config = merged(own, common, keys)
+            self.processes.start_daemon(name, "worker", config, program=self._program(name))
+            expected.add(config["name"])
+
+        def are_connected() -> bool:
+            assert not any(map(self.processes.has_exited, workers))
+            return expected <= {worker["name"] for worker in self.query("worker", "list") if worker["connected"]}
+
+        wait_until(are_connected, "the workers")
+
+    def query(self, *arguments: object) -> list[Settings]:
+        """Returns the JSON lines of a command that must succeed."""
+        return self.processes.query(*arguments)
+
+    def run_file(self, run: Settings) -> Path:
+        """Writes `run.toml`."""
+        return write_toml(self.folder / "run.toml", run)
+
+    def submit(self, run: Settings, *flags: object) -> str:
+        """Returns the id of a new run, without waiting for it."""
+        return str(self.query("run", "submit", self.run_file(run), *flags)[0]["id"])
 
     def run(self, run: Settings, *flags: object, until: Collection[str] = ()) -> Outcome:
         """Follows a run until it ends, or cancels it at the first of the events in `until`."""
@@ -108,7 +141,7 @@ class Coordinator:
         if not lines:
             return Outcome(error=log.read_text())
         name = lines[0]["id"]
-        summary = json.loads(self.processes.run("starling", "run", "show", name, "--json"))
+        summary = self.processes.show(name)
         messages = [line for line in log.read_text().splitlines() if not line.startswith("{")]
         for event in lines[1:]:
             messages += event.get("notes", [])
@@ -121,11 +154,18 @@ class Coordinator:
         else:
             outcome.error = f"{summary['state']}: {summary['reason']}"
             starling(self.processes, "run", "cancel", name)
-            for worker in self._workers():
+            for worker in self.query("worker", "list"):
                 if worker["quarantined"]:
                     self.processes.run("starling", "worker", "release", worker["name"])
         watch.wait(PATIENCE)
         return outcome
+
+
+def peer_config(name: str, *layers: Settings) -> Settings:
+    """Returns the configuration of a peer from `create_authority` that runs `run.toml`."""
+    return merged(
+        {"name": name, "run": "run.toml", "identity": f"{name}.pem", "state_dir": name, "threads": 1}, *layers
+    )
 
 
 class Peers:
@@ -134,9 +174,7 @@ class Peers:
     def __init__(self, processes: Processes, peers: dict[str, Settings]) -> None:
         """`peers` holds each peer's configuration."""
         self.processes, self._peers = processes, peers
-        processes.run("starling", "ca", "init", "--dir", "ca")
-        for name in peers:
-            processes.run("starling", "ca", "peer", "--dir", "ca", "--name", name, "--to", f"{name}.pem")
+        processes.create_authority(*peers)
 
     def run(self, run: Settings, during: AbstractContextManager[None] | None = None) -> Outcome:
         """Runs until all peers are done or one exits. `during` is entered while they train."""
@@ -144,11 +182,11 @@ class Peers:
         folder, file = _new_run(processes, run)
         addresses = dict(zip(self._peers, free_addresses(len(self._peers)), strict=True))
         for name, keys in self._peers.items():
-            common = {"name": name, "run": file, "identity": f"{name}.pem", "state_dir": folder / name, "threads": 1}
             network = {"listen": addresses[name], "bootstrap": list(addresses.values())}
-            config = write_toml(processes.folder / f"{name}.toml", merged(common, network, keys))
             (processes.folder / f"{name}.log").unlink(missing_ok=True)
-            processes.start(name, "starling", "peer", "--config", config)
+            processes.start_daemon(
+                name, "peer", peer_config(name, network, {"run": file, "state_dir": folder / name}, keys)
+            )
 
         def errors() -> list[str]:
             return [f"{name}: {processes.log(name)}" for name in addresses if processes.has_exited(name)]

@@ -176,7 +176,7 @@ class Bench(ExitStack):
             analyses = ["describe", "glm", "cox", "kaplan-meier", "trees", "thresholds"]
             site["policy"] = {"analyses": analyses, "trusts_coordinator": True, "min_records": 1}
             site["policy"] |= {"expressions": True, "site_variable": True}
-            site["secure"] = {"secret": processes.run("starling", "worker", "secret").strip(), "required": False}
+            site["secure"] = {"secret": processes.new_secret(), "required": False}
             for name in self._providers:
                 file = inputs / f"{name}.address"
                 wait_until(lambda file=file: file.exists() and file.read_text(), "the provider")

@@ -1,11 +1,14 @@
 """Long-lived peers that tests control through their owners' commands."""
 
 import json
+import subprocess
 import sys
+from collections.abc import Callable, Collection, Iterable
+from pathlib import Path
 
-from harness.processes import PATIENCE, free_addresses, wait_until
-from harness.settings import merged, write_toml
-from harness.targets import starling
+from harness.processes import PATIENCE, Processes, free_addresses, wait_until
+from harness.settings import Settings, write_toml
+from harness.targets import peer_config, starling
 
 # Learns one number. It waits before each step while the file `hold` exists.
 MEAN = """
@@ -34,47 +37,50 @@ starling.work(Mean())
 """
 
 
-def mean_site(value, seconds=0.0, parameters=1):
+def mean_site(value: float, seconds: float = 0.0, parameters: int = 1) -> Settings:
+    """Returns the settings of a site whose model learns `value`, and takes `seconds` per step."""
     return {"model.m.command": [sys.executable, "-c", MEAN, str(value), str(seconds), str(parameters)]}
 
 
-class Sites:
+class PeerSites:
     """Peers whose configurations are `NAME/peer.toml`."""
 
-    def __init__(self, processes):
-        self.processes, self.folder, self.peers = processes, processes.folder, {}
+    def __init__(self, processes: Processes) -> None:
+        self.processes, self.folder = processes, processes.folder
+        self.peers: dict[str, subprocess.Popen[bytes]] = {}
 
-    def create(self, run, sites):
+    def create(self, run: Settings, sites: dict[str, Settings]) -> None:
         """Writes `run.toml`, and a certificate and a configuration for each site."""
         write_toml(self.folder / "run.toml", run)
-        self.processes.run("starling", "ca", "init", "--dir", "ca")
+        self.processes.create_authority(*sites)
         self.addresses = dict(zip(sites, free_addresses(len(sites)), strict=True))
         for name, keys in sites.items():
-            self.processes.run("starling", "ca", "peer", "--dir", "ca", "--name", name, "--to", f"{name}.pem")
-            own = {"name": name, "run": "run.toml", "identity": f"{name}.pem", "state_dir": name, "threads": 1}
             network = {"listen": self.addresses[name], "bootstrap": list(self.addresses.values())[:2]}
             (self.folder / name).mkdir()
-            write_toml(self.folder / name / "peer.toml", merged(own, network, keys))
+            write_toml(self.folder / name / "peer.toml", peer_config(name, network, keys))
 
-    def start(self, names, *flags):
+    def start(self, names: Iterable[str], *flags: object) -> None:
+        """Starts peers without waiting for them."""
         for name in names:
             self.peers[name] = self.processes.start(name, "starling", "peer", "--config", f"{name}/peer.toml", *flags)
 
-    def exit_codes(self, names):
+    def exit_codes(self, names: Iterable[str]) -> set[int]:
+        """Waits for peers to exit."""
         return {self.peers[name].wait(PATIENCE) for name in names}
 
-    def owner(self, name, *command):
+    def owner(self, name: str, *command: object) -> subprocess.CompletedProcess[str]:
         """Runs a command as a site's owner."""
         return starling(self.processes, *command, "--config", f"{name}/peer.toml")
 
-    def records(self, name, *command):
+    def records(self, name: str, *command: object) -> list[Settings]:
+        """Returns the JSON lines of an owner's command, which may fail."""
         return [json.loads(line) for line in self.owner(name, *command, "--json").stdout.splitlines()]
 
-    def status(self, name, condition=bool):
+    def status(self, name: str, condition: Callable[[Settings], object] = bool) -> Settings:
         """Returns the first status that meets the condition."""
-        seen = []
+        seen: list[Settings] = []
 
-        def is_met():
+        def is_met() -> object:
             assert not self.processes.has_exited(name)
             seen[:] = self.records(name, "peer", "status")
             return seen and condition(seen[0])
@@ -82,20 +88,22 @@ class Sites:
         wait_until(is_met, lambda: f"a change of {seen}")
         return seen[0]
 
-    def says(self, name, text, where="blockers"):
+    def says(self, name: str, text: str, where: str = "blockers") -> Settings:
+        """Returns the first status whose list `where` mentions a text."""
         return self.status(name, lambda status: any(text in line for line in status[where]))
 
-    def result(self, name, run="r"):
-        return self.status(name, lambda status: status["run"] == run and (status["result"] or {}).get("pooled"))[
-            "result"
-        ]
+    def result(self, name: str, run: str = "r") -> Settings:
+        """Waits for a run's result with its pooled metrics."""
+        status = self.status(name, lambda status: status["run"] == run and (status["result"] or {}).get("pooled"))
+        return dict(status["result"])
 
-    def decide(self, name, verb="approve"):
+    def decide(self, name: str, verb: str = "approve") -> None:
+        """Waits for a site's one pending request, and answers it."""
         wait_until(lambda: self.records(name, "worker", "pending"), f"a request at {name}")
         (request,) = self.records(name, "worker", "pending")
         assert self.owner(name, "worker", verb, request["id"]).returncode == 0
 
-    def model(self, names, run="r"):
+    def model(self, names: Collection[str], run: str = "r") -> Path:
         """Checks that the sites export the same file, and returns its path."""
         for name in names:
             ended = self.owner(name, "worker", "export", run, "--to", f"{name}.safetensors", "--force")
