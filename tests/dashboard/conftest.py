@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, sync_playwright
 
-# The sign-in provider is part of the Python package's test harness.
+# These tests share the Python package's test harness.
 sys.path.append(str(Path(__file__).parents[2] / "python" / "tests"))
 
 from consortium import Consortium, running

@@ -2,21 +2,22 @@
 
 import csv
 import http.client
-import json
 import math
 import random
 import re
-import socket
 import ssl
-import subprocess
+import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import parse_qs, urlencode, urlsplit
 
-from federation import NGINX, PUBLIC_HOST, Federation, wait_until
+from federation import PUBLIC_HOST, Federation, free_port
 from harness import oidc_provider
+from harness.processes import wait_until
+from harness.settings import Settings
+from harness.targets import json_lines
 
 #: Texts that would run in a page or a spreadsheet if they were not escaped.
 HOSTILE = "\"'><img src=x onerror=alert(1)>"
@@ -24,11 +25,6 @@ FORMULA = "=SUM(1,2)"
 ACCOUNTS = {"ada": ["cardiologists"], "eve": [], HOSTILE: ["cardiologists"]}
 #: The sites of the project `cardio`. Only the owner of `north` approves runs. `remote` belongs to `onco`.
 SITES = ["east", "north", "south"]
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 class Reply(NamedTuple):
@@ -79,26 +75,18 @@ class Consortium(Federation):
         self, provider: dict[str, str] | None = None, behind_proxy: bool = False, tls: bool = False
     ) -> None:
         """Start a coordinator with two projects. `provider` holds additional keys of `[oidc]`."""
-        port, self.proxy_port = free_port(), free_port()
+        port = free_port()
         self.url = self.direct_url = f"{'https' if tls else 'http'}://127.0.0.1:{port}/"
-        config = 'listen = "127.0.0.1:0"\ndata_dir = "data"\n[tls]\nauthority = "ca/authority.pem"\n'
-        config += f'[page]\nlisten = "127.0.0.1:{port}"\ntls = {json.dumps(tls)}\n'
+        config: Settings = {"tls.authority": "ca/authority.pem", "page": {"listen": f"127.0.0.1:{port}", "tls": tls}}
         if behind_proxy:
-            self.url = f"http://{PUBLIC_HOST}:{self.proxy_port}/default/"
-            config += f'public_url = "{self.url}"\n'
-            self._write("nginx.conf", NGINX.format(port=self.proxy_port, upstream=self.direct_url.rstrip("/")))
-            self._spawn("nginx", "nginx", "-p", str(self.folder), "-c", "nginx.conf", "-e", "stderr")
-            wait_until("the proxy", self._proxy_is_listening)
+            self._start_proxy(self.direct_url.rstrip("/"))
+            self.url = config["page"]["public_url"] = f"http://{PUBLIC_HOST}:{self.proxy_port}/default/"
         if provider is not None:
             started = oidc_provider.running(self.folder, ACCOUNTS, [f"{self.url}signed-in"], tls)
             self.provider = self._stack.enter_context(started)
-            keys = {**self.provider.settings(), **provider}
-            config += "[oidc]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items())
-        self._write("coordinator.toml", config)
-        self.command("ca", "init", "--dir", "ca")
-        self._spawn("coordinator", self.binary, "coordinator", "--config", "coordinator.toml", "--address-file", "grpc")
-        wait_until("the coordinator", lambda: self._read("grpc"))
-        self.environment["STARLING_COORDINATOR"] = f"https://{self._read('grpc')}"
+            config["oidc"] = {**self.provider.settings(), **provider}
+        self.create_authority()
+        self.environment["STARLING_COORDINATOR"] = "https://" + self.start_server("coordinator", "coordinator", config)
         self.environment["STARLING_IDENTITY"] = "ca/operator.pem"
         self.command("project", "create", "cardio", *(f"--site={site}" for site in SITES), "--dataset=*")
         self.command("project", "create", "onco", "--site=remote", "--dataset=tumours")
@@ -106,7 +94,7 @@ class Consortium(Federation):
 
     def start_sites(self) -> None:
         """Start the sites, each with a table and its catalogue entry."""
-        secret = self.command("worker", "secret").strip()
+        secret = self.new_secret()
         for seed, site in enumerate([*SITES, "remote"]):
             dataset = "tumours" if site == "remote" else "heart"
             self._write_table(site, seed)
@@ -118,17 +106,16 @@ class Consortium(Federation):
             )
             text = HOSTILE if site == "south" else f"Admissions to the {site} hospital"
             self.command("worker", "catalogue", "publish", dataset, f"--config={site}.toml", "--description", text)
-        wait_until("the catalogue", lambda: self.command("catalogue", "--json").count('"site"') == 4)
+        wait_until(lambda: self.command("catalogue", "--json").count('"site"') == 4, "the catalogue")
 
     def start_site(self, site: str, sections: str) -> None:
         """Start a worker with these sections of its configuration."""
-        self._write(
-            f"{site}.toml",
+        (self.folder / f"{site}.toml").write_text(
             f'name = "{site}"\ncoordinator = "{self.environment["STARLING_COORDINATOR"]}"\nstate_dir = "{site}"\n'
             f'threads = 1\ntells_scores = true\ntoken = "{self._token("worker", site)}"\n{sections}',
         )
-        self._spawn(site, self.binary, "worker", "--config", f"{site}.toml")
-        wait_until(site, (self.folder / site).is_dir)
+        self.start(site, "starling", "worker", "--config", f"{site}.toml")
+        wait_until((self.folder / site).is_dir, site)
 
     def _write_table(self, site: str, seed: int) -> None:
         numbers = random.Random(seed)
@@ -145,7 +132,7 @@ class Consortium(Federation):
                 )
 
     def _token(self, role: str, name: str) -> str:
-        return str(json.loads(self.command("token", "create", "--role", role, "--name", name, "--json"))["token"])
+        return str(self.query("token", "create", "--role", role, "--name", name)[0]["token"])
 
     def enrol(self, name: str, project: str | None, role: str) -> str:
         """Give a person a certificate and a role, and return the flag that selects the certificate."""
@@ -158,48 +145,29 @@ class Consortium(Federation):
 
     def link(self, *flags: str) -> str:
         """Return a one-time link of the operator, or of the identity in `flags`."""
-        return str(json.loads(self.command("login", "--web", "--json", *flags))["url"])
+        return str(self.query("login", "--web", *flags)[0]["url"])
 
     def client(self, *flags: str) -> Client:
         """Return a client that is signed in as in `link`."""
         return Client(self.direct_url).sign_in(self.link(*flags))
 
-    def submit(self, run_file: str, *flags: str) -> str:
-        """Submit a run and return its id."""
-        self._write("run.toml", run_file)
-        return str(json.loads(self.command("run", "submit", "run.toml", "--json", *flags))["id"])
-
-    def show(self, run: str) -> Any:
-        """Return a run as `run show` does."""
-        return json.loads(self.command("run", "show", run, "--json"))
-
-    def wait_until_finished(self, run: str) -> None:
-        """Wait for a run to end, and check that it has succeeded."""
-        wait_until(run, lambda: self.show(run)["state"] not in ["waiting", "running"])
-        assert self.show(run)["state"] == "finished", self.show(run)["reason"]
-
     def requests(self, site: str = "north") -> dict[str, Any]:
         """Return the requests at a site, by run. A pending request hides an earlier one of its run."""
-        lines = self.command("worker", "pending", "--all", "--json", f"--config={site}.toml").splitlines()
-        requests = sorted(map(json.loads, lines), key=lambda request: request["state"] == "pending")
+        requests = self.query("worker", "pending", "--all", f"--config={site}.toml")
+        requests.sort(key=lambda request: request["state"] == "pending")
         return {request["run"]: request for request in requests}
 
     def console(self, site: str = "north", *flags: str) -> str:
         """Start a site owner's console and return its link."""
-        command = [self.binary, "worker", "console", f"--config={site}.toml", "--json", *flags]
-        process = subprocess.Popen(
-            command, cwd=self.folder, env=self.environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
-        )
-        self.processes.append(process)
-        assert process.stdout
-        with process.stdout:
-            return str(json.loads(process.stdout.readline())["url"])
+        name = f"console-{uuid.uuid4()}"
+        self.start(name, "starling", "worker", "console", f"--config={site}.toml", "--json", *flags)
+        log = self.folder / f"{name}.log"
+        wait_until(lambda: json_lines(log) or self.has_exited(name), "the console's link")
+        return str(json_lines(log)[0]["url"])
 
 
 @contextmanager
 def running(folder: Path) -> Iterator[Consortium]:
     """Return a consortium whose processes stop with the context."""
-    with ExitStack() as stack:
-        consortium = Consortium(folder, stack)
-        stack.callback(consortium.close)
+    with ExitStack() as stack, Consortium(folder, stack) as consortium:
         yield consortium

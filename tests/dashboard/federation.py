@@ -3,12 +3,12 @@
 import json
 import os
 import socket
-import subprocess
-import time
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+
+from harness.processes import Processes, free_addresses, wait_until
 
 PUBLIC_HOST = "fl.example.test"
 #: A class name that would run a script if a page did not escape it.
@@ -31,51 +31,36 @@ http {{
 """
 
 
-def wait_until(description: str, condition: Callable[[], object]) -> None:
-    """Poll `condition` until it is true. An `OSError` counts as false."""
-    deadline = time.monotonic() + 120
-    while time.monotonic() < deadline:
-        try:
-            if condition():
-                return
-        except OSError:
-            pass
-        time.sleep(0.2)
-    raise TimeoutError(f"timed out waiting for {description}")
+def free_port() -> int:
+    return int(free_addresses(1)[0].rpartition(":")[2])
 
 
-class Federation:
-    """Starts the processes in `folder`, and stops them in `close`."""
+class Federation(Processes):
+    """`url` is the address of the dashboard."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder = folder
         self.binary = os.environ["STARLING_BINARY"]
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("STARLING_")}
-        self.processes: list[subprocess.Popen[bytes]] = []
+        super().__init__(folder, Path(self.binary))
+        for name in os.environ:
+            if name.startswith("STARLING_") and name != "STARLING_TEST":
+                del self.environment[name]
         self.url = ""
         self.proxy_port = 0
 
-    def start(self) -> None:
+    def start_all(self) -> None:
         """Start all processes. The site `south` does not allow its scores to be shown."""
-        self._write(
-            "coordinator.toml",
-            'listen = "127.0.0.1:0"\nplaintext = true\ndata_dir = "data"\n'
-            '[data.digits]\nkind = "digits"\ntrain = 10\ntest = 10\n'
-            f'[page]\nlisten = "127.0.0.1:0"\npublic_url = "http://{PUBLIC_HOST}/kept/"\n',
-        )
-        files = ["--address-file", "grpc", "--page-address-file", "page"]
-        self._spawn("coordinator", self.binary, "coordinator", "--config", "coordinator.toml", *files)
-        wait_until("the coordinator", lambda: self._read("grpc") and self._read("page"))
-        self.url = f"http://{self._read('page')}"
-        self.environment["STARLING_COORDINATOR"] = f"http://{self._read('grpc')}"
+        config = {
+            "plaintext": True,
+            "data.digits": {"kind": "digits", "train": 10, "test": 10},
+            "page": {"listen": "127.0.0.1:0", "public_url": f"http://{PUBLIC_HOST}/kept/"},
+        }
+        address = self.start_server("coordinator", "coordinator", config, "--page-address-file", "page")
+        self.url = f"http://{self.address('coordinator', 'page')}"
+        self.environment["STARLING_COORDINATOR"] = f"http://{address}"
+        self._start_proxy(self.url)
         for seed, site in enumerate(["east", "north", "south"]):
             self._start_worker(site, seed)
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.proxy_port = probe.getsockname()[1]
-        self._write("nginx.conf", NGINX.format(port=self.proxy_port, upstream=self.url))
-        self._spawn("nginx", "nginx", "-p", str(self.folder), "-c", "nginx.conf", "-e", "stderr")
-        wait_until("the proxy", self._proxy_is_listening)
-        wait_until("the workers", lambda: self.json("workers.json")["connected"] == 3)
+        wait_until(lambda: self.json("workers.json")["connected"] == 3, "the workers")
 
     def _start_worker(self, site: str, seed: int) -> None:
         classes = ["healthy", "pneumonia", MARKUP]
@@ -84,58 +69,45 @@ class Federation:
             f"{(row * 53 + seed) % 89 / 9:.2f},{classes[row % 3]}"
             for row in range(400 - 55 * seed)
         ]
-        self._write(f"{site}.csv", "\n".join(["crp,age,diagnosis", *rows]))
-        # `south` has fewer digits than its policy requires, so it declines every run on them.
-        self._write(
-            f"{site}.toml",
-            f'name = "{site}"\ncoordinator = "{self.environment["STARLING_COORDINATOR"]}"\nstate_dir = "{site}"\n'
-            f"threads = 1\ntells_scores = {json.dumps(site != 'south')}\n"
-            f'[data.ward]\nkind = "table"\npath = "{site}.csv"\n'
-            f'[data.digits]\nkind = "digits"\ntrain = {3 if site == "south" else 100}\ntest = 10\n'
-            '[policy]\nruns = "all"\nmin_records = 5\n',
-        )
-        self._spawn(site, self.binary, "worker", "--config", f"{site}.toml")
+        (self.folder / f"{site}.csv").write_text("\n".join(["crp,age,diagnosis", *rows]))
+        config = {
+            "name": site,
+            "coordinator": self.environment["STARLING_COORDINATOR"],
+            "state_dir": site,
+            "threads": 1,
+            "tells_scores": site != "south",
+            "data.ward": {"kind": "table", "path": f"{site}.csv"},
+            # `south` has fewer digits than its policy requires, so it declines every run on them.
+            "data.digits": {"kind": "digits", "train": 3 if site == "south" else 100, "test": 10},
+            "policy": {"runs": "all", "min_records": 5},
+        }
+        self.start_daemon(site, "worker", config)
+
+    def _start_proxy(self, upstream: str) -> None:
+        self.proxy_port = free_port()
+        (self.folder / "nginx.conf").write_text(NGINX.format(port=self.proxy_port, upstream=upstream))
+        self.start("nginx", "nginx", "-p", self.folder, "-c", "nginx.conf", "-e", "stderr")
+        wait_until(self._proxy_is_listening, "the proxy")
 
     def _proxy_is_listening(self) -> bool:
-        with socket.create_connection(("127.0.0.1", self.proxy_port)):
-            return True
-
-    def _write(self, name: str, text: str) -> None:
-        (self.folder / name).write_text(text)
-
-    def _read(self, name: str) -> str:
-        return (self.folder / name).read_text().strip()
-
-    def _spawn(self, name: str, *command: str) -> None:
-        with (self.folder / f"{name}.log").open("w") as log:
-            process = subprocess.Popen(command, cwd=self.folder, env=self.environment, stdout=log, stderr=log)
-        self.processes.append(process)
+        assert not self.has_exited("nginx"), self.log("nginx")
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", self.proxy_port)) == 0
 
     def command(self, *arguments: str) -> str:
         """Run `starling` with these arguments and return its output."""
-        result = subprocess.run(
-            [self.binary, *arguments], cwd=self.folder, env=self.environment, capture_output=True, timeout=120
-        )
-        assert result.returncode == 0, result.stderr.decode()
-        return result.stdout.decode()
+        return self.run("starling", *arguments)
 
     def submit(self, run_file: str, *flags: str) -> str:
         """Submit a run and return its id."""
-        self._write("run.toml", run_file)
-        self.command("run", "submit", "run.toml", *flags)
-        return str(self.json("runs.json")["runs"][0]["id"])
+        (self.folder / "run.toml").write_text(run_file)
+        return str(self.query("run", "submit", "run.toml", *flags)[0]["id"])
 
     def json(self, path: str) -> Any:
         """Fetch a JSON page of the dashboard."""
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{self.url}/{path}") as response:
             return json.load(response)
 
-    def wait_for(self, run: str, condition: Callable[[Any], object]) -> None:
+    def wait_for_run(self, run: str, condition: Callable[[Any], object]) -> None:
         """Wait until the dashboard's JSON for `run` meets the condition."""
-        wait_until(f"the run {run}", lambda: condition(self.json(f"runs/{run}.json")))
-
-    def close(self) -> None:
-        """Stop all processes."""
-        for process in self.processes:
-            process.kill()
-            process.wait()
+        wait_until(lambda: condition(self.json(f"runs/{run}.json")), f"the run {run}")

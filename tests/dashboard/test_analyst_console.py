@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from consortium import FORMULA, HOSTILE, SITES, Consortium
-from federation import wait_until
+from harness.processes import wait_until
 from pages import SCREENSHOTS, download, inspect, open_link, sign_in_at_provider, table
 from playwright.sync_api import Page, expect
 
@@ -289,11 +289,11 @@ def test_hostile_text_stays_text(consortium: Consortium, page: Page) -> None:
     editor = page.get_by_role("textbox", name="Run file")
     editor.fill(editor.input_value().replace('"south"', '"north"'))
     copy = submit(page)
-    wait_until("the request", lambda: copy in consortium.requests())
+    wait_until(lambda: copy in consortium.requests(), "the request")
     open_link(page, consortium.console("north", "--approver", HOSTILE))
     follow(page, f"Review {copy}")
     expect(page.locator("#approval-text")).to_contain_text("<img src=x")
     inspect(page, "site-review-hostile")
     press(page, "Refuse")
     assert table(page, "decisions")[0]["by"].startswith(HOSTILE)
-    wait_until("the refusal", lambda: "refused" in json.dumps(consortium.show(copy)["approvals"]))
+    wait_until(lambda: "refused" in json.dumps(consortium.show(copy)["approvals"]), "the refusal")

@@ -46,7 +46,7 @@ def projects(consortium: Consortium) -> dict[str, Names]:
         file = f"name = 'study'\nproject = '{project}'\n" + ANALYSIS.format(data=data)
         file = f"description = '{'confidential' if project == 'onco' else 'own'}'\n{file}cohort.workers = ['{site}']\n"
         run, active = consortium.submit(file), consortium.submit(file.replace(f"['{site}']", "['absent*']"))
-        consortium.wait_until_finished(run)
+        consortium.wait_for_state(run, "finished")
         projects[project] = {"RUN": run, "ACTIVE": active, "PROJECT": project, "DATA": data}
     return projects
 

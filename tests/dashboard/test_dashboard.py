@@ -18,16 +18,13 @@ EVALUATION = "[evaluation]\nfederated = true\ncentral = false\ndetails = true\n"
 @pytest.fixture(scope="session")
 def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
     """A federation with the finished runs `fast-1` (8 rounds) and `slow-2` (12 rounds)."""
-    federation = Federation(tmp_path_factory.mktemp("federation"))
-    try:
-        federation.start()
+    with Federation(tmp_path_factory.mktemp("federation")) as federation:
+        federation.start_all()
         for name, rounds, rate in [("fast", 8, 0.3), ("slow", 12, 0.03)]:
             settings = f"name = '{name}'\nrounds = {rounds}\nlocal = {{ lr = {rate} }}\n"
             run = federation.submit(settings + WARD + EVALUATION, "--watch")
-            federation.wait_for(run, lambda status: status["state"] == "finished")
+            federation.wait_for_run(run, lambda status: status["state"] == "finished")
         yield federation
-    finally:
-        federation.close()
 
 
 def percent(fraction: float) -> str:
@@ -124,7 +121,7 @@ def test_an_evaluation_run_shows_its_sites(federation: Federation, page: Page) -
     federation.command("run", "export", "fast-1", "--to", "model.safetensors")
     run_file = f"name = 'check'\nrounds = 1\n{WARD}{EVALUATION}only = true\n"
     run = federation.submit(run_file, "--weights", "model.safetensors", "--watch")
-    federation.wait_for(run, lambda status: status["evaluation"])
+    federation.wait_for_run(run, lambda status: status["evaluation"])
     page.goto(f"{federation.url}/runs/{run}")
     screenshot(page, "evaluation")
     assert [row["site"] for row in table(page, "sites")] == ["east", "north"]
@@ -141,7 +138,7 @@ def test_alerts_name_the_worker_and_the_remedy(federation: Federation, page: Pag
         "name = 'stuck'\nrounds = 2\nmodel = { kind = 'linear' }\ndata = { name = 'digits' }\n"
         "cohort = { min_workers = 3, min_updates = 3 }\n"
     )
-    federation.wait_for(run, lambda status: status["alerts"])
+    federation.wait_for_run(run, lambda status: status["alerts"])
     [alert] = federation.json(f"runs/{run}.json")["alerts"]
     assert (alert["kind"], alert["worker"]) == ("worker_excluded", "south")
     for name, path in [("overview", ""), ("alerts", f"runs/{run}")]:

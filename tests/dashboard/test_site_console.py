@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from consortium import HOSTILE, Client, Consortium
-from federation import wait_until
+from harness.processes import wait_until
 from pages import download, inspect, open_link, table
 from playwright.sync_api import Page, expect
 
@@ -34,7 +34,7 @@ def signed_in(link: str) -> Client:
 def pending(consortium: Consortium) -> Iterator[dict[str, str]]:
     """A request that waits at the site `north`."""
     run = consortium.submit(TRAINING)
-    wait_until("the request", lambda: run in consortium.requests())
+    wait_until(lambda: run in consortium.requests(), "the request")
     yield consortium.requests()[run]
     if consortium.show(run)["state"] != "finished":
         consortium.command("run", "cancel", run)
@@ -59,7 +59,7 @@ def test_the_page_shows_the_whole_text_and_records_who_decided(
     ]
     assert "Approved by Dr Olsen" in consortium.command("worker", "pending", "--all", "--config=north.toml")
 
-    wait_until("the model", (consortium.folder / "north/results" / run / "shared.safetensors").exists)
+    wait_until((consortium.folder / "north/results" / run / "shared.safetensors").exists, "the model")
     page.get_by_role("link", name="Results").click()
     inspect(page, "site-results")
     page.get_by_role("link", name=run, exact=True).click()
@@ -130,7 +130,7 @@ def test_a_private_run_appears_in_the_budget(consortium: Consortium, page: Page)
     expect(page.locator("dd").first).to_have_text("0.0000 of 8")
     run_file = (samples / "run-ward-private.toml").read_text()
     run = consortium.submit(re.sub(r"(min_workers|min_updates) = \d", r"\1 = 1", run_file))
-    consortium.wait_until_finished(run)
+    consortium.wait_for_state(run, "finished")
     page.reload()
     inspect(page, "site-budgets")
     ledger = json.loads(consortium.command("privacy", "ledger", "show", "--state-dir=private", "--json"))
@@ -164,7 +164,7 @@ def test_code_is_reviewed_as_a_diff_and_its_log_is_edited_and_released(consortiu
         assert changed == (source.splitlines() if rate == 0.1 else ["RATE = 0.1", "RATE = 0.2"])
         page.get_by_role("button", name="Approve").click()
 
-    wait_until("the log", lambda: runs[0] in consortium.command("worker", "code", "log", "--config=lab.toml"))
+    wait_until(lambda: runs[0] in consortium.command("worker", "code", "log", "--config=lab.toml"), "the log")
     page.get_by_role("link", name="Code", exact=True).click()
     inspect(page, "site-code")
     page.locator("#logs").get_by_role("link", name=runs[0]).click()
@@ -173,7 +173,7 @@ def test_code_is_reviewed_as_a_diff_and_its_log_is_edited_and_released(consortiu
     assert "patient 4711" in editor.input_value()
     editor.fill(editor.input_value().replace("patient 4711", "[removed]"))
     page.get_by_role("button", name="Release to the analyst").click()
-    wait_until("the release", lambda: "[removed]" in consortium.command("run", "code", runs[0], "--json"))
+    wait_until(lambda: "[removed]" in consortium.command("run", "code", runs[0], "--json"), "the release")
     assert "patient 4711" not in consortium.command("run", "code", runs[0], "--json")
 
     page.locator("#approved tr", has_text=runs[1]).get_by_role("button").click()
