@@ -59,6 +59,12 @@ const provider = new Provider(settings.issuer, {
   },
 });
 
+// Without an interval, a client waits five seconds between polls (RFC 8628, section 3.2).
+provider.use(async (context, next) => {
+  await next();
+  if (context.body?.device_code) context.body.interval = 1;
+});
+
 async function interact(request, response) {
   const { params } = await provider.interactionDetails(request, response);
   if (request.method === "GET") {
