@@ -1,11 +1,15 @@
-"""Environment settings for the tests and for the processes that they start."""
+"""The tiers of the tests, and environment settings for the tests and the processes that they start."""
 
 import os
 import signal
+from argparse import ArgumentTypeError
+from collections import Counter
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
+from harness.marks import RELEASED
 from harness.processes import Processes
 
 # The tests' processes share a few cores. These variables must be set before torch is imported.
@@ -20,6 +24,101 @@ os.environ["DO_NOT_TRACK"] = "true"
 os.environ["PYTHONPATH"] = os.pathsep.join([str(Path(__file__).parents[1]), *filter(None, [os.getenv("PYTHONPATH")])])
 # A shell starts background jobs with Ctrl-C ignored, and the tests that send it would wait for ever.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# The files without tests of faults, privacy or compatibility. `.ci/run` runs them last, and all other files first.
+FEATURE_FILES = {
+    "test_batch_norm.py",
+    "test_client_setup.py",
+    "test_compare_algorithms.py",
+    "test_data.py",
+    "test_differential.py",
+    "test_diloco.py",
+    "test_distributed.py",
+    "test_examples.py",
+    "test_examples_papers.py",
+    "test_explain.py",
+    "test_huggingface.py",
+    "test_lightning.py",
+    "test_local_steps.py",
+    "test_loggers.py",
+    "test_masks.py",
+    "test_metrics.py",
+    "test_optimizer.py",
+    "test_papers_page.py",
+    "test_peft.py",
+    "test_pretrained_exports.py",
+    "test_pretrained_formats.py",
+    "test_pretrained_peft.py",
+    "test_reference.py",
+    "test_reference_models.py",
+    "test_results.py",
+    "test_rl.py",
+    "test_select.py",
+    "test_simulation.py",
+    "test_trainer.py",
+    "test_trainer_callbacks.py",
+    "test_trainer_metrics.py",
+    "test_tutorials.py",
+    "test_wheel.py",
+}
+
+
+def parse_shard(text):
+    index, count = map(int, text.split("/"))
+    if not 1 <= index <= count:
+        raise ArgumentTypeError(f"expected K/N with K from 1 to N, not {text}")
+    return index, count
+
+
+def pytest_addoption(parser):
+    parser.addoption("--no-skips", action="store_true", help="fail a selected test that would be skipped")
+    parser.addoption("--shard", type=parse_shard, default="1/1", metavar="K/N", help="run every Nth test, from the Kth")
+
+
+def assign_tier(item):
+    """Gives a test of the merge tier its marker, and skips a test of another tier unless that tier was requested."""
+    markers = {marker.name for marker in item.iter_markers()}
+    if "nightly" in markers and os.getenv("STARLING_NIGHTLY") != "1":
+        item.add_marker(pytest.mark.skip(reason="belongs to the nightly tier; set STARLING_NIGHTLY=1"))
+    if "mixed_release" in markers and not RELEASED:
+        item.add_marker(pytest.mark.skip(reason="needs STARLING_RELEASED_PROGRAM; run `.ci/nightly mixed-release`"))
+    if not markers & {"nightly", "mixed_release", "standalone"}:
+        item.add_marker("features" if item.path.name in FEATURE_FILES else "safety")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config, items):
+    for item in items:
+        assign_tier(item)
+    yield  # Applies `-m` and `-k`.
+    index, count = config.getoption("shard")
+    items[:] = items[index - 1 :: count]
+    # Files with long tests start first, so that parallel test processes end at about the same time.
+    long_tests = Counter(item.path for item in items if item.get_closest_marker("long"))
+    items.sort(key=lambda item: -long_tests[item.path])
+
+
+def fail_if_skipped(report, config):
+    if report.skipped and not hasattr(report, "wasxfail") and config.getoption("no_skips"):
+        report.outcome, report.longrepr = "failed", f"{report.longrepr[2]} (a failure because of --no-skips)"
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    return fail_if_skipped((yield), collector.config)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    return fail_if_skipped((yield), item.config)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_forced_garbage_collection():
+    """Accelerate collects in each round, which is slow in a process that has imported every framework."""
+    with patch("gc.collect", lambda *_: 0):
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -18,8 +18,6 @@ from comparison.studies import SPECTRAL_GAP, STUDIES, unbalanced_edges
 from comparison.trials import CHANCE, Simulator
 from scipy import stats
 
-from harness.marks import NIGHTLY
-
 REFERENCE = Path(__file__).parents[2] / "docs/reference"
 BY_NAME = {study.name: study for study in STUDIES}
 
@@ -170,7 +168,7 @@ def test_the_manual_shows_the_committed_results(name):
     assert plot.read_text(encoding="utf-8") == plots.draw(study) and f"(comparison/{name}.svg)" in text
 
 
-@NIGHTLY
+@pytest.mark.standalone
 @pytest.mark.skipif(not os.getenv("STARLING_MNIST"), reason="set STARLING_MNIST to the absolute path of MNIST")
 def test_a_full_run_reproduces_the_committed_results(on_path, tmp_path):
     """Another version of Starling may round differently, so the means need only agree within their intervals."""

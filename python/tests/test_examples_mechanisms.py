@@ -9,8 +9,11 @@ from scipy import stats
 from sklearn.decomposition import PCA
 from sklearn.gaussian_process.kernels import RBF
 
+from harness.marks import NIGHTLY
 from test_examples import EXAMPLES
 from test_examples_papers import tiny_autoencoder
+
+pytestmark = NIGHTLY
 
 
 @pytest.fixture

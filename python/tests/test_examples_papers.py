@@ -1,4 +1,4 @@
-"""Runs each worked example briefly. The nightly set runs them in full, and in real federations."""
+"""Checks that each worked example is documented. The nightly tier runs them briefly, in full and in federations."""
 
 import ast
 import json
@@ -56,8 +56,8 @@ def tiny_autoencoder(*_, **settings):
     return ViTMAEForPreTraining(ViTMAEConfig(image_size=64, **sizes, **settings))
 
 
+@NIGHTLY
 @pytest.mark.parametrize("name", PAPERS)
-@pytest.mark.long
 def test_a_short_run_trains_every_model_and_draws_its_plot(name, on_path, tmp_path, monkeypatch, capsys):
     """Runs the whole script in this process, without its assertions about the results."""
     runs = []

@@ -18,6 +18,7 @@ RUN = {"name": "r", "rounds": 3, "model": {"kind": "external", "name": "m"}}
 PARTITIONED = {**RUN, "data": {"name": "d", "partition": {"kind": "iid"}}}
 
 pytestmark = [
+    pytest.mark.standalone,
     pytest.mark.skipif(not REQUIREMENTS, reason="`.ci/lowest-versions` runs these tests"),
     pytest.mark.usefixtures("on_path"),
 ]

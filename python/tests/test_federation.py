@@ -82,7 +82,7 @@ def test_masking_does_not_change_a_model_with_statistics_and_frozen_layers(feder
     ("name", "run", "metric", "low", "high"),
     [
         ("cnn", run_file(rounds=2, lr=0.1), "accuracy", 0.95, 1.0),
-        ("regression", run_file(rounds=8, lr=0.1), "rmse", 0.0, 0.6),
+        pytest.param("regression", run_file(rounds=8, lr=0.1), "rmse", 0.0, 0.6, marks=NIGHTLY),
         pytest.param("lora", run_file(rounds=1, lr=2e-3, batch=16), "f1", 0.9, 1.0, marks=NIGHTLY),
     ],
 )

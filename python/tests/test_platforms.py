@@ -80,6 +80,7 @@ def linux_outcome(program, tmp_path_factory):
 
 
 @pytest.mark.parametrize("platform", ["windows", "arm"])
+@pytest.mark.standalone
 def test_a_killed_worker_gives_the_model_of_a_linux_worker(platform, request, program, tmp_path):
     binary = request.getfixturevalue(platform)
     with Federation(tmp_path, program, is_open=False) as federation:
@@ -96,6 +97,7 @@ def test_a_killed_worker_gives_the_model_of_a_linux_worker(platform, request, pr
         assert federation.log("site-1").count(" starting ") == 2
 
 
+@pytest.mark.standalone
 def test_the_arm_binary_runs_a_simulation_and_a_pretrained_model(arm, processes, tmp_path):
     (tmp_path / "run.toml").write_text("name = 'a'\nrounds = 1\nmodel = { kind = 'lenet' }\ndata = { name = 'digits' }")
     simulate = ["simulate", "run.toml", "--clients=2", "--examples=64", "--set=data.partition.kind=iid", "--out"]
@@ -105,6 +107,7 @@ def test_the_arm_binary_runs_a_simulation_and_a_pretrained_model(arm, processes,
     assert (tmp_path / "arm/model.safetensors").read_bytes() == (tmp_path / "linux/model.safetensors").read_bytes()
 
 
+@pytest.mark.standalone
 def test_a_windows_service_is_approved_trains_and_stops(windows, program, tmp_path, linux_outcome):
     name = f"starling-test-{os.getpid()}"
     with Federation(tmp_path, program, is_open=False) as federation:
@@ -126,6 +129,7 @@ def test_a_windows_service_is_approved_trains_and_stops(windows, program, tmp_pa
             federation.run(WINE, "sc", "delete", name)
 
 
+@pytest.mark.standalone
 def test_windows_keys_are_private_and_a_published_key_is_refused(windows, processes, tmp_path):
     """Wine stores an access control list as the nearest Unix mode, and derives the list from the mode.
 
@@ -140,6 +144,7 @@ def test_windows_keys_are_private_and_a_published_key_is_refused(windows, proces
     assert refusal.returncode and "admits Everyone; run `icacls" in refusal.stderr, refusal.stderr
 
 
+@pytest.mark.standalone
 def test_windows_refuses_delivered_code_with_the_reason(windows, tmp_path):
     (tmp_path / "site.toml").write_text("name = 'a'\ncoordinator = 'http://127.0.0.1:1'\n[policy.code.data]\na = 'a'\n")
     command = [*windows, "doctor", "--worker-config", "site.toml"]
@@ -147,12 +152,14 @@ def test_windows_refuses_delivered_code_with_the_reason(windows, tmp_path):
     assert report.returncode and "confinement needs Linux" in report.stdout, report
 
 
+@pytest.mark.standalone
 def test_windows_fine_tunes_through_the_second_binary(windows, processes):
     checkpoint = ROOT / "pretrained/tests/fixtures/llama"
     generate = ["generate", checkpoint, "hello", "--max-tokens=2", "--chat=false", "--temperature=0"]
     assert processes.run(*windows, *generate) == processes.run("starling", *generate)
 
 
+@pytest.mark.standalone
 def test_windows_python_trains_a_numpy_model(windows, processes):
     python, folder = required("STARLING_WINDOWS_PYTHON"), Path(windows[1]).parent
     paths = {"PYTHONPATH": f"Z:{ROOT / 'python'}", "WINEPATH": f"Z:{folder}"}

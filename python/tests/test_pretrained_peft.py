@@ -16,6 +16,7 @@ import torch
 import transformers
 from safetensors.torch import save_file
 
+from harness.marks import NIGHTLY
 from starling.wire import Connection
 
 SEED = 5
@@ -149,7 +150,7 @@ def test_a_text_classifier_has_the_tokens_gradients_and_loss_of_peft(binary, tmp
     assert_equal_to_peft(base, tmp_path, inputs, loss, served.gradient)
 
 
-@pytest.mark.long
+@NIGHTLY
 def test_a_chat_model_has_the_tokens_mask_gradients_and_loss_of_peft(binary, tmp_path):
     chats = [[{"role": role, "content": content} for role, content in chat] for chat in CHATS]
     data = json_lines(tmp_path, [{"messages": chat} for chat in chats])

@@ -214,7 +214,7 @@ def test_an_unsupported_run_is_refused(keys, text, on_path):
         simulate(make_model(train=prompts(0)), **{"data": {"partition": {"kind": "iid"}}, **keys})
 
 
-@pytest.mark.long
+@NIGHTLY
 def test_every_method_of_the_example_learns_an_easy_reward(on_path, monkeypatch):
     """The example's own tasks need a base model that takes minutes to train."""
     monkeypatch.syspath_prepend(EXAMPLES)
@@ -227,6 +227,7 @@ def test_every_method_of_the_example_learns_an_easy_reward(on_path, monkeypatch)
     assert len(found) == 9 and min(found.values()) > before + 20, (before, found)
 
 
+@NIGHTLY
 def test_the_example_reports_every_method(on_path, monkeypatch, capsys):
     monkeypatch.syspath_prepend(EXAMPLES)
     import reinforcement

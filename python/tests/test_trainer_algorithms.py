@@ -72,8 +72,7 @@ def hugging_face_site(data, optimizer_class):
     ],
 )
 @pytest.mark.parametrize("algorithm", ["fedprox", "scaffold"])
-def test_three_unequal_sites_match_the_reference(site, monkeypatch, build, optimizer_class, sections, algorithm):
-    monkeypatch.setattr("gc.collect", lambda: 0)  # Accelerate's collections would dominate the test.
+def test_three_unequal_sites_match_the_reference(site, build, optimizer_class, sections, algorithm):
     models = [build(data, optimizer_class) for data in SITES]
     settings = {
         "name": "r",

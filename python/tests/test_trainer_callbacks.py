@@ -27,7 +27,6 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*(many workers|no `val_dataload
 @pytest.fixture(autouse=True)
 def _environment(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("gc.collect", lambda: 0)  # Accelerate collects in each round, which dominates these tests.
 
 
 def installed(base):

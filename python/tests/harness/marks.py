@@ -1,10 +1,11 @@
-"""Marks for the tests that run only on request."""
+"""Marks for the tests that run only on request. `conftest.py` skips them otherwise."""
 
 import os
 
 import pytest
 
-NIGHTLY = pytest.mark.skipif(os.getenv("STARLING_NIGHTLY") != "1", reason="trains for long; set STARLING_NIGHTLY=1")
+NIGHTLY = pytest.mark.nightly
 
+#: A binary of the release that `.ci/nightly mixed-release` builds.
 RELEASED = os.getenv("STARLING_RELEASED_PROGRAM", "")
-NEEDS_RELEASE = pytest.mark.skipif(not RELEASED, reason="set STARLING_RELEASED_PROGRAM to the last release's binary")
+NEEDS_RELEASE = pytest.mark.mixed_release
