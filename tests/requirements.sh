@@ -1,7 +1,8 @@
 # shellcheck shell=bash
 # Finds the Rust tests whose requirement is missing on this machine. Source this file from the repository root.
 #
-# Sets `filters` to the test arguments that leave those tests out, and `ignored` to their names and reasons.
+# Sets `filters` to the test arguments that leave those tests out, and `ignored` to their names and reasons. `missing`
+# has the entries of `ignored` that belong to the slow tier.
 
 filters=() ignored=()
 # leave_out REQUIREMENT: skips the tests that have #[ignore = "needs REQUIREMENT..."] directly above `fn`.
@@ -37,7 +38,6 @@ fi
 { command -v initdb && command -v weed; } > /dev/null || leave_out "PostgreSQL and SeaweedFS"
 command -v grpcurl > /dev/null || leave_out grpcurl
 [ -n "${STARLING_NVRTC:-}" ] || leave_out NVRTC
-nvidia-smi -L > /dev/null 2>&1 || leave_out "a GPU"
 strace -o /dev/null true 2> /dev/null || leave_out strace
 compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' > /dev/null || leave_out faketime
 unshare -rm mount -t tmpfs tmpfs /tmp 2> /dev/null || leave_out "user namespaces"
@@ -56,5 +56,10 @@ fi
 command -v g++ > /dev/null || leave_out g++
 command -v openssl > /dev/null || leave_out OpenSSL
 [ -d /sys/kernel/mm/transparent_hugepage ] || leave_out "transparent huge pages"
+# shellcheck disable=SC2034
+missing=("${ignored[@]}")
+
+# No tier requires the remaining tests.
+nvidia-smi -L > /dev/null 2>&1 || leave_out "a GPU"
 # tests/namespaces.sh runs this one.
 leave_out root

@@ -4,7 +4,7 @@
 #
 # Tests whose requirement is missing on this machine are left out and listed at the end. The script needs
 # cargo-nextest, which runs the tests of all binaries in one queue. The longest tests in .config/nextest.toml need
-# STARLING_NIGHTLY=1. STARLING_FILTERSET selects tests with a nextest expression, such as `not group(long)`.
+# STARLING_NIGHTLY=1. STARLING_FILTERSET selects tests with a nextest expression, such as `package(gossip)`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -16,10 +16,10 @@ if ! cargo nextest --version > /dev/null 2>&1; then
 fi
 # Many tests wait for timeouts and restarts, so more of them run than there are cores.
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 2))}
-[ "${STARLING_NIGHTLY:-}" != 1 ] || export NEXTEST_PROFILE=nightly
+options=(--tests --run-ignored only --filterset "${STARLING_FILTERSET:-all()}")
+[ "${STARLING_NIGHTLY:-}" != 1 ] || options+=(--profile nightly --ignore-default-filter)
 
 status=0
-cargo nextest run --locked --features connectors --tests --run-ignored only --filterset "${STARLING_FILTERSET:-all()}" \
-  -- "${filters[@]}" "$@" || status=$?
+cargo nextest run --locked --features connectors "${options[@]}" -- "${filters[@]}" "$@" || status=$?
 printf 'ignored: %s\n' "${ignored[@]}"
 exit "$status"

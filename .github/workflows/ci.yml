@@ -1,4 +1,4 @@
-# Runs .ci/run for every change, and with the nightly tier once a day.
+# Runs .ci/run for every change. Once a day, each part of .ci/nightly also runs in a job of its own.
 name: CI
 
 on:
@@ -23,39 +23,62 @@ concurrency:
 jobs:
   checks:
     runs-on: ubuntu-24.04
-    # .ci/run installs Debian's packages as root. The nightly tier starts containers, which needs privileges.
+    # The scripts install Debian's packages as root. The tests create namespaces and containers, which needs privileges.
     container:
       image: rust:bookworm
-      options: --init ${{ (github.event_name == 'schedule' || inputs.nightly) && '--privileged' || '' }}
-    timeout-minutes: ${{ (github.event_name == 'schedule' || inputs.nightly) && 360 || 90 }}
-    env:
-      STARLING_CI_MINUTES: 80
-      STARLING_NIGHTLY: ${{ (github.event_name == 'schedule' || inputs.nightly) && '1' || '0' }}
+      options: --init --privileged
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
         with:
-          # The API check builds the last release.
+          persist-credentials: false
+      - uses: ./.github/actions/prepare
+        with:
+          job: merge
+      - run: .ci/run
+
+  nightly:
+    if: github.event_name == 'schedule' || inputs.nightly
+    strategy:
+      fail-fast: false
+      matrix:
+        # deploy/test/check.sh compares this list with `.ci/nightly --list`.
+        part:
+          - mixed-release
+          - rust
+          - run-keys-1
+          - run-keys-2
+          - run-keys-3
+          - run-keys-4
+          - examples-1
+          - examples-2
+          - python-1
+          - python-2
+          - api-1
+          - api-2
+          - api-3
+          - api-4
+          - api-5
+          - containers
+          - helm
+          - alone
+          - lowest-versions
+          - neon
+          - macos
+          - windows
+          - arm
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:bookworm
+      options: --init --privileged
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The API and mixed-release parts build earlier releases.
           fetch-depth: 0
           persist-credentials: false
-      - name: Install the Rust version of Cargo.toml
-        run: |
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
-          rustup toolchain install "$version" --profile minimal --component clippy,rustfmt
-          rustup default "$version"
-      - name: Install Python, and PyTorch without its CUDA libraries
-        run: |
-          apt-get update --quiet
-          apt-get install --quiet --yes --no-install-recommends python3-dev python3-venv
-          python3 -m venv target/python
-          target/python/bin/pip install --quiet --upgrade pip
-          target/python/bin/pip install --quiet torch --index-url https://download.pytorch.org/whl/cpu
-      # Without it, .ci/run skips the manual, the shared store and the other platforms.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: ./.github/actions/prepare
         with:
-          init-shell: none
-      - uses: actions/cache@v4
-        with:
-          path: target/tools
-          key: tools-${{ env.STARLING_NIGHTLY }}-${{ hashFiles('.ci/run') }}
-      - run: .ci/run
+          job: ${{ matrix.part }}
+      - run: .ci/nightly ${{ matrix.part }}

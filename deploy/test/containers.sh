@@ -4,7 +4,7 @@
 # Runs the container tests in about 10 minutes: image.sh with the given binary, then chaos.sh, peers.sh, kubernetes.sh
 # and takeover.sh. The last two need the tools that check.sh installs.
 # If no Docker engine is running, root starts one. Without an engine the
-# tests are skipped and the exit code is 77, or 1 if STARLING_DOCKER_NEEDED=1.
+# tests are skipped and the exit code is 77.
 set -uo pipefail
 program=$(realpath "${1:?program}")
 cd "$(dirname "$0")" || exit 2
@@ -18,12 +18,12 @@ if ! docker info > /dev/null 2>&1 && command -v dockerd > /dev/null && [ "$(id -
   trap 'kill "$!"; wait "$!"; rm -rf "$dir"' EXIT
   until docker info > /dev/null 2>&1 || [ "$SECONDS" -gt 30 ]; do sleep 0.5; done
 fi
-skip() { echo "SKIPPED the compose files: $1 (Debian: docker.io docker-compose debootstrap)"; exit "${STARLING_DOCKER_NEEDED:-77}"; }
+skip() { echo "SKIPPED the compose files: $1 (Debian: docker.io docker-compose debootstrap)"; exit 77; }
 if ! docker info > /dev/null 2>&1; then tail -n 5 "$log"; skip "no Docker engine"; fi
 pods() {
   if ! command -v podman > /dev/null || [ "$(id -u)" != 0 ] || [ ! -d ../../target/deploy ]; then
     echo "SKIPPED the pods of the chart: they need root, podman and the tools of check.sh"
-    return "${STARLING_DOCKER_NEEDED:-77}"
+    return 77
   fi
   docker save --output "$dir/image.tar" starling &&
     sed 's/^rounds = .*/rounds = 2/' ../samples/run-digits.toml > "$dir/run.toml" &&
