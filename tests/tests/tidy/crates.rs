@@ -34,12 +34,12 @@ pub(crate) const CHECKS: &[Check] = &[
 ];
 
 pub(crate) const PURE: &[&str] =
-    &["simd", "keystream", "algorithms", "analyses", "gossip", "masks", "privacy"];
+    &["simd", "keystream", "causes", "algorithms", "analyses", "gossip", "masks", "privacy"];
 
 /// Returns the workspace crates that `krate` may depend on.
 fn allowed(krate: &str) -> Option<Vec<&'static str>> {
     let layers: &[&[&str]] = &[
-        &["platform", "simd", "keystream", "test-stores"],
+        &["platform", "simd", "keystream", "causes", "test-stores"],
         &["algorithms", "gossip", "masks", "privacy"],
         &["expressions"],
         &["analyses"],
@@ -101,6 +101,7 @@ fn dependency_direction(files: &[File]) -> Vec<String> {
         "platform",
         "simd",
         "keystream",
+        "causes",
         "algorithms",
         "analyses",
         "expressions",

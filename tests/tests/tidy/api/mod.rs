@@ -22,7 +22,8 @@ use listing::Lists;
 use source::ReadFile;
 
 const FOLDER: &str = "tests/api";
-const TEST_CRATES: [&str; 2] = ["starling-tests", "test-stores"];
+/// The test crates, and the crates that are hidden as a whole.
+const UNPROMISED_CRATES: [&str; 3] = ["causes", "starling-tests", "test-stores"];
 
 const ADDED: &str = "\
 These items would become part of the promised API. For each, choose the first that applies:
@@ -72,7 +73,7 @@ fn production_libraries(read: ReadFile) -> BTreeMap<String, String> {
     let libraries =
         folders.filter(|folder| read(&format!("{folder}/src/lib.rs")).is_some()).filter_map(|folder| {
             let package = manifest(&format!("{folder}/Cargo.toml"))["package"]["name"].as_str()?.to_owned();
-            (!TEST_CRATES.contains(&package.as_str())).then(|| (package, folder.to_owned()))
+            (!UNPROMISED_CRATES.contains(&package.as_str())).then(|| (package, folder.to_owned()))
         });
     libraries.collect()
 }

@@ -1,0 +1,226 @@
+//! The table of codes, with their descriptions and sentences.
+//!
+//! A code lists its sentences from the most to the least detailed, and `{name}` stands for an argument. A code without
+//! sentences labels text that is composed elsewhere. Two failures that send the same sentence must have the same code,
+//! or the code would reveal what the sentence withholds.
+
+macro_rules! codes {
+    ($($(#[doc = $doc:literal])+ $variant:ident = $name:literal [$($sentence:literal),* $(,)?];)+) => {
+        /// The stable identifier of a failure, a decline or a note.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Code {
+            $($(#[doc = $doc])+ $variant,)+
+        }
+
+        impl Code {
+            /// All codes of this release.
+            pub const ALL: &[Self] = &[$(Self::$variant),+];
+
+            /// Returns the name that is sent, stored and printed.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $name,)+
+                }
+            }
+
+            /// Returns the description in the reference.
+            pub fn description(self) -> &'static str {
+                match self {
+                    $(Self::$variant => concat!($($doc),+).trim(),)+
+                }
+            }
+
+            pub(crate) fn sentences(self) -> &'static [&'static str] {
+                match self {
+                    $(Self::$variant => &[$($sentence),*],)+
+                }
+            }
+        }
+    };
+}
+
+codes! {
+    // Declines that have no more specific code, one for each `DeclineReason`.
+
+    /// The site lacks the data set, or cannot use it.
+    DataUnusable = "data_unusable" [];
+    /// The site cannot build or load the model.
+    ModelUnusable = "model_unusable" [];
+    /// The site does not understand the run file or the request.
+    RequestInvalid = "request_invalid" [];
+    /// Training or evaluation failed at the site.
+    TrainingFailed = "training_failed" [];
+    /// The site cannot read or write its state.
+    StateUnusable = "state_unusable" [];
+    /// A download or an upload failed.
+    TransferFailed = "transfer_failed" [];
+    /// The site's policy or privacy budget does not allow the job.
+    PolicyRefused = "policy_refused" [];
+    /// The site cannot take part in secure aggregation.
+    MaskingRefused = "masking_refused" [];
+    /// The site's owner has not allowed the custom algorithm.
+    AlgorithmNotAllowed = "algorithm_not_allowed" [];
+
+    // Specific declines.
+
+    /// The job failed at a site that hides the causes of failures.
+    Hidden = "hidden" ["this site cannot do the job; its owner finds the cause in the worker's log"];
+    /// The header of the site's table does not fit the run. A site that hides failures reports this too.
+    HeaderMismatch = "header_mismatch" [];
+    /// The site's labels include a class that the run's schema lacks.
+    UnknownClass = "unknown_class" [
+        "{place}: class `{class}` is not one of {classes}: correct it or set `classes`",
+        "class `{class}` is not one of {classes}: correct it or set `classes`",
+        "a class, which may be below `policy.min_records` and must then be listed in `[data.schema]`, is not one of \
+         {classes}: correct it or set `classes`",
+    ];
+    /// The site's labels include a class that the run's schema lacks, and that is too rare to be named.
+    RareClass = "rare_class" [
+        "{place}: class `{class}` is not one of {classes}: correct it or set `classes`",
+        "column {column} has a rare class that the run's schema lacks (sites do not report classes with fewer than \
+         {minimum} rows): list all classes in `[data.schema]` of the run file, or ask the site's owner to correct the \
+         rows or name the class in `missing_values`",
+    ];
+    /// A result would describe fewer people than `policy.min_records` allows.
+    TooFewRecords = "too_few_records" ["this worker has fewer than {minimum} {counted} (`policy.min_records`)"];
+    /// The site's rows have changed since the analysis started.
+    RowsChanged = "rows_changed" [
+        "this site's rows have changed since the analysis started: restore the table, or submit the analysis again",
+    ];
+    /// The worker's client state is older than its last accepted update.
+    ClientStateLost = "client_state_lost" [
+        "client state is lost. The coordinator last accepted {accepted} from this worker, whose own state contains \
+         {stored}; continuing would bias the run permanently. Restore the side that is behind (on a worker, only \
+         `runs/`), or reset all workers' state once the run is paused or has failed: `starling run resume RUN \
+         --reset-client-state`",
+    ];
+    /// A worker of an early release has lost its client state, and cannot reset it.
+    ClientStateNotResettable = "client_state_not_resettable" [];
+    /// The worker's client state is newer than the coordinator's record, as after the restore of a backup.
+    CoordinatorBehind = "coordinator_behind" [
+        "the coordinator is behind this worker: was a backup restored? The coordinator last accepted {accepted} from \
+         this worker, whose own state contains {stored}; continuing would bias the run permanently. Restore the side \
+         that is behind (on a worker, only `runs/`), or reset all workers' state once the run is paused or has failed: \
+         `starling run resume RUN --reset-client-state`",
+    ];
+    /// The site has no disk space for its disclosure record.
+    SiteDiskFull = "site_disk_full" ["this worker cannot write its disclosure record, because its disk is full"];
+    /// The site needs a new signature of the run.
+    SignatureNeeded = "signature_needed" [];
+    /// The site's owner has not approved the run yet.
+    ApprovalPending = "approval_pending" [
+        "run {run} waits for the approval of this site's owner, who can review it with `starling worker pending`",
+    ];
+    /// The worker has a bug.
+    WorkerPanicked = "worker_panicked" ["internal error of the worker: {panic}"];
+
+    // Replies to the request to confirm a run, which are sent as declines.
+
+    /// The site's policy, budget and data allow the run.
+    Confirmed = "confirmed" ["ready, but vector {vector} is withheld"];
+    /// The site's query budget covers only some of the remaining updates.
+    QueryBudgetLimited = "query_budget_limited" [
+        "ready, but vector {vector} is withheld; affordable updates: {least} to {most}; {explanation}",
+    ];
+
+    // Reasons why a run has failed or waits.
+
+    /// The run has failed for a reason without a more specific code. Its declines may have one.
+    RunFailed = "run_failed" [];
+    /// Too few sites confirmed the run, so it ended before any site was charged.
+    NotConfirmed = "not_confirmed" [];
+    /// A round needs more memory than the coordinator may use.
+    CoordinatorMemory = "coordinator_memory" [];
+    /// A vector file of the run is missing or damaged.
+    FileLost = "file_lost" [
+        "a file is lost: {problem}; `starling run resume {run}` continues the run once the file is restored",
+    ];
+    /// The coordinator cannot load the stored run.
+    RunNotLoaded = "run_not_loaded" [
+        "the run cannot be loaded: {problem}. It is kept for the coordinator's next start; `starling run delete {run}` \
+         removes it",
+    ];
+    /// The coordinator's disk is full.
+    CoordinatorDiskFull = "coordinator_disk_full" [
+        "the coordinator's disk is full ({error}); the run resumes once space is free",
+        "the coordinator's disk is full, so this run may have to wait",
+    ];
+    /// The coordinator cannot write to its store.
+    StoreFailed = "store_failed" [
+        "the coordinator's store failed ({error}); the run resumes once it works again",
+        "the coordinator's store failed, so this run may have to wait",
+    ];
+
+    // Failed calls.
+
+    /// The run was deleted.
+    RunDeleted = "run_deleted" [];
+    /// The server does not know the call.
+    UnknownCall = "unknown_call" ["nothing is served at `{path}`"];
+    /// The coordinator cannot verify the signature with the given key.
+    SignatureMismatch = "signature_mismatch" ["the signature was not made with the key {key}"];
+    /// The caller's certificate has expired.
+    CertificateExpired = "certificate_expired" [];
+    /// Only standby coordinators answered.
+    NoLeader = "no_leader" [];
+
+    // Notes.
+
+    /// Sites seem to record a column in different units or codes.
+    SiteDifference = "site_difference" [];
+    /// Some files, folders or sheets of a data set are not read.
+    NotRead = "not_read" ["not read: {names} ({reason})", "not read: {names}"];
+    /// Some sites are too old to compare their columns with those of the others.
+    NotScreened = "not_screened" [
+        "The result may reveal an outlier. That check and other diagnostics need an upgrade of these workers: {sites}.",
+    ];
+}
+
+impl Code {
+    /// Returns the code with this name, or `None` if this release does not know it.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|code| code.name() == name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{cause::is_name, message::parts};
+    use std::{collections::BTreeSet, fmt::Write};
+
+    const REFERENCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/causes.md");
+    const TABLE_HEAD: &str = "| Code | Meaning | Arguments |\n|---|---|---|\n";
+
+    fn arguments(code: Code) -> BTreeSet<&'static str> {
+        code.sentences().iter().flat_map(|sentence| parts(sentence)).filter_map(|(_, name)| name).collect()
+    }
+
+    #[test]
+    fn names_are_distinct_and_accepted_by_other_machines() {
+        for code in Code::ALL {
+            assert_eq!(Code::from_name(code.name()), Some(*code));
+            assert!(is_name(code.name()) && arguments(*code).into_iter().all(is_name), "{code:?}");
+        }
+    }
+
+    #[test]
+    fn the_reference_lists_every_code() {
+        let page = std::fs::read_to_string(REFERENCE).unwrap();
+        let (introduction, listed) = page.split_once(TABLE_HEAD).unwrap();
+        for name in listed.lines().filter_map(|row| row.split('`').nth(1)) {
+            assert!(Code::from_name(name).is_some(), "`{name}` is documented, so it must keep its name");
+        }
+        let mut table = String::new();
+        for code in Code::ALL {
+            let names: Vec<String> = arguments(*code).iter().map(|name| format!("`{name}`")).collect();
+            let names = if names.is_empty() { "–".to_owned() } else { names.join(", ") };
+            writeln!(table, "| `{}` | {} | {names} |", code.name(), code.description()).unwrap();
+        }
+        if std::env::var_os("STARLING_UPDATE_DOCS").is_some() {
+            std::fs::write(REFERENCE, format!("{introduction}{TABLE_HEAD}{table}")).unwrap();
+        } else {
+            assert_eq!(listed, table, "run `STARLING_UPDATE_DOCS=1 cargo test reference`");
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! Reads the notes and errors of released Rust types, whose fields are plain strings.
+
+use crate::{Code, Message};
+
+/// The start of a note that is a warning.
+pub const WARNING: &str = "warning: ";
+const NOT_READ: &str = "not read: ";
+const SITE_DIFFERENCE: &str = "warning: column ";
+
+/// Returns a note without its prefix if it is a warning.
+pub fn warning(note: &str) -> Option<&str> {
+    note.strip_prefix(WARNING)
+}
+
+/// Returns whether a note is a warning.
+pub fn is_warning(note: &str) -> bool {
+    warning(note).is_some()
+}
+
+/// Returns a note without the prefix that marks a warning.
+pub fn note_text(note: &str) -> &str {
+    warning(note).unwrap_or(note)
+}
+
+/// Splits the one-line summary of a data set into its description and its warnings, which lose their prefix.
+pub fn summary_parts(summary: &str) -> (&str, Vec<&str>) {
+    let mut parts = summary.split("; warning: ");
+    (parts.next().unwrap_or_default(), parts.collect())
+}
+
+/// Returns the code of a note on a schema, a data set or an analysis.
+pub fn note(note: &str) -> Option<Code> {
+    let starts = [
+        (SITE_DIFFERENCE, Code::SiteDifference),
+        (NOT_READ, Code::NotRead),
+        (
+            "The result may reveal an outlier. That check and other diagnostics need an upgrade",
+            Code::NotScreened,
+        ),
+    ];
+    starts.into_iter().find(|(start, _)| note.starts_with(start)).map(|(_, code)| code)
+}
+
+/// Returns whether a note reports that the values of `column` differ at some site.
+pub fn is_difference_in(note: &str, column: &str) -> bool {
+    note.starts_with(&format!("{SITE_DIFFERENCE}{column} at "))
+}
+
+/// Returns whether a note reports that `file` is not read.
+pub fn is_not_read(note: &str, file: &str) -> bool {
+    note.starts_with(&format!("{NOT_READ}{file} "))
+}
+
+/// Removes the name from a sentence about an unknown class. Returns `None` for any other sentence.
+pub fn without_class_name(text: &str) -> Option<String> {
+    let (context, rest) = text.split_once("class `")?;
+    let (_, known) = rest.rsplit_once("` is not one of ")?;
+    Some(format!(
+        "{context}a class, which may be below `policy.min_records` and must then be listed in `[data.schema]`, is not one of {known}"
+    ))
+}
+
+/// Marks the name of an unknown class in a finished sentence as shared by `people` people. A reader in another process,
+/// or in a custom trainer, reports only such a sentence.
+pub fn mark_class_name(message: Message, people: u64) -> Message {
+    let marked = message.finished_text().and_then(|text| {
+        Some(Message::from_alternatives(Code::UnknownClass, people, text, &without_class_name(text)?))
+    });
+    marked.unwrap_or(message)
+}
+
+/// Returns the keys that an error or a warning about a run file may start with, as in `run file: cohort.size: …`.
+pub fn leading_keys(message: &str) -> impl Iterator<Item = &str> {
+    message.rsplit_once(": ").into_iter().flat_map(|(named, _)| named.split(": ").take(3))
+}
+
+/// Returns whether the error of a data reader quotes a configuration key.
+pub fn quotes_key(message: &str) -> bool {
+    message.contains('`')
+}
+
+/// Makes the keys in an error of an analysis, such as `analysis.outcome`, refer to the analysis `name` of a study.
+pub fn with_analysis_name(message: &str, name: &str) -> String {
+    let mut pieces = message.split("analysis.");
+    let mut text = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        let is_key = piece.starts_with(char::is_alphabetic);
+        text.extend(if is_key { ["analyses.", name, ".", piece] } else { ["analysis", "", ".", piece] });
+    }
+    text
+}
+
+/// Makes the keys in an error of the analysis `name`, which another analysis refits, refer to that analysis.
+pub fn about_model(name: &str, message: &str) -> String {
+    message.replace(" analysis.", &format!(" analyses.{name}."))
+}
+
+/// Returns the message of a line on which another Starling binary reports its failure.
+pub fn error_line(line: &str) -> Option<&str> {
+    line.strip_prefix("error: ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sentence_about_an_unknown_class_is_filtered_like_the_typed_message() {
+        let typed = Message::new(Code::UnknownClass)
+            .shared_by(5, "class", "a` is not one of b")
+            .public("classes", "c");
+        let untyped = mark_class_name(Message::from_text(Code::DataUnusable, typed.disclose(5)), 5);
+        for minimum in [5, 6] {
+            assert_eq!(untyped.disclose(minimum).text, typed.disclose(minimum).text);
+        }
+        let other = Message::from_text(Code::DataUnusable, "the class column is empty");
+        assert_eq!(mark_class_name(other.clone(), 5), other);
+    }
+
+    #[test]
+    fn the_current_notes_are_recognised() {
+        let unread =
+            Message::new(Code::NotRead).public("names", "a.txt").public("reason", "no table").local_text();
+        assert_eq!(note(&unread), Some(Code::NotRead));
+        assert!(is_not_read(&unread, "a.txt") && !is_not_read(&unread, "a"));
+        let skipped = Message::new(Code::NotScreened).public("sites", "north").local_text();
+        assert_eq!(note(&skipped), Some(Code::NotScreened));
+        let difference = "warning: column age at north is in months";
+        assert_eq!(note(difference), Some(Code::SiteDifference));
+        assert!(is_difference_in(difference, "age") && !is_difference_in(difference, "ag"));
+        assert_eq!(note("column age is free text"), None);
+    }
+
+    #[test]
+    fn warnings_are_separated_from_other_notes() {
+        assert_eq!((warning("warning: no header"), warning("3 rows")), (Some("no header"), None));
+        assert_eq!(
+            summary_parts("3 rows; 1 gap; warning: a; b; warning: c"),
+            ("3 rows; 1 gap", vec!["a; b", "c"])
+        );
+    }
+
+    #[test]
+    fn keys_are_found_in_errors() {
+        assert_eq!(
+            leading_keys("run file: cohort.size: too large").collect::<Vec<_>>(),
+            ["run file", "cohort.size"]
+        );
+        assert_eq!(leading_keys("no key").count(), 0);
+        assert_eq!(
+            with_analysis_name("set analysis.time for this analysis.", "os"),
+            "set analyses.os.time for this analysis."
+        );
+    }
+}

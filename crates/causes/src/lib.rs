@@ -1,0 +1,25 @@
+//! Typed failures, declines and notes.
+//!
+//! | Type | Contents | May leave the site |
+//! |---|---|---|
+//! | [`Message`] | A [`Code`], with public and local arguments | No |
+//! | [`PublicMessage`] | A sentence and its [`Cause`] | Yes |
+//! | [`Cause`] | A code, and the arguments that the sentence names | Yes |
+//!
+//! Programs branch on the code, and people read the sentence. Only [`legacy`] reads sentences.
+//!
+//! This crate is for Starling's own crates, and is outside the compatibility promise. The names of codes and of their
+//! arguments are part of the protocol and of JSON output, so they never change.
+#![doc(hidden)]
+
+mod cause;
+mod code;
+pub mod legacy;
+mod message;
+
+pub use cause::Cause;
+pub use code::Code;
+pub use message::{Message, PublicMessage};
+
+/// The gRPC metadata key that holds the code of a failed call.
+pub const STATUS_HEADER: &str = "starling-cause";
