@@ -285,7 +285,7 @@ impl DatasetBuilder<'_> {
             _ => format!("{}, {} held out", pluralise(data.train.len(), "training example"), data.test.len()),
         };
         let (warnings, notes): (Vec<_>, Vec<_>) =
-            summary.notes.into_iter().partition(|note| note.starts_with("warning: "));
+            summary.notes.into_iter().partition(|note| causes::legacy::is_warning(note));
         data.report.push([vec![counts], notes].concat().join("; "));
         data.report.extend(warnings);
         let outcome =

@@ -119,6 +119,15 @@ impl DataError {
         }
     }
 
+    /// Returns the typed form of the error, if it has one.
+    #[doc(hidden)]
+    pub fn message(&self) -> Option<&causes::Message> {
+        match self {
+            Self::Table { refusal, .. } | Self::Excluded(refusal) => refusal.message.as_deref(),
+            _ => None,
+        }
+    }
+
     pub(crate) fn malformed(path: &Path, problem: impl Into<String>, expected: impl Into<String>) -> Self {
         Self::Malformed { path: path.to_owned(), problem: problem.into(), expected: expected.into() }
     }

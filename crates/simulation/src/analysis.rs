@@ -12,7 +12,7 @@ use privacy::sampler::NoiseKey;
 use proto::spec::{
     ColumnSelection, PlannedAnalysis, RunSpec, SpecError,
     plan::{RunPlan, Target},
-    schema::{DeclaredVariables, NegotiatedSchema, SITE_DIFFERENCE, negotiate_sites_for_run},
+    schema::{DeclaredVariables, NegotiatedSchema, negotiate_sites_for_run},
 };
 use rayon::prelude::*;
 use std::{
@@ -351,9 +351,8 @@ fn unreported_warnings(
     let declared = DeclaredVariables::from_spec(spec);
     let mut columns = plan.columns.clone();
     columns.retain(|column| {
-        let start = format!("{SITE_DIFFERENCE}{} at ", column.name);
         declared.get(&column.name).is_none_or(|variable| variable.values().is_empty())
-            && !notes.iter().any(|note| note.starts_with(&start))
+            && !notes.iter().any(|note| causes::legacy::is_difference_in(note, &column.name))
     });
     tables.local_warnings(&columns)
 }

@@ -225,6 +225,12 @@ pub trait Train: Send {
     /// Drops cached data that only the run with the id `run` needed.
     fn release_run(&mut self, _run: &str) {}
 
+    /// Takes the typed form of the latest [`TrainError::Source`], which itself holds only text.
+    #[doc(hidden)]
+    fn take_data_failure(&mut self) -> Option<causes::Message> {
+        None
+    }
+
     /// Counts the records in this worker's part of a split. Returns `None` if the trainer cannot count them.
     /// With a `person` column, all rows of a person count as one record.
     ///

@@ -9,9 +9,10 @@ use crate::{
     analysis::check_length,
     count::Count,
     disclosure::{Figure, SiteLimits},
-    refit::{Grouping, about_model, exposed_figures, selected},
+    refit::{Grouping, exposed_figures, selected},
     study::{Method, Parallel, Progress, build_without},
 };
+use causes::legacy::about_model;
 
 const WITHHELD: &str = "its own estimates would describe too few people, or too few for each coefficient";
 

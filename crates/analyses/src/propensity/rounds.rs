@@ -2,6 +2,7 @@
 //!
 //! The weights are summarised in a round of their own, so that no weighted value is summed if they are concentrated.
 
+use causes::legacy::about_model;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -14,9 +15,7 @@ use crate::{
     analysis::{check_length, decode},
     disclosure::Figure,
     glm::GlmLikelihood,
-    refit::{
-        REQUEST_BYTES, about_model, check_coefficients, coefficients, inner_question, outer_state, selected,
-    },
+    refit::{REQUEST_BYTES, check_coefficients, coefficients, inner_question, outer_state, selected},
     regression::Regression,
     report::Table,
     settings::quoted_list,

@@ -56,8 +56,3 @@ pub(crate) fn check_coefficients(coefficients: &[f64], terms: usize) -> Result<(
 pub(crate) fn selected(mask: &[bool]) -> Vec<usize> {
     (0..mask.len()).filter(|&row| mask[row]).collect()
 }
-
-/// Makes a message of the wrapped analysis `name` refer to that analysis's keys.
-pub(crate) fn about_model(name: &str, message: &str) -> String {
-    message.replace(" analysis.", &format!(" analyses.{name}."))
-}

@@ -219,13 +219,7 @@ fn in_analysis(name: &str, message: &str) -> String {
     if name.is_empty() {
         return message.to_owned();
     }
-    let mut pieces = message.split("analysis.");
-    let mut text = format!("in [analyses.{name}], {}", pieces.next().unwrap_or_default());
-    for piece in pieces {
-        let is_key = piece.starts_with(char::is_alphabetic);
-        text.extend(if is_key { ["analyses.", name, ".", piece] } else { ["analysis", "", ".", piece] });
-    }
-    text
+    format!("in [analyses.{name}], {}", causes::legacy::with_analysis_name(message, name))
 }
 
 fn distinct<T: Ord + Clone>(items: impl Iterator<Item = T>) -> Vec<T> {

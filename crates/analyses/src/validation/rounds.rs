@@ -1,5 +1,6 @@
 //! The rounds of a cross-validation.
 
+use causes::legacy::about_model;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -16,7 +17,7 @@ use crate::{
     analysis::{check_length, decode},
     disclosure::Figure,
     exact_sum::{MAX_VALUE, SumReader},
-    refit::{REQUEST_BYTES, about_model, exposed_figures, inner_question, outer_state},
+    refit::{REQUEST_BYTES, exposed_figures, inner_question, outer_state},
     study::{Method, Parallel, Progress},
     variables::check_layout,
 };

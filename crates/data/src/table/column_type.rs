@@ -21,7 +21,25 @@ const SCALE_MAX: usize = 20;
 pub(super) enum InferenceResult {
     Kept(InferredType, CellMapping),
     /// The column cannot be an input or the label, for this reason.
-    LeftOut(String),
+    LeftOut(ExclusionReason),
+}
+
+/// Why a column is left out.
+#[derive(Debug)]
+pub(super) struct ExclusionReason {
+    pub(super) text: String,
+    /// Whether the column seems to identify records.
+    pub(super) is_identifier: bool,
+}
+
+impl ExclusionReason {
+    pub(super) fn new(text: impl Into<String>) -> Self {
+        Self { text: text.into(), is_identifier: false }
+    }
+
+    pub(super) fn identifier(text: impl Into<String>) -> Self {
+        Self { text: text.into(), is_identifier: true }
+    }
 }
 
 /// A distinct non-numeric cell value.
@@ -257,7 +275,7 @@ impl<'a> ColumnInference<'a> {
         } else if !self.is_requested
             && let Some(why) = identifiers::uninformative_reason(&values, self.name())
         {
-            return Ok(left_out(why));
+            return Ok(InferenceResult::LeftOut(why));
         }
         let unit = unit.or_else(|| self.sheet.unit(self.index));
         Ok(InferenceResult::Kept(InferredType::Number { unit }, meaning))
@@ -284,7 +302,9 @@ impl<'a> ColumnInference<'a> {
     fn as_category(&self, values: &[Word<'a>]) -> InferenceResult {
         let raw = self.raw();
         let unique = |distinct: usize, cells: usize| {
-            left_out(format!("free text or identifiers: {distinct} different values in {cells} rows"))
+            left_out_as_identifier(format!(
+                "free text or identifiers: {distinct} different values in {cells} rows"
+            ))
         };
         // Avoid normalising millions of identifiers.
         let cells = raw.numbers() + values.iter().map(|word| word.cells).sum::<usize>();
@@ -304,7 +324,7 @@ impl<'a> ColumnInference<'a> {
             return left_out(why);
         }
         if categories.pooled_cells() == cells {
-            return left_out(format!(
+            return left_out_as_identifier(format!(
                 "free text or identifiers: none of its {distinct} values occurs in {MIN_REPORTED_ROWS} rows"
             ));
         }
@@ -313,7 +333,9 @@ impl<'a> ColumnInference<'a> {
                 return unique(distinct, cells);
             }
             if distinct > UNPOOLED_MAX && !self.is_label && identifiers::is_identifier_name(self.name()) {
-                return left_out(format!("an identifier, by its name and its {distinct} different values"));
+                return left_out_as_identifier(format!(
+                    "an identifier, by its name and its {distinct} different values"
+                ));
             }
             if 2 * categories.pooled_cells() > cells {
                 return left_out(format!(
@@ -345,7 +367,11 @@ impl<'a> ColumnInference<'a> {
 const MIXED_DATES: &str = "dates mixed with other values, which `missing_values` can mark as missing";
 
 fn left_out(reason: impl Into<String>) -> InferenceResult {
-    InferenceResult::LeftOut(reason.into())
+    InferenceResult::LeftOut(ExclusionReason::new(reason))
+}
+
+fn left_out_as_identifier(reason: String) -> InferenceResult {
+    InferenceResult::LeftOut(ExclusionReason::identifier(reason))
 }
 
 fn is_minus(word: &str) -> bool {

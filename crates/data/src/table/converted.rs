@@ -12,6 +12,7 @@ use super::{
 };
 use crate::gzip::exceeds_decompression_limit;
 use calamine::Data;
+use causes::{Code, Message};
 use spec::schema::{COLUMNS_MAX, normalise_name};
 use std::collections::BTreeMap;
 
@@ -191,7 +192,8 @@ impl ColumnPlan {
             _ => None,
         });
         let unread: Vec<String> = unread.collect();
-        (!unread.is_empty()).then(|| format!("not read: {}", unread.join(", ")))
+        (!unread.is_empty())
+            .then(|| Message::new(Code::NotRead).local("names", unread.join(", ")).local_text())
     }
 
     /// Writes the table. `write_rows` adds all rows, and may be called twice.

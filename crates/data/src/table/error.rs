@@ -1,7 +1,8 @@
 //! The error for a rejected table or text. It has a detailed message for the data owner and one without cell
 //! values for other machines.
 
-use spec::escape_control_characters;
+use causes::Message;
+use spec::{escape_control_characters, schema::MIN_REPORTED_ROWS};
 
 /// The reason that a table or text was rejected, and the configuration key that could resolve it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,6 +13,8 @@ pub struct TableReadError {
     pub text: String,
     /// A message that is safe to send to other machines, if there is a specific one.
     place: Option<String>,
+    /// The message from which both texts were rendered, if there is one.
+    pub(crate) message: Option<Box<Message>>,
 }
 
 /// Returns the name that messages use for a configuration key.
@@ -21,7 +24,14 @@ pub(super) fn key_name(key: &str) -> &str {
 
 impl TableReadError {
     pub(super) fn new(key: &'static str, text: impl Into<String>) -> Self {
-        Self { key, text: escape_control_characters(&text.into()), place: None }
+        Self { key, text: escape_control_characters(&text.into()), place: None, message: None }
+    }
+
+    /// Creates an error from a typed message, so that a site can filter its arguments by its own minimum.
+    pub(super) fn from_message(key: &'static str, message: Message) -> Self {
+        let public = message.disclose(MIN_REPORTED_ROWS).text;
+        let error = Self::new(key, message.local_text()).with_public_message(public);
+        Self { message: Some(Box::new(message)), ..error }
     }
 
     pub(crate) fn unsupported_format(text: String) -> Self {
@@ -34,7 +44,7 @@ impl TableReadError {
 
     /// Sets the message that may leave the site. It may give a line, a column name and what was expected.
     pub(super) fn with_public_message(self, place: impl Into<String>) -> Self {
-        Self { place: Some(escape_control_characters(&place.into())), ..self }
+        Self { place: Some(escape_control_characters(&place.into())), message: None, ..self }
     }
 
     /// Appends a sentence to the message for the data owner.

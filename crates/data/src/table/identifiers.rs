@@ -1,5 +1,6 @@
 //! Recognises columns whose integers are not quantities: row numbers, identifiers, dates and codes.
 
+use super::column_type::ExclusionReason;
 use std::collections::BTreeSet;
 
 /// Words in the name of a column that holds identifiers if all its values are different.
@@ -40,12 +41,16 @@ pub(super) fn has_leading_zero(word: &str) -> bool {
 pub(super) fn uninformative_reason<I: Iterator<Item = f64>>(
     values: &dyn Fn() -> I,
     name: &str,
-) -> Option<&'static str> {
+) -> Option<ExclusionReason> {
     let first = values().next()?;
     let counts_rows =
         (first == 0.0 || first == 1.0) && values().zip(0..).all(|(x, row)| x - first == f64::from(row));
     if name.is_empty() || name.starts_with("Unnamed:") {
-        return Some(if counts_rows { "row numbers" } else { "has no name in the header" });
+        return Some(if counts_rows {
+            ExclusionReason::identifier("row numbers")
+        } else {
+            ExclusionReason::new("has no name in the header")
+        });
     }
     if values().any(|x| x.is_nan() || x.fract() != 0.0) {
         return None;
@@ -55,7 +60,7 @@ pub(super) fn uninformative_reason<I: Iterator<Item = f64>>(
         return None;
     }
     if counts_rows {
-        return Some("row numbers");
+        return Some(ExclusionReason::identifier("row numbers"));
     }
     let is_day = |x: f64| {
         (19_000_101.0..21_001_232.0).contains(&x)
@@ -67,7 +72,7 @@ pub(super) fn uninformative_reason<I: Iterator<Item = f64>>(
     if values().all(is_day)
         || contains_word(&lower, &["date", "datum", "fecha", "data"]) && values().all(is_serial)
     {
-        return Some("dates");
+        return Some(ExclusionReason::new("dates"));
     }
     let is_identifier = is_identifier_name(name);
     if !(is_identifier
@@ -79,8 +84,8 @@ pub(super) fn uninformative_reason<I: Iterator<Item = f64>>(
     }
     let distinct = values().map(f64::to_bits).collect::<BTreeSet<u64>>().len();
     if distinct == count {
-        return Some("an identifier: all values unique");
+        return Some(ExclusionReason::identifier("an identifier: all values unique"));
     }
     (is_identifier && 2 * distinct > count)
-        .then_some("an identifier, by its name and its mostly unique values")
+        .then(|| ExclusionReason::identifier("an identifier, by its name and its mostly unique values"))
 }

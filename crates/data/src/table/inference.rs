@@ -2,7 +2,7 @@
 
 use super::{
     ColumnType, ParsedTable, TableOptions, TableReadError, cell,
-    column_type::{ColumnInference, InferenceResult},
+    column_type::{ColumnInference, ExclusionReason, InferenceResult},
     dates, identifiers, label,
     packed::word_id,
     people,
@@ -76,7 +76,7 @@ pub struct TypedTable<'a> {
     label: TypedColumn,
     columns: Vec<TypedColumn>,
     /// The columns that are not used as inputs, each with the reason.
-    left_out: Vec<(String, String)>,
+    left_out: Vec<(String, ExclusionReason)>,
     /// The columns that are left out because their names resemble others.
     similar: Vec<String>,
     /// The indices of the columns that the owner allows, but that have no usable type.
@@ -115,7 +115,7 @@ impl ParsedTable {
         };
         let infer = |index: usize| {
             if let Some(why) = exclusion(index) {
-                return Ok(InferenceResult::LeftOut(why.to_owned()));
+                return Ok(InferenceResult::LeftOut(ExclusionReason::new(why)));
             }
             let is_label = index == at;
             let is_person = keys.is_person(&self.names()[index]);
@@ -146,10 +146,10 @@ impl ParsedTable {
                 InferenceResult::Kept(kind, meaning) if index == at => {
                     label = Ok(TypedColumn { name: reported, at, kind, meaning });
                 }
-                InferenceResult::LeftOut(why) if index == at => label = Err(why),
+                InferenceResult::LeftOut(why) if index == at => label = Err(why.text),
                 InferenceResult::Kept(InferredType::Empty, _) if name.is_empty() => {}
                 InferenceResult::Kept(..) if name.is_empty() => {
-                    left_out.push((shown, "has no name in the header".to_owned()));
+                    left_out.push((shown, ExclusionReason::new("has no name in the header")));
                 }
                 InferenceResult::Kept(kind, meaning) => {
                     let first = taken[&normalise_name(&reported)];
@@ -159,7 +159,7 @@ impl ParsedTable {
                         let why = format!(
                             "rename or declare it: only case or punctuation sets it apart from {first}"
                         );
-                        left_out.push((shown, why));
+                        left_out.push((shown, ExclusionReason::new(why)));
                         similar.push(reported);
                     }
                 }
@@ -198,16 +198,16 @@ impl TypedTable<'_> {
 
     /// Returns the named columns that are left out because they seem to identify records.
     pub(super) fn identifiers(&self) -> impl Iterator<Item = &str> {
-        let is_identifier = |why: &str| why.contains("identifier") || why == "row numbers";
         let found = self
             .left_out
             .iter()
-            .filter(move |(name, why)| is_identifier(why) && self.sheet.names().contains(name));
+            .filter(move |(name, why)| why.is_identifier && self.sheet.names().contains(name));
         found.map(|(name, _)| name.as_str())
     }
 
     fn left_out_note(&self) -> Option<String> {
-        let each: Vec<String> = self.left_out.iter().map(|(name, why)| format!("{name} ({why})")).collect();
+        let each: Vec<String> =
+            self.left_out.iter().map(|(name, why)| format!("{name} ({})", why.text)).collect();
         (!each.is_empty()).then(|| format!("left out: {}", each.join(", ")))
     }
 
@@ -435,7 +435,7 @@ pub(super) fn disclose_alone(
             let text = format!("column `{}` cannot be analysed", request.name.escape_debug());
             // The reason may quote a cell.
             let advice = "remove it from the run file, or set its type with `types` at the site";
-            Err(TableReadError::new("use", format!("{text} ({why}): {advice}"))
+            Err(TableReadError::new("use", format!("{text} ({}): {advice}", why.text))
                 .with_public_message(format!("{text}: {advice}")))
         }
     }

@@ -3,6 +3,7 @@
 
 use super::{TableSource, partitioned};
 use crate::{DataError, Split, folder, inventory::has_extension};
+use causes::{Code, Message};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
@@ -120,7 +121,7 @@ fn skipped_files_note(folder: &Path, tables: &[PathBuf]) -> Result<Option<String
     let skipped: Vec<_> =
         skipped.iter().filter_map(|path| Some(path.file_name()?.to_string_lossy())).collect();
     let advice = "convert a client's table to the format of the others";
-    Ok((!skipped.is_empty()).then(|| format!("not read: {} ({advice})", skipped.join(", "))))
+    Ok((!skipped.is_empty()).then(|| not_read(skipped.join(", "), advice)))
 }
 
 /// Returns whether a file has any extension that tables have.
@@ -273,14 +274,12 @@ fn clients(folder: &Path) -> Result<Vec<TableFiles>, DataError> {
         return Ok(fallback);
     };
     if let Some((column, _)) = partitioned::partition_of(Path::new(&first.name)) {
-        first
-            .notes
-            .push(format!("not read: {column} (folder names are columns only if all files are Parquet)"));
+        first.notes.push(not_read(column, "folder names are columns only if all files are Parquet"));
     }
     let skipped: BTreeSet<&str> = fallback.iter().map(|table| table.name.as_str()).collect();
     if !skipped.is_empty() {
         let skipped = Vec::from_iter(skipped).join(", ");
-        first.notes.push(format!("not read: {skipped} (folders without CSV, Parquet or workbook files)"));
+        first.notes.push(not_read(skipped, "folders without CSV, Parquet or workbook files"));
     }
     Ok(usual)
 }
@@ -297,4 +296,9 @@ fn reject_split_names(folder: &Path, parts: &[PathBuf]) -> Result<(), DataError>
     let expected = "only the tables of the splits (set `path` and `test` to their folder in a worker's \
                     configuration), or, for several clients, only `train/CLIENT.csv` and `test/CLIENT.csv`";
     Err(DataError::malformed(folder, problem, expected))
+}
+
+/// Returns the note on files or folders that are skipped.
+fn not_read(names: impl std::fmt::Display, reason: impl std::fmt::Display) -> String {
+    Message::new(Code::NotRead).local("names", names).local("reason", reason).local_text()
 }

@@ -17,6 +17,7 @@ use crate::{
     disclosure::{Disclosure, ReportRule, rare_classes_note},
     several_clients_warning,
 };
+use causes::legacy;
 use spec::escape_control_characters;
 use spec::schema::{
     ColumnSummary, MIN_REPORTED_ROWS, NegotiatedSchema, Schema, SchemaContent, SiteDescription,
@@ -176,7 +177,7 @@ impl<'a> SourceTables<'a> {
     pub(crate) fn load_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         for table in &self.all {
-            let of_file = table.sheet.notes.iter().filter(|note| note.starts_with(WARNING)).cloned();
+            let of_file = table.sheet.notes.iter().filter(|note| legacy::is_warning(note)).cloned();
             let all = of_file.chain(self.cell_warnings(table).unwrap_or_default());
             warnings.extend(all.map(|warning| self.prefixed(table, &warning)));
         }
@@ -281,7 +282,7 @@ impl<'a> SourceTables<'a> {
 
     /// Escapes a note, and names its table if there are several.
     fn prefixed(&self, table: &NamedTable, note: &str) -> String {
-        escape_control_characters(&match note.strip_prefix("warning: ") {
+        escape_control_characters(&match legacy::warning(note) {
             _ if self.all.len() == 1 => note.to_owned(),
             Some(warning) => format!("warning: {}: {warning}", table.name),
             None => format!("{}: {note}", table.name),

@@ -8,6 +8,7 @@ use super::{
     spellings::MergedSpellings,
 };
 use crate::{DataError, DataSource, disclosure::ReportRule};
+use causes::{Code, legacy};
 use spec::{
     ColumnRequest, ColumnRole, ColumnSelection, RunSpec,
     schema::{
@@ -103,7 +104,8 @@ impl AnalysisTables {
     pub fn local_warnings(&self, columns: &[Column]) -> Vec<String> {
         let mut warnings = std::collections::BTreeSet::new();
         for (_, _, sheet) in &self.tables {
-            warnings.extend(sheet.notes.iter().filter(|note| note.starts_with("not read: ")).cloned());
+            warnings
+                .extend(sheet.notes.iter().filter(|note| legacy::note(note) == Some(Code::NotRead)).cloned());
             for (column, index) in
                 columns.iter().zip(sheet.header().locate(columns, &self.keys).unwrap_or_default())
             {

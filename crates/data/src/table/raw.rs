@@ -68,7 +68,7 @@ pub(super) fn read_table(
     held_out: bool,
 ) -> Result<(RawTable, Vec<usize>), DataError> {
     let request = ReadRequest { held_out, is_prose: true, ..ReadRequest::tolerant(keys, None) };
-    let table = RecordTable::open(&found, request).map_err(reworded)?;
+    let table = RecordTable::open(&found, request)?;
     let names: Vec<String> = table.names.iter().filter(|name| *name != PADDING_COLUMN).cloned().collect();
     let width = names.len();
     let mut widths = Vec::new();
@@ -103,14 +103,6 @@ pub(super) fn is_text_column(name: &str) -> bool {
         .iter()
         .chain(&["prompt", "instruction", "messages", "conversations"])
         .any(|conventional| name.eq_ignore_ascii_case(conventional))
-}
-
-/// Corrects the parser's messages, which assume a private run.
-fn reworded(mut error: DataError) -> DataError {
-    if let DataError::Table { refusal, .. } = &mut error {
-        refusal.text = refusal.text.replace("a private run", "a pretrained model");
-    }
-    error
 }
 
 pub(crate) fn read_decompressed(path: &Path) -> Result<Vec<u8>, DataError> {

@@ -88,7 +88,7 @@ pub(super) fn list_splits(source: &TableSource) -> Result<[Vec<TableFiles>; 2], 
     }
     if let Some(first) = train.first_mut() {
         let names: Vec<_> = unread.iter().filter_map(|file| file.file_name()?.to_str()).collect();
-        first.notes.retain(|note| !names.iter().any(|name| note.starts_with(&format!("not read: {name} "))));
+        first.notes.retain(|note| !names.iter().any(|name| causes::legacy::is_not_read(note, name)));
         first.notes.extend(notes);
     }
     Ok([train, test])

@@ -106,7 +106,7 @@ impl RecordTable {
             // A sheet does not store the empty cells at the end of a row, so only a header gives its width.
             return Err(TableReadError::new(
                 "header",
-                "has no header, which a private run needs in a workbook: add one",
+                "has no header, which a private run or a pretrained model needs in a workbook: add one",
             ));
         }
         let parsed = Self::from_text(table.text.into_bytes(), Some(b'\t'), header, None)?;
@@ -207,7 +207,9 @@ impl RecordTable {
 fn configure(key: &'static str, problem: &str) -> TableReadError {
     TableReadError::new(
         key,
-        format!("{problem}: set `{key}`, since a private run does not guess it from the rows"),
+        format!(
+            "{problem}: set `{key}`, since a private run or a pretrained model does not guess it from the rows"
+        ),
     )
 }
 

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::disclosure::ReportRule;
 use crate::encode_target;
+use causes::{Code, Message};
 use rayon::prelude::*;
 use spec::schema::{
     Column, ColumnKind, MIN_REPORTED_ROWS, Moments, POOLED_VALUE, TableSchema, TargetScale, normalise_value,
@@ -463,28 +464,25 @@ impl SchemaMapper<'_> {
             rule.count_values(cells.iter().map(|cell| is_it(cell).then_some(0)), 1)[0].is_some()
         });
         let place = self.sheet.cell_location(at, is_it);
-        let expected = format!("not one of {}: correct it or set `classes`", list(values));
-        let public = if is_class {
-            format!("class `{class}` is {expected}")
+        let class = spec::escape_control_characters(&class);
+        let classes = spec::escape_control_characters(&list(values));
+        let message = if is_class {
+            Message::new(Code::UnknownClass)
+                .shared_by(MIN_REPORTED_ROWS, "class", class)
+                .public("classes", classes)
         } else {
-            format!(
-                "column {} has a rare class that the run's schema lacks (sites do not report classes with fewer than \
-                 {MIN_REPORTED_ROWS} rows): list all classes in `[data.schema]` of the run file, or ask the site's owner to correct \
-                 the rows or name the class in `missing_values`",
-                self.sheet.names()[at]
-            )
+            Message::new(Code::RareClass)
+                .local("class", class)
+                .local("classes", classes)
+                .public("column", spec::escape_control_characters(&self.sheet.names()[at]))
+                .public("minimum", MIN_REPORTED_ROWS)
         };
-        TableReadError::new("classes", format!("{place}: class `{class}` is {expected}"))
-            .with_public_message(public)
+        TableReadError::from_message("classes", message.local("place", place))
     }
 }
 
 /// Replaces the public message about an unknown class, for a site whose minimum is higher than the one that readers apply.
 /// Returns `None` for any other message.
 pub fn without_class_name(message: &str) -> Option<String> {
-    let (context, rest) = message.split_once("class `")?;
-    let (_, known) = rest.rsplit_once("` is not one of ")?;
-    Some(format!(
-        "{context}a class, which may be below `policy.min_records` and must then be listed in `[data.schema]`, is not one of {known}"
-    ))
+    causes::legacy::without_class_name(message)
 }

@@ -1,6 +1,7 @@
 //! The summary that tells the data owner how a table was read.
 
 use super::{schema_mapping::CellCounts, units::RemovedUnits};
+use causes::legacy;
 use spec::{
     escape_control_characters,
     schema::{TableSchema, TargetScale},
@@ -15,7 +16,7 @@ const SHOWN: usize = 5;
 /// Percentage of rows without a label from which the summary warns.
 const UNLABELLED_PERCENT: usize = 10;
 /// The start of a note that needs the user's attention.
-pub(super) const WARNING: &str = "warning: ";
+pub(super) const WARNING: &str = legacy::WARNING;
 
 /// Statistics on the rows that were read, for the data owner.
 #[derive(Default)]
@@ -65,7 +66,7 @@ impl LoadReport {
 
     /// Returns the warnings of the summary.
     pub(super) fn warnings(&self, schema: &TableSchema) -> Vec<String> {
-        self.parts(schema).into_iter().filter(|part| part.starts_with(WARNING)).collect()
+        self.parts(schema).into_iter().filter(|part| legacy::is_warning(part)).collect()
     }
 
     fn parts(&self, schema: &TableSchema) -> Vec<String> {
@@ -101,7 +102,7 @@ impl LoadReport {
         }
         parts.extend(self.label_warnings(schema));
         parts.extend(self.notes.iter().cloned());
-        parts.sort_by_key(|part| part.starts_with(WARNING));
+        parts.sort_by_key(|part| legacy::is_warning(part));
         parts
     }
 
@@ -161,19 +162,18 @@ impl LoadReport {
 
 /// Adds a note to a summary, before its warnings.
 pub(crate) fn add_summary_note(summary: &str, note: &str) -> String {
-    let (text, warnings) = summary.split_at(summary.find(&format!("; {WARNING}")).unwrap_or(summary.len()));
+    let (text, warnings) = summary.split_at(legacy::summary_parts(summary).0.len());
     format!("{text}; {note}{warnings}")
 }
 
 /// Joins a data set's [summary](crate::Dataset::summary) and the notes on its schema for display. Each warning gets a
 /// line of its own, and control characters are escaped.
 pub fn format_summary(summary: &str, notes: &[String]) -> String {
-    let separator = format!("; {WARNING}");
-    let mut parts = summary.split(&separator);
-    let mut lines = vec![parts.next().unwrap_or_default().to_owned()];
-    lines.extend(parts.map(|warning| format!("{WARNING}{warning}")));
+    let (description, warnings) = legacy::summary_parts(summary);
+    let mut lines = vec![description.to_owned()];
+    lines.extend(warnings.iter().map(|warning| format!("{WARNING}{warning}")));
     for note in notes {
-        if note.starts_with(WARNING) {
+        if legacy::is_warning(note) {
             lines.push(note.clone());
         } else {
             let _ = write!(lines[0], "; {note}");

@@ -181,7 +181,14 @@ impl LeaderSearch {
             None if self.urls.len() == 1 && !has_standby => {
                 Err(Status::unavailable("the connection timed out"))
             }
-            None => Err(Status::unavailable(format!("found no leader: {}", lines.join("; ")))),
+            None => {
+                let mut status = Status::unavailable(format!("found no leader: {}", lines.join("; ")));
+                if has_standby {
+                    let code = tonic::metadata::MetadataValue::from_static(causes::Code::NoLeader.name());
+                    status.metadata_mut().insert(causes::STATUS_HEADER, code);
+                }
+                Err(status)
+            }
         }
     }
 }

@@ -11,6 +11,7 @@ use super::{
     site_differences::{self, SiteSummary},
 };
 use crate::escape_control_characters;
+use causes::{Code, legacy};
 use serde::{Deserialize, Serialize};
 use std::{
     cmp::Reverse,
@@ -199,7 +200,7 @@ pub(super) fn negotiate_tables(
         };
         let each: Vec<String> = all.iter().map(names).collect();
         let warnings =
-            notes.iter().filter(|note| note.starts_with(super::SITE_DIFFERENCE)).cloned().collect();
+            notes.iter().filter(|note| legacy::note(note) == Some(Code::SiteDifference)).cloned().collect();
         faults.push(SchemaConflict::NoColumn([each, warnings].concat().join("; ")));
     }
     match label {

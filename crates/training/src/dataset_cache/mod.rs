@@ -58,11 +58,13 @@ pub(super) struct DatasetCache {
     run: Option<String>,
     /// The value of the variable `site`.
     worker: Option<String>,
+    /// The typed form of the latest failure to load a split.
+    pub(super) failure: Option<causes::Message>,
 }
 
 impl DatasetCache {
     pub(super) fn new(sources: BTreeMap<String, DataSource>, share: Option<DataShard>) -> Self {
-        Self { sources, share, is_limited: false, loaded: Vec::new(), run: None, worker: None }
+        Self { sources, share, is_limited: false, loaded: Vec::new(), run: None, worker: None, failure: None }
     }
 
     pub(super) fn at_worker(self, worker: String) -> Self {
@@ -245,15 +247,23 @@ impl DatasetCache {
             data::check_declared_variables(source, spec)?;
         }
         let loaded = if spec.charges_workers() {
-            source.load_tolerant(&spec.data, split)?
+            source.load_tolerant(&spec.data, split)
         } else {
-            source.load_for(&spec.data, split)?
+            source.load_for(&spec.data, split)
+        };
+        let loaded = match loaded {
+            Ok(loaded) => loaded,
+            Err(error) => {
+                self.failure = error.message().cloned();
+                return Err(error.into());
+            }
         };
         if let Some(line) = loaded.summary().filter(|_| split == Split::Train) {
-            if line.contains("; warning: ") {
-                tracing::warn!("data set `{name}`: {line}");
-            } else {
+            let (_, warnings) = causes::legacy::summary_parts(line);
+            if warnings.is_empty() {
                 tracing::info!("data set `{name}`: {line}");
+            } else {
+                tracing::warn!("data set `{name}`: {line}");
             }
         }
         if let Some(warning) =

@@ -246,6 +246,10 @@ impl Train for EngineTrainer {
         self.spare = Vec::new();
     }
 
+    fn take_data_failure(&mut self) -> Option<causes::Message> {
+        self.examples.failure.take()
+    }
+
     fn count_records(&mut self, spec: &RunSpec, split: Split) -> Result<Option<u64>, TrainError> {
         if let ModelSpec::Flat { .. } = spec.model {
             return Ok(None);
