@@ -14,7 +14,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
 from functools import partial
@@ -24,6 +24,7 @@ from typing import IO, Any, Literal
 from starling.catalogue import Catalogue
 from starling.errors import StarlingError
 from starling.launcher import describe_exit, find_binary, shell_exit_code, to_arguments
+from starling.legacy_messages import final_error, is_coordinator_warning
 from starling.report import Report
 from starling.results import OnRound, Round, RoundCallbacks, flatten_metrics
 from starling.settings import RunSettings, run_file
@@ -58,6 +59,9 @@ class Run:
         submitted: The time of submission, if it is known.
         description: The purpose of the run.
         tags: The run's labels.
+        cause: The stable `code` of `reason` and its `arguments`, if it has one.
+        declines: The `worker`, `round`, `reason`, `detail` and `cause` of each worker's latest decline. Only `show` and
+            `watch` fill it in.
 
     Example:
         >>> run = client.watch(client.submit("run.toml"))  # doctest: +SKIP
@@ -78,6 +82,8 @@ class Run:
     submitted: datetime | None = field(default=None, repr=False)
     description: str = field(default="", repr=False)
     tags: tuple[str, ...] = field(default=(), repr=False)
+    cause: Mapping[str, Any] | None = field(default=None, repr=False)
+    declines: tuple[Mapping[str, Any], ...] = field(default=(), repr=False)
 
 
 class Client:
@@ -508,8 +514,19 @@ def run_binary(arguments: Sequence[str], *, quiet: bool = False) -> bytes:
 
 def command_error(code: int, log: str) -> StarlingError:
     """Builds the exception for a failed command from its standard error, which ends with the reason."""
-    reason = f"\n{log}".rpartition("\nerror: ")[2].strip()
-    return StarlingError(reason or f"`starling` {describe_exit(code)}", shell_exit_code(code))
+    reason = final_error(log) or log.strip() or f"`starling` {describe_exit(code)}"
+    return StarlingError(reason, shell_exit_code(code), cause=_reported_cause(log))
+
+
+def _reported_cause(log: str) -> Mapping[str, Any] | None:
+    """Returns the cause in the JSON object that a command prints when it fails. Earlier releases print none."""
+    for line in reversed(log.splitlines()):
+        if line.startswith("{"):
+            with suppress(ValueError):
+                if "exit_code" in (report := json.loads(line)):
+                    cause: Mapping[str, Any] | None = report.get("cause")
+                    return cause
+    return None
 
 
 def _forward_lines(source: IO[bytes], lines: queue.SimpleQueue[bytes]) -> None:
@@ -522,7 +539,7 @@ def _collect_log(source: IO[bytes], log: list[str]) -> None:
     """Keeps the log of `run watch`, and prints its warnings about the coordinator, such as a full disk."""
     for line in source:
         log.append(line.decode(errors="replace"))
-        if line.startswith(b"warning: the coordinator"):
+        if is_coordinator_warning(log[-1]):
             print(log[-1], end="", file=sys.stderr)
 
 
@@ -567,4 +584,6 @@ def _parse_run(record: Mapping[str, Any]) -> Run:
         submitted=datetime.fromtimestamp(submitted_ms / 1000, timezone.utc) if submitted_ms else None,
         description=record.get("description", ""),
         tags=tuple(record.get("tags", ())),
+        cause=record.get("cause"),
+        declines=tuple(record.get("declines", ())),
     )

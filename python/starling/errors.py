@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import traceback
+from collections.abc import Mapping
 from typing import Any
 
 from starling.delivered.job import current_job
@@ -15,6 +16,7 @@ class StarlingError(Exception):
     Args:
         message: The reason.
         exit_code: The exit code of the command, as listed in `starling --help`.
+        cause: The stable `code` of the failure and its `arguments`, if a `Client` call failed with one.
 
     Example:
         >>> from starling import StarlingError
@@ -23,12 +25,13 @@ class StarlingError(Exception):
         ('there is no run `mnist-7`', 66)
     """
 
-    def __init__(self, message: str, exit_code: int = 1) -> None:
+    def __init__(self, message: str, exit_code: int = 1, *, cause: Mapping[str, Any] | None = None) -> None:
         super().__init__(message)
         self.exit_code = exit_code
+        self.cause = cause
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Keeps the exit code when the exception is passed between processes."""
+        """Keeps the exit code and the cause when the exception is passed between processes."""
         return type(self), (str(self), self.exit_code), self.__dict__
 
 

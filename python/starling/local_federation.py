@@ -21,6 +21,7 @@ from starling.channel import start_connected
 from starling.client import POLL_INTERVAL, Client, Event, Run, command_error, run_binary
 from starling.errors import StarlingError
 from starling.launcher import EXIT_TIMEOUT, find_binary, to_arguments
+from starling.legacy_messages import final_error
 from starling.log_relay import LogRelay
 from starling.model import Model
 from starling.settings import RunSettings, to_toml
@@ -285,7 +286,7 @@ class LocalFederation(Client):
                 self._relay_logs()
                 log = (self.folder / f"{name}.log").read_text("utf-8", errors="replace").strip()
                 # A script's traceback has been relayed, and ends with the reason.
-                error = command_error(process.returncode, log if "\nerror: " in f"\n{log}" else log.rpartition("\n")[2])
+                error = command_error(process.returncode, final_error(log) or log.rpartition("\n")[2])
                 raise StarlingError(f"`{name}` has stopped: {error}", error.exit_code)
 
 

@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from starling.errors import StarlingError
+from starling.legacy_messages import replace_file
 
 RunSettings = str | os.PathLike[str] | Mapping[str, Any]
 
@@ -33,7 +34,7 @@ def run_file(settings: RunSettings) -> Iterator[str]:
             file.write(text)
         yield path
     except StarlingError as error:  # The caller has never seen this file.
-        error.args = (re.sub(rf"{re.escape(path)}(: line \d+)?", "the run settings", str(error)),)
+        error.args = (replace_file(str(error), path, "the run settings"),)
         raise
     finally:
         with suppress(FileNotFoundError):

@@ -221,6 +221,7 @@ def trace_method(rule: object, formula: Formula, method: str, *given: Any) -> An
     try:
         made = getattr(bound, method)(*given)
     except TypeError as error:
+        # Allowed text match: Python's own TypeError names the function only in its text.
         if "Plan.__init__" in str(error):
             text = f"{str(error).partition('() ')[2]}; a Plan has {', '.join(vars(Plan()))}"
             raise RuleError(text) from error
