@@ -4,7 +4,7 @@
 //! generated locally and never sent.
 
 pub use crate::compat::in_access::*;
-use crate::{Config, ConfigError, WorkerError, addresses, session::backoff};
+use crate::{Config, ConfigError, WorkerError, config::addresses, session::backoff};
 use algorithms::seed;
 use identity::{
     Connector, CurrentCertificate, Dial, Fingerprint, Identity, IdentityBundle, IdentityError, Role,

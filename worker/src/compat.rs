@@ -9,7 +9,7 @@ pub(crate) mod in_root {
 
     #[doc(hidden)]
     #[deprecated(note = "use `custom_algorithms`")]
-    pub use crate::custom_algorithms as rules;
+    pub use crate::config::custom_algorithms as rules;
 
     #[doc(hidden)]
     #[deprecated(note = "use `ParentProcess`")]
@@ -157,7 +157,7 @@ pub(crate) mod in_config {
 }
 
 pub(crate) mod in_custom_algorithms {
-    use crate::custom_algorithms::AlgorithmPolicy;
+    use crate::config::custom_algorithms::AlgorithmPolicy;
 
     #[doc(hidden)]
     #[deprecated(note = "use `AlgorithmPolicy`")]
@@ -165,15 +165,15 @@ pub(crate) mod in_custom_algorithms {
 
     #[doc(hidden)]
     #[deprecated(note = "use `AllowedCustomAlgorithms`")]
-    pub use crate::custom_algorithms::AllowedCustomAlgorithms as OwnRules;
+    pub use crate::config::custom_algorithms::AllowedCustomAlgorithms as OwnRules;
 
     #[doc(hidden)]
     #[deprecated(note = "use `BlanketDecision`")]
-    pub use crate::custom_algorithms::BlanketDecision as Answer;
+    pub use crate::config::custom_algorithms::BlanketDecision as Answer;
 
     #[doc(hidden)]
     #[deprecated(note = "use `AlgorithmRefusal`")]
-    pub use crate::custom_algorithms::AlgorithmRefusal as RuleRefusal;
+    pub use crate::config::custom_algorithms::AlgorithmRefusal as RuleRefusal;
 }
 
 pub(crate) mod in_ledger {
@@ -351,8 +351,9 @@ pub(crate) mod in_provider {
 }
 
 pub(crate) mod in_secure {
-    use crate::secure::{
-        KeyFileError, KnownWorker, KnownWorkers, SecureAggregationError, SecureConfig, SecureRounds,
+    use crate::{
+        config::secure::SecureConfig,
+        secure::{KeyFileError, KnownWorker, KnownWorkers, SecureAggregationError, SecureRounds},
     };
     use masks::MaskingGroup;
     use proto::names::RunId;

@@ -13,39 +13,33 @@
 //! 7. [`peer`]: decentralised training without a coordinator.
 
 pub mod access;
-pub mod addresses;
 pub mod client_state;
 mod compat;
 pub mod config;
-pub mod custom_algorithms;
 pub mod driver;
 mod error;
-mod initial_weights;
-mod json_lines;
-pub mod memory;
 pub mod message;
 #[cfg(test)]
 mod mock_coordinator;
 pub mod peer;
-pub mod pretrained;
 pub mod provider;
 pub mod secure;
 pub mod session;
 mod site;
-mod snapshots;
 mod trainers;
 pub mod transfer;
 
 pub use crate::compat::in_root::*;
 pub use algorithms::evaluation;
-pub use config::{Config, ConfigError, DataShard, Settings};
+pub use config::{Config, ConfigError, DataShard, Settings, addresses, custom_algorithms, memory, policy};
 pub use driver::{run, run_on, run_with_engine, run_with_model, run_worker};
 pub use error::WorkerError;
 #[doc(hidden)]
 pub use site::catalogue;
-pub use site::people::had_person_column;
-pub use site::record_counting::describe_record_counting;
-pub use site::{admission, budget, code, consent, disclosures, ledger, policy, results};
+pub use site::{
+    admission, budget, code, consent, disclosures, ledger, people::had_person_column, pretrained,
+    record_counting::describe_record_counting, results,
+};
 pub use trainers::{ParentProcess, Trainers};
 pub use training::{Train, objective};
 // Re-exported under their former paths, for compatibility.

@@ -164,7 +164,7 @@ async fn run_until(
     let mut tasks = JoinSet::new();
     let offer = |offer: OfferedModel| v1::ModelOffer { name: offer.name, can: offer.can };
     let models = trainer.offers().into_iter().map(offer).collect();
-    let reading = crate::snapshots::redirected(&config);
+    let reading = crate::site::snapshots::redirected(&config);
     let descriptions = DataDescriber::new(&reading);
     // Listing the data sets reads text files, so it runs on a blocking thread.
     let asked = descriptions.clone();
@@ -190,7 +190,7 @@ async fn run_until(
     let score_masker =
         masking.clone().map(|masking| masked_scores::ScoreMasker { masking, line: channel.clone() });
     let history = Arc::clone(&round_history);
-    let snapshots = crate::snapshots::SnapshotStore::new(&config, move || history.history());
+    let snapshots = crate::site::snapshots::SnapshotStore::new(&config, move || history.history());
     let jobs = JobRunner::new(&config, channel, trainer, descriptions, masking, Arc::clone(&snapshots));
     let catalogue = catalogue::CataloguePublisher::new(Arc::clone(&config), jobs.gateway.clone());
     if crate::code::CodePolicy::from_config(&config).is_some() {

@@ -40,7 +40,7 @@ pub(super) async fn agree(
     if !is_new {
         return run.read(FILE);
     }
-    let sources = crate::pretrained::admit(run.site.pretrained.as_ref(), external);
+    let sources = crate::site::pretrained::admit(run.site.pretrained.as_ref(), external);
     let uses_hub = sources.is_ok_and(|sources| sources.folder(&model.base).is_none());
     if !uses_hub || model.revision.as_deref().is_some_and(is_commit) {
         return Ok(None);

@@ -2,9 +2,9 @@
 
 use crate::{
     ConfigError, DataShard,
-    custom_algorithms::AlgorithmPolicy,
+    config::custom_algorithms::AlgorithmPolicy,
     policy::{ANY_MODEL, AllowedRuns, SitePolicy},
-    pretrained::PretrainedConfig,
+    site::pretrained::PretrainedConfig,
 };
 use data::DataSource;
 use engine::cuda::{DeviceSelection, Precision};

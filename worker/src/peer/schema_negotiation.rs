@@ -191,7 +191,8 @@ async fn describe(host: &PeerHost, active: &ActiveRun) -> Result<SchemaState, Wo
             .admit(&run.id, 0, &run.spec, JobKind::Schema)
             .and_then(|permit| permit.check_selection())
             .map_err(fatal)?;
-        let description = DataDescriber::new(&crate::snapshots::redirected(&run.site)).describe(&run.spec);
+        let description =
+            DataDescriber::new(&crate::site::snapshots::redirected(&run.site)).describe(&run.spec);
         let description = description.map_err(|error| WorkerError::Training(error.to_string()))?;
         if description.0.len() > MESSAGE_BYTES / 2 {
             return Err(WorkerError::Training(

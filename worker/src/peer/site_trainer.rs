@@ -15,7 +15,6 @@ use crate::{
     admission::JobKind,
     client_state, consent,
     disclosures::DisclosureKind,
-    initial_weights::first_model,
     results::{ResultRecorder, SiteMetrics},
     site::{
         JobError,
@@ -25,6 +24,7 @@ use crate::{
         privacy_account::PrivacyAccount,
         scores,
     },
+    trainers::initial_weights::first_model,
 };
 use algorithms::{LocalRun, MODEL, Vectors};
 use data::Split;

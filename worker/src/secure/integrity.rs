@@ -70,7 +70,10 @@ fn check(path: &Path, is_whole: impl Fn(&[u8]) -> bool, advice: &str) -> Result<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::secure::{SecureConfig, SecureRounds, key_folder::KeyFolder};
+    use crate::{
+        config::secure::SecureConfig,
+        secure::{SecureRounds, key_folder::KeyFolder},
+    };
     use proto::{digest::Digest, names::RunId};
 
     #[test]

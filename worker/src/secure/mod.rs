@@ -10,18 +10,16 @@ mod integrity;
 mod key_folder;
 mod known_workers;
 mod rounds;
-mod settings;
 #[cfg(test)]
 mod tests;
 mod trained_models;
 
 pub use crate::compat::in_secure::*;
+pub use crate::config::secure::SecureConfig;
 pub use integrity::check_files;
 pub use key_folder::KeyFileError;
 pub use known_workers::{KnownWorker, KnownWorkers, TrustError};
 pub use rounds::{SecureAggregationError, SecureRounds};
-pub use settings::SecureConfig;
-pub(crate) use settings::{NO_SECRET, admit, admit_analysis};
 
 use masks::{Fingerprint, WorkerSigningKey};
 use proto::names::RunId;

@@ -5,13 +5,12 @@
 //! a run's latest round is kept in memory, and the coordinator resends it.
 
 use super::{
-    SecureConfig,
     evaluated_models::EvaluatedModels,
     key_folder::{KeyFileError, KeyFolder},
     known_workers::KnownWorkers,
     trained_models::TrainedModels,
 };
-use crate::ConfigError;
+use crate::{ConfigError, config::secure::SecureConfig};
 use masks::{
     Digest, Fingerprint, KeyAnnouncement, MaskingGroup, Participant, ProtocolRefusal, Salt, ShareRequest,
     Signature, UploadMasking, UploadSecret, WorkerKeys,

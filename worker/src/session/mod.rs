@@ -13,9 +13,9 @@ mod tests;
 
 pub use crate::compat::in_session::*;
 use crate::{
+    config::secure::NO_SECRET,
     consent::unplanned_job,
     message::{CoordinatorCommand, OutgoingMessage, RunOffer, SecureRequest},
-    secure::NO_SECRET,
 };
 use link::CoordinatorLink;
 pub use link::{TimerKind, TimerToken};

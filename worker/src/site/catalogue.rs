@@ -4,12 +4,13 @@
 //! configuration whenever it sends it, so a column that the owner restricts later leaves the catalogue. Data with a privacy
 //! budget are never read for an entry, because even a column's type can depend on one record.
 
-use super::{budget::preview, data_description::DataDescriber, unix_time};
-use crate::{
-    Config,
-    policy::projects,
+use super::{
+    budget::preview,
+    data_description::DataDescriber,
     snapshots::{SnapshotStore, redirected},
+    unix_time,
 };
+use crate::{Config, policy::projects};
 use data::{AnalysisTables, DataSource};
 use proto::{
     current::{CatalogueBudget, CatalogueColumn, CatalogueEntry},

@@ -52,7 +52,7 @@ pub(crate) fn check_settings(
             findings.push(CheckFinding::unchecked("header", "no data is opened without the owner's consent"));
             return (findings, CheckDepth::Settings);
         }
-        _ if config.effective_policy().runs == super::policy::AllowedRuns::Approved => {
+        _ if config.effective_policy().runs == crate::config::policy::AllowedRuns::Approved => {
             findings.push(CheckFinding::warning(
                 "approval",
                 "the run will wait for the approval of this site's owner",
@@ -106,7 +106,7 @@ pub(crate) fn check_settings(
 
 /// Lists the mistakes that follow from the header of a run's table. Every site may report them.
 pub(crate) fn header_problems(config: &Config, spec: &RunSpec) -> Result<Vec<String>, JobError> {
-    let config = crate::snapshots::redirected(config);
+    let config = super::snapshots::redirected(config);
     let Some(source) = config.datasets.get(&spec.data.name).filter(|_| spec.external().is_none()) else {
         return Ok(Vec::new());
     };
@@ -122,7 +122,7 @@ pub(super) fn public_cause(config: &Config, spec: &RunSpec) -> Option<String> {
 
 /// Reports a use of the built-in variable `site` that the owner does not allow. This needs only the header.
 pub(crate) fn site_variable_refusal(config: &Config, spec: &RunSpec) -> Option<CheckFinding> {
-    match super::expressions::check_site_variable(&crate::snapshots::redirected(config), spec) {
+    match super::expressions::check_site_variable(&super::snapshots::redirected(config), spec) {
         Err(JobError::Declined(_, why)) => Some(CheckFinding::problem("policy", &why)),
         _ => None,
     }
@@ -150,7 +150,7 @@ pub(crate) fn unchecked_pooled_limits(config: &Config, spec: &RunSpec) -> Option
 
 /// Flags each column whose cells do not fit the run. A table that cannot be opened is left to the job's own steps.
 pub(crate) fn column_findings(config: &Config, spec: &RunSpec) -> Vec<CheckFinding> {
-    let config = crate::snapshots::redirected(config);
+    let config = super::snapshots::redirected(config);
     let source = config
         .datasets
         .get(&spec.data.name)
@@ -174,7 +174,7 @@ pub(crate) fn column_findings(config: &Config, spec: &RunSpec) -> Vec<CheckFindi
 
 /// Flags the columns of the whole table. No expression takes part, so this also works if the cohort cannot be selected.
 pub(crate) fn unfiltered_warnings(config: &Config, spec: &RunSpec) -> Vec<CheckFinding> {
-    let config = crate::snapshots::redirected(config);
+    let config = super::snapshots::redirected(config);
     let tables =
         config.datasets.get(&spec.data.name).and_then(|source| data::AnalysisTables::open(source).ok());
     let derived: Vec<String> =

@@ -46,7 +46,7 @@ pub(crate) fn check_site_variable(config: &Config, spec: &RunSpec) -> Result<(),
 
 /// Checks and remembers the rows that a run selects for training, evaluation or schema statistics.
 pub(crate) fn check_table(config: &Config, run: &RunId, spec: &RunSpec) -> Result<(), JobError> {
-    let (config, policy) = (&crate::snapshots::redirected(config), config.effective_policy());
+    let (config, policy) = (&super::snapshots::redirected(config), config.effective_policy());
     let Some(source) = config.datasets.get(&spec.data.name) else { return Ok(()) };
     check_site_variable(config, spec)?;
     // The statistics of a masked analysis have no sums. Its rows are checked before the first answer.

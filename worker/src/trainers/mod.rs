@@ -4,15 +4,12 @@
 //! so a background thread releases runs that have been idle for a long time.
 
 use crate::{
-    Config, DataShard, WorkerError,
-    code::CodeRunner,
-    initial_weights::{check_same_base, load_initial_weights},
-    memory::limit_bytes,
-    pretrained::PretrainedSite,
-    provider, results,
+    Config, DataShard, WorkerError, code::CodeRunner, config::memory::limit_bytes, provider, results,
+    site::pretrained::PretrainedSite,
 };
 use algorithms::evaluation::EvaluationDetails;
 use data::Split;
+use initial_weights::{check_same_base, load_initial_weights};
 use platform::channel::Socket;
 use proto::model::InitialModelData;
 use spec::{
@@ -475,5 +472,6 @@ impl Train for Trainers {
     }
 }
 
+pub(crate) mod initial_weights;
 #[cfg(test)]
 mod tests;

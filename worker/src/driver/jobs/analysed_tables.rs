@@ -13,7 +13,7 @@ use super::{
 use crate::{
     Config,
     client_state::{PendingUpload, UpdateMetadata},
-    memory::limit_bytes,
+    config::memory::limit_bytes,
     message::Assignment,
     site::{analysed_rows::compare_with_earlier, expressions::check_site_variable, spec_error},
 };

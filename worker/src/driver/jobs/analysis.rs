@@ -1,7 +1,7 @@
 //! The job that answers one question of an analysis: it loads the rows, downloads the question and computes the sums.
 
 use super::{BlockingTrainer, JobError, JobPermit, JobRunner, confirmation, limits, unless_cancelled};
-use crate::{Config, client_state::PendingUpload, memory::limit_bytes, message::Assignment};
+use crate::{Config, client_state::PendingUpload, config::memory::limit_bytes, message::Assignment};
 use algorithms::Vectors;
 use proto::{
     analysis::{PACKING_BYTES, POOLED_COUNTS, parse_question, unpack},

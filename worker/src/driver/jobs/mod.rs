@@ -35,8 +35,8 @@ use crate::{
         gateway::{Checked, DisclosureGateway, JobPermit, PendingDisclosure},
         limits,
         privacy_account::PrivacySpent,
+        snapshots::SnapshotStore,
     },
-    snapshots::SnapshotStore,
     transfer::{TransferError, UploadOutcome, VectorCache},
 };
 use algorithms::{Algorithm, MODEL, Vector, Vectors, model_buffers::BUFFERS};

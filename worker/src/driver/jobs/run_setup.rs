@@ -8,7 +8,7 @@ use super::{
     digest_of, unless_cancelled,
 };
 use crate::{
-    disclosures::DisclosureKind, initial_weights::first_model, message::RunSetupRequest,
+    disclosures::DisclosureKind, message::RunSetupRequest, trainers::initial_weights::first_model,
     transfer::UploadOutcome,
 };
 use algorithms::Vector;

@@ -1,7 +1,7 @@
 //! Tests what a worker sends under secure aggregation, and when, against a mock coordinator.
 
 use super::*;
-use crate::secure::SecureConfig;
+use crate::config::secure::SecureConfig;
 use masks::{
     FederationSecret, KeyAnnouncement, MaskKey, MaskingGroup, RoundParameters, WordWidth, WorkerSigningKey,
 };

@@ -4,7 +4,7 @@
 //! are saved in `metrics.pending` before the peer's state moves past them. A restarted peer appends the lines
 //! that are missing, so each round appears exactly once.
 
-use crate::json_lines;
+use crate::site::json_lines;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::{

@@ -30,7 +30,7 @@ use crate::{
         status::RunDescription,
         store::{PeerStateRecord, PeerStore},
     },
-    snapshots::SnapshotStore,
+    site::snapshots::SnapshotStore,
 };
 use gossip::machine::{Member, PeerMachine};
 use proto::{peers::peer_id, v1};

@@ -4,10 +4,13 @@
 //! refusal therefore reveals nothing about the site's records and can be sent in full. [`crate::budget`]
 //! checks afterwards whether enough privacy budget remains.
 
+use super::pretrained;
 use crate::{
-    Config, consent, memory,
+    Config,
+    config::memory,
+    config::secure,
+    consent,
     policy::{SitePolicy, projects},
-    pretrained, secure,
 };
 use analyses::study::{NamedAnalysis, Study};
 use privacy::spec::MechanismKind;

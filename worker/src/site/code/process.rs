@@ -235,7 +235,8 @@ fn train_one_step(
     spec: &RunSpec,
     process: ModelProcess,
 ) -> Result<(), TrainError> {
-    let memory = crate::memory::limit_bytes(&config.effective_policy().memory).map_err(TrainError::Model)?;
+    let memory =
+        crate::config::memory::limit_bytes(&config.effective_policy().memory).map_err(TrainError::Model)?;
     let mut trainer = ObjectiveTrainer::new("*", process.with_memory_limit(memory), config.name.as_str());
     let mut spec = spec.clone();
     spec.local.steps = Some(1);

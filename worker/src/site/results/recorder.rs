@@ -6,7 +6,7 @@
 use super::{
     METRICS, ModelKind, RECORD, ResultsError, SiteMetrics, SiteResults, SiteRun, SiteRunState, StoredModel,
 };
-use crate::{Config, json_lines, memory::limit_bytes, message::FinalModel};
+use crate::{Config, config::memory::limit_bytes, message::FinalModel, site::json_lines};
 use algorithms::Vector;
 use proto::{
     digest::Digest,

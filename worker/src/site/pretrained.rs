@@ -57,7 +57,7 @@ impl PretrainedSite {
     pub(crate) fn new(config: &Config) -> Self {
         Self {
             config: config.pretrained.clone(),
-            datasets: crate::snapshots::redirected(config).datasets,
+            datasets: super::snapshots::redirected(config).datasets,
             queries: config
                 .datasets
                 .iter()

@@ -131,7 +131,7 @@ impl SitePolicy {
         if epsilon <= 0.0 {
             return wrong("policy.max_exempt_epsilon", epsilon.to_string(), "a number above 0");
         }
-        if crate::memory::limit_bytes(&self.memory).is_err() {
+        if super::memory::limit_bytes(&self.memory).is_err() {
             let expected = "a size above 0 such as \"8 GB\" or \"512 MiB\", or a percentage up to \"100%\"";
             return wrong("policy.memory", format!("{:?}", self.memory), expected);
         }

@@ -3,17 +3,22 @@
 //! A run names a data set, never a path. This configuration maps names to local paths, and the mapping never
 //! leaves the machine. The command-line crate reads the file and the environment.
 
+pub mod addresses;
+pub mod custom_algorithms;
+pub mod memory;
+pub mod policy;
+pub(crate) mod secure;
+
 pub use crate::compat::in_config::*;
-use crate::{
-    addresses, custom_algorithms::AlgorithmPolicy, policy::SitePolicy, pretrained::PretrainedConfig,
-    provider::ProviderConfig, secure::SecureConfig,
-};
+use crate::{policy::SitePolicy, provider::ProviderConfig, site::pretrained::PretrainedConfig};
+use custom_algorithms::AlgorithmPolicy;
 use data::DataSource;
 use engine::cuda::{DeviceSelection, Precision};
 use identity::Token;
 use privacy::PrivacyBudget;
 use proto::{limits::DATASETS_MAX, names::WorkerName};
 use schemars::JsonSchema;
+use secure::SecureConfig;
 use serde::{Deserialize, Deserializer, Serialize, de::Error};
 use std::{
     collections::BTreeMap,
@@ -304,7 +309,7 @@ impl Config {
     pub fn resources(&self) -> TrainerResources {
         TrainerResources {
             worker: self.name.to_string(),
-            datasets: crate::snapshots::redirected(self).datasets,
+            datasets: crate::site::snapshots::redirected(self).datasets,
             share: self.share,
             threads: self.training_threads(),
             device: self.device,
