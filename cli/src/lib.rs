@@ -3,73 +3,37 @@
 //! Start with `exit` (errors and exit codes), `client` (calls to a coordinator), and `config` and `life`
 //! (shared by the daemons). Then read any subcommand.
 
-mod analysis_model;
-mod analysis_report;
-mod audit;
-mod backup;
-mod bench;
-mod ca;
-mod catalogue;
+mod access;
 mod client;
-mod compare;
-mod compute_metrics;
-mod config;
-mod coordinator;
-mod daemon;
-mod dataset;
-mod demo;
-mod doctor;
-mod evaluate;
-mod exit;
-mod fleet;
-mod health;
-mod help;
-mod help_groups;
-mod identity;
-mod init;
-mod json_schema;
-mod lifecycle;
-mod listing;
-mod log;
-mod login;
-#[doc(hidden)]
-pub mod loopback;
-mod manual;
-mod missing_data;
-mod model_cohort;
-mod model_host;
-mod output;
-mod peer;
-mod permissions;
-mod predict;
-mod pretrained;
+mod daemons;
+mod datasets;
+mod inputs;
+mod local;
+mod models;
+mod operations;
 mod privacy;
-mod process;
-mod progress;
-mod project;
-mod provider;
-mod read_options;
-mod relay;
-mod renewal;
-mod rule;
+mod reference;
 mod run;
-mod run_file;
-#[cfg(test)]
-mod samples;
-mod schema;
-mod scoring;
+mod runtime;
 mod service;
-mod simulate;
-mod store;
-mod token;
-mod topology;
-mod worker;
+mod terminal;
 
+use access::{audit, ca, identity, login, project, token};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use exit::{CommandError, FailureCode};
+use daemons::{coordinator, peer, relay, worker};
+use datasets::{catalogue, dataset, schema};
+use local::{bench, demo, init, rule, simulate, topology};
+use models::{compare, compute_metrics, evaluate, predict, pretrained, provider};
+use operations::{backup, doctor, health, store};
 use page::{describe, events, plot, table};
 use platform::allocator::{self, HugePages, Workload};
+use reference::{help, json_schema, manual};
+use runtime::lifecycle;
 use std::process::ExitCode;
+use terminal::exit::{self, CommandError, FailureCode};
+
+#[doc(hidden)]
+pub use access::loopback;
 
 #[global_allocator]
 static ALLOCATOR: HugePages = HugePages;

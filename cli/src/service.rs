@@ -2,7 +2,7 @@
 
 use crate::{
     Cli, Command,
-    exit::{CommandError, FailureCode},
+    terminal::exit::{CommandError, FailureCode},
 };
 use clap::FromArgMatches;
 use std::{ffi::OsString, path::PathBuf};

@@ -1,7 +1,7 @@
 //! `starling privacy audit`: arguments and output of the empirical privacy audit.
 
 use super::accounting_args::{delta, format_epsilon, parse_bounded};
-use crate::{
+use crate::terminal::{
     exit::{CommandError, FailureCode},
     output,
 };

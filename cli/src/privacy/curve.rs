@@ -1,7 +1,7 @@
 //! `starling privacy curve`: plots a run's trade-off curve and its ε by round.
 
 use super::{curve_plot, shared_args::PlannedRunArgs};
-use crate::{exit::CommandError, output};
+use crate::terminal::{exit::CommandError, output};
 use indicatif::ProgressBar;
 use privacy::{
     PrivacyLedger,

@@ -1,8 +1,8 @@
 //! Plots the trade-off curve and ε by round side by side.
 
 use crate::{
-    exit::{CommandError, FailureCode},
     plot::{BLUE, GRID, INK},
+    terminal::exit::{CommandError, FailureCode},
 };
 use plotters::{coord::Shift, prelude::*};
 

@@ -4,7 +4,7 @@ use super::{
     accounting_args::{AccountantChoice, AccountingArgs, accountants, parse_bounded},
     shared_args::merge_objects,
 };
-use crate::{
+use crate::terminal::{
     exit::{CommandError, FailureCode},
     output,
 };

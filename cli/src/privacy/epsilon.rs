@@ -7,7 +7,7 @@ use super::{
     },
     shared_args::{PlannedRunArgs, merge_objects},
 };
-use crate::{
+use crate::terminal::{
     exit::{CommandError, FailureCode},
     output,
 };

@@ -4,8 +4,12 @@
 use super::{accounting_args::serialised_name, shared_args::merge_objects, verify::releases};
 use crate::{
     client::{OperatorConnection, RemoteArgs},
-    exit::{CommandError, FailureCode},
-    lifecycle, output, table,
+    runtime::lifecycle,
+    table,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
 };
 use clap::Subcommand;
 use privacy::{

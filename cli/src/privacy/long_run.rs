@@ -2,7 +2,7 @@
 //! threat models.
 
 use super::accounting_args::{delta, format_epsilon, parse_bounded};
-use crate::{exit::CommandError, output};
+use crate::terminal::{exit::CommandError, output};
 use clap::ValueEnum;
 use privacy::{
     Mu, Positive,

@@ -2,8 +2,10 @@
 
 use crate::{
     client::{OperatorConnection, RemoteArgs, request_with_deadline},
-    exit::{CommandError, FailureCode},
-    output,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
 };
 use proto::current::{OverrideReconciliationRequest, ReadReconciliationRequest, Reconciliation};
 use serde_json::json;

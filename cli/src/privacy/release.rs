@@ -2,7 +2,8 @@
 
 use super::accounting_args::{delta, format_epsilon, parse_bounded};
 use crate::{
-    exit::CommandError, output, run::weights::read_model_bytes, run_file::read_spec, scoring::schema_of,
+    inputs::{run_file::read_spec, scoring::schema_of, weights::read_model_bytes},
+    terminal::{exit::CommandError, output},
 };
 use clap::ValueEnum;
 use experiments::release::{

@@ -3,7 +3,7 @@
 use super::accounting_args::{
     AccountantChoice, AccountingArgs, accountants, compute_epsilon, delta, format_epsilon, parse_bounded,
 };
-use crate::{
+use crate::terminal::{
     exit::{CommandError, FailureCode},
     output,
 };

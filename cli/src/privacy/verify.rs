@@ -4,7 +4,7 @@ use super::accounting_args::{
     AccountantChoice, AccountantResult, answers_json, answers_text, compute_epsilon, delta, format_epsilon,
     serialised_name,
 };
-use crate::{
+use crate::terminal::{
     exit::{CommandError, FailureCode},
     output,
 };

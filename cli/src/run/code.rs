@@ -2,8 +2,11 @@
 
 use crate::{
     client::{OperatorConnection, RemoteArgs},
-    exit::{CommandError, FailureCode},
-    output, table,
+    table,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
 };
 use bundle::Bundle;
 use proto::{

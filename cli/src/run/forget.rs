@@ -5,8 +5,10 @@ use super::watch;
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     describe,
-    exit::{CommandError, FailureCode},
-    output,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
 };
 use proto::v1::{ForgetWorkerRequest, Retraining};
 use serde_json::{Value, json};

@@ -4,8 +4,10 @@ use super::{LoggedEvent, RunSelector};
 use crate::{
     client::OperatorConnection,
     describe,
-    exit::{CommandError, FailureCode},
-    output,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
 };
 use page::html::RunReport;
 use proto::{

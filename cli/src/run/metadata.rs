@@ -3,9 +3,8 @@
 use super::{OutputFileArgs, RunSelector, watch};
 use crate::{
     client::{OperatorConnection, request_with_deadline},
-    describe,
-    exit::CommandError,
-    output, table,
+    describe, table,
+    terminal::{exit::CommandError, output},
 };
 use proto::{
     current::{CopyRunRequest, RunFilter, RunMetadata},

@@ -1,5 +1,6 @@
 //! `starling run`: submits, watches and controls runs, and exports their results.
 
+pub(crate) mod analysis_report;
 mod check;
 mod code;
 mod delete;
@@ -15,7 +16,6 @@ mod status;
 mod submit;
 mod upload;
 mod watch;
-pub(crate) mod weights;
 
 pub(crate) use export::{ExportSelection, export};
 pub(crate) use follow::{LoggedEvent, RunNotice, follow, run_outcome};
@@ -23,9 +23,10 @@ pub(crate) use follow::{LoggedEvent, RunNotice, follow, run_outcome};
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     describe,
-    exit::CommandError,
-    lifecycle, output, plot,
-    pretrained::{ConversionArgs, Format},
+    models::pretrained::{ConversionArgs, Format},
+    plot,
+    runtime::lifecycle,
+    terminal::{exit::CommandError, output},
 };
 use clap::Subcommand;
 use proto::{analysis::ALGORITHM, spec::RunSpec, v1::RunCommand};
@@ -123,7 +124,7 @@ enum RunSubcommand {
         #[arg(long)]
         long: bool,
         #[command(flatten)]
-        page: crate::listing::PageArgs,
+        page: crate::terminal::listing::PageArgs,
         #[command(flatten)]
         remote: RemoteArgs,
     },

@@ -2,13 +2,12 @@
 
 use super::{
     RunSelector,
+    analysis_report::ReportFile,
     export::{ExportSelection, damaged, fetch},
 };
 use crate::{
-    analysis_report::ReportFile,
     client::{OperatorConnection, RemoteArgs},
-    exit::CommandError,
-    output,
+    terminal::{exit::CommandError, output},
 };
 use analyses::Report;
 use serde_json::json;

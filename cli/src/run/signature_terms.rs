@@ -1,6 +1,6 @@
 //! The flags that restrict a signature, and the signing of a run file under them.
 
-use crate::{exit::CommandError, pretrained::BaseModelArgs};
+use crate::{models::pretrained::BaseModelArgs, terminal::exit::CommandError};
 use identity::SigningKey;
 use proto::{
     approval::signed_form,
@@ -15,7 +15,7 @@ use std::{path::Path, time::UNIX_EPOCH};
 #[derive(Debug, clap::Args)]
 pub(crate) struct TermsArgs {
     /// Makes the signature expire after this time, such as 12h or 7d (at most 30d); sites then refuse the run's jobs
-    #[arg(long, value_name = "TIME", value_parser = crate::token::seconds, requires = "signing_key")]
+    #[arg(long, value_name = "TIME", value_parser = crate::access::token::seconds, requires = "signing_key")]
     valid: Option<u64>,
     /// Makes the signature valid for one run at each site
     #[arg(long, requires = "signing_key")]

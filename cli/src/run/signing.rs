@@ -6,10 +6,12 @@ use super::signature_terms::TermsArgs;
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     describe,
-    exit::{CommandError, FailureCode},
-    output,
-    pretrained::BaseModelArgs,
-    run_file::read_with_defaults,
+    inputs::run_file::read_with_defaults,
+    models::pretrained::BaseModelArgs,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
 };
 use identity::SigningKey;
 use proto::{

@@ -3,9 +3,11 @@
 use super::metadata::{HEADINGS, cells, with_metadata};
 use crate::{
     client::{OperatorConnection, RemoteArgs},
-    describe,
-    exit::{CommandError, FailureCode},
-    output, table,
+    describe, table,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
 };
 use page::alerts::{run_list_json, run_list_text};
 use proto::current::{Page, RunFilter, RunList, RunSummary};
@@ -24,7 +26,7 @@ pub(super) async fn list(
         let text = "the coordinator is too old for filters and --long; upgrade it, or leave these flags out";
         return Err(CommandError::new(FailureCode::Unavailable, text));
     }
-    crate::listing::note_next_page(&next);
+    crate::terminal::listing::note_next_page(&next);
     let list = proto::v1::RunList { runs, alerts };
     if remote.json {
         let mut objects = run_list_json(&list).into_iter().zip(&list.runs);

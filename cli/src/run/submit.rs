@@ -1,15 +1,16 @@
 //! `starling run submit`: completes, signs and submits a run file, with its code and initial weights.
 
-use super::{adopt_schema_of_weights, code, metadata, signature_terms, signing, upload, watch, weights};
+use super::{adopt_schema_of_weights, code, metadata, signature_terms, signing, upload, watch};
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     describe,
-    exit::CommandError,
-    output,
-    pretrained::BaseModelArgs,
+    inputs::{
+        run_file::{locate, read_with_defaults},
+        weights,
+    },
+    models::{pretrained::BaseModelArgs, provider::print_provider_cost},
     privacy::warn_if_run_delta_too_large,
-    provider::print_provider_cost,
-    run_file::{locate, read_with_defaults},
+    terminal::{exit::CommandError, output},
 };
 use proto::{spec::RunSpec, v1::submit_run_from_request::First};
 use std::path::PathBuf;
@@ -61,7 +62,7 @@ async fn submit(args: &SubmitArgs) -> Result<String, CommandError> {
     let SubmitArgs { file, base, from, signing_key, terms, labels, remote, .. } = args;
     let (mut text, mut spec, defaults) = read_with_defaults(file)?;
     labels.apply(&mut text, &mut spec)?;
-    crate::pretrained::check_template(&spec)?;
+    crate::models::pretrained::check_template(&spec)?;
     defaults.note().into_iter().for_each(output::note);
     let code = args.code.as_deref().map(|folder| code::pack(folder, file, &spec)).transpose()?;
     code.iter().try_for_each(|code| code::name_in_run_file(code, &mut text, &mut spec))?;

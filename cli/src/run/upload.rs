@@ -4,7 +4,7 @@
 use super::export::{PAUSE, TRIES};
 use crate::{
     client::OperatorConnection,
-    exit::{CommandError, FailureCode},
+    terminal::exit::{CommandError, FailureCode},
 };
 use algorithms::Vectors;
 use futures::{StreamExt, future, stream};

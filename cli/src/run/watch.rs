@@ -3,9 +3,11 @@
 use super::follow::{LoggedEvent, RunNotice, follow, run_outcome};
 use crate::{
     client::{CoordinatorTarget, OperatorConnection, RemoteArgs},
-    exit::{CommandError, FailureCode},
-    output,
-    progress::ProgressDisplay,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+        progress::ProgressDisplay,
+    },
 };
 use proto::{event::RunEvent, spec::RunSpec};
 use std::{convert::Infallible, time::Duration};

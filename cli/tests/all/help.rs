@@ -88,7 +88,7 @@ fn every_example_parses() {
 fn common_commands_have_examples() {
     for (path, mut command) in commands() {
         let help = command.render_long_help().to_string();
-        assert!(help.contains("Examples:\n  starling"), "add `{path}` to cli/src/help.rs");
+        assert!(help.contains("Examples:\n  starling"), "add `{path}` to cli/src/reference/help.rs");
     }
 }
 

@@ -3,10 +3,12 @@
 
 use super::{EpsilonMatrix, PairwiseArgs, SHOWN, every_pair, heat_map};
 use crate::{
-    exit::{CommandError, FailureCode},
-    output,
     privacy::accounting_args::format_epsilon,
     table,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
 };
 use gossip::machine::RoundBarrier;
 use privacy::{

@@ -5,8 +5,11 @@ mod heat_map;
 
 use super::accounting_args::{delta, format_epsilon};
 use crate::{
-    exit::{CommandError, FailureCode},
-    output, table,
+    table,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
 };
 use gossip::machine::{MixingMethod, RoundBarrier};
 use privacy::{

@@ -7,11 +7,10 @@ mod sites;
 mod traffic;
 
 use crate::{
-    exit::CommandError,
-    output,
+    inputs::run_file::{inline_analysis_model, locate, read_spec},
+    models::provider::print_provider_cost,
     privacy::run_delta_warning,
-    provider::print_provider_cost,
-    run_file::{inline_analysis_model, locate, read_spec},
+    terminal::{exit::CommandError, output},
 };
 use ::worker::consent::RunSummary;
 use experiments::{
@@ -122,7 +121,7 @@ struct Caveats {
 
 /// Runs `starling run check`.
 pub(super) async fn main(args: &CheckArgs) -> Result<(), CommandError> {
-    let text = crate::run_file::read_without_members(&args.file)?;
+    let text = crate::inputs::run_file::read_without_members(&args.file)?;
     let mut datasets = args.model.datasets()?;
     let mut has_warnings = false;
     for (index, mut run) in read_runs(args, &text)?.into_iter().enumerate() {

@@ -1,7 +1,10 @@
 //! Finds the tensors of a run's model without training it or downloading anything.
 
 use super::Caveats;
-use crate::{exit::CommandError, model_host::EngineHost, output, read_options::ReadOptionArgs, run::weights};
+use crate::{
+    inputs::{model_host::EngineHost, read_options::ReadOptionArgs, weights},
+    terminal::{exit::CommandError, output},
+};
 use experiments::sweep::{DataArg, DatasetCache};
 use spec::{ModelSpec, RunSpec};
 use std::{collections::BTreeMap, path::PathBuf};
@@ -23,7 +26,7 @@ pub(super) struct ModelArgs {
     #[arg(long, value_name = "FILE")]
     pub(super) weights: Option<PathBuf>,
     #[command(flatten)]
-    pub(super) base: crate::pretrained::BaseModelArgs,
+    pub(super) base: crate::models::pretrained::BaseModelArgs,
     /// Number of trainable parameters; for a pretrained model, those of its adapters and head
     #[arg(long, value_name = "N", conflicts_with_all = ["weights", "data"], value_parser = clap::value_parser!(u32).range(1..))]
     parameters: Option<u32>,
@@ -63,7 +66,7 @@ impl ModelArgs {
             }
             return Ok(None);
         }
-        crate::pretrained::check_template(spec)?;
+        crate::models::pretrained::check_template(spec)?;
         let given = self.given_layout(spec)?;
         let derived = match spec.external() {
             Some(_) if !self.data.is_empty() => {

@@ -1,7 +1,7 @@
 //! Predicts a run's privacy cost, by charging it to a copy of the ledger with the coordinator's accounting.
 
 use super::Caveats;
-use crate::{
+use crate::terminal::{
     exit::{CommandError, FailureCode},
     output,
 };

@@ -2,10 +2,13 @@
 
 use crate::{
     client::{CoordinatorTarget, OperatorConnection},
-    exit::{CommandError, FailureCode},
-    run::{adopt_schema_of_weights, signing, weights},
-    run_file::{locate, read_spec},
+    inputs::{
+        run_file::{locate, read_spec},
+        weights,
+    },
+    run::{adopt_schema_of_weights, signing},
     table::pluralise,
+    terminal::exit::{CommandError, FailureCode},
 };
 use proto::{
     current::{CheckFinding, CheckSeverity, CheckSitesRequest, SiteCheckReport},
@@ -50,7 +53,7 @@ impl SiteCheckArgs {
         &self,
         file: &Path,
         weights: Option<&Path>,
-        base: &crate::pretrained::BaseModelArgs,
+        base: &crate::models::pretrained::BaseModelArgs,
         code: Option<&bundle::Bundle>,
     ) -> Result<SiteCheck, CommandError> {
         let (mut text, mut spec) = read_spec(file)?;

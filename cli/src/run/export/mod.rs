@@ -6,8 +6,11 @@
 use crate::{
     client::OperatorConnection,
     describe::best_json,
-    exit::{CommandError, FailureCode},
-    output, table,
+    table,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
 };
 use proto::{
     chunk::ChunkAssembler,

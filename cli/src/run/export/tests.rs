@@ -1,7 +1,7 @@
 //! Tests the exported file, and downloads from a real coordinator over an interrupted connection.
 
 use super::*;
-use crate::{client::CoordinatorTarget, model_host::EngineHost};
+use crate::{client::CoordinatorTarget, inputs::model_host::EngineHost};
 use proto::v1::{Tensor, VectorRef};
 use std::{
     collections::BTreeMap,

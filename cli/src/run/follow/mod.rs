@@ -8,7 +8,7 @@ mod cursor;
 
 use crate::{
     client::{CoordinatorTarget, OperatorConnection},
-    exit::{CommandError, FailureCode},
+    terminal::exit::{CommandError, FailureCode},
 };
 use cursor::LogCursor;
 use proto::{

@@ -1,7 +1,7 @@
 //! Tests event formatting, and following a log across a restart of a real coordinator.
 
 use super::*;
-use crate::model_host::EngineHost;
+use crate::inputs::model_host::EngineHost;
 use std::{collections::BTreeMap, net::SocketAddr, path::Path, sync::Arc};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;

@@ -1,0 +1,245 @@
+//! `starling identity`: lists, revokes, obtains and renews certificates.
+
+use super::token::{parse_role, role_label as role};
+use crate::{
+    client::{OperatorConnection, RemoteArgs},
+    runtime::lifecycle,
+    table,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
+};
+use ::identity::{Identity, IdentityBundle, ProxyDialer, Token};
+use clap::Subcommand;
+use proto::{
+    current::{self, Page, Role},
+    names::WorkerName,
+};
+use serde_json::{Value, json};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+/// Lists, revokes, obtains and renews certificates.
+#[derive(Debug, clap::Args)]
+pub(crate) struct IdentityArgs {
+    #[command(subcommand)]
+    what: IdentityCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum IdentityCommand {
+    /// Lists the certificates that the coordinator has issued, and unused tokens.
+    ///
+    /// JSON fields (one object per line) for a certificate: role, name, serial, not_after, revoked,
+    /// connections. For a token: token, role, name, expires, creator, uses.
+    List {
+        #[command(flatten)]
+        page: crate::terminal::listing::PageArgs,
+        #[command(flatten)]
+        remote: RemoteArgs,
+    },
+    /// Revokes all certificates of a holder and closes its connections immediately.
+    ///
+    /// JSON fields: role, name, serial, not_after, revoked, connections.
+    Revoke {
+        /// Role of the holder: worker, operator, observer, relay or member
+        #[arg(value_parser = parse_role)]
+        role: Role,
+        /// Name of the holder; for a person of the identity provider, `oidc:ID` or `subject:SUBJECT`
+        name: String,
+        #[command(flatten)]
+        remote: RemoteArgs,
+    },
+    /// Exchanges a join token for the certificate of an operator, an observer or a member.
+    ///
+    /// Workers enrol automatically and do not need this command.
+    ///
+    /// JSON fields: role, name, not_after, file.
+    Enrol {
+        /// Join token; prefer the environment variable, which keeps it out of the process list
+        #[arg(long, env = "STARLING__TOKEN", hide_env_values = true)]
+        token: Token,
+        /// Name to enrol under, if the token does not specify one
+        #[arg(long)]
+        name: Option<WorkerName>,
+        /// Identity file to write
+        #[arg(long, value_name = "FILE")]
+        to: PathBuf,
+        /// Coordinator URL, or several separated by commas
+        #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", default_value = crate::client::DEFAULT_URL)]
+        coordinator: String,
+        /// Prints JSON instead of text
+        #[arg(long)]
+        json: bool,
+    },
+    /// Renews your certificate now.
+    ///
+    /// Other commands renew a certificate automatically when it is close to expiry. Use this command for
+    /// certificates that only other programs use, such as Prometheus.
+    ///
+    /// JSON fields: role, name, not_after, file.
+    Renew {
+        #[command(flatten)]
+        remote: RemoteArgs,
+    },
+    /// Shows the details of an identity file.
+    ///
+    /// JSON fields: role, name, serial, issued, not_after.
+    Show {
+        /// Identity file with a key and a certificate
+        file: PathBuf,
+        /// Prints JSON instead of text
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+/// Runs the selected `starling identity` subcommand.
+pub(crate) fn main(args: IdentityArgs) -> Result<(), CommandError> {
+    match args.what {
+        IdentityCommand::Show { file, json } => show(&file, json),
+        IdentityCommand::List { page, remote } => lifecycle::runtime()?.block_on(list(&page.into(), &remote)),
+        IdentityCommand::Revoke { role: kind, name, remote } => lifecycle::runtime()?.block_on(async {
+            let request = current::RevokeIdentityRequest { role: kind.into(), name };
+            let ended = OperatorConnection::connect(&remote.target).await?.revoke(request).await?;
+            if remote.json {
+                return output::line(holder_json(&ended));
+            }
+            let cut = if ended.connections == 1 {
+                "1 connection was".to_owned()
+            } else {
+                format!("{} connections were", ended.connections)
+            };
+            output::line(format!("{} {} is revoked; {cut} closed", role(kind), ended.name))
+        }),
+        IdentityCommand::Renew { remote } => lifecycle::runtime()?.block_on(renew(&remote)),
+        IdentityCommand::Enrol { token, name, to, coordinator, json } => {
+            lifecycle::runtime()?.block_on(enrol(&token, name, &to, &coordinator, json))
+        }
+    }
+}
+
+async fn enrol(
+    token: &Token,
+    name: Option<WorkerName>,
+    to: &Path,
+    coordinator: &str,
+    json: bool,
+) -> Result<(), CommandError> {
+    output::refuse_existing_secret(to)?;
+    let name = name.map(String::from).unwrap_or_default();
+    let got =
+        worker::access::enrol(coordinator, Arc::new(ProxyDialer::from_environment()), token, &name, to).await;
+    let bundle = got.map_err(|status| crate::client::failure(coordinator, &status))?;
+    if json {
+        return output::line(identity_file_json(bundle.identity(), to));
+    }
+    let until = table::instant(bundle.identity().not_after);
+    output::line(format!("enrolled as {} until {until}; use --identity {}", bundle.identity(), to.display()))
+}
+
+async fn renew(RemoteArgs { target, json }: &RemoteArgs) -> Result<(), CommandError> {
+    let (route, held) = target.route()?;
+    let held = held.ok_or_else(|| {
+        let text = format!("{} serves plaintext: there is no certificate to renew", target.coordinator);
+        CommandError::usage(text)
+    })?;
+    let bundle = held.renew(&route, &target.coordinator).await?;
+    if *json {
+        return output::line(identity_file_json(bundle.identity(), &held.file));
+    }
+    let until = table::instant(bundle.identity().not_after);
+    output::line(format!("the certificate of {} is valid until {until}", bundle.identity()))
+}
+
+pub(crate) fn identity_file_json(holder: &Identity, file: &Path) -> Value {
+    let (role, name) = holder.subject();
+    json!({ "role": role, "name": name, "not_after": holder.not_after, "file": file })
+}
+
+fn show(file: &Path, json: bool) -> Result<(), CommandError> {
+    let bundle = IdentityBundle::load(file).map_err(CommandError::usage)?;
+    let none = || CommandError::new(FailureCode::NotFound, format!("{}: no such file", file.display()));
+    let bundle = bundle.ok_or_else(none)?;
+    let holder = bundle.identity();
+    let (role, name) = holder.subject();
+    if json {
+        return output::line(json!({
+            "role": role, "name": name, "serial": holder.serial, "issued": holder.issued,
+            "not_after": holder.not_after,
+        }));
+    }
+    output::line(table::pairs(&[
+        ("role", role.to_owned()),
+        ("name", name.to_owned()),
+        ("serial", holder.serial.to_string()),
+        ("issued", table::instant(holder.issued)),
+        ("valid until", table::instant(holder.not_after)),
+    ]))
+}
+
+/// Requests the order of pages even for a whole list. Keys are `NAME/ROLE/SERIAL`, and a shorter `after` skips all
+/// certificates that it matches.
+fn sorted_page(page: &Page) -> Page {
+    let mut after = page.after.clone();
+    if !after.is_empty() && after.matches('/').count() < 2 {
+        after.push_str(if page.reverse { "/" } else { "/~" });
+    }
+    Page { limit: if page.limit == 0 { u32::MAX } else { page.limit }, after, reverse: page.reverse }
+}
+
+async fn list(page: &Page, remote: &RemoteArgs) -> Result<(), CommandError> {
+    let all = OperatorConnection::connect(&remote.target).await?.identities(&sorted_page(page)).await?;
+    crate::terminal::listing::note_next_page(&all.next);
+    if remote.json {
+        all.identities.iter().try_for_each(|holder| output::line(holder_json(holder)))?;
+        return all.tokens.iter().try_for_each(|token| output::line(token_json(token)));
+    }
+    let mut rows: Vec<Vec<String>> = all.identities.iter().map(holder_row).collect();
+    rows.extend(all.tokens.iter().map(token_row));
+    if rows.is_empty() && page.after.is_empty() {
+        return output::line(
+            "no identities are enrolled yet; create a join token with `starling token create`",
+        );
+    }
+    output::line(table::table(&["role", "name", "state", "until", "connections", "serial"], &rows))
+}
+
+fn holder_json(holder: &current::IdentitySummary) -> Value {
+    json!({
+        "role": role(holder.role()), "name": holder.name, "serial": holder.serial,
+        "not_after": holder.not_after, "revoked": holder.revoked, "connections": holder.connections,
+    })
+}
+
+fn token_json(token: &current::TokenSummary) -> Value {
+    json!({
+        "token": token.id, "role": role(token.role()), "name": token.name, "expires": token.expires,
+        "creator": token.creator, "uses": token.uses.max(1),
+    })
+}
+
+fn holder_row(holder: &current::IdentitySummary) -> Vec<String> {
+    let state = match holder.revoked {
+        0 => "enrolled".to_owned(),
+        at => format!("revoked {}", table::instant(at)),
+    };
+    vec![
+        role(holder.role()).into(),
+        holder.name.clone(),
+        state,
+        if holder.not_after == 0 { "–".into() } else { table::instant(holder.not_after) },
+        holder.connections.to_string(),
+        if holder.serial.is_empty() { "–".into() } else { holder.serial.clone() },
+    ]
+}
+
+fn token_row(token: &current::TokenSummary) -> Vec<String> {
+    let name = if token.name.is_empty() { "(any)".to_owned() } else { token.name.clone() };
+    let uses = if token.uses > 1 { format!(" for {}", token.uses) } else { String::new() };
+    let state = format!("token {}{uses} by {}", token.id, token.creator);
+    vec![role(token.role()).into(), name, state, table::instant(token.expires), "–".into(), "–".into()]
+}

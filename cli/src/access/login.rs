@@ -1,0 +1,218 @@
+//! `starling login` and `starling logout`: sign-in through the coordinator's OpenID Connect provider, and one-time links
+//! for a browser.
+//!
+//! The certificate is stored under the coordinator's address, so it is never presented to another coordinator.
+
+use super::identity::identity_file_json;
+use crate::{
+    client::{DEFAULT_URL, OperatorConnection, RemoteArgs, project_failure, request_with_deadline},
+    runtime::lifecycle,
+    table,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
+};
+use ::identity::{Fingerprint, Identity, IdentityBundle, ProxyDialer, SigningRequest};
+use oidc::{OidcError, Provider, ProviderSettings};
+use proto::{
+    current::{
+        CreateSignInLinkRequest, ReadSignInSettingsRequest, SignInRequest, SignInSettings,
+        access_client::AccessClient,
+    },
+    leader::LeaderChannel,
+};
+use rustls::pki_types::{CertificateDer, pem::PemObject};
+use serde_json::json;
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+use worker::{access::CoordinatorRoute, addresses};
+
+/// Signs in through the federation's identity provider, or creates a link for a browser.
+///
+/// Prints an address and a code to confirm in a browser. Later commands to the same coordinator then need no --identity
+/// for eight hours.
+///
+/// JSON fields: role, name, not_after, file, display_name, projects (your role in each). With --web: url, expires.
+#[derive(Debug, clap::Args)]
+pub(crate) struct LoginArgs {
+    /// Prints a link that signs one browser in to the web pages with your certificate; needs no provider
+    #[arg(long, conflicts_with_all = ["to", "provider_ca"])]
+    web: bool,
+    /// The federation's ca.pem, or its fingerprint [default: that of your last sign-in]
+    #[arg(long, value_name = "FILE", env = "STARLING_AUTHORITY")]
+    authority: Option<String>,
+    /// Certificate authority of the provider, if the system does not trust it
+    #[arg(long, value_name = "FILE")]
+    provider_ca: Option<PathBuf>,
+    /// Writes the certificate to this file, for use with --identity
+    #[arg(long, value_name = "FILE")]
+    to: Option<PathBuf>,
+    #[command(flatten)]
+    remote: RemoteArgs,
+}
+
+/// Deletes the certificate that `starling login` stored for a coordinator.
+///
+/// JSON fields: removed.
+#[derive(Debug, clap::Args)]
+pub(crate) struct LogoutArgs {
+    /// Coordinator URL, or several separated by commas
+    #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", default_value = DEFAULT_URL)]
+    coordinator: String,
+    /// Prints JSON instead of text
+    #[arg(long)]
+    json: bool,
+}
+
+/// Returns where the sign-in to a coordinator is stored, unless the user has no home directory.
+pub(crate) fn certificate_file(coordinator: &str) -> Option<PathBuf> {
+    let folder = platform::system::config_folder()?;
+    let mut urls: Vec<&str> = addresses::split(coordinator).map(|url| url.trim_end_matches('/')).collect();
+    urls.sort_unstable();
+    let name = blake3::hash(urls.join(",").as_bytes()).to_hex();
+    Some(folder.join("starling").join("logins").join(format!("{}.pem", &name[..16])))
+}
+
+/// Returns whether a certificate came from a sign-in, and so cannot be renewed.
+pub(crate) fn is_from_sign_in(holder: &Identity) -> bool {
+    holder.member().is_some_and(|name| name.starts_with("oidc:"))
+}
+
+pub(crate) fn main(args: &LoginArgs) -> Result<(), CommandError> {
+    lifecycle::runtime()?
+        .block_on(async { if args.web { print_link(&args.remote).await } else { sign_in(args).await } })
+}
+
+pub(crate) fn logout(LogoutArgs { coordinator, json }: &LogoutArgs) -> Result<(), CommandError> {
+    let file = certificate_file(coordinator).filter(|file| file.exists());
+    if let Some(file) = &file {
+        std::fs::remove_file(file).map_err(|error| {
+            CommandError::new(FailureCode::Create, format!("{}: {error}", file.display()))
+        })?;
+    }
+    match (json, file) {
+        (true, file) => output::line(json!({ "removed": file.is_some() })),
+        (false, Some(_)) => output::line(format!("signed out of {coordinator}")),
+        (false, None) => output::line(format!("you were not signed in to {coordinator}")),
+    }
+}
+
+async fn print_link(remote: &RemoteArgs) -> Result<(), CommandError> {
+    let mut operator = OperatorConnection::connect(&remote.target).await?;
+    let reply = operator.access.create_sign_in_link(request_with_deadline(CreateSignInLinkRequest {})).await;
+    let link = operator.project_reply(reply)?;
+    if remote.json {
+        return output::line(json!({ "url": link.url, "expires": link.expires }));
+    }
+    output::note(format!(
+        "open this link before {}; it works once, for anyone who has it",
+        table::instant(link.expires)
+    ));
+    output::line(link.url)
+}
+
+/// Returns the authority that the coordinator's certificate must come from.
+fn trusted_authority(
+    given: Option<&str>,
+    earlier: Option<&IdentityBundle>,
+) -> Result<Fingerprint, CommandError> {
+    let Some(given) = given else {
+        return earlier.map(|bundle| Fingerprint::from_certificate(bundle.authority())).ok_or_else(|| {
+            CommandError::usage(
+                "the first sign-in needs --authority with the federation's ca.pem or its fingerprint, so that the \
+                 coordinator can be verified; ask an operator for it",
+            )
+        });
+    };
+    if let Some(fingerprint) = Fingerprint::parse(given) {
+        return Ok(fingerprint);
+    }
+    let certificate = CertificateDer::from_pem_slice(output::read_settings(Path::new(given))?.as_bytes());
+    certificate.map(|certificate| Fingerprint::from_certificate(&certificate)).map_err(|error| {
+        CommandError::usage(format!(
+            "--authority {given}: {error}; expected the ca.pem that `starling ca init` wrote"
+        ))
+    })
+}
+
+/// Connects without a certificate. The coordinator soon closes such a connection, so each call gets its own.
+fn anonymous_client(url: &str, authority: Fingerprint) -> Result<AccessClient<LeaderChannel>, CommandError> {
+    let dial = Arc::new(ProxyDialer::from_environment());
+    let route = CoordinatorRoute::for_enrolment(url, dial, authority).map_err(CommandError::usage)?;
+    Ok(AccessClient::new(route.leader_channel(route.endpoint().map_err(CommandError::usage)?)))
+}
+
+#[allow(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
+fn provider_failure(error: OidcError) -> CommandError {
+    CommandError::new(
+        if error.is_unavailable() { FailureCode::Unavailable } else { FailureCode::Denied },
+        error,
+    )
+}
+
+/// Runs the device flow, and returns the ID token.
+async fn obtain_token(offered: SignInSettings, ca_file: Option<PathBuf>) -> Result<String, CommandError> {
+    let mut settings = ProviderSettings::new(offered.issuer, offered.client_id);
+    (settings.scopes, settings.ca_file) = (offered.scopes, ca_file);
+    let provider = Provider::new(&settings).map_err(CommandError::usage)?;
+    let started = provider.start_device_sign_in().await.map_err(provider_failure)?;
+    let url = started.complete_url().unwrap_or(started.url());
+    output::note(format!("open {url} and confirm the code {}", started.user_code()));
+    provider.finish_device_sign_in(&started).await.map_err(provider_failure)
+}
+
+async fn sign_in(
+    LoginArgs { authority, provider_ca, to, remote, .. }: &LoginArgs,
+) -> Result<(), CommandError> {
+    let url = &remote.target.coordinator;
+    if !cfg!(feature = "connectors") {
+        return Err(CommandError::usage(
+            "sign-in needs a binary built with `--features connectors`; or ask an operator for a member's join token",
+        ));
+    }
+    if !addresses::split(url).all(|url| url.starts_with("https://")) {
+        return Err(CommandError::usage(format!(
+            "--coordinator {url}: expected https://, because sign-in needs TLS"
+        )));
+    }
+    let file = to.clone().or_else(|| certificate_file(url));
+    let file =
+        file.ok_or_else(|| CommandError::usage("neither HOME nor XDG_CONFIG_HOME is set; give --to FILE"))?;
+    let earlier =
+        IdentityBundle::load(&file).ok().flatten().filter(|bundle| is_from_sign_in(bundle.identity()));
+    if to.is_some() && earlier.is_none() {
+        output::refuse_existing_secret(&file)?;
+    }
+    let authority = trusted_authority(authority.as_deref(), earlier.as_ref())?;
+    let failure = |status| project_failure(url, &status);
+    let asking = request_with_deadline(ReadSignInSettingsRequest {});
+    let offered =
+        anonymous_client(url, authority)?.read_sign_in_settings(asking).await.map_err(|status| {
+            // An older coordinator demands a certificate for every call that it does not know.
+            let is_older = status.code() == tonic::Code::Unauthenticated;
+            failure(if is_older { tonic::Status::unimplemented("") } else { status })
+        })?;
+    let cannot_write = |error| CommandError::new(FailureCode::Create, error);
+    let key = SigningRequest::open(&file).map_err(cannot_write)?;
+    let request = key.der().map_err(CommandError::internal)?;
+    let id_token = obtain_token(offered.into_inner(), provider_ca.clone()).await?;
+    let request = request_with_deadline(SignInRequest { id_token, request });
+    let reply = anonymous_client(url, authority)?.sign_in(request).await.map_err(failure)?.into_inner();
+    let issued = reply.certificate.unwrap_or_default();
+    let bundle = key.complete(issued.certificate, issued.authority, authority).map_err(cannot_write)?;
+    if to.is_none() && remote.target.identity.is_some() {
+        output::note("note: --identity and STARLING_IDENTITY take precedence over this sign-in");
+    }
+    if remote.json {
+        let mut fields = identity_file_json(bundle.identity(), &file);
+        (fields["display_name"], fields["projects"]) = (json!(reply.name), json!(reply.roles));
+        return output::line(fields);
+    }
+    let roles: Vec<String> =
+        reply.roles.iter().map(|(project, role)| format!("{role} in {project}")).collect();
+    let until = table::instant(bundle.identity().not_after);
+    output::line(format!("signed in as {} until {until}: {}", reply.name, roles.join(", ")))
+}

@@ -1,0 +1,79 @@
+//! Renews operator and observer certificates automatically when they are used.
+
+use crate::{
+    table,
+    terminal::{exit::CommandError, output},
+};
+use identity::{Identity, IdentityBundle};
+use std::{
+    path::PathBuf,
+    time::{SystemTime, UNIX_EPOCH},
+};
+use worker::access::{CoordinatorRoute, renew};
+
+/// Renewal starts at most this many seconds before expiry, because the new certificate may have a shorter
+/// lifetime.
+const LATEST_S: u64 = 10 * 24 * 3600;
+
+/// A client's key and certificate, with the file that stores them.
+#[derive(Debug)]
+pub(crate) struct ClientIdentity {
+    pub(crate) file: PathBuf,
+    pub(crate) bundle: IdentityBundle,
+}
+
+impl ClientIdentity {
+    /// Renews the certificate if it expires soon. If renewal fails, prints a warning with the expiry time.
+    pub(crate) async fn renew_if_due(&self, route: &CoordinatorRoute) {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let holder = self.bundle.identity();
+        if !is_due(holder, now) || crate::access::login::is_from_sign_in(holder) {
+            return;
+        }
+        if let Err(status) = renew(route, &self.bundle, &self.file).await {
+            output::note(format!(
+                "the certificate in {} expires at {} and could not be renewed: {}",
+                self.file.display(),
+                table::instant(holder.not_after),
+                status.message()
+            ));
+        }
+    }
+
+    /// Renews the certificate.
+    pub(crate) async fn renew(
+        &self,
+        route: &CoordinatorRoute,
+        coordinator: &str,
+    ) -> Result<IdentityBundle, CommandError> {
+        renew(route, &self.bundle, &self.file)
+            .await
+            .map_err(|status| crate::client::failure(coordinator, &status))
+    }
+}
+
+fn is_due(holder: &Identity, now: u64) -> bool {
+    let lifetime = holder.not_after.saturating_sub(holder.issued);
+    holder.not_after.saturating_sub(now) < (lifetime / 3).min(LATEST_S)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use identity::{Role, SerialNumberHex};
+
+    #[test]
+    fn renewal_is_due_near_the_end_of_short_and_long_validity_periods() {
+        const DAY: u64 = 24 * 3600;
+        let of = |days: u64| Identity {
+            role: Role::Operator,
+            name: "anna".into(),
+            serial: SerialNumberHex(String::new()),
+            issued: 0,
+            not_after: days * DAY,
+        };
+        for (lifetime, day, due) in [(30, 19, false), (30, 21, true), (365, 300, false), (365, 356, true)] {
+            assert_eq!(is_due(&of(lifetime), day * DAY), due, "{lifetime} days, day {day}");
+        }
+    }
+}

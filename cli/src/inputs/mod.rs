@@ -1,0 +1,9 @@
+//! Reads what commands are given: run files, data and model files.
+
+pub(crate) mod missing_data;
+pub(crate) mod model_cohort;
+pub(crate) mod model_host;
+pub(crate) mod read_options;
+pub(crate) mod run_file;
+pub(crate) mod scoring;
+pub(crate) mod weights;

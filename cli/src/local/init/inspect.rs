@@ -1,0 +1,136 @@
+//! Reads a data set as a run would, to find out what the files for it must say.
+
+use super::SharedArgs;
+use crate::terminal::exit::{CommandError, FailureCode};
+use data::{DataError, DataInfo, DataSource, TrainTestSplit};
+use proto::spec::{
+    DataSpec,
+    schema::{ImageSize, Schema},
+};
+use spec::aliases::CONFIGURATION;
+
+/// The side in pixels to which large or unequal images are scaled. The first dense layer grows with its square.
+const IMAGE_SIDE: u16 = 64;
+
+/// What reading a data set has shown.
+pub(super) struct Inspection {
+    /// The name by which runs refer to the data set.
+    pub(super) name: String,
+    /// The source, with an absolute path.
+    pub(super) source: DataSource,
+    pub(super) info: DataInfo,
+    /// The column that is predicted, for a table.
+    pub(super) target: Option<String>,
+    /// The columns of a table that seem to identify records.
+    pub(super) identifiers: Vec<String>,
+    /// The side in pixels to which images must be scaled.
+    pub(super) size: Option<u16>,
+    /// The number of training examples.
+    pub(super) examples: usize,
+    /// Whether a table's rows belong to several named clients.
+    pub(super) has_clients: bool,
+    pub(super) summary: String,
+    pub(super) notes: Vec<String>,
+}
+
+impl Inspection {
+    /// Loads the data. `size` is the side of images, if the user chose one.
+    pub(super) fn new(args: &SharedArgs, size: Option<u16>) -> Result<Self, CommandError> {
+        let (name, source) = detect(args)?;
+        let is_scalable = matches!(source, DataSource::Folder { .. } | DataSource::Parquet(_));
+        if size.is_some() && !is_scalable {
+            return Err(CommandError::usage(
+                "--size is only for images in folders or Parquet files; leave it out",
+            ));
+        }
+        let load = |size: Option<u16>| {
+            let run = DataSpec { size: size.map(ImageSize::Square), ..DataSpec::default() };
+            source.load_both(&run).map(|split| (split, size))
+        };
+        let loaded = if is_scalable && size.is_none() {
+            let is_small = matches!(source.info(0), Ok(DataInfo::Images { height, width, .. })
+                if height.max(width) <= usize::from(IMAGE_SIDE));
+            // Images of different sizes load only with a common size. Any other problem fails both attempts.
+            is_small.then(|| load(None).ok()).flatten().map_or_else(|| load(Some(IMAGE_SIDE)), Ok)
+        } else {
+            load(size)
+        };
+        let (TrainTestSplit { train, notes, .. }, size) = loaded.map_err(|error| unreadable(&error))?;
+        let table = if let DataSource::Table(table) = &source { Some(table) } else { None };
+        let identifiers = table.map(data::TableSource::identifier_columns).transpose();
+        Ok(Self {
+            name: args.dataset.as_ref().map_or_else(|| dataset_name(&name), ToString::to_string),
+            info: train.info().clone(),
+            target: table.and(train.schema()).map(Schema::predicts).map(str::to_owned),
+            identifiers: identifiers.map_err(|error| unreadable(&error))?.unwrap_or_default(),
+            size,
+            examples: train.len(),
+            has_clients: table.is_some() && train.keys().is_some_and(|keys| keys.names.len() > 1),
+            summary: train.summary().map_or_else(|| format!("{} examples", train.len()), str::to_owned),
+            notes,
+            source,
+        })
+    }
+
+    pub(super) fn task(&self) -> &'static str {
+        match self.info {
+            DataInfo::Images { .. } | DataInfo::Features { .. } => "classification",
+            DataInfo::Quantity { .. } => "regression",
+            DataInfo::Text { .. } => "next-character prediction",
+        }
+    }
+}
+
+/// Detects the format and applies the reading options. An option that the format ignores is an error.
+fn detect(args: &SharedArgs) -> Result<(String, DataSource), CommandError> {
+    let given = args.data.display();
+    // A worker may start in another folder. Links are kept, because a site may point one at each new export.
+    let path = std::fs::metadata(&args.data)
+        .and_then(|_| std::path::absolute(&args.data))
+        .map_err(|error| CommandError::new(FailureCode::NotFound, format!("{given}: {error}")))?;
+    let (name, source) = data::detect(&path).map_err(|error| unreadable(&error))?;
+    let mut keys = args.reading.keys()?;
+    if let DataSource::Table(_) = source {
+        if args.target.is_some() && keys.label.is_some() {
+            return Err(CommandError::usage(
+                "--target and `--read label` both name the target; give only one",
+            ));
+        }
+        keys.label = keys.label.or_else(|| args.target.clone());
+        return Ok((name, source.with_keys(&keys)));
+    }
+    let is_used = |key: &str| match source {
+        DataSource::Text { .. } => key == "encoding",
+        DataSource::Folder { .. } => key == "key" && matches!(keys.key.as_deref(), Some("none" | "client")),
+        _ => false,
+    };
+    let options = args.reading.table()?;
+    let unused = options.keys().find(|key| !is_used(key));
+    let unused = unused.map(|key| format!("--read {}", CONFIGURATION.standard_name(key)));
+    match args.target.as_ref().map(|_| "--target".to_owned()).or(unused) {
+        Some(flag) => Err(CommandError::usage(format!("{flag}: {given} is not a table; leave this out"))),
+        None => Ok((name, source.with_keys(&keys))),
+    }
+}
+
+/// Describes a failure to read. The readers name configuration keys, so this adds how to set them here.
+fn unreadable(error: &DataError) -> CommandError {
+    let advice = match error {
+        DataError::Table { refusal, .. } => match refusal.key {
+            "label" => "\nName the column to predict with --target COLUMN.",
+            "predicts" => "\nAdd `--read predicts=classes` or `--read predicts=number`.",
+            "use" => "\nIf the inputs are free text, use a pretrained model; see `starling preview --help`.",
+            _ if refusal.text.contains('`') => "\nSet a reading option with --read KEY=VALUE.",
+            _ => "",
+        },
+        _ => "",
+    };
+    CommandError::new(FailureCode::Data, format!("{error}{advice}"))
+}
+
+/// Reduces a file's name to one that a run and a data set may have.
+fn dataset_name(file: &str) -> String {
+    let words = file.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| !word.is_empty());
+    let name: String = words.collect::<Vec<_>>().join("-").chars().take(32).collect();
+    if name.is_empty() { "data".to_owned() } else { name }
+}

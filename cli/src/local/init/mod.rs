@@ -1,0 +1,151 @@
+//! `starling init`: writes a short run file or site configuration for a data file.
+
+mod inspect;
+mod run;
+mod site;
+
+use crate::{
+    inputs::read_options::ReadOptionArgs,
+    terminal::{exit::CommandError, output},
+};
+use inspect::Inspection;
+use proto::names::RunId;
+use serde_json::json;
+use std::path::{Path, PathBuf};
+
+/// Writes a run file or a site configuration for a data file.
+#[derive(Debug, clap::Args)]
+pub(crate) struct InitArgs {
+    #[command(subcommand)]
+    what: InitCommand,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum InitCommand {
+    Run(run::InitRunArgs),
+    Site(site::InitSiteArgs),
+}
+
+/// The arguments of both subcommands.
+#[derive(Debug, clap::Args)]
+struct SharedArgs {
+    /// Table, image folder, text file or any other data set that `starling data` reads
+    data: PathBuf,
+    /// Column of a table to predict [default: one with a name such as `label`, or else the last one]
+    #[arg(long, value_name = "COLUMN")]
+    target: Option<String>,
+    /// Name of the data set, which must be the same in the run file and at every site [default: the name of the file]
+    #[arg(long, value_name = "NAME")]
+    dataset: Option<RunId>,
+    #[command(flatten)]
+    reading: ReadOptionArgs,
+    /// Overwrites the output file if it exists
+    #[arg(long)]
+    force: bool,
+    /// Prints JSON instead of text
+    #[arg(long)]
+    json: bool,
+}
+
+/// A file to write, and what to tell the user about it.
+struct Draft {
+    text: String,
+    notes: Vec<String>,
+    /// The next steps, each as a description and a command.
+    next: Vec<(&'static str, String)>,
+}
+
+/// Runs `starling init`.
+pub(crate) fn main(args: &InitArgs) -> Result<(), CommandError> {
+    match &args.what {
+        InitCommand::Run(args) => run::main(args),
+        InitCommand::Site(args) => site::main(args),
+    }
+}
+
+impl SharedArgs {
+    /// Fails before the data are read if `out` may not be written.
+    fn check_output(&self, out: &Path) -> Result<(), CommandError> {
+        if out.canonicalize().is_ok_and(|out| self.data.canonicalize().is_ok_and(|data| data == out)) {
+            return Err(CommandError::usage(format!(
+                "--out {} is the data file; choose another name",
+                out.display()
+            )));
+        }
+        output::refuse_existing(out, self.force)
+    }
+
+    /// Writes the file, and prints what was found and what to do next.
+    fn finish(&self, out: &Path, data: &Inspection, draft: &Draft) -> Result<(), CommandError> {
+        output::write_file(out, self.force, &[draft.text.as_bytes()])?;
+        let notes = [data.notes.as_slice(), &draft.notes].concat();
+        if self.json {
+            return output::line(json!({
+                "file": out.to_string_lossy(), "dataset": data.name, "task": data.task(), "target": data.target,
+                "identifiers": data.identifiers, "summary": data.summary, "notes": notes,
+                "next": draft.next.iter().map(|(_, command)| command).collect::<Vec<_>>(),
+            }));
+        }
+        let mut lines = vec![format!("{}: {}", data.name, data::format_summary(&data.summary, &data.notes))];
+        lines.extend(draft.notes.iter().map(|note| spec::escape_control_characters(note)));
+        lines.push(format!("wrote {} ({})", out.display(), data.task()));
+        lines.extend(draft.next.iter().map(|(purpose, command)| format!("\n{purpose}:\n  {command}")));
+        output::line(lines.join("\n"))
+    }
+}
+
+/// Quotes an argument for a printed command. Double quotes are preferred, because every shell accepts them.
+fn quote(argument: &str) -> String {
+    let is_plain = |c: char| c.is_alphanumeric() || "-_./=:".contains(c);
+    if !argument.is_empty() && argument.chars().all(is_plain) {
+        argument.to_owned()
+    } else if argument.contains(['"', '$', '`', '!']) || argument.contains(r"\\") || argument.ends_with('\\')
+    {
+        format!("'{}'", argument.replace('\'', r"'\''"))
+    } else {
+        format!("\"{argument}\"")
+    }
+}
+
+/// Formats a flag with its value. A value that starts with `-` must be attached.
+fn flag(name: &str, value: &str) -> String {
+    format!(" --{name}{}{}", if value.starts_with('-') { '=' } else { ' ' }, quote(value))
+}
+
+/// Formats a path as a positional argument.
+fn path_argument(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    quote(&if text.starts_with('-') { format!("./{text}") } else { text.into_owned() })
+}
+
+/// Formats one line of TOML. `key` must need no quotes.
+fn entry(key: &str, value: impl Into<toml::Value>) -> String {
+    format!("{key} = {}\n", value.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_are_quoted_only_as_needed() {
+        for (argument, expected) in [
+            ("data/größe.csv", "data/größe.csv"),
+            (r"C:\My data\a.csv", r#""C:\My data\a.csv""#),
+            (r"\\server\a.csv", r"'\\server\a.csv'"),
+            ("it's", "\"it's\""),
+            ("it's $5", r"'it'\''s $5'"),
+        ] {
+            assert_eq!(quote(argument), expected);
+        }
+        assert_eq!(flag("target", "-x"), " --target=-x");
+    }
+
+    #[test]
+    fn any_text_survives_as_toml() {
+        for text in [r"C:\new\table.csv", r"C:\O'Neil\u0041", "a \"b\"\n[policy]", "'''\u{1b}"] {
+            let table: toml::Table = entry("path", text).parse().unwrap();
+            assert_eq!(table, toml::Table::from_iter([("path".to_owned(), text.into())]));
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Simulates a run file with `[analysis]`, prints its result and writes it to the output folder.
+
+use super::SimulateArgs;
+use crate::{
+    inputs::run_file::locate,
+    run::analysis_report::ReportFile,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
+};
+use analyses::Report;
+use data::DataSource;
+use experiments::sweep::{DataArg, Sweep, Trial, trial_folder};
+use serde_json::json;
+use simulation::analysis::{
+    AnalysisFailure, AnalysisOptions, SimulatedAnalysis, SimulatedPolicy, simulate_with_policy,
+};
+use std::{fs, io::ErrorKind, path::Path, time::Instant};
+
+const FILES: [(&str, ReportFile<'_>); 4] = [
+    ("report.json", ReportFile::Json),
+    ("report.csv", ReportFile::Csv(None)),
+    ("report.svg", ReportFile::Svg),
+    ("model.json", ReportFile::Model),
+];
+
+/// Runs the trials of a sweep one after another. An analysis is short, so it keeps no checkpoints.
+pub(super) fn main(args: &SimulateArgs, sweep: &Sweep) -> Result<(), CommandError> {
+    let training_flags = [
+        ("--list", args.list),
+        ("--unlearn", args.forget.client.is_some()),
+        ("--model", args.model.is_some()),
+        ("--time-limit", args.time_limit.is_some()),
+    ];
+    if let Some((flag, _)) = training_flags.iter().find(|(_, is_given)| *is_given) {
+        return Err(CommandError::usage(format!("{flag} does not apply to an analysis; leave it out")));
+    }
+    let pool = rayon::ThreadPoolBuilder::new()
+        .num_threads(args.threads())
+        .build()
+        .map_err(CommandError::internal)?;
+    let order = sweep.order();
+    for position in sweep.select(&args.only)? {
+        let index = order[position];
+        let folder = trial_folder(&args.out, &sweep.points, index);
+        pool.install(|| run_trial(args, &sweep.points[index], &folder))?;
+    }
+    Ok(())
+}
+
+fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<(), CommandError> {
+    let Trial { spec, clients, .. } = trial;
+    if let Some(warning) = spec.measured_schema_warning() {
+        output::note(format!("warning: {warning}"));
+    }
+    let source = source(args, &spec.data.name)?;
+    let options = AnalysisOptions { sites: *clients, reproducible_noise: args.reproducible_noise };
+    let started = Instant::now();
+    let SimulatedAnalysis { report, rounds, epsilon } =
+        simulate_with_policy(spec, &source, options, policy(args)?).map_err(|failure| match failure {
+            AnalysisFailure::Spec(_) => locate(&args.file, CommandError::usage(failure)),
+            AnalysisFailure::Data(_) => CommandError::new(FailureCode::Data, failure),
+            AnalysisFailure::Failed(_) => CommandError::new(FailureCode::Failed, failure),
+        })?;
+    let seconds = started.elapsed().as_secs_f64();
+    trial.cohort_warnings(report.sites.len()).for_each(output::note);
+    let written = write_files(&report, folder)?;
+    if args.json {
+        return output::line(json!({
+            "name": spec.name,
+            "point": trial.name,
+            "rounds": rounds,
+            "seconds": seconds,
+            "epsilon": epsilon,
+            "report": report.exported(),
+            "folder": folder,
+        }));
+    }
+    output::line(format!(
+        "{}\n\n{} in {seconds:.1} s; {}: {}",
+        report.to_text().trim_end(),
+        crate::table::pluralise(rounds as usize, "round"),
+        folder.display(),
+        written.join(", ")
+    ))
+}
+
+fn policy(args: &SimulateArgs) -> Result<SimulatedPolicy, CommandError> {
+    let keys = args.policy.iter().map(|setting| {
+        let (key, value) = setting.split_once('=').unwrap_or((setting, ""));
+        (key, serde_json::from_str(value).unwrap_or_else(|_| json!(value)))
+    });
+    serde_json::from_value(keys.collect()).map_err(|error| {
+        CommandError::usage(format!("--policy: {}", proto::nearest::explain(&error.to_string())))
+    })
+}
+
+/// Finds the tables that `--data` gives for the data set `name`.
+fn source(args: &SimulateArgs, name: &str) -> Result<DataSource, CommandError> {
+    let find = |name: Option<&str>| args.data.iter().find(|data| data.name() == name).map(DataArg::path);
+    let path = find(Some(name)).or_else(|| find(None)).ok_or_else(|| {
+        CommandError::usage(format!(
+            "the analysis needs the data set `{name}`: give --data with a table, or a folder with one table per site"
+        ))
+    })?;
+    let (_, source) = data::detect(path).map_err(|error| CommandError::new(FailureCode::NotFound, error))?;
+    Ok(source.with_keys(&args.reading.keys()?))
+}
+
+/// Writes the files that the report has, and removes the others, which an earlier analysis may have left. Each named
+/// analysis gets a folder.
+fn write_files(report: &Report, folder: &Path) -> Result<Vec<String>, CommandError> {
+    let cannot =
+        |error| CommandError::new(FailureCode::Create, format!("cannot write {}: {error}", folder.display()));
+    fs::create_dir_all(folder).map_err(cannot)?;
+    let mut written = Vec::new();
+    let named = analyses::report::standalone_parts(report);
+    for (name, part) in FILES {
+        let file = folder.join(name);
+        if (named.is_empty() || part == ReportFile::Json)
+            && let Ok(text) = part.render(report)
+        {
+            output::write_file(&file, true, &[text.as_bytes()])?;
+            written.push(name.to_owned());
+        } else if let Some(error) =
+            fs::remove_file(&file).err().filter(|error| error.kind() != ErrorKind::NotFound)
+        {
+            return Err(cannot(error));
+        }
+    }
+    for (name, part) in &named {
+        write_files(part, &folder.join(name))?;
+        written.push(format!("{name}/"));
+    }
+    Ok(written)
+}

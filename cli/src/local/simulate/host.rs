@@ -1,0 +1,64 @@
+//! Connects a sweep to this process: its signals, its terminal and the providers named on the command line.
+
+use super::SimulateArgs;
+use crate::{
+    runtime::{lifecycle, parent},
+    terminal::progress::ProgressDisplay,
+};
+use experiments::{
+    ExperimentError,
+    sweep::{BlackBoxModel, SweepHost, TrialProgress},
+};
+use platform::channel::Socket;
+use proto::{event::RunEvent, spec::RunSpec};
+use tokio_util::sync::CancellationToken;
+
+impl SweepHost for SimulateArgs {
+    fn on_signal(&self, handler: Box<dyn FnOnce(&'static str) + Send>) -> Result<(), ExperimentError> {
+        Ok(lifecycle::on_signal(handler)?)
+    }
+
+    fn parent_socket(&self) -> Result<Option<Socket>, ExperimentError> {
+        Ok(parent::find(None, &CancellationToken::new())?.map(|parent| parent.line))
+    }
+
+    fn requested_threads(&self) -> usize {
+        self.threads
+    }
+
+    fn has_query_budget(&self) -> bool {
+        self.asked.has_budget()
+    }
+
+    fn respondent(
+        &self,
+        run: &RunSpec,
+        clients: usize,
+        is_new: bool,
+    ) -> Result<Option<BlackBoxModel>, ExperimentError> {
+        Ok(self.asked.for_simulation(run, clients, is_new)?)
+    }
+}
+
+/// Creates the progress bar of one trial.
+pub(super) fn progress_bar(rounds: u64, quiet: bool) -> Box<dyn TrialProgress> {
+    Box::new(ProgressDisplay::new(rounds, 0, !quiet))
+}
+
+impl TrialProgress for ProgressDisplay {
+    fn resume(&self, committed: u64, quiet: bool) {
+        ProgressDisplay::resume(self, committed, quiet);
+    }
+
+    fn event(&mut self, event: &RunEvent) {
+        ProgressDisplay::event(self, event);
+    }
+
+    fn note(&self, text: &str) {
+        ProgressDisplay::note(self, text);
+    }
+
+    fn finish(&self) {
+        ProgressDisplay::finish(self);
+    }
+}

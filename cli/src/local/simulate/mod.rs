@@ -1,0 +1,280 @@
+//! `starling simulate`: runs one simulation or a sweep with up to a hundred thousand virtual clients in this
+//! process. It uses the same state machines and engine as the daemons.
+
+mod analysis;
+mod forget;
+mod host;
+mod list;
+mod peers;
+mod report;
+
+use crate::{
+    inputs::read_options::ReadOptionArgs,
+    models::provider::ProviderSourceArgs,
+    privacy::warn_if_run_delta_too_large,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
+};
+use engine::cuda::{DeviceSelection, Placement, Precision};
+use experiments::{
+    compare,
+    custom_algorithm::CustomAlgorithmLoader,
+    sweep::{self, DataArg, Seeds, Sweep, SweepAxis, SweepOptions, Trial},
+};
+use proto::spec::plan::{RunPlan, Target};
+use report::report;
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+
+/// Simulates federated training in one process, or sweeps over settings and seeds.
+///
+/// FILE is a run file (see deploy/samples/run.toml) with two optional extra sections. [simulation] sets
+/// `clients` and `seeds`. [sweep] gives a list of values for each key path to vary, and `settings`, a list of
+/// labelled tables that override the file. Each combination of settings and seed is one trial. Every setting
+/// runs with its first seed before any runs with the next.
+///
+/// Results are bit-identical on any number of threads. They also match a real federation with the same seed,
+/// cohort and partition whose workers are named worker-1, worker-2 and so on, except for the secret noise of
+/// private runs.
+///
+/// Repeating a command resumes interrupted trials and skips finished ones. Any number of processes, even on
+/// different machines, can run the same command on one output folder, and each takes the next free trial.
+/// Failed trials are listed at the end and retried once by the next command.
+///
+/// With `mode = "decentralised"`, the clients are the peers of `[topology]`, and their models match those of
+/// real synchronous peers. Accuracy is then the mean over the peers' models.
+///
+/// With `[analysis]`, each table in --data is a site, unless --clients splits the rows at random. The result is
+/// printed, and written to --out as report.json, report.csv, report.svg and model.json.
+///
+/// JSON fields (one object per trial): the same as the trial's summary.json. `seconds` excludes the `resumed`
+/// rounds. For a trial that finished earlier, `resumed` is "finished" and `resumed_rounds` holds that number.
+/// With --list: number, point (the trial's name), state (waiting, running, interrupted, failed or finished),
+/// round, rounds, folder. With --unlearn: client, method, rows (model, held_out, others, client, membership,
+/// sd), forgotten, warnings, seeds (seed, rows, stopped with step, reason and detail, forgotten, model_file).
+/// For an analysis: name, point, rounds, seconds, epsilon, report, folder.
+#[derive(Debug, clap::Args)]
+pub(crate) struct SimulateArgs {
+    /// Run file (TOML)
+    file: PathBuf,
+    /// Sets a key path, e.g. local.lr=0.1; several values, e.g. algorithm.kind=fedavg,scaffold, make a sweep
+    #[arg(long = "set", value_name = "KEY=VALUE,…")]
+    sets: Vec<SweepAxis>,
+    /// Seeds: 0..3 (0, 1 and 2) or 0,4,7; several make a sweep
+    #[arg(long, value_name = "SEEDS")]
+    seeds: Option<Seeds>,
+    /// Number of virtual clients [default: `simulation.clients`, or the number of natural clients in the
+    /// data]
+    #[arg(long, alias = "workers", value_name = "N")]
+    clients: Option<usize>,
+    /// Data file or folder, or NAME=PATH for each data set of a sweep; not needed for synthetic digits
+    #[arg(long, value_name = "PATH")]
+    data: Vec<DataArg>,
+    #[command(flatten)]
+    reading: ReadOptionArgs,
+    /// Sets a size limit at every site of an analysis: counts=pooled or rows_per_parameter=N; can be repeated
+    #[arg(long, value_name = "KEY=VALUE")]
+    policy: Vec<String>,
+    /// Command that trains a custom model, e.g. "python client.py"
+    #[arg(long, value_name = "COMMAND")]
+    model: Option<String>,
+    /// Number of --model processes, on which clients train concurrently
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
+    processes: u16,
+    /// Number of synthetic digits to train on
+    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(10..=10_000_000))]
+    examples: u32,
+    /// Number of clients to train concurrently, and of evaluation threads; 0 uses one per core
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    threads: usize,
+    /// Training device: auto (a GPU if available, otherwise the CPU), cpu, cuda or cuda:N
+    #[arg(long, value_name = "DEVICE", default_value_t = DeviceSelection::Auto)]
+    device: DeviceSelection,
+    /// Precision of matrix products on a GPU: f32, tf32 or bf16
+    #[arg(long, value_name = "PRECISION", default_value_t = Precision::F32)]
+    precision: Precision,
+    /// Number of trials to run concurrently, sharing the threads equally; does not affect results
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    parallel: u16,
+    /// Stops between two rounds after this many seconds, with exit code 75; repeat the command to resume
+    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+    time_limit: Option<Duration>,
+    /// Output folder; a sweep creates one subfolder per trial
+    #[arg(long, value_name = "DIR", default_value = "starling-simulation")]
+    out: PathBuf,
+    /// Minimum interval between checkpoints in seconds; 0 saves every round
+    #[arg(long, value_name = "SECONDS", default_value_t = 5)]
+    checkpoint: u64,
+    /// Memory limit for client state in MB; the rest is kept on disk
+    #[arg(long, value_name = "MB", default_value_t = 1024)]
+    state_memory: u64,
+    /// Derives the noise of private runs from the seed; for tests only, because it provides no privacy
+    #[arg(long)]
+    reproducible_noise: bool,
+    /// Runs only this trial, by its number or name in --list; can be repeated
+    #[arg(long, value_name = "POINT")]
+    only: Vec<String>,
+    /// Lists the trials and their state without running any
+    #[arg(long, conflicts_with = "client")]
+    list: bool,
+    #[command(flatten)]
+    asked: ProviderSourceArgs,
+    #[command(flatten)]
+    forget: forget::UnlearningArgs,
+    /// Prints JSON instead of text
+    #[arg(long)]
+    json: bool,
+}
+
+impl SimulateArgs {
+    fn threads(&self) -> usize {
+        let cores = || std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        if self.threads == 0 { cores() } else { self.threads }
+    }
+
+    fn options(&self, placement: Placement) -> Result<SweepOptions, CommandError> {
+        Ok(SweepOptions {
+            data: self.data.clone(),
+            table_keys: self.reading.keys()?,
+            examples: self.examples,
+            model: self.model.clone(),
+            processes: self.processes,
+            threads: self.threads(),
+            placement,
+            parallel: self.parallel,
+            time_limit: self.time_limit,
+            out: self.out.clone(),
+            checkpoint: self.checkpoint,
+            state_memory: self.state_memory,
+            reproducible_noise: self.reproducible_noise,
+            only: self.only.clone(),
+            quiet: self.json,
+            notify: output::note,
+            progress: host::progress_bar,
+        })
+    }
+}
+
+/// Parses a number of seconds, which may be fractional.
+fn seconds(text: &str) -> Result<Duration, &'static str> {
+    let number = text.parse::<f64>().ok().filter(|number| *number >= 0.0);
+    let number = number.ok_or("expected a number of seconds, such as 3600 or 0.5")?;
+    Ok(Duration::try_from_secs_f64(number).unwrap_or(Duration::MAX))
+}
+
+/// Prints each warning and note of the trials' plans once.
+fn report_plans(sweep: &Sweep) -> Result<(), CommandError> {
+    let mut counts = BTreeMap::<String, usize>::new();
+    for trial in &sweep.points {
+        let plan =
+            RunPlan::from_validated(trial.spec.clone(), Target::Simulator).map_err(CommandError::usage)?;
+        let unused = plan.warnings().into_iter().map(|unused| format!("warning: {unused}"));
+        let direction = plan
+            .spec()
+            .evaluation
+            .best
+            .iter()
+            .filter_map(algorithms::evaluation::BestMetric::direction_warning);
+        let unused = unused.chain(direction.map(|text| format!("warning: {text}")));
+        let unused = unused.chain(trial.defaults.note());
+        for message in unused.chain(plan.weighting_note().map(|note| format!("note: {note}"))) {
+            *counts.entry(message).or_default() += 1;
+        }
+    }
+    let trials = sweep.points.len();
+    for (message, count) in counts {
+        let scope = if count < trials { format!(" (in {count} of {trials} trials)") } else { String::new() };
+        output::note(format!("{message}{scope}"));
+    }
+    Ok(())
+}
+
+/// Runs `starling simulate`.
+pub(crate) fn main(args: &SimulateArgs) -> Result<(), CommandError> {
+    let text = crate::inputs::run_file::inline_analysis_model(
+        &args.file,
+        crate::inputs::run_file::read_without_members(&args.file)?,
+    )?;
+    let mut rules = CustomAlgorithmLoader::for_run_file(&args.file);
+    let mut sweep = Sweep::read(&text, &args.sets, args.seeds.as_ref(), args.clients, &mut rules)
+        .map_err(|problem| CommandError::usage(format!("{}: {problem}", args.file.display())))?;
+    report_plans(&sweep)?;
+    if sweep.points.iter().any(|point| point.spec.pipeline().is_analysis()) {
+        return analysis::main(args, &sweep);
+    }
+    if !args.policy.is_empty() {
+        return Err(CommandError::usage("--policy applies only to an analysis; leave it out"));
+    }
+    sweep.resolve_partition_files(&args.file);
+    if args.list {
+        return list::main(args, &sweep);
+    }
+    let placement = Placement::open(args.device, args.precision).map_err(|reason| {
+        CommandError::new(FailureCode::NotFound, format!("--device {}: {reason}", args.device))
+    })?;
+    if let Some(device) = placement.label().filter(|_| !args.json) {
+        output::note(format!("clients train on {device}"));
+    }
+    if let Some(Trial { spec, clients, .. }) = sweep.points.first() {
+        warn_if_run_delta_too_large(spec, clients.map(|clients| clients as u64));
+        if let Some(warning) = spec.measured_schema_warning() {
+            output::note(format!("warning: {warning}"));
+        }
+    }
+    crate::runtime::log::print_update_warnings()?;
+    let options = args.options(placement)?;
+    if let Some(client) = &args.forget.client {
+        return forget::main(client, args, &sweep, &options);
+    }
+    let many = sweep.points.len() > 1;
+    let outcome = sweep::run(&sweep, &options, args, &mut |summary| Ok(report(summary, args.json, many)?));
+    // With overrides, the file's line may not be the one that gave the value.
+    let is_as_written = args.sets.is_empty() && !many;
+    let outcome = outcome.map_err(CommandError::from).map_err(|error| {
+        if is_as_written { crate::inputs::run_file::locate(&args.file, error) } else { error }
+    })?;
+    let done = outcome.folders.len();
+    if many && done > 0 {
+        let compared = compare::Comparison::read(&outcome.folders, output::note)?;
+        let plot = args.out.join("comparison.svg");
+        // Runs without evaluation have nothing to plot.
+        let drawn = compare::svg(&compared, compare::AccuracyCurve::HeldOut, None)
+            .map_err(CommandError::from)
+            .and_then(|picture| output::write_file(&plot, true, &[picture.as_bytes()]))
+            .map(|()| format!("\n\n{}", plot.display()));
+        if !args.json {
+            let question = compare::ComparisonOptions::default();
+            let table = compared.report(&question)?.table().plain();
+            output::line(format!("\n{table}{}", drawn.unwrap_or_default()))?;
+        }
+    }
+    if outcome.elsewhere > 0 {
+        let text = match outcome.elsewhere {
+            1 => "1 trial runs in another process: `--list` shows it".to_owned(),
+            more => format!("{more} trials run in other processes: `--list` shows them"),
+        };
+        output::note(text);
+    }
+    Ok(sweep::check_complete(&outcome)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_limit_is_any_number_of_seconds() {
+        for (text, want) in [
+            ("0", Some(Duration::ZERO)),
+            ("0.5", Some(Duration::from_millis(500))),
+            ("3600", Some(Duration::from_hours(1))),
+            ("1e30", Some(Duration::MAX)),
+            ("-1", None),
+            ("nan", None),
+            ("2h", None),
+        ] {
+            assert_eq!(seconds(text).ok(), want, "{text}");
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! `starling predict` and `starling evaluate` for the models that analyses export: boosted trees and regressions.
+
+use super::{
+    evaluate::{self, ClassifierResults, EvaluateArgs},
+    predict::{PREDICTION, likeliest},
+};
+use crate::{
+    table::pluralise,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
+};
+use analyses::{ColumnKind, Columns, Predictor, RegressionErrors};
+use data::{PredictionCell, RawTable, TableOptions};
+use serde_json::{Map, Value, json};
+use simulation::evaluation::assess_logits;
+use spec::schema;
+use std::path::Path;
+
+/// Parses a model file if it is JSON. Returns `None` for the safetensors file of a network.
+pub(crate) fn parse(path: &Path, bytes: &[u8]) -> Result<Option<Predictor>, CommandError> {
+    let parse = || Predictor::from_json(&String::from_utf8_lossy(bytes));
+    let model = Predictor::is_json(bytes).then(parse).transpose();
+    model.map_err(|error| data_error(format!("{}: {error}", path.display())))
+}
+
+fn data_error(error: impl std::fmt::Display) -> CommandError {
+    CommandError::new(FailureCode::Data, error)
+}
+
+fn schema_column(column: &analyses::Column) -> schema::Column {
+    let kind = match column.kind.clone() {
+        ColumnKind::Number { mean, std, unit } => schema::ColumnKind::Number { mean, std, unit },
+        ColumnKind::YesNo => schema::ColumnKind::YesNo {},
+        ColumnKind::Category { levels } => schema::ColumnKind::Category { values: levels },
+    };
+    schema::Column { name: column.name.clone(), kind }
+}
+
+/// Reads a table and the model's inputs in it, and warns about categories that the model does not know.
+fn read_table(
+    model: &Predictor,
+    data: &Path,
+    keys: &TableOptions,
+) -> Result<(RawTable, Columns), CommandError> {
+    let columns = model.inputs().iter().map(schema_column).collect();
+    let schema = schema::TableSchema { label: schema_column(model.outcome()), columns };
+    let table = RawTable::read(data, keys, &schema).map_err(data_error)?;
+    let read = table.inputs().map_err(data_error)?;
+    for (name, cells) in &read.unmatched {
+        output::note(format!(
+            "warning: column `{}` has a value that the model does not know in {}, which counts as missing",
+            name.escape_debug(),
+            pluralise(*cells, "row")
+        ));
+    }
+    Ok((table, Columns::from_numbers(model.inputs(), read.values).map_err(data_error)?))
+}
+
+/// Returns the output of `starling predict`.
+pub(crate) fn predict(
+    model: &Predictor,
+    data: &Path,
+    keys: &TableOptions,
+    json: bool,
+) -> Result<Vec<u8>, CommandError> {
+    let (table, inputs) = read_table(model, data, keys)?;
+    let predictions = model.predict(&inputs);
+    let rows: Vec<Option<&[f64]>> =
+        predictions.chunks_exact(model.width()).map(|row| row[0].is_finite().then_some(row)).collect();
+    let unscored = rows.iter().filter(|row| row.is_none()).count();
+    if unscored > 0 {
+        let rows = pluralise(unscored, "row");
+        output::note(format!(
+            "warning: no prediction for {rows}, because a regression needs a valid value in every input"
+        ));
+    }
+    let classes = model.outcome().levels();
+    if json {
+        let line = |(row, values): (usize, Option<&[f64]>)| {
+            let (prediction, probabilities) = match values {
+                None => (Value::Null, Value::Null),
+                Some(&[number]) => (number.into(), Value::Null),
+                Some(values) => {
+                    let by_class =
+                        classes.iter().zip(values).map(|(&class, &p)| (class.to_owned(), p.into()));
+                    (classes[likeliest(values)].into(), by_class.collect::<Map<_, _>>().into())
+                }
+            };
+            format!("{}\n", json!({ "row": row, "prediction": prediction, "probabilities": probabilities }))
+                .into_bytes()
+        };
+        return Ok(rows.into_iter().enumerate().flat_map(line).collect());
+    }
+    let names: Vec<String> = std::iter::once(PREDICTION.to_owned())
+        .chain(classes.iter().map(|class| format!("p({class})")))
+        .collect();
+    Ok(table.with_columns(&names, &|row| {
+        let Some(values) = rows[row] else { return vec![PredictionCell::Class(String::new()); names.len()] };
+        let class = classes.get(likeliest(values)).map(|&class| PredictionCell::Class(class.to_owned()));
+        class.into_iter().chain(values.iter().copied().map(PredictionCell::Number)).collect()
+    }))
+}
+
+/// Runs `starling evaluate` on every row that has an outcome and a prediction.
+pub(crate) fn evaluate(model: &Predictor, file: &[u8], args: &EvaluateArgs) -> Result<(), CommandError> {
+    if model.predicts_hazard() {
+        return Err(data_error(
+            "a Cox model predicts relative hazards, which cannot be compared with a column: use `starling predict`, \
+             or read the concordance in the run's result",
+        ));
+    }
+    let (data, keys) = args.whole_table()?;
+    let transformation = model.outcome_transformation().map_err(data_error)?;
+    let observed = transformation.as_ref().map_or(std::slice::from_ref(model.outcome()), Predictor::inputs);
+    let columns: Vec<&str> =
+        model.inputs().iter().chain(observed).map(|column| column.name.as_str()).collect();
+    let keys = crate::inputs::model_cohort::for_evaluation(file, &columns, keys)?;
+    let (table, inputs) = read_table(model, data, &keys)?;
+    let outputs = model.outputs(&inputs);
+    let outcomes = match &transformation {
+        Some(transformation) => {
+            let known =
+                |value: f64| if model.width() == 1 || matches!(value, 0.0 | 1.0) { value } else { f64::NAN };
+            transformation
+                .predict(&read_table(transformation, data, &keys)?.1)
+                .into_iter()
+                .map(known)
+                .collect()
+        }
+        None => table.labels().map_err(data_error)?,
+    };
+    let is_usable = |(outputs, outcome): &(&[f64], &f64)| outputs[0].is_finite() && outcome.is_finite();
+    let (rows, labels): (Vec<&[f64]>, Vec<f64>) =
+        outputs.chunks_exact(model.width()).zip(&outcomes).filter(is_usable).unzip();
+    let name = model.outcome().name.escape_debug();
+    if rows.is_empty() {
+        return Err(data_error(format!(
+            "{}: no row has a known value of `{name}` and a prediction; check the table's columns",
+            data.display()
+        )));
+    }
+    if rows.len() < outcomes.len() {
+        let left_out = pluralise(outcomes.len() - rows.len(), "row");
+        output::note(format!(
+            "warning: left out {left_out} in which `{name}` or an input of the model is missing or unknown"
+        ));
+    }
+    if model.width() == 1 {
+        let RegressionErrors { mae, rmse, r2 } = RegressionErrors::new(&rows.concat(), &labels);
+        let unit = model.outcome().unit().unwrap_or_default();
+        let errors = [Some(mae), Some(rmse), r2];
+        return evaluate::print_regression(args, labels.len(), Some(rmse * rmse), errors, unit);
+    }
+    let logits: Vec<f32> = rows.iter().copied().flatten().map(|&logit| logit as f32).collect();
+    let labels: Vec<u32> = labels.iter().map(|&label| label as u32).collect();
+    let top = args.top(model.width());
+    let results = ClassifierResults {
+        title: &model.outcome().name,
+        examples: labels.len(),
+        names: model.outcome().levels().into_iter().map(str::to_owned).collect(),
+        summary: assess_logits(&logits, &labels, model.width(), top),
+    };
+    evaluate::print_classification(args, &results, || {
+        Ok(evaluate::auc_by_class(model.width(), &logits, &labels))
+    })
+}

@@ -1,0 +1,9 @@
+//! Commands that evaluate, compare, serve and use models.
+
+mod analysis_model;
+pub(crate) mod compare;
+pub(crate) mod compute_metrics;
+pub(crate) mod evaluate;
+pub(crate) mod predict;
+pub(crate) mod pretrained;
+pub(crate) mod provider;

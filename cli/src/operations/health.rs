@@ -1,0 +1,211 @@
+//! `starling health`: a gRPC health probe for containers and scripts.
+
+use crate::{
+    client::CoordinatorTarget,
+    terminal::{
+        exit::{CommandError, FailureCode, error_chain},
+        output,
+    },
+};
+use identity::{Connector, Dial, PEER_HOST, ProxyDialer, TcpDialer};
+use proto::{leader, limits};
+use serde_json::json;
+use std::{error::Error, path::PathBuf, sync::Arc};
+use tonic::{
+    Request, Status, TimeoutExpired,
+    transport::{Channel, Endpoint},
+};
+use tonic_health::pb::{
+    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
+};
+
+/// The advice if more than one address of a list reports that it leads.
+pub(crate) const SEVERAL_LEADERS: &str = "if they are separate coordinators, give them the same [store], or each keeps its own runs and privacy ledgers";
+
+/// Probes the health endpoint of a coordinator, relay, worker or peer.
+///
+/// Exits with 0 if the process is serving, 1 if it is not, and 69 if it does not respond.
+///
+/// With several comma-separated addresses, prints each coordinator's role (leader or standby) and status. Exits with 0 if
+/// one is serving, and with 69 if none responds.
+///
+/// JSON fields: status. With several addresses, also: address, role, error.
+#[derive(Debug, clap::Args)]
+pub(crate) struct HealthArgs {
+    /// URL as for other commands (`https://HOST:PORT` or `http://HOST:PORT`), or the HOST:PORT that is set by
+    /// `health` in the configuration; separate several with commas
+    #[arg(default_value = "127.0.0.1:7082")]
+    address: String,
+    /// URL to probe, as an alternative to ADDRESS
+    #[arg(long, value_name = "URL", conflicts_with = "address")]
+    coordinator: Option<String>,
+    /// Identity whose authority must have issued the certificate of an `https` URL; without it, the
+    /// certificate is not verified. Required for a peer
+    #[arg(long, value_name = "FILE", env = "STARLING_IDENTITY")]
+    identity: Option<PathBuf>,
+    /// Service to check, such as `starling.v1.Fleet`
+    #[arg(long, default_value = "")]
+    service: String,
+    /// Prints JSON instead of text
+    #[arg(long)]
+    json: bool,
+}
+
+/// Checks each address and prints its status.
+pub(crate) async fn main(args: &HealthArgs) -> Result<(), CommandError> {
+    let addresses: Vec<&str> =
+        worker::addresses::split(args.coordinator.as_ref().unwrap_or(&args.address)).collect();
+    let [address] = addresses[..] else { return check_several(args, &addresses).await };
+    let status = check(connect(args, address).await?, address, &args.service).await?;
+    let name = status.as_str_name();
+    output::line(if args.json { json!({ "status": name }).to_string() } else { name.into() })?;
+    if status == ServingStatus::Serving { Ok(()) } else { Err(CommandError::new(FailureCode::Failed, "")) }
+}
+
+async fn check_several(args: &HealthArgs, addresses: &[&str]) -> Result<(), CommandError> {
+    // A mistyped address is a usage error, even if another one is serving.
+    if addresses.contains(&"") {
+        return Err(CommandError::usage(
+            "the list has an extra comma; expected https://HOST:PORT for each address",
+        ));
+    }
+    for address in addresses {
+        route(address, args.identity.as_ref())?;
+    }
+    let answers =
+        futures::future::join_all(addresses.iter().map(|address| role_and_status(args, address))).await;
+    let width = addresses.iter().map(|address| address.len()).max().unwrap_or_default();
+    for (address, answer) in addresses.iter().zip(&answers) {
+        let (role, status, error) = match answer {
+            Ok((role, status)) => (*role, status.as_str_name(), None),
+            Err(error) => (None, "UNKNOWN", Some(error.message.as_str())),
+        };
+        output::line(if args.json {
+            json!({ "address": address, "role": role, "status": status, "error": error }).to_string()
+        } else {
+            format!("{address:width$}  {:7}  {}", role.unwrap_or("-"), error.unwrap_or(status))
+        })?;
+    }
+    if answers.iter().flatten().filter(|(role, _)| *role == Some("leader")).count() > 1 {
+        output::note(format!("warning: several addresses lead; {SEVERAL_LEADERS}"));
+    }
+    if answers.iter().flatten().any(|(_, status)| *status == ServingStatus::Serving) {
+        return Ok(());
+    }
+    let code = if answers.iter().any(Result::is_ok) { FailureCode::Failed } else { FailureCode::Unavailable };
+    Err(CommandError::new(code, ""))
+}
+
+/// Returns a process's role, if it reports one, and its status.
+async fn role_and_status(
+    args: &HealthArgs,
+    address: &str,
+) -> Result<(Option<&'static str>, ServingStatus), CommandError> {
+    let asking = async {
+        let channel = connect(args, address).await?;
+        let status = check(channel.clone(), address, &args.service).await?;
+        let leads = check(channel, address, leader::SERVICE).await.ok();
+        Ok((leads.map(|leads| if leads == ServingStatus::Serving { "leader" } else { "standby" }), status))
+    };
+    let late = |_| no_answer(address, &format!("timed out after {} s", limits::HANDSHAKE.as_secs()));
+    tokio::time::timeout(limits::HANDSHAKE, asking).await.map_err(late)?
+}
+
+fn no_answer(address: &str, why: &str) -> CommandError {
+    CommandError::new(FailureCode::Unavailable, format!("{address} does not answer: {why}"))
+}
+
+async fn connect(args: &HealthArgs, address: &str) -> Result<Channel, CommandError> {
+    let (endpoint, connector) = route(address, args.identity.as_ref())?;
+    let connecting = async {
+        match endpoint.connect_with_connector(connector.clone()).await {
+            // A peer's certificate has a fixed name instead of its host's.
+            Err(error) if args.identity.is_some() && address.starts_with("https://") => {
+                endpoint.connect_with_connector(connector.with_server_name(PEER_HOST)).await.or(Err(error))
+            }
+            connected => connected,
+        }
+    };
+    tokio::time::timeout(limits::CALL, connecting)
+        .await
+        .map_err(|_| no_answer(address, &format!("no connection within {} s", limits::CALL.as_secs())))?
+        .map_err(|error| no_answer(address, &error_chain(&error)))
+}
+
+async fn check(channel: Channel, address: &str, service: &str) -> Result<ServingStatus, CommandError> {
+    let mut request = Request::new(HealthCheckRequest { service: service.to_owned() });
+    request.set_timeout(limits::CALL);
+    let answer = HealthClient::new(channel).check(request).await.map_err(|status| match status.code() {
+        tonic::Code::NotFound => {
+            CommandError::new(FailureCode::Unavailable, format!("{address} has no service `{service}`"))
+        }
+        _ if is_timeout(&status) => no_answer(address, status.message()),
+        _ if address.starts_with("https://") => {
+            no_answer(address, &format!("{}; a peer answers only with --identity", status.message()))
+        }
+        _ => CommandError::new(
+            FailureCode::Unavailable,
+            format!(
+                "{address} is open, but is not a plaintext health endpoint: expected the address under \
+                 `health` in the \
+                 configuration of the coordinator or worker; for the port with TLS that workers use, give https://HOST:PORT"
+            ),
+        ),
+    })?;
+    Ok(answer.into_inner().status())
+}
+
+/// Returns the endpoint of a URL or a bare address, and the connector that reaches it.
+fn route(address: &str, identity: Option<&PathBuf>) -> Result<(Endpoint, Connector), CommandError> {
+    let wrong = |why: &dyn std::fmt::Display| {
+        CommandError::usage(format!(
+            "{address}: {why}; expected https://HOST:PORT, http://HOST:PORT or HOST:PORT"
+        ))
+    };
+    let proxied = || -> Arc<dyn Dial> { Arc::new(ProxyDialer::from_environment()) };
+    let scheme = address.split_once("://").map(|(scheme, _)| scheme);
+    let url = if scheme.is_some() { address.to_owned() } else { format!("http://{address}") };
+    let endpoint = Endpoint::from_shared(url.clone()).map_err(|error| wrong(&error))?;
+    let connector = match (scheme, identity) {
+        (None, _) => Connector::new(Arc::new(TcpDialer), None),
+        (Some("http"), _) => Connector::new(proxied(), None),
+        (Some("https"), None) => {
+            Connector::new(proxied(), Some(identity::probe_client().map_err(CommandError::internal)?))
+        }
+        (Some("https"), Some(file)) => {
+            let target =
+                CoordinatorTarget { coordinator: url, identity: Some(file.clone()), insecure: false };
+            target.route()?.0.connector()
+        }
+        (Some(other), _) => return Err(wrong(&format!("unknown scheme `{other}`"))),
+    };
+    Ok((endpoint, connector))
+}
+
+/// Returns true if the call timed out.
+///
+/// tonic reports `Cancelled` both for its own timeout and for a connection that closes during the request, as
+/// a TLS port does.
+fn is_timeout(status: &Status) -> bool {
+    let mut source = status.source();
+    while let Some(error) = source {
+        if error.is::<TimeoutExpired>() {
+            return true;
+        }
+        source = error.source();
+    }
+    status.code() == tonic::Code::DeadlineExceeded
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connection_closed_mid_request_is_not_a_timeout() {
+        let limit = Status::from_error(Box::new(TimeoutExpired(())));
+        assert_eq!(limit.code(), tonic::Code::Cancelled, "as tonic tells it");
+        assert!(is_timeout(&limit) && is_timeout(&Status::deadline_exceeded("late")));
+        assert!(!is_timeout(&Status::cancelled("operation was canceled")));
+    }
+}

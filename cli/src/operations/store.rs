@@ -1,0 +1,87 @@
+//! `starling store`: moves a coordinator's state to PostgreSQL and object storage.
+
+use crate::{
+    runtime::config::ConfigLayers,
+    table::pluralise,
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
+};
+use coordinator::store::{StoreError, migrate_store};
+use indicatif::ProgressBar;
+use std::{
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
+/// The interval between progress lines if stderr is not a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Manages the store that several coordinators share.
+#[derive(Debug, clap::Args)]
+pub(crate) struct StoreArgs {
+    #[command(subcommand)]
+    command: StoreCommand,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum StoreCommand {
+    Migrate(MigrateArgs),
+}
+
+/// Copies an embedded store or a backup into PostgreSQL and object storage.
+///
+/// Stop the coordinator first. The target must be empty. The command copies all runs, vectors, privacy ledgers,
+/// identities and audit entries, and verifies the copy. It then renames the old database, unless that is a backup,
+/// so that no coordinator starts from it. If the command is interrupted, run it again.
+///
+/// JSON fields: runs, vectors, rows, is_backup.
+#[derive(Debug, clap::Args)]
+struct MigrateArgs {
+    /// Coordinator configuration whose [store] section names the target
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// Data directory or backup to copy [default: the configuration's `data_dir`]
+    #[arg(long, value_name = "DIR")]
+    from: Option<PathBuf>,
+    /// Prints the result as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+pub(crate) fn main(args: &StoreArgs) -> Result<(), CommandError> {
+    let StoreCommand::Migrate(args) = &args.command;
+    let config = crate::daemons::coordinator::service_settings(&ConfigLayers::read(&args.config)?)?;
+    let from = args.from.as_ref().unwrap_or(&config.data_dir);
+    let (spinner, mut printed) = (ProgressBar::new_spinner(), Instant::now());
+    spinner.enable_steady_tick(Duration::from_millis(250));
+    let migrated = migrate_store(&config, from, &mut |step| {
+        spinner.set_message(step.to_owned());
+        if spinner.is_hidden() && printed.elapsed() > LINE_INTERVAL {
+            printed = Instant::now();
+            output::note(step);
+        }
+    });
+    spinner.finish_and_clear();
+    let report = migrated.map_err(|error| {
+        let code = match &error {
+            _ if error.is_misconfiguration() => FailureCode::Usage,
+            StoreError::InUse { .. } => FailureCode::Usage,
+            StoreError::Database(_) => FailureCode::Unavailable,
+            _ if !from.exists() => FailureCode::NotFound,
+            _ => FailureCode::Data,
+        };
+        CommandError::new(code, error)
+    })?;
+    if args.json {
+        return output::line(serde_json::json!(report));
+    }
+    let next = if report.is_backup { ", and then run `starling privacy ledger reconcile`" } else { "" };
+    output::line(format!(
+        "copied and verified {}, {} and {}; start the coordinators{next}",
+        pluralise(report.runs, "run"),
+        pluralise(report.vectors, "vector"),
+        pluralise(report.rows as usize, "row"),
+    ))
+}

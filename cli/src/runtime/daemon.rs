@@ -1,0 +1,45 @@
+//! Arguments shared by the worker and peer daemons.
+
+use super::{
+    config::ConfigLayers,
+    lifecycle::ShutdownArgs,
+    log::{self, LogArgs},
+};
+use crate::terminal::exit::CommandError;
+use std::path::PathBuf;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct DaemonArgs {
+    /// Configuration file (TOML); see worker.toml or peer.toml in deploy/samples. Optional if a training
+    /// script starts this process
+    #[arg(long, value_name = "FILE", required_unless_present = "name")]
+    pub(crate) config: Option<PathBuf>,
+    /// Name, unique within the federation or run
+    #[arg(long)]
+    name: Option<String>,
+    /// Folder that stores state between rounds
+    #[arg(long, value_name = "DIR")]
+    state_dir: Option<PathBuf>,
+    /// Number of training threads; 0 uses one per core
+    #[arg(long, value_name = "N")]
+    threads: Option<usize>,
+    #[command(flatten)]
+    log: LogArgs,
+    #[command(flatten)]
+    pub(crate) life: ShutdownArgs,
+}
+
+impl DaemonArgs {
+    /// Initialises logging and reads the configuration, with these flags as overrides.
+    pub(crate) fn layers(&self) -> Result<ConfigLayers, CommandError> {
+        log::init(&self.log)?;
+        let layers = self
+            .config
+            .as_ref()
+            .map_or_else(|| Ok(ConfigLayers::without_file()), |file| ConfigLayers::read(file));
+        Ok(layers?
+            .flag("name", self.name.as_ref())
+            .flag("state_dir", self.state_dir.as_ref())
+            .flag("threads", self.threads))
+    }
+}
