@@ -79,9 +79,9 @@ mutant "everybody is told that it was counted" $machine/after_commit.rs \
     'invariant: "(confirmed|balance|nothing is lost)"'
 mutant "substitutes are asked before the disk knows them" $machine/attempts.rs \
     's/(self.open.add_members\(substitutes\);\n)        out.push\(Action::Persist\);/$1/' 'invariant: "announced"'
-mutant "a round is closed without those it counted" coordinator/src/closing.rs \
+mutant "a round is closed without those it counted" coordinator/src/aggregation/closing.rs \
     's/record.record_participants\(round, counted\);/record.record_participants(round, &[]);/' 'invariant: "(balance|nothing is lost)"'
-mutant "a round is closed without its newcomers" coordinator/src/closing.rs \
+mutant "a round is closed without its newcomers" coordinator/src/aggregation/closing.rs \
     's/server, means, &closing.facts\);/server, means, &RoundMetadata { population: closing.facts.population_before, ..closing.facts });/' \
     'invariant: "balance"'
 mutant "a client's round keeps the state that it began with" crates/training/src/prepare_upload.rs \

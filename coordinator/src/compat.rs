@@ -6,15 +6,15 @@
 
 pub(crate) mod in_root {
     use crate::{
-        config::{DashboardConfig, TlsConfig},
-        host::{EvaluationTotals, ModelEvaluation},
-        machine::UpdateRejection,
-        run::{
+        aggregation::{
             masked::{MaskMismatch, MaskedUploads},
             numerics::{accumulate, accumulate_vector},
+            spool::UpdateSpool,
+            validation::{validate_local_upload, validate_upload},
         },
-        spool::UpdateSpool,
-        validation::{validate_local_upload, validate_upload},
+        config::{DashboardConfig, TlsConfig},
+        machine::UpdateRejection,
+        system::host::{EvaluationTotals, ModelEvaluation},
     };
     use algorithms::{
         Algorithm, Vectors,
@@ -49,7 +49,7 @@ pub(crate) mod in_root {
 
     #[doc(hidden)]
     #[deprecated(note = "use `MaskedUpdateError`")]
-    pub use crate::run::masked::MaskedUpdateError as UnfitUpdate;
+    pub use crate::aggregation::masked::MaskedUpdateError as UnfitUpdate;
 
     impl MaskedUploads {
         #[doc(hidden)]
@@ -106,11 +106,11 @@ pub(crate) mod in_root {
 }
 
 pub(crate) mod in_access_audit {
-    use crate::access::audit::{AuditAction, AuditNote, AuditRecord};
+    use crate::store::audit::{AuditAction, AuditNote, AuditRecord};
 
     #[doc(hidden)]
     #[deprecated(note = "use `AuditAction`")]
-    pub use crate::access::audit::AuditAction as Action;
+    pub use crate::store::audit::AuditAction as Action;
 
     #[doc(hidden)]
     #[deprecated(note = "use `AuditRecord`")]
@@ -130,7 +130,7 @@ pub(crate) mod in_access_audit {
 }
 
 pub(crate) mod in_closing {
-    use crate::closing::{ClosingRound, RoundStats, apply_noisy_metrics};
+    use crate::aggregation::closing::{ClosingRound, RoundStats, apply_noisy_metrics};
     use privacy::metrics::NoisyMetrics;
     use proto::event::RoundMetrics;
 
@@ -150,13 +150,10 @@ pub(crate) mod in_closing {
 }
 
 pub(crate) mod in_machine {
-    use crate::{
-        machine::{
-            AcceptedUpdate, BufferedUpdate, FederatedEvaluation, MachineSettings, MachineTimer,
-            PredictionTotals, RestoredState, RoundMachine, RoundOpening, SchemaNegotiation, StoredUpdate,
-            UpdateRejection, UpdateStats, WorkerProfile, WorkerReport,
-        },
-        private::RoundSecret,
+    use crate::machine::{
+        AcceptedUpdate, BufferedUpdate, FederatedEvaluation, MachineSettings, MachineTimer, PredictionTotals,
+        RestoredState, RoundMachine, RoundOpening, SchemaNegotiation, StoredUpdate, UpdateRejection,
+        UpdateStats, WorkerProfile, WorkerReport, secret::RoundSecret,
     };
     use proto::event;
     use std::collections::BTreeMap;
@@ -340,7 +337,7 @@ pub(crate) mod in_private {
 
     #[doc(hidden)]
     #[deprecated(note = "use `RoundSecret`")]
-    pub use crate::private::RoundSecret as Secret;
+    pub use crate::machine::secret::RoundSecret as Secret;
 }
 
 pub(crate) mod in_store {

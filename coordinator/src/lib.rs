@@ -14,56 +14,43 @@
 //! * [`store`] persists runs and models.
 
 pub mod access;
-mod clock;
-pub mod closing;
+mod aggregation;
 mod compat;
 mod config;
-mod disk;
 mod fleet;
-mod health;
-mod host;
-pub mod json;
-#[cfg(feature = "connectors")]
-mod leadership;
 pub mod machine;
-mod memory;
-mod placeholder;
 pub mod private;
 mod projects;
-mod reconciliation;
 mod relay;
-mod retrain;
 mod run;
 mod serve;
 mod service;
-mod spool;
-mod status;
 pub mod store;
-pub mod traffic;
-mod transport;
-mod validation;
-mod vector_references;
+mod system;
 mod web;
-mod worker_offers;
 
-use clock::Clock;
+use system::clock::Clock;
 
 pub use crate::compat::{in_root::*, in_serve::*};
-pub use config::{AddedKeys, Config, DashboardConfig, DashboardConfigError, Settings, TlsConfig};
-pub use disk::is_full as is_disk_full;
-pub use host::{EvaluationTotals, HostError, HostedModel, ModelEvaluation, ModelHost};
-pub use identity::Listen;
-pub use relay::Upstream;
-pub use run::{
+pub use aggregation::{
     aggregator::{AnswerSum, LocalAggregator, LocalAggregatorError},
     asynchronous::asynchrony,
+    closing,
     combine::{centre_name, keep_centres},
     masked::{MaskMismatch, MaskedUpdateError, MaskedUploads, unmask},
     numerics::{accumulate, accumulate_vector},
-    schema_negotiation::{adopt_schema, merge_descriptions},
+    spool::{SpoolError, UpdateSpool},
+    traffic,
+    validation::{validate_local_upload, validate_upload},
 };
+pub use config::{AddedKeys, Config, DashboardConfig, DashboardConfigError, Settings, TlsConfig};
+pub use identity::Listen;
+pub use relay::Upstream;
+pub use run::joining::schema_negotiation::{adopt_schema, merge_descriptions};
 pub use serve::{ServeError, run_coordinator, run_relay};
-pub use spool::{SpoolError, UpdateSpool};
-pub use store::StoreError;
-pub use validation::{validate_local_upload, validate_upload};
+pub use store::{StoreError, json};
+pub use system::{
+    disk::is_full as is_disk_full,
+    host::{EvaluationTotals, HostError, HostedModel, ModelEvaluation, ModelHost},
+};
 pub use web::bind_page;

@@ -1,12 +1,9 @@
 //! Decides what a person may do. The gRPC layer, every gRPC handler and every web page ask [`authorise`].
 
-use super::{
-    audit::{AuditAction, AuditNote},
-    audit_note, caller_name,
-};
+use super::{audit_note, caller_name, transport::RemotePeer};
 use crate::{
     projects::{Project, ProjectRegistry, ProjectRole, RunOwner},
-    transport::RemotePeer,
+    store::audit::{AuditAction, AuditNote},
 };
 use identity::{Identity, Role};
 use proto::{spec::project::DEFAULT, v1::ErrorCode};

@@ -1,12 +1,11 @@
 //! Join tokens, enrolment, renewal and revocation. Each change is stored in one transaction with its audit
 //! entry.
 
-use super::{AccessControl, TlsState, audit::AuditAction, audit_note, caller_name, lock};
+use super::{AccessControl, TlsState, audit_note, caller_name, lock, transport::RemotePeer};
 use crate::{
     Clock,
     projects::{PERSON, member_key},
-    store::{AccessTables, CertificateSubject, StoreError, SubjectRecord, TokenRecord},
-    transport::RemotePeer,
+    store::{AccessTables, CertificateSubject, StoreError, SubjectRecord, TokenRecord, audit::AuditAction},
 };
 use identity::{Identity, Role, Token, ValidityPeriod};
 use page::view::CertificateExpiry;

@@ -1,7 +1,6 @@
 //! The tower layer that authenticates and authorises every call.
 
-use super::AccessControl;
-use crate::transport::RemotePeer;
+use super::{AccessControl, transport::RemotePeer};
 use futures::future::{BoxFuture, Either, ready};
 use std::{
     sync::Arc,

@@ -4,13 +4,13 @@
 //! Without a certificate authority, the coordinator serves plaintext. Callers then cannot be identified, and
 //! every call is allowed.
 
-pub mod audit;
 mod authorisation;
 mod connections;
 mod enrol;
 mod layer;
 mod permissions;
 mod sign_in;
+pub(crate) mod transport;
 mod used_certificates;
 
 pub(crate) use authorisation::{Action, Caller, Resource, authorise};
@@ -21,11 +21,13 @@ pub(crate) use sign_in::{SignIn, create_link, exchange_token};
 use crate::{
     Clock,
     config::{Config, TlsConfig},
-    health::Health,
-    store::{CertificateSubject, Store, StoreError, audited},
-    transport::RemotePeer,
+    store::{
+        CertificateSubject, Store, StoreError,
+        audit::{AuditAction, AuditNote},
+        audited,
+    },
+    system::health::Health,
 };
-use audit::{AuditAction, AuditNote};
 use identity::{
     CertificateAuthority, CurrentCertificate, Identity, IdentityBundle, IdentityError, Role, ValidityPeriod,
 };
@@ -39,6 +41,9 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use transport::RemotePeer;
+
+pub use crate::store::audit;
 
 /// An identical denial is written to the audit log at most once in this many seconds.
 const DENIAL_S: u64 = 60;
@@ -283,7 +288,7 @@ impl AccessControl {
             let now = Clock::wall_s();
             if now >= closed.authority.until() {
                 health.report_failure(
-                    crate::health::HealthComponent::Certificate,
+                    crate::system::health::HealthComponent::Certificate,
                     "the certificate authority has expired; make a new one with `starling ca init`",
                 );
                 continue;
@@ -292,16 +297,18 @@ impl AccessControl {
             // valid yet.
             if now >= issued && now < closed.renewal_due(issued) {
                 // Clear an earlier failure from when the clock showed a time after the CA's expiry.
-                health.report_healthy(crate::health::HealthComponent::Certificate);
+                health.report_healthy(crate::system::health::HealthComponent::Certificate);
                 continue;
             }
             match closed.renew_own(now) {
                 Ok(()) => {
                     tracing::info!("the coordinator's certificate was renewed");
-                    health.report_healthy(crate::health::HealthComponent::Certificate);
+                    health.report_healthy(crate::system::health::HealthComponent::Certificate);
                     issued = now;
                 }
-                Err(error) => health.report_failure(crate::health::HealthComponent::Certificate, &error),
+                Err(error) => {
+                    health.report_failure(crate::system::health::HealthComponent::Certificate, &error)
+                }
             }
         }
     }

@@ -3,12 +3,11 @@
 //! A person becomes the member `oidc:ID`, whose roles follow from the groups at the latest sign-in. The provider is asked
 //! again after eight hours at the latest, because neither the certificate nor a browser's session can be renewed.
 
-use super::{AccessControl, audit::AuditAction, audit_note, enrol::key_of, lock};
+use super::{AccessControl, audit_note, enrol::key_of, lock, transport::RemotePeer};
 use crate::{
     Clock, Settings,
     projects::{PersonRecord, person_name},
-    store::{CertificateSubject, projects::save_person},
-    transport::RemotePeer,
+    store::{CertificateSubject, audit::AuditAction, projects::save_person},
 };
 use identity::{Identity, SerialNumberHex};
 use oidc::{Person, Provider, ProviderSettings};

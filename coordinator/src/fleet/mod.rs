@@ -2,20 +2,23 @@
 //!
 //! Locks in this module are held only for a lookup, never across an await, except in `presence`.
 
+pub(crate) mod busy_workers;
+pub(crate) mod eligibility;
+pub(crate) mod handle;
 mod presence;
 mod quarantine;
+pub(crate) mod registry;
+mod worker_offers;
 
-pub(crate) use crate::worker_offers::WorkerOffers;
 use crate::{
     Clock,
     projects::ProjectRegistry,
-    run::{
-        self, Ineligibility, RunHandle, RunRegistry, SharedRun, WorkerQueues, check_model_offer, check_relay,
-    },
-    store::{Store, StoreError, StoreSnapshot},
-    vector_references::VectorReferences,
-    worker_offers::{HolderCounts, OfferTotals},
+    run::SharedRun,
+    store::{Store, StoreError, StoreSnapshot, vector_references::VectorReferences},
 };
+use busy_workers::WorkerQueues;
+use eligibility::{Ineligibility, check_model_offer, check_relay};
+pub(crate) use handle::RunHandle;
 use proto::{
     current::{CoordinatorMessage, Page, WorkerList},
     digest::Digest,
@@ -24,6 +27,7 @@ use proto::{
     spec::{RunSpec, SpecError},
     v1,
 };
+use registry::RunRegistry;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
@@ -34,6 +38,8 @@ use std::{
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+pub(crate) use worker_offers::WorkerOffers;
+use worker_offers::{HolderCounts, OfferTotals};
 
 /// The queue of messages to send on one session.
 pub(crate) type Outbox = mpsc::Sender<Result<CoordinatorMessage, Status>>;
@@ -152,7 +158,7 @@ impl Fleet {
         if !self.projects.project_of(&run.spec).has_site(worker) {
             return Err(Ineligibility::Stranger);
         }
-        run::check_eligibility(run, worker, offers)
+        eligibility::check_eligibility(run, worker, offers)
     }
 
     /// Returns a unique session number.
@@ -300,7 +306,7 @@ impl Fleet {
     /// Returns the shards of the connected workers that a run selects and that have its data or model.
     pub(crate) fn shards(&self, spec: &RunSpec) -> BTreeMap<String, v1::DataShard> {
         self.selected(&lock(&self.workers), spec)
-            .filter(|(_, offers)| run::has_data_or_model(spec, offers))
+            .filter(|(_, offers)| eligibility::has_data_or_model(spec, offers))
             .filter_map(|(name, offers)| Some((name.clone(), offers.share.filter(|share| share.of > 0)?)))
             .collect()
     }

@@ -3,11 +3,8 @@
 //! Each session has its own task. If the end of one session reached a run after the start of the next, the run would leave
 //! out a connected worker. Notifications about one worker therefore take turns.
 
-use super::{Fleet, Session, lock};
-use crate::{
-    machine::Event,
-    run::{ActorCommand, Ineligibility},
-};
+use super::{Fleet, Session, eligibility::Ineligibility, lock};
+use crate::{machine::Event, run::ActorCommand};
 use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 
@@ -57,7 +54,11 @@ impl Fleet {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Clock, Config, fleet::WorkerOffers, run::RunHandle, store::Store};
+    use crate::{
+        Clock, Config,
+        fleet::{RunHandle, WorkerOffers},
+        store::Store,
+    };
     use futures::FutureExt;
     use proto::{spec::RunSpec, v1::Assignment};
     use std::{

@@ -6,10 +6,13 @@
 
 use super::{Fleet, lock};
 use crate::{
-    access::audit::{AuditAction, AuditNote},
     machine::Event,
     run::{ActorCommand, SharedRun},
-    store::{StoreError, audited},
+    store::{
+        StoreError,
+        audit::{AuditAction, AuditNote},
+        audited,
+    },
 };
 use proto::{
     current::{CoordinatorMessage, Notice, coordinator_message::Body},

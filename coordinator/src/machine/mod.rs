@@ -42,6 +42,7 @@ mod sampling;
 mod schedule;
 mod schema_negotiation;
 mod score_sums;
+pub(crate) mod secret;
 mod secrets;
 mod secure;
 mod settings;
@@ -70,7 +71,6 @@ pub use types::{
     StoredUpdate, UpdateStats,
 };
 
-use crate::private::RoundSecret;
 use algorithms::evaluation::ModelSelection;
 use evaluation::EvaluationState;
 use open_round::OpenRound;
@@ -80,6 +80,7 @@ use proto::{
 };
 use roster::WorkerRoster;
 use schedule::RoundSchedule;
+use secret::RoundSecret;
 use serde::{Deserialize, Serialize};
 use start_barrier::StartBarrier;
 use states::WorkerDecline;

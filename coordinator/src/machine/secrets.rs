@@ -4,7 +4,7 @@
 //! updates arrived, even none. An abandoned round reopens with the same secret. A worker that has reached its
 //! participation limit is not assigned again.
 
-use crate::private::RoundSecret;
+use super::secret::RoundSecret;
 use serde::{Deserialize, Serialize};
 
 /// The secrets that seed a round's noise and cohort sampling.

@@ -14,10 +14,10 @@ use super::{
     evaluation::{FederatedEvaluation, WorkerReport},
     sampling::WorkerProfile,
     schedule::AsyncState,
+    secret::RoundSecret,
     secure::HelperAnswer,
     states::{RunOutcome, UploadDecision},
 };
-use crate::private::RoundSecret;
 
 /// Milliseconds on the driver's clock.
 pub type Millis = u64;

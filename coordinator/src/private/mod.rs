@@ -10,11 +10,10 @@
 mod admission;
 mod aggregator;
 mod redact;
-mod secret;
 
 pub use crate::compat::in_private::*;
+pub use crate::machine::secret::{RandomnessError, RoundSecret};
 pub(crate) use admission::BUDGET_SOURCE;
 pub use admission::{ActiveRun, AdmissionError, OverBudget, RemainingRounds};
 pub use aggregator::{AggregationError, PrivacyState, PrivateAggregator, QuantisedSum};
 pub use redact::{redact, redact_metrics};
-pub use secret::{RandomnessError, RoundSecret};

@@ -27,7 +27,8 @@ mod upstream;
 mod vector_cache;
 
 use crate::{
-    run::{ActorCommand, RunContext, RunHandle},
+    fleet::RunHandle,
+    run::{ActorCommand, RunContext},
     service::UploadReplies,
 };
 use futures::stream;
@@ -233,7 +234,7 @@ impl Relay {
             })
             .ok()?;
         if let Err(error) =
-            crate::memory::check_relay(handle.shared.length, &handle.shared.spec, &self.parts.config)
+            crate::run::memory::check_relay(handle.shared.length, &handle.shared.spec, &self.parts.config)
         {
             tracing::warn!(run = order.run, %error, "cannot sum updates; forwarding them one by one");
             return None;

@@ -6,8 +6,10 @@
 
 use super::{ForwardedUpdate, Relay, members::RoundMembers, sums::send_sum};
 use crate::{
+    aggregation::{aggregator::Contribution, relay_sum::RelaySum},
+    fleet::RunHandle,
     machine::{Event, UploadDecision},
-    run::{ActorCommand, Contribution, RunHandle, SharedRun, ValidatedUpdate, relay_sum::RelaySum},
+    run::{ActorCommand, SharedRun, ValidatedUpdate},
 };
 use algorithms::{
     MODEL,

@@ -2,7 +2,7 @@
 //! unavailable, the relay reports that it is not serving.
 
 use super::{Upstream, connections::UpstreamConnections};
-use crate::health::{Health, HealthComponent};
+use crate::system::health::{Health, HealthComponent};
 use futures::future::BoxFuture;
 use proto::{current::fleet_client::FleetClient, health::is_serving, leader::LeaderChannel, limits::CALL};
 use std::{

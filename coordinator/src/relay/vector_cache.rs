@@ -2,7 +2,11 @@
 //! there. A vector that cannot be stored is streamed from the coordinator to each worker.
 
 use super::{lock, upstream::UpstreamLink};
-use crate::{disk, health::HealthComponent, run::RunContext, store::StoreError};
+use crate::{
+    run::RunContext,
+    store::StoreError,
+    system::{disk, health::HealthComponent},
+};
 use proto::{
     chunk::ChunkAssembler,
     current::{Assignment, Chunk, ErrorCode, FetchRequest, VectorRef},
@@ -106,7 +110,7 @@ impl VectorCache {
             return Ok(None);
         }
         // A vector that does not fit in memory is streamed through.
-        let fits = |length: &u64| crate::memory::check_vector(*length as usize).is_ok();
+        let fits = |length: &u64| crate::run::memory::check_vector(*length as usize).is_ok();
         if let Some(length) = self.length(&request.run, digest).filter(fits) {
             // The fetch continues if the requesting worker gives up, so that the next request benefits.
             let cache = Arc::clone(self);

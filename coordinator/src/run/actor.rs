@@ -10,38 +10,34 @@
 //! [`SecureRound`] borrows some of them. The methods here, in `joining` and in `rounds` coordinate them.
 
 use super::{
-    ActorCommand, RunContext, RunHandle, SharedRun,
-    aggregator::Aggregator,
-    alerts::AlertBoard,
-    approvals::RunApprovals,
-    assignment_counts::AssignmentCounts,
+    ActorCommand, RunContext, SharedRun,
     background::BackgroundJobs,
-    busy_workers::PendingJobs,
-    commit_lock::CommitLock,
-    confirmation::SiteConfirmations,
-    control,
-    csv_headers::CsvHeaders,
     decision_in,
-    display::RunDisplay,
-    event_log::EventLog,
-    final_model,
-    key_exchange::KeyExchange,
+    joining::{
+        approvals::RunApprovals, confirmation::SiteConfirmations, csv_headers::CsvHeaders,
+        key_exchange::KeyExchange, schema_negotiation, shards::ShardRegistry,
+    },
+    lifecycle::{
+        control, final_model,
+        persistence::{charge_open_round, retry_on_full_disk},
+        reset::PendingReset,
+    },
     messages,
-    metrics::PendingMetrics,
-    missing_metrics,
-    persistence::{charge_open_round, retry_on_full_disk},
-    privacy_policy::PrivacyPolicy,
-    reset::PendingReset,
-    schema_negotiation,
-    secure::SecureRound,
-    shards::ShardRegistry,
+    rounds::{
+        assignment_counts::AssignmentCounts, commit_lock::CommitLock, metrics::PendingMetrics,
+        secure::SecureRound,
+    },
+    status::{self, alerts::AlertBoard, display::RunDisplay, event_log::EventLog, missing_metrics},
 };
 use crate::{
-    access::audit::AuditNote,
-    machine::{Action, Event, MachineTimer, RoundMachine, RunOutcome, SingleSiteTotals, UploadDecision},
-    private::{PrivateAggregator, RoundSecret},
-    status,
-    store::{InitialModelError, ReleaseOutcome, RunRecord, begin_run, take_log_length},
+    aggregation::{aggregator::Aggregator, privacy_policy::PrivacyPolicy},
+    fleet::{RunHandle, busy_workers::PendingJobs},
+    machine::{
+        Action, Event, MachineTimer, RoundMachine, RunOutcome, SingleSiteTotals, UploadDecision,
+        secret::RoundSecret,
+    },
+    private::PrivateAggregator,
+    store::{InitialModelError, ReleaseOutcome, RunRecord, audit::AuditNote, begin_run, take_log_length},
 };
 use algorithms::MODEL;
 use futures::FutureExt;
@@ -242,7 +238,7 @@ impl RunActor {
                     Box::pin(self.start()).await;
                 }
             }
-            ActorCommand::Delete(request) => return super::deletion::delete(self, request).await,
+            ActorCommand::Delete(request) => return super::lifecycle::deletion::delete(self, request).await,
             ActorCommand::OfferAnswered { worker, answer } => self.offer_answered(worker, &answer).await,
             ActorCommand::Sign { signature, signed, note, reply } => {
                 control::handle_sign(self, signature, &signed, note, reply).await;
@@ -303,7 +299,7 @@ impl RunActor {
             // A digest would reveal that a site is in a secret cohort.
             ActorCommand::InstalledCode(report) if is_hidden || !self.machine.is_connected(&report.site) => {}
             ActorCommand::InstalledCode(report) => {
-                super::code::record_installed(&self.parts, &mut self.record, report).await;
+                super::joining::code::record_installed(&self.parts, &mut self.record, report).await;
             }
             ActorCommand::Progress { worker, progress } => self.note_progress(worker, progress).await,
             ActorCommand::Central { round, result } => {
@@ -389,7 +385,9 @@ impl RunActor {
                     let run = self.shared.id.clone();
                     self.send(&worker, Body::Closed(v1::RoundClosed { run, round, included }));
                 }
-                Action::Evaluate { worker, round } => super::evaluation::request(self, &worker, round),
+                Action::Evaluate { worker, round } => {
+                    super::rounds::evaluation::request(self, &worker, round)
+                }
                 Action::FederatedDone { round, found } => {
                     let summary = self.machine.evaluation_summary(round).cloned().unwrap_or_default();
                     self.store_summary(round, &summary);

@@ -1,8 +1,11 @@
 //! Runs a run's commits, evaluations and clean-up on blocking threads. Results return to the actor as
 //! commands.
 
-use super::{ActorCommand, SharedRun, aggregator::Aggregator, commit::CommitJob, metrics::CentralEvaluation};
-use crate::{HostError, ModelHost, store::Store};
+use super::{
+    ActorCommand, SharedRun,
+    rounds::{commit::CommitJob, metrics::CentralEvaluation},
+};
+use crate::{HostError, ModelHost, aggregation::aggregator::Aggregator, store::Store};
 use algorithms::{Vector, average::AverageKind};
 use std::sync::Arc;
 use tokio::{

@@ -1,13 +1,13 @@
 //! The parts of a coordinator that all runs and services share, and the retry loops for a failing disk.
 
-use super::{SharedRun, aggregator::AggregationContext, combine::SPOOL_DIR, streaming};
+use super::SharedRun;
 use crate::{
     Clock, ModelHost,
     access::AccessControl,
+    aggregation::{aggregator::AggregationContext, combine::SPOOL_DIR, streaming},
     fleet::Fleet,
-    health::{Health, HealthComponent},
-    reconciliation::LedgerReconciler,
-    store::{RunRecord, Store, StoreError},
+    store::{RunRecord, Store, StoreError, reconciler::LedgerReconciler},
+    system::health::{Health, HealthComponent},
 };
 use algorithms::Vector;
 use proto::digest::Digest;
@@ -45,12 +45,12 @@ pub(crate) struct RunContext {
 /// The handles that aggregation and commits need on a blocking thread.
 #[derive(Debug)]
 pub(crate) struct BlockingContext {
-    pub(super) shared: Arc<SharedRun>,
-    pub(super) store: Arc<Store>,
-    pub(super) health: Health,
-    pub(super) stop: CancellationToken,
+    pub(crate) shared: Arc<SharedRun>,
+    pub(crate) store: Arc<Store>,
+    pub(crate) health: Health,
+    pub(crate) stop: CancellationToken,
     /// The directory for spool files.
-    pub(super) spool_folder: PathBuf,
+    pub(crate) spool_folder: PathBuf,
 }
 
 impl BlockingContext {

@@ -5,87 +5,44 @@
 //! `ValidatedUpdate` once it is validated, and `Counted` once the state machine has accepted it.
 
 mod actor;
-pub(crate) mod aggregator;
-mod alerts;
-mod approvals;
-mod assignment_counts;
-pub(crate) mod asynchronous;
 mod background;
-mod buffer_pool;
-mod busy_workers;
-mod code;
-pub(crate) mod combine;
-mod commit;
-mod commit_lock;
-mod confirmation;
-mod context;
-mod control;
-mod csv_headers;
-mod decompression;
-mod deletion;
-mod display;
-mod eligibility;
-mod empty_update;
-mod ending;
-mod evaluation;
-mod event_log;
-pub(crate) mod final_model;
-mod handle;
-mod joining;
-mod key_exchange;
-pub(crate) mod masked;
+pub(crate) mod context;
+pub(crate) mod joining;
+pub(crate) mod lifecycle;
+pub(crate) mod memory;
 pub(crate) mod messages;
-mod metrics;
-mod missing_metrics;
-pub(crate) mod numerics;
-pub(crate) mod payload;
-mod persistence;
-mod privacy_policy;
-mod pruning;
-mod query_check;
-mod recovery;
-mod registry;
-pub(crate) mod relay_sum;
-mod reset;
-mod resume;
 mod rounds;
-pub(crate) mod schema_negotiation;
-mod secure;
-mod shards;
-mod stalls;
-mod store_wait;
-mod streaming;
+mod status;
 
 pub(crate) use actor::RunActor;
-pub(crate) use aggregator::Contribution;
-pub(crate) use busy_workers::WorkerQueues;
 pub(crate) use context::RunContext;
-pub(crate) use deletion::{DeletionError, DeletionRequest};
-pub(crate) use eligibility::{
-    Ineligibility, check_eligibility, check_model_offer, check_offers, check_relay, has_data_or_model,
+pub(crate) use joining::shards::{shard_conflicts, uses_shards};
+pub(crate) use lifecycle::{
+    deletion::{DeletionError, DeletionRequest},
+    reset::check_reset,
 };
-pub(crate) use handle::RunHandle;
-pub(crate) use privacy_policy::payment;
-pub(crate) use registry::RunRegistry;
-pub(crate) use reset::check_reset;
-pub(crate) use shards::{shard_conflicts, uses_shards};
 
 use crate::{
     Config,
-    access::audit::AuditNote,
+    aggregation::{
+        aggregator::Contribution,
+        buffer_pool::BufferPool,
+        combine,
+        numerics::PayloadStats,
+        payload::{PayloadSink, ReceivedPayload},
+        privacy_policy::PrivacyPolicy,
+        relay_sum, store_wait,
+    },
     machine::{self, Action, Event, UpdateStats, UploadDecision},
-    store::{ReplacedRun, RunRecord},
+    store::{ReplacedRun, RunRecord, audit::AuditNote},
 };
 use algorithms::{
     Vector,
     compress::UploadCodec,
     fold::{Fold, UploadMetadata},
 };
-use buffer_pool::BufferPool;
-use numerics::PayloadStats;
+use lifecycle::resume::ResumeError;
 use page::view::{BrokenTransfers, CohortView};
-use payload::{PayloadSink, ReceivedPayload};
-use privacy_policy::PrivacyPolicy;
 use proto::{
     chunk::{ChunkError, TransferChecks},
     digest::Digest,
@@ -97,8 +54,7 @@ use proto::{
     },
     v1::{Chunk, Introduction, OfferAnswer, Progress, RunDetail, RunSignature, RunSummary},
 };
-use resume::ResumeError;
-use secure::CurrentMaskingGroup;
+use rounds::{commit, metrics, secure::CurrentMaskingGroup};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
@@ -112,7 +68,7 @@ use std::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 /// The capacity of a run's command queue. Senders wait when it is full.
-const QUEUE: usize = 1_024;
+pub(crate) const QUEUE: usize = 1_024;
 
 /// A message to a run's actor.
 #[derive(Debug)]
@@ -232,7 +188,7 @@ pub(crate) struct ValidatedUpdate {
 /// An upload that is still being received.
 #[derive(Debug)]
 pub(crate) struct PartialUpload {
-    receptacle: PayloadSink,
+    pub(crate) receptacle: PayloadSink,
     survey: PayloadStats,
     slot: OwnedSemaphorePermit,
 }
@@ -293,9 +249,9 @@ pub(crate) struct SharedRun {
     pub(crate) id: String,
     pub(crate) spec: RunSpec,
     /// The run file in the form that is sent to workers.
-    spec_json: String,
+    pub(crate) spec_json: String,
     /// Workers that may not take part.
-    without: BTreeSet<String>,
+    pub(crate) without: BTreeSet<String>,
     /// The id of the run that this one replaces.
     pub(crate) replaces: Option<String>,
     pub(crate) plan: RunPlan,
@@ -311,20 +267,20 @@ pub(crate) struct SharedRun {
     pub(crate) bytes_up: AtomicU64,
     pub(crate) bytes_down: AtomicU64,
     /// The number of interrupted uploads.
-    broken_up: AtomicU64,
+    pub(crate) broken_up: AtomicU64,
     /// The number of interrupted downloads.
     pub(crate) broken_down: AtomicU64,
     pub(crate) buffers: BufferPool,
-    slots: Arc<Semaphore>,
+    pub(crate) slots: Arc<Semaphore>,
     /// Limits the number of payloads held in memory.
-    in_memory: Arc<Semaphore>,
+    pub(crate) in_memory: Arc<Semaphore>,
     /// The directory for payloads beyond that limit. `None` keeps all payloads in memory.
-    spill_folder: Option<PathBuf>,
+    pub(crate) spill_folder: Option<PathBuf>,
     /// Whether writing to that directory has failed. All later payloads then stay in memory.
-    has_failed: AtomicBool,
+    pub(crate) has_failed: AtomicBool,
     /// The number of uploads that wait for a slot.
-    waiting: AtomicUsize,
-    parked: Mutex<BTreeMap<String, InterruptedUpload>>,
+    pub(crate) waiting: AtomicUsize,
+    pub(crate) parked: Mutex<BTreeMap<String, InterruptedUpload>>,
     pub(crate) privacy: PrivacyPolicy,
     pub(crate) masking_group: CurrentMaskingGroup,
     /// The number of rounds whose metrics are final.
@@ -336,13 +292,17 @@ pub(crate) struct SharedRun {
 
 impl SharedRun {
     /// Derives the settings from a run's record.
-    fn new(record: &RunRecord, privacy: PrivacyPolicy, config: &Config) -> Result<Self, SpecError> {
+    pub(crate) fn new(
+        record: &RunRecord,
+        privacy: PrivacyPolicy,
+        config: &Config,
+    ) -> Result<Self, SpecError> {
         let plan = RunPlan::from_validated(record.spec.clone(), Target::Coordinator)?
             .with_layout(&record.tensors)?;
         Self::from_plan(plan, record, privacy, config)
     }
 
-    fn from_plan(
+    pub(crate) fn from_plan(
         plan: RunPlan,
         record: &RunRecord,
         privacy: PrivacyPolicy,
@@ -356,7 +316,7 @@ impl SharedRun {
             Some(algorithm) if record.has_model() => spec.packing(algorithm, &record.tensors)?,
             _ => None,
         };
-        let wire = crate::traffic::wire_lengths(&plan, packing.as_ref(), length);
+        let wire = crate::aggregation::traffic::wire_lengths(&plan, packing.as_ref(), length);
         // A masked or dense upload stays encoded in memory, and any other is decoded as a whole.
         let stays_encoded =
             plan.pipeline().is_masked() || packing.as_ref().is_some_and(UploadCodec::is_dense);

@@ -1,7 +1,10 @@
 //! The `starling.v1.Access` service: certificates, join tokens, revocation and the audit log.
 
 use super::{CoordinatorService, draining, peer_of};
-use crate::access::{AccessControl, audit, create_link, exchange_token};
+use crate::{
+    access::{AccessControl, create_link, exchange_token},
+    store::audit,
+};
 use futures::Stream;
 use proto::{
     current::{self, access_server::Access as AccessService},
@@ -112,7 +115,9 @@ impl AccessService for CoordinatorService {
 async fn decide<Q: Send + 'static, A: Send + 'static>(
     access: &Arc<AccessControl>,
     request: Request<Q>,
-    decide: impl FnOnce(&AccessControl, &crate::transport::RemotePeer, &Q) -> Result<A, Status> + Send + 'static,
+    decide: impl FnOnce(&AccessControl, &crate::access::transport::RemotePeer, &Q) -> Result<A, Status>
+    + Send
+    + 'static,
 ) -> Result<Response<A>, Status> {
     let peer = peer_of(&request)?;
     let access = Arc::clone(access);

@@ -3,11 +3,10 @@
 
 use crate::{
     Clock,
-    access::{audit::AuditAction, audit_note},
-    disk::free_bytes,
+    access::{audit_note, transport::RemotePeer},
     run::RunContext,
-    store::{DATABASE, Store, StoreError, StoreSnapshot},
-    transport::RemotePeer,
+    store::{DATABASE, Store, StoreError, StoreSnapshot, audit::AuditAction},
+    system::disk::free_bytes,
 };
 use platform::fs::FileExt;
 use proto::{

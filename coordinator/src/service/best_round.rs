@@ -1,6 +1,6 @@
 //! Checks that a run can select a best round, and finds that round's model.
 
-use crate::{ModelHost, run::RunHandle, store::RunRecord};
+use crate::{ModelHost, fleet::RunHandle, store::RunRecord};
 use proto::{
     event::BestRound,
     spec::{EvaluationSpec, ModelSpec, RunMode, RunSpec, pretrained::is_pretrained},

@@ -2,12 +2,12 @@
 
 use super::{blocking, projects::project_for};
 use crate::{
-    access::{
-        Action, Caller, Resource,
-        audit::{AuditAction, AuditNote},
-    },
+    access::{Action, Caller, Resource},
     run::RunContext,
-    store::projects::save_catalogue,
+    store::{
+        audit::{AuditAction, AuditNote},
+        projects::save_catalogue,
+    },
 };
 use proto::{
     current::{Catalogue, CatalogueEntry, ReadCatalogueRequest, SiteCatalogueEntry},

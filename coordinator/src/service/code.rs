@@ -2,9 +2,13 @@
 
 use super::{CoordinatorService, blocking, submit::store_failed};
 use crate::{
-    access::{Action, Caller, audit::AuditAction},
-    run::{RunContext, has_data_or_model},
-    store::code::{self, SiteReport},
+    access::{Action, Caller},
+    fleet::eligibility::has_data_or_model,
+    run::RunContext,
+    store::{
+        audit::AuditAction,
+        code::{self, SiteReport},
+    },
 };
 use bundle::Bundle;
 use proto::{

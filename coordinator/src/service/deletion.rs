@@ -3,12 +3,14 @@
 use super::{CoordinatorService, blocking, run_by_id, submit::store_failed};
 use crate::{
     Clock,
-    access::{
-        Action, Caller,
+    access::{Action, Caller},
+    fleet::RunHandle,
+    run::{ActorCommand, DeletionError, DeletionRequest, RunContext},
+    store::{
+        RunRecord, Store, StoreError, StoredRunState,
         audit::{AuditAction, AuditNote},
+        finish_sweep, is_sweep_pending, read_run,
     },
-    run::{ActorCommand, DeletionError, DeletionRequest, RunContext, RunHandle},
-    store::{RunRecord, Store, StoreError, StoredRunState, finish_sweep, is_sweep_pending, read_run},
 };
 use proto::v1::{self, ErrorCode};
 use std::{collections::BTreeMap, time::Duration};

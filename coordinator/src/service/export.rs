@@ -7,12 +7,13 @@ use super::{
     submit::store_failed,
 };
 use crate::{
-    access::{Caller, audit::AuditAction},
+    access::Caller,
+    fleet::RunHandle,
     run::{
-        RunContext, RunHandle,
-        final_model::{buffers_and_constants, file_parts, reference},
+        RunContext,
+        lifecycle::final_model::{buffers_and_constants, file_parts, reference},
     },
-    store::{RunRecord, Store, describe_missing, read_run},
+    store::{RunRecord, Store, audit::AuditAction, describe_missing, read_run},
 };
 use algorithms::average::AveragingConfig;
 use futures::{Stream, StreamExt, TryStreamExt, stream};

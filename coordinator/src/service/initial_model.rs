@@ -5,8 +5,7 @@ use super::{CoordinatorService, run_by_id};
 use crate::{
     HostError,
     fleet::Fleet,
-    memory,
-    run::RunContext,
+    run::{RunContext, memory},
     store::{RunRecord, newest_model, read_run},
 };
 use proto::{

@@ -2,16 +2,17 @@
 
 use super::{CoordinatorService, blocking, visibility::is_known_to};
 use crate::{
-    access::{
-        Action, Caller, Resource,
-        audit::{AuditAction, AuditNote},
-    },
-    fleet::Fleet,
+    access::{Action, Caller, Resource},
+    aggregation::privacy_policy::payment,
+    fleet::{Fleet, RunHandle},
     private::{ActiveRun, BUDGET_SOURCE, PrivacyState, PrivateAggregator},
     projects::RunOwner,
-    run::{RunContext, RunHandle, payment},
+    run::RunContext,
     store::{
-        ReleaseOutcome, RunRecord, Store, StoreError, StoredEvent, allowances, audited, projects::save_owner,
+        ReleaseOutcome, RunRecord, Store, StoreError, StoredEvent, allowances,
+        audit::{AuditAction, AuditNote},
+        audited,
+        projects::save_owner,
     },
 };
 use privacy::{JournalEntry, PrivacyJournal};

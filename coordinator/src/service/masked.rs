@@ -2,13 +2,15 @@
 
 use super::upload::{ReceiveOutcome, UploadReplies, receive, reject};
 use crate::{
-    machine::{UpdateRejection, UploadDecision},
-    run::{
-        ActorCommand, Contribution, ReceivedUpload, RunHandle,
+    aggregation::{
+        aggregator::Contribution,
         masked::{MaskedUpdate, words_per_integer},
         numerics::PayloadStats,
         payload::PayloadSink,
     },
+    fleet::RunHandle,
+    machine::{UpdateRejection, UploadDecision},
+    run::{ActorCommand, ReceivedUpload},
 };
 use masks::{MaskingGroup, UploadTrailer};
 use proto::{

@@ -41,9 +41,9 @@ pub(crate) use upload::UploadReplies;
 pub(crate) use weights::InitialModelUploads;
 
 use crate::{
-    fleet::Fleet,
+    fleet::{Fleet, RunHandle},
     relay::Relay,
-    run::{RunContext, RunHandle},
+    run::RunContext,
 };
 use proto::v1::ErrorCode;
 use std::{
@@ -99,7 +99,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// Returns the caller of a request.
-fn peer_of<T>(request: &tonic::Request<T>) -> Result<crate::transport::RemotePeer, Status> {
+fn peer_of<T>(request: &tonic::Request<T>) -> Result<crate::access::transport::RemotePeer, Status> {
     let peer = request.extensions().get().cloned();
     peer.ok_or_else(|| Status::internal("the connection has no peer information"))
 }

@@ -20,9 +20,11 @@ use super::{
     weights::receive_from_operator,
 };
 use crate::{
-    access::{Action, Caller, Resource, audit::AuditAction, authorise},
+    access::{Action, Caller, Resource, authorise},
+    fleet::RunHandle,
     machine,
-    run::{ActorCommand, RunContext, RunHandle, check_reset},
+    run::{ActorCommand, RunContext, check_reset},
+    store::audit::AuditAction,
 };
 use futures::Stream;
 use proto::{

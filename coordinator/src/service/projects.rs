@@ -2,12 +2,14 @@
 
 use super::{CoordinatorService, blocking, submit::invalid_spec};
 use crate::{
-    access::{Action, Caller, Resource, audit::AuditAction},
+    access::{Action, Caller, Resource},
+    fleet::RunHandle,
     machine::Event,
     projects::{Membership, Project, ProjectRole, apply_change, describe_change, member_key},
-    run::{ActorCommand, RunContext, RunHandle},
+    run::{ActorCommand, RunContext},
     store::{
         allowances,
+        audit::AuditAction,
         projects::{ExactNote, save_project},
     },
 };

@@ -3,11 +3,13 @@
 
 use super::upload::{ReceiveOutcome, UploadReplies, receive, reject};
 use crate::{
-    machine::{AcceptedUpdate, UpdateRejection, UpdateStats, UploadDecision},
-    run::{
-        ActorCommand, Contribution, ReceivedUpload, RunHandle,
+    aggregation::{
+        aggregator::Contribution,
         relay_sum::{RelaySum, SumElements, WORDS_PER_SUM_ELEMENT},
     },
+    fleet::RunHandle,
+    machine::{AcceptedUpdate, UpdateRejection, UpdateStats, UploadDecision},
+    run::{ActorCommand, ReceivedUpload},
 };
 use algorithms::fold::{UPLOADS_MAX, UploadMetadata, WEIGHT_MAX};
 use proto::{

@@ -5,8 +5,8 @@ use super::{
     submit::{privacy_mechanism, start_run},
 };
 use crate::{
-    memory,
-    run::RunHandle,
+    fleet::RunHandle,
+    run::memory,
     store::{RunRecord, StoredRunState, count_load, forget_loads, has_crashed, is_damage},
 };
 use proto::v1::RunSummary;

@@ -3,18 +3,18 @@
 
 use super::{CoordinatorService, ledger::checked_reason, submit::store_failed};
 use crate::{
-    access::{
-        audit::{AuditAction, AuditNote},
-        audit_note,
-    },
+    access::{audit_note, transport::RemotePeer},
+    aggregation::privacy_policy::payment,
+    fleet::RunHandle,
     machine::Event,
-    reconciliation::ReportCoverage,
-    run::{ActorCommand, RunHandle, payment},
+    run::ActorCommand,
     store::{
-        AssignedRounds, ClaimContext, LedgerCharge, MissingRounds, RoundsClaim, StoreError, is_new_claim,
+        AssignedRounds, ClaimContext, LedgerCharge, MissingRounds, RoundsClaim, StoreError,
+        audit::{AuditAction, AuditNote},
+        is_new_claim,
+        reconciler::ReportCoverage,
         record_claim,
     },
-    transport::RemotePeer,
 };
 use proto::{
     current::{ErrorCode, HeardRun, Hello, ObservedRounds, Reconciliation, ReleaseReport},

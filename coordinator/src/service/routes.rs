@@ -2,7 +2,7 @@
 //! `proto::messages` instead, to avoid its copies.
 
 use super::{CoordinatorService, draining, sessions, upload};
-use crate::transport::RemotePeer;
+use crate::access::transport::RemotePeer;
 use futures::{Stream, StreamExt, future::BoxFuture, stream};
 use http_body::Frame;
 use http_body_util::StreamBody;

@@ -1,6 +1,6 @@
 //! Checks that a custom algorithm whose server step runs in an external process has that process configured.
 
-use crate::{ModelHost, host::missing_server_step};
+use crate::{ModelHost, system::host::missing_server_step};
 use algorithms::custom::AlgorithmProgram;
 use proto::{spec::RunSpec, v1::ErrorCode};
 use tonic::Status;

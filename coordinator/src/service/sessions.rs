@@ -7,13 +7,12 @@ use super::{
     rollback::{ReportReceiver, check_for_rollback},
 };
 use crate::{
-    access::check_acts_for,
+    access::{check_acts_for, transport::RemotePeer},
     fleet::{Session, WorkerOffers},
     machine::{Event, HelperAnswer},
     relay::UpstreamSession,
     run::{ActorCommand, RunContext},
     store::{StoredRunState, tombstone},
-    transport::RemotePeer,
 };
 use futures::Stream;
 use proto::{
@@ -235,7 +234,9 @@ async fn request_final_models(parts: &RunContext, worker: &str, observed: &[Hear
     let is_wanted = |observed: &&HeardRun| observed.wants_model && observed.history == history;
     // Each run sends two messages. The worker asks for any further runs in its next session.
     let ended: Vec<_> = (observed.iter().rev().filter(is_wanted))
-        .filter_map(|observed| parts.fleet.run_by_id(&observed.run).filter(crate::run::RunHandle::has_ended))
+        .filter_map(|observed| {
+            parts.fleet.run_by_id(&observed.run).filter(crate::fleet::RunHandle::has_ended)
+        })
         .take(limits::SESSION_QUEUE / 8)
         .collect();
     for run in ended {

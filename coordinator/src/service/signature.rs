@@ -3,8 +3,9 @@
 
 use super::{CoordinatorService, store_wait::command_run, submit::invalid_spec};
 use crate::{
-    access::{Action, Caller, audit::AuditAction},
+    access::{Action, Caller},
     run::ActorCommand,
+    store::audit::AuditAction,
 };
 use identity::SubmitterKey;
 use proto::{

@@ -2,7 +2,8 @@
 
 use super::draining;
 use crate::{
-    run::{ActorCommand, RunHandle},
+    fleet::RunHandle,
+    run::ActorCommand,
     store::{Store, evaluations},
 };
 use proto::v1::{ErrorCode, RunDetail};

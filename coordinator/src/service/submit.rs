@@ -16,14 +16,14 @@ use super::{
 };
 use crate::{
     Clock,
-    access::{Action, Caller, audit::AuditAction},
-    disk,
-    fleet::Fleet,
-    health::HealthComponent,
-    memory,
+    access::{Action, Caller},
+    fleet::{Fleet, RunHandle},
     private::PrivateAggregator,
-    run::{ActorCommand, RunActor, RunContext, RunHandle},
-    store::{InitialModelError, RunRecord, StoreError, StoredEvent, begin_analysis, begin_run},
+    run::{ActorCommand, RunActor, RunContext, memory},
+    store::{
+        InitialModelError, RunRecord, StoreError, StoredEvent, audit::AuditAction, begin_analysis, begin_run,
+    },
+    system::{disk, health::HealthComponent},
 };
 use proto::{
     event::RunEvent,

@@ -12,12 +12,14 @@ use super::{
 };
 use crate::{
     Clock,
-    access::{Action, Caller, audit::AuditAction},
-    fleet::Fleet,
+    access::{Action, Caller},
+    fleet::{Fleet, RunHandle},
     machine,
-    retrain::{InitialWeightsSource, RecordError, RetrainError, RetrainingPlan},
-    run::{ActorCommand, ReplacementRun, RunContext, RunHandle},
-    store::{ReplacedRun, RunRecord, Store, StoredEvent, newest_model, tombstones},
+    run::{
+        ActorCommand, ReplacementRun, RunContext,
+        lifecycle::retrain::{InitialWeightsSource, RecordError, RetrainError, RetrainingPlan},
+    },
+    store::{ReplacedRun, RunRecord, Store, StoredEvent, audit::AuditAction, newest_model, tombstones},
 };
 use privacy::{PrivacyJournal, PrivacyUnit};
 use proto::{

@@ -4,14 +4,15 @@
 
 use super::{CoordinatorService, masked, relay_sum, weights::receive_from_worker};
 use crate::{
-    access::check_acts_for,
-    machine::{Event, UpdateRejection, UpdateStats, UploadDecision},
-    run::{
-        ActorCommand, Contribution, PartialUpload, ReceivedUpload, RunHandle, ValidatedUpdate,
+    access::{check_acts_for, transport::RemotePeer},
+    aggregation::{
+        aggregator::Contribution,
         numerics::{UploadRequirements, validate_header, validate_values},
         payload::ReceivedPayload,
     },
-    transport::RemotePeer,
+    fleet::RunHandle,
+    machine::{Event, UpdateRejection, UpdateStats, UploadDecision},
+    run::{ActorCommand, PartialUpload, ReceivedUpload, ValidatedUpdate},
 };
 use algorithms::fold::UploadMetadata;
 use identity::Role;

@@ -4,8 +4,8 @@
 use super::{CoordinatorService, blocking, deleted_runs, peer_of};
 use crate::{
     access::{Action, Caller, Resource},
+    fleet::RunHandle,
     projects::{ProjectRegistry, RunOwner},
-    run::RunHandle,
 };
 use proto::{
     current::{ListRunsRequest, Page, RunFilter, RunList, RunMetadata, WorkerList},

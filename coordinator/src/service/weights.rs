@@ -4,8 +4,7 @@
 use super::CoordinatorService;
 use crate::{
     machine::{Event, UpdateRejection, UploadDecision},
-    memory,
-    run::ActorCommand,
+    run::{ActorCommand, memory},
 };
 use futures::{Stream, StreamExt, stream};
 use proto::{

@@ -3,11 +3,11 @@
 
 use super::{
     StoreError,
+    audit::{self, AuditNote},
     backend::{Backend, Query, Writer},
     decode, encode,
     tables::{AUDIT, CERTIFICATES, HOLDERS, REVOKED, TOKENS},
 };
-use crate::access::audit::{self, AuditNote};
 use identity::{Identity, Role, SerialNumberHex};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -329,9 +329,9 @@ impl AccessStore<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        access::audit::{AuditAction, AuditRecord},
-        store::fixture::TestStore,
+    use crate::store::{
+        audit::{AuditAction, AuditRecord},
+        fixture::TestStore,
     };
 
     fn worker(name: &str) -> CertificateSubject {

@@ -99,10 +99,11 @@ pub(super) fn save(
 mod tests {
     use super::*;
     use crate::{
-        access::audit::{AuditAction, AuditNote},
         projects::RunOwner,
         store::{
-            ReleaseOutcome, StoreSnapshot, StoredRunState, delete_run_rows,
+            ReleaseOutcome, StoreSnapshot, StoredRunState,
+            audit::{AuditAction, AuditNote},
+            delete_run_rows,
             fixture::TestStore,
             projects::{save_owner, save_project},
         },

@@ -2,15 +2,13 @@
 
 use super::{
     RunRecord, Store, StoreError, StoredEvent, access,
+    audit::{AuditAction, AuditNote},
     backend::{Query, Writer},
     backup::COPIED,
     decode, encode, log_rows,
     tables::{META, QUARANTINE, RUNS},
 };
-use crate::{
-    Clock,
-    access::audit::{AuditAction, AuditNote},
-};
+use crate::Clock;
 
 /// Appends `note`, if there is one, to the audit log.
 pub(super) fn append_note(transaction: &dyn Writer, note: Option<AuditNote>) -> Result<(), StoreError> {

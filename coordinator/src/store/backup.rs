@@ -91,9 +91,9 @@ impl StoreSnapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        access::audit::{AuditAction, AuditNote},
-        store::fixture::TestStore,
+    use crate::store::{
+        audit::{AuditAction, AuditNote},
+        fixture::TestStore,
     };
 
     #[test]

@@ -6,11 +6,11 @@
 
 use super::{
     EVENTS, META, METRICS, RUNS, RunRecord, Store, StoreError, StoredRunState, access,
+    audit::AuditNote,
     backend::Query,
     decode, encode, run_index,
     tables::{DELETED, EVALUATIONS, QUARANTINE, RUN_FILES},
 };
-use crate::access::audit::AuditNote;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -116,12 +116,9 @@ pub(crate) fn tombstones(store: &Store) -> Result<Vec<Tombstone>, StoreError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        access::audit::AuditAction,
-        store::{
-            MissingRounds, RoundsClaim, StoreSnapshot, StoredEvent, detect_rollback, fixture::TestStore,
-            tests::record,
-        },
+    use crate::store::{
+        MissingRounds, RoundsClaim, StoreSnapshot, StoredEvent, audit::AuditAction, detect_rollback,
+        fixture::TestStore, tests::record,
     };
     use proto::event::RunEvent;
 

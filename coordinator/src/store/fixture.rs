@@ -2,10 +2,9 @@
 
 use super::Store;
 #[cfg(feature = "connectors")]
-use super::{
-    StoreSettings,
-    shared::{Candidate, Term},
-};
+use super::shared::{Candidate, Term};
+#[cfg(feature = "connectors")]
+use crate::config::store::StoreSettings;
 
 /// The location of a store that a test can open repeatedly.
 pub(super) struct TestStore {

@@ -3,16 +3,13 @@
 
 use super::{
     RunRecord, Store, StoreError, StoredEvent, access, allowances,
+    audit::{self, AuditNote},
     audited::append_note,
     backend::{Query, Writer},
     budget, encode,
     tables::{LEDGER, METRICS},
 };
-use crate::{
-    Clock,
-    access::audit::{self, AuditNote},
-    private::BUDGET_SOURCE,
-};
+use crate::{Clock, private::BUDGET_SOURCE};
 use privacy::{Adjacency, BudgetGate, PrivacyEvent, PrivacyJournal, PrivacyUnit};
 use proto::event::RoundMetrics;
 use std::{

@@ -38,7 +38,6 @@ mod reserve;
 mod rollback;
 mod run_index;
 mod secure;
-mod settings;
 #[cfg(feature = "connectors")]
 pub(crate) mod shared;
 mod size_round;
@@ -48,6 +47,7 @@ mod unloadable;
 mod vector_io;
 
 pub use crate::compat::in_store::*;
+pub use crate::config::store::StoreSettings;
 pub use access::{AccessStore, AccessTables, CertificateSubject, SubjectRecord, TokenRecord};
 pub use administration::{MigrationReport, check_shared_store, migrate_store};
 pub(crate) use analysis::{AnalysisCheckpoint, begin_analysis, note_excluded_sites, read_report};
@@ -71,7 +71,6 @@ pub(crate) use rollback::{ClaimContext, is_new_claim, record_claim, run_number};
 pub use rollback::{MissingRounds, RoundsClaim, charge_missing_rounds, detect_rollback, missing};
 pub(crate) use run_index::{read_run, take_log_length};
 pub use secure::{SecureState, StoredMaskedSet};
-pub use settings::StoreSettings;
 pub(crate) use size_round::request_sizes;
 pub(crate) use slices::{SliceReader, SliceWriter};
 pub(crate) use unloadable::{count_load, forget_loads, has_crashed};
@@ -440,7 +439,12 @@ fn decode<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, StoreError
         .map_err(|error| StoreError::Record { what: what.to_owned(), detail: error.to_string() })
 }
 
+pub mod audit;
 #[cfg(test)]
 mod fixture;
+pub mod json;
+pub(crate) mod placeholder;
+pub(crate) mod reconciler;
 #[cfg(test)]
 mod tests;
+pub(crate) mod vector_references;

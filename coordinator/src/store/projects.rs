@@ -3,6 +3,7 @@
 
 use super::{
     Store, StoreError, access,
+    audit::{AuditNote, exact_entry},
     backend::{Backend, Query, Writer},
     decode, encode,
     rollback::lost_label,
@@ -10,7 +11,6 @@ use super::{
 };
 use crate::{
     Clock,
-    access::audit::{AuditNote, exact_entry},
     projects::{CachedTable, PersonRecord, Project, ProjectRegistry, RunOwner},
 };
 use proto::current::CatalogueEntry;

@@ -1,9 +1,10 @@
 //! Detects that a data directory is a copy, and stores what its privacy ledgers still wait for.
 
 use super::{
-    META, Store, StoreError, access, backend::Query, backup::COPIED, decode, encode, tables::RECONCILIATION,
+    META, Store, StoreError, access, audit::AuditNote, backend::Query, backup::COPIED, decode, encode,
+    reconciler::PendingReports, tables::RECONCILIATION,
 };
-use crate::{Clock, access::audit::AuditNote, reconciliation::PendingReports};
+use crate::Clock;
 
 /// The key of the database's identity when it was last opened.
 pub(super) const FILE_IDENTITY: &str = "file";

@@ -2,7 +2,7 @@
 
 use super::{AnalysisProgress, BestRoundModels, RunHistory, SecureState};
 use crate::{
-    closing::vector_lengths,
+    aggregation::closing::vector_lengths,
     machine::{
         AcceptedUpdate, AsyncState, MachineSettings, RestoredState, RoundMachine, RoundOpening,
         WorkerProfile, needs_profiles,

@@ -3,7 +3,7 @@
 //! An export needs an audit entry, and a deletion needs a transaction before it frees anything. When a write to the
 //! database finds no space, the reserve file is shortened and the write is repeated, so redb never sees the error.
 
-use crate::disk::free_bytes;
+use crate::system::disk::free_bytes;
 use platform::fs::{allocate, disk_full_error, disk_space};
 use redb::{BackendError, DatabaseError, StorageBackend, backends::FileBackend};
 use std::{

@@ -7,6 +7,7 @@
 
 use super::{
     LedgerCharge, META, RUNS, Store, StoreError,
+    audit::AuditNote,
     audited::append_note,
     backend::{Query, Writer},
     budget, decode, encode,
@@ -16,7 +17,6 @@ use super::{
     tombstone,
     unloadable::decode_run,
 };
-use crate::access::audit::AuditNote;
 use privacy::{LedgerError, PrivacyEvent, PrivacyJournal, budget::BudgetState};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, num::NonZeroU64, sync::Arc};

@@ -4,9 +4,9 @@ use super::{
     RunRecord, Store, StoreError,
     backend::{Query, Reader},
     decode,
+    placeholder::empty_placeholder,
     tables::{META, METRICS},
 };
-use crate::placeholder::empty_placeholder;
 use serde_json::Value;
 
 /// Decodes a run's row, or returns a placeholder with whatever is still legible.

@@ -1,7 +1,7 @@
 //! Serves `/compare`, which overlays the runs that the query names: `?run=ID&run=ID`.
 
 use super::{Answer, ConsoleState, RUNS, Visitor, WebConsole, run_pages::find};
-use crate::{access::Action, run::RunHandle};
+use crate::{access::Action, fleet::RunHandle};
 use axum::{
     Extension,
     extract::State,

@@ -4,10 +4,10 @@
 use super::CachedRun;
 use crate::{
     access::{Action, Caller, Resource},
-    disk,
-    run::RunHandle,
+    fleet::RunHandle,
     service::CoordinatorService,
     store::{Store, evaluations, read_report},
+    system::disk,
 };
 use futures::{StreamExt, stream};
 use page::{

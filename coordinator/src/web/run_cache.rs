@@ -2,7 +2,8 @@
 
 use super::privacy_cost;
 use crate::{
-    run::{ActorCommand, RoundStatus, RunHandle},
+    fleet::RunHandle,
+    run::{ActorCommand, RoundStatus},
     store::{Store, StoreError},
 };
 use page::{

@@ -6,7 +6,8 @@ use super::{
 };
 use crate::{
     access::{Action, Resource},
-    run::{ActorCommand, RunHandle},
+    fleet::RunHandle,
+    run::ActorCommand,
 };
 use axum::{
     Extension,

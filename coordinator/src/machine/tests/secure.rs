@@ -1,7 +1,9 @@
 //! Tests of secure rounds in virtual time, with workers that mask, vote and reveal shares like real ones.
 
-use crate::machine::{tests::rules, *};
-use crate::run::masked::tests::{circle, participant, secret};
+use crate::{
+    aggregation::masked::tests::{circle, participant, secret},
+    machine::{tests::rules, *},
+};
 use masks::{
     Participant, ShareRequest as Opened, UnmaskingPhase, UploadTrailer, bundle,
     participant::{ParticipantAction as Deed, ParticipantEvent as News},

@@ -1,8 +1,8 @@
 //! The privacy mechanism of a run: validates and sums clipped updates, adds noise, and states the cost of
 //! each release.
 
-use super::{RandomnessError, RoundSecret};
-use crate::machine::UpdateRejection;
+use super::RandomnessError;
+use crate::machine::{UpdateRejection, secret::RoundSecret};
 use algorithms::{Algorithm, RoundMetadata, Vectors, fold::Fold};
 use privacy::{
     Adjacency, ClipNorm, NoisePlan, OffGridError, ParameterError, PrivacyEvent, PrivacyJournal, PrivacySpec,

@@ -16,10 +16,13 @@ use super::{
     submit::{authorised_plan, privacy_mechanism},
 };
 use crate::{
-    access::{Caller, audit::AuditAction},
-    fleet::{Fleet, WorkerOffers},
-    memory,
-    run::{Ineligibility, RunContext, check_offers, schema_negotiation::adopt_schema},
+    access::Caller,
+    fleet::{
+        Fleet, WorkerOffers,
+        eligibility::{Ineligibility, check_offers},
+    },
+    run::{RunContext, joining::schema_negotiation::adopt_schema, memory},
+    store::audit::AuditAction,
 };
 use futures::future::join_all;
 use proto::{

@@ -4,7 +4,10 @@
 //! uncommitted vector is therefore unreadable. Names hold the writer's epoch and are never reused.
 
 use super::{read_secret, unavailable};
-use crate::store::{StoreError, misconfigured, settings::ObjectSettings};
+use crate::{
+    config::store::ObjectSettings,
+    store::{StoreError, misconfigured},
+};
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::{
     Certificate, ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig,

@@ -1,7 +1,10 @@
 //! Connects to PostgreSQL, checks that it keeps its commits, and creates the tables.
 
 use super::{read_secret, unavailable};
-use crate::store::{StoreError, StoreSettings, misconfigured, newer_release};
+use crate::{
+    config::store::StoreSettings,
+    store::{StoreError, misconfigured, newer_release},
+};
 use rustls::{
     ClientConfig, RootCertStore,
     pki_types::{CertificateDer, pem::PemObject},

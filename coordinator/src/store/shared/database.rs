@@ -9,7 +9,6 @@ use super::{
     unavailable,
 };
 use crate::{
-    disk::is_full,
     store::{
         RunRecord, StoreError,
         backend::{ALL_KEYS, Order},
@@ -17,6 +16,7 @@ use crate::{
         decode, encode,
         tables::RUNS,
     },
+    system::disk::is_full,
 };
 use platform::fs::FileExt;
 use proto::digest::Digest;

@@ -2,7 +2,7 @@
 
 use super::bucket::Object;
 use crate::{
-    private::RoundSecret,
+    machine::secret::RoundSecret,
     store::{
         RunRecord, StoredRunState, decode, encode,
         tables::{Layout, TableId},

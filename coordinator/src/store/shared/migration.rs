@@ -11,18 +11,20 @@ use super::{
     rows::{Changes, select},
     unavailable,
 };
-use crate::store::{
-    BlobStore, DATABASE, FORMAT, MIGRATED_DATABASE, MigrationReport, RunRecord, StoreError, StoreSettings,
-    VECTORS,
-    backend::{ALL_KEYS, Backend, Order, Query, Reader, Row, key_range},
-    backup::COPIED,
-    check_database_present, decode,
-    directory::lock_database,
-    handle::DatabaseHandle,
-    misconfigured, newer_release,
-    reconciliation::FILE_IDENTITY,
-    tables::{ALL_TABLES, META, RUNS, RowValue, TableId},
-    verify_vectors,
+use crate::{
+    config::store::StoreSettings,
+    store::{
+        BlobStore, DATABASE, FORMAT, MIGRATED_DATABASE, MigrationReport, RunRecord, StoreError, VECTORS,
+        backend::{ALL_KEYS, Backend, Order, Query, Reader, Row, key_range},
+        backup::COPIED,
+        check_database_present, decode,
+        directory::lock_database,
+        handle::DatabaseHandle,
+        misconfigured, newer_release,
+        reconciliation::FILE_IDENTITY,
+        tables::{ALL_TABLES, META, RUNS, RowValue, TableId},
+        verify_vectors,
+    },
 };
 use redb::TableHandle;
 use std::{

@@ -13,12 +13,13 @@ mod tests;
 mod transaction;
 
 use super::{
-    BlobStore, CACHE_MARKER, DATABASE, Store, StoreError, StoreSettings,
+    BlobStore, CACHE_MARKER, DATABASE, Store, StoreError,
     backend::Query,
     misconfigured,
     reconciliation::ROLLED_BACK,
     tables::{META, RowValue},
 };
+use crate::config::store::StoreSettings;
 use bucket::{Bucket, CommitMark};
 use common_settings::CommonSettings;
 use connection::{Connection, failure};

@@ -2,7 +2,7 @@
 
 use super::{migration::migrate, *};
 use crate::{
-    private::RoundSecret,
+    machine::secret::RoundSecret,
     store::{
         RunRecord, StoreSnapshot, VECTORS,
         backend::{ALL_KEYS, Query},

@@ -1,0 +1,217 @@
+//! The coordinator's configuration and its defaults.
+
+pub(crate) mod store;
+
+use privacy::PrivacyBudget;
+use proto::spec::{RunSpec, SpecError};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, net::SocketAddr, num::NonZeroU64, path::PathBuf};
+
+/// All settings of a coordinator, or of the part of a relay that serves workers. Deserialise them, or convert a [`Config`].
+pub type Settings = proto::spec::added_keys::ExtendedConfig<Config, AddedKeys>;
+
+/// The keys that are newer than [`Config`]. Each is a private field that is renamed to its dotted path.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct AddedKeys {
+    /// The privacy budget of each data set, which all runs on it share. A data set with a budget accepts only runs
+    /// with `[privacy]`. Not allowed on a relay. Default: none.
+    budgets: BTreeMap<String, PrivacyBudget>,
+    /// Keeps the state in PostgreSQL and object storage, where a standby can take it over. `data_dir` is then only a
+    /// cache. Not allowed on a relay. Default: an embedded store in `data_dir`.
+    pub(crate) store: Option<store::StoreSettings>,
+    /// The OpenID Connect provider through which people sign in, with `starling login` and in a browser. Needs `[tls]`.
+    /// Not allowed on a relay. Default: none.
+    pub(crate) oidc: Option<oidc::ProviderSettings>,
+}
+
+impl AddedKeys {
+    /// Returns the standing privacy budgets, by data set.
+    pub fn budgets(&self) -> &BTreeMap<String, PrivacyBudget> {
+        &self.budgets
+    }
+
+    /// Rejects a run without noise on a data set that has a budget, because its cost has no bound.
+    pub(crate) fn check_budgeted(&self, spec: &RunSpec) -> Result<(), SpecError> {
+        let name = &spec.data.name;
+        if !spec.pipeline().is_private() && self.budgets.contains_key(name) {
+            let problem = format!(
+                "the coordinator has a privacy budget for `{name}`; add a [privacy] section with `run_epsilon`"
+            );
+            return Err(SpecError::new("privacy", problem));
+        }
+        Ok(())
+    }
+}
+
+/// The coordinator's configuration.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct Config {
+    /// The directory that stores runs, events and models. Default: `starling-data`.
+    #[schemars(extend("format" = "path"))]
+    pub data_dir: PathBuf,
+    /// How many large uploads one run receives at the same time. Two keep the network busy while one is
+    /// aggregated. Raise it if the coordinator's link is more than twice as fast as a worker's. Uncompressed uploads
+    /// of large models are received into files. Default: 2.
+    pub uploads_in_flight: usize,
+    /// The memory in MiB that the small uploads of one run may share, so that thousands of small models do
+    /// not queue. Default: 16.
+    pub upload_memory_mib: usize,
+    /// The maximum number of connected workers. Default: 10000.
+    pub workers_max: usize,
+    /// The maximum number of runs that are active at the same time. Default: 64.
+    pub runs_max: usize,
+    /// The maximum number of open connections. Allow two per worker, plus some for operators and reconnecting
+    /// workers. Default: 20100.
+    pub connections_max: usize,
+    /// Enables mutual TLS with a certificate authority. Required unless `plaintext` is set, in which case the
+    /// coordinator cannot authenticate any caller.
+    pub tls: Option<TlsConfig>,
+    /// Enables the dashboard and the Prometheus endpoint. Both are off without this section.
+    pub page: Option<DashboardConfig>,
+    /// An additional address for health checks (`grpc.health.v1`) in plaintext and without authentication,
+    /// for probes that have no certificate. Off by default.
+    #[schemars(extend("format" = "socket-address"))]
+    pub health: Option<SocketAddr>,
+    /// Deletes each run that has ended, with its models, this many seconds after its last event. Privacy
+    /// ledgers and the audit log keep their entries. Without this key, runs stay until an operator deletes them.
+    pub retention_s: Option<NonZeroU64>,
+}
+
+/// The web pages and the Prometheus endpoint. The pages are read-only until a person signs in.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DashboardConfig {
+    /// The address and port to listen on.
+    #[schemars(extend("format" = "socket-address"))]
+    pub listen: SocketAddr,
+    /// Serves HTTPS with the certificate of `[tls]`, and admits only people who sign in or have a client
+    /// certificate. Otherwise anyone who can reach the address can read the project `default`, unless `[oidc]` is set. Default: false.
+    #[serde(default)]
+    pub tls: bool,
+    /// Allows unencrypted serving on an address other than loopback. Default: false.
+    #[serde(default)]
+    pub insecure: bool,
+    /// The address at which a reverse proxy publishes the dashboard, such as `https://fl.example.org/starling/`.
+    /// The dashboard then also accepts this host name and this path prefix.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<String>", url)]
+    pub public_url: Option<page::http::PublicUrl>,
+}
+
+/// The reason why the dashboard's configuration is not allowed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DashboardConfigError {
+    /// `dashboard.tls` is set, but there is no `[tls]` section.
+    #[error("dashboard.tls: there is no [tls] section whose certificate the page could show")]
+    NoCertificate,
+    /// The dashboard would be readable from other machines without authentication.
+    #[error(
+        "dashboard.listen: {listen} can be reached from other machines, and anyone who reaches it could read the \
+         whole dashboard. Set `dashboard.tls = true`, listen on 127.0.0.1, or accept that with `dashboard.insecure = true` on a \
+         network that you trust"
+    )]
+    Exposed {
+        /// The non-loopback address.
+        listen: SocketAddr,
+    },
+}
+
+impl DashboardConfig {
+    /// Checks that the settings are consistent and safe.
+    ///
+    /// # Errors
+    /// The error names the key, the problem and the fix.
+    pub fn check(&self, has_tls: bool) -> Result<(), DashboardConfigError> {
+        match (self.tls, has_tls) {
+            (true, true) => Ok(()),
+            (true, false) => Err(DashboardConfigError::NoCertificate),
+            (false, _) if self.insecure || self.listen.ip().is_loopback() => Ok(()),
+            (false, _) => Err(DashboardConfigError::Exposed { listen: self.listen }),
+        }
+    }
+}
+
+/// The certificate authority and the settings for the certificates that it issues.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TlsConfig {
+    /// The file with the authority's key and certificate, as written by `starling ca init`.
+    #[schemars(extend("format" = "path"))]
+    pub authority: PathBuf,
+    /// The host names and IP addresses by which workers and operators reach this coordinator. Default:
+    /// `localhost`, `127.0.0.1` and `::1`.
+    #[serde(default = "default_hosts")]
+    pub hosts: Vec<String>,
+    /// The lifetime of an issued certificate in seconds. Certificates are renewed after two thirds of it.
+    /// Default: 2592000. The default is 30 days, so a machine that was off for a week still has a valid one.
+    #[serde(default = "default_certificate_s")]
+    pub certificate_s: u64,
+    /// The maximum number of enrolment attempts per minute, which slows down the guessing of tokens.
+    /// Default: 120.
+    #[serde(default = "default_enrolments")]
+    pub enrolments_per_minute: u32,
+}
+
+impl TlsConfig {
+    /// Returns the default settings for this authority file.
+    pub fn new(authority: PathBuf) -> Self {
+        Self {
+            authority,
+            hosts: default_hosts(),
+            certificate_s: default_certificate_s(),
+            enrolments_per_minute: default_enrolments(),
+        }
+    }
+}
+
+fn default_hosts() -> Vec<String> {
+    ["localhost", "127.0.0.1", "::1"].map(str::to_owned).to_vec()
+}
+fn default_certificate_s() -> u64 {
+    30 * 24 * 3600
+}
+fn default_enrolments() -> u32 {
+    120
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            data_dir: PathBuf::from("starling-data"),
+            uploads_in_flight: 2,
+            upload_memory_mib: 16,
+            workers_max: 10_000,
+            runs_max: 64,
+            connections_max: 20_100,
+            tls: None,
+            page: None,
+            health: None,
+            retention_s: None,
+        }
+    }
+}
+
+impl Config {
+    /// Returns how many uploads of `bytes` each one run may receive at the same time.
+    pub fn upload_slots(&self, bytes: u64) -> usize {
+        let fit = (self.upload_memory_mib as u64 * 1024 * 1024) / bytes.max(1);
+        usize::try_from(fit).unwrap_or(usize::MAX).clamp(self.uploads_in_flight.max(1), 256)
+    }
+
+    /// Returns how many of those uploads are held in memory: as many as fit in a multiple of `upload_memory_mib`,
+    /// plus one unless they are very large.
+    pub(crate) fn uploads_in_memory(&self, bytes: u64) -> usize {
+        /// Spill files cost processor time, so they are used only beyond this multiple of
+        /// `upload_memory_mib`.
+        const TIMES: u64 = 4;
+        /// The size above which memory matters more than that time.
+        const LARGE_BYTES: u64 = 128 << 20;
+        let first = usize::from(bytes <= LARGE_BYTES);
+        let extra_slots = TIMES * self.upload_memory_mib as u64 * 1024 * 1024 / bytes.max(1);
+        self.upload_slots(bytes).min(usize::try_from(extra_slots).unwrap_or(usize::MAX).saturating_add(first))
+    }
+}

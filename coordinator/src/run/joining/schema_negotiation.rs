@@ -1,0 +1,139 @@
+//! Schema negotiation for data that only workers know: decides which runs need it, and merges the answers.
+
+use crate::{
+    run::{RunContext, SharedRun, lifecycle::persistence::retry_on_full_disk, memory},
+    store::{InitialModelError, RunRecord, StoredRunState, begin_analysis, begin_run},
+};
+use proto::{
+    alert::AlertKind,
+    event::RunEvent,
+    model::{InitialModelData, ModelParts},
+    spec::{
+        RunSpec, SpecError,
+        plan::unused_with_schema,
+        schema::{
+            NegotiatedSchema, SITE_DIFFERENCE, Schema, SiteDescription, merge_valid_descriptions,
+            negotiate_for_run, placeholder_label,
+        },
+    },
+    v1::RunAlert,
+};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// Returns a new record for a run that has not started, or `None` if the record stays. The new record has no
+/// model if all workers with the data can describe it. If one cannot, the model is built from the
+/// coordinator's view of the data, or an alert explains why that failed.
+pub(crate) async fn fresh_record(
+    parts: &RunContext,
+    shared: &SharedRun,
+    record: &RunRecord,
+) -> Option<Result<RunRecord, RunAlert>> {
+    let RunRecord { spec, state, round, is_given, number, .. } = record;
+    let is_new = *state == StoredRunState::Active {} && *round == 0;
+    if !is_new || *is_given || !spec.asks_for_schema() || spec.pipeline().is_analysis() {
+        return None;
+    }
+    match (parts.fleet.needs_schema_negotiation(spec), record.has_model()) {
+        (Some(true), true) => {
+            let history = record.history.clone();
+            let signature = record.signature.clone();
+            Some(Ok(RunRecord { history, signature, ..RunRecord::accepted(*number, spec.clone()) }))
+        }
+        (Some(false), false) => {
+            let built = retry_on_full_disk(parts, shared, || with_model(parts, record.clone())).await?;
+            Some(built.map_err(|why| {
+                let detail = format!("only workers that describe their data can take part, because {why}");
+                RunAlert::new(AlertKind::ModelUnavailable, "", detail, "")
+            }))
+        }
+        _ => None,
+    }
+}
+
+/// Builds the run's model on the coordinator and stores it in the record.
+async fn with_model(parts: &RunContext, mut record: RunRecord) -> Result<RunRecord, String> {
+    let context = parts.clone();
+    let made = tokio::task::spawn_blocking(move || {
+        let own = memory::open_model(&context, &record.spec)?;
+        let parts = ModelParts { tensors: own.tensors, ..ModelParts::default() };
+        let first = InitialModelData { parts, weights: own.initial, ..InitialModelData::default() };
+        begin_run(context.store.blobs(), &mut record, first)
+            .map_err(|error: InitialModelError| error.to_string())?;
+        Ok(record)
+    });
+    made.await.map_err(|error| error.to_string())?
+}
+
+/// Merges the workers' descriptions in `descriptions` into one schema. Returns the record with that schema and its
+/// model, and notes for the operator.
+pub(crate) async fn negotiate(
+    parts: &RunContext,
+    record: &RunRecord,
+    descriptions: BTreeMap<String, String>,
+) -> Result<(RunRecord, Vec<String>), String> {
+    let founders = descriptions.keys().cloned().collect();
+    let spec = record.spec.clone();
+    let agreed = tokio::task::spawn_blocking(move || negotiate_for_run(&spec, descriptions))
+        .await
+        .map_err(|error| error.to_string())?;
+    let NegotiatedSchema { schema, mut notes } = agreed.map_err(|why| {
+        format!("the sites' data `{}` do not fit together: {}", record.spec.data.name, why.join("; "))
+    })?;
+    let mut record = record.clone();
+    record.history.founders = founders;
+    notes.extend(unused_with_schema(&record.spec, &schema).iter().map(|unused| format!("warning: {unused}")));
+    record.alerts = mismatch_alert(&notes).into_iter().collect();
+    adopt_schema(&mut record.spec, schema, &notes).map_err(|error| error.to_string())?;
+    // The schema now holds this setting, and older workers do not know the key.
+    record.spec.data.predicts = None;
+    if record.spec.pipeline().is_analysis() {
+        let (store, warnings) = (Arc::clone(&parts.store), notes.clone());
+        let begin = move || begin_analysis(store.blobs(), &mut record, warnings).map(|()| record);
+        let begun = tokio::task::spawn_blocking(begin).await.map_err(|error| error.to_string())?;
+        return Ok((begun.map_err(|error| error.to_string())?, notes));
+    }
+    Ok((with_model(parts, record).await?, notes))
+}
+
+/// Returns the log event for a schema that these sites have agreed on.
+pub(crate) fn event(schema: &Schema, sites: Vec<String>, notes: Vec<String>) -> RunEvent {
+    let columns = schema.columns();
+    let predicts = schema.predicts().to_owned();
+    let is_analysis = predicts == placeholder_label().name;
+    let (inputs, classes) =
+        if is_analysis { (columns, Vec::new()) } else { (schema.inputs(), schema.classes()) };
+    RunEvent::SchemaAgreed { sites, columns, inputs, predicts, classes, notes }
+}
+
+/// Returns the alert that keeps a difference between the sites' data in the run's status.
+fn mismatch_alert(notes: &[String]) -> Option<RunAlert> {
+    let mut differences = notes.iter().filter_map(|note| note.strip_prefix(SITE_DIFFERENCE));
+    let detail = format!("column {}", differences.next()?);
+    let remedy = differences.next().map_or("", |_| "`starling run watch` lists further differences");
+    Some(RunAlert::new(AlertKind::DataMismatch, "", detail, remedy))
+}
+
+/// Puts a negotiated schema into a run file. `notes` are those of the negotiation.
+///
+/// # Errors
+/// Fails if the run does not fit the schema.
+pub fn adopt_schema(spec: &mut RunSpec, schema: Schema, notes: &[String]) -> Result<(), SpecError> {
+    spec.data.schema = Some(schema);
+    let explaining = if spec.pipeline().is_analysis() { notes } else { &[] };
+    spec.check().map_err(|error| error.with_notes(explaining))
+}
+
+/// Merges the descriptions of simulated sites as if each had come from a worker.
+///
+/// # Errors
+/// Returns every conflict that prevents a common schema.
+pub fn merge_descriptions(sites: Vec<SiteDescription>) -> Result<NegotiatedSchema, String> {
+    merge_valid_descriptions(sites.into_iter().map(|site| {
+        let name = match &site {
+            SiteDescription::Table(table) => &table.site,
+            SiteDescription::Images(images) => &images.site,
+            SiteDescription::Text(text) => &text.site,
+        };
+        (name.clone(), Ok(vec![site]))
+    }))
+}

@@ -1,0 +1,69 @@
+//! Refers to the vectors of a run's model file, and announces the model of a finished run to its sites.
+
+use crate::{
+    fleet::Fleet,
+    run::messages::vector_ref,
+    store::{RunRecord, StoredRunState},
+};
+use algorithms::MODEL;
+use proto::{
+    current::{CoordinatorMessage, coordinator_message::Body},
+    digest::Digest,
+    model::{BUFFERS, CONSTANTS, FileParts, ModelParts},
+    v1::{self, AbandonReason, VectorRef},
+};
+
+/// Builds a reference to a stored vector.
+pub(crate) fn reference(name: &str, digest: Digest, length: u64) -> VectorRef {
+    VectorRef { name: name.to_owned(), digest: digest.0.to_vec(), length, encoded: None }
+}
+
+/// Returns references to the model's buffers and constants, where it has them.
+pub(crate) fn buffers_and_constants(record: &RunRecord) -> [Option<VectorRef>; 2] {
+    let buffers = record.vectors.get(BUFFERS);
+    let constants = record.file.as_ref().and_then(|file| {
+        let bytes = file.parts.constants.iter().filter_map(|constant| constant.bytes().ok()).sum::<usize>();
+        Some(reference(CONSTANTS, file.constants?, bytes.div_ceil(4) as u64))
+    });
+    [buffers.map(|digest| reference(BUFFERS, *digest, record.length_of(BUFFERS))), constants]
+}
+
+/// Returns the layout of the constants and tied tensors.
+pub(crate) fn file_parts(record: &RunRecord) -> FileParts {
+    record.file.as_ref().map(|file| file.parts.clone()).unwrap_or_default()
+}
+
+/// Sends the final model to a member of a finished run, if the worker keeps models. Returns whether it was sent.
+/// The caller must send `Abandon` afterwards.
+pub(crate) fn announce(fleet: &Fleet, record: &RunRecord, worker: &str) -> bool {
+    let is_finished =
+        matches!(record.state, StoredRunState::Finished { .. } | StoredRunState::Exhausted { .. });
+    let took_part = record.members.contains(worker) || record.committed.contains_key(worker);
+    let has_model = record.has_model() && record.analysis.is_none();
+    if !(is_finished && has_model && took_part && fleet.receives_final_models(worker)) {
+        return false;
+    }
+    let [buffers, constants] = buffers_and_constants(record);
+    let parts =
+        ModelParts { tensors: record.tensors.clone(), file: file_parts(record), ..ModelParts::default() };
+    let model = v1::FinalModel {
+        run: record.id.clone(),
+        round: record.round.checked_sub(1),
+        committed: record.committed.get(worker).copied(),
+        parts: Some((&parts).into()),
+        model: Some(vector_ref(record, MODEL, record.vectors[MODEL])),
+        buffers,
+        constants,
+    };
+    fleet.send(worker, CoordinatorMessage { body: Some(Body::FinalModel(model)) });
+    true
+}
+
+/// Repeats the end of a finished run for a worker that has missed its final model.
+pub(crate) fn announce_again(fleet: &Fleet, record: &RunRecord, worker: &str) {
+    if announce(fleet, record, worker) {
+        let reason = AbandonReason::Finished.into();
+        let abandon = v1::Abandon { run: record.id.clone(), round: record.round, reason };
+        fleet.send(worker, CoordinatorMessage { body: Some(Body::Abandon(abandon)) });
+    }
+}

@@ -1,0 +1,26 @@
+//! Sends the requests of a federated evaluation.
+
+use crate::run::{actor::RunActor, messages};
+use proto::{
+    current::{SumRequest, coordinator_message::Body},
+    secure::introduction_message,
+};
+
+/// Asks a worker to evaluate the newest model or, in the second step of a masked evaluation, for its vector.
+pub(crate) fn request(actor: &mut RunActor, worker: &str, round: u64) {
+    if let Some(plan) = actor.machine.sum_plan() {
+        let run = actor.shared.id.clone();
+        let keys =
+            plan.nonces.keys().filter_map(|site| actor.record.secure.as_ref()?.introductions.get(site));
+        let members = keys.map(|keys| introduction_message(&run, keys)).collect();
+        let plan = serde_json::json!(plan).to_string();
+        return actor.send(worker, Body::SumScores(SumRequest { run, round, plan, members }));
+    }
+    let mut request = messages::evaluation_request(&actor.shared, &actor.record, round);
+    if actor.shared.plan.pipeline().is_evaluation()
+        && !actor.parts.fleet.has_capability(worker, proto::EVALUATION_ONLY)
+    {
+        request.spec = messages::spec_for_older_evaluator(&actor.shared);
+    }
+    actor.send(worker, Body::Evaluate(request));
+}

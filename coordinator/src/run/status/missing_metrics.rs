@@ -1,0 +1,131 @@
+//! Explains why an evaluation produced no metrics, or lacks those of some workers.
+//!
+//! A worker's own explanation is quoted as received. The worker has already reduced it to what its owner's policy
+//! allows.
+
+use crate::{
+    ModelHost,
+    machine::{FederatedEvaluation, MissingScores, RoundMachine, RunOutcome},
+    run::rounds::metrics::CentralEvaluation,
+    service::no_evaluation_warning,
+    store::{RunRecord, Store},
+};
+use algorithms::evaluation::EvaluationSummary;
+use proto::{
+    alert::AlertKind,
+    spec::{ModelSpec, RunSpec},
+    v1::RunAlert,
+};
+
+fn alert(worker: &str, detail: impl Into<String>, remedy: impl Into<String>) -> RunAlert {
+    RunAlert::new(AlertKind::MetricMissing, worker, detail, remedy)
+}
+
+/// Explains the gaps in the coordinator's own evaluation.
+pub(crate) fn explain_central(
+    spec: &RunSpec,
+    host: &dyn ModelHost,
+    result: &Result<Option<CentralEvaluation>, String>,
+) -> Option<RunAlert> {
+    let data = &spec.data.name;
+    let check_data = format!("check `[data.{data}]` in the coordinator's configuration");
+    match result {
+        Err(error) => Some(alert(
+            "",
+            format!("the model could not be evaluated on the coordinator: {error}"),
+            check_data,
+        )),
+        Ok(Some(found)) => (!found.model.evaluation.loss_sum.is_finite()).then(|| {
+            let detail = "the loss on the coordinator's held-out set is not finite";
+            alert("", detail, "if training has diverged, lower `local.lr`")
+        }),
+        // The workers supply the metrics, or the model has none.
+        Ok(None) if spec.evaluation.federated || matches!(spec.model, ModelSpec::Flat { .. }) => None,
+        Ok(None) => Some(no_evaluation_warning(spec, host).map_or_else(
+            || {
+                alert(
+                    "",
+                    format!("the model is not evaluated, because `{data}` has no held-out examples"),
+                    check_data,
+                )
+            },
+            |warning| alert("", warning, ""),
+        )),
+    }
+}
+
+/// Explains the gaps in a federated evaluation.
+pub(crate) fn explain_federated(
+    spec: &RunSpec,
+    machine: &RoundMachine,
+    found: &FederatedEvaluation,
+    summary: &EvaluationSummary,
+) -> Vec<RunAlert> {
+    let mut alerts = Vec::new();
+    if found.reported == 0 && found.missing.is_empty() {
+        let detail =
+            "the workers' metrics are missing, because no worker was connected during the evaluation";
+        alerts.push(alert("", detail, "see `starling worker list`"));
+    }
+    if spec.evaluation.details && found.without_details > 0 {
+        // The workers are not named, because that would reveal which site has a rare class.
+        let detail = format!(
+            "per-class results leave out {} of {} workers; a site withholds them if a class has fewer held-out records \
+             than its `policy.min_records`, and regression and some custom models have none",
+            found.without_details, found.reported
+        );
+        alerts.push(alert("", detail, ""));
+    }
+    alerts.extend(summary.notes.iter().map(|note| alert("", note, "")));
+    alerts.extend(found.missing.iter().map(|(worker, why)| {
+        let timeout;
+        let (cause, remedy) = match why {
+            MissingScores::Withheld(reason) => (reason.as_str(), ""),
+            MissingScores::Empty => {
+                ("it made no predictions", "its owner should check its held-out data and its log")
+            }
+            MissingScores::Invalid => (
+                "its loss is not finite, or its totals are impossible",
+                "check whether training has diverged",
+            ),
+            MissingScores::NoReport if machine.is_connected(worker) => {
+                timeout = format!(
+                    "it did not answer within {} s, or was disconnected meanwhile",
+                    spec.evaluation.deadline_s
+                );
+                (timeout.as_str(), "if it is slow, raise `evaluation.timeout_s`")
+            }
+            MissingScores::NoReport => ("it was disconnected", "see `starling worker list`"),
+        };
+        alert(worker, format!("worker `{worker}` reported no scores: {cause}"), remedy)
+    }));
+    alerts
+}
+
+/// Turns the successful end of an evaluation-only run into a failure if no worker reported scores. `cause` is one of
+/// the explanations, if any is known.
+pub(crate) fn require_scores(
+    outcome: RunOutcome,
+    record: &RunRecord,
+    store: &Store,
+    cause: Option<&RunAlert>,
+) -> RunOutcome {
+    if !record.spec.pipeline().is_evaluation() || outcome != RunOutcome::Finished {
+        return outcome;
+    }
+    // Read the stored metrics, because the coordinator may have restarted since the evaluation.
+    if crate::store::evaluations::read(store, &record.id, 0)
+        .is_some_and(|summary| !summary.figures.is_empty())
+    {
+        return outcome;
+    }
+    let problem = match store.last_metrics(&record.id, 1) {
+        Ok(lines) if lines.iter().any(proto::event::RoundMetrics::has_federated_scores) => return outcome,
+        Ok(_) => {
+            let cause = cause.map_or_else(String::new, |alert| format!(" ({})", alert.detail));
+            format!("no worker reported scores{cause}")
+        }
+        Err(error) => format!("its scores cannot be read: {error}"),
+    };
+    RunOutcome::Failed(format!("{problem}; fix the cause, then repeat `starling run submit`"))
+}
