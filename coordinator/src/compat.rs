@@ -505,7 +505,7 @@ pub(crate) mod in_store {
 }
 
 pub(crate) mod in_serve {
-    use crate::{Config, Listen, ModelHost, ServeError, Upstream, run_coordinator, run_relay, web};
+    use crate::{Config, Listen, ModelHost, ServeError, Upstream, run_coordinator, run_relay};
     use proto::names::WorkerName;
     use std::sync::Arc;
     use tokio::net::TcpListener;
@@ -517,7 +517,7 @@ pub(crate) mod in_serve {
         listener: impl Listen,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<(), ServeError> {
-        let page = web::bind_page(&config).await?;
+        let page = crate::bind_page(&config).await?;
         serve_with_page(config, host, listener, page, shutdown).await
     }
 

@@ -8,7 +8,7 @@
 //!
 //! * [`machine`] makes all decisions about a run, without I/O.
 //! * [`private`] enforces differential privacy.
-//! * `run::actor` performs the machine's actions, and `run::aggregator` aggregates the updates.
+//! * `run::actor` performs the machine's actions, and `aggregation` aggregates the updates.
 //! * [`closing`] turns a round's aggregate into the next model.
 //! * `service` implements the gRPC services.
 //! * [`store`] persists runs and models.
@@ -47,10 +47,14 @@ pub use config::{AddedKeys, Config, DashboardConfig, DashboardConfigError, Setti
 pub use identity::Listen;
 pub use relay::Upstream;
 pub use run::joining::schema_negotiation::{adopt_schema, merge_descriptions};
-pub use serve::{ServeError, run_coordinator, run_relay};
-pub use store::{StoreError, json};
+pub use serve::{ServeError, bind_page, run_coordinator, run_relay};
+pub use store::StoreError;
 pub use system::{
     disk::is_full as is_disk_full,
     host::{EvaluationTotals, HostError, HostedModel, ModelEvaluation, ModelHost},
 };
-pub use web::bind_page;
+
+/// JSON encoding of a run's state machine and record, for crates that embed them in their own files.
+pub mod json {
+    pub use crate::store::json::*;
+}

@@ -43,7 +43,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use transport::RemotePeer;
 
-pub use crate::store::audit;
+/// The audit log of who did what.
+pub mod audit {
+    pub use crate::store::audit::*;
+}
 
 /// An identical denial is written to the audit log at most once in this many seconds.
 const DENIAL_S: u64 = 60;

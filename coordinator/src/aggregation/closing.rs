@@ -4,7 +4,11 @@
 //! in it shows in all three. It is deterministic, so closing a round again after a crash gives the same bits.
 
 pub use crate::compat::in_closing::*;
-use crate::{keep_centres, machine::AcceptedUpdate, store::RunRecord};
+use crate::{
+    keep_centres,
+    machine::AcceptedUpdate,
+    store::{RunRecord, record::vector_lengths},
+};
 use algorithms::{Algorithm, MODEL, RoundMetadata, Vectors, custom::RoundContext};
 use privacy::metrics::NoisyMetrics;
 use proto::{digest::Digest, event::RoundMetrics, spec::RunSpec};
@@ -93,11 +97,6 @@ pub fn close_void(record: &mut RunRecord, round: u64, population: usize) {
 /// Returns the digests of vectors, by name.
 pub fn digests(vectors: &Vectors) -> BTreeMap<String, Digest> {
     vectors.iter().map(|(name, vector)| (name.clone(), Digest::hash_vector(vector))).collect()
-}
-
-/// Returns the lengths of vectors, by name.
-pub(crate) fn vector_lengths(vectors: &Vectors) -> BTreeMap<String, u64> {
-    vectors.iter().map(|(name, vector)| (name.clone(), vector.len() as u64)).collect()
 }
 
 /// The duration, rejections and traffic of a round.

@@ -5,8 +5,9 @@
 use super::{
     numerics::{BLOCK, PayloadStats},
     payload::{PayloadSink, ReceivedPayload, SpillFile},
+    shared_run::SharedRun,
 };
-use crate::{machine::UpdateRejection, run::SharedRun};
+use crate::machine::UpdateRejection;
 use algorithms::compress::CompressError;
 use proto::{
     chunk::ChunkAssembler,

@@ -9,7 +9,10 @@ use masks::{
     mismatched_neighbours, outlier,
 };
 use rayon::prelude::*;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, PoisonError},
+};
 
 /// The number of integers that one thread unmasks at a time. Each slice costs a seek in every key stream.
 const PART: usize = 256 * 1024;
@@ -233,6 +236,22 @@ pub fn unmask(sum: &mut RingVector, masks: &Masks) {
 fn unmask_words<W: Word + Send>(sum: &mut [W], masks: &Masks) {
     let parts = sum.par_chunks_mut(PART).enumerate();
     parts.for_each(|(at, part)| masks.apply((at * PART) as u64, part));
+}
+
+/// The masking group of the newest round, shared with the upload service.
+#[derive(Debug, Default)]
+pub(crate) struct CurrentMaskingGroup(Mutex<Option<Arc<MaskingGroup>>>);
+
+impl CurrentMaskingGroup {
+    /// Returns the masking group of this round, if it has been formed.
+    pub(crate) fn for_round(&self, round: u64) -> Option<Arc<MaskingGroup>> {
+        let group = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        group.clone().filter(|group| group.terms().round == round)
+    }
+
+    pub(crate) fn set(&self, group: Arc<MaskingGroup>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(group);
+    }
 }
 
 #[cfg(test)]

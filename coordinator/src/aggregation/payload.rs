@@ -316,8 +316,7 @@ mod tests {
     use super::*;
     use crate::{
         Config,
-        aggregation::privacy_policy::PrivacyPolicy,
-        run::{PartialUpload, SharedRun},
+        aggregation::{privacy_policy::PrivacyPolicy, shared_run::SharedRun, upload::PartialUpload},
         store::RunRecord,
     };
     use algorithms::fold::{Fold, Scale, Weighting};

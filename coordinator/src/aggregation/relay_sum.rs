@@ -1,29 +1,12 @@
-//! Sums of updates from a relay, and a relay's handle for a run that allows them.
+//! Sums of updates from a relay.
 //!
 //! A relay accumulates its region's updates into the same fixed-point integers as the coordinator. Integer
 //! addition is associative, so the mean has the same bits as if each update had arrived separately.
 
-use super::{numerics::BLOCK, payload::ReceivedPayload, privacy_policy::PrivacyPolicy};
-use crate::{
-    Config,
-    fleet::RunHandle,
-    machine::AcceptedUpdate,
-    run::{ActorCommand, SharedRun},
-    store::RunRecord,
-};
-use algorithms::{
-    MODEL,
-    fold::{UploadMetadata, find_out_of_range},
-};
-use proto::{
-    current::{Assignment, RunSummary},
-    spec::{
-        RunSpec, SpecError,
-        plan::{RunPlan, Target},
-    },
-};
-use std::{io, ops::Range, sync::Arc};
-use tokio::sync::{mpsc, watch};
+use super::{numerics::BLOCK, payload::ReceivedPayload};
+use crate::machine::AcceptedUpdate;
+use algorithms::fold::{UploadMetadata, find_out_of_range};
+use std::{io, ops::Range};
 
 /// The number of 4-byte words per element of a sum.
 pub(crate) const WORDS_PER_SUM_ELEMENT: usize = 2;
@@ -76,36 +59,5 @@ impl SumElements {
             block.iter_mut().zip(elements).for_each(|(own, more)| *own = own.wrapping_add(more));
         }
         Ok(())
-    }
-}
-
-impl RunHandle {
-    /// Creates a relay's handle for the upstream run in an assignment. Also returns the receiver for the
-    /// services' commands.
-    pub(crate) fn for_relay(
-        assignment: &Assignment,
-        spec: RunSpec,
-        config: &Config,
-    ) -> Result<(Self, mpsc::Receiver<ActorCommand>), SpecError> {
-        let model = assignment.vectors.iter().find(|vector| vector.name == MODEL);
-        let plan = RunPlan::from_validated(spec.clone(), Target::Relay)?;
-        let record = RunRecord {
-            id: assignment.run.clone(),
-            length: model.map_or(0, |model| model.length),
-            spec: spec.clone(),
-            ..RunRecord::accepted(0, spec)
-        };
-        // Do not spill: a relay could not rebuild a sum after a failed read from a spill file.
-        let shared = SharedRun {
-            spill_folder: None,
-            ..SharedRun::from_plan(plan, &record, PrivacyPolicy::new(None), config)?
-        };
-        let shared = Arc::new(shared);
-        let (commands, received) = mpsc::channel(crate::run::QUEUE);
-        let summary = watch::channel(RunSummary::default()).1;
-        let alerts = watch::channel(Vec::new()).1;
-        let log = watch::channel((0, false)).1;
-        let health = crate::system::health::Health::new();
-        Ok((Self { shared, commands, summary, alerts, log, health, has_panicked: Arc::default() }, received))
     }
 }

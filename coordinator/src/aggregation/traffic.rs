@@ -4,11 +4,12 @@
 //! it. As in `metrics.jsonl`, only payloads count. Message headers, TLS and the votes of a secure round do not.
 
 use super::masked::words_per_integer;
-use crate::{run::messages::assigned_vectors, store::RunRecord};
+use crate::store::RunRecord;
 use algorithms::{Algorithm, MODEL, compress::UploadCodec, fold::UPLOADS_MAX, initial_server_state};
 use masks::{GroupSizes, UploadTrailer};
 use proto::{
     analysis::PACKING_BYTES,
+    digest::Digest,
     secure::{RING, width_of},
     spec::{
         PlannedAnalysis, SpecError,
@@ -153,4 +154,27 @@ pub fn download_bytes(plan: &RunPlan, record: &RunRecord, committed: Option<u64>
         );
     }
     words.values().sum::<u64>() * WORD_BYTES
+}
+
+/// Lists the vectors that an assignment names. `committed` is the last round that included the worker. Some algorithms
+/// also send it the server vectors from that round.
+pub(crate) fn assigned_vectors<'a>(
+    plan: &RunPlan,
+    record: &'a RunRecord,
+    round: u64,
+    committed: Option<u64>,
+) -> Vec<(&'a str, Digest)> {
+    let mut vectors = Vec::from_iter(record.model_of(round).map(|digest| (MODEL, digest)));
+    if let Some(algorithm) = plan.algorithm() {
+        let current = algorithm.down().iter().copied().chain(algorithm.packed());
+        vectors.extend(current.filter_map(|name| Some((name, *record.vectors.get(name)?))));
+        let earlier = committed.and_then(|round| record.recalled.get(&round));
+        vectors.extend(
+            algorithm.recalled().iter().filter_map(|(name, alias)| Some((*alias, *earlier?.get(*name)?))),
+        );
+    } else {
+        let blocks = record.vectors.iter().filter(|(name, _)| proto::analysis::accompanies_question(name));
+        vectors.extend(blocks.map(|(name, digest)| (name.as_str(), *digest)));
+    }
+    vectors
 }

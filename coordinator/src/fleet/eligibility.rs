@@ -1,6 +1,6 @@
 //! Decides which workers can take part in a run, by comparing its requirements with what each worker offers.
 
-use crate::{fleet::WorkerOffers, run::SharedRun};
+use crate::{aggregation::shared_run::SharedRun, fleet::WorkerOffers};
 use proto::spec::{
     ExternalModel, ModelSpec, RunSpec, SpecError, code,
     plan::{RunPlan, Target},

@@ -1,10 +1,21 @@
 //! The handle through which services reach a run's actor.
 
+use super::command::ActorCommand;
 use crate::{
+    Config,
+    aggregation::{privacy_policy::PrivacyPolicy, shared_run::SharedRun},
     machine,
-    run::{ActorCommand, SharedRun},
+    store::RunRecord,
 };
-use proto::v1::{RunAlert, RunState, RunSummary};
+use algorithms::MODEL;
+use proto::{
+    current::Assignment,
+    spec::{
+        RunSpec, SpecError,
+        plan::{RunPlan, Target},
+    },
+    v1::{RunAlert, RunState, RunSummary},
+};
 use std::{
     sync::{
         Arc,
@@ -100,5 +111,36 @@ impl RunHandle {
             self.commands.send(command).await.ok()?;
         }
         answer.await.ok()
+    }
+}
+
+impl RunHandle {
+    /// Creates a relay's handle for the upstream run in an assignment. Also returns the receiver for the
+    /// services' commands.
+    pub(crate) fn for_relay(
+        assignment: &Assignment,
+        spec: RunSpec,
+        config: &Config,
+    ) -> Result<(Self, mpsc::Receiver<ActorCommand>), SpecError> {
+        let model = assignment.vectors.iter().find(|vector| vector.name == MODEL);
+        let plan = RunPlan::from_validated(spec.clone(), Target::Relay)?;
+        let record = RunRecord {
+            id: assignment.run.clone(),
+            length: model.map_or(0, |model| model.length),
+            spec: spec.clone(),
+            ..RunRecord::accepted(0, spec)
+        };
+        // Do not spill: a relay could not rebuild a sum after a failed read from a spill file.
+        let shared = SharedRun {
+            spill_folder: None,
+            ..SharedRun::from_plan(plan, &record, PrivacyPolicy::new(None), config)?
+        };
+        let shared = Arc::new(shared);
+        let (commands, received) = mpsc::channel(crate::fleet::command::QUEUE);
+        let summary = watch::channel(RunSummary::default()).1;
+        let alerts = watch::channel(Vec::new()).1;
+        let log = watch::channel((0, false)).1;
+        let health = crate::system::health::Health::new();
+        Ok((Self { shared, commands, summary, alerts, log, health, has_panicked: Arc::default() }, received))
     }
 }

@@ -3,8 +3,10 @@
 //! Locks in this module are held only for a lookup, never across an await, except in `presence`.
 
 pub(crate) mod busy_workers;
+pub(crate) mod command;
 pub(crate) mod eligibility;
 pub(crate) mod handle;
+pub(crate) mod last_seen;
 mod presence;
 mod quarantine;
 pub(crate) mod registry;
@@ -12,8 +14,8 @@ mod worker_offers;
 
 use crate::{
     Clock,
+    aggregation::shared_run::SharedRun,
     projects::ProjectRegistry,
-    run::SharedRun,
     store::{Store, StoreError, StoreSnapshot, vector_references::VectorReferences},
 };
 use busy_workers::WorkerQueues;

@@ -4,10 +4,10 @@
 //! operator's run in the project `default` with the default `[update_validation]` therefore quarantines a worker in
 //! all runs.
 
-use super::{Fleet, lock};
+use super::{Fleet, command::ActorCommand, lock};
 use crate::{
+    aggregation::shared_run::SharedRun,
     machine::Event,
-    run::{ActorCommand, SharedRun},
     store::{
         StoreError,
         audit::{AuditAction, AuditNote},

@@ -27,9 +27,9 @@ mod upstream;
 mod vector_cache;
 
 use crate::{
-    fleet::RunHandle,
-    run::{ActorCommand, RunContext},
-    service::UploadReplies,
+    aggregation::upload::UploadReplies,
+    fleet::{RunHandle, command::ActorCommand},
+    run::RunContext,
 };
 use futures::stream;
 use identity::{Connector, EpochFence};

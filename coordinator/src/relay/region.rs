@@ -6,10 +6,11 @@
 
 use super::{ForwardedUpdate, Relay, members::RoundMembers, sums::send_sum};
 use crate::{
-    aggregation::{aggregator::Contribution, relay_sum::RelaySum},
-    fleet::RunHandle,
+    aggregation::{
+        aggregator::Contribution, relay_sum::RelaySum, shared_run::SharedRun, upload::ValidatedUpdate,
+    },
+    fleet::{RunHandle, command::ActorCommand},
     machine::{Event, UploadDecision},
-    run::{ActorCommand, SharedRun, ValidatedUpdate},
 };
 use algorithms::{
     MODEL,

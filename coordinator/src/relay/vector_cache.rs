@@ -166,7 +166,7 @@ impl VectorCache {
                 store.folder().display()
             );
             health.report_failure(HealthComponent::Store, &message);
-            tokio::spawn(disk::wait_for_free_space(Arc::clone(store), health.clone(), stop.clone()));
+            tokio::spawn(disk::wait_for_free_space(store.folder().to_owned(), health.clone(), stop.clone()));
         }
     }
 

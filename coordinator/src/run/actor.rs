@@ -10,7 +10,7 @@
 //! [`SecureRound`] borrows some of them. The methods here, in `joining` and in `rounds` coordinate them.
 
 use super::{
-    ActorCommand, RunContext, SharedRun,
+    RunContext,
     background::BackgroundJobs,
     decision_in,
     joining::{
@@ -30,8 +30,8 @@ use super::{
     status::{self, alerts::AlertBoard, display::RunDisplay, event_log::EventLog, missing_metrics},
 };
 use crate::{
-    aggregation::{aggregator::Aggregator, privacy_policy::PrivacyPolicy},
-    fleet::{RunHandle, busy_workers::PendingJobs},
+    aggregation::{aggregator::Aggregator, privacy_policy::PrivacyPolicy, shared_run::SharedRun},
+    fleet::{RunHandle, busy_workers::PendingJobs, command::ActorCommand},
     machine::{
         Action, Event, MachineTimer, RoundMachine, RunOutcome, SingleSiteTotals, UploadDecision,
         secret::RoundSecret,
@@ -113,7 +113,7 @@ impl RunActor {
         let shared = Arc::new(SharedRun::new(&record, PrivacyPolicy::new(mechanism), &parts.config)?);
         let machine = new_machine(&record, &shared)?;
         let next_sequence = take_log_length(&parts.store, &record.id)?;
-        let (results, commands) = mpsc::channel(super::QUEUE);
+        let (results, commands) = mpsc::channel(crate::fleet::command::QUEUE);
         let actor = Self {
             log: EventLog::new(next_sequence, record.has_ended()),
             aggregator: Aggregator::new(&shared),

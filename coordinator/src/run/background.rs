@@ -1,11 +1,13 @@
 //! Runs a run's commits, evaluations and clean-up on blocking threads. Results return to the actor as
 //! commands.
 
-use super::{
-    ActorCommand, SharedRun,
-    rounds::{commit::CommitJob, metrics::CentralEvaluation},
+use super::rounds::commit::CommitJob;
+use crate::{
+    HostError, ModelHost,
+    aggregation::{aggregator::Aggregator, shared_run::SharedRun},
+    fleet::command::{ActorCommand, CentralEvaluation},
+    store::Store,
 };
-use crate::{HostError, ModelHost, aggregation::aggregator::Aggregator, store::Store};
 use algorithms::{Vector, average::AverageKind};
 use std::sync::Arc;
 use tokio::{

@@ -1,10 +1,9 @@
 //! The parts of a coordinator that all runs and services share, and the retry loops for a failing disk.
 
-use super::SharedRun;
 use crate::{
     Clock, ModelHost,
     access::AccessControl,
-    aggregation::{aggregator::AggregationContext, combine::SPOOL_DIR, streaming},
+    aggregation::{aggregator::AggregationContext, combine::SPOOL_DIR, shared_run::SharedRun, streaming},
     fleet::Fleet,
     store::{RunRecord, Store, StoreError, reconciler::LedgerReconciler},
     system::health::{Health, HealthComponent},

@@ -1,36 +1,14 @@
 //! Builds the job messages for workers, which refer to the server vectors in a run's record.
 
-use super::SharedRun;
-use crate::store::RunRecord;
+use crate::{
+    aggregation::{shared_run::SharedRun, traffic::assigned_vectors},
+    store::RunRecord,
+};
 use algorithms::{MODEL, model_buffers::BUFFERS};
 use proto::{
     digest::Digest,
-    spec::plan::RunPlan,
     v1::{Assignment, EvaluationRequest, FirstWeightsRequest, VectorRef},
 };
-
-/// Lists the vectors that an assignment names. `committed` is the last round that included the worker. Some algorithms
-/// also send it the server vectors from that round.
-pub(crate) fn assigned_vectors<'a>(
-    plan: &RunPlan,
-    record: &'a RunRecord,
-    round: u64,
-    committed: Option<u64>,
-) -> Vec<(&'a str, Digest)> {
-    let mut vectors = Vec::from_iter(record.model_of(round).map(|digest| (MODEL, digest)));
-    if let Some(algorithm) = plan.algorithm() {
-        let current = algorithm.down().iter().copied().chain(algorithm.packed());
-        vectors.extend(current.filter_map(|name| Some((name, *record.vectors.get(name)?))));
-        let earlier = committed.and_then(|round| record.recalled.get(&round));
-        vectors.extend(
-            algorithm.recalled().iter().filter_map(|(name, alias)| Some((*alias, *earlier?.get(*name)?))),
-        );
-    } else {
-        let blocks = record.vectors.iter().filter(|(name, _)| proto::analysis::accompanies_question(name));
-        vectors.extend(blocks.map(|(name, digest)| (name.as_str(), *digest)));
-    }
-    vectors
-}
 
 /// Builds the assignment of a round. `committed` is the last round that included the worker.
 pub(super) fn assignment(

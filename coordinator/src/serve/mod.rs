@@ -7,7 +7,7 @@ mod leadership;
 use crate::{
     Clock, Config, DashboardConfigError, ModelHost, Settings,
     access::{AccessControl, AccessLayer, SignIn, transport::incoming},
-    fleet::Fleet,
+    fleet::{Fleet, last_seen::persist_last_seen},
     relay::{self, Relay, Upstream},
     run::RunContext,
     service::{CoordinatorService, FleetRoutes, enforce_retention, restart_run, sweep_deleted_vectors},
@@ -17,10 +17,7 @@ use crate::{
         audited, last_seen, load_verified_runs, misconfigured,
         reconciler::LedgerReconciler,
     },
-    system::{
-        disk,
-        health::{Health, SERVICES},
-    },
+    system::health::{Health, SERVICES},
     web,
 };
 use futures::{TryFutureExt, future::BoxFuture};
@@ -270,7 +267,7 @@ pub(crate) async fn serve_store(
             .tasks
             .spawn(serving.inspect_err(|error| tracing::error!(%error, "health is not served any more")));
     }
-    let remembering = disk::persist_last_seen(Arc::clone(service.fleet()), Arc::clone(&store), stop.clone());
+    let remembering = persist_last_seen(Arc::clone(service.fleet()), Arc::clone(&store), stop.clone());
     service.tasks.spawn(remembering);
     service.tasks.spawn(enforce_retention(service.clone()));
     service.tasks.spawn(Arc::clone(&access).renew_periodically(health.clone(), stop.clone()));
@@ -399,4 +396,17 @@ async fn follow_health(health: Health, serving_sender: watch::Sender<bool>, stop
         serving_sender.send_replace(*changes.borrow_and_update());
     }
     serving_sender.send_replace(false);
+}
+
+/// Binds the dashboard's address, if one is configured.
+///
+/// # Errors
+/// Fails if the configuration is not allowed, or the address is in use.
+pub async fn bind_page(config: &Config) -> Result<Option<TcpListener>, ServeError> {
+    let Some(page) = &config.page else { return Ok(None) };
+    page.check(config.tls.is_some())?;
+    let listener = TcpListener::bind(page.listen)
+        .await
+        .map_err(|error| ServeError::PageAddress { listen: page.listen, error })?;
+    Ok(Some(listener))
 }

@@ -1,9 +1,11 @@
 //! Checks that a run can select a best round, and finds that round's model.
 
-use crate::{ModelHost, fleet::RunHandle, store::RunRecord};
+use crate::{
+    ModelHost, fleet::RunHandle, run::status::missing_metrics::allows_federated_evaluation, store::RunRecord,
+};
 use proto::{
     event::BestRound,
-    spec::{EvaluationSpec, ModelSpec, RunMode, RunSpec, pretrained::is_pretrained},
+    spec::{RunSpec, pretrained::is_pretrained},
     v1::{self, ErrorCode},
 };
 use tonic::Status;
@@ -39,43 +41,6 @@ pub(super) fn check(spec: &RunSpec, host: &dyn ModelHost) -> Result<(), Status> 
     )))
 }
 
-/// Returns whether federated evaluation is allowed. Its noise protects records, and not whole sites.
-fn allows_federated_evaluation(spec: &RunSpec) -> bool {
-    spec.privacy.as_ref().is_none_or(|privacy| {
-        privacy.unit() == privacy::PrivacyUnit::Record && privacy.participation().is_none()
-    })
-}
-
-/// Returns a warning if the run file relies on central evaluation but the coordinator cannot evaluate the
-/// model.
-pub(crate) fn no_evaluation_warning(spec: &RunSpec, host: &dyn ModelHost) -> Option<String> {
-    let EvaluationSpec { every, central, federated, .. } = spec.evaluation;
-    let has_scores = spec.mode == RunMode::Federated && !matches!(spec.model, ModelSpec::Flat { .. });
-    if every == 0 || !central || federated || !has_scores || host.can_evaluate(spec) {
-        return None;
-    }
-    let data = &spec.data.name;
-    let (why, own) = if is_pretrained(spec) {
-        ("the coordinator cannot run a pretrained model".to_owned(), None)
-    } else if spec.external().is_some() {
-        ("the coordinator cannot run a custom model".to_owned(), None)
-    } else if spec.provider().is_some() {
-        ("the coordinator does not query model providers".to_owned(), None)
-    } else {
-        (
-            format!("the coordinator has no held-out set for `{data}`"),
-            Some(format!("add [data.{data}] to the coordinator's configuration")),
-        )
-    };
-    let workers =
-        allows_federated_evaluation(spec).then(|| "set `federated = true` under [evaluation]".to_owned());
-    let ways: Vec<String> = workers.into_iter().chain(own).collect();
-    let advice = if ways.is_empty() { String::new() } else { format!("; {}", ways.join(", or ")) };
-    Some(format!(
-        "this run's model will not be evaluated: {why}, and workers are not asked to evaluate it{advice}"
-    ))
-}
-
 /// Returns the best round, and the run's record as it was after that round. `record` comes from the store and
 /// may lag slightly behind the actor.
 pub(super) fn record_at_best_round(
@@ -105,6 +70,7 @@ pub(super) fn record_at_best_round(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::run::status::missing_metrics::no_evaluation_warning;
     use crate::{EvaluationTotals, HostError, HostedModel};
 
     /// A host that has the held-out sets of either all datasets or none.

@@ -4,8 +4,11 @@ use super::{CoordinatorService, blocking, run_by_id, submit::store_failed};
 use crate::{
     Clock,
     access::{Action, Caller},
-    fleet::RunHandle,
-    run::{ActorCommand, DeletionError, DeletionRequest, RunContext},
+    fleet::{
+        RunHandle,
+        command::{ActorCommand, DeletionError, DeletionRequest},
+    },
+    run::RunContext,
     store::{
         RunRecord, Store, StoreError, StoredRunState,
         audit::{AuditAction, AuditNote},

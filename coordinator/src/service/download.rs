@@ -3,7 +3,7 @@
 //! Chunks in the page cache are read inline, and only the others use a blocking thread. One thread for each
 //! of many slow readers would cost more memory than the chunks.
 
-use crate::{run::SharedRun, store::BlobReader};
+use crate::{aggregation::shared_run::SharedRun, store::BlobReader};
 use futures::{Stream, stream};
 use proto::{
     digest::Digest,

@@ -1,8 +1,8 @@
 //! Decodes a worker's evaluation report. The state machine checks whether its values are plausible.
 
 use crate::{
+    fleet::command::ActorCommand,
     machine::{Event, PredictionTotals, WorkerReport},
-    run::ActorCommand,
 };
 use algorithms::evaluation::{ConfidenceBin, ConfusionCell, EvaluationDetails, ScoreBin};
 use proto::{

@@ -1,16 +1,16 @@
 //! Receives a masked update. Its values look random, so only its lengths, digest and tags can be validated.
 
-use super::upload::{ReceiveOutcome, UploadReplies, receive, reject};
+use super::upload::{ReceiveOutcome, receive, reject};
 use crate::{
     aggregation::{
         aggregator::Contribution,
         masked::{MaskedUpdate, words_per_integer},
         numerics::PayloadStats,
         payload::PayloadSink,
+        upload::{ReceivedUpload, UploadReplies},
     },
-    fleet::RunHandle,
+    fleet::{RunHandle, command::ActorCommand},
     machine::{UpdateRejection, UploadDecision},
-    run::{ActorCommand, ReceivedUpload},
 };
 use masks::{MaskingGroup, UploadTrailer};
 use proto::{

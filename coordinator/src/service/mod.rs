@@ -32,12 +32,10 @@ mod upload;
 mod visibility;
 mod weights;
 
-pub(crate) use best_round::no_evaluation_warning;
 pub(crate) use deletion::{enforce_retention, sweep_deleted_vectors};
 pub(crate) use restart::restart_run;
 pub(crate) use routes::FleetRoutes;
 pub(crate) use submit::validate;
-pub(crate) use upload::UploadReplies;
 pub(crate) use weights::InitialModelUploads;
 
 use crate::{

@@ -21,9 +21,9 @@ use super::{
 };
 use crate::{
     access::{Action, Caller, Resource, authorise},
-    fleet::RunHandle,
+    fleet::{RunHandle, command::ActorCommand},
     machine,
-    run::{ActorCommand, RunContext, check_reset},
+    run::{RunContext, check_reset},
     store::audit::AuditAction,
 };
 use futures::Stream;

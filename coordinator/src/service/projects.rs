@@ -3,10 +3,10 @@
 use super::{CoordinatorService, blocking, submit::invalid_spec};
 use crate::{
     access::{Action, Caller, Resource},
-    fleet::RunHandle,
+    fleet::{RunHandle, command::ActorCommand},
     machine::Event,
     projects::{Membership, Project, ProjectRole, apply_change, describe_change, member_key},
-    run::{ActorCommand, RunContext},
+    run::RunContext,
     store::{
         allowances,
         audit::AuditAction,

@@ -1,15 +1,15 @@
 //! Receives a relay's sum. The header is validated before the payload is accepted, and the elements before
 //! they are added. An unmasked answer in an analysis is received in the same way.
 
-use super::upload::{ReceiveOutcome, UploadReplies, receive, reject};
+use super::upload::{ReceiveOutcome, receive, reject};
 use crate::{
     aggregation::{
         aggregator::Contribution,
         relay_sum::{RelaySum, SumElements, WORDS_PER_SUM_ELEMENT},
+        upload::{ReceivedUpload, UploadReplies},
     },
-    fleet::RunHandle,
+    fleet::{RunHandle, command::ActorCommand},
     machine::{AcceptedUpdate, UpdateRejection, UpdateStats, UploadDecision},
-    run::{ActorCommand, ReceivedUpload},
 };
 use algorithms::fold::{UPLOADS_MAX, UploadMetadata, WEIGHT_MAX};
 use proto::{

@@ -5,9 +5,8 @@ use super::{CoordinatorService, ledger::checked_reason, submit::store_failed};
 use crate::{
     access::{audit_note, transport::RemotePeer},
     aggregation::privacy_policy::payment,
-    fleet::RunHandle,
+    fleet::{RunHandle, command::ActorCommand},
     machine::Event,
-    run::ActorCommand,
     store::{
         AssignedRounds, ClaimContext, LedgerCharge, MissingRounds, RoundsClaim, StoreError,
         audit::{AuditAction, AuditNote},

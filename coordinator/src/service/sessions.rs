@@ -8,10 +8,10 @@ use super::{
 };
 use crate::{
     access::{check_acts_for, transport::RemotePeer},
-    fleet::{Session, WorkerOffers},
+    fleet::{Session, WorkerOffers, command::ActorCommand},
     machine::{Event, HelperAnswer},
     relay::UpstreamSession,
-    run::{ActorCommand, RunContext},
+    run::RunContext,
     store::{StoredRunState, tombstone},
 };
 use futures::Stream;

@@ -4,7 +4,7 @@
 use super::{CoordinatorService, store_wait::command_run, submit::invalid_spec};
 use crate::{
     access::{Action, Caller},
-    run::ActorCommand,
+    fleet::command::ActorCommand,
     store::audit::AuditAction,
 };
 use identity::SubmitterKey;

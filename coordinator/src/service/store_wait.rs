@@ -2,8 +2,7 @@
 
 use super::draining;
 use crate::{
-    fleet::RunHandle,
-    run::ActorCommand,
+    fleet::{RunHandle, command::ActorCommand},
     store::{Store, evaluations},
 };
 use proto::v1::{ErrorCode, RunDetail};

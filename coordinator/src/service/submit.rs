@@ -17,9 +17,9 @@ use super::{
 use crate::{
     Clock,
     access::{Action, Caller},
-    fleet::{Fleet, RunHandle},
+    fleet::{Fleet, RunHandle, command::ActorCommand},
     private::PrivateAggregator,
-    run::{ActorCommand, RunActor, RunContext, memory},
+    run::{RunActor, RunContext, memory, status::missing_metrics::no_evaluation_warning},
     store::{
         InitialModelError, RunRecord, StoreError, StoredEvent, audit::AuditAction, begin_analysis, begin_run,
     },
@@ -140,7 +140,7 @@ pub(super) async fn submit(
         .flatten()
         .map(str::to_owned);
     let advice = advice.chain(record.spec.measured_schema_warning());
-    notes.extend(best_round::no_evaluation_warning(&record.spec, service.parts.host.as_ref()));
+    notes.extend(no_evaluation_warning(&record.spec, service.parts.host.as_ref()));
     notes.extend(advice.chain(plan.weighting_note()));
     let connected = service.fleet().count_selected(&record.spec);
     notes.extend(plan.cohort_warnings(connected.max(plan.fewest_workers())));
@@ -206,7 +206,7 @@ pub(super) fn note_full_disk(service: &CoordinatorService, status: &Status) {
     }
     health.report_failure(HealthComponent::Store, status.message());
     let waiting = disk::wait_for_free_space(
-        Arc::clone(&service.parts.store),
+        service.parts.store.folder().to_owned(),
         health.clone(),
         service.parts.stop.clone(),
     );

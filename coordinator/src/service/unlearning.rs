@@ -13,10 +13,13 @@ use super::{
 use crate::{
     Clock,
     access::{Action, Caller},
-    fleet::{Fleet, RunHandle},
+    fleet::{
+        Fleet, RunHandle,
+        command::{ActorCommand, ReplacementRun},
+    },
     machine,
     run::{
-        ActorCommand, ReplacementRun, RunContext,
+        RunContext,
         lifecycle::retrain::{InitialWeightsSource, RecordError, RetrainError, RetrainingPlan},
     },
     store::{ReplacedRun, RunRecord, Store, StoredEvent, audit::AuditAction, newest_model, tombstones},

@@ -9,10 +9,10 @@ use crate::{
         aggregator::Contribution,
         numerics::{UploadRequirements, validate_header, validate_values},
         payload::ReceivedPayload,
+        upload::{PartialUpload, ReceivedUpload, UploadReplies, ValidatedUpdate},
     },
-    fleet::RunHandle,
+    fleet::{RunHandle, command::ActorCommand},
     machine::{Event, UpdateRejection, UpdateStats, UploadDecision},
-    run::{ActorCommand, PartialUpload, ReceivedUpload, ValidatedUpdate},
 };
 use algorithms::fold::UploadMetadata;
 use identity::Role;
@@ -33,16 +33,10 @@ use std::{
     },
     time::Duration,
 };
-use tokio::{
-    sync::{OwnedSemaphorePermit, mpsc},
-    time::Instant,
-};
-use tonic::Status;
+use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 
 /// How long it takes for a call that the worker cancelled to appear closed on this side.
 const CLOSING: Duration = Duration::from_millis(100);
-
-pub(crate) type UploadReplies = mpsc::Sender<Result<UploadReply, Status>>;
 
 /// Outcome of receiving a payload.
 pub(super) enum ReceiveOutcome {

@@ -3,8 +3,9 @@
 
 use super::CoordinatorService;
 use crate::{
+    fleet::command::ActorCommand,
     machine::{Event, UpdateRejection, UploadDecision},
-    run::{ActorCommand, memory},
+    run::memory,
 };
 use futures::{Stream, StreamExt, stream};
 use proto::{

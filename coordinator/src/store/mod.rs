@@ -33,7 +33,7 @@ mod ledger;
 mod newer_release;
 pub(crate) mod projects;
 mod reconciliation;
-mod record;
+pub(crate) mod record;
 mod reserve;
 mod rollback;
 mod run_index;
@@ -439,10 +439,10 @@ fn decode<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, StoreError
         .map_err(|error| StoreError::Record { what: what.to_owned(), detail: error.to_string() })
 }
 
-pub mod audit;
+pub(crate) mod audit;
 #[cfg(test)]
 mod fixture;
-pub mod json;
+pub(crate) mod json;
 pub(crate) mod placeholder;
 pub(crate) mod reconciler;
 #[cfg(test)]

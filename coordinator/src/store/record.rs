@@ -2,7 +2,6 @@
 
 use super::{AnalysisProgress, BestRoundModels, RunHistory, SecureState};
 use crate::{
-    aggregation::closing::vector_lengths,
     machine::{
         AcceptedUpdate, AsyncState, MachineSettings, RestoredState, RoundMachine, RoundOpening,
         WorkerProfile, needs_profiles,
@@ -443,4 +442,9 @@ pub struct StoredEvent {
     pub time_ms: u64,
     /// The event itself.
     pub event: RunEvent,
+}
+
+/// Returns the lengths of vectors, by name.
+pub(crate) fn vector_lengths(vectors: &Vectors) -> BTreeMap<String, u64> {
+    vectors.iter().map(|(name, vector)| (name.clone(), vector.len() as u64)).collect()
 }

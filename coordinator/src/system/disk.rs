@@ -1,19 +1,14 @@
-//! Monitors the free space of the data directory, and persists when each worker was last seen.
+//! Monitors the free space of the data directory.
 
 use super::health::{Health, HealthComponent};
-use crate::{
-    Clock,
-    fleet::Fleet,
-    store::{Store, set_last_seen},
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
 };
-use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The interval at which a full disk is checked and changes to the connected workers are stored.
+/// The interval at which a full disk is checked.
 const PAUSE: Duration = Duration::from_secs(5);
-/// The interval at which the last-seen times of connected workers are refreshed.
-const REFRESH: Duration = Duration::from_mins(10);
 
 /// Returns whether an error message reports a lack of space.
 pub fn is_full(message: &str) -> bool {
@@ -27,8 +22,7 @@ pub(crate) fn free_bytes(folder: &Path) -> Option<u64> {
 
 /// Marks the store as healthy again once more space is free. This is needed after a failed submission,
 /// because nothing retries it.
-pub(crate) async fn wait_for_free_space(store: Arc<Store>, health: Health, stop: CancellationToken) {
-    let folder = store.folder().to_owned();
+pub(crate) async fn wait_for_free_space(folder: PathBuf, health: Health, stop: CancellationToken) {
     let before = free_bytes(&folder);
     while !health.is_working(HealthComponent::Store) {
         tokio::select! {
@@ -38,43 +32,6 @@ pub(crate) async fn wait_for_free_space(store: Arc<Store>, health: Health, stop:
         }
         if free_bytes(&folder) > before {
             health.report_healthy(HealthComponent::Store);
-        }
-    }
-}
-
-/// Periodically stores when each worker was last seen.
-pub(crate) async fn persist_last_seen(fleet: Arc<Fleet>, store: Arc<Store>, stop: CancellationToken) {
-    let mut known: BTreeSet<String> = BTreeSet::new();
-    let mut refreshed = Instant::now();
-    loop {
-        let is_last = tokio::select! {
-            biased;
-            () = stop.cancelled() => true,
-            () = tokio::time::sleep(PAUSE) => false,
-        };
-        let there: BTreeSet<String> = fleet.connected().into_iter().collect();
-        let mut seen = fleet.last_seen_times();
-        // Store workers that connected or disconnected. Also refresh the connected ones now and then, or
-        // after a crash they would seem long gone.
-        let all = refreshed.elapsed() >= REFRESH;
-        let changed = |name: &String| known.contains(name) != there.contains(name);
-        seen.retain(|name, _| is_last || changed(name) || (all && there.contains(name)));
-        if !seen.is_empty() {
-            let store = Arc::clone(&store);
-            let saved =
-                tokio::task::spawn_blocking(move || set_last_seen(&store, &seen, Clock::unix_ms())).await;
-            let saved = saved.map_err(|error| error.to_string());
-            match saved.and_then(|saved| saved.map_err(|error| error.to_string())) {
-                Ok(()) => {
-                    known = there;
-                    refreshed = if all { Instant::now() } else { refreshed };
-                }
-                // The next iteration retries.
-                Err(error) => tracing::warn!(error, "the list of workers cannot be written"),
-            }
-        }
-        if is_last {
-            return;
         }
     }
 }

@@ -22,7 +22,7 @@ mod sign_in;
 mod submission;
 mod visitor;
 
-use crate::{Config, ServeError, access::Action, service::CoordinatorService};
+use crate::{access::Action, service::CoordinatorService};
 use access::DashboardAccess;
 use axum::{
     Extension, Router,
@@ -52,19 +52,6 @@ use visitor::Visitor;
 const RUNS: usize = 50;
 /// The number of workers per page.
 const WORKERS: usize = 200;
-
-/// Binds the dashboard's address, if one is configured.
-///
-/// # Errors
-/// Fails if the configuration is not allowed, or the address is in use.
-pub async fn bind_page(config: &Config) -> Result<Option<TcpListener>, ServeError> {
-    let Some(page) = &config.page else { return Ok(None) };
-    page.check(config.tls.is_some())?;
-    let listener = TcpListener::bind(page.listen)
-        .await
-        .map_err(|error| ServeError::PageAddress { listen: page.listen, error })?;
-    Ok(Some(listener))
-}
 
 /// What all routes share.
 struct WebConsole {

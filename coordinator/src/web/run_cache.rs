@@ -2,8 +2,10 @@
 
 use super::privacy_cost;
 use crate::{
-    fleet::RunHandle,
-    run::{ActorCommand, RoundStatus},
+    fleet::{
+        RunHandle,
+        command::{ActorCommand, RoundStatus},
+    },
     store::{Store, StoreError},
 };
 use page::{

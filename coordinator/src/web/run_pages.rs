@@ -6,8 +6,7 @@ use super::{
 };
 use crate::{
     access::{Action, Resource},
-    fleet::RunHandle,
-    run::ActorCommand,
+    fleet::{RunHandle, command::ActorCommand},
 };
 use axum::{
     Extension,

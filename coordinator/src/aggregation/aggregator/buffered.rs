@@ -7,9 +7,8 @@
 
 use super::{AddOutcome, AggregationContext, mean::RunningMean};
 use crate::{
-    aggregation::numerics::accumulate_scaled,
+    aggregation::{numerics::accumulate_scaled, upload::ValidatedUpdate},
     machine::{AsyncState, BufferedUpdate},
-    run::ValidatedUpdate,
     store::RunRecord,
 };
 use algorithms::{MODEL, Vectors, staleness::fedasync_change};

@@ -5,13 +5,15 @@
 use super::{AddOutcome, Aggregate, AggregationContext, Aggregator, Contribution, MaskedSum};
 use crate::{
     Config,
-    aggregation::{buffer_pool::BufferPool, privacy_policy::PrivacyPolicy, traffic},
+    aggregation::{
+        buffer_pool::BufferPool, privacy_policy::PrivacyPolicy, shared_run::SharedRun, traffic,
+        upload::ValidatedUpdate,
+    },
     machine::{
         AcceptedUpdate, BufferedUpdate, Event, MASKED_METADATA, MemberState, RoundMachine, UpdateRejection,
         UpdateStats, UploadDecision,
     },
     private::PrivateAggregator,
-    run::{SharedRun, ValidatedUpdate},
     store::RunRecord,
     validate_local_upload,
 };

@@ -5,10 +5,12 @@ use super::{
     private::{NO_STATE, PrivateSum},
 };
 use crate::{
-    aggregation::masked::{MaskedUpdate, MaskedUploads},
+    aggregation::{
+        masked::{MaskedUpdate, MaskedUploads},
+        shared_run::SharedRun,
+    },
     machine::{UpdateRejection, secret::RoundSecret},
     private::PrivacyState,
-    run::SharedRun,
     store::RunRecord,
 };
 use algorithms::{Vectors, ring::RingVector};

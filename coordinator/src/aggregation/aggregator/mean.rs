@@ -1,12 +1,11 @@
 //! Mean aggregation: each update is added to fixed-point sums on arrival, so the order of arrival does not matter.
 
 use super::{AddOutcome, Aggregate};
-use crate::{
-    aggregation::{
-        numerics::{BLOCK, PARALLEL_THRESHOLD},
-        relay_sum::RelaySum,
-    },
-    run::{SharedRun, ValidatedUpdate},
+use crate::aggregation::{
+    numerics::{BLOCK, PARALLEL_THRESHOLD},
+    relay_sum::RelaySum,
+    shared_run::SharedRun,
+    upload::ValidatedUpdate,
 };
 use algorithms::{
     Vectors,

@@ -12,14 +12,16 @@ mod mean;
 mod private;
 mod robust;
 
-use super::{masked::MaskedUpdate, privacy_policy::PrivacyPolicy, relay_sum::RelaySum};
+use super::{
+    masked::MaskedUpdate, privacy_policy::PrivacyPolicy, relay_sum::RelaySum, shared_run::SharedRun,
+    upload::ValidatedUpdate,
+};
 use crate::{
     machine::{
         AcceptedUpdate, AsyncState, Event, MASKED_METADATA, StoredUpdate, UpdateRejection,
         secret::RoundSecret,
     },
     private::PrivacyState,
-    run::{SharedRun, ValidatedUpdate},
     store::RunRecord,
 };
 use algorithms::{Vector, Vectors, fold::Accumulator};

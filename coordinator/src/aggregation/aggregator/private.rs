@@ -2,10 +2,9 @@
 
 use super::AddOutcome;
 use crate::{
-    aggregation::closing::apply_noisy_metrics,
+    aggregation::{closing::apply_noisy_metrics, shared_run::SharedRun, upload::ValidatedUpdate},
     machine::secret::RoundSecret,
     private::{AggregationError, PrivacyState, PrivateAggregator, QuantisedSum},
-    run::{SharedRun, ValidatedUpdate},
     store::RunRecord,
 };
 use algorithms::Vectors;

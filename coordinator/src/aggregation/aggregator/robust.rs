@@ -5,8 +5,8 @@ use crate::{
     aggregation::{
         combine::centre_name,
         spool::{SpoolError, UpdateSpool},
+        upload::ValidatedUpdate,
     },
-    run::ValidatedUpdate,
     store::RunRecord,
 };
 use algorithms::{Vectors, combine::Combiner};

@@ -1,7 +1,8 @@
 //! Keeps a run without a schema from mixing CSV files whose columns differ.
 
 use crate::{
-    run::{RunContext, SharedRun, lifecycle::persistence::write_durably},
+    aggregation::shared_run::SharedRun,
+    run::{RunContext, lifecycle::persistence::write_durably},
     store::{RunRecord, csv_headers},
 };
 use proto::{alert::AlertKind, csv_header, v1::RunAlert};

@@ -1,7 +1,8 @@
 //! Schema negotiation for data that only workers know: decides which runs need it, and merges the answers.
 
 use crate::{
-    run::{RunContext, SharedRun, lifecycle::persistence::retry_on_full_disk, memory},
+    aggregation::shared_run::SharedRun,
+    run::{RunContext, lifecycle::persistence::retry_on_full_disk, memory},
     store::{InitialModelError, RunRecord, StoredRunState, begin_analysis, begin_run},
 };
 use proto::{

@@ -1,10 +1,8 @@
 //! The actor's audited actions. Each is written in one transaction with its audit entry, before the operator is answered.
 
-use super::{
-    persistence::write_durably,
-    resume::{self, ResumeError},
-};
+use super::{persistence::write_durably, resume};
 use crate::{
+    fleet::command::ResumeError,
     machine::{Event, OperatorCommand},
     run::{actor::RunActor, joining::approvals::can_sign, rounds::commit_lock::Amendment},
     store::{StoredEvent, audit::AuditNote, audited},

@@ -3,31 +3,12 @@
 
 use crate::{
     Clock,
+    fleet::command::{DeletionError, DeletionRequest},
     run::actor::RunActor,
-    store::{audit::AuditNote, delete_run_rows},
+    store::delete_run_rows,
 };
 use proto::current::{DeletedRuns, coordinator_message::Body};
 use std::{ops::ControlFlow, sync::Arc};
-use tokio::sync::oneshot;
-
-/// Asks an actor to delete its run and exit.
-#[derive(Debug)]
-pub(crate) struct DeletionRequest {
-    /// The audit entry, which is written in the same transaction.
-    pub(crate) note: AuditNote,
-    pub(crate) reply: oneshot::Sender<Result<(), DeletionError>>,
-}
-
-/// The reason why an actor did not delete its run.
-#[derive(Debug)]
-pub(crate) enum DeletionError {
-    /// The run has not ended.
-    Active,
-    /// The run was cancelled during a commit that is still in progress.
-    Committing,
-    /// The store failed.
-    Store(String),
-}
 
 /// Deletes the run's rows and replies. Breaks if the actor must exit without writing anything more.
 pub(crate) async fn delete(actor: &mut RunActor, request: DeletionRequest) -> ControlFlow<()> {

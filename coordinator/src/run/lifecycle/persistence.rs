@@ -1,8 +1,9 @@
 //! Writes a run's record between commits, and retries while the store fails.
 
 use crate::{
+    aggregation::shared_run::SharedRun,
     run::{
-        RunContext, SharedRun,
+        RunContext,
         context::{BlockingContext, RETRY_FIRST, RETRY_MAX},
     },
     store::{ReleaseOutcome, RunRecord, StoreError, StoredEvent, audit::AuditNote, audited},

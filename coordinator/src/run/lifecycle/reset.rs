@@ -5,10 +5,12 @@
 //! example, SCAFFOLD's `c` remains the mean of all `c_i`, as in a new run. The reset happens while no worker
 //! is training, so that no update based on an old state is accepted.
 
-use super::{persistence::retry_on_full_disk, resume::ResumeError};
+use super::persistence::retry_on_full_disk;
 use crate::{
+    aggregation::shared_run::SharedRun,
+    fleet::command::ResumeError,
     machine::{MemberState, RoundMachine, RunPhase},
-    run::{RunContext, SharedRun},
+    run::RunContext,
     store::{RunRecord, Store},
 };
 use algorithms::Vectors;

@@ -1,73 +1,10 @@
 //! Resumes a failed run or extends a finished one at an operator's request.
 
-use crate::store::{RunRecord, Store, StoredRunState, is_damage, verify_vectors};
+use crate::{
+    fleet::command::ResumeError,
+    store::{RunRecord, Store, StoredRunState, is_damage, verify_vectors},
+};
 use std::sync::Arc;
-
-/// The reason why a run cannot continue. The message is printed after the run's name.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum ResumeError {
-    /// Only a failed run can be resumed.
-    #[error("is {state}")]
-    NotFailed {
-        /// The name of the run's state.
-        state: &'static str,
-    },
-    /// Only a finished run can get more rounds.
-    #[error("is {state}; only a finished run can be extended")]
-    NotFinished {
-        /// The name of the run's state.
-        state: &'static str,
-    },
-    /// A failed private run cannot be resumed, because its rounds are charged to the budget only once.
-    #[error(
-        "is private and cannot be resumed after a failure; start a new run from its model, if the privacy \
-         budget allows: `starling run submit FILE --from {run}`"
-    )]
-    PaidAndFailed {
-        /// Id of the run.
-        run: String,
-    },
-    /// A private run's guarantee covers a fixed number of rounds.
-    #[error(
-        "has a privacy guarantee for {rounds} rounds only; start a new run from its model, if the privacy \
-         budget allows: `starling run submit FILE --from {run}`"
-    )]
-    Promised {
-        /// The number of rounds in the run file.
-        rounds: u64,
-        /// Id of the run.
-        run: String,
-    },
-    /// An evaluation-only run evaluates its model once.
-    #[error("has already evaluated its model; to repeat that, use `starling run submit FILE --from {run}`")]
-    Evaluated {
-        /// Id of the run.
-        run: String,
-    },
-    /// An analysis ends with its result.
-    #[error("is an analysis, which has no more rounds to run; submit a new run file instead")]
-    Analysed,
-    /// Workers never mask their answer to one question twice, and the noise is calibrated for one answer.
-    #[error(
-        "is a private analysis whose masked answers can no longer be unmasked; submit it again, if the privacy budget allows"
-    )]
-    PrivateAnalysis,
-    /// The run has no client state to reset.
-    #[error("keeps no client state; resume it without `--reset-client-state`")]
-    NoStates,
-    /// A private run's guarantee depends on the rounds in which each worker took part.
-    #[error("is private, and its client states cannot be reset; start a new run from its model instead")]
-    PrivateStates,
-    /// The run's files are damaged, or its record is invalid.
-    #[error("cannot be resumed: {0}")]
-    Damaged(String),
-    /// A shutdown or a cancellation ended the wait for disk space.
-    #[error("was interrupted while it waited for disk space")]
-    Interrupted,
-    /// The new number of rounds is invalid.
-    #[error("cannot be extended: {0}")]
-    Rounds(String),
-}
 
 /// Returns the record with which a failed run resumes after its last committed round. `state` names the run's
 /// state for error messages.

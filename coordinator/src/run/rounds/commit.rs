@@ -12,6 +12,7 @@ use crate::{
         numerics::BLOCK,
         streaming::close_streaming,
     },
+    fleet::command::{CommitFailure, CommittedRound},
     machine::AcceptedUpdate,
     run::context::BlockingContext,
     store::{AnalysisCheckpoint, LedgerCharge, ReleaseOutcome, RunRecord, StoreError, StoredEvent},
@@ -46,30 +47,6 @@ pub(crate) struct CommitJob {
     /// The members of an analysis that cannot answer screening questions.
     pub(crate) outdated: Vec<String>,
     pub(crate) amendment: SharedAmendment,
-}
-
-/// The result of a successful commit.
-#[derive(Debug)]
-pub(crate) struct CommittedRound {
-    pub(crate) record: RunRecord,
-    pub(crate) metrics: RoundMetrics,
-    /// The model and its running averages so far, if the coordinator evaluates them.
-    pub(crate) evaluated: Option<(Vector, Vec<(AverageKind, Vector)>)>,
-    /// The finished aggregator, whose memory the next round may reuse.
-    pub(crate) aggregator: Aggregator,
-    /// Set if the privacy budget does not allow another round, with the reason.
-    pub(crate) budget_stop_reason: Option<String>,
-}
-
-/// The reason why a round was not committed. The stored record is unchanged.
-#[derive(Debug)]
-pub(crate) struct CommitFailure {
-    /// True if the round would exceed the privacy budget, and false if aggregation or the server step failed.
-    pub(crate) budget_exhausted: bool,
-    /// The explanation for the operator.
-    pub(crate) reason: String,
-    /// The log events that would have been written with the round.
-    pub(crate) events: Vec<StoredEvent>,
 }
 
 impl CommitJob {

@@ -1,16 +1,8 @@
 //! Holds the records of `metrics.jsonl` until their evaluations finish, and releases them in round order.
 
-use crate::{machine::FederatedEvaluation, system::host::ModelEvaluation};
-use algorithms::average::AverageKind;
+use crate::{fleet::command::CentralEvaluation, machine::FederatedEvaluation};
 use proto::event::RoundMetrics;
 use std::collections::BTreeMap;
-
-/// The result of a round's central evaluation.
-#[derive(Debug)]
-pub(crate) struct CentralEvaluation {
-    pub(crate) model: ModelEvaluation,
-    pub(crate) averages: Vec<(AverageKind, ModelEvaluation)>,
-}
 
 /// The metrics of committed rounds whose evaluation is pending.
 #[derive(Debug, Default)]
@@ -82,6 +74,7 @@ impl PendingMetrics {
 mod tests {
     use super::*;
     use crate::EvaluationTotals;
+    use algorithms::average::AverageKind;
     use proto::{digest::Digest, event::AverageMetrics};
 
     fn metrics(round: u64) -> RoundMetrics {

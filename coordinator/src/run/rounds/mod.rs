@@ -9,7 +9,6 @@ pub(crate) mod metrics;
 pub(crate) mod secure;
 
 use super::{
-    ReplacementRun,
     actor::RunActor,
     context::BlockingContext,
     decision_in,
@@ -21,7 +20,6 @@ use super::{
         pruning::{drop_training_state, remove_superseded_vectors},
         recovery::{self, RecoveredRounds},
         reset::is_idle,
-        resume::ResumeError,
     },
     status::{
         self,
@@ -36,6 +34,7 @@ use crate::{
         closing::{RoundStats, round_metrics},
         privacy_policy::forget_secrets,
     },
+    fleet::command::{CommitFailure, CommittedRound, ReplacementRun, ResumeError},
     machine::{Action, Event, OperatorCommand, RunOutcome, RunPhase, UpdateRejection, UploadDecision},
     store::{
         ReplacedRun, RunRecord, StoredRunState,
@@ -44,7 +43,7 @@ use crate::{
     system::health::HealthComponent,
 };
 use algorithms::{RoundMetadata, compress::DOWNLOAD_RESIDUAL, evaluation::is_due};
-use commit::{CommitFailure, CommitJob, CommittedRound};
+use commit::CommitJob;
 use commit_lock::{Amendment, HeldUpload, SharedAmendment};
 use proto::{
     current::coordinator_message::Body,

@@ -7,9 +7,10 @@ use crate::{
     aggregation::{
         aggregator::{Aggregator, MaskedSum},
         masked::{self, MaskedUploads, words_per_integer},
+        shared_run::SharedRun,
     },
     machine::Event,
-    run::{RunContext, SharedRun, context::BlockingContext, messages, status::display::RunDisplay},
+    run::{RunContext, context::BlockingContext, messages, status::display::RunDisplay},
     store::{RunRecord, StoreError, StoredMaskedSet},
 };
 use masks::{
@@ -21,26 +22,7 @@ use proto::{
     secure::width_of,
     v1,
 };
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
-
-/// The masking group of the newest round, shared with the upload service.
-#[derive(Debug, Default)]
-pub(crate) struct CurrentMaskingGroup(Mutex<Option<Arc<MaskingGroup>>>);
-
-impl CurrentMaskingGroup {
-    /// Returns the masking group of this round, if it has been formed.
-    pub(crate) fn for_round(&self, round: u64) -> Option<Arc<MaskingGroup>> {
-        let group = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        group.clone().filter(|group| group.terms().round == round)
-    }
-
-    pub(crate) fn set(&self, group: Arc<MaskingGroup>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(group);
-    }
-}
+use std::{collections::BTreeMap, sync::Arc};
 
 /// A set of masked updates whose sum is on disk.
 pub(crate) struct SealedSet {

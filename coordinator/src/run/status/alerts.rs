@@ -6,11 +6,11 @@
 
 use super::stalls::{StallTracker, missing_alerts};
 use crate::{
+    aggregation::shared_run::SharedRun,
     fleet::busy_workers::PendingJobs,
     machine::RoundMachine,
     projects::ProjectRegistry,
     run::{
-        SharedRun,
         joining::{approvals::RunApprovals, shards::ShardRegistry},
         lifecycle::reset::check_reset,
     },

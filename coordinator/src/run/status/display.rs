@@ -3,8 +3,9 @@
 use super::alerts::extend_reason;
 use crate::{
     Clock,
+    fleet::command::RoundStatus,
     machine::{RoundMachine, RunPhase},
-    run::{RoundStatus, joining::approvals::RunApprovals, status},
+    run::{joining::approvals::RunApprovals, status},
     store::{RunRecord, Store},
 };
 use proto::{

@@ -5,15 +5,14 @@
 
 use crate::{
     ModelHost,
+    fleet::command::CentralEvaluation,
     machine::{FederatedEvaluation, MissingScores, RoundMachine, RunOutcome},
-    run::rounds::metrics::CentralEvaluation,
-    service::no_evaluation_warning,
     store::{RunRecord, Store},
 };
 use algorithms::evaluation::EvaluationSummary;
 use proto::{
     alert::AlertKind,
-    spec::{ModelSpec, RunSpec},
+    spec::{EvaluationSpec, ModelSpec, RunMode, RunSpec, pretrained::is_pretrained},
     v1::RunAlert,
 };
 
@@ -128,4 +127,41 @@ pub(crate) fn require_scores(
         Err(error) => format!("its scores cannot be read: {error}"),
     };
     RunOutcome::Failed(format!("{problem}; fix the cause, then repeat `starling run submit`"))
+}
+
+/// Returns whether federated evaluation is allowed. Its noise protects records, and not whole sites.
+pub(crate) fn allows_federated_evaluation(spec: &RunSpec) -> bool {
+    spec.privacy.as_ref().is_none_or(|privacy| {
+        privacy.unit() == privacy::PrivacyUnit::Record && privacy.participation().is_none()
+    })
+}
+
+/// Returns a warning if the run file relies on central evaluation but the coordinator cannot evaluate the
+/// model.
+pub(crate) fn no_evaluation_warning(spec: &RunSpec, host: &dyn ModelHost) -> Option<String> {
+    let EvaluationSpec { every, central, federated, .. } = spec.evaluation;
+    let has_scores = spec.mode == RunMode::Federated && !matches!(spec.model, ModelSpec::Flat { .. });
+    if every == 0 || !central || federated || !has_scores || host.can_evaluate(spec) {
+        return None;
+    }
+    let data = &spec.data.name;
+    let (why, own) = if is_pretrained(spec) {
+        ("the coordinator cannot run a pretrained model".to_owned(), None)
+    } else if spec.external().is_some() {
+        ("the coordinator cannot run a custom model".to_owned(), None)
+    } else if spec.provider().is_some() {
+        ("the coordinator does not query model providers".to_owned(), None)
+    } else {
+        (
+            format!("the coordinator has no held-out set for `{data}`"),
+            Some(format!("add [data.{data}] to the coordinator's configuration")),
+        )
+    };
+    let workers =
+        allows_federated_evaluation(spec).then(|| "set `federated = true` under [evaluation]".to_owned());
+    let ways: Vec<String> = workers.into_iter().chain(own).collect();
+    let advice = if ways.is_empty() { String::new() } else { format!("; {}", ways.join(", or ")) };
+    Some(format!(
+        "this run's model will not be evaluated: {why}, and workers are not asked to evaluate it{advice}"
+    ))
 }

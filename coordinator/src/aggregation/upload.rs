@@ -1,0 +1,85 @@
+//! The states of an upload: `PartialUpload` while it is received, `ReceivedUpload` when it is complete, and
+//! `ValidatedUpdate` once it is validated.
+
+use super::{
+    numerics::PayloadStats,
+    payload::{PayloadSink, ReceivedPayload},
+};
+use crate::machine::UpdateStats;
+use algorithms::fold::UploadMetadata;
+use proto::{
+    chunk::{ChunkError, TransferChecks},
+    v1::{Chunk, UploadReply},
+};
+use std::io;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tonic::Status;
+
+/// An update that has passed validation, with its metadata.
+#[derive(Debug)]
+pub(crate) struct ValidatedUpdate {
+    pub(crate) worker: String,
+    pub(crate) round: u64,
+    pub(crate) stats: UpdateStats,
+    pub(crate) metadata: UploadMetadata,
+    /// Whether the update changes no weight.
+    pub(crate) is_empty: bool,
+    pub(crate) payload: ReceivedPayload,
+}
+
+/// An upload that is still being received.
+#[derive(Debug)]
+pub(crate) struct PartialUpload {
+    pub(crate) receptacle: PayloadSink,
+    pub(crate) survey: PayloadStats,
+    pub(crate) slot: OwnedSemaphorePermit,
+}
+
+impl PartialUpload {
+    /// Returns the number of bytes received, which is the offset at which to resume.
+    pub(crate) fn received(&self) -> u64 {
+        self.receptacle.received()
+    }
+
+    /// Returns whether all bytes have arrived.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.receptacle.is_complete()
+    }
+
+    /// Appends the next chunk. On error, the part already received is unchanged.
+    pub(crate) fn push(&mut self, chunk: &Chunk, checks: TransferChecks) -> Result<(), ChunkError> {
+        self.receptacle.push(chunk, checks, &mut self.survey)
+    }
+
+    /// Writes buffered chunks to the spill file, if the upload has one.
+    pub(crate) async fn flush_to_disk(&mut self) -> io::Result<()> {
+        match &mut self.receptacle {
+            PayloadSink::Memory(..) => Ok(()),
+            PayloadSink::File(spill) => spill.flush(&self.survey).await,
+        }
+    }
+
+    /// Finishes the upload, after checking its length and digest.
+    pub(crate) fn finish(self) -> Result<ReceivedUpload, ChunkError> {
+        let Self { receptacle, survey, slot } = self;
+        Ok(ReceivedUpload { payload: receptacle.finish()?, survey, slot })
+    }
+}
+
+/// An upload that is complete but not yet validated.
+#[derive(Debug)]
+pub(crate) struct ReceivedUpload {
+    pub(crate) payload: ReceivedPayload,
+    pub(crate) survey: PayloadStats,
+    /// The permit that limits the number of concurrent uploads.
+    pub(crate) slot: OwnedSemaphorePermit,
+}
+
+/// An interrupted upload that the worker may resume.
+#[derive(Debug)]
+pub(crate) struct InterruptedUpload {
+    pub(crate) round: u64,
+    pub(crate) incoming: PartialUpload,
+}
+
+pub(crate) type UploadReplies = mpsc::Sender<Result<UploadReply, Status>>;
