@@ -1,7 +1,7 @@
-//! The `starling` command line, with one module per subcommand and a few shared modules.
+//! The `starling` command line, with one module per subcommand, grouped by job.
 //!
-//! Start with `exit` (errors and exit codes), `client` (calls to a coordinator), and `config` and `life`
-//! (shared by the daemons). Then read any subcommand.
+//! All commands share `terminal` (output, errors and exit codes), `runtime` (configuration and the life of a process),
+//! `inputs` and `client` (calls to a coordinator or a peer). Read those first, and then any subcommand.
 
 mod access;
 mod client;

@@ -9,7 +9,7 @@ pub(crate) mod in_root {
 
     #[doc(hidden)]
     #[deprecated(note = "use `custom_algorithms`")]
-    pub use crate::config::custom_algorithms as rules;
+    pub use crate::custom_algorithms as rules;
 
     #[doc(hidden)]
     #[deprecated(note = "use `ParentProcess`")]

@@ -4,7 +4,8 @@
 //! and reports them to the coordinator.
 
 use crate::config::ConfigError;
-use std::path::PathBuf;
+use privacy::JournalError;
+use std::{io, path::PathBuf};
 
 /// An error that stops the worker.
 #[derive(Debug, thiserror::Error)]
@@ -33,7 +34,7 @@ pub enum WorkerError {
     },
     /// A privacy ledger cannot be used.
     #[error(transparent)]
-    Ledger(#[from] crate::ledger::LedgerError),
+    Ledger(#[from] LedgerError),
     /// The keys or settings for secure aggregation cannot be used.
     #[error(transparent)]
     Secure(#[from] crate::secure::SecureAggregationError),
@@ -73,4 +74,52 @@ pub enum WorkerError {
     /// A worker task panicked, which is a bug.
     #[error("internal error, please report it: {0}")]
     Internal(String),
+}
+
+/// Error in reading or charging a privacy ledger.
+#[derive(Debug, thiserror::Error)]
+pub enum LedgerError {
+    /// An I/O operation failed.
+    #[error("privacy ledger {}: {error}", path.display())]
+    Io {
+        /// Path of the ledger file.
+        path: PathBuf,
+        /// Underlying error.
+        error: io::Error,
+    },
+    /// The ledger file is corrupt or was edited.
+    #[error(
+        "privacy ledger {} is damaged: {error}; restore the file from a backup that was made after the last \
+         private round, because it is the only record of what was released",
+        path.display()
+    )]
+    Damaged {
+        /// Path of the ledger file.
+        path: PathBuf,
+        /// Problem with the file.
+        error: JournalError,
+    },
+    /// A file is empty, truncated or missing, as after a failed copy.
+    #[error(
+        "privacy ledger {} {problem}; restore only `ledger/` and `ledger-entries.json` from a backup that was made \
+         after the last private round. Without one, the budget that was spent is unknown: to continue anyway, {fallback}",
+        path.display()
+    )]
+    Incomplete {
+        /// Path of the file.
+        path: PathBuf,
+        /// What is missing.
+        problem: String,
+        /// What the owner can do without a backup.
+        fallback: String,
+    },
+    /// The ledger cannot accept the release, usually because it would exceed the budget.
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl LedgerError {
+    pub(crate) fn refused(reason: impl std::fmt::Display) -> Self {
+        Self::Refused(reason.to_string())
+    }
 }

@@ -31,7 +31,7 @@ pub mod transfer;
 
 pub use crate::compat::in_root::*;
 pub use algorithms::evaluation;
-pub use config::{Config, ConfigError, DataShard, Settings, addresses, custom_algorithms, memory, policy};
+pub use config::{Config, ConfigError, DataShard, Settings};
 pub use driver::{run, run_on, run_with_engine, run_with_model, run_worker};
 pub use error::WorkerError;
 #[doc(hidden)]
@@ -44,3 +44,23 @@ pub use trainers::{ParentProcess, Trainers};
 pub use training::{Train, objective};
 // Re-exported under their former paths, for compatibility.
 pub use {data, engine, training as trainer};
+
+/// Lists of coordinator URLs.
+pub mod addresses {
+    pub use crate::config::addresses::*;
+}
+
+/// The `[algorithms]` section, which controls the custom algorithms that a worker runs.
+pub mod custom_algorithms {
+    pub use crate::config::custom_algorithms::*;
+}
+
+/// Parses `policy.memory`, the memory limit for a job.
+pub mod memory {
+    pub use crate::config::memory::*;
+}
+
+/// The site owner's policy.
+pub mod policy {
+    pub use crate::config::policy::*;
+}

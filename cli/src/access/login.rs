@@ -5,7 +5,10 @@
 
 use super::identity::identity_file_json;
 use crate::{
-    client::{DEFAULT_URL, OperatorConnection, RemoteArgs, project_failure, request_with_deadline},
+    client::{
+        DEFAULT_URL, OperatorConnection, RemoteArgs, project_failure, request_with_deadline,
+        sign_in::{certificate_file, is_from_sign_in},
+    },
     runtime::lifecycle,
     table,
     terminal::{
@@ -13,7 +16,7 @@ use crate::{
         output,
     },
 };
-use ::identity::{Fingerprint, Identity, IdentityBundle, ProxyDialer, SigningRequest};
+use ::identity::{Fingerprint, IdentityBundle, ProxyDialer, SigningRequest};
 use oidc::{OidcError, Provider, ProviderSettings};
 use proto::{
     current::{
@@ -65,20 +68,6 @@ pub(crate) struct LogoutArgs {
     /// Prints JSON instead of text
     #[arg(long)]
     json: bool,
-}
-
-/// Returns where the sign-in to a coordinator is stored, unless the user has no home directory.
-pub(crate) fn certificate_file(coordinator: &str) -> Option<PathBuf> {
-    let folder = platform::system::config_folder()?;
-    let mut urls: Vec<&str> = addresses::split(coordinator).map(|url| url.trim_end_matches('/')).collect();
-    urls.sort_unstable();
-    let name = blake3::hash(urls.join(",").as_bytes()).to_hex();
-    Some(folder.join("starling").join("logins").join(format!("{}.pem", &name[..16])))
-}
-
-/// Returns whether a certificate came from a sign-in, and so cannot be renewed.
-pub(crate) fn is_from_sign_in(holder: &Identity) -> bool {
-    holder.member().is_some_and(|name| name.starts_with("oidc:"))
 }
 
 pub(crate) fn main(args: &LoginArgs) -> Result<(), CommandError> {

@@ -1,7 +1,10 @@
 //! The operator's client for a coordinator: one authenticated connection, a deadline on every call, and
 //! actionable error messages.
 
+pub(crate) mod model_stream;
+pub(crate) mod peer;
 mod renewal;
+pub(crate) mod sign_in;
 
 use crate::terminal::exit::{CommandError, FailureCode, error_chain};
 use identity::{Connector, IdentityBundle, ProxyDialer};
@@ -86,7 +89,7 @@ impl CoordinatorTarget {
     }
 
     fn load_identity(&self) -> Result<ClientIdentity, CommandError> {
-        let login = crate::access::login::certificate_file(&self.coordinator).filter(|file| file.exists());
+        let login = sign_in::certificate_file(&self.coordinator).filter(|file| file.exists());
         let Some(file) = self.identity.as_ref().or(login.as_ref()) else {
             return Err(CommandError::usage(format!(
                 "{} requires a client certificate: run `starling login`, or pass --identity FILE or STARLING_IDENTITY (`starling ca init` \
@@ -102,7 +105,7 @@ impl CoordinatorTarget {
         let bundle = bundle.ok_or_else(none)?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let ended = bundle.identity().not_after;
-        if ended <= now && crate::access::login::is_from_sign_in(bundle.identity()) {
+        if ended <= now && sign_in::is_from_sign_in(bundle.identity()) {
             let text = format!(
                 "your sign-in expired at {}; run `starling login` again",
                 crate::table::instant(ended)
@@ -404,7 +407,7 @@ pub(crate) fn failure(url: &str, status: &Status) -> CommandError {
 
 /// Like [`failure`], for a call that coordinators without projects do not know.
 pub(crate) fn project_failure(url: &str, status: &Status) -> CommandError {
-    if !crate::run::signing::is_unknown_call(status) {
+    if !is_unknown_call(status) {
         return failure(url, status);
     }
     let text =
@@ -466,6 +469,12 @@ fn unreachable(url: &str, why: &str) -> CommandError {
          connection"
     );
     CommandError::new(FailureCode::Unavailable, text)
+}
+
+/// Returns whether the server does not know a call. With TLS, an older coordinator denies such a call.
+pub(crate) fn is_unknown_call(status: &Status) -> bool {
+    status.code() == tonic::Code::Unimplemented
+        || (status.code() == tonic::Code::PermissionDenied && status.message().contains("nothing is served"))
 }
 
 #[cfg(test)]

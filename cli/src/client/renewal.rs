@@ -27,7 +27,7 @@ impl ClientIdentity {
     pub(crate) async fn renew_if_due(&self, route: &CoordinatorRoute) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let holder = self.bundle.identity();
-        if !is_due(holder, now) || crate::access::login::is_from_sign_in(holder) {
+        if !is_due(holder, now) || super::sign_in::is_from_sign_in(holder) {
             return;
         }
         if let Err(status) = renew(route, &self.bundle, &self.file).await {

@@ -276,7 +276,7 @@ mod tests {
         assert_eq!(config.tls.as_ref().unwrap().authority, folder.path().join("ca/authority.pem"));
         let config = plan.worker_file(2, "http://127.0.0.1:5").unwrap();
         std::fs::write(&file, toml::to_string(&config).unwrap()).unwrap();
-        let config = crate::daemons::worker::configure(&ConfigLayers::read(&file).unwrap()).unwrap();
+        let config = crate::runtime::worker_config::configure(&ConfigLayers::read(&file).unwrap()).unwrap();
         assert_eq!(config.name.as_str(), "worker-3");
         assert_eq!(config.share, Some(worker::DataShard { index: 2, of: 3 }));
         assert_eq!(config.datasets["digits"], plan.data.1);

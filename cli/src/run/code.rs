@@ -64,7 +64,7 @@ pub(super) async fn upload(operator: &mut OperatorConnection, bundle: &Bundle) -
 }
 
 fn failure(operator: &OperatorConnection, status: &tonic::Status) -> CommandError {
-    if super::signing::is_unknown_call(status) {
+    if crate::client::is_unknown_call(status) {
         let problem =
             "this server cannot deliver code: it is a relay, a peer, or a coordinator that must be upgraded";
         return CommandError::new(FailureCode::Unavailable, problem);

@@ -1,10 +1,11 @@
 //! `starling run report`: collects a run's metrics, log and privacy cost, and writes them as one HTML page.
 
-use super::{LoggedEvent, RunSelector};
+use super::RunSelector;
 use crate::{
     client::OperatorConnection,
     describe,
     terminal::{
+        event::LoggedEvent,
         exit::{CommandError, FailureCode},
         output,
     },

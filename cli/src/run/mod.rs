@@ -18,7 +18,7 @@ mod upload;
 mod watch;
 
 pub(crate) use export::{ExportSelection, export};
-pub(crate) use follow::{LoggedEvent, RunNotice, follow, run_outcome};
+pub(crate) use follow::{RunNotice, follow, run_outcome};
 
 use crate::{
     client::{OperatorConnection, RemoteArgs},

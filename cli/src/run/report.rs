@@ -3,10 +3,10 @@
 use super::{
     RunSelector,
     analysis_report::ReportFile,
-    export::{ExportSelection, damaged, fetch},
+    export::{ExportSelection, fetch},
 };
 use crate::{
-    client::{OperatorConnection, RemoteArgs},
+    client::{OperatorConnection, RemoteArgs, model_stream::damaged},
     terminal::{exit::CommandError, output},
 };
 use analyses::Report;

@@ -4,7 +4,7 @@
 
 use super::signature_terms::TermsArgs;
 use crate::{
-    client::{OperatorConnection, RemoteArgs},
+    client::{OperatorConnection, RemoteArgs, is_unknown_call},
     describe,
     inputs::run_file::read_with_defaults,
     models::pretrained::BaseModelArgs,
@@ -178,12 +178,6 @@ pub(super) async fn sign(run: &str, args: &SignArgs, remote: &RemoteArgs) -> Res
         return output::line(describe::run_json(&summary));
     }
     output::line(format!("{id}: signed by {} for {} rounds", key.public(), spec.rounds))
-}
-
-/// Returns whether the server does not know a call. With TLS, an older coordinator denies such a call.
-pub(crate) fn is_unknown_call(status: &Status) -> bool {
-    status.code() == tonic::Code::Unimplemented
-        || (status.code() == tonic::Code::PermissionDenied && status.message().contains("nothing is served"))
 }
 
 fn failure(operator: &OperatorConnection, status: &Status) -> CommandError {

@@ -1,9 +1,10 @@
 //! `starling run watch`: streams a run's events. The exit code reports how the run ended.
 
-use super::follow::{LoggedEvent, RunNotice, follow, run_outcome};
+use super::follow::{RunNotice, follow, run_outcome};
 use crate::{
     client::{CoordinatorTarget, OperatorConnection, RemoteArgs},
     terminal::{
+        event::LoggedEvent,
         exit::{CommandError, FailureCode},
         output,
         progress::ProgressDisplay,

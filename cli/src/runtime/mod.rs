@@ -7,3 +7,4 @@ pub(crate) mod log;
 pub(crate) mod parent;
 pub(crate) mod permissions;
 pub(crate) mod process;
+pub(crate) mod worker_config;

@@ -1,5 +1,6 @@
 //! Output, errors, exit codes and progress, which every command shares.
 
+pub(crate) mod event;
 pub(crate) mod exit;
 pub(crate) mod listing;
 pub(crate) mod output;

@@ -1,7 +1,7 @@
 //! Live progress of a run: a bar for its rounds on a terminal, plain lines anywhere else.
 
-use super::{exit::CommandError, output};
-use crate::{events, run::LoggedEvent, table};
+use super::{event::LoggedEvent, exit::CommandError, output};
+use crate::{events, table};
 use algorithms::evaluation::EvaluationSummary;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use proto::{

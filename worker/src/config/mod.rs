@@ -3,20 +3,25 @@
 //! A run names a data set, never a path. This configuration maps names to local paths, and the mapping never
 //! leaves the machine. The command-line crate reads the file and the environment.
 
-pub mod addresses;
-pub mod custom_algorithms;
-pub mod memory;
-pub mod policy;
+pub(crate) mod addresses;
+pub(crate) mod custom_algorithms;
+pub(crate) mod memory;
+pub(crate) mod policy;
+pub(crate) mod pretrained;
+pub(crate) mod provider;
 pub(crate) mod secure;
+pub(crate) mod submitters;
 
 pub use crate::compat::in_config::*;
-use crate::{policy::SitePolicy, provider::ProviderConfig, site::pretrained::PretrainedConfig};
 use custom_algorithms::AlgorithmPolicy;
 use data::DataSource;
 use engine::cuda::{DeviceSelection, Precision};
 use identity::Token;
+use policy::SitePolicy;
+use pretrained::PretrainedConfig;
 use privacy::PrivacyBudget;
 use proto::{limits::DATASETS_MAX, names::WorkerName};
+use provider::ProviderConfig;
 use schemars::JsonSchema;
 use secure::SecureConfig;
 use serde::{Deserialize, Deserializer, Serialize, de::Error};
@@ -26,7 +31,7 @@ use std::{
     path::{Path, PathBuf},
 };
 pub use training::DataShard;
-use training::{TrainerResources, objective};
+use training::objective;
 
 /// All settings of a worker. Deserialise them, or convert a [`Config`].
 pub type Settings = proto::spec::added_keys::ExtendedConfig<Config, AddedKeys>;
@@ -303,18 +308,6 @@ impl Config {
     /// Path of the worker's key and certificate.
     pub fn identity_file(&self) -> PathBuf {
         self.identity.clone().unwrap_or_else(|| self.state_dir.join("identity.pem"))
-    }
-
-    /// Resources that the training engine may use.
-    pub fn resources(&self) -> TrainerResources {
-        TrainerResources {
-            worker: self.name.to_string(),
-            datasets: crate::site::snapshots::redirected(self).datasets,
-            share: self.share,
-            threads: self.training_threads(),
-            device: self.device,
-            precision: self.precision,
-        }
     }
 
     /// Returns the number of training threads: the configured value, or one per core.

@@ -193,7 +193,7 @@ async fn run_until(
     let snapshots = crate::site::snapshots::SnapshotStore::new(&config, move || history.history());
     let jobs = JobRunner::new(&config, channel, trainer, descriptions, masking, Arc::clone(&snapshots));
     let catalogue = catalogue::CataloguePublisher::new(Arc::clone(&config), jobs.gateway.clone());
-    if crate::code::CodePolicy::from_config(&config).is_some() {
+    if crate::config::policy::code::CodePolicy::from_config(&config).is_some() {
         tasks.spawn(released_logs::serve(jobs.gateway.clone(), SessionWatch(line.subscribe())));
     }
     let (checks, queued_checks) = mpsc::channel(CHECKS);

@@ -2,9 +2,11 @@
 
 use crate::{
     ConfigError, DataShard,
-    config::custom_algorithms::AlgorithmPolicy,
-    policy::{ANY_MODEL, AllowedRuns, SitePolicy},
-    site::pretrained::PretrainedConfig,
+    config::{
+        custom_algorithms::AlgorithmPolicy,
+        policy::{ANY_MODEL, AllowedRuns, SitePolicy},
+        pretrained::PretrainedConfig,
+    },
 };
 use data::DataSource;
 use engine::cuda::{DeviceSelection, Precision};

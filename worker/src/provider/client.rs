@@ -8,11 +8,10 @@
 //! Calling again continues to wait for the same request.
 
 use super::{
-    ProviderConfig,
     budget::QueryBudget,
     transport::{ProviderRequest, ProviderResponse, ProviderTransport, RequestFailure},
 };
-use crate::Config;
+use crate::{Config, config::provider::ProviderConfig};
 use engine::{QueryError, ScoreProvider, ScoreQuery};
 use spec::RunSpec;
 use std::{

@@ -1,13 +1,10 @@
 //! gRPC transport for model providers (`proto/starling/v1/provider.proto`).
 
-use super::{
-    ProviderConfig,
-    transport::{
-        ANSWER_BYTES, BEARER, LONGEST_WAIT, ProviderRequest, ProviderResponse, RESPONSE_TIMEOUT,
-        RequestFailure, connector, refused, timeout_message,
-    },
+use super::transport::{
+    ANSWER_BYTES, BEARER, LONGEST_WAIT, ProviderRequest, ProviderResponse, RESPONSE_TIMEOUT, RequestFailure,
+    connector, refused, timeout_message,
 };
-use crate::access::format_error_chain;
+use crate::{access::format_error_chain, config::provider::ProviderConfig};
 use identity::Connector;
 use proto::{current::provider_client::ProviderClient, v1::ScoreRequest};
 use std::{

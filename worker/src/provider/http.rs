@@ -7,13 +7,11 @@
 //! {"scores": [[-0.1, …], [-2.3, …]], "version": "2026-11"}
 //! ```
 
-use super::{
-    ProviderConfig,
-    transport::{
-        ANSWER_BYTES, BEARER, LONGEST_WAIT, ProviderRequest, ProviderResponse, RESPONSE_TIMEOUT,
-        RequestFailure, connector, refused, timeout_message,
-    },
+use super::transport::{
+    ANSWER_BYTES, BEARER, LONGEST_WAIT, ProviderRequest, ProviderResponse, RESPONSE_TIMEOUT, RequestFailure,
+    connector, refused, timeout_message,
 };
+use crate::config::provider::ProviderConfig;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::{

@@ -1,6 +1,7 @@
 //! Protocol-independent requests, responses and errors for model providers.
 
-use super::{ProviderConfig, ProviderProtocol, grpc::GrpcProvider, http::HttpProvider};
+use super::{ProviderProtocol, grpc::GrpcProvider, http::HttpProvider};
+use crate::config::provider::ProviderConfig;
 use identity::{Connector, ProxyDialer};
 use rustls::{
     ClientConfig, RootCertStore,

@@ -7,6 +7,7 @@
 
 pub mod backoff;
 mod link;
+pub(crate) mod planned_jobs;
 mod scheduler;
 #[cfg(test)]
 mod tests;
@@ -14,11 +15,11 @@ mod tests;
 pub use crate::compat::in_session::*;
 use crate::{
     config::secure::NO_SECRET,
-    consent::unplanned_job,
     message::{CoordinatorCommand, OutgoingMessage, RunOffer, SecureRequest},
 };
 use link::CoordinatorLink;
 pub use link::{TimerKind, TimerToken};
+use planned_jobs::unplanned_job;
 use proto::{
     names::{RunId, WorkerName},
     spec::RunSpec,

@@ -10,7 +10,7 @@ use super::{
     snapshots::{SnapshotStore, redirected},
     unix_time,
 };
-use crate::{Config, policy::projects};
+use crate::{Config, config::policy::projects};
 use data::{AnalysisTables, DataSource};
 use proto::{
     current::{CatalogueBudget, CatalogueColumn, CatalogueEntry},

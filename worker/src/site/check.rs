@@ -4,27 +4,10 @@
 //! noise. Otherwise filters and ranges would let an analyst query records without an approval or a charge.
 
 use super::{JobError, budget};
-use crate::{Config, admission::JobRefusal, consent::ConsentVerdict};
+use crate::{Config, admission::JobRefusal, config::policy::AllowedChecks, consent::ConsentVerdict};
 use proto::{current::CheckFinding, names::RunId};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use spec::RunSpec;
 use training::TrainError;
-
-/// What a check of a run file may examine and report.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum AllowedChecks {
-    /// Only the configuration. No data file is opened.
-    Settings,
-    /// Also the column names, even for a run that is refused or not yet approved. Never the rows.
-    Header,
-    /// What the run itself could read. A site that hides the causes of failures hides them here too.
-    #[default]
-    Run,
-    /// Both `header` and `run`, and the causes of problems with rows are named.
-    Causes,
-}
 
 /// What one check examines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

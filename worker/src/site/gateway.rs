@@ -6,7 +6,7 @@
 
 use super::{
     JobError,
-    check::{self, AllowedChecks, CheckDepth},
+    check::{self, CheckDepth},
     description::{Contents, Description},
     privacy_account::PrivacySpent,
     spec_error,
@@ -14,6 +14,7 @@ use super::{
 use crate::{
     Config,
     admission::{AdmittedJob, JobKind, admit_on, all_refusals},
+    config::policy::AllowedChecks,
     consent::{self, ConsentVerdict},
     disclosures::{Disclosure, DisclosureKind, DisclosureLog},
 };

@@ -12,9 +12,10 @@
 //! folder of ledgers, so that it also reveals the loss of the whole folder.
 
 pub use crate::compat::in_ledger::*;
+pub use crate::error::LedgerError;
 use privacy::{
-    Adjacency, BudgetGate, JournalEntry, JournalError, PrivacyEvent, PrivacyJournal, PrivacyLedger,
-    PrivacyUnit, accountants::report,
+    Adjacency, BudgetGate, JournalEntry, PrivacyEvent, PrivacyJournal, PrivacyLedger, PrivacyUnit,
+    accountants::report,
 };
 use serde::de::DeserializeOwned;
 use std::{
@@ -31,54 +32,6 @@ const ENDING: &str = "jsonl";
 const COUNTS: &str = "ledger-entries.json";
 /// Default δ of `starling privacy ledger show`.
 const SHOWN_DELTA: f64 = 1e-5;
-
-/// Error in reading or charging a privacy ledger.
-#[derive(Debug, thiserror::Error)]
-pub enum LedgerError {
-    /// An I/O operation failed.
-    #[error("privacy ledger {}: {error}", path.display())]
-    Io {
-        /// Path of the ledger file.
-        path: PathBuf,
-        /// Underlying error.
-        error: io::Error,
-    },
-    /// The ledger file is corrupt or was edited.
-    #[error(
-        "privacy ledger {} is damaged: {error}; restore the file from a backup that was made after the last \
-         private round, because it is the only record of what was released",
-        path.display()
-    )]
-    Damaged {
-        /// Path of the ledger file.
-        path: PathBuf,
-        /// Problem with the file.
-        error: JournalError,
-    },
-    /// A file is empty, truncated or missing, as after a failed copy.
-    #[error(
-        "privacy ledger {} {problem}; restore only `ledger/` and `ledger-entries.json` from a backup that was made \
-         after the last private round. Without one, the budget that was spent is unknown: to continue anyway, {fallback}",
-        path.display()
-    )]
-    Incomplete {
-        /// Path of the file.
-        path: PathBuf,
-        /// What is missing.
-        problem: String,
-        /// What the owner can do without a backup.
-        fallback: String,
-    },
-    /// The ledger cannot accept the release, usually because it would exceed the budget.
-    #[error("{0}")]
-    Refused(String),
-}
-
-impl LedgerError {
-    pub(crate) fn refused(reason: impl std::fmt::Display) -> Self {
-        Self::Refused(reason.to_string())
-    }
-}
 
 /// The privacy cost of one round of a run.
 #[derive(Debug, Clone, PartialEq)]

@@ -1,45 +1,19 @@
-//! `[pretrained]` in the configuration of a worker or peer: the owner's consent to fine-tuning, and the places
-//! that base models may come from.
+//! Admits runs that fine-tune a pretrained model, and starts the model's process.
 
 use crate::Config;
 use data::DataSource;
 use engine::cuda::{DeviceSelection, Precision};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use spec::{
     ExternalModel, RunSpec,
     pretrained::{BaseModelSources, PRETRAINED, protocol::Request},
 };
-use std::{collections::BTreeMap, path::PathBuf};
+use std::collections::BTreeMap;
 use training::{
     TrainError,
     objective::{ModelProcess, compute_precision, find_pretrained_binary, request_command, serve_action},
 };
 
-/// Allows runs to fine-tune pretrained models on this site's data sets, including their free text. A base model is
-/// looked for in `folders`, then in the Hugging Face cache, and then on the hub.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, default)]
-pub struct PretrainedConfig {
-    /// Folders with checkpoints, by the name that runs give as `model.base`.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub folders: BTreeMap<String, PathBuf>,
-    /// Models that may be downloaded from the hub. A trailing `*` matches any ending, as in `"HuggingFaceTB/*"`. By
-    /// default nothing is downloaded.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub download: Vec<String>,
-}
-
-impl PretrainedConfig {
-    /// Returns the places that a run's base model may come from.
-    pub fn sources(&self) -> BaseModelSources {
-        BaseModelSources {
-            folders: self.folders.clone(),
-            download: self.download.clone(),
-            allows_paths: false,
-        }
-    }
-}
+pub use crate::config::pretrained::PretrainedConfig;
 
 /// What a site needs to start the process of a pretrained model.
 #[derive(Debug)]

@@ -3,12 +3,25 @@
 
 use crate::{
     Config, ConfigError,
-    policy::{ANY_MODEL, SitePolicy},
+    config::policy::{ANY_MODEL, SitePolicy},
 };
 use spec::{RunSpec, pretrained::is_pretrained};
 use std::collections::BTreeSet;
+use training::TrainerResources;
 
 impl Config {
+    /// Resources that the training engine may use.
+    pub fn resources(&self) -> TrainerResources {
+        TrainerResources {
+            worker: self.name.to_string(),
+            datasets: super::snapshots::redirected(self).datasets,
+            share: self.share,
+            threads: self.training_threads(),
+            device: self.device,
+            precision: self.precision,
+        }
+    }
+
     /// Returns the effective policy. Without a `[policy]` section this is the default policy, with no minimum
     /// number of records unless `send_statistics` is false. Only a site without any protection accepts expressions.
     pub fn effective_policy(&self) -> SitePolicy {

@@ -1,7 +1,7 @@
 //! Tests the lifetime of a custom model's process and the release of idle runs.
 
 use super::*;
-use crate::policy::SitePolicy;
+use crate::config::policy::SitePolicy;
 use std::{fs, path::Path};
 use training::objective::ProcessCommand;
 

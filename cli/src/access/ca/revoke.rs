@@ -1,7 +1,7 @@
 //! `starling ca revoke`: revokes a peer's certificates before they expire.
 
 use crate::{
-    daemons::peer::client::{CallerIdentity, PeerQueryClient},
+    client::peer::{CallerIdentity, PeerQueryClient},
     table,
     terminal::{
         exit::{CommandError, FailureCode},

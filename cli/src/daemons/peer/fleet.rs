@@ -1,12 +1,12 @@
 //! Runs the peers of one run as child processes on loopback, for the demo and the benchmarks.
 
-use super::client::{CallerIdentity, PeerQueryClient};
 pub(crate) use crate::access::loopback::name;
 use crate::{
     access::{
         ca,
         loopback::{self, CERTIFICATE_LIFETIME_S},
     },
+    client::peer::{CallerIdentity, PeerQueryClient},
     runtime::process::ChildProcess,
     terminal::{
         exit::{CommandError, FailureCode},

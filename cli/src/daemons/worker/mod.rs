@@ -14,7 +14,7 @@ use crate::{
     client::{OperatorConnection, RemoteArgs},
     describe,
     inputs::missing_data,
-    runtime::{config::ConfigLayers, daemon::DaemonArgs, lifecycle, parent},
+    runtime::{daemon::DaemonArgs, lifecycle, parent, worker_config::configure},
     table,
     terminal::{
         exit::{CommandError, FailureCode},
@@ -196,14 +196,6 @@ pub(crate) fn main(args: WorkerArgs) -> Result<(), CommandError> {
         }
         None => serve(&args.serve),
     }
-}
-
-/// Extracts and validates a worker's configuration.
-pub(crate) fn configure(layers: &ConfigLayers) -> Result<::worker::Settings, CommandError> {
-    let mut config: ::worker::Settings = layers.extract()?;
-    config.read_token().map_err(CommandError::usage)?;
-    config.check().map_err(CommandError::usage)?;
-    Ok(config)
 }
 
 fn serve(args: &WorkerDaemonArgs) -> Result<(), CommandError> {

@@ -4,9 +4,9 @@ use crate::{
     access::loopback,
     client::OperatorConnection,
     local::fleet::{Fleet, FleetPlan, read_address},
-    run::{self, LoggedEvent, RunNotice},
+    run::{self, RunNotice},
     runtime::{lifecycle, process::ChildProcess},
-    terminal::exit::CommandError,
+    terminal::{event::LoggedEvent, exit::CommandError},
 };
 use benchmarks::{BenchmarkError, Cluster, ClusterPlan};
 use proto::event::{RoundMetrics, RunEvent};

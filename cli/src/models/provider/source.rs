@@ -86,7 +86,7 @@ impl ProviderSourceArgs {
                  --worker-config FILE"
             )));
         };
-        let config = crate::daemons::worker::configure(&ConfigLayers::read(file)?)?;
+        let config = crate::runtime::worker_config::configure(&ConfigLayers::read(file)?)?;
         let refused = |why: String| CommandError::new(FailureCode::Failed, why);
         // A simulation checks its own cost, which also depends on its evaluations and its checkpoint.
         let due = evaluation_examples.map_or(0, |_| examples);

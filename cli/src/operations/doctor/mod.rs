@@ -194,8 +194,9 @@ async fn examine(args: &DoctorArgs) -> Vec<CheckResult> {
 /// default.
 fn coordinator_url(args: &DoctorArgs) -> String {
     let of_worker = |file: &PathBuf| {
-        let config =
-            ConfigLayers::read(file).and_then(|layers| crate::daemons::worker::configure(&layers)).ok()?;
+        let config = ConfigLayers::read(file)
+            .and_then(|layers| crate::runtime::worker_config::configure(&layers))
+            .ok()?;
         Some(config.coordinator.clone())
     };
     let named = args.coordinator.clone().or_else(|| args.worker_config.as_ref().and_then(of_worker));
@@ -250,7 +251,7 @@ fn coordinator(file: &Path) -> Vec<CheckResult> {
 /// Checks a worker. `beside_coordinator` is true if a coordinator also runs on this machine.
 async fn worker(file: &Path, beside_coordinator: bool) -> Vec<CheckResult> {
     let mut report = DoctorReport::new("worker");
-    let read = ConfigLayers::read(file).and_then(|layers| crate::daemons::worker::configure(&layers));
+    let read = ConfigLayers::read(file).and_then(|layers| crate::runtime::worker_config::configure(&layers));
     let Some(config) = report.configuration(file, read) else { return report.findings };
     let now = clock::now();
     let bundle = if config.is_encrypted() { certificates::worker(&mut report, &config, now) } else { None };

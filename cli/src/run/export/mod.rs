@@ -4,7 +4,10 @@
 //! resumes where it stopped. The coordinator supplies the tensor names, so no engine is needed.
 
 use crate::{
-    client::OperatorConnection,
+    client::{
+        OperatorConnection,
+        model_stream::{damaged, open},
+    },
     describe::best_json,
     table,
     terminal::{
@@ -131,10 +134,6 @@ async fn fetch_all_vectors(
     Ok(ModelVectors { header, weights, buffers, constants })
 }
 
-pub(crate) fn damaged(text: impl std::fmt::Display) -> CommandError {
-    CommandError::new(FailureCode::Data, format!("the model arrived damaged: {text}"))
-}
-
 /// A partial download: the header and the values received so far.
 type PartialDownload = Option<(ExportHeader, ChunkAssembler)>;
 
@@ -223,23 +222,6 @@ async fn receive(
             _ => return Err(damaged("expected one header, then chunks")),
         }
     }
-}
-
-/// Validates that the header's tensors add up to the announced vector length, and starts assembling the
-/// vector.
-pub(crate) fn open(header: ExportHeader) -> Result<(ExportHeader, ChunkAssembler), CommandError> {
-    let model = header.model.as_ref().ok_or_else(|| damaged("the header lists no model"))?;
-    let digest = Digest::from_bytes(&model.digest).map_err(damaged)?;
-    let scalars = header.tensors.iter().try_fold(0_u64, |sum, tensor| {
-        let size = tensor.shape.iter().try_fold(1_u64, |product, &extent| product.checked_mul(extent));
-        size.and_then(|size| sum.checked_add(size))
-    });
-    if scalars != Some(model.length) || model.length > limits::PARAMETERS_MAX {
-        let text = format!("{} scalars are announced, the tensors hold {scalars:?}", model.length);
-        return Err(damaged(text));
-    }
-    let length = usize::try_from(model.length).map_err(damaged)?;
-    Ok((header, ChunkAssembler::new(length, digest)))
 }
 
 /// Validates that the header announces the requested vector, and starts assembling it.

@@ -8,14 +8,16 @@ mod cursor;
 
 use crate::{
     client::{CoordinatorTarget, OperatorConnection},
-    terminal::exit::{CommandError, FailureCode},
+    terminal::{
+        event::LoggedEvent,
+        exit::{CommandError, FailureCode},
+    },
 };
 use cursor::LogCursor;
 use proto::{
     event::{LOG_LENGTH_HEADER, RunEvent},
     v1,
 };
-use serde_json::Value;
 use std::time::{Duration, Instant};
 use tonic::Code as Grpc;
 
@@ -23,43 +25,6 @@ use tonic::Code as Grpc;
 const RECONNECT_TIMEOUT: Duration = Duration::from_mins(2);
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);
-
-/// One event of a run's log.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct LoggedEvent {
-    /// Position in the log.
-    pub(crate) sequence: u64,
-    /// Time of the event in Unix milliseconds.
-    pub(crate) time_ms: u64,
-    /// The event's raw JSON.
-    pub(crate) body: Value,
-    /// The parsed event, if this version knows its kind.
-    pub(crate) event: Option<RunEvent>,
-}
-
-impl LoggedEvent {
-    /// Parses an event from the wire. The body of an unknown kind is kept as raw JSON.
-    pub(crate) fn new(event: &v1::Event) -> Self {
-        let body = serde_json::from_str(&event.body).unwrap_or_else(|_| Value::from(event.body.as_str()));
-        Self {
-            sequence: event.sequence,
-            time_ms: event.time_ms,
-            event: serde_json::from_value(body.clone()).ok(),
-            body,
-        }
-    }
-
-    /// Returns one JSON object with `sequence`, `time_ms` and the event's fields.
-    pub(crate) fn json(&self) -> Value {
-        let mut all = match &self.body {
-            Value::Object(map) => map.clone(),
-            other => serde_json::Map::from_iter([("body".to_owned(), other.clone())]),
-        };
-        all.insert("sequence".into(), self.sequence.into());
-        all.insert("time_ms".into(), self.time_ms.into());
-        Value::Object(all)
-    }
-}
 
 /// A notification passed to the callback that follows a run.
 #[derive(Debug)]

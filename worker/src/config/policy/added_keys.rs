@@ -3,8 +3,9 @@
 //! Released functions take the policy as part of a bare `Config`, and must not lose a key on the way. In memory, the
 //! added keys are therefore held in its one open map, under a name that no model can have.
 
-use super::{ModelPolicy, SitePolicy, projects::ProjectPolicy};
-use crate::site::{check::AllowedChecks, code::CodePolicy, consent::RequiredTerm};
+use super::{
+    AllowedChecks, ModelPolicy, RequiredTerm, SitePolicy, code::CodePolicy, projects::ProjectPolicy,
+};
 use analyses::disclosure::{CountScope, ROWS_PER_PARAMETER};
 use proto::spec::added_keys::split;
 use schemars::{JsonSchema, Schema, SchemaGenerator};

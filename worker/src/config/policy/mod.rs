@@ -1,9 +1,11 @@
 //! `[policy]` in a worker's configuration: the site owner's limits on what runs may do at this site.
 
 mod added_keys;
+pub(crate) mod code;
 mod noise_exemption;
 pub(crate) mod projects;
 
+use super::submitters::check_submitters;
 use crate::ConfigError;
 use analyses::{
     AnalysisKind, SiteRules,
@@ -135,7 +137,7 @@ impl SitePolicy {
             let expected = "a size above 0 such as \"8 GB\" or \"512 MiB\", or a percentage up to \"100%\"";
             return wrong("policy.memory", format!("{:?}", self.memory), expected);
         }
-        if let Err(why) = crate::consent::check_submitters(&self.submitters) {
+        if let Err(why) = check_submitters(&self.submitters) {
             return wrong(
                 "policy.submitters",
                 format!("invalid: {}", why.split(':').next().unwrap_or_default()),
@@ -185,4 +187,31 @@ pub struct ModelPolicy {
     /// are allowed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub options: Option<BTreeMap<String, Vec<serde_json::Value>>>,
+}
+
+/// What a check of a run file may examine and report.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum AllowedChecks {
+    /// Only the configuration. No data file is opened.
+    Settings,
+    /// Also the column names, even for a run that is refused or not yet approved. Never the rows.
+    Header,
+    /// What the run itself could read. A site that hides the causes of failures hides them here too.
+    #[default]
+    Run,
+    /// Both `header` and `run`, and the causes of problems with rows are named.
+    Causes,
+}
+
+/// A term that the site's owner requires of each signature.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum RequiredTerm {
+    /// The signature expires.
+    Expiry,
+    /// The signature is valid for one run.
+    SingleUse,
+    /// The signature names the initial weights. An analysis has none.
+    Weights,
 }

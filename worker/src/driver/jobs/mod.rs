@@ -24,9 +24,9 @@ use crate::{
     Config,
     admission::JobKind,
     client_state::PendingUpload,
+    config::policy::SitePolicy,
     disclosures::DisclosureKind,
     message::{self, Assignment, EvaluationAssignment, RemoteVector, RunSetupRequest},
-    policy::SitePolicy,
     session::{JobId, JobSpec, SessionEvent},
     site::{
         JobError,

@@ -1,10 +1,13 @@
 //! Tests that a gRPC provider has the same responses, retries and budget as an HTTP one.
 
-use crate::Config;
-use crate::provider::{
-    ModelProviderClient, ProviderConfig,
-    tests::{UNDER_WAY, poll_until_done},
-    used,
+use crate::{
+    Config,
+    config::provider::ProviderConfig,
+    provider::{
+        ModelProviderClient,
+        tests::{UNDER_WAY, poll_until_done},
+        used,
+    },
 };
 use engine::{QueryError, ScoreProvider, ScoreQuery};
 use proto::{

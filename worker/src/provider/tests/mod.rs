@@ -4,10 +4,10 @@
 mod grpc;
 
 use super::{
-    InteractiveProvider, ModelProviderClient, ProviderConfig, budget::QueryBudget, public_query_count,
+    InteractiveProvider, ModelProviderClient, budget::QueryBudget, public_query_count,
     transport::redact_and_truncate, used,
 };
-use crate::Config;
+use crate::{Config, config::provider::ProviderConfig};
 use engine::{QueryError, ScoreProvider, ScoreQuery};
 use serde_json::{Value, json};
 use spec::RunSpec;

@@ -7,10 +7,12 @@
 use super::pretrained;
 use crate::{
     Config,
-    config::memory,
-    config::secure,
+    config::{
+        memory,
+        policy::{SitePolicy, projects},
+        secure,
+    },
     consent,
-    policy::{SitePolicy, projects},
 };
 use analyses::study::{NamedAnalysis, Study};
 use privacy::spec::MechanismKind;

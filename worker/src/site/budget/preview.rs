@@ -3,8 +3,8 @@
 use super::{BudgetPlans, FILE, PrivacyBudgets, RunCost, total};
 use crate::{
     Config,
+    config::policy::ANY_MODEL,
     ledger::{LedgerError, PrivacyLedgers, read_json},
-    policy::ANY_MODEL,
     site::{privacy_account::check_noise, unix_time},
 };
 use privacy::{PrivacyBudget, PrivacyJournal, PrivacyLedger, accountants::report, budget::BudgetStatus};

@@ -14,7 +14,7 @@ mod store;
 
 pub use logs::{RunLog, logs, release_log};
 pub(crate) use logs::{queued_logs, unqueue_log};
-pub(crate) use policy::{CodePolicy, capabilities, check_run, data_path};
+pub(crate) use policy::{capabilities, check_run, data_path};
 pub use policy::{describe_exposure, hide_from_code};
 pub(crate) use process::CodeRunner;
 pub use process::{check_confinement, run_launcher_if_requested};

@@ -1,117 +1,14 @@
-//! `[policy.code]`: whether a site runs delivered code, and which data that code may read.
+//! Applies `[policy.code]` to runs that deliver code.
 
-use crate::{Config, ConfigError, admission::JobRefusal};
-use data::{DataSource, DatabaseSource};
-use proto::{names::RunId, v1::DeclineReason};
-use sandbox::CodeSettings;
-use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer, Serialize};
-use spec::{RunSpec, added_keys::split, code::is_digest};
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
+use crate::{
+    Config,
+    admission::JobRefusal,
+    config::policy::code::{AcceptanceRule, AcceptedCode, CodeAccess, CodePolicy},
 };
-
-/// The most data sets that delivered code can be granted. Each is one of the worker's capabilities.
-const GRANTS_MAX: usize = 64;
-
-/// The owner's settings for delivered code.
-#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
-#[schemars(deny_unknown_fields)]
-pub(crate) struct CodePolicy {
-    #[serde(flatten)]
-    pub(crate) access: CodeAccess,
-    #[serde(flatten)]
-    pub(crate) sandbox: CodeSettings,
-}
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub(crate) struct CodeAccess {
-    /// Code that may run: `approved` after the owner's review, `signed` by one of `policy.submitters`, a list of digests, or
-    /// `refused`. Data with a privacy budget always needs approved or listed code. Defaults to `approved`.
-    #[serde(default = "approved")]
-    #[schemars(!default)]
-    pub(crate) accept: AcceptedCode,
-    /// The file or folder that the code can read, by the name that runs give as `data.name`. A run gets only the one that it
-    /// names.
-    #[serde(default)]
-    #[schemars(!default)]
-    pub(crate) data: BTreeMap<String, PathBuf>,
-    /// Files and folders that the code must not see, in addition to the worker's configuration, keys and state directory.
-    #[serde(default)]
-    #[schemars(!default)]
-    pub(crate) hide: Vec<PathBuf>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "expected \"approved\", \"signed\", \"refused\" or a list of digests")]
-pub(crate) enum AcceptedCode {
-    Rule(AcceptanceRule),
-    Digests(Vec<String>),
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum AcceptanceRule {
-    Approved,
-    Signed,
-    Refused,
-}
-
-fn approved() -> AcceptedCode {
-    AcceptedCode::Rule(AcceptanceRule::Approved)
-}
-
-impl<'de> Deserialize<'de> for CodePolicy {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        split(deserializer, &["accept", "data", "hide"]).map(|(sandbox, access)| Self { access, sandbox })
-    }
-}
-
-impl CodePolicy {
-    /// Returns the site's settings, or `None` if its owner has not opted in.
-    pub(crate) fn from_config(config: &Config) -> Option<Self> {
-        let code = config.policy.as_ref()?.added_keys().code?;
-        (code.access.accept != AcceptedCode::Rule(AcceptanceRule::Refused)).then_some(code)
-    }
-
-    /// Validates the constraints that the types do not enforce.
-    pub(crate) fn check(&self, submitters: &[String]) -> Result<(), ConfigError> {
-        let wrong =
-            |key, value, expected: &str| Err(ConfigError { key, value, expected: expected.to_owned() });
-        let CodeAccess { accept, data, .. } = &self.access;
-        match accept {
-            AcceptedCode::Rule(AcceptanceRule::Refused) => return Ok(()),
-            AcceptedCode::Rule(AcceptanceRule::Signed) if submitters.is_empty() => {
-                let expected = "at least one key, because `policy.code.accept` is \"signed\"";
-                return wrong("policy.submitters", "empty".to_owned(), expected);
-            }
-            AcceptedCode::Digests(digests) if !digests.iter().all(|digest| is_digest(digest)) => {
-                return wrong(
-                    "policy.code.accept",
-                    format!("{digests:?}"),
-                    "digests of 64 hexadecimal digits",
-                );
-            }
-            _ => {}
-        }
-        if data.is_empty() || data.len() > GRANTS_MAX {
-            let expected =
-                format!("1 to {GRANTS_MAX} names with a path each, such as `{{ scans = \"/data/scans\" }}`");
-            return wrong("policy.code.data", format!("a table of {} entries", data.len()), &expected);
-        }
-        if let Some(name) = data.keys().find(|name| name.parse::<RunId>().is_err()) {
-            return wrong(
-                "policy.code.data",
-                format!("`{name}`"),
-                "letters, digits, `-`, `_` and `.`, at most 64",
-            );
-        }
-        self.sandbox.validate().or_else(|error| {
-            wrong("policy.code", "invalid".to_owned(), &format!("this to be corrected: {error}"))
-        })
-    }
-}
+use data::{DataSource, DatabaseSource};
+use proto::v1::DeclineReason;
+use spec::RunSpec;
+use std::path::{Path, PathBuf};
 
 /// Hides a file from delivered code. The caller must pass the configuration file, which can hold secrets.
 pub fn hide_from_code(config: &mut Config, file: &Path) {

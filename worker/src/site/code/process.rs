@@ -1,7 +1,7 @@
 //! Prepares the confined process of a run's code, on real data for a job and on synthetic data for a check.
 
-use super::{CodePolicy, data_path, folder, logs, store};
-use crate::Config;
+use super::{data_path, folder, logs, store};
+use crate::{Config, config::policy::code::CodePolicy};
 use algorithms::local::LocalPlan;
 use bundle::Bundle;
 use proto::{code::TRACEBACK, current::CheckFinding};

@@ -3,12 +3,12 @@
 //! Code is approved while the owner's approval of any run or check with its digest stands. There is no second record that
 //! could disagree with those decisions.
 
-use super::{
-    CodeError, CodePolicy, data_path,
-    policy::{AcceptanceRule, AcceptedCode},
-    store,
+use super::{CodeError, data_path, store};
+use crate::{
+    Config,
+    config::policy::code::{AcceptanceRule, AcceptedCode, CodePolicy},
+    consent,
 };
-use crate::{Config, consent};
 use serde::Serialize;
 use spec::RunSpec;
 

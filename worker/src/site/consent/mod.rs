@@ -21,21 +21,18 @@ mod terms;
 mod tests;
 mod verdict;
 
+pub use crate::config::submitters::check_submitters;
 pub(crate) use offers::RunOffers;
 pub use review::{ConsentReview, ReviewError, ReviewState, Submitter, approve, list, refuse};
 pub use store::{DecisionRecord, StoreError};
 pub use summary::RunSummary;
-pub(crate) use terms::{
-    RequiredTerm, other_weights, record_end, record_job, record_weight_mismatch, signed_weights,
-};
-pub(crate) use verdict::{ConsentVerdict, unplanned_job};
+pub(crate) use terms::{other_weights, record_end, record_job, record_weight_mismatch, signed_weights};
+pub(crate) use verdict::ConsentVerdict;
 
 use crate::{
-    Config,
-    code::{self, CodePolicy},
-    policy::AllowedRuns,
+    Config, code,
+    config::policy::{AllowedRuns, code::CodePolicy},
 };
-use identity::SubmitterKey;
 use proto::{approval::covers, names::RunId, spec::RunSpec, v1::RunSignature};
 use store::{ConsentRequest, ConsentStore};
 use verdict::decide;
@@ -70,18 +67,6 @@ pub(crate) fn referenced_code(config: &Config) -> Result<Vec<String>, StoreError
 /// Returns whether a run waits until the owner approves it, either for itself or for its code.
 fn needs_approval(config: &Config, spec: &RunSpec) -> bool {
     config.effective_policy().runs == AllowedRuns::Approved || code::needs_review(config, spec)
-}
-
-/// Checks the entries of `policy.submitters`.
-///
-/// # Errors
-/// Names the first entry that is not a public key, and what was expected.
-pub fn check_submitters(keys: &[String]) -> Result<(), String> {
-    for (position, key) in (1..).zip(keys) {
-        key.parse::<SubmitterKey>()
-            .map_err(|error| format!("entry {position} is not a public key: {error}"))?;
-    }
-    Ok(())
 }
 
 /// Decides whether the owner consents to a job of a run, and returns the listed key that has signed the run, if any.

@@ -6,7 +6,7 @@ use super::{
     store::{ConsentDecision, ConsentRequest, ConsentStore, DecisionRecord, StoreError},
     verdict::{ConsentVerdict, check_signature, decide, is_listed, verify},
 };
-use crate::{Config, policy::SitePolicy};
+use crate::{Config, config::policy::SitePolicy};
 use platform::access::account;
 use proto::{approval::covers, names::RunId, spec::RunSpec};
 use serde::Serialize;

@@ -1,7 +1,7 @@
 //! The parts of an approval text that concern a run's expressions and analyses.
 
 use super::summary::{escape, quote};
-use crate::{policy::SitePolicy, site::expressions};
+use crate::{config::policy::SitePolicy, site::expressions};
 use spec::RunSpec;
 
 /// Lists each expression, and each analysis with its keys. Nothing is cut, because the end of a filter matters too.

@@ -3,9 +3,13 @@
 //!
 //! Strings from the run file are quoted and escaped, so that they cannot be mistaken for Starling's own output.
 
-use super::verdict::{asks_for_scores, asks_for_weights};
 use super::{review_details, study};
-use crate::{Config, disclosures::Description, site::record_counting};
+use crate::{
+    Config,
+    disclosures::Description,
+    session::planned_jobs::{asks_for_scores, asks_for_weights},
+    site::record_counting,
+};
 use data::{DataSource, TableOptions};
 use privacy::{
     PrivacySpec, PrivacyUnit,

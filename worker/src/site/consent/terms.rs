@@ -5,33 +5,24 @@ use super::{
     store::{ConsentStore, SignatureUse, StoreError},
     verdict::{VerifiedSignature, check_signature},
 };
-use crate::{Config, admission::JobKind, policy::SitePolicy, site::unix_time};
+use crate::{
+    Config,
+    admission::JobKind,
+    config::policy::{RequiredTerm, SitePolicy},
+    site::unix_time,
+};
 use proto::{
     digest::Digest,
     names::RunId,
     signature::{SignatureTerms, SignedWeights},
     spec::RunSpec,
 };
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use std::sync::{Mutex, PoisonError};
 
 /// Offers and jobs are handled on different threads, which must not both find an id unused.
 static USES: Mutex<()> = Mutex::new(());
 
 const ENDED_RUN: &str = "a run that has ended";
-
-/// A term that the site's owner requires of each signature.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum RequiredTerm {
-    /// The signature expires.
-    Expiry,
-    /// The signature is valid for one run.
-    SingleUse,
-    /// The signature names the initial weights. An analysis has none.
-    Weights,
-}
 
 /// Rejects a signature that has expired or lacks a required term.
 pub(super) fn check(policy: &SitePolicy, spec: &RunSpec, terms: &SignatureTerms) -> Result<(), String> {

@@ -3,8 +3,8 @@
 use super::*;
 use crate::{
     admission::JobKind,
+    config::policy::SitePolicy,
     message::RunOffer,
-    policy::SitePolicy,
     session::{ConsentWork, SessionEvent},
 };
 use identity::SigningKey;

@@ -1,7 +1,7 @@
 //! Consent rules, as pure functions of the policy, the run and the owner's decision.
 
 use super::store::ConsentDecision;
-use crate::{message::CoordinatorCommand, policy::SitePolicy};
+use crate::config::policy::SitePolicy;
 use identity::SubmitterKey;
 use proto::{
     approval::covers, limits::SIGNED_SPEC_BYTES, signature::SignatureTerms, spec::RunSpec, v1::RunSignature,
@@ -59,7 +59,7 @@ pub(super) fn check_signature(
     };
     match verify(spec, signature) {
         Some(signed) if is_listed(policy, signed.key) => {
-            crate::policy::projects::check_submitter(policy, spec, &signed.key.to_string())?;
+            crate::config::policy::projects::check_submitter(policy, spec, &signed.key.to_string())?;
             super::terms::check(policy, spec, &signed.terms).map(|()| Some(signed))
         }
         Some(VerifiedSignature { key, .. }) => Err(format!(
@@ -88,34 +88,4 @@ pub(super) fn decide(
         None if needs_approval => ConsentVerdict::Pending,
         _ => ConsentVerdict::Accepted { submitter: signed.map(|signed| signed.key) },
     }
-}
-
-/// Returns whether the run file allows the coordinator to request scores from workers.
-pub(super) fn asks_for_scores(spec: &RunSpec) -> bool {
-    spec.evaluation.federated && spec.evaluation.every > 0
-}
-
-/// Returns whether the run file allows the coordinator to request initial weights from a worker.
-pub(super) fn asks_for_weights(spec: &RunSpec) -> bool {
-    spec.external().is_some_and(|model| model.tensors.is_empty())
-}
-
-/// Returns a refusal if the job's own run file does not call for the job. Such a job would release something
-/// that the owner was not shown and the submitter did not sign.
-pub(crate) fn unplanned_job(command: &CoordinatorCommand) -> Option<CoordinatorCommand> {
-    let (run, round, what) = match command {
-        CoordinatorCommand::Assign(job) if job.round >= job.spec.rounds => {
-            (&job.run, job.round, "this round")
-        }
-        CoordinatorCommand::Evaluate(job) if !asks_for_scores(&job.spec) || job.round >= job.spec.rounds => {
-            (&job.run, job.round, "this evaluation")
-        }
-        CoordinatorCommand::Open(job) if !job.spec.asks_for_schema() && !asks_for_weights(&job.spec) => {
-            (&job.run, 0, "statistics or initial weights")
-        }
-        _ => return None,
-    };
-    let detail =
-        format!("the run file does not call for {what}, so the owner's consent does not cover the job");
-    Some(CoordinatorCommand::Unusable { run: run.clone(), round, detail })
 }

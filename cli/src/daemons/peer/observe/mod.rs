@@ -7,11 +7,9 @@
 mod peer_view;
 mod serve;
 
-use super::{
-    client::{CallerIdentity, PeerQueryClient},
-    status::{findings, status_json},
-};
+use super::status::{findings, status_json};
 use crate::{
+    client::peer::{CallerIdentity, PeerQueryClient},
     runtime::lifecycle,
     terminal::{
         exit::{CommandError, FailureCode},

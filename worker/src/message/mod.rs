@@ -3,7 +3,8 @@
 //! A message of an unknown kind is ignored, because a newer coordinator may send it. An assignment that
 //! cannot be parsed is declined with the reason, so that the round does not wait for its deadline.
 
-use crate::client_state::PendingUpload;
+pub(crate) mod update;
+
 pub use crate::compat::in_message::*;
 use algorithms::{
     Vector, Vectors,
@@ -22,6 +23,7 @@ use proto::{
 };
 use std::{sync::Arc, time::Duration};
 use training::{EvaluationResult, EvaluationScores, TrainError, WorkerEvaluation};
+use update::PendingUpload;
 
 /// Maps a training error to a decline reason. Returns `None` for a cancellation, which is not reported.
 pub fn decline_reason(error: &TrainError) -> Option<DeclineReason> {
