@@ -12,6 +12,7 @@ mod crates;
 mod files;
 mod internal;
 mod isolation;
+mod layers;
 mod layout;
 mod parameters;
 mod plan;
@@ -37,6 +38,7 @@ const CHECKS: &[&[Check]] = &[
     crates::CHECKS,
     internal::CHECKS,
     isolation::CHECKS,
+    layers::CHECKS,
     layout::CHECKS,
     parameters::CHECKS,
     plan::CHECKS,
