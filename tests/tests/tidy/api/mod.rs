@@ -22,8 +22,7 @@ use listing::Lists;
 use source::ReadFile;
 
 const FOLDER: &str = "tests/api";
-/// The test crates, and the crates that are hidden as a whole.
-const UNPROMISED_CRATES: [&str; 3] = ["causes", "starling-tests", "test-stores"];
+const TEST_CRATES: [&str; 2] = ["starling-tests", "test-stores"];
 
 const ADDED: &str = "\
 These items would become part of the promised API. For each, choose the first that applies:
@@ -64,16 +63,19 @@ fn the_public_api_matches_its_lists() {
     assert!(report.is_empty(), "the public API differs from the lists in {FOLDER}\n{report}");
 }
 
-/// Returns the folder of each workspace member that has a library and is not for tests, by package name.
+/// Returns the folder of each workspace member that has a library, by package name. Test crates and crates that are
+/// hidden as a whole promise nothing.
 fn production_libraries(read: ReadFile) -> BTreeMap<String, String> {
     let manifest = |path: &str| read(path).and_then(|text| text.parse::<toml::Table>().ok()).expect(path);
     let workspace = manifest("Cargo.toml");
     let folders =
         workspace["workspace"]["members"].as_array().into_iter().flatten().filter_map(toml::Value::as_str);
-    let libraries =
-        folders.filter(|folder| read(&format!("{folder}/src/lib.rs")).is_some()).filter_map(|folder| {
+    let is_documented = |source: String| !source.lines().any(|line| line == "#![doc(hidden)]");
+    let libraries = folders
+        .filter(|folder| read(&format!("{folder}/src/lib.rs")).is_some_and(is_documented))
+        .filter_map(|folder| {
             let package = manifest(&format!("{folder}/Cargo.toml"))["package"]["name"].as_str()?.to_owned();
-            (!UNPROMISED_CRATES.contains(&package.as_str())).then(|| (package, folder.to_owned()))
+            (!TEST_CRATES.contains(&package.as_str())).then(|| (package, folder.to_owned()))
         });
     libraries.collect()
 }

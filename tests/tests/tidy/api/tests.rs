@@ -162,9 +162,11 @@ fn re_exports_of_other_crates_and_all_platforms_are_listed() {
 }
 
 #[test]
-fn every_library_of_the_workspace_is_covered_unless_it_is_for_tests() {
+fn every_library_of_the_workspace_is_covered_unless_it_is_hidden_or_for_tests() {
     let libraries = production_libraries(&reader(&[
-        ("Cargo.toml", "workspace.members = ['crates/new', 'binary', 'tests']"),
+        ("Cargo.toml", "workspace.members = ['crates/new', 'binary', 'hidden', 'tests']"),
+        ("hidden/Cargo.toml", "package.name = 'hidden'"),
+        ("hidden/src/lib.rs", "//! Why.\n#![doc(hidden)]\n"),
         ("crates/new/Cargo.toml", "package.name = 'new-crate'"),
         ("crates/new/src/lib.rs", ""),
         ("tests/Cargo.toml", "package.name = 'starling-tests'"),
