@@ -136,6 +136,8 @@ impl WithCohort {
 
 #[deny(clippy::missing_trait_methods, reason = "a default method would bypass the wrapped analysis")]
 impl Analysis for WithCohort {
+    crate::forward_analysis!(self => self.inner; parts, start, question_figures, rows_used, is_screening, sensitivity);
+
     fn limits(&self) -> Limits {
         let limits = self.inner.limits();
         Limits { answer_words: limits.answer_words + 2 * self.counted(), ..limits }
@@ -178,34 +180,5 @@ impl Analysis for WithCohort {
 
     fn figures(&self, rows: &Columns) -> Result<Vec<Figure>, AnalysisError> {
         Ok([self.inner.figures(rows)?, self.count_figures(rows)].concat())
-    }
-
-    fn question_figures(
-        &self,
-        question: &Question,
-        rows: &Columns,
-        cache: &mut Cache,
-    ) -> Result<Vec<Figure>, AnalysisError> {
-        self.inner.question_figures(question, rows, cache)
-    }
-
-    fn start(&self) -> State {
-        self.inner.start()
-    }
-
-    fn parts(&self) -> Vec<(&str, &dyn Analysis)> {
-        self.inner.parts()
-    }
-
-    fn sensitivity(&self, question: &Question) -> Option<f64> {
-        self.inner.sensitivity(question)
-    }
-
-    fn rows_used(&self, rows: &Columns) -> Vec<bool> {
-        self.inner.rows_used(rows)
-    }
-
-    fn is_screening(&self, question: &Question) -> bool {
-        self.inner.is_screening(question)
     }
 }

@@ -21,7 +21,10 @@ mod eigen;
 mod error;
 mod exact_sum;
 mod formula;
+mod forward;
 pub mod glm;
+#[doc(hidden)]
+pub mod internal;
 pub mod kaplan_meier;
 mod meta_analysis;
 mod nearly_constant;

@@ -6,8 +6,8 @@
 
 use crate::{AddedKeys, RunSpec, SpecError, check::require};
 use analyses::{
-    Analysis, AnalysisError, Cache, Columns, Context, Limits, Question, SiteRules, State, Step,
-    disclosure::Figure,
+    Analysis, AnalysisError, Context, Question, State, Step,
+    internal::forward_analysis,
     study::{Study, StudyError},
 };
 
@@ -46,6 +46,10 @@ struct PersonLevel {
 
 #[deny(clippy::missing_trait_methods, reason = "a default method would bypass the wrapped analysis")]
 impl Analysis for PersonLevel {
+    forward_analysis!(self => self.per_row;
+        limits, parts, start, answer_length, check_site, figures, question_figures, rows_used, is_screening, answer,
+    );
+
     fn sensitivity(&self, question: &Question) -> Option<f64> {
         Some(self.per_row.sensitivity(question)? * f64::from(self.rows))
     }
@@ -63,55 +67,5 @@ impl Analysis for PersonLevel {
             ));
         }
         Ok(step)
-    }
-
-    fn parts(&self) -> Vec<(&str, &dyn Analysis)> {
-        self.per_row.parts()
-    }
-
-    fn limits(&self) -> Limits {
-        self.per_row.limits()
-    }
-
-    fn start(&self) -> State {
-        self.per_row.start()
-    }
-
-    fn answer_length(&self, question: &Question) -> Result<usize, AnalysisError> {
-        self.per_row.answer_length(question)
-    }
-
-    fn check_site(&self, rows: &Columns, rules: &SiteRules) -> Result<(), AnalysisError> {
-        self.per_row.check_site(rows, rules)
-    }
-
-    fn figures(&self, rows: &Columns) -> Result<Vec<Figure>, AnalysisError> {
-        self.per_row.figures(rows)
-    }
-
-    fn question_figures(
-        &self,
-        question: &Question,
-        rows: &Columns,
-        cache: &mut Cache,
-    ) -> Result<Vec<Figure>, AnalysisError> {
-        self.per_row.question_figures(question, rows, cache)
-    }
-
-    fn rows_used(&self, rows: &Columns) -> Vec<bool> {
-        self.per_row.rows_used(rows)
-    }
-
-    fn is_screening(&self, question: &Question) -> bool {
-        self.per_row.is_screening(question)
-    }
-
-    fn answer(
-        &self,
-        question: &Question,
-        rows: &Columns,
-        cache: &mut Cache,
-    ) -> Result<Vec<i64>, AnalysisError> {
-        self.per_row.answer(question, rows, cache)
     }
 }

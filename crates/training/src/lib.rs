@@ -14,7 +14,10 @@ mod engine_trainer;
 mod evaluation_details;
 mod evaluation_result;
 mod finish_update;
+mod forward;
 mod integer_encoding;
+#[doc(hidden)]
+pub mod internal;
 mod loaded_data;
 mod local_runs;
 pub mod memory;

@@ -15,8 +15,8 @@ use starling_tests::{federation::TestFederation, model_host::digits, relay::Test
 use std::{collections::BTreeSet, net::SocketAddr, path::Path, sync::Arc};
 use tokio::task::JoinSet;
 use training::{
-    EvaluateJob, EvaluationScores, LocalNoise, LocalResult, PrivacyPlan, ProgressCallback, Train, TrainError,
-    TrainJob,
+    LocalNoise, LocalResult, PrivacyPlan, ProgressCallback, Train, TrainError, TrainJob,
+    internal::forward_train,
 };
 use worker::{Trainers, secure::SecureConfig};
 
@@ -51,14 +51,13 @@ fn run_file(seed: usize, keys: &str) -> String {
 /// A worker's real trainer, with the DP-SGD noise of the simulated client that has the same index.
 struct SeededNoiseTrainer(Trainers, usize);
 
+#[deny(clippy::missing_trait_methods, reason = "a default method would bypass the real trainer")]
 impl Train for SeededNoiseTrainer {
-    fn prepare(&mut self, spec: &RunSpec) -> Result<usize, TrainError> {
-        self.0.prepare(spec)
-    }
-
-    fn tensors(&mut self, spec: &RunSpec) -> Result<Vec<(String, Vec<usize>)>, TrainError> {
-        self.0.tensors(spec)
-    }
+    forward_train!(self => self.0;
+        offers, begin_job, release_run, count_records, held_out_per_class, prepare, query_capacity, tensors,
+        records_used, set_evaluated_round, columns_used, record_counts, interrupt_flag, code_digest, set_base_commit,
+        open, layers, reuse, evaluate, measure, measure_bounded, measure_in_detail, details, take_data_failure,
+    );
 
     fn train(&mut self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, TrainError> {
         let private = job.private.as_ref().map(|_| {
@@ -67,14 +66,6 @@ impl Train for SeededNoiseTrainer {
             LocalNoise::new(Arc::new(privacy), reproducible_noise_key(job.spec.seed, self.1, job.round))
         });
         self.0.train(&TrainJob { private, ..job.clone() }, report)
-    }
-
-    fn evaluate(
-        &mut self,
-        job: &EvaluateJob,
-        report: ProgressCallback<'_>,
-    ) -> Result<EvaluationScores, TrainError> {
-        self.0.evaluate(job, report)
     }
 }
 

@@ -19,6 +19,7 @@ mod plan;
 mod secrets;
 mod size;
 mod text;
+mod wrappers;
 
 use files::{File, root, tracked_files, walk};
 
@@ -44,6 +45,7 @@ const CHECKS: &[&[Check]] = &[
     plan::CHECKS,
     secrets::CHECKS,
     size::CHECKS,
+    wrappers::CHECKS,
 ];
 
 #[test]

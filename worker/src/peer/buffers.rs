@@ -1,11 +1,14 @@
 //! Supports a custom model's buffers, such as BatchNorm statistics, by appending them to the weight vector.
 
-use algorithms::model_buffers::BUFFERS;
+use algorithms::{
+    evaluation::{BoundedLayout, EvaluationDetails},
+    model_buffers::BUFFERS,
+};
 use spec::{MixingSpec, RunSpec};
 use std::sync::Arc;
 use training::{
     EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalResult, ProgressCallback, Train,
-    TrainError, TrainJob,
+    TrainError, TrainJob, internal::forward_train,
 };
 
 /// A trainer whose model vector ends with the buffers. Optimiser steps update the weights, the forward pass
@@ -26,6 +29,11 @@ impl BufferedTrainer {
         opened.tensors.append(&mut opened.buffers);
         opened.initial.append(&mut opened.first_buffers);
         Box::new(Self { trainer, trained })
+    }
+
+    fn split_job(&self, job: &EvaluateJob) -> EvaluateJob {
+        let (model, buffers) = split(&job.model, self.trained);
+        EvaluateJob { spec: Arc::clone(&job.spec), model, buffers }
     }
 }
 
@@ -62,21 +70,16 @@ pub fn train_with_buffers(
     Ok(result)
 }
 
+#[deny(clippy::missing_trait_methods, reason = "a default method would bypass the wrapped trainer")]
 impl Train for BufferedTrainer {
-    fn prepare(&mut self, spec: &RunSpec) -> Result<usize, TrainError> {
-        self.trainer.prepare(spec)
-    }
+    forward_train!(self => self.trainer;
+        offers, begin_job, release_run, count_records, held_out_per_class, prepare, query_capacity, tensors,
+        records_used, set_evaluated_round, columns_used, record_counts, interrupt_flag, code_digest, set_base_commit,
+        open, layers, take_data_failure,
+    );
 
     fn train(&mut self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, TrainError> {
         train_with_buffers(job, self.trained, |job| self.trainer.train(job, report))
-    }
-
-    fn records_used(&self) -> Option<u64> {
-        self.trainer.records_used()
-    }
-
-    fn columns_used(&mut self, spec: &RunSpec) -> Option<Vec<String>> {
-        self.trainer.columns_used(spec)
     }
 
     fn evaluate(
@@ -92,8 +95,7 @@ impl Train for BufferedTrainer {
         job: &EvaluateJob,
         report: ProgressCallback<'_>,
     ) -> training::DetailedResult {
-        let (model, buffers) = split(&job.model, self.trained);
-        self.trainer.measure_in_detail(&EvaluateJob { spec: Arc::clone(&job.spec), model, buffers }, report)
+        self.trainer.measure_in_detail(&self.split_job(job), report)
     }
 
     fn measure(
@@ -101,9 +103,28 @@ impl Train for BufferedTrainer {
         job: &EvaluateJob,
         report: ProgressCallback<'_>,
     ) -> Result<EvaluationResult, TrainError> {
-        let (model, buffers) = split(&job.model, self.trained);
-        self.trainer.measure(&EvaluateJob { spec: Arc::clone(&job.spec), model, buffers }, report)
+        self.trainer.measure(&self.split_job(job), report)
     }
+
+    fn measure_bounded(
+        &mut self,
+        job: &EvaluateJob,
+        layout: &BoundedLayout,
+        report: ProgressCallback<'_>,
+    ) -> Result<Vec<i64>, TrainError> {
+        self.trainer.measure_bounded(&self.split_job(job), layout, report)
+    }
+
+    fn details(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+    ) -> Result<EvaluationDetails, TrainError> {
+        self.trainer.details(&self.split_job(job), report)
+    }
+
+    /// Frees the vector. Only the trainer of built-in models would keep it, and those models have no buffers.
+    fn reuse(&mut self, _vector: Vec<f32>) {}
 }
 
 /// Rejects a run that would leak or corrupt the model's buffers.

@@ -26,7 +26,10 @@ use crate::{
     },
     trainers::initial_weights::first_model,
 };
-use algorithms::{LocalRun, MODEL, Vectors};
+use algorithms::{
+    LocalRun, MODEL, Vectors,
+    evaluation::{BoundedLayout, EvaluationDetails},
+};
 use data::Split;
 use proto::{
     digest::Digest,
@@ -41,8 +44,8 @@ use std::{
     time::{Duration, Instant},
 };
 use training::{
-    EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalNoise, LocalResult, OfferedModel,
-    ProgressCallback, Train, TrainError, TrainJob, WorkerEvaluation, clips_layers,
+    EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalNoise, LocalResult, ProgressCallback,
+    Train, TrainError, TrainJob, WorkerEvaluation, clips_layers, internal::forward_train,
 };
 
 /// The trainer of a process, which serves one run after another.
@@ -302,14 +305,13 @@ fn train_error(error: JobError) -> TrainError {
 /// The only trainer that the gossip node can reach.
 pub(super) struct SiteTrainer(pub(super) Arc<SiteJobs>);
 
+#[deny(clippy::missing_trait_methods, reason = "a default method would bypass the site's trainer")]
 impl Train for SiteTrainer {
-    fn offers(&self) -> Vec<OfferedModel> {
-        lock(&self.0.trainer).offers()
-    }
-
-    fn prepare(&mut self, spec: &RunSpec) -> Result<usize, TrainError> {
-        lock(&self.0.trainer).prepare(spec)
-    }
+    forward_train!(self => lock(&self.0.trainer);
+        offers, begin_job, release_run, count_records, held_out_per_class, prepare, query_capacity, tensors,
+        records_used, set_evaluated_round, columns_used, record_counts, interrupt_flag, code_digest, set_base_commit,
+        layers, take_data_failure,
+    );
 
     fn open(&mut self, spec: &RunSpec) -> Result<InitialModel, TrainError> {
         let mut trainer = lock(&self.0.trainer);
@@ -319,14 +321,6 @@ impl Train for SiteTrainer {
 
     fn train(&mut self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, TrainError> {
         self.0.train(job, report).map_err(train_error)
-    }
-
-    fn records_used(&self) -> Option<u64> {
-        lock(&self.0.trainer).records_used()
-    }
-
-    fn columns_used(&mut self, spec: &RunSpec) -> Option<Vec<String>> {
-        lock(&self.0.trainer).columns_used(spec)
     }
 
     fn reuse(&mut self, vector: Vec<f32>) {
@@ -363,5 +357,22 @@ impl Train for SiteTrainer {
             && site.disclosable_scores(result.clone()).is_ok_and(|(_, contents)| contents.notes.is_empty());
         site.shared.view().may_show_scores = may_show;
         Ok(result)
+    }
+
+    fn measure_bounded(
+        &mut self,
+        job: &EvaluateJob,
+        layout: &BoundedLayout,
+        report: ProgressCallback<'_>,
+    ) -> Result<Vec<i64>, TrainError> {
+        self.0.within_time_limit(report, |report| lock(&self.0.trainer).measure_bounded(job, layout, report))
+    }
+
+    fn details(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+    ) -> Result<EvaluationDetails, TrainError> {
+        self.0.within_time_limit(report, |report| lock(&self.0.trainer).details(job, report))
     }
 }

@@ -322,6 +322,7 @@ impl Drop for Trainers {
     }
 }
 
+#[deny(clippy::missing_trait_methods, reason = "a default method would bypass the run's trainer")]
 impl Train for Trainers {
     fn offers(&self) -> Vec<OfferedModel> {
         lock(&self.pool).custom.values().flat_map(Train::offers).collect()
@@ -363,6 +364,10 @@ impl Train for Trainers {
 
     fn release_run(&mut self, run: &str) {
         lock(&self.pool).release_run(run);
+    }
+
+    fn take_data_failure(&mut self) -> Option<causes::Message> {
+        lock(&self.pool).engine.take_data_failure()
     }
 
     fn set_evaluated_round(&mut self, round: u64) {

@@ -164,7 +164,10 @@ impl Cox {
     }
 }
 
+#[deny(clippy::missing_trait_methods, reason = "a default method would bypass the regression")]
 impl Analysis for Cox {
+    crate::forward_analysis!(self => self.regression; start, figures, rows_used, parts, check_site, sensitivity);
+
     fn limits(&self) -> Limits {
         let (mut limits, risk_sets) = (self.regression.limits(), self.max_risk_sets());
         let mut words = self.diagnostics_words(risk_sets);
@@ -182,10 +185,6 @@ impl Analysis for Cox {
         Limits { answer_words: limits.answer_words.max(words), ..limits }
     }
 
-    fn start(&self) -> State {
-        self.regression.start()
-    }
-
     fn answer_length(&self, question: &Question) -> Result<usize, AnalysisError> {
         let Some(request) = self.parse(question)? else { return self.regression.answer_length(question) };
         Ok(match request {
@@ -200,12 +199,16 @@ impl Analysis for Cox {
         })
     }
 
-    fn figures(&self, rows: &Columns) -> Result<Vec<Figure>, AnalysisError> {
-        self.regression.figures(rows)
-    }
-
-    fn rows_used(&self, rows: &Columns) -> Vec<bool> {
-        self.regression.rows_used(rows)
+    fn question_figures(
+        &self,
+        question: &Question,
+        rows: &Columns,
+        cache: &mut Cache,
+    ) -> Result<Vec<Figure>, AnalysisError> {
+        match self.parse(question) {
+            Ok(None) => self.regression.question_figures(question, rows, cache),
+            _ => Ok(Vec::new()),
+        }
     }
 
     fn is_screening(&self, question: &Question) -> bool {

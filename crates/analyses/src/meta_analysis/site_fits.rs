@@ -9,7 +9,7 @@ use crate::{
     analysis::check_length,
     count::Count,
     disclosure::{Figure, SiteLimits},
-    refit::{Grouping, exposed_figures, selected},
+    refit::{Grouping, exposed_figures, refit_methods, selected},
     study::{Method, Parallel, Progress, build_without},
 };
 use causes::legacy::about_model;
@@ -80,7 +80,10 @@ impl SiteFits {
     }
 }
 
+#[deny(clippy::missing_trait_methods, reason = "a default method would bypass the models")]
 impl Analysis for SiteFits {
+    refit_methods!();
+
     fn limits(&self) -> Limits {
         let limits = self.fits.limits();
         Limits { answer_words: self.header_words() + limits.answer_words, ..limits }

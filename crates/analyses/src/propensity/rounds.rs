@@ -15,7 +15,9 @@ use crate::{
     analysis::{check_length, decode},
     disclosure::Figure,
     glm::GlmLikelihood,
-    refit::{REQUEST_BYTES, check_coefficients, coefficients, inner_question, outer_state, selected},
+    refit::{
+        REQUEST_BYTES, check_coefficients, coefficients, inner_question, outer_state, refit_methods, selected,
+    },
     regression::Regression,
     report::Table,
     settings::quoted_list,
@@ -231,7 +233,10 @@ fn ask_outcome(inner: State, weighting: Weighting, diagnostics: &Diagnostics) ->
     Step::Ask(outer_state(inner, |body| Request::Weighted(weighting, Stage::Outcome(body)), diagnostics))
 }
 
+#[deny(clippy::missing_trait_methods, reason = "a default method would bypass the models")]
 impl Analysis for WeightedRegression {
+    refit_methods!();
+
     fn limits(&self) -> Limits {
         let (treatment, outcome) = (self.treatment.limits(), self.outcome.limits());
         let own =

@@ -12,6 +12,36 @@ use crate::{AnalysisError, Question, Report, State, analysis::encode};
 /// The most bytes that a request adds to the question that it wraps, apart from coefficients.
 pub(crate) const REQUEST_BYTES: usize = 128;
 
+/// Implements the methods of `Analysis` that are the same for all of these analyses.
+macro_rules! refit_methods {
+    () => {
+        /// The fitted models are not named analyses of the run.
+        fn parts(&self) -> Vec<(&str, &dyn $crate::Analysis)> {
+            Vec::new()
+        }
+
+        /// The analysis's own figures include those of its models.
+        fn check_site(
+            &self,
+            rows: &$crate::Columns,
+            rules: &$crate::SiteRules,
+        ) -> Result<(), $crate::AnalysisError> {
+            rules.check_all(&self.figures(rows)?, rows.people().is_some())
+        }
+
+        /// A worker that accepts these analyses answers all of their models' questions.
+        fn is_screening(&self, _: &$crate::Question) -> bool {
+            false
+        }
+
+        /// These analyses refuse differential privacy.
+        fn sensitivity(&self, _: &$crate::Question) -> Option<f64> {
+            None
+        }
+    };
+}
+pub(crate) use refit_methods;
+
 /// Returns the question of a wrapped analysis, whose blocks are passed on unchanged.
 pub(crate) fn inner_question(outer: &Question, body: Vec<u8>) -> Question {
     Question { blocks: outer.blocks.clone(), body }

@@ -164,6 +164,8 @@ fn ask(pooled: Option<&[i64]>, report: Vec<u8>) -> Step {
 
 #[deny(clippy::missing_trait_methods, reason = "a default method would bypass the wrapped analysis")]
 impl Analysis for SiteComparison {
+    crate::forward_analysis!(self => self.inner; parts, start, rows_used);
+
     fn limits(&self) -> Limits {
         let Limits { rounds, answer_words, question_bytes } = self.inner.limits();
         Limits {
@@ -246,17 +248,5 @@ impl Analysis for SiteComparison {
 
     fn sensitivity(&self, _question: &Question) -> Option<f64> {
         None
-    }
-
-    fn parts(&self) -> Vec<(&str, &dyn Analysis)> {
-        self.inner.parts()
-    }
-
-    fn start(&self) -> State {
-        self.inner.start()
-    }
-
-    fn rows_used(&self, rows: &Columns) -> Vec<bool> {
-        self.inner.rows_used(rows)
     }
 }

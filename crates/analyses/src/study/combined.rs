@@ -2,8 +2,7 @@
 
 use super::{Parallel, Progress, Study, in_analysis};
 use crate::{
-    Analysis, AnalysisError, Cache, Columns, Context, Limits, Question, SiteRules, State, Step,
-    disclosure::Figure,
+    Analysis, AnalysisError, Cache, Columns, Context, Question, SiteRules, State, Step, disclosure::Figure,
 };
 
 #[derive(Debug)]
@@ -57,20 +56,10 @@ pub(crate) fn locate(name: &str, error: AnalysisError) -> AnalysisError {
 
 #[deny(clippy::missing_trait_methods, reason = "a default method would bypass the analyses")]
 impl Analysis for Combined {
+    crate::forward_analysis!(self => self.rounds; limits, start, answer_length);
+
     fn parts(&self) -> Vec<(&str, &dyn Analysis)> {
         self.names.iter().zip(&self.rounds.parts).map(|(name, part)| (name.as_str(), &**part)).collect()
-    }
-
-    fn limits(&self) -> Limits {
-        self.rounds.limits()
-    }
-
-    fn start(&self) -> State {
-        self.rounds.start()
-    }
-
-    fn answer_length(&self, question: &Question) -> Result<usize, AnalysisError> {
-        self.rounds.answer_length(question)
     }
 
     fn check_site(&self, rows: &Columns, rules: &SiteRules) -> Result<(), AnalysisError> {

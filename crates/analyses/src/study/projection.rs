@@ -2,8 +2,8 @@
 
 use super::Method;
 use crate::{
-    Analysis, AnalysisError, Cache, Columns, Context, Limits, Question, SiteRules, State, Step,
-    disclosure::Figure, settings::quoted_list,
+    Analysis, AnalysisError, Cache, Columns, Context, Question, SiteRules, State, Step, disclosure::Figure,
+    settings::quoted_list,
 };
 
 /// Builds an analysis over the columns of `context`. It uses a `reserved` column only if its settings name it.
@@ -37,20 +37,10 @@ struct Projected {
 
 #[deny(clippy::missing_trait_methods, reason = "a default method would bypass the wrapped analysis")]
 impl Analysis for Projected {
+    crate::forward_analysis!(self => self.inner; limits, start, answer_length, is_screening, sensitivity);
+
     fn parts(&self) -> Vec<(&str, &dyn Analysis)> {
         Vec::new()
-    }
-
-    fn limits(&self) -> Limits {
-        self.inner.limits()
-    }
-
-    fn start(&self) -> State {
-        self.inner.start()
-    }
-
-    fn answer_length(&self, question: &Question) -> Result<usize, AnalysisError> {
-        self.inner.answer_length(question)
     }
 
     fn check_site(&self, rows: &Columns, rules: &SiteRules) -> Result<(), AnalysisError> {
@@ -75,10 +65,6 @@ impl Analysis for Projected {
         self.inner.rows_used(&rows.select_columns(&self.kept))
     }
 
-    fn is_screening(&self, question: &Question) -> bool {
-        self.inner.is_screening(question)
-    }
-
     fn answer(
         &self,
         question: &Question,
@@ -95,9 +81,5 @@ impl Analysis for Projected {
             report.notes.push(self.note.clone());
         }
         Ok(step)
-    }
-
-    fn sensitivity(&self, question: &Question) -> Option<f64> {
-        self.inner.sensitivity(question)
     }
 }

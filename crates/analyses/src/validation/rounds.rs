@@ -17,7 +17,7 @@ use crate::{
     analysis::{check_length, decode},
     disclosure::Figure,
     exact_sum::{MAX_VALUE, SumReader},
-    refit::{REQUEST_BYTES, exposed_figures, inner_question, outer_state},
+    refit::{REQUEST_BYTES, exposed_figures, inner_question, outer_state, refit_methods},
     study::{Method, Parallel, Progress},
     variables::check_layout,
 };
@@ -183,7 +183,10 @@ impl CrossValidation {
     }
 }
 
+#[deny(clippy::missing_trait_methods, reason = "a default method would bypass the models")]
 impl Analysis for CrossValidation {
+    refit_methods!();
+
     fn limits(&self) -> Limits {
         let fits = self.fits.limits();
         let scores = 1 + self.metrics(false).words().max(self.metrics(true).words());
@@ -278,5 +281,15 @@ impl Analysis for CrossValidation {
                 Ok(Step::Done(Box::new(report::build(self.kind, &self.folds, &summary, scores, self.min_count))))
             }
         }
+    }
+
+    /// No figure of a GLM or of boosted trees depends on the question.
+    fn question_figures(
+        &self,
+        _: &Question,
+        _: &Columns,
+        _: &mut Cache,
+    ) -> Result<Vec<Figure>, AnalysisError> {
+        Ok(Vec::new())
     }
 }
