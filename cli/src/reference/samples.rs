@@ -1,9 +1,9 @@
 //! Tests that every sample in deploy/ parses, and that the annotated samples document every key.
 
 use crate::{
-    daemons::{coordinator, relay, worker},
+    daemons::{coordinator, relay},
     inputs::run_file::read_spec,
-    runtime::config::ConfigLayers,
+    runtime::{config::ConfigLayers, worker_config},
     terminal::exit::CommandError,
 };
 use identity::{Fingerprint, Token};
@@ -26,7 +26,7 @@ fn check(file: &Path) -> Result<(), CommandError> {
                 .unwrap();
             let is_mounted = std::fs::read_to_string(file).unwrap().contains("\ntoken_file = ");
             let layers = ConfigLayers::read(file)?.flag("token_file", is_mounted.then(|| token.path()));
-            worker::configure(&layers).map(drop)
+            worker_config::configure(&layers).map(drop)
         }
         Some("relay") => relay::configure(&ConfigLayers::read(file)?).map(drop),
         Some("peer") => crate::daemons::peer::configure(&ConfigLayers::read(file)?).map(drop),

@@ -76,7 +76,7 @@ impl SiteCheckArgs {
         }
         match operator.client.check_sites(request).await {
             Ok(reply) => Ok(SiteCheck::new(reply.into_inner())),
-            Err(status) if signing::is_unknown_call(&status) => Err(CommandError::new(
+            Err(status) if crate::client::is_unknown_call(&status) => Err(CommandError::new(
                 FailureCode::Unavailable,
                 format!(
                     "{} cannot check sites: it is a relay, a peer, or a coordinator that must be upgraded",
