@@ -23,7 +23,7 @@ fn the_schema_lists_every_algorithm_and_topology_with_its_keys() {
         let listed: Vec<_> =
             kinds.iter().map(|kind| kind["properties"]["kind"]["const"].as_str().unwrap()).collect();
         let registered: Vec<_> = registry.iter().map(|(name, _)| *name).collect();
-        assert_eq!(listed, registered, "update cli/src/reference/json_schema/kinds.rs");
+        assert_eq!(listed, registered, "update crates/spec/src/json_schema/kinds.rs");
         // The defaults of a wrapper include those of its base algorithm.
         for (kind, (name, defaults)) in
             kinds.iter().zip(registry).filter(|(kind, _)| kind.get("patternProperties").is_none())

@@ -3,7 +3,11 @@
 //! What gets validated is often not the user's text, because sweeps, overrides and custom algorithms change the
 //! table first. An error is therefore reduced to the path of a key, and that path is looked up in the original text.
 
-use proto::spec::{RunSpec, SpecError, aliases::RUN_FILE};
+use proto::spec::{
+    RunSpec, SpecError,
+    aliases::RUN_FILE,
+    internal::{find_run_file_fault, value_at},
+};
 use toml::{
     Spanned, Table, Value,
     de::{DeTable, DeValue},
@@ -81,11 +85,16 @@ pub fn line_of_message(text: &str, message: &str) -> Option<usize> {
 
 /// Validates a run file's table. The error's path is as precise as possible, and exists in the table.
 pub(crate) fn validate(table: &Table) -> Result<RunSpec, KeyError> {
-    let (mut path, detail, key) = match check(table) {
-        Ok(spec) => return Ok(spec),
-        Err(Invalid { path, detail, key }) => (path, detail, key),
-    };
     let root = Value::Table(table.clone());
+    let SpecError { key, detail } = match check(table) {
+        Ok(spec) => return Ok(spec),
+        Err(error) => error,
+    };
+    if let Some(fault) = find_run_file_fault(&root) {
+        let key = if fault.path.is_empty() { WHOLE_FILE.to_owned() } else { fault.path.join(".") };
+        return Err(KeyError { path: fault.path, message: SpecError::new(&key, fault.problem).to_string() });
+    }
+    let mut path = KeyError::new(&key, "").path;
     let is_present = value_at(&root, &path).is_some();
     while value_at(&root, &path).is_none() {
         path.pop();
@@ -93,41 +102,16 @@ pub(crate) fn validate(table: &Table) -> Result<RunSpec, KeyError> {
     while let Some(child) = is_present.then(|| culprit(&root, &path, &detail)).flatten() {
         path.push(child);
     }
-    let key = key.unwrap_or_else(|| if path.is_empty() { WHOLE_FILE.to_owned() } else { path.join(".") });
-    Err(KeyError { path, message: format!("{}: {detail}", RUN_FILE.standard_path(&key)) })
+    Err(KeyError { path, message: SpecError { key, detail }.to_string() })
 }
 
-/// An error as the parser or the validation reports it.
-struct Invalid {
-    path: Vec<String>,
-    detail: String,
-    /// The key that the validation names. The parser names none.
-    key: Option<String>,
+fn check(table: &Table) -> Result<RunSpec, SpecError> {
+    RunSpec::from_toml(
+        &toml::to_string(table).map_err(|error| SpecError::new(WHOLE_FILE, error.to_string()))?,
+    )
 }
 
-fn check(table: &Table) -> Result<RunSpec, Invalid> {
-    let text = toml::to_string(table).map_err(|error| Invalid {
-        path: Vec::new(),
-        detail: error.to_string(),
-        key: None,
-    })?;
-    RunSpec::from_toml(&text).map_err(|SpecError { key, detail }| {
-        let Some(error) = proto::spec::parse_run_file(&text).err().filter(|_| key == WHOLE_FILE) else {
-            return Invalid { path: KeyError::new(&key, "").path, detail, key: Some(key) };
-        };
-        let path = parse(&text).zip(error.span()).and_then(|(root, span)| {
-            // An error in the top-level table has that table's span.
-            (span != root.span() && !span.is_empty()).then(|| path_at(&root, span.start))?
-        });
-        Invalid {
-            path: path.unwrap_or_default(),
-            detail: RUN_FILE.explain(error.message().trim()),
-            key: None,
-        }
-    })
-}
-
-/// Returns the key of the table at `path` that an error is about. The parser reports only the table if its keys
+/// Returns the key of the table at `path` that an error is about. Validation reports only the table if its keys
 /// depend on `kind`.
 fn culprit(root: &Value, path: &[String], detail: &str) -> Option<String> {
     let table =
@@ -151,11 +135,6 @@ fn culprit(root: &Value, path: &[String], detail: &str) -> Option<String> {
     by_name.or_else(by_removal).or_else(by_value)
 }
 
-fn value_at<'a>(root: &'a Value, path: &[String]) -> Option<&'a Value> {
-    path.iter()
-        .try_fold(root, |value, step| value.get(step).or_else(|| value.get(step.parse::<usize>().ok()?)))
-}
-
 type Node<'text> = Spanned<DeValue<'text>>;
 
 fn parse(text: &str) -> Option<Node<'_>> {
@@ -176,15 +155,6 @@ fn children<'a, 'text>(node: &'a Node<'text>) -> Vec<(String, usize, &'a Node<'t
             .collect(),
         _ => Vec::new(),
     }
-}
-
-/// Returns the path of the innermost entry whose key or value is at a byte offset.
-fn path_at(node: &Node<'_>, offset: usize) -> Option<Vec<String>> {
-    children(node).into_iter().find_map(|(name, key_offset, child)| {
-        let is_here = key_offset == offset || child.span().contains(&offset);
-        let below = path_at(child, offset).or_else(|| is_here.then(Vec::new))?;
-        Some([vec![name], below].concat())
-    })
 }
 
 /// Finds a key, or else the innermost table on its path. A quoted key with dots matches several steps, and a key

@@ -7,8 +7,8 @@
 use super::{
     AlgorithmSpec, CohortSpec, DataSpec, EvaluationSpec, LocalSpec, ModelSpec, PredictionTarget, RunMode,
     RunSpec, SecureSpec, SpecError, UpdateValidationSpec,
-    added_keys::{self, AddedKeys, WithAddedKeys},
-    aliases::from_run_file,
+    added_keys::{AddedKeys, CohortKeys, DataKeys, PrivacyKeys, TopLevelKeys},
+    all_keys::AllKeys,
     check::require,
     schema::{
         Column, ColumnKind, DeclaredVariables, SchemaContent, is_same_name, normalise_name, placeholder_label,
@@ -57,23 +57,36 @@ pub enum ColumnRole {
     Target(Option<PredictionTarget>),
 }
 
+/// A run file with `[analysis]` or `[analyses.NAME]`.
+type AnalysisFile = AllKeys<AnalysisSections, TopLevelKeys>;
+
 /// The keys of a run file with `[analysis]`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct AnalysisFile {
+struct AnalysisSections {
     name: String,
     #[serde(default)]
     seed: u64,
     #[serde(deserialize_with = "data_with_optional_label")]
-    data: DataSpec,
+    data: AllKeys<DataSpec, DataKeys>,
     #[serde(default)]
     #[schemars(with = "Option<AnalysisSettings>")]
     analysis: Option<Map<String, Value>>,
     #[serde(default)]
-    cohort: CohortSpec,
+    cohort: AllKeys<CohortSpec, CohortKeys>,
     secure: Option<SecureSpec>,
     #[serde(default, deserialize_with = "record_privacy")]
-    #[schemars(with = "Option<AnalysisPrivacy>")]
+    #[schemars(with = "Option<AllKeys<AnalysisPrivacy, PrivacyKeys>>")]
+    privacy: Option<AllKeys<PrivacySpec, PrivacyKeys>>,
+}
+
+/// The fields of [`RunSpec`] that an analysis can set.
+struct AnalysisRun {
+    name: String,
+    seed: u64,
+    data: DataSpec,
+    cohort: CohortSpec,
+    secure: Option<SecureSpec>,
     privacy: Option<PrivacySpec>,
 }
 
@@ -100,9 +113,11 @@ pub fn analysis_file_schema(generator: &mut schemars::SchemaGenerator) -> schema
 
 /// Expands `[privacy]`. For the ledgers, a noised answer is one full-batch step of DP-SGD: a Gaussian mechanism on a sum
 /// to which each record contributes a bounded vector.
-fn record_privacy<'de, D: Deserializer<'de>>(from: D) -> Result<Option<PrivacySpec>, D::Error> {
-    let AnalysisPrivacy { run_epsilon, epsilon, noise_multiplier, delta, adjacency } =
-        AnalysisPrivacy::deserialize(from)?;
+fn record_privacy<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<Option<AllKeys<PrivacySpec, PrivacyKeys>>, D::Error> {
+    let AllKeys { released, added, .. } = AllKeys::<_, PrivacyKeys>::deserialize(from)?;
+    let AnalysisPrivacy { run_epsilon, epsilon, noise_multiplier, delta, adjacency } = released;
     let section = json!({
         "unit": "record",
         "adjacency": adjacency.unwrap_or(Adjacency::ZeroOut),
@@ -114,10 +129,14 @@ fn record_privacy<'de, D: Deserializer<'de>>(from: D) -> Result<Option<PrivacySp
         "noise_multiplier": noise_multiplier,
         "delta": delta,
     });
-    serde_json::from_value(section).map(Some).map_err(D::Error::custom)
+    serde_json::from_value(section)
+        .map(|privacy| Some(AllKeys::new(privacy, added)))
+        .map_err(D::Error::custom)
 }
 
-fn data_with_optional_label<'de, D: Deserializer<'de>>(from: D) -> Result<DataSpec, D::Error> {
+fn data_with_optional_label<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<AllKeys<DataSpec, DataKeys>, D::Error> {
     let mut data = Value::deserialize(from)?;
     if let Some(schema) = data.get_mut("schema").and_then(Value::as_object_mut) {
         schema.entry("label").or_insert(json!({ "name": placeholder_label().name, "kind": "yes-no" }));
@@ -125,9 +144,9 @@ fn data_with_optional_label<'de, D: Deserializer<'de>>(from: D) -> Result<DataSp
     serde_json::from_value(data).map_err(D::Error::custom)
 }
 
-impl AnalysisFile {
+impl AnalysisRun {
     fn into_spec(self, analysis: AnalysisSettings, added: &AddedKeys) -> RunSpec {
-        let Self { name, seed, data, cohort, secure, privacy, .. } = self;
+        let Self { name, seed, data, cohort, secure, privacy } = self;
         let study = || added.analyses.as_ref().map_or_else(|| Ok(analysis.clone().into()), Study::parse);
         let releases = privacy.as_ref().and_then(|_| study().ok()?.private_releases());
         added.attach_to(RunSpec {
@@ -159,35 +178,15 @@ impl AnalysisFile {
     }
 }
 
-/// Parses a run file of either kind, without validating it.
-///
-/// # Errors
-/// Fails if the text is not TOML, or has an unknown key or a value of the wrong type.
-pub fn parse_run_file(text: &str) -> Result<RunSpec, toml::de::Error> {
-    let spec = parse_sections(text)?;
-    crate::study::parse(&spec).map_err(toml::de::Error::custom)?;
-    Ok(spec)
-}
-
-/// Like [`parse_run_file`], but leaves the keys of each analysis to [`check`], whose errors locate them.
-pub(super) fn parse_sections(text: &str) -> Result<RunSpec, toml::de::Error> {
-    #[derive(Deserialize)]
-    struct Probe {
-        analysis: Option<serde::de::IgnoredAny>,
-        analyses: Option<serde::de::IgnoredAny>,
-    }
-    if toml::from_str::<Probe>(text).is_ok_and(|probe| probe.analysis.or(probe.analyses).is_some()) {
-        from_run_file(text).and_then(analysis_spec)
-    } else {
-        from_run_file(text)
-    }
-}
-
-fn analysis_spec(
-    WithAddedKeys(mut file, mut added): WithAddedKeys<AnalysisFile>,
-) -> Result<RunSpec, toml::de::Error> {
-    let analysis = crate::study::store(file.analysis.take(), &mut added).map_err(toml::de::Error::custom)?;
-    Ok(file.into_spec(analysis, &added))
+/// Parses a run file with `[analysis]`. The keys of each analysis are left to [`check`].
+pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<RunSpec, D::Error> {
+    let mut added = AddedKeys::default();
+    let AnalysisSections { name, seed, data, analysis, cohort, secure, privacy } =
+        added.take_from(AnalysisFile::deserialize(from)?);
+    let (data, cohort) = (added.take_from(data), added.take_from(cohort));
+    let privacy = privacy.map(|section| added.take_from(section));
+    let analysis = crate::study::store(analysis, &mut added).map_err(D::Error::custom)?;
+    Ok(AnalysisRun { name, seed, data, cohort, secure, privacy }.into_spec(analysis, &added))
 }
 
 /// Reduces the JSON of an analysis to the keys that its run file can have. A training run is left unchanged.
@@ -199,7 +198,8 @@ pub fn remove_training_keys(spec: &mut Value) {
     let has_label = spec["data"]["schema"]["label"]["name"] != placeholder_label().name;
     let mut retain = |section: &str, is_kept: &dyn Fn(&str) -> bool| {
         if let Some(Value::Object(keys)) = spec.pointer_mut(section) {
-            keys.retain(|key, _| is_kept(key) || added_keys::is_at(&format!("{section}/{key}")));
+            let path = |key: &str| format!("{section}/{key}")[1..].replace('/', ".");
+            keys.retain(|key, _| is_kept(key) || AddedKeys::has_key(&path(key)));
         }
     };
     retain("", &|key| ["name", "seed", "data", "analysis", "cohort", "secure", "privacy"].contains(&key));
@@ -219,7 +219,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
         check_privacy(spec, &study, privacy)?;
     }
     let RunSpec { name, seed, data, cohort, secure, privacy, .. } = spec.clone();
-    let file = AnalysisFile { name, seed, data, analysis: None, cohort, secure, privacy };
+    let file = AnalysisRun { name, seed, data, cohort, secure, privacy };
     require(*spec == file.into_spec(settings.clone(), &AddedKeys::from_spec(spec)?), "analysis", || {
         "an analysis has no training settings; remove them".into()
     })?;
@@ -461,7 +461,7 @@ mod tests {
             let spec = RunSpec::from_toml(&text).unwrap();
             let mut shown = json!(spec);
             remove_training_keys(&mut shown);
-            assert_eq!(analysis_spec(serde_json::from_value(shown).unwrap()).unwrap(), spec);
+            assert_eq!(deserialize(shown).unwrap(), spec);
         }
     }
 

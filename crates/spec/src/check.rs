@@ -55,24 +55,23 @@ impl RunSpec {
         require(text.len() <= limits::SPEC_BYTES, "run file", || {
             format!("{} bytes, at most {} are read", text.len(), limits::SPEC_BYTES)
         })?;
-        let mut spec = analysis::parse_sections(text)
-            .map_err(|error| SpecError::new("run file", RUN_FILE.explain(&error.to_string())))?;
-        external::default_data_name(&mut spec)?;
-        omitted_lr::state_unless_custom(&mut spec);
-        crate::schema::variables::complete_schema(&mut spec)?;
-        spec.check()?;
-        Ok(spec)
+        crate::run_file::parse(text).map_err(|error| error.into_spec_error(text))?.completed()
     }
 
     /// Parses and validates a run specification in its JSON wire format.
     pub fn from_json(text: &str) -> Result<Self, SpecError> {
-        let mut spec: Self = serde_json::from_str(text)
+        let spec: Self = serde_json::from_str(text)
             .map_err(|e| SpecError::new("specification", nearest::explain(&e.to_string())))?;
-        external::default_data_name(&mut spec)?;
-        omitted_lr::state_unless_custom(&mut spec);
-        crate::schema::variables::complete_schema(&mut spec)?;
-        spec.check()?;
-        Ok(spec)
+        spec.completed()
+    }
+
+    /// Fills in the keys whose defaults depend on others, and validates the result.
+    pub(crate) fn completed(mut self) -> Result<Self, SpecError> {
+        external::default_data_name(&mut self)?;
+        omitted_lr::state_unless_custom(&mut self);
+        crate::schema::variables::complete_schema(&mut self)?;
+        self.check()?;
+        Ok(self)
     }
 
     /// Checks that a coordinator can execute the run. Rejects decentralised runs and simulation-only

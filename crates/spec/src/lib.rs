@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 pub mod added_keys;
 mod algorithm;
 pub mod aliases;
+mod all_keys;
 mod analysis;
 mod asynchronous;
 mod buffer_hashes;
@@ -34,6 +35,10 @@ mod evaluation_only;
 mod external;
 mod gradient_estimate;
 mod history;
+#[doc(hidden)]
+pub mod internal;
+mod json_schema;
+mod key_faults;
 pub mod limits;
 mod local;
 mod masked_noise;
@@ -57,6 +62,7 @@ mod private;
 pub mod private_evaluation;
 mod private_peers;
 pub mod project;
+mod run_file;
 pub mod schema;
 pub mod secure;
 mod simulated;
@@ -69,8 +75,7 @@ pub use crate::compat::in_root::*;
 pub use added_keys::AddedKeys;
 pub use algorithm::AlgorithmSpec;
 pub use analysis::{
-    ColumnRequest, ColumnRole, ColumnSelection, PlannedAnalysis, analysis_file_schema, parse_run_file,
-    remove_training_keys,
+    ColumnRequest, ColumnRole, ColumnSelection, PlannedAnalysis, analysis_file_schema, remove_training_keys,
 };
 pub use asynchronous::AsyncSpec;
 pub use buffer_hashes::{FIXED_BUFFER_PREFIX, buffer_hashes, is_buffer_hash, with_buffer_hashes};
@@ -91,6 +96,7 @@ pub use person_bound::rows_per_person;
 pub use personal::{PersonalSpec, TrainingOrder};
 pub use prediction_target::PredictionTarget;
 pub use printable::escape_control_characters;
+pub use run_file::parse_run_file;
 pub use schema::{ImageFit, ImageSize};
 pub use secure::SecureSpec;
 pub use stragglers::StragglerSpec;

@@ -4,6 +4,7 @@
 //! written out, so older workers can still serve that project. The description and the tags stay at the coordinator.
 
 use crate::{AddedKeys, RunSpec, SpecError, added_keys::ENTRY, check::require};
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 /// The project of every run whose file names none.
@@ -97,9 +98,9 @@ pub fn to_run_file(spec: &RunSpec) -> Result<String, SpecError> {
     toml::to_string(&file).map_err(|error| invalid(&error))
 }
 
-#[allow(clippy::ref_option, reason = "serde passes a reference")]
-pub(crate) fn is_default(project: &Option<String>) -> bool {
-    project.as_deref().is_none_or(|project| project == DEFAULT)
+/// Parses `project`. Naming the default project is the same as leaving the key out.
+pub(crate) fn unless_default<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+    Ok(Option::<String>::deserialize(from)?.filter(|project| project != DEFAULT))
 }
 
 /// Returns whether a run has added keys besides these three, which do not change how it is validated.

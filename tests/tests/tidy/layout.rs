@@ -93,7 +93,7 @@ fn modules_are_listed(files: &[File]) -> Vec<String> {
 fn deprecated_items_are_in_compat(files: &[File]) -> Vec<String> {
     lines(
         files,
-        |path| is_rust(path) && !path.ends_with("/compat.rs"),
+        |path| is_rust(path) && !path.ends_with("/compat.rs") && !path.contains("/compat/"),
         |line| line.trim_start().starts_with("#[deprecated").then(|| "move this item to `compat`".to_owned()),
     )
 }

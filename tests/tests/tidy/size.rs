@@ -39,7 +39,8 @@ fn files_are_short(files: &[File]) -> Vec<String> {
 /// A type whose methods need a fourth file has too many fields: split its data, not its `impl`.
 fn methods_stay_together(files: &[File]) -> Vec<String> {
     let counts = |file: &&File| {
-        let exempt = ["/tests/", "/tests.rs", "/compat.rs"].iter().any(|part| file.path.contains(part));
+        let exempt =
+            ["/tests/", "/tests.rs", "/compat.rs", "/compat/"].iter().any(|part| file.path.contains(part));
         is_rust(&file.path) && file.path.contains("/src/") && !exempt
     };
     let mut definitions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();

@@ -421,10 +421,10 @@ fn finish(draft: TrialDraft, rules: &mut CustomAlgorithmLoader) -> Result<Trial,
     };
     let clients = simulation.remove("clients");
     if let Some((unknown, _)) = simulation.into_iter().next() {
-        return Err(at(
-            &format!("simulation.{unknown}"),
-            format!("simulation: unknown key `{unknown}`, expected `clients` or `seeds`"),
-        ));
+        let near = proto::nearest::nearest(&unknown, ["clients", "seeds"]);
+        let hint = near.map(|near| format!(" (did you mean `{near}`?)")).unwrap_or_default();
+        let key = format!("simulation.{unknown}");
+        return Err(at(&key, format!("{key}: unknown key `{unknown}`, expected `clients` or `seeds`{hint}")));
     }
     let counted = clients.as_ref().map(parse_client_count).transpose();
     let counted = counted.map_err(|problem| at("simulation.clients", problem))?;
@@ -460,7 +460,7 @@ fn finish(draft: TrialDraft, rules: &mut CustomAlgorithmLoader) -> Result<Trial,
 
 fn parse_client_count(clients: &Value) -> Result<usize, String> {
     let counted = clients.as_integer().and_then(|clients| usize::try_from(clients).ok()).filter(|n| *n > 0);
-    counted.ok_or_else(|| format!("simulation.clients is {clients}, expected a number of at least 1"))
+    counted.ok_or_else(|| format!("simulation.clients: is {clients}, expected a number of at least 1"))
 }
 
 #[cfg(test)]

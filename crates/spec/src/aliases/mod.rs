@@ -212,13 +212,3 @@ pub fn check_distinct<'a>(paths: impl IntoIterator<Item = &'a str>) -> Result<()
     }
     Ok(())
 }
-
-/// Parses the text of a run file with either spelling. Errors keep their position in the text.
-pub(crate) fn from_run_file<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, toml::de::Error> {
-    let mut file = toml::de::DeTable::parse(text)?;
-    RUN_FILE.translate(&mut file.get_mut(), &[]).map_err(<toml::de::Error as serde::de::Error>::custom)?;
-    T::deserialize(toml::de::Deserializer::from(file)).map_err(|mut error| {
-        error.set_input(Some(text));
-        error
-    })
-}

@@ -120,7 +120,7 @@ pub enum ImageFit {
 
 /// Target size of images, in pixels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(untagged)]
+#[serde(untagged, expecting = "expected a size in pixels, or `[height, width]`")]
 pub enum ImageSize {
     /// A single number for both height and width.
     Square(u16),

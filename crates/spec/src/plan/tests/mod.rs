@@ -71,8 +71,8 @@ fn an_unused_key_is_an_error_only_in_a_file_that_no_release_accepted() {
     let new = run_with(&["DP-SGD", "compression"], "local.epochs=3");
     assert_eq!(RunPlan::compile(new.clone(), Target::Coordinator).unwrap_err().key, "local.epochs");
     RunPlan::from_validated(new, Target::Coordinator).unwrap();
-    let with_added_key = run_with(&["peers"], "cohort.example=1");
-    assert_eq!(RunPlan::compile(with_added_key, Target::Peer).unwrap_err().key, "cohort.example");
+    let with_added_key = run_with(&["peers"], "data.where=['age > 1']\ncohort.size=1");
+    assert_eq!(RunPlan::compile(with_added_key, Target::Peer).unwrap_err().key, "cohort.size");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! In the result, nothing is nullable and every table rejects unknown keys. A table with a `kind` documents its shared
 //! keys under `properties`, and has one entry in `oneOf` for each kind or group of kinds.
 
+use super::ALIAS_DESCRIPTION;
 use schemars::{Schema, transform::transform_subschemas};
 use serde_json::{Map, Value, json};
 
@@ -88,7 +89,7 @@ impl Normaliser<'_> {
         for key in key_names(table) {
             let mut property = table["properties"][&key].clone();
             if let Some(Value::String(alias)) = remove(&mut property, "x-alias") {
-                property["description"] = json!(format!("Another name for `{key}`."));
+                property["description"] = json!(format!("{ALIAS_DESCRIPTION} `{key}`."));
                 table["properties"][alias] = property;
             }
         }

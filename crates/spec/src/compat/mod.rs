@@ -1,8 +1,15 @@
-//! Released names and signatures that have been replaced. This module holds only aliases and thin wrappers.
+//! Released names and signatures that have been replaced. This module holds only aliases, wrappers and adapters.
 //!
 //! Each `in_*` module is re-exported by the public module that it is named after.
 
 #![allow(deprecated, reason = "released names stay available")]
+
+mod extended_config;
+mod split;
+
+pub(crate) mod in_added_keys {
+    pub use super::{extended_config::ExtendedConfig, split::split};
+}
 
 pub(crate) mod in_root {
     use crate::{

@@ -1,22 +1,24 @@
 //! The schema of a run file: the derived schemas, completed with the forms that hand-written parsers accept.
 
 use super::{
-    extended, inline, insert_added_keys, kinds,
+    inline, kinds,
     normalise::{key_names, merge, remove},
 };
+use crate::{RunSpec, all_keys::AllKeys, pretrained::FineTuning, run_file::RunFile};
 use algorithms::{compress::Compressor, custom};
 use gossip::rule::LocalStepConfig;
-use schemars::SchemaGenerator;
+use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
-use spec::{AddedKeys, RunSpec, pretrained::FineTuning};
 use std::collections::BTreeSet;
 
 /// Returns the root schema, and adds its definitions to `generator`.
-pub(super) fn schema(generator: &mut SchemaGenerator) -> Value {
-    let mut training = extended::<RunSpec, AddedKeys>(generator);
-    insert_added_keys::<::worker::peer::MemberList>(&mut training, generator);
-    let mut analysis = spec::analysis_file_schema(generator).to_value();
-    insert_added_keys::<AddedKeys>(&mut analysis, generator);
+pub(super) fn schema<Members: JsonSchema>(generator: &mut SchemaGenerator) -> Value {
+    let mut training = inline::<AllKeys<RunFile, Members>>(generator);
+    let documented = inline::<RunSpec>(&mut SchemaGenerator::default());
+    for key in key_names(&documented) {
+        training["properties"][&key]["description"] = documented["properties"][&key]["description"].clone();
+    }
+    let mut analysis = crate::analysis_file_schema(generator).to_value();
     for key in key_names(&analysis) {
         let description = match key.as_str() {
             "analysis" => json!(

@@ -2,9 +2,9 @@
 //!
 //! The standard name gets the documentation and names the released one in `x-alias`. The released name stays valid.
 
-use super::normalise::referenced_name;
+use super::{ALIAS_DESCRIPTION, normalise::referenced_name};
+use crate::aliases::{Alias, Aliases};
 use serde_json::{Value, json};
-use spec::aliases::{Alias, Aliases};
 use std::collections::BTreeSet;
 
 /// Adds each alias to the tables that have its released name.
@@ -43,7 +43,7 @@ fn add_key(table: &mut Value, alias: &Alias) {
     // A kind lists the shared keys of its table as `true`. A table that two paths lead to already has the alias.
     if property.is_object() && table["properties"].get(standard).is_none() {
         property["x-alias"] = json!(released);
-        table["properties"][released]["description"] = json!(format!("Another name for `{standard}`."));
+        table["properties"][released]["description"] = json!(format!("{ALIAS_DESCRIPTION} `{standard}`."));
         table["dependencies"][standard] = json!({ "not": { "required": [released] } });
         table["properties"][standard] = property;
     } else if property.is_boolean() {

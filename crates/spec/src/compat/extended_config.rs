@@ -1,14 +1,12 @@
-//! Configuration keys for which a released `Config` has no field.
+//! The type in which released signatures take a daemon's configuration.
 
-use super::split;
+use super::split::split;
+use crate::all_keys::AllKeys;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use std::ops::{Deref, DerefMut};
 
 /// The whole configuration of a daemon: a released struct, to which it dereferences, and the keys added since.
-///
-/// To add a key, give `Added` a private field that is renamed to the key's dotted path. Parsing, environment variables,
-/// the JSON Schema and the reference then include it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ExtendedConfig<Released, Added> {
     released: Released,
@@ -16,6 +14,12 @@ pub struct ExtendedConfig<Released, Added> {
 }
 
 impl<Released, Added> ExtendedConfig<Released, Added> {
+    /// Converts a parsed configuration file.
+    #[doc(hidden)]
+    pub fn from_file(file: AllKeys<Released, Added>) -> Self {
+        Self { released: file.released, added: file.added }
+    }
+
     /// Returns the keys for which the released struct has no field.
     pub fn added_keys(&self) -> &Added {
         &self.added

@@ -1,0 +1,290 @@
+//! Parses a run file, or its stored form, with all of its keys.
+
+use crate::{
+    AddedKeys, AlgorithmSpec, AsyncSpec, AttackSpec, CohortSpec, CompressionSpec, DataSpec, EvaluationSpec,
+    HistorySpec, LocalSpec, ModelSpec, PersonalSpec, RunMode, RunSpec, SecureSpec, SpecError, StragglerSpec,
+    TopologySpec, UpdateValidationSpec,
+    added_keys::{
+        CohortKeys, DataKeys, ENTRY, EvaluationKeys, LocalKeys, ModelKeys, PrivacyKeys, TopLevelKeys,
+    },
+    aliases::RUN_FILE,
+    all_keys::AllKeys,
+    analysis, json_schema,
+    key_faults::{self, Diagnosis, KeyFault},
+};
+use algorithms::{average::AveragingConfig, combine::Combiner, compress::DownloadFormat};
+use privacy::PrivacySpec;
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, de::Error};
+use toml::{
+    Spanned, Value,
+    de::{DeTable, DeValue, ValueDeserializer},
+};
+
+/// The name that errors give to the whole file.
+const WHOLE_FILE: &str = "run file";
+
+/// A run file for training or evaluation. A run of any kind is stored and sent in this form.
+pub(crate) type RunFile = AllKeys<Sections, TopLevelKeys>;
+
+/// The fields of [`RunSpec`], which documents them. Each section also has its added keys.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Sections {
+    name: String,
+    #[serde(default)]
+    mode: RunMode,
+    rounds: u64,
+    #[serde(default)]
+    seed: u64,
+    #[schemars(with = "AllKeys<ModelSpec, ModelKeys>")]
+    model: AllKeys<WrittenModel, ModelKeys>,
+    analysis: Option<analyses::AnalysisSettings>,
+    #[serde(default)]
+    data: AllKeys<DataSpec, DataKeys>,
+    #[serde(default)]
+    algorithm: AlgorithmSpec,
+    #[serde(default)]
+    local: AllKeys<LocalSpec, LocalKeys>,
+    #[serde(default)]
+    cohort: AllKeys<CohortSpec, CohortKeys>,
+    #[serde(default)]
+    evaluation: AllKeys<EvaluationSpec, EvaluationKeys>,
+    average: Option<AveragingConfig>,
+    history: Option<HistorySpec>,
+    #[serde(default)]
+    vetting: UpdateValidationSpec,
+    personal: Option<PersonalSpec>,
+    compression: Option<CompressionSpec>,
+    download: Option<DownloadFormat>,
+    combiner: Option<Combiner>,
+    attack: Option<AttackSpec>,
+    stragglers: Option<StragglerSpec>,
+    privacy: Option<AllKeys<PrivacySpec, PrivacyKeys>>,
+    secure: Option<SecureSpec>,
+    #[serde(rename = "async")]
+    asynchronous: Option<AsyncSpec>,
+    topology: Option<TopologySpec>,
+}
+
+#[derive(Deserialize)]
+#[serde(transparent)]
+struct WrittenModel(#[serde(deserialize_with = "crate::pretrained::deserialize_model")] ModelSpec);
+
+impl<'de> Deserialize<'de> for RunSpec {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut added = AddedKeys::default();
+        let file = added.take_from(RunFile::deserialize(deserializer)?);
+        if file.algorithm.params.contains_key(ENTRY) {
+            return Err(Error::custom(format!("unknown field `{ENTRY}` in `[algorithm]`")));
+        }
+        let spec = Self {
+            name: file.name,
+            mode: file.mode,
+            rounds: file.rounds,
+            seed: file.seed,
+            model: added.take_from(file.model).0,
+            analysis: file.analysis,
+            data: added.take_from(file.data),
+            algorithm: file.algorithm,
+            local: added.take_from(file.local),
+            cohort: added.take_from(file.cohort),
+            evaluation: added.take_from(file.evaluation),
+            average: file.average,
+            history: file.history,
+            vetting: file.vetting,
+            personal: file.personal,
+            compression: file.compression,
+            download: file.download,
+            combiner: file.combiner,
+            attack: file.attack,
+            stragglers: file.stragglers,
+            privacy: file.privacy.map(|section| added.take_from(section)),
+            secure: file.secure,
+            asynchronous: file.asynchronous,
+            topology: file.topology,
+        };
+        let spec = added.attach_to(spec);
+        // Only a parser other than ours gets here with such a number, which JSON would turn into the default.
+        if AddedKeys::from_spec(&spec).as_ref() != Ok(&added) {
+            return Err(Error::custom("a run file cannot have `nan` or `inf`"));
+        }
+        Ok(spec)
+    }
+}
+
+/// Parses a run file of either kind, without validating it.
+///
+/// # Errors
+/// Fails if the text is not TOML, or has an unknown key or a value of the wrong type.
+pub fn parse_run_file(text: &str) -> Result<RunSpec, toml::de::Error> {
+    let spec = parse(text).map_err(|error| error.into_toml_error(text))?;
+    crate::study::parse(&spec).map_err(toml::de::Error::custom)?;
+    Ok(spec)
+}
+
+/// Why a text is not a run file.
+pub(crate) enum ParseError {
+    Syntax(toml::de::Error),
+    /// The fault, and the position of its key in the text.
+    Key(KeyFault, Option<std::ops::Range<usize>>),
+}
+
+impl ParseError {
+    pub(crate) fn into_spec_error(self, text: &str) -> SpecError {
+        match self {
+            Self::Syntax(error) => SpecError::new(WHOLE_FILE, error.to_string()),
+            Self::Key(fault, None) => SpecError::new(WHOLE_FILE, fault.problem),
+            Self::Key(fault, Some(span)) => {
+                let line = key_faults::line_at(text, span.start);
+                SpecError::new(&fault.path.join("."), format!("{} (line {line})", fault.problem))
+            }
+        }
+    }
+
+    fn into_toml_error(self, text: &str) -> toml::de::Error {
+        let mut error = match self {
+            Self::Syntax(error) => error,
+            Self::Key(fault, None) => Error::custom(fault.problem),
+            // Only a deserializer can give an error a span.
+            Self::Key(fault, Some(span)) => {
+                ValueDeserializer::from(Spanned::new(span, DeValue::Boolean(true)))
+                    .deserialize_any(Rejection(&fault.problem))
+                    .map_or_else(|error| error, |never| match never {})
+            }
+        };
+        error.set_input(Some(text));
+        error
+    }
+}
+
+/// A visitor that fails with a given message.
+struct Rejection<'a>(&'a str);
+
+impl serde::de::Visitor<'_> for Rejection<'_> {
+    type Value = std::convert::Infallible;
+
+    fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(self.0)
+    }
+
+    fn visit_bool<E: Error>(self, _: bool) -> Result<Self::Value, E> {
+        Err(E::custom(self.0))
+    }
+}
+
+/// Parses either spelling of a run file. The keys of an algorithm, a topology or an analysis are left to validation.
+pub(crate) fn parse(text: &str) -> Result<RunSpec, ParseError> {
+    let mut document = DeTable::parse(text).map_err(ParseError::Syntax)?;
+    RUN_FILE
+        .translate(&mut document.get_mut(), &[])
+        .map_err(|error| ParseError::Syntax(Error::custom(error)))?;
+    let file = key_faults::to_value(document.get_ref());
+    let parsed = deserialize(is_analysis(&file), toml::de::Deserializer::from(document.clone()));
+    let fault = match (ignored_fault(&file), parsed) {
+        (Some(fault), _) => fault,
+        (None, Ok(spec)) => return Ok(spec),
+        (None, Err(error)) => {
+            parser_fault(&file).unwrap_or_else(|| KeyFault::new(Vec::new(), explain(&error)))
+        }
+    };
+    let span = key_faults::key_span(document.get_ref(), &fault.path);
+    Err(ParseError::Key(fault, span))
+}
+
+/// Returns the key that is unknown, has the wrong type or cannot be parsed. `file` has released names.
+pub fn find_run_file_fault(file: &Value) -> Option<KeyFault> {
+    let validate = |file: &Value| match deserialize(is_analysis(file), file.clone()) {
+        Ok(spec) => spec.completed().err().map(|error| error.to_string()),
+        Err(error) => Some(explain(&error)),
+    };
+    ignored_fault(file)
+        .or_else(|| parser_fault(file))
+        .or_else(|| Diagnosis::new(file, &validate)?.schema_fault(json_schema::run_file_keys()))
+}
+
+fn is_analysis(file: &Value) -> bool {
+    file.get("analysis").or(file.get("analyses")).is_some()
+}
+
+fn deserialize<'de, D: Deserializer<'de>>(is_analysis: bool, file: D) -> Result<RunSpec, D::Error> {
+    if is_analysis { analysis::deserialize(file) } else { <RunSpec as Deserialize>::deserialize(file) }
+}
+
+fn explain(error: &toml::de::Error) -> String {
+    RUN_FILE.explain(error.message().trim())
+}
+
+/// Returns a mistake that the parser would accept.
+fn ignored_fault(file: &Value) -> Option<KeyFault> {
+    key_faults::non_finite_number(file, json_schema::run_file_keys).or_else(|| {
+        // A data schema may have the keys of a later release, so only misspellings are errors.
+        file.get("data")?.get("schema")?;
+        key_faults::misspelt_key(file, json_schema::run_file_keys(), &["data", "schema"])
+    })
+}
+
+fn parser_fault(file: &Value) -> Option<KeyFault> {
+    let is_analysis = is_analysis(file);
+    let parse = |file: &Value| deserialize(is_analysis, file.clone()).err().map(|error| explain(&error));
+    let diagnosis = Diagnosis::new(file, &parse)?;
+    Some(diagnosis.schema_fault(json_schema::run_file_keys()).unwrap_or_else(|| diagnosis.narrow()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TRAINING: &str = "name='r'\nrounds=1\nmodel.kind='linear'\ndata.name='d'\n";
+
+    #[test]
+    fn an_error_has_one_key_and_its_line() {
+        for (keys, key, problem) in [
+            ("data.derived={a='b'}", "data.derived", "(did you mean `derive`?) (line 5)"),
+            ("project='p'\ntags=['a']\ndata.where='a > 1'", "data.where", "expected an array (line 7)"),
+            (
+                "data.variables.crp.range=[0,inf]",
+                "data.variables.crp.range",
+                "expected a finite number (line 5)",
+            ),
+            ("[cohort]\nsize=2\nmin_workers=-1", "cohort.min_workers", "of at least 0 (line 7)"),
+            ("[data.partition]\nkind='dirichlet'", "data.partition", "missing field `alpha` (line 5)"),
+            ("[data.partition]\nkind='id'", "data.partition.kind", "(did you mean `iid`?) (line 6)"),
+            ("[algorithm]\nkind='fedavg'\n'$added'={}", "algorithm.$added", "(line 7)"),
+            ("seed=18446744073709551615\nlocal.lr=nan", "local.lr", "(line 6)"),
+        ] {
+            let text = format!("{TRAINING}{keys}");
+            let error = RunSpec::from_toml(&text).unwrap_err();
+            assert!(error.key == key && error.detail.ends_with(problem), "{keys}: {error}");
+            let span = parse_run_file(&text).unwrap_err().span().unwrap();
+            assert!(key.ends_with(text[span].trim_matches('\'')), "{keys}");
+        }
+    }
+
+    #[test]
+    fn a_limit_that_could_be_infinite_still_can() {
+        let spec = RunSpec::from_toml(&format!("{TRAINING}update_validation.max_norm=inf")).unwrap();
+        assert_eq!(spec.vetting.max_norm, Some(f64::INFINITY));
+        let curve = "name='r'\ndata.name='d'\n[analysis]\nkind='kaplan-meier'\ntime='t'\nevent='e'\n";
+        let unlimited = RunSpec::from_toml(&format!("{curve}until=inf")).unwrap();
+        assert_eq!(unlimited, RunSpec::from_toml(curve).unwrap());
+        assert_eq!(RunSpec::from_toml(&format!("{curve}until=-inf")).unwrap_err().key, "analysis.until");
+    }
+
+    #[test]
+    fn no_parser_turns_an_infinite_added_key_into_its_default() {
+        assert!(toml::from_str::<RunSpec>(&format!("{TRAINING}evaluation.budget_share=inf")).is_err());
+    }
+
+    #[test]
+    fn a_data_schema_may_have_unknown_keys_that_are_not_misspellings() {
+        let read = |key: &str| {
+            RunSpec::from_toml(&format!(
+                "{TRAINING}[data.schema]\nversion=1\nkind='table'\nlabel={{name='y',kind='yes-no'}}\n\
+                 columns=[{{name='x',kind='number',range=[0,1],{key}='mg'}}]"
+            ))
+        };
+        read("comment").unwrap();
+        assert_eq!(read("unti").unwrap_err().key, "data.schema.columns.0.unti");
+    }
+}
