@@ -217,7 +217,10 @@ impl DataSource {
     pub fn with_keys(self, keys: &TableOptions) -> Self {
         match self {
             Self::Table(TableSource { path, test, .. }) => {
-                let test = test.or_else(|| keys.added().database.test_query.map(|_| path.clone()));
+                // Reading the table reports options that cannot be decoded.
+                let has_test_query = crate::table::ResolvedOptions::new(keys)
+                    .is_ok_and(|keys| keys.added.database.test_query.is_some());
+                let test = test.or_else(|| has_test_query.then(|| path.clone()));
                 Self::Table(TableSource { path, test, keys: keys.clone() })
             }
             Self::Text { path, key, encoding } => {

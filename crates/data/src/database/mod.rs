@@ -13,8 +13,8 @@ mod sqlite;
 
 pub(crate) use keys::{DatabaseKeys, add_sql_kind};
 
-use crate::{DataError, DataSource, TableOptions, TableReadError, TableSource};
-use std::{io::Write, path::Path};
+use crate::{DataError, DataSource, TableReadError, TableSource, table::ResolvedOptions};
+use std::{borrow::Cow, io::Write, path::Path};
 
 /// The first line of a snapshot. Tab-separated text with a header and decimal points follows it.
 pub(crate) const SNAPSHOT_MAGIC: &[u8] = b"\x01starling query result 1\n";
@@ -51,7 +51,7 @@ type QueryOutput<'a> = (&'a str, &'a mut (dyn Write + Send));
 #[derive(Debug)]
 pub struct DatabaseSource<'a> {
     path: &'a Path,
-    options: &'a TableOptions,
+    options: Cow<'a, ResolvedOptions>,
     keys: DatabaseKeys,
 }
 
@@ -59,11 +59,17 @@ impl<'a> DatabaseSource<'a> {
     /// Returns `None` unless the source is a query.
     pub fn from_source(source: &'a DataSource) -> Option<Self> {
         let DataSource::Table(table) = source else { return None };
-        Self::new(&table.path, &table.keys)
+        // Options that cannot be decoded define no query. Reading the source then reports them.
+        let Ok(options) = table.resolved_options() else { return None };
+        Self::with_options(&table.path, Cow::Owned(options))
     }
 
-    pub(crate) fn new(path: &'a Path, options: &'a TableOptions) -> Option<Self> {
-        let keys = options.added().database;
+    pub(crate) fn new(path: &'a Path, options: &'a ResolvedOptions) -> Option<Self> {
+        Self::with_options(path, Cow::Borrowed(options))
+    }
+
+    fn with_options(path: &'a Path, options: Cow<'a, ResolvedOptions>) -> Option<Self> {
+        let keys = options.added.database.clone();
         (keys != DatabaseKeys::default()).then_some(Self { path, options, keys })
     }
 

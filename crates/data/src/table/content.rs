@@ -1,8 +1,8 @@
 //! Recognises a table's format by its first bytes, and passes the file to the reader of that format.
 
 use super::{
-    TableOptions, TableReadError, archive, converted::ConvertedTable, decoding, json, numpy, parquet,
-    request::ReadRequest, workbook,
+    ResolvedOptions, TableOptions, TableReadError, archive, converted::ConvertedTable, decoding, json, numpy,
+    parquet, request::ReadRequest, workbook,
 };
 use crate::{database::SNAPSHOT_MAGIC, foreign_formats::ForeignFormat};
 use std::path::Path;
@@ -44,6 +44,8 @@ impl TableFormat {
 /// Returns an upper bound on the rows of a file that must be unpacked or converted, and the size of its text in
 /// bytes. Both splits of a `.npz` file count.
 pub(crate) fn measure_converted(path: &Path, keys: &TableOptions) -> Option<(u64, u64)> {
+    // Reading the table reports damaged options, as it does a damaged file.
+    let Ok(keys) = &ResolvedOptions::new(keys) else { return None };
     let measure = |held_out: bool| {
         let request = ReadRequest { held_out, ..ReadRequest::strict(keys, None) };
         let text = match TableContent::read(decoding::read_whole(path).ok()?, request).ok()? {

@@ -3,7 +3,7 @@
 //! Text that is not UTF-8 is read as Windows-1252 only if every word looks Western European. A wrong code
 //! page would silently corrupt category and class names.
 
-use super::{TableOptions, TableReadError, chunks, content::TableFormat};
+use super::{ResolvedOptions, TableReadError, chunks, content::TableFormat};
 use crate::{
     DataError, DatabaseSource, database::SNAPSHOT_MAGIC, foreign_formats::ForeignFormat,
     gzip::LimitedGzipReader,
@@ -95,7 +95,7 @@ pub(super) struct TextFile<'a> {
 
 impl<'a> TextFile<'a> {
     /// Inspects the start of a file. Returns `None` if the file cannot be streamed and must be read whole.
-    pub(super) fn find(path: &'a Path, keys: &TableOptions) -> io::Result<Option<Self>> {
+    pub(super) fn find(path: &'a Path, keys: &ResolvedOptions) -> io::Result<Option<Self>> {
         if keys.encoding.is_some() || DatabaseSource::new(path, keys).is_some() {
             return Ok(None);
         }

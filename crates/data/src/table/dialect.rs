@@ -229,10 +229,11 @@ impl<R: BufRead> Read for RewritingReader<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::TableOptions;
+    use crate::table::ResolvedOptions;
 
     fn rewritten(text: &str) -> Option<String> {
-        let dialect = TextDialect::detect(text, None, ReadRequest::strict(&TableOptions::default(), None))?;
+        let dialect =
+            TextDialect::detect(text, None, ReadRequest::strict(&ResolvedOptions::default(), None))?;
         Some(io::read_to_string(RewrittenText { source: &text, dialect }.open().unwrap()).unwrap())
     }
 

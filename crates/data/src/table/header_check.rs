@@ -58,7 +58,8 @@ pub fn header_problems(
 fn first_lines(table: &TableSource, columns: &[Column]) -> Result<Vec<Vec<String>>, DataError> {
     // JSON records have no header, and lists have no declared length. Their columns come from the schema.
     let schema = columns.first().map(|first| TableSchema { label: first.clone(), columns: columns.to_vec() });
-    let request = ReadRequest::tolerant(&table.keys, schema.as_ref());
+    let keys = table.resolved_options()?;
+    let request = ReadRequest::tolerant(&keys, schema.as_ref());
     locate(table, &table.path, false)?
         .iter()
         .map(|files| Ok(RecordTable::open(files, request)?.names))

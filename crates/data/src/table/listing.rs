@@ -60,7 +60,8 @@ pub(super) fn locate(
         return Err(DataError::missing(path, format!("a table (.{})", endings.join(", ."))));
     }
     if !held_out {
-        super::computed::check_site_names(&source.keys, &tables).map_err(DataError::table(path))?;
+        super::computed::check_site_names(&source.resolved_options()?, &tables)
+            .map_err(DataError::table(path))?;
     }
     Ok(tables)
 }

@@ -145,10 +145,9 @@ impl<'a> SourceTables<'a> {
         schema: Option<&Schema>,
         held_out: bool,
     ) -> Result<Self, DataError> {
-        let request = ReadRequest {
-            held_out,
-            ..ReadRequest::strict(&source.keys, schema.map(table_schema).transpose()?)
-        };
+        let keys = source.resolved_options()?;
+        let request =
+            ReadRequest { held_out, ..ReadRequest::strict(&keys, schema.map(table_schema).transpose()?) };
         let tables = locate(source, path, held_out)?.into_iter();
         let all = tables.map(|table| NamedTable::open(table, request)).collect::<Result<_, DataError>>()?;
         Ok(Self { source, all, held_out, label_note: None })

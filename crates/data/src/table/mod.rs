@@ -91,7 +91,7 @@ pub use spec::PredictionTarget;
 pub use summary::format_summary;
 
 pub(crate) use access::check_names;
-pub(crate) use added_options::AddedOptions;
+pub(crate) use added_options::ResolvedOptions;
 pub(crate) use content::{TableFormat, measure_converted};
 pub(crate) use decoding::decode;
 pub(crate) use listing::{
@@ -305,6 +305,11 @@ pub struct TableSource {
 }
 
 impl TableSource {
+    /// Decodes the options for a reader.
+    pub(crate) fn resolved_options(&self) -> Result<ResolvedOptions, crate::DataError> {
+        ResolvedOptions::new(&self.keys).map_err(crate::DataError::table(&self.path))
+    }
+
     /// Returns the source with the run's `predicts` applied, which overrides the local setting.
     pub(crate) fn for_run(&self, run: &DataSpec) -> Self {
         let keys = TableOptions { predicts: run.predicts.or(self.keys.predicts), ..self.keys.clone() };
@@ -327,7 +332,8 @@ impl TryFrom<RawTableSource> for TableSource {
     fn try_from(written: RawTableSource) -> Result<Self, Self::Error> {
         let RawTableSource { path, test, keys } = written;
         let options = TableOptions::deserialize(&keys)?;
-        let paths = options.added().database.resolve_paths(path, test, &|key| keys.contains_key(key));
+        let resolved = ResolvedOptions::new(&options).map_err(<Self::Error as serde::de::Error>::custom)?;
+        let paths = resolved.added.database.resolve_paths(path, test, &|key| keys.contains_key(key));
         let (path, test) = paths.map_err(serde::de::Error::custom)?;
         Ok(Self { path, test, keys: options })
     }

@@ -1,7 +1,7 @@
 //! A parsed table, before its column types are inferred.
 
 use super::{
-    TableOptions, TableReadError, cell,
+    ResolvedOptions, TableOptions, TableReadError, cell,
     cell::DecimalMarkHint,
     chunks::{TextChunk, TextChunker, TextSource},
     code_spellings,
@@ -75,6 +75,7 @@ impl ParsedTable {
     /// # Errors
     /// If the file is not a table, or is ambiguous. The error names the key that would resolve an ambiguity.
     pub fn read(bytes: Vec<u8>, keys: &TableOptions) -> Result<Self, TableReadError> {
+        let keys = &ResolvedOptions::new(keys)?;
         let mut sheet = Self::from_bytes(bytes, ReadRequest::strict(keys, None))?;
         computed::apply(&mut sheet, keys, "")?;
         Ok(sheet)
@@ -105,7 +106,7 @@ impl ParsedTable {
         let ConvertedTable { text, is_exact, notes, durations, uncomputed, parts, partition_columns } = table;
         let keys = &TableOptions {
             header: is_exact.then_some(true).or(request.keys.header),
-            ..request.keys.clone()
+            ..TableOptions::clone(request.keys)
         };
         let origin = if is_exact { TextOrigin::Records } else { TextOrigin::Workbook };
         let source = text.as_str();
@@ -131,7 +132,7 @@ impl ParsedTable {
         let separator = decoding::validate_character("separator", keys.separator, decoding::SEPARATORS)?;
         let first = first_chunk(text)?;
         if text.is_snapshot() {
-            let keys = &TableOptions { header: Some(true), ..keys.clone() };
+            let keys = &TableOptions { header: Some(true), ..TableOptions::clone(keys) };
             return Ok(Self::from_text(text, first, Some(b'\t'), TextOrigin::Records, keys)?
                 .map(|sheet| (sheet, None)));
         }

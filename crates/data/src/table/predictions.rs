@@ -1,7 +1,7 @@
 //! Reads a table for inference, and writes it back with the predictions as extra columns.
 
 use super::{
-    ParsedTable, TableColumns, TableOptions,
+    ParsedTable, ResolvedOptions, TableColumns, TableOptions,
     cell::escape_formula,
     layout,
     load::table_schema,
@@ -104,7 +104,8 @@ impl RawTable {
     /// # Errors
     /// If the file is not a table.
     pub fn read(path: &Path, keys: &TableOptions, schema: &TableSchema) -> Result<Self, DataError> {
-        let request = ReadRequest { held_out: true, ..ReadRequest::strict(keys, Some(schema)) };
+        let resolved = ResolvedOptions::new(keys).map_err(DataError::table(path))?;
+        let request = ReadRequest { held_out: true, ..ReadRequest::strict(&resolved, Some(schema)) };
         let mut sheet = if path.is_dir()
             && let Some(parts) = partitioned::find(path)?
         {
@@ -113,7 +114,7 @@ impl RawTable {
             ParsedTable::from_bytes(request.read_table(path)?, request).map_err(DataError::table(path))?
         };
         let header = sheet.names().to_vec();
-        super::computed::apply(&mut sheet, keys, &super::stem(path)).map_err(DataError::table(path))?;
+        super::computed::apply(&mut sheet, &resolved, &super::stem(path)).map_err(DataError::table(path))?;
         Ok(Self { path: path.to_owned(), keys: keys.clone(), schema: schema.clone(), sheet, header })
     }
 

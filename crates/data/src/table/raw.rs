@@ -4,7 +4,7 @@
 //! numeric tables would also drop rows of prose that look like footnotes, and normalise digits.
 
 use super::{
-    TableOptions, TableReadError, TableSource, decoding, label,
+    ResolvedOptions, TableReadError, TableSource, decoding, label,
     listing::{TableFiles, locate},
     records::RecordTable,
     request::ReadRequest,
@@ -55,16 +55,17 @@ pub fn read_tables(source: &TableSource, split: Split) -> Result<Vec<RawTable>, 
     let path = if split == Split::Test { source.test.as_ref() } else { Some(&source.path) };
     let Some(path) = path else { return Ok(Vec::new()) };
     let held_out = split == Split::Test;
+    let keys = source.resolved_options()?;
     locate(source, path, held_out)?
         .into_iter()
-        .map(|found| read_table(found, &source.keys, held_out).map(|(table, _)| table))
+        .map(|found| read_table(found, &keys, held_out).map(|(table, _)| table))
         .collect()
 }
 
 /// Returns a table, and the number of cells that each row had before it was padded.
 pub(super) fn read_table(
     found: TableFiles,
-    keys: &TableOptions,
+    keys: &ResolvedOptions,
     held_out: bool,
 ) -> Result<(RawTable, Vec<usize>), DataError> {
     let request = ReadRequest { held_out, is_prose: true, ..ReadRequest::tolerant(keys, None) };

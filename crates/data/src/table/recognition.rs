@@ -4,7 +4,7 @@
 //! and sometimes a leading number.
 
 use super::{
-    TableOptions,
+    ResolvedOptions,
     chunks::TextSource,
     content::TableFormat,
     decoding::{GZIP, decode},
@@ -126,7 +126,7 @@ impl FileHead {
         };
         let rewritten = || {
             let dialect =
-                TextDialect::detect(&text, None, ReadRequest::strict(&TableOptions::default(), None))?;
+                TextDialect::detect(&text, None, ReadRequest::strict(&ResolvedOptions::default(), None))?;
             let rewritten =
                 io::read_to_string(RewrittenText { source: &text.as_str(), dialect }.open().ok()?).ok()?;
             Some(splits(&rewritten, dialect.separator))

@@ -3,7 +3,7 @@
 //! JSON and Parquet are streamed. Other formats, queries, and Parquet files with variable mappings go through `raw`.
 
 use super::{
-    TableFormat, TableOptions, TableSource,
+    ResolvedOptions, TableFormat, TableOptions, TableSource,
     header::TableHeader,
     json_stream::JsonStream,
     listing::TableFiles,
@@ -97,10 +97,11 @@ impl RecordFile {
     /// Fails if there is no table, or a header cannot be read.
     pub fn open_all(source: &TableSource, private: bool) -> Result<Vec<Self>, DataError> {
         let [train, test] = list_splits(source)?;
+        let keys = source.resolved_options()?;
         let mut files = Vec::new();
         for (tables, is_held_out) in [(train, false), (test, true)] {
             for table in tables {
-                files.extend(Self::open(table, &source.keys, is_held_out, private)?);
+                files.extend(Self::open(table, &keys, is_held_out, private)?);
             }
         }
         Ok(files)
@@ -108,7 +109,7 @@ impl RecordFile {
 
     fn open(
         mut table: TableFiles,
-        keys: &TableOptions,
+        keys: &ResolvedOptions,
         is_held_out: bool,
         private: bool,
     ) -> Result<Vec<Self>, DataError> {
@@ -123,8 +124,9 @@ impl RecordFile {
             class_names: Vec::new(),
             reader,
         };
-        let added = keys.added();
-        let has_mappings = !added.variables.is_empty() || !added.sites.is_empty() || added.run.is_some();
+        let added = &keys.added;
+        let has_mappings =
+            !added.keys.variables.is_empty() || !added.keys.sites.is_empty() || added.run.is_some();
         let is_query = DatabaseSource::new(&table.path, keys).is_some();
         if let Some(file) = table.single_file().filter(|_| !is_query)
             && let Some(json) = JsonStream::open(file, keys, private, &mut notes)?

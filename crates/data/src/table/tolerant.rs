@@ -7,7 +7,7 @@
 //! With a `person` column, the identifiers take the place of the row numbers, and a row without one is left out.
 
 use super::{
-    TableOptions, TableReadError, TableSource, access,
+    ResolvedOptions, TableOptions, TableReadError, TableSource, access,
     encode::{BlankReason, CellReader, RecordEncoder},
     header::TableHeader,
     listing::{TableFiles, locate},
@@ -49,10 +49,9 @@ pub(crate) fn load(source: &TableSource, schema: &Schema, split: Split) -> Resul
         faults: BlankCounts::new(),
         unidentified: Vec::new(),
     };
-    let request = ReadRequest {
-        held_out: held_out.is_some(),
-        ..ReadRequest::tolerant(&source.keys, Some(table_schema))
-    };
+    let keys = source.resolved_options()?;
+    let request =
+        ReadRequest { held_out: held_out.is_some(), ..ReadRequest::tolerant(&keys, Some(table_schema)) };
     let label = source.keys.label.as_ref().unwrap_or(&table_schema.label.name);
     let mut misfits = Vec::new();
     for files in &tables {
@@ -184,7 +183,7 @@ pub(crate) fn positional_schema(
     let TableSource { path, keys, .. } = source;
     let table = RecordTable::open(
         &TableFiles::from_file(String::new(), path.clone()),
-        ReadRequest::tolerant(keys, None),
+        ReadRequest::tolerant(&source.resolved_options()?, None),
     )?;
     let is_input = |name: &&String| ![&keys.label, &keys.key].contains(&&Some((*name).clone()));
     let names: Vec<&String> = table.names.iter().filter(is_input).collect();
@@ -206,7 +205,7 @@ pub(crate) fn file_labels(
     file: &str,
     labels: &[&str],
 ) -> Result<Vec<(String, String)>, TableReadError> {
-    let keys = TableOptions { header: Some(true), ..TableOptions::default() };
+    let keys = ResolvedOptions::new(&TableOptions { header: Some(true), ..TableOptions::default() })?;
     let table = RecordTable::parse(bytes, ReadRequest::tolerant(&keys, None))?;
     let header = TableHeader(&table.names);
     let (Some(file), Some(label)) = (header.find(file), labels.iter().find_map(|name| header.find(name)))

@@ -3,7 +3,7 @@
 use super::{is_same, public_error};
 use crate::{
     DataError, DataSource,
-    table::{TableOptions, TableReadError, label},
+    table::{ResolvedOptions, TableOptions, TableReadError, label},
 };
 use serde::{Deserialize, Serialize};
 use spec::{
@@ -98,7 +98,7 @@ impl RunBinding {
     }
 
     fn attach_to(mut self, keys: &mut TableOptions, schema: Option<&Schema>) -> Result<(), TableReadError> {
-        let mut added = keys.added();
+        let mut added = ResolvedOptions::new(keys)?.added;
         if let Some(earlier) = added.run.take() {
             keys.only = earlier.owners_use;
         }
@@ -137,7 +137,7 @@ impl RunBinding {
             keys.only.extend(self.site.iter().filter(|site| site.is_column).map(|_| SITE.to_owned()));
         }
         added.run = Some(self);
-        keys.set_added(&added);
+        added.attach_to(keys);
         Ok(())
     }
 }

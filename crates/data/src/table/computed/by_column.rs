@@ -8,7 +8,7 @@ use super::{
     public_error,
 };
 use crate::table::{
-    ColumnType, ParsedTable, TableOptions, TableReadError, label,
+    ColumnType, ParsedTable, ResolvedOptions, TableOptions, TableReadError, label,
     packed::{EMPTY_CELL, word_cell, word_id},
     rows::{RawColumn, plain_number},
 };
@@ -72,7 +72,7 @@ impl ComputedColumns {
 /// Applies the mappings and the run in `keys` to the table called `name`.
 pub(in crate::table) fn apply(
     sheet: &mut ParsedTable,
-    keys: &TableOptions,
+    keys: &ResolvedOptions,
     name: &str,
 ) -> Result<(), TableReadError> {
     let Some(plan) = TablePlan::new(sheet.names(), keys, name)? else { return Ok(()) };

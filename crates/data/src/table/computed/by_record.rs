@@ -7,7 +7,8 @@ use super::{
     plan::{Computation, Input, SiteValue, TablePlan},
 };
 use crate::table::{
-    ColumnType, TableOptions, TableReadError, cell, dates, encode::CellReader, records::TextRecord,
+    ColumnType, ResolvedOptions, TableOptions, TableReadError, cell, dates, encode::CellReader,
+    records::TextRecord,
 };
 use expressions::{Value, calendar};
 use std::borrow::Cow;
@@ -35,12 +36,12 @@ impl RecordProgram {
     /// Replaces `names` with the resulting header. Returns `None` if there is nothing to compute.
     pub(in crate::table) fn new(
         names: &mut Vec<String>,
-        keys: &TableOptions,
+        keys: &ResolvedOptions,
         table: &str,
     ) -> Result<Option<Self>, TableReadError> {
         let Some(plan) = TablePlan::new(names, keys, table)? else { return Ok(None) };
         let width = std::mem::replace(names, plan.names.clone()).len();
-        Ok(Some(Self { plan, keys: keys.clone(), width }))
+        Ok(Some(Self { plan, keys: TableOptions::clone(keys), width }))
     }
 
     pub(in crate::table) fn apply<'a>(&'a self, record: &mut TextRecord<'a>, reader: &CellReader<'_>) {

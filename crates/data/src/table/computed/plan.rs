@@ -7,8 +7,8 @@ use super::{
     public_error,
 };
 use crate::table::{
-    ColumnType, TableOptions, TableReadError, converted::is_element_of, header::TableHeader, label,
-    listing::TableFiles,
+    ColumnType, ResolvedOptions, TableOptions, TableReadError, converted::is_element_of, header::TableHeader,
+    label, listing::TableFiles,
 };
 use expressions::{Expression, ExpressionError, Type, Value};
 use spec::{SITE, schema::normalise_value};
@@ -121,12 +121,12 @@ impl TablePlan {
     /// Returns `None` if there is nothing to compute. `table` is the table's name in its folder.
     pub(super) fn new(
         header: &[String],
-        keys: &TableOptions,
+        keys: &ResolvedOptions,
         table: &str,
     ) -> Result<Option<Self>, TableReadError> {
-        let mut added = keys.added();
-        let mut mappings = added.variables;
-        mappings.extend(added.sites.remove(table).unwrap_or_default().variables);
+        let added = &keys.added;
+        let mut mappings = added.keys.variables.clone();
+        mappings.extend(added.keys.sites.get(table).into_iter().flat_map(|site| site.variables.clone()));
         if mappings.is_empty() && added.run.is_none() {
             return Ok(None);
         }
@@ -143,7 +143,7 @@ impl TablePlan {
             names: header.to_vec(),
             output: (0..header.len()).collect(),
             in_place: header.len(),
-            run: added.run.unwrap_or_default(),
+            run: added.run.clone().unwrap_or_default(),
             ..Self::default()
         };
         if !mappings.keys().any(|name| is_same(name, SITE)) {
@@ -397,11 +397,11 @@ fn resolve_mapping(
 
 /// Refuses an entry of `sites` that names no table, because its mappings would be ignored.
 pub(in crate::table) fn check_site_names(
-    keys: &TableOptions,
+    keys: &ResolvedOptions,
     tables: &[TableFiles],
 ) -> Result<(), TableReadError> {
     let names: Vec<&str> = tables.iter().map(|table| table.name.as_str()).collect();
-    let Some(unknown) = keys.added().sites.into_keys().find(|site| !names.contains(&site.as_str())) else {
+    let Some(unknown) = keys.added.keys.sites.keys().find(|site| !names.contains(&site.as_str())) else {
         return Ok(());
     };
     Err(TableReadError::new(
@@ -411,11 +411,10 @@ pub(in crate::table) fn check_site_names(
 }
 
 /// Returns the columns that mappings and expressions read, for formats without a header.
-pub(in crate::table) fn input_names(keys: &TableOptions) -> Vec<String> {
-    let added = keys.added();
-    let run = added.run.unwrap_or_default();
-    let mut names: Vec<String> =
-        run.cohort.inputs().iter().map(|name| keys.local_name(name).to_owned()).collect();
+pub(in crate::table) fn input_names(keys: &ResolvedOptions) -> Vec<String> {
+    let inputs = keys.added.run.iter().flat_map(|run| run.cohort.inputs());
+    let mut names: Vec<String> = inputs.map(|name| keys.local_name(&name).to_owned()).collect();
+    let added = &keys.added.keys;
     for (name, mapping) in added.variables.iter().chain(added.sites.values().flat_map(|site| &site.variables))
     {
         match mapping.from.as_deref().map(Expression::parse) {
