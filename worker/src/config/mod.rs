@@ -36,7 +36,7 @@ use training::objective;
 /// All settings of a worker. Deserialise them, or convert a [`Config`].
 pub type Settings = proto::spec::added_keys::ExtendedConfig<Config, AddedKeys>;
 
-/// The keys that are newer than [`Config`]. Each is a private field that is renamed to its dotted path.
+/// The keys that are newer than [`Config`]. The file is parsed as `AllKeys<Config, AddedKeys>`.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(default)]
 #[non_exhaustive]
@@ -248,7 +248,7 @@ impl Config {
         {
             return wrong("shard", format!("index {index} of {of}"), "an index below `of`");
         }
-        let exact = self.effective_policy().added_keys().exact_analysis_data;
+        let exact = self.resolved_policy()?.added.exact_analysis_data;
         if let Some(name) = exact.iter().find(|name| !self.datasets.contains_key(*name)) {
             return wrong("policy.exact_analysis_data", format!("`{name}`"), "names of `[data]` sections");
         }

@@ -22,7 +22,7 @@ use training::objective::ProcessCommand;
 /// All settings of a peer. Deserialise them, or convert a [`Config`].
 pub type Settings = proto::spec::added_keys::ExtendedConfig<Config, AddedKeys>;
 
-/// The keys that are newer than [`Config`]. Each is a private field that is renamed to its dotted path.
+/// The keys that are newer than [`Config`]. The file is parsed as `AllKeys<Config, AddedKeys>`.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(default)]
 #[non_exhaustive]

@@ -10,6 +10,7 @@ use super::{
     expressions,
 };
 use crate::Config;
+use crate::config::policy::ResolvedPolicy;
 use algorithms::seed::{hash_name, mix};
 use analyses::{Column, ColumnKind, Columns, Values, disclosure::SiteLimits};
 use data::{DescriptionHistory, RowFingerprint};
@@ -176,13 +177,14 @@ impl AnalysisHistory {
 /// set, later runs are compared with it.
 pub(crate) fn compare_with_earlier(
     config: &Config,
+    policy: &ResolvedPolicy,
     run: &RunId,
     spec: &RunSpec,
     site: &SiteAnalysis,
     remember: bool,
 ) -> Result<(), JobError> {
     let (columns, rows, dataset) = (&site.plan().context.columns, site.rows(), &spec.data.name);
-    let limits = config.effective_policy().limits(spec);
+    let limits = policy.limits(spec);
     let cohort = expressions::cohort(spec);
     let analyses = site.audit().parts().iter().map(|part| {
         let own: Vec<_> =
@@ -200,7 +202,7 @@ pub(crate) fn compare_with_earlier(
     if is_new && limits.comparison.covers(false) {
         check_descriptions(config, dataset, columns, rows, limits.rules.min_count)?;
     }
-    expressions::compare_cohorts(config, run, spec, site.audit(), remember)?;
+    expressions::compare_cohorts(config, policy, run, spec, site.audit(), remember)?;
     if is_new && remember {
         write(&file, &history)?;
     }

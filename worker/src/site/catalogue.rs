@@ -95,7 +95,8 @@ pub fn reason_to_declare(config: &Config, dataset: &str) -> Option<&'static str>
 
 /// Returns the entry that may leave the site, or why none may.
 fn admit(config: &Config, Draft { entry, people }: &Draft) -> Result<CatalogueEntry, CatalogueError> {
-    let (dataset, policy) = (&entry.dataset, config.effective_policy());
+    let dataset = &entry.dataset;
+    let policy = config.resolved_policy().map_err(|error| CatalogueError(error.to_string()))?;
     if !config.datasets.contains_key(dataset) && !config.models.contains_key(dataset) {
         let known = config
             .datasets

@@ -4,7 +4,10 @@
 //! noise. Otherwise filters and ranges would let an analyst query records without an approval or a charge.
 
 use super::{JobError, budget};
-use crate::{Config, admission::JobRefusal, config::policy::AllowedChecks, consent::ConsentVerdict};
+use crate::{
+    Config, admission::JobRefusal, config::policy::AllowedChecks, config::policy::ResolvedPolicy,
+    consent::ConsentVerdict,
+};
 use proto::{current::CheckFinding, names::RunId};
 use spec::RunSpec;
 use training::TrainError;
@@ -22,6 +25,7 @@ pub(crate) enum CheckDepth {
 /// Returns the findings that need no data file, and how far the check may go.
 pub(crate) fn check_settings(
     config: &Config,
+    policy: &ResolvedPolicy,
     id: &RunId,
     spec: &RunSpec,
     refusals: &[JobRefusal],
@@ -35,7 +39,7 @@ pub(crate) fn check_settings(
             findings.push(CheckFinding::unchecked("header", "no data is opened without the owner's consent"));
             return (findings, CheckDepth::Settings);
         }
-        _ if config.effective_policy().runs == crate::config::policy::AllowedRuns::Approved => {
+        _ if policy.runs == crate::config::policy::AllowedRuns::Approved => {
             findings.push(CheckFinding::warning(
                 "approval",
                 "the run will wait for the approval of this site's owner",
@@ -47,7 +51,7 @@ pub(crate) fn check_settings(
         .map_or_else(|error| Some(error.to_string()), |preview| preview?.refusal);
     findings.extend(overdrawn.map(|why| CheckFinding::problem("budget", &why)));
 
-    let allowed = config.effective_policy().added_keys().checks;
+    let allowed = policy.added.checks;
     let unadmitted = if allowed == AllowedChecks::Run { CheckDepth::Settings } else { CheckDepth::Header };
     if spec::code::digest(spec).is_some() {
         let why = if allowed == AllowedChecks::Settings {
@@ -105,7 +109,10 @@ pub(super) fn public_cause(config: &Config, spec: &RunSpec) -> Option<String> {
 
 /// Reports a use of the built-in variable `site` that the owner does not allow. This needs only the header.
 pub(crate) fn site_variable_refusal(config: &Config, spec: &RunSpec) -> Option<CheckFinding> {
-    match super::expressions::check_site_variable(&super::snapshots::redirected(config), spec) {
+    let check = |policy| {
+        super::expressions::check_site_variable(&super::snapshots::redirected(config), &policy, spec)
+    };
+    match config.resolved_policy().map_err(Into::into).and_then(check) {
         Err(JobError::Declined(_, why)) => Some(CheckFinding::problem("policy", &why)),
         _ => None,
     }

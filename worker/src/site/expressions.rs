@@ -6,6 +6,7 @@ use super::{
     data_description::{read, write},
 };
 use crate::Config;
+use crate::config::policy::ResolvedPolicy;
 use analyses::{
     AnalysisError,
     disclosure::{Audit, CohortHistory},
@@ -32,11 +33,13 @@ pub(super) fn cohort(spec: &RunSpec) -> Vec<String> {
 }
 
 /// Requires the owner's consent to the built-in variable `site`. Only the header shows whether a run uses it.
-pub(crate) fn check_site_variable(config: &Config, spec: &RunSpec) -> Result<(), JobError> {
+pub(crate) fn check_site_variable(
+    config: &Config,
+    policy: &ResolvedPolicy,
+    spec: &RunSpec,
+) -> Result<(), JobError> {
     let Some(source) = config.datasets.get(&spec.data.name) else { return Ok(()) };
-    if config.effective_policy().added_keys().site_variable
-        || !data::uses_built_in_site(source, spec).map_err(TrainError::from)?
-    {
+    if policy.added.site_variable || !data::uses_built_in_site(source, spec).map_err(TrainError::from)? {
         return Ok(());
     }
     let detail = "the variable `site` would reveal this site's own sums; ask its owner to set `policy.site_variable = true`, \
@@ -45,10 +48,15 @@ pub(crate) fn check_site_variable(config: &Config, spec: &RunSpec) -> Result<(),
 }
 
 /// Checks and remembers the rows that a run selects for training, evaluation or schema statistics.
-pub(crate) fn check_table(config: &Config, run: &RunId, spec: &RunSpec) -> Result<(), JobError> {
-    let (config, policy) = (&super::snapshots::redirected(config), config.effective_policy());
+pub(crate) fn check_table(
+    config: &Config,
+    policy: &ResolvedPolicy,
+    run: &RunId,
+    spec: &RunSpec,
+) -> Result<(), JobError> {
+    let config = &super::snapshots::redirected(config);
     let Some(source) = config.datasets.get(&spec.data.name) else { return Ok(()) };
-    check_site_variable(config, spec)?;
+    check_site_variable(config, policy, spec)?;
     // The statistics of a masked analysis have no sums. Its rows are checked before the first answer.
     let is_deferred = spec.pipeline().is_analysis() && spec.pipeline().is_masked();
     // Under differential privacy, a refusal would reveal a count.
@@ -64,12 +72,13 @@ pub(crate) fn check_table(config: &Config, run: &RunId, spec: &RunSpec) -> Resul
         SelectedData::read(source, spec, config.name.as_str(), &label).map_err(TrainError::from)?;
     let audit = Audit::for_table(derived, &label, &selection, policy.min_records);
     audit.check(&policy.limits(spec)).map_err(|error| refusal(&error))?;
-    compare_cohorts(config, run, spec, &audit, true)
+    compare_cohorts(config, policy, run, spec, &audit, true)
 }
 
 /// Compares the rows that a run selects with those of earlier runs, and stores them if `remember` is set.
 pub(crate) fn compare_cohorts(
     config: &Config,
+    policy: &ResolvedPolicy,
     run: &RunId,
     spec: &RunSpec,
     audit: &Audit,
@@ -86,9 +95,7 @@ pub(crate) fn compare_cohorts(
     let mut histories: BTreeMap<String, CohortHistory> = read(&file)?;
     let hash = algorithms::seed::hash_name(&expressions.join("\n"));
     let history = histories.entry(spec.data.name.clone()).or_default();
-    history
-        .add(run.as_str(), hash, audit, &config.effective_policy().limits(spec))
-        .map_err(|error| refusal(&error))?;
+    history.add(run.as_str(), hash, audit, &policy.limits(spec)).map_err(|error| refusal(&error))?;
     if remember {
         write(&file, &histories)?;
     }

@@ -15,6 +15,7 @@ use crate::{
     Config,
     admission::{AdmittedJob, JobKind, admit_on, all_refusals},
     config::policy::AllowedChecks,
+    config::policy::{DamagedPolicy, ResolvedPolicy},
     consent::{self, ConsentVerdict},
     disclosures::{Disclosure, DisclosureKind, DisclosureLog},
 };
@@ -46,6 +47,8 @@ pub(crate) use proto::site_check::HIDDEN_FAILURE;
 pub(crate) struct DisclosureGateway {
     target: Target,
     config: Arc<Config>,
+    /// The policy of `config`. A damaged one refuses every job.
+    policy: Result<Arc<ResolvedPolicy>, DamagedPolicy>,
     log: Arc<Mutex<DisclosureLog>>,
     checked: CheckedRuns,
 }
@@ -57,6 +60,7 @@ type CheckedRuns = Arc<Mutex<BTreeSet<Digest>>>;
 #[derive(Clone)]
 pub(crate) struct JobPermit {
     config: Arc<Config>,
+    policy: Arc<ResolvedPolicy>,
     log: Arc<Mutex<DisclosureLog>>,
     checked: CheckedRuns,
     pub(crate) run: RunId,
@@ -139,15 +143,22 @@ impl PendingDisclosure {
     }
 }
 
+impl From<DamagedPolicy> for JobError {
+    fn from(error: DamagedPolicy) -> Self {
+        Self::Declined(DeclineReason::Privacy, error.to_string())
+    }
+}
+
 impl DisclosureGateway {
     pub(crate) fn new(config: &Config, target: Target) -> Self {
         let log = Arc::new(Mutex::new(DisclosureLog::new(&config.state_dir)));
-        Self { target, config: Arc::new(config.clone()), log, checked: CheckedRuns::default() }
+        let policy = config.resolved_policy().map(Arc::new);
+        Self { target, config: Arc::new(config.clone()), policy, log, checked: CheckedRuns::default() }
     }
 
     /// Returns a gateway that writes to the same record, but admits jobs under another configuration.
     pub(crate) fn with_config(&self, config: Arc<Config>) -> Self {
-        Self { config, ..self.clone() }
+        Self { policy: config.resolved_policy().map(Arc::new), config, ..self.clone() }
     }
 
     /// Admits a job or returns the refusal.
@@ -158,8 +169,9 @@ impl DisclosureGateway {
         spec: &Arc<RunSpec>,
         kind: JobKind,
     ) -> Result<JobPermit, JobError> {
-        let AdmittedJob { submitter } = admit_on(self.target, &self.config, run, spec, kind)
-            .map_err(|refusal| JobError::Declined(refusal.reason, refusal.detail))?;
+        let AdmittedJob { submitter } =
+            admit_on(self.target, &self.config, &*self.policy.clone()?, run, spec, kind)
+                .map_err(|refusal| JobError::Declined(refusal.reason, refusal.detail))?;
         let is_planned =
             round < spec.rounds && algorithms::evaluation::is_due(spec.evaluation.every, round, spec.rounds);
         if kind == JobKind::Evaluation && spec.pipeline().hides_site_metrics() && !is_planned {
@@ -191,7 +203,7 @@ impl DisclosureGateway {
             checked: CheckedRuns::default(),
             ..self.permit(id, 0, spec, kind, None)?
         };
-        let refusals = all_refusals(&self.config, id, spec, kind);
+        let refusals = all_refusals(&self.config, &permit.policy, id, spec, kind);
         let consent = consent::for_check(
             &self.config,
             id,
@@ -199,11 +211,12 @@ impl DisclosureGateway {
             request.signature,
             request.requests_approval && refusals.is_empty(),
         );
-        let (findings, depth) = check::check_settings(&self.config, id, spec, &refusals, &consent);
+        let (findings, depth) =
+            check::check_settings(&self.config, &permit.policy, id, spec, &refusals, &consent);
         if let ConsentVerdict::Accepted { submitter } = consent {
             permit.submitter = submitter.map(|key| key.to_string());
         }
-        let names_causes = self.config.effective_policy().added_keys().checks == AllowedChecks::Causes;
+        let names_causes = permit.policy.added.checks == AllowedChecks::Causes;
         permit.hides_failures = depth != CheckDepth::Rows || (permit.hides_failures && !names_causes);
         Ok((permit, findings, depth))
     }
@@ -267,7 +280,7 @@ impl DisclosureGateway {
         submitter: Option<String>,
     ) -> Result<JobPermit, JobError> {
         let is_in_round = matches!(kind, JobKind::Training | JobKind::Evaluation);
-        let policy = self.config.effective_policy();
+        let policy = self.policy.clone()?;
         // Only the answers of an analysis are checked again after pooling.
         let is_answer = kind == JobKind::Training && spec.pipeline().is_analysis();
         let rules = if is_answer {
@@ -279,6 +292,7 @@ impl DisclosureGateway {
         Ok(JobPermit {
             rules: (policy.min_records > 1 && !is_exempt).then_some(rules),
             config: Arc::clone(&self.config),
+            policy,
             log: Arc::clone(&self.log),
             checked: Arc::clone(&self.checked),
             run: run.clone(),
@@ -331,7 +345,7 @@ impl JobPermit {
         let digest = Digest::hash(format!("{} {}", self.run, spec.to_json()).as_bytes());
         let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
         if !checked.contains(&digest) {
-            super::expressions::check_table(&self.config, &self.run, spec)?;
+            super::expressions::check_table(&self.config, &self.policy, &self.run, spec)?;
             checked.insert(digest);
         }
         Ok(())
@@ -347,7 +361,7 @@ impl JobPermit {
     }
 
     pub(crate) fn allows_score_histograms(&self) -> bool {
-        self.config.effective_policy().added_keys().score_histograms
+        self.policy.added.score_histograms
     }
 
     /// Applies the owner's policy to figures. The message does not reveal their counts.
@@ -427,7 +441,7 @@ impl JobPermit {
         if self.hides_failures {
             tracing::warn!(run = %self.run, cause = detail, "the job failed; the cause stays at this site");
             (DeclineReason::Data, HIDDEN_FAILURE.to_owned())
-        } else if self.config.effective_policy().min_records > MIN_REPORTED_ROWS
+        } else if self.policy.min_records > MIN_REPORTED_ROWS
             && let Some(general) = data::without_class_name(&detail)
         {
             (reason, general)

@@ -157,19 +157,16 @@ impl PrivacyAccount {
 
 /// Rejects noise that is too weak to stand in for the site's minimum number of records.
 pub(super) fn check_noise(config: &Config, plan: &PrivacyPlan) -> Result<(), LedgerError> {
+    let policy = config.resolved_policy().map_err(|error| LedgerError::Refused(error.to_string()))?;
     // Withholding a small class instead would reveal that it is small.
-    if plan
-        .numbers()
-        .evaluations()
-        .is_some_and(|event| !config.effective_policy().is_evaluation_exempt(event))
-    {
+    if plan.numbers().evaluations().is_some_and(|event| !policy.is_evaluation_exempt(event)) {
         return Err(LedgerError::refused(
             "the run's evaluations have too little noise to hide small counts at this site (`policy.max_exempt_epsilon`); \
              lower the run's ε or `evaluation.budget_share`",
         ));
     }
     let multiplier = plan.numbers().noise_multiplier.get();
-    if multiplier < MIN_NOISE_MULTIPLIER && config.effective_policy().min_records > 1 {
+    if multiplier < MIN_NOISE_MULTIPLIER && policy.min_records > 1 {
         return Err(LedgerError::Refused(format!(
             "a noise multiplier of {multiplier} hides no record, and this site has a minimum number of records \
              (`policy.min_records`); use at least {MIN_NOISE_MULTIPLIER}, or leave [privacy] out"

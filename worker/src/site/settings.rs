@@ -3,7 +3,7 @@
 
 use crate::{
     Config, ConfigError,
-    config::policy::{ANY_MODEL, SitePolicy},
+    config::policy::{ANY_MODEL, DamagedPolicy, ResolvedPolicy, SitePolicy},
 };
 use spec::{RunSpec, pretrained::is_pretrained};
 use std::collections::BTreeSet;
@@ -33,6 +33,11 @@ impl Config {
             SitePolicy { min_records, ..SitePolicy::default() }
         };
         self.policy.clone().unwrap_or_else(without_section)
+    }
+
+    /// Decodes the effective policy.
+    pub(crate) fn resolved_policy(&self) -> Result<ResolvedPolicy, DamagedPolicy> {
+        ResolvedPolicy::new(self.effective_policy())
     }
 
     /// Returns whether failures that may depend on the data are reported with one fixed message.
@@ -65,10 +70,10 @@ impl Config {
 
     /// Returns the names of all ledgers that this configuration can charge.
     pub fn ledger_names(&self) -> BTreeSet<String> {
-        let policy = self.effective_policy();
+        let policy = ResolvedPolicy::or_closed(self.effective_policy());
         let models = self.models.keys().chain(policy.model_names());
         let of_models = models.map(|model| policy.ledger_of_model(model).to_owned());
-        let granted = policy.added_keys().code.into_iter().flat_map(|code| code.access.data.into_keys());
+        let granted = policy.added.code.iter().flat_map(|code| code.access.data.keys().cloned());
         self.datasets.keys().cloned().chain(of_models).chain(granted).collect()
     }
 

@@ -12,6 +12,7 @@ use std::fmt;
 ///
 /// # Errors
 /// Fails if either type rejects its keys.
+#[deprecated(note = "parse the file with one struct that has all of its keys")]
 pub fn split<'de, Released: Deserialize<'de>, Added: DeserializeOwned, D: Deserializer<'de>>(
     deserializer: D,
     paths: &[&str],

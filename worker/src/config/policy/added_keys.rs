@@ -1,33 +1,20 @@
 //! Keys of `[policy]` for which the released [`SitePolicy`] has no field.
 //!
 //! Released functions take the policy as part of a bare `Config`, and must not lose a key on the way. In memory, the
-//! added keys are therefore held in its one open map, under a name that no model can have.
+//! added keys are therefore held in its one open map, under a name that no model can have. The worker
+//! decodes them into a [`ResolvedPolicy`].
 
 use super::{
-    AllowedChecks, ModelPolicy, RequiredTerm, SitePolicy, code::CodePolicy, projects::ProjectPolicy,
+    AllowedChecks, ModelPolicy, RequiredTerm, ResolvedPolicy, SitePolicy, code::CodePolicy,
+    projects::ProjectPolicy,
 };
 use analyses::disclosure::{CountScope, ROWS_PER_PARAMETER};
-use proto::spec::added_keys::split;
-use schemars::{JsonSchema, Schema, SchemaGenerator};
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+use spec::internal::AllKeys;
 
 /// The entry of [`SitePolicy::models`] whose `data` holds the added keys as JSON.
 const ENTRY: &str = "$added";
-const KEYS: &[&str] = &[
-    "exact_analysis_data",
-    "max_exempt_epsilon",
-    "compare_analyses",
-    "score_histograms",
-    "checks",
-    "code",
-    "expressions",
-    "site_variable",
-    "compare_incomplete_rows",
-    "counts",
-    "rows_per_parameter",
-    "signature_terms",
-    "projects",
-];
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -92,34 +79,45 @@ impl Default for AddedPolicyKeys {
     }
 }
 
-impl SitePolicy {
-    pub(crate) fn added_keys(&self) -> AddedPolicyKeys {
-        let json = self.models.get(ENTRY).and_then(|entry| entry.data.as_deref());
-        json.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default()
+/// The reserved entry of a policy cannot be decoded, because a program has changed it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "this site's policy is damaged; its owner must parse it again and leave the entry `{ENTRY}` of `models` unchanged"
+)]
+pub(crate) struct DamagedPolicy;
+
+impl AddedPolicyKeys {
+    pub(super) fn from_policy(policy: &SitePolicy) -> Result<Self, DamagedPolicy> {
+        let Some(entry) = policy.models.get(ENTRY) else { return Ok(Self::default()) };
+        serde_json::from_str(entry.data.as_deref().ok_or(DamagedPolicy)?).map_err(|_| DamagedPolicy)
     }
 
-    pub(crate) fn with_added_keys(mut self, added: &AddedPolicyKeys) -> Self {
-        if *added != AddedPolicyKeys::default() {
-            let data = Some(serde_json::json!(added).to_string());
-            self.models.insert(ENTRY.to_owned(), ModelPolicy { data, options: None });
+    /// Returns `policy` with these keys.
+    pub(crate) fn attach_to(&self, mut policy: SitePolicy) -> SitePolicy {
+        policy.models.remove(ENTRY);
+        if *self != Self::default() {
+            let data = Some(serde_json::json!(self).to_string());
+            policy.models.insert(ENTRY.to_owned(), ModelPolicy { data, options: None });
         }
-        self
+        policy
     }
+}
 
+impl SitePolicy {
     /// Returns the policy of a site whose owner has set no protection at all.
     pub(crate) fn unrestricted() -> Self {
         let added = AddedPolicyKeys { expressions: true, site_variable: true, ..AddedPolicyKeys::default() };
-        Self { min_records: 1, ..Self::default() }.with_added_keys(&added)
+        added.attach_to(Self { min_records: 1, ..Self::default() })
     }
 
     /// Returns whether runs may use filters, derived variables, formula terms and weights.
     pub fn allows_expressions(&self) -> bool {
-        self.added_keys().expressions
+        ResolvedPolicy::or_closed(self.clone()).added.expressions
     }
 
     /// Returns whether the size limits of a masked analysis apply to all sites together.
     pub fn pools_counts(&self) -> bool {
-        self.added_keys().counts == CountScope::Pooled
+        ResolvedPolicy::or_closed(self.clone()).added.counts == CountScope::Pooled
     }
 
     /// Returns the names of the custom models that have limits.
@@ -129,17 +127,7 @@ impl SitePolicy {
 
     /// Returns whether exact analyses may read a data set although it has a privacy budget.
     pub fn allows_exact_analyses(&self, dataset: &str) -> bool {
-        self.added_keys().exact_analysis_data.iter().any(|name| name == dataset)
-    }
-}
-
-/// Adds the keys to the JSON Schema of [`SitePolicy`].
-pub(super) fn extend_schema(schema: &mut Schema) {
-    // References would point to definitions that the enclosing schema does not have.
-    let settings = schemars::generate::SchemaSettings::default().with(|all| all.inline_subschemas = true);
-    let added = AddedPolicyKeys::json_schema(&mut SchemaGenerator::new(settings)).to_value();
-    for &key in KEYS {
-        schema.ensure_object()["properties"][key] = added["properties"][key].clone();
+        ResolvedPolicy::or_closed(self.clone()).added.exact_analysis_data.iter().any(|name| name == dataset)
     }
 }
 
@@ -148,47 +136,84 @@ pub(super) fn extend_schema(schema: &mut Schema) {
 #[serde(transparent)]
 struct ReleasedKeys(#[serde(with = "SitePolicy")] SitePolicy);
 
-#[derive(Serialize)]
-struct AllKeys {
-    #[serde(flatten)]
-    released: ReleasedKeys,
-    #[serde(flatten)]
-    added: Option<AddedPolicyKeys>,
-}
-
 impl<'de> Deserialize<'de> for SitePolicy {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (ReleasedKeys(policy), added): (_, AddedPolicyKeys) = split(deserializer, KEYS)?;
+        let AllKeys { released: ReleasedKeys(policy), added, .. } =
+            AllKeys::<_, AddedPolicyKeys>::deserialize(deserializer)?;
         if policy.models.contains_key(ENTRY) {
             return Err(de::Error::custom(format!("`{ENTRY}` is not a valid name for a model")));
         }
-        // JSON has no infinity, so such a value would reset every added key.
-        if !(added.rows_per_parameter.is_finite() && added.max_exempt_epsilon.is_finite()) {
-            return Err(de::Error::custom("`rows_per_parameter` and `max_exempt_epsilon` must be finite"));
+        let policy = added.attach_to(policy);
+        // JSON has no such numbers, so they do not survive in the reserved entry.
+        if AddedPolicyKeys::from_policy(&policy) != Ok(added) {
+            return Err(de::Error::custom("a policy cannot have `nan` or `inf`"));
         }
-        Ok(policy.with_added_keys(&added))
+        Ok(policy)
     }
 }
 
 impl Serialize for SitePolicy {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        #[derive(Serialize)]
+        struct Written {
+            #[serde(flatten)]
+            released: ReleasedKeys,
+            #[serde(flatten)]
+            added: Option<AddedPolicyKeys>,
+        }
+        let added = AddedPolicyKeys::from_policy(self).map_err(ser::Error::custom)?;
         let mut released = self.clone();
-        let added = released.models.remove(ENTRY).map(|_| self.added_keys());
-        AllKeys { released: ReleasedKeys(released), added }.serialize(serializer)
+        let added = released.models.remove(ENTRY).map(|_| added);
+        Written { released: ReleasedKeys(released), added }.serialize(serializer)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::*;
     use crate::Config;
+
+    fn config(policy: &str) -> Config {
+        toml::from_str(&format!("name = 'w'\n[policy]\n{policy}")).unwrap()
+    }
 
     #[test]
     fn added_keys_survive_serialisation_and_are_never_a_model() {
-        let config: Config = toml::from_str("name = 'w'\npolicy.compare_analyses = false").unwrap();
+        let config = config("compare_analyses = false");
         assert_eq!(toml::from_str::<Config>(&toml::to_string(&config).unwrap()).unwrap(), config);
         config.check().unwrap();
         let bound = config.bind_models(&["*".to_owned()]).unwrap();
-        assert!(!bound.effective_policy().added_keys().compare_analyses);
+        assert!(!bound.resolved_policy().unwrap().added.compare_analyses);
         assert_eq!(Vec::from_iter(bound.ledger_names()), ["model"]);
+    }
+
+    #[test]
+    fn a_policy_keeps_its_released_bytes() {
+        let written = |policy| serde_json::to_string(&config(policy).policy).unwrap();
+        let released = r#"{"runs":"all","min_records":5,"memory":"80%","initial_weights":true"#;
+        assert_eq!(written(""), format!("{released}}}"));
+        let added = r#""exact_analysis_data":[],"max_exempt_epsilon":10.0,"compare_analyses":true,"compare_incomplete_rows":true,"expressions":true,"site_variable":false,"counts":"site","rows_per_parameter":3.0,"score_histograms":true,"checks":"run","signature_terms":[]"#;
+        assert_eq!(written("expressions = true"), format!("{released},{added}}}"));
+    }
+
+    #[test]
+    fn the_parser_lists_added_keys_and_refuses_numbers_that_json_lacks() {
+        let error = |policy| toml::from_str::<SitePolicy>(policy).unwrap_err().to_string();
+        assert!(
+            ["`expressions`", "`min_records`"].iter().all(|key| error("expression = true").contains(key))
+        );
+        assert!(error("rows_per_parameter = inf").contains("cannot have"));
+    }
+
+    #[test]
+    fn a_damaged_entry_refuses_every_run_instead_of_serving_every_project() {
+        let mut config = config("expressions = true\nprojects.heart = {}");
+        config.policy.as_mut().unwrap().models.get_mut(ENTRY).unwrap().data = Some("{".to_owned());
+        assert_eq!(config.check().unwrap_err().key, "policy");
+        let run = spec::RunSpec::from_toml("name='r'\nrounds=1\nmodel.kind='linear'\ndata.name='d'").unwrap();
+        let refusal = crate::admission::check_run(&config, &run).unwrap_err();
+        assert_eq!(refusal.detail, DamagedPolicy.to_string());
+        assert!(!config.effective_policy().allows_expressions());
+        assert!(serde_json::to_string(&config).is_err());
     }
 }

@@ -1,11 +1,12 @@
 //! `[policy.code]`: whether a site runs delivered code, and which data that code may read.
 
+use super::ResolvedPolicy;
 use crate::{Config, ConfigError};
 use proto::names::RunId;
 use sandbox::CodeSettings;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
-use spec::{added_keys::split, code::is_digest};
+use spec::{code::is_digest, internal::AllKeys};
 use std::{collections::BTreeMap, path::PathBuf};
 
 /// The most data sets that delivered code can be granted. Each is one of the worker's capabilities.
@@ -23,14 +24,15 @@ pub(crate) struct CodePolicy {
 
 impl<'de> Deserialize<'de> for CodePolicy {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        split(deserializer, &["accept", "data", "hide"]).map(|(sandbox, access)| Self { access, sandbox })
+        let keys = AllKeys::<CodeSettings, CodeAccess>::deserialize(deserializer)?;
+        Ok(Self { access: keys.added, sandbox: keys.released })
     }
 }
 
 impl CodePolicy {
     /// Returns the site's settings, or `None` if its owner has not opted in.
     pub(crate) fn from_config(config: &Config) -> Option<Self> {
-        let code = config.policy.as_ref()?.added_keys().code?;
+        let code = ResolvedPolicy::or_closed(config.policy.clone()?).added.code?;
         (code.access.accept != AcceptedCode::Rule(AcceptanceRule::Refused)).then_some(code)
     }
 

@@ -4,13 +4,14 @@ mod added_keys;
 pub(crate) mod code;
 mod noise_exemption;
 pub(crate) mod projects;
+mod resolved;
+
+pub(crate) use added_keys::DamagedPolicy;
+pub(crate) use resolved::ResolvedPolicy;
 
 use super::submitters::check_submitters;
 use crate::ConfigError;
-use analyses::{
-    AnalysisKind, SiteRules,
-    disclosure::{Comparison, SiteLimits},
-};
+use analyses::{AnalysisKind, SiteRules};
 use proto::{names::RunId, spec::RunSpec};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -24,7 +25,7 @@ const UNNAMED_LEDGER: &str = "model";
 /// The site owner's limits on runs. Unknown keys are errors.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default, remote = "Self")]
-#[schemars(!remote, transform = added_keys::extend_schema)]
+#[schemars(!remote, transform = spec::internal::with_keys_of::<added_keys::AddedPolicyKeys>)]
 pub struct SitePolicy {
     /// Runs that the worker takes part in: `all` (the default), or `approved` to require the owner's
     /// approval.
@@ -100,36 +101,19 @@ impl SitePolicy {
         }
     }
 
-    /// Returns all limits on the answers of an analysis, and on the rows that a run's expressions select.
-    pub(crate) fn limits(&self, spec: &RunSpec) -> SiteLimits {
-        let keys = self.added_keys();
-        let mut limits = SiteLimits::new(self.analysis_rules(spec));
-        limits.rows_per_parameter = keys.rows_per_parameter;
-        limits.reveals_site = spec::analyses_site(spec);
-        limits.checks_expressions = true;
-        if spec.pipeline().is_masked() && spec.pipeline().is_analysis() {
-            limits.counts = keys.counts;
-        }
-        limits.comparison = match (keys.compare_analyses, keys.compare_incomplete_rows) {
-            (false, _) => Comparison::Off,
-            (true, false) => Comparison::CompleteRows,
-            (true, true) => Comparison::AllRows,
-        };
-        limits
-    }
-
     /// Validates the constraints that the types do not enforce.
     pub(crate) fn check(&self) -> Result<(), ConfigError> {
         let wrong =
             |key, value, expected: &str| Err(ConfigError { key, value, expected: expected.to_owned() });
+        let resolved = ResolvedPolicy::new(self.clone())?;
         if self.min_records == 0 {
             return wrong("policy.min_records", "0".to_owned(), "at least 1, which means no minimum");
         }
-        let ratio = self.added_keys().rows_per_parameter;
+        let ratio = resolved.added.rows_per_parameter;
         if ratio < 1.0 {
             return wrong("policy.rows_per_parameter", ratio.to_string(), "at least 1");
         }
-        let epsilon = self.added_keys().max_exempt_epsilon;
+        let epsilon = resolved.added.max_exempt_epsilon;
         if epsilon <= 0.0 {
             return wrong("policy.max_exempt_epsilon", epsilon.to_string(), "a number above 0");
         }
@@ -144,15 +128,15 @@ impl SitePolicy {
                 "`ed25519:` and 64 hexadecimal digits, as `starling run key show` prints them",
             );
         }
-        if self.submitters.is_empty() && !self.added_keys().signature_terms.is_empty() {
+        if self.submitters.is_empty() && !resolved.added.signature_terms.is_empty() {
             return wrong(
                 "policy.submitters",
                 "empty".to_owned(),
                 "at least one key, because `signature_terms` is set",
             );
         }
-        projects::check_settings(self)?;
-        self.added_keys().code.map_or(Ok(()), |code| code.check(&self.submitters))?;
+        projects::check_settings(&resolved)?;
+        resolved.added.code.as_ref().map_or(Ok(()), |code| code.check(&self.submitters))?;
         // The name of a ledger is a file name.
         let ledgers = self.model_names().filter_map(|name| self.models[name].data.as_ref());
         let mut names = self.model_names().filter(|name| *name != ANY_MODEL).chain(ledgers);

@@ -1,6 +1,6 @@
 //! Decides whether a run's noise is strong enough to replace the minimum number of records.
 
-use super::SitePolicy;
+use super::ResolvedPolicy;
 use privacy::{
     Mechanism, NoiseMultiplier, PrivacyBudget, PrivacyEvent, PrivacyLedger, PrivacySpec, Sampling,
     accountants::{gaussian, rdp},
@@ -11,12 +11,12 @@ use proto::spec::RunSpec;
 /// The δ at which `policy.max_exempt_epsilon` is meant. The run's own δ would let its submitter weaken the limit.
 const DELTA: f64 = 1e-5;
 
-impl SitePolicy {
+impl ResolvedPolicy {
     /// Returns whether the noise of a run's evaluations replaces `min_records` for their classes and groups.
     pub(crate) fn is_evaluation_exempt(&self, evaluations: &PrivacyEvent) -> bool {
         let Mechanism::Gaussian { noise_multiplier } = evaluations.mechanism else { return false };
         let mu = gaussian::Mu::new((evaluations.count.get() as f64).sqrt() / noise_multiplier.get());
-        self.min_records <= 1 || mu.is_ok_and(|mu| mu.delta(self.added_keys().max_exempt_epsilon) <= DELTA)
+        self.min_records <= 1 || mu.is_ok_and(|mu| mu.delta(self.added.max_exempt_epsilon) <= DELTA)
     }
 
     /// Returns whether noise that this site adds replaces `min_records` in a run.
@@ -24,7 +24,7 @@ impl SitePolicy {
     /// The limit concerns the whole run. An ε at another δ is converted as that of one Gaussian release.
     pub(crate) fn is_exempt_by_noise(&self, spec: &RunSpec) -> bool {
         let Some(privacy) = spec.privacy.as_ref().filter(|_| spec.charges_workers()) else { return false };
-        let limit = self.added_keys().max_exempt_epsilon;
+        let limit = self.added.max_exempt_epsilon;
         let multiplier = match privacy.noise() {
             _ if self.min_records <= 1 => return true,
             NoiseLevel::Epsilon(epsilon) if epsilon <= limit && privacy.delta() <= DELTA => return true,

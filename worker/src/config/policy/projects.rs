@@ -3,7 +3,7 @@
 //! The project is a key of the run file. With `submitters`, it is therefore proved by a signature. Without them, the site
 //! trusts the coordinator's label.
 
-use super::SitePolicy;
+use super::ResolvedPolicy;
 use crate::ConfigError;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -30,17 +30,17 @@ impl ProjectPolicy {
     }
 }
 
-pub(super) fn check_settings(policy: &SitePolicy) -> Result<(), ConfigError> {
-    for (name, limits) in policy.added_keys().projects.unwrap_or_default() {
+pub(super) fn check_settings(policy: &ResolvedPolicy) -> Result<(), ConfigError> {
+    for (name, limits) in policy.added.projects.iter().flatten() {
         let wrong = |value, expected: &str| {
             Err(ConfigError { key: "policy.projects", value, expected: expected.to_owned() })
         };
-        if check_name(&name).is_err() {
+        if check_name(name).is_err() {
             return wrong(format!("{name:?}"), "names of at most 64 letters, digits, `-`, `_` and `.`");
         }
         let is_listed =
             |key: &String| policy.submitters.iter().any(|listed| listed.eq_ignore_ascii_case(key));
-        if limits.submitters.is_some_and(|keys| keys.is_empty() || !keys.iter().all(is_listed)) {
+        if limits.submitters.as_ref().is_some_and(|keys| keys.is_empty() || !keys.iter().all(is_listed)) {
             let expected = "one or more keys that are also in `policy.submitters`";
             return wrong(format!("invalid in the `submitters` of `{name}`"), expected);
         }
@@ -49,13 +49,13 @@ pub(super) fn check_settings(policy: &SitePolicy) -> Result<(), ConfigError> {
 }
 
 /// Returns the projects that may use a data set, or `None` if all may.
-pub(crate) fn serving(policy: &SitePolicy, dataset: &str) -> Option<Vec<String>> {
-    let projects = policy.added_keys().projects?.into_iter();
-    Some(projects.filter(|(_, limits)| limits.allows(dataset)).map(|(name, _)| name).collect())
+pub(crate) fn serving(policy: &ResolvedPolicy, dataset: &str) -> Option<Vec<String>> {
+    let projects = policy.added.projects.as_ref()?.iter();
+    Some(projects.filter(|(_, limits)| limits.allows(dataset)).map(|(name, _)| name.clone()).collect())
 }
 
 /// Checks that the site serves a run's project with the run's data. The message names no other project.
-pub(crate) fn check_run(policy: &SitePolicy, spec: &RunSpec) -> Result<(), String> {
+pub(crate) fn check_run(policy: &ResolvedPolicy, spec: &RunSpec) -> Result<(), String> {
     let name = project(spec);
     let is_served = |data: &&str| {
         serving(policy, data).is_none_or(|projects| projects.iter().any(|served| served == name))
@@ -69,9 +69,9 @@ pub(crate) fn check_run(policy: &SitePolicy, spec: &RunSpec) -> Result<(), Strin
 }
 
 /// Checks that a key from `policy.submitters` may sign for a run's project.
-pub(crate) fn check_submitter(policy: &SitePolicy, spec: &RunSpec, key: &str) -> Result<(), String> {
+pub(crate) fn check_submitter(policy: &ResolvedPolicy, spec: &RunSpec, key: &str) -> Result<(), String> {
     let name = project(spec);
-    let listed = policy.added_keys().projects.and_then(|mut projects| projects.remove(name)?.submitters);
+    let listed = policy.added.projects.as_ref().and_then(|projects| projects.get(name)?.submitters.as_ref());
     if listed.is_none_or(|keys| keys.iter().any(|listed| listed.eq_ignore_ascii_case(key))) {
         return Ok(());
     }
@@ -85,8 +85,8 @@ pub(crate) fn check_submitter(policy: &SitePolicy, spec: &RunSpec, key: &str) ->
 mod tests {
     use super::*;
 
-    fn policy(json: serde_json::Value) -> SitePolicy {
-        serde_json::from_value(json).unwrap()
+    fn policy(json: serde_json::Value) -> ResolvedPolicy {
+        ResolvedPolicy::new(serde_json::from_value(json).unwrap()).unwrap()
     }
 
     fn run(project: &str, data: &str) -> RunSpec {
@@ -100,10 +100,11 @@ mod tests {
         let listed =
             policy(serde_json::json!({ "projects": { "cardio": { "datasets": ["heart*"] }, "audit": {} } }));
         let runs = [("cardio", "heart2"), ("audit", "lung"), ("cardio", "lung"), ("default", "heart")];
-        let served =
-            |policy: &SitePolicy| runs.map(|(project, data)| check_run(policy, &run(project, data)).is_ok());
+        let served = |policy: &ResolvedPolicy| {
+            runs.map(|(project, data)| check_run(policy, &run(project, data)).is_ok())
+        };
         assert_eq!(served(&listed), [true, true, false, false]);
-        assert_eq!(served(&SitePolicy::default()), [true; 4]);
+        assert_eq!(served(&policy(serde_json::json!({}))), [true; 4]);
         assert_eq!(served(&policy(serde_json::json!({ "projects": {} }))), [false; 4]);
     }
 

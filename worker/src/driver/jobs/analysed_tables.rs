@@ -14,6 +14,7 @@ use crate::{
     Config,
     client_state::{PendingUpload, UpdateMetadata},
     config::memory::limit_bytes,
+    config::policy::{DamagedPolicy, ResolvedPolicy},
     message::Assignment,
     site::{analysed_rows::compare_with_earlier, expressions::check_site_variable, spec_error},
 };
@@ -67,6 +68,7 @@ struct PinnedRows {
 /// The rows of the active analyses.
 pub(in crate::driver) struct AnalysedTables {
     config: Config,
+    policy: Result<ResolvedPolicy, DamagedPolicy>,
     file: PathBuf,
     /// Returns the history id of the current coordinator.
     history: Box<dyn Fn() -> u64 + Send>,
@@ -111,7 +113,17 @@ struct SiteTable {
 impl AnalysedTables {
     pub(in crate::driver) fn new(config: &Config, history: impl Fn() -> u64 + Send + 'static) -> Self {
         let file = config.state_dir.join(FILE);
-        Self { config: config.clone(), file, history: Box::new(history), loaded: BTreeMap::new() }
+        Self {
+            config: config.clone(),
+            policy: config.resolved_policy(),
+            file,
+            history: Box::new(history),
+            loaded: BTreeMap::new(),
+        }
+    }
+
+    fn policy(&self) -> Result<&ResolvedPolicy, DamagedPolicy> {
+        self.policy.as_ref().map_err(|error| *error)
     }
 
     /// Reads and checks the rows of an assignment's analysis, unless they are in memory. Returns its limits.
@@ -156,7 +168,7 @@ impl AnalysedTables {
 
     /// Checks that an analysis fits in `policy.memory`, and unloads others to make room. Returns its estimate.
     pub(super) fn reserve_memory(&mut self, spec: &RunSpec) -> Result<u64, JobError> {
-        let limit = limit_bytes(&self.config.effective_policy().memory)
+        let limit = limit_bytes(&self.policy()?.memory)
             .map_err(|why| JobError::Declined(DeclineReason::Model, why))?;
         let source = self.source(spec)?;
         let data = MemoryFootprint::new(source, &FileInventory::new(source), spec);
@@ -177,7 +189,7 @@ impl AnalysedTables {
 
     fn read_rows(&self, run: &RunId, spec: &RunSpec) -> Result<OpenRows, JobError> {
         let plan = PlannedAnalysis::new(spec).map_err(spec_error)?;
-        check_site_variable(&self.config, spec)?;
+        check_site_variable(&self.config, self.policy()?, spec)?;
         let selection = if spec.pipeline().is_private() {
             RowSelection::default()
         } else {
@@ -201,13 +213,7 @@ impl AnalysedTables {
         }
         let rows =
             SiteAnalysis::columns(&plan, columns.values, people, identifiers)?.with_exclusions(exclusions);
-        let site = SiteAnalysis::open(
-            spec,
-            Arc::new(plan),
-            rows,
-            selection,
-            self.config.effective_policy().limits(spec),
-        )?;
+        let site = SiteAnalysis::open(spec, Arc::new(plan), rows, selection, self.policy()?.limits(spec))?;
         Ok(OpenRows { site, digest: Digest(*hasher.finalize().as_bytes()), fingerprint, noised })
     }
 
@@ -235,7 +241,7 @@ impl AnalysedTables {
         if let Err(error) = rows.site.check(pooled) {
             // The coordinator has the totals, so a cause that follows from them alone is not hidden.
             if let (Some(layout), Some(totals)) = (&layout, totals)
-                && let Err(cause) = layout.check_totals(totals, &self.config.effective_policy().limits(spec))
+                && let Err(cause) = layout.check_totals(totals, &self.policy()?.limits(spec))
             {
                 return Err(JobError::Declined(DeclineReason::Data, cause.to_string()));
             }
@@ -268,15 +274,15 @@ impl AnalysedTables {
     /// Compares the rows of an exact analysis with those of earlier runs.
     fn compare(&self, run: &RunId, spec: &RunSpec, rows: &OpenRows, remember: bool) -> Result<(), JobError> {
         let Some(fingerprint) = &rows.fingerprint else { return Ok(()) };
-        let policy = self.config.effective_policy();
-        if policy.added_keys().compare_analyses {
+        let policy = self.policy()?;
+        if policy.added.compare_analyses {
             read::<AnalysisRecord>(&self.file)?.check_versions(
                 &spec.data.name,
                 fingerprint,
                 policy.min_records,
             )?;
         }
-        compare_with_earlier(&self.config, run, spec, &rows.site, remember)
+        compare_with_earlier(&self.config, policy, run, spec, &rows.site, remember)
     }
 
     /// Stores the totals of a size round, so that a pending answer can be checked again after a restart.
@@ -368,7 +374,7 @@ impl AnalysedTables {
     pub(super) fn check_header(&mut self, spec: &RunSpec) -> Result<(), JobError> {
         self.reserve_memory(spec)?;
         let plan = PlannedAnalysis::new(spec).map_err(spec_error)?;
-        check_site_variable(&self.config, spec)?;
+        check_site_variable(&self.config, self.policy()?, spec)?;
         self.read_table(spec, &plan)?;
         Ok(())
     }

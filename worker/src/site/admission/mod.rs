@@ -9,7 +9,7 @@ use crate::{
     Config,
     config::{
         memory,
-        policy::{SitePolicy, projects},
+        policy::{DamagedPolicy, ResolvedPolicy, SitePolicy, projects},
         secure,
     },
     consent,
@@ -65,6 +65,12 @@ impl JobRefusal {
     }
 }
 
+impl From<DamagedPolicy> for JobRefusal {
+    fn from(error: DamagedPolicy) -> Self {
+        Self::new(DeclineReason::Privacy, error)
+    }
+}
+
 /// The result of admitting a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AdmittedJob {
@@ -77,19 +83,20 @@ pub struct AdmittedJob {
 /// # Errors
 /// Returns the refusal from the first check that fails.
 pub fn admit(config: &Config, run: &RunId, spec: &RunSpec, kind: JobKind) -> Result<AdmittedJob, JobRefusal> {
-    admit_on(Target::Coordinator, config, run, spec, kind)
+    admit_on(Target::Coordinator, config, &config.resolved_policy()?, run, spec, kind)
 }
 
 /// Like [`admit`], for the jobs of a worker or of a peer.
 pub(crate) fn admit_on(
     target: Target,
     config: &Config,
+    policy: &ResolvedPolicy,
     run: &RunId,
     spec: &RunSpec,
     kind: JobKind,
 ) -> Result<AdmittedJob, JobRefusal> {
-    check_run_on(target, config, spec)?;
-    check_job(target, config, run, spec, kind)?;
+    check_run_with(target, config, policy, spec)?;
+    check_job(target, config, policy, run, spec, kind)?;
     // Check consent last, so that the owner is not asked about a run that would be refused anyway.
     let consented = consent::check(config, run, spec);
     Ok(AdmittedJob { submitter: consented.map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))? })
@@ -98,6 +105,7 @@ pub(crate) fn admit_on(
 fn check_job(
     target: Target,
     config: &Config,
+    policy: &ResolvedPolicy,
     run: &RunId,
     spec: &RunSpec,
     kind: JobKind,
@@ -115,15 +123,26 @@ fn check_job(
             check_initial_weights(config, spec)?;
         }
         JobKind::Training => {}
-        JobKind::Evaluation => check_evaluation(config, spec)?,
+        JobKind::Evaluation => check_evaluation(policy, spec)?,
     }
     Ok(())
 }
 
 /// Like [`admit`] without the owner's consent, but continues after a refusal.
-pub(crate) fn all_refusals(config: &Config, run: &RunId, spec: &RunSpec, kind: JobKind) -> Vec<JobRefusal> {
-    let of_job = check_job(Target::Coordinator, config, run, spec, kind);
-    RUN_CHECKS.iter().map(|check| check(config, spec)).chain([of_job]).filter_map(Result::err).collect()
+pub(crate) fn all_refusals(
+    config: &Config,
+    policy: &ResolvedPolicy,
+    run: &RunId,
+    spec: &RunSpec,
+    kind: JobKind,
+) -> Vec<JobRefusal> {
+    let of_job = check_job(Target::Coordinator, config, policy, run, spec, kind);
+    RUN_CHECKS
+        .iter()
+        .map(|check| check(config, policy, spec))
+        .chain([of_job])
+        .filter_map(Result::err)
+        .collect()
 }
 
 /// Runs the checks of [`admit`] that apply to every job of a run, regardless of who submitted or approved it.
@@ -136,40 +155,49 @@ pub fn check_run(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
 
 /// Like [`check_run`], for a worker or a peer.
 pub(crate) fn check_run_on(target: Target, config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
+    check_run_with(target, config, &config.resolved_policy()?, spec)
+}
+
+fn check_run_with(
+    target: Target,
+    config: &Config,
+    policy: &ResolvedPolicy,
+    spec: &RunSpec,
+) -> Result<(), JobRefusal> {
     RunPlan::from_validated(spec.clone(), target)
         .map_err(|error| JobRefusal::new(DeclineReason::Spec, error))?;
     if target == Target::Peer {
         config.rules.check_peer(spec).map_err(|error| JobRefusal::new(DeclineReason::Rule, error))?;
     }
-    RUN_CHECKS.iter().try_for_each(|check| check(config, spec))
+    RUN_CHECKS.iter().try_for_each(|check| check(config, policy, spec))
 }
 
-type RunCheck = fn(&Config, &RunSpec) -> Result<(), JobRefusal>;
+type RunCheck = fn(&Config, &ResolvedPolicy, &RunSpec) -> Result<(), JobRefusal>;
 
 /// The independent checks of a valid run file, in the order in which a job applies them.
 const RUN_CHECKS: &[RunCheck] = &[
-    |config, spec| {
-        projects::check_run(&config.effective_policy(), spec)
-            .map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))
+    |_, policy, spec| {
+        projects::check_run(policy, spec).map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))
     },
-    |config, spec| {
+    |config, _, spec| {
         secure::admit(spec, config.secure.as_ref()).map_err(|why| JobRefusal::new(DeclineReason::Secure, why))
     },
-    |config, spec| check_expressions(&config.effective_policy(), spec),
-    |config, spec| spec::study(spec).map_or(Ok(()), |study| check_kinds(config, &study)),
-    |config, spec| spec::study(spec).map_or(Ok(()), |study| check_analysis(config, spec, &study)),
-    super::code::check_run,
+    |_, policy, spec| check_expressions(policy, spec),
+    |_, policy, spec| spec::study(spec).map_or(Ok(()), |study| check_kinds(policy, &study)),
+    |config, policy, spec| {
+        spec::study(spec).map_or(Ok(()), |study| check_analysis(config, policy, spec, &study))
+    },
+    |config, _, spec| super::code::check_run(config, spec),
     check_inputs,
-    |config, spec| {
+    |config, _, spec| {
         config.budgeted_ledger(spec).map_or(Ok(()), |ledger| check_budgeted(config, spec, &ledger))
     },
-    |config, spec| check_records_per_update(&config.effective_policy(), spec),
-    check_memory,
+    |_, policy, spec| check_records_per_update(policy, spec),
+    |_, policy, spec| check_memory(policy, spec),
 ];
 
 /// Checks that the owner allows the run's columns, or its model and options.
-fn check_inputs(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
-    let policy = config.effective_policy();
+fn check_inputs(config: &Config, policy: &ResolvedPolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
     if let Some(study) = spec::study(spec) {
         check_analysed_columns(config, spec, &study)?;
     } else if let Some(model) = spec.external().filter(|_| is_pretrained(spec)) {
@@ -179,7 +207,7 @@ fn check_inputs(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
         pretrained::admit(config.pretrained.as_ref(), model)
             .map_err(|why| JobRefusal::new(DeclineReason::Model, why))?;
     } else if let Some(model) = spec.external() {
-        check_options(&policy, model)?;
+        check_options(policy, model)?;
     } else if let Some(source) = config.datasets.get(&spec.data.name) {
         source
             .for_run(spec, Some(config.name.as_str()))
@@ -189,8 +217,7 @@ fn check_inputs(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
     Ok(())
 }
 
-fn check_memory(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
-    let policy = config.effective_policy();
+fn check_memory(policy: &SitePolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
     let limit =
         memory::limit_bytes(&policy.memory).map_err(|why| JobRefusal::new(DeclineReason::Model, why))?;
     training::memory::check_run(spec, limit).map_err(|error| JobRefusal::new(DeclineReason::Model, error))
@@ -200,8 +227,8 @@ fn require(holds: bool, detail: impl FnOnce() -> String) -> Result<(), JobRefusa
     if holds { Ok(()) } else { Err(JobRefusal::new(DeclineReason::Privacy, detail())) }
 }
 
-fn check_expressions(policy: &SitePolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
-    require(policy.allows_expressions() || super::expressions::list(spec).is_empty(), || {
+fn check_expressions(policy: &ResolvedPolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
+    require(policy.added.expressions || super::expressions::list(spec).is_empty(), || {
         "this site does not accept filters, derived variables, formula terms or weights; ask its owner to set \
          `policy.expressions = true`, or remove them from the run file (`outcome` and `columns` specify a model without \
          a formula)".to_owned()
@@ -209,8 +236,7 @@ fn check_expressions(policy: &SitePolicy, spec: &RunSpec) -> Result<(), JobRefus
 }
 
 /// Checks that the owner allows analyses of these kinds.
-fn check_kinds(config: &Config, study: &Study) -> Result<(), JobRefusal> {
-    let policy = config.effective_policy();
+fn check_kinds(policy: &SitePolicy, study: &Study) -> Result<(), JobRefusal> {
     let mut kinds: BTreeSet<_> = study.analyses().iter().map(NamedAnalysis::kind).collect();
     kinds.retain(|kind| !policy.analyses.contains(kind));
     require(kinds.is_empty(), || {
@@ -224,8 +250,12 @@ fn check_kinds(config: &Config, study: &Study) -> Result<(), JobRefusal> {
 }
 
 /// Checks that an analysis has the masks, the noise and the minimum counts that the owner requires.
-fn check_analysis(config: &Config, spec: &RunSpec, study: &Study) -> Result<(), JobRefusal> {
-    let policy = config.effective_policy();
+fn check_analysis(
+    config: &Config,
+    policy: &ResolvedPolicy,
+    spec: &RunSpec,
+    study: &Study,
+) -> Result<(), JobRefusal> {
     secure::admit_analysis(spec, config.secure.as_ref())
         .map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))?;
     if spec.pipeline().is_private() {
@@ -242,7 +272,7 @@ fn check_analysis(config: &Config, spec: &RunSpec, study: &Study) -> Result<(), 
             format!(
                 "this analysis has too little noise to hide small counts: this site allows at most ε = {} at δ = 1e-5 \
                  (`policy.max_exempt_epsilon`); lower the run's ε, or remove [privacy] for an exact analysis",
-                policy.added_keys().max_exempt_epsilon
+                policy.added.max_exempt_epsilon
             )
         })?;
     } else {
@@ -330,7 +360,7 @@ fn check_budgeted(config: &Config, spec: &RunSpec, ledger: &str) -> Result<(), J
 
 /// Rejects local training with too few steps to reach `policy.min_records`. The size of the data is checked
 /// after loading.
-fn check_records_per_update(policy: &SitePolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
+fn check_records_per_update(policy: &ResolvedPolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
     // DP-SGD and private analyses have no batches.
     let is_exempt = policy.is_exempt_by_noise(spec)
         || spec.privacy.as_ref().is_some_and(|privacy| privacy.mechanism() == MechanismKind::DpSgd);
@@ -374,7 +404,7 @@ fn check_initial_weights(config: &Config, spec: &RunSpec) -> Result<(), JobRefus
 }
 
 /// Checks an evaluation job. In a private run, only noised sums may leave.
-fn check_evaluation(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
+fn check_evaluation(policy: &ResolvedPolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
     if spec.pipeline().is_gossip() {
         return require(spec.evaluation.every > 0 && !spec.pipeline().is_private(), || {
             "the run is private or has no evaluation, so scores stay at each site".to_owned()
@@ -382,7 +412,7 @@ fn check_evaluation(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
     }
     let noised = PrivateEvaluation::from_spec(spec);
     let has_histograms = noised.as_ref().is_some_and(|noised| noised.layout.has_scores());
-    require(!has_histograms || config.effective_policy().added_keys().score_histograms, || {
+    require(!has_histograms || policy.added.score_histograms, || {
         "its site's policy withholds score histograms (`policy.score_histograms`); remove `evaluation.details`".to_owned()
     })?;
     require(spec.evaluation.federated && (noised.is_some() || !spec.pipeline().is_private()), || {

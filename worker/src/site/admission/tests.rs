@@ -181,7 +181,7 @@ fn noise_replaces_the_rules_for_small_counts_only_within_the_owners_budget() {
     let is_admitted = |more: &str| {
         let config: Config =
             toml::from_str(&format!("name='w'\npolicy.analyses=['describe']\n{more}")).unwrap();
-        check_analysis(&config, &spec, &settings.clone().into()).is_ok()
+        check_analysis(&config, &config.resolved_policy().unwrap(), &spec, &settings.clone().into()).is_ok()
     };
     let sites = ["", "budgets.ward={epsilon=3.0,delta=1e-5}", "policy.trusts_coordinator=true"];
     assert_eq!(sites.map(is_admitted), [false, true, true]);

@@ -3,6 +3,7 @@
 use crate::{
     Config,
     admission::JobRefusal,
+    config::policy::ResolvedPolicy,
     config::policy::code::{AcceptanceRule, AcceptedCode, CodeAccess, CodePolicy},
 };
 use data::{DataSource, DatabaseSource};
@@ -12,10 +13,12 @@ use std::path::{Path, PathBuf};
 
 /// Hides a file from delivered code. The caller must pass the configuration file, which can hold secrets.
 pub fn hide_from_code(config: &mut Config, file: &Path) {
-    if let Some(policy) = &mut config.policy {
-        let mut keys = policy.added_keys();
-        keys.code.iter_mut().for_each(|code| code.access.hide.push(file.to_owned()));
-        *policy = std::mem::take(policy).with_added_keys(&keys);
+    // A damaged policy stays as it is, and runs no code.
+    if let Some(policy) = &mut config.policy
+        && let Ok(ResolvedPolicy { mut added, .. }) = ResolvedPolicy::new(policy.clone())
+    {
+        added.code.iter_mut().for_each(|code| code.access.hide.push(file.to_owned()));
+        *policy = added.attach_to(std::mem::take(policy));
     }
 }
 

@@ -166,7 +166,10 @@ fn decide_and_store(
     signature: Option<RunSignature>,
     origin: RequestOrigin,
 ) -> ConsentVerdict {
-    let policy = config.effective_policy();
+    let policy = match config.resolved_policy() {
+        Ok(policy) => policy,
+        Err(error) => return ConsentVerdict::Refused(error.to_string()),
+    };
     let submitter = match verdict::check_signature(&policy, spec, signature.as_ref()) {
         Ok(submitter) => submitter,
         Err(reason) => return ConsentVerdict::Refused(reason),

@@ -57,7 +57,8 @@ impl RunOffers {
     fn answer(&mut self, offer: RunOffer) -> OfferAnswer {
         let RunOffer { run, spec, signature, version } = offer;
         let allowed = spec.and_then(|spec| {
-            check_signature(&self.config.effective_policy(), &spec, signature.as_ref())?;
+            let policy = self.config.resolved_policy().map_err(|error| error.to_string())?;
+            check_signature(&policy, &spec, signature.as_ref())?;
             admission::check_run(&self.config, &spec).map_err(|refusal| refusal.detail)?;
             // The owner is not asked about a run that exceeds the budget. A known run is checked at each job instead.
             if matches!(self.store.decision(&run), Ok(None))

@@ -6,7 +6,10 @@ use super::{
     store::{ConsentDecision, ConsentRequest, ConsentStore, DecisionRecord, StoreError},
     verdict::{ConsentVerdict, check_signature, decide, is_listed, verify},
 };
-use crate::{Config, config::policy::SitePolicy};
+use crate::{
+    Config,
+    config::policy::{ResolvedPolicy, SitePolicy},
+};
 use platform::access::account;
 use proto::{approval::covers, names::RunId, spec::RunSpec};
 use serde::Serialize;
@@ -185,7 +188,7 @@ fn load(config: &Config) -> Result<Vec<(ConsentRequest, ConsentReview)>, ReviewE
     if !config.state_dir.is_dir() {
         return Err(ReviewError::NoStateDir(config.state_dir.clone()));
     }
-    let policy = config.effective_policy();
+    let policy = ResolvedPolicy::or_closed(config.effective_policy());
     let store = ConsentStore::new(&config.state_dir);
     let decisions = store.decisions()?;
     let undecided = store.requests()?.into_iter().filter_map(|request| {

@@ -6,6 +6,7 @@
 use super::{review_details, study};
 use crate::{
     Config,
+    config::policy::ResolvedPolicy,
     disclosures::Description,
     session::planned_jobs::{asks_for_scores, asks_for_weights},
     site::record_counting,
@@ -420,7 +421,7 @@ fn epsilon_of_multiplier(spec: &RunSpec, privacy: &PrivacySpec) -> Option<f64> {
 }
 
 fn scores(config: &Config, spec: &RunSpec) -> String {
-    let details = if !config.effective_policy().added_keys().score_histograms {
+    let details = if !ResolvedPolicy::or_closed(config.effective_policy()).added.score_histograms {
         ""
     } else if spec.evaluation.details {
         ", a confusion matrix and histograms of the model's outputs, in which a bin can hold one record (`policy.score_histograms`)"

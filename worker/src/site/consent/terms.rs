@@ -8,7 +8,7 @@ use super::{
 use crate::{
     Config,
     admission::JobKind,
-    config::policy::{RequiredTerm, SitePolicy},
+    config::policy::{RequiredTerm, ResolvedPolicy},
     site::unix_time,
 };
 use proto::{
@@ -25,7 +25,7 @@ static USES: Mutex<()> = Mutex::new(());
 const ENDED_RUN: &str = "a run that has ended";
 
 /// Rejects a signature that has expired or lacks a required term.
-pub(super) fn check(policy: &SitePolicy, spec: &RunSpec, terms: &SignatureTerms) -> Result<(), String> {
+pub(super) fn check(policy: &ResolvedPolicy, spec: &RunSpec, terms: &SignatureTerms) -> Result<(), String> {
     let command = if spec.pipeline().is_gossip() { "starling peer propose" } else { "starling run sign" };
     if let Some(expired) = terms.expired(unix_time()) {
         let expired = page::table::instant(expired);
@@ -40,7 +40,7 @@ pub(super) fn check(policy: &SitePolicy, spec: &RunSpec, terms: &SignatureTerms)
             (terms.weights.is_none() && !spec.pipeline().is_analysis()).then_some("--sign-weights")
         }
     };
-    let missing: Vec<&str> = policy.added_keys().signature_terms.iter().filter_map(flag).collect();
+    let missing: Vec<&str> = policy.added.signature_terms.iter().filter_map(flag).collect();
     if missing.is_empty() {
         return Ok(());
     }
@@ -105,11 +105,12 @@ fn stored_signature(
     run: &RunId,
     spec: &RunSpec,
 ) -> Result<Option<VerifiedSignature>, String> {
-    let Some(policy) = config.policy.as_ref().filter(|policy| !policy.submitters.is_empty()) else {
+    let policy = config.resolved_policy().map_err(|error| error.to_string())?;
+    if policy.submitters.is_empty() {
         return Ok(None);
-    };
+    }
     let signature = ConsentStore::new(&config.state_dir).request(run).and_then(|request| request.signature);
-    check_signature(policy, spec, signature.as_ref())
+    check_signature(&policy, spec, signature.as_ref())
 }
 
 /// Records a coordinator's job. Refuses a replay of a single-use signature, and a run that started from other weights

@@ -1,7 +1,7 @@
 //! Consent rules, as pure functions of the policy, the run and the owner's decision.
 
 use super::store::ConsentDecision;
-use crate::config::policy::SitePolicy;
+use crate::config::policy::{ResolvedPolicy, SitePolicy};
 use identity::SubmitterKey;
 use proto::{
     approval::covers, limits::SIGNED_SPEC_BYTES, signature::SignatureTerms, spec::RunSpec, v1::RunSignature,
@@ -39,7 +39,7 @@ pub(super) fn is_listed(policy: &SitePolicy, key: SubmitterKey) -> bool {
 
 /// Applies `policy.submitters` and `policy.signature_terms`, and returns the signature of a listed key.
 pub(super) fn check_signature(
-    policy: &SitePolicy,
+    policy: &ResolvedPolicy,
     spec: &RunSpec,
     signature: Option<&RunSignature>,
 ) -> Result<Option<VerifiedSignature>, String> {
