@@ -80,9 +80,6 @@ pub(crate) struct CoordinatorSettings {
     pub(crate) rules: BTreeMap<String, ProcessCommand>,
 }
 
-/// The keys of `CoordinatorSettings`.
-const PROCESS_KEYS: &[&str] = &["listen", "plaintext", "insecure", "threads", "data", "shapes", "rules"];
-
 impl Default for CoordinatorSettings {
     fn default() -> Self {
         Self {
@@ -124,8 +121,7 @@ impl CoordinatorSettings {
 pub(crate) fn configure(
     layers: &ConfigLayers,
 ) -> Result<(CoordinatorSettings, ::coordinator::Settings), CommandError> {
-    let (settings, config): (CoordinatorSettings, ::coordinator::Settings) =
-        layers.extract_split(PROCESS_KEYS)?;
+    let (settings, config): (CoordinatorSettings, ::coordinator::Settings) = layers.extract_server()?;
     let has_tls = config.tls.is_some();
     settings.check(has_tls)?;
     config.page.as_ref().map_or(Ok(()), |page| page.check(has_tls)).map_err(CommandError::usage)?;
@@ -134,7 +130,7 @@ pub(crate) fn configure(
 
 /// Extracts the configuration for a command that does not listen, and so needs neither TLS nor `plaintext`.
 pub(crate) fn service_settings(layers: &ConfigLayers) -> Result<::coordinator::Settings, CommandError> {
-    layers.extract_split::<CoordinatorSettings, _>(PROCESS_KEYS).map(|(_, config)| config)
+    layers.extract_server::<CoordinatorSettings>().map(|(_, config)| config)
 }
 
 /// A listener that notifies systemd of readiness on the first `accept`. By then the store is open and its

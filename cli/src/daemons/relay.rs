@@ -95,19 +95,6 @@ pub(crate) struct RelaySettings {
     insecure: bool,
 }
 
-/// The keys of `RelaySettings`.
-pub(crate) const RELAY_KEYS: &[&str] = &[
-    "name",
-    "coordinator",
-    "identity",
-    "token",
-    "token_file",
-    "listen",
-    "data_dir",
-    "plaintext",
-    "insecure",
-];
-
 fn here() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 7078))
 }
@@ -121,8 +108,7 @@ fn folder() -> PathBuf {
 pub(crate) fn configure(
     layers: &ConfigLayers,
 ) -> Result<(SocketAddr, ::worker::Config, ::coordinator::Settings), CommandError> {
-    let (settings, mut config): (RelaySettings, ::coordinator::Settings) =
-        layers.extract_split(RELAY_KEYS)?;
+    let (settings, mut config): (RelaySettings, ::coordinator::Settings) = layers.extract_server()?;
     if config.page.is_some() {
         return Err(CommandError::usage(
             "a relay has no dashboard, because its upstream coordinator shows the runs; remove [dashboard]",

@@ -1,12 +1,14 @@
 //! Reads and validates a run file, for every command that takes one.
 
 use crate::terminal::{exit::CommandError, output};
+use ::worker::peer::MemberList;
 use experiments::{
     custom_algorithm::CustomAlgorithmLoader,
     fine_tuning::{self, AppliedDefaults},
     run_file::{explain, line_of_message, translate_aliases},
 };
 use proto::spec::RunSpec;
+use spec::internal::{Diagnosis, configuration_keys, line_of_key};
 use std::path::Path;
 
 /// Reads and validates a run file locally, so that errors are reported before it is submitted.
@@ -62,8 +64,9 @@ pub(crate) fn read_without_members(file: &Path) -> Result<String, CommandError> 
     {
         return Ok(text);
     }
-    ::worker::peer::MemberList::parse(&text)
-        .map_err(|why| CommandError::usage(format!("{}: {why}", file.display())))?;
+    MemberList::parse(&text).map_err(|why| {
+        CommandError::usage(format!("{}: {}", file.display(), member_fault(&text).unwrap_or(why)))
+    })?;
     let mut is_member = false;
     let lines = text.split_inclusive('\n').map(|line| {
         if line.trim_start().starts_with('[') {
@@ -78,6 +81,17 @@ pub(crate) fn read_without_members(file: &Path) -> Result<String, CommandError> 
     } else {
         toml::to_string(&table).map_err(CommandError::internal)
     }
+}
+
+/// Describes the key of a `[[member]]` entry that cannot be parsed, with its line.
+fn member_fault(text: &str) -> Option<String> {
+    let member = text.parse::<toml::Table>().ok()?.remove_entry("member")?;
+    let file = toml::Value::Table(toml::Table::from_iter([member]));
+    let parse = |file: &toml::Value| Some(file.clone().try_into::<MemberList>().err()?.message().to_owned());
+    let diagnosis = Diagnosis::new(&file, &parse)?;
+    let fault =
+        diagnosis.schema_fault(configuration_keys::<MemberList>()).unwrap_or_else(|| diagnosis.narrow());
+    Some(format!("line {}: {}: {}", line_of_key(text, &fault.path)?, fault.path.join("."), fault.problem))
 }
 
 /// Replaces the path in the `model` of each `thresholds` analysis with the contents of that file, so that the sites receive the model with the run

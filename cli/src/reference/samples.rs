@@ -83,8 +83,9 @@ fn annotated_samples_have_every_key() {
     assert_explains("samples/coordinator.toml", &config, &[]);
     let own = serde_json::json!({"listen": 0, "plaintext": 0, "insecure": 0, "threads": 0, "data": {}, "shapes": {}});
     assert_explains("samples/coordinator.toml", &own, &[]);
+    let schema = schemars::schema_for!(relay::RelaySettings).to_value();
     let own: serde_json::Map<String, Value> =
-        relay::RELAY_KEYS.iter().map(|key| ((*key).to_owned(), Value::Null)).collect();
+        schema["properties"].as_object().unwrap().keys().map(|key| (key.clone(), Value::Null)).collect();
     // The sample omits `token`, which is better passed in the environment.
     assert_explains("samples/relay.toml", &own.into(), &["token"]);
     let mut config = ::worker::Config::new("w".parse().unwrap());

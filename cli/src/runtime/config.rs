@@ -1,7 +1,7 @@
 //! Layered configuration. Flags override environment variables, which override the file.
 //!
 //! An unknown key is an error in every layer, because a silently ignored typo can go unnoticed for weeks. The
-//! error names the key's source and suggests the closest known key.
+//! error names the key, its source and its line, and suggests the closest known key.
 
 use crate::terminal::exit::CommandError;
 use figment::{
@@ -10,9 +10,16 @@ use figment::{
     providers::{Env, Serialized},
     value::{Dict, Map, Value},
 };
-use serde::{Serialize, de::DeserializeOwned};
-use spec::aliases::{CONFIGURATION, Section};
-use std::path::Path;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use spec::{
+    added_keys::ExtendedConfig,
+    aliases::{CONFIGURATION, Section},
+    internal::{
+        AllKeys, Diagnosis, KeyFault, UnknownKey, configuration_keys, line_of_key, non_finite_number,
+    },
+};
+use std::{collections::BTreeMap, path::Path};
 
 /// Prefix of environment variables; `__` also separates the parts of a key.
 pub(crate) const ENV_PREFIX: &str = "STARLING__";
@@ -96,12 +103,19 @@ impl Section for LayerSection<'_> {
     }
 }
 
+/// Some or all of the keys of a configuration.
+pub(crate) trait ConfigKeys: DeserializeOwned + JsonSchema + 'static {}
+
+impl<T: DeserializeOwned + JsonSchema + 'static> ConfigKeys for T {}
+
 /// The merged layers of a configuration.
 #[derive(Debug, Clone)]
 pub(crate) struct ConfigLayers {
     merged: Figment,
     /// The environment and then the file, with the names that the user wrote. Errors use these names.
     written: [Figment; 2],
+    /// The text of the file, in which errors look up their line.
+    text: String,
 }
 
 impl ConfigLayers {
@@ -119,12 +133,13 @@ impl ConfigLayers {
         Self {
             written: [Figment::from(&environment), Figment::from(&file)],
             merged: Figment::from(Translated(file)).merge(Translated(environment)),
+            text: String::new(),
         }
     }
 
     fn with_environment(file: &Path, environment: impl Provider) -> Result<Self, CommandError> {
         let text = crate::terminal::output::read_settings(file)?;
-        Ok(Self::new(FileText { file, text }, environment))
+        Ok(Self { text: text.clone(), ..Self::new(FileText { file, text }, environment) })
     }
 
     /// Overrides `key` with a flag's value, if the flag was given.
@@ -135,9 +150,19 @@ impl ConfigLayers {
         }
     }
 
-    /// Deserialises the configuration into `T`, which must deny unknown fields.
-    pub(crate) fn extract<T: DeserializeOwned>(&self) -> Result<T, CommandError> {
-        self.merged.extract().map_err(|error| self.failure(error, &[]))
+    /// Parses the configuration of a worker or a peer.
+    pub(crate) fn extract<Released: ConfigKeys, Added: ConfigKeys>(
+        &self,
+    ) -> Result<ExtendedConfig<Released, Added>, CommandError> {
+        self.parse().map(ExtendedConfig::from_file)
+    }
+
+    /// Parses the configuration of a coordinator or a relay. `Process` has the keys that its service does not read.
+    pub(crate) fn extract_server<Process: ConfigKeys>(
+        &self,
+    ) -> Result<(Process, ::coordinator::Settings), CommandError> {
+        let AllKeys { released, added, more, .. } = self.parse()?;
+        Ok((more, ExtendedConfig::from_file(AllKeys::new(released, added))))
     }
 
     /// Reads a site's settings from the configuration of a worker or of a peer. Only a peer's has `run`, `listen` or
@@ -151,12 +176,14 @@ impl ConfigLayers {
     }
 
     /// Returns the data sets of a worker, peer or coordinator.
-    pub(crate) fn datasets(
-        &self,
-    ) -> Result<std::collections::BTreeMap<String, data::DataSource>, CommandError> {
-        self.merged
-            .extract_inner(if self.merged.contains("datasets") { "datasets" } else { "data" })
-            .map_err(|error| self.failure(error, &[]))
+    pub(crate) fn datasets(&self) -> Result<BTreeMap<String, data::DataSource>, CommandError> {
+        #[derive(Deserialize, JsonSchema)]
+        struct Datasets {
+            #[serde(alias = "datasets")]
+            #[schemars(extend("x-alias" = "datasets"))]
+            data: BTreeMap<String, data::DataSource>,
+        }
+        self.parse().map(|Datasets { data }| data)
     }
 
     /// Returns the folder of a peer's ledgers, if it is not the state directory.
@@ -164,58 +191,55 @@ impl ConfigLayers {
         self.merged.extract_inner("ledger_dir").ok()
     }
 
-    /// Deserialises the keys in `own` into `A` and all other keys into `B`. Both must deny unknown fields,
-    /// which rules out `#[serde(flatten)]`.
-    pub(crate) fn extract_split<A, B>(&self, own: &[&'static str]) -> Result<(A, B), CommandError>
-    where
-        A: DeserializeOwned,
-        B: DeserializeOwned,
-    {
-        let all: Dict = self.merged.extract().map_err(|error| self.failure(error, own))?;
-        let (first, second): (Dict, Dict) = all.into_iter().partition(|(key, _)| own.contains(&key.as_str()));
-        let part = |dict: Dict| Value::from(dict);
-        // Unknown keys end up in `B`. Report them first, because a misspelt key also causes a missing-key
-        // error.
-        let b = part(second).deserialize().map_err(|error| self.failure(error, own))?;
-        let a = part(first).deserialize().map_err(|error| self.failure(error, own))?;
-        Ok((a, b))
-    }
-
-    /// Converts configuration errors into a failure with one line per error.
-    fn failure(&self, error: figment::Error, also_known: &[&'static str]) -> CommandError {
-        let sentences: Vec<String> =
-            error.into_iter().map(|one| self.describe_error(&one, also_known)).collect();
-        CommandError::usage(sentences.join("\n       "))
-    }
-
-    fn describe_error(&self, error: &figment::Error, also_known: &[&'static str]) -> String {
-        let mut path: Vec<&str> = error.path.iter().map(String::as_str).collect();
-        let text = match &error.kind {
-            Kind::UnknownField(field, known) => {
-                if path.last() != Some(&field.as_str()) {
-                    path.push(field);
-                }
-                let at_root = path.len() == 1;
-                let all = known.iter().copied().chain(also_known.iter().copied().filter(|_| at_root));
-                let all: Vec<&str> = all.collect();
-                format!("unknown key{}", suggest(field, &all))
+    fn parse<File: ConfigKeys>(&self) -> Result<File, CommandError> {
+        let keys: Dict = self.merged.extract().map_err(|error| self.failure(error))?;
+        // This fails for an integer above `i64::MAX`. An error then names no key.
+        let file = toml::Value::try_from(&keys);
+        if let Some(fault) = file.iter().find_map(|file| non_finite_number(file, configuration_keys::<File>))
+        {
+            return Err(self.key_failure(&fault, &fault.problem));
+        }
+        Value::from(keys).deserialize().map_err(|error| {
+            let parse = |file: &toml::Value| {
+                Some(Value::serialize(file).ok()?.deserialize::<File>().err()?.kind.to_string())
+            };
+            let Some(diagnosis) = file.iter().find_map(|file| Diagnosis::new(file, &parse)) else {
+                return self.failure(error);
+            };
+            match diagnosis.schema_fault(configuration_keys::<File>()) {
+                Some(fault) => self.key_failure(
+                    &fault,
+                    &fault.unknown.as_ref().map_or(fault.problem.clone(), describe_unknown),
+                ),
+                None => self.key_failure(&diagnosis.narrow(), &describe(&error.kind)),
             }
-            Kind::UnknownVariant(given, known) => format!("`{given}` is not known{}", suggest(given, known)),
-            Kind::MissingField(field) => format!("the key `{field}` is missing"),
-            Kind::InvalidType(found, wanted) | Kind::InvalidValue(found, wanted) => proto::nearest::explain(
-                &format!("found {found}, expected {}", describe_expected_type(wanted, &path)),
-            ),
-            Kind::Message(message) => CONFIGURATION.explain(message),
-            other => other.to_string(),
-        };
-        let place = error.metadata.as_ref().or_else(|| self.merged.find_metadata(&path.join(".")));
-        let path = self.as_written(&path);
-        let key = path.join(".");
-        match (place.map(|metadata| origin(metadata, &path)), key.is_empty()) {
-            (Some(place), false) => format!("{place}: `{key}`: {text}"),
-            (Some(place), true) => format!("{place}: {text}"),
-            (None, false) => format!("configuration: `{key}`: {text}"),
-            (None, true) => format!("configuration: {text}"),
+        })
+    }
+
+    /// Converts the errors of the layers themselves into a failure with one line per error.
+    fn failure(&self, errors: figment::Error) -> CommandError {
+        let line =
+            |error: figment::Error| self.locate(&error.path, error.metadata.as_ref(), &describe(&error.kind));
+        CommandError::usage(errors.into_iter().map(line).collect::<Vec<_>>().join("\n       "))
+    }
+
+    fn key_failure(&self, fault: &KeyFault, problem: &str) -> CommandError {
+        // Figment cannot look up a name that contains a dot, but the enclosing table has the same source.
+        let source = (1..=fault.path.len())
+            .rev()
+            .find_map(|steps| self.merged.find_metadata(&fault.path[..steps].join(".")));
+        CommandError::usage(self.locate(&fault.path, source, problem))
+    }
+
+    /// Puts the source, the line and the key in front of a problem.
+    fn locate(&self, path: &[String], source: Option<&Metadata>, problem: &str) -> String {
+        let path = self.as_written(&path.iter().map(String::as_str).collect::<Vec<_>>());
+        let place =
+            source.map_or_else(|| "configuration".to_owned(), |source| origin(source, &path, &self.text));
+        if path.is_empty() {
+            format!("{place}: {problem}")
+        } else {
+            format!("{place}: `{}`: {problem}", path.join("."))
         }
     }
 
@@ -234,30 +258,42 @@ impl ConfigLayers {
     }
 }
 
-/// Rephrases serde's expected type in TOML terms. `path` is the key with the wrong value.
-fn describe_expected_type(wanted: &str, path: &[&str]) -> String {
-    match path {
-        // These tables need a name level above `kind`, which users often forget.
-        [parent, _] if wanted.contains("tagged enum") => {
-            format!("a table with a name, such as `[{parent}.NAME]`")
+fn describe(error: &Kind) -> String {
+    let unknown = |given: &str, known: &[&str]| UnknownKey {
+        expected: known.iter().map(|name| CONFIGURATION.standard_name(name).to_owned()).collect(),
+        nearest: CONFIGURATION.nearest(given, known).map(str::to_owned),
+    };
+    match error {
+        Kind::UnknownField(given, known) => describe_unknown(&unknown(given, known)),
+        Kind::UnknownVariant(given, known) => {
+            format!("`{given}` is not known; {}", suggest(&unknown(given, known)))
         }
-        _ if wanted.starts_with("struct ") || wanted.contains(" enum ") => "a table".to_owned(),
-        _ => wanted.to_owned(),
+        Kind::MissingField(field) => format!("the key `{field}` is missing"),
+        Kind::InvalidType(found, wanted) | Kind::InvalidValue(found, wanted) => {
+            proto::nearest::explain(&format!("found {found}, expected {wanted}"))
+        }
+        Kind::Message(message) => CONFIGURATION.explain(message),
+        other => other.to_string(),
     }
 }
 
-fn suggest(given: &str, known: &[&str]) -> String {
-    let names: Vec<&str> = known.iter().map(|name| CONFIGURATION.standard_name(name)).collect();
-    match CONFIGURATION.nearest(given, known) {
-        Some(near) => format!("; did you mean `{near}`?"),
-        None => format!("; expected one of {}", names.join(", ")),
+fn describe_unknown(key: &UnknownKey) -> String {
+    format!("unknown key; {}", suggest(key))
+}
+
+fn suggest(name: &UnknownKey) -> String {
+    match &name.nearest {
+        Some(near) => format!("did you mean `{near}`?"),
+        None => format!("expected one of {}", name.expected.join(", ")),
     }
 }
 
-/// Describes the source of a value: a file, an environment variable or the command line.
-fn origin(metadata: &Metadata, path: &[&str]) -> String {
+/// Describes the source of a value: a line of the file with this text, an environment variable or the command line.
+fn origin(metadata: &Metadata, path: &[&str], text: &str) -> String {
     if let Some(file) = metadata.source.as_ref().and_then(|source| source.file_path()) {
-        return file.display().to_string();
+        let line = line_of_key(text, &path.iter().map(ToString::to_string).collect::<Vec<_>>());
+        return line
+            .map_or_else(|| file.display().to_string(), |line| format!("{}: line {line}", file.display()));
     }
     if metadata.name.contains("environment") {
         return format!("environment variable {ENV_PREFIX}{}", path.join("__").to_uppercase());
@@ -269,45 +305,35 @@ fn origin(metadata: &Metadata, path: &[&str]) -> String {
 mod tests {
     use super::*;
     use crate::terminal::exit::FailureCode;
-    use serde::Deserialize;
-    use std::collections::BTreeMap;
 
-    #[derive(Debug, Deserialize, PartialEq)]
-    #[serde(deny_unknown_fields)]
+    #[derive(Debug, Deserialize, JsonSchema, PartialEq)]
     struct Own {
         listen: String,
         #[serde(default)]
         data: BTreeMap<String, data::DataSource>,
     }
 
-    #[derive(Debug, Deserialize, PartialEq)]
-    #[serde(deny_unknown_fields)]
-    struct Rest {
-        data_dir: String,
-        #[serde(default)]
-        uploads_in_flight: usize,
-    }
-
     const GOOD: &str =
         "listen = \"a\"\ndata_dir = \"d\"\nuploads_in_flight = 1\n[data.x]\nkind = \"digits\"\ntrain = 5\n";
 
-    fn read(text: &str, environment: &[(&str, &str)]) -> Result<(Own, Rest), CommandError> {
+    fn read(
+        text: &str,
+        environment: &[(&str, &str)],
+    ) -> Result<(Own, ::coordinator::Settings), CommandError> {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("c.toml");
         std::fs::write(&file, text).unwrap();
         let given = environment
             .iter()
             .fold(Figment::new(), |all, (key, value)| all.merge(Serialized::default(key, value)));
-        ConfigLayers::with_environment(&file, given)?
-            .flag("uploads_in_flight", Some(7))
-            .extract_split(&["listen", "data"])
+        ConfigLayers::with_environment(&file, given)?.flag("uploads_in_flight", Some(7)).extract_server()
     }
 
     #[test]
     fn later_layers_win() {
         let (own, rest) = read(GOOD, &[("data_dir", "from-environment")]).unwrap();
         assert_eq!(own.listen, "a");
-        assert_eq!(rest, Rest { data_dir: "from-environment".into(), uploads_in_flight: 7 });
+        assert_eq!((rest.data_dir.to_str(), rest.uploads_in_flight), (Some("from-environment"), 7));
         assert!(own.data.contains_key("x"));
     }
 
@@ -320,6 +346,13 @@ mod tests {
             ("train", "trian", ["c.toml", "trian", "did you mean `train`"]),
             ("digits", "digit", ["c.toml", "digit", "did you mean `digits`"]),
             ("listen = \"a\"", "listen = ", ["c.toml", "TOML", "string"]),
+            ("train = 5", "train = -5", ["c.toml: line 6: ", "`data.x.train`", "at least 0"]),
+            ("uploads_in_flight = 1", "health = 'x'", ["c.toml: line 3: ", "`health`", "socket address"]),
+            (
+                "uploads_in_flight = 1",
+                "tls.hosts = []",
+                ["c.toml: line 3: ", "`tls`", "`authority` is missing"],
+            ),
             ("[data.x]", "[data]", ["c.toml", "`data.kind`", "such as `[data.NAME]`"]),
         ] {
             let error = read(&GOOD.replacen(from, to, 1), &[]).unwrap_err();

@@ -3,6 +3,9 @@
 //! `schemars` derives the schemas from the types that parse the files. The copies in `docs/reference/schemas` are the
 //! source of the reference pages.
 
+#[cfg(test)]
+mod tests;
+
 use crate::{
     daemons::{coordinator::CoordinatorSettings, relay::RelaySettings},
     terminal::{exit::CommandError, output},
