@@ -11,6 +11,7 @@ use crate::{
     digest::Digest,
     v1::{Assignment, DeclineReason, VectorRef},
 };
+use causes::legacy;
 use std::ops::RangeInclusive;
 
 /// The digest that stands for a withheld vector. No vector has it.
@@ -20,8 +21,6 @@ pub const WITHHELD: Digest = Digest([0; 32]);
 pub const QUERY_BUDGETS: &str = "query-budgets";
 /// The name of the withheld vector that asks for that report. Relays of earlier releases forward it, unlike a new field.
 pub const QUERY_SHARE: &str = "$query-share";
-/// Precedes the number of updates in a reply.
-const LIMIT: &str = "; affordable updates: ";
 
 /// Turns an assignment into the request to confirm it.
 pub fn request(mut assignment: Assignment) -> Assignment {
@@ -33,12 +32,12 @@ pub fn request(mut assignment: Assignment) -> Assignment {
 
 /// Returns the reason and the text of the `Decline` that confirms a run.
 pub fn reply() -> (DeclineReason, String) {
-    (DeclineReason::Transfer, format!("ready, but vector {WITHHELD} is withheld"))
+    (DeclineReason::Transfer, crate::cause::confirmation_message().text)
 }
 
 /// Returns whether a `Decline` confirms a run.
 pub fn is_reply(reason: DeclineReason, detail: &str) -> bool {
-    reason == DeclineReason::Transfer && detail.contains(&WITHHELD.to_string())
+    reason == DeclineReason::Transfer && legacy::names_withheld_vector(detail)
 }
 
 /// Like [`request`], and also asks about the query budget. A site that hides its numbers only says whether it can afford
@@ -54,13 +53,10 @@ pub fn query_request(mut assignment: Assignment, share: u64) -> Assignment {
 
 /// Like [`reply`], for a worker whose query budget covers only some `updates`. `cause` may be empty.
 pub fn limited_reply(updates: &RangeInclusive<u64>, cause: &str) -> (DeclineReason, String) {
-    let (reason, ready) = reply();
-    (reason, format!("{ready}{LIMIT}{} to {}; {cause}", updates.start(), updates.end()))
+    (DeclineReason::Transfer, crate::cause::limited_confirmation_message(updates, cause).text)
 }
 
 /// Reads the updates and the cause from a [`limited_reply`].
 pub fn parse_limit(detail: &str) -> Option<(RangeInclusive<u64>, &str)> {
-    let (updates, cause) = detail.split_once(LIMIT)?.1.split_once(';')?;
-    let (least, most) = updates.split_once(" to ")?;
-    Some((least.parse().ok()?..=most.parse().ok()?, cause.trim()))
+    legacy::query_limit(detail)
 }

@@ -12,6 +12,8 @@ pub mod build_info;
 #[cfg(not(doc))]
 #[doc(hidden)]
 pub mod catalogue;
+#[cfg(not(doc))]
+mod cause;
 pub mod chunk;
 pub mod code;
 mod compat;
@@ -21,6 +23,9 @@ pub mod digest;
 pub mod download;
 pub mod event;
 pub mod health;
+#[cfg(not(doc))]
+#[doc(hidden)]
+pub mod internal;
 pub mod leader;
 pub mod limits;
 pub mod messages;

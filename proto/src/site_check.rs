@@ -36,7 +36,7 @@ impl crate::current::CheckFinding {
         } else {
             printable(message, 2_000)
         };
-        Self { severity: severity.into(), topic: printable(topic, 32), message }
+        Self { severity: severity.into(), topic: printable(topic, 32), message, cause: None }
     }
 
     /// Creates a finding that would stop the site or the run.

@@ -129,6 +129,8 @@ codes! {
     RunFailed = "run_failed" [];
     /// Too few sites confirmed the run, so it ended before any site was charged.
     NotConfirmed = "not_confirmed" [];
+    /// The workers' query budgets do not cover the remaining rounds.
+    QueryBudgetTooSmall = "query_budget_too_small" [];
     /// A round needs more memory than the coordinator may use.
     CoordinatorMemory = "coordinator_memory" [];
     /// A vector file of the run is missing or damaged.

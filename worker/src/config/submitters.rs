@@ -7,9 +7,11 @@ use identity::SubmitterKey;
 /// # Errors
 /// Names the first entry that is not a public key, and what was expected.
 pub fn check_submitters(keys: &[String]) -> Result<(), String> {
-    for (position, key) in (1..).zip(keys) {
-        key.parse::<SubmitterKey>()
-            .map_err(|error| format!("entry {position} is not a public key: {error}"))?;
-    }
-    Ok(())
+    invalid_submitter(keys)
+        .map_or(Ok(()), |(position, error)| Err(format!("entry {position} is not a public key: {error}")))
+}
+
+/// Returns the position of the first entry that is not a public key, counted from 1, and its problem.
+pub(crate) fn invalid_submitter(keys: &[String]) -> Option<(usize, identity::SubmitterKeyError)> {
+    (1..).zip(keys).find_map(|(position, key)| Some((position, key.parse::<SubmitterKey>().err()?)))
 }

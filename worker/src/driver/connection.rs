@@ -1,8 +1,14 @@
 //! Opens and reads the session's gRPC stream, and converts outgoing messages to protobuf.
 
 use super::{
-    TaggedEvent, csv_headers::AnnouncedHeaders, deleted_runs::DeletionListener, fencing::LeaderFence,
-    jobs::QueuedCheck, masked_scores::ScoreMasker, private_runs::PrivateRunLog,
+    TaggedEvent,
+    credentials::{ConnectionLoss, IdentityRejection},
+    csv_headers::AnnouncedHeaders,
+    deleted_runs::DeletionListener,
+    fencing::LeaderFence,
+    jobs::QueuedCheck,
+    masked_scores::ScoreMasker,
+    private_runs::PrivateRunLog,
     rollback_detection::RoundHistory,
 };
 use crate::site::data_description::DescribableDatasets;
@@ -36,6 +42,8 @@ pub(super) struct DirectReplies {
     pub(super) score_masker: Option<ScoreMasker>,
     pub(super) checks: mpsc::Sender<QueuedCheck>,
     pub(super) deletions: DeletionListener,
+    /// Set before the loss of the connection is reported, because that event holds only text.
+    pub(super) rejection: Arc<std::sync::OnceLock<Option<IdentityRejection>>>,
     pub(super) catalogue: (Arc<super::catalogue::CataloguePublisher>, crate::transfer::SessionWatch),
 }
 
@@ -51,13 +59,15 @@ pub(super) async fn run_connection(
     id: u64,
 ) {
     let headers = Arc::clone(&replies.headers);
-    let why = tokio::select! {
+    let reported = Arc::clone(&replies.rejection);
+    let ConnectionLoss { why, rejection } = tokio::select! {
         biased;
         ended = read_session(&route, queue, replies, &events, &round_history, &is_arriving, id) => {
-            ended.err().unwrap_or_else(|| "the coordinator closed the session".to_owned())
+            ended.err().unwrap_or_else(|| "the coordinator closed the session".to_owned().into())
         }
-        why = headers.wait_for_change() => why,
+        why = headers.wait_for_change() => why.into(),
     };
+    let _ = reported.set(rejection);
     let _ = events.send((Some(id), SessionEvent::Lost(why))).await;
 }
 
@@ -91,14 +101,16 @@ fn ended_runs(message: &current::CoordinatorMessage) -> Option<Vec<String>> {
 async fn read_session(
     route: &CoordinatorRoute,
     queue: mpsc::Receiver<WorkerMessage>,
-    DirectReplies { config, fence, headers, out, mut score_masker, checks, mut deletions, catalogue }: DirectReplies,
+    DirectReplies { config, fence, headers, out, mut score_masker, checks, mut deletions, catalogue, .. }: DirectReplies,
     events: &mpsc::Sender<TaggedEvent>,
     round_history: &Arc<RoundHistory>,
     is_arriving: &Arc<AtomicBool>,
     id: u64,
-) -> Result<(), String> {
-    let failed = |status: tonic::Status| format!("{:?}: {}", status.code(), status.message());
-    let mut fleet = channel::connect_session(route, Arc::clone(is_arriving)).await?;
+) -> Result<(), ConnectionLoss> {
+    let failed = ConnectionLoss::from_call;
+    let mut fleet = channel::connect_session(route, Arc::clone(is_arriving))
+        .await
+        .map_err(ConnectionLoss::from_search)?;
     let mut handshake = HandshakeGuard { route, is_complete: false };
     let _ = events.send((Some(id), SessionEvent::Opened)).await;
     let mut messages = fleet.session(ReceiverStream::new(queue)).await.map_err(failed)?.into_inner();
@@ -124,7 +136,8 @@ async fn read_session(
         if round_history.adopt_moved_runs(&message) {
             return Err(
                 "the coordinator had another address before; reconnecting to report its earlier runs"
-                    .to_owned(),
+                    .to_owned()
+                    .into(),
             );
         }
         if let Some(body) = message.body.as_ref().filter(|body| PrivateRunLog::is_relevant(body)).cloned() {
@@ -209,13 +222,10 @@ pub(super) fn to_worker_message(
             Body::Heartbeat(current::Heartbeat { sequence: *sequence })
         }
         OutgoingMessage::Answer(answer) => Body::Answer(answer.clone()),
-        OutgoingMessage::Decline { run, round, reason, detail } => Body::Decline(current::Decline {
-            run: run.to_string(),
-            round: *round,
-            reason: (*reason).into(),
-            detail: detail.clone(),
-            ..current::Decline::default()
-        }),
+        OutgoingMessage::Decline { run, round, reason, detail } => {
+            let message = causes::PublicMessage::new(proto::internal::general_code(*reason), detail);
+            Body::Decline(current::Decline::new(run.as_str(), *round, *reason, message))
+        }
     };
     WorkerMessage { body: Some(body) }
 }

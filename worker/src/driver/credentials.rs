@@ -8,10 +8,11 @@ use crate::{
     access::{self, CoordinatorRoute, Membership, now_s},
     session::SessionEvent,
 };
-use identity::{CurrentCertificate, Dial, Role, Token};
+use identity::{Connector, CurrentCertificate, Dial, Role, Token};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
 
 /// How long only a server of another authority must answer before the worker gives up. That server is not
 /// authenticated, so one answer proves little.
@@ -28,20 +29,44 @@ pub(super) enum IdentityRejection {
     OtherAuthority,
 }
 
-impl IdentityRejection {
-    /// Returns the rejection that the reason for a lost connection shows, if any.
-    fn from_reason(why: &str) -> Option<Self> {
-        if let Some(message) = why.strip_prefix("Unauthenticated: ") {
-            return Some(if message.ends_with("has expired") {
-                Self::Expired
-            } else {
-                Self::Refused(message.to_owned())
-            });
-        }
-        // A failed search for the leader lists differing failures. One wrong address does not reject the worker.
-        (why.contains("the server uses another authority") && !why.starts_with("found no leader"))
-            .then_some(Self::OtherAuthority)
+/// Why a connection has ended.
+#[derive(Debug)]
+pub(super) struct ConnectionLoss {
+    pub(super) why: String,
+    pub(super) rejection: Option<IdentityRejection>,
+}
+
+impl ConnectionLoss {
+    /// Describes a call that has failed.
+    #[allow(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
+    pub(super) fn from_call(status: Status) -> Self {
+        let rejection = if status.code() != tonic::Code::Unauthenticated {
+            other_authority(&status)
+        } else if proto::internal::status_code(&status) == Some(causes::Code::CertificateExpired) {
+            Some(IdentityRejection::Expired)
+        } else {
+            Some(IdentityRejection::Refused(status.message().to_owned()))
+        };
+        Self { why: format!("{:?}: {}", status.code(), status.message()), rejection }
     }
+
+    /// Describes a search for the leader that has failed.
+    #[allow(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
+    pub(super) fn from_search(status: Status) -> Self {
+        Self { why: status.message().to_owned(), rejection: other_authority(&status) }
+    }
+}
+
+impl From<String> for ConnectionLoss {
+    fn from(why: String) -> Self {
+        Self { why, rejection: None }
+    }
+}
+
+/// A failed search has a source only if all addresses fail alike, so one wrong address does not reject the worker.
+fn other_authority(status: &Status) -> Option<IdentityRejection> {
+    let cause = Connector::failure_cause(std::error::Error::source(status)?)?;
+    cause.is_other_authority().then_some(IdentityRejection::OtherAuthority)
 }
 
 /// The worker's route to the coordinator, and the certificate behind it.
@@ -79,17 +104,21 @@ impl Credentials {
         })
     }
 
-    /// Follows the session's events, and returns the rejection that a lost connection shows.
-    pub(super) fn detect_rejection(&mut self, event: &SessionEvent) -> Option<IdentityRejection> {
+    /// Follows the session's events, and returns the rejection that a lost connection shows. `reported` is that
+    /// of its [`ConnectionLoss`].
+    pub(super) fn detect_rejection(
+        &mut self,
+        event: &SessionEvent,
+        reported: Option<IdentityRejection>,
+    ) -> Option<IdentityRejection> {
         match event {
             SessionEvent::Opened => self.is_greeting = true,
             SessionEvent::Received(_) => self.is_greeting = false,
-            SessionEvent::Lost(why) => {
+            SessionEvent::Lost(_) => {
                 // In TLS 1.3, a server rejects an expired certificate after the client has finished its handshake.
                 // The client sees only a connection that closes without an answer.
                 let is_expired = std::mem::take(&mut self.is_greeting) && self.has_expired();
-                return IdentityRejection::from_reason(why)
-                    .or(is_expired.then_some(IdentityRejection::Expired));
+                return reported.or(is_expired.then_some(IdentityRejection::Expired));
             }
             _ => {}
         }

@@ -8,13 +8,15 @@ use crate::{
     message::{self, RemoteVector},
     site::{
         JobError,
-        gateway::{Checked, HIDDEN_FAILURE},
+        gateway::{Checked, hidden_failure},
     },
     transfer::{self, SessionWatch, TransferError, UploadOutcome, VectorCache},
 };
 use bytes::Bytes;
+use causes::PublicMessage;
 use proto::{
     current::{WorkerMessage, worker_message::Body},
+    internal::{affordable_updates, is_confirmation},
     names::RunId,
     v1::{self, DeclineReason, Phase},
 };
@@ -54,23 +56,18 @@ impl JobChannel {
         ended: JobError,
         cancel: &CancellationToken,
     ) {
-        let Some((reason, detail)) = public_reason(ended) else {
+        let Some((reason, message)) = public_reason(ended) else {
             return tracing::info!(%run, round, "stopped");
         };
-        if let Some((updates, _)) = proto::confirmation::parse_limit(&detail) {
+        if let Some((updates, _)) = affordable_updates(&message.cause) {
             tracing::info!(%run, ?updates, "reported the updates that the query budget covers");
-        } else if proto::confirmation::is_reply(reason, &detail) {
+        } else if is_confirmation(reason, &message.cause) {
             tracing::info!(%run, "confirmed that the policy, the budget and the data allow the run");
         } else {
-            tracing::warn!(%run, round, reason = reason.label(), detail, "declined");
+            let (detail, code) = (&message.text, message.cause.name());
+            tracing::warn!(%run, round, reason = reason.label(), detail, code, "declined");
         }
-        let decline = v1::Decline {
-            run: run.to_string(),
-            round,
-            reason: reason.into(),
-            detail,
-            ..v1::Decline::default()
-        };
+        let decline = proto::current::Decline::new(run.as_str(), round, reason, message);
         self.send_unchecked(Body::Decline(decline), cancel).await;
     }
 
@@ -82,7 +79,7 @@ impl JobChannel {
         ended: JobError,
         cancel: &CancellationToken,
     ) {
-        let Some((_, withheld)) = public_reason(ended) else { return };
+        let Some((_, PublicMessage { text: withheld, .. })) = public_reason(ended) else { return };
         tracing::warn!(%run, round, detail = withheld, "cannot evaluate, reporting no predictions");
         let empty = message::report(run, round, WorkerEvaluation::default(), false);
         self.send_unchecked(Body::Evaluation(v1::EvaluationReport { withheld, ..empty }.into()), cancel)
@@ -140,10 +137,10 @@ impl JobChannel {
 }
 
 /// Returns what the coordinator may learn about an error, or `None` for a cancelled job.
-fn public_reason(ended: JobError) -> Option<(DeclineReason, String)> {
+fn public_reason(ended: JobError) -> Option<(DeclineReason, PublicMessage)> {
     match ended {
         JobError::Cancelled => None,
-        JobError::Declined(reason, detail) => Some((reason, detail)),
-        JobError::Failed(..) => Some((DeclineReason::Data, HIDDEN_FAILURE.to_owned())),
+        JobError::Declined(reason, message) => Some((reason, message)),
+        JobError::Failed(..) => Some(hidden_failure()),
     }
 }

@@ -66,7 +66,7 @@ impl ScoreMasker {
     }
 
     async fn mask(&self, run: &RunId, request: &SumRequest) -> Result<Checked<Body>, JobError> {
-        let refuse = |detail: &str| JobError::Declined(DeclineReason::Secure, detail.to_owned());
+        let refuse = |detail: &str| JobError::declined(DeclineReason::Secure, detail.to_owned());
         let plan: SumPlan = serde_json::from_str(&request.plan)
             .map_err(|_| refuse("the plan of the masked sum is malformed"))?;
         let offered = self.masking.offered_scores().get(run).cloned();

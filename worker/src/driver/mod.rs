@@ -239,6 +239,8 @@ struct SessionConnection {
     headers: Arc<csv_headers::AnnouncedHeaders>,
     /// Whether part of a message has arrived since the last timer fired.
     is_arriving: Arc<AtomicBool>,
+    /// The rejection with which the connection has ended, if any.
+    rejection: Arc<std::sync::OnceLock<Option<credentials::IdentityRejection>>>,
 }
 
 struct SessionDriver {
@@ -326,7 +328,8 @@ impl SessionDriver {
 
     /// Replaces the certificate if `event` shows that the coordinator rejects it. Returns the event to handle.
     async fn recover_identity(&mut self, event: SessionEvent) -> Result<SessionEvent, WorkerError> {
-        let Some(rejection) = self.credentials.detect_rejection(&event) else { return Ok(event) };
+        let reported = self.connection.as_ref().and_then(|connection| connection.rejection.get()?.clone());
+        let Some(rejection) = self.credentials.detect_rejection(&event, reported) else { return Ok(event) };
         let why = self.credentials.recover(&self.config, rejection, self.opened).await?;
         self.activity.set_certificate(self.credentials.certificate.clone());
         Ok(SessionEvent::Lost(why))
@@ -413,7 +416,7 @@ impl SessionDriver {
         self.opened += 1;
         let id = self.opened;
         let (out, queue) = mpsc::channel(SESSION_QUEUE);
-        let is_arriving = Arc::<AtomicBool>::default();
+        let (is_arriving, rejection) = (Arc::<AtomicBool>::default(), Arc::default());
         let headers = Arc::new(csv_headers::AnnouncedHeaders::new(&self.config));
         let task = self.tasks.spawn(connection::run_connection(
             self.credentials.route.clone(),
@@ -423,6 +426,7 @@ impl SessionDriver {
                 fence: Arc::clone(&self.fence),
                 headers: Arc::clone(&headers),
                 out: out.downgrade(),
+                rejection: Arc::clone(&rejection),
                 score_masker: self.score_masker.clone(),
                 checks: self.checks.clone(),
                 catalogue: (Arc::clone(&self.catalogue), SessionWatch(self.line.subscribe())),
@@ -433,7 +437,7 @@ impl SessionDriver {
             Arc::clone(&is_arriving),
             id,
         ));
-        self.connection = Some(SessionConnection { id, out, task, headers, is_arriving });
+        self.connection = Some(SessionConnection { id, out, task, headers, is_arriving, rejection });
     }
 
     fn publish_connection(&mut self) {

@@ -3,7 +3,7 @@
 //! A relay has no session of its own, and health checks need no certificate. It therefore tests its certificate with
 //! a periodic call.
 
-use super::credentials::Credentials;
+use super::credentials::{ConnectionLoss, Credentials};
 use crate::{Config, WorkerError, access::CoordinatorRoute, session::SessionEvent, transfer::channel};
 use identity::{Dial, IdentityBundle, Role};
 use proto::{current::FetchRequest, limits::CALL};
@@ -59,20 +59,22 @@ async fn test_certificate(
     attempt: u64,
 ) -> Result<(), WorkerError> {
     let call = async {
-        let mut fleet = channel::connect_session(&credentials.route, Arc::default()).await?;
-        credentials.detect_rejection(&SessionEvent::Opened);
+        let mut fleet = channel::connect_session(&credentials.route, Arc::default())
+            .await
+            .map_err(ConnectionLoss::from_search)?;
+        credentials.detect_rejection(&SessionEvent::Opened, None);
         match fleet.fetch(FetchRequest::default()).await {
             Err(status) if status.code() != tonic::Code::InvalidArgument => {
-                Err(format!("{:?}: {}", status.code(), status.message()))
+                Err(ConnectionLoss::from_call(status))
             }
             _ => Ok(()),
         }
     };
-    let event = match timeout(CALL, call).await {
-        Ok(Err(why)) => SessionEvent::Lost(why),
-        _ => SessionEvent::Received(crate::message::CoordinatorCommand::Heartbeat),
+    let (event, reported) = match timeout(CALL, call).await {
+        Ok(Err(loss)) => (SessionEvent::Lost(loss.why), loss.rejection),
+        _ => (SessionEvent::Received(crate::message::CoordinatorCommand::Heartbeat), None),
     };
-    if let Some(rejection) = credentials.detect_rejection(&event) {
+    if let Some(rejection) = credentials.detect_rejection(&event, reported) {
         let why = credentials.recover(config, rejection, attempt).await?;
         tracing::warn!(why, "the coordinator rejected the relay's certificate");
     }

@@ -142,7 +142,7 @@ impl MaskingHandle {
 
 impl From<SecureAggregationError> for JobError {
     fn from(fault: SecureAggregationError) -> Self {
-        Self::Declined(DeclineReason::Secure, fault.to_string())
+        Self::declined(DeclineReason::Secure, fault.to_string())
     }
 }
 
@@ -230,7 +230,7 @@ fn answer(rounds: &mut SecureRounds, run: &RunId, round: u64, step: SecureStep) 
             met.err().map(|error| {
                 let last = rounds.last(run);
                 let can_settle = error.can_settle();
-                Body::Decline(v1::Decline {
+                Body::Decline(proto::current::Decline {
                     last,
                     can_settle,
                     ..decline(run, round, log_objection(rounds, run, round, &error))
@@ -277,8 +277,7 @@ fn log_objection(
     detail
 }
 
-fn decline(run: &RunId, round: u64, detail: String) -> v1::Decline {
-    let run = run.to_string();
-    let reason = DeclineReason::Secure.into();
-    v1::Decline { run, round, reason, detail, ..v1::Decline::default() }
+fn decline(run: &RunId, round: u64, text: String) -> proto::current::Decline {
+    let message = causes::PublicMessage { text, cause: causes::Code::MaskingRefused.into() };
+    proto::current::Decline::new(run.as_str(), round, DeclineReason::Secure, message)
 }

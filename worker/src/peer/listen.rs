@@ -76,7 +76,7 @@ pub(super) fn incoming(
     let limiter = Arc::new(LogLimiter::default());
     let complain = move |why: &str| {
         // The text before the reason has the caller's port, which differs for each attempt.
-        let reason = why.split_once(": ").map_or(why, |(_, reason)| reason);
+        let reason = causes::legacy::connection_problem(why);
         if let Some(more) = limiter.record(reason, tokio::time::Instant::now()) {
             tracing::warn!(more, "{why}");
         }

@@ -77,7 +77,7 @@ impl RunView {
     /// Returns the notes of the schema negotiation, such as columns that differ between the sites.
     pub(super) fn schema_notes(&self) -> Vec<String> {
         let notes = self.schema.iter().flat_map(|schema| &schema.notes);
-        notes.map(|note| spec::escape_control_characters(note.trim_start_matches("warning: "))).collect()
+        notes.map(|note| spec::escape_control_characters(causes::legacy::note_text(note))).collect()
     }
 
     pub(super) fn set_warning(&mut self, topic: &'static str, text: Option<String>) {

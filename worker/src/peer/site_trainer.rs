@@ -68,7 +68,7 @@ pub(super) struct SiteJobs {
 /// Converts a job's failure into the error that ends the run at this site.
 pub(super) fn fatal(error: JobError) -> WorkerError {
     match error {
-        JobError::Declined(_, reason) => WorkerError::Run(reason),
+        JobError::Declined(_, reason) => WorkerError::Run(reason.text),
         other => WorkerError::Training(other.to_string()),
     }
 }
@@ -124,7 +124,9 @@ impl SiteJobs {
         if self.run.is_finished() {
             return Ok(());
         }
-        let Some(signed) = consent::signed_weights(&self.run.site, &self.run.id, &self.spec)? else {
+        let Some(signed) = consent::signed_weights(&self.run.site, &self.run.id, &self.spec)
+            .map_err(|refusal| refusal.text)?
+        else {
             return Ok(());
         };
         let matches = if signed == SignedWeights::Seed {
@@ -135,7 +137,7 @@ impl SiteJobs {
                 weights_digest(&[(&own.parts.tensors, &own.weights), (&own.parts.buffers, &own.buffers)]);
             digest.map(SignedWeights::Digest) == Some(signed)
         };
-        if matches { Ok(()) } else { Err(consent::other_weights(signed)) }
+        if matches { Ok(()) } else { Err(consent::other_weights(signed).text) }
     }
 
     /// Checks the open model's data against the policy, and reserves the budget of a run that `is_new`.
@@ -298,7 +300,7 @@ fn with_noise(
 fn train_error(error: JobError) -> TrainError {
     match error {
         JobError::Cancelled => TrainError::Cancelled,
-        JobError::Declined(_, detail) | JobError::Failed(_, detail) => TrainError::Training(detail),
+        other => TrainError::Training(other.to_string()),
     }
 }
 

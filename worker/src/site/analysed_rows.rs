@@ -144,7 +144,7 @@ impl AnalysedRows {
             "{problem}, and comparing the results would reveal their `{name}` (`policy.min_records`): {advice}, or ask \
              the site's owner about `policy.{key}`"
         );
-        Err(JobError::Failed(DeclineReason::Data, detail))
+        Err(JobError::failed(DeclineReason::Data, detail))
     }
 }
 
@@ -227,7 +227,7 @@ fn check_descriptions(
                  would reveal the change (`policy.min_records`): use the earlier table until more rows have changed, or ask \
                  the site's owner about `policy.compare_analyses`"
             );
-            return Err(JobError::Failed(DeclineReason::Data, detail));
+            return Err(JobError::failed(DeclineReason::Data, detail));
         }
     }
     Ok(())

@@ -8,6 +8,7 @@ use crate::{
     Config, admission::JobRefusal, config::policy::AllowedChecks, config::policy::ResolvedPolicy,
     consent::ConsentVerdict,
 };
+use causes::{Code, PublicMessage};
 use proto::{current::CheckFinding, names::RunId};
 use spec::RunSpec;
 use training::TrainError;
@@ -35,7 +36,7 @@ pub(crate) fn check_settings(
         refusals.iter().map(|refusal| CheckFinding::problem("policy", &refusal.detail)).collect();
     match consent {
         ConsentVerdict::Refused(why) => {
-            findings.push(CheckFinding::problem("approval", why));
+            findings.push(CheckFinding::failure("approval", why));
             findings.push(CheckFinding::unchecked("header", "no data is opened without the owner's consent"));
             return (findings, CheckDepth::Settings);
         }
@@ -102,9 +103,9 @@ pub(crate) fn header_problems(config: &Config, spec: &RunSpec) -> Result<Vec<Str
 }
 
 /// Returns the part of a hidden failure that follows from the header, if there is one.
-pub(super) fn public_cause(config: &Config, spec: &RunSpec) -> Option<String> {
+pub(super) fn public_cause(config: &Config, spec: &RunSpec) -> Option<PublicMessage> {
     let problems = header_problems(config, spec).ok()?;
-    (!problems.is_empty()).then(|| problems.join("; "))
+    (!problems.is_empty()).then(|| PublicMessage::new(Code::HeaderMismatch, problems.join("; ")))
 }
 
 /// Reports a use of the built-in variable `site` that the owner does not allow. This needs only the header.
@@ -113,7 +114,7 @@ pub(crate) fn site_variable_refusal(config: &Config, spec: &RunSpec) -> Option<C
         super::expressions::check_site_variable(&super::snapshots::redirected(config), &policy, spec)
     };
     match config.resolved_policy().map_err(Into::into).and_then(check) {
-        Err(JobError::Declined(_, why)) => Some(CheckFinding::problem("policy", &why)),
+        Err(JobError::Declined(_, why)) => Some(CheckFinding::failure("policy", &why)),
         _ => None,
     }
 }
@@ -162,8 +163,13 @@ pub(crate) fn column_findings(config: &Config, spec: &RunSpec) -> Vec<CheckFindi
         .collect()
 }
 
-/// Flags the columns of the whole table. No expression takes part, so this also works if the cohort cannot be selected.
-pub(crate) fn unfiltered_warnings(config: &Config, spec: &RunSpec) -> Vec<CheckFinding> {
+/// Flags the columns of the whole table, apart from the `known` findings. No expression takes part, so this also works if
+/// the cohort cannot be selected.
+pub(crate) fn unfiltered_warnings(
+    config: &Config,
+    spec: &RunSpec,
+    known: &[CheckFinding],
+) -> Vec<CheckFinding> {
     let config = super::snapshots::redirected(config);
     let tables =
         config.datasets.get(&spec.data.name).and_then(|source| data::AnalysisTables::open(source).ok());
@@ -174,6 +180,7 @@ pub(crate) fn unfiltered_warnings(config: &Config, spec: &RunSpec) -> Vec<CheckF
         .filter(|problem| {
             problem.depends_on_rows() && !derived.contains(&spec::schema::normalise_name(problem.column()))
         })
+        .filter(|problem| known.iter().all(|finding| finding.message != problem.message()))
         .map(|problem| CheckFinding::warning("values", &format!("in the whole table, {}", problem.message())))
         .collect()
 }

@@ -44,7 +44,7 @@ pub(crate) fn check_site_variable(
     }
     let detail = "the variable `site` would reveal this site's own sums; ask its owner to set `policy.site_variable = true`, \
                   or remove it from the run file";
-    Err(JobError::Declined(DeclineReason::Privacy, detail.to_owned()))
+    Err(JobError::declined(DeclineReason::Privacy, detail.to_owned()))
 }
 
 /// Checks and remembers the rows that a run selects for training, evaluation or schema statistics.
@@ -103,5 +103,5 @@ pub(crate) fn compare_cohorts(
 }
 
 fn refusal(error: &AnalysisError) -> JobError {
-    JobError::Failed(DeclineReason::Data, error.to_string())
+    JobError::failed(DeclineReason::Data, error.to_string())
 }

@@ -2,7 +2,7 @@
 //!
 //! A job describes each result to [`JobPermit::release`], which applies the owner's policy, writes the disclosure record
 //! and returns the result as [`Checked`]. Nothing else can create that type.
-//! Failure messages are reduced to what the owner allows.
+//! A failure is a [`Message`] until [`JobPermit::public_failure`] selects the arguments that the owner allows.
 
 use super::{
     JobError,
@@ -23,6 +23,7 @@ use analyses::{
     SiteRules,
     disclosure::{Figure, SiteLimits, Violation},
 };
+use causes::{Code, Message, PublicMessage};
 use proto::{
     current::{CheckFinding, SiteCheckRequest, worker_message::Body},
     digest::Digest,
@@ -39,8 +40,6 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 use tokio::task::spawn_blocking;
-
-pub(crate) use proto::site_check::HIDDEN_FAILURE;
 
 /// Admits jobs and records what they disclose.
 #[derive(Clone)]
@@ -145,7 +144,7 @@ impl PendingDisclosure {
 
 impl From<DamagedPolicy> for JobError {
     fn from(error: DamagedPolicy) -> Self {
-        Self::Declined(DeclineReason::Privacy, error.to_string())
+        Self::declined(DeclineReason::Privacy, error.to_string())
     }
 }
 
@@ -171,11 +170,11 @@ impl DisclosureGateway {
     ) -> Result<JobPermit, JobError> {
         let AdmittedJob { submitter } =
             admit_on(self.target, &self.config, &*self.policy.clone()?, run, spec, kind)
-                .map_err(|refusal| JobError::Declined(refusal.reason, refusal.detail))?;
+                .map_err(|(reason, message)| JobError::Declined(reason, message))?;
         let is_planned =
             round < spec.rounds && algorithms::evaluation::is_due(spec.evaluation.every, round, spec.rounds);
         if kind == JobKind::Evaluation && spec.pipeline().hides_site_metrics() && !is_planned {
-            return Err(JobError::Declined(
+            return Err(JobError::declined(
                 DeclineReason::Spec,
                 format!("the run file has no evaluation after round {round}"),
             ));
@@ -368,19 +367,20 @@ impl JobPermit {
     pub(crate) fn check(&self, figures: &[Figure]) -> Result<(), JobError> {
         let Some(limits) = self.rules else { return Ok(()) };
         let found = figures.iter().find_map(|figure| Some((figure.label(), limits.check(figure).err()?)));
-        let problem = match found {
+        let message = match found {
             None => return Ok(()),
             Some((what, Violation::TooFewPeople)) => {
                 let has_people = Description::planned(&self.config, self.plan.spec()).person_column.is_some();
-                format!(
-                    "this worker has fewer than {} {}{what}",
-                    limits.rules.min_count,
-                    if has_people { "people with " } else { "" }
-                )
+                Message::new(Code::TooFewRecords)
+                    .public("minimum", limits.rules.min_count)
+                    .public("counted", format!("{}{what}", if has_people { "people with " } else { "" }))
             }
-            Some((what, _)) => format!("single {what} could be read off"),
+            Some((what, _)) => Message::from_text(
+                Code::TooFewRecords,
+                format!("single {what} could be read off (`policy.min_records`)"),
+            ),
         };
-        Err(JobError::Failed(DeclineReason::Data, format!("{problem} (`policy.min_records`)")))
+        Err(JobError::Failed(DeclineReason::Data, message))
     }
 
     /// Checks a result's contents and writes them to the disclosure record. Only then can the payload be sent.
@@ -410,44 +410,51 @@ impl JobPermit {
         self.write(disclosure, contents).map(|()| Checked(payload)).map_err(|error| {
             let folder = self.config.state_dir.display();
             tracing::error!(%error, "cannot write the disclosure record in {folder}; nothing is sent until it can");
-            let is_full = platform::fs::mentions_lack_of_space(&error.to_string());
-            let cause = if is_full { ", because its disk is full" } else { "" };
-            JobError::Declined(DeclineReason::State, format!("this worker cannot write its disclosure record{cause}"))
+            if platform::fs::mentions_lack_of_space(&error.to_string()) {
+                JobError::Declined(DeclineReason::State, Message::new(Code::SiteDiskFull).into_public())
+            } else {
+                JobError::declined(DeclineReason::State, "this worker cannot write its disclosure record".to_owned())
+            }
         })
     }
 
     /// Converts a failure that may depend on the data into the refusal that the owner allows, and records
     /// that refusal.
     pub(crate) async fn disclose(&self, ended: JobError) -> JobError {
-        let JobError::Failed(reason, detail) = ended else { return ended };
+        let JobError::Failed(reason, failure) = ended else { return ended };
         // After any other failure, the table may not fit in memory. Evaluations can fail in every round.
         let reads_header =
             self.hides_failures && reason == DeclineReason::Data && self.kind != JobKind::Evaluation;
         let cause = if reads_header { self.inspect(check::public_cause).await.ok().flatten() } else { None };
-        let (reason, detail) = self.public_failure(reason, detail);
-        let detail = cause.unwrap_or(detail);
+        let (reason, message) = self.public_failure(reason, failure);
+        let message = cause.unwrap_or(message);
         let contents = Contents::without_figures("only this message was sent");
         let recorded =
-            self.release((), PendingDisclosure::text(DisclosureKind::Failure, &detail), contents).await;
-        recorded.err().unwrap_or(JobError::Declined(reason, detail))
+            self.release((), PendingDisclosure::text(DisclosureKind::Failure, &message.text), contents).await;
+        recorded.err().unwrap_or(JobError::Declined(reason, message))
     }
 
     pub(crate) fn hides_failures(&self) -> bool {
         self.hides_failures
     }
 
-    /// Reduces a failure to what the owner allows. The result must still be released.
-    pub(crate) fn public_failure(&self, reason: DeclineReason, detail: String) -> (DeclineReason, String) {
+    /// Selects the arguments of a failure that the owner allows, and renders them. The result must still be released.
+    pub(crate) fn public_failure(
+        &self,
+        reason: DeclineReason,
+        failure: Message,
+    ) -> (DeclineReason, PublicMessage) {
+        let cause = failure.local_text();
         if self.hides_failures {
-            tracing::warn!(run = %self.run, cause = detail, "the job failed; the cause stays at this site");
-            (DeclineReason::Data, HIDDEN_FAILURE.to_owned())
-        } else if self.policy.min_records > MIN_REPORTED_ROWS
-            && let Some(general) = data::without_class_name(&detail)
-        {
-            (reason, general)
-        } else {
-            (reason, detail)
+            tracing::warn!(run = %self.run, cause, "the job failed; the cause stays at this site");
+            return hidden_failure();
         }
+        let message =
+            causes::legacy::mark_class_name(failure, MIN_REPORTED_ROWS).disclose(self.policy.min_records);
+        if message.text != cause {
+            tracing::warn!(run = %self.run, cause, "the job failed; the details stay at this site");
+        }
+        (reason, message)
     }
 
     /// Calls `read` with the site's configuration and the run file, on a thread that may block.
@@ -489,4 +496,9 @@ impl JobPermit {
         let description = Description::planned(&self.config, self.plan.spec()).with(contents);
         log.append_described(disclosure, description, spent.and_then(|spent| spent.budget))
     }
+}
+
+/// Returns all that a site which hides failures reports about one.
+pub(crate) fn hidden_failure() -> (DeclineReason, PublicMessage) {
+    (DeclineReason::Data, Message::new(Code::Hidden).into_public())
 }

@@ -15,7 +15,7 @@ pub(crate) fn begin_job(trainer: &mut dyn Train, run: &RunId, spec: &RunSpec) ->
     match trainer.begin_job(run.as_str(), spec) {
         // Delivered code has not started yet, so a failure to install or confine it cannot depend on records.
         Err(TrainError::Model(text)) if spec::code::digest(spec).is_some() => {
-            return Err(JobError::Declined(DeclineReason::Model, text));
+            return Err(JobError::declined(DeclineReason::Model, text));
         }
         other => other?,
     }
@@ -23,7 +23,7 @@ pub(crate) fn begin_job(trainer: &mut dyn Train, run: &RunId, spec: &RunSpec) ->
         return Ok(());
     }
     match trainer.prepare(spec) {
-        Err(TrainError::Model(text)) => Err(JobError::Declined(DeclineReason::Model, text)),
+        Err(TrainError::Model(text)) => Err(JobError::declined(DeclineReason::Model, text)),
         other => Ok(other.map(drop)?),
     }
 }
@@ -37,9 +37,9 @@ pub(crate) fn load_data(
     let spec = permit.plan.spec();
     begin_job(trainer, &permit.run, spec)?;
     permit.check_selection()?;
-    let length = trainer.prepare(spec)?;
+    let length = read_data(trainer, |trainer| trainer.prepare(spec))?;
     if permit.has_minimum()
-        && let Some(people) = trainer.count_records(spec, split)?
+        && let Some(people) = read_data(trainer, |trainer| trainer.count_records(spec, split))?
     {
         match split {
             Split::Train => permit.check(&training_figures(spec, people))?,
@@ -47,6 +47,16 @@ pub(crate) fn load_data(
         }
     }
     Ok(length)
+}
+
+/// Calls a method that may read the site's data, and keeps the type of a failure that [`TrainError`] holds only as text.
+fn read_data<T>(
+    trainer: &mut dyn Train,
+    read: impl FnOnce(&mut dyn Train) -> Result<T, TrainError>,
+) -> Result<T, JobError> {
+    // An earlier failure may have been ignored.
+    trainer.take_data_failure();
+    read(trainer).map_err(|error| JobError::from(error).with_message(trainer.take_data_failure()))
 }
 
 fn is_dp_sgd(spec: &RunSpec) -> bool {

@@ -13,7 +13,7 @@ pub(crate) fn time_limit_error(seconds: NonZeroU64, advice: &str) -> JobError {
     let detail = format!(
         "the job was stopped after {seconds} s, this site's limit (`policy.round_seconds`); {advice}"
     );
-    JobError::Failed(DeclineReason::Training, detail)
+    JobError::failed(DeclineReason::Training, detail)
 }
 
 /// Runs `work`, and cancels the token that it was given once `limit` seconds have passed.

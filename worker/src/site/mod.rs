@@ -33,7 +33,8 @@ mod settings;
 pub(crate) mod snapshots;
 
 use crate::message::decline_reason;
-use proto::{spec::SpecError, v1::DeclineReason};
+use causes::{Code, Message, PublicMessage};
+use proto::{internal::general_code, spec::SpecError, spec::schema::MIN_REPORTED_ROWS, v1::DeclineReason};
 use std::time::SystemTime;
 use training::TrainError;
 
@@ -45,11 +46,35 @@ pub(crate) enum JobError {
     Cancelled,
     /// The job is declined for a reason that does not depend on the site's records.
     #[error("{1}")]
-    Declined(DeclineReason, String),
+    Declined(DeclineReason, PublicMessage),
     /// The job failed in a way that may depend on the site's records. It may only be reported through
     /// [`gateway::JobPermit::disclose`].
-    #[error("{1}")]
-    Failed(DeclineReason, String),
+    #[error("{}", .1.disclose(MIN_REPORTED_ROWS))]
+    Failed(DeclineReason, Message),
+}
+
+impl JobError {
+    /// Creates a [`Self::Declined`] that has no more specific code than its `reason`.
+    pub(crate) fn declined(reason: DeclineReason, text: String) -> Self {
+        Self::Declined(reason, PublicMessage { text, cause: general_code(reason).into() })
+    }
+
+    /// Creates a [`Self::Failed`] that has no more specific code than its `reason`.
+    pub(crate) fn failed(reason: DeclineReason, text: String) -> Self {
+        Self::Failed(reason, Message::from_text(general_code(reason), text))
+    }
+
+    pub(crate) fn panicked(panic: impl std::fmt::Display) -> Self {
+        Self::Failed(DeclineReason::Training, Message::new(Code::WorkerPanicked).public("panic", panic))
+    }
+
+    /// Replaces the text of a failure to read data with its typed form, if there is one.
+    pub(crate) fn with_message(self, typed: Option<Message>) -> Self {
+        match (self, typed) {
+            (Self::Failed(reason, _), Some(message)) => Self::Failed(reason, message),
+            (other, _) => other,
+        }
+    }
 }
 
 impl From<TrainError> for JobError {
@@ -58,13 +83,13 @@ impl From<TrainError> for JobError {
             // Log the full text locally only, because it may quote a cell.
             tracing::warn!("the data cannot be read: {text}");
         }
-        decline_reason(&error).map_or(Self::Cancelled, |reason| Self::Failed(reason, error.without_cells()))
+        decline_reason(&error).map_or(Self::Cancelled, |reason| Self::failed(reason, error.without_cells()))
     }
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
 pub(crate) fn spec_error(error: SpecError) -> JobError {
-    JobError::Declined(DeclineReason::Spec, error.to_string())
+    JobError::declined(DeclineReason::Spec, error.to_string())
 }
 
 pub(crate) fn unix_time() -> u64 {

@@ -61,7 +61,7 @@ impl NoisedEvaluation {
         // DP-SGD treats the number of records as public.
         let people = trainer.count_records(&job.spec, Split::Test)?.unwrap_or(0);
         if people == 0 {
-            return Err(JobError::Failed(DeclineReason::Data, "it has no held-out records".to_owned()));
+            return Err(JobError::failed(DeclineReason::Data, "it has no held-out records".to_owned()));
         }
         let mut contents = Contents::new(vec![check_held_out(permit, people)?]);
         contents.columns = trainer.columns_used(&job.spec);
@@ -79,7 +79,7 @@ impl NoisedEvaluation {
             let stored = StoredSums { task: *task, sums };
             store(account.state_dir(), &file, &stored).map_err(|error| {
                 tracing::error!(%error, "cannot write {}", file.display());
-                JobError::Declined(
+                JobError::declined(
                     DeclineReason::State,
                     "this worker cannot store its noised scores".to_owned(),
                 )

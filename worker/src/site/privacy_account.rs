@@ -46,7 +46,7 @@ pub(crate) struct PrivacySpent {
 
 impl From<LedgerError> for JobError {
     fn from(error: LedgerError) -> Self {
-        Self::Declined(DeclineReason::Privacy, error.to_string())
+        Self::declined(DeclineReason::Privacy, error.to_string())
     }
 }
 
@@ -61,7 +61,7 @@ impl PrivacyAccount {
             return Ok(plan.clone());
         }
         let made = PrivacyPlan::from_plan(run, length);
-        let made = made.map_err(|error| JobError::Declined(DeclineReason::Spec, error.to_string()))?;
+        let made = made.map_err(|error| JobError::declined(DeclineReason::Spec, error.to_string()))?;
         let plan = made.map(Arc::new);
         self.last = Some((Arc::clone(spec), length, plan.clone()));
         Ok(plan)

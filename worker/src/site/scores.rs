@@ -3,6 +3,7 @@
 use super::{JobError, description::Contents, gateway::JobPermit};
 use algorithms::evaluation::{ACCURACY, EvaluationDetails, LOSS, Omission};
 use analyses::disclosure::Figure;
+use causes::{Code, Message};
 use data::Split;
 use proto::v1::DeclineReason;
 use std::collections::BTreeMap;
@@ -33,7 +34,7 @@ pub(crate) fn check_held_out(permit: &JobPermit, people: u64) -> Result<Figure, 
     );
     Err(JobError::Failed(
         DeclineReason::Data,
-        "its site's policy withholds them (`policy.min_records`)".to_owned(),
+        Message::from_text(Code::TooFewRecords, "its site's policy withholds them (`policy.min_records`)"),
     ))
 }
 

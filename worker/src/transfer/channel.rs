@@ -41,11 +41,13 @@ use tonic_prost::ProstCodec;
 pub(crate) async fn connect_session(
     route: &CoordinatorRoute,
     is_arriving: Arc<AtomicBool>,
-) -> Result<FleetClient<SessionChannel>, String> {
-    let endpoint = route.endpoint().map_err(|error| error.to_string())?.keep_alive_while_idle(true);
+) -> Result<FleetClient<SessionChannel>, tonic::Status> {
+    let endpoint = route
+        .endpoint()
+        .map_err(|error| tonic::Status::unavailable(error.to_string()))?
+        .keep_alive_while_idle(true);
     // The search ends before the session's own timeout, so that the log names the standbys.
-    let found = route.connector().find_leader(endpoint, is_leader, limits::SILENCE).await;
-    let channel = found.map_err(|status| status.message().to_owned())?;
+    let channel = route.connector().find_leader(endpoint, is_leader, limits::SILENCE).await?;
     Ok(FleetClient::new(SessionChannel { channel, is_arriving })
         .max_decoding_message_size(MESSAGE_BYTES)
         .max_encoding_message_size(MESSAGE_BYTES))

@@ -74,6 +74,21 @@ pub fn leading_keys(message: &str) -> impl Iterator<Item = &str> {
     message.rsplit_once(": ").into_iter().flat_map(|(named, _)| named.split(": ").take(3))
 }
 
+/// Returns the key with which a warning about a run file starts.
+pub fn warning_key(warning: &str) -> &str {
+    warning.split_once(':').map_or(warning, |(key, _)| key)
+}
+
+/// Removes the prefix from an error of the coordinator's store.
+pub fn store_problem(error: &str) -> &str {
+    error.trim_start_matches("store: ")
+}
+
+/// Removes the caller's address from a listener's complaint about a connection.
+pub fn connection_problem(complaint: &str) -> &str {
+    complaint.split_once(": ").map_or(complaint, |(_, problem)| problem)
+}
+
 /// Returns whether the error of a data reader quotes a configuration key.
 pub fn quotes_key(message: &str) -> bool {
     message.contains('`')

@@ -9,7 +9,7 @@ mod resolved;
 pub(crate) use added_keys::DamagedPolicy;
 pub(crate) use resolved::ResolvedPolicy;
 
-use super::submitters::check_submitters;
+use super::submitters::invalid_submitter;
 use crate::ConfigError;
 use analyses::{AnalysisKind, SiteRules};
 use proto::{names::RunId, spec::RunSpec};
@@ -121,10 +121,11 @@ impl SitePolicy {
             let expected = "a size above 0 such as \"8 GB\" or \"512 MiB\", or a percentage up to \"100%\"";
             return wrong("policy.memory", format!("{:?}", self.memory), expected);
         }
-        if let Err(why) = check_submitters(&self.submitters) {
+        // The entry is not shown, because it may be a private key.
+        if let Some((position, _)) = invalid_submitter(&self.submitters) {
             return wrong(
                 "policy.submitters",
-                format!("invalid: {}", why.split(':').next().unwrap_or_default()),
+                format!("invalid: entry {position} is not a public key"),
                 "`ed25519:` and 64 hexadecimal digits, as `starling run key show` prints them",
             );
         }

@@ -23,6 +23,7 @@ use analyses::{
     Limits, Question,
     disclosure::{Figure, RowSelection},
 };
+use causes::{Code, Message};
 use data::{
     AnalysisTables, DataSource, FileInventory, MemoryFootprint, RowFingerprint, SelectedData, TableColumns,
 };
@@ -133,7 +134,7 @@ impl AnalysedTables {
         if counts_people && !has_vector(order, COUNTS_PEOPLE) {
             let detail =
                 "this site counts people rather than rows, which the coordinator cannot do: upgrade it";
-            return Err(JobError::Declined(DeclineReason::Privacy, detail.to_owned()));
+            return Err(JobError::declined(DeclineReason::Privacy, detail.to_owned()));
         }
         let identity = Digest::hash(format!("{}\n{}", (self.history)(), order.spec.to_json()).as_bytes());
         if self.loaded.get(&order.run).is_none_or(|loaded| loaded.identity != identity) {
@@ -151,7 +152,7 @@ impl AnalysedTables {
         let plan = self.loaded.entry(order.run.clone()).or_insert(loaded).rows.site.plan();
         if order.round >= plan.round_limit {
             let detail = format!("the run file allows at most {} questions", plan.round_limit);
-            return Err(JobError::Declined(DeclineReason::Spec, detail));
+            return Err(JobError::declined(DeclineReason::Spec, detail));
         }
         Ok(plan.analysis.limits())
     }
@@ -169,7 +170,7 @@ impl AnalysedTables {
     /// Checks that an analysis fits in `policy.memory`, and unloads others to make room. Returns its estimate.
     pub(super) fn reserve_memory(&mut self, spec: &RunSpec) -> Result<u64, JobError> {
         let limit = limit_bytes(&self.policy()?.memory)
-            .map_err(|why| JobError::Declined(DeclineReason::Model, why))?;
+            .map_err(|why| JobError::declined(DeclineReason::Model, why))?;
         let source = self.source(spec)?;
         let data = MemoryFootprint::new(source, &FileInventory::new(source), spec);
         let bytes = check_workload(spec, &Workload { data, ..Workload::smallest(spec) }, limit)?;
@@ -243,7 +244,7 @@ impl AnalysedTables {
             if let (Some(layout), Some(totals)) = (&layout, totals)
                 && let Err(cause) = layout.check_totals(totals, &self.policy()?.limits(spec))
             {
-                return Err(JobError::Declined(DeclineReason::Data, cause.to_string()));
+                return Err(JobError::declined(DeclineReason::Data, cause.to_string()));
             }
             return Err(error.into());
         }
@@ -366,7 +367,7 @@ impl AnalysedTables {
             pinned.join(", "),
             members.join(", ")
         );
-        Err(JobError::Declined(DeclineReason::Privacy, detail))
+        Err(JobError::declined(DeclineReason::Privacy, detail))
     }
 
     /// Checks that the table has the columns of a private analysis. The rows are not pinned, so that a later change of
@@ -411,12 +412,8 @@ impl AnalysisRecord {
     fn pin(&mut self, order: &Assignment, pin: PinnedRows) -> Result<bool, JobError> {
         match self.pins.insert(order.run.to_string(), pin).filter(|earlier| earlier.run == pin.run) {
             Some(earlier) if earlier == pin => Ok(false),
-            Some(_) => Err(JobError::Failed(
-                DeclineReason::Data,
-                "this site's rows have changed since the analysis started: restore the table, or submit the analysis again"
-                    .to_owned(),
-            )),
-            None if order.committed.is_some() => Err(JobError::Declined(
+            Some(_) => Err(JobError::Failed(DeclineReason::Data, Message::new(Code::RowsChanged))),
+            None if order.committed.is_some() => Err(JobError::declined(
                 DeclineReason::State,
                 "this worker has lost its record of the rows that the analysis started with: submit the analysis again"
                     .to_owned(),
@@ -434,7 +431,7 @@ impl AnalysisRecord {
                 "fewer than {minimum} of this site's rows have changed since an earlier analysis, and comparing the \
                  results would reveal them (`policy.min_records`): use the earlier table until more rows have changed"
             );
-            return Err(JobError::Failed(DeclineReason::Data, detail));
+            return Err(JobError::failed(DeclineReason::Data, detail));
         }
         Ok(())
     }

@@ -66,7 +66,7 @@ impl JobRunner {
             return Ok(());
         };
         let invalid =
-            || JobError::Declined(DeclineReason::Spec, "the pooled counts are malformed".to_owned());
+            || JobError::declined(DeclineReason::Spec, "the pooled counts are malformed".to_owned());
         if vector.length > MAX_POOLED_LENGTH {
             return Err(invalid());
         }
@@ -99,7 +99,7 @@ impl JobRunner {
         let assignment = order.clone();
         let limit =
             self.trainer.with_tables(move |tables| tables.load(&assignment)).await?.question_bytes as u64;
-        let invalid = |detail: String| JobError::Declined(DeclineReason::Spec, detail);
+        let invalid = |detail: String| JobError::declined(DeclineReason::Spec, detail);
         let content = vectors
             .iter()
             .filter(|vector| vector.name != POOLED_COUNTS)

@@ -26,6 +26,7 @@ use algorithms::{
     personal::{OWN, PERSONAL},
 };
 use analyses::Question;
+use causes::{Code, Message, PublicMessage};
 use data::Split;
 use proto::{
     current::worker_message::Body,
@@ -123,7 +124,7 @@ pub(in crate::driver) struct BlockingTrainer {
 
 impl From<StateError> for JobError {
     fn from(error: StateError) -> Self {
-        Self::Declined(DeclineReason::State, error.to_string())
+        Self::declined(DeclineReason::State, error.to_string())
     }
 }
 
@@ -158,7 +159,7 @@ impl BlockingTrainer {
         done.unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
-            Err(JobError::Failed(DeclineReason::Training, format!("internal error of the worker: {text}")))
+            Err(JobError::panicked(text))
         })
     }
 
@@ -433,7 +434,7 @@ impl BlockingTrainer {
             let shapes: Vec<Vec<usize>> = tensors.into_iter().map(|(_, dimensions)| dimensions).collect();
             let made = algorithm.unpack(&words, &shapes).ok_or_else(|| {
                 let detail = "the compressed model cannot be decoded".to_owned();
-                JobError::Declined(DeclineReason::Transfer, detail)
+                JobError::declined(DeclineReason::Transfer, detail)
             })?;
             Ok(Arc::new(made))
         })
@@ -558,8 +559,8 @@ impl BlockingTrainer {
 
 /// Logs a failure to update the state. The next assignment can still reconcile from the file.
 fn log_state_error(settled: Result<(), JobError>) {
-    if let Err(JobError::Declined(_, detail) | JobError::Failed(_, detail)) = settled {
-        tracing::warn!(detail, "the client state could not be updated on disk");
+    if let Err(error @ (JobError::Declined(..) | JobError::Failed(..))) = settled {
+        tracing::warn!(detail = error.to_string(), "the client state could not be updated on disk");
     }
 }
 
@@ -573,24 +574,14 @@ fn check_cancelled(cancel: &CancellationToken) -> ControlFlow<()> {
     if cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
 }
 
-fn lost_state_message(ours: Option<u64>, counted: Option<u64>) -> String {
+fn lost_state_message(ours: Option<u64>, counted: Option<u64>) -> PublicMessage {
     let round =
         |round: Option<u64>| round.map_or_else(|| "no round".into(), |round| format!("round {round}"));
-    let cause = if ours > counted {
-        "the coordinator is behind this worker: was a backup restored?"
-    } else {
-        "client state is lost."
-    };
-    format!(
-        "{cause} The coordinator last accepted {} from this worker, whose own state contains {}; continuing would bias \
-         the run permanently. Restore the side that is behind (on a worker, only `runs/`), or reset all workers' \
-         state once the run is paused or has failed: `starling run resume RUN --reset-client-state`",
-        round(counted),
-        round(ours)
-    )
+    let code = if ours > counted { Code::CoordinatorBehind } else { Code::ClientStateLost };
+    Message::new(code).public("accepted", round(counted)).public("stored", round(ours)).into_public()
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
 fn results_error(error: ResultsError) -> JobError {
-    JobError::Declined(DeclineReason::State, error.to_string())
+    JobError::declined(DeclineReason::State, error.to_string())
 }

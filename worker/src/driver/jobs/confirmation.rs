@@ -10,7 +10,11 @@ use crate::{
 };
 use algorithms::MODEL;
 use data::Split;
-use proto::confirmation;
+use proto::{
+    confirmation,
+    internal::{confirmation_message, limited_confirmation_message},
+    v1::DeclineReason,
+};
 use std::ops::RangeInclusive;
 
 /// Ends the job with its confirmation if the coordinator withholds this vector. Call after all checks.
@@ -18,8 +22,7 @@ pub(super) fn stop_if_withheld(vector: &RemoteVector) -> Result<(), JobError> {
     if vector.digest != confirmation::WITHHELD {
         return Ok(());
     }
-    let (reason, detail) = confirmation::reply();
-    Err(JobError::Declined(reason, detail))
+    Err(JobError::Declined(DeclineReason::Transfer, confirmation_message()))
 }
 
 /// Ends the job with the number of updates that the query budget covers, if the coordinator asks for it. Call before the
@@ -40,22 +43,22 @@ pub(super) async fn stop_if_asked_for_queries(
         && trainer.check_data(permit, Split::Test).await.is_ok();
     let rounds = spec.rounds.saturating_sub(*round);
     let capacity = trainer.query_capacity(order, evaluates).await?;
-    let (reason, detail) = match capacity.filter(|capacity| *capacity.updates.start() < rounds) {
-        None => confirmation::reply(),
+    let reply = match capacity.filter(|capacity| *capacity.updates.start() < rounds) {
+        None => confirmation_message(),
         Some(training::QueryCapacity { updates, cause, .. }) => {
             let covered = updates.start();
             tracing::warn!(%run, covered, rounds, cause, "the query budget does not cover every round");
             let reply = if permit.hides_failures() || spec.pipeline().hides_site_metrics() {
-                confirmation::limited_reply(&coarsen(&updates, question.length, rounds), "")
+                limited_confirmation_message(&coarsen(&updates, question.length, rounds), "")
             } else {
-                confirmation::limited_reply(&updates, &cause)
+                limited_confirmation_message(&updates, &cause)
             };
-            let disclosure = PendingDisclosure::text(DisclosureKind::Failure, &reply.1);
+            let disclosure = PendingDisclosure::text(DisclosureKind::Failure, &reply.text);
             permit.release((), disclosure, Contents::without_figures("only this message was sent")).await?;
             reply
         }
     };
-    Err(JobError::Declined(reason, detail))
+    Err(JobError::Declined(DeclineReason::Transfer, reply))
 }
 
 /// Widens a number of updates, so that it only shows whether the budget covers none, `share`, or all `rounds`.

@@ -32,8 +32,8 @@ pub(super) async fn keep(
         let shared = unless_cancelled(cancel, download_model(line, cache, &announced)).await??;
         trainer.keep_final_model(spec, announced, shared).await
     };
-    if let Err(JobError::Declined(_, detail) | JobError::Failed(_, detail)) = kept.await {
-        tracing::warn!(%run, detail, "the final model was not kept; the worker asks again when it next connects");
+    if let Err(error @ (JobError::Declined(..) | JobError::Failed(..))) = kept.await {
+        tracing::warn!(%run, detail = error.to_string(), "the final model was not kept; the worker asks again when it next connects");
     }
 }
 
@@ -75,7 +75,7 @@ async fn download(
         fetched = fetching => Ok(Arc::new(fetched?)),
         () = gone => {
             let detail = format!("no connection to the coordinator for {} s", RECONNECT_TIMEOUT.as_secs());
-            Err(JobError::Declined(DeclineReason::Transfer, detail))
+            Err(JobError::declined(DeclineReason::Transfer, detail))
         }
     }
 }

@@ -34,7 +34,7 @@ impl JobRunner {
     ) -> Result<(), JobError> {
         let run = &order.run;
         let round = order.round;
-        let refuse = |detail: &str| JobError::Declined(DeclineReason::Secure, detail.to_owned());
+        let refuse = |detail: &str| JobError::declined(DeclineReason::Secure, detail.to_owned());
         let mut masking =
             self.masking.clone().ok_or_else(|| refuse("this worker has no secret to mask with"))?;
         let task = order.task.ok_or_else(|| refuse("the assignment names no task"))?;
@@ -113,11 +113,7 @@ impl JobRunner {
 
 #[allow(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
 fn interrupted(error: JoinError) -> JobError {
-    if error.is_panic() {
-        JobError::Failed(DeclineReason::Training, format!("internal error of the worker: {error}"))
-    } else {
-        JobError::Cancelled
-    }
+    if error.is_panic() { JobError::panicked(error) } else { JobError::Cancelled }
 }
 
 /// Adds the masks, splitting the vector among `threads` threads.

@@ -75,7 +75,7 @@ impl From<TransferError> for JobError {
     fn from(error: TransferError) -> Self {
         match error {
             TransferError::Stopping(_) => Self::Cancelled,
-            other => Self::Declined(DeclineReason::Transfer, other.to_string()),
+            other => Self::declined(DeclineReason::Transfer, other.to_string()),
         }
     }
 }
@@ -411,7 +411,7 @@ impl JobRunner {
         if digest != model.digest {
             let detail =
                 format!("`{}` decodes to the model {digest}, expected {}", packed.name, model.digest);
-            return Err(JobError::Declined(DeclineReason::Transfer, detail));
+            return Err(JobError::declined(DeclineReason::Transfer, detail));
         }
         self.cache.insert(digest, Arc::clone(&made));
         Ok(made)
@@ -456,7 +456,7 @@ impl JobRunner {
         let round = header.round;
         if let Some((_, why)) = self.faulty.get(run).filter(|(faulty, _)| *faulty == basis) {
             let detail = format!("the coordinator has already rejected this update: {why}");
-            return Err(JobError::Declined(DeclineReason::Training, detail));
+            return Err(JobError::declined(DeclineReason::Training, detail));
         }
         let bytes = parts.iter().map(|part| part.len() as u64).sum();
         let disclosure = PendingDisclosure::vectors(permit.upload_kind(), bytes, digest_of(&header), spent);

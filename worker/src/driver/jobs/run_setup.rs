@@ -101,7 +101,7 @@ pub(super) async fn description<T: Send + 'static>(
             permit.plan.spec().data.name,
             sites.len()
         );
-        return Err(JobError::Failed(DeclineReason::Data, detail));
+        return Err(JobError::failed(DeclineReason::Data, detail));
     }
     let (disclosure, bytes) = (PendingDisclosure::text(DisclosureKind::Statistics, &sites), sites.len());
     let released = permit.release(message(sites), disclosure, contents).await?;

@@ -83,9 +83,9 @@ pub(super) async fn answer_until_job(
         let reply = match answered {
             Ok(reply) => reply.into_inner(),
             Err(JobError::Declined(_, why)) => {
-                tracing::warn!(why, "cannot check a run file");
+                tracing::warn!(why = why.text, "cannot check a run file");
                 SiteCheckReply {
-                    findings: vec![CheckFinding::problem("worker", &why)],
+                    findings: vec![CheckFinding::failure("worker", &why)],
                     ..SiteCheckReply::default()
                 }
             }
@@ -106,7 +106,7 @@ async fn answer(
     // A check must not touch the snapshot or the approval of a run.
     let id = request.id.parse::<RunId>().ok().filter(|id| is_check_id(id.as_str()));
     let id =
-        id.ok_or_else(|| JobError::Declined(DeclineReason::Spec, "the check has an invalid id".to_owned()))?;
+        id.ok_or_else(|| JobError::declined(DeclineReason::Spec, "the check has an invalid id".to_owned()))?;
     let spec = Arc::new(RunSpec::from_json(&request.spec).map_err(spec_error)?);
     let kind = match (request.wants_description, spec.pipeline().is_evaluation()) {
         (true, _) => JobKind::Schema,
@@ -135,9 +135,9 @@ async fn answer(
         match examined {
             Ok(()) => {}
             Err(JobError::Cancelled) => return Err(JobError::Cancelled),
-            Err(JobError::Declined(_, why)) => reply.findings.push(CheckFinding::problem(topic, &why)),
+            Err(JobError::Declined(_, why)) => reply.findings.push(CheckFinding::failure(topic, &why)),
             Err(JobError::Failed(reason, why)) => {
-                reply.findings.push(CheckFinding::problem(topic, &permit.public_failure(reason, why).1));
+                reply.findings.push(CheckFinding::failure(topic, &permit.public_failure(reason, why).1));
             }
         }
     }
@@ -188,10 +188,10 @@ async fn examine(
         reply.findings.extend(permit.inspect(check::column_findings).await?);
     }
     if !permit.hides_failures() && has_cohort {
-        let mut warnings = permit.inspect(check::unfiltered_warnings).await?;
-        warnings
-            .retain(|warning| !reply.findings.iter().any(|known| warning.message.ends_with(&known.message)));
-        reply.findings.extend(warnings);
+        let known = reply.findings.clone();
+        reply.findings.extend(
+            permit.inspect(move |config, spec| check::unfiltered_warnings(config, spec, &known)).await?,
+        );
     }
     if reply.findings.iter().any(CheckFinding::is_problem) {
         reply.findings.push(CheckFinding::unchecked(

@@ -9,7 +9,7 @@ use proto::v1::DeclineReason;
 pub(super) fn find_vector<'a>(order: &'a Assignment, name: &str) -> Result<&'a RemoteVector, JobError> {
     let found = order.vectors.iter().find(|vector| vector.name == name);
     found.ok_or_else(|| {
-        JobError::Declined(DeclineReason::Spec, format!("the assignment lacks vector `{name}`"))
+        JobError::declined(DeclineReason::Spec, format!("the assignment lacks vector `{name}`"))
     })
 }
 
@@ -22,5 +22,5 @@ pub(super) fn check_length(vector: &RemoteVector, length: usize) -> Result<(), J
     let RemoteVector { name, length: given, .. } = vector;
     let detail =
         format!("vector `{name}` has {given} elements, but the model has {length} on this worker's data");
-    Err(JobError::Failed(DeclineReason::Spec, detail))
+    Err(JobError::failed(DeclineReason::Spec, detail))
 }

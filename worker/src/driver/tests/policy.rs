@@ -22,7 +22,7 @@ fn noised(multiplier: f64) -> String {
     RunSpec::from_toml(&format!("{run}{LOCAL_NOISE}noise_multiplier={multiplier:?}")).unwrap().to_json()
 }
 
-async fn declined(session: &mut MockSession, assignment: v1::Assignment) -> v1::Decline {
+async fn declined(session: &mut MockSession, assignment: v1::Assignment) -> proto::current::Decline {
     session.send(CoordinatorBody::Assignment(assignment)).await;
     let Body::Decline(decline) = session.next_message().await else { panic!("not declined") };
     decline
@@ -43,6 +43,8 @@ async fn every_failure_leaves_a_guarded_site_as_the_same_sentence() {
         let panicked = declined(&mut session, assignment(BUG, &held)).await;
         let other_length = declined(&mut session, assignment(0, &v1::VectorRef { length: 5, ..held })).await;
         assert_eq!((panicked.reason, &panicked.detail), (other_length.reason, &other_length.detail));
+        let hidden = Some(proto::current::Cause { code: "hidden".into(), ..Default::default() });
+        assert_eq!((&panicked.cause, &other_length.cause), (&hidden, &hidden));
         assert!(!panicked.detail.contains(|c: char| c.is_ascii_digit()), "{}", panicked.detail);
         assert_eq!(record(&dir).pop().unwrap().message, Some(panicked.detail));
         worker.stop().await;

@@ -252,7 +252,7 @@ async fn evaluate(
         let scores = scores
             .filter(|scores| *scores != EvaluationResult::default() && scores.scores.loss_sum.is_finite());
         let scores = scores
-            .ok_or_else(|| JobError::Failed(DeclineReason::Data, "it has no held-out scores".to_owned()))?;
+            .ok_or_else(|| JobError::failed(DeclineReason::Data, "it has no held-out scores".to_owned()))?;
         site.record_scores(round, &scores);
         site.disclosable_scores(scores)
     };

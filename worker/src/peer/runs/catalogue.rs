@@ -81,7 +81,7 @@ pub fn propose(
         )));
     }
     if let ConsentVerdict::Refused(reason) = consent::offer_to_peer(&config, &id, spec, signature.clone()) {
-        return Err(WorkerError::Run(reason));
+        return Err(WorkerError::Run(reason.text));
     }
     for review in consent::list(&config).map_err(review_error)?.iter().filter(|review| review.run == id) {
         consent::approve(&config, &review.id).map_err(review_error)?;

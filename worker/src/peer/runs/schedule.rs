@@ -64,7 +64,7 @@ impl RunSchedule<'_> {
                 self.failed.get(&run.id).cloned().map_or(Verdict::Accepted, Verdict::Refused)
             }
             ConsentVerdict::Pending => Verdict::Pending,
-            ConsentVerdict::Refused(reason) => Verdict::Refused(reason),
+            ConsentVerdict::Refused(reason) => Verdict::Refused(reason.text),
         }
     }
 
@@ -115,8 +115,8 @@ impl RunSchedule<'_> {
     async fn give_up(&mut self, run: &KnownRun, error: WorkerError) {
         tracing::error!(run = %run.id, %error, "this site cannot take part in the run; restart the peer to try again");
         let failure = match error {
-            WorkerError::Run(reason) => JobError::Declined(DeclineReason::Spec, reason),
-            _ => JobError::Failed(
+            WorkerError::Run(reason) => JobError::declined(DeclineReason::Spec, reason),
+            _ => JobError::failed(
                 DeclineReason::Training,
                 "its data or its training failed; its log has the cause".into(),
             ),

@@ -15,6 +15,7 @@ use crate::{
     consent,
 };
 use analyses::study::{NamedAnalysis, Study};
+use causes::PublicMessage;
 use privacy::spec::MechanismKind;
 use proto::{names::RunId, v1::DeclineReason};
 use spec::{
@@ -63,6 +64,10 @@ impl JobRefusal {
     fn new(reason: DeclineReason, detail: impl std::fmt::Display) -> Self {
         Self { reason, detail: detail.to_string() }
     }
+
+    pub(crate) fn message(&self) -> PublicMessage {
+        PublicMessage::new(proto::internal::general_code(self.reason), &self.detail)
+    }
 }
 
 impl From<DamagedPolicy> for JobRefusal {
@@ -84,9 +89,10 @@ pub struct AdmittedJob {
 /// Returns the refusal from the first check that fails.
 pub fn admit(config: &Config, run: &RunId, spec: &RunSpec, kind: JobKind) -> Result<AdmittedJob, JobRefusal> {
     admit_on(Target::Coordinator, config, &config.resolved_policy()?, run, spec, kind)
+        .map_err(|(reason, message)| JobRefusal { reason, detail: message.text })
 }
 
-/// Like [`admit`], for the jobs of a worker or of a peer.
+/// Like [`admit`], for the jobs of a worker or of a peer, and with the cause of a refusal.
 pub(crate) fn admit_on(
     target: Target,
     config: &Config,
@@ -94,12 +100,13 @@ pub(crate) fn admit_on(
     run: &RunId,
     spec: &RunSpec,
     kind: JobKind,
-) -> Result<AdmittedJob, JobRefusal> {
-    check_run_with(target, config, policy, spec)?;
-    check_job(target, config, policy, run, spec, kind)?;
+) -> Result<AdmittedJob, (DeclineReason, PublicMessage)> {
+    check_run_with(target, config, policy, spec)
+        .and_then(|()| check_job(target, config, policy, run, spec, kind))
+        .map_err(|refusal| (refusal.reason, refusal.message()))?;
     // Check consent last, so that the owner is not asked about a run that would be refused anyway.
-    let consented = consent::check(config, run, spec);
-    Ok(AdmittedJob { submitter: consented.map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))? })
+    let consented = consent::check_job(config, run, spec);
+    Ok(AdmittedJob { submitter: consented.map_err(|why| (DeclineReason::Privacy, why))? })
 }
 
 fn check_job(

@@ -170,6 +170,7 @@ impl CodeRunner {
             Ok(Some(process)) => train_one_step(&self.config, id, spec, process).err().map(|error| {
                 // A process that crashed or hung has left its cause only in the log.
                 let (error, mut output) = (error.to_string(), logs::read(&log).unwrap_or_default());
+                // Allowed text match: Python's traceback.
                 if error.contains("Traceback") || output.ends_with(error.trim_end()) {
                     output.clear();
                 }

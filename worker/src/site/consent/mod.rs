@@ -33,6 +33,7 @@ use crate::{
     Config, code,
     config::policy::{AllowedRuns, code::CodePolicy},
 };
+use causes::{Code, Message, PublicMessage};
 use proto::{approval::covers, names::RunId, spec::RunSpec, v1::RunSignature};
 use store::{ConsentRequest, ConsentStore};
 use verdict::decide;
@@ -77,6 +78,15 @@ fn needs_approval(config: &Config, spec: &RunSpec) -> bool {
 /// # Errors
 /// The refusal to send to the coordinator.
 pub fn check(config: &Config, run: &RunId, spec: &RunSpec) -> Result<Option<String>, String> {
+    check_job(config, run, spec).map_err(|refusal| refusal.text)
+}
+
+/// Like [`check`], with the cause of a refusal.
+pub(crate) fn check_job(
+    config: &Config,
+    run: &RunId,
+    spec: &RunSpec,
+) -> Result<Option<String>, PublicMessage> {
     if !is_required(config) {
         return Ok(None);
     }
@@ -84,9 +94,7 @@ pub fn check(config: &Config, run: &RunId, spec: &RunSpec) -> Result<Option<Stri
     let signature = stored.and_then(|request| request.signature);
     match decide_and_store(config, run, spec, signature, RequestOrigin::Job) {
         ConsentVerdict::Accepted { submitter } => Ok(submitter.map(|key| key.to_string())),
-        ConsentVerdict::Pending => Err(format!(
-            "run {run} waits for the approval of this site's owner, who can review it with `starling worker pending`"
-        )),
+        ConsentVerdict::Pending => Err(Message::new(Code::ApprovalPending).public("run", run).into_public()),
         ConsentVerdict::Refused(reason) => Err(reason),
     }
 }
@@ -99,7 +107,7 @@ pub(crate) fn offer_to_peer(
     signature: Option<RunSignature>,
 ) -> ConsentVerdict {
     if let Err(refusal) = crate::admission::check_run_on(spec::plan::Target::Peer, config, spec) {
-        return ConsentVerdict::Refused(refusal.detail);
+        return ConsentVerdict::Refused(refusal.message());
     }
     if is_required(config) {
         return decide_and_store(config, run, spec, signature, RequestOrigin::Offer);
@@ -112,12 +120,12 @@ pub(crate) fn offer_to_peer(
     );
     match stored.and_then(|()| ConsentStore::new(&config.state_dir).decision(run)) {
         Ok(Some(decision)) if !decision.is_approved => {
-            ConsentVerdict::Refused("the site's owner has refused the run".to_owned())
+            ConsentVerdict::Refused(verdict::refusal("the site's owner has refused the run"))
         }
         Ok(_) => accepted,
         Err(error) => {
             tracing::error!(%run, %error, "the run is refused");
-            ConsentVerdict::Refused(STORE_FAILED.to_owned())
+            ConsentVerdict::Refused(verdict::refusal(STORE_FAILED))
         }
     }
 }
@@ -168,7 +176,7 @@ fn decide_and_store(
 ) -> ConsentVerdict {
     let policy = match config.resolved_policy() {
         Ok(policy) => policy,
-        Err(error) => return ConsentVerdict::Refused(error.to_string()),
+        Err(error) => return ConsentVerdict::Refused(verdict::refusal(error)),
     };
     let submitter = match verdict::check_signature(&policy, spec, signature.as_ref()) {
         Ok(submitter) => submitter,
@@ -193,7 +201,7 @@ fn decide_and_store(
     });
     decided.unwrap_or_else(|error| {
         tracing::error!(%run, %error, "the run is refused");
-        ConsentVerdict::Refused(STORE_FAILED.to_owned())
+        ConsentVerdict::Refused(verdict::refusal(STORE_FAILED))
     })
 }
 

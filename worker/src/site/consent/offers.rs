@@ -58,7 +58,7 @@ impl RunOffers {
         let RunOffer { run, spec, signature, version } = offer;
         let allowed = spec.and_then(|spec| {
             let policy = self.config.resolved_policy().map_err(|error| error.to_string())?;
-            check_signature(&policy, &spec, signature.as_ref())?;
+            check_signature(&policy, &spec, signature.as_ref()).map_err(|refusal| refusal.text)?;
             admission::check_run(&self.config, &spec).map_err(|refusal| refusal.detail)?;
             // The owner is not asked about a run that exceeds the budget. A known run is checked at each job instead.
             if matches!(self.store.decision(&run), Ok(None))
@@ -82,7 +82,7 @@ impl RunOffers {
             Err(reason) => {
                 tracing::warn!(%run, reason, "the run is refused");
                 self.drop_request(&run);
-                ConsentVerdict::Refused(reason)
+                ConsentVerdict::Refused(super::verdict::refusal(reason))
             }
         };
         to_offer_answer(&run, version, verdict)
@@ -156,7 +156,7 @@ fn to_offer_answer(run: &RunId, version: u64, verdict: ConsentVerdict) -> OfferA
     let (state, detail) = match verdict {
         ConsentVerdict::Accepted { .. } => (ApprovalState::Accepted, String::new()),
         ConsentVerdict::Pending => (ApprovalState::Pending, String::new()),
-        ConsentVerdict::Refused(reason) => (ApprovalState::Refused, reason),
+        ConsentVerdict::Refused(reason) => (ApprovalState::Refused, reason.text),
     };
     OfferAnswer { run: run.to_string(), version, state: state.into(), detail }
 }

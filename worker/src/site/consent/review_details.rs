@@ -59,7 +59,8 @@ pub(super) fn cost(config: &Config, run: &str, spec: &RunSpec) -> Option<Vec<Str
             Ok(preview) => preview?,
             Err(error) => return Some(vec![format!("The run's privacy cost cannot be computed: {error}")]),
         };
-    let (budget, unit) = (budget?, super::summary::protected_unit(config, spec));
+    let (budget, unit) =
+        (budget?, super::summary::protected_unit(config, spec, super::summary::Wording::OWNER));
     // Costs are rounded up and the remainder down. The margin absorbs the error of calibration.
     let [run_epsilon, spent, total_after] =
         [run_epsilon, spent, total_after].map(|epsilon| (epsilon * 100.0 - 1e-4).ceil().abs() / 100.0);

@@ -1,6 +1,9 @@
 //! The parts of an approval text that concern a run's expressions and analyses.
 
-use super::summary::{escape, quote};
+use super::{
+    summary::Wording,
+    summary::{escape, quote},
+};
 use crate::{config::policy::SitePolicy, site::expressions};
 use spec::RunSpec;
 
@@ -24,17 +27,22 @@ pub(super) fn definitions(spec: &RunSpec) -> Vec<String> {
 }
 
 /// Describes what the run sends beyond sums over all sites' rows.
-pub(super) fn risks(policy: &SitePolicy, spec: &RunSpec) -> Vec<String> {
+pub(super) fn risks(policy: &SitePolicy, spec: &RunSpec, wording: Wording) -> Vec<String> {
+    let Wording { site, your, capital_your, .. } = wording;
     let pipeline = spec.pipeline();
     let lines = [
         (
             spec::names_site(spec),
-            "Sums by `site`. Unless that is a column of your table, they are this site's own sums, which masks do not hide.",
+            format!(
+                "Sums by `site`. Unless that is a column of {your} table, they are {site}'s own sums, which masks do not hide."
+            ),
         ),
         (
             policy.pools_counts() && pipeline.is_analysis() && pipeline.is_masked() && !pipeline.is_private(),
-            "Masked counts of rows. Your size limits apply to their totals, as the coordinator reports them (`policy.counts`).",
+            format!(
+                "Masked counts of rows. {capital_your} size limits apply to their totals, as the coordinator reports them (`policy.counts`)."
+            ),
         ),
     ];
-    lines.into_iter().filter(|(applies, _)| *applies).map(|(_, line)| line.to_owned()).collect()
+    lines.into_iter().filter(|(applies, _)| *applies).map(|(_, line)| line).collect()
 }

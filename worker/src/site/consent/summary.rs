@@ -43,9 +43,9 @@ impl RunSummary {
     /// Describes a run at the site with this configuration. Opens no file.
     pub fn new(config: &Config, spec: &RunSpec) -> Self {
         Self {
-            trains: trains(spec),
+            trains: trains(spec, Wording::OWNER),
             reads: [reads(config, spec), study::definitions(spec)].concat(),
-            sends: [sends(config, spec, None), crate::code::describe_risk(spec)].concat(),
+            sends: [sends(config, spec, None, Wording::OWNER), crate::code::describe_risk(spec)].concat(),
         }
     }
 
@@ -55,10 +55,10 @@ impl RunSummary {
         let reads =
             [reads(config, spec), review_details::columns(config, spec), study::definitions(spec)].concat();
         Self {
-            trains: trains(spec),
+            trains: trains(spec, Wording::OWNER),
             reads,
             sends: [
-                sends(config, spec, review_details::cost(config, review.run.as_str(), spec)),
+                sends(config, spec, review_details::cost(config, review.run.as_str(), spec), Wording::OWNER),
                 crate::code::describe_risk(spec),
             ]
             .concat(),
@@ -70,19 +70,31 @@ impl RunSummary {
     pub fn for_any_site(spec: &RunSpec) -> Self {
         let mut config = Config::new("site".parse().expect("a valid name"));
         config.datasets.insert(spec.data.name.clone(), DataSource::Table(data::TableSource::default()));
-        let Self { trains, sends, .. } = Self::new(&config, spec);
-        // The reader is the run's author, and not a site's owner.
-        let reword = |line: &String| {
-            line.replace("This worker", "Each worker")
-                .replace("this site", "a site")
-                .replace("your ", "the site's ")
-                .replace("Your ", "The site's ")
-        };
-        Self { trains: reword(&trains), reads: Vec::new(), sends: sends.iter().map(reword).collect() }
+        let sends =
+            [sends(&config, spec, None, Wording::SUBMITTER), crate::code::describe_risk(spec)].concat();
+        Self { trains: trains(spec, Wording::SUBMITTER), reads: Vec::new(), sends }
     }
 }
 
-fn trains(spec: &RunSpec) -> String {
+/// The words for a site, which depend on who reads the summary.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Wording {
+    /// The worker, at the start of a sentence.
+    worker: &'static str,
+    pub(super) site: &'static str,
+    pub(super) your: &'static str,
+    /// [`Self::your`] at the start of a sentence.
+    pub(super) capital_your: &'static str,
+}
+
+impl Wording {
+    pub(super) const OWNER: Self =
+        Self { worker: "This worker", site: "this site", your: "your", capital_your: "Your" };
+    const SUBMITTER: Self =
+        Self { worker: "Each worker", site: "a site", your: "the site's", capital_your: "The site's" };
+}
+
+fn trains(spec: &RunSpec, wording: Wording) -> String {
     if let Some(study) = spec::study(spec) {
         let kinds: Vec<String> =
             study.analyses().iter().map(|analysis| quote(analysis.kind_name())).collect();
@@ -94,7 +106,7 @@ fn trains(spec: &RunSpec) -> String {
     } else if let Some((model, digest)) = spec.external().zip(spec::code::digest(spec)) {
         format!("the model {} from the submitter's code {digest}", quote(&model.name))
     } else if let Some(model) = spec.external() {
-        format!("your custom model {}", quote(&model.name))
+        format!("{} custom model {}", wording.your, quote(&model.name))
     } else {
         let fields = serde_json::to_value(&spec.model).unwrap_or_default();
         format!("the built-in model {}", quote(fields["kind"].as_str().unwrap_or_default()))
@@ -196,7 +208,7 @@ fn analysed_columns(selection: &ColumnSelection, spec: &RunSpec, source: &DataSo
 }
 
 /// Describes the answers of an analysis and their protection.
-fn answers(spec: &RunSpec, min_count: u64) -> [String; 2] {
+fn answers(spec: &RunSpec, min_count: u64, wording: Wording) -> [String; 2] {
     let masks = if spec.pipeline().is_masked() {
         format!(
             "Answers are masked: the coordinator sees only their sum over all sites, at least {}.",
@@ -206,7 +218,7 @@ fn answers(spec: &RunSpec, min_count: u64) -> [String; 2] {
         "Answers are not masked: the coordinator sees each one.".to_owned()
     };
     let noise = if spec.has_local_noise() {
-        "This worker adds noise before an answer leaves.".to_owned()
+        format!("{} adds noise before an answer leaves.", wording.worker)
     } else {
         format!(
             "No noise is added. The result hides counts below {min_count}, but the operator may be able to reconstruct records."
@@ -244,9 +256,10 @@ pub(super) fn open_columns(keys: &TableOptions) -> [String; 2] {
 }
 
 /// `cost` replaces the guarantee that the run file states.
-fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>) -> Vec<String> {
+fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>, wording: Wording) -> Vec<String> {
+    let Wording { site, your, capital_your, .. } = wording;
     if spec.pipeline().is_evaluation() {
-        return vec![scores(config, spec)];
+        return vec![scores(config, spec, wording)];
     }
 
     let policy = config.effective_policy();
@@ -254,7 +267,7 @@ fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>) -> Vec<Stri
     let budget = config.budgets.get(&ledger);
     let can_describe = config.describes_data
         && config.datasets.get(&spec.data.name).is_some_and(DataSource::negotiates_schema);
-    let mut lines = study::risks(&policy, spec);
+    let mut lines = study::risks(&policy, spec, wording);
     if spec.asks_for_schema() && can_describe && budget.is_none() {
         lines.push(
             "Statistics, without noise: the number of records, the names of columns and classes, and sums over the \
@@ -265,26 +278,23 @@ fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>) -> Vec<Stri
     let charge = budget.map(|budget| {
         format!("The run is charged to your budget of ε = {} for {}.", budget.epsilon(), quote(&ledger))
     });
-    let stated =
-        || spec.privacy.iter().map(|privacy| guarantee(config, spec, privacy)).chain(charge).collect();
+    let stated = || {
+        spec.privacy.iter().map(|privacy| guarantee(config, spec, privacy, wording)).chain(charge).collect()
+    };
     let mut charge: Vec<String> = cost.unwrap_or_else(stated);
     if budget.is_none() && spec.pipeline().is_analysis() && config.budgets.contains_key(&spec.data.name) {
         charge.push("Your budget does not limit this analysis (`policy.exact_analysis_data`).".to_owned());
     }
     if spec.pipeline().is_gossip() {
-        return lines.into_iter().chain(peer_messages(config, spec)).chain(charge).collect();
+        return lines.into_iter().chain(peer_messages(config, spec, wording)).chain(charge).collect();
     }
     if is_pretrained(spec) {
-        lines.push(
-            "Random initial adapters and the commit and digests of the base model, if this site is asked for them."
-                .to_owned(),
-        );
+        lines.push(format!("Random initial adapters and the commit and digests of the base model, if {site} is asked for them."));
     } else if asks_for_weights(spec) && policy.initial_weights && budget.is_none() {
-        lines.push(
-            "Initial weights, without noise, if this site is asked for them: the model as your program creates or \
+        lines.push(format!(
+            "Initial weights, without noise, if {site} is asked for them: the model as {your} program creates or \
              loads it."
-                .to_owned(),
-        );
+        ));
     }
     if crate::site::record_report::is_reported(spec, config.hides_failures()) {
         lines.push(
@@ -292,8 +302,8 @@ fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>) -> Vec<Stri
         );
     }
     lines.extend(match spec::study(spec) {
-        Some(study) => answers(spec, study.min_count()),
-        None => [updates(spec), protection(spec)],
+        Some(study) => answers(spec, study.min_count(), wording),
+        None => [updates(spec, wording), protection(spec, wording)],
     });
     if !spec.pipeline().is_analysis()
         && !spec.pipeline().is_masked()
@@ -304,7 +314,7 @@ fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>) -> Vec<Stri
     }
     lines.extend(charge);
     if asks_for_scores(spec) && (spec.pipeline().is_private() || budget.is_none()) {
-        lines.push(scores(config, spec));
+        lines.push(scores(config, spec, wording));
         if spec.external().is_some()
             && !spec.pipeline().hides_site_metrics()
             && !spec::pretrained::is_pretrained(spec)
@@ -316,14 +326,16 @@ fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>) -> Vec<Stri
         }
     }
     if let Some(provider) = spec.provider() {
-        lines
-            .push(format!("Your examples themselves, as queries to the model provider {}.", quote(provider)));
+        lines.push(format!(
+            "{capital_your} examples themselves, as queries to the model provider {}.",
+            quote(provider)
+        ));
     }
     lines
 }
 
 /// Describes what a peer sends in a decentralised run.
-fn peer_messages(config: &Config, spec: &RunSpec) -> Vec<String> {
+fn peer_messages(config: &Config, spec: &RunSpec, wording: Wording) -> Vec<String> {
     let mut lines = vec![format!(
         "The peer's model and any vectors that the algorithm mixes with it, to its neighbours, in each of {}.",
         count(spec.rounds, "round")
@@ -338,7 +350,7 @@ fn peer_messages(config: &Config, spec: &RunSpec) -> Vec<String> {
     });
     lines.push("The peer's model, to a member that joins late and to the member that computes the final model. Every member receives the final model.".to_owned());
     if !spec.pipeline().is_private() && spec.evaluation.every > 0 {
-        lines.push("Scores of the final model on your held-out records, without noise, to the other members: their number, loss and metrics.".to_owned());
+        lines.push(format!("Scores of the final model on {} held-out records, without noise, to the other members: their number, loss and metrics.", wording.your));
     }
     if !spec.pipeline().is_private() && config.tells_scores {
         lines.push("Each round's loss and scores, to members, operators and observers.".to_owned());
@@ -349,9 +361,11 @@ fn peer_messages(config: &Config, spec: &RunSpec) -> Vec<String> {
     lines
 }
 
-fn updates(spec: &RunSpec) -> String {
+fn updates(spec: &RunSpec, wording: Wording) -> String {
     let work = match spec.local.steps {
-        _ if record_counting::may_run_own_loop(spec) => "the records that your program uses".to_owned(),
+        _ if record_counting::may_run_own_loop(spec) => {
+            format!("the records that {} program uses", wording.your)
+        }
         Some(steps) if spec.privacy.as_ref().is_some_and(|p| p.mechanism() == MechanismKind::DpSgd) => {
             format!("{} on sampled records", count(steps.into(), "step"))
         }
@@ -366,17 +380,20 @@ fn updates(spec: &RunSpec) -> String {
 }
 
 /// Describes how a single update is protected from the coordinator.
-fn protection(spec: &RunSpec) -> String {
+fn protection(spec: &RunSpec, wording: Wording) -> String {
+    let Wording { worker, site, .. } = wording;
     let noise = if spec.has_local_noise() {
-        "This worker adds noise before an update leaves."
+        format!("{worker} adds noise before an update leaves.")
     } else if spec.has_noise_shares() && spec.pipeline().is_masked() {
-        "This worker adds a share of the noise, which protects only the sum."
+        format!("{worker} adds a share of the noise, which protects only the sum.")
     } else if spec.has_noise_shares() {
-        "This worker adds only a share of the noise, which does not protect its update from the coordinator."
+        format!(
+            "{worker} adds only a share of the noise, which does not protect its update from the coordinator."
+        )
     } else if spec.has_central_noise() {
-        "No noise is added at this site. The coordinator is trusted to add it later."
+        format!("No noise is added at {site}. The coordinator is trusted to add it later.")
     } else {
-        "No noise is added."
+        "No noise is added.".to_owned()
     };
     let masks = if spec.pipeline().is_masked() {
         format!("Updates are masked: the coordinator sees only sums of at least {}.", spec.required_updates())
@@ -390,16 +407,16 @@ fn protection(spec: &RunSpec) -> String {
     format!("{masks} {noise}{risk}")
 }
 
-pub(super) fn protected_unit(config: &Config, spec: &RunSpec) -> &'static str {
+pub(super) fn protected_unit(config: &Config, spec: &RunSpec, wording: Wording) -> String {
     match spec.privacy.as_ref().map(PrivacySpec::unit) {
-        Some(PrivacyUnit::Client) => "this site's data as a whole",
-        _ if Description::planned(config, spec).person_column.is_some() => "each person",
-        _ => "each record",
+        Some(PrivacyUnit::Client) => format!("{}'s data as a whole", wording.site),
+        _ if Description::planned(config, spec).person_column.is_some() => "each person".to_owned(),
+        _ => "each record".to_owned(),
     }
 }
 
-fn guarantee(config: &Config, spec: &RunSpec, privacy: &PrivacySpec) -> String {
-    let unit = protected_unit(config, spec);
+fn guarantee(config: &Config, spec: &RunSpec, privacy: &PrivacySpec, wording: Wording) -> String {
+    let unit = protected_unit(config, spec, wording);
     let amount = match privacy.noise() {
         NoiseLevel::Epsilon(epsilon) => format!("ε = {epsilon}"),
         NoiseLevel::Multiplier(multiplier) => match epsilon_of_multiplier(spec, privacy) {
@@ -420,7 +437,8 @@ fn epsilon_of_multiplier(spec: &RunSpec, privacy: &PrivacySpec) -> Option<f64> {
     Some(noise_plan(spec, privacy, plan.privacy_dimensions(1)).ok()?.whole.epsilon)
 }
 
-fn scores(config: &Config, spec: &RunSpec) -> String {
+fn scores(config: &Config, spec: &RunSpec, wording: Wording) -> String {
+    let your = wording.your;
     let details = if !ResolvedPolicy::or_closed(config.effective_policy()).added.score_histograms {
         ""
     } else if spec.evaluation.details {
@@ -449,14 +467,14 @@ fn scores(config: &Config, spec: &RunSpec) -> String {
         PrivateEvaluation::from_spec(spec)
     {
         return format!(
-            "Scores on your held-out records, with noise, {when}: {}. The run's ε includes {}, for up to {:.0}% of its privacy cost.{shown}",
+            "Scores on {your} held-out records, with noise, {when}: {}. The run's ε includes {}, for up to {:.0}% of its privacy cost.{shown}",
             layout.describe(),
             count(evaluations.get(), "evaluation"),
             100.0 * share
         );
     }
     format!(
-        "Scores on your held-out records, without noise, {when}: their number, loss and metrics{details}.{shown}"
+        "Scores on {your} held-out records, without noise, {when}: their number, loss and metrics{details}.{shown}"
     )
 }
 

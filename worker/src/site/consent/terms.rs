@@ -4,6 +4,7 @@ use super::{
     STORE_FAILED,
     store::{ConsentStore, SignatureUse, StoreError},
     verdict::{VerifiedSignature, check_signature},
+    verdict::{refusal, signature_needed},
 };
 use crate::{
     Config,
@@ -11,6 +12,7 @@ use crate::{
     config::policy::{RequiredTerm, ResolvedPolicy},
     site::unix_time,
 };
+use causes::PublicMessage;
 use proto::{
     digest::Digest,
     names::RunId,
@@ -57,7 +59,7 @@ pub(super) fn record_use(
     signature: &VerifiedSignature,
     run: &RunId,
     round: Option<u64>,
-) -> Result<(), String> {
+) -> Result<(), PublicMessage> {
     let Some(name) = use_name(signature) else { return Ok(()) };
     let failed = |error| store_failure(run, &error);
     let store = ConsentStore::new(&config.state_dir);
@@ -80,15 +82,15 @@ fn use_name(signature: &VerifiedSignature) -> Option<Digest> {
     signature.terms.id.map(|id| Digest::hash(format!("{} {id}", signature.key).as_bytes()))
 }
 
-fn already_used(earlier: &str) -> String {
-    format!(
+fn already_used(earlier: &str) -> PublicMessage {
+    signature_needed(format!(
         "the single-use signature was already used for {earlier}; ask the submitter to sign this run again, and to resume it if it has failed"
-    )
+    ))
 }
 
-fn store_failure(run: &RunId, error: &StoreError) -> String {
+fn store_failure(run: &RunId, error: &StoreError) -> PublicMessage {
     tracing::error!(%run, %error, "the run is refused");
-    STORE_FAILED.to_owned()
+    refusal(STORE_FAILED)
 }
 
 /// Uses up the single-use signatures of runs that have finished, or were cancelled or deleted.
@@ -104,8 +106,8 @@ fn stored_signature(
     config: &Config,
     run: &RunId,
     spec: &RunSpec,
-) -> Result<Option<VerifiedSignature>, String> {
-    let policy = config.resolved_policy().map_err(|error| error.to_string())?;
+) -> Result<Option<VerifiedSignature>, PublicMessage> {
+    let policy = config.resolved_policy().map_err(refusal)?;
     if policy.submitters.is_empty() {
         return Ok(None);
     }
@@ -121,7 +123,7 @@ pub(crate) fn record_job(
     spec: &RunSpec,
     round: u64,
     kind: JobKind,
-) -> Result<(), String> {
+) -> Result<(), PublicMessage> {
     let Some(signature) = stored_signature(config, run, spec)? else { return Ok(()) };
     let store = ConsentStore::new(&config.state_dir);
     let failed = |error| store_failure(run, &error);
@@ -143,7 +145,7 @@ pub(crate) fn record_job(
 }
 
 /// Records that a run did not start from the `signed` weights, which later rounds do not show. Returns the refusal.
-pub(crate) fn record_weight_mismatch(config: &Config, run: &RunId, signed: SignedWeights) -> String {
+pub(crate) fn record_weight_mismatch(config: &Config, run: &RunId, signed: SignedWeights) -> PublicMessage {
     if let Err(error) = ConsentStore::new(&config.state_dir).add_weight_mismatch(run, signed) {
         tracing::error!(%run, %error, "cannot record that the run starts from unsigned weights; use `starling worker refuse`");
     }
@@ -155,18 +157,18 @@ pub(crate) fn signed_weights(
     config: &Config,
     run: &RunId,
     spec: &RunSpec,
-) -> Result<Option<SignedWeights>, String> {
+) -> Result<Option<SignedWeights>, PublicMessage> {
     Ok(stored_signature(config, run, spec)?.and_then(|signature| signature.terms.weights))
 }
 
 /// Returns the refusal of initial weights that differ from the signed ones.
-pub(crate) fn other_weights(signed: SignedWeights) -> String {
+pub(crate) fn other_weights(signed: SignedWeights) -> PublicMessage {
     let expected = match signed {
         // This digest also covers names and shapes, so it would not match the one that `run export` prints.
         SignedWeights::Digest(_) => "the weights of a file",
         _ => "the weights that follow from `seed`",
     };
-    format!(
+    signature_needed(format!(
         "the submitter signed {expected}, but the run starts from others; sign it with its own `--weights`"
-    )
+    ))
 }

@@ -294,7 +294,7 @@ fn the_terms_of_a_signature_cannot_be_removed_changed_or_replayed() {
         train(round).unwrap();
     }
     assert!(answer("ward-2", once("a")).1.contains("already used for run ward-1"));
-    assert!(train(0).unwrap_err().contains("already used for the rounds up to 2"));
+    assert!(train(0).unwrap_err().text.contains("already used for the rounds up to 2"));
     answer("ward-1", once("b"));
     train(0).unwrap();
 }
@@ -307,7 +307,7 @@ fn signed_job(
     terms: &str,
     round: u64,
     kind: JobKind,
-) -> Result<(), String> {
+) -> Result<(), causes::PublicMessage> {
     let mut config = config.clone();
     config.policy.as_mut().unwrap().submitters = vec![key.public().to_string()];
     let terms: proto::signature::SignatureTerms = serde_json::from_str(terms).unwrap();
@@ -349,7 +349,7 @@ fn after_the_end_a_single_use_signature_allows_only_a_trailing_evaluation() {
         record_end(&config, &[ended.to_owned()]);
     }
     for (text, id, kind) in jobs {
-        assert!(job(text, id, kind).unwrap_err().contains("has ended"));
+        assert!(job(text, id, kind).unwrap_err().text.contains("has ended"));
     }
     job(WARD, "a", JobKind::Evaluation).unwrap();
     job(WARD, "c", JobKind::Training).unwrap();

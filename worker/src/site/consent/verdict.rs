@@ -2,10 +2,12 @@
 
 use super::store::ConsentDecision;
 use crate::config::policy::{ResolvedPolicy, SitePolicy};
+use causes::{Code, PublicMessage};
 use identity::SubmitterKey;
 use proto::{
     approval::covers, limits::SIGNED_SPEC_BYTES, signature::SignatureTerms, spec::RunSpec, v1::RunSignature,
 };
+use std::fmt::Display;
 
 /// Whether the site takes part in a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -15,7 +17,17 @@ pub(crate) enum ConsentVerdict {
     /// The owner has to decide.
     Pending,
     /// The site does not take part. The reason is sent to the coordinator.
-    Refused(String),
+    Refused(PublicMessage),
+}
+
+/// Returns a refusal that has no more specific code.
+pub(super) fn refusal(text: impl Display) -> PublicMessage {
+    PublicMessage::new(Code::PolicyRefused, text)
+}
+
+/// Returns a refusal that a new signature would lift.
+pub(super) fn signature_needed(text: impl Display) -> PublicMessage {
+    PublicMessage::new(Code::SignatureNeeded, text)
 }
 
 /// The key and the terms of a valid signature.
@@ -42,33 +54,33 @@ pub(super) fn check_signature(
     policy: &ResolvedPolicy,
     spec: &RunSpec,
     signature: Option<&RunSignature>,
-) -> Result<Option<VerifiedSignature>, String> {
+) -> Result<Option<VerifiedSignature>, PublicMessage> {
     if policy.submitters.is_empty() {
         return Ok(None);
     }
     let Some(signature) = signature else {
         if spec.pipeline().is_gossip() {
-            return Err(
-                "this site takes part only in signed runs; use `starling peer propose --signing-key`"
-                    .to_owned(),
-            );
+            return Err(signature_needed(
+                "this site takes part only in signed runs; use `starling peer propose --signing-key`",
+            ));
         }
-        return Err("this site takes part only in signed runs and has received no signature; use `starling run submit \
-                    --signing-key` or `starling run sign`, and upgrade an older coordinator or relay"
-            .to_owned());
+        return Err(signature_needed(
+            "this site takes part only in signed runs and has received no signature; use `starling run submit \
+                    --signing-key` or `starling run sign`, and upgrade an older coordinator or relay",
+        ));
     };
     match verify(spec, signature) {
         Some(signed) if is_listed(policy, signed.key) => {
-            crate::config::policy::projects::check_submitter(policy, spec, &signed.key.to_string())?;
-            super::terms::check(policy, spec, &signed.terms).map(|()| Some(signed))
+            crate::config::policy::projects::check_submitter(policy, spec, &signed.key.to_string())
+                .map_err(signature_needed)?;
+            super::terms::check(policy, spec, &signed.terms).map(|()| Some(signed)).map_err(signature_needed)
         }
-        Some(VerifiedSignature { key, .. }) => Err(format!(
+        Some(VerifiedSignature { key, .. }) => Err(refusal(format!(
             "the run is signed by {key}, which this site's owner has not listed under `policy.submitters`"
+        ))),
+        None => Err(signature_needed(
+            "the signature is not valid for the run's current settings; sign them with `starling run sign`",
         )),
-        None => Err(
-            "the signature is not valid for the run's current settings; sign them with `starling run sign`"
-                .to_owned(),
-        ),
     }
 }
 
@@ -83,7 +95,7 @@ pub(super) fn decide(
     let applies = |decision: &&ConsentDecision| !needs_approval || covers(&decision.request.spec, spec);
     match decision.filter(applies) {
         Some(ConsentDecision { is_approved: false, .. }) => {
-            ConsentVerdict::Refused("this site's owner has refused the run".to_owned())
+            ConsentVerdict::Refused(refusal("this site's owner has refused the run"))
         }
         None if needs_approval => ConsentVerdict::Pending,
         _ => ConsentVerdict::Accepted { submitter: signed.map(|signed| signed.key) },
