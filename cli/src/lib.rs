@@ -110,19 +110,27 @@ pub fn main() -> ExitCode {
 }
 
 fn run_command_line() -> ExitCode {
-    let cli = match command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches)) {
-        Ok(cli) => cli,
+    let parse = |matches| Ok((Cli::from_arg_matches(&matches)?, has_json_flag(&matches)));
+    let (cli, json) = match command().try_get_matches().and_then(parse) {
+        Ok(parsed) => parsed,
         Err(error) => {
             let code = if error.use_stderr() { FailureCode::Usage.into() } else { ExitCode::SUCCESS };
             // If the usage cannot be printed, there is no other way to report the error.
             let _ = error.print();
             if error.use_stderr() {
+                // Allowed text match: clap's prefix.
                 exit::write_error_file(error.to_string().trim_start_matches("error: "));
             }
             return code;
         }
     };
-    dispatch(cli.command).map_or_else(CommandError::report, |()| ExitCode::SUCCESS)
+    dispatch(cli.command).map_or_else(|error| error.report(json), |()| ExitCode::SUCCESS)
+}
+
+/// Returns whether a command or one of its subcommands was given `--json`.
+fn has_json_flag(matches: &clap::ArgMatches) -> bool {
+    matches!(matches.try_get_one("json"), Ok(Some(true)))
+        || matches.subcommand().is_some_and(|(_, matches)| has_json_flag(matches))
 }
 
 fn dispatch(command: Command) -> Result<(), CommandError> {

@@ -30,7 +30,7 @@ pub(crate) fn main(args: ServiceArgs) -> Result<(), CommandError> {
     let run = move || {
         let Err(error) = parse(daemon).and_then(crate::dispatch) else { return 0 };
         let code = error.code as u8;
-        let _ = error.report();
+        let _ = error.report(false);
         code
     };
     match platform::service::run_as_windows_service(&dir, &log, Box::new(run)).map_err(CommandError::usage)? {
@@ -46,6 +46,7 @@ fn parse(arguments: Vec<OsString>) -> Result<Command, CommandError> {
         crate::command().try_get_matches_from([OsString::from("starling")].into_iter().chain(arguments));
     let cli = matches
         .and_then(|matches| Cli::from_arg_matches(&matches))
+        // Allowed text match: clap's prefix.
         .map_err(|error| CommandError::usage(error.to_string().trim_start_matches("error: ")))?;
     match cli.command {
         daemon @ (Command::Worker(_) | Command::Peer(_) | Command::Relay(_) | Command::Coordinator(_)) => {

@@ -7,9 +7,14 @@ mod renewal;
 pub(crate) mod sign_in;
 
 use crate::terminal::exit::{CommandError, FailureCode, error_chain};
+use causes::{
+    Code,
+    legacy::{self, Statement},
+};
 use identity::{Connector, IdentityBundle, ProxyDialer};
 use proto::{
     current::{self, Page, access_client::AccessClient, operator_client::OperatorClient},
+    internal::status_code,
     leader::LeaderChannel,
     limits,
     nearest::nearest,
@@ -151,7 +156,7 @@ impl OperatorConnection {
         let channel = route.leader_channel(endpoint);
         channel.connect().await.map_err(|status| match std::error::Error::source(&status) {
             Some(error) => connection_failure(url, error),
-            None if status.message().contains("is a standby") => no_leader(status.message()),
+            None if status_code(&status) == Some(Code::NoLeader) => no_leader(status.message()),
             None => unreachable(url, status.message()),
         })?;
         let is_member = held.as_ref().is_some_and(|held| held.bundle.identity().member().is_some());
@@ -179,7 +184,7 @@ impl OperatorConnection {
 
     /// Like `failure`, but lists the known runs if `run` has never existed.
     pub(crate) async fn run_failure(&mut self, run: &str, status: &Status) -> CommandError {
-        if status.code() != tonic::Code::NotFound || status.message().contains("was deleted") {
+        if status.code() != tonic::Code::NotFound || status_code(status) == Some(Code::RunDeleted) {
             return self.failure(status);
         }
         match self.runs().await {
@@ -385,7 +390,7 @@ impl OperatorConnection {
 pub(crate) fn failure(url: &str, status: &Status) -> CommandError {
     use tonic::Code as Grpc;
     let text = status.message();
-    match status.code() {
+    let error = match status.code() {
         Grpc::InvalidArgument => CommandError::usage(text),
         Grpc::NotFound => CommandError::new(FailureCode::NotFound, text),
         Grpc::DataLoss => CommandError::new(FailureCode::Data, text),
@@ -402,7 +407,8 @@ pub(crate) fn failure(url: &str, status: &Status) -> CommandError {
         ),
         _ if ::coordinator::is_disk_full(text) => CommandError::internal(explain_full_disk(text)),
         code => CommandError::internal(format!("{code}: {text}")),
-    }
+    };
+    error.with_cause(status_code(status))
 }
 
 /// Like [`failure`], for a call that coordinators without projects do not know.
@@ -417,8 +423,9 @@ pub(crate) fn project_failure(url: &str, status: &Status) -> CommandError {
 
 /// Adds whose disk is full and the remedy, unless the coordinator's message has them.
 fn explain_full_disk(text: &str) -> String {
-    let cause = if text.contains("disk is full") { "" } else { "the coordinator's disk is full: " };
-    let remedy = if text.contains("run delete") {
+    let cause =
+        if legacy::states(text, Statement::FullDisk) { "" } else { "the coordinator's disk is full: " };
+    let remedy = if legacy::states(text, Statement::DeletionAdvice) {
         ""
     } else {
         "; enlarge the disk, or free space with `starling run delete`"
@@ -459,7 +466,7 @@ fn no_leader(why: &str) -> CommandError {
         "{why}; list every coordinator in --coordinator, separated by commas, and see a standby's log for why it \
          does not take over"
     );
-    CommandError::new(FailureCode::Unavailable, text)
+    CommandError::new(FailureCode::Unavailable, text).with_cause(Some(Code::NoLeader))
 }
 
 fn unreachable(url: &str, why: &str) -> CommandError {
@@ -474,7 +481,8 @@ fn unreachable(url: &str, why: &str) -> CommandError {
 /// Returns whether the server does not know a call. With TLS, an older coordinator denies such a call.
 pub(crate) fn is_unknown_call(status: &Status) -> bool {
     status.code() == tonic::Code::Unimplemented
-        || (status.code() == tonic::Code::PermissionDenied && status.message().contains("nothing is served"))
+        || (status.code() == tonic::Code::PermissionDenied
+            && proto::internal::status_code(status) == Some(causes::Code::UnknownCall))
 }
 
 #[cfg(test)]

@@ -172,6 +172,7 @@ pub(super) fn accountants(text: &str) -> Result<AccountantChoice, String> {
         "all" => Ok(AccountantChoice::All),
         name => parse_named(name).map(AccountantChoice::One).map_err(|error| {
             let names = Accountant::ALL.map(|one| format!("`{}`", one.name())).join(", ");
+            // Allowed text match: serde's error.
             format!("{}; expected `best`, `all`, {names}", error.split(',').next().unwrap_or_default())
         }),
     }

@@ -24,6 +24,7 @@ fn check(file: &Path) -> Result<(), CommandError> {
             let token = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(&token, Token::create(Fingerprint::from_certificate(b"an authority")).text())
                 .unwrap();
+            // Allowed text match: a sample configuration.
             let is_mounted = std::fs::read_to_string(file).unwrap().contains("\ntoken_file = ");
             let layers = ConfigLayers::read(file)?.flag("token_file", is_mounted.then(|| token.path()));
             worker_config::configure(&layers).map(drop)

@@ -119,9 +119,11 @@ pub(super) fn cells(metadata: &RunMetadata) -> [String; 5] {
 pub(super) async fn show(one: &RunSelector) -> Result<(), CommandError> {
     let mut detail =
         OperatorConnection::connect(&one.remote.target).await?.show_with_metadata(&one.run).await?;
-    let (metadata, detail) = (detail.metadata.take(), detail.into());
+    let (metadata, causes, detail) = (detail.metadata.take(), detail.causes.take(), detail.into());
     if one.remote.json {
-        return output::line(with_metadata(describe::detail_json(&detail), metadata.as_ref()));
+        let mut run = with_metadata(describe::detail_json(&detail), metadata.as_ref());
+        super::json_causes::add_detailed_causes(&mut run, &causes.unwrap_or_default());
+        return output::line(run);
     }
     output::line(describe::detail_text(&detail))?;
     let rows =

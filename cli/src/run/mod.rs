@@ -8,6 +8,7 @@ pub(crate) mod export;
 mod follow;
 mod forget;
 mod html_report;
+mod json_causes;
 mod metadata;
 mod report;
 pub(crate) mod signature_terms;
@@ -115,8 +116,8 @@ enum RunSubcommand {
     /// Lists the runs in order of submission, and the alerts of those that are active.
     ///
     /// JSON fields (one object per run): id, name, state, committed, rounds, algorithm, model, data, reason,
-    /// model_digest, best. This command adds project, submitter, submitter_name, submitted_ms, description, tags, and
-    /// alerts, each with kind, worker, detail, remedy and other_run.
+    /// model_digest, best. This command adds project, submitter, submitter_name, submitted_ms, description, tags,
+    /// cause (code, arguments), and alerts, each with kind, worker, detail, remedy, other_run and possibly a cause.
     List {
         #[command(flatten)]
         filter: metadata::FilterArgs,
@@ -130,7 +131,8 @@ enum RunSubcommand {
     },
     /// Shows the details of a run.
     ///
-    /// JSON fields: those of `run list`, plus spec, metrics, cohort, rejections, approvals.
+    /// JSON fields: those of `run list`, plus spec, metrics, cohort, rejections, approvals, declines (worker, round,
+    /// reason, detail, cause), notes (text, cause).
     Show(RunSelector),
     /// Streams a run's events from the beginning until the run ends.
     ///

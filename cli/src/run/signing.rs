@@ -182,7 +182,7 @@ pub(super) async fn sign(run: &str, args: &SignArgs, remote: &RemoteArgs) -> Res
 
 fn failure(operator: &OperatorConnection, status: &Status) -> CommandError {
     // The signature was just made with that key, so the coordinator cannot read its terms.
-    if status.message().contains("was not made with the key") {
+    if proto::internal::status_code(status) == Some(causes::Code::SignatureMismatch) {
         return CommandError::new(
             FailureCode::Unavailable,
             "the coordinator is too old for --valid, --single-use and --sign-weights; upgrade it, or sign without them",

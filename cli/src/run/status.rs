@@ -20,7 +20,7 @@ pub(super) async fn list(
     remote: &RemoteArgs,
 ) -> Result<(), CommandError> {
     let is_filtered = filter.is_some();
-    let RunList { runs, alerts, next, metadata } =
+    let RunList { runs, alerts, next, metadata, mut causes } =
         OperatorConnection::connect(&remote.target).await?.run_list(page, filter).await?;
     if (is_filtered || long) && metadata.len() < runs.len() {
         let text = "the coordinator is too old for filters and --long; upgrade it, or leave these flags out";
@@ -30,8 +30,10 @@ pub(super) async fn list(
     let list = proto::v1::RunList { runs, alerts };
     if remote.json {
         let mut objects = run_list_json(&list).into_iter().zip(&list.runs);
-        return objects
-            .try_for_each(|(object, run)| output::line(with_metadata(object, metadata.get(&run.id))));
+        return objects.try_for_each(|(mut object, run)| {
+            super::json_causes::add_causes(&mut object, &causes.remove(&run.id).unwrap_or_default());
+            output::line(with_metadata(object, metadata.get(&run.id)))
+        });
     }
     let row = |run: &RunSummary| {
         let cells = metadata.get(&run.id).map(cells).unwrap_or_default();

@@ -10,6 +10,10 @@ use crate::{
         progress::ProgressDisplay,
     },
 };
+use causes::{
+    Cause, Code,
+    legacy::{self, Statement},
+};
 use proto::{event::RunEvent, spec::RunSpec};
 use std::{convert::Infallible, time::Duration};
 use tokio::{sync::Notify, time::timeout};
@@ -17,8 +21,6 @@ use tokio::{sync::Notify, time::timeout};
 /// The time without events after which the run's status is requested. It doubles while the run stays quiet.
 const FIRST_STATUS_CHECK: Duration = Duration::from_secs(5);
 const MAX_STATUS_INTERVAL: Duration = Duration::from_mins(1);
-/// How the status of a run begins while the coordinator cannot write.
-const STORE_FAILURES: [&str; 2] = ["the coordinator's disk is full", "the coordinator's store failed"];
 
 /// Follows a run until it ends. Ctrl-C stops watching without affecting the run.
 pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(), CommandError> {
@@ -53,7 +55,11 @@ pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(
         }
     };
     let mut has_rounds = summary.committed > 0;
+    let mut cause = None;
     let observe = |seen: RunNotice<'_>| {
+        if let RunNotice::Event(logged) = &seen {
+            cause = logged.failure_cause().or(cause.take());
+        }
         has_rounds |= matches!(
             seen,
             RunNotice::Event(LoggedEvent { event: Some(RunEvent::RoundCommitted { .. }), .. })
@@ -72,16 +78,21 @@ pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(
     };
     board.finish();
     let ended = ended?;
+    let cause = cause.filter(|_| matches!(ended, RunEvent::Failed { .. }));
+    let code = cause.as_ref().and_then(Cause::code);
     if is_analysis {
         outcome_without_model(
             &id,
             &ended,
+            code,
             RunSpec::from_json(&detail.spec).is_ok_and(|spec| spec.pipeline().is_private()),
-        )?;
+        )
+        .map_err(|error| error.with_cause(cause))?;
         return super::report::print(&id, remote).await;
     }
     let is_evaluation = summary.algorithm == crate::describe::EVALUATION_ONLY;
-    if has_rounds { run_outcome(&id, &ended) } else { outcome_without_model(&id, &ended, false) }?;
+    if has_rounds { run_outcome(&id, &ended) } else { outcome_without_model(&id, &ended, code, false) }
+        .map_err(|error| error.with_cause(cause))?;
     if is_evaluation && !remote.json {
         super::status::print_evaluation(&id, remote).await?;
     }
@@ -111,18 +122,28 @@ async fn report_store_failures(
 
 /// Returns the store failure that holds up a run. Connection errors are left to the event stream.
 async fn store_failure(target: &CoordinatorTarget, run: &str) -> Option<String> {
-    let reason = OperatorConnection::connect(target).await.ok()?.show(run).await.ok()?.summary?.reason;
-    STORE_FAILURES.iter().any(|failure| reason.starts_with(failure)).then_some(reason)
+    let detail = OperatorConnection::connect(target).await.ok()?.show_with_metadata(run).await.ok()?;
+    let reason = detail.summary?.reason;
+    let code = match detail.causes {
+        Some(causes) => causes.reason?.parse()?.code(),
+        None => legacy::run_reason(&reason),
+    };
+    matches!(code, Some(Code::CoordinatorDiskFull | Code::StoreFailed)).then_some(reason)
 }
 
 /// Like [`run_outcome`], for an analysis or a run without a committed round. Neither leaves a model from which
 /// another run could start. The sites of a private analysis keep the answers that they were charged for.
-fn outcome_without_model(run: &str, last: &RunEvent, is_private_analysis: bool) -> Result<(), CommandError> {
+fn outcome_without_model(
+    run: &str,
+    last: &RunEvent,
+    code: Option<Code>,
+    is_private_analysis: bool,
+) -> Result<(), CommandError> {
     match last {
-        RunEvent::Failed { reason } if !reason.contains("`starling run ") => {
-            let advice = if reason.contains("this coordinator may use") {
+        RunEvent::Failed { reason } if !legacy::states(reason, Statement::NextCommand) => {
+            let advice = if code == Some(Code::CoordinatorMemory) {
                 "then submit the run again".to_owned()
-            } else if is_private_analysis && !reason.contains("no site was charged") {
+            } else if is_private_analysis && code != Some(Code::NotConfirmed) {
                 format!(
                     "if a site can fix the cause, `starling run resume {run}` reuses the answers that were paid for, but a new \
                      submission is charged again"

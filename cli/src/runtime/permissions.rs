@@ -9,6 +9,7 @@ use std::path::Path;
 /// Adds the owner, the user and the fix to a permission error about `folder`. Returns any other error unchanged.
 pub(crate) fn explain(error: CommandError, folder: &Path) -> CommandError {
     // The daemons' errors carry the operating system's error only as text.
+    // Allowed text match: a path, and the operating system's error.
     let is_relevant =
         mentions_denial(&error.message) && error.message.contains(folder.to_string_lossy().as_ref());
     let Some(advice) = is_relevant.then(|| advice(folder)).flatten() else { return error };

@@ -1,5 +1,6 @@
 //! An event of a run's log, as it is printed.
 
+use causes::{Cause, legacy};
 use proto::{event::RunEvent, v1};
 use serde_json::Value;
 
@@ -26,6 +27,13 @@ impl LoggedEvent {
             event: serde_json::from_value(body.clone()).ok(),
             body,
         }
+    }
+
+    /// Returns the cause of a `failed` event. Older coordinators send only its sentence.
+    pub(crate) fn failure_cause(&self) -> Option<Cause> {
+        let Some(RunEvent::Failed { reason }) = &self.event else { return None };
+        let sent = serde_json::from_value(self.body["cause"].clone()).ok();
+        sent.or_else(|| legacy::run_reason(reason).map(Cause::from))
     }
 
     /// Returns one JSON object with `sequence`, `time_ms` and the event's fields.

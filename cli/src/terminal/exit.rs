@@ -2,6 +2,7 @@
 //! unreachable coordinator or a failed run.
 
 use benchmarks::BenchmarkError;
+use causes::Cause;
 use experiments::ExperimentError;
 use std::{fmt, process::ExitCode};
 
@@ -76,11 +77,17 @@ pub(crate) struct CommandError {
     pub(crate) code: FailureCode,
     /// The error message. Empty if nothing should be printed, for example after a broken pipe.
     pub(crate) message: String,
+    /// The typed form of the message, for JSON output.
+    pub(crate) cause: Option<Cause>,
 }
 
 impl CommandError {
     pub(crate) fn new(code: FailureCode, message: impl fmt::Display) -> Self {
-        Self { code, message: message.to_string() }
+        Self { code, message: message.to_string(), cause: None }
+    }
+
+    pub(crate) fn with_cause(self, cause: Option<impl Into<Cause>>) -> Self {
+        Self { cause: cause.map(Into::into), ..self }
     }
 
     pub(crate) fn usage(message: impl fmt::Display) -> Self {
@@ -91,9 +98,14 @@ impl CommandError {
         Self::new(FailureCode::Internal, message)
     }
 
-    /// Prints the message and returns the exit code.
-    pub(crate) fn report(self) -> ExitCode {
+    /// Prints the message and returns the exit code. With `json`, an object with the cause precedes the message,
+    /// because released Python packages take the end of standard error as the reason.
+    pub(crate) fn report(self, json: bool) -> ExitCode {
         if !self.message.is_empty() {
+            if json && self.cause.is_some() {
+                let object = serde_json::json!({"error": self.message, "exit_code": self.code as u8, "cause": self.cause});
+                super::output::note(object);
+            }
             super::output::note(format_args!("error: {}", self.message));
             write_error_file(&self.message);
         }
@@ -125,7 +137,7 @@ impl From<ExperimentError> for CommandError {
             FailureKind::Unfinished => FailureCode::Unfinished,
             FailureKind::Interrupted => FailureCode::Interrupted,
         };
-        Self { code, message: error.message }
+        Self::new(code, error.message)
     }
 }
 
@@ -164,7 +176,7 @@ impl From<BenchmarkError> for CommandError {
             FailureKind::Create => FailureCode::Create,
             FailureKind::Interrupted => FailureCode::Interrupted,
         };
-        Self { code, message: error.message }
+        Self::new(code, error.message)
     }
 }
 
@@ -204,6 +216,7 @@ pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     while let Some(inner) = cause {
         let inner_text = inner.to_string();
         // redb adds this prefix, which the store leaves out when it includes the cause.
+        // Allowed text match: redb's error.
         if !text.contains(inner_text.trim_start_matches("I/O error: ")) {
             text.push_str(": ");
             text.push_str(&inner_text);

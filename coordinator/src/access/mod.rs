@@ -28,11 +28,12 @@ use crate::{
     },
     system::health::Health,
 };
+use causes::{Code, Message};
 use identity::{
     CertificateAuthority, CurrentCertificate, Identity, IdentityBundle, IdentityError, Role, ValidityPeriod,
 };
 use permissions::AllowedCallers;
-use proto::v1::ErrorCode;
+use proto::{internal::with_code, v1::ErrorCode};
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
@@ -84,6 +85,16 @@ pub(crate) struct AccessControl {
     complaints: Mutex<(u64, u64)>,
     enrolments_refused: AtomicU64,
     used: Mutex<used_certificates::UsedCertificates>,
+}
+
+/// Returns the error for a caller without a valid certificate.
+fn unauthenticated(error: &IdentityError) -> Status {
+    let status = ErrorCode::Unauthenticated.status(error.to_string());
+    if matches!(error, IdentityError::Expired(_)) {
+        with_code(status, Code::CertificateExpired)
+    } else {
+        status
+    }
 }
 
 /// A denied call.
@@ -156,7 +167,8 @@ impl AccessControl {
             return Err(self.denied(peer, path, ErrorCode::Unauthenticated, why));
         };
         if let Err(why) = closed.valid(identity, Clock::wall_s()) {
-            return Err(self.denied(peer, path, ErrorCode::Unauthenticated, &why.to_string()));
+            let denial = self.denied(peer, path, ErrorCode::Unauthenticated, &why.to_string());
+            return Err(Denial { status: unauthenticated(&why), ..denial });
         }
         let forbidden = |why: &str| Err(self.denied(peer, path, ErrorCode::Forbidden, why));
         match allowed {
@@ -169,7 +181,13 @@ impl AccessControl {
                 let caller = Caller::authenticated(peer.clone(), &self.store.projects);
                 authorise(&caller, action, resource).or_else(|status| forbidden(status.message()))
             }
-            None => forbidden(&format!("nothing is served at `{path}`")),
+            None => {
+                let message = Message::new(Code::UnknownCall).public("path", path).into_public();
+                forbidden(&message.text).map_err(|denial| Denial {
+                    status: with_code(denial.status, Code::UnknownCall),
+                    ..denial
+                })
+            }
         }
     }
 
@@ -178,7 +196,7 @@ impl AccessControl {
         if let Some(closed) = &self.closed {
             let valid =
                 identity.ok_or(IdentityError::NoReader).and_then(|who| closed.valid(who, Clock::wall_s()));
-            valid.map_err(|why| ErrorCode::Unauthenticated.status(why.to_string()))?;
+            valid.map_err(|why| unauthenticated(&why))?;
         }
         Ok(Caller::authenticated(RemotePeer::new(address, identity), &self.store.projects))
     }
@@ -310,7 +328,7 @@ impl AccessControl {
                     issued = now;
                 }
                 Err(error) => {
-                    health.report_failure(crate::system::health::HealthComponent::Certificate, &error)
+                    health.report_failure(crate::system::health::HealthComponent::Certificate, &error);
                 }
             }
         }

@@ -4,6 +4,7 @@ use crate::system::{
     disk,
     health::{Health, HealthComponent},
 };
+use causes::{Code, Message, PublicMessage};
 use proto::v1::{RunState, RunSummary};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -12,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 /// The failed write that a run retries, if any.
 #[derive(Debug, Default)]
 pub(crate) struct StoreWait {
-    reason: watch::Sender<Option<String>>,
+    reason: watch::Sender<Option<PublicMessage>>,
     /// Set once a cancellation is certain to reach the actor. Failed writes of the open round are then given up, so that
     /// the run that fills a disk can be cancelled and deleted.
     pub(crate) cancellation: CancellationToken,
@@ -21,11 +22,7 @@ pub(crate) struct StoreWait {
 impl StoreWait {
     /// Records a failed attempt.
     pub(crate) fn begin(&self, error: &str) {
-        let reason = if disk::is_full(error) {
-            format!("the coordinator's disk is full ({error}); the run resumes once space is free")
-        } else {
-            format!("the coordinator's store failed ({error}); the run resumes once it works again")
-        };
+        let reason = failure_message(disk::is_full(error)).public("error", error).into_public();
         self.reason.send_replace(Some(reason));
     }
 
@@ -34,7 +31,7 @@ impl StoreWait {
     }
 
     pub(crate) fn reason(&self) -> Option<String> {
-        self.reason.borrow().clone()
+        self.reason.borrow().as_ref().map(|reason| reason.text.clone())
     }
 
     /// Returns the reason once the run has waited for another `duration`.
@@ -49,21 +46,30 @@ impl StoreWait {
         }
     }
 
+    /// Returns why a run in this state waits for the store, or may have to.
+    pub(crate) fn message(&self, state: RunState, health: &Health) -> Option<PublicMessage> {
+        let own =
+            self.reason.borrow().clone().filter(|_| matches!(state, RunState::Running | RunState::Waiting));
+        // Its workers may be held up by an upload to another run.
+        let is_exposed = state == RunState::Running && !health.is_working(HealthComponent::Store);
+        let is_full = || health.status().1.iter().any(|failure| disk::is_full(failure));
+        own.or_else(|| is_exposed.then(|| failure_message(is_full()).into_public()))
+    }
+
     /// Shows an active run as waiting, with the reason, if it waits for the store.
     pub(crate) fn explain(&self, summary: RunSummary, health: &Health) -> RunSummary {
-        match self.reason().filter(|_| matches!(summary.state(), RunState::Running | RunState::Waiting)) {
-            Some(reason) => RunSummary { state: RunState::Waiting.into(), reason, ..summary },
-            // Its workers may be held up by an upload to another run.
-            None if summary.state() == RunState::Running && !health.is_working(HealthComponent::Store) => {
-                let is_full = health.status().1.iter().any(|failure| disk::is_full(failure));
-                let cause = if is_full { "disk is full" } else { "store failed" };
-                let mut reasons = vec![format!("the coordinator's {cause}, so this run may have to wait")];
-                reasons.extend(Some(summary.reason).filter(|reason| !reason.is_empty()));
-                RunSummary { reason: reasons.join("; "), ..summary }
-            }
-            None => summary,
+        let Some(message) = self.message(summary.state(), health) else { return summary };
+        if message.cause.argument("error").is_some() {
+            return RunSummary { state: RunState::Waiting.into(), reason: message.text, ..summary };
         }
+        let mut reasons = vec![message.text];
+        reasons.extend(Some(summary.reason).filter(|reason| !reason.is_empty()));
+        RunSummary { reason: reasons.join("; "), ..summary }
     }
+}
+
+fn failure_message(is_disk_full: bool) -> Message {
+    Message::new(if is_disk_full { Code::CoordinatorDiskFull } else { Code::StoreFailed })
 }
 
 #[cfg(test)]

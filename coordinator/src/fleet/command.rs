@@ -153,6 +153,8 @@ pub(crate) enum ActorCommand {
     ScoreSum { worker: String, round: u64, report: proto::score_sums::SumReport },
     /// Keys of a worker in a run with secure aggregation.
     Introduced { worker: String, introduction: Box<Introduction> },
+    /// The machine's event for a worker's decline, and the cause that the event cannot hold.
+    Declined { event: Event, cause: causes::Cause },
     /// A worker's answer to the offer of the run.
     OfferAnswered { worker: String, answer: OfferAnswer },
     /// A new signature and the run file that it signs. The reply is `None` if that is not this run's file.

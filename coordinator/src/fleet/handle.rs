@@ -10,6 +10,7 @@ use crate::{
 use algorithms::MODEL;
 use proto::{
     current::Assignment,
+    current::RunCauses,
     spec::{
         RunSpec, SpecError,
         plan::{RunPlan, Target},
@@ -32,6 +33,7 @@ pub(crate) struct RunHandle {
     pub(crate) commands: mpsc::Sender<ActorCommand>,
     pub(crate) summary: watch::Receiver<RunSummary>,
     pub(crate) alerts: watch::Receiver<Vec<RunAlert>>,
+    pub(crate) causes: watch::Receiver<RunCauses>,
     /// The sequence number after the newest event, and whether the run has ended.
     pub(crate) log: watch::Receiver<(u64, bool)>,
     pub(crate) health: crate::system::health::Health,
@@ -50,6 +52,16 @@ impl RunHandle {
             Some(reason) => RunSummary { state: RunState::Waiting.into(), reason, ..summary },
             None => self.shared.store_wait.explain(summary, &self.health),
         }
+    }
+
+    /// Returns the causes that belong to a summary from [`Self::explain`].
+    pub(crate) fn causes(&self, summary: &RunSummary) -> RunCauses {
+        let mut causes = self.causes.borrow().clone();
+        if summary.state() != RunState::Failed {
+            let wait = self.shared.store_wait.message(summary.state(), &self.health);
+            causes.reason = wait.map(|message| (&message.cause).into());
+        }
+        causes
     }
 
     /// Returns the explanation for operators if the run's task has panicked.
@@ -139,8 +151,12 @@ impl RunHandle {
         let (commands, received) = mpsc::channel(crate::fleet::command::QUEUE);
         let summary = watch::channel(RunSummary::default()).1;
         let alerts = watch::channel(Vec::new()).1;
+        let causes = watch::channel(RunCauses::default()).1;
         let log = watch::channel((0, false)).1;
         let health = crate::system::health::Health::new();
-        Ok((Self { shared, commands, summary, alerts, log, health, has_panicked: Arc::default() }, received))
+        Ok((
+            Self { shared, commands, summary, alerts, causes, log, health, has_panicked: Arc::default() },
+            received,
+        ))
     }
 }

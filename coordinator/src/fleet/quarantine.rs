@@ -48,6 +48,7 @@ impl Fleet {
     /// Quarantines a worker whose updates a run has rejected repeatedly. Call on a blocking thread.
     pub(crate) fn quarantine(&self, run: &SharedRun, worker: &str) -> Result<(), StoreError> {
         let owner = self.projects.owner(&run.id);
+        // Allowed text match: the role in a stored identity.
         let is_shared = run.spec.vetting == UpdateValidationSpec::default()
             && owner.project == DEFAULT
             && !owner.submitter.starts_with("member ");

@@ -1,6 +1,7 @@
 //! Collects the sites that decline a run, so that one failure names all of them.
 
 use super::{Action, MachineTimer, Millis};
+use causes::{Code, legacy};
 use std::collections::BTreeMap;
 
 /// How long an analysis that a site has declined waits for the replies of its other sites.
@@ -80,7 +81,11 @@ impl SiteDeclines {
     /// Explains why an analysis cannot continue. The `silent` sites may have a problem too.
     pub(crate) fn analysis_failure(&self, silent: &[&str]) -> String {
         let mut declined = self.describe("site", "declined", ", and an analysis needs all of its sites");
-        if self.reasons.values().any(|reason| reason.contains(proto::site_check::HIDDEN_FAILURE)) {
+        if self
+            .reasons
+            .values()
+            .any(|reason| legacy::decline(reason).is_some_and(|cause| cause.is(Code::Hidden)))
+        {
             declined = format!("{declined}; {HIDDEN_CAUSE_HINT}");
         }
         if silent.is_empty() {

@@ -27,7 +27,10 @@ use super::{
         assignment_counts::AssignmentCounts, commit_lock::CommitLock, metrics::PendingMetrics,
         secure::SecureRound,
     },
-    status::{self, alerts::AlertBoard, display::RunDisplay, event_log::EventLog, missing_metrics},
+    status::{
+        self, alerts::AlertBoard, cause_board::CauseBoard, display::RunDisplay, event_log::EventLog,
+        missing_metrics,
+    },
 };
 use crate::{
     aggregation::{aggregator::Aggregator, privacy_policy::PrivacyPolicy, shared_run::SharedRun},
@@ -80,6 +83,7 @@ pub(crate) struct RunActor {
     pub(super) metrics: PendingMetrics,
     pub(super) display: RunDisplay,
     pub(super) alerts: AlertBoard,
+    pub(super) causes: CauseBoard,
     pub(super) shards: ShardRegistry,
     pub(super) csv_headers: CsvHeaders,
     pub(super) jobs: PendingJobs,
@@ -126,6 +130,7 @@ impl RunActor {
             metrics: PendingMetrics::default(),
             display: RunDisplay::new(&record, &machine),
             alerts: AlertBoard::new(&record),
+            causes: CauseBoard::new(&parts.store, &record),
             shards: ShardRegistry::new(&record),
             csv_headers: CsvHeaders::default(),
             jobs: PendingJobs::default(),
@@ -153,6 +158,7 @@ impl RunActor {
             commands: self.background.commands(),
             summary: self.display.subscribe(),
             alerts: self.display.subscribe_to_alerts(),
+            causes: self.causes.subscribe(),
             log: self.log.subscribe(),
             health: self.parts.health.clone(),
             has_panicked: Arc::clone(&self.has_panicked),
@@ -239,6 +245,7 @@ impl RunActor {
                 }
             }
             ActorCommand::Delete(request) => return super::lifecycle::deletion::delete(self, request).await,
+            ActorCommand::Declined { event, cause } => self.handle_decline(event, cause).await,
             ActorCommand::OfferAnswered { worker, answer } => self.offer_answered(worker, &answer).await,
             ActorCommand::Sign { signature, signed, note, reply } => {
                 control::handle_sign(self, signature, &signed, note, reply).await;
@@ -386,7 +393,7 @@ impl RunActor {
                     self.send(&worker, Body::Closed(v1::RoundClosed { run, round, included }));
                 }
                 Action::Evaluate { worker, round } => {
-                    super::rounds::evaluation::request(self, &worker, round)
+                    super::rounds::evaluation::request(self, &worker, round);
                 }
                 Action::FederatedDone { round, found } => {
                     let summary = self.machine.evaluation_summary(round).cloned().unwrap_or_default();

@@ -28,8 +28,13 @@ pub(super) async fn report(parts: &RunContext, worker: String, stored: StoredRun
     let _ = tokio::task::spawn_blocking(reply).await;
 }
 
-/// Explains that the run with this id, or else the newest run with this name, was deleted. Clients recognise the words
-/// "was deleted", and then suggest no other run.
+/// Returns the error for a deleted run, after which clients suggest no other run. Released clients recognise the words
+/// "was deleted".
+pub(crate) fn status(explanation: String) -> tonic::Status {
+    proto::internal::with_code(proto::v1::ErrorCode::NotFound.status(explanation), causes::Code::RunDeleted)
+}
+
+/// Explains that the run with this id, or else the newest run with this name, was deleted.
 pub(crate) fn explain(store: &Store, caller: &Caller, run: &str) -> Option<String> {
     let is_known = |deleted: &Tombstone| is_known_to(&store.projects, caller, &deleted.id);
     let has_name = |deleted: &Tombstone| deleted.id == format!("{run}-{}", deleted.number);

@@ -50,12 +50,11 @@ pub(super) fn admit_private_run(
     let runs: Vec<_> = active_private_runs(&parts.fleet, &spec.data.name).collect();
     let (own, foreign): (Vec<_>, Vec<_>) =
         runs.iter().partition(|run| project(&run.shared.spec) == project(spec));
-    let refuse = |detail: String| {
-        let hide = |text: String, run: &&RunHandle| {
-            text.replace(&format!("`{}`", run.shared.id), "(another project's)")
-        };
-        ErrorCode::Spec.status(format!("privacy: {}", foreign.iter().fold(detail, hide)))
+    let name = |id: &str| {
+        let is_foreign = foreign.iter().any(|run| run.shared.id == id);
+        if is_foreign { "(another project's)".to_owned() } else { format!("`{id}`") }
     };
+    let refuse = |detail: String| ErrorCode::Spec.status(format!("privacy: {detail}"));
     let known = parts.store.journal(&spec.data.name).map_err(|error| store_error(&error))?;
     let empty = || PrivacyJournal::open(&spec.data.name, privacy.unit(), privacy.adjacency());
     let mut journal = known.map_or_else(empty, Arc::unwrap_or_clone);
@@ -66,17 +65,19 @@ pub(super) fn admit_private_run(
     });
     let active: Vec<_> = active.collect();
     let account = parts.store.budget_account(&journal).map_err(|error| store_error(&error))?;
-    aggregator.admit_to_budget(account, &journal, spec.rounds, &active, BUDGET_SOURCE).map_err(refuse)?;
+    aggregator
+        .admit_to_budget(account, &journal, spec.rounds, &active, BUDGET_SOURCE, &name)
+        .map_err(refuse)?;
     let team = parts.fleet.projects.project_of(spec);
     if team.allowances.contains_key(&spec.data.name) {
         let share = allowances::project_ledger(&parts.store, &journal, &team)?;
         let mut active = active.clone();
         active.retain(|other| own.iter().any(|run| run.shared.id == other.run));
         aggregator
-            .admit_to_budget(share.account, &share.journal, spec.rounds, &active, &share.source)
+            .admit_to_budget(share.account, &share.journal, spec.rounds, &active, &share.source, &name)
             .map_err(|why| refuse(format!("for project `{}`, {why}", team.name)))?;
     }
-    aggregator.admit(&journal, spec.rounds, &active).map_err(|error| refuse(error.to_string()))?;
+    aggregator.admit(&journal, spec.rounds, &active).map_err(|error| refuse(error.describe(&name)))?;
     if let Some(reason) = wait {
         return Err(ErrorCode::State.status(reason));
     }

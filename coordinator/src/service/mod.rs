@@ -83,7 +83,7 @@ impl CoordinatorService {
 
 /// Returns the run with an id that [`CoordinatorService::run_for`] has resolved, unless it was deleted since.
 fn run_by_id(fleet: &Fleet, id: &str) -> Result<RunHandle, Status> {
-    fleet.run_by_id(id).ok_or_else(|| ErrorCode::NotFound.status(format!("run `{id}` was deleted just now")))
+    fleet.run_by_id(id).ok_or_else(|| deleted_runs::status(format!("run `{id}` was deleted just now")))
 }
 
 /// Runs work that reads or writes the store on a blocking thread.

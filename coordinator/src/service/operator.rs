@@ -145,7 +145,9 @@ impl Operator for CoordinatorService {
         let caller = self.caller(&mut request, Action::Read).await?;
         let run = self.run_for(&caller, Action::Read, &request.into_inner().run).await?;
         let metadata = Some(self.run_metadata(&run));
-        Ok(Response::new(current::RunDetail { metadata, ..show_run(&self.parts.store, run).await?.into() }))
+        let detail = show_run(&self.parts.store, run.clone()).await?;
+        let causes = detail.summary.as_ref().map(|summary| run.causes(summary));
+        Ok(Response::new(current::RunDetail { metadata, causes, ..detail.into() }))
     }
 
     async fn watch_run(
@@ -437,7 +439,7 @@ async fn follow(
                 let encode = |stored: crate::store::StoredEvent| Event {
                     sequence: stored.sequence,
                     time_ms: stored.time_ms,
-                    body: crate::store::evaluations::event_json(&store, &id, &stored.event),
+                    body: crate::store::event_causes::event_json(&store, &id, &stored),
                 };
                 store.events(&id, from, count).map(|page| page.into_iter().map(encode).collect::<Vec<_>>())
             })

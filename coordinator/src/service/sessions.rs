@@ -310,7 +310,9 @@ async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBod
         WorkerBody::Progress(progress) => (progress.run.clone(), ActorCommand::Progress { worker, progress }),
         WorkerBody::Decline(decline) => {
             let round = decline.round;
-            let detail = decline.detail.chars().take(512).collect();
+            let detail: String = decline.detail.chars().take(512).collect();
+            let sent = decline.cause.as_ref().and_then(current::Cause::parse);
+            let cause = proto::internal::decline_cause(decline.reason(), &detail, sent);
             let event = match decline.rejected() {
                 RejectReason::Unspecified if decline.can_settle => Event::Objects { worker, round, detail },
                 RejectReason::Unspecified => {
@@ -319,7 +321,7 @@ async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBod
                 // A relay validated and rejected the update on this coordinator's behalf.
                 reason => Event::Rejected { worker, round, reason, detail },
             };
-            (decline.run, ActorCommand::Machine(event))
+            (decline.run, ActorCommand::Declined { event, cause })
         }
         WorkerBody::Evaluation(report) => (report.run.clone(), super::evaluation::command(worker, report)),
         WorkerBody::Description(description) => {

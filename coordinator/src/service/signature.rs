@@ -7,6 +7,7 @@ use crate::{
     fleet::command::ActorCommand,
     store::audit::AuditAction,
 };
+use causes::{Code, Message};
 use identity::SubmitterKey;
 use proto::{
     approval::signed_form,
@@ -60,7 +61,8 @@ fn signed_spec(signature: &RunSignature) -> Result<RunSpec, Status> {
         key.parse().map_err(|error| ErrorCode::Malformed.status(format!("the submitter's key: {error}")))?;
     let terms =
         SignatureTerms::verify(signature, |text, bytes| key.verifies(text, bytes)).ok_or_else(|| {
-            ErrorCode::Malformed.status(format!("the signature was not made with the key {key}"))
+            let message = Message::new(Code::SignatureMismatch).public("key", key).into_public();
+            proto::internal::with_code(ErrorCode::Malformed.status(message.text), Code::SignatureMismatch)
         })?;
     if let Some(expired) = terms.expired(crate::Clock::unix_ms() / 1000) {
         return Err(ErrorCode::Spec.status(format!(

@@ -8,6 +8,7 @@ use crate::{
     projects::{ProjectRegistry, RunOwner},
 };
 use proto::{
+    current::RunCauses,
     current::{ListRunsRequest, Page, RunFilter, RunList, RunMetadata, WorkerList},
     paging::RunKey,
     spec::project,
@@ -62,7 +63,10 @@ impl CoordinatorService {
                 });
                 let known: Vec<String> = runs.iter().map(|run| run.shared.id.clone()).collect();
                 let known = if known.is_empty() { "there are none".to_owned() } else { join_newest(&known) };
-                deleted.await?.unwrap_or_else(|| format!("no run `{name:.80}`; known runs: {known}"))
+                if let Some(explanation) = deleted.await? {
+                    return Err(deleted_runs::status(explanation));
+                }
+                format!("no run `{name:.80}`; known runs: {known}")
             }
             _ => {
                 let ids: Vec<String> =
@@ -114,7 +118,17 @@ impl CoordinatorService {
             .filter(|(_, of_run)| !of_run.alerts.is_empty())
             .collect();
         let metadata = handles.iter().map(|run| (run.shared.id.clone(), self.run_metadata(run))).collect();
-        Ok(RunList { runs: handles.iter().map(RunHandle::status).collect(), alerts, next, metadata })
+        let runs: Vec<_> = handles.iter().map(RunHandle::status).collect();
+        let causes = (handles.iter().zip(&runs))
+            .map(|(run, summary)| {
+                (
+                    summary.id.clone(),
+                    RunCauses { declines: Vec::new(), notes: Vec::new(), ..run.causes(summary) },
+                )
+            })
+            .filter(|(_, causes)| *causes != RunCauses::default())
+            .collect();
+        Ok(RunList { runs, alerts, next, metadata, causes })
     }
 
     /// Returns the sites of the caller's projects. A member sees only those projects' data sets and models, and neither

@@ -6,6 +6,7 @@
 use super::{BlobStore, InitialModelError, RunRecord, StoreError};
 use algorithms::{MODEL, Vectors};
 use analyses::{Report, State, Step};
+use causes::{Code, Message, legacy};
 use privacy::{NoisePlan, PrivacySpec};
 use proto::{
     analysis::{
@@ -20,9 +21,6 @@ use std::collections::BTreeMap;
 
 /// Name of the vector with the state that only the coordinator sees.
 const RETAINED: &str = "retained";
-/// Start of the note about skipped screening questions.
-const NOT_SCREENED: &str =
-    "The result may reveal an outlier. That check and other diagnostics need an upgrade of these workers";
 
 /// The progress of an analysis whose schema is known.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,8 +94,10 @@ impl AnalysisCheckpoint {
                 .analysis
                 .answer_length(&next.question)
                 .and_then(|words| plan.analysis.step(next, &vec![0; words]));
-            earlier.notes.retain(|note| !note.starts_with(NOT_SCREENED));
-            earlier.notes.push(format!("{NOT_SCREENED}: {}.", outdated.join(", ")));
+            earlier.notes.retain(|note| legacy::note(note) != Some(Code::NotScreened));
+            earlier.notes.push(
+                Message::new(Code::NotScreened).public("sites", outdated.join(", ")).into_public().text,
+            );
         }
         match step.map_err(|error| error.to_string())? {
             Step::Ask(_) if record.round + 1 >= plan.round_limit => {
@@ -112,7 +112,7 @@ impl AnalysisCheckpoint {
                 let (sites, privacy) =
                     (record.members.iter().cloned().collect(), record.spec.privacy.as_ref().zip(noise));
                 let (skipped, notes): (Vec<_>, _) =
-                    earlier.notes.into_iter().partition(|note| note.starts_with(NOT_SCREENED));
+                    earlier.notes.into_iter().partition(|note| legacy::note(note) == Some(Code::NotScreened));
                 let mut report =
                     complete_report(proto::spec::with_labels(&record.spec, *report), sites, notes, privacy);
                 report.notes.extend(skipped);

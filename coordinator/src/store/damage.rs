@@ -1,16 +1,14 @@
 //! Reports vector files that are missing or damaged, and fails their runs so that all others can continue.
 
 use super::{BlobStore, RunRecord, Store, StoreError, StoredEvent, StoredRunState, run_index};
+use causes::{Code, Message, legacy};
 use proto::{digest::Digest, event::RunEvent, model::CONSTANTS};
 use std::collections::BTreeMap;
 
-/// The prefix of the failure reason for a missing or damaged file. Such a run has released nothing since, so
-/// it can be resumed even if it is private.
-const DAMAGED: &str = "a file is lost: ";
-
-/// Returns whether a run failed because of a missing or damaged file.
+/// Returns whether a stored run failed because of a missing or damaged file. Such a run has released nothing since, so it
+/// can be resumed even if it is private.
 pub(crate) fn is_damage(reason: &str) -> bool {
-    reason.starts_with(DAMAGED)
+    legacy::run_reason(reason) == Some(Code::FileLost)
 }
 
 /// Checks that every vector of a run exists and is intact.
@@ -89,10 +87,8 @@ pub(crate) fn load_verified_runs(store: &Store, now_ms: u64) -> Result<Vec<RunRe
             continue;
         }
         let Err(error) = verify_vectors(store.blobs(), run) else { continue };
-        let reason = format!(
-            "{DAMAGED}{error}; `starling run resume {}` continues the run once the file is restored",
-            run.id
-        );
+        let reason =
+            Message::new(Code::FileLost).public("problem", error).public("run", &run.id).into_public().text;
         tracing::error!(run = run.id, reason, "the run has failed");
         run.state = StoredRunState::Failed { reason: reason.clone() };
         let sequence = store.next_sequence(&run.id)?;

@@ -79,6 +79,7 @@ pub(crate) fn delete_run_rows(
     for table in [EVENTS, METRICS, EVALUATIONS] {
         transaction.delete(table.id, (id, 0).into(), (id, u64::MAX).into())?;
     }
+    super::event_causes::delete(&*transaction, id)?;
     transaction.insert(DELETED, id, encode(&tombstone))?;
     transaction.insert(META, SWEEP_PENDING, 1)?;
     access::tables(&*transaction).note(note, time_ms)?;

@@ -24,6 +24,7 @@ mod deletion;
 mod directory;
 mod embedded;
 pub(crate) mod evaluations;
+pub(crate) mod event_causes;
 mod handle;
 mod history;
 mod incarnations;

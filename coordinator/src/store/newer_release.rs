@@ -7,6 +7,7 @@ const UNKNOWN: [&str; 3] = ["unknown field `", "unknown variant `", "expected ve
 
 /// Explains why a record cannot be decoded.
 pub(super) fn describe_record(detail: &str) -> String {
+    // Allowed text match: serde reports the kind of error only as text.
     if UNKNOWN.iter().any(|error| detail.contains(error)) {
         format!("was written by a newer release of Starling ({detail}); {ADVICE}")
     } else {

@@ -4,10 +4,9 @@
 //! the run's vector files. The run therefore continues at the first start that can load it.
 
 use crate::store::{RunRecord, StoredRunState, run_number};
+use causes::{Code, Message, legacy};
 use proto::{digest::Digest, spec::RunSpec};
 
-/// The start of a placeholder's failure reason.
-const NOT_LOADED: &str = "the run cannot be loaded: ";
 /// The name of a placeholder's data set, model and algorithm.
 pub(crate) const UNKNOWN: &str = "unknown";
 
@@ -15,7 +14,7 @@ impl RunRecord {
     /// Returns whether this record stands for a run that cannot be loaded.
     pub(crate) fn is_placeholder(&self) -> bool {
         self.spec.data.name == UNKNOWN
-            && matches!(&self.state, StoredRunState::Failed { reason } if reason.starts_with(NOT_LOADED))
+            && matches!(&self.state, StoredRunState::Failed { reason } if legacy::run_reason(reason) == Some(Code::RunNotLoaded))
     }
 
     /// Returns the placeholder of this run.
@@ -35,9 +34,7 @@ pub(crate) fn empty_placeholder(id: &str, why: &str, vectors: impl IntoIterator<
     );
     let mut spec = RunSpec::from_toml(&text).expect("the run file is a valid constant");
     id.rsplit_once('-').map_or(id, |(name, _)| name).clone_into(&mut spec.name);
-    let reason = format!(
-        "{NOT_LOADED}{why}. It is kept for the coordinator's next start; `starling run delete {id}` removes it"
-    );
+    let reason = Message::new(Code::RunNotLoaded).public("problem", why).public("run", id).into_public().text;
     RunRecord {
         id: id.to_owned(),
         state: StoredRunState::Failed { reason },

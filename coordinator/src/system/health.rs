@@ -98,6 +98,15 @@ impl Health {
         (trouble.is_empty(), messages)
     }
 
+    /// Like [`Self::status`], without the causes, which may name a run.
+    pub(crate) fn status_without_causes(&self) -> (bool, Vec<String>) {
+        let trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
+        (
+            trouble.is_empty(),
+            trouble.keys().map(|component| format!("{} failed", component.label())).collect(),
+        )
+    }
+
     /// Returns the number of store failures since startup, including failed retries.
     pub(crate) fn store_errors(&self) -> u64 {
         self.store_errors.load(Ordering::Relaxed)

@@ -68,14 +68,12 @@ impl DashboardData {
 
     /// Returns whether the coordinator is serving, and otherwise why not.
     pub(super) fn health(&self, caller: &Caller) -> (bool, Vec<String>) {
-        let (serving, mut trouble) = self.service.parts.health.status();
+        let health = &self.service.parts.health;
         if caller.identity().is_some() && !caller.may(Action::ReadMetrics, Resource::Federation) {
             // The cause may name another project's run.
-            for text in &mut trouble {
-                text.truncate(text.find(':').unwrap_or(text.len()));
-            }
+            return health.status_without_causes();
         }
-        (serving, trouble)
+        health.status()
     }
 
     /// Returns the status of the coordinator itself.

@@ -40,7 +40,7 @@ pub(super) fn main(args: &DemoArgs, planned: &DemoPlan, folder: &DemoFolder) -> 
         let mixing = planned.spec.mixing().map_err(CommandError::usage)?;
         let report = mixing.report(planned.spec.rounds);
         if !args.json {
-            output::line(planned.describe(args.workers).replace(" workers ", " peers "))?;
+            output::line(planned.describe(args.workers, "peers"))?;
             if args.topology.is_some() || !report.accepted() {
                 output::line(report.to_string().trim_end())?;
             }

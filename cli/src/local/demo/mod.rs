@@ -158,7 +158,7 @@ async fn demo(args: &DemoArgs, planned: &DemoPlan, folder: &folder::DemoFolder) 
         tls: true,
     };
     if !args.json {
-        output::line(planned.describe(args.workers))?;
+        output::line(planned.describe(args.workers, "workers"))?;
     }
     let mut fleet = lifecycle::interruptible(Fleet::start(&plan)).await?;
     let trained = Box::pin(lifecycle::interruptible(train(args, &mut fleet, spec, folder))).await;

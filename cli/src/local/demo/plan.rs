@@ -268,7 +268,7 @@ impl DemoPlan {
     }
 
     /// Returns a short description of the demo, printed before it starts.
-    pub(super) fn describe(&self, workers: u16) -> String {
+    pub(super) fn describe(&self, count: u16, sites: &str) -> String {
         let RunSpec { rounds, seed, algorithm, data, .. } = &self.spec;
         let partition = match &data.partition {
             Some(PartitionSpec::Dirichlet { alpha, .. }) => format!("dirichlet {alpha}"),
@@ -280,7 +280,7 @@ impl DemoPlan {
         let algorithm = &algorithm.kind;
         let read = self.read.as_ref().map(|read| format!("{read}\n")).unwrap_or_default();
         format!(
-            "{read}{workers} workers share {data} ({partition}); {model}, {algorithm}, {rounds} rounds, seed {seed}"
+            "{read}{count} {sites} share {data} ({partition}); {model}, {algorithm}, {rounds} rounds, seed {seed}"
         )
     }
 }
@@ -358,7 +358,7 @@ mod tests {
         assert_eq!(spec.cohort.min_workers, 3);
         assert_eq!(planned.data.1, DataSource::Digits { train: 100, test: 20, seed: 9 });
         assert_eq!(
-            planned.describe(3),
+            planned.describe(3, "workers"),
             "3 workers share digits (dirichlet 0.1); mlp, scaffold, 2 rounds, seed 9"
         );
     }

@@ -214,6 +214,7 @@ impl AlgorithmRow {
 
     fn markdown(&self) -> String {
         let mut cells = self.cells("`");
+        // Allowed text match: a citation.
         if let Some((source, id)) = self.citation.split_once(", arXiv:") {
             cells[HEADING.len() - 1] = format!("[{source}](https://arxiv.org/abs/{id})");
         }

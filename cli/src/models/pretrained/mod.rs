@@ -97,7 +97,7 @@ impl BaseModelArgs {
             .into_iter()
             .flat_map(|pipe| BufReader::new(pipe).lines().map_while(Result::ok))
         {
-            match line.strip_prefix("error: ") {
+            match causes::legacy::error_line(&line) {
                 None if failure.is_empty() => output::note(line),
                 text => failure.push(text.unwrap_or(&line).to_owned()),
             }

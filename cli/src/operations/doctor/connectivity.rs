@@ -183,6 +183,7 @@ async fn check_handshake(report: &mut DoctorReport, route: &CoordinatorRoute, ur
                 None => handshake_advice(&error),
             };
             // An error with a known cause already ends with its advice.
+            // Allowed text match: removes the value of `advice`, whatever its wording.
             report.fail(
                 "handshake",
                 error_chain(&error).trim_end_matches(advice).trim_end_matches("; "),

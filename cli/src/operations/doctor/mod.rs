@@ -86,6 +86,7 @@ impl CheckResult {
         };
         let advice = if self.advice.is_empty() { String::new() } else { format!(" → {}", self.advice) };
         // The JSON values of `check` are released, so only the text output uses the clearer label.
+        // Allowed text match: a check's name, which is a stable identifier in JSON output.
         let label = self.check.replace("'s life", " validity");
         format!("{result}  {label}: {}{advice}", self.detail)
     }
@@ -233,7 +234,7 @@ fn coordinator(file: &Path) -> Vec<CheckResult> {
         Ok(Some(state)) => report.ok("store", format!("PostgreSQL and object storage answer, and {state}")),
         Err(error) => report.fail(
             "store",
-            error.to_string().trim_start_matches("store: "),
+            causes::legacy::store_problem(&error.to_string()),
             "this coordinator cannot lead until that is fixed",
         ),
         Ok(None) => match coordinator::store::check_database_present(&config.data_dir) {

@@ -187,6 +187,7 @@ fn read(folder: &Path, spec: &RunSpec) -> Result<PeerRecords, CommandError> {
     let downloads = sent
         .iter()
         .filter(|entry| entry.run == id)
+        // Allowed text match: a field of a peer's ledger.
         .filter_map(|entry| Some((peer_id(entry.coordinator.strip_prefix("peer ")?), entry.round?)))
         .collect();
     Ok(PeerRecords { name: peer.clone(), seen, ledger, run, downloads })

@@ -289,7 +289,7 @@ fn warnings(plan: &RunPlan, text: &str, run: &CheckedRun) -> Vec<Warning> {
         .chain(spec.evaluation.best.iter().filter_map(algorithms::evaluation::BestMetric::direction_warning))
         .chain(by_count.unwrap_or_default());
     let unused = messages.map(|message| Warning {
-        key: message.split(':').next().map(|key| spec::aliases::RUN_FILE.released_path(key)),
+        key: Some(spec::aliases::RUN_FILE.released_path(causes::legacy::warning_key(&message))),
         line: line_of_message(text, &message),
         message,
     });

@@ -118,6 +118,8 @@ struct Finding {
     severity: Severity,
     topic: String,
     message: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cause: Option<causes::Cause>,
 }
 
 impl Finding {
@@ -128,7 +130,14 @@ impl Finding {
             CheckSeverity::Unanswered => Severity::Unanswered,
             CheckSeverity::Problem | CheckSeverity::Unspecified => Severity::Problem,
         };
-        Self { site: site.map(str::to_owned), severity, topic: finding.topic, message: finding.message }
+        let cause = finding.cause.and_then(|cause| cause.parse());
+        Self {
+            site: site.map(str::to_owned),
+            severity,
+            topic: finding.topic,
+            message: finding.message,
+            cause,
+        }
     }
 }
 

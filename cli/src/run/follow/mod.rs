@@ -13,6 +13,7 @@ use crate::{
         exit::{CommandError, FailureCode},
     },
 };
+use causes::legacy::{self, Statement};
 use cursor::LogCursor;
 use proto::{
     event::{LOG_LENGTH_HEADER, RunEvent},
@@ -241,7 +242,7 @@ pub(crate) fn run_outcome(run: &str, last: &RunEvent) -> Result<(), CommandError
 
 /// Returns advice on continuing after a failure, unless `reason` already contains some.
 fn recovery_advice(run: &str, reason: &str) -> String {
-    if reason.contains("`starling run ") {
+    if legacy::states(reason, Statement::NextCommand) {
         return String::new();
     }
     format!(

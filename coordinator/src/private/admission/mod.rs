@@ -54,9 +54,25 @@ impl std::error::Error for OverBudget {}
 
 impl fmt::Display for OverBudget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.write(f, &|run| format!("`{run}`"))
+    }
+}
+
+impl AdmissionError {
+    /// Formats the error, and calls each other run what `name` returns for its id.
+    pub(crate) fn describe(&self, name: &dyn Fn(&str) -> String) -> String {
+        match self {
+            Self::Ledger(error) => error.to_string(),
+            Self::OverBudget(over) => fmt::from_fn(|f| over.write(f, name)).to_string(),
+        }
+    }
+}
+
+impl OverBudget {
+    fn write(&self, f: &mut fmt::Formatter<'_>, name: &dyn Fn(&str) -> String) -> fmt::Result {
         let Self { owner, error, room, dataset, spent, reserved } = self;
         if let Some(run) = owner {
-            write!(f, "the budget of run `{run}`: ")?;
+            write!(f, "the budget of run {}: ", name(run))?;
         }
         let mut error = error.clone();
         if let GateError::Exceeded { after, .. } = &mut error {
@@ -67,7 +83,7 @@ impl fmt::Display for OverBudget {
         for (at, (run, rest)) in reserved.iter().enumerate() {
             let before = if at == 0 { "; reserved by active runs: " } else { ", " };
             let unit = if rest.get() == 1 { "round" } else { "rounds" };
-            write!(f, "{before}`{run}` ({rest} {unit})")?;
+            write!(f, "{before}{} ({rest} {unit})", name(run))?;
         }
         write!(f, ")")?;
         if owner.is_none() && (*spent > 0.0 || !reserved.is_empty()) {
@@ -151,7 +167,7 @@ impl PrivateAggregator {
     }
 
     /// Checks that a whole run fits the budget or allowance that `source` names, together with the active runs' remaining rounds.
-    /// `account` holds `journal`.
+    /// `account` holds `journal`, and `name` returns what the error calls another run.
     pub(crate) fn admit_to_budget(
         &self,
         mut account: BudgetAccount,
@@ -159,13 +175,14 @@ impl PrivateAggregator {
         rounds: u64,
         active: &[ActiveRun<'_>],
         source: &str,
+        name: &dyn Fn(&str) -> String,
     ) -> Result<(), String> {
         let guarantee = |aggregator: &Self| (aggregator.spec().unit(), aggregator.spec().adjacency());
         if let Some(other) = active.iter().find(|other| guarantee(other.aggregator) != guarantee(self)) {
             return Err(format!(
-                "the active run `{}` has another unit or adjacency, and different guarantees cannot be added up; state \
+                "the active run {} has another unit or adjacency, and different guarantees cannot be added up; state \
                  the same in `[privacy]`, or cancel that run",
-                other.run
+                name(other.run)
             ));
         }
         let (Some(spent), Some((whole, each))) = (account.charged(), self.total_cost(rounds)) else {
@@ -181,7 +198,7 @@ impl PrivateAggregator {
             let each = other.aggregator.plan().each_round.as_ref();
             if let Some(rest) = each.and_then(|each| each.repeated(other.rest(journal)?.get())) {
                 account.add(rest).map_err(|error| error.to_string())?;
-                used.push(format!("more is reserved for `{}`", other.run));
+                used.push(format!("more is reserved for {}", name(other.run)));
             }
         }
         let (event, times) = each.map_or((&whole, 1), |each| (each, rounds));

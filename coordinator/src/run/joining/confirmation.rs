@@ -7,6 +7,7 @@
 use super::query_check::QueryCheck;
 use crate::machine::{MachineSettings, Millis, declines::SiteDeclines, masked_updates_needed};
 use algorithms::cohort;
+use causes::{Cause, Code, PublicMessage};
 use proto::v1::DeclineReason;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,7 +34,7 @@ pub(crate) enum StartDecision {
     /// Open the round after removing these sites from the run.
     Start { without: Vec<String> },
     /// Fail the run, for this reason.
-    Fail(String),
+    Fail(PublicMessage),
 }
 
 /// The replies of the sites that were asked to confirm a run.
@@ -103,11 +104,11 @@ impl SiteConfirmations {
     }
 
     /// Records a site's reply. Returns whether one was pending.
-    pub(crate) fn record(&mut self, site: &str, reason: DeclineReason, detail: &str) -> bool {
+    pub(crate) fn record(&mut self, site: &str, reason: DeclineReason, detail: &str, cause: &Cause) -> bool {
         let Some(Some(reply @ SiteReply::Pending)) = self.replies.get_mut(site) else { return false };
         // A worker starts a transfer only after all of its checks.
         let has_passed = reason == DeclineReason::Transfer;
-        *reply = match proto::confirmation::parse_limit(detail) {
+        *reply = match proto::internal::affordable_updates(cause) {
             _ if !has_passed => SiteReply::Declined(detail.to_owned()),
             Some((updates, cause)) => SiteReply::Limited(updates, cause.to_owned()),
             None => SiteReply::Confirmed,
@@ -151,15 +152,18 @@ impl SiteConfirmations {
             if rules.fixed_members {
                 let reason = format!("{}; no site was charged", declines.analysis_failure(&pending));
                 return if pending.is_empty() || is_overdue {
-                    StartDecision::Fail(reason)
+                    StartDecision::Fail(PublicMessage::new(Code::NotConfirmed, reason))
                 } else {
                     StartDecision::Wait(reason)
                 };
             }
             if pending.is_empty() && confirmed < needed {
-                return StartDecision::Fail(format!(
-                    "too few sites confirmed the run ({confirmed}, but `[cohort]` needs {needed}), so no site was charged; {}",
-                    declines.describe("site", "declined", "")
+                return StartDecision::Fail(PublicMessage::new(
+                    Code::NotConfirmed,
+                    format!(
+                        "too few sites confirmed the run ({confirmed}, but `[cohort]` needs {needed}), so no site was charged; {}",
+                        declines.describe("site", "declined", "")
+                    ),
                 ));
             }
         }
@@ -206,6 +210,7 @@ mod tests {
                     site,
                     if reply == '+' { DeclineReason::Transfer } else { DeclineReason::Data },
                     "",
+                    &Code::Confirmed.into(),
                 );
             }
         }

@@ -54,9 +54,11 @@ impl RunActor {
             Event::Declined { worker, round: 0, reason: DeclineReason::Secure, detail } => {
                 !self.dismiss(worker, Some(detail.clone())).await
             }
-            Event::Declined { worker, reason: DeclineReason::State, detail, .. } => {
-                !is_outdated_decline(&self.record, worker, detail)
-            }
+            Event::Declined { worker, reason: DeclineReason::State, detail, .. } => !is_outdated_decline(
+                &self.record,
+                worker,
+                &self.causes.decline(worker, DeclineReason::State, detail),
+            ),
             _ => true,
         };
         if is_for_machine {
@@ -68,6 +70,11 @@ impl RunActor {
                 self.handle(Event::Failed { reason }).await;
             }
         }
+    }
+
+    pub(super) async fn handle_decline(&mut self, event: Event, cause: causes::Cause) {
+        self.causes.receive(&event, cause);
+        self.handle_session_event(event).await;
     }
 
     /// Offers the run to a worker that requires approval. Any other worker joins, as does one that has
@@ -175,7 +182,10 @@ impl RunActor {
         }
         match decision {
             StartDecision::Wait(reason) => return Some(reason),
-            StartDecision::Fail(reason) => self.handle(Event::Failed { reason }).await,
+            StartDecision::Fail(message) => {
+                let failed = self.causes.failure(message);
+                self.handle(failed).await;
+            }
             StartDecision::Start { without } => {
                 for worker in without {
                     self.handle(Event::Withdrawn { worker }).await;
@@ -242,15 +252,16 @@ impl RunActor {
     /// Records an event that replies to a request for confirmation. Returns false for any other event.
     fn record_confirmation(&mut self, event: &Event) -> bool {
         let Event::Declined { worker, round, reason, detail } = event else { return false };
+        let cause = self.causes.decline(worker, *reason, detail);
         let was_pending = *round == self.machine.round()
             && self.needs_confirmations()
-            && self.confirmations.record(worker, *reason, detail);
+            && self.confirmations.record(worker, *reason, detail, &cause);
         if was_pending && *reason != DeclineReason::Transfer {
             let (worker, reason, detail) = (worker.clone(), reason.label().to_owned(), detail.clone());
             self.publish(RunEvent::WorkerDeclined { round: *round, worker, reason, detail });
         }
         // A late or repeated confirmation must not count as declining the round.
-        was_pending || proto::confirmation::is_reply(*reason, detail)
+        was_pending || proto::internal::is_confirmation(*reason, &cause)
     }
 
     /// Reports a worker to the machine. In a secure run, this waits until all pending key exchanges are
@@ -355,6 +366,7 @@ impl RunActor {
             has_session,
             projects: &self.parts.fleet.projects,
         });
+        self.causes.refresh(alerts);
         display.stall = if *machine.phase() == RunPhase::Waiting {
             self.introductions.reason_to_wait()
         } else {

@@ -6,6 +6,7 @@ use crate::machine::{
     Millis,
     query_coverage::{QueryCoverage, RemainingRounds},
 };
+use causes::{Code, PublicMessage};
 use proto::{alert::AlertKind, v1::RunAlert};
 
 /// How long a run with insufficient budgets waits for further workers before it fails.
@@ -69,7 +70,14 @@ impl QueryCheck {
                     "the workers' query budgets cover at most {rounds} of the {total} remaining rounds, so none of them is \
                      started ({budgets})"
                 ));
-                (self.fail_after_grace(alert.message(), may_fail, now), Some(alert))
+                (
+                    self.fail_after_grace(
+                        PublicMessage::new(Code::QueryBudgetTooSmall, alert.message()),
+                        may_fail,
+                        now,
+                    ),
+                    Some(alert),
+                )
             }
         };
         self.has_passed = matches!(decision, StartDecision::Start { .. });
@@ -78,11 +86,11 @@ impl QueryCheck {
         (decision, alert.filter(|_| is_new))
     }
 
-    fn fail_after_grace(&mut self, reason: String, may_fail: bool, now: Millis) -> StartDecision {
+    fn fail_after_grace(&mut self, reason: PublicMessage, may_fail: bool, now: Millis) -> StartDecision {
         if may_fail && now >= *self.fails_at.get_or_insert(now + GRACE_MS) {
             StartDecision::Fail(reason)
         } else {
-            StartDecision::Wait(reason)
+            StartDecision::Wait(reason.text)
         }
     }
 }

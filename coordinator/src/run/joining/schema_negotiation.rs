@@ -5,6 +5,7 @@ use crate::{
     run::{RunContext, lifecycle::persistence::retry_on_full_disk, memory},
     store::{InitialModelError, RunRecord, StoredRunState, begin_analysis, begin_run},
 };
+use causes::{Code, legacy};
 use proto::{
     alert::AlertKind,
     event::RunEvent,
@@ -13,8 +14,8 @@ use proto::{
         RunSpec, SpecError,
         plan::unused_with_schema,
         schema::{
-            NegotiatedSchema, SITE_DIFFERENCE, Schema, SiteDescription, merge_valid_descriptions,
-            negotiate_for_run, placeholder_label,
+            NegotiatedSchema, Schema, SiteDescription, merge_valid_descriptions, negotiate_for_run,
+            placeholder_label,
         },
     },
     v1::RunAlert,
@@ -108,8 +109,8 @@ pub(crate) fn event(schema: &Schema, sites: Vec<String>, notes: Vec<String>) -> 
 
 /// Returns the alert that keeps a difference between the sites' data in the run's status.
 fn mismatch_alert(notes: &[String]) -> Option<RunAlert> {
-    let mut differences = notes.iter().filter_map(|note| note.strip_prefix(SITE_DIFFERENCE));
-    let detail = format!("column {}", differences.next()?);
+    let mut differences = notes.iter().filter(|note| legacy::note(note) == Some(Code::SiteDifference));
+    let detail = legacy::note_text(differences.next()?);
     let remedy = differences.next().map_or("", |_| "`starling run watch` lists further differences");
     Some(RunAlert::new(AlertKind::DataMismatch, "", detail, remedy))
 }

@@ -107,11 +107,9 @@ async fn with_empty_states(store: &Arc<Store>, record: &RunRecord) -> Result<Run
 
 /// Returns whether a worker's decline answers an assignment from before a reset, which has the same round number as the
 /// one after it. A worker that must start from an empty state cannot have lost one.
-pub(crate) fn is_outdated_decline(record: &RunRecord, worker: &str, detail: &str) -> bool {
-    // Workers that cannot reset their state follow these words with a colon, and their decline still holds.
-    let is_lost =
-        detail.strip_prefix(crate::run::status::alerts::LOST_STATE).is_some_and(|rest| rest.starts_with('.'));
-    is_lost && record.resets_client_state(record.committed.get(worker).copied())
+pub(crate) fn is_outdated_decline(record: &RunRecord, worker: &str, cause: &causes::Cause) -> bool {
+    cause.is(causes::Code::ClientStateLost)
+        && record.resets_client_state(record.committed.get(worker).copied())
 }
 
 /// Returns whether no worker is computing an update.

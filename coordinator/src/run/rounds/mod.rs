@@ -36,6 +36,7 @@ use crate::{
     },
     fleet::command::{CommitFailure, CommittedRound, ReplacementRun, ResumeError},
     machine::{Action, Event, OperatorCommand, RunOutcome, RunPhase, UpdateRejection, UploadDecision},
+    store::event_causes,
     store::{
         ReplacedRun, RunRecord, StoredRunState,
         audit::{self, AuditNote},
@@ -429,7 +430,19 @@ impl RunActor {
     pub(super) fn publish(&mut self, event: RunEvent) {
         let Some(event) = self.shared.privacy.redact_event(event) else { return };
         status::log_event(&self.shared.id, &event);
-        self.alerts.observe(&event, &self.shared, self.record.has_model());
+        let message = self.causes.observe(&event, &self.alerts);
+        if let Some(message) = &message
+            && let Err(error) =
+                event_causes::save(&self.parts.store, &self.shared.id, self.log.next_sequence(), message)
+        {
+            tracing::error!(%error, "the cause of an event cannot be written");
+        }
+        self.alerts.observe(
+            &event,
+            message.map(|message| message.cause),
+            &self.shared,
+            self.record.has_model(),
+        );
         let void = self.display.count(&event);
         self.parts.fleet.uncount_updates(&void);
         self.parts.fleet.count_event(&event);

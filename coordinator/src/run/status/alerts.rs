@@ -16,6 +16,7 @@ use crate::{
     },
     store::RunRecord,
 };
+use causes::{Cause, Code};
 use proto::{
     alert::AlertKind,
     current::RecordReport,
@@ -26,10 +27,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The most alerts of one kind that are listed. One more alert counts the rest.
 const LISTED: usize = 20;
-/// The words with which workers of every release report lost client state.
-pub(crate) const LOST_STATE: &str = "client state is lost";
-/// The words with which a worker reports that it has no space for its disclosure record.
-const FULL_DISK: &str = "its disk is full";
 
 /// The parts of a run from which its alerts are derived.
 pub(crate) struct AlertSources<'a> {
@@ -50,7 +47,7 @@ pub(crate) struct AlertSources<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct AlertBoard {
     /// Workers that have declined a round and have neither reconnected nor had an update accepted since.
-    declined: BTreeMap<String, RunAlert>,
+    declined: BTreeMap<String, (RunAlert, Option<Cause>)>,
     /// Why the coordinator could not build the initial model.
     pub(crate) model: Option<RunAlert>,
     /// The gaps in the latest central evaluation.
@@ -73,6 +70,11 @@ impl AlertBoard {
 
     pub(crate) fn current(&self) -> &[RunAlert] {
         &self.current
+    }
+
+    /// Returns the cause of an alert that follows from a decline.
+    pub(super) fn cause(&self, alert: &RunAlert) -> Option<&Cause> {
+        self.declined.get(&alert.worker).filter(|(known, _)| known == alert)?.1.as_ref()
     }
 
     /// Keeps a worker's report, unless the run is of a kind in which workers send none.
@@ -98,7 +100,13 @@ impl AlertBoard {
     }
 
     /// Follows the run's event log.
-    pub(crate) fn observe(&mut self, event: &RunEvent, run: &SharedRun, has_model: bool) {
+    pub(crate) fn observe(
+        &mut self,
+        event: &RunEvent,
+        cause: Option<Cause>,
+        run: &SharedRun,
+        has_model: bool,
+    ) {
         self.stalls.observe(event);
         match event {
             // A worker that declines to describe its data or to supply initial weights may still train, and a failed
@@ -106,7 +114,8 @@ impl AlertBoard {
             RunEvent::WorkerDeclined { worker, reason, detail, .. }
                 if has_model && reason != DeclineReason::Transfer.label() =>
             {
-                self.declined.insert(worker.clone(), decline_alert(run, worker, detail));
+                let alert = decline_alert(run, worker, detail, cause.as_ref().and_then(Cause::code));
+                self.declined.insert(worker.clone(), (printable(alert), cause));
             }
             RunEvent::UpdateApplied { worker, .. } | RunEvent::UpdateBuffered { worker, .. } => {
                 self.declined.remove(worker);
@@ -174,7 +183,10 @@ impl AlertBoard {
             .iter()
             .map(|(worker, why)| exclusion(worker, why, "it joins when it reconnects with this corrected"));
         let mut seen = BTreeSet::new();
-        let all = quarantined.chain(refused).chain(ineligible).chain(self.declined.values().cloned());
+        let all = quarantined
+            .chain(refused)
+            .chain(ineligible)
+            .chain(self.declined.values().map(|(alert, _)| alert.clone()));
         all.filter(move |alert| seen.insert(alert.worker.clone()))
     }
 }
@@ -220,14 +232,11 @@ fn exclusion(worker: &str, cause: &str, remedy: impl Into<String>) -> RunAlert {
     )
 }
 
-/// The phrases with which a site asks for a new signature.
-const SIGNATURE_ADVICE: [&str; 3] = ["`starling run sign`", "sign this run again", "sign it with"];
-
-fn decline_alert(run: &SharedRun, worker: &str, detail: &str) -> RunAlert {
-    if !detail.starts_with(LOST_STATE) {
-        let remedy = if SIGNATURE_ADVICE.iter().any(|advice| detail.contains(advice)) {
+fn decline_alert(run: &SharedRun, worker: &str, detail: &str, code: Option<Code>) -> RunAlert {
+    if !matches!(code, Some(Code::ClientStateLost | Code::ClientStateNotResettable)) {
+        let remedy = if code == Some(Code::SignatureNeeded) {
             "it rejoins after `starling run sign`; if the run has failed by then, also use `starling run resume`"
-        } else if detail.ends_with(FULL_DISK) || crate::system::disk::is_full(detail) {
+        } else if code == Some(Code::SiteDiskFull) || crate::system::disk::is_full(detail) {
             "its owner must free disk space and restart the worker; if the run has stopped by then, also use `starling run \
              resume`"
         } else if run.spec.pipeline().is_analysis() {
@@ -273,10 +282,13 @@ fn busy_workers(sources: &AlertSources<'_>) -> impl Iterator<Item = RunAlert> {
     })
 }
 
-/// Keeps the first alerts and counts the rest. Control characters are removed, because workers supply parts of the text.
+/// Removes control characters, because workers supply parts of the text.
+fn printable(alert: RunAlert) -> RunAlert {
+    RunAlert { detail: alert.detail.replace(char::is_control, " "), ..alert }
+}
+
+/// Keeps the first alerts and counts the rest.
 fn limited(kind: AlertKind, mut alerts: impl Iterator<Item = RunAlert>) -> Vec<RunAlert> {
-    let printable =
-        |alert: RunAlert| RunAlert { detail: alert.detail.replace(char::is_control, " "), ..alert };
     let mut listed: Vec<RunAlert> = alerts.by_ref().take(LISTED).map(printable).collect();
     let more = alerts.count();
     if more > 0 {

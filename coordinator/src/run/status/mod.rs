@@ -1,6 +1,7 @@
 //! Formats the status of runs for operators and clients: summaries, details and log lines.
 
 pub(crate) mod alerts;
+pub(crate) mod cause_board;
 pub(crate) mod display;
 pub(crate) mod empty_update;
 pub(crate) mod event_log;

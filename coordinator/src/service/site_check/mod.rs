@@ -258,7 +258,7 @@ fn negotiate(
         })
         .ok()?;
     findings.extend(
-        agreed.notes.iter().map(|note| CheckFinding::warning("schema", note.trim_start_matches("warning: "))),
+        agreed.notes.iter().map(|note| CheckFinding::warning("schema", causes::legacy::note_text(note))),
     );
     adopt_schema(&mut spec, agreed.schema, &[])
         .map_err(|error| findings.push(CheckFinding::problem("schema", &error.to_string())))

@@ -226,6 +226,7 @@ fn failure(error: object_store::Error) -> StoreError {
     // The outer errors hold durations and request ids, which would make each repetition look new.
     let causes = std::iter::successors(Some(&error as &dyn Error), |&error| error.source());
     let cause = causes.last().unwrap_or(&error).to_string();
+    // Allowed text match: the errors of the object store and of rustls.
     let code = cause.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>"));
     let cause = code.map_or(cause.as_str(), |(code, _)| code);
     let advice = match cause {
