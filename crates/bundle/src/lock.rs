@@ -72,6 +72,7 @@ impl Requirement {
         if marker.is_some_and(|marker| marker::evaluate(marker, &BTreeMap::new()).is_none()) {
             return Err("has an unsupported environment marker");
         }
+        // Allowed text match: the syntax of a lock file.
         let options = options.replace("--hash ", "--hash=");
         let hash = |option: &str| {
             let hash = option.strip_prefix("--hash=sha256:").map(str::to_ascii_lowercase);
@@ -138,6 +139,7 @@ pub(crate) fn read(
     let mut requirements = BTreeMap::new();
     for (number, line) in logical_lines(text) {
         let refuse = |problem| {
+            // Allowed text match: the syntax of a lock file.
             let start = line.split(" --hash").next().unwrap_or_default();
             BundleError::new(format!("{file}, line {number}: `{start:.120}` {problem}; {advice}"))
         };

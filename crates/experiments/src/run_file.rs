@@ -78,9 +78,9 @@ pub fn explain(text: &str, validated: &str, error: &SpecError) -> String {
 /// Returns the line of the key that a message names, as in `cohort.size: …` or `run file: cohort.size: …`. This is
 /// for errors that a coordinator, a peer or a simulation finds later.
 pub fn line_of_message(text: &str, message: &str) -> Option<usize> {
-    let (named, _) = message.rsplit_once(": ")?;
-    let mut found = named.split(": ").take(3).filter_map(|key| find(text, &KeyError::new(key, "").path));
-    found.next().map(|found| found.line)
+    let found =
+        causes::legacy::leading_keys(message).find_map(|key| find(text, &KeyError::new(key, "").path));
+    found.map(|found| found.line)
 }
 
 /// Validates a run file's table. The error's path is as precise as possible, and exists in the table.
@@ -114,6 +114,7 @@ fn check(table: &Table) -> Result<RunSpec, SpecError> {
 /// Returns the key of the table at `path` that an error is about. Validation reports only the table if its keys
 /// depend on `kind`.
 fn culprit(root: &Value, path: &[String], detail: &str) -> Option<String> {
+    // Allowed text match: serde reports the kind of error only as text.
     let table =
         value_at(root, path)?.as_table().filter(|_| !path.is_empty() && !detail.contains("missing field"))?;
     let problem = detail.split("expected").next().unwrap_or_default();

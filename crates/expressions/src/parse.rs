@@ -42,6 +42,7 @@ fn parse_tokens(text: &str) -> Result<(Node, Vec<String>), ExpressionError> {
     let parsed = parser.parse_expr().map_err(|error| match error {
         ParserError::RecursionLimitExceeded => too_deep(),
         ParserError::ParserError(text) | ParserError::TokenizerError(text) => {
+            // Allowed text match: sqlparser's error.
             ExpressionError(text.replace("Expected:", "expected").replace("found: EOF", "found the end"))
         }
     })?;

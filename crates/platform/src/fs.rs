@@ -276,6 +276,7 @@ pub fn disk_full_error() -> io::Error {
 
 /// Returns whether an error message quotes one of the system's errors for a lack of space.
 pub fn mentions_lack_of_space(message: &str) -> bool {
+    // Allowed text match: the text of the operating system's error.
     NO_SPACE.iter().any(|code| message.contains(&format!("os error {code})")))
 }
 

@@ -126,6 +126,7 @@ fn describe_failure(output: &str, needed: &[&Requirement]) -> String {
     let package =
         package.map_or("a package".to_owned(), |pin| format!("`{}=={}`", pin.name(), pin.version()));
     let output = output.split_whitespace().collect::<Vec<_>>().join(" ");
+    // Allowed text match: uv's output.
     if output.contains("Hash mismatch") {
         format!("the wheel of {package} does not have a hash from the lock file")
     } else if output.contains("No solution found") {

@@ -14,6 +14,7 @@ pub fn nearest<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> Opt
 
 /// Replaces the Rust number types that a serde error expects with the values that they allow.
 fn describe_number_types(message: &str) -> String {
+    // Allowed text match: serde's error.
     let describe = |expected: &str| {
         let (least, rest) = expected.strip_prefix("a nonzero ").map_or((0, expected), |rest| (1, rest));
         let after = rest.trim_start_matches(char::is_alphanumeric);
@@ -42,6 +43,7 @@ pub fn explain(message: &str) -> String {
 /// Like [`explain`], for a file whose keys have these aliases.
 pub(crate) fn explain_with(message: &str, aliases: Aliases) -> String {
     let message = describe_number_types(message);
+    // Allowed text match: serde's error.
     let start = ["unknown field", "unknown variant"].iter().find_map(|start| message.find(start));
     let (before, problem) = message.split_at(start.unwrap_or(message.len()));
     // Every second part is a quoted name: first the given one, and then the expected ones.

@@ -291,6 +291,7 @@ const KEYS: [&str; 9] =
 /// Suggests a replacement for an unknown key, from the topology's keys listed in `message` and the common
 /// keys.
 fn nearest_key(message: &str) -> Option<&str> {
+    // Allowed text match: serde's error.
     let mut quoted = message.split_once("unknown field ")?.1.split('`').skip(1).step_by(2);
     let given = quoted.next()?;
     RUN_FILE.nearest(given, &quoted.chain(KEYS).collect::<Vec<_>>())

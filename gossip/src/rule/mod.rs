@@ -188,6 +188,7 @@ pub fn choose(name: &str, params: &Params) -> Result<ConfiguredAlgorithm, RulePa
     let (local, own) = row.local.with(params).map_err(wrong)?;
     let rule = (row.make)(&own, local).map_err(|error| match error {
         RuleParamError::Key { detail, .. } => {
+            // Allowed text match: serde's list of keys.
             wrong(detail.replace("expected", "expected rho, momentum, prox, relax or"))
         }
         other @ RuleParamError::Unknown { .. } => other,

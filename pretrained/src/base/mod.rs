@@ -179,6 +179,7 @@ impl BaseFolder {
     /// Converts an error of the model library, whose text may contain the folder's path.
     pub(crate) fn failure(&self, error: transformer::Error) -> Failure {
         let failure = Failure::from(error);
+        // Allowed text match: a path.
         let public = failure.message.replace(&self.path.display().to_string(), &self.name);
         failure.with_public(public)
     }

@@ -112,6 +112,7 @@ impl SourceAdapter {
             checkpoint.tokenizer().ok().and_then(|tokenizer| tokenizer.chat_templates().remove("default"));
         let mut has_other_template = self.chat_template.is_some() && self.chat_template != template;
         for (part, _) in self.digests.iter().filter(|entry| !digests.contains(entry)) {
+            // Allowed text match: the name of a part in an adapter's digests.
             match part.as_str() {
                 // The matrices themselves are compared later.
                 "lora_A" => {}

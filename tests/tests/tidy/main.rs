@@ -14,6 +14,7 @@ mod internal;
 mod isolation;
 mod layers;
 mod layout;
+mod messages;
 mod parameters;
 mod plan;
 mod secrets;
@@ -41,6 +42,7 @@ const CHECKS: &[&[Check]] = &[
     isolation::CHECKS,
     layers::CHECKS,
     layout::CHECKS,
+    messages::CHECKS,
     parameters::CHECKS,
     plan::CHECKS,
     secrets::CHECKS,

@@ -64,6 +64,7 @@ fn parse<T: DeserializeOwned>(keys: &Map<String, Value>) -> Result<T, AnalysisEr
             let alone = Map::from_iter([(key.clone(), value.clone())]);
             T::deserialize(&alone).is_err_and(|other| other.to_string() == problem)
         };
+        // Allowed text match: serde reports the kind of error only as text.
         match keys.iter().find(fails_alone).filter(|_| !problem.starts_with("missing field")) {
             Some((key, _)) => AnalysisError::setting("", format!("`{key}`: {problem}")),
             None => AnalysisError::setting("", problem),

@@ -217,6 +217,7 @@ fn tls_config(keys: &DatabaseKeys) -> Result<ClientConfig, QueryError> {
 fn query_error(error: postgres::Error) -> QueryError {
     let Some(reported) = error.as_db_error() else {
         let cause = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
+        // Allowed text match: the PostgreSQL driver reports these causes only as text.
         let advice = match &cause {
             text if text.contains("certificate") => "; check `ca_file` and the host name in `url`",
             text if text.contains("does not support TLS") => {

@@ -116,6 +116,7 @@ fn run_python(rule: &str) -> Result<(String, Output), ExperimentError> {
         let Ok(output) = Command::new(&python).args(["-m", MODULE, "json", rule]).output() else { continue };
         found = true;
         let text = String::from_utf8_lossy(&output.stderr);
+        // Allowed text match: Python's error.
         let lacks = text.contains("No module named starling") || text.contains("No module named 'starling'");
         if output.status.success() || !lacks {
             return Ok((python.display().to_string(), output));

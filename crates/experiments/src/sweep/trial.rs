@@ -180,6 +180,7 @@ fn with_resume_advice(failure: ExperimentError, folder: &Path) -> ExperimentErro
         return failure;
     }
     // Store errors name a vector only by its digest, so add the folder to show which disk is affected.
+    // Allowed text match: a path.
     let names_a_file = failure.message.contains(&folder.join("").display().to_string());
     let named = if names_a_file { failure.message } else { format!("{}: {failure}", folder.display()) };
     ExperimentError::new(FailureKind::Create, format!("{named}; {RESUME_ADVICE}"))

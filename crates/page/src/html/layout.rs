@@ -48,6 +48,7 @@ impl Page {
     }
 
     pub(crate) fn error(path: &str, title: &str, why: &str) -> Self {
+        // Allowed text match: a leading backtick selects a style.
         let body = html! {
             p.sentence.quoting[why.starts_with('`')] { (with_code(why)) }
             p { a href=(root_of(path)) { "Back to the overview" } }

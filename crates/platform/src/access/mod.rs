@@ -64,6 +64,7 @@ pub fn exposure(path: &Path) -> io::Result<Option<Exposure>> {
 
 /// Returns whether an error message quotes the system's error for a lack of permission.
 pub fn mentions_denial(message: &str) -> bool {
+    // Allowed text match: the text of the operating system's error.
     native::DENIED.iter().any(|code| message.contains(&format!("(os error {code})")))
 }
 

@@ -160,6 +160,7 @@ pub(super) fn deserialize_model<'de, D: Deserializer<'de>>(deserializer: D) -> R
     let is_kind = |keys: &&mut Map<String, Value>| keys.get("kind").is_some_and(|kind| kind == KIND);
     let Some(keys) = section.as_object_mut().filter(is_kind) else {
         let with_kind = |error: serde_json::Error| {
+            // Allowed text match: serde's list of variants.
             error.to_string().replace("`external`, ", "`pretrained`, `external`, ")
         };
         return ModelSpec::deserialize(section).map_err(|error| D::Error::custom(with_kind(error)));

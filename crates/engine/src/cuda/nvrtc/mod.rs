@@ -22,6 +22,7 @@ pub struct KernelSource {
 
 #[cfg(test)]
 impl KernelSource {
+    // Allowed text match: CUDA source code.
     /// Iterates over the kernel names, which follow `extern "C" __global__ void ` and any launch bounds.
     pub(super) fn kernels(&self) -> impl Iterator<Item = &'static str> {
         self.text.split("extern \"C\" __global__ void ").skip(1).map(|rest| {

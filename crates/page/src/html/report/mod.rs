@@ -214,6 +214,7 @@ impl RunReport {
         let summary = self.evaluations.get(record.round);
         let names = class_names(&self.detail.spec);
         let prefix = if is_best { "best-" } else { "" };
+        // Allowed text match: finds a repeated value, whatever its wording.
         let is_new = |note: &&String| !self.warnings.iter().any(|warning| warning.contains(*note));
         let notes: Vec<String> =
             summary.iter().flat_map(|summary| &summary.notes).filter(is_new).cloned().collect();

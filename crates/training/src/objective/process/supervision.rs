@@ -87,6 +87,7 @@ impl Supervision {
 
 /// Parses the `:12` or `, line 12` that follows a file name.
 fn line_number(text: &str) -> Option<usize> {
+    // Allowed text match: a model process's traceback.
     let text = text.strip_prefix(':').or_else(|| text.strip_prefix(", line "))?;
     text.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
 }
