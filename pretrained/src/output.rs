@@ -2,12 +2,13 @@
 
 use crate::error::{Failure, FailureCode, Result};
 use indicatif::{ProgressBar, ProgressStyle};
+use platform::internal::lock;
 use std::{
     collections::BTreeSet,
     fmt::Display,
     io::{ErrorKind, IsTerminal, Write},
     path::Path,
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
 };
 
 /// Prints text to standard output at once. Control characters are escaped on a terminal.
@@ -36,7 +37,7 @@ pub(crate) fn note(text: impl Display) {
 /// Prints a diagnostic line once. A simulation opens its model several times, in several processes.
 pub(crate) fn report(text: impl Display) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let is_new = PRINTED.lock().unwrap_or_else(PoisonError::into_inner).insert(text.to_string());
+    let is_new = lock(&PRINTED).insert(text.to_string());
     if is_new && std::env::var_os("STARLING_PRETRAINED_QUIET").is_none() {
         note(text);
     }

@@ -9,11 +9,12 @@ use algorithms::custom::ServerStep;
 use data::{DataInfo, DataSource, Dataset, Split};
 use engine::{Model, ModelFootprint};
 use experiments::memory::check_model;
+use platform::internal::lock;
 use proto::spec::{ModelSpec, RunSpec, schema::Schema};
 use std::{
     collections::BTreeMap,
     ops::ControlFlow,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 use training::{
     EvaluationScores, measure,
@@ -125,7 +126,7 @@ impl EngineHost {
         let Some(source) = self.sources.get(name) else { return Ok(None) };
         let load = || {
             if let Some(digest) = data::csv_header_digest(source).filter(|_| spec.data.schema.is_none()) {
-                self.csv_headers.lock().unwrap_or_else(PoisonError::into_inner).insert(name.clone(), digest);
+                lock(&self.csv_headers).insert(name.clone(), digest);
             }
             let data = source
                 .for_central_evaluation(spec)
@@ -156,7 +157,7 @@ impl ModelHost for EngineHost {
     }
 
     fn csv_header(&self, spec: &RunSpec) -> Option<String> {
-        self.csv_headers.lock().unwrap_or_else(PoisonError::into_inner).get(&spec.data.name).cloned()
+        lock(&self.csv_headers).get(&spec.data.name).cloned()
     }
 
     fn server_step(&self, spec: &RunSpec) -> Option<Arc<dyn ServerStep>> {
@@ -190,7 +191,7 @@ fn cached<T: Clone>(
     key: DatasetCacheKey,
     load: impl FnOnce() -> Result<T, String>,
 ) -> Result<T, String> {
-    let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cache = lock(cache);
     if let Some(found) = cache.get(&key) {
         return Ok(found.clone());
     }

@@ -2,10 +2,11 @@
 
 use crate::store::CertificateSubject;
 use identity::Identity;
+use platform::internal::lock;
 use proto::limits;
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -36,10 +37,6 @@ enum SlotKind {
     Total,
     Anonymous,
     Named(CertificateSubject, u64),
-}
-
-fn lock(open: &Mutex<OpenConnections>) -> MutexGuard<'_, OpenConnections> {
-    open.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl ConnectionRegistry {

@@ -1,7 +1,7 @@
 //! Join tokens, enrolment, renewal and revocation. Each change is stored in one transaction with its audit
 //! entry.
 
-use super::{AccessControl, TlsState, audit_note, caller_name, lock, transport::RemotePeer};
+use super::{AccessControl, TlsState, audit_note, caller_name, transport::RemotePeer};
 use crate::{
     Clock,
     projects::{PERSON, member_key},
@@ -9,6 +9,7 @@ use crate::{
 };
 use identity::{Identity, Role, Token, ValidityPeriod};
 use page::view::CertificateExpiry;
+use platform::internal::lock;
 use proto::{
     current, limits,
     names::WorkerName,

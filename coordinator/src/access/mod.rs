@@ -33,11 +33,12 @@ use identity::{
     CertificateAuthority, CurrentCertificate, Identity, IdentityBundle, IdentityError, Role, ValidityPeriod,
 };
 use permissions::AllowedCallers;
+use platform::internal::lock;
 use proto::{internal::with_code, v1::ErrorCode};
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, atomic::AtomicU64},
+    sync::{Arc, Mutex, PoisonError, RwLock, atomic::AtomicU64},
     time::Duration,
 };
 use tokio_util::sync::CancellationToken;
@@ -102,10 +103,6 @@ struct Denial {
     status: Status,
     /// The entry to write before the caller is answered. Repeated denials have none.
     note: Option<Box<AuditNote>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl AccessControl {

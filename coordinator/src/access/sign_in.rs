@@ -3,7 +3,7 @@
 //! A person becomes the member `oidc:ID`, whose roles follow from the groups at the latest sign-in. The provider is asked
 //! again after eight hours at the latest, because neither the certificate nor a browser's session can be renewed.
 
-use super::{AccessControl, audit_note, enrol::key_of, lock, transport::RemotePeer};
+use super::{AccessControl, audit_note, enrol::key_of, transport::RemotePeer};
 use crate::{
     Clock, Settings,
     projects::{PersonRecord, person_name},
@@ -12,6 +12,7 @@ use crate::{
 use identity::{Identity, SerialNumberHex};
 use oidc::{Person, Provider, ProviderSettings};
 use page::console::{LINK_LIFETIME, OneTimeLinks, link_url};
+use platform::internal::lock;
 use proto::{
     current::{SignInLink, SignInReply, SignInRequest, SignInSettings},
     spec::escape_control_characters,

@@ -1,9 +1,10 @@
 //! Records each certificate at its first use. `starling ca` issues certificates without the coordinator, so enrolments
 //! alone do not show who has access.
 
-use super::{AccessControl, lock};
+use super::AccessControl;
 use crate::{Clock, store::StoreError};
 use identity::{Identity, SerialNumberHex};
+use platform::internal::lock;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The certificates that callers have presented since the start.

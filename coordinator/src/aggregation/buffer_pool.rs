@@ -3,7 +3,8 @@
 //!
 //! Payloads, the loaded model and the mean share the pool. It is freed when no round is open.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use platform::internal::lock;
+use std::sync::{Mutex, MutexGuard};
 
 /// Spare buffers, at most as many as the number of concurrent uploads.
 #[derive(Debug)]
@@ -49,7 +50,7 @@ impl BufferPool {
     }
 
     fn spare(&self) -> MutexGuard<'_, Vec<Vec<f32>>> {
-        self.spare.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.spare)
     }
 }
 

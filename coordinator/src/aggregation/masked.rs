@@ -8,10 +8,11 @@ use masks::{
     MaskingGroup, Masks, ProtocolRefusal, Salt, Sign, UploadReceipt, UploadTrailer, Word, WordWidth,
     mismatched_neighbours, outlier,
 };
+use platform::internal::lock;
 use rayon::prelude::*;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 /// The number of integers that one thread unmasks at a time. Each slice costs a seek in every key stream.
@@ -245,12 +246,12 @@ pub(crate) struct CurrentMaskingGroup(Mutex<Option<Arc<MaskingGroup>>>);
 impl CurrentMaskingGroup {
     /// Returns the masking group of this round, if it has been formed.
     pub(crate) fn for_round(&self, round: u64) -> Option<Arc<MaskingGroup>> {
-        let group = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let group = lock(&self.0);
         group.clone().filter(|group| group.terms().round == round)
     }
 
     pub(crate) fn set(&self, group: Arc<MaskingGroup>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(group);
+        *lock(&self.0) = Some(group);
     }
 }
 

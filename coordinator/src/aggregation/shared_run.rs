@@ -13,6 +13,7 @@ use super::{
 use crate::{Config, store::RunRecord};
 use algorithms::{Vector, compress::UploadCodec, fold::Fold};
 use page::view::BrokenTransfers;
+use platform::internal::lock;
 use proto::{
     digest::Digest,
     limits,
@@ -25,7 +26,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
@@ -243,7 +244,7 @@ impl SharedRun {
     }
 
     fn parked(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, InterruptedUpload>> {
-        self.parked.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.parked)
     }
 
     /// Returns and resets the numbers of bytes downloaded and uploaded.

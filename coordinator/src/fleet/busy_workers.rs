@@ -5,12 +5,9 @@
 //! pending jobs with those of the other runs once a second, and not at all while it has none.
 
 use crate::machine::Millis;
+use platform::internal::lock;
 use proto::current::coordinator_message::Body;
-use std::{
-    cmp::Reverse,
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Mutex};
 
 /// The interval between two comparisons.
 const CHECK_MS: Millis = 1_000;
@@ -95,7 +92,7 @@ impl PendingJobs {
     ) {
         self.jobs.retain(|worker, _| is_pending(worker));
         self.next_check = (!self.jobs.is_empty()).then_some(now + CHECK_MS);
-        let mut runs = queues.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut runs = lock(&queues.0);
         runs.remove(run);
         let occupier = |(worker, job): (&String, &PendingJob)| {
             let others =

@@ -21,6 +21,7 @@ use crate::{
 use busy_workers::WorkerQueues;
 use eligibility::{Ineligibility, check_model_offer, check_relay};
 pub(crate) use handle::RunHandle;
+use platform::internal::lock;
 use proto::{
     current::{CoordinatorMessage, Page, WorkerList},
     digest::Digest,
@@ -33,7 +34,7 @@ use registry::RunRegistry;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -102,10 +103,6 @@ pub(crate) struct Fleet {
     /// Changes only while `workers` is locked.
     totals: Mutex<OfferTotals>,
     pub(crate) queues: WorkerQueues,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Fleet {

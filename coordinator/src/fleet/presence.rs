@@ -3,8 +3,9 @@
 //! Each session has its own task. If the end of one session reached a run after the start of the next, the run would leave
 //! out a connected worker. Notifications about one worker therefore take turns.
 
-use super::{Fleet, Session, command::ActorCommand, eligibility::Ineligibility, lock};
+use super::{Fleet, Session, command::ActorCommand, eligibility::Ineligibility};
 use crate::machine::Event;
+use platform::internal::lock;
 use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 

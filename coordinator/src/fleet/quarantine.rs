@@ -4,7 +4,7 @@
 //! operator's run in the project `default` with the default `[update_validation]` therefore quarantines a worker in
 //! all runs.
 
-use super::{Fleet, command::ActorCommand, lock};
+use super::{Fleet, command::ActorCommand};
 use crate::{
     aggregation::shared_run::SharedRun,
     machine::Event,
@@ -14,6 +14,7 @@ use crate::{
         audited,
     },
 };
+use platform::internal::lock;
 use proto::{
     current::{CoordinatorMessage, Notice, coordinator_message::Body},
     spec::{UpdateValidationSpec, project::DEFAULT},

@@ -1,7 +1,8 @@
 //! A relay's connections to its coordinator. Sessions are multiplexed over some connections, and vectors use
 //! a separate one, so that a full flow-control window never delays a heartbeat.
 
-use super::{Upstream, lock};
+use super::Upstream;
+use platform::internal::lock;
 use proto::{
     current::fleet_client::FleetClient,
     health::{HealthCheckRequest, HealthCheckResponse, HealthClient},

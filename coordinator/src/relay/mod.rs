@@ -33,6 +33,7 @@ use crate::{
 };
 use futures::stream;
 use identity::{Connector, EpochFence};
+use platform::internal::lock;
 use proto::{
     chunk::{TransferChecks, chunk},
     current::{
@@ -49,7 +50,7 @@ use session::Uplink;
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
@@ -102,10 +103,6 @@ pub(crate) struct Relay {
     runs: Mutex<BTreeMap<String, RelayedRun>>,
     /// The last individually forwarded update, by run and worker.
     passed: Mutex<BTreeMap<(String, String), ForwardedUpdate>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Relay {

@@ -4,9 +4,9 @@
 use super::{
     Relay,
     connections::{SessionSlot, UpstreamConnections},
-    lock,
 };
 use crate::{access::check_behind_relay, fleet::Session};
+use platform::internal::lock;
 use proto::{
     RELAYED, RELAYED_MASKS, RELAYED_OFFERS, RELAYED_RELEASE_REPORTS, SUMS,
     current::{

@@ -1,12 +1,13 @@
 //! A relay's download cache. Each vector is fetched once, stored on disk under its digest, and served from
 //! there. A vector that cannot be stored is streamed from the coordinator to each worker.
 
-use super::{lock, upstream::UpstreamLink};
+use super::upstream::UpstreamLink;
 use crate::{
     run::RunContext,
     store::StoreError,
     system::{disk, health::HealthComponent},
 };
+use platform::internal::lock;
 use proto::{
     chunk::ChunkAssembler,
     current::{Assignment, Chunk, ErrorCode, FetchRequest, VectorRef},

@@ -43,10 +43,11 @@ use crate::{
     relay::Relay,
     run::RunContext,
 };
+use platform::internal::lock;
 use proto::v1::ErrorCode;
 use std::{
     collections::BTreeMap,
-    sync::{Arc, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
 };
 use tokio::sync::Mutex;
 use tokio_util::task::TaskTracker;
@@ -77,7 +78,7 @@ impl CoordinatorService {
 
     /// Locks the cache of checked claims, which avoids repeating the check for thousands of workers.
     fn compared(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
-        self.compared.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.compared)
     }
 }
 

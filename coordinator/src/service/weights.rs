@@ -8,6 +8,7 @@ use crate::{
     run::memory,
 };
 use futures::{Stream, StreamExt, stream};
+use platform::internal::lock;
 use proto::{
     chunk::ChunkAssembler,
     digest::Digest,
@@ -21,7 +22,7 @@ use proto::{
 };
 use std::{
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 use tokio::{
@@ -58,7 +59,7 @@ impl Default for InitialModelUploads {
 
 impl InitialModelUploads {
     fn waiting(&self) -> MutexGuard<'_, UploadedModels> {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = lock(&self.waiting);
         waiting.whole.retain(|(since, ..)| since.elapsed() < RETENTION);
         waiting.broken.retain(|(since, _)| since.elapsed() < RETENTION);
         waiting

@@ -11,7 +11,10 @@ use super::{
 };
 use algorithms::Vectors;
 use bytes::Bytes;
-use platform::fs::{FileExt, read_cached};
+use platform::{
+    fs::{FileExt, read_cached},
+    internal::lock,
+};
 use proto::{
     chunk::{bytes_of, chunk},
     digest::Digest,
@@ -23,7 +26,7 @@ use std::{
     fs::{self, File},
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Mutex, MutexGuard, Weak,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -156,7 +159,7 @@ impl BlobStore {
     }
 
     fn files(&self) -> MutexGuard<'_, BlobFiles> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.files)
     }
 
     /// Opens a vector's file. Its content does not change while it is open.
@@ -198,7 +201,7 @@ impl BlobStore {
     }
 
     fn unnamed(&self) -> MutexGuard<'_, BTreeMap<Digest, usize>> {
-        self.unnamed.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.unnamed)
     }
 
     /// Ends the protection of newly written vectors. From now on, they survive only if they are passed to
@@ -395,7 +398,7 @@ impl BlobStore {
 
     /// Has the next [`Self::collect`] examine a vector.
     pub(crate) fn mark_for_collection(&self, digest: Digest) {
-        self.marked.lock().unwrap_or_else(PoisonError::into_inner).insert(digest);
+        lock(&self.marked).insert(digest);
     }
 
     /// Marks every file in the directory, including those that an earlier process left.
@@ -416,8 +419,8 @@ impl BlobStore {
         let unnamed = self.unnamed();
         let is_kept = |digest: &Digest| is_needed(digest) || unnamed.contains_key(digest);
         // Also evict deleted vectors from the memory cache.
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner).retain(|(digest, _)| is_kept(digest));
-        let marked = std::mem::take(&mut *self.marked.lock().unwrap_or_else(PoisonError::into_inner));
+        lock(&self.recent).retain(|(digest, _)| is_kept(digest));
+        let marked = std::mem::take(&mut *lock(&self.marked));
         let mut freed = Ok(0);
         for digest in marked.into_iter().filter(|digest| !is_kept(digest)) {
             let length = fs::metadata(self.path(digest)).map(|file| file.len());
@@ -492,7 +495,7 @@ impl BlobReader {
 }
 
 fn remember<T>(kept: &Mutex<Vec<(Digest, T)>>, digest: Digest, value: T) {
-    let mut kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut kept = lock(kept);
     kept.retain(|(held, _)| *held != digest);
     kept.push((digest, value));
     if kept.len() > CACHED_VECTORS {
@@ -501,6 +504,6 @@ fn remember<T>(kept: &Mutex<Vec<(Digest, T)>>, digest: Digest, value: T) {
 }
 
 fn recall<T: Clone>(kept: &Mutex<Vec<(Digest, T)>>, digest: Digest) -> Option<T> {
-    let kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
+    let kept = lock(kept);
     kept.iter().find(|(held, _)| *held == digest).map(|(_, value)| value.clone())
 }

@@ -12,6 +12,7 @@ use super::{
     reserve::{FileFaults, ReservedFile, SpaceReserve},
     tables::TableId,
 };
+use platform::internal::lock;
 use redb::{
     Database, DatabaseError, ReadTransaction, ReadableDatabase, StorageError, TransactionError,
     WriteTransaction,
@@ -97,7 +98,7 @@ impl DatabaseHandle {
     }
 
     fn owed(&self) -> MutexGuard<'_, UnsyncedQueue> {
-        self.owed.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.owed)
     }
 
     /// Starts a read transaction, first reopening the file if an earlier I/O error closed it.

@@ -10,11 +10,12 @@ use super::{
     tables::{LEDGER, METRICS},
 };
 use crate::{Clock, private::BUDGET_SOURCE};
+use platform::internal::lock;
 use privacy::{Adjacency, BudgetGate, PrivacyEvent, PrivacyJournal, PrivacyUnit};
 use proto::event::RoundMetrics;
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 /// The cached journals, by dataset. The lock is held while a journal is extended. Readers share a journal
@@ -56,7 +57,7 @@ pub enum ReleaseOutcome {
 
 impl Store {
     pub(super) fn ledgers(&self) -> MutexGuard<'_, BTreeMap<String, Arc<PrivacyJournal>>> {
-        self.ledgers.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.ledgers)
     }
 
     /// Returns the journals of all datasets, in name order.

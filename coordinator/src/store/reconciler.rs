@@ -8,11 +8,12 @@ use crate::store::{
     Store, StoreError, begin_incarnation, last_seen, read_origin, run_number, save_reconciliation,
 };
 use identity::Role;
+use platform::internal::lock;
 use proto::{current::Reconciliation, limits::RECENT_RUNS};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 /// The most sites that a one-line message names.
@@ -164,7 +165,7 @@ impl LedgerReconciler {
     }
 
     fn state(&self) -> MutexGuard<'_, ReconcilerState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Returns the random id of this start of the coordinator.

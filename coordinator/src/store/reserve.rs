@@ -4,7 +4,10 @@
 //! database finds no space, the reserve file is shortened and the write is repeated, so redb never sees the error.
 
 use crate::system::disk::free_bytes;
-use platform::fs::{allocate, disk_full_error, disk_space};
+use platform::{
+    fs::{allocate, disk_full_error, disk_space},
+    internal::lock,
+};
 use redb::{BackendError, DatabaseError, StorageBackend, backends::FileBackend};
 use std::{
     fs::{self, File},
@@ -12,7 +15,7 @@ use std::{
     ops::Bound,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -40,7 +43,7 @@ impl SpaceReserve {
     }
 
     fn target(&self) -> MutexGuard<'_, u64> {
-        self.target.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.target)
     }
 
     fn folder(&self) -> &Path {

@@ -7,9 +7,10 @@ use super::{
     tombstones,
     unloadable::decode_run,
 };
+use platform::internal::lock;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{MutexGuard, PoisonError},
+    sync::MutexGuard,
 };
 
 /// What a serving coordinator knows about its stored runs. Without an index, the store reads all records instead.
@@ -42,7 +43,7 @@ impl RunIndex {
 }
 
 fn lock_index(store: &Store) -> MutexGuard<'_, Option<RunIndex>> {
-    store.index.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&store.index)
 }
 
 /// Builds the index from all stored runs. Call before any of them starts.

@@ -1,9 +1,10 @@
 //! The coordinator's health, as reported by `grpc.health.v1`: whether it is serving, and if not, why.
 
+use platform::internal::lock;
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -58,7 +59,7 @@ impl Health {
         if component == HealthComponent::Store {
             self.store_errors.fetch_add(1, Ordering::Relaxed);
         }
-        let mut trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut trouble = lock(&self.trouble);
         if trouble.insert(component, error.to_owned()).as_deref() != Some(error) {
             tracing::error!(error, "{} failed: not serving", component.label());
         }
@@ -67,13 +68,13 @@ impl Health {
 
     /// Records that a component is not ready yet.
     pub(crate) fn report_not_ready(&self, component: HealthComponent, why: &str) {
-        self.trouble.lock().unwrap_or_else(PoisonError::into_inner).insert(component, why.to_owned());
+        lock(&self.trouble).insert(component, why.to_owned());
         self.serving.send_replace(false);
     }
 
     /// Records that a component works. Serving resumes once all components work.
     pub(crate) fn report_healthy(&self, component: HealthComponent) {
-        let mut trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut trouble = lock(&self.trouble);
         if trouble.remove(&component).is_none() {
             return;
         }
@@ -85,12 +86,12 @@ impl Health {
 
     /// Returns whether a component works.
     pub(crate) fn is_working(&self, component: HealthComponent) -> bool {
-        !self.trouble.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&component)
+        !lock(&self.trouble).contains_key(&component)
     }
 
     /// Returns whether all components work, and a message for each one that does not.
     pub(crate) fn status(&self) -> (bool, Vec<String>) {
-        let trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
+        let trouble = lock(&self.trouble);
         let messages = trouble
             .iter()
             .map(|(component, error)| format!("{} failed: {error}", component.label()))
@@ -100,7 +101,7 @@ impl Health {
 
     /// Like [`Self::status`], without the causes, which may name a run.
     pub(crate) fn status_without_causes(&self) -> (bool, Vec<String>) {
-        let trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
+        let trouble = lock(&self.trouble);
         (
             trouble.is_empty(),
             trouble.keys().map(|component| format!("{} failed", component.label())).collect(),

@@ -19,13 +19,14 @@ use page::{
         WorkerCounts, WorkerListView,
     },
 };
+use platform::internal::lock;
 use proto::{
     current::RunFilter,
     v1::{RunState, RunSummary, WorkerSummary},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
@@ -131,7 +132,7 @@ impl DashboardData {
 
     /// Makes the next request for a run show its current state.
     pub(super) async fn invalidate(&self, id: &str) {
-        let known = self.memory.lock().unwrap_or_else(PoisonError::into_inner).get(id).cloned();
+        let known = lock(&self.memory).get(id).cloned();
         if let Some(known) = known {
             known.lock().await.invalidate();
         }
@@ -139,7 +140,7 @@ impl DashboardData {
 
     async fn run_view(&self, handle: &RunHandle) -> Arc<RunView> {
         let known = {
-            let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut memory = lock(&self.memory);
             if memory.len() >= MOST && !memory.contains_key(&handle.shared.id) {
                 memory.clear();
             }
@@ -260,7 +261,7 @@ impl DashboardData {
 
     /// Listing takes the lock that sessions use, so each caller's list is refreshed at most once a second.
     fn visible_workers(&self, caller: &Caller, action: Action) -> Arc<Vec<WorkerSummary>> {
-        let mut lists = self.workers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lists = lock(&self.workers);
         lists.retain(|_, (at, _)| at.elapsed() < FRESH);
         let list = || {
             let mut all = self.service.workers_for(caller, action);

@@ -5,10 +5,11 @@
 
 use super::{EngineError, Model, load_safetensors};
 use data::{Batch, BatchInputs, DataInfo};
+use platform::internal::lock;
 use spec::{ModelSpec, RunSpec};
 use std::{
     fmt,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -117,7 +118,7 @@ impl FrozenModel {
     }
 
     fn open(&self, info: &DataInfo) -> Result<Arc<(Model, Vec<f32>)>, EngineError> {
-        let mut opened = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut opened = lock(&self.opened);
         if let Some((_, model)) = opened.as_ref().filter(|(known, _)| known == info) {
             return Ok(Arc::clone(model));
         }

@@ -3,11 +3,12 @@
 //! Each takeover raises the epoch of the coordinators' lease. A worker or a relay stores the highest epoch of each
 //! history before it acts on any message of that leader.
 
+use platform::internal::lock;
 use std::{
     fs,
     io::{self, Write},
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
 };
 
 /// The reason why a leader is not accepted.
@@ -62,7 +63,7 @@ impl EpochFence {
         if epoch == 0 {
             return Ok(());
         }
-        let folder = self.folder.lock().unwrap_or_else(PoisonError::into_inner);
+        let folder = lock(&self.folder);
         let file = folder.join(format!("{history:016x}"));
         match raise(&folder, &file, epoch) {
             Ok(highest) if highest > epoch => Err(EpochError::Stale { epoch, highest, file }),

@@ -8,6 +8,8 @@ pub mod allocator;
 pub mod channel;
 pub mod confinement;
 pub mod fs;
+#[doc(hidden)]
+pub mod internal;
 pub mod process;
 #[cfg(feature = "daemon")]
 pub mod service;

@@ -3,8 +3,9 @@
 //! They go to the local log only, because they depend on the site's records. A simulation prints them.
 
 use algorithms::{LocalRun, Vector, fold::ELEMENT_MAX};
+use platform::internal::lock;
 use spec::RunSpec;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// The `tracing` target of warnings about the quality of an update.
 pub const UPDATE_WARNINGS: &str = "training::update_warnings";
@@ -26,7 +27,7 @@ impl OncePerRound {
 
     fn warn(&self, spec: &RunSpec, round: u64, text: &str) {
         let key = Some((spec.name.clone(), spec.seed, round));
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.0);
         if *last != key {
             *last = key;
             tracing::warn!(target: UPDATE_WARNINGS, "round {round} of `{}`: {text}", spec.name);

@@ -7,10 +7,15 @@
 //! shard.
 
 use crate::Result;
-use std::collections::BTreeMap;
-use std::ops::Range;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
+use platform::internal::lock;
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
 
 /// Each shard of a pass has its own gradient, so this number bounds their memory.
 pub(crate) const MAX_SHARDS_PER_PASS: usize = 8;
@@ -88,7 +93,7 @@ pub(crate) fn run<T: Send>(
             let index = started.fetch_add(1, Ordering::Relaxed);
             let Some(pass) = passes.get(index) else { return };
             let result = compute(pass);
-            let queue = &mut *queue.lock().unwrap_or_else(PoisonError::into_inner);
+            let queue = &mut *lock(&queue);
             queue.waiting.insert(index, result);
             while queue.outcome.is_ok()
                 && let Some(result) = queue.waiting.remove(&queue.next)

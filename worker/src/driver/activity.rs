@@ -8,10 +8,11 @@ use crate::{
 };
 use identity::CurrentCertificate;
 use page::{metrics, process::ResourceUsage, view};
+use platform::internal::lock;
 use std::{
     path::PathBuf,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -38,7 +39,7 @@ impl ActivityCounters {
 
     /// Sets the certificate whose expiry the metrics show.
     pub(super) fn set_certificate(&self, certificate: Option<Arc<CurrentCertificate>>) {
-        *self.certificate.lock().unwrap_or_else(PoisonError::into_inner) = certificate;
+        *lock(&self.certificate) = certificate;
     }
 
     fn queries(&self) -> Vec<(String, u64)> {
@@ -74,13 +75,7 @@ impl ActivityCounters {
             jobs: vec![("train", count(&self.trainings)), ("evaluate", count(&self.evaluations))],
             declined: count(&self.declined),
             queries: self.queries(),
-            certificate: self
-                .certificate
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .as_ref()
-                .and_then(|shown| shown.identity())
-                .map(Into::into),
+            certificate: lock(&self.certificate).as_ref().and_then(|shown| shown.identity()).map(Into::into),
             usage: ResourceUsage::of_this_process(),
         })
     }

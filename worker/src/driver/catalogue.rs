@@ -6,11 +6,12 @@ use crate::{
     site::{catalogue, gateway::DisclosureGateway},
     transfer::SessionWatch,
 };
+use platform::internal::lock;
 use proto::current::{CatalogueEntry, CatalogueUpdate, WorkerMessage, worker_message::Body};
 use std::{
     fs,
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, SystemTime},
 };
 use tokio::task::spawn_blocking;
@@ -47,7 +48,7 @@ impl CataloguePublisher {
 
     /// Returns the entries that may be sent, after recording the new ones. Call on a blocking thread.
     fn release(&self) -> Result<Vec<CatalogueEntry>, String> {
-        let mut recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recorded = lock(&self.recorded);
         let drafts = catalogue::entries(&self.config).map_err(|error| error.to_string())?.into_iter();
         let withheld =
             |why: &catalogue::CatalogueError| tracing::warn!(%why, "a catalogue entry is withheld");

@@ -7,6 +7,7 @@
 //! `private_runs` keeps the private ones permanently.
 
 use super::private_runs::{PrivateRunLog, is_private};
+use platform::internal::lock;
 use proto::{
     current::{CoordinatorMessage, coordinator_message::Body},
     limits,
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use std::{
     io::Write,
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
     time::{Duration, Instant},
 };
 
@@ -84,7 +85,7 @@ impl RoundHistory {
 
     /// Locks the permanent record of private runs. Call on a blocking thread.
     pub(super) fn private_runs(&self) -> MutexGuard<'_, PrivateRunLog> {
-        self.private_runs.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.private_runs)
     }
 
     /// Moves the runs of a welcoming coordinator's history to its current address. Returns whether the hello lacked any.
@@ -101,7 +102,7 @@ impl RoundHistory {
     }
 
     fn memory(&self) -> MutexGuard<'_, HistoryState> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.memory)
     }
 
     /// Returns the current coordinator's history id, or 0 if it has none.

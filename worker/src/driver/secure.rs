@@ -5,14 +5,15 @@
 //! round's masking group before they send an update.
 
 use super::{masked_scores::PendingScores, rollback_detection::RoundHistory};
-use crate::site::JobError;
 use crate::{
     config::Config,
     message::{SecureRequest, SecureStep},
     secure::{SecureAggregationError, SecureRounds},
     session::SecureWork,
+    site::JobError,
     transfer::SessionWatch,
 };
+use platform::internal::lock;
 use proto::{
     current::{WorkerMessage, worker_message::Body},
     names::RunId,
@@ -21,7 +22,7 @@ use proto::{
 };
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -99,7 +100,7 @@ impl SecureWorkSender {
 impl MaskingHandle {
     /// Locks the latest evaluation result of each run.
     pub(super) fn offered_scores(&self) -> MutexGuard<'_, BTreeMap<RunId, Arc<PendingScores>>> {
-        self.offered.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.offered)
     }
 
     /// Runs `work` with the keys and commitments on a blocking thread.
@@ -154,7 +155,7 @@ async fn blocking<T: Send + 'static>(
 ) -> Option<T> {
     let rounds = Arc::clone(rounds);
     // Ignore poisoning. The authoritative state is on disk, so a panic leaves nothing half done.
-    let done = spawn_blocking(move || work(&mut rounds.lock().unwrap_or_else(PoisonError::into_inner)));
+    let done = spawn_blocking(move || work(&mut lock(&rounds)));
     done.await.inspect_err(|error| tracing::error!(%error, "a step of secure aggregation failed")).ok()
 }
 

@@ -2,11 +2,9 @@
 
 use super::log_limiter::LogLimiter;
 use identity::{Identity, IdentityError, RevocationList, Role, SharedRevocations};
+use platform::internal::lock;
 use rustls::pki_types::CertificateDer;
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Mutex};
 
 pub(super) struct PeerCertificates {
     pub(super) refusals: LogLimiter,
@@ -28,7 +26,7 @@ impl PeerCertificates {
     }
 
     pub(super) fn record_certificate(&self, who: &Identity) {
-        let mut issued = self.issued.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut issued = lock(&self.issued);
         match issued.get_mut(&who.name) {
             Some(at) => *at = who.issued.max(*at),
             None => drop(issued.insert(who.name.clone(), who.issued)),
@@ -38,7 +36,7 @@ impl PeerCertificates {
     /// Returns whether the named peer's certificate is revoked and no newer one has been seen.
     pub(super) fn is_revoked(&self, name: &str) -> bool {
         let Some(until) = self.revoked.list().until(Role::Peer, name) else { return false };
-        let issued = self.issued.lock().unwrap_or_else(PoisonError::into_inner);
+        let issued = lock(&self.issued);
         issued.get(name).is_none_or(|at| *at <= until)
     }
 }

@@ -3,10 +3,11 @@
 use super::{
     documents,
     final_model::RunResult,
-    host::{PeerHost, listed, lock},
+    host::{PeerHost, listed},
     notices::{ContactState, Notice, Verdict},
     runs::{KnownRun, RunFile},
 };
+use platform::internal::lock;
 use proto::{current::PeerDocumentKind, names::RunId, spec::escape_control_characters};
 use serde_json::Value;
 use std::{

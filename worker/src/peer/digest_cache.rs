@@ -1,8 +1,9 @@
 //! Caches the digests of live vectors, so that a vector that is stored, sent and reported is hashed only
 //! once.
 
+use platform::internal::lock;
 use proto::digest::Digest;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 /// Digests keyed by vector address. The weak reference prevents the address from being reused, and forces a
 /// modified vector to move.
@@ -29,7 +30,7 @@ impl DigestCache {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<(Weak<Vec<f32>>, Digest)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -18,11 +18,12 @@ use chitchat::{
     Serializable, spawn_chitchat,
     transport::{Socket, Transport},
 };
+use platform::internal::lock;
 use proto::{digest::Digest, v1};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::Duration,
 };
 use tokio::{sync::mpsc, time::timeout};
@@ -180,7 +181,7 @@ struct GrpcSocket {
 #[async_trait]
 impl Transport for GrpcTransport {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let socket = lock(&self.0).take();
         Ok(Box::new(socket.context("the transport is opened once")?))
     }
 }

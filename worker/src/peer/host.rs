@@ -14,8 +14,9 @@ use super::{
 };
 use crate::WorkerError;
 use gossip::machine::PeerMachine;
+use platform::internal::lock;
 use proto::{current::peers_client::PeersClient, pacing::PacedChannel, v1};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -95,10 +96,6 @@ impl ActiveRun {
     ) -> Result<T, Status> {
         self.ask(|reply| NodeRequest::Inspect(Box::new(|machine| drop(reply.send(read(machine)))))).await
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Lists names for a message.

@@ -2,11 +2,8 @@
 //!
 //! Each caller gets one line per interval, with a count of the suppressed lines.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use platform::internal::lock;
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 use tokio::time::Instant;
 
 /// Minimum interval between log lines about one caller.
@@ -21,7 +18,7 @@ pub(super) struct LogLimiter(Mutex<BTreeMap<String, (Instant, u64)>>);
 impl LogLimiter {
     /// Records a rejection. If it should be logged, returns the number suppressed since the last log line.
     pub(super) fn record(&self, who: &str, now: Instant) -> Option<u64> {
-        let mut callers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut callers = lock(&self.0);
         if let Some((since, kept)) = callers.get_mut(who) {
             if now.duration_since(*since) < LOG_INTERVAL {
                 *kept += 1;

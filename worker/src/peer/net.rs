@@ -18,11 +18,12 @@ use super::{
 use crate::WorkerError;
 use futures::FutureExt;
 use identity::{CurrentCertificate, Dial, IdentityBundle, IdentityError, SharedRevocations};
+use platform::internal::lock;
 use proto::{current::peers_client::PeersClient, limits, pacing::PacedChannel};
 use std::{
     collections::BTreeMap,
     path::Path,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Endpoint;
@@ -142,7 +143,7 @@ impl PeerConnections {
         connection_kind: ConnectionKind,
     ) -> Result<PacedChannel, NetError> {
         let key = (address.to_owned(), connection_kind, name.map(str::to_owned));
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.known);
         if let Some(channel) = known.get(&key) {
             return Ok(channel.clone());
         }

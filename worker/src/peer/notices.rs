@@ -5,12 +5,10 @@
 //! agreement on the final model are all functions of the notices.
 
 use super::{
-    base_commit::BaseState,
-    final_model::Vote,
-    host::{PeerHost, lock},
-    net::ConnectionKind,
+    base_commit::BaseState, final_model::Vote, host::PeerHost, net::ConnectionKind,
     schema_negotiation::SchemaState,
 };
+use platform::internal::lock;
 use proto::{
     current::PeerNotice,
     names::{RunId, WorkerName},

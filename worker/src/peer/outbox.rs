@@ -13,6 +13,7 @@ use super::{
 use bytes::Bytes;
 use futures::{StreamExt, future, stream};
 use gossip::machine::{Envelope, MessageBody, Payload};
+use platform::internal::lock;
 use proto::{
     chunk::chunks,
     digest::Digest,
@@ -23,7 +24,7 @@ use proto::{
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -55,7 +56,7 @@ struct SilenceTracker(Mutex<CallHistory>);
 
 impl SilenceTracker {
     fn lock(&self) -> MutexGuard<'_, CallHistory> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Records the result of a call that started at `started`.
@@ -207,7 +208,7 @@ impl Outbox {
         let (message, payload) = peers::write(&envelope);
         match (payload, key(&envelope)) {
             (Some(_), Some(key)) => {
-                let mut waiting = mailbox.vectors.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut waiting = lock(&mailbox.vectors.waiting);
                 if waiting.doing != Some(key) {
                     waiting.next[usize::from(key.0)] = Some(envelope);
                     mailbox.vectors.bell.notify_one();
@@ -282,7 +283,7 @@ async fn send_vectors(line: PeerLink, vectors: Arc<VectorQueue>, sent: Arc<Atomi
                             "a vector was not delivered"
                         );
                         let newer = {
-                            let waiting = vectors.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+                            let waiting = lock(&vectors.waiting);
                             waiting.next[usize::from(key.0)].is_some()
                         };
                         if newer {
@@ -292,13 +293,13 @@ async fn send_vectors(line: PeerLink, vectors: Arc<VectorQueue>, sent: Arc<Atomi
                     }
                 }
             }
-            vectors.waiting.lock().unwrap_or_else(PoisonError::into_inner).doing = None;
+            lock(&vectors.waiting).doing = None;
         }
     }
 }
 
 fn take(vectors: &VectorQueue) -> Option<(Envelope<f32>, MessageKey)> {
-    let mut waiting = vectors.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut waiting = lock(&vectors.waiting);
     // Send answers first, because the other peer is waiting for them.
     let envelope = waiting.next[1].take().or_else(|| waiting.next[0].take())?;
     let key = key(&envelope)?;

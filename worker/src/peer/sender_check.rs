@@ -4,10 +4,11 @@
 //! That first-hand address takes precedence over what other peers report.
 
 use chitchat::{ChitchatId, ChitchatMessage, Deserializable};
+use platform::internal::lock;
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 /// Length of a datagram's header: magic number, version and kind. The digest, if any, follows it.
@@ -19,7 +20,7 @@ pub(super) struct SelfReportedAddresses(Arc<Mutex<BTreeMap<String, SocketAddr>>>
 
 impl SelfReportedAddresses {
     pub(super) fn known(&self) -> MutexGuard<'_, BTreeMap<String, SocketAddr>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Validates a datagram from the authenticated peer `name` and records that peer's address.

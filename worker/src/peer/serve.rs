@@ -7,7 +7,7 @@ use super::{
     diagnosis::Diagnosis,
     documents, downloads,
     final_model::RunResult,
-    host::{ActiveRun, PeerHost, lock},
+    host::{ActiveRun, PeerHost},
     listen::caller,
     notices::notice_for,
     schema_negotiation,
@@ -17,6 +17,7 @@ use super::{
 };
 use gossip::machine::{Envelope, Member, PeerMachine};
 use identity::{Identity, Role};
+use platform::internal::lock;
 use proto::{
     chunk::ChunkAssembler,
     current::{self, peers_server::Peers},
@@ -26,7 +27,7 @@ use proto::{
     v1::{self, hand_reply::Body as Reply, hand_request::Body as Hand, peer_message::Body as Wire},
 };
 use std::{
-    sync::{Arc, MutexGuard, PoisonError, Weak},
+    sync::{Arc, MutexGuard, Weak},
     time::{Duration, Instant},
 };
 use tokio::{
@@ -190,8 +191,7 @@ impl ActiveRun {
             _ => return Err(wrong("this message has no vector")),
         };
         let expected = self.form()?.length(peers::is_compressed(&message));
-        let known =
-            || self.shared.settled.lock().unwrap_or_else(PoisonError::into_inner).get(&sender).copied();
+        let known = || lock(&self.shared.settled).get(&sender).copied();
         // Skip the vector if it is a repeat, which the state machine answers by sequence number, or has the
         // wrong length, which it rejects.
         let repeated = !answer && known().is_some_and(|settled| seq <= settled);
@@ -219,7 +219,7 @@ impl ActiveRun {
     }
 
     fn partial(&self) -> MutexGuard<'_, PartialTransfers> {
-        self.shared.partial.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.shared.partial)
     }
 
     fn form(&self) -> Result<&WireFormat, Status> {

@@ -2,15 +2,16 @@
 //! of the run.
 
 use super::{
-    certificates::PeerCertificates, digest_cache::DigestCache, host::lock, receipt_log::ReceiptLog,
-    run_view::RunView, wire_format::WireFormat,
+    certificates::PeerCertificates, digest_cache::DigestCache, receipt_log::ReceiptLog, run_view::RunView,
+    wire_format::WireFormat,
 };
 use crate::WorkerError;
 use gossip::machine::Member;
+use platform::internal::lock;
 use proto::{chunk::ChunkAssembler, digest::Digest};
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
 };
 
 /// Partially received vectors, keyed by sender id and whether the vector is an answer. Each value holds the
@@ -57,7 +58,7 @@ impl SharedPeerState {
 
     /// Lets the server answer repetitions of these transfers without their vectors.
     pub(super) fn note_settled(&self, transfers: impl Iterator<Item = (Member, u64)>) {
-        let mut settled = self.settled.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut settled = lock(&self.settled);
         settled.clear();
         settled.extend(transfers);
     }
@@ -73,7 +74,7 @@ impl SharedPeerState {
     }
 
     fn memory(&self) -> MutexGuard<'_, Vec<Vec<f32>>> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.memory)
     }
 
     /// Creates an assembler for a vector, reusing a spare allocation if possible.

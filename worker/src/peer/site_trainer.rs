@@ -6,7 +6,6 @@
 //! exhausted, the peer stops training but continues to mix.
 
 use super::{
-    host::lock,
     runs::{KnownRun, unusable},
     serve::SharedPeerState,
 };
@@ -31,6 +30,7 @@ use algorithms::{
     evaluation::{BoundedLayout, EvaluationDetails},
 };
 use data::Split;
+use platform::internal::lock;
 use proto::{
     digest::Digest,
     signature::{SignedWeights, weights_digest},

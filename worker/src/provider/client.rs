@@ -13,11 +13,12 @@ use super::{
 };
 use crate::{Config, config::provider::ProviderConfig};
 use engine::{QueryError, ScoreProvider, ScoreQuery};
+use platform::internal::lock;
 use spec::RunSpec;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 use tokio::{
@@ -120,7 +121,7 @@ impl ModelProviderClient {
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut ProviderClientState) -> T) -> T {
-        work(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        work(&mut lock(&self.state))
     }
 
     /// Returns the scores for inputs that fit in one request.

@@ -6,11 +6,12 @@ use super::transport::{
 };
 use crate::{access::format_error_chain, config::provider::ProviderConfig};
 use identity::Connector;
+use platform::internal::lock;
 use proto::{current::provider_client::ProviderClient, v1::ScoreRequest};
 use std::{
     fmt,
     future::poll_fn,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
     time::Duration,
 };
 use tokio::time::timeout;
@@ -85,7 +86,7 @@ impl GrpcProvider {
     }
 
     fn open(&self) -> MutexGuard<'_, Option<Channel>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.open)
     }
 
     /// Returns the open connection, or opens a new one.

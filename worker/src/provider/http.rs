@@ -20,9 +20,10 @@ use hyper::{
     header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER},
 };
 use identity::Connector;
+use platform::internal::lock;
 use std::{
     fmt,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
     time::{Duration, SystemTime},
 };
 use tokio::time::timeout;
@@ -97,7 +98,7 @@ impl HttpProvider {
     }
 
     fn open(&self) -> MutexGuard<'_, Option<SendRequest<Full<Bytes>>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.open)
     }
 
     /// Returns the open connection, or opens a new one.

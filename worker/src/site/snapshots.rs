@@ -11,6 +11,7 @@ use crate::{
     site::data_description::{read, write},
 };
 use data::{DataSource, DatabaseSource};
+use platform::internal::lock;
 use proto::{
     digest::Digest,
     names::RunId,
@@ -22,7 +23,7 @@ use std::{
     fs::{self, File},
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, SystemTime},
 };
 use training::TrainError;
@@ -112,7 +113,7 @@ impl SnapshotStore {
     }
 
     fn ensure(&self, run: &RunId, spec: &RunSpec, has_contributed: bool) -> Result<(), TrainError> {
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = lock(&self.writing);
         let failed = |error: io::Error| self.storage_error(&error);
         let (dataset, history) = (spec.data.name.clone(), (self.history)());
         let source =

@@ -10,7 +10,7 @@ use crate::{
 use algorithms::evaluation::EvaluationDetails;
 use data::Split;
 use initial_weights::{check_same_base, load_initial_weights};
-use platform::channel::Socket;
+use platform::{channel::Socket, internal::lock};
 use proto::model::InitialModelData;
 use spec::{
     RunSpec,
@@ -19,7 +19,7 @@ use spec::{
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         mpsc::{self, RecvTimeoutError},
     },
     thread::{self, JoinHandle},
@@ -207,11 +207,6 @@ impl TrainerPool {
 /// Returns the key of the trainer for a run's delivered code. Runs never share its process or its scratch folder.
 fn delivered_key(run: &str, spec: &RunSpec) -> Option<String> {
     Some(format!("{DELIVERED}{run}/{}/{}", spec::code::digest(spec)?, spec.data.name))
-}
-
-/// Locks the pool. A trainer that panicked has failed one job and stays in use.
-fn lock(pool: &Mutex<TrainerPool>) -> MutexGuard<'_, TrainerPool> {
-    pool.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A parent process that started this worker and serves a custom model.

@@ -4,6 +4,7 @@
 use super::RandomnessError;
 use crate::machine::{UpdateRejection, secret::RoundSecret};
 use algorithms::{Algorithm, RoundMetadata, Vectors, fold::Fold};
+use platform::internal::lock;
 use privacy::{
     Adjacency, ClipNorm, NoisePlan, OffGridError, ParameterError, PrivacyEvent, PrivacyJournal, PrivacySpec,
     QuantisationGrid, RunDimensions,
@@ -25,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, VecDeque},
     num::NonZeroU64,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
 };
 
 /// The noise stream for the number of clients within the clipping norm.
@@ -492,14 +493,14 @@ impl PrivateAggregator {
     }
 
     fn states(&self) -> MutexGuard<'_, BTreeMap<u32, [CorrelatedNoiseState; 2]>> {
-        self.states.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.states)
     }
 }
 
 /// Returns a sampler from a small cache, because building its table takes longer than many rounds do.
 fn cached_sampler(kind: GaussianKind, variance: NonZeroU64) -> Result<Arc<GaussianSampler>, VarianceError> {
     static KNOWN: Mutex<VecDeque<Arc<GaussianSampler>>> = Mutex::new(VecDeque::new());
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = lock(&KNOWN);
     let wanted =
         |sampler: &&Arc<GaussianSampler>| sampler.kind() == kind && sampler.variance() == variance.get();
     if let Some(sampler) = known.iter().find(wanted) {

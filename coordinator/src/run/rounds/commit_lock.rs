@@ -5,8 +5,9 @@ use crate::{
     machine::UploadDecision,
     store::{RunRecord, StoredRunState},
 };
+use platform::internal::lock;
 use proto::v1::RunSignature;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 /// Marks the stored record as owned by a running commit. Only an operator's commands are written meanwhile.
@@ -54,6 +55,6 @@ pub(crate) struct SharedAmendment(Arc<Mutex<Option<Amendment>>>);
 
 impl SharedAmendment {
     pub(crate) fn lock(&self) -> MutexGuard<'_, Option<Amendment>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }

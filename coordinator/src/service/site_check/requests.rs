@@ -1,6 +1,7 @@
 //! Sends check requests to workers, and passes each reply to the call that waits for it.
 
 use crate::fleet::Fleet;
+use platform::internal::lock;
 use proto::{
     current::{
         CheckFinding, CheckSeverity, CoordinatorMessage, SiteCheckReply, SiteCheckRequest,
@@ -10,7 +11,7 @@ use proto::{
 };
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
     time::Duration,
 };
 use tokio::sync::oneshot;
@@ -23,7 +24,7 @@ pub(crate) struct PendingChecks(Mutex<ReplySenders>);
 
 impl PendingChecks {
     fn lock(&self) -> MutexGuard<'_, ReplySenders> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Delivers a reply. One that is late or was never requested is dropped.

@@ -29,7 +29,7 @@ use std::{
     fmt::Display,
     fs::{self, File},
     path::Path,
-    sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError, atomic::Ordering},
+    sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, atomic::Ordering},
     time::Duration,
 };
 use tokio::{
@@ -73,7 +73,7 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.try_lock().unwrap_or_else(|error| {
         drop(error);
-        tokio::task::block_in_place(|| mutex.lock().unwrap_or_else(PoisonError::into_inner))
+        tokio::task::block_in_place(|| platform::internal::lock(mutex))
     })
 }
 

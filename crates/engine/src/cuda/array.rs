@@ -1,11 +1,13 @@
 //! Arrays in GPU memory, and a pool for scratch allocations.
 
-use super::device::DeviceError;
-use super::stream_lane::StreamLane;
+use super::{device::DeviceError, stream_lane::StreamLane};
 use crate::EngineError;
 use cudarc::driver::{CudaContext, result};
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use platform::internal::lock;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 /// Allocation granularity and alignment, in bytes.
 const GRAIN: usize = 512;
@@ -69,7 +71,7 @@ impl DeviceAllocation {
     fn scratch(pool: &Arc<ScratchPool>, bytes: usize) -> Result<Self, DeviceError> {
         let bytes = bytes.next_multiple_of(GRAIN).max(GRAIN);
         let waiting = {
-            let mut waiting = pool.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut waiting = lock(&pool.waiting);
             waiting.get_mut(&bytes).and_then(Vec::pop)
         };
         match waiting {
@@ -86,7 +88,7 @@ impl DeviceAllocation {
 impl Drop for DeviceAllocation {
     fn drop(&mut self) {
         if self.scratch {
-            let mut waiting = self.pool.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut waiting = lock(&self.pool.waiting);
             waiting.entry(self.bytes).or_default().push(self.pointer);
         } else {
             free(&self.pool.context, self.pointer);

@@ -1,11 +1,16 @@
 //! Opens a GPU and holds its CUDA context and loaded kernel modules.
 
 use super::{cache, gpus, library::CUBLAS, nvrtc};
-use cudarc::driver::{CudaContext, CudaModule, DriverError, result, sys};
-use cudarc::nvrtc::Ptx;
-use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use cudarc::{
+    driver::{CudaContext, CudaModule, DriverError, result, sys},
+    nvrtc::Ptx,
+};
+use platform::internal::lock;
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    sync::{Arc, Mutex},
+};
 
 /// An error from opening or using a GPU.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -89,7 +94,7 @@ impl CudaDevice {
         let by = format!("{:?}", self.compiler.version());
         let parts = [[source.text, of.as_str(), by.as_str()].as_slice(), &nvrtc::OPTIONS].concat();
         let key = cache::key(source.name, &parts);
-        let mut modules = self.modules.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut modules = lock(&self.modules);
         if let Some(module) = modules.get(&key) {
             return Ok(Arc::clone(module));
         }

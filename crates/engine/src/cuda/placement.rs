@@ -1,16 +1,22 @@
 //! Parses the configured device and precision, and opens the selected GPU.
 
-use super::batch::DeviceDataset;
-use super::device::{CudaDevice, DeviceError};
-use super::stream_lane::StreamLane;
-use super::{cache, gpus};
+use super::{
+    batch::DeviceDataset,
+    cache,
+    device::{CudaDevice, DeviceError},
+    gpus,
+    stream_lane::StreamLane,
+};
 use data::resident::DatasetParts;
+use platform::internal::lock;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use std::collections::BTreeMap;
-use std::fmt;
-use std::str::FromStr;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    str::FromStr,
+    sync::{Arc, Mutex, Weak},
+};
 
 /// The device to train on: `auto`, `cpu`, `cuda` or `cuda:N`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -181,7 +187,7 @@ impl DeviceSelection {
 }
 
 fn open(ordinal: usize) -> Result<Arc<CudaDevice>, DeviceError> {
-    let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut open = lock(&OPEN);
     if let Some(device) = open.get(&ordinal).and_then(Weak::upgrade) {
         return Ok(device);
     }

@@ -1,17 +1,24 @@
 //! Runs a model on a GPU: gradients, evaluations and whole local runs.
 
-use super::batch::{BatchRecords, DeviceDataset};
-use super::device::CudaDevice;
-use super::placement::{Placement, Precision, SharedGpuResources};
-use super::session::{CapturedTask, GpuSession};
-use super::steps::task;
-use super::stream_lane::StreamLane;
+use super::{
+    batch::{BatchRecords, DeviceDataset},
+    device::CudaDevice,
+    placement::{Placement, Precision, SharedGpuResources},
+    session::{CapturedTask, GpuSession},
+    steps::task,
+    stream_lane::StreamLane,
+};
 use crate::{BatchMetrics, EngineError, Model};
-use algorithms::local::{LocalPlan, StepSettings};
-use algorithms::{LocalRun, Vector, axpy};
+use algorithms::{
+    LocalRun, Vector, axpy,
+    local::{LocalPlan, StepSettings},
+};
 use data::{Batch, Dataset, Rng};
-use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex, PoisonError};
+use platform::internal::lock;
+use std::{
+    ops::ControlFlow,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 /// Batch size for evaluation.
 const EVALUATION_BATCH: usize = 512;
@@ -78,7 +85,7 @@ impl SessionPool {
         model: &Model,
         f: impl FnOnce(&mut GpuSession) -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
-        let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let idle = || lock(&self.idle);
         let waiting = idle().pop();
         let mut session = match waiting {
             Some(session) => session,
@@ -90,14 +97,14 @@ impl SessionPool {
     }
 
     fn lane(&self) -> Result<Arc<StreamLane>, EngineError> {
-        let waiting = self.shared.lanes.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let waiting = lock(&self.shared.lanes).pop();
         waiting.map_or_else(|| Ok(StreamLane::new(&self.device, self.precision)?), Ok)
     }
 
     /// Returns the GPU copy of a data set. It is uploaded once and shared by all subsets.
     fn resident(&self, session: &GpuSession, examples: &Dataset) -> Result<Arc<DeviceDataset>, EngineError> {
         let parts = examples.parts();
-        let mut data = self.shared.data.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut data = lock(&self.shared.data);
         data.retain(|(of, _)| of.strong_count() > 0);
         if let Some((_, known)) = data.iter().find(|(of, _)| of.as_ptr() == Arc::as_ptr(parts)) {
             return Ok(Arc::clone(known));
@@ -229,7 +236,7 @@ impl SessionPool {
 impl Drop for SessionPool {
     fn drop(&mut self) {
         let idle = std::mem::take(self.idle.get_mut().unwrap_or_else(PoisonError::into_inner));
-        let mut lanes = self.shared.lanes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lanes = lock(&self.shared.lanes);
         lanes.extend(idle.into_iter().map(GpuSession::into_lane));
     }
 }

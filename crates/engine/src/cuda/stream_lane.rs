@@ -7,19 +7,24 @@
 //! because that work also runs later. The addresses in a captured graph therefore stay valid for the lifetime
 //! of the lane. Data that must outlive a step is allocated with `fresh`.
 
-use super::array::{DeviceAllocation, DeviceArray, ScratchPool};
-use super::device::{CudaDevice, DeviceError, cublas};
-use super::nvrtc::KernelSource;
-use super::placement::Precision;
-use super::staging::StagingBuffer;
+use super::{
+    array::{DeviceAllocation, DeviceArray, ScratchPool},
+    device::{CudaDevice, DeviceError, cublas},
+    nvrtc::KernelSource,
+    placement::Precision,
+    staging::StagingBuffer,
+};
 use crate::EngineError;
 use bytemuck::Pod;
-use cudarc::cublas::{result as blas, sys as blas_sys};
-use cudarc::driver::{
-    CudaFunction, CudaGraph, CudaModule, CudaStream, LaunchConfig, PushKernelArg, result, sys,
+use cudarc::{
+    cublas::{result as blas, sys as blas_sys},
+    driver::{CudaFunction, CudaGraph, CudaModule, CudaStream, LaunchConfig, PushKernelArg, result, sys},
 };
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use platform::internal::lock;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
 
 /// The training kernels as one module.
 pub(super) const KERNELS: KernelSource = KernelSource {
@@ -170,7 +175,7 @@ impl StreamLane {
     }
 
     fn function(&self, name: &'static str) -> Result<Arc<CudaFunction>, EngineError> {
-        let mut functions = self.functions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut functions = lock(&self.functions);
         if let Some(function) = functions.get(name) {
             return Ok(Arc::clone(function));
         }
@@ -234,7 +239,7 @@ impl StreamLane {
         if !StagingBuffer::suits(size_of_val(values)) {
             return self.put(array, values);
         }
-        let mut staging = self.staging.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut staging = lock(&self.staging);
         // Wait until the previous upload has finished with the staging buffer.
         self.wait()?;
         let room = staging.room::<T>(values.len())?;
@@ -272,7 +277,7 @@ impl StreamLane {
         if !StagingBuffer::suits(size_of_val(values)) {
             return self.take(values, array);
         }
-        let mut staging = self.staging.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut staging = lock(&self.staging);
         self.wait()?;
         let room = staging.room::<T>(values.len())?;
         self.take(room, array)?;

@@ -12,6 +12,7 @@
 use crate::Notify;
 use platform::{
     fs::{FileExt, rename_without_replacing},
+    internal::lock,
     system,
 };
 use serde::{Deserialize, Serialize};
@@ -22,7 +23,7 @@ use std::{
     io::{ErrorKind, Read, Write},
     path::{Path, PathBuf},
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard,
         mpsc::{self, RecvTimeoutError, Sender},
     },
     thread::{self, JoinHandle},
@@ -275,7 +276,7 @@ impl Claimant {
     }
 
     fn watched(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Heartbeat>> {
-        self.watched.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.watched)
     }
 
     /// Watches a claim for the rest of the watch period. Returns false if a heartbeat arrives or the sweep is

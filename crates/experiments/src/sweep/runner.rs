@@ -15,6 +15,7 @@ use crate::{
     ExperimentError, FailureKind,
     trial_files::{SUMMARY, is_unfinished},
 };
+use platform::internal::lock;
 use proto::spec::plan::unused_with_schema;
 use serde_json::Value;
 use simulation::training::StopSignal;
@@ -159,7 +160,7 @@ impl SweepRunner<'_> {
                 Err(failure) => Err(failure),
             };
             let at = self.order[place];
-            let mut done = self.done.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut done = lock(&self.done);
             let fatal = match attempt {
                 Ok(summary) => (done.report)(&summary).map(|()| done.finished.push(at)).err(),
                 // The trial is counted as unfinished.
@@ -184,7 +185,7 @@ impl SweepRunner<'_> {
     }
 
     fn turns(&self) -> MutexGuard<'_, TrialQueue> {
-        self.turns.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.turns)
     }
 
     /// Runs or resumes a trial, unless another process has claimed it.
@@ -245,8 +246,7 @@ impl SweepRunner<'_> {
         let data = if point.spec.external().is_some() {
             custom_model::open(point, options, self.host, stored.base_commit())?
         } else {
-            let loaded =
-                stored.load(&mut self.library.lock().unwrap_or_else(PoisonError::into_inner), &point.spec)?;
+            let loaded = stored.load(&mut lock(&self.library), &point.spec)?;
             let LoadedDataset { train, test, digest } = loaded;
             crate::memory::check_model(&point.spec.model, train.info(), test.len(), 1)
                 .map_err(ExperimentError::usage)?;

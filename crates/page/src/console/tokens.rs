@@ -2,11 +2,12 @@
 //!
 //! Tokens are stored and compared as hashes, so the time of a lookup reveals nothing about them.
 
+use platform::internal::lock;
 use proto::digest::Digest;
 use std::{
     collections::BTreeMap,
     fmt,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -45,7 +46,7 @@ struct TokenTable<T>(Mutex<Entries<T>>);
 
 impl<T> TokenTable<T> {
     fn lock(&self) -> MutexGuard<'_, Entries<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     fn insert(&self, value: T, now_s: u64, lifetime: Duration) -> String {

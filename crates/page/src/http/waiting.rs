@@ -1,9 +1,10 @@
 //! Bounds the connections that are not being answered yet. The oldest one makes room for a new one, so that idle
 //! clients cannot delay a health check.
 
+use platform::internal::lock;
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -19,7 +20,7 @@ pub(super) struct WaitingConnections(Mutex<VecDeque<Weak<CancellationToken>>>);
 
 impl WaitingConnections {
     pub(super) fn add(&self) -> WaitingTicket {
-        let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = lock(&self.0);
         waiting.retain(|ticket| ticket.strong_count() > 0);
         if waiting.len() >= WAITING_MAX
             && let Some(oldest) = waiting.pop_front().and_then(|ticket| ticket.upgrade())

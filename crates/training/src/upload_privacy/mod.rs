@@ -5,6 +5,7 @@
 
 use super::{NoiseShareEncoder, TrainError, dp_sgd::StepNoise};
 use algorithms::{Algorithm, Vectors};
+use platform::internal::lock;
 use privacy::{
     ClipNorm, NoisePlan, PrivacyEvent, PrivacySpec, QuantisationGrid, RunDimensions,
     sampler::{GaussianKind, GaussianSampler, GaussianSampler32, NoiseKey, ReleaseKey, SHARD},
@@ -15,7 +16,7 @@ use spec::{RunSpec, SpecError, plan::RunPlan};
 use std::{
     collections::BTreeMap,
     num::NonZeroU64,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 /// The noise that a worker adds to protect its data even from the coordinator, and the privacy cost of that
@@ -106,7 +107,7 @@ impl PrivacyPlan {
     }
 
     pub(super) fn sampler(&self, variance: NonZeroU64) -> Result<Arc<GaussianSampler>, TrainError> {
-        let mut samplers = self.samplers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samplers = lock(&self.samplers);
         if let Some(sampler) = samplers.get(&variance) {
             return Ok(Arc::clone(sampler));
         }
@@ -116,7 +117,7 @@ impl PrivacyPlan {
 
     /// Returns the sampler for step noise. It uses 32 random bits per sample if the variance allows.
     pub(super) fn step_noise(&self, variance: NonZeroU64) -> Result<StepNoise, TrainError> {
-        let mut shorts = self.shorts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shorts = lock(&self.shorts);
         if let Some(short) = shorts.get(&variance) {
             return Ok(StepNoise::Short(Arc::clone(short)));
         }

@@ -9,8 +9,9 @@
 
 use crate::{Config, config::memory::limit_bytes, site::privacy_account::PrivacyAccount};
 use data::{FileInventory, MemoryFootprint};
+use platform::internal::lock;
 use spec::RunSpec;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use training::{
     EvaluateJob, EvaluationScores, LocalResult, ProgressCallback, Train, TrainError, TrainJob,
@@ -61,7 +62,7 @@ impl Lane {
     }
 
     fn running(&self) -> MutexGuard<'_, Option<RunningJob>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.running)
     }
 
     /// Waits until a job may start.
@@ -131,7 +132,7 @@ impl SharedAccount {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, PrivacyAccount> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -8,6 +8,7 @@ use super::{
     JobError,
     limits::{TRAINING_ADVICE, time_limit_error},
 };
+use platform::internal::lock;
 use proto::names::RunId;
 use std::{
     num::NonZeroU64,
@@ -86,7 +87,7 @@ impl LookaheadTrainer {
                     ControlFlow::Continue(())
                 }
             };
-            let mut trainer = trainer.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut trainer = lock(&trainer);
             match trainer.train(&job, &mut report) {
                 Ok(result) => Some(Ok((result, started.elapsed(), trainer.records_used()))),
                 Err(TrainError::Cancelled) => {

@@ -15,7 +15,7 @@ pub(super) use result::{Contribution, RunResult};
 pub(super) use storage::load;
 
 use super::{
-    host::{ActiveRun, PeerHost, listed, lock},
+    host::{ActiveRun, PeerHost, listed},
     notices::{TICK, Verdict},
     site_trainer::SiteJobs,
 };
@@ -29,6 +29,7 @@ use crate::{
         gateway::{Checked, PendingDisclosure},
     },
 };
+use platform::internal::lock;
 use proto::{
     model_file::{ModelValues, RUN_FILE},
     v1::DeclineReason,

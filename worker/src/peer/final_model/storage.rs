@@ -2,11 +2,9 @@
 
 use crate::{
     WorkerError,
-    peer::{
-        host::lock,
-        runs::{KnownRun, unusable},
-    },
+    peer::runs::{KnownRun, unusable},
 };
+use platform::internal::lock;
 use proto::digest::Digest;
 use std::{fs, io::Write, sync::Arc};
 

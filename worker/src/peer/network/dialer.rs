@@ -5,6 +5,7 @@ use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered}
 use identity::{
     Connector, Dial, Identity, PEER_HOST, PinnedCertificates, ProxyDialer, Role, Socket, TcpDialer,
 };
+use platform::internal::lock;
 use proto::{current::peer_routing_client::PeerRoutingClient, limits};
 use std::{
     fmt, io,
@@ -189,8 +190,7 @@ pub(in crate::peer) fn channel(
 pub(super) fn routing_client(socket: Box<dyn Socket>, kind: ConnectionKind) -> PeerRoutingClient<Channel> {
     let socket = Mutex::new(Some(socket));
     let open = move || {
-        std::future::ready(super::lock(&socket).take().ok_or_else(|| io::ErrorKind::NotConnected.into()))
-            .boxed()
+        std::future::ready(lock(&socket).take().ok_or_else(|| io::ErrorKind::NotConnected.into())).boxed()
     };
     PeerRoutingClient::new(channel(Endpoint::from_static("https://peer.starling"), kind, open))
 }

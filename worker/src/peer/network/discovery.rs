@@ -4,9 +4,9 @@
 
 use super::{
     dialer::{CONNECT_TIMEOUT, within},
-    lock,
     router::Router,
 };
+use platform::internal::lock;
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{net::lookup_host, time::sleep};
 

@@ -2,10 +2,11 @@
 
 use super::{
     dialer::{HEAD_START, TlsDialer, first_success, within},
-    lock, tunnel,
+    tunnel,
 };
 use futures::FutureExt;
 use identity::Socket;
+use platform::internal::lock;
 use proto::{
     current::{TunnelRequest, tunnel_frame::Body},
     limits,

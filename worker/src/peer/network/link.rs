@@ -2,13 +2,13 @@
 
 use super::{
     dialer::{CONNECT_TIMEOUT, describe, routing_client, within},
-    lock,
     router::{Direction, Router},
     routes::announcement,
     service::STREAMS_PER_CALLER,
     tunnel,
 };
 use crate::peer::net::ConnectionKind;
+use platform::internal::lock;
 use proto::current::{LinkMessage, TunnelCallback, tunnel_frame::Body};
 use std::{io, sync::Arc, time::Duration};
 use tokio::{

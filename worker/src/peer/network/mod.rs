@@ -25,13 +25,14 @@ use super::{
 use crate::WorkerError;
 use credentials::{Credentials, unusable};
 use identity::{AnyListener, Dial, IdentityBundle, Role, SharedRevocations};
+use platform::internal::lock;
 use proto::current::{PeerRoute, peer_routing_server::PeerRoutingServer};
 use router::Router;
 use service::RoutingService;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 use tokio::{
@@ -44,10 +45,6 @@ use tokio_util::task::AbortOnDropHandle;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which a problem must last before it is logged, because peers never start at the same moment.
 const PROBLEM_GRACE: Duration = Duration::from_secs(5);
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The network of one peer process. Dropping it closes the listener, the links and the forwarded tunnels.
 pub(super) struct PeerNetwork {

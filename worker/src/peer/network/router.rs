@@ -3,12 +3,12 @@
 use super::{
     dialer::{CONNECT_TIMEOUT, HEAD_START, TlsDialer, first_success, is_unspecified, within},
     directory::Directory,
-    lock,
     routes::{MAX_MEMBERS, RouteTable},
     tunnel,
 };
 use futures::FutureExt;
 use identity::{RevocableStream, Socket};
+use platform::internal::lock;
 use proto::current::{LinkMessage, PeerRoute, TunnelCallback, TunnelRequest, tunnel_frame::Body};
 use std::{
     collections::BTreeMap,

@@ -1,13 +1,14 @@
 //! The gRPC service through which authenticated callers open links and tunnels.
 
 use super::{
-    link, lock,
+    link,
     router::{Direction, Router},
     tunnel,
 };
 use crate::peer::listen::caller;
 use futures::{StreamExt, stream::BoxStream};
 use identity::{Identity, Role, SharedRevocations};
+use platform::internal::lock;
 use proto::{
     current::{LinkMessage, TunnelFrame, peer_routing_server::PeerRouting, tunnel_frame::Body},
     limits,

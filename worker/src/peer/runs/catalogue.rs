@@ -7,11 +7,11 @@ use crate::{
     Config, WorkerError,
     consent::{self, ConsentVerdict},
     peer::{
-        SEEN, Settings, config::requiring_consent, final_model::RunResult, host::lock, review_config,
-        store::stored_run,
+        SEEN, Settings, config::requiring_consent, final_model::RunResult, review_config, store::stored_run,
     },
     site::{gateway::DisclosureGateway, unix_time},
 };
+use platform::internal::lock;
 use proto::{
     digest::Digest,
     names::RunId,

@@ -13,7 +13,7 @@ use crate::{
         context::PeerContext,
         failure_detector::{DetectorConfig, FailureDetector},
         final_model::FinalStep,
-        host::{ActiveRun, PeerHost, lock},
+        host::{ActiveRun, PeerHost},
         initial_hashes::InitialTensorHashes,
         local_training::LocalTraining,
         node::PeerNode,
@@ -33,6 +33,7 @@ use crate::{
     site::snapshots::SnapshotStore,
 };
 use gossip::machine::{Member, PeerMachine};
+use platform::internal::lock;
 use proto::{peers::peer_id, v1};
 use spec::{
     MachineStart, MixingSpec, RunSpec,

@@ -7,11 +7,12 @@ use crate::{
     consent::{self, ConsentVerdict},
     peer::{
         PeerExit, documents,
-        host::{PeerHost, lock},
+        host::PeerHost,
         notices::{RunProgress, RunStanding, Verdict},
     },
     site::JobError,
 };
+use platform::internal::lock;
 use proto::{current::PeerDocumentKind, names::RunId, spec::RunSpec, v1::DeclineReason};
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 use tokio::time::sleep;

@@ -13,13 +13,14 @@ use crate::{
     site::unix_time,
 };
 use causes::PublicMessage;
+use platform::internal::lock;
 use proto::{
     digest::Digest,
     names::RunId,
     signature::{SignatureTerms, SignedWeights},
     spec::RunSpec,
 };
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// Offers and jobs are handled on different threads, which must not both find an id unused.
 static USES: Mutex<()> = Mutex::new(());
@@ -63,7 +64,7 @@ pub(super) fn record_use(
     let Some(name) = use_name(signature) else { return Ok(()) };
     let failed = |error| store_failure(run, &error);
     let store = ConsentStore::new(&config.state_dir);
-    let _one_at_a_time = USES.lock().unwrap_or_else(PoisonError::into_inner);
+    let _one_at_a_time = lock(&USES);
     let earlier = match (store.signature_use(name).map_err(failed)?, round) {
         (Some(used), _) if used.run != *run => format!("run {}", used.run),
         (Some(used), Some(_)) if used.has_ended => ENDED_RUN.to_owned(),
@@ -95,7 +96,7 @@ fn store_failure(run: &RunId, error: &StoreError) -> PublicMessage {
 
 /// Uses up the single-use signatures of runs that have finished, or were cancelled or deleted.
 pub(crate) fn record_end(config: &Config, runs: &[String]) {
-    let _one_at_a_time = USES.lock().unwrap_or_else(PoisonError::into_inner);
+    let _one_at_a_time = lock(&USES);
     if let Err(error) = ConsentStore::new(&config.state_dir).end_signature_uses(runs) {
         tracing::error!(%error, "cannot record the end of a run, so its single-use signature stays valid for it");
     }

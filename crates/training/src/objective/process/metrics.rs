@@ -3,11 +3,12 @@
 use super::responses::field;
 use crate::objective::ObjectiveError;
 use algorithms::evaluation::{ACCURACY, LOSS, Metric, MetricExtras, MetricTransform, Metrics, Omission};
+use platform::internal::lock;
 use serde::Deserialize;
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
 };
 
 /// Parses the answer to an `evaluate` request. Metrics that cannot be aggregated are recorded as left out.
@@ -45,7 +46,7 @@ pub fn parse_evaluation(answer: &Value) -> Result<Metrics, ObjectiveError> {
 fn warn_once(text: String) {
     const REMEMBERED: usize = 64;
     static RECENT: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
-    let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut recent = lock(&RECENT);
     if !recent.contains(&text) {
         tracing::warn!(target: crate::UPDATE_WARNINGS, "{text}");
         recent.truncate(REMEMBERED - 1);

@@ -10,10 +10,11 @@ use algorithms::{
     MODEL, Vectors,
     custom::{ServerStep, ServerStepError, ServerStepInput, intern_names},
 };
+use platform::internal::lock;
 use serde_json::{Map, Value, json};
 use std::{
     io,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
@@ -55,7 +56,7 @@ impl ServerProcess {
 
     /// Replaces the idle process and returns the previous one. The lock is never held during a step.
     fn swap_idle(&self, open: Option<RunningProcess>) -> Option<RunningProcess> {
-        std::mem::replace(&mut *self.idle.lock().unwrap_or_else(PoisonError::into_inner), open)
+        std::mem::replace(&mut *lock(&self.idle), open)
     }
 
     fn start(&self, names: &'static [&'static str], scalars: usize) -> io::Result<RunningProcess> {
