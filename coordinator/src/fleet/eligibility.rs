@@ -38,7 +38,7 @@ pub(crate) fn check_offers(
     offers: &WorkerOffers,
 ) -> Result<(), Ineligibility> {
     let spec: &RunSpec = plan.spec();
-    if code::digest(spec).is_some() {
+    if plan.code_digest().is_some() {
         check_code_offer(spec, offers)?;
     } else if !has_data_or_model(spec, offers) {
         let (what, name) = spec
@@ -58,7 +58,7 @@ pub(crate) fn check_offers(
     check_relay(spec, offers).map_err(|error| Ineligibility::Lacks(error.detail))?;
     let pipeline = plan.pipeline();
     let needed = [
-        (project::project(spec) != project::DEFAULT, proto::PROJECTS),
+        (plan.project() != project::DEFAULT, proto::PROJECTS),
         (serde_json::json!(spec.privacy).get(proto::RUN_EPSILON).is_some(), proto::RUN_EPSILON),
         (pipeline.post_processes_noise(), proto::NOISE_POST_PROCESSING),
         (is_protected(spec) || needs_pooled_scores(spec), proto::score_sums::CAPABILITY),

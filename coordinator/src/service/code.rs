@@ -11,6 +11,7 @@ use crate::{
     },
 };
 use bundle::Bundle;
+use platform::internal::lock;
 use proto::{
     code::LOG_BYTES,
     current::{
@@ -20,7 +21,7 @@ use proto::{
 };
 use std::{
     collections::VecDeque,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
 };
 use tonic::Status;
 
@@ -35,7 +36,7 @@ pub(crate) struct CodeUploads(Mutex<VecDeque<(String, String, Vec<u8>)>>);
 
 impl CodeUploads {
     fn lock(&self) -> MutexGuard<'_, VecDeque<(String, String, Vec<u8>)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 
@@ -75,7 +76,7 @@ pub(super) async fn archive_for(
         "model.code: none of your runs has the code {digest}; give its folder with `--code DIR`"
     ));
     let runs = service.runs_for(caller, Action::Export, &RunFilter::default());
-    if !runs.iter().any(|run| spec::code::digest(&run.shared.spec) == Some(&digest)) {
+    if !runs.iter().any(|run| run.shared.plan.code_digest() == Some(&digest)) {
         return Err(unknown);
     }
     let stored =
@@ -97,7 +98,7 @@ pub(super) fn remove_if_unused(parts: &RunContext, deleted: &RunSpec) {
         .fleet
         .runs()
         .iter()
-        .any(|run| run.shared.is_placeholder || spec::code::digest(&run.shared.spec) == Some(digest));
+        .any(|run| run.shared.is_placeholder || run.shared.plan.code_digest() == Some(digest));
     if !is_used && let Err(error) = code::remove_archive(&parts.store, digest) {
         tracing::warn!(digest, %error, "the code of a deleted run cannot be removed");
     }
@@ -139,7 +140,7 @@ pub(super) async fn receive_log(service: &CoordinatorService, site: String, log:
         let is_site = |(name, offers, _): &(String, _, bool)| {
             *name == site && has_data_or_model(&run.shared.spec, offers)
         };
-        spec::code::digest(&run.shared.spec).is_some()
+        run.shared.plan.code_digest().is_some()
             && parts.fleet.known_offers(&run.shared.spec).iter().any(is_site)
     });
     let Some(run) = run.filter(|_| log.text.len() <= LOG_BYTES).map(|run| run.shared) else {

@@ -8,10 +8,8 @@ use crate::{
     projects::{ProjectRegistry, RunOwner},
 };
 use proto::{
-    current::RunCauses,
-    current::{ListRunsRequest, Page, RunFilter, RunList, RunMetadata, WorkerList},
+    current::{ListRunsRequest, Page, RunCauses, RunFilter, RunList, RunMetadata, WorkerList},
     paging::RunKey,
-    spec::project,
     v1::{ErrorCode, RunAlerts, WorkerSummary},
 };
 use std::collections::BTreeMap;
@@ -90,8 +88,8 @@ impl CoordinatorService {
     pub(crate) fn run_metadata(&self, run: &RunHandle) -> RunMetadata {
         let RunOwner { project, submitter, submitter_name, submitted_ms } =
             RunOwner::clone(&self.fleet().projects.owner(&run.shared.id));
-        let description = project::description(&run.shared.spec).to_owned();
-        let tags = project::tags(&run.shared.spec).into_iter().map(str::to_owned).collect();
+        let description = run.shared.plan.description().to_owned();
+        let tags = run.shared.plan.tags().to_vec();
         RunMetadata { project, submitter, submitter_name, submitted_ms, description, tags }
     }
 
@@ -164,8 +162,8 @@ fn state(run: &RunHandle) -> &'static str {
 
 fn meets_filter(filter: &RunFilter, caller: &Caller, run: &RunHandle, owner: &RunOwner) -> bool {
     let RunFilter { project, submitter, tags, states, dataset, text, since_ms } = filter;
-    let (spec, text) = (&run.shared.spec, text.to_lowercase());
-    let own_tags = project::tags(spec);
+    let (plan, text) = (&run.shared.plan, text.to_lowercase());
+    let own_tags = plan.tags();
     let is_submitter = || match submitter.as_str() {
         "me" => owner.submitter == caller.name(),
         name => {
@@ -174,12 +172,12 @@ fn meets_filter(filter: &RunFilter, caller: &Caller, run: &RunHandle, owner: &Ru
         }
     };
     let mut searched =
-        [run.shared.id.as_str(), project::description(spec)].into_iter().chain(own_tags.iter().copied());
+        [run.shared.id.as_str(), plan.description()].into_iter().chain(own_tags.iter().map(String::as_str));
     (project.is_empty() || owner.project == *project)
         && (submitter.is_empty() || is_submitter())
-        && tags.iter().all(|tag| own_tags.contains(&tag.as_str()))
+        && tags.iter().all(|tag| own_tags.contains(tag))
         && (states.is_empty() || states.iter().any(|wanted| wanted == state(run)))
-        && (dataset.is_empty() || spec.data.name == *dataset)
+        && (dataset.is_empty() || plan.data.name == *dataset)
         && (text.is_empty() || searched.any(|field| field.to_lowercase().contains(&text)))
         && owner.submitted_ms >= *since_ms
 }

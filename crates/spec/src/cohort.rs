@@ -49,12 +49,16 @@ fn is_same(one: &str, other: &str) -> bool {
 impl Cohort {
     /// Returns the filters and derived variables of a run.
     pub fn for_run(spec: &RunSpec) -> Self {
-        let AddedKeys { filters, derived, .. } = AddedKeys::from_spec(spec).unwrap_or_default();
-        let mut cohort = Self { filters, derived, ..Self::default() };
+        Self::from_keys(spec, &AddedKeys::from_validated(spec))
+    }
+
+    pub(crate) fn from_keys(spec: &RunSpec, added: &AddedKeys) -> Self {
+        let mut cohort =
+            Self { filters: added.filters.clone(), derived: added.derived.clone(), ..Self::default() };
         if cohort.is_empty() {
             return cohort;
         }
-        let declared = DeclaredVariables::from_spec(spec);
+        let declared = DeclaredVariables::from_keys(added);
         let categories = declared.iter().filter(|(_, variable)| !variable.values().is_empty());
         cohort.values =
             categories.map(|(name, variable)| (normalise_name(name), variable.values().to_vec())).collect();
@@ -98,7 +102,7 @@ impl Cohort {
 
     /// Returns `spec` with these filters and derived variables in place of its own.
     pub fn attach_to(self, spec: RunSpec) -> RunSpec {
-        let mut added = AddedKeys::from_spec(&spec).unwrap_or_default();
+        let mut added = AddedKeys::from_validated(&spec);
         (added.filters, added.derived) = (self.filters, self.derived);
         added.attach_to(spec)
     }

@@ -16,7 +16,7 @@ const MAX_ROWS: u32 = 1_000;
 
 /// Returns the most rows of one person that a site may use in a private analysis.
 pub fn rows_per_person(spec: &RunSpec) -> u32 {
-    AddedKeys::from_spec(spec).ok().and_then(|added| added.rows_per_person).unwrap_or(1)
+    AddedKeys::from_validated(spec).rows_per_person.unwrap_or(1)
 }
 
 pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {

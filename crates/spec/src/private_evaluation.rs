@@ -38,12 +38,15 @@ pub struct PrivateEvaluation {
 impl PrivateEvaluation {
     /// Returns the settings, or `None` if the sites of this run send no noised metrics.
     pub fn from_spec(spec: &RunSpec) -> Option<Self> {
+        Self::from_keys(spec, &AddedKeys::from_validated(spec))
+    }
+
+    pub(crate) fn from_keys(spec: &RunSpec, keys: &AddedKeys) -> Option<Self> {
         if !is_protected(spec) || spec.pipeline().noise() != Some(Noise::Records) {
             return None;
         }
-        let keys = AddedKeys::from_spec(spec).ok()?;
         let is_regression = spec.data.schema.as_ref().is_some_and(|schema| schema.quantity().is_some());
-        let ranges = keys.bounds.unwrap_or_else(|| {
+        let ranges = keys.bounds.clone().unwrap_or_else(|| {
             let accuracy = (!is_regression).then(|| (ACCURACY.to_owned(), [0.0, 1.0]));
             accuracy.into_iter().chain([(LOSS.to_owned(), [0.0, 5.0])]).collect()
         });

@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 
 /// Returns the analyses of a validated run, or `None` for a training run.
 pub fn study(spec: &RunSpec) -> Option<Study> {
-    parse(spec).ok().flatten()
+    from_keys(spec, &AddedKeys::from_validated(spec)).ok().flatten()
 }
 
 /// Adds the titles and labels of a run file to its report.
@@ -25,13 +25,17 @@ pub fn with_labels(spec: &RunSpec, mut report: analyses::Report) -> analyses::Re
 }
 
 pub(crate) fn parse(spec: &RunSpec) -> Result<Option<Study>, SpecError> {
-    let Some(definitions) = AddedKeys::from_spec(spec)?.analyses else {
+    from_keys(spec, &AddedKeys::from_spec(spec)?)
+}
+
+pub(crate) fn from_keys(spec: &RunSpec, added: &AddedKeys) -> Result<Option<Study>, SpecError> {
+    let Some(definitions) = &added.analyses else {
         return Ok(spec.analysis.clone().map(Study::from));
     };
     if spec.analysis != Some(placeholder()) {
         return Err(SpecError::new("analyses", BOTH_FORMS));
     }
-    Ok(Some(Study::parse(&definitions)?))
+    Ok(Some(Study::parse(definitions)?))
 }
 
 const BOTH_FORMS: &str =

@@ -10,7 +10,7 @@ use crate::{
 };
 use causes::{Code, PublicMessage};
 use proto::{current::CheckFinding, names::RunId};
-use spec::RunSpec;
+use spec::{RunSpec, plan::RunPlan};
 use training::TrainError;
 
 /// What one check examines.
@@ -28,7 +28,7 @@ pub(crate) fn check_settings(
     config: &Config,
     policy: &ResolvedPolicy,
     id: &RunId,
-    spec: &RunSpec,
+    plan: &RunPlan,
     refusals: &[JobRefusal],
     consent: &ConsentVerdict,
 ) -> (Vec<CheckFinding>, CheckDepth) {
@@ -48,18 +48,18 @@ pub(crate) fn check_settings(
         }
         _ => {}
     }
-    let overdrawn = budget::preview(config, id.as_str(), spec)
+    let overdrawn = budget::preview(config, id.as_str(), plan)
         .map_or_else(|error| Some(error.to_string()), |preview| preview?.refusal);
     findings.extend(overdrawn.map(|why| CheckFinding::problem("budget", &why)));
 
     let allowed = policy.added.checks;
     let unadmitted = if allowed == AllowedChecks::Run { CheckDepth::Settings } else { CheckDepth::Header };
-    if spec::code::digest(spec).is_some() {
+    if plan.code_digest().is_some() {
         let why = if allowed == AllowedChecks::Settings {
             "the site's owner allows checks of the settings only (`policy.checks`)"
         } else if !refusals.is_empty() {
             "the site's policy must allow the run first"
-        } else if super::code::needs_review(config, spec) {
+        } else if super::code::needs_review(config, plan) {
             "the site's owner has not approved this code yet; --request-approval asks for that, and a check after the approval runs it"
         } else {
             return (findings, CheckDepth::Code);
@@ -67,7 +67,7 @@ pub(crate) fn check_settings(
         findings.push(CheckFinding::unchecked("code", why));
         return (findings, CheckDepth::Settings);
     }
-    let (depth, why) = if spec.external().is_some() {
+    let (depth, why) = if plan.external().is_some() {
         (CheckDepth::Settings, "a custom or pretrained model opens its data only in a run")
     } else if allowed == AllowedChecks::Settings {
         (CheckDepth::Settings, "the site's owner allows no check of the data (`policy.checks`)")
@@ -80,7 +80,7 @@ pub(crate) fn check_settings(
             unadmitted,
             "the site's owner has not approved this check; ask with --request-approval, and repeat it afterwards",
         )
-    } else if spec.pipeline().is_private() {
+    } else if plan.pipeline().is_private() {
         (
             CheckDepth::Header,
             "the rows of a private run are never checked, because the result would have no noise",
@@ -120,8 +120,8 @@ pub(crate) fn site_variable_refusal(config: &Config, spec: &RunSpec) -> Option<C
 }
 
 /// Reports declared values and ranges as unchecked, for a site that hides failures. It reads only the run file.
-pub(crate) fn unchecked_declarations(spec: &RunSpec) -> Option<CheckFinding> {
-    let declared = spec::schema::DeclaredVariables::from_spec(spec);
+pub(crate) fn unchecked_declarations(plan: &RunPlan) -> Option<CheckFinding> {
+    let declared = plan.variables();
     let has_limits =
         declared.iter().any(|(_, variable)| !variable.values().is_empty() || variable.range().is_some());
     let why = "this site hides failures, so it does not report on declared values and ranges; its owner can set \

@@ -24,6 +24,7 @@ use analyses::{
     disclosure::{Figure, SiteLimits, Violation},
 };
 use causes::{Code, Message, PublicMessage};
+use platform::internal::lock;
 use proto::{
     current::{CheckFinding, SiteCheckRequest, worker_message::Body},
     digest::Digest,
@@ -37,7 +38,7 @@ use proto::{
 };
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 use tokio::task::spawn_blocking;
 
@@ -168,9 +169,9 @@ impl DisclosureGateway {
         spec: &Arc<RunSpec>,
         kind: JobKind,
     ) -> Result<JobPermit, JobError> {
-        let AdmittedJob { submitter } =
-            admit_on(self.target, &self.config, &*self.policy.clone()?, run, spec, kind)
-                .map_err(|(reason, message)| JobError::Declined(reason, message))?;
+        let permit = self.permit(run, round, spec, kind)?;
+        let AdmittedJob { submitter } = admit_on(&self.config, &permit.policy, run, &permit.plan, kind)
+            .map_err(|(reason, message)| JobError::Declined(reason, message))?;
         let is_planned =
             round < spec.rounds && algorithms::evaluation::is_due(spec.evaluation.every, round, spec.rounds);
         if kind == JobKind::Evaluation && spec.pipeline().hides_site_metrics() && !is_planned {
@@ -184,7 +185,7 @@ impl DisclosureGateway {
             consent::record_job(&self.config, run, spec, round, kind)
                 .map_err(|why| JobError::Declined(DeclineReason::Privacy, why))?;
         }
-        self.permit(run, round, spec, kind, submitter)
+        Ok(JobPermit { submitter, ..permit })
     }
 
     /// Admits a check of a run file, which replies even if the run would be refused. The caller must not read more than
@@ -197,12 +198,9 @@ impl DisclosureGateway {
         request: SiteCheckRequest,
     ) -> Result<(JobPermit, Vec<CheckFinding>, CheckDepth), JobError> {
         // A repeated check has the same id, but the table may have changed.
-        let mut permit = JobPermit {
-            round: None,
-            checked: CheckedRuns::default(),
-            ..self.permit(id, 0, spec, kind, None)?
-        };
-        let refusals = all_refusals(&self.config, &permit.policy, id, spec, kind);
+        let mut permit =
+            JobPermit { round: None, checked: CheckedRuns::default(), ..self.permit(id, 0, spec, kind)? };
+        let refusals = all_refusals(&self.config, &permit.policy, id, &permit.plan, kind);
         let consent = consent::for_check(
             &self.config,
             id,
@@ -211,7 +209,7 @@ impl DisclosureGateway {
             request.requests_approval && refusals.is_empty(),
         );
         let (findings, depth) =
-            check::check_settings(&self.config, &permit.policy, id, spec, &refusals, &consent);
+            check::check_settings(&self.config, &permit.policy, id, &permit.plan, &refusals, &consent);
         if let ConsentVerdict::Accepted { submitter } = consent {
             permit.submitter = submitter.map(|key| key.to_string());
         }
@@ -249,7 +247,7 @@ impl DisclosureGateway {
         let columns = Some(entry.columns.iter().map(|column| column.name.clone()).collect());
         let notes = entry.budget.map(|_| "the remaining budget is kept up to date".to_owned());
         let description = Description { columns, notes: Vec::from_iter(notes), ..Description::default() };
-        let mut log = self.log.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut log = lock(&self.log);
         log.store(&json)?;
         log.append_described(disclosure, description, None)
     }
@@ -257,10 +255,8 @@ impl DisclosureGateway {
     /// Records the logs that the owner has released, and returns them for sending. Call on a blocking thread.
     pub(crate) fn released_logs(&self) -> Vec<Checked<Body>> {
         let release = |(run, spec, text): (RunId, RunSpec, String)| {
-            let permit = JobPermit {
-                round: None,
-                ..self.permit(&run, 0, &Arc::new(spec), JobKind::Training, None).ok()?
-            };
+            let permit =
+                JobPermit { round: None, ..self.permit(&run, 0, &Arc::new(spec), JobKind::Training).ok()? };
             let disclosure = PendingDisclosure::text(DisclosureKind::Failure, &text);
             let contents = Contents::without_figures("the log of delivered code, which the owner released");
             let log = Body::Log(proto::current::ReleasedLog { run: run.to_string(), text });
@@ -276,12 +272,12 @@ impl DisclosureGateway {
         round: u64,
         spec: &Arc<RunSpec>,
         kind: JobKind,
-        submitter: Option<String>,
     ) -> Result<JobPermit, JobError> {
         let is_in_round = matches!(kind, JobKind::Training | JobKind::Evaluation);
         let policy = self.policy.clone()?;
+        let plan = RunPlan::from_validated(Arc::clone(spec), self.target).map_err(spec_error)?;
         // Only the answers of an analysis are checked again after pooling.
-        let is_answer = kind == JobKind::Training && spec.pipeline().is_analysis();
+        let is_answer = kind == JobKind::Training && plan.pipeline().is_analysis();
         let rules = if is_answer {
             policy.limits(spec)
         } else {
@@ -296,10 +292,10 @@ impl DisclosureGateway {
             checked: Arc::clone(&self.checked),
             run: run.clone(),
             round: is_in_round.then_some(round),
-            plan: RunPlan::from_validated(Arc::clone(spec), self.target).map_err(spec_error)?,
+            plan,
             kind,
             hides_failures: self.config.hides_failures(),
-            submitter,
+            submitter: None,
             recipient: self.config.coordinator.clone(),
         })
     }
@@ -320,11 +316,6 @@ impl JobPermit {
         )
     }
 
-    /// Returns the kind of disclosure that the job's upload is.
-    pub(crate) fn upload_kind(&self) -> DisclosureKind {
-        if self.plan.pipeline().is_analysis() { DisclosureKind::Answer } else { DisclosureKind::Update }
-    }
-
     /// Names the one recipient of the job's releases.
     pub(crate) fn sending_to(self, recipient: String) -> Self {
         Self { recipient, ..self }
@@ -338,11 +329,11 @@ impl JobPermit {
     /// Checks the rows and variables that the run selects from a table. It may read the table, and so blocks.
     pub(crate) fn check_selection(&self) -> Result<(), JobError> {
         let spec = self.plan.spec();
-        if spec::Cohort::for_run(spec).is_empty() && !spec::names_site(spec) {
+        if self.plan.selection().is_empty() && !spec::names_site(spec) {
             return Ok(());
         }
         let digest = Digest::hash(format!("{} {}", self.run, spec.to_json()).as_bytes());
-        let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut checked = lock(&self.checked);
         if !checked.contains(&digest) {
             super::expressions::check_table(&self.config, &self.policy, &self.run, spec)?;
             checked.insert(digest);
@@ -470,7 +461,7 @@ impl JobPermit {
 
     fn write(&self, release: PendingDisclosure, contents: Contents) -> std::io::Result<()> {
         let PendingDisclosure { kind, bytes, digest, spent, mut text } = release;
-        let mut log = self.log.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut log = lock(&self.log);
         let run_file = self.plan.spec().to_json();
         log.store(&run_file)?;
         if let Some(statistics) = text.take_if(|_| kind == DisclosureKind::Statistics) {

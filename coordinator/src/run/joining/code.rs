@@ -10,15 +10,15 @@ use crate::{
 use proto::{
     alert::AlertKind,
     current::{CodeArchive, CoordinatorMessage, SiteText, coordinator_message::Body},
-    spec::{self, RunSpec},
+    spec::plan::RunPlan,
     v1::RunAlert,
 };
 use std::sync::Arc;
 use tokio::task::spawn_blocking;
 
 /// Sends the run's code, if it has any. A worker that does not receive it refuses the offer, and says why.
-pub(crate) async fn deliver(parts: &RunContext, run: &RunSpec, worker: &str) {
-    let Some(digest) = spec::code::digest(run).map(str::to_owned) else { return };
+pub(crate) async fn deliver(parts: &RunContext, run: &RunPlan, worker: &str) {
+    let Some(digest) = run.code_digest().map(str::to_owned) else { return };
     let store = Arc::clone(&parts.store);
     match spawn_blocking(move || code::archive(&store, &digest)).await {
         Ok(Ok(Some(archive))) => {
@@ -29,8 +29,8 @@ pub(crate) async fn deliver(parts: &RunContext, run: &RunSpec, worker: &str) {
 }
 
 /// Returns why a run fails if no site could build the model of its code. Unlike an installed script, no owner can repair it.
-pub(super) fn failure_to_start(run: &RunSpec, machine: &crate::machine::RoundMachine) -> Option<String> {
-    spec::code::digest(run)?;
+pub(super) fn failure_to_start(run: &RunPlan, machine: &crate::machine::RoundMachine) -> Option<String> {
+    run.code_digest()?;
     let (worker, why) = machine.model_search().filter(|search| search.asked().is_none())?.refusal()?;
     Some(format!(
         "no site could send the initial weights ({worker}: {why}); `starling run check --code DIR --sites` tests the code, and \

@@ -65,7 +65,7 @@ impl RunActor {
             let is_decline = matches!(event, Event::Declined { .. });
             self.handle(event).await;
             if let Some(reason) =
-                code::failure_to_start(&self.record.spec, &self.machine).filter(|_| is_decline)
+                code::failure_to_start(&self.shared.plan, &self.machine).filter(|_| is_decline)
             {
                 self.handle(Event::Failed { reason }).await;
             }
@@ -85,7 +85,7 @@ impl RunActor {
             self.approvals.forget(&worker);
             return self.join(worker).await;
         }
-        code::deliver(&self.parts, &self.record.spec, &worker).await;
+        code::deliver(&self.parts, &self.shared.plan, &worker).await;
         let offer = self.approvals.offer(&worker, &self.record, self.parts.clock.now());
         self.send(&worker, Body::Offer(offer));
         if self.approvals.has_accepted(&worker) {

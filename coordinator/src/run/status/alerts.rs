@@ -83,7 +83,7 @@ impl AlertBoard {
         let losses =
             [("leaves out", dropped), ("truncates", truncated)].into_iter().filter(|(_, count)| *count > 0);
         let losses: Vec<String> = losses.map(|(verb, count)| format!("{verb} {count}")).collect();
-        if losses.is_empty() || run.spec.pipeline().hides_site_metrics() || !run.spec.cohort.selects(&worker)
+        if losses.is_empty() || run.plan.pipeline().hides_site_metrics() || !run.spec.cohort.selects(&worker)
         {
             return;
         }
@@ -239,7 +239,7 @@ fn decline_alert(run: &SharedRun, worker: &str, detail: &str, code: Option<Code>
         } else if code == Some(Code::SiteDiskFull) || crate::system::disk::is_full(detail) {
             "its owner must free disk space and restart the worker; if the run has stopped by then, also use `starling run \
              resume`"
-        } else if run.spec.pipeline().is_analysis() {
+        } else if run.plan.pipeline().is_analysis() {
             "this concerns only this run, and the worker still serves others; fix the cause in the run file or at the site"
         } else {
             "this concerns only this run; submit a corrected run file, or have the site owner fix the cause and restart \

@@ -82,6 +82,17 @@ impl AddedKeys {
         added.map_err(|error| SpecError::new("run file", error.to_string()))
     }
 
+    /// Like [`Self::from_spec`], for released functions that cannot return an error. No file can set the entry, and both
+    /// validation and the plan reject a damaged one.
+    ///
+    /// # Panics
+    /// Panics if a program has overwritten the entry, because continuing would ignore the run's filters.
+    pub(crate) fn from_validated(spec: &RunSpec) -> Self {
+        Self::from_spec(spec).unwrap_or_else(|error| {
+            panic!("`{ENTRY}` in `algorithm.params` is reserved, and was changed: {error}")
+        })
+    }
+
     /// Returns `spec` with these keys.
     pub(crate) fn attach_to(&self, mut spec: RunSpec) -> RunSpec {
         let keys = self.to_paths();

@@ -6,6 +6,7 @@
 
 mod cohort;
 mod conflict;
+mod decoded;
 mod pipeline;
 mod stages;
 mod step;
@@ -19,9 +20,10 @@ pub use unused::{UnusedKey, unused_with_schema};
 use crate::{AddedKeys, MixingSpec, RunMode, RunSpec, SpecError};
 use algorithms::Algorithm;
 use analyses::AnalysisSettings;
+use decoded::DecodedKeys;
 use privacy::RunDimensions;
 use serde::Serialize;
-use std::{fmt, str::FromStr, sync::Arc};
+use std::{fmt, ops::Deref, str::FromStr, sync::Arc};
 
 /// Where a run is executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -97,14 +99,22 @@ impl RunKind {
     }
 }
 
-/// A run file that has been compiled for a target.
+/// A run file that has been compiled for a target. It dereferences to the file.
 #[derive(Debug, Clone)]
 pub struct RunPlan {
     spec: Arc<RunSpec>,
-    added: AddedKeys,
+    keys: Arc<DecodedKeys>,
     target: Target,
     kind: RunKind,
     pipeline: Pipeline,
+}
+
+impl Deref for RunPlan {
+    type Target = RunSpec;
+
+    fn deref(&self) -> &RunSpec {
+        &self.spec
+    }
 }
 
 impl RunPlan {
@@ -120,7 +130,7 @@ impl RunPlan {
         let is_new = plan.pipeline.post_processes_noise()
             || plan.is_new_to_peers()
             || crate::private_evaluation::is_protected(&plan.spec)
-            || crate::project::has_other_keys(&plan.added);
+            || crate::project::has_other_keys(plan.added_keys());
         match is_new.then(|| unused::on_every_target(&plan)).into_iter().flatten().next() {
             Some(unused) => Err(unused.into()),
             None => Ok(plan),
@@ -141,9 +151,10 @@ impl RunPlan {
     /// cannot keep it from opening.
     ///
     /// # Errors
-    /// Names a key that the target does not support.
+    /// Names a key that cannot be decoded, or that the target does not support.
     pub fn from_validated(spec: impl Into<Arc<RunSpec>>, target: Target) -> Result<Self, SpecError> {
         let spec = spec.into();
+        let keys = Arc::new(DecodedKeys::from_spec(&spec)?);
         check_target(&spec, target)?;
         let pipeline = spec.pipeline();
         let kind = match &spec.analysis {
@@ -152,7 +163,7 @@ impl RunPlan {
             None if pipeline.is_evaluation() => RunKind::Evaluation,
             None => RunKind::Training(spec.make_algorithm()?.into()),
         };
-        Ok(Self { added: AddedKeys::from_spec(&spec)?, spec, target, kind, pipeline })
+        Ok(Self { spec, keys, target, kind, pipeline })
     }
 
     /// Gives the training algorithm the names and shapes of the model's tensors.
@@ -175,7 +186,7 @@ impl RunPlan {
 
     /// Returns the keys for which [`RunSpec`] has no field.
     pub fn added_keys(&self) -> &AddedKeys {
-        &self.added
+        &self.keys.added
     }
 
     /// Returns the target for which the plan was compiled.

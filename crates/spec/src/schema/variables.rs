@@ -145,7 +145,11 @@ pub struct DeclaredVariables(BTreeMap<String, DeclaredVariable>);
 impl DeclaredVariables {
     /// Returns a run's `[data.variables]`, which may be empty.
     pub fn from_spec(spec: &RunSpec) -> Self {
-        Self(AddedKeys::from_spec(spec).ok().and_then(|added| added.variables).unwrap_or_default())
+        Self::from_keys(&AddedKeys::from_validated(spec))
+    }
+
+    pub(crate) fn from_keys(added: &AddedKeys) -> Self {
+        Self(added.variables.clone().unwrap_or_default())
     }
 
     /// Returns whether no variable is declared.

@@ -7,6 +7,7 @@ use super::{
     AnalysedTables, Contents, JobError, JobPermit, PrivacySpent, ProgressReporter, SharedAccount,
     local_round::{TrainingTask, local_run, personal_tensors},
     lookahead::{LookaheadTrainer, TimedResult},
+    round::RoundResult,
 };
 use crate::{
     client_state::{
@@ -48,6 +49,8 @@ use training::{
     EvaluateJob, InitialModel, QueryCapacity, StepProgress, Train, TrainJob, WorkerEvaluation, buffers,
     lookahead_job, personal_model,
 };
+
+const STORED_RESULT: &str = "a stored result that was checked when it was computed";
 
 /// Next step for an assignment.
 pub(super) enum NextStep {
@@ -204,7 +207,7 @@ impl BlockingTrainer {
         .await
     }
 
-    /// Like [`Self::load_data`], for a check of a run file, which has no results.
+    /// Like [`Self::load_data`], but records no results.
     pub(super) async fn check_data(&mut self, permit: &JobPermit, split: Split) -> Result<(), JobError> {
         let permit = permit.clone();
         self.run_blocking(move |context| jobs::load_data(context.trainer.acquire(), &permit, split).map(drop))
@@ -269,28 +272,30 @@ impl BlockingTrainer {
         log_state_error(self.run_blocking(move |context| context.account.lock().release(&run)).await);
     }
 
-    /// Charges a pending upload to the ledger, if its run has noise that this worker adds.
+    /// Returns the number of parameters of an admitted job's model.
+    pub(super) async fn model_length(&mut self, permit: &JobPermit) -> Result<usize, JobError> {
+        let (run, plan) = (permit.run.clone(), permit.plan.clone());
+        self.run_blocking(move |context| {
+            context.trainer.acquire().begin_job(run.as_str(), &plan)?;
+            Ok(context.trainer.acquire().prepare(&plan)?)
+        })
+        .await
+    }
+
+    /// Charges a result to the ledger, if its run has noise that this worker adds.
     pub(super) async fn charge(
         &mut self,
         order: &Assignment,
-        plan: RunPlan,
-        pending: &PendingUpload,
+        plan: &RunPlan,
+        result: &RoundResult,
     ) -> Result<Option<PrivacySpent>, JobError> {
-        if !order.spec.charges_workers() {
+        if !plan.charges_workers() {
             return Ok(None);
         }
-        let order = order.clone();
-        let pending = pending.clone();
-        self.run_blocking(move |context| {
-            let length = if plan.pipeline().is_analysis() {
-                0
-            } else {
-                context.trainer.acquire().begin_job(order.run.as_str(), &order.spec)?;
-                context.trainer.acquire().prepare(&order.spec)?
-            };
-            context.account.lock().charge(&order.run, order.round, &plan, length, pending.digest)
-        })
-        .await
+        let (run, round, plan) = (order.run.clone(), order.round, plan.clone());
+        let (length, digest) = (result.parameters, result.pending.digest);
+        self.run_blocking(move |context| context.account.lock().charge(&run, round, &plan, length, digest))
+            .await
     }
 
     /// Returns whether `job` was started in the background. Any other background work of the run is discarded.
@@ -368,29 +373,35 @@ impl BlockingTrainer {
         .await
     }
 
-    /// Returns what a pending upload was computed from.
-    pub(super) async fn describe_upload(
+    /// Returns what a pending update was computed from.
+    pub(super) async fn describe_update(
         &mut self,
-        order: &Assignment,
         permit: &JobPermit,
         pending: &PendingUpload,
     ) -> Result<Contents, JobError> {
-        let known = self.context.as_ref().and_then(|context| context.updates.get(&order.run));
+        let known = self.context.as_ref().and_then(|context| context.updates.get(&permit.run));
         if let Some((_, contents)) = known.filter(|(digest, _)| *digest == pending.digest) {
             return Ok(contents.clone());
         }
-        let (order, permit) = (order.clone(), permit.clone());
-        self.run_blocking(move |context| {
-            let is_analysis = permit.plan.pipeline().is_analysis();
-            // The owner may have raised the minimum since a stored upload was checked.
-            if permit.has_minimum() && is_analysis {
-                context.tables.load(&order)?;
-            } else if permit.has_minimum() {
-                jobs::load_data(context.trainer.acquire(), &permit, Split::Train)?;
+        // The owner may have raised the minimum since a stored upload was checked.
+        if permit.has_minimum() {
+            self.check_data(permit, Split::Train).await?;
+        }
+        Ok(Contents::without_figures(STORED_RESULT))
+    }
+
+    /// Returns what a pending answer was computed from.
+    pub(super) async fn describe_answer(
+        &mut self,
+        order: &Assignment,
+        permit: &JobPermit,
+    ) -> Result<Contents, JobError> {
+        let (order, has_minimum) = (order.clone(), permit.has_minimum());
+        self.with_tables(move |tables| {
+            if has_minimum {
+                tables.load(&order)?;
             }
-            let stored =
-                || Contents::without_figures("a stored result that was checked when it was computed");
-            Ok(context.tables.contents(&order.run).unwrap_or_else(stored))
+            Ok(tables.contents(&order.run).unwrap_or_else(|| Contents::without_figures(STORED_RESULT)))
         })
         .await
     }

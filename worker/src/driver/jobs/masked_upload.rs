@@ -3,14 +3,10 @@
 //! The coordinator cannot validate a masked update, and the header's metadata is constant. The pending upload
 //! on disk is the unmasked update. The masks are derived from its integers, so a retry sends the same bytes.
 
-use super::{Contents, EncodedUpload, JobError, JobPermit, JobRunner, unless_cancelled};
-use crate::{
-    client_state::{PendingUpload, UpdateMetadata},
-    message::Assignment,
-};
+use super::{EncodedUpload, JobError, JobPermit, JobRunner, round::RoundResult, unless_cancelled};
+use crate::{client_state::UpdateMetadata, message::Assignment};
 use algorithms::{MODEL, fold::UploadMetadata, ring::RingVector};
 use bytes::Bytes;
-use data::Split;
 use masks::{Masks, UploadMasking, Word};
 use proto::{
     digest::Digest,
@@ -27,8 +23,7 @@ impl JobRunner {
     pub(super) async fn upload_masked(
         &mut self,
         order: &Assignment,
-        pending: &PendingUpload,
-        contents: Contents,
+        result: RoundResult,
         permit: &JobPermit,
         cancel: &CancellationToken,
     ) -> Result<(), JobError> {
@@ -38,14 +33,12 @@ impl JobRunner {
         let mut masking =
             self.masking.clone().ok_or_else(|| refuse("this worker has no secret to mask with"))?;
         let task = order.task.ok_or_else(|| refuse("the assignment names no task"))?;
-        let is_analysis = permit.plan.pipeline().is_analysis();
-        let length = if is_analysis { 0 } else { self.trainer.load_data(permit, Split::Train).await? };
         unless_cancelled(cancel, masking.wait_for_group(run, round)).await??;
         let of = run.clone();
         let needed = order.spec.required_updates();
         let members = masking.with_rounds(move |rounds| rounds.check_min_updates(&of, round, needed)).await?;
         let mut pinned = None;
-        if is_analysis {
+        if result.pins_members {
             let of = run.clone();
             let names = masking.with_rounds(move |rounds| rounds.member_names(&of, round)).await?;
             pinned = Some(names.clone());
@@ -58,9 +51,9 @@ impl JobRunner {
             masking.with_rounds(move |rounds| rounds.note_sum(&of, round, &spec, &model)).await?;
         }
         let spec = Arc::clone(&order.spec);
-        let update = pending.clone();
-        let scale = RoundScale { length, members, clip_norm: order.clip_norm };
-        let algorithm = permit.plan.algorithm().cloned();
+        let update = result.pending.clone();
+        let scale = RoundScale { length: result.parameters, members, clip_norm: order.clip_norm };
+        let algorithm = result.algorithm.clone();
         let counting = spawn_blocking(move || {
             let UpdateMetadata { examples, steps, lr, train_loss, .. } = update.facts;
             let metadata = UploadMetadata { examples, steps, lr };
@@ -99,14 +92,15 @@ impl JobRunner {
         });
         let (ring, sealed, digest) = hiding.await.map_err(interrupted)?;
         // Charge the budget now, because the masked update is released whatever the outcome of the round.
-        let spent = self.trainer.charge(order, permit.plan.clone(), pending).await?;
+        let spent = self.trainer.charge(order, &permit.plan, &result).await?;
         let vectors = [
             (RING, count, secure::element(secure::width_of(&order.spec))),
             (SEALED, sealed.len() / 4, ElementType::Packed),
         ];
         let header = header(order, self.worker.as_str(), vectors, digest);
+        let RoundResult { pending, contents, kind, .. } = result;
         let upload =
-            EncodedUpload { header, parts: vec![ring, sealed], basis: pending.basis, spent, contents };
+            EncodedUpload { header, parts: vec![ring, sealed], basis: pending.basis, spent, contents, kind };
         self.record_and_upload(run, upload, permit, cancel).await
     }
 }

@@ -14,6 +14,7 @@ mod lanes;
 mod local_round;
 mod lookahead;
 mod masked_upload;
+mod round;
 mod run_setup;
 mod score_sums;
 mod site_check;
@@ -42,17 +43,15 @@ use crate::{
 use algorithms::{Algorithm, MODEL, Vector, Vectors, model_buffers::BUFFERS};
 pub(super) use analysed_tables::AnalysedTables;
 pub(super) use blocking_trainer::BlockingTrainer;
-use blocking_trainer::NextStep;
 use bytes::Bytes;
 use data::Split;
 pub(super) use lanes::{NoModel, SharedAccount};
 use proto::{
-    chunk::bytes_of,
     current::worker_message::Body,
     digest::Digest,
     names::{RunId, WorkerName},
     spec::{ExternalModel, RunSpec, plan::Target},
-    v1::{self, DeclineReason, ElementType, Phase},
+    v1::{self, DeclineReason, Phase},
 };
 pub(super) use site_check::QueuedCheck;
 use std::{
@@ -90,6 +89,7 @@ struct EncodedUpload {
     /// The ledger's total after this update, if the update was charged.
     spent: Option<PrivacySpent>,
     contents: Contents,
+    kind: DisclosureKind,
 }
 
 /// Executes jobs and holds the state that they share.
@@ -201,7 +201,7 @@ impl JobRunner {
         let Assignment { run, round, spec, .. } = order;
         let ended = match self.gateway.admit(run, *round, spec, JobKind::Training) {
             Err(refusal) => refusal,
-            Ok(permit) => match self.train(order, &permit, cancel).await {
+            Ok(permit) => match round::run(self, order, &permit, cancel).await {
                 Ok(()) => return,
                 Err(ended) => {
                     if matches!(ended, JobError::Failed(..)) {
@@ -233,54 +233,6 @@ impl JobRunner {
             }
         };
         self.line.decline(&order.run, 0, ended, cancel).await;
-    }
-
-    async fn train(
-        &mut self,
-        order: &Assignment,
-        permit: &JobPermit,
-        cancel: &CancellationToken,
-    ) -> Result<(), JobError> {
-        let Assignment { run, round, .. } = order;
-        let (plan, pipeline) = (&permit.plan, permit.plan.pipeline());
-        let algorithm = plan.algorithm().map_or(plan.kind().name(), |_| &order.spec.algorithm.kind);
-        tracing::info!(%run, round, algorithm, "assigned");
-        self.select_snapshot(permit, order.committed.is_some(), cancel).await?;
-        confirmation::stop_if_asked_for_queries(&mut self.trainer, order, permit).await?;
-        let stateful =
-            plan.algorithm().is_some_and(|algorithm| order.spec.has_client_state(algorithm.as_ref()));
-        let pending = match self.trainer.next(order, stateful).await? {
-            NextStep::Counted => {
-                tracing::info!(%run, round, "nothing to do: this round's update was already accepted");
-                return Ok(());
-            }
-            NextStep::Offer(pending) => pending,
-            NextStep::Train(state) => match plan.algorithm() {
-                Some(algorithm) => self.train_locally(order, algorithm, state, permit, cancel).await?,
-                None => self.answer_locally(order, plan, cancel).await?,
-            },
-        };
-        let contents = self.trainer.describe_upload(order, permit, &pending).await?;
-        if pipeline.is_masked() {
-            return self.upload_masked(order, &pending, contents, permit, cancel).await;
-        }
-        let spent = self.trainer.charge(order, plan.clone(), &pending).await?;
-        let element = if pipeline.is_analysis() {
-            ElementType::Sum
-        } else if order.spec.packs_uploads() {
-            ElementType::Packed
-        } else {
-            ElementType::F32
-        };
-        let header = message::upload_header(run, &self.worker, &pending, element);
-        let parts = pending.upload.values().map(bytes_of).collect();
-        self.record_and_upload(
-            run,
-            EncodedUpload { header, parts, basis: pending.basis, spent, contents },
-            permit,
-            cancel,
-        )
-        .await
     }
 
     /// Checks the budget, loads the data, fetches the model and trains.
@@ -452,14 +404,14 @@ impl JobRunner {
         permit: &JobPermit,
         cancel: &CancellationToken,
     ) -> Result<(), JobError> {
-        let EncodedUpload { header, parts, basis, spent, contents } = upload;
+        let EncodedUpload { header, parts, basis, spent, contents, kind } = upload;
         let round = header.round;
         if let Some((_, why)) = self.faulty.get(run).filter(|(faulty, _)| *faulty == basis) {
             let detail = format!("the coordinator has already rejected this update: {why}");
             return Err(JobError::declined(DeclineReason::Training, detail));
         }
         let bytes = parts.iter().map(|part| part.len() as u64).sum();
-        let disclosure = PendingDisclosure::vectors(permit.upload_kind(), bytes, digest_of(&header), spent);
+        let disclosure = PendingDisclosure::vectors(kind, bytes, digest_of(&header), spent);
         let upload = permit.release((header, parts), disclosure, contents).await?;
         let mut reporter = self.line.reporter(run, round, Phase::Uploading, self.began);
         let mut report = |done| reporter.report(done, bytes);

@@ -73,7 +73,7 @@ pub(super) async fn describe(
 /// Checks that the run's data fits in memory, before it is opened.
 pub(super) async fn check_memory(trainer: &mut BlockingTrainer, permit: &JobPermit) -> Result<(), JobError> {
     let spec = Arc::clone(permit.plan.spec());
-    if spec.pipeline().is_analysis() {
+    if permit.plan.pipeline().is_analysis() {
         trainer.with_tables(move |tables| tables.reserve_memory(&spec).map(drop)).await
     } else {
         // Describing images decodes them at the size that the run file asks for.

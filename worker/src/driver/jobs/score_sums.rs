@@ -10,7 +10,6 @@ use proto::{
     current::{EvaluationReport, worker_message::Body},
     digest::Digest,
     score_sums::{SiteSums, SumPlan, task_digest},
-    spec::private_evaluation::PrivateEvaluation,
 };
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -58,7 +57,7 @@ async fn pending_scores(
     if let Some(offered) = offered.filter(|offered| offered.task == task) {
         return Ok(offered);
     }
-    let (sums, contents, spent) = if let Some(settings) = PrivateEvaluation::from_spec(&order.spec) {
+    let (sums, contents, spent) = if let Some(settings) = permit.plan.private_evaluation().cloned() {
         let job = runner.evaluation_job(order, permit, cancel).await?;
         let request = NoisedEvaluation { permit: permit.clone(), round, task, job, settings };
         let ChargedSums { sums, spent, contents } =

@@ -174,10 +174,10 @@ async fn examine(
         return Ok(());
     }
     if permit.hides_failures() {
-        reply.findings.extend(check::unchecked_declarations(&spec));
+        reply.findings.extend(check::unchecked_declarations(&permit.plan));
     }
     reply.findings.extend(permit.inspect(check::unchecked_pooled_limits).await?);
-    let has_cohort = !spec::Cohort::for_run(&spec).is_empty() || spec::names_site(&spec);
+    let has_cohort = !permit.plan.selection().is_empty() || spec::names_site(&spec);
     let is_unusable = has_cohort && reply.findings.iter().any(CheckFinding::is_problem);
     if !permit.hides_failures() && !is_unusable {
         // A flag about a cohort of one person would describe that person.
@@ -201,7 +201,7 @@ async fn examine(
     } else if kind == JobKind::Schema {
         reply.description =
             run_setup::description(&runner.descriptions, permit, &never, |sites| sites).await?.into_inner();
-    } else if spec.pipeline().is_analysis() {
+    } else if permit.plan.pipeline().is_analysis() {
         // Unless it is remembered, a cohort could be changed by one person at a time.
         let (id, remember) = (permit.run.clone(), !expressions::list(&spec).is_empty());
         runner.trainer.with_tables(move |tables| tables.check_rows(&id, &spec, remember)).await?;

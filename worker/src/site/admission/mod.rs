@@ -22,7 +22,6 @@ use spec::{
     ColumnSelection, ExternalModel, PartitionSpec, RunSpec,
     plan::{RunPlan, Target},
     pretrained::is_pretrained,
-    private_evaluation::PrivateEvaluation,
 };
 use std::collections::BTreeSet;
 
@@ -88,49 +87,48 @@ pub struct AdmittedJob {
 /// # Errors
 /// Returns the refusal from the first check that fails.
 pub fn admit(config: &Config, run: &RunId, spec: &RunSpec, kind: JobKind) -> Result<AdmittedJob, JobRefusal> {
-    admit_on(Target::Coordinator, config, &config.resolved_policy()?, run, spec, kind)
+    let policy = config.resolved_policy()?;
+    admit_on(config, &policy, run, &compile(spec, Target::Coordinator)?, kind)
         .map_err(|(reason, message)| JobRefusal { reason, detail: message.text })
 }
 
 /// Like [`admit`], for the jobs of a worker or of a peer, and with the cause of a refusal.
 pub(crate) fn admit_on(
-    target: Target,
     config: &Config,
     policy: &ResolvedPolicy,
     run: &RunId,
-    spec: &RunSpec,
+    plan: &RunPlan,
     kind: JobKind,
 ) -> Result<AdmittedJob, (DeclineReason, PublicMessage)> {
-    check_run_with(target, config, policy, spec)
-        .and_then(|()| check_job(target, config, policy, run, spec, kind))
+    check_run_with(config, policy, plan)
+        .and_then(|()| check_job(config, policy, run, plan, kind))
         .map_err(|refusal| (refusal.reason, refusal.message()))?;
     // Check consent last, so that the owner is not asked about a run that would be refused anyway.
-    let consented = consent::check_job(config, run, spec);
+    let consented = consent::check_job(config, run, plan);
     Ok(AdmittedJob { submitter: consented.map_err(|why| (DeclineReason::Privacy, why))? })
 }
 
 fn check_job(
-    target: Target,
     config: &Config,
     policy: &ResolvedPolicy,
     run: &RunId,
-    spec: &RunSpec,
+    plan: &RunPlan,
     kind: JobKind,
 ) -> Result<(), JobRefusal> {
-    if target != Target::Peer {
-        config.rules.check(spec, run).map_err(|error| JobRefusal::new(DeclineReason::Rule, error))?;
+    if plan.target() != Target::Peer {
+        config.rules.check(plan, run).map_err(|error| JobRefusal::new(DeclineReason::Rule, error))?;
     }
-    require(kind == JobKind::Evaluation || !spec.pipeline().is_evaluation(), || {
+    require(kind == JobKind::Evaluation || !plan.pipeline().is_evaluation(), || {
         "the run file sets `evaluation.only`, so this worker sends nothing but scores".to_owned()
     })?;
     match kind {
-        JobKind::Schema => check_schema_request(config, spec)?,
+        JobKind::Schema => check_schema_request(config, plan)?,
         JobKind::InitialWeights => {
-            require(!spec.pipeline().is_analysis(), || "an analysis has no initial weights".to_owned())?;
-            check_initial_weights(config, spec)?;
+            require(!plan.pipeline().is_analysis(), || "an analysis has no initial weights".to_owned())?;
+            check_initial_weights(config, plan)?;
         }
         JobKind::Training => {}
-        JobKind::Evaluation => check_evaluation(policy, spec)?,
+        JobKind::Evaluation => check_evaluation(policy, plan)?,
     }
     Ok(())
 }
@@ -140,13 +138,13 @@ pub(crate) fn all_refusals(
     config: &Config,
     policy: &ResolvedPolicy,
     run: &RunId,
-    spec: &RunSpec,
+    plan: &RunPlan,
     kind: JobKind,
 ) -> Vec<JobRefusal> {
-    let of_job = check_job(Target::Coordinator, config, policy, run, spec, kind);
+    let of_job = check_job(config, policy, run, plan, kind);
     RUN_CHECKS
         .iter()
-        .map(|check| check(config, policy, spec))
+        .map(|check| check(config, policy, plan))
         .chain([of_job])
         .filter_map(Result::err)
         .collect()
@@ -162,63 +160,58 @@ pub fn check_run(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
 
 /// Like [`check_run`], for a worker or a peer.
 pub(crate) fn check_run_on(target: Target, config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
-    check_run_with(target, config, &config.resolved_policy()?, spec)
+    check_run_with(config, &config.resolved_policy()?, &compile(spec, target)?)
 }
 
-fn check_run_with(
-    target: Target,
-    config: &Config,
-    policy: &ResolvedPolicy,
-    spec: &RunSpec,
-) -> Result<(), JobRefusal> {
-    RunPlan::from_validated(spec.clone(), target)
-        .map_err(|error| JobRefusal::new(DeclineReason::Spec, error))?;
-    if target == Target::Peer {
-        config.rules.check_peer(spec).map_err(|error| JobRefusal::new(DeclineReason::Rule, error))?;
+fn compile(spec: &RunSpec, target: Target) -> Result<RunPlan, JobRefusal> {
+    RunPlan::from_validated(spec.clone(), target).map_err(|error| JobRefusal::new(DeclineReason::Spec, error))
+}
+
+fn check_run_with(config: &Config, policy: &ResolvedPolicy, plan: &RunPlan) -> Result<(), JobRefusal> {
+    if plan.target() == Target::Peer {
+        config.rules.check_peer(plan).map_err(|error| JobRefusal::new(DeclineReason::Rule, error))?;
     }
-    RUN_CHECKS.iter().try_for_each(|check| check(config, policy, spec))
+    RUN_CHECKS.iter().try_for_each(|check| check(config, policy, plan))
 }
 
-type RunCheck = fn(&Config, &ResolvedPolicy, &RunSpec) -> Result<(), JobRefusal>;
+type RunCheck = fn(&Config, &ResolvedPolicy, &RunPlan) -> Result<(), JobRefusal>;
 
 /// The independent checks of a valid run file, in the order in which a job applies them.
 const RUN_CHECKS: &[RunCheck] = &[
-    |_, policy, spec| {
-        projects::check_run(policy, spec).map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))
+    |_, policy, plan| {
+        projects::check_run(policy, plan).map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))
     },
-    |config, _, spec| {
-        secure::admit(spec, config.secure.as_ref()).map_err(|why| JobRefusal::new(DeclineReason::Secure, why))
+    |config, _, plan| {
+        secure::admit(plan, config.secure.as_ref()).map_err(|why| JobRefusal::new(DeclineReason::Secure, why))
     },
-    |_, policy, spec| check_expressions(policy, spec),
-    |_, policy, spec| spec::study(spec).map_or(Ok(()), |study| check_kinds(policy, &study)),
-    |config, policy, spec| {
-        spec::study(spec).map_or(Ok(()), |study| check_analysis(config, policy, spec, &study))
-    },
-    |config, _, spec| super::code::check_run(config, spec),
+    |_, policy, plan| check_expressions(policy, plan),
+    |_, policy, plan| plan.study().map_or(Ok(()), |study| check_kinds(policy, study)),
+    |config, policy, plan| plan.study().map_or(Ok(()), |study| check_analysis(config, policy, plan, study)),
+    |config, _, plan| super::code::check_run(config, plan),
     check_inputs,
-    |config, _, spec| {
-        config.budgeted_ledger(spec).map_or(Ok(()), |ledger| check_budgeted(config, spec, &ledger))
+    |config, _, plan| {
+        config.budgeted_ledger(plan).map_or(Ok(()), |ledger| check_budgeted(config, plan, &ledger))
     },
-    |_, policy, spec| check_records_per_update(policy, spec),
-    |_, policy, spec| check_memory(policy, spec),
+    |_, policy, plan| check_records_per_update(policy, plan),
+    |_, policy, plan| check_memory(policy, plan),
 ];
 
 /// Checks that the owner allows the run's columns, or its model and options.
-fn check_inputs(config: &Config, policy: &ResolvedPolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
-    if let Some(study) = spec::study(spec) {
-        check_analysed_columns(config, spec, &study)?;
-    } else if let Some(model) = spec.external().filter(|_| is_pretrained(spec)) {
+fn check_inputs(config: &Config, policy: &ResolvedPolicy, plan: &RunPlan) -> Result<(), JobRefusal> {
+    if let Some(study) = plan.study() {
+        check_analysed_columns(config, plan, study)?;
+    } else if let Some(model) = plan.external().filter(|_| is_pretrained(plan)) {
         let checked =
-            config.datasets.get(&spec.data.name).map_or(Ok(()), training::objective::check_pretrained_data);
+            config.datasets.get(&plan.data.name).map_or(Ok(()), training::objective::check_pretrained_data);
         checked.map_err(|error| JobRefusal::new(DeclineReason::Data, error))?;
         pretrained::admit(config.pretrained.as_ref(), model)
             .map_err(|why| JobRefusal::new(DeclineReason::Model, why))?;
-    } else if let Some(model) = spec.external() {
+    } else if let Some(model) = plan.external() {
         check_options(policy, model)?;
-    } else if let Some(source) = config.datasets.get(&spec.data.name) {
+    } else if let Some(source) = config.datasets.get(&plan.data.name) {
         source
-            .for_run(spec, Some(config.name.as_str()))
-            .and_then(|source| source.check_columns(&spec.data))
+            .for_run(plan, Some(config.name.as_str()))
+            .and_then(|source| source.check_columns(&plan.data))
             .map_err(|error| JobRefusal::new(DeclineReason::Data, error))?;
     }
     Ok(())
@@ -411,18 +404,18 @@ fn check_initial_weights(config: &Config, spec: &RunSpec) -> Result<(), JobRefus
 }
 
 /// Checks an evaluation job. In a private run, only noised sums may leave.
-fn check_evaluation(policy: &ResolvedPolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
-    if spec.pipeline().is_gossip() {
-        return require(spec.evaluation.every > 0 && !spec.pipeline().is_private(), || {
+fn check_evaluation(policy: &ResolvedPolicy, plan: &RunPlan) -> Result<(), JobRefusal> {
+    if plan.pipeline().is_gossip() {
+        return require(plan.evaluation.every > 0 && !plan.pipeline().is_private(), || {
             "the run is private or has no evaluation, so scores stay at each site".to_owned()
         });
     }
-    let noised = PrivateEvaluation::from_spec(spec);
-    let has_histograms = noised.as_ref().is_some_and(|noised| noised.layout.has_scores());
+    let noised = plan.private_evaluation();
+    let has_histograms = noised.is_some_and(|noised| noised.layout.has_scores());
     require(!has_histograms || policy.added.score_histograms, || {
         "its site's policy withholds score histograms (`policy.score_histograms`); remove `evaluation.details`".to_owned()
     })?;
-    require(spec.evaluation.federated && (noised.is_some() || !spec.pipeline().is_private()), || {
+    require(plan.evaluation.federated && (noised.is_some() || !plan.pipeline().is_private()), || {
         "the run file does not set `evaluation.federated`, so this worker sends no scores".to_owned()
     })
 }
