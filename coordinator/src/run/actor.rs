@@ -20,6 +20,7 @@ use super::{
     lifecycle::{
         control, final_model,
         persistence::{charge_open_round, retry_on_full_disk},
+        replacement,
         reset::PendingReset,
     },
     messages,
@@ -286,7 +287,7 @@ impl RunActor {
                 self.reset.request(&self.shared, reason, is_restored);
             }
             ActorCommand::GiveWay { to, reply } => {
-                let _ = reply.send(self.mark_replaced(&to).await);
+                let _ = reply.send(replacement::mark_replaced(self, &to).await);
             }
             ActorCommand::Show { reply } => {
                 let mut detail =

@@ -4,6 +4,9 @@
 //! sentences labels text that is composed elsewhere. Two failures that send the same sentence must have the same code,
 //! or the code would reveal what the sentence withholds.
 
+use crate::message::parts;
+use std::collections::BTreeSet;
+
 macro_rules! codes {
     ($($(#[doc = $doc:literal])+ $variant:ident = $name:literal [$($sentence:literal),* $(,)?];)+) => {
         /// The stable identifier of a failure, a decline or a note.
@@ -183,46 +186,23 @@ impl Code {
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|code| code.name() == name)
     }
+
+    /// Returns the names of the arguments that the code's sentences use.
+    pub fn arguments(self) -> BTreeSet<&'static str> {
+        self.sentences().iter().flat_map(|sentence| parts(sentence)).filter_map(|(_, name)| name).collect()
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{cause::is_name, message::parts};
-    use std::{collections::BTreeSet, fmt::Write};
-
-    const REFERENCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/causes.md");
-    const TABLE_HEAD: &str = "| Code | Meaning | Arguments |\n|---|---|---|\n";
-
-    fn arguments(code: Code) -> BTreeSet<&'static str> {
-        code.sentences().iter().flat_map(|sentence| parts(sentence)).filter_map(|(_, name)| name).collect()
-    }
+    use crate::cause::is_name;
 
     #[test]
     fn names_are_distinct_and_accepted_by_other_machines() {
         for code in Code::ALL {
             assert_eq!(Code::from_name(code.name()), Some(*code));
-            assert!(is_name(code.name()) && arguments(*code).into_iter().all(is_name), "{code:?}");
-        }
-    }
-
-    #[test]
-    fn the_reference_lists_every_code() {
-        let page = std::fs::read_to_string(REFERENCE).unwrap();
-        let (introduction, listed) = page.split_once(TABLE_HEAD).unwrap();
-        for name in listed.lines().filter_map(|row| row.split('`').nth(1)) {
-            assert!(Code::from_name(name).is_some(), "`{name}` is documented, so it must keep its name");
-        }
-        let mut table = String::new();
-        for code in Code::ALL {
-            let names: Vec<String> = arguments(*code).iter().map(|name| format!("`{name}`")).collect();
-            let names = if names.is_empty() { "–".to_owned() } else { names.join(", ") };
-            writeln!(table, "| `{}` | {} | {names} |", code.name(), code.description()).unwrap();
-        }
-        if std::env::var_os("STARLING_UPDATE_DOCS").is_some() {
-            std::fs::write(REFERENCE, format!("{introduction}{TABLE_HEAD}{table}")).unwrap();
-        } else {
-            assert_eq!(listed, table, "run `STARLING_UPDATE_DOCS=1 cargo test reference`");
+            assert!(is_name(code.name()) && code.arguments().into_iter().all(is_name), "{code:?}");
         }
     }
 }

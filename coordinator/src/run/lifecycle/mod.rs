@@ -7,6 +7,7 @@ pub(crate) mod final_model;
 pub(crate) mod persistence;
 pub(crate) mod pruning;
 pub(crate) mod recovery;
+pub(crate) mod replacement;
 pub(crate) mod reset;
 pub(crate) mod resume;
 pub(crate) mod retrain;

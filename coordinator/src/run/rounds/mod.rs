@@ -34,13 +34,9 @@ use crate::{
         closing::{RoundStats, round_metrics},
         privacy_policy::forget_secrets,
     },
-    fleet::command::{CommitFailure, CommittedRound, ReplacementRun, ResumeError},
+    fleet::command::{CommitFailure, CommittedRound, ResumeError},
     machine::{Action, Event, OperatorCommand, RunOutcome, RunPhase, UpdateRejection, UploadDecision},
-    store::event_causes,
-    store::{
-        ReplacedRun, RunRecord, StoredRunState,
-        audit::{self, AuditNote},
-    },
+    store::{RunRecord, StoredRunState, event_causes},
     system::health::HealthComponent,
 };
 use algorithms::{RoundMetadata, compress::DOWNLOAD_RESIDUAL, evaluation::is_due};
@@ -52,10 +48,7 @@ use proto::{
     v1::{self, RejectReason},
 };
 use secure::SealedSet;
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, atomic::Ordering},
-};
+use std::sync::{Arc, atomic::Ordering};
 use tokio::sync::oneshot;
 
 impl RunActor {
@@ -488,43 +481,6 @@ impl RunActor {
             return;
         }
         self.announce();
-    }
-
-    /// Marks this run as replaced, and deletes the vectors that the removed worker influenced. Returns false
-    /// if the run has not ended or is still committing.
-    pub(super) async fn mark_replaced(&mut self, to: &ReplacementRun) -> bool {
-        if !self.record.has_ended() || self.commit_lock.is_taken {
-            return false;
-        }
-        // The stored run is marked at the first start that can load it.
-        if self.shared.is_placeholder {
-            return true;
-        }
-        let ReplacementRun { run, model_digest, replaced: ReplacedRun { worker, from, keep, .. } } = to;
-        if self.record.history.replaced_by.is_none() {
-            let mut stale = BTreeSet::new();
-            if !keep {
-                stale = self.record.vectors_since(*from);
-                self.record.drop_models();
-                self.record.state = StoredRunState::Cancelled {};
-                self.machine.set_ended(RunOutcome::Cancelled);
-            }
-            self.record.history.replaced_by = Some(run.clone());
-            let by = run.clone();
-            let worker = worker.clone();
-            let subject = format!("{}/{worker}", self.shared.id);
-            let deleted: Vec<String> = stale.iter().map(ToString::to_string).collect();
-            let deleted = if *keep { "nothing".to_owned() } else { deleted.join(", ") };
-            let outcome = format!("ok: {run} has model {model_digest}; deleted: {deleted}");
-            self.publish(RunEvent::Replaced { by, worker, deleted: stale.len() });
-            let events = self.log.take_unwritten();
-            let note =
-                AuditNote::by_coordinator(audit::AuditAction::Retrained, subject).with_outcome(outcome);
-            save(&self.parts, &self.shared, &self.record, events, Some(note)).await;
-            self.announce();
-        }
-        remove_superseded_vectors(&self.parts, &self.record).await;
-        true
     }
 
     /// Ends the run if an outcome is pending. A run that completed normally first waits for all its metrics.
