@@ -11,6 +11,9 @@ from harness.sites import BUDGETED, SUMMARY, TRAINING, Sites
 from starling import Client, StarlingError
 from starling.client import command_error
 
+# A site admits a run only if its updates could use `policy.min_records` records.
+RUN = merged(TRAINING, {"local.batch": 1000})
+
 
 def first_decline(sites, run):
     wait_until(lambda: sites.processes.show(run)["declines"], "a decline")
@@ -28,7 +31,7 @@ def events_until_cancelled(sites, run):
 def test_a_decline_has_the_same_cause_in_the_status_the_alert_and_the_log(processes, relay):
     sites = Sites(processes, relay=relay)
     sites.start("a", {"policy.min_records": 1000})
-    run = sites.submit(TRAINING)
+    run = sites.submit(RUN)
     cause = {"code": "too_few_records", "arguments": {"minimum": "1000", "counted": "training records"}}
     assert first_decline(sites, run)["cause"] == cause
     wait_until(lambda: sites.query("run", "list")[0]["alerts"], "the alert")
@@ -52,7 +55,7 @@ def test_a_site_selects_the_arguments_that_its_policy_allows(processes, rows, ke
     sites = Sites(processes)
     sites.write_table("a", extra="7,ebola\n" * rows)
     sites.start("a", keys)
-    run = sites.submit(TRAINING)
+    run = sites.submit(RUN)
     decline = first_decline(sites, run)
     assert (decline["cause"]["code"], sorted(decline["cause"]["arguments"])) == (code, arguments)
     assert all(value in decline["detail"] for value in decline["cause"]["arguments"].values())
@@ -68,7 +71,7 @@ def test_a_site_selects_the_arguments_that_its_policy_allows(processes, rows, ke
 def test_a_hidden_failure_is_recognised_with_or_without_its_code(processes, released, relay):
     sites = Sites(processes, released, relay)
     sites.start("a", {"describes_data": False, "policy.min_records": 1000})
-    assert first_decline(sites, sites.submit(TRAINING))["cause"] == {"code": "hidden", "arguments": {}}
+    assert first_decline(sites, sites.submit(RUN))["cause"] == {"code": "hidden", "arguments": {}}
 
 
 def test_the_cause_of_a_failed_run_reaches_python_after_a_restart(processes, monkeypatch):
@@ -85,11 +88,12 @@ def test_the_cause_of_a_failed_run_reaches_python_after_a_restart(processes, mon
     assert client.show(run).cause == client.list_runs()[0].cause == cause
     watched = processes.attempt("starling", "run", "watch", run, "--json")
     events = [json.loads(line) for line in watched.stdout.splitlines()]
-    assert [event["cause"]["code"] for event in events if "cause" in event] == ["policy_refused", "not_confirmed"]
+    codes = {event["event"]: event["cause"]["code"] for event in events if "cause" in event}
+    assert codes == {"worker_declined": "policy_refused", "alert": "policy_refused", "failed": "not_confirmed"}
     assert command_error(watched.returncode, watched.stderr).cause == cause
 
     sites.query("run", "delete", run)
-    with pytest.raises(StarlingError, match="^no run .* was deleted") as raised:
+    with pytest.raises(StarlingError, match=r"^no run .* was deleted") as raised:
         client.show(run)
     assert (raised.value.exit_code, raised.value.cause) == (66, {"code": "run_deleted", "arguments": {}})
 

@@ -34,7 +34,7 @@ pub(crate) const CHECKS: &[Check] = &[
 ];
 
 pub(crate) const PURE: &[&str] =
-    &["simd", "keystream", "causes", "algorithms", "analyses", "gossip", "masks", "privacy"];
+    &["simd", "keystream", "algorithms", "analyses", "gossip", "masks", "privacy"];
 
 /// Returns the workspace crates that `krate` may depend on.
 fn allowed(krate: &str) -> Option<Vec<&'static str>> {
