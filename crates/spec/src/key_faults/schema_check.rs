@@ -6,6 +6,8 @@ use serde_json::Value as Schema;
 use std::collections::{BTreeMap, BTreeSet};
 use toml::{Table, Value};
 
+const ANY: &Schema = &Schema::Bool(true);
+
 /// A difference between a file and its schema.
 pub(super) struct Mismatch {
     pub(super) fault: KeyFault,
@@ -60,32 +62,34 @@ impl<'a> Form<'a> {
         types.is_empty() || types.iter().any(|name| names.contains(name))
     }
 
-    /// Returns the named keys. A kind lists the keys that it shares with others as `true`.
-    fn properties(&self) -> BTreeMap<&'a str, &'a Schema> {
-        // A pattern has the form `^(a|b)$`.
-        let patterns = self.keyword("patternProperties").filter_map(Schema::as_object).flatten();
-        let mut all: BTreeMap<_, _> = patterns
-            .flat_map(|(pattern, any)| {
-                pattern.trim_matches(['^', '(', ')', '$']).split('|').map(move |key| (key, any))
-            })
-            .collect();
-        for (key, schema) in self.keyword("properties").filter_map(Schema::as_object).flatten() {
-            if schema.is_object() || !all.contains_key(key.as_str()) {
-                all.insert(key, schema);
-            }
-        }
-        all
+    /// Lists the named keys. A kind repeats the keys that it shares with others, as `true`.
+    fn names(&self) -> impl Iterator<Item = &'a str> {
+        let listed = self.keyword("properties").filter_map(Schema::as_object).flat_map(serde_json::Map::keys);
+        listed.map(String::as_str).chain(self.pattern_names())
+    }
+
+    /// Lists the keys in patterns, which have the form `^(a|b)$`.
+    fn pattern_names(&self) -> impl Iterator<Item = &'a str> {
+        let patterns =
+            self.keyword("patternProperties").filter_map(Schema::as_object).flat_map(serde_json::Map::keys);
+        patterns.flat_map(|pattern| pattern.trim_matches(['^', '(', ')', '$']).split('|'))
+    }
+
+    /// Returns the most specific schema of a named key.
+    fn property(&self, name: &str) -> Option<&'a Schema> {
+        let listed =
+            self.keyword("properties").filter_map(|keys| keys.get(name)).max_by_key(|key| key.is_object());
+        listed.or_else(|| self.pattern_names().any(|key| key == name).then_some(ANY))
     }
 
     /// Returns the schema of a table's key or an array's entry, or `None` if the key is unknown.
     fn entry(&self, name: &str) -> Option<&'a Schema> {
-        const ANY: &Schema = &Schema::Bool(true);
         match self.keyword("items").next_back() {
             Some(Schema::Array(tuple)) => {
                 Some(name.parse().ok().and_then(|at: usize| tuple.get(at)).unwrap_or(ANY))
             }
             Some(items) => Some(items),
-            None => self.properties().get(name).copied().or_else(|| {
+            None => self.property(name).or_else(|| {
                 Some(self.keyword("additionalProperties").next_back().unwrap_or(ANY))
                     .filter(|other| **other != false)
             }),
@@ -120,14 +124,23 @@ impl<'a> Forms<'a> {
         let forms = self.0.iter().filter(|form| form.admits(value));
         let Some(table) = value.as_table() else { return Self(forms.cloned().collect()) };
         let kind = table.get("kind").and_then(Value::as_str);
-        let fit = |form: &Form<'_>| {
-            let known = form.properties();
-            let has_kind = kind.zip(known.get("kind")).is_some_and(|(kind, schema)| schema["const"] == kind);
-            (has_kind, table.keys().filter(|key| known.contains_key(key.as_str())).count())
+        let has_kind = |form: &&Form<'_>| {
+            kind.is_some_and(|kind| form.keyword("properties").any(|keys| keys["kind"]["const"] == kind))
         };
-        let forms: Vec<_> = forms.map(|form| (fit(form), form)).collect();
-        let best = forms.iter().map(|(fit, _)| *fit).max();
-        Self(forms.into_iter().filter(|(fit, _)| Some(*fit) == best).map(|(_, form)| form.clone()).collect())
+        let of_kind: Vec<_> = forms.clone().filter(has_kind).cloned().collect();
+        if !of_kind.is_empty() {
+            return Self(of_kind);
+        }
+        let forms: Vec<_> =
+            forms.map(|form| (table.keys().filter_map(|key| form.property(key)).count(), form)).collect();
+        let most = forms.iter().map(|(known, _)| *known).max();
+        Self(
+            forms
+                .into_iter()
+                .filter(|(known, _)| Some(*known) == most)
+                .map(|(_, form)| form.clone())
+                .collect(),
+        )
     }
 
     fn entry(&self, name: &str) -> Vec<&'a Schema> {
@@ -159,17 +172,16 @@ struct Check<'a> {
 impl<'a> Check<'a> {
     fn visit(&mut self, forms: &Forms<'a>, value: &Value) {
         let forms = forms.fitting(value);
-        let known: BTreeMap<_, _> = forms.0.iter().flat_map(Form::properties).collect();
         for (name, child) in children(value) {
             let child_forms = Forms::new(self.root, forms.entry(&name));
-            let is_unnamed = !known.contains_key(name.as_str());
+            let is_unnamed = forms.0.iter().all(|form| form.property(&name).is_none());
             self.path.push(name);
             if child_forms.0.iter().any(|form| form.admits(child)) {
                 self.visit(&child_forms, child);
             } else {
                 let table = value.as_table().filter(|_| is_unnamed);
                 // In a table that allows any name, a value of the wrong type can still be due to a misspelling.
-                let unknown = table.map(|table| self.unknown_key(table, &known));
+                let unknown = table.map(|table| self.unknown_key(table, &forms));
                 let unknown = unknown.filter(|key| child_forms.0.is_empty() || key.correction.is_some());
                 self.found
                     .push(unknown.unwrap_or_else(|| self.wrong_type(&child_forms, child, table.is_some())));
@@ -178,7 +190,10 @@ impl<'a> Check<'a> {
         }
     }
 
-    fn unknown_key(&self, table: &Table, known: &BTreeMap<&str, &Schema>) -> Mismatch {
+    fn unknown_key(&self, table: &Table, forms: &Forms<'_>) -> Mismatch {
+        let keys =
+            forms.0.iter().flat_map(|form| form.names().filter_map(|key| Some((key, form.property(key)?))));
+        let known: BTreeMap<_, _> = keys.collect();
         let given = self.path.last().map_or("", String::as_str);
         let description = |key: &str| known[key]["description"].as_str().unwrap_or_default();
         // Allowed text match: the description of an alias is generated from this constant.

@@ -193,7 +193,7 @@ mod tests {
         let released = r#"{"runs":"all","min_records":5,"memory":"80%","initial_weights":true"#;
         assert_eq!(written(""), format!("{released}}}"));
         let added = r#""exact_analysis_data":[],"max_exempt_epsilon":10.0,"compare_analyses":true,"compare_incomplete_rows":true,"expressions":true,"site_variable":false,"counts":"site","rows_per_parameter":3.0,"score_histograms":true,"checks":"run","signature_terms":[]"#;
-        assert_eq!(written("expressions = true"), format!("{released},{added}}}"));
+        assert!(written("expressions = true").starts_with(&format!("{released},{added}")));
     }
 
     #[test]

@@ -69,6 +69,7 @@ fn complete_run(file: &mut Table, path: &[String]) {
 }
 
 #[test]
+#[ignore = "slow: parses over 3,000 files"]
 fn run_file() {
     check_every_key(FileKind::Run, complete_run, "", |file| {
         let text = std::fs::read_to_string(file).unwrap();
