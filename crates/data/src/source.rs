@@ -217,10 +217,7 @@ impl DataSource {
     pub fn with_keys(self, keys: &TableOptions) -> Self {
         match self {
             Self::Table(TableSource { path, test, .. }) => {
-                // Reading the table reports options that cannot be decoded.
-                let has_test_query = crate::table::ResolvedOptions::new(keys)
-                    .is_ok_and(|keys| keys.added.database.test_query.is_some());
-                let test = test.or_else(|| has_test_query.then(|| path.clone()));
+                let test = test.or_else(|| crate::table::has_test_query(keys).then(|| path.clone()));
                 Self::Table(TableSource { path, test, keys: keys.clone() })
             }
             Self::Text { path, key, encoding } => {

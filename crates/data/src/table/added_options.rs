@@ -132,6 +132,11 @@ impl JsonSchema for TableOptions {
     }
 }
 
+/// Returns whether the options query a test split. Reading the table reports options that cannot be decoded.
+pub(crate) fn has_test_query(options: &TableOptions) -> bool {
+    ResolvedOptions::new(options).is_ok_and(|options| options.added.database.test_query.is_some())
+}
+
 /// Returns the options without anything that could hold a query or a database's address.
 pub(super) fn printable(options: &TableOptions) -> TableOptions {
     let without_entry = |_| {

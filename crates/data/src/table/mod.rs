@@ -91,7 +91,7 @@ pub use spec::PredictionTarget;
 pub use summary::format_summary;
 
 pub(crate) use access::check_names;
-pub(crate) use added_options::ResolvedOptions;
+pub(crate) use added_options::{ResolvedOptions, has_test_query};
 pub(crate) use content::{TableFormat, measure_converted};
 pub(crate) use decoding::decode;
 pub(crate) use listing::{
