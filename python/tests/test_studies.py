@@ -77,7 +77,7 @@ def test_private_analyses_share_one_epsilon(consortium):
         ({"analyses": {}}, "expected 1 to 50"),
         ({"analyses": {"up/down": LOGISTIC}}, "not a valid name"),
         ({"analyses": {"a": {**LOGISTIC, "wieghts": "age"}}}, "did you mean `weights`"),
-        ({"analyses": {"a": {**LOGISTIC, "columns": 3}}}, "analyses.a: `columns`"),
+        ({"analyses": {"a": {**LOGISTIC, "columns": 3}}}, "analyses.a.columns: invalid type"),
         ({"analyses": {"a": {"kind": "validate", "model": "a"}}}, "depends on itself"),
         ({"analyses": {"a": {"kind": "validate", "model": "b"}}}, "no [analyses.b]"),
         (

@@ -353,6 +353,11 @@ mod tests {
                 "tls.hosts = []",
                 ["c.toml: line 3: ", "`tls`", "`authority` is missing"],
             ),
+            (
+                "kind = \"digits\"\ntrain = 5",
+                "kind = 'sql'\npath = 'p'\nquery = 'SELECT 1'\nsheet = 's'",
+                ["line 8: ", "`data.x.sheet`", "does not apply"],
+            ),
             ("[data.x]", "[data]", ["c.toml", "`data.kind`", "such as `[data.NAME]`"]),
         ] {
             let error = read(&GOOD.replacen(from, to, 1), &[]).unwrap_err();

@@ -44,7 +44,16 @@ impl<'a> Diagnosis<'a> {
             edit(&mut copy, &mismatch.fault.path, mismatch.correction.as_deref());
             self.outcome(&copy) != Outcome::SameError
         });
-        Some(cause?.fault)
+        let schema_check::Mismatch { fault, correction } = cause?;
+
+        // The parser may know a key that this kind of table lacks, and then says why it does not apply.
+        // Allowed text match: serde reports an unknown key only as text.
+        let is_explained = fault.unknown.is_some()
+            && correction.is_none()
+            && self.error.contains(&format!("`{}`", fault.path.last()?))
+            && !self.error.contains("unknown field");
+
+        Some(if is_explained { KeyFault::new(fault.path, self.error.clone()) } else { fault })
     }
 
     /// Returns the parser's error, with the innermost key or table that it can be attributed to.
