@@ -87,7 +87,7 @@ mod tests {
             let mut grouped: Vec<&str> = groups.iter().flat_map(|(_, names)| names.iter().copied()).collect();
             expected.sort_unstable();
             grouped.sort_unstable();
-            assert_eq!(grouped, expected, "update cli/src/help_groups.rs");
+            assert_eq!(grouped, expected, "update cli/src/reference/help_groups.rs");
         }
     }
 

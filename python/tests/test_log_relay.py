@@ -1,0 +1,16 @@
+"""The relay of a local worker's log."""
+
+from pathlib import Path
+
+import pytest
+
+from starling.log_relay import MODEL_SOURCES
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.mark.parametrize("source", MODEL_SOURCES)
+def test_each_relayed_source_is_a_module_that_logs_warnings(source):
+    crate, *modules = source.split("::")
+    folder = ROOT / crate if (ROOT / crate).is_dir() else ROOT / "crates" / crate
+    assert "warn!" in folder.joinpath("src", *modules).with_suffix(".rs").read_text()
