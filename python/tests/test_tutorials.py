@@ -202,7 +202,11 @@ def test_rust_names_in_the_developer_pages_exist():
     folders = ("cli", "coordinator", "crates", "gossip", "privacy", "proto", "tests/src", "worker")
     sources = [file for folder in folders for file in (ROOT / folder).rglob("*.rs") if file.name != "compat.rs"]
     definition = re.compile(r"\b(?:struct|enum|trait|const|static) ([A-Z]\w+)")
-    defined = {"Default", "From", *(name for file in sources for name in definition.findall(file.read_text()))}
+    defined = {name for file in sources for name in definition.findall(file.read_text())} | {
+        "Default",
+        "From",
+        "Option",
+    }
     for page in (DOCS / "concepts/architecture.md", DOCS / "development/extending.md"):
         assert set(re.findall(r"`([A-Z]\w+)`", page.read_text())) - defined == set(), page.name
 
