@@ -209,7 +209,7 @@ fn a_wrong_number_is_described_without_rust_types() {
     for (command, line, expected) in [
         ("worker pending --config", "policy.min_records = -1", "expected a whole number of at least 0"),
         ("worker pending --config", "policy.rows_per_parameter = 'x'", "expected a finite number"),
-        ("run check", "rounds = 'ten'", "expected a whole number of at least 0"),
+        ("run check", "rounds = 'ten'", "expected a whole number"),
     ] {
         let file = config(&folder, &format!("name = 'w'\n{line}\n"));
         let arguments: Vec<&str> = command.split(' ').chain([file.as_str()]).collect();
