@@ -1,4 +1,4 @@
-"""A failure's code travels from the site to JSON output and to Python, and reveals no more than its sentence."""
+"""A failure's code is sent from the site to JSON output and to Python, and reveals no more than its sentence."""
 
 import json
 

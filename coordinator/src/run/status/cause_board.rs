@@ -25,7 +25,7 @@ const LISTED: usize = 50;
 pub(crate) struct CauseBoard {
     /// The latest decline that each worker has sent.
     received: BTreeMap<String, PublicMessage>,
-    /// The failure that the machine was last told of.
+    /// The last failure that was sent to the machine.
     failure: Option<PublicMessage>,
     status: watch::Sender<RunCauses>,
 }
