@@ -151,6 +151,7 @@ pub const ADDED_CAPABILITIES: &[&str] = &[
     PROJECTS,
     NOISE_POST_PROCESSING,
     score_sums::CAPABILITY,
+    internal::WIDE_BOUNDS,
 ];
 /// Optional features that this build supports. The length is part of the type, so new ones go into
 /// [`ADDED_CAPABILITIES`].

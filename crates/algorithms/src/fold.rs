@@ -11,9 +11,9 @@ use crate::Algorithm;
 pub use crate::compat::in_fold::*;
 use simd::vectorised;
 
-/// Largest magnitude of an element after scaling. Validation rejects uploads that exceed it.
+/// Largest magnitude of an element after scaling. The coordinator averages larger uploads in floating point.
 pub const ELEMENT_MAX: f64 = 128.0;
-/// Largest weight (number of examples) that one upload may claim.
+/// Largest weight (number of examples) of an upload in a fixed-point sum.
 pub const WEIGHT_MAX: u64 = 1 << 20;
 /// Largest number of uploads in one round.
 pub const UPLOADS_MAX: usize = 4_096;
@@ -87,10 +87,16 @@ pub struct UploadMetadata {
 }
 
 impl Fold {
-    /// Returns the weight of one upload, which is at least 1.
+    /// Returns the weight of one upload in an [`Accumulator`], from 1 to [`WEIGHT_MAX`].
     pub fn weight(&self, metadata: &UploadMetadata) -> u64 {
+        self.uncapped_weight(metadata).min(WEIGHT_MAX)
+    }
+
+    /// Returns the weight of one upload, which is at least 1.
+    #[doc(hidden)]
+    pub fn uncapped_weight(&self, metadata: &UploadMetadata) -> u64 {
         match self.weighting {
-            Weighting::Examples => metadata.examples.clamp(1, WEIGHT_MAX),
+            Weighting::Examples => metadata.examples.max(1),
             Weighting::Uniform => 1,
         }
     }
@@ -102,12 +108,15 @@ impl Fold {
 
     /// Returns the fixed-point amount that an element of 1.0 in this upload adds to the sum.
     fn quanta(&self, metadata: &UploadMetadata) -> f64 {
-        self.quanta_with_bits(metadata, self.fraction_bits())
+        self.quanta_with_bits(
+            &UploadMetadata { examples: self.weight(metadata), ..*metadata },
+            self.fraction_bits(),
+        )
     }
 
-    /// Like `quanta`, for a sum with `fraction_bits` fractional bits.
+    /// Like `quanta`, for a sum with `fraction_bits` fractional bits and any weight.
     pub(crate) fn quanta_with_bits(&self, metadata: &UploadMetadata, fraction_bits: i32) -> f64 {
-        self.factor(metadata) * self.weight(metadata) as f64 * 2.0_f64.powi(fraction_bits)
+        self.factor(metadata) * self.uncapped_weight(metadata) as f64 * 2.0_f64.powi(fraction_bits)
     }
 
     /// Returns the number of fractional bits in the sum.
@@ -170,6 +179,12 @@ impl Accumulator {
     /// Returns the number of uploads accumulated so far.
     pub fn count(&self) -> usize {
         self.count
+    }
+
+    /// Returns the sum of the uploads' weights.
+    #[doc(hidden)]
+    pub fn total_weight(&self) -> u64 {
+        self.weight
     }
 
     /// Adds one upload. It must already be validated: every element is finite and at most [`ELEMENT_MAX`]

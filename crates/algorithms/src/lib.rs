@@ -17,6 +17,8 @@ pub mod custom;
 pub mod estimate;
 pub mod evaluation;
 pub mod fold;
+#[doc(hidden)]
+pub mod internal;
 pub mod local;
 pub mod model_buffers;
 mod parts;
@@ -29,6 +31,7 @@ pub mod schedule;
 pub mod seed;
 pub mod staleness;
 pub mod subspace;
+mod sum_format;
 mod vectors;
 
 pub use crate::compat::in_root::*;

@@ -16,18 +16,14 @@
 pub use crate::compat::in_ring::*;
 use crate::{
     Vectors,
-    fold::{ELEMENT_MAX, Fold, UploadMetadata, WEIGHT_MAX, Weighting, find_out_of_range, quantise, unit},
+    fold::{ELEMENT_MAX, Fold, UploadMetadata},
+    sum_format::SumFormat,
 };
-use std::sync::Arc;
 
 /// Number of scalars that follow the encoded vectors.
-const SCALARS: usize = 3;
-/// Number of elements that are checked and encoded at a time, while they are in cache.
-const BLOCK: usize = 4_096;
+pub(crate) const SCALARS: usize = 3;
 /// Maximum example weight with 32-bit sums, chosen so that the total weight of the largest round fits.
 pub const NARROW_WEIGHT_MAX: u64 = 1 << 18;
-/// log₂ of the largest 32-bit sum. It leaves headroom for the rounding of each contribution.
-const NARROW_SUM_BITS: i32 = 30;
 
 /// An encoded update or a sum of encoded updates, as wrapping integers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +64,7 @@ impl RingVector {
         self.len() == 0
     }
 
-    fn get(&self, at: usize) -> i64 {
+    pub(crate) fn get(&self, at: usize) -> i64 {
         match self {
             Self::Narrow(words) => words[at].into(),
             Self::Wide(words) => words[at],
@@ -137,7 +133,7 @@ pub fn encoded_length(folds: &[Fold], shapes: &[(&'static str, usize)]) -> usize
     folds.iter().map(|fold| length_of(fold, shapes)).sum::<usize>() + SCALARS
 }
 
-fn length_of(fold: &Fold, shapes: &[(&'static str, usize)]) -> usize {
+pub(crate) fn length_of(fold: &Fold, shapes: &[(&'static str, usize)]) -> usize {
     let found = shapes.iter().find(|(name, _)| *name == fold.from);
     found.expect("the algorithm uploads every vector that it aggregates").1
 }
@@ -166,19 +162,6 @@ pub struct NarrowBounds {
     pub weight: u64,
 }
 
-impl NarrowBounds {
-    /// Returns the number of fractional bits at which `members` values of up to `magnitude` sum to at most
-    /// 2³⁰.
-    fn fraction_bits(&self, magnitude: f64) -> i32 {
-        let bits = (self.members as f64 * magnitude).to_bits();
-        // Read ⌈log₂⌉ from the float's exponent, so that workers and coordinator agree even if their `log2`
-        // differs.
-        let exponent = (bits >> (f64::MANTISSA_DIGITS - 1)) as i32 - (f64::MAX_EXP - 1);
-        let is_power_of_two = bits << (64 - (f64::MANTISSA_DIGITS - 1)) == 0;
-        NARROW_SUM_BITS - exponent - i32::from(!is_power_of_two)
-    }
-}
-
 impl IntegerEncoding {
     /// Encodes an update. `values` is the concatenation of the vectors listed in `shapes`, and `loss` is the
     /// mean training loss.
@@ -196,113 +179,7 @@ impl IntegerEncoding {
         metadata: &UploadMetadata,
         loss: Option<f64>,
     ) -> Result<RingVector, RingError> {
-        let metadata =
-            UploadMetadata { examples: metadata.examples.clamp(1, self.weight_max()), ..*metadata };
-        let scalars = self.scalars(metadata.examples, loss);
-        Ok(match self {
-            Self::Wide => {
-                RingVector::Wide(
-                    self.encode_integers(folds, shapes, values, &metadata, scalars, |word| word)?,
-                )
-            }
-            // The cast to `i32` is safe because `words` checks the bounds.
-            Self::Narrow(_) => RingVector::Narrow(self.encode_integers(
-                folds,
-                shapes,
-                values,
-                &metadata,
-                scalars,
-                |word| word as i32,
-            )?),
-        })
-    }
-
-    fn encode_integers<W>(
-        &self,
-        folds: &[Fold],
-        shapes: &[(&'static str, usize)],
-        values: &[f32],
-        metadata: &UploadMetadata,
-        scalars: [i64; SCALARS],
-        word: impl Fn(i64) -> W,
-    ) -> Result<Vec<W>, RingError> {
-        let mut words = Vec::with_capacity(encoded_length(folds, shapes));
-        for fold in folds {
-            let before = shapes.iter().take_while(|(name, _)| *name != fold.from);
-            let start: usize = before.map(|(_, length)| length).sum();
-            let source = &values[start..start + length_of(fold, shapes)];
-            let quanta = fold.quanta_with_bits(metadata, self.fraction_bits(fold));
-            let mut largest = 0;
-            for block in source.chunks(BLOCK) {
-                largest = largest.max(magnitude(block));
-                words.extend(block.iter().map(|value| word(quantise(*value, quanta))));
-            }
-            self.check(fold.from, source, f32::from_bits(largest), fold.factor(metadata))?;
-        }
-        words.extend(scalars.map(word));
-        Ok(words)
-    }
-
-    /// Returns the trailing scalars: the example count, the count again if a loss is reported, and the
-    /// weighted loss.
-    fn scalars(&self, examples: u64, loss: Option<f64>) -> [i64; SCALARS] {
-        let examples = examples as i64;
-        match loss.filter(|loss| loss.abs() <= self.loss_max()) {
-            Some(loss) => [examples, examples, (loss * examples as f64 * self.loss_unit()).round() as i64],
-            None => [examples, 0, 0],
-        }
-    }
-
-    /// Validates that a vector is finite and in range. `largest` is the magnitude of its largest element.
-    fn check(&self, name: &str, vector: &[f32], largest: f32, factor: f64) -> Result<(), RingError> {
-        if !largest.is_finite() {
-            let at = vector.iter().position(|value| !value.is_finite()).unwrap_or_default();
-            return Err(RingError::NotFinite { name: name.into(), at, value: vector[at] });
-        }
-        let magnitude = f64::from(largest) * factor;
-        match self {
-            _ if magnitude > ELEMENT_MAX => Err(RingError::Range { name: name.into(), magnitude }),
-            Self::Narrow(NarrowBounds { range, .. }) if magnitude > *range => {
-                // Rounding up to a power of two reveals less about the update.
-                let enough = 2.0_f64.powi(magnitude.log2().ceil() as i32);
-                Err(RingError::Bound { name: name.into(), range: *range, enough })
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn weight_max(&self) -> u64 {
-        match self {
-            Self::Wide => WEIGHT_MAX,
-            Self::Narrow(bounds) => bounds.weight,
-        }
-    }
-
-    /// Returns the number of fractional bits in the integers of one mean.
-    fn fraction_bits(&self, fold: &Fold) -> i32 {
-        let Self::Narrow(bounds) = self else { return fold.fraction_bits() };
-        let weight = match fold.weighting {
-            Weighting::Examples => bounds.weight as f64,
-            Weighting::Uniform => 1.0,
-        };
-        bounds.fraction_bits(bounds.range * weight).min(fold.fraction_bits())
-    }
-
-    /// Returns the largest loss that is reported. A larger loss could overflow the sum.
-    fn loss_max(&self) -> f64 {
-        match self {
-            Self::Wide => 1024.0,
-            Self::Narrow(_) => 64.0,
-        }
-    }
-
-    fn loss_unit(&self) -> f64 {
-        match self {
-            Self::Wide => 1_048_576.0,
-            Self::Narrow(bounds) => {
-                2.0_f64.powi(bounds.fraction_bits(self.loss_max() * bounds.weight as f64))
-            }
-        }
+        SumFormat::new(*self).encode(folds, shapes, values, metadata, loss)
     }
 
     /// Decodes the sum of `uploads` encoded updates into the named means and the totals.
@@ -319,72 +196,8 @@ impl IntegerEncoding {
         sum: RingVector,
         uploads: usize,
     ) -> Result<(Vectors, DecodedTotals), RingError> {
-        assert_eq!(sum.len(), encoded_length(folds, shapes), "decode: wrong length");
-        let end = sum.len() - SCALARS;
-        let wrong = |at: usize| RingError::Sum { uploads, at, value: sum.get(at) };
-        if let Some(at) = self.find_out_of_range(&sum, uploads) {
-            return Err(wrong(at));
-        }
-        let [examples, loss_weight, losses] = [end, end + 1, end + 2].map(|at| sum.get(at));
-        if !(uploads as i64..=uploads as i64 * self.weight_max() as i64).contains(&examples) {
-            return Err(wrong(end));
-        }
-        if !(0..=examples).contains(&loss_weight) {
-            return Err(wrong(end + 1));
-        }
-        let unit_of = |fold: &Fold| match fold.weighting {
-            Weighting::Examples => unit(examples as u64, self.fraction_bits(fold)),
-            Weighting::Uniform => unit(uploads as u64, self.fraction_bits(fold)),
-        };
-        let means = match sum {
-            RingVector::Narrow(words) => means(folds, shapes, words, f64::from, unit_of),
-            RingVector::Wide(words) => means(folds, shapes, words, |word| word as f64, unit_of),
-        };
-        let train_loss = (loss_weight > 0).then(|| losses as f64 / (self.loss_unit() * loss_weight as f64));
-        Ok((means, DecodedTotals { examples: examples as u64, train_loss }))
+        SumFormat::new(*self).decode(folds, shapes, sum, uploads)
     }
-
-    /// Returns the index of an integer that is too large to be a sum of `uploads` valid updates.
-    fn find_out_of_range(&self, sum: &RingVector, uploads: usize) -> Option<usize> {
-        match (self, sum) {
-            (Self::Narrow(bounds), RingVector::Narrow(sum)) => {
-                // Add 1 for the rounding of a contribution and 1 for the integer division.
-                let most = uploads as i64 * ((1 << NARROW_SUM_BITS) / bounds.members as i64 + 2);
-                let exceeds = |word: &i32| word.unsigned_abs() > u32::try_from(most).unwrap_or(u32::MAX);
-                // Scan without branching first, since almost every sum is valid.
-                let is_suspect = sum.iter().fold(false, |found, word| found | exceeds(word));
-                is_suspect.then(|| sum.iter().position(exceeds))?
-            }
-            (Self::Wide, RingVector::Wide(sum)) => find_out_of_range(sum, uploads),
-            _ => Some(0),
-        }
-    }
-}
-
-/// Converts a sum into the named means. A 32-bit sum's memory is reused for the means, which avoids page
-/// faults for large models.
-fn means<W>(
-    folds: &[Fold],
-    shapes: &[(&'static str, usize)],
-    mut words: Vec<W>,
-    value: impl Fn(W) -> f64,
-    unit_of: impl Fn(&Fold) -> f64,
-) -> Vectors {
-    words.truncate(words.len() - SCALARS);
-    let sums = split_by_lengths(words, folds.iter().map(|fold| length_of(fold, shapes)));
-    let mean = |(fold, sum): (&Fold, Vec<W>)| {
-        let unit = unit_of(fold);
-        let mean = sum.into_iter().map(|word| (value(word) * unit) as f32).collect();
-        (fold.into.to_owned(), Arc::new(mean))
-    };
-    folds.iter().zip(sums).map(mean).collect()
-}
-
-/// Returns the bit pattern of the largest magnitude. Magnitudes order like their bit patterns, and non-finite
-/// values come last.
-fn magnitude(block: &[f32]) -> u32 {
-    let bits = |value: &f32| value.abs().to_bits().cast_signed();
-    block.iter().map(bits).fold(0, i32::max).cast_unsigned()
 }
 
 /// The scalar totals decoded from a sum.
@@ -392,26 +205,16 @@ fn magnitude(block: &[f32]) -> u32 {
 pub struct DecodedTotals {
     /// Total number of training examples over all updates.
     pub examples: u64,
-    /// Mean training loss per example, if any worker reported a loss.
+    /// Mean training loss per example, if every worker reported a loss that the format can represent.
     pub train_loss: Option<f64>,
-}
-
-/// Splits `words` into vectors of the given lengths. The first vector reuses the allocation.
-fn split_by_lengths<W>(mut words: Vec<W>, lengths: impl DoubleEndedIterator<Item = usize>) -> Vec<Vec<W>> {
-    let mut parts = Vec::new();
-    for length in lengths.rev() {
-        let start = words.len() - length;
-        parts.push(if start == 0 { std::mem::take(&mut words) } else { words.split_off(start) });
-        words.shrink_to_fit();
-    }
-    parts.reverse();
-    parts
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fold::Weighting;
     use crate::fold::{Accumulator, Scale, UPLOADS_MAX, accumulators_of};
+    use std::sync::Arc;
 
     const SHAPES: [(&str, usize); 2] = [("delta", 3), ("steps", 1)];
 
@@ -447,7 +250,7 @@ mod tests {
         let (means, totals) =
             IntegerEncoding::Wide.decode(&folds(), &SHAPES, RingVector::Wide(sum), 2).unwrap();
         assert_eq!(means, means_of(seen));
-        assert_eq!(totals, DecodedTotals { examples: 25, train_loss: Some(2.0) });
+        assert_eq!(totals, DecodedTotals { examples: 25, train_loss: None });
     }
 
     #[test]

@@ -179,6 +179,75 @@ codes! {
     NotScreened = "not_screened" [
         "The result may reveal an outlier. That check and other diagnostics need an upgrade of these workers: {sites}.",
     ];
+
+    // Why a site is missing from a result, apart from declines.
+
+    /// The site was not connected in time.
+    NotConnected = "not_connected" [];
+    /// The site refused the run.
+    RunRefused = "run_refused" [];
+    /// The site's worker lacks something that the run needs.
+    Ineligible = "ineligible" [];
+    /// The site's update failed validation.
+    UpdateRejected = "update_rejected" [];
+    /// The site did not answer before the round's deadline.
+    Late = "late" [];
+    /// The site is quarantined after repeated invalid updates.
+    Quarantined = "quarantined" [];
+    /// A masked round ended without a sum, so the model stayed as it was.
+    RoundVoid = "round_void" [];
+    /// Counts of sites or rows do not add up. This may be a bug.
+    Unexplained = "unexplained" [];
+
+    // Why rows are left out.
+
+    /// A filter in `data.where` excludes the rows.
+    Filtered = "filtered" [];
+    /// The rows lack the outcome, or a value that an analysis needs.
+    MissingValue = "missing_value" [];
+    /// The rows cannot be read, or have no person's identifier.
+    UnreadableRows = "unreadable_rows" [];
+    /// The rows belong to no simulated client that contributed.
+    NotAssigned = "not_assigned" [];
+
+    // Warnings and notes in the summary of a result.
+
+    /// The result lacks a site that was expected.
+    SitesMissing = "sites_missing" [];
+    /// A site contributed to only some of the rounds.
+    RoundsMissed = "rounds_missed" [];
+    /// Many rows are left out because of missing or unreadable values.
+    RowsDropped = "rows_dropped" [];
+    /// The model is no better than a constant prediction.
+    NoBetterThanConstant = "no_better_than_constant" [];
+    /// The evaluation cannot show whether the model is better than a constant prediction.
+    QualityUnknown = "quality_unknown" [];
+    /// The model never predicts a class that occurs in the held-out rows.
+    ClassNeverPredicted = "class_never_predicted" [];
+    /// The model's mean prediction is far from the mean outcome.
+    BiasedPredictions = "biased_predictions" [];
+    /// Training has diverged.
+    Diverged = "diverged" [];
+    /// The final model is much worse than that of an earlier round.
+    BelowBestRound = "below_best_round" [];
+    /// The last rounds did not change the model.
+    ModelUnchanged = "model_unchanged" [];
+    /// The model was not evaluated.
+    NotEvaluated = "not_evaluated" [];
+    /// The evaluation lacks some sites or figures.
+    ScoresIncomplete = "scores_incomplete" [];
+    /// A value may exceed what the masked sum can represent.
+    MaskedRange = "masked_range" [];
+    /// With 32-bit masked sums, a large site counts as `secure.weight` examples.
+    WeightCapped = "weight_capped" [];
+    /// A data set may not be read as intended.
+    DataSuspect = "data_suspect" [];
+    /// The sites' shards, headers, records or code differ from what the run expects.
+    SetupMismatch = "setup_mismatch" [];
+    /// The report of an analysis has a warning.
+    AnalysisSuspect = "analysis_suspect" [];
+    /// Some peers did not take part in the final model as planned.
+    PeersDisagree = "peers_disagree" [];
 }
 
 impl Code {

@@ -16,10 +16,12 @@ mod cause;
 mod code;
 pub mod legacy;
 mod message;
+mod rows;
 
 pub use cause::Cause;
 pub use code::Code;
 pub use message::{Message, PublicMessage};
+pub use rows::{LeftOutRows, RowTally};
 
 /// The gRPC metadata key that holds the code of a failed call.
 pub const STATUS_HEADER: &str = "starling-cause";

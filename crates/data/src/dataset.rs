@@ -3,6 +3,7 @@
 //! Pixels and characters keep their stored size, and subsets are index lists over one `Arc`. Hundreds of
 //! simulated clients therefore share one copy of the data.
 
+use causes::RowTally;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -145,6 +146,8 @@ pub struct Dataset {
     line: Option<Arc<str>>,
     /// The schema needed to read other files in the same way.
     schema: Option<Arc<Schema>>,
+    /// What became of the rows of the whole table, if this is its training split.
+    tally: Option<Arc<RowTally>>,
 }
 
 impl Dataset {
@@ -158,6 +161,7 @@ impl Dataset {
             noise: None,
             line: None,
             schema: None,
+            tally: None,
         }
     }
 
@@ -202,6 +206,26 @@ impl Dataset {
 
     pub(crate) fn with_summary(self, line: String) -> Self {
         Self { line: Some(line.into()), ..self }
+    }
+
+    pub(crate) fn with_row_tally(self, tally: Option<RowTally>) -> Self {
+        Self { tally: tally.map(Arc::new), ..self }
+    }
+
+    /// Returns what became of the rows of the table from which this training split was read.
+    #[doc(hidden)]
+    pub fn row_tally(&self) -> Option<&RowTally> {
+        self.tally.as_deref()
+    }
+
+    /// Appends the warnings among `notes` to the summary.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_warnings(self, notes: &[String]) -> Self {
+        let warnings = notes.iter().map(String::as_str).filter(|note| causes::legacy::is_warning(note));
+        let line =
+            [self.summary().unwrap_or_default()].into_iter().chain(warnings).collect::<Vec<_>>().join("; ");
+        if line.is_empty() { self } else { self.with_summary(line) }
     }
 
     pub(crate) fn with_schema(self, schema: Option<Schema>) -> Self {

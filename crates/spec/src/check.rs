@@ -108,6 +108,7 @@ impl RunSpec {
         crate::schema::variables::check(self)?;
         analysis::check(self)?;
         crate::cohort::check(self)?;
+        worker_selection::check_site_requirement(self)?;
         if self.analysis.is_some() {
             worker_selection::check(self)?;
             check_data_name(self)?;

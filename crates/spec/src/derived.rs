@@ -21,7 +21,7 @@ use algorithms::{
     local::{LocalPlan, LocalUpdateRule},
     model_buffers::{BUFFERS, BufferAggregation},
     personal::{PersonalLayers, PersonalTraining},
-    ring::{self, IntegerEncoding, NarrowBounds},
+    ring::{IntegerEncoding, NarrowBounds},
     schedule::WarmupSchedule,
     seed,
 };
@@ -317,7 +317,7 @@ impl RunSpec {
     pub fn for_workers(&self) -> Self {
         let mut spec = crate::with_buffer_hashes(Self { history: None, download: None, ..self.clone() }, []);
         spec.cohort.workers = None;
-        crate::project::without_annotations(spec)
+        crate::project::without_annotations(crate::worker_selection::without_site_requirement(spec))
     }
 
     // === Privacy ===
@@ -472,7 +472,7 @@ impl RunSpec {
     /// integers.
     pub fn ring(&self, members: usize) -> IntegerEncoding {
         match self.secure {
-            Some(SecureSpec { range: Some(range), weight, .. }) => {
+            Some(SecureSpec { bits: 32, range: Some(range), weight }) => {
                 IntegerEncoding::Narrow(NarrowBounds { members, range, weight: weight.unwrap_or(1) })
             }
             _ => IntegerEncoding::Wide,
@@ -485,7 +485,7 @@ impl RunSpec {
         if self.has_private_sum() {
             return summed.iter().map(|(_, length)| length).sum();
         }
-        ring::encoded_length(&self.folds(algorithm), &summed)
+        crate::secure::sum_format(self, 1).length(&self.folds(algorithm), &summed)
     }
 
     /// Returns the names and lengths of the vectors that a masked update encodes.

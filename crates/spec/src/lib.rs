@@ -467,8 +467,8 @@ impl Default for EvaluationSpec {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct UpdateValidationSpec {
-    /// Maximum L2 norm of an uploaded vector, above 0. By default, only the range of the fixed-point format
-    /// limits an update.
+    /// Maximum L2 norm of an uploaded vector, above 0. By default, an update is rejected only if it has an element
+    /// above 128 that is over 100 times the largest element of the model and of most other updates.
     pub max_norm: Option<f64>,
     /// Number of consecutive rejected updates after which a worker or peer is quarantined. Default: 3.
     pub quarantine_after: u32,

@@ -8,6 +8,7 @@ use super::{RunSpec, SpecError, check::require, masked_noise};
 use algorithms::{
     Algorithm,
     fold::{self, ELEMENT_MAX, Weighting},
+    internal::{EXAMPLES_MAX, SumFormat, VALUE_MAX},
     ring::NARROW_WEIGHT_MAX,
 };
 use schemars::JsonSchema;
@@ -26,12 +27,14 @@ pub struct SecureSpec {
     /// Width of the masked integers: 64 or 32 bits. With 32 bits, updates must fit within `range` and
     /// `weight`, unless the run uses noise shares, which always fit. Default: 64.
     pub bits: u8,
-    /// Maximum magnitude of an element of an update, from 0.000001 upwards. Required with `bits = 32` unless
-    /// the run uses noise shares, and not allowed otherwise.
+    /// Maximum magnitude of an element of an update, from 0.000001 upwards. With 64 bits it defaults to 128, and can be
+    /// up to 10^15. With 32 bits it is required, and can be up to 128. Not allowed if the coordinator or noise shares
+    /// add the noise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub range: Option<f64>,
-    /// Maximum number of examples by which an update is weighted. Larger workers are capped at this weight.
-    /// Only used with `range`. Omit it if all updates have equal weight.
+    /// Maximum number of examples by which an update is weighted. With 64 bits a larger worker declines, and the default
+    /// is 2^32 divided by the number of workers, rounded down to a power of two. With 32 bits larger workers are capped
+    /// at this weight; omit it if all updates have equal weight.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<u64>,
 }
@@ -53,15 +56,24 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
 fn check_bits(spec: &RunSpec, secure: SecureSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
     let SecureSpec { bits, range, weight } = secure;
     require(matches!(bits, 32 | 64), "secure.bits", || format!("{bits}, expected 64 or 32"))?;
-    let is_bounded = bits == 32 && !spec.has_noise_shares();
+    let has_own_scale = spec.has_noise_shares() || (bits == 64 && spec.has_central_noise());
     for (key, is_there) in [("secure.range", range.is_some()), ("secure.weight", weight.is_some())] {
-        require(is_bounded || !is_there, key, || {
-            "64 bits and noise shares need no such bound; it belongs to `bits = 32` without noise shares; remove it"
-                .into()
+        require(!(has_own_scale && is_there), key, || {
+            "the clipping norm of [privacy] already bounds the updates; remove this key".into()
         })?;
     }
-    if !is_bounded {
+    if has_own_scale {
         return Ok(());
+    }
+    if bits == 64 {
+        require(range.is_none_or(|range| (1e-6..=VALUE_MAX).contains(&range)), "secure.range", || {
+            format!("{}, expected a number from 0.000001 to {VALUE_MAX:e}", range.unwrap_or_default())
+        })?;
+        return require(
+            weight.is_none_or(|weight| (1..=EXAMPLES_MAX).contains(&weight)),
+            "secure.weight",
+            || format!("{}, expected 1 to {EXAMPLES_MAX} examples", weight.unwrap_or_default()),
+        );
     }
     require(!spec.has_central_noise(), "secure.bits", || {
         "sums to which the coordinator adds noise do not fit into 32 bits; expected 64, or leave the key out"
@@ -83,6 +95,15 @@ fn check_bits(spec: &RunSpec, secure: SecureSpec, algorithm: &dyn Algorithm) -> 
             weight.map_or("missing".to_owned(), |weight| weight.to_string())
         )
     })
+}
+
+/// Returns the format of the masked updates in a round with `members` workers.
+#[doc(hidden)]
+pub fn sum_format(spec: &RunSpec, members: usize) -> SumFormat {
+    match spec.secure {
+        Some(SecureSpec { bits: 64, range, weight }) => SumFormat::wide(members, range, weight),
+        _ => SumFormat::new(spec.ring(members)),
+    }
 }
 
 fn check_cohort(spec: &RunSpec) -> Result<(), SpecError> {
@@ -166,8 +187,8 @@ mod tests {
             ("[secure]\nbits=32\nrange=500.0", "secure.range: 500, expected"),
             ("[secure]\nbits=32\nrange=1.0", "secure.weight: missing, expected the number"),
             ("[secure]\nbits=32\nrange=1.0\nweight=1000000", "secure.weight: 1000000, expected"),
-            ("[secure]\nrange=1.0", "secure.range: 64 bits and noise shares need no such bound"),
-            ("[secure]\nweight=9", "secure.weight: 64 bits"),
+            ("[secure]\nrange=0.0", "secure.range: 0, expected a number from"),
+            ("[secure]\nweight=0", "secure.weight: 0, expected 1 to"),
             ("[secure]\nbits=16", "secure.bits: 16, expected"),
             ("[secure]\nbit=64", "did you mean `bits`"),
             ("[secure]\n[algorithm]\nkind='afedpd'", "algorithm.kind: `afedpd`"),

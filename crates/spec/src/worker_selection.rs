@@ -1,6 +1,7 @@
 //! `cohort.workers`: restricts a run to the workers whose names match a list of names and patterns.
 
 use super::{CohortSpec, RunSpec, SpecError, check::require};
+use crate::added_keys::AddedKeys;
 use crate::names::WorkerName;
 use std::collections::BTreeSet;
 
@@ -59,6 +60,42 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
              lower `cohort.min_workers` and `cohort.min_updates`"
         )
     })
+}
+
+/// Returns `cohort.require_all`.
+pub fn requires_all_sites(spec: &RunSpec) -> bool {
+    AddedKeys::from_validated(spec).require_all == Some(true)
+}
+
+/// Removes `cohort.require_all`, which only the coordinator reads.
+pub(crate) fn without_site_requirement(spec: RunSpec) -> RunSpec {
+    let mut added = AddedKeys::from_validated(&spec);
+    if added.require_all.take().is_none() { spec } else { added.attach_to(spec) }
+}
+
+pub(crate) fn check_site_requirement(spec: &RunSpec) -> Result<(), SpecError> {
+    let cohort = &spec.cohort;
+    let conflicts = [
+        ("peers", spec.mode == crate::RunMode::Decentralised),
+        ("[async]", spec.asynchronous.is_some()),
+        ("`cohort.size`", cohort.size.is_some()),
+        ("`cohort.fraction`", cohort.fraction.is_some_and(|fraction| fraction < 1.0)),
+        ("`cohort.sampler`", cohort.sampler.is_some()),
+        ("secret sampling", spec.secret_rate().is_some()),
+        (
+            "`privacy.participation`",
+            spec.privacy.as_ref().is_some_and(|privacy| privacy.participation().is_some()),
+        ),
+    ];
+    match conflicts.into_iter().find(|(_, applies)| *applies && requires_all_sites(spec)) {
+        Some((other, _)) => {
+            let text = format!(
+                "cannot be combined with {other}, because a round may then lack sites; remove one of them"
+            );
+            Err(SpecError::new("cohort.require_all", text))
+        }
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]

@@ -174,6 +174,10 @@ impl UploadCodec {
         feedback: ErrorFeedback<'_>,
         seed: u64,
     ) -> Result<EncodedVector, CompressError> {
+        if matches!(compressor, Compressor::F16 {}) && crate::squares_and_largest(&x).1 > 65_504.0 {
+            let text = "an element exceeds 65504, the largest f16; set `compression.kind = \"bf16\"`";
+            return Err(CompressError::Bytes(text.into()));
+        }
         let ErrorFeedback { given_back, residual } = feedback;
         let mut words = vec![0.0_f32; compressor.size(&self.matrices, x.len()).div_ceil(4)];
         let bytes: &mut [u8] = bytemuck::cast_slice_mut(&mut words);

@@ -140,6 +140,10 @@ impl SumLayout {
         let mut vector = vec![predictions.cast_signed()];
         for name in self.names() {
             if let Some(metric) = metrics.get(name) {
+                // The sum over all sites of a larger value would overflow.
+                if metric.sum.abs().max(metric.weight) >= 2_f64.powi(100) {
+                    return None;
+                }
                 vector.extend([metric.sum, metric.weight].into_iter().flat_map(digits));
                 continue;
             }

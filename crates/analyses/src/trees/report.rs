@@ -53,6 +53,13 @@ pub(super) fn build(
     );
     report.tables = vec![importance(problem, &trees), losses, size];
     report.notes = notes(problem, fit, history.head.iterations);
+    if trees.iter().all(|tree| tree.splits().next().is_none()) {
+        report.notes.push(
+            "Warning: no tree has a split, so the model is no better than a constant. Features keep seven digits, so \
+             subtract an offset from large values such as timestamps."
+                .to_owned(),
+        );
+    }
     if has_repeats {
         report.note_repeated_people();
     }

@@ -115,6 +115,46 @@ pub fn error_line(line: &str) -> Option<&str> {
     line.strip_prefix("error: ")
 }
 
+/// Returns the code and the text of a note in the report of an analysis, if the note is a warning.
+pub fn report_warning(text: &str) -> Option<(Code, &str)> {
+    if let Some(on_data) = text.strip_prefix("Schema: ") {
+        return data_warning(on_data);
+    }
+    let text = text.strip_prefix("Warning: ")?;
+    let is_difference = text.contains("` differs in scale between the sites.");
+    Some((if is_difference { Code::SiteDifference } else { Code::AnalysisSuspect }, text))
+}
+
+/// Returns the code and the text of a note on a schema or a data set, if the note is a warning.
+pub fn data_warning(text: &str) -> Option<(Code, &str)> {
+    if text.starts_with("column ") && text.ends_with(" has no usable column of that name") {
+        return Some((Code::SetupMismatch, text));
+    }
+    // The note of a folder's table starts with its site.
+    let without_site = text.split_once(": ").map(|(_, rest)| rest);
+    match [Some(text), without_site].into_iter().flatten().find(|text| note(text) == Some(Code::NotRead)) {
+        Some(text) => Some((Code::NotRead, text)),
+        None => Some((note(text).unwrap_or(Code::DataSuspect), warning(text)?)),
+    }
+}
+
+/// Returns whether the note of a table reports rows or lines that are not read as records.
+pub fn reports_skipped_rows(text: &str) -> bool {
+    text.ends_with("the table left out")
+}
+
+/// Returns the classes that a note reports as withheld because they are rare.
+pub fn withheld_classes(note: &str) -> Option<Vec<&str>> {
+    let (_, rest) = note.split_once(" records are not reported (")?;
+    Some(rest.rsplit_once("): add them")?.0.split(", ").collect())
+}
+
+/// Returns whether the note of a table reports that its label is often missing, or has one class.
+pub fn is_about_labels(text: &str) -> bool {
+    let parts = [" %) are left out because ", "only one class of "];
+    parts.iter().any(|part| text.contains(part))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -35,6 +35,8 @@ pub(super) struct IrregularImages {
     unread: UnsupportedCounts,
     /// Number of images that the metadata file does not label.
     unlabelled: usize,
+    /// Number of images that are next to the class folders.
+    loose: usize,
     /// Number of images in subfolders of a class folder. `deep_folder` is one example.
     deeper: usize,
     deep_folder: Option<PathBuf>,
@@ -49,6 +51,9 @@ impl IrregularImages {
         }
         if self.unlabelled > 0 {
             notes.push(format!("warning: skipped {} without a label in `metadata`", self.unlabelled));
+        }
+        if self.loose > 0 {
+            notes.push(format!("warning: skipped {} outside the class folders", self.loose));
         }
         if !self.unread.is_empty() {
             let each: Vec<String> = self.unread.iter().map(|(ending, n)| format!("{n} .{ending}")).collect();
@@ -69,6 +74,8 @@ pub(super) fn images_by_class(
         return Ok(found);
     }
     let mut found = ImagesByClass::new();
+    let is_image = |path: &&PathBuf| path.is_file() && image::ImageFormat::from_path(path).is_ok();
+    strays.loose += super::entries(folder)?.iter().filter(is_image).count();
     for name in folders(folder)? {
         let class = folder.join(&name);
         let files = images(&class, &mut strays.unread)?;

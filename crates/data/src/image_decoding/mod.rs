@@ -311,9 +311,9 @@ impl DecodeFormat {
             let deep = image.color().bytes_per_pixel() > image.color().channel_count();
             let interleaved: Vec<u8> = match (self.shape.channels, deep) {
                 (1, false) => image.into_luma8().into_raw(),
-                (1, true) => self.narrowed(&image.into_luma16().into_raw()),
+                (1, true) => self.narrowed(&image.into_luma16().into_raw())?,
                 (_, false) => image.into_rgb8().into_raw(),
-                (_, true) => self.narrowed(&image.into_rgb16().into_raw()),
+                (_, true) => self.narrowed(&image.into_rgb16().into_raw())?,
             };
             let channels = self.shape.channels;
             if channels == 1 {
@@ -324,10 +324,14 @@ impl DecodeFormat {
         })
     }
 
-    fn narrowed(&self, samples: &[u16]) -> Vec<u8> {
+    fn narrowed(&self, samples: &[u16]) -> Result<Vec<u8>, String> {
         let white = (1_u32 << self.bits.clamp(8, 16)) - 1;
+        // A few saturated pixels are ordinary.
+        if samples.iter().filter(|sample| u32::from(**sample) > white).count() > samples.len() / 4 {
+            return Err(format!("has many samples above {white}, the largest value of {} bits", self.bits));
+        }
         let narrow = |&sample: &u16| ((u32::from(sample).min(white) * 255 + white / 2) / white) as u8;
-        samples.iter().map(narrow).collect()
+        Ok(samples.iter().map(narrow).collect())
     }
 
     fn scaled(&self, image: DynamicImage) -> DynamicImage {

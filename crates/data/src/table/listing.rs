@@ -119,6 +119,11 @@ fn skipped_files_note(folder: &Path, tables: &[PathBuf]) -> Result<Option<String
     let names: BTreeSet<String> = tables.iter().map(|path| table_name(path)).collect();
     let mut skipped = files_with_endings(folder, &FALLBACK_ENDINGS.concat())?;
     skipped.retain(|path| !names.contains(&table_name(path)));
+    skipped.extend(
+        files_with_endings(folder, &["parquet"])?
+            .into_iter()
+            .filter(|path| !names.contains(&table_name(path))),
+    );
     let skipped: Vec<_> =
         skipped.iter().filter_map(|path| Some(path.file_name()?.to_string_lossy())).collect();
     let advice = "convert a client's table to the format of the others";
@@ -133,7 +138,7 @@ pub(crate) fn has_table_extension(path: &Path) -> bool {
 fn files_with_endings(folder: &Path, endings: &[&str]) -> Result<Vec<PathBuf>, DataError> {
     let is_table = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        has_extension(path, endings) && !name.starts_with(['.', '~']) && path.is_file()
+        has_extension(path, endings) && !name.starts_with(['.', '~']) && (path.is_file() || !path.exists())
     };
     Ok(folder::entries(folder)?.into_iter().filter(is_table).collect())
 }
@@ -249,12 +254,18 @@ fn clients(folder: &Path) -> Result<Vec<TableFiles>, DataError> {
         let mut tables: Vec<_> =
             here.into_iter().map(|path| TableFiles::from_file(stem(&path), path)).collect();
         tables[0].notes.extend(note);
+        let mut inner = folder::folders(folder)?;
+        inner.retain(|name| files(&folder.join(name)).is_ok_and(|own| !own.is_empty()));
+        if !inner.is_empty() {
+            tables[0].notes.push(not_read(inner.join(", "), "folders next to the clients' tables"));
+        }
         return Ok(tables);
     }
     let names = folder::folders(folder)?;
     reject_split_names(folder, &names.iter().map(|name| folder.join(name)).collect::<Vec<_>>())?;
     let mut usual = Vec::new();
     let mut fallback = Vec::new();
+    let mut without_tables = Vec::new();
     for name in names {
         let inner = folder.join(&name);
         if let Some(table) = partitioned::find(&inner)? {
@@ -264,6 +275,9 @@ fn clients(folder: &Path) -> Result<Vec<TableFiles>, DataError> {
         let own = files(&inner)?;
         reject_split_names(&inner, &own)?;
         let client = |path| TableFiles::from_file(name.clone(), path);
+        if own.is_empty() && fallback_files(&inner)?.is_empty() {
+            without_tables.push(name.clone());
+        }
         usual.extend(own.into_iter().map(client));
         fallback.extend(fallback_files(&inner)?.into_iter().map(client));
     }
@@ -277,7 +291,8 @@ fn clients(folder: &Path) -> Result<Vec<TableFiles>, DataError> {
     if let Some((column, _)) = partitioned::partition_of(Path::new(&first.name)) {
         first.notes.push(not_read(column, "folder names are columns only if all files are Parquet"));
     }
-    let skipped: BTreeSet<&str> = fallback.iter().map(|table| table.name.as_str()).collect();
+    let skipped: BTreeSet<&str> =
+        fallback.iter().map(|table| &table.name).chain(&without_tables).map(String::as_str).collect();
     if !skipped.is_empty() {
         let skipped = Vec::from_iter(skipped).join(", ");
         first.notes.push(not_read(skipped, "folders without CSV, Parquet or workbook files"));

@@ -17,7 +17,7 @@ use crate::{
     disclosure::{Disclosure, ReportRule, rare_classes_note},
     several_clients_warning,
 };
-use causes::legacy;
+use causes::{Code, RowTally, legacy};
 use spec::escape_control_characters;
 use spec::schema::{
     ColumnSummary, MIN_REPORTED_ROWS, NegotiatedSchema, Schema, SchemaContent, SiteDescription,
@@ -245,7 +245,18 @@ impl<'a> SourceTables<'a> {
     ) -> Result<NegotiatedSchema, DataError> {
         let Some((sites, notes)) = self.describe_as_sites()? else { return self.derive_schema() };
         let (notes, agreed) = match negotiate(sites) {
-            Ok(agreed) => (notes, agreed),
+            Ok(agreed) => {
+                let known = agreed.schema.classes();
+                let are_known =
+                    |classes: Vec<&str>| classes.iter().all(|class| known.iter().any(|known| known == class));
+                (
+                    notes
+                        .into_iter()
+                        .filter(|note| !legacy::withheld_classes(note).is_some_and(are_known))
+                        .collect(),
+                    agreed,
+                )
+            }
             Err(conflicts) => {
                 let warning = format!(
                     "{WARNING}real workers would need `[data.schema]`, because they could not negotiate one: {conflicts}. \
@@ -332,8 +343,21 @@ impl<'a> SourceTables<'a> {
         load_report.notes.extend(several_clients_warning(
             all[0].people.iter().copied().zip(all[0].clients.iter().copied()),
         ));
+        if self.source.keys.key.is_some() && all[0].index.contains_key("") {
+            load_report.notes.push(format!("{WARNING}the rows without a value in `key` form one client"));
+        }
         let line = load_report.summary(table);
-        Ok(all.map(|all| all.into_dataset(schema, natural).with_summary(line.clone())))
+        let mut tally = (!self.held_out && all[0].rows != RowSelection::Of(Split::Test)).then(|| {
+            let LoadReport { rows, filtered, held_out, without_label, .. } = load_report;
+            let (read, used) = (Some((rows + filtered) as u64), all[0].labels.len() as u64);
+            let mut tally = RowTally { read, used, held_out: held_out as u64, ..RowTally::default() };
+            tally.leave_out(Code::Filtered, "", filtered as u64);
+            tally.leave_out(Code::MissingValue, &table.label.name, without_label as u64);
+            tally
+        });
+        Ok(all.map(|all| {
+            all.into_dataset(schema, natural).with_summary(line.clone()).with_row_tally(tally.take())
+        }))
     }
 }
 
@@ -389,6 +413,7 @@ fn add<const N: usize>(
             all.people.extend(person);
             chosen.push(row);
         }
+        load_report.held_out += usize::from(!all[0].rows.has(number, person));
         labelled += 1;
     }
     for (all, chosen) in all.iter_mut().zip(&chosen) {
@@ -409,6 +434,10 @@ fn add<const N: usize>(
     }
     load_report.people.extend(people.into_iter().flatten());
     load_report.rows += sheet.len();
+    if labelled == 0 && !sheet.is_empty() && !name.is_empty() {
+        load_report.notes.push(format!("{WARNING}{name} is left out, because none of its rows has a label"));
+    }
+    load_report.filtered += sheet.computed.filtered_rows();
     load_report.without_label += sheet.len() - labelled;
     load_report.cells.add(&fitted.counts);
     for warning in fitted.spelling_warnings(&sheet, keys) {
@@ -420,6 +449,7 @@ fn add<const N: usize>(
     let labels = &all[0].labels[all[0].labels.len() - chosen[0].len()..];
     load_report.notes.extend(InputMeans::new(schema, &values[0], labels).scale_warnings(&name));
     for (all, values) in all.iter_mut().zip(values) {
+        super::schema_fit::check_magnitudes(schema, &values)?;
         if all.values.is_empty() {
             all.values = values;
         } else {

@@ -247,6 +247,20 @@ impl ParsedTable {
             1 => self.notes.push("a line below the table left out".to_owned()),
             more => self.notes.push(format!("{more} lines below the table left out")),
         }
+        let [empty, short] = self.rows.irregular;
+        let lines = |number| super::summary::count(number, "line", "lines");
+        if self.layout.above > 0 {
+            let level = if self.layout.header { "" } else { "warning: " };
+            self.notes.push(format!("{level}{} above the table left out", lines(self.layout.above)));
+        }
+        self.notes
+            .extend((empty > 0).then(|| format!("{} without any value in the table left out", lines(empty))));
+        self.notes.extend((short > 0).then(|| {
+            format!(
+                "warning: fewer cells than columns in {}: check that no value is in another column",
+                lines(short)
+            )
+        }));
         if !self.layout.header {
             self.notes.push("warning: no header, columns are numbered from 0".to_owned());
         }

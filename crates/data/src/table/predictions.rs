@@ -53,6 +53,9 @@ impl PredictionCell {
     pub(crate) fn format(&self, decimal: char) -> String {
         match self {
             Self::Class(name) => escape_formula(name).into_owned(),
+            Self::Number(x) if x.abs() < 1e-4 && *x != 0.0 => {
+                format!("{x:.5e}").replace('.', &decimal.to_string())
+            }
             Self::Number(x) => format!("{x:.6}").replace('.', &decimal.to_string()),
         }
     }
@@ -72,6 +75,7 @@ impl InferenceTable {
             let all: Vec<u32> = (0..sheet.len() as u32).collect();
             (fitted.values(sheet, &all), fitted.counts)
         };
+        super::schema_fit::check_magnitudes(table, &values).map_err(DataError::table(path))?;
         let dimension = table.dimension();
         let load_report =
             LoadReport { rows: sheet.len(), cells, notes: sheet.notes.clone(), ..LoadReport::default() };
@@ -99,6 +103,12 @@ impl InferenceTable {
 }
 
 impl RawTable {
+    /// Returns the notes on how the table was read.
+    #[doc(hidden)]
+    pub fn notes(&self) -> &[String] {
+        &self.sheet.notes
+    }
+
     /// Reads a table for a model with this schema.
     ///
     /// # Errors

@@ -103,9 +103,12 @@ impl AnalysisTables {
     /// Returns warnings for the data owner on skipped files, and on spellings that these columns merge. They quote cells.
     pub fn local_warnings(&self, columns: &[Column]) -> Vec<String> {
         let mut warnings = std::collections::BTreeSet::new();
-        for (_, _, sheet) in &self.tables {
-            warnings
-                .extend(sheet.notes.iter().filter(|note| legacy::note(note) == Some(Code::NotRead)).cloned());
+        for (_, name, sheet) in &self.tables {
+            warnings.extend(sheet.notes.iter().filter_map(|note| match legacy::warning(note) {
+                Some(warning) => Some(format!("{}{name}: {warning}", legacy::WARNING)),
+                None if legacy::reports_skipped_rows(note) => Some(format!("{name}: {note}")),
+                None => (legacy::note(note) == Some(Code::NotRead)).then(|| note.clone()),
+            }));
             for (column, index) in
                 columns.iter().zip(sheet.header().locate(columns, &self.keys).unwrap_or_default())
             {

@@ -346,6 +346,8 @@ pub(super) struct ParsedRows {
     pub(super) lines: Vec<u32>,
     /// Number of note lines below the table.
     pub(super) below: usize,
+    /// Number of rows without any value, and of rows with fewer cells than the header.
+    pub(super) irregular: [usize; 2],
     pub(super) evidence: DecimalMarkEvidence,
 }
 
@@ -388,6 +390,7 @@ impl ParsedRows {
             self.len += part.lines.len();
             self.lines.extend(part.lines);
             self.below = part.sparse.len();
+            self.irregular = [0, 1].map(|kind| self.irregular[kind] + part.irregular[kind]);
             columns.iter_mut().zip(part.columns).for_each(|(all, column)| all.push(column));
         }
         let both = self.columns.par_iter_mut().zip(columns);
@@ -413,6 +416,7 @@ struct ChunkRows<'a> {
     last_cells: usize,
     /// Pending rows with a single value. They are footnotes unless a regular row follows.
     sparse: Vec<(usize, csv::ByteRecord)>,
+    irregular: [usize; 2],
 }
 
 impl<'a> ChunkRows<'a> {
@@ -438,6 +442,7 @@ impl<'a> ChunkRows<'a> {
             seen: 0,
             last_cells: layout.width,
             sparse: Vec::new(),
+            irregular: [0; 2],
         };
         if memchr::memchr(b'"', bytes).is_none() {
             rows.unquoted(bytes, part.line)?;
@@ -509,6 +514,7 @@ impl<'a> ChunkRows<'a> {
             );
             return Err(TableReadError::new("separator", message));
         }
+        self.irregular[1] += usize::from(self.layout.origin == TextOrigin::Delimited && record.len() < width);
         (0..width).for_each(|at| self.cell(at, record.get(at).unwrap_or(b""), line));
         self.close(record.len(), line);
         Ok(())
@@ -527,6 +533,7 @@ impl<'a> ChunkRows<'a> {
     fn record(&mut self, record: &csv::ByteRecord, line: usize) -> Result<(), TableReadError> {
         let filled = record.iter().filter(|cell| !cell.trim_ascii().is_empty()).take(2).count();
         if filled == 0 {
+            self.irregular[0] += usize::from(self.skip == 0 && record.len() > 1);
             return Ok(());
         }
         if self.skip > 0 {

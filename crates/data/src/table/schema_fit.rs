@@ -3,6 +3,7 @@
 //! A run with a declared schema compares no statistics between sites, so only the site itself can notice this. The
 //! warnings stay in its log.
 
+use super::TableReadError;
 use super::summary::WARNING;
 use crate::blank::BLANK;
 use spec::schema::{Column, ColumnKind, TableSchema};
@@ -76,6 +77,17 @@ impl<'a> InputMeans<'a> {
             )
         })
     }
+}
+
+/// Fails if an encoded input has overflowed, which would make every prediction NaN.
+pub(super) fn check_magnitudes(schema: &TableSchema, inputs: &[f32]) -> Result<(), TableReadError> {
+    let Some(at) = inputs.iter().position(|input| !(input * input).is_finite()) else { return Ok(()) };
+    let mut columns =
+        schema.columns.iter().flat_map(|column| std::iter::repeat_n(&column.name, column.kind.inputs()));
+    let column = columns.nth(at % schema.dimension()).map_or("", String::as_str).escape_debug();
+    let text =
+        format!("column {column} has a number that is too large; correct it or name it in `missing_values`");
+    Err(TableReadError::new("missing_values", text))
 }
 
 #[cfg(test)]

@@ -26,6 +26,9 @@ pub(super) struct LoadReport {
     pub(super) people: BTreeSet<u64>,
     /// Number of rows per class. Empty if no class labels were read.
     pub(super) classes: BTreeMap<u32, usize>,
+    /// The rows that filters have removed before the others were counted.
+    pub(super) filtered: usize,
+    pub(super) held_out: usize,
     pub(super) without_label: usize,
     pub(super) cells: CellCounts,
     pub(super) notes: Vec<String>,

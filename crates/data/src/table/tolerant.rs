@@ -20,6 +20,7 @@ use super::{
     summary::count_rows,
 };
 use crate::{DataError, Dataset, Split, blank::BLANK, error::plural, people::distinct};
+use causes::{Code, RowTally};
 use spec::schema::{Column, ColumnKind, Schema, TableSchema};
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -48,6 +49,7 @@ pub(crate) fn load(source: &TableSource, schema: &Schema, split: Split) -> Resul
         }),
         faults: BlankCounts::new(),
         unidentified: Vec::new(),
+        tally: RowTally::default(),
     };
     let keys = source.resolved_options()?;
     let request =
@@ -68,7 +70,9 @@ pub(crate) fn load(source: &TableSource, schema: &Schema, split: Split) -> Resul
             means.category_warnings(name).chain(means.scale_warnings(name.unwrap_or("this data set"))),
         );
     }
-    let TolerantLoader { selected, faults, unidentified, .. } = loader;
+    let TolerantLoader { selected, faults, unidentified, mut tally, .. } = loader;
+    tally.used = selected.labels.iter().filter(|label| **label != BLANK).count() as u64;
+    tally.leave_out(Code::UnreadableRows, "", unidentified.len() as u64);
     if selected.labels.is_empty() {
         if split == Split::Train && !unidentified.is_empty() {
             return Err(DataError::table(&source.path)(people::no_identifiers()));
@@ -88,7 +92,10 @@ pub(crate) fn load(source: &TableSource, schema: &Schema, split: Split) -> Resul
     let unlisted = misfits.len().saturating_sub(LISTED_MISFITS);
     parts.extend(misfits.into_iter().take(LISTED_MISFITS));
     parts.extend((unlisted > 0).then(|| format!("and {unlisted} more")));
-    Ok(selected.into_dataset(schema, has_clients).with_summary(parts.join("; ")))
+    Ok(selected
+        .into_dataset(schema, has_clients)
+        .with_summary(parts.join("; "))
+        .with_row_tally((split == Split::Train).then_some(tally)))
 }
 
 struct TolerantLoader<'a> {
@@ -99,6 +106,7 @@ struct TolerantLoader<'a> {
     faults: BlankCounts,
     /// The lines of the rows that belong to no known person.
     unidentified: Vec<usize>,
+    tally: RowTally,
 }
 
 impl TolerantLoader<'_> {
@@ -117,12 +125,14 @@ impl TolerantLoader<'_> {
         let mut counter = HoldOutCounter::new(&table.parts);
         let person_reader = PersonReader::new(table, self.keys)?;
         for (row, record) in table.records().enumerate() {
+            *self.tally.read.get_or_insert(0) += 1;
             let person = person_reader.as_ref().and_then(|reader| reader.read(&record));
             if person_reader.is_some() && person.is_none() {
                 self.unidentified.push(record.line);
                 continue;
             }
             if !rows.has(counter.number(row), person) {
+                self.tally.held_out += 1;
                 continue;
             }
             selected.people.extend(person);
@@ -138,6 +148,12 @@ impl TolerantLoader<'_> {
             };
             selected.labels.push(encoded.unwrap_or_else(|BlankReason { column, problem }| {
                 self.faults.entry((column.to_owned(), problem)).or_insert((0, record.line)).0 += 1;
+                let is_filtered = record.outcome.is_excluded && record.outcome.fault.is_none();
+                self.tally.leave_out(
+                    if is_filtered { Code::Filtered } else { Code::UnreadableRows },
+                    column,
+                    1,
+                );
                 inputs.fill(0.0);
                 BLANK
             }));

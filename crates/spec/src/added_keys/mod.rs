@@ -54,7 +54,11 @@ added_keys! {
         derived: BTreeMap<String, String>,
     }
     LocalKeys in "local" {}
-    CohortKeys in "cohort" {}
+    CohortKeys in "cohort" {
+        /// Whether the run needs every expected site in every round. It then waits for approvals and for disconnected
+        /// sites without a timeout. It is not sent to sites. Default: false.
+        require_all: Option<bool>,
+    }
     EvaluationKeys in "evaluation" {
         /// For federated evaluation with `dp_sgd`, the fraction of the run's privacy cost that all evaluations together use, from
         /// 0.01 to 0.5. Default: 0.2.

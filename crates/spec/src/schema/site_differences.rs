@@ -40,7 +40,11 @@ pub(super) fn warnings(column: &str, sites: &[SiteSummary<'_>]) -> Vec<String> {
     let scales = numbers.iter().filter_map(|(site, there)| {
         let (first, here) = reference?;
         let (a, b, advice) = mismatch(here, there)?;
-        Some(format!("{SITE_DIFFERENCE}{column} is {a} at {first}, but {b} at {site}; {advice}"))
+        Some(if advice == CHECK_CODES || suggests_units(here, there, &numbers) {
+            format!("{SITE_DIFFERENCE}{column} is {a} at {first}, but {b} at {site}; {advice}")
+        } else {
+            format!("column {column} is {a} at {first}, but {b} at {site}")
+        })
     });
     scales.take(LISTED_SITES).chain(disjoint_categories(column, sites)).collect()
 }
@@ -72,6 +76,28 @@ fn mismatch(here: &Moments, there: &Moments) -> Option<(String, String, &'static
     let is_rescaled = ratio > UNIT_RATIO && large > ratio.sqrt() * small && (a - b).abs() > by_chance;
     let is_far = (a - b).abs() > limit * large || is_wider || is_rescaled && rows >= MIN_ROWS;
     (small > 0.0 && is_far).then(|| (format!("about {a:.4}"), format!("about {b:.4}"), CHECK_UNIT))
+}
+
+/// Tells two units from populations that differ. Two units divide all sites into two tight groups, and convert the
+/// deviation together with the mean.
+fn suggests_units(here: &Moments, there: &Moments, all: &[(&str, &Moments)]) -> bool {
+    let (Some((a, one)), Some((b, other))) = (here.mean_and_deviation(), there.mean_and_deviation()) else {
+        return false;
+    };
+    let is_near = |(mean, deviation): (f64, f64), (centre, spread): (f64, f64)| {
+        (mean - centre).abs() <= 0.75 * spread.max(deviation)
+            && deviation.max(spread) <= 2.0 * deviation.min(spread)
+    };
+    let mut sites = all
+        .iter()
+        .filter(|(_, moments)| moments.count >= MIN_ROWS)
+        .filter_map(|(_, moments)| moments.mean_and_deviation());
+    let has_two_groups = sites.all(|site| is_near(site, (a, one)) || is_near(site, (b, other)));
+    let (of_means, of_deviations) = ((b / a).ln(), (other / one).ln());
+    let is_gross = of_means.abs().min(of_deviations.abs()) > (5.0 * GROSS_RATIO).ln();
+    let is_converted = (of_means - of_deviations).abs() < 0.25 + 0.25 * of_means.abs();
+    let is_apart = (a - b).abs() > DISTANCE * one.max(other);
+    is_gross || has_two_groups && (is_converted || is_apart || of_deviations.abs() > GROSS_RATIO.ln())
 }
 
 /// Returns `k` if the variance is that of a column with only the values `k` and `k + 1`.

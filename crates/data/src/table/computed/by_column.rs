@@ -30,6 +30,13 @@ pub(in crate::table) struct ComputedColumns {
     pub(super) inputs: Vec<InputValues>,
 }
 
+impl ComputedColumns {
+    /// Counts the rows that the filters have excluded.
+    pub(in crate::table) fn filtered_rows(&self) -> usize {
+        self.filtered.iter().flat_map(|all| &all.excluded_by).filter(|filter| **filter > 0).count()
+    }
+}
+
 #[derive(Debug, Default)]
 struct ColumnOrigin {
     slot: Slot,
