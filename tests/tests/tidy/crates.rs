@@ -48,6 +48,7 @@ fn allowed(krate: &str) -> Option<Vec<&'static str>> {
         &["engine", "transformer"],
         &["training"],
         &["identity", "proto"],
+        &["summary"],
         &["page"],
         &["pretrained"],
         &["coordinator", "worker"],

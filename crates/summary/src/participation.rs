@@ -1,0 +1,217 @@
+//! Follows a run's events to learn which sites contributed, and why the others did not.
+
+use causes::{Cause, Code, PublicMessage, legacy};
+use proto::{event::RunEvent, v1::RejectReason};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What one site did in the committed rounds.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct SiteRecord {
+    pub(crate) asked: u64,
+    pub(crate) contributed: u64,
+    pub(crate) last_round: Option<u64>,
+    /// The examples of its latest update.
+    pub(crate) examples: u64,
+    /// The latest reason why it sent no update.
+    pub(crate) cause: Option<PublicMessage>,
+    /// Whether no round could have sampled it.
+    #[serde(default)]
+    pub(crate) never_joined: bool,
+}
+
+/// The part that each site took in a run. Events of a round that is already counted change nothing, so a run may repeat
+/// rounds after a restart.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Participation {
+    pub(crate) sites: BTreeMap<String, SiteRecord>,
+    /// The number of committed rounds that were not void.
+    pub(crate) rounds: u64,
+    /// The last of those.
+    pub(crate) last_round: Option<u64>,
+    pub(crate) void_rounds: u64,
+    pub(crate) void_reason: String,
+    /// A round whose number of updates differs from the events about them.
+    pub(crate) miscounted_round: Option<u64>,
+    next_round: u64,
+    asked: BTreeSet<String>,
+    /// The examples of each accepted update in the open round.
+    accepted: BTreeMap<String, u64>,
+    is_void: bool,
+    is_buffered: bool,
+}
+
+impl Participation {
+    /// Records the next event. `cause` is that of a decline, if it is known.
+    pub fn observe(&mut self, event: &RunEvent, cause: Option<Cause>) {
+        match event {
+            RunEvent::RoundOpened { round, cohort, .. } if *round >= self.next_round && !self.is_buffered => {
+                self.asked = cohort.iter().cloned().collect();
+                self.accepted.clear();
+            }
+            RunEvent::UpdateApplied { round, worker, examples, .. }
+            | RunEvent::UpdateBuffered { round, worker, examples, .. }
+                if *round >= self.next_round =>
+            {
+                self.is_buffered = matches!(event, RunEvent::UpdateBuffered { .. });
+                self.accepted.insert(worker.clone(), *examples);
+            }
+            RunEvent::RoundVoid { round, reason } if *round >= self.next_round => {
+                self.is_void = true;
+                self.void_reason.clone_from(reason);
+            }
+            RunEvent::RoundCommitted { round, participants, .. } if *round >= self.next_round => {
+                self.commit(*round, *participants);
+            }
+            RunEvent::UpdateRejected { worker, reason, detail, .. } => self.reject(worker, reason, detail),
+            RunEvent::WorkerDeclined { worker, detail, .. } => {
+                let cause = cause.or_else(|| legacy::decline(detail)).unwrap_or(Code::TrainingFailed.into());
+                self.explain(worker, PublicMessage { text: format!("declined: {detail}"), cause });
+            }
+            RunEvent::ApprovalPending { worker } => {
+                self.explain(worker, PublicMessage::new(Code::ApprovalPending, "no approval in time"));
+            }
+            RunEvent::RunRefused { worker, detail } => {
+                self.explain(
+                    worker,
+                    PublicMessage::new(Code::RunRefused, format!("refused the run: {detail}")),
+                );
+            }
+            RunEvent::RunAccepted { worker } => {
+                let site = self.sites.entry(worker.clone()).or_default();
+                site.cause.take_if(|known| known.cause.is(Code::RunRefused));
+            }
+            RunEvent::WorkerLost { worker, .. } => self.explain(worker, not_connected()),
+            RunEvent::Late { workers, .. } => workers.iter().for_each(|worker| self.miss_deadline(worker)),
+            RunEvent::Quarantined { worker, .. } => self.add_cause(worker, quarantined()),
+            _ => {}
+        }
+    }
+
+    fn reject(&mut self, worker: &str, reason: &str, detail: &str) {
+        // An outlier is rejected after it was accepted.
+        if reason == RejectReason::Range.label() && !self.is_buffered {
+            self.accepted.remove(worker);
+        }
+        let message = PublicMessage::new(Code::UpdateRejected, format!("update rejected: {detail}"));
+        let follows_from_another =
+            [RejectReason::StaleRound, RejectReason::NotAssigned, RejectReason::Quarantined];
+        if !follows_from_another.iter().any(|other| other.label() == reason) {
+            self.explain(worker, message);
+        }
+    }
+
+    fn miss_deadline(&mut self, worker: &str) {
+        let site = self.sites.entry(worker.to_owned()).or_default();
+        if site.cause.as_ref().is_none_or(|known| !known.cause.is(Code::NotConnected)) {
+            site.cause = Some(PublicMessage::new(Code::Late, "too slow for `cohort.timeout_s`"));
+        }
+    }
+
+    fn commit(&mut self, round: u64, participants: usize) {
+        self.next_round = round + 1;
+        let (mut asked, accepted) = (std::mem::take(&mut self.asked), std::mem::take(&mut self.accepted));
+        if self.is_buffered {
+            // Their updates go into later rounds.
+            asked.clear();
+        }
+        if std::mem::take(&mut self.is_void) {
+            self.void_rounds += 1;
+            return;
+        }
+        if !self.is_buffered && participants != accepted.len() {
+            self.miscounted_round = Some(round);
+        }
+        (self.rounds, self.last_round) = (self.rounds + 1, Some(round));
+        for worker in asked.into_iter().filter(|worker| !accepted.contains_key(worker)) {
+            self.sites.entry(worker).or_default().asked += 1;
+        }
+        for (worker, examples) in accepted {
+            let site = self.sites.entry(worker).or_default();
+            (site.asked, site.contributed) = (site.asked + 1, site.contributed + 1);
+            (site.last_round, site.examples) = (Some(round), examples);
+        }
+    }
+
+    /// Adds a site that should contribute.
+    pub fn expect(&mut self, site: &str) {
+        self.sites.entry(site.to_owned()).or_default();
+    }
+
+    /// Removes the sites that are excluded on purpose.
+    pub fn retain(&mut self, is_expected: impl Fn(&str) -> bool) {
+        self.sites.retain(|name, site| site.contributed > 0 || is_expected(name));
+    }
+
+    /// Adds an expected site with the reason why it cannot contribute.
+    pub fn explain(&mut self, site: &str, why: PublicMessage) {
+        self.sites.entry(site.to_owned()).or_default().cause = Some(why);
+    }
+
+    fn add_cause(&mut self, site: &str, why: PublicMessage) {
+        self.sites.entry(site.to_owned()).or_default().cause.get_or_insert(why);
+    }
+
+    /// Adds an expected site that was not connected for some or all of the run, unless it has another cause.
+    pub fn expect_disconnected(&mut self, site: &str) {
+        self.add_cause(site, not_connected());
+    }
+
+    /// Adds an expected site that never joined the run.
+    pub fn expect_absent(&mut self, site: &str) {
+        self.expect_disconnected(site);
+        self.sites.entry(site.to_owned()).or_default().never_joined = true;
+    }
+
+    /// Gives the sites the names that `name` returns.
+    pub fn rename(&mut self, name: impl Fn(&str) -> String) {
+        self.sites =
+            std::mem::take(&mut self.sites).into_iter().map(|(old, site)| (name(&old), site)).collect();
+    }
+
+    /// In an asynchronous run, returns whether a site has been silent for the last quarter of the rounds, although an
+    /// average site sent several updates in that time.
+    pub(crate) fn has_fallen_silent(&self, site: &SiteRecord, updates_per_site: f64) -> bool {
+        let last = self.last_round.unwrap_or_default();
+        let silence = site.last_round.map_or(1.0, |own| (last - own) as f64 / self.rounds as f64);
+        self.is_buffered && silence > 0.25 && silence * updates_per_site >= 5.0
+    }
+
+    pub(crate) fn updates_per_site(&self) -> f64 {
+        self.sites.values().map(|site| site.contributed).sum::<u64>() as f64 / self.sites.len().max(1) as f64
+    }
+
+    /// Adds an expected site that is quarantined, unless it has another cause.
+    pub fn expect_quarantined(&mut self, site: &str) {
+        self.add_cause(site, quarantined());
+    }
+
+    /// Records what a site did in a run without an event log: it trained in `contributed` of `rounds`.
+    pub fn record(&mut self, site: &str, contributed: u64, rounds: u64) {
+        (self.rounds, self.last_round) = (rounds, rounds.checked_sub(1));
+        let site = self.sites.entry(site.to_owned()).or_default();
+        (site.asked, site.contributed) = (rounds, contributed);
+        site.last_round = self.last_round.filter(|_| contributed > 0);
+    }
+
+    /// Returns the sites that contributed, each with the examples of its latest update.
+    pub fn contributors(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.sites
+            .iter()
+            .filter(|(_, site)| site.contributed > 0)
+            .map(|(name, site)| (name.as_str(), site.examples))
+    }
+
+    /// Returns whether a site has declined without naming the cause.
+    pub(crate) fn has_hidden_decline(&self) -> bool {
+        self.sites.values().filter_map(|site| site.cause.as_ref()).any(|why| why.cause.is(Code::Hidden))
+    }
+}
+
+fn not_connected() -> PublicMessage {
+    PublicMessage::new(Code::NotConnected, "not connected")
+}
+
+fn quarantined() -> PublicMessage {
+    PublicMessage::new(Code::Quarantined, "quarantined")
+}

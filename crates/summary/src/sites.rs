@@ -1,0 +1,216 @@
+//! Balances the expected sites against those that contributed.
+
+use crate::{
+    Participation, ResultSummary,
+    participation::SiteRecord,
+    text::{plural, shorten},
+};
+use algorithms::cohort::cohort_size;
+use causes::{Code, PublicMessage};
+use proto::spec::RunSpec;
+use serde::{Deserialize, Serialize};
+
+/// The most absent sites that a summary lists.
+const LISTED: usize = 100;
+/// The most sites and causes that a sentence names.
+const NAMED: usize = 5;
+const CAUSES: usize = 3;
+/// The most characters of a site's reason.
+const REASON_CHARS: usize = 400;
+/// In a run that samples its sites, the loss of one in this many is ordinary.
+const ORDINARY_LOSS: usize = 20;
+
+/// The expected sites, by what became of them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SiteCounts {
+    /// The sum of the other three counts.
+    pub expected: usize,
+    /// The sites with an update or an answer in the result. With a secret cohort, those that could be sampled.
+    pub contributed: usize,
+    /// The sites that no round sampled.
+    pub not_sampled: usize,
+    /// The other sites.
+    pub missing: usize,
+    /// The first 100 missing sites.
+    pub absent: Vec<AbsentSite>,
+    /// Whether the cohort is secret.
+    pub secret: bool,
+}
+
+/// An expected site that is not in the result.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AbsentSite {
+    /// The site's name.
+    pub site: String,
+    /// The reason.
+    #[serde(flatten)]
+    pub why: PublicMessage,
+}
+
+impl SiteCounts {
+    pub(crate) fn headline(&self) -> String {
+        format!("the result lacks {} of {}", self.missing, plural(self.expected as u64, "site"))
+    }
+}
+
+/// Returns whether a round of the run asks only some of its `sites`.
+fn samples_sites(spec: &RunSpec, sites: usize) -> bool {
+    spec.secret_rate().is_some()
+        || spec.asynchronous.is_some()
+        || spec.cohort.sampler.is_some()
+        || spec.privacy.as_ref().is_some_and(|privacy| privacy.participation().is_some())
+        || cohort_size(sites, spec.cohort.fraction, spec.cohort.size) < sites
+}
+
+fn reason(site: &SiteRecord) -> PublicMessage {
+    let Some(known) = &site.cause else {
+        return PublicMessage::new(Code::Unexplained, "for no known reason");
+    };
+    PublicMessage { text: known.text.chars().take(REASON_CHARS).collect(), cause: known.cause.clone() }
+}
+
+/// Names sites, and groups those with the same reason.
+fn by_reason<'a>(sites: impl Iterator<Item = (&'a str, String)>) -> String {
+    let mut groups = std::collections::BTreeMap::<String, Vec<&str>>::new();
+    for (site, why) in sites {
+        groups.entry(why).or_default().push(site);
+    }
+    let mut texts: Vec<String> =
+        groups.iter().map(|(why, names)| format!("{} ({why})", shorten(names, NAMED, ", "))).collect();
+    texts.sort();
+    shorten(&texts, CAUSES, "; ")
+}
+
+impl ResultSummary {
+    /// Starts the summary of a run with its sites.
+    pub fn new(spec: &RunSpec, participation: &Participation) -> Self {
+        let expected = participation.sites.len();
+        let (is_sampled, secret) = (samples_sites(spec, expected), spec.secret_rate().is_some());
+        let mut summary =
+            Self { sites: SiteCounts { expected, secret, ..SiteCounts::default() }, ..Self::default() };
+        let mut absent = Vec::new();
+        let pace = participation.updates_per_site();
+        for (name, site) in &participation.sites {
+            let is_silent = participation.has_fallen_silent(site, pace);
+            let is_available = !site.never_joined
+                && !is_silent
+                && site.cause.as_ref().is_none_or(|why| why.cause.is(Code::NotConnected));
+            if site.contributed > 0 || (secret && is_available) {
+                summary.sites.contributed += 1;
+            } else if is_sampled && site.asked == 0 && is_available {
+                summary.sites.not_sampled += 1;
+            } else {
+                let why = if is_silent && site.cause.is_none() {
+                    PublicMessage::new(Code::Late, "too slow")
+                } else {
+                    reason(site)
+                };
+                absent.push(AbsentSite { site: name.clone(), why });
+            }
+        }
+        summary.sites.missing = absent.len();
+        if !absent.is_empty() && participation.rounds > 0 {
+            let names = by_reason(absent.iter().map(|site| (site.site.as_str(), site.why.text.clone())));
+            let is_ordinary = is_sampled && absent.len() * ORDINARY_LOSS <= expected;
+            let can_wait = !is_sampled && absent.iter().any(|site| site.why.cause.is(Code::ApprovalPending));
+            let advice = if can_wait { "; `cohort.require_all = true` waits for every site" } else { "" };
+            summary.report(
+                !is_ordinary,
+                Code::SitesMissing,
+                format!("{}: {names}{advice}", summary.sites.headline()),
+            );
+        }
+        absent.truncate(LISTED);
+        summary.sites.absent = absent;
+        if !secret {
+            summary.check_rounds(participation, is_sampled);
+        }
+        summary.check_masks(spec, participation);
+        summary
+    }
+
+    /// Reports the sites that contributed to only some of the rounds that should have had them.
+    fn check_rounds(&mut self, participation: &Participation, is_sampled: bool) {
+        let due = |site: &SiteRecord| if is_sampled { site.asked } else { participation.rounds };
+        let partial: Vec<(&String, &SiteRecord)> = participation
+            .sites
+            .iter()
+            .filter(|(_, site)| (1..due(site)).contains(&site.contributed))
+            .collect();
+        let matters = |site: &SiteRecord| {
+            4 * site.contributed <= 3 * due(site)
+                || (!is_sampled && site.last_round != participation.last_round)
+        };
+        let serious = partial.iter().filter(|(_, site)| matters(site)).count();
+        if !partial.is_empty() {
+            let describe = |site: &SiteRecord| {
+                let last = if is_sampled || site.last_round == participation.last_round {
+                    ""
+                } else {
+                    ", not the last"
+                };
+                // A round does not ask a site that is disconnected.
+                let was_away = site.cause.is_none() && site.asked < due(site);
+                let why = if was_away { "not connected".to_owned() } else { reason(site).text };
+                format!("in {} of {} rounds{last}; {why}", site.contributed, due(site))
+            };
+            let names = by_reason(partial.iter().map(|(name, site)| (name.as_str(), describe(site))));
+            let is_ordinary = serious == 0 || (is_sampled && serious * ORDINARY_LOSS <= self.sites.expected);
+            self.report(!is_ordinary, Code::RoundsMissed, format!("the result underweights {names}"));
+        }
+        let pace = participation.updates_per_site();
+        let silent = participation
+            .sites
+            .iter()
+            .filter(|(_, site)| site.contributed > 0 && participation.has_fallen_silent(site, pace));
+        let silent: Vec<_> = silent
+            .map(|(name, site)| {
+                (name.as_str(), format!("no update after round {}", site.last_round.unwrap_or_default()))
+            })
+            .collect();
+        if !silent.is_empty() {
+            let is_ordinary = silent.len() * ORDINARY_LOSS <= self.sites.expected;
+            self.report(
+                !is_ordinary,
+                Code::RoundsMissed,
+                format!("the result underweights {}", by_reason(silent.into_iter())),
+            );
+        }
+        if let Some(round) = participation.miscounted_round {
+            self.warn(
+                Code::Unexplained,
+                format!("round {round} has another number of updates than were accepted"),
+            );
+        }
+    }
+
+    /// Reports what masks hide from the coordinator.
+    fn check_masks(&mut self, spec: &RunSpec, participation: &Participation) {
+        let Participation { void_rounds, rounds, void_reason, .. } = participation;
+        if *void_rounds > 0 && !spec.pipeline().is_analysis() {
+            let all = void_rounds + rounds;
+            let text =
+                format!("{void_rounds} of {all} rounds are void and did not change the model: {void_reason}");
+            self.report(4 * void_rounds >= all, Code::RoundVoid, text);
+        }
+        let Some(secure) = spec.secure.filter(|_| !spec.has_private_sum() && !spec.pipeline().is_analysis())
+        else {
+            return;
+        };
+        if participation.has_hidden_decline() {
+            let text = format!(
+                "a site also declines a masked update with an element above {}; if so, its log names a value for \
+                 `secure.range`, such as 1048576",
+                secure.range.unwrap_or(algorithms::fold::ELEMENT_MAX)
+            );
+            self.note(Code::MaskedRange, text);
+        }
+        if let Some(weight) = secure.weight.filter(|_| spec.has_narrow_sums()) {
+            self.note(
+                Code::WeightCapped,
+                format!("a site with over {weight} examples counts as {weight} (`secure.weight`)"),
+            );
+        }
+    }
+}

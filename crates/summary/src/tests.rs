@@ -1,0 +1,193 @@
+//! Each check of the summary, with a case that it reports and a similar one that it accepts.
+
+use crate::{FinalScores, Participation, ResultSummary};
+use algorithms::evaluation::ConfusionMatrix;
+use causes::{Code, RowTally};
+use proto::{
+    digest::Digest,
+    event::{RoundMetrics, RunEvent},
+    spec::RunSpec,
+    v1::RejectReason,
+};
+
+fn spec(more: &str) -> RunSpec {
+    RunSpec::from_toml(&format!("name = 'r'\nrounds = 9\nmodel.kind = 'linear'\ndata.name = 'd'\n{more}"))
+        .unwrap()
+}
+
+fn round(participation: &mut Participation, round: u64, asked: &[&str], accepted: &[&str]) {
+    let cohort = asked.iter().map(|&name| name.to_owned()).collect();
+    participation.observe(&RunEvent::RoundOpened { round, cohort, deadline_s: 1 }, None);
+    for &worker in accepted {
+        let event = RunEvent::UpdateApplied {
+            round,
+            worker: worker.into(),
+            examples: 9,
+            train_loss: None,
+            seconds: 0.0,
+        };
+        participation.observe(&event, None);
+    }
+    let model_digest = Digest::hash(b"");
+    participation
+        .observe(&RunEvent::RoundCommitted { round, participants: accepted.len(), model_digest }, None);
+}
+
+fn warnings(summary: &ResultSummary) -> Vec<&str> {
+    summary.warnings.iter().map(|warning| warning.cause.name()).collect()
+}
+
+#[test]
+fn sites_that_never_approved_are_named_first_with_their_cause() {
+    let mut participation = Participation::default();
+    for worker in ["east", "north"] {
+        participation.observe(&RunEvent::ApprovalPending { worker: worker.into() }, None);
+    }
+    round(&mut participation, 0, &["south"], &["south"]);
+    let mut summary = ResultSummary::new(&spec(""), &participation);
+    summary.warn(Code::Diverged, "other");
+    let lines: Vec<String> = summary.lines(&[]).iter().map(ToString::to_string).collect();
+    let first = "warning: the result lacks 2 of 3 sites: east, north (no approval in time); `cohort.require_all = true` waits for every site";
+    assert_eq!(lines, [first, "sites: 1 of 3 contributed", "warning: other"]);
+    assert!(!summary.for_sites().to_json().contains("east"));
+    assert_eq!(ResultSummary::from_json(&summary.to_json()), Some(summary));
+}
+
+#[test]
+fn sampling_is_no_warning_but_a_site_that_vanishes_without_it_is_unexplained() {
+    let mut participation = Participation::default();
+    participation.expect("b");
+    round(&mut participation, 0, &["a"], &["a"]);
+    let sampled = ResultSummary::new(&spec("cohort.size = 1"), &participation);
+    assert_eq!((sampled.sites.not_sampled, warnings(&sampled)), (1, vec![]));
+    assert!(ResultSummary::new(&spec(""), &participation).sites.absent[0].why.cause.is(Code::Unexplained));
+}
+
+#[test]
+fn one_missed_round_is_a_note_unless_it_is_the_last() {
+    for (missed, expected) in [(3, vec![]), (8, vec!["rounds_missed"])] {
+        let mut participation = Participation::default();
+        // Repeated rounds, as after a restart, count once.
+        for number in (0..5).chain(2..9) {
+            round(
+                &mut participation,
+                number,
+                &["a", "b"],
+                &["a", "b"][..if number == missed { 1 } else { 2 }],
+            );
+        }
+        let summary = ResultSummary::new(&spec(""), &participation);
+        assert_eq!(warnings(&summary), expected);
+        assert!(summary.to_json().contains("b (in 8 of 9 rounds"), "{summary:?}");
+    }
+}
+
+#[test]
+fn an_outlier_that_is_rejected_after_its_acceptance_did_not_contribute() {
+    let mut participation = Participation::default();
+    let worker = || "b".to_owned();
+    let reason = RejectReason::Range.label().to_owned();
+    for event in [
+        RunEvent::UpdateApplied { round: 0, worker: worker(), examples: 1, train_loss: None, seconds: 0.0 },
+        RunEvent::UpdateRejected { round: 0, worker: worker(), reason, detail: "too large".into() },
+        RunEvent::RoundCommitted { round: 0, participants: 0, model_digest: Digest::hash(b"") },
+    ] {
+        participation.observe(&event, None);
+    }
+    assert!(ResultSummary::new(&spec(""), &participation).sites.absent[0].why.cause.is(Code::UpdateRejected));
+}
+
+#[test]
+fn rows_must_add_up_and_only_faulty_ones_count_as_dropped() {
+    for (read, code, expected) in [
+        (200, Code::Filtered, vec![]),
+        (201, Code::Filtered, vec!["unexplained"]),
+        (200, Code::MissingValue, vec!["rows_dropped"]),
+    ] {
+        let mut rows = RowTally { read: Some(read), used: 90, held_out: 10, ..RowTally::default() };
+        rows.leave_out(code, "y", 100);
+        let mut summary = ResultSummary::default();
+        summary.set_rows(rows);
+        assert_eq!(warnings(&summary), expected);
+    }
+}
+
+fn assessed(
+    figures: &[(&str, f64)],
+    rows: u64,
+    confusion: Option<[u64; 4]>,
+    noise: Option<f64>,
+) -> ResultSummary {
+    let scores = FinalScores {
+        figures: figures.iter().map(|&(name, value)| (name.to_owned(), value)).collect(),
+        rows: Some(rows),
+        confusion: confusion.map(|counts| ConfusionMatrix { classes: 2, counts: counts.to_vec() }),
+        noise,
+        ..FinalScores::default()
+    };
+    let mut summary = ResultSummary::default();
+    summary.assess(&spec(""), &scores);
+    summary
+}
+
+#[test]
+fn a_model_is_compared_with_a_constant_within_its_sampling_error() {
+    let useless = assessed(&[("accuracy", 0.97)], 10_000, Some([9_700, 0, 300, 0]), None);
+    assert_eq!(warnings(&useless), ["no_better_than_constant", "class_never_predicted"]);
+    assert_eq!(useless.scores[0].constant, Some(0.97));
+    assert_eq!(warnings(&assessed(&[("r2", -599.0)], 12, None, None)), ["no_better_than_constant"]);
+    for acceptable in [
+        assessed(&[("accuracy", 0.5)], 8, Some([2, 2, 2, 2]), None),
+        assessed(&[("accuracy", 0.5)], 1_000, Some([250, 250, 250, 250]), Some(0.2)),
+        assessed(&[("r2", 0.05)], 10_000, None, None),
+    ] {
+        assert_eq!(warnings(&acceptable), [""; 0], "{acceptable:?}");
+    }
+    assert!(assessed(&[], 0, None, None).notes[0].cause.is(Code::NotEvaluated));
+}
+
+#[test]
+fn a_bias_is_measured_against_the_deviation_of_the_outcome() {
+    let biased = |bias| assessed(&[("r2", 0.75), ("rmse", 5.0), ("mean_error", bias)], 10_000, None, None);
+    assert_eq!((warnings(&biased(-4.0)), warnings(&biased(1.0))), (vec!["biased_predictions"], vec![]));
+}
+
+#[test]
+fn divergence_and_overfitting_are_told_from_noise() {
+    for (train, held_out, expected) in [
+        ([1.0, 9.0, 80.0], [1.0, 9.0, 80.0], vec!["diverged"]),
+        ([0.6, 0.3, 0.1], [0.64, 1.0, 1.49], vec!["below_best_round"]),
+        ([0.6, 0.001, 0.004], [0.6, 0.002, 0.02], vec![]),
+    ] {
+        let line = |round: usize| RoundMetrics {
+            train_loss: Some(train[round]),
+            eval_loss: Some(held_out[round]),
+            ..RoundMetrics::new(round as u64, Digest::hash(&[round as u8]))
+        };
+        let mut summary = ResultSummary::default();
+        summary.check_progress(
+            &spec(""),
+            &[0, 1, 2].map(line),
+            &FinalScores { rows: Some(100), ..FinalScores::default() },
+        );
+        assert_eq!(warnings(&summary), expected);
+    }
+}
+
+#[test]
+fn a_site_that_never_joined_is_missing_also_from_a_sampled_run() {
+    let mut participation = Participation::default();
+    participation.expect_absent("b");
+    round(&mut participation, 0, &["a"], &["a"]);
+    assert_eq!(warnings(&ResultSummary::new(&spec("cohort.size = 1"), &participation)), ["sites_missing"]);
+}
+
+#[test]
+fn a_useless_final_model_stays_a_warning_unless_an_earlier_one_was_better() {
+    let mut summary = assessed(&[("r2", -0.1)], 10_000, None, None);
+    summary.forget_final_model();
+    assert_eq!(warnings(&summary), ["no_better_than_constant"]);
+    summary.note(Code::BelowBestRound, "it was 0.5");
+    summary.forget_final_model();
+    assert_eq!(warnings(&summary), [""; 0]);
+}
