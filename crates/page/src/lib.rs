@@ -15,6 +15,8 @@ mod figures;
 mod history;
 pub mod html;
 pub mod http;
+#[doc(hidden)]
+pub mod internal;
 pub mod json;
 mod metric_names;
 pub mod metrics;

@@ -47,9 +47,8 @@ pub(crate) fn tables(
         score_sources.flat_map(|(worker, scores)| class_rows(worker, scores, names)).collect();
     let columns = [&heading, "class", "examples", "sensitivity", "specificity", "precision", "F1", "AUC"];
     let by_class = (!classes.is_empty()).then(|| coverage + &table(&columns, &classes));
-    let warning = all.and_then(|all| constant_prediction_warning(&all, names));
     let figures = summary.map(|summary| figure_table(line, summary));
-    [figures, worker_table(&heading, line), unnamed_note(line, summary), by_class, warning]
+    [figures, worker_table(&heading, line), unnamed_note(line, summary), by_class]
         .into_iter()
         .flatten()
         .collect()

@@ -1,8 +1,6 @@
 //! Computes confusion and calibration statistics on a worker's held-out examples, as sums.
 
-use super::{
-    EvaluationResult, ProgressCallback, StepProgress, TrainError, black_box::query_with_retries, measure,
-};
+use super::{EvaluationResult, ProgressCallback, StepProgress, TrainError, black_box::query_with_retries};
 use algorithms::evaluation::{EvaluationDetails, MAIN_SCORES, PredictionSummary, ScoreCounts, assess_logits};
 use data::{DataInfo, Dataset};
 use engine::Model;
@@ -26,7 +24,7 @@ pub fn details(
     Ok(count_scores(model, examples, w, report)?.0)
 }
 
-/// Combines [`measure`] and [`details`], and adds a classifier's scores to the metrics.
+/// Combines [`crate::measure`] and [`details`], and adds a classifier's scores to the metrics.
 ///
 /// # Errors
 /// Same as [`details`].
@@ -36,7 +34,7 @@ pub fn measure_in_detail(
     w: &[f32],
     report: ProgressCallback<'_>,
 ) -> DetailedResult {
-    let mut result = measure(model, examples, w, report)?;
+    let mut result = crate::regression_metrics::measure_errors(model, examples, w, report, true)?;
     let (details, counts) = count_scores(model, examples, w, report)?;
     if let Some(counts) = counts.filter(|_| !examples.is_empty()) {
         result.metrics.insert_scores(MAIN_SCORES, counts);

@@ -104,6 +104,20 @@ macro_rules! forward_train {
             $inner.record_counts(spec)
         }
     };
+    (@row_tally $this:ident, $inner:expr) => {
+        fn row_tally(&mut $this, spec: &::spec::RunSpec) -> Option<::causes::RowTally> {
+            $inner.row_tally(spec)
+        }
+    };
+    (@measure_groups $this:ident, $inner:expr) => {
+        fn measure_groups(
+            &mut $this,
+            job: &$crate::EvaluateJob,
+            groups: usize,
+        ) -> Result<Vec<$crate::EvaluationResult>, $crate::TrainError> {
+            $inner.measure_groups(job, groups)
+        }
+    };
     (@interrupt_flag $this:ident, $inner:expr) => {
         fn interrupt_flag(&$this) -> ::std::sync::Arc<::std::sync::atomic::AtomicBool> {
             $inner.interrupt_flag()

@@ -3,6 +3,7 @@
 //! The coordinator cannot validate a masked update, so its usual checks are made here instead.
 
 use super::{TrainError, noise_shares::join_integers, upload_privacy::privacy_error};
+use algorithms::internal::VALUE_MAX;
 use algorithms::{
     Algorithm, Vectors, concatenate,
     fold::UploadMetadata,
@@ -68,10 +69,39 @@ pub fn integers(
         values = packing.values(&values).into();
     }
     let shapes = spec.summed_vectors(algorithm, scale.length);
-    spec.ring(scale.members)
+    let format = spec::internal::sum_format(spec, scale.members);
+    if metadata.examples > format.weight_max() {
+        check_weight(spec, metadata.examples)?;
+    }
+    format
         .encode(&spec.folds(algorithm), &shapes, &values, &spec.aggregation_metadata(metadata), loss)
         .map_err(|error| match error {
-            RingError::Range { .. } => TrainError::Training(format!("{error}; {RANGE_ADVICE}")),
+            RingError::Range { name, magnitude } => {
+                TrainError::Training(range_advice(spec, &name, magnitude))
+            }
             other => TrainError::Training(other.to_string()),
         })
+}
+
+/// Handles a site that is too large for the sum. A run with 32 bits asks for the cap, and its summary states it.
+fn check_weight(spec: &RunSpec, examples: u64) -> Result<(), TrainError> {
+    if spec.has_narrow_sums() {
+        crate::update_warnings::warn_if_capped(spec);
+        return Ok(());
+    }
+    Err(TrainError::Training(format!(
+        "this site has more examples than the masked sum can weight; set `secure.weight = {}` in the run file",
+        examples.next_power_of_two()
+    )))
+}
+
+/// Names a range with room for later rounds. It is a power of 16, which reveals little about the update.
+fn range_advice(spec: &RunSpec, vector: &str, magnitude: f64) -> String {
+    let enough = 16.0_f64.powi(((2.0 * magnitude).log2() / 4.0).ceil() as i32);
+    let problem = format!("`{vector}` has an element that is too large for the masked sum");
+    if enough > VALUE_MAX {
+        return format!("{problem}; {RANGE_ADVICE}");
+    }
+    let bits = if spec.has_narrow_sums() { "`secure.bits = 64` and " } else { "" };
+    format!("{problem}; set {bits}`secure.range = {enough}` in the run file, or {RANGE_ADVICE}")
 }

@@ -6,6 +6,7 @@
 mod black_box;
 mod bounded_evaluation;
 mod client_round;
+mod comparison;
 mod compat;
 mod dataset_cache;
 mod device;
@@ -309,6 +310,22 @@ pub trait Train: Send {
     #[doc(hidden)]
     fn record_counts(&mut self, _spec: &RunSpec) -> Option<spec::pretrained::protocol::RecordCounts> {
         None
+    }
+
+    /// Returns what became of the rows of this worker's table, if that is known.
+    #[doc(hidden)]
+    fn row_tally(&mut self, _spec: &RunSpec) -> Option<causes::RowTally> {
+        None
+    }
+
+    /// Evaluates a model separately on up to `groups` groups of the held-out examples.
+    #[doc(hidden)]
+    fn measure_groups(
+        &mut self,
+        _job: &EvaluateJob,
+        _groups: usize,
+    ) -> Result<Vec<EvaluationResult>, TrainError> {
+        Err(TrainError::Model("this trainer cannot evaluate a part of its held-out examples".to_owned()))
     }
 
     /// Returns a flag that kills delivered code while it is set. Such code cannot be relied on to stop between steps.

@@ -19,6 +19,8 @@ const BATCH: usize = 128;
 #[derive(Debug, Default)]
 struct RegressionErrors {
     examples: usize,
+    outcomes: f64,
+    signed: f64,
     absolute: f64,
     squared: f64,
     /// Sum of the squared distances from the run's mean.
@@ -26,8 +28,8 @@ struct RegressionErrors {
 }
 
 impl RegressionErrors {
-    fn metrics(&self, scale: f64) -> Metrics {
-        let Self { examples, absolute, squared, spread } = *self;
+    fn metrics(&self, [centre, scale]: [f64; 2], in_detail: bool) -> Metrics {
+        let Self { examples, outcomes, signed, absolute, squared, spread } = *self;
         let n = examples as f64;
         let mut metrics = Metrics::default();
         let named = [
@@ -36,7 +38,11 @@ impl RegressionErrors {
             ("rmse", Metric::new(squared * scale * scale, n).with(MetricTransform::Sqrt)),
             ("r2", Metric::new(spread - squared, spread)),
         ];
-        for (name, metric) in named {
+        let details = [
+            ("mean_error", Metric::new(signed * scale, n)),
+            ("mean_outcome", Metric::new(outcomes * scale + n * centre, n)),
+        ];
+        for (name, metric) in named.into_iter().chain(details.into_iter().filter(|_| in_detail)) {
             // Skip a metric that has zero weight or is not finite.
             let _ = metrics.insert(name, metric);
         }
@@ -54,6 +60,17 @@ pub fn measure(
     w: &[f32],
     report: ProgressCallback<'_>,
 ) -> Result<EvaluationResult, TrainError> {
+    measure_errors(model, examples, w, report, false)
+}
+
+/// Like [`measure`]. `in_detail` adds the mean error and the mean outcome of a regression.
+pub(crate) fn measure_errors(
+    model: &Model,
+    examples: &Dataset,
+    w: &[f32],
+    report: ProgressCallback<'_>,
+    in_detail: bool,
+) -> Result<EvaluationResult, TrainError> {
     let DataInfo::Quantity { .. } = examples.info() else {
         return scores(model, examples, w, report).map(EvaluationResult::from);
     };
@@ -65,6 +82,8 @@ pub fn measure(
         for (predicted, label) in predicted.iter().zip(&batch.labels) {
             let number = f64::from(decode_target(*label));
             let error = f64::from(*predicted) - number;
+            errors.outcomes += number;
+            errors.signed += error;
             errors.absolute += error.abs();
             errors.squared += error * error;
             errors.spread += number * number;
@@ -74,6 +93,9 @@ pub fn measure(
             return Err(TrainError::Cancelled);
         }
     }
-    let scale = examples.schema().and_then(Schema::quantity).map_or(1.0, |TargetScale { std, .. }| std);
-    Ok(errors.metrics(scale).into())
+    let scale = examples
+        .schema()
+        .and_then(Schema::quantity)
+        .map_or([0.0, 1.0], |TargetScale { mean, std, .. }| [mean, std]);
+    Ok(errors.metrics(scale, in_detail).into())
 }

@@ -43,6 +43,21 @@ pub(crate) fn warn_if_unchanged(spec: &RunSpec, round: u64, run: &LocalRun) {
                     steps in every round, that its optimiser holds the model's parameters, and the learning rate";
         WARNING.warn(spec, round, text);
     }
+    if spec.algorithm.kind == "qfedavg" && run.start_loss.is_some_and(|loss| loss < 0.0) {
+        let text = "the loss is negative, so `qfedavg` gives this site no weight; add a constant to the loss";
+        WARNING.warn(spec, round, text);
+    }
+}
+
+/// Warns, once for each run, that `secure.weight` caps this site's weight.
+pub(crate) fn warn_if_capped(spec: &RunSpec) {
+    static WARNING: OncePerRound = OncePerRound::new();
+    if let Some(weight) = spec.secure.and_then(|secure| secure.weight) {
+        let text = format!(
+            "this site counts as only `secure.weight` = {weight} examples; raise that key, or set `secure.bits = 64`"
+        );
+        WARNING.warn(spec, 0, &text);
+    }
 }
 
 /// A client's buffers before and after a local run, and the scaled change that it uploads.

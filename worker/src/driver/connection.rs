@@ -162,6 +162,16 @@ async fn read_session(
         {
             masker.answer(request).await;
         }
+        if let Some(current::coordinator_message::Body::FinalModel(model)) = &message.body
+            && let (Ok(run), Some(summary)) =
+                (model.run.parse(), summary::ResultSummary::from_json(&model.summary))
+        {
+            // The released type of the announcement has no field for the summary.
+            let results = crate::results::SiteResults::new(&config.state_dir);
+            spawn_blocking(move || results.keep_summary(&run, &summary))
+                .await
+                .map_err(|error| error.to_string())?;
+        }
         if let Some(current::coordinator_message::Body::Code(code)) = &message.body {
             // The code must be on disk before the offer that follows it is answered.
             let (config, archive) = (Arc::clone(&config), code.archive.clone());

@@ -390,7 +390,7 @@ fn evaluation(m: &v1::EvaluationRequest) -> Result<CoordinatorCommand, MessageEr
         .map_err(|problem| MessageError { what: "evaluation request", problem })
 }
 
-fn final_model(m: &v1::FinalModel) -> Result<CoordinatorCommand, MessageError> {
+fn final_model(m: &proto::current::FinalModel) -> Result<CoordinatorCommand, MessageError> {
     let what = "final model";
     let vector = |vector: &Option<v1::VectorRef>| {
         vector.as_ref().map(parse_vector_ref).transpose().map_err(|problem| MessageError { what, problem })

@@ -74,7 +74,7 @@ pub fn train_with_buffers(
 impl Train for BufferedTrainer {
     forward_train!(self => self.trainer;
         offers, begin_job, release_run, count_records, held_out_per_class, prepare, query_capacity, tensors,
-        records_used, set_evaluated_round, columns_used, record_counts, interrupt_flag, code_digest, set_base_commit,
+        records_used, set_evaluated_round, columns_used, record_counts, row_tally, measure_groups, interrupt_flag, code_digest, set_base_commit,
         open, layers, take_data_failure,
     );
 

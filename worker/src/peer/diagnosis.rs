@@ -97,8 +97,8 @@ fn diagnose(host: &PeerHost, run_files: &BTreeMap<RunId, Value>) -> Diagnosis {
         found.warnings.extend(view.warnings.values().cloned());
         found.warnings.extend(view.schema_notes());
     }
-    if let Ok(Some(result)) = run.read(RunResult::FILE) {
-        found.warnings.extend(result_warnings(&host.name, &run, &result));
+    if let Ok(Some(result)) = run.read::<RunResult>(RunResult::FILE) {
+        found.warnings.extend(result.seen_by(&host.name).warnings(&run.spec));
         return found;
     }
     let has_started = own.progress.has_started;
@@ -127,15 +127,6 @@ fn diagnose(host: &PeerHost, run_files: &BTreeMap<RunId, Value>) -> Diagnosis {
     }
     if has_started { &mut found.warnings } else { &mut found.blockers }.extend(obstacles);
     found
-}
-
-/// Returns the warnings about a result, for the site `name`.
-pub(super) fn result_warnings(name: &str, run: &KnownRun, result: &RunResult) -> Vec<String> {
-    let mut result = result.clone();
-    if !result.model.members.contains_key(name) {
-        result.model.missing.insert(name.to_owned());
-    }
-    result.warnings(run.spec.rounds)
 }
 
 /// Describes the proposals that wait for something.

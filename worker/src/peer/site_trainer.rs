@@ -212,6 +212,7 @@ impl SiteJobs {
         let job = TrainJob { private, ..job.clone() };
         let mut trainer = lock(&self.trainer);
         jobs::load_data(trainer.as_mut(), &permit, Split::Train)?;
+        let rows = trainer.row_tally(spec);
         let mut result = self.within_time_limit(report, |report| match trainer.train(&job, report) {
             Err(error) if jobs::is_covered_by_noise(spec, &error) => {
                 Ok(no_update(&job, spec.local.steps.unwrap_or(1)))
@@ -240,6 +241,9 @@ impl SiteJobs {
         }
         let mut results = lock(&self.results);
         results.begin(&run.id, spec, length, false);
+        if let Some(rows) = &rows {
+            results.record_rows(&run.id, rows);
+        }
         results.record(&run.id, &SiteMetrics::from_training(round, Some(&result)));
         Ok(result)
     }
@@ -311,7 +315,7 @@ pub(super) struct SiteTrainer(pub(super) Arc<SiteJobs>);
 impl Train for SiteTrainer {
     forward_train!(self => lock(&self.0.trainer);
         offers, begin_job, release_run, count_records, held_out_per_class, prepare, query_capacity, tensors,
-        records_used, set_evaluated_round, columns_used, record_counts, interrupt_flag, code_digest, set_base_commit,
+        records_used, set_evaluated_round, columns_used, record_counts, row_tally, measure_groups, interrupt_flag, code_digest, set_base_commit,
         layers, take_data_failure,
     );
 

@@ -350,6 +350,11 @@ impl JobPermit {
         self.check(std::slice::from_ref(figure)).is_ok()
     }
 
+    /// Returns whether the table has a `person` column, so that the minimum counts people instead of rows.
+    pub(crate) fn counts_people(&self) -> bool {
+        Description::planned(&self.config, self.plan.spec()).person_column.is_some()
+    }
+
     pub(crate) fn allows_score_histograms(&self) -> bool {
         self.policy.added.score_histograms
     }
@@ -361,7 +366,7 @@ impl JobPermit {
         let message = match found {
             None => return Ok(()),
             Some((what, Violation::TooFewPeople)) => {
-                let has_people = Description::planned(&self.config, self.plan.spec()).person_column.is_some();
+                let has_people = self.counts_people();
                 Message::new(Code::TooFewRecords)
                     .public("minimum", limits.rules.min_count)
                     .public("counted", format!("{}{what}", if has_people { "people with " } else { "" }))

@@ -347,6 +347,18 @@ impl Train for Trainers {
         custom.objective().record_counts()
     }
 
+    fn row_tally(&mut self, spec: &RunSpec) -> Option<causes::RowTally> {
+        spec.external().is_none().then(|| lock(&self.pool).engine.row_tally(spec)).flatten()
+    }
+
+    fn measure_groups(
+        &mut self,
+        job: &EvaluateJob,
+        groups: usize,
+    ) -> Result<Vec<EvaluationResult>, TrainError> {
+        self.with(&job.spec, |trainer| trainer.measure_groups(job, groups))
+    }
+
     fn interrupt_flag(&self) -> Arc<std::sync::atomic::AtomicBool> {
         Arc::clone(&lock(&self.pool).delivered.interrupt)
     }

@@ -14,6 +14,7 @@ mod results;
 mod run;
 mod runs;
 mod settings;
+pub(crate) mod summary;
 pub mod widgets;
 mod workers;
 

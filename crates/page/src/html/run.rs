@@ -38,6 +38,9 @@ pub struct RunAdditions {
     pub notices: Markup,
     /// Links to files. They follow the results.
     pub downloads: Markup,
+    /// The summary of a run that has ended. It precedes everything else.
+    #[doc(hidden)]
+    pub summary: Markup,
 }
 
 /// Renders the detail page of a run.
@@ -66,6 +69,7 @@ pub fn run_page(detail: &RunDetailView, evaluations: &RunEvaluations, additions:
     let has_curves = run.summary.rounds != 1 && !series::run_metrics(std::slice::from_ref(run)).is_empty();
     let body = html! {
         (heading(id, &status, &actions))
+        (additions.summary)
         (alert_list(&run.alerts, usize::MAX, "../"))
         (additions.notices)
         @if let Some(report) = &run.report { (card(&report_section(report))) }

@@ -244,7 +244,7 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
         self.objective.set_step_correction(job.plan.prox, job.plan.shift.as_deref().map(Vec::as_slice))?;
         let start = self.start();
         let total_steps = steps_due(&job.spec, job.round, self.epoch_length);
-        let batches = self.batches(total_steps)?;
+        let batches = if self.objective.reads_indices() { self.batches(total_steps)? } else { Vec::new() };
         self.begin(0, &batches)?;
         self.objective.set_lr_scale(job.spec.lr_scale(job.lr));
         let mut end = start.clone();

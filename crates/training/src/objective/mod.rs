@@ -332,6 +332,12 @@ pub trait Objective: Send {
         None
     }
 
+    /// Returns whether a custom loop needs the example indices that [`Self::begin`] announces.
+    #[doc(hidden)]
+    fn reads_indices(&mut self) -> bool {
+        true
+    }
+
     /// Returns whether [`Self::walk`] can run all local steps, which avoids one request per gradient.
     fn can_walk(&mut self) -> bool {
         false

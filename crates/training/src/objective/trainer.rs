@@ -528,6 +528,18 @@ impl<O: Objective> Train for ObjectiveTrainer<O> {
         )
     }
 
+    fn measure_groups(
+        &mut self,
+        job: &EvaluateJob,
+        groups: usize,
+    ) -> Result<Vec<EvaluationResult>, TrainError> {
+        let (name, rows) = (self.worker.clone(), self.count_records(&job.spec, Split::Test)?.unwrap_or(0));
+        let measure = |rows: &Vec<usize>| {
+            self.measure_client(job, ClientData { name: &name, number: None, examples: Some(rows) })
+        };
+        crate::comparison::row_groups(rows as usize, None, groups).iter().map(measure).collect()
+    }
+
     fn measure(
         &mut self,
         job: &EvaluateJob,

@@ -19,7 +19,8 @@ use crate::{
         gateway::Checked,
         jobs::{self, begin_job},
         noised_scores::{ChargedSums, NoisedEvaluation},
-        record_report, scores, spec_error,
+        record_report::release_due,
+        scores, spec_error,
     },
 };
 use algorithms::{
@@ -233,9 +234,10 @@ impl BlockingTrainer {
     pub(super) async fn record_report(
         &mut self,
         permit: &JobPermit,
+        first: bool,
     ) -> Result<Option<Checked<Body>>, JobError> {
         let permit = permit.clone();
-        self.run_blocking(move |context| record_report::release(context.trainer.acquire(), &permit)).await
+        self.run_blocking(move |it| release_due(it.trainer.if_idle(), &mut it.results, &permit, first)).await
     }
 
     pub(super) async fn code_digest(&mut self, spec: Arc<RunSpec>) -> Result<Option<String>, JobError> {

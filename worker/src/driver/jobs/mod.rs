@@ -290,10 +290,7 @@ impl JobRunner {
             precomputed = self.trainer.finish_started(reporter, cancel.clone()).await?;
             check_length(find_vector(order, MODEL)?, self.trainer.load_data(permit, Split::Train).await?)?;
         }
-        if crate::site::record_report::is_reported(spec, permit.hides_failures())
-            && self.counted.insert(run.clone())
-            && let Some(report) = self.trainer.record_report(permit).await?
-        {
+        if let Some(report) = self.trainer.record_report(permit, self.counted.insert(run.clone())).await? {
             self.line.send(report, cancel).await;
         }
         run_setup::report_installed_code(self, permit, cancel).await?;

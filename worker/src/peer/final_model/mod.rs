@@ -170,8 +170,15 @@ impl<'a> FinalStep<'a> {
     fn annotate(&self, result: &RunResult) -> Result<(), WorkerError> {
         let run = &self.active.run;
         let metrics = result.pooled.as_ref().map(|pooled| pooled.metrics.clone()).unwrap_or_default();
-        let warnings = super::diagnosis::result_warnings(&self.host.name, run, result);
-        lock(&self.site.results).annotate(&run.id, warnings, metrics);
+        let own = result.seen_by(&self.host.name);
+        let summary = own.summary(&self.site.spec);
+        if result.pooled.is_some() {
+            for warning in &summary.warnings {
+                tracing::warn!(run = %run.id, code = warning.cause.name(), "{warning}");
+            }
+        }
+        crate::results::SiteResults::new(&run.site.state_dir).keep_summary(&run.id, &summary);
+        lock(&self.site.results).annotate(&run.id, own.warnings(&self.site.spec), metrics);
         run.write(RunResult::FILE, result)
     }
 

@@ -1,10 +1,14 @@
 //! The result of a decentralised run: its final model, who contributed to it, and its pooled metrics.
 
 use crate::peer::host::listed;
+use algorithms::evaluation::ConfusionMatrix;
 use algorithms::evaluation::{EvaluationSummary, Metric, MetricExtras, MetricPool, MetricTransform, Metrics};
+use causes::{Code, PublicMessage};
 use proto::{digest::Digest, spec::escape_control_characters};
 use serde::{Deserialize, Serialize};
+use spec::{RunSpec, schema::Schema};
 use std::collections::{BTreeMap, BTreeSet};
+use summary::{AbsentSite, FinalScores, ResultSummary, SiteCounts};
 use training::{EvaluationResult, EvaluationScores};
 
 /// The most non-empty histogram bins that a member sends. Every notice repeats them.
@@ -74,6 +78,9 @@ pub(super) struct PooledMetrics {
     /// The coverage of each figure.
     #[serde(default)]
     evaluation: EvaluationSummary,
+    /// The pooled confusion matrix. It is used only for this member's summary.
+    #[serde(skip)]
+    confusion: Option<ConfusionMatrix>,
 }
 
 impl PooledMetrics {
@@ -105,8 +112,8 @@ impl PooledMetrics {
         }
         // Members receive each other's sums, so no total is hidden from them.
         let (totals, mut evaluation) = pool.finish(sites.len(), |_| true);
-        evaluation.curves = None;
-        Self { metrics: totals.values(), evaluation, ..pooled }
+        let confusion = evaluation.curves.take().and_then(|curves| curves.confusion);
+        Self { metrics: totals.values(), evaluation, confusion, ..pooled }
     }
 
     fn without_small_pools(mut self) -> Self {
@@ -135,55 +142,130 @@ impl RunResult {
         Self { pooled: self.pooled.map(PooledMetrics::without_small_pools), ..self }
     }
 
-    /// Returns every way in which the result differs from that of all members in all `rounds`.
-    pub(in crate::peer) fn warnings(&self, rounds: u64) -> Vec<String> {
-        let FinalModel { members, missing, older, outliers, .. } = &self.model;
-        let mut warnings = Vec::new();
+    /// Returns every way in which the result differs from that of all members in all rounds.
+    fn differences(&self, rounds: u64) -> Vec<(Code, String)> {
+        let FinalModel { members, missing, older, outliers, graph_problem, .. } = &self.model;
+        let mut found = Vec::new();
         if !missing.is_empty() {
-            warnings.push(format!(
+            found.push((Code::SitesMissing, format!(
                 "INCOMPLETE RESULT: the final model lacks {}, which left the run, never joined it or could not be reached; it has only {}",
                 listed(missing), listed(members.keys())
-            ));
+            )));
         }
-        warnings.extend(
-            self.model
-                .graph_problem
-                .iter()
-                .map(|problem| format!("the final model may be biased, because {problem}")),
-        );
+        found.extend(graph_problem.iter().map(|problem| {
+            (Code::PeersDisagree, format!("the final model may be biased, because {problem}"))
+        }));
         for (name, Contribution { rounds: trained, rejected }) in members {
             if *trained < rounds {
-                warnings.push(format!(
+                found.push((Code::RoundsMissed, format!(
                     "`{name}` trained in only {trained} of the {rounds} rounds, so the final model may underweight its data; the site was \
                      absent, out of privacy budget, or not waited for (`topology.timeout_s`, `topology.barrier`)"
-                ));
+                )));
             }
             if *rejected > 0 {
-                warnings.push(format!("`[update_validation]` rejected {rejected} of the {trained} updates of `{name}`, so the final model lacks them; check that site's data"));
+                found.push((Code::UpdateRejected, format!("`[update_validation]` rejected {rejected} of the {trained} updates of `{name}`, so the final model lacks them; check that site's data")));
             }
         }
         if !outliers.is_empty() {
-            warnings.push(format!(
-                "the final model leaves out {}, whose models are far from the others; check their data",
-                listed(outliers)
+            found.push((
+                Code::UpdateRejected,
+                format!(
+                    "the final model leaves out {}, whose models are far from the others; check their data",
+                    listed(outliers)
+                ),
             ));
         }
         if !older.is_empty() {
-            warnings.push(format!(
-                "members with an older release keep their own models instead of the final one: {}",
-                listed(older)
+            found.push((
+                Code::PeersDisagree,
+                format!(
+                    "members with an older release keep their own models instead of the final one: {}",
+                    listed(older)
+                ),
             ));
         }
         if let Some(pooled) = self.pooled.as_ref().filter(|pooled| !pooled.sites.is_empty()) {
-            warnings.extend(
-                pooled
-                    .withheld
-                    .iter()
-                    .map(|(name, reason)| format!("the pooled metrics lack `{name}`: {reason}")),
+            let withheld = pooled
+                .withheld
+                .iter()
+                .map(|(name, reason)| format!("the pooled metrics lack `{name}`: {reason}"));
+            found.extend(
+                withheld
+                    .chain(pooled.evaluation.notes.iter().cloned())
+                    .map(|text| (Code::ScoresIncomplete, text)),
             );
-            warnings.extend(pooled.evaluation.notes.iter().cloned());
         }
-        warnings.iter().map(|warning| escape_control_characters(warning)).collect()
+        found
+    }
+
+    /// Returns the summary of the result.
+    pub(in crate::peer) fn summary(&self, spec: &RunSpec) -> ResultSummary {
+        let FinalModel { members, missing, outliers, .. } = &self.model;
+        let left_out =
+            members.iter().filter(|(name, own)| outliers.contains(*name) || own.rejected >= own.rounds);
+        let absent = |site: &String, code, text| AbsentSite {
+            site: site.clone(),
+            why: PublicMessage::new(code, text),
+        };
+        let mut absent: Vec<AbsentSite> =
+            (missing.iter().map(|site| absent(site, Code::NotConnected, "not connected")))
+                .chain(left_out.map(|(site, own)| {
+                    absent(
+                        site,
+                        if own.rounds == 0 { Code::Late } else { Code::UpdateRejected },
+                        "no update in the model",
+                    )
+                }))
+                .collect();
+        absent.sort_by(|a, b| a.site.cmp(&b.site));
+        let (expected, missing) = (members.len() + missing.len(), absent.len());
+        let sites = SiteCounts {
+            expected,
+            contributed: expected - missing,
+            missing,
+            absent,
+            ..SiteCounts::default()
+        };
+        let mut summary = ResultSummary { sites, ..ResultSummary::default() };
+        let (notes, warnings): (Vec<_>, Vec<_>) =
+            self.differences(spec.rounds).into_iter().partition(|(code, _)| *code == Code::ScoresIncomplete);
+        summary.warn_about_all(warnings.iter().map(|(code, text)| (*code, text.as_str())));
+        for (code, text) in notes {
+            summary.note(code, text);
+        }
+        if let Some(pooled) = &self.pooled {
+            let classes = spec.data.schema.as_ref().map(Schema::classes).unwrap_or_default();
+            summary.assess(
+                spec,
+                &FinalScores {
+                    classes,
+                    confusion: pooled.confusion.clone(),
+                    ..FinalScores::from_evaluation(&pooled.evaluation)
+                },
+            );
+        }
+        summary
+    }
+
+    /// Returns the differences, and the summary's warnings about the model's quality.
+    pub(in crate::peer) fn warnings(&self, spec: &RunSpec) -> Vec<String> {
+        let differences = self.differences(spec.rounds);
+        let mut others = self.summary(spec).warnings;
+        others.retain(|warning| differences.iter().all(|(code, _)| !warning.cause.is(*code)));
+        let all = differences
+            .into_iter()
+            .map(|(_, text)| text)
+            .chain(others.into_iter().map(|warning| warning.text));
+        all.map(|warning| escape_control_characters(&warning)).collect()
+    }
+
+    /// Returns the result as the peer `name` sees it. A peer that is no member is missing, even if the others never knew it.
+    pub(in crate::peer) fn seen_by(&self, name: &str) -> Self {
+        let mut result = self.clone();
+        if !result.model.members.contains_key(name) {
+            result.model.missing.insert(name.to_owned());
+        }
+        result
     }
 }
 

@@ -301,6 +301,12 @@ fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>, wording: Wo
             "The numbers of dropped and truncated records, if they reach `policy.min_records`.".to_owned(),
         );
     }
+    if crate::site::record_report::reports_rows(spec, config.hides_failures()) {
+        lines.push(
+            "The numbers of a table's rows that are left out, by cause, if they reach `policy.min_records`."
+                .to_owned(),
+        );
+    }
     lines.extend(match spec::study(spec) {
         Some(study) => answers(spec, study.min_count(), wording),
         None => [updates(spec, wording), protection(spec, wording)],

@@ -4,6 +4,8 @@
 //! ```text
 //! STATE_DIR/results/RUN/run.json              the run file, the run's state and the checksums of its models
 //! STATE_DIR/results/RUN/metrics.jsonl         one line for each local run and each evaluation
+//! STATE_DIR/results/RUN/summary.json          the summary of the result, once the run has finished
+//! STATE_DIR/results/RUN/rows.json             what became of the rows of this site's table
 //! STATE_DIR/results/RUN/shared.safetensors    the final model
 //! STATE_DIR/results/RUN/personal.safetensors  the personalised model, if there is one
 //! STATE_DIR/results/RUN/personal.state        the client state, if the run was deleted before that was written
@@ -20,6 +22,8 @@ mod tests;
 
 pub use metrics::SiteMetrics;
 pub(crate) use recorder::{FINAL_MODEL_VARIABLE, ModelVectors, ResultRecorder, model_link, write_model};
+use spec::names::RunId;
+use summary::ResultSummary;
 
 use proto::digest::Digest;
 use serde::{Deserialize, Serialize};
@@ -32,6 +36,8 @@ use std::{
 
 const RECORD: &str = "run.json";
 const METRICS: &str = "metrics.jsonl";
+const SUMMARY: &str = "summary.json";
+const ROWS: &str = "rows.json";
 
 /// Error in reading or writing a site's results.
 #[derive(Debug, thiserror::Error)]
@@ -205,6 +211,45 @@ impl SiteResults {
         };
         let run = serde_json::from_slice(&bytes).map_err(|error| ResultsError::damaged(&path, error))?;
         Ok(Some(SiteRun { id: id.to_owned(), ..run }))
+    }
+
+    /// Returns the summary of a run's result, with this site's own rows.
+    #[doc(hidden)]
+    pub fn summary(&self, run: &SiteRun) -> ResultSummary {
+        let read = |name| fs::read_to_string(self.folder.join(&run.id).join(name)).unwrap_or_default();
+        let mut summary = ResultSummary::from_json(&read(SUMMARY)).unwrap_or_else(|| {
+            // Peers of older releases stored only sentences.
+            let mut summary = ResultSummary::default();
+            summary
+                .warn_about_all(run.warnings.iter().map(|text| (causes::Code::PeersDisagree, text.as_str())));
+            summary
+        });
+        if let Ok(rows) = serde_json::from_str(&read(ROWS)) {
+            summary.set_rows(rows);
+        }
+        summary
+    }
+
+    /// Stores the summary of a run of which the site has results.
+    pub(crate) fn keep_summary(&self, run: &RunId, summary: &ResultSummary) {
+        self.keep_beside(run, SUMMARY, summary);
+    }
+
+    fn keep_beside(&self, run: &RunId, name: &str, content: &impl Serialize) {
+        let path = self.folder.join(run.as_str()).join(name);
+        if path.with_file_name(RECORD).exists()
+            && let Err(error) =
+                files::replace_file(&path, files::SECRET, |out| Ok(serde_json::to_writer(out, content)?))
+        {
+            tracing::warn!(%run, %error, "cannot write {}", path.display());
+        }
+    }
+
+    /// Returns the run file of the last job that this site admitted.
+    #[doc(hidden)]
+    pub fn run_file(&self, run: &SiteRun) -> Result<spec::RunSpec, ResultsError> {
+        spec::RunSpec::from_json(&run.spec)
+            .map_err(|error| ResultsError::damaged(&self.folder.join(&run.id).join(RECORD), error))
     }
 
     /// Returns whether the worker should ask the coordinator with this history id for a run's final model.

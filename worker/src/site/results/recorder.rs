@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{Config, config::memory::limit_bytes, message::FinalModel, site::json_lines};
 use algorithms::Vector;
+use causes::RowTally;
 use proto::{
     digest::Digest,
     model::ModelError,
@@ -44,12 +45,20 @@ pub(crate) struct ResultRecorder {
     history: Box<dyn Fn() -> u64 + Send>,
     /// The history id and specification with which each active run was last recorded.
     active: BTreeMap<RunId, (u64, Arc<RunSpec>)>,
+    /// The row counts that were last recorded for each active run.
+    rows: BTreeMap<RunId, RowTally>,
 }
 
 impl ResultRecorder {
     pub(crate) fn new(config: &Config, history: impl Fn() -> u64 + Send + 'static) -> Self {
         let results = SiteResults::new(&config.state_dir);
-        Self { config: config.clone(), results, history: Box::new(history), active: BTreeMap::new() }
+        Self {
+            config: config.clone(),
+            results,
+            history: Box::new(history),
+            active: BTreeMap::new(),
+            rows: BTreeMap::new(),
+        }
     }
 
     /// Records that the site has admitted a job of a run whose model has `length` parameters. Only training
@@ -138,9 +147,19 @@ impl ResultRecorder {
         }
     }
 
+    /// Records what became of the rows of this site's table, and returns the counts that were recorded before.
+    pub(crate) fn record_rows(&mut self, run: &RunId, rows: &RowTally) -> Option<RowTally> {
+        let earlier = self.rows.insert(run.clone(), rows.clone());
+        if earlier.as_ref() != Some(rows) {
+            self.results.keep_beside(run, super::ROWS, rows);
+        }
+        earlier
+    }
+
     /// Records that a run has finished, or was cancelled or deleted.
     pub(crate) fn end(&mut self, run: &RunId, finished: bool) {
         self.active.remove(run);
+        self.rows.remove(run);
         let state = if finished { SiteRunState::AwaitingModel } else { SiteRunState::Cancelled };
         let ended = self.current(run).and_then(|known| match known {
             Some(known) if matches!(known.state, SiteRunState::Unfinished | SiteRunState::AwaitingModel) => {

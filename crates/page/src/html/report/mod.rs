@@ -61,6 +61,7 @@ pub struct RunReport {
     submitted_ms: Option<u64>,
     ledgers: Option<LedgerList>,
     warnings: Vec<String>,
+    result: Markup,
 }
 
 impl RunReport {
@@ -81,6 +82,7 @@ impl RunReport {
             sites: SiteActivity::default(),
             submitted_ms: None,
             ledgers: None,
+            result: Markup::default(),
             warnings: detail.alerts.iter().map(RunAlert::message).collect(),
             detail,
         }
@@ -95,6 +97,12 @@ impl RunReport {
     /// Adds a warning, for example about a part that could not be read.
     pub fn add_warning(&mut self, text: String) {
         self.warnings.push(text);
+    }
+
+    /// Sets the summary of a run that has ended.
+    #[doc(hidden)]
+    pub fn set_summary(&mut self, summary: &summary::ResultSummary) {
+        self.result = super::summary::result_summary(summary);
     }
 
     /// Returns whether the run has differential privacy, so that the report needs its ledger.
@@ -119,6 +127,7 @@ impl RunReport {
         let body = html! {
             h1 { (title) }
             p class="dim" { "Written at " (instant(now_s)) " by Starling " (proto::build_info::version()) "." }
+            (self.result)
             (self.summary())
             (notices(&self.warnings))
             (self.results())

@@ -85,6 +85,8 @@ struct ConnectedProcess {
 #[expect(clippy::struct_excessive_bools, reason = "independent capabilities")]
 struct OpenProcessModel {
     batches: bool,
+    /// Whether that request needs only the client and the seed.
+    ignores_indices: bool,
     has_sampler: bool,
     keeps_state: bool,
     resumes_adam: bool,
@@ -283,6 +285,7 @@ impl Objective for ModelProcess {
             live.model = Some(OpenProcessModel {
                 batches,
                 has_sampler,
+                ignores_indices: answer["ignores_indices"] == true,
                 keeps_state,
                 resumes_adam: answer["resumes_adam"] == true,
                 names_columns: answer["names_columns"] == true,
@@ -412,6 +415,10 @@ impl Objective for ModelProcess {
 
     fn threads(&self) -> Option<usize> {
         (self.threads > 0).then_some(self.threads)
+    }
+
+    fn reads_indices(&mut self) -> bool {
+        self.model().is_ok_and(|model| model.batches && !model.ignores_indices)
     }
 
     fn can_walk(&mut self) -> bool {

@@ -1,0 +1,3 @@
+//! Items for Starling's own crates. They are outside the compatibility promise, and can change in any release.
+
+pub use crate::html::summary::result_summary;
