@@ -6,7 +6,8 @@
 use crate::machine::UpdateRejection;
 use algorithms::{
     combine::Combiner,
-    fold::{Accumulator, ELEMENT_MAX, Fold, UploadMetadata, WEIGHT_MAX, fold_into},
+    fold::{Accumulator, ELEMENT_MAX, Fold, UploadMetadata, fold_into},
+    internal::{EXAMPLES_MAX, VALUE_MAX},
     model_buffers::BUFFERS,
     squares_and_largest,
 };
@@ -65,8 +66,8 @@ pub(crate) fn validate_header(
         }
     }
     let metadata = |detail: String| Err(UpdateRejection::new(RejectReason::Facts, detail));
-    if !(1..=WEIGHT_MAX).contains(&header.examples) {
-        return metadata(format!("{} examples, expected 1 to {WEIGHT_MAX}", header.examples));
+    if !(1..=EXAMPLES_MAX).contains(&header.examples) {
+        return metadata(format!("{} examples, expected 1 to {EXAMPLES_MAX}", header.examples));
     }
     if header.steps == 0 {
         return metadata("0 local steps, expected at least 1".to_owned());
@@ -157,15 +158,16 @@ pub(crate) fn find_non_finite(values: &[f32]) -> Option<(usize, f32)> {
     values.iter().copied().enumerate().find(|(_, value)| !value.is_finite())
 }
 
-/// Checks that a complete payload is finite, within the norm limit and within the fixed-point range.
-/// `find_non_finite` finds the first non-finite element in a range.
+/// Checks that a complete payload is finite, within the norm limit and within [`VALUE_MAX`]. Returns its largest
+/// element after scaling, apart from the model's buffers. `not_finite` finds the first non-finite element in a range.
 pub(crate) fn validate_values(
     survey: &PayloadStats,
     form: &UploadRequirements<'_>,
     metadata: &UploadMetadata,
     not_finite: impl Fn(Range<usize>) -> Option<(usize, f32)>,
-) -> Result<(), UpdateRejection> {
+) -> Result<f64, UpdateRejection> {
     assert_eq!(survey.done, form.shapes.len(), "the payload was only partly validated");
+    let mut magnitude = 0.0;
     for ((name, _), &(squares, largest)) in form.shapes.iter().zip(&survey.vectors) {
         if !squares.is_finite() {
             let (at, value) = not_finite(vector_range(form.shapes, name)).unwrap_or((0, f32::NAN));
@@ -178,16 +180,27 @@ pub(crate) fn validate_values(
                 format!("`{name}` has norm {norm:.4e}, at most {max:.4e} is accepted"),
             ));
         }
-        let factor = form.folds.iter().filter(|fold| fold.from == *name).map(|fold| fold.factor(metadata));
-        let folded = f64::from(largest) * factor.fold(0.0, f64::max);
-        if folded > ELEMENT_MAX {
-            let detail = format!(
-                "`{name}` has an element of magnitude {folded:.4e}, at most {ELEMENT_MAX} fits; {RANGE_ADVICE}"
-            );
-            return Err(UpdateRejection::new(RejectReason::Range, detail));
+        let scaled = f64::from(largest) * largest_factor(form.folds, name, metadata);
+        check_magnitude(name, scaled, if *name == BUFFERS { ELEMENT_MAX } else { VALUE_MAX })?;
+        if *name != BUFFERS {
+            magnitude = scaled.max(magnitude);
         }
     }
-    Ok(())
+    Ok(magnitude)
+}
+
+/// Returns the largest factor by which a mean scales the vector `name`.
+pub(super) fn largest_factor(folds: &[Fold], name: &str, metadata: &UploadMetadata) -> f64 {
+    folds.iter().filter(|fold| fold.from == name).map(|fold| fold.factor(metadata)).fold(0.0, f64::max)
+}
+
+pub(super) fn check_magnitude(name: &str, magnitude: f64, limit: f64) -> Result<(), UpdateRejection> {
+    if magnitude <= limit {
+        return Ok(());
+    }
+    let detail =
+        format!("`{name}` has an element of magnitude {magnitude:.4e}, at most {limit} fits; {RANGE_ADVICE}");
+    Err(UpdateRejection::new(RejectReason::Range, detail))
 }
 
 /// Returns the range of a named vector within a concatenated payload.
@@ -303,7 +316,7 @@ mod tests {
         assert_eq!(reason(|h| h.seconds = -1.0), RejectReason::Facts);
     }
 
-    fn vet(values: &[f32], form: &UploadRequirements<'_>) -> Result<(), UpdateRejection> {
+    fn vet(values: &[f32], form: &UploadRequirements<'_>) -> Result<f64, UpdateRejection> {
         let mut survey = PayloadStats::new(form.shapes.iter().map(|(_, length)| *length));
         survey.extend(values);
         validate_values(&survey, form, &FACTS, |range| find_non_finite(&values[range]))

@@ -52,12 +52,15 @@ impl SumElements {
         Ok(None)
     }
 
-    /// Adds the elements from `start` on to `sum`. After an error, `sum` must be discarded.
-    pub(super) fn add_to(&self, sum: &mut [i64], start: usize) -> io::Result<()> {
+    /// Adds the elements from `start` on to `sum`, and returns the largest magnitude among them. After an error, `sum`
+    /// must be discarded.
+    pub(super) fn add_to(&self, sum: &mut [i64], start: usize) -> io::Result<u64> {
+        let mut largest = 0;
         for (block, start) in sum.chunks_mut(BLOCK).zip((start..).step_by(BLOCK)) {
             let elements = self.read(start..start + block.len())?;
+            largest = elements.iter().map(|element| element.unsigned_abs()).fold(largest, u64::max);
             block.iter_mut().zip(elements).for_each(|(own, more)| *own = own.wrapping_add(more));
         }
-        Ok(())
+        Ok(largest)
     }
 }

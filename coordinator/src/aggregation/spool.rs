@@ -1,4 +1,5 @@
-//! Stores the open round's updates in a file, for robust combiners that need all of them at once.
+//! Stores the open round's updates in a file, for robust combiners that need all of them at once, and for
+//! updates that exceed the fixed-point format.
 //!
 //! Only one block of coordinates from each update is in memory at a time, whatever the model's size. The file
 //! is unlinked, so it disappears when the round ends or the process dies. An open round is then collected
@@ -86,6 +87,26 @@ impl UpdateSpool {
         Ok(())
     }
 
+    /// Removes a worker's update.
+    pub(super) fn remove(&mut self, worker: &str) {
+        self.updates.retain(|(name, _), _| name != worker);
+    }
+
+    /// Adds the spooled updates to a `mean` of other updates, whose weights sum to `weight`.
+    pub(super) fn add_to_mean(&self, fold: &Fold, mean: &mut [f32], weight: u64) -> io::Result<()> {
+        let view = self.view(fold);
+        let total = weight as f64 + view.weights.iter().sum::<f64>();
+        mean.par_chunks_mut(view.step).enumerate().try_for_each(|(number, mean)| {
+            let block = self.block(&view, &(number * view.step..number * view.step + mean.len()))?;
+            for (at, mean) in mean.iter_mut().enumerate() {
+                let sum: f64 =
+                    block.iter().zip(&view.weights).map(|(row, weight)| f64::from(row[at]) * weight).sum();
+                *mean = ((f64::from(*mean) * weight as f64 + sum) / total) as f32;
+            }
+            Ok(())
+        })
+    }
+
     fn bytes(&self) -> u64 {
         self.shapes.iter().map(|(_, length)| *length as u64 * 4).sum()
     }
@@ -123,7 +144,11 @@ impl UpdateSpool {
         let update = |(slot, metadata): &(u64, UploadMetadata)| (slot + start, fold.factor(metadata));
         let updates: Vec<(u64, f64)> = self.updates.values().map(update).collect();
         SpooledVector {
-            weights: self.updates.values().map(|(_, metadata)| fold.weight(metadata) as f64).collect(),
+            weights: self
+                .updates
+                .values()
+                .map(|(_, metadata)| fold.uncapped_weight(metadata) as f64)
+                .collect(),
             length: self.shapes[at].1,
             step: (BLOCK / updates.len().max(1)).clamp(COORDINATES.start, COORDINATES.end),
             updates,

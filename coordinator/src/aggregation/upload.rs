@@ -7,6 +7,7 @@ use super::{
 };
 use crate::machine::UpdateStats;
 use algorithms::fold::UploadMetadata;
+use algorithms::fold::{ELEMENT_MAX, WEIGHT_MAX};
 use proto::{
     chunk::{ChunkError, TransferChecks},
     v1::{Chunk, UploadReply},
@@ -24,7 +25,20 @@ pub(crate) struct ValidatedUpdate {
     pub(crate) metadata: UploadMetadata,
     /// Whether the update changes no weight.
     pub(crate) is_empty: bool,
+    /// The largest element after scaling.
+    pub(crate) magnitude: f64,
     pub(crate) payload: ReceivedPayload,
+}
+
+impl ValidatedUpdate {
+    /// Returns whether a fixed-point sum can take the update.
+    pub(crate) fn fits_fixed_point(&self) -> bool {
+        fits_fixed_point(&self.metadata, self.magnitude)
+    }
+}
+
+pub(super) fn fits_fixed_point(metadata: &UploadMetadata, magnitude: f64) -> bool {
+    magnitude <= ELEMENT_MAX && metadata.examples <= WEIGHT_MAX
 }
 
 /// An upload that is still being received.

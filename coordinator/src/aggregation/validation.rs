@@ -1,8 +1,10 @@
 //! Validates a whole upload in one call. The simulator uses this to apply the same checks as the upload
 //! service, without a network.
 
+use super::numerics::check_magnitude;
 use super::numerics::{PayloadStats, UploadRequirements, find_non_finite, validate_header, validate_values};
 use crate::machine::UpdateRejection;
+use algorithms::fold::{ELEMENT_MAX, WEIGHT_MAX};
 use algorithms::{Algorithm, Vectors, fold::UploadMetadata};
 use proto::{
     digest::Digest,
@@ -50,8 +52,17 @@ pub fn validate_upload(
     }
     let mut survey = PayloadStats::new(shapes.iter().map(|(_, length)| *length));
     survey.extend(values);
-    validate_values(&survey, &form, &metadata, |range| find_non_finite(&values[range]))?;
-    Ok(metadata)
+    let magnitude = validate_values(&survey, &form, &metadata, |range| find_non_finite(&values[range]))?;
+    require_fixed_point(metadata, magnitude)
+}
+
+/// Rejects an upload that an accumulator cannot take. The callers of the public functions have nothing else.
+fn require_fixed_point(metadata: UploadMetadata, magnitude: f64) -> Result<UploadMetadata, UpdateRejection> {
+    if metadata.examples > WEIGHT_MAX {
+        let detail = format!("{} examples, expected 1 to {WEIGHT_MAX}", metadata.examples);
+        return Err(UpdateRejection::new(RejectReason::Facts, detail));
+    }
+    check_magnitude("update", magnitude, ELEMENT_MAX).map(|()| metadata)
 }
 
 /// Checks an in-process upload like [`validate_upload`]. There is no digest to compare, and the vectors are passed
@@ -66,6 +77,19 @@ pub fn validate_local_upload(
     algorithm: &dyn Algorithm,
     length: usize,
 ) -> Result<UploadMetadata, UpdateRejection> {
+    let (metadata, magnitude) = measure_local_upload(header, upload, spec, algorithm, length)?;
+    require_fixed_point(metadata, magnitude)
+}
+
+/// Checks an in-process upload of any size. Also returns its largest element after scaling.
+pub(super) fn measure_local_upload(
+    header: &UploadHeader,
+    upload: &Vectors,
+    spec: &RunSpec,
+    algorithm: &dyn Algorithm,
+    length: usize,
+) -> Result<(UploadMetadata, f64), UpdateRejection> {
+    let mut magnitude = 0.0;
     let folds = spec.folds(algorithm);
     let shapes = spec.upload(algorithm, length);
     let max_norm = spec.vetting.max_norm;
@@ -83,7 +107,8 @@ pub fn validate_local_upload(
         })?;
         let survey = PayloadStats::from_vector(values);
         let one = UploadRequirements { shapes: std::slice::from_ref(shape), ..form };
-        validate_values(&survey, &one, &metadata, |range| find_non_finite(&values[range]))?;
+        magnitude = validate_values(&survey, &one, &metadata, |range| find_non_finite(&values[range]))?
+            .max(magnitude);
     }
-    Ok(metadata)
+    Ok((metadata, magnitude))
 }

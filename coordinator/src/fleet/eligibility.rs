@@ -74,6 +74,12 @@ pub(crate) fn check_offers(
         (spec.data.schema.is_some(), proto::SCHEMA),
         (spec.algorithm.is_custom(), proto::OWN_RULES),
         (spec.secure.and_then(|secure| secure.range).is_some(), proto::NARROW_SUMS),
+        (
+            spec.secure.is_some_and(|secure| {
+                secure.bits == 64 && (secure.range.is_some() || secure.weight.is_some())
+            }),
+            proto::internal::WIDE_BOUNDS,
+        ),
         (pipeline.is_masked() && pipeline.compression().is_some(), proto::COMMON_PLACES),
         (is_packed, proto::COMPRESSION),
         (is_packed && spec.has_personal_tensors(), proto::PERSONAL_PARTS),

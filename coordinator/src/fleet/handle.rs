@@ -160,3 +160,10 @@ impl RunHandle {
         ))
     }
 }
+
+impl RunHandle {
+    /// Returns the summary of a run that has ended.
+    pub(crate) fn result_summary(&self) -> Option<summary::ResultSummary> {
+        summary::ResultSummary::from_json(&self.causes.borrow().summary)
+    }
+}

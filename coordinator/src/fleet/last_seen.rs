@@ -1,10 +1,15 @@
-//! Stores when each worker was last seen.
+//! Stores when each worker was last seen, and what it offered.
 
-use super::Fleet;
+use super::{Fleet, KnownWorker, LastSeen};
 use crate::{
     Clock,
-    store::{Store, set_last_seen},
+    store::{
+        Store,
+        holdings::{self, Holdings},
+        set_last_seen,
+    },
 };
+use platform::internal::lock;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -33,8 +38,12 @@ pub(crate) async fn persist_last_seen(fleet: Arc<Fleet>, store: Arc<Store>, stop
         seen.retain(|name, _| is_last || changed(name) || (all && there.contains(name)));
         if !seen.is_empty() {
             let store = Arc::clone(&store);
-            let saved =
-                tokio::task::spawn_blocking(move || set_last_seen(&store, &seen, Clock::unix_ms())).await;
+            let offered = current_holdings(&fleet, seen.keys());
+            let save = move || {
+                holdings::save(&store, &offered)?;
+                set_last_seen(&store, &seen, Clock::unix_ms())
+            };
+            let saved = tokio::task::spawn_blocking(save).await;
             let saved = saved.map_err(|error| error.to_string());
             match saved.and_then(|saved| saved.map_err(|error| error.to_string())) {
                 Ok(()) => {
@@ -49,4 +58,14 @@ pub(crate) async fn persist_last_seen(fleet: Arc<Fleet>, store: Arc<Store>, stop
             return;
         }
     }
+}
+
+/// Returns the holdings of those of these workers that have connected to this process.
+fn current_holdings<'a>(fleet: &Fleet, names: impl Iterator<Item = &'a String>) -> Vec<(String, Holdings)> {
+    let workers = lock(&fleet.workers);
+    let is_current =
+        |known: &&KnownWorker| known.session.is_some() || matches!(known.seen, LastSeen::Here(_));
+    names
+        .filter_map(|name| Some((name.clone(), workers.get(name).filter(is_current)?.offers.holdings())))
+        .collect()
 }

@@ -64,6 +64,8 @@ struct KnownWorker {
     session: Option<Session>,
     program: String,
     offers: WorkerOffers,
+    /// What it offered to an earlier process. Only used until it connects to this one.
+    earlier_offers: WorkerOffers,
     address: String,
     applied: u64,
     rejected: u64,
@@ -113,8 +115,12 @@ impl Fleet {
         quarantined: BTreeSet<String>,
         seen: BTreeMap<String, u64>,
     ) -> Self {
+        let mut holdings = crate::store::holdings::read(&store)
+            .inspect_err(|error| tracing::error!(%error, "the workers' data sets cannot be read"))
+            .unwrap_or_default();
         let away = |(name, seen_ms)| {
-            (name, KnownWorker { seen: LastSeen::Earlier(seen_ms), ..KnownWorker::default() })
+            let earlier_offers = holdings.remove(&name).map(WorkerOffers::from).unwrap_or_default();
+            (name, KnownWorker { seen: LastSeen::Earlier(seen_ms), earlier_offers, ..KnownWorker::default() })
         };
         Self {
             projects: Arc::clone(&store.projects),
@@ -244,6 +250,24 @@ impl Fleet {
         let selects = self.projects.selection(spec);
         let chosen = workers.iter().filter(|(name, _)| selects(name));
         chosen.map(|(name, known)| (name.clone(), known.offers.clone(), known.session.is_some())).collect()
+    }
+
+    /// Returns the workers that a run selects and that have its data or model, whether they are connected or not.
+    pub(crate) fn holders(&self, spec: &RunSpec) -> Vec<String> {
+        let workers = lock(&self.workers);
+        let selects = self.projects.selection(spec);
+        let holds = |known: &KnownWorker| {
+            let is_earlier = known.session.is_none() && matches!(known.seen, LastSeen::Earlier(_));
+            eligibility::has_data_or_model(
+                spec,
+                if is_earlier { &known.earlier_offers } else { &known.offers },
+            )
+        };
+        workers
+            .iter()
+            .filter(|(name, known)| selects(name) && holds(known))
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
     /// Returns the connected workers that can train a run.

@@ -1,5 +1,6 @@
 //! What workers offer, and running totals of it, so that one worker's connection does not visit all others.
 
+use crate::store::holdings::Holdings;
 use proto::v1;
 use std::collections::BTreeMap;
 
@@ -63,5 +64,24 @@ impl OfferTotals {
                 self.datasets.remove(dataset);
             }
         }
+    }
+}
+
+impl WorkerOffers {
+    pub(super) fn holdings(&self) -> Holdings {
+        let prefix = proto::code::data_capability("");
+        Holdings {
+            datasets: self.datasets.clone(),
+            models: self.models.iter().map(|model| model.name.clone()).collect(),
+            code_data: self.capabilities.iter().filter(|name| name.starts_with(&prefix)).cloned().collect(),
+        }
+    }
+}
+
+impl From<Holdings> for WorkerOffers {
+    fn from(Holdings { datasets, models, code_data }: Holdings) -> Self {
+        let models =
+            models.into_iter().map(|name| v1::ModelOffer { name, ..v1::ModelOffer::default() }).collect();
+        Self { datasets, models, capabilities: code_data, ..Self::default() }
     }
 }

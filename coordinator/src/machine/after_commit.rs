@@ -1,6 +1,7 @@
 //! The steps after a commit: notifying the cohort, federated evaluation, early stopping, the choice of the
 //! next phase, and the end of the run.
 
+use super::UpdateRejection;
 use super::{
     Action, MachineTimer, MemberState, Millis, RoundMachine, RunOutcome, RunPhase, WorkerReport,
     score_sums::ScoreSums,
@@ -325,5 +326,35 @@ impl RoundMachine {
         } else {
             self.end(RunOutcome::Exhausted(reason), out);
         }
+    }
+}
+
+impl RoundMachine {
+    /// Rejects accepted updates of a round that is about to be committed. If there are any, the returned actions replace
+    /// the commit. Such a worker may be honest, so this does not count towards quarantine.
+    pub(crate) fn retract(&mut self, outliers: Vec<(String, UpdateRejection)>) -> Option<Vec<Action>> {
+        if outliers.is_empty() {
+            return None;
+        }
+        let mut out = Vec::new();
+        self.phase = RunPhase::Training;
+        for (worker, rejection) in outliers {
+            self.open.note_rejection(&worker, self.open.round, &rejection, &mut out);
+            self.open.note_refusal(&worker, &rejection.detail);
+            self.open.cohort.insert(worker, MemberState::Rejected(rejection.reason));
+        }
+        if self.now < self.open.deadline_at {
+            self.try_close(&mut out);
+        } else {
+            self.deadline(&mut out);
+        }
+        Some(out)
+    }
+
+    /// Makes each round wait for at least this many workers, and need as many updates.
+    #[doc(hidden)]
+    pub fn require_sites(&mut self, sites: usize) {
+        self.rules.min_workers = self.rules.min_workers.max(sites);
+        self.rules.min_updates = self.rules.min_updates.max(sites);
     }
 }

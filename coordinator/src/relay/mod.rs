@@ -48,7 +48,7 @@ use proto::{
 use region::{RegionMessage, RegionTask};
 use session::Uplink;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -103,6 +103,8 @@ pub(crate) struct Relay {
     runs: Mutex<BTreeMap<String, RelayedRun>>,
     /// The last individually forwarded update, by run and worker.
     passed: Mutex<BTreeMap<(String, String), ForwardedUpdate>>,
+    /// The workers, by run, that have sent an update which exceeds the fixed-point format of a sum.
+    oversized: Mutex<BTreeSet<(String, String)>>,
 }
 
 impl Relay {
@@ -121,6 +123,7 @@ impl Relay {
             uplinks: Mutex::default(),
             runs: Mutex::default(),
             passed: Mutex::default(),
+            oversized: Mutex::default(),
         })
     }
 
@@ -167,7 +170,9 @@ impl Relay {
             Body::FinalModel(model) => Some(&model.run),
             Body::Abandon(abandon) => {
                 // An abandoned round starts again from scratch.
-                lock(&self.passed).remove(&(abandon.run.clone(), worker.to_owned()));
+                let key = (abandon.run.clone(), worker.to_owned());
+                lock(&self.passed).remove(&key);
+                lock(&self.oversized).remove(&key);
                 if !matches!(abandon.reason(), AbandonReason::Deadline | AbandonReason::Paused) {
                     self.vectors.forget_run(&abandon.run);
                 }
@@ -246,7 +251,9 @@ impl Relay {
     /// Returns whether this relay sums the update. Any update that it does not expect is left to the
     /// coordinator.
     pub(crate) async fn sums_locally(&self, header: &UploadHeader) -> bool {
-        if header.model.is_some() || self.region(&header.run).is_none() {
+        let is_oversized = header.examples > algorithms::fold::WEIGHT_MAX
+            || lock(&self.oversized).contains(&(header.run.clone(), header.worker.clone()));
+        if is_oversized || header.model.is_some() || self.region(&header.run).is_none() {
             return false;
         }
         let Some(run) = self.parts.fleet.run(&header.run) else { return false };
@@ -312,6 +319,11 @@ impl Relay {
                 return;
             }
         }
+    }
+
+    /// Forwards a worker's later updates of a run one by one.
+    fn forward_separately(&self, run: &str, worker: String) {
+        lock(&self.oversized).insert((run.to_owned(), worker));
     }
 
     /// Records that the coordinator accepted an individually forwarded update.

@@ -281,6 +281,10 @@ impl RegionTask {
             }
             ActorCommand::Deliver { upload, reply } => {
                 let decision = match *upload {
+                    // Without a verdict the worker uploads again, and the coordinator then gets the update itself.
+                    Contribution::Update(update) if !update.fits_fixed_point() => {
+                        return self.relay.forward_separately(&self.shared.id, update.worker);
+                    }
                     Contribution::Update(update) => self.deliver(update).await,
                     Contribution::RelaySum(answer) => self.add_answer(&answer),
                     Contribution::Masked(_) => return,

@@ -17,12 +17,7 @@ use super::{
         approvals::RunApprovals, confirmation::SiteConfirmations, csv_headers::CsvHeaders,
         key_exchange::KeyExchange, schema_negotiation, shards::ShardRegistry,
     },
-    lifecycle::{
-        control, final_model,
-        persistence::{charge_open_round, retry_on_full_disk},
-        replacement,
-        reset::PendingReset,
-    },
+    lifecycle::{control, ending, persistence::charge_open_round, replacement, reset::PendingReset},
     messages,
     rounds::{
         assignment_counts::AssignmentCounts, commit_lock::CommitLock, metrics::PendingMetrics,
@@ -298,10 +293,9 @@ impl RunActor {
             ActorCommand::Look { reply } => {
                 let _ = reply.send(self.display.round_status(&self.machine, self.parts.clock, is_hidden));
             }
-            ActorCommand::WantsModel { worker } => {
-                final_model::announce_again(&self.parts.fleet, &self.record, &worker);
-            }
+            ActorCommand::WantsModel { worker } => ending::announce_again(self, &worker),
             ActorCommand::Records { worker, report } => {
+                status::result_summary::save_rows(&self.parts.store, &self.shared, &worker, &report);
                 self.alerts.note_records(&self.shared, worker, &report);
             }
             // A digest would reveal that a site is in a secret cohort.
@@ -419,7 +413,7 @@ impl RunActor {
                     due.extend(self.decide(unmasked));
                 }
                 Action::DropUploads => self.release_memory(),
-                Action::Commit { .. } => self.commit(action),
+                Action::Commit { .. } => due.extend(self.commit(action)),
                 Action::Quarantine { worker } => control::quarantine(self, worker).await,
                 Action::Verdict { .. } => {}
                 Action::End(end) => self.ending = Some(end),
@@ -570,25 +564,5 @@ impl RunActor {
             tracing::error!(run = self.shared.id, %error, "cannot reinitialise the run; it keeps its current model");
         }
         reloaded.is_ok()
-    }
-
-    /// Negotiates one schema from the workers' descriptions, and builds the model for it.
-    async fn negotiate_schema(&mut self, descriptions: BTreeMap<String, String>) {
-        let sites: Vec<String> = descriptions.keys().cloned().collect();
-        let negotiate = || schema_negotiation::negotiate(&self.parts, &self.record, descriptions.clone());
-        let Some(agreed) = retry_on_full_disk(&self.parts, &self.shared, negotiate).await else { return };
-        let (record, notes) = match agreed {
-            Ok(agreed) => agreed,
-            Err(reason) => return self.handle(Event::Failed { reason }).await,
-        };
-        let Some(schema) = record.spec.data.schema.clone() else { return };
-        if let Err(error) = self.reload(record) {
-            return self.handle(Event::Failed { reason: error.to_string() }).await;
-        }
-        self.publish(schema_negotiation::event(&schema, sites, notes));
-        tracing::info!(run = self.shared.id, model = %self.record.vectors[MODEL], "built the model from the \
-        negotiated schema");
-        self.persist().await;
-        Box::pin(self.start()).await;
     }
 }

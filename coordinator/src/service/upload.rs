@@ -8,13 +8,11 @@ use crate::{
     aggregation::{
         aggregator::Contribution,
         numerics::{UploadRequirements, validate_header, validate_values},
-        payload::ReceivedPayload,
         upload::{PartialUpload, ReceivedUpload, UploadReplies, ValidatedUpdate},
     },
     fleet::{RunHandle, command::ActorCommand},
     machine::{Event, UpdateRejection, UpdateStats, UploadDecision},
 };
-use algorithms::fold::UploadMetadata;
 use identity::Role;
 use proto::{
     chunk::TransferChecks,
@@ -203,11 +201,21 @@ async fn receive_update(
         ReceiveOutcome::Decided(decision) => Some(decision),
         ReceiveOutcome::Whole(ReceivedUpload { payload, survey, slot }) => {
             let read = shared.decompress(payload, survey).await.and_then(|(payload, survey)| {
-                validate_values(&survey, &form, &validated, |range| payload.find_non_finite(range))?;
-                Ok((payload, survey.changes_no_weight(form.shapes)))
+                let magnitude =
+                    validate_values(&survey, &form, &validated, |range| payload.find_non_finite(range))?;
+                let train_loss = Some(header.train_loss).filter(|loss| loss.is_finite());
+                Ok(ValidatedUpdate {
+                    worker,
+                    round,
+                    stats: UpdateStats { examples: header.examples, train_loss, seconds: header.seconds },
+                    metadata: validated,
+                    is_empty: survey.changes_no_weight(form.shapes),
+                    magnitude,
+                    payload,
+                })
             });
             match read {
-                Ok((payload, is_empty)) => deliver(run, header, validated, payload, is_empty, slot).await,
+                Ok(update) => deliver(run, update, slot).await,
                 Err(refusal) => reject(run, header, refusal).await,
             }
         }
@@ -304,27 +312,10 @@ impl TransferRateCheck {
 
 async fn deliver(
     run: &RunHandle,
-    header: &UploadHeader,
-    metadata: UploadMetadata,
-    payload: ReceivedPayload,
-    is_empty: bool,
+    update: ValidatedUpdate,
     slot: OwnedSemaphorePermit,
 ) -> Option<UploadDecision> {
-    let validated = UpdateStats {
-        examples: header.examples,
-        train_loss: Some(header.train_loss).filter(|loss| loss.is_finite()),
-        seconds: header.seconds,
-    };
-    let worker = header.worker.clone();
-    let round = header.round;
-    let upload = Box::new(Contribution::Update(ValidatedUpdate {
-        worker,
-        round,
-        stats: validated,
-        metadata,
-        is_empty,
-        payload,
-    }));
+    let upload = Box::new(Contribution::Update(update));
     let decision = run.ask(|reply| ActorCommand::Deliver { upload, reply }).await;
     // Hold the slot until the payload is aggregated, so that the limit on concurrent uploads bounds memory.
     drop(slot);

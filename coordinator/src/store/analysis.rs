@@ -116,9 +116,9 @@ impl AnalysisCheckpoint {
                 let mut report =
                     complete_report(proto::spec::with_labels(&record.spec, *report), sites, notes, privacy);
                 report.notes.extend(skipped);
-                report.notes.extend(
-                    earlier.excluded.iter().map(|(site, why)| format!("Site {site} is not included: {why}.")),
-                );
+                let excluded =
+                    earlier.excluded.iter().map(|(site, why)| format!("Site {site} is not included: {why}."));
+                report.notes.splice(0..0, excluded);
                 let progress = AnalysisProgress {
                     rounds: record.round + 1,
                     is_complete: true,
@@ -194,10 +194,14 @@ pub(crate) fn begin_analysis(
 pub(crate) fn note_excluded_sites<'a>(
     record: &mut RunRecord,
     workers: impl Iterator<Item = (&'a String, &'a String)>,
+    expected: impl FnOnce() -> std::collections::BTreeSet<String>,
 ) {
     if let (0, Some(progress)) = (record.round, &mut record.analysis) {
-        let excluded = workers.filter(|(worker, _)| !record.members.contains(*worker));
-        progress.excluded = excluded.map(|(worker, why)| (worker.clone(), why.clone())).collect();
+        let away = expected()
+            .into_iter()
+            .map(|site| (site, "it was not connected, or had not approved the run".to_owned()));
+        let excluded = away.chain(workers.map(|(worker, why)| (worker.clone(), why.clone())));
+        progress.excluded = excluded.filter(|(site, _)| !record.members.contains(site)).collect();
     }
 }
 

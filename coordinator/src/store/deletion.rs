@@ -80,6 +80,7 @@ pub(crate) fn delete_run_rows(
         transaction.delete(table.id, (id, 0).into(), (id, u64::MAX).into())?;
     }
     super::event_causes::delete(&*transaction, id)?;
+    super::summaries::delete(&*transaction, id)?;
     transaction.insert(DELETED, id, encode(&tombstone))?;
     transaction.insert(META, SWEEP_PENDING, 1)?;
     access::tables(&*transaction).note(note, time_ms)?;

@@ -63,7 +63,13 @@ pub(crate) fn recognise_failure(reason: &str) -> Cause {
     legacy::run_reason(reason).unwrap_or(causes::Code::RunFailed).into()
 }
 
-/// Serialises an event for operators, with its causes.
+/// Returns the cause that was stored with a worker's decline.
+pub(crate) fn decline(store: &Store, run: &str, stored: &StoredEvent) -> Option<Cause> {
+    let RunEvent::WorkerDeclined { detail, .. } = &stored.event else { return None };
+    read(store, run, [stored.sequence; 2], detail)
+}
+
+/// Serialises an event for operators, with its causes. The last event of a run also has its summary.
 pub(crate) fn event_json(store: &Store, run: &str, stored: &StoredEvent) -> String {
     let saved = |text: &str| read(store, run, [stored.sequence; 2], text);
     let addition = match &stored.event {
@@ -81,8 +87,16 @@ pub(crate) fn event_json(store: &Store, run: &str, stored: &StoredEvent) -> Stri
         }
         _ => None,
     };
-    let Some((key, value)) = addition else { return evaluations::event_json(store, run, &stored.event) };
+    let summary = stored.event.is_last().then(|| super::summaries::read(store, run)).flatten();
+    let summary = summary
+        .filter(|(sequence, _)| *sequence == stored.sequence)
+        .map(|(_, summary)| ("summary", json!(summary)));
+    if addition.is_none() && summary.is_none() {
+        return evaluations::event_json(store, run, &stored.event);
+    }
     let mut event = json!(stored.event);
-    event[key] = value;
+    for (key, value) in addition.into_iter().chain(summary) {
+        event[key] = value;
+    }
     event.to_string()
 }

@@ -120,6 +120,10 @@ struct RunFiles<'a> {
 }
 
 impl RunFiles<'_> {
+    fn summary(&self) -> Option<summary::ResultSummary> {
+        self.console.service.fleet().run(self.id)?.result_summary()
+    }
+
     async fn detail(&self) -> Result<RunDetail, Refusal> {
         let request = self.visitor.caller.request(RunRequest { run: self.id.to_owned() });
         Ok(self.console.service.show_run(request).await.map_err(refusal)?.into_inner().into())
@@ -177,7 +181,8 @@ impl RunFiles<'_> {
             }
         }
         let digest = Digest::from_bytes(&weights.digest).map_err(Refusal::internal)?;
-        let head = model_file::head(&header, digest, &[]).map_err(Refusal::internal)?;
+        let notes = self.summary().map(|summary| summary.model_metadata()).unwrap_or_default();
+        let head = model_file::head(&header, digest, &notes).map_err(Refusal::internal)?;
         let values = ModelValues { weights: &[], buffers: &others[0], constants: &others[1] };
         let without_weights = ExportHeader { tensors: Vec::new(), ..header };
         let [_, wide, _, buffers, narrow] =
@@ -195,6 +200,7 @@ impl RunFiles<'_> {
         let detail = self.detail().await?;
         let summary = detail.summary.clone().unwrap_or_default();
         let mut report = RunReport::new(detail);
+        self.summary().inspect(|summary| report.set_summary(summary));
         if report.is_private() {
             let request = self.visitor.caller.request(ReadLedgersRequest { dataset: summary.data.clone() });
             match self.console.service.read_ledgers(request).await {

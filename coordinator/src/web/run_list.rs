@@ -56,7 +56,11 @@ pub(super) async fn json_page(
 ) -> Answer {
     let filter = filter(&Form::from_query(&uri))?;
     let part = console.data.runs_page(visitor.allowed(Action::Read)?, &filter, page_number(&uri), RUNS);
-    Ok(http::json(&json::runs(&part.with(console.data.all(&part.items).await))))
+    let mut list = json::runs(&part.with(console.data.all(&part.items).await));
+    for (object, run) in list["runs"].as_array_mut().into_iter().flatten().zip(&part.items) {
+        object["summary"] = serde_json::json!(run.result_summary());
+    }
+    Ok(http::json(&list))
 }
 
 pub(super) async fn html_page(
@@ -73,7 +77,13 @@ pub(super) async fn html_page(
     additions.captions = part
         .items
         .iter()
-        .map(|run| caption(&console.service.run_metadata(run), "./", Some(DESCRIPTION_LENGTH)))
+        .map(|run| {
+            let warning = run.result_summary().map(|summary| summary.brief()).filter(|text| !text.is_empty());
+            html! {
+                @if let Some(warning) = warning { div class="bad" { (warning) } }
+                (caption(&console.service.run_metadata(run), "./", Some(DESCRIPTION_LENGTH)))
+            }
+        })
         .collect();
     additions.filtered_url = (!filters.is_empty()).then(|| Form::url("./", &filters));
     // An anonymous overview is often a wall display, which must refresh and therefore cannot hold a form.

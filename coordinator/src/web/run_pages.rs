@@ -59,10 +59,13 @@ pub(super) async fn run(
     let detail = console.data.detail(&run, EVENTS).await.map_err(Refusal::internal)?;
     let evaluations = console.data.detail_evaluations(&detail).await;
     if id != name {
-        return Ok(http::json(&json::detail_with_coverage(&detail, &evaluations)));
+        let mut object = json::detail_with_coverage(&detail, &evaluations);
+        object["summary"] = serde_json::json!(run.result_summary());
+        return Ok(http::json(&object));
     }
     let owner = console.service.fleet().projects.owner(id);
     let mut additions = RunAdditions::default();
+    additions.summary = run.result_summary().as_ref().map(page::internal::result_summary).unwrap_or_default();
     additions.caption = caption(&console.service.run_metadata(&run), "../", None);
     additions.actions = control::buttons(&visitor, &detail.run.summary, &owner);
     if visitor.is_signed_in() {

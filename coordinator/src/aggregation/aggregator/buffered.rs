@@ -5,13 +5,16 @@
 //! the worker then discards it. The commit itself makes the update that fills the buffer durable. Updates that arrive
 //! during a commit wait until it ends.
 
-use super::{AddOutcome, AggregationContext, mean::RunningMean};
+use super::{AddOutcome, AggregationContext, mean::RunningMean, outliers::UpdateMagnitudes};
 use crate::{
-    aggregation::{numerics::accumulate_scaled, upload::ValidatedUpdate},
+    aggregation::{
+        numerics::{accumulate_scaled, largest_factor, vector_range},
+        upload::{ValidatedUpdate, fits_fixed_point},
+    },
     machine::{AsyncState, BufferedUpdate},
     store::RunRecord,
 };
-use algorithms::{MODEL, Vectors, staleness::fedasync_change};
+use algorithms::{MODEL, Vectors, squares_and_largest, staleness::fedasync_change};
 use proto::{digest::Digest, spec::AsyncSpec};
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -24,18 +27,34 @@ pub(crate) struct UpdateBuffer {
     /// Digests of the models that the updates were trained on, by version.
     bases: BTreeMap<u64, Digest>,
     mean: RunningMean,
+    /// The largest update of each worker so far.
+    magnitudes: UpdateMagnitudes,
 }
 
 impl UpdateBuffer {
     pub(super) fn new(spec: AsyncSpec) -> Self {
-        Self { spec, updates: Vec::new(), bases: BTreeMap::new(), mean: RunningMean::default() }
+        Self {
+            spec,
+            updates: Vec::new(),
+            bases: BTreeMap::new(),
+            mean: RunningMean::default(),
+            magnitudes: UpdateMagnitudes::default(),
+        }
     }
 
     /// Writes an update to the blob store, retrying until the disk accepts it or the coordinator shuts down.
     pub(super) fn store(
+        &mut self,
         update: ValidatedUpdate,
         context: &impl AggregationContext,
     ) -> Result<AddOutcome, String> {
+        if context.run().spec.vetting.max_norm.is_none() {
+            self.magnitudes.record(&update.worker, update.magnitude);
+            let outliers = self.magnitudes.take_outliers(|| 0.0);
+            if let Some((_, rejection)) = outliers.into_iter().find(|(worker, _)| *worker == update.worker) {
+                return Ok(AddOutcome::Rejected(rejection));
+            }
+        }
         let values = update.payload.into_values();
         let values = Arc::new(values.map_err(|error| format!("cannot store an update: {error}"))?);
         let digest = context.write_vector(&values);
@@ -65,21 +84,24 @@ impl UpdateBuffer {
     /// Returns FedBuff's mean of the staleness-weighted updates.
     fn weighted_mean(&mut self, context: &impl AggregationContext) -> Option<Vectors> {
         let run = context.run();
-        let accumulators = self.mean.accumulators(run);
-        for update in &self.updates {
+        for (index, update) in self.updates.iter().enumerate() {
             let values = context.read_vector(update.kept.digest)?;
-            let weight = self.spec.weight(update.staleness);
-            accumulate_scaled(
-                run.spec.combiner,
-                weight,
-                accumulators,
-                &run.upload,
-                &values,
-                &update.fold_facts(),
-            );
-            run.reuse([values]);
+            let (weight, metadata) = (self.spec.weight(update.staleness), update.fold_facts());
+            let magnitude = |&(name, _): &(&str, usize)| {
+                let (_, largest) = squares_and_largest(&values[vector_range(&run.upload, name)]);
+                f64::from(largest) * largest_factor(&run.folds, name, &metadata)
+            };
+            if fits_fixed_point(&metadata, run.upload.iter().map(magnitude).fold(0.0, f64::max)) {
+                let sums = self.mean.accumulators(run);
+                accumulate_scaled(run.spec.combiner, weight, sums, &run.upload, &values, &metadata);
+                run.reuse([values]);
+            } else {
+                let values = Arc::unwrap_or_clone(values);
+                let outcome = self.mean.spool(&index.to_string(), values, metadata, weight, 1, context);
+                (outcome == AddOutcome::Added).then_some(())?;
+            }
         }
-        self.mean.drain(run)
+        self.mean.drain(context)
     }
 
     /// Returns the change that mixes FedAsync's single update into the current model.

@@ -15,8 +15,8 @@ use crate::{
     },
     private::PrivateAggregator,
     store::RunRecord,
-    validate_local_upload,
 };
+use crate::{aggregation::validation::measure_local_upload, machine::Action};
 use algorithms::{RoundMetadata, Vector, Vectors, ring::RingVector};
 use proto::{
     digest::Digest,
@@ -100,7 +100,7 @@ impl LocalAggregator {
     ) -> Result<Event, LocalAggregatorError> {
         let run = &self.context.run;
         let algorithm = run.plan.algorithm().ok_or_else(|| failed("only training aggregates updates"))?;
-        let validated = validate_local_upload(&header, &upload, &run.spec, algorithm.as_ref(), run.length);
+        let validated = measure_local_upload(&header, &upload, &run.spec, algorithm.as_ref(), run.length);
         let UploadHeader { worker, round, examples, train_loss, seconds, .. } = header;
         let rejected = |UpdateRejection { reason, detail }| Event::Rejected {
             worker: worker.clone(),
@@ -108,8 +108,8 @@ impl LocalAggregator {
             reason,
             detail,
         };
-        let metadata = match validated {
-            Ok(metadata) => metadata,
+        let (metadata, magnitude) = match validated {
+            Ok(validated) => validated,
             Err(rejection) => return Ok(rejected(rejection)),
         };
         let update = Contribution::Update(ValidatedUpdate {
@@ -122,6 +122,7 @@ impl LocalAggregator {
             },
             metadata,
             is_empty: false,
+            magnitude,
             payload: into_concatenated(upload).into(),
         });
         // The caller holds all clients' data, so nothing is redacted.
@@ -186,6 +187,12 @@ impl LocalAggregator {
             Aggregator::Masked(sum) => Ok(sum),
             _ => Err(failed("the run has no secure aggregation")),
         }
+    }
+
+    /// Rejects the updates that are far larger than the others. If there are any, the returned actions replace the commit.
+    #[doc(hidden)]
+    pub fn reject_outliers(&mut self, machine: &mut RoundMachine, model: &Vector) -> Option<Vec<Action>> {
+        machine.retract(self.aggregator.take_outliers(&self.context.run, || Some(Arc::clone(model))))
     }
 
     /// Keeps the model that an asynchronous update was trained on, until the next commit.

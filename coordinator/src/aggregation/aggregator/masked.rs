@@ -28,6 +28,8 @@ pub(crate) struct MaskedSum {
 /// The decoded sum of a secure round.
 #[derive(Debug)]
 enum UnmaskedSum {
+    /// Rounding would dominate the result. The text names the remedy.
+    Coarse(String),
     /// The final means and the mean training loss.
     Means { means: Vectors, train_loss: Option<f64> },
     /// A sum that the privacy mechanism has yet to release.
@@ -90,10 +92,14 @@ impl MaskedSum {
                 metrics.train_loss = train_loss;
                 Ok(means)
             }
+            UnmaskedSum::Coarse(problem) => Err(problem),
             UnmaskedSum::Private(mut sum) => sum.finish(record, metrics, run),
         }
     }
 }
+
+/// The largest rounding error that is accepted, as a fraction of the largest element of the first update.
+const ROUNDING_MAX: f64 = 0.01;
 
 /// Converts ring integers to means. With random-k compression, scatters the means to the round's shared indices.
 fn decode(
@@ -106,8 +112,19 @@ fn decode(
     let spec = &run.spec;
     let algorithm = run.plan.algorithm().ok_or("only training aggregates updates")?.as_ref();
     let summed = spec.summed_vectors(algorithm, run.length);
-    let decoded = spec.ring(members).decode(&run.folds, &summed, integers, updates);
-    let (mut means, totals) = decoded.map_err(|error| error.to_string())?;
+    let format = proto::spec::internal::sum_format(spec, members);
+    let (mut means, totals) =
+        format.decode(&run.folds, &summed, integers, updates).map_err(|error| error.to_string())?;
+    // Later updates may be small because the model has converged.
+    if let Some(fold) = run.folds.first().filter(|_| round == 0)
+        && let Some(error) = format.coarse_rounding(fold, totals.examples, updates)
+        && means[fold.into].iter().all(|mean| f64::from(mean.abs()) * ROUNDING_MAX < error)
+    {
+        return Ok(UnmaskedSum::Coarse(format!(
+            "the masked sum has rounding errors of up to {error:.1e}, which is too coarse for the first update; \
+             lower `secure.range` or `secure.weight` to what the sites need"
+        )));
+    }
     if let Some(packing) = spec.common_packing(algorithm, run.length) {
         for fold in &run.folds {
             if let Some((places, length)) = spec.common_indices(&packing, round, fold.from) {

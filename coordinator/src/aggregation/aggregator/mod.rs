@@ -9,6 +9,7 @@ mod buffered;
 mod local;
 mod masked;
 mod mean;
+mod outliers;
 mod private;
 mod robust;
 
@@ -24,7 +25,7 @@ use crate::{
     private::PrivacyState,
     store::RunRecord,
 };
-use algorithms::{Vector, Vectors, fold::Accumulator};
+use algorithms::{Vector, Vectors, combine::Combiner, fold::Accumulator};
 pub use answers::AnswerSum;
 use buffered::UpdateBuffer;
 pub use local::{LocalAggregator, LocalAggregatorError};
@@ -63,7 +64,7 @@ pub(crate) enum Aggregator {
     /// private runs with a local mechanism.
     Mean(RunningMean),
     /// A Byzantine-robust combiner that needs all updates at once, such as the median or Krum.
-    Robust(SpooledUpdates),
+    Robust(Combiner, SpooledUpdates),
     /// Asynchronous training with FedBuff or FedAsync.
     Buffered(UpdateBuffer),
     /// A sum of clipped updates with central or distributed differential privacy.
@@ -120,7 +121,7 @@ impl Aggregator {
             Aggregation::Answers => Self::Answers(AnswerSum::default()),
             Aggregation::PrivateSum => Self::Private(PrivateSum::default()),
             Aggregation::Buffered(spec) => Self::Buffered(UpdateBuffer::new(spec)),
-            Aggregation::Robust(combiner) => Self::Robust(SpooledUpdates::new(combiner)),
+            Aggregation::Robust(combiner) => Self::Robust(combiner, SpooledUpdates::default()),
             _ => Self::Mean(RunningMean::default()),
         }
     }
@@ -172,10 +173,10 @@ impl Aggregator {
     ) -> Result<AddOutcome, String> {
         let run = context.run();
         match (self, contribution) {
-            (Self::Mean(mean), Contribution::Update(update)) => mean.add(update, draws, run),
+            (Self::Mean(mean), Contribution::Update(update)) => mean.add(update, draws, context),
             (Self::Mean(mean), Contribution::RelaySum(sum)) => mean.merge(&sum, run),
-            (Self::Robust(spool), Contribution::Update(update)) => spool.add(update, draws, context),
-            (Self::Buffered(_), Contribution::Update(update)) => UpdateBuffer::store(update, context),
+            (Self::Robust(_, spool), Contribution::Update(update)) => spool.add(update, draws, context),
+            (Self::Buffered(buffer), Contribution::Update(update)) => buffer.store(update, context),
             (Self::Private(sum), Contribution::Update(update)) => sum.add(update, privacy, run),
             (Self::Masked(sum), Contribution::Masked(update)) => Ok(sum.add(update, run)),
             (Self::Answers(sum), Contribution::RelaySum(answer)) => {
@@ -188,6 +189,23 @@ impl Aggregator {
         }
     }
 
+    /// Removes the updates that are far larger than the others, and returns their rejections. Call before the commit.
+    /// `model` reads the current model, and is rarely called.
+    pub(crate) fn take_outliers(
+        &mut self,
+        run: &SharedRun,
+        model: impl FnOnce() -> Option<Vector>,
+    ) -> Vec<(String, UpdateRejection)> {
+        let largest_weight = || model().map_or(0.0, |model| algorithms::squares_and_largest(&model).1.into());
+        match self {
+            _ if run.spec.vetting.max_norm.is_some() => Vec::new(),
+            Self::Mean(RunningMean { spooled, .. }) | Self::Robust(_, spooled) => {
+                spooled.take_outliers(largest_weight)
+            }
+            _ => Vec::new(),
+        }
+    }
+
     /// Copies the inputs of [`Self::finish`] that the state machine holds: the round's noise secret, or the list of
     /// buffered updates. `model_of` returns the digest of a model version that an update was trained on.
     pub(crate) fn prepare(
@@ -197,7 +215,7 @@ impl Aggregator {
         model_of: impl Fn(u64) -> Option<Digest>,
     ) {
         match self {
-            Self::Mean(_) | Self::Robust(_) | Self::Answers(_) => {}
+            Self::Mean(_) | Self::Robust(..) | Self::Answers(_) => {}
             Self::Buffered(updates) => updates.prepare(buffer, model_of),
             Self::Private(sum) => sum.prepare(secret),
             Self::Masked(sum) => sum.prepare(secret),
@@ -220,9 +238,9 @@ impl Aggregator {
             return Some(Ok(Aggregate::Void));
         }
         let means = match self {
-            Self::Mean(mean) => return mean.finish(context.run(), context.can_stream(record)).map(Ok),
+            Self::Mean(mean) => return mean.finish(context, context.can_stream(record)).map(Ok),
             Self::Answers(sum) => return Some(Ok(Aggregate::Answers(std::mem::take(&mut sum.0)))),
-            Self::Robust(spool) => spool.finish(record, context)?,
+            Self::Robust(combiner, spool) => spool.finish(combiner, record, context)?,
             Self::Buffered(updates) => updates.finish(record, context)?,
             Self::Private(sum) => sum.finish(record, metrics, context.run()),
             Self::Masked(sum) => sum.finish(record, metrics, context.run()),

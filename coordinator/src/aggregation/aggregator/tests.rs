@@ -91,6 +91,7 @@ impl Round {
             stats,
             metadata: upload_metadata,
             is_empty: false,
+            magnitude: algorithms::squares_and_largest(&values).1.into(),
             payload,
         };
         let outcome = self.contribute(Contribution::Update(update), draws).unwrap();

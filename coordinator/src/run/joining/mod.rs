@@ -110,6 +110,12 @@ impl RunActor {
 
     /// Delays the next round while approvals, confirmations or the reconciliation of the ledgers are pending.
     pub(super) async fn update_start_barrier(&mut self) {
+        if proto::spec::internal::requires_all_sites(&self.shared.spec) && !self.record.has_ended() {
+            let expected =
+                || super::status::result_summary::expected_sites(&self.parts.fleet, &self.shared).len();
+            let members = Some(self.machine.members().len()).filter(|members| *members > 0);
+            self.machine.require_sites(members.unwrap_or_else(expected));
+        }
         let now = self.parts.clock.now();
         let until = self.approvals.awaited_until(self.machine.phase(), now);
         self.timers.extend(until.map(|at| (at, MachineTimer::Approvals)));
@@ -368,7 +374,9 @@ impl RunActor {
         });
         self.causes.refresh(alerts);
         display.stall = if *machine.phase() == RunPhase::Waiting {
-            self.introductions.reason_to_wait()
+            let awaited =
+                || super::status::result_summary::awaited_sites(&self.parts.fleet, &self.shared, machine);
+            self.introductions.reason_to_wait().or_else(awaited)
         } else {
             alerts.stalls.reason(machine, alerts.current(), hides_cohort)
         };
@@ -427,6 +435,33 @@ impl RunActor {
             }
         }
         self.handle(Event::Gathered).await;
+    }
+
+    /// Negotiates one schema from the workers' descriptions, and builds the model for it.
+    pub(super) async fn negotiate_schema(
+        &mut self,
+        descriptions: std::collections::BTreeMap<String, String>,
+    ) {
+        let sites: Vec<String> = descriptions.keys().cloned().collect();
+        let negotiate = || schema_negotiation::negotiate(&self.parts, &self.record, descriptions.clone());
+        let Some(agreed) =
+            super::lifecycle::persistence::retry_on_full_disk(&self.parts, &self.shared, negotiate).await
+        else {
+            return;
+        };
+        let (record, notes) = match agreed {
+            Ok(agreed) => agreed,
+            Err(reason) => return self.handle(Event::Failed { reason }).await,
+        };
+        let Some(schema) = record.spec.data.schema.clone() else { return };
+        if let Err(error) = self.reload(record) {
+            return self.handle(Event::Failed { reason: error.to_string() }).await;
+        }
+        self.publish(schema_negotiation::event(&schema, sites, notes));
+        tracing::info!(run = self.shared.id, model = %self.record.vectors[algorithms::MODEL], "built the model from the \
+        negotiated schema");
+        self.persist().await;
+        Box::pin(self.start()).await;
     }
 
     fn mark_ineligible(&mut self, worker: &str, why: String) {

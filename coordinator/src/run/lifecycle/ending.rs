@@ -1,14 +1,89 @@
-//! Maps a run's outcome to its stored state, its last log event and the message for workers.
+//! Ends a run: stores its state and its summary, logs its last event and notifies its workers.
 
+use super::final_model;
 use crate::{
+    aggregation::privacy_policy::forget_secrets,
     machine::RunOutcome,
-    store::{RunRecord, StoredRunState},
+    run::{
+        RunActor,
+        status::{
+            missing_metrics::require_scores,
+            result_summary::{EndedRun, expected_sites},
+        },
+    },
+    store::{RunRecord, StoredRunState, summaries},
 };
 use algorithms::MODEL;
 use proto::{
+    current::coordinator_message::Body,
     event::{BestRound, RunEvent},
-    v1::AbandonReason,
+    v1::{Abandon, AbandonReason},
 };
+use std::sync::Arc;
+
+pub(in crate::run) async fn finish(actor: &mut RunActor, end: RunOutcome) {
+    // No alert is logged after the run's last event.
+    actor.refresh_alerts();
+    let end = require_scores(end, &actor.record, &actor.parts.store, actor.alerts.federated.last());
+    let RunEnding { state, event, reason } = RunEnding::new(end, &actor.record, actor.machine.best());
+    actor.release_memory();
+    forget_secrets(&mut actor.record);
+    actor.record.end_secure_run();
+    actor.record.state = state;
+    summarise(actor).await;
+    actor.publish(event);
+    actor.persist().await;
+    let (run, round, summary) =
+        (actor.shared.id.clone(), actor.record.round, actor.causes.summary_for_sites());
+    let mut offered = actor.approvals.reset(&actor.record);
+    offered.extend(actor.confirmations.reset());
+    for worker in &(actor.machine.members() | &offered) {
+        final_model::announce(&actor.parts.fleet, &actor.record, worker, &summary);
+        actor.send(worker, Body::Abandon(Abandon { run: run.clone(), round, reason: reason.into() }));
+    }
+    actor.find_busy_workers();
+}
+
+/// Repeats the end of a finished run for a worker that has missed its final model.
+pub(in crate::run) fn announce_again(actor: &mut RunActor, worker: &str) {
+    if final_model::announce(&actor.parts.fleet, &actor.record, worker, &actor.causes.summary_for_sites()) {
+        let (run, round) = (actor.record.id.clone(), actor.record.round);
+        actor.send(worker, Body::Abandon(Abandon { run, round, reason: AbandonReason::Finished.into() }));
+    }
+}
+
+/// Stores and publishes the summary that belongs to the next event.
+async fn summarise(actor: &mut RunActor) {
+    let (run, fleet, store) = (Arc::clone(&actor.shared), &actor.parts.fleet, Arc::clone(&actor.parts.store));
+    actor.log.write(&run.id, &store, &actor.parts.health);
+    let with_connection = |site: String| {
+        let is_connected = fleet.session_number(&site).is_some();
+        (site, is_connected)
+    };
+    let ended = EndedRun {
+        record: RunRecord { members: actor.machine.members().clone(), ..actor.record.clone() },
+        expected: expected_sites(fleet, &run)
+            .into_iter()
+            .chain(actor.machine.members().clone())
+            .map(with_connection)
+            .collect(),
+        ineligible: actor.display.ineligible().clone(),
+        quarantined: actor.machine.quarantined().cloned().collect(),
+        alerts: actor.alerts.current().to_vec(),
+    };
+    let sequence = actor.log.next_sequence();
+    let summary = tokio::task::spawn_blocking(move || {
+        let summary = ended.summarise(&store);
+        if let Err(error) = summaries::save(&store, &run.id, sequence, &summary) {
+            tracing::error!(%error, "the run's summary cannot be written");
+        }
+        summary
+    });
+    match summary.await {
+        Ok(summary) => actor.causes.set_summary(&summary),
+        Err(error) => tracing::error!(%error, "the run's summary cannot be computed"),
+    }
+}
 
 /// The stored state, log event and worker message for a run that has ended.
 #[derive(Debug)]

@@ -10,7 +10,7 @@ use proto::{
     current::{CoordinatorMessage, coordinator_message::Body},
     digest::Digest,
     model::{BUFFERS, CONSTANTS, FileParts, ModelParts},
-    v1::{self, AbandonReason, VectorRef},
+    v1::VectorRef,
 };
 
 /// Builds a reference to a stored vector.
@@ -35,7 +35,7 @@ pub(crate) fn file_parts(record: &RunRecord) -> FileParts {
 
 /// Sends the final model to a member of a finished run, if the worker keeps models. Returns whether it was sent.
 /// The caller must send `Abandon` afterwards.
-pub(crate) fn announce(fleet: &Fleet, record: &RunRecord, worker: &str) -> bool {
+pub(crate) fn announce(fleet: &Fleet, record: &RunRecord, worker: &str, summary: &str) -> bool {
     let is_finished =
         matches!(record.state, StoredRunState::Finished { .. } | StoredRunState::Exhausted { .. });
     let took_part = record.members.contains(worker) || record.committed.contains_key(worker);
@@ -46,7 +46,8 @@ pub(crate) fn announce(fleet: &Fleet, record: &RunRecord, worker: &str) -> bool 
     let [buffers, constants] = buffers_and_constants(record);
     let parts =
         ModelParts { tensors: record.tensors.clone(), file: file_parts(record), ..ModelParts::default() };
-    let model = v1::FinalModel {
+    let model = proto::current::FinalModel {
+        summary: summary.to_owned(),
         run: record.id.clone(),
         round: record.round.checked_sub(1),
         committed: record.committed.get(worker).copied(),
@@ -57,13 +58,4 @@ pub(crate) fn announce(fleet: &Fleet, record: &RunRecord, worker: &str) -> bool 
     };
     fleet.send(worker, CoordinatorMessage { body: Some(Body::FinalModel(model)) });
     true
-}
-
-/// Repeats the end of a finished run for a worker that has missed its final model.
-pub(crate) fn announce_again(fleet: &Fleet, record: &RunRecord, worker: &str) {
-    if announce(fleet, record, worker) {
-        let reason = AbandonReason::Finished.into();
-        let abandon = v1::Abandon { run: record.id.clone(), round: record.round, reason };
-        fleet.send(worker, CoordinatorMessage { body: Some(Body::Abandon(abandon)) });
-    }
 }

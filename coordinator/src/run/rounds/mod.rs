@@ -13,18 +13,13 @@ use super::{
     context::BlockingContext,
     decision_in,
     lifecycle::{
-        control,
-        ending::RunEnding,
-        final_model,
+        control, ending,
         persistence::save,
         pruning::{drop_training_state, remove_superseded_vectors},
         recovery::{self, RecoveredRounds},
         reset::is_idle,
     },
-    status::{
-        self,
-        missing_metrics::{explain_central, require_scores},
-    },
+    status::{self, missing_metrics::explain_central},
 };
 use crate::{
     Clock,
@@ -32,7 +27,6 @@ use crate::{
         aggregator::{AddOutcome, Aggregator, Contribution},
         asynchronous::asynchrony,
         closing::{RoundStats, round_metrics},
-        privacy_policy::forget_secrets,
     },
     fleet::command::{CommitFailure, CommittedRound, ResumeError},
     machine::{Action, Event, OperatorCommand, RunOutcome, RunPhase, UpdateRejection, UploadDecision},
@@ -43,9 +37,8 @@ use algorithms::{RoundMetadata, compress::DOWNLOAD_RESIDUAL, evaluation::is_due}
 use commit::CommitJob;
 use commit_lock::{Amendment, HeldUpload, SharedAmendment};
 use proto::{
-    current::coordinator_message::Body,
     event::{RoundMetrics, RunEvent},
-    v1::{self, RejectReason},
+    v1::RejectReason,
 };
 use secure::SealedSet;
 use std::sync::{Arc, atomic::Ordering};
@@ -76,7 +69,7 @@ impl RunActor {
             }
             (
                 Ok(Some(AddOutcome::Rejected(UpdateRejection { reason, detail }))),
-                Event::Update { worker, round, .. },
+                Event::Update { worker, round, .. } | Event::Stored { worker, round, .. },
             ) => {
                 if reason == RejectReason::Masks {
                     self.display.note_ineligible(worker, Some(detail.clone()));
@@ -149,8 +142,17 @@ impl RunActor {
         self.decide(Event::Sealed { round })
     }
 
+    /// Starts a commit, unless some updates are outliers. Returns the machine's actions after their rejection.
+    pub(super) fn commit(&mut self, action: Action) -> Vec<Action> {
+        let model = || self.parts.store.blobs().get(self.record.vectors[algorithms::MODEL], Vec::new).ok();
+        self.machine.retract(self.aggregator.take_outliers(&self.shared, model)).unwrap_or_else(|| {
+            self.start_commit(action);
+            Vec::new()
+        })
+    }
+
     /// Starts a commit on a blocking thread.
-    pub(super) fn commit(&mut self, action: Action) {
+    fn start_commit(&mut self, action: Action) {
         let Action::Commit { round, counted, population, population_before, rejected, opened_at } = action
         else {
             return;
@@ -163,7 +165,9 @@ impl RunActor {
         self.flush();
         let mut record = self.record_to_close();
         let excluded = self.display.ineligible().iter().chain(self.approvals.refusals());
-        crate::store::note_excluded_sites(&mut record, excluded);
+        crate::store::note_excluded_sites(&mut record, excluded, || {
+            status::result_summary::expected_sites(&self.parts.fleet, &self.shared)
+        });
         let privacy = &self.shared.privacy;
         let spec = &self.shared.spec;
         let async_state = self.machine.async_state();
@@ -490,27 +494,9 @@ impl RunActor {
             Some(RunOutcome::Finished | RunOutcome::Exhausted(_) | RunOutcome::Stopped(_))
         );
         let waits = complete && !self.metrics.is_empty();
-        let Some(end) = self.ending.take_if(|_| !waits) else { return };
-        // No alert is logged after the run's last event.
-        self.refresh_alerts();
-        let end = require_scores(end, &self.record, &self.parts.store, self.alerts.federated.last());
-        let RunEnding { state, event, reason } = RunEnding::new(end, &self.record, self.machine.best());
-        self.release_memory();
-        forget_secrets(&mut self.record);
-        self.record.end_secure_run();
-        self.record.state = state;
-        self.publish(event);
-        self.persist().await;
-        let run = self.shared.id.clone();
-        let round = self.record.round;
-        let mut offered = self.approvals.reset(&self.record);
-        offered.extend(self.confirmations.reset());
-        for worker in &(self.machine.members() | &offered) {
-            final_model::announce(&self.parts.fleet, &self.record, worker);
-            let body = Body::Abandon(v1::Abandon { run: run.clone(), round, reason: reason.into() });
-            self.send(worker, body);
+        if let Some(end) = self.ending.take_if(|_| !waits) {
+            Box::pin(ending::finish(self, end)).await;
         }
-        self.find_busy_workers();
     }
 
     /// Pauses the run if a reset is pending. An open round is abandoned, and a commit in progress finishes.

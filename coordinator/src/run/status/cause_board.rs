@@ -15,6 +15,7 @@ use proto::{
     internal::decline_cause,
 };
 use std::collections::BTreeMap;
+use summary::ResultSummary;
 use tokio::sync::watch;
 
 /// The most declines that a run's status lists. The event log has all of them.
@@ -38,12 +39,25 @@ impl CauseBoard {
             }
             _ => None,
         };
-        let status = watch::Sender::new(RunCauses { reason, ..RunCauses::default() });
+        let summary = record.has_ended().then(|| crate::store::summaries::read(store, &record.id)).flatten();
+        let summary = summary.map(|(_, summary)| summary.to_json()).unwrap_or_default();
+        let status = watch::Sender::new(RunCauses { reason, summary, ..RunCauses::default() });
         Self { received: BTreeMap::new(), failure: None, status }
     }
 
     pub(crate) fn subscribe(&self) -> watch::Receiver<RunCauses> {
         self.status.subscribe()
+    }
+
+    pub(crate) fn set_summary(&self, summary: &ResultSummary) {
+        self.status.send_modify(|status| status.summary = summary.to_json());
+    }
+
+    /// Returns the part of the summary that sites may learn, as JSON.
+    pub(crate) fn summary_for_sites(&self) -> String {
+        ResultSummary::from_json(&self.status.borrow().summary)
+            .map(|summary| summary.for_sites().to_json())
+            .unwrap_or_default()
     }
 
     /// Keeps the cause of a worker's decline, before the machine handles it.
@@ -91,6 +105,9 @@ impl CauseBoard {
             }
             RunEvent::UpdateApplied { worker, .. } | RunEvent::UpdateBuffered { worker, .. } => {
                 self.status.send_modify(|status| status.declines.retain(|decline| decline.worker != *worker));
+            }
+            RunEvent::Extended { .. } | RunEvent::Resumed { .. } => {
+                self.status.send_modify(|status| status.summary.clear());
             }
             RunEvent::SchemaAgreed { notes, .. } => {
                 let note = |text: &String| RunNote {

@@ -66,7 +66,8 @@ pub(crate) fn explain_federated(
             "the workers' metrics are missing, because no worker was connected during the evaluation";
         alerts.push(alert("", detail, "see `starling worker list`"));
     }
-    if spec.evaluation.details && found.without_details > 0 {
+    let is_regression = spec.data.schema.as_ref().is_some_and(|schema| schema.quantity().is_some());
+    if spec.evaluation.details && found.without_details > 0 && !is_regression {
         // The workers are not named, because that would reveal which site has a rare class.
         let detail = format!(
             "per-class results leave out {} of {} workers; a site withholds them if a class has fewer held-out records \

@@ -6,6 +6,7 @@ pub(crate) mod display;
 pub(crate) mod empty_update;
 pub(crate) mod event_log;
 pub(crate) mod missing_metrics;
+pub(crate) mod result_summary;
 mod stalls;
 
 use crate::{
