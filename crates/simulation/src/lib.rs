@@ -9,6 +9,8 @@
 pub mod analysis;
 mod compat;
 pub mod evaluation;
+#[doc(hidden)]
+pub mod internal;
 pub mod parallel;
 pub mod peers;
 mod secure;

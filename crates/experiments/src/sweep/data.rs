@@ -209,7 +209,7 @@ impl DatasetCache {
             ));
         }
         let digest = (!drawn).then(|| format!("{}{}", train.digest(), test.digest()));
-        let loaded = LoadedDataset { train, test, digest };
+        let loaded = LoadedDataset { train: train.with_warnings(&notes), test, digest };
         if drawn {
             // Keep only the latest generated set, because one set per seed could exhaust memory.
             self.loaded.retain(|(name, ..), _| *name != key.0);

@@ -8,6 +8,12 @@ use std::sync::Arc;
 
 /// The program that runs a sweep.
 pub trait SweepHost: Sync {
+    /// Returns whether each trial is compared with training alone.
+    #[doc(hidden)]
+    fn compares(&self) -> bool {
+        false
+    }
+
     /// Registers a handler for the first termination signal. The handler receives a description of the signal.
     fn on_signal(&self, handler: Box<dyn FnOnce(&'static str) + Send>) -> Result<(), ExperimentError>;
 

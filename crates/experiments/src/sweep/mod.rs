@@ -10,6 +10,7 @@ mod origins;
 mod peers;
 mod plan;
 mod queue;
+pub(crate) mod result_summary;
 mod runner;
 mod settings;
 mod status;

@@ -1,5 +1,6 @@
 //! Runs a decentralised trial with simulated peers and writes its result files.
 
+use super::result_summary::{consensus_scores, summarise};
 use super::{
     plan::Trial,
     trial::{TrialOptions, failure},
@@ -13,6 +14,7 @@ use simulation::{
     training::SimulationSetup,
 };
 use std::time::Instant;
+use summary::Participation;
 
 /// Runs a decentralised trial, writes its results and returns its summary.
 pub(super) fn run(
@@ -64,7 +66,20 @@ fn results(
         .find(|line| line.metrics.eval_accuracy.or(line.metrics.eval_loss).is_some());
     let of = |value: fn(&PeerRoundMetrics) -> Option<f64>| last_evaluated.and_then(value);
     let accuracies = || metrics.iter().filter_map(|line| line.eval_accuracy);
+    let mut participation = Participation::default();
+    for peer in &outcome.peers {
+        participation.record(&peer.name, metrics.len() as u64, metrics.len() as u64);
+    }
+    let scores = last_evaluated.map(consensus_scores).unwrap_or_default();
+    let mut summary = summarise(setup, &participation, &metrics, scores, &outcome.model);
+    if let Some(rejected) = metrics.last().map(|line| line.rejected).filter(|rejected| *rejected > 0) {
+        summary.warn(
+            causes::Code::UpdateRejected,
+            format!("the last updates of {rejected} peers were rejected"),
+        );
+    }
     Ok(json!({
+        "summary": summary,
         "point": point.name, "name": point.spec.name, "algorithm": point.spec.algorithm.label(),
         "topology": outcome.topology, "clients": setup.clients, "seed": point.spec.seed, "rounds": metrics.len(),
         "accuracy": of(|line| line.metrics.eval_accuracy), "best_accuracy": accuracies().reduce(f64::max),

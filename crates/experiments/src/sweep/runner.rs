@@ -266,6 +266,7 @@ impl SweepRunner<'_> {
             placement: options.placement.clone(),
             checkpoint: Duration::from_secs(options.checkpoint),
             memory: options.state_memory.saturating_mul(1_000_000) / self.concurrency() as u64,
+            compares: self.host.compares(),
             quiet: options.quiet || self.concurrency() > 1,
             reproducible_noise: options.reproducible_noise,
             stop: self.stop.clone(),

@@ -1,5 +1,6 @@
 //! Runs one trial: prepares its folder, simulates it and writes its results.
 
+use super::result_summary::{compare, summarise};
 use super::{BlackBoxModel, ProgressFactory, claims::is_claim, clients, peers, plan::Trial};
 use crate::{
     ExperimentError, FailureKind, Notify,
@@ -21,6 +22,7 @@ use proto::{
     },
 };
 use serde_json::{Value, json};
+use simulation::internal::read_participation;
 use simulation::training::{
     self, BestModel, CustomModelInfo, CustomModelPool, FinalEvaluation, SimulatedRoundMetrics,
     SimulationError, SimulationEvent, SimulationOutcome, SimulationSetup, StartOverrides, StopSignal,
@@ -31,6 +33,7 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
+use summary::FinalScores;
 
 /// Resource and reporting settings for running a trial.
 #[derive(Debug, Clone)]
@@ -40,6 +43,8 @@ pub(super) struct TrialOptions {
     pub(super) checkpoint: Duration,
     pub(super) memory: u64,
     pub(super) quiet: bool,
+    /// Whether to compare the result with training alone.
+    pub(super) compares: bool,
     pub(super) reproducible_noise: bool,
     pub(super) stop: StopSignal,
     pub(super) notify: Notify,
@@ -109,13 +114,7 @@ pub(super) fn run(
         identity["architecture"] = json!(blake3::hash(parts.to_string().as_bytes()).to_hex().as_str());
     }
     let is_new = !folder.join(POINT).exists();
-    if let Some(summary) = claim(folder, &identity)? {
-        // A process that was killed just after writing the summary leaves its state behind.
-        remove_state(folder, how.notify);
-        return Ok(summary);
-    }
-    // Ignore errors, because partial files are never read.
-    let _ = files::remove_partial(folder);
+    let finished = claim(folder, &identity)?;
     let names = train.schema().map(Schema::classes).unwrap_or_default();
     let setup = SimulationSetup {
         spec: own.as_ref().map_or_else(|| point.spec.clone(), |own| own.1.spec.clone()),
@@ -134,8 +133,20 @@ pub(super) fn run(
         own: own.clone(),
         answers: answers.map(|respondent| respondent.answers),
     };
-    let summary = finish(point, &setup, &names, how).map_err(|failure| clean_up(failure, folder, is_new))?;
+    let mut summary = if let Some(summary) = finished {
+        summary
+    } else {
+        // Ignore errors, because partial files are never read.
+        let _ = files::remove_partial(folder);
+        finish(point, &setup, &names, how).map_err(|failure| clean_up(failure, folder, is_new))?
+    };
+    // A process that was killed just after writing the summary also leaves its state behind.
     remove_state(folder, how.notify);
+    if how.compares {
+        let path = folder.join("model.safetensors");
+        let model = std::fs::read(&path).map_err(|error| unwritable(&path, &error))?;
+        summary["comparison"] = json!(compare(&setup, &model)?);
+    }
     Ok(summary)
 }
 
@@ -213,6 +224,20 @@ fn with_coordinator(
     let mut summary = results(point, &setup.folder, &outcome, seconds, resumed)?;
     summary["clients"] = json!(setup.clients);
     summary["by_class"] = json!(classes(&outcome, names));
+    let lines: Vec<RoundMetrics> = outcome.lines.iter().map(|line| line.metrics.clone()).collect();
+    let is_central = |line: &&RoundMetrics| line.eval_loss.or(line.eval_accuracy).is_some();
+    let last = lines
+        .iter()
+        .rfind(|line| is_central(line) || line.has_federated_scores() || !line.eval_metrics.is_empty());
+    let federated = serde_json::from_value(summary["federated"].clone())
+        .ok()
+        .filter(|_| !last.as_ref().is_some_and(is_central));
+    let mut scores = last.map(|line| FinalScores::from_round(line, federated.as_ref())).unwrap_or_default();
+    if last.as_ref().is_some_and(is_central) {
+        scores.confusion = outcome.evaluation.as_ref().and_then(|evaluation| evaluation.confusion.clone());
+    }
+    summary["summary"] =
+        json!(summarise(setup, &read_participation(&setup.folder), &lines, scores, &outcome.model));
     Ok(summary)
 }
 

@@ -185,6 +185,18 @@ impl CustomModelPool {
         })
     }
 
+    /// Evaluates a model on some held-out rows of the data set `number`, or of the shared one.
+    pub(super) fn evaluate_rows(
+        &self,
+        job: &EvaluateJob,
+        number: Option<usize>,
+        rows: &[usize],
+    ) -> Result<EvaluationResult, TrainError> {
+        self.lend(|process| {
+            process.measure_client(job, ClientData { name: "", number, examples: Some(rows) })
+        })
+    }
+
     /// Evaluates a model on one client's own held-out data set.
     pub(super) fn evaluate_client(
         &self,
@@ -200,6 +212,14 @@ impl CustomModelInfo {
     /// Returns the model's fingerprint of its layers, if it reports one.
     pub fn architecture(&self) -> Option<&str> {
         self.architecture.as_deref()
+    }
+
+    /// Returns the data set and the rows of a client's held-out examples. `shared` is its part of the shared ones.
+    pub(super) fn held_out_rows(&self, shard: &Dataset, shared: &Dataset) -> (Option<usize>, Vec<usize>) {
+        match self.data_index(shard).zip(self.natural.as_ref()) {
+            Some((number, natural)) => (Some(number), (0..natural.held_out[number]).collect()),
+            None => (None, shared.rows()),
+        }
     }
 
     /// Returns the index of the data set behind a client's training shard, if each client has its own. Clients are ordered

@@ -67,7 +67,10 @@ pub(super) fn explain_omissions(spec: &RunSpec, found: &FederatedEvaluation) -> 
         };
         Some(format!("client `{client}` reported no scores: {cause}"))
     });
-    let details = (spec.evaluation.details && found.without_details > 0).then(|| {
+    let details = (spec.evaluation.details
+        && found.without_details > 0
+        && found.metrics.get("mean_error").is_none())
+    .then(|| {
         format!(
             "`evaluation.details` has no effect for {} of {} clients that reported, because class scores are \
              missing; a custom classifier must return `starling.Scores` at every client",

@@ -1,6 +1,7 @@
 //! The coordinator side of a simulation: the server's vectors, the open round's updates and the run record.
 //! It uses the real coordinator's store.
 
+use super::participation::{self, read_participation};
 use super::{
     STEP_MS, SimulatedRoundMetrics, SimulationError, SimulationSetup, StopSignal,
     absent::ExcludedClients,
@@ -76,6 +77,7 @@ pub(super) struct SimulatedCoordinator<'a> {
     pub(super) noise_plan: Option<&'a privacy::NoisePlan>,
     pub(super) metrics: MetricsFile<SimulatedRoundMetrics>,
     pub(super) bytes: (u64, u64),
+    pub(super) participation: summary::Participation,
     /// Clients that were put into quarantine since the last checkpoint.
     pub(super) quarantined: Vec<String>,
     pub(super) stop: StopSignal,
@@ -267,6 +269,11 @@ impl SimulationResources {
             secrets: &self.secrets,
             noise_plan: self.privacy_plan.as_deref().map(PrivacyPlan::numbers),
             metrics: MetricsFile::open(&setup.folder, record.round)?,
+            participation: if record.round > 0 {
+                read_participation(&setup.folder)
+            } else {
+                summary::Participation::default()
+            },
             record,
             bytes: (0, 0),
             quarantined: Vec::new(),
@@ -365,6 +372,7 @@ impl SimulatedCoordinator<'_> {
             return Ok(());
         }
         self.states().write()?;
+        participation::write(&self.folder, &self.participation)?;
         let mut put = BTreeSet::new();
         for (name, vector) in &self.vectors {
             // The store counts references, so put each distinct vector only once.

@@ -207,6 +207,7 @@ pub(super) fn write(
     agenda: &EventSchedule<'_>,
     pace: &mut CheckpointSchedule,
 ) -> Step {
+    crate::training::participation::write(&server.folder, &server.participation)?;
     let mut shelf = VectorTable::default();
     let waiting = |(key, awaited): (&ArrivalKey, &PendingUpdate)| {
         let PendingUpdate { worker, round, since, base } = awaited;

@@ -169,6 +169,9 @@ impl<'a, 'w> EventLoop<'a, 'w> {
         }
         let mut machine = RoundMachine::new(rules, restored)
             .with_single_site_totals(coordinator::machine::SingleSiteTotals::Shown);
+        if proto::spec::internal::requires_all_sites(&server.spec) {
+            machine.require_sites(present);
+        }
         machine.set_label_histograms(server.shares.label_shares(server.spec.as_ref()));
         Self {
             server,
@@ -335,6 +338,7 @@ impl<'a, 'w> EventLoop<'a, 'w> {
         if let RunEvent::RoundOpened { .. } = event {
             self.publish_line()?;
         }
+        self.server.participation.observe(event, None);
         (self.watch)(SimulationEvent::Event(event));
         Ok(())
     }
@@ -374,6 +378,12 @@ impl<'a, 'w> EventLoop<'a, 'w> {
     }
 
     fn commit(&mut self, action: Action) -> Step {
+        if let Some(actions) =
+            self.server.aggregator.reject_outliers(&mut self.machine, &self.server.vectors[MODEL])
+        {
+            self.due.extend(actions);
+            return Ok(());
+        }
         self.line = self.server.commit(action, self.agenda.now, &self.machine)?;
         let Some(line) = &self.line else { return Ok(()) };
         let round = line.metrics.round;
@@ -469,7 +479,11 @@ impl<'a, 'w> EventLoop<'a, 'w> {
     }
 
     fn outcome(self, stopped: Option<String>) -> Result<SimulationOutcome, SimulationError> {
-        let server = self.server;
+        let mut server = self.server;
+        for client in (0..server.shares.clients()).filter(|client| !self.absent.contains(client)) {
+            server.participation.expect(&client_name(client));
+        }
+        super::participation::write(&server.folder, &server.participation)?;
         Ok(SimulationOutcome {
             parameters: server.vectors[MODEL].len(),
             digest: server.record.vectors[MODEL],

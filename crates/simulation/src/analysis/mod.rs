@@ -1,7 +1,10 @@
 //! Simulates an analysis in one process. Schema negotiation, the sites' answers and the coordinator's steps are those of a
 //! real federation, so the report is the same, apart from the noise of a private run.
 
+pub(crate) mod comparison;
+
 use crate::secure::check_members;
+use analyses::{AnalysisKind, report::Cell};
 use analyses::{
     Report, SiteRules, State, Step,
     disclosure::{CountScope, ROWS_PER_PARAMETER, RowSelection, SiteLimits, SizeLayout},
@@ -111,6 +114,30 @@ pub fn simulate_with_policy(
     options: AnalysisOptions,
     policy: SimulatedPolicy,
 ) -> Result<SimulatedAnalysis, AnalysisFailure> {
+    simulate_rows(spec, source, options, policy, &mut |_, _, _| {})
+}
+
+/// The values of each site, by column.
+type SiteValues = Vec<Vec<Vec<f64>>>;
+
+/// The rows of all sites, before they are analysed.
+struct SiteRows<'a> {
+    values: &'a mut SiteValues,
+    identities: &'a mut [RowIdentities],
+}
+
+/// Changes the rows of the sites, given the columns and the sites' names.
+type SelectRows<'a> = dyn FnMut(&[analyses::Column], &[String], SiteRows<'_>) + 'a;
+
+/// Like [`simulate_with_policy`]. `select` receives the columns and the sites' names, and may remove rows. A site without
+/// rows takes no part.
+fn simulate_rows(
+    spec: &RunSpec,
+    source: &DataSource,
+    options: AnalysisOptions,
+    policy: SimulatedPolicy,
+    select: &mut SelectRows<'_>,
+) -> Result<SimulatedAnalysis, AnalysisFailure> {
     let limits = policy.limits(spec)?;
     let PooledRows { spec, mut notes, mut sites, people, identifiers, cells } =
         PooledRows::read(spec, &source.for_run(spec, None)?)?;
@@ -134,9 +161,10 @@ pub fn simulate_with_policy(
         people.iter().flatten().copied().zip(sites.of.iter().copied()),
     ));
     let people = split(Vec::from_iter(people), &sites).into_iter().map(|mut column| column.pop());
-    let people = people
+    let mut people: Vec<_> = people
         .zip(split_clusters(identifiers, &sites, &mut notes))
-        .map(|(people, identifiers)| RowIdentities { people, identifiers });
+        .map(|(people, identifiers)| RowIdentities { people, identifiers })
+        .collect();
     let run = RunPlan::from_validated(spec, Target::Simulator)?;
     let spec = run.spec();
     check_members(&run, sites.names.len())?;
@@ -150,8 +178,18 @@ pub fn simulate_with_policy(
         }
         Cells::Private(columns) => (Vec::new(), columns),
     };
-    let (mut exclusions, values) = (exclusions.into_iter(), split(columns.values, &sites));
-    let KeyColumn { mut names, .. } = sites;
+    let (mut exclusions, mut values) = (exclusions.into_iter(), split(columns.values, &sites));
+    let KeyColumn { mut names, of } = sites;
+    let rows = |site: &[Vec<f64>]| site.first().map_or(0, Vec::len);
+    let had_rows: Vec<bool> = values.iter().map(|site| rows(site) > 0).collect();
+    let before: usize = values.iter().map(|site| rows(site)).sum();
+    select(&plan.context.columns, &names, SiteRows { values: &mut values, identities: &mut people });
+    for site in (0..values.len()).rev().filter(|site| had_rows[*site]) {
+        if rows(&values[site]) == 0 {
+            drop((names.remove(site), values.remove(site), people.remove(site)));
+        }
+    }
+    let selected = of.len() as u64 - (before - values.iter().map(|site| rows(site)).sum::<usize>()) as u64;
     let open = |((name, values), people): ((&String, _), _)| {
         open_site(spec, &plan, values, people, limits, exclusions.next().unwrap_or_default())
             .map_err(|error| refusal(name, &error))
@@ -177,7 +215,14 @@ pub fn simulate_with_policy(
             .map_err(|(site, error)| refusal(&names[site], &error))?;
         match plan.analysis.step(&state, &sum).map_err(|error| AnalysisFailure::Failed(error.to_string()))? {
             Step::Ask(next) => state = next,
-            Step::Done(report) => {
+            Step::Done(mut report) => {
+                if let (AnalysisKind::Glm | AnalysisKind::Trees, Cell::Count(used), Cell::Count(left_out)) =
+                    (report.kind, &report.rows_used, &report.rows_left_out)
+                    && used + left_out != selected
+                {
+                    let explained = used + left_out;
+                    report.notes.push(format!("Warning: {selected} rows were read, but {explained} are used or left out for a reason."));
+                }
                 names.sort();
                 let privacy = privacy.as_ref().map(|privacy| (privacy.spec(), privacy.numbers()));
                 let epsilon = privacy.map(|(_, noise)| noise.whole.epsilon);

@@ -1,0 +1,162 @@
+//! Builds the summary of a simulated training run, and its comparison with training alone.
+
+use crate::{ExperimentError, sweep::trial::failure};
+use algorithms::evaluation::{ACCURACY, Coverage, EvaluationSummary, LOSS};
+use causes::{Code, RowTally, legacy};
+use data::{DataInfo, Dataset};
+use engine::{Model, load_safetensors};
+use proto::{
+    event::RoundMetrics,
+    spec::{ExternalModel, ModelSpec, PartitionSpec, schema::Schema},
+};
+use simulation::{
+    internal::compare_clients,
+    training::{ClientShards, SimulationSetup, client_name},
+};
+use std::{ops::ControlFlow, sync::Arc};
+use summary::{FinalScores, Participation, ResultSummary};
+use training::{internal::SiteComparison, measure_in_detail, model_for};
+
+/// Summarises a finished run. `scores` describes its last evaluation, and `model` is the file of its final model.
+pub(super) fn summarise(
+    setup: &SimulationSetup,
+    participation: &Participation,
+    lines: &[RoundMetrics],
+    mut scores: FinalScores,
+    model: &[u8],
+) -> ResultSummary {
+    let (spec, train) = (&setup.spec, &setup.train);
+    let shards = ClientShards::from_spec(spec, train, setup.clients).ok();
+    let mut summary =
+        ResultSummary::new(spec, &with_site_names(participation, shards.as_ref(), setup.clients));
+    if let ModelSpec::Flat { .. } = spec.model {
+        return summary;
+    }
+    summary.set_rows(rows(setup, shards, participation));
+    let (description, warnings) = legacy::summary_parts(train.summary().unwrap_or_default());
+    let notes = description
+        .split("; ")
+        .map(str::to_owned)
+        .chain(warnings.iter().map(|text| format!("{}{text}", legacy::WARNING)));
+    let mut notes: Vec<String> = notes.collect();
+    // The summary counts these rows itself, and a site with one class is an extreme of ordinary skew.
+    notes.retain(|note| !legacy::is_about_labels(note));
+    summary.add_data_notes(&notes);
+    if let Some(test) = setup
+        .test
+        .as_ref()
+        .filter(|test| !test.is_empty() && !scores.figures.is_empty() && scores.noise.is_none())
+    {
+        if let Some(detailed) = evaluate_table(setup, test, model) {
+            scores = detailed;
+        } else if setup.own.is_none() && test.labels().is_some() && scores.rows.is_none() {
+            scores.class_rows = test.class_histogram().into_iter().map(|rows| rows as u64).collect();
+        }
+        scores.rows = scores.rows.or(Some(test.len() as u64));
+    }
+    scores.classes = train.schema().map(Schema::classes).unwrap_or_default();
+    summary.check_progress(spec, lines, &scores);
+    summary.assess(spec, &scores);
+    summary
+}
+
+/// Names each client that holds exactly one site's data after that site.
+fn with_site_names(
+    participation: &Participation,
+    shards: Option<&ClientShards>,
+    clients: usize,
+) -> Participation {
+    let site = |client| match shards?.names(client) {
+        [name] => Some((client_name(client), name)),
+        _ => None,
+    };
+    let names: std::collections::BTreeMap<String, &String> =
+        (0..clients).map(site).collect::<Option<_>>().unwrap_or_default();
+    let mut named = participation.clone();
+    if names.values().collect::<std::collections::BTreeSet<_>>().len() == clients {
+        named.rename(|client| names.get(client).map_or(client, |name| name.as_str()).to_owned());
+    }
+    named
+}
+
+/// Balances the rows that were read against the examples in the clients' updates.
+fn rows(setup: &SimulationSetup, shards: Option<ClientShards>, participation: &Participation) -> RowTally {
+    let SimulationSetup { spec, train, clients, .. } = setup;
+    let held_out = setup.test.as_ref().map_or(0, Dataset::len) as u64;
+    let loaded = train.row_tally().cloned();
+    let mut rows = loaded.unwrap_or_else(|| RowTally {
+        read: Some(train.len() as u64),
+        used: train.len() as u64,
+        ..RowTally::default()
+    });
+    if rows.held_out == 0 {
+        // The held-out examples come from files of their own.
+        (rows.read, rows.held_out) = (rows.read.map(|read| read + held_out), held_out);
+    }
+    let Some(shards) = shards else { return rows };
+    let reported: std::collections::BTreeMap<&str, u64> = participation.contributors().collect();
+    // Masked and private updates have no counts, and a custom model may report any weight.
+    let has_counts = !spec.pipeline().hides_site_metrics() && setup.own.is_none();
+    let (mut used, mut unused, mut assigned) = (0, 0, 0);
+    for client in 0..*clients {
+        let size = shards.size(client) as u64;
+        assigned += size;
+        match reported.get(client_name(client).as_str()) {
+            Some(examples) => used += if has_counts && *examples > 0 { *examples } else { size },
+            None => unused += size,
+        }
+    }
+    if !matches!(spec.data.partition, Some(PartitionSpec::Iid {} | PartitionSpec::Natural {})) {
+        unused += (train.len() as u64).saturating_sub(assigned);
+    }
+    // DP-SGD keeps unreadable rows as blank examples, which are already counted as left out.
+    rows.used = used.saturating_sub((train.len() as u64).saturating_sub(rows.used));
+    rows.leave_out(Code::NotAssigned, "", unused);
+    rows
+}
+
+/// Evaluates a built-in model on a table in detail, which takes little time.
+fn evaluate_table(setup: &SimulationSetup, test: &Dataset, file: &[u8]) -> Option<FinalScores> {
+    let is_table = matches!(test.info(), DataInfo::Features { .. } | DataInfo::Quantity { .. });
+    let is_own = setup.own.is_some() || setup.spec.provider().is_some() || setup.spec.personal.is_some();
+    let model = (is_table && !is_own).then(|| model_for(&setup.spec, test).ok())??;
+    let weights = load_safetensors(&model, file).ok()?;
+    let (result, _) = measure_in_detail(&model, test, &weights, &mut |_| ControlFlow::Continue(())).ok()?;
+    let totals =
+        result.metrics.with_totals(result.scores.predictions, result.scores.correct, result.scores.loss_sum);
+    let mut coverage = Coverage::default();
+    coverage.rows = test.len() as u64;
+    Some(FinalScores::from_evaluation(&EvaluationSummary::new(&totals, |_| coverage)))
+}
+
+/// Returns the scores of the model on which peers agree.
+pub(super) fn consensus_scores(line: &simulation::peers::PeerRoundMetrics) -> FinalScores {
+    let mut scores = FinalScores::from_round(&line.metrics, None);
+    let own = [(ACCURACY, line.consensus_accuracy), (LOSS, line.consensus_loss)];
+    scores.figures.extend(own.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))));
+    scores
+}
+
+/// Compares the final model in `file` with each client's own model and a pooled one.
+pub(super) fn compare(setup: &SimulationSetup, file: &[u8]) -> Result<Vec<SiteComparison>, ExperimentError> {
+    let spec = &setup.spec;
+    if spec.personal.is_some() || spec.provider().is_some() || matches!(spec.model, ModelSpec::Flat { .. }) {
+        return Err(ExperimentError::usage(
+            "--compare needs one shared model that can be trained alone; leave it out",
+        ));
+    }
+    let whole = spec.external().map_or_else(
+        || spec.model.clone(),
+        |own| {
+            ModelSpec::External(ExternalModel {
+                tensors: [&own.tensors[..], &own.buffers].concat(),
+                ..own.clone()
+            })
+        },
+    );
+    let model = Model::new(&whole, setup.train.info()).map_err(ExperimentError::internal)?;
+    let mut weights = load_safetensors(&model, file).map_err(ExperimentError::internal)?;
+    let buffers = weights.split_off(weights.len() - spec.external().map_or(0, ExternalModel::buffer_scalars));
+    compare_clients(setup, Arc::new(weights), (!buffers.is_empty()).then(|| Arc::new(buffers)))
+        .map_err(|error| failure(&error))
+}
