@@ -62,6 +62,8 @@ class Run:
         cause: The stable `code` of `reason` and its `arguments`, if it has one.
         declines: The `worker`, `round`, `reason`, `detail` and `cause` of each worker's latest decline. Only `show` and
             `watch` fill it in.
+        summary: What the result of an ended run left out, and how good it is: `sites`, `rows`, `scores`, `warnings` and
+            `notes`. It is `None` before the end, and if the coordinator is too old to provide it.
 
     Example:
         >>> run = client.watch(client.submit("run.toml"))  # doctest: +SKIP
@@ -84,6 +86,12 @@ class Run:
     tags: tuple[str, ...] = field(default=(), repr=False)
     cause: Mapping[str, Any] | None = field(default=None, repr=False)
     declines: tuple[Mapping[str, Any], ...] = field(default=(), repr=False)
+    summary: Mapping[str, Any] | None = field(default=None, repr=False)
+
+    @property
+    def warnings(self) -> dict[str, str]:
+        """Why the result may be wrong: the text of each warning in `summary`, by its code."""
+        return _warnings(self.summary)
 
 
 class Client:
@@ -295,8 +303,8 @@ class Client:
         Args:
             run: The run.
             on_round: A function, or a list of functions, to call with the metrics of each round.
-            on_event: A function to call with every event of the run's log. By default, alerts and events about workers
-                that refuse or fail are printed to standard error.
+            on_event: A function to call with every event of the run's log. By default, alerts, events about workers
+                that refuse or fail, and the result's warnings are printed to standard error.
             timeout: The maximum number of seconds to wait.
 
         Returns:
@@ -545,6 +553,10 @@ def _collect_log(source: IO[bytes], log: list[str]) -> None:
 
 def _print_warning(event: Event, printed: set[str]) -> None:
     """Prints an event that needs attention, unless it repeats an earlier one."""
+    for text in _warnings(event.get("summary")).values():
+        if text not in printed:
+            printed.add(text)
+            print("warning:", text, file=sys.stderr)
     if event.get("event") in WARNINGS:
         # An alert's detail is a whole sentence that names its worker.
         keys = ("detail", "remedy") if event["event"] == "alert" else ("event", "worker", "detail")
@@ -557,6 +569,10 @@ def _print_warning(event: Event, printed: set[str]) -> None:
         if (text := ": ".join(str(part) for part in parts if part)) not in printed:
             printed.add(text)
             print("warning:", text, file=sys.stderr)
+
+
+def _warnings(summary: Mapping[str, Any] | None) -> dict[str, str]:
+    return {warning["cause"]["code"]: warning["text"] for warning in (summary or {}).get("warnings", ())}
 
 
 def _id(run: Run | str) -> str:
@@ -586,4 +602,5 @@ def _parse_run(record: Mapping[str, Any]) -> Run:
         tags=tuple(record.get("tags", ())),
         cause=record.get("cause"),
         declines=tuple(record.get("declines", ())),
+        summary=record.get("summary"),
     )

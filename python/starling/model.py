@@ -117,6 +117,9 @@ class Model(ABC):
         """Returns a fingerprint of the open model's layers, by which a simulation notices that the model changed."""
         return None
 
+    # Whether `batches` needs only the client and the seed.
+    _ignores_indices = False
+
     @property
     def can(self) -> Sequence[str]:
         """The names of the optional methods that this model implements."""

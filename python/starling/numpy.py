@@ -155,6 +155,7 @@ class NumPy(Model):
 
     # How to keep a separate state for each run.
     _STATE_ADVICE = "implement `get_state` and `set_state`"
+    _ignores_indices = True
 
     def __init__(
         self,

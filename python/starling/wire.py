@@ -31,7 +31,6 @@ from starling.model import Cancelled, Failure, Model, Unsupported
 from starling.run_context import RunContext
 
 PROTOCOL = 1
-LARGEST_FRAME = 64 << 20
 # After this many consecutive rounds fail before their first step, the cause is assumed to be the code, not the data.
 FAILURES_MAX = 3
 # Minimum number of seconds between progress reports.
@@ -59,8 +58,6 @@ class Connection:
         if head is None:
             return None
         (length,) = struct.unpack("<I", head)
-        if length > LARGEST_FRAME:
-            raise ConnectionError(f"received a frame of {length} bytes, expected at most {LARGEST_FRAME}")
         body = self._read_exactly(length)
         if body is None:
             return None
@@ -212,6 +209,7 @@ class Responder:
                     **({"fixed_buffers": fixed} if (fixed := list(model.fixed_buffers())) else {}),
                     **({"architecture": layers} if (layers := model._architecture()) else {}),
                     **({"keeps_state": True} if model.keeps_state else {}),
+                    **({"ignores_indices": True} if model._ignores_indices else {}),
                     **({"resumes_adam": True} if model.resumes_adam else {}),
                 }
             case "save_state":

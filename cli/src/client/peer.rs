@@ -125,6 +125,12 @@ impl PeerQueryClient {
             };
             let (header, model) = self.model(address, None, request).await?;
             let header = ExportHeader { name: "consensus".to_owned(), ..header };
+            for warning in &first.warnings {
+                crate::terminal::output::note(format!(
+                    "warning: {}",
+                    spec::escape_control_characters(warning)
+                ));
+            }
             return Ok(ConsensusModel {
                 header,
                 model,

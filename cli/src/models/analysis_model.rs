@@ -39,7 +39,7 @@ fn schema_column(column: &analyses::Column) -> schema::Column {
 }
 
 /// Reads a table and the model's inputs in it, and warns about categories that the model does not know.
-fn read_table(
+pub(crate) fn read_table(
     model: &Predictor,
     data: &Path,
     keys: &TableOptions,
@@ -47,6 +47,7 @@ fn read_table(
     let columns = model.inputs().iter().map(schema_column).collect();
     let schema = schema::TableSchema { label: schema_column(model.outcome()), columns };
     let table = RawTable::read(data, keys, &schema).map_err(data_error)?;
+    table.notes().iter().for_each(output::note);
     let read = table.inputs().map_err(data_error)?;
     for (name, cells) in &read.unmatched {
         output::note(format!(

@@ -1,6 +1,6 @@
 //! Commands that evaluate, compare, serve and use models.
 
-mod analysis_model;
+pub(crate) mod analysis_model;
 pub(crate) mod compare;
 pub(crate) mod compute_metrics;
 pub(crate) mod evaluate;

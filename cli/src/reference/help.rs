@@ -71,6 +71,9 @@ starling worker results ward-1 --config worker.toml --json
 [worker export]
 starling worker export ward-1 --to model.safetensors --config worker.toml
 starling worker export ward-1 --shared --to shared.safetensors --config worker.toml
+[worker compare]
+starling worker compare ward-1 --config worker.toml
+starling worker compare trees.toml --model trees.json --config worker.toml
 [worker release]
 starling worker release hospital-a
 [worker pending]

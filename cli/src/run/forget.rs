@@ -83,7 +83,11 @@ pub(super) async fn forget(args: &ForgetArgs) -> Result<(), CommandError> {
     if !remote.json {
         output::line(format!("submitted {new}"))?;
     }
-    if args.watch { watch::watch(&new, 0, remote).await } else { Ok(()) }
+    if args.watch {
+        watch::watch(&new, 0, remote, crate::terminal::summary::StrictArgs::default()).await
+    } else {
+        Ok(())
+    }
 }
 
 /// Asks for confirmation. The default is no.

@@ -47,13 +47,15 @@ pub(super) struct HtmlReportArgs {
 
 pub(super) async fn write(HtmlReportArgs { one, to, force }: HtmlReportArgs) -> Result<(), CommandError> {
     let mut operator = OperatorConnection::connect(&one.remote.target).await?;
-    let detail = operator.show(&one.run).await?;
+    let detail = operator.show_with_metadata(&one.run).await?;
+    let summary = crate::terminal::summary::from_status(detail.causes.as_ref());
     let run = detail.summary.clone().unwrap_or_default();
     let file = to.unwrap_or_else(|| format!("{}.html", run.id.replace('/', "_")).into());
     output::refuse_existing(&file, force)?;
     output::warn_on_extension_mismatch(&file, "HTML", &["pdf", "svg", "png", "json", "csv", "md"]);
     let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    let mut report = RunReport::new(detail);
+    let mut report = RunReport::new(detail.into());
+    summary.inspect(|summary| report.set_summary(summary));
     if let Err(status) = read_log(&mut operator, &run.id, now_s, &mut report).await {
         warn(
             &mut report,

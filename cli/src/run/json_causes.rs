@@ -13,6 +13,7 @@ fn cause_json(cause: Option<&Cause>) -> Value {
 /// Adds the causes of a run's reason and alerts. An older coordinator sends none.
 pub(super) fn add_causes(run: &mut Value, causes: &RunCauses) {
     run["cause"] = cause_json(causes.reason.as_ref());
+    run["summary"] = json!(summary::ResultSummary::from_json(&causes.summary));
     for alert in run["alerts"].as_array_mut().into_iter().flatten() {
         let worker = alert["worker"].as_str().filter(|_| alert["kind"] == AlertKind::WorkerExcluded.label());
         if let Some(cause) = worker.and_then(|worker| causes.exclusions.get(worker)) {

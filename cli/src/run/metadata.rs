@@ -1,6 +1,7 @@
 //! The project, submitter, description and tags of runs: the flags that set them and filter by them, and `run copy`.
 
 use super::{OutputFileArgs, RunSelector, watch};
+use crate::terminal::summary as result;
 use crate::{
     client::{OperatorConnection, request_with_deadline},
     describe, table,
@@ -125,11 +126,18 @@ pub(super) async fn show(one: &RunSelector) -> Result<(), CommandError> {
         super::json_causes::add_detailed_causes(&mut run, &causes.unwrap_or_default());
         return output::line(run);
     }
+    let summary = result::from_status(causes.as_ref()).unwrap_or_default();
+    // The alerts already show this.
+    let mut lines = summary.lines(&[causes::Code::SetupMismatch]).into_iter().map(|line| line.to_string());
+    if summary.missing_sites().is_some() {
+        output::line(format!("{}\n", lines.next().unwrap_or_default()))?;
+    }
     output::line(describe::detail_text(&detail))?;
     let rows =
         HEADINGS.into_iter().zip(cells(&metadata.unwrap_or_default())).filter(|(_, cell)| !cell.is_empty());
     let rows: Vec<_> = rows.collect();
-    if rows.is_empty() { Ok(()) } else { output::line(format!("\n{}", table::pairs(&rows))) }
+    let sections = [table::pairs(&rows), lines.collect::<Vec<_>>().join("\n")];
+    sections.iter().filter(|text| !text.is_empty()).try_for_each(|text| output::line(format!("\n{text}")))
 }
 
 /// Submits the run file of an existing run again, or writes it to a file for editing.
@@ -194,5 +202,5 @@ pub(super) async fn copy(
     run.notes.iter().for_each(|note| output::note(format!("note: {note}")));
     let text = format!("submitted {}: a copy of {}", run.id, one.run);
     output::line(if one.remote.json { describe::run_json(&run).to_string() } else { text })?;
-    if watch { watch::watch(&run.id, 0, &one.remote).await } else { Ok(()) }
+    if watch { watch::watch(&run.id, 0, &one.remote, result::StrictArgs::default()).await } else { Ok(()) }
 }

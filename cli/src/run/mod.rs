@@ -21,6 +21,7 @@ mod watch;
 pub(crate) use export::{ExportSelection, export};
 pub(crate) use follow::{RunNotice, follow, run_outcome};
 
+use crate::terminal::summary::{self as result, StrictArgs};
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     describe,
@@ -32,6 +33,7 @@ use crate::{
 use clap::Subcommand;
 use proto::{analysis::ALGORITHM, spec::RunSpec, v1::RunCommand};
 use std::path::PathBuf;
+use summary::ResultSummary;
 
 /// Submits, watches and controls runs.
 #[derive(Debug, clap::Args)]
@@ -117,7 +119,7 @@ enum RunSubcommand {
     ///
     /// JSON fields (one object per run): id, name, state, committed, rounds, algorithm, model, data, reason,
     /// model_digest, best. This command adds project, submitter, submitter_name, submitted_ms, description, tags,
-    /// cause (code, arguments), and alerts, each with kind, worker, detail, remedy, other_run and possibly a cause.
+    /// cause (code, arguments), summary, and alerts, each with kind, worker, detail, remedy, other_run and possibly a cause.
     List {
         #[command(flatten)]
         filter: metadata::FilterArgs,
@@ -136,14 +138,17 @@ enum RunSubcommand {
     Show(RunSelector),
     /// Streams a run's events from the beginning until the run ends.
     ///
-    /// JSON fields (one object per event): sequence, time_ms, event, and the fields of that event. A finished
-    /// analysis adds one object: event ("result"), run, report.
+    /// JSON fields (one object per event): sequence, time_ms, event, and the fields of that event. The last one has the
+    /// run's summary. A finished
+    /// analysis adds one object: event ("result"), run, report, summary.
     Watch {
         #[command(flatten)]
         one: RunSelector,
         /// Sequence number of the first event to show
         #[arg(long, value_name = "SEQUENCE", default_value_t = 0)]
         from: u64,
+        #[command(flatten)]
+        strict: StrictArgs,
     },
     /// Pauses a run once its current state is saved.
     ///
@@ -194,7 +199,7 @@ enum RunSubcommand {
     /// For an analysis, exports its result as CSV, JSON or SVG, as the extension of --to specifies.
     ///
     /// JSON fields: run, round, digest, parameters, average, best, untrained (personal tensors that only the
-    /// sites train), file. For an analysis: run, analysis, file.
+    /// sites train), file, summary. For an analysis: run, analysis, file, summary.
     Export {
         #[command(flatten)]
         one: RunSelector,
@@ -208,6 +213,8 @@ enum RunSubcommand {
         output: ExportOutputArgs,
         #[command(flatten)]
         report: report::ReportArgs,
+        #[command(flatten)]
+        strict: StrictArgs,
     },
     Report(html_report::HtmlReportArgs),
     /// Plots accuracy and loss by round as SVG.
@@ -238,7 +245,7 @@ async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
             status::list(&page.into(), filter.into_filter(), long, &remote).await
         }
         RunSubcommand::Show(one) => metadata::show(&one).await,
-        RunSubcommand::Watch { one, from } => watch::watch(&one.run, from, &one.remote).await,
+        RunSubcommand::Watch { one, from, strict } => watch::watch(&one.run, from, &one.remote, strict).await,
         RunSubcommand::Pause(one) => control(&one, RunCommand::Pause).await,
         RunSubcommand::Resume { one, reset_client_state } => {
             let command = if reset_client_state { RunCommand::ResumeAnew } else { RunCommand::Resume };
@@ -248,9 +255,9 @@ async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
         RunSubcommand::Delete(one) => delete::delete(&one.run, &one.remote).await,
         RunSubcommand::Extend { one, rounds } => extend(&one, rounds).await,
         RunSubcommand::Forget(args) => forget::forget(&args).await,
-        RunSubcommand::Export { one, average, best, output, report } => {
+        RunSubcommand::Export { one, average, best, output, report, strict } => {
             let wanted = ExportSelection { run: &one.run, average: average.as_deref(), best, report: false };
-            save(&one, wanted, &output, &report).await
+            strict.check(save(&one, wanted, &output, &report).await?.as_ref())
         }
         RunSubcommand::Report(args) => html_report::write(args).await,
         RunSubcommand::Plot { one, output } => draw(&one, &output).await,
@@ -309,17 +316,23 @@ fn rate_note(spec: &RunSpec, more: u64) -> Option<String> {
     })
 }
 
+/// Exports a model or a report, and returns the run's summary.
 async fn save(
     one: &RunSelector,
     wanted: ExportSelection<'_>,
     to: &ExportOutputArgs,
     report: &report::ReportArgs,
-) -> Result<(), CommandError> {
+) -> Result<Option<ResultSummary>, CommandError> {
     to.to.iter().try_for_each(|file| output::refuse_existing(file, to.force))?;
     let converted = to.converted();
     to.conversion.check(converted, to.force)?;
     let mut operator = OperatorConnection::connect(&one.remote.target).await?;
-    let detail = operator.show(&one.run).await?;
+    let detail = operator.show_with_metadata(&one.run).await?;
+    let mut summary = result::from_status(detail.causes.as_ref());
+    if let Some(summary) = summary.as_mut().filter(|_| wanted.best || wanted.average.is_some()) {
+        summary.forget_final_model();
+    }
+    result::print_warnings(summary.as_ref());
     if wanted.best
         && detail
             .metrics
@@ -336,7 +349,8 @@ async fn save(
         let file = to.to.as_ref().filter(|_| is_plain).ok_or_else(|| {
             CommandError::usage("an analysis has one result; leave `--average`, `--best`, `--peft`, `--merged` and `--gguf` out")
         })?;
-        return report::export(&mut operator, one, report, file, to.force).await;
+        report::export(&mut operator, one, report, file, to.force, summary.as_ref()).await?;
+        return Ok(summary);
     }
     let scratch;
     let file = if let Some(file) = &to.to {
@@ -345,15 +359,16 @@ async fn save(
         scratch = tempfile::tempdir().map_err(CommandError::internal)?;
         scratch.path().join("model.safetensors")
     };
-    let exported = export(&mut operator, wanted, &file, to.force).await?;
+    let notes = summary.as_ref().map(ResultSummary::model_metadata).unwrap_or_default();
+    let exported = export(&mut operator, wanted, &file, to.force, &notes).await?;
     if let Some((format, out)) = converted {
         to.conversion.write(&file, format, out)?;
     }
     let written = to.to.as_ref().or(converted.map(|(_, out)| out)).unwrap_or(&file);
-    if one.remote.json {
-        return output::line(exported.json(written));
-    }
-    output::line(exported.text(written))
+    let mut object = exported.json(written);
+    object["summary"] = serde_json::json!(summary);
+    output::line(if one.remote.json { object.to_string() } else { exported.text(written) })?;
+    Ok(summary)
 }
 
 async fn draw(one: &RunSelector, to: &OutputFileArgs) -> Result<(), CommandError> {

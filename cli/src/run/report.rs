@@ -12,6 +12,7 @@ use crate::{
 use analyses::Report;
 use serde_json::json;
 use std::path::Path;
+use summary::ResultSummary;
 
 /// The flags of `run export` that apply only to an analysis.
 #[derive(Debug, clap::Args)]
@@ -46,10 +47,16 @@ pub(super) async fn download(
 }
 
 /// Prints the result of a finished analysis.
-pub(super) async fn print(run: &str, remote: &RemoteArgs) -> Result<(), CommandError> {
+pub(super) async fn print(
+    run: &str,
+    remote: &RemoteArgs,
+    summary: Option<&ResultSummary>,
+) -> Result<(), CommandError> {
     let (run, report) = download(&mut OperatorConnection::connect(&remote.target).await?, run).await?;
     if remote.json {
-        return output::line(json!({ "event": "result", "run": run, "report": report.exported() }));
+        return output::line(
+            json!({ "event": "result", "run": run, "report": report.exported(), "summary": summary }),
+        );
     }
     output::line(format!("\n{}", report.to_text().trim_end()))
 }
@@ -61,6 +68,7 @@ pub(super) async fn export(
     args: &ReportArgs,
     to: &Path,
     replace: bool,
+    summary: Option<&ResultSummary>,
 ) -> Result<(), CommandError> {
     let (run, report) = download(operator, &one.run).await?;
     let part =
@@ -68,7 +76,7 @@ pub(super) async fn export(
     let report = part.select(report, args.analysis.as_deref())?;
     output::write_file(to, replace, &[part.render(&report)?.as_bytes()])?;
     if one.remote.json {
-        return output::line(json!({ "run": run, "analysis": report.kind, "file": to }));
+        return output::line(json!({ "run": run, "analysis": report.kind, "file": to, "summary": summary }));
     }
     let what = if args.model { "model" } else { "result" };
     output::line(format!("{}: {what} of the `{}` analysis {run}", to.display(), report.kind))

@@ -27,7 +27,13 @@ pub(super) async fn list(
         return Err(CommandError::new(FailureCode::Unavailable, text));
     }
     crate::terminal::listing::note_next_page(&next);
-    let list = proto::v1::RunList { runs, alerts };
+    let mut list = proto::v1::RunList { runs, alerts };
+    for run in list.runs.iter_mut().filter(|_| !remote.json) {
+        let warning =
+            crate::terminal::summary::from_status(causes.get(&run.id)).map(|summary| summary.brief());
+        let parts = [warning.unwrap_or_default(), std::mem::take(&mut run.reason)];
+        run.reason = parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ");
+    }
     if remote.json {
         let mut objects = run_list_json(&list).into_iter().zip(&list.runs);
         return objects.try_for_each(|(mut object, run)| {
@@ -37,7 +43,14 @@ pub(super) async fn list(
     }
     let row = |run: &RunSummary| {
         let cells = metadata.get(&run.id).map(cells).unwrap_or_default();
-        [run.id.clone(), describe::state(run.state).to_owned()].into_iter().chain(cells).collect()
+        let summary = crate::terminal::summary::from_status(causes.get(&run.id));
+        let warning = summary
+            .filter(|summary| !summary.warnings.is_empty())
+            .map(|summary| format!(" ({})", summary.brief()));
+        [run.id.clone(), describe::state(run.state).to_owned() + &warning.unwrap_or_default()]
+            .into_iter()
+            .chain(cells)
+            .collect()
     };
     output::line(if list.runs.is_empty() && page.after.is_empty() {
         if is_filtered { "no run matches" } else { "no runs yet" }.to_owned()

@@ -22,6 +22,8 @@ pub(super) struct SubmitArgs {
     /// Follows the run until it ends
     #[arg(long)]
     watch: bool,
+    #[command(flatten)]
+    strict: crate::terminal::summary::StrictArgs,
     /// Folder with the code of a custom model, which is sent to the sites for their owners' approval
     #[arg(long, value_name = "DIR")]
     code: Option<PathBuf>,
@@ -45,6 +47,9 @@ pub(super) struct SubmitArgs {
 }
 
 pub(super) async fn main(args: &SubmitArgs) -> Result<(), CommandError> {
+    if args.strict.strict && !args.watch {
+        return Err(CommandError::usage("--strict checks the result, so it needs --watch"));
+    }
     if args.weights.is_none() {
         args.base.refuse_without_weights()?;
     }
@@ -54,7 +59,7 @@ pub(super) async fn main(args: &SubmitArgs) -> Result<(), CommandError> {
         )));
     }
     let run = submit(args).await?;
-    if args.watch { watch::watch(&run, 0, &args.remote).await } else { Ok(()) }
+    if args.watch { watch::watch(&run, 0, &args.remote, args.strict).await } else { Ok(()) }
 }
 
 /// Submits the run file to the coordinator and returns the run's ID.

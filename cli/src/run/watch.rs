@@ -1,6 +1,7 @@
 //! `starling run watch`: streams a run's events. The exit code reports how the run ended.
 
 use super::follow::{RunNotice, follow, run_outcome};
+use crate::terminal::summary::{self as result, StrictArgs};
 use crate::{
     client::{CoordinatorTarget, OperatorConnection, RemoteArgs},
     terminal::{
@@ -23,8 +24,14 @@ const FIRST_STATUS_CHECK: Duration = Duration::from_secs(5);
 const MAX_STATUS_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Follows a run until it ends. Ctrl-C stops watching without affecting the run.
-pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(), CommandError> {
-    let detail = OperatorConnection::connect(&remote.target).await?.show(run).await?;
+pub(super) async fn watch(
+    run: &str,
+    from: u64,
+    remote: &RemoteArgs,
+    strict: StrictArgs,
+) -> Result<(), CommandError> {
+    let detail = OperatorConnection::connect(&remote.target).await?.show_with_metadata(run).await?;
+    let mut result = result::from_status(detail.causes.as_ref());
     let summary = detail.summary.unwrap_or_default();
     // Follow the ID, because a second run may take the same name in the meantime.
     let id = if summary.id.is_empty() { run.to_owned() } else { summary.id.clone() };
@@ -59,6 +66,7 @@ pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(
     let observe = |seen: RunNotice<'_>| {
         if let RunNotice::Event(logged) = &seen {
             cause = logged.failure_cause().or(cause.take());
+            result = result::from_object(&logged.body).or(result.take());
         }
         has_rounds |= matches!(
             seen,
@@ -80,23 +88,23 @@ pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(
     let ended = ended?;
     let cause = cause.filter(|_| matches!(ended, RunEvent::Failed { .. }));
     let code = cause.as_ref().and_then(Cause::code);
-    if is_analysis {
-        outcome_without_model(
-            &id,
-            &ended,
-            code,
-            RunSpec::from_json(&detail.spec).is_ok_and(|spec| spec.pipeline().is_private()),
-        )
-        .map_err(|error| error.with_cause(cause))?;
-        return super::report::print(&id, remote).await;
-    }
-    let is_evaluation = summary.algorithm == crate::describe::EVALUATION_ONLY;
-    if has_rounds { run_outcome(&id, &ended) } else { outcome_without_model(&id, &ended, code, false) }
-        .map_err(|error| error.with_cause(cause))?;
-    if is_evaluation && !remote.json {
+    let outcome = if is_analysis || !has_rounds {
+        let is_private =
+            is_analysis && RunSpec::from_json(&detail.spec).is_ok_and(|spec| spec.pipeline().is_private());
+        outcome_without_model(&id, &ended, code, is_private)
+    } else {
+        run_outcome(&id, &ended)
+    };
+    if outcome.is_ok() && is_analysis {
+        super::report::print(&id, remote, result.as_ref()).await?;
+    } else if outcome.is_ok() && summary.algorithm == crate::describe::EVALUATION_ONLY && !remote.json {
         super::status::print_evaluation(&id, remote).await?;
     }
-    Ok(())
+    if !remote.json {
+        result::print(result.as_ref(), if is_analysis { &summary::REPORT_CODES } else { &[] })?;
+    }
+    outcome.map_err(|error| error.with_cause(cause))?;
+    strict.check(result.as_ref())
 }
 
 /// Warns if a run is quiet because the coordinator cannot write. No event reports that, since events are stored first.

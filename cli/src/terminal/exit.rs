@@ -12,6 +12,7 @@ Exit codes:
     0  success
     1  the run failed or was cancelled, or its state does not allow the command
     3  the run stopped because its privacy budget is spent; its model is saved
+    4  with --strict: the result has warnings; it is saved
    64  wrong arguments, configuration or run file
    65  damaged data: a model or a stored file is corrupt or missing
    66  no such file, run or worker
@@ -43,6 +44,8 @@ pub(crate) enum FailureCode {
     Failed = 1,
     /// The run's privacy budget is exhausted.
     Exhausted = 3,
+    /// The result has warnings, and `--strict` was given.
+    Warnings = 4,
     /// Invalid arguments, configuration or run file (`EX_USAGE`).
     Usage = 64,
     /// Damaged data (`EX_DATAERR`).
@@ -147,9 +150,11 @@ impl From<CommandError> for ExperimentError {
         use experiments::FailureKind;
 
         let kind = match failure.code {
-            FailureCode::Failed | FailureCode::Exhausted | FailureCode::Unavailable | FailureCode::Denied => {
-                FailureKind::Failed
-            }
+            FailureCode::Failed
+            | FailureCode::Exhausted
+            | FailureCode::Warnings
+            | FailureCode::Unavailable
+            | FailureCode::Denied => FailureKind::Failed,
             FailureCode::Usage => FailureKind::Usage,
             FailureCode::Data => FailureKind::Data,
             FailureCode::NotFound => FailureKind::NotFound,
@@ -188,6 +193,7 @@ impl From<CommandError> for BenchmarkError {
         let kind = match failure.code {
             FailureCode::Failed
             | FailureCode::Exhausted
+            | FailureCode::Warnings
             | FailureCode::Data
             | FailureCode::Unfinished
             | FailureCode::Denied => FailureKind::Failed,

@@ -5,3 +5,4 @@ pub(crate) mod exit;
 pub(crate) mod listing;
 pub(crate) mod output;
 pub(crate) mod progress;
+pub(crate) mod summary;

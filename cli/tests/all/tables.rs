@@ -328,7 +328,7 @@ fn evaluating_commands_warn_if_the_model_predicts_one_class() {
             .output();
         let done = done.unwrap();
         let printed = String::from_utf8([done.stdout, done.stderr].concat()).unwrap();
-        let warning = r"warning: the model predicts only one class, `\u{1b}[1mwell`";
+        let warning = r": the model predicts only one class, `\u{1b}[1mwell`";
         assert!(done.status.success() && printed.contains(warning), "{command}: {printed}");
         assert!(!printed.contains('\u{1b}'), "{command}: {printed}");
     }

@@ -126,7 +126,8 @@ class PartEncoding:
             if not (change[part.positions].abs() <= limit).all():
                 raise Failure(
                     f"the update of `{part.name}` is not finite or too large to encode; check the data for missing "
-                    "values, and try a smaller learning rate or standardised inputs"
+                    "values, and try a smaller learning rate or standardised inputs. Its change times the site's "
+                    f"examples can be up to {limit // SCALE}"
                 )
             own = torch.cat([change[part.positions].round().long(), torch.tensor([examples])])
             own = torch.cat([own, self._checksum(own)[None]])

@@ -26,7 +26,7 @@ Vector = NDArray[np.float32]
 Digits = NDArray[np.int64]
 # Digits times the number of sites have at most this magnitude, so the difference of two is exact in float32.
 DIGIT_SUM_BITS = 22
-# The value of a digit of 1 in the vector. An update's elements then stay within 64, below the limit of 128.
+# The value of a digit of 1 in the vector. An update's elements then stay within 64, below the default `secure.range`.
 UNIT = 2.0**-17
 # A sum has this many binary places, and its magnitude is below 2 ** (PLACES - 1).
 PLACES = 80

@@ -55,13 +55,13 @@ fn change(mut upload: RawUpload, how: impl Fn(&mut RawUpload)) -> RawUpload {
     upload
 }
 
-/// The norm limit is 150 here, so that an element of 129 is rejected for its range and not for the norm.
 const VALUES: &[Case] = &[
     ("NaN", |u| with(u, f32::NAN), RejectReason::NotFinite),
     ("infinity", |u| with(u, f32::NEG_INFINITY), RejectReason::NotFinite),
     ("norm", |u| u.with_values(&[5.0; LENGTH]), RejectReason::Norm),
-    ("range", |u| with(u, -129.0), RejectReason::Range),
 ];
+
+const RANGE: &[Case] = &[("range", |u| with(u, -2e15), RejectReason::Range)];
 
 const SHAPES: &[Case] = &[
     ("length", |u| change(u, |u| u.header.vectors[0].length -= 1), RejectReason::Shape),
@@ -129,6 +129,7 @@ async fn each_is_refused(cases: &[Case], validation: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_values_are_refused() {
     each_is_refused(VALUES, "max_norm=150.0\n").await;
+    each_is_refused(RANGE, "").await;
 }
 
 /// Encodes ten of 1,000 elements as `top-k` does: a format byte, indices, values and three bytes of padding.

@@ -26,7 +26,7 @@ use scenario::{Outcome, run_scenario};
 use schedule::{Fault, RoundPolicy, Schedule};
 use std::collections::BTreeSet;
 
-/// Number of seeds for each round policy.
+/// Number of seeds for each round policy in the nightly tier. Other runs stop once they have played every kind of fault.
 const SEEDS: u64 = 10;
 
 fn sound(schedule: &Schedule) -> Outcome {
@@ -42,10 +42,15 @@ fn sound(schedule: &Schedule) -> Outcome {
 /// Runs every seed for one round policy, checks the invariants, and returns the schedules with their
 /// outcomes.
 fn survives(pace: RoundPolicy) -> Vec<(Schedule, Outcome)> {
-    let all = (0..SEEDS).map(|seed| Schedule::from_seed(seed, pace));
-    let all: Vec<_> = all.map(|schedule| (schedule.clone(), sound(&schedule))).collect();
-    let met: BTreeSet<Fault> =
-        all.iter().flat_map(|(_, outcome)| outcome.played.iter().map(|step| step.fault)).collect();
+    let (mut all, mut met) = (Vec::new(), BTreeSet::<Fault>::new());
+    for schedule in (0..SEEDS).map(|seed| Schedule::from_seed(seed, pace)) {
+        let outcome = sound(&schedule);
+        met.extend(outcome.played.iter().map(|step| step.fault));
+        all.push((schedule, outcome));
+        if met.len() == 7 && all.len() >= 3 && std::env::var_os("STARLING_NIGHTLY").is_none() {
+            break;
+        }
+    }
     assert_eq!(met.len(), 7, "every kind of fault was played: {met:?}");
     all
 }

@@ -13,6 +13,11 @@ use starling_tests::schedules::{
 /// Number of seeds per profile, spread over the algorithms.
 const SEEDS: u64 = 240;
 
+/// Returns `count` in the nightly tier, and otherwise half of it.
+fn scaled(count: u64) -> u64 {
+    if std::env::var_os("STARLING_NIGHTLY").is_some() { count } else { count / 2 }
+}
+
 fn profile(name: &str) -> &'static FaultProfile {
     FaultProfile::named(name).unwrap_or_else(|| panic!("no profile `{name}`"))
 }
@@ -26,7 +31,7 @@ fn run_and_check(schedule: &Schedule) -> ScheduleReport {
 /// Runs all seeds of a profile and returns the fault counts, so that tests can check that faults occurred.
 fn survives(name: &str) -> Incidents {
     let (mut total, rules) = (Incidents::default(), stateful_algorithms());
-    for seed in 0..SEEDS {
+    for seed in 0..scaled(SEEDS) {
         let algorithm = rules[seed as usize % rules.len()];
         total.add(&run_and_check(&profile(name).schedule(algorithm, seed)).incidents);
     }
@@ -35,7 +40,7 @@ fn survives(name: &str) -> Incidents {
 
 fn often(total: &Incidents, names: &[&str]) {
     for (name, count) in total.named().iter().filter(|(name, _)| names.contains(name)) {
-        assert!(*count > SEEDS / 4, "{name}: {count} times only, {total:?}");
+        assert!(*count > scaled(SEEDS) / 4, "{name}: {count} times only, {total:?}");
     }
     assert!(names.iter().all(|name| total.named().iter().any(|(known, _)| known == name)), "{names:?}");
 }
@@ -147,7 +152,7 @@ fn rounds_that_need_every_worker_survive_faults() {
 fn faults_leave_no_trace_in_the_model() {
     let mut total = Incidents::default();
     for algorithm in stateful_algorithms().into_iter().chain(["fedavg"]) {
-        for seed in 0..60 {
+        for seed in 0..scaled(60) {
             let schedule = profile("full").schedule(algorithm, seed);
             let disturbed = run_and_check(&schedule);
             total.add(&disturbed.incidents);

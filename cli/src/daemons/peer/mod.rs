@@ -281,7 +281,7 @@ async fn run_subcommand(ask: PeerCommand) -> Result<(), CommandError> {
             let (client, address) = who.connect()?;
             let found = client.consensus(&address).await?;
             let exported = client::write(&found.header, &found.model, &to, force)?;
-            if !found.missing.is_empty() {
+            if !found.missing.is_empty() && !found.is_final {
                 output::note(format!(
                     "warning: INCOMPLETE RESULT: the model lacks {}",
                     found.missing.join(", ")

@@ -3,6 +3,7 @@
 mod approval;
 mod catalogue;
 mod code;
+mod compare;
 mod console;
 mod devices;
 pub(crate) mod final_model_link;
@@ -90,6 +91,7 @@ enum WorkerCommand {
     History(history::HistoryArgs),
     Results(results::ResultsArgs),
     Export(results::ExportArgs),
+    Compare(compare::CompareArgs),
     /// Releases a worker from quarantine, in every run that you control.
     ///
     /// JSON fields: the same as `worker list`.
@@ -179,6 +181,7 @@ pub(crate) fn main(args: WorkerArgs) -> Result<(), CommandError> {
         Some(WorkerCommand::Catalogue(command)) => catalogue::main(command),
         Some(WorkerCommand::History(args)) => history::main(&args),
         Some(WorkerCommand::Results(args)) => results::show(&args),
+        Some(WorkerCommand::Compare(args)) => compare::main(&args),
         Some(WorkerCommand::Export(args)) => results::export(&args),
         Some(WorkerCommand::Pending { all, site }) => approval::pending(&site, all),
         Some(WorkerCommand::Approve { id, site }) => approval::approve(&site, &id),

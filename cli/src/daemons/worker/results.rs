@@ -1,6 +1,7 @@
 //! `starling worker results` and `starling worker export`: a site's own metrics and final models.
 
 use super::secure::LocalWorker;
+use crate::terminal::summary as result;
 use crate::{
     table,
     terminal::{
@@ -24,7 +25,7 @@ pub(super) const RUN_HEADINGS: [&str; 5] = ["run", "started", "state", "last rou
 /// metrics exist for the rounds of `evaluation.federated`. The worker does not have to be running.
 ///
 /// JSON fields without RUN (one object per run): run, name, coordinator, started, state (unfinished,
-/// awaiting_model, finished or cancelled), parameters, round, digest, personal_digest, warnings, pooled (the
+/// awaiting_model, finished or cancelled), parameters, round, digest, personal_digest, warnings, summary, pooled (the
 /// metrics of a decentralised run over all sites). With RUN (one object per
 /// round): round, examples, train_loss, predictions, shared and personal (both with metrics by name).
 #[derive(Debug, clap::Args)]
@@ -44,7 +45,7 @@ pub(super) struct ResultsArgs {
 /// If the run personalises its model, this is the site's personalised model. The command reads only the worker's
 /// state folder. `starling predict`, `starling evaluate` and `starling.torch.load` read the file.
 ///
-/// JSON fields: run, round, digest, parameters, personalised, untrained, file, warnings.
+/// JSON fields: run, round, digest, parameters, personalised, untrained, file, warnings, summary.
 #[derive(Debug, clap::Args)]
 pub(super) struct ExportArgs {
     /// ID or name of the run
@@ -58,6 +59,8 @@ pub(super) struct ExportArgs {
     /// Overwrites the output file if it exists
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    strict: result::StrictArgs,
     /// Prints JSON instead of text
     #[arg(long)]
     json: bool,
@@ -81,7 +84,7 @@ pub(super) struct LocalRuns {
 }
 
 impl LocalRuns {
-    fn read(place: &LocalWorker) -> Result<Self, CommandError> {
+    pub(super) fn read(place: &LocalWorker) -> Result<Self, CommandError> {
         Self::in_folder(&place.existing_state_dir()?)
     }
 
@@ -125,8 +128,12 @@ impl LocalRuns {
 pub(super) fn show(args: &ResultsArgs) -> Result<(), CommandError> {
     let mut local = LocalRuns::read(&args.place)?;
     let Some(wanted) = &args.run else {
-        list(&local.runs, args.json)?;
-        local.runs.iter().for_each(show_warnings);
+        list(&local, args.json)?;
+        for run in &local.runs {
+            for warning in local.results.summary(run).warnings {
+                output::note(format!("warning: {}: {warning}", run.id));
+            }
+        }
         return local.damage.map_or(Ok(()), |error| Err(error.into()));
     };
     let run = local.find(wanted)?;
@@ -142,7 +149,7 @@ pub(super) fn show(args: &ResultsArgs) -> Result<(), CommandError> {
             crate::daemons::peer::status::format_metrics(metrics)
         ))?;
     }
-    show_warnings(&run);
+    result::print(Some(&local.results.summary(&run)), &[])?;
     if rounds.iter().all(|round| round.predictions.is_none()) {
         output::note(
             "note: this site has no held-out metrics, because the run did not evaluate here (`evaluation.federated`); \
@@ -152,13 +159,7 @@ pub(super) fn show(args: &ResultsArgs) -> Result<(), CommandError> {
     Ok(())
 }
 
-fn show_warnings(run: &SiteRun) {
-    for warning in run.warnings() {
-        output::note(format!("warning: {}: {warning}", run.id));
-    }
-}
-
-fn list(runs: &[SiteRun], json: bool) -> Result<(), CommandError> {
+fn list(LocalRuns { results, runs, .. }: &LocalRuns, json: bool) -> Result<(), CommandError> {
     if json {
         return runs.iter().try_for_each(|run| {
             let digest = |kind| run.model(kind).map(|model| model.digest);
@@ -166,7 +167,7 @@ fn list(runs: &[SiteRun], json: bool) -> Result<(), CommandError> {
                 "run": run.id, "name": run.name, "coordinator": run.coordinator, "started": run.started,
                 "state": run.state, "parameters": run.parameters, "round": round(run),
                 "digest": digest(ModelKind::Shared), "personal_digest": digest(ModelKind::Personal),
-                "warnings": run.warnings(), "pooled": run.pooled_metrics(),
+                "warnings": run.warnings(), "pooled": run.pooled_metrics(), "summary": results.summary(run),
             }))
         });
     }
@@ -241,16 +242,18 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), CommandError> {
             run.id
         ));
     }
-    show_warnings(&run);
+    let summary = local.results.summary(&run);
+    result::print_warnings(Some(&summary));
     if let Some(warning) = untrained_warning(&model.untrained) {
         output::note(format!("warning: {warning}"));
     }
     if args.json {
-        return output::line(json!({
+        output::line(json!({
             "run": run.id, "round": model.round, "digest": model.digest, "parameters": run.parameters,
             "personalised": is_personal, "untrained": model.untrained, "file": args.to.to_string_lossy(),
-            "warnings": run.warnings(),
-        }));
+            "warnings": run.warnings(), "summary": summary,
+        }))?;
+        return args.strict.check(Some(&summary));
     }
     let what = if is_personal { "personalised" } else { "shared" };
     let after = model.round.map_or("initial model".to_owned(), |round| format!("after round {round}"));
@@ -259,7 +262,8 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), CommandError> {
     output::line(format!(
         "{file}: {what} model, {parameters} parameters of {id}, {after}, digest {}",
         model.digest
-    ))
+    ))?;
+    args.strict.check(Some(&summary))
 }
 
 pub(super) fn why_no_model(run: &SiteRun) -> String {

@@ -102,7 +102,7 @@ fn run_file(args: &InitRunArgs, data: &Inspection) -> Result<String, CommandErro
         "\n[cohort]\nmin_workers = {}  # the run starts when this many sites are connected\n",
         args.sites
     ));
-    lines.push("\n[evaluation]\nfederated = true\n".to_owned());
+    lines.push("\n[evaluation]\nfederated = true\ndetails = true  # lets the summary compare the model with a constant\n".to_owned());
     Ok(lines.concat())
 }
 

@@ -1,6 +1,7 @@
 //! Simulates a run file with `[analysis]`, prints its result and writes it to the output folder.
 
 use super::SimulateArgs;
+use crate::terminal::summary as result;
 use crate::{
     inputs::run_file::locate,
     run::analysis_report::ReportFile,
@@ -16,7 +17,9 @@ use serde_json::json;
 use simulation::analysis::{
     AnalysisFailure, AnalysisOptions, SimulatedAnalysis, SimulatedPolicy, simulate_with_policy,
 };
+use simulation::internal::compare_sites;
 use std::{fs, io::ErrorKind, path::Path, time::Instant};
+use summary::{Participation, ResultSummary};
 
 const FILES: [(&str, ReportFile<'_>); 4] = [
     ("report.json", ReportFile::Json),
@@ -41,15 +44,17 @@ pub(super) fn main(args: &SimulateArgs, sweep: &Sweep) -> Result<(), CommandErro
         .build()
         .map_err(CommandError::internal)?;
     let order = sweep.order();
+    let mut strictness = Ok(());
     for position in sweep.select(&args.only)? {
         let index = order[position];
         let folder = trial_folder(&args.out, &sweep.points, index);
-        pool.install(|| run_trial(args, &sweep.points[index], &folder))?;
+        let summary = pool.install(|| run_trial(args, &sweep.points[index], &folder))?;
+        strictness = strictness.and(args.strict.check(Some(&summary)));
     }
-    Ok(())
+    strictness
 }
 
-fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<(), CommandError> {
+fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<ResultSummary, CommandError> {
     let Trial { spec, clients, .. } = trial;
     if let Some(warning) = spec.measured_schema_warning() {
         output::note(format!("warning: {warning}"));
@@ -57,17 +62,29 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<(), Co
     let source = source(args, &spec.data.name)?;
     let options = AnalysisOptions { sites: *clients, reproducible_noise: args.reproducible_noise };
     let started = Instant::now();
+    let failed = |failure| match failure {
+        AnalysisFailure::Spec(_) => locate(&args.file, CommandError::usage(failure)),
+        AnalysisFailure::Data(_) => CommandError::new(FailureCode::Data, failure),
+        AnalysisFailure::Failed(_) => CommandError::new(FailureCode::Failed, failure),
+    };
+    let policy = policy(args)?;
     let SimulatedAnalysis { report, rounds, epsilon } =
-        simulate_with_policy(spec, &source, options, policy(args)?).map_err(|failure| match failure {
-            AnalysisFailure::Spec(_) => locate(&args.file, CommandError::usage(failure)),
-            AnalysisFailure::Data(_) => CommandError::new(FailureCode::Data, failure),
-            AnalysisFailure::Failed(_) => CommandError::new(FailureCode::Failed, failure),
-        })?;
+        simulate_with_policy(spec, &source, options, policy).map_err(failed)?;
     let seconds = started.elapsed().as_secs_f64();
     trial.cohort_warnings(report.sites.len()).for_each(output::note);
     let written = write_files(&report, folder)?;
+    let mut participation = Participation::default();
+    for site in &report.sites {
+        participation.record(site, 1, 1);
+    }
+    let mut summary = ResultSummary::new(spec, &participation);
+    summary.add_report(&report);
+    let comparison =
+        args.compare.then(|| compare_sites(spec, &source, options, policy)).transpose().map_err(failed)?;
     if args.json {
-        return output::line(json!({
+        output::line(json!({
+            "summary": summary,
+            "comparison": comparison,
             "name": spec.name,
             "point": trial.name,
             "rounds": rounds,
@@ -75,7 +92,8 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<(), Co
             "epsilon": epsilon,
             "report": report.exported(),
             "folder": folder,
-        }));
+        }))?;
+        return Ok(summary);
     }
     output::line(format!(
         "{}\n\n{} in {seconds:.1} s; {}: {}",
@@ -83,7 +101,12 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<(), Co
         crate::table::pluralise(rounds as usize, "round"),
         folder.display(),
         written.join(", ")
-    ))
+    ))?;
+    if let Some(sites) = comparison {
+        output::line(format!("\n{}\n", result::comparison_text(&sites)))?;
+    }
+    result::print(Some(&summary), &summary::REPORT_CODES)?;
+    Ok(summary)
 }
 
 fn policy(args: &SimulateArgs) -> Result<SimulatedPolicy, CommandError> {

@@ -14,6 +14,10 @@ use proto::{event::RunEvent, spec::RunSpec};
 use tokio_util::sync::CancellationToken;
 
 impl SweepHost for SimulateArgs {
+    fn compares(&self) -> bool {
+        self.compare
+    }
+
     fn on_signal(&self, handler: Box<dyn FnOnce(&'static str) + Send>) -> Result<(), ExperimentError> {
         Ok(lifecycle::on_signal(handler)?)
     }

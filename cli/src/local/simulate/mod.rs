@@ -8,6 +8,7 @@ mod list;
 mod peers;
 mod report;
 
+use crate::terminal::summary as result;
 use crate::{
     inputs::read_options::ReadOptionArgs,
     models::provider::ProviderSourceArgs,
@@ -48,13 +49,14 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 /// With `[analysis]`, each table in --data is a site, unless --clients splits the rows at random. The result is
 /// printed, and written to --out as report.json, report.csv, report.svg and model.json.
 ///
-/// JSON fields (one object per trial): the same as the trial's summary.json. `seconds` excludes the `resumed`
+/// JSON fields (one object per trial): the same as the trial's summary.json, and comparison with --compare. `seconds` excludes the `resumed`
 /// rounds. For a trial that finished earlier, `resumed` is "finished" and `resumed_rounds` holds that number.
 /// With --list: number, point (the trial's name), state (waiting, running, interrupted, failed or finished),
 /// round, rounds, folder. With --unlearn: client, method, rows (model, held_out, others, client, membership,
 /// sd), forgotten, warnings, seeds (seed, rows, stopped with step, reason and detail, forgotten, model_file).
-/// For an analysis: name, point, rounds, seconds, epsilon, report, folder.
+/// For an analysis: name, point, rounds, seconds, epsilon, report, folder, summary, comparison.
 #[derive(Debug, clap::Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct SimulateArgs {
     /// Run file (TOML)
     file: PathBuf,
@@ -118,6 +120,11 @@ pub(crate) struct SimulateArgs {
     /// Lists the trials and their state without running any
     #[arg(long, conflicts_with = "client")]
     list: bool,
+    /// Also trains each client alone and one model on all rows, and compares them on each client's held-out rows
+    #[arg(long, conflicts_with_all = ["client", "list"])]
+    compare: bool,
+    #[command(flatten)]
+    strict: result::StrictArgs,
     #[command(flatten)]
     asked: ProviderSourceArgs,
     #[command(flatten)]
@@ -228,7 +235,11 @@ pub(crate) fn main(args: &SimulateArgs) -> Result<(), CommandError> {
         return forget::main(client, args, &sweep, &options);
     }
     let many = sweep.points.len() > 1;
-    let outcome = sweep::run(&sweep, &options, args, &mut |summary| Ok(report(summary, args.json, many)?));
+    let mut strictness = Ok(());
+    let outcome = sweep::run(&sweep, &options, args, &mut |summary| {
+        strictness = strictness.clone().and(args.strict.check(result::from_object(summary).as_ref()));
+        Ok(report(summary, args.json, many)?)
+    });
     // With overrides, the file's line may not be the one that gave the value.
     let is_as_written = args.sets.is_empty() && !many;
     let outcome = outcome.map_err(CommandError::from).map_err(|error| {
@@ -256,7 +267,8 @@ pub(crate) fn main(args: &SimulateArgs) -> Result<(), CommandError> {
         };
         output::note(text);
     }
-    Ok(sweep::check_complete(&outcome)?)
+    sweep::check_complete(&outcome)?;
+    strictness
 }
 
 #[cfg(test)]

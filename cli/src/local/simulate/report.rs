@@ -1,16 +1,16 @@
 //! Formats the summary of a finished trial, omitting metrics that were not measured.
 
 use super::peers;
+use crate::terminal::summary as result;
 use crate::{
     table,
     terminal::{exit::CommandError, output},
 };
 use algorithms::evaluation::{ACCURACY, EvaluationSummary, LOSS};
 use experiments::{
-    by_class::{ClassReport, ONLY_PREDICTED_CLASS, macro_average},
+    by_class::{ClassReport, macro_average},
     sweep::clients,
 };
-use page::single_class::single_class_warning;
 use serde_json::{Value, json};
 
 /// Maximum number of classes that get a line each.
@@ -26,11 +26,17 @@ pub(super) fn report(summary: &Value, json: bool, many: bool) -> Result<(), Comm
         (false, true) => line(summary),
         (false, false) => text(summary),
     })?;
-    // A sweep warns once, when it compares its trials.
-    if let Some(class) = summary[ONLY_PREDICTED_CLASS].as_str().filter(|_| !many) {
-        output::note(single_class_warning(class));
+    if json {
+        return Ok(());
     }
-    Ok(())
+    if let Ok(sites) = serde_json::from_value::<Vec<_>>(summary["comparison"].clone()) {
+        output::line(format!("\n{}", result::comparison_text(&sites)))?;
+    }
+    match result::from_object(summary) {
+        // The line of a sweep's trial names its warnings.
+        Some(summary) if !many => output::line("").and_then(|()| result::print(Some(&summary), &[])),
+        _ => Ok(()),
+    }
 }
 
 /// Formats the run time of the process that finished the trial, noting any resumed rounds that it excludes.
@@ -52,6 +58,9 @@ fn line(summary: &Value) -> String {
     ];
     let found = known.into_iter().find_map(|(name, value)| Some(format!("{name} {}", value?)));
     let note = if summary["resumed"] == json!("finished") { "finished before" } else { "" };
+    let warning = result::from_object(summary).map(|summary| summary.brief()).unwrap_or_default();
+    let note =
+        if warning.is_empty() || note.is_empty() { warning + note } else { format!("{warning}  {note}") };
     format!(
         "{}  {}  {}  {note}",
         summary["point"].as_str().unwrap_or_default(),

@@ -86,12 +86,13 @@ pub(crate) struct ExportSelection<'a> {
     pub(crate) report: bool,
 }
 
-/// Downloads, verifies and writes the selected model.
+/// Downloads, verifies and writes the selected model. `notes` goes into the file's metadata.
 pub(crate) async fn export(
     operator: &mut OperatorConnection,
     wanted: ExportSelection<'_>,
     to: &Path,
     replace: bool,
+    notes: &[(&str, String)],
 ) -> Result<ExportedModel, CommandError> {
     let mut tries = 0;
     let whole = loop {
@@ -104,7 +105,7 @@ pub(crate) async fn export(
     let ModelVectors { header, weights, buffers, constants } = &whole;
     let (exported, _) = describe(header, weights.len())?;
     let values = ModelValues { weights, buffers, constants };
-    let parts = model_file::encode(header, exported.digest, values, &[]).map_err(damaged)?;
+    let parts = model_file::encode(header, exported.digest, values, notes).map_err(damaged)?;
     output::write_file(to, replace, &parts.each_ref().map(|part| &part[..]))?;
     if let Some(warning) = model_file::untrained_warning(&header.untrained) {
         output::note(format!("warning: {warning}"));

@@ -40,7 +40,8 @@ pub(super) async fn overview(State(console): ConsoleState, uri: Uri) -> Answer {
         let local = LocalRuns::in_folder(&config.state_dir)?;
         let part = ListPage::new(local.runs.iter().rev().collect(), page_number(&uri), ROWS);
         let rows = part.items.iter().map(|run| {
-            let link = html! { a href={ "./results/" (run.id) } { (run.id) } };
+            let warning = local.results.summary(run).brief();
+            let link = html! { a href={ "./results/" (run.id) } { (run.id) } @if !warning.is_empty() { div class="bad" { (warning) } } };
             [link].into_iter().chain(run_row(run).iter().skip(1).map(|cell| html! { (cell) })).collect()
         });
         let body = html! {
@@ -61,12 +62,13 @@ pub(super) async fn run(State(console): ConsoleState, Path(id): Path<String>, ur
             let mut local = LocalRuns::in_folder(&config.state_dir)?;
             let run = local.find(&id)?;
             let rounds = local.results.metrics(&run).map_err(CommandError::from)?;
-            Ok(Page::new(&run.id, run_body(&run, &rounds, page_number(&uri))).in_section("results"))
+            Ok(Page::new(&run.id, run_body(&run, &local.results.summary(&run), &rounds, page_number(&uri)))
+                .in_section("results"))
         })
         .await
 }
 
-fn run_body(run: &SiteRun, rounds: &[SiteMetrics], page: usize) -> Markup {
+fn run_body(run: &SiteRun, summary: &summary::ResultSummary, rounds: &[SiteMetrics], page: usize) -> Markup {
     let (headings, mut rows) = metrics_rows(rounds);
     rows.reverse();
     let part = ListPage::new(rows, page, ROWS);
@@ -83,7 +85,8 @@ fn run_body(run: &SiteRun, rounds: &[SiteMetrics], page: usize) -> Markup {
         (heading(&run.id, &details, &downloads))
         @if run.shared.is_none() { (notice(Tone::Open, &why_no_model(run))) }
         @else if run.state != SiteRunState::Finished { (notice(Tone::Open, "The run was extended after this model, and no newer one has arrived.")) }
-        @for warning in run.warnings().iter().chain(&untrained) { (notice(Tone::Open, warning)) }
+        (page::internal::result_summary(summary))
+        @if let Some(warning) = &untrained { (notice(Tone::Open, warning)) }
         @if !run.pooled_metrics().is_empty() {
             section class="card" {
                 h2 { "Final model, pooled over the sites" }
