@@ -54,6 +54,9 @@ jobs:
           - examples-2
           - python-1
           - python-2
+          - generated-1
+          - generated-2
+          - defects
           - api-1
           - api-2
           - api-3

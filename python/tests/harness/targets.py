@@ -24,7 +24,7 @@ class Outcome:
     rounds: list[Settings] = field(default_factory=list)
     """The metrics of each round."""
     summary: Settings = field(default_factory=dict)
-    """The output of `simulate --json` or `run show --json`."""
+    """The output of `simulate --json` or `run show --json`. For peers, only its key `summary`."""
     models: list[Path] = field(default_factory=list)
     """The final model, or that of each peer. For an analysis, the report."""
     site_logs: dict[str, str] = field(default_factory=dict)
@@ -176,8 +176,11 @@ class Peers:
         self.processes, self._peers = processes, peers
         processes.create_authority(*peers)
 
-    def run(self, run: Settings, during: AbstractContextManager[None] | None = None) -> Outcome:
-        """Runs until all peers are done or one exits. `during` is entered while they train."""
+    def run(self, run: Settings, during: AbstractContextManager[None] | None = None, agree: bool = False) -> Outcome:
+        """Runs until all peers are done or one exits. `during` is entered while they train.
+
+        With `agree`, they are done only when they have a final model and its summary.
+        """
         processes = self.processes
         folder, file = _new_run(processes, run)
         addresses = dict(zip(self._peers, free_addresses(len(self._peers)), strict=True))
@@ -194,7 +197,13 @@ class Peers:
         def metrics() -> list[list[Settings]]:
             return [json_lines(folder / name / "metrics.jsonl") for name in addresses]
 
+        def summaries() -> list[Settings]:
+            found = [json.loads(path.read_text()) for path in sorted(folder.glob("*/results/*/summary.json"))]
+            return [summary for summary in found if summary["scores"] or summary["notes"]]
+
         def are_done() -> bool:
+            if agree:
+                return len(summaries()) == len(addresses)
             return all(rounds and rounds[-1]["round"] == run["rounds"] - 1 for rounds in metrics())
 
         try:
@@ -210,7 +219,8 @@ class Peers:
             warnings = [
                 f"{name}: {line}" for name in addresses for line in processes.log(name).splitlines() if " WARN " in line
             ]
-            return Outcome(None, "\n".join(warnings), [line for rounds in metrics() for line in rounds], {}, models)
+            lines = [line for rounds in metrics() for line in rounds]
+            return Outcome(None, "\n".join(warnings), lines, {"summary": summaries()[0]} if agree else {}, models)
         finally:
             for name in addresses:
                 processes.kill(name)

@@ -311,6 +311,13 @@ def cohort():
         "cohort.deadline_s", 300, shown_by=MACHINE + late, shown_in=TRAINING + ANALYSES + EVALUATIONS + simulated
     )
     yield Case("cohort.rejoin_s", 9, shown_by=MACHINE + lost, shown_in=TRAINING + ANALYSES + EVALUATIONS)
+    every = "a_run_that_requires_all_sites_waits_for_the_last_approval"
+    yield Case(
+        "cohort.require_all",
+        True,
+        shown_by="python/tests/test_summary.py::test_" + every,
+        shown_in=TRAINING + ANALYSES + EVALUATIONS + simulated,
+    )
     given = {"cohort.size": 2}
     yield Case("cohort.sampler.kind", "size-weighted", given)
     yield Case("cohort.sampler.kind", "size-weighted", when="everyone")

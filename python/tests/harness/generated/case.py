@@ -1,0 +1,94 @@
+"""Draws the properties of a federation from a seed."""
+
+from dataclasses import dataclass
+from typing import Literal, TypeVar
+
+import numpy as np
+
+_T = TypeVar("_T")
+Task = Literal["describe", "regression", "training", "mean"]
+Place = Literal["simulator", "coordinator", "relay"]
+FORMATS = ("csv", "tsv", "semicolon.csv", "csv.gz", "jsonl", "zip")
+GRAPHS = ("full", "ring", "star", "one-peer-exponential", "path")
+# One seed in this many runs on real processes.
+REAL_EVERY = 10
+
+
+@dataclass(frozen=True)
+class Site:
+    """One site of a federation."""
+
+    name: str
+    rows: int
+    shift: float
+    """How far the site's values lie from the common centre, in deviations."""
+    missing: float
+    """The fraction of its rows without an outcome."""
+    file_format: str
+    absence: Literal["refuses", "never approves"] | None
+
+
+@dataclass(frozen=True)
+class Case:
+    """A federation and its task. The task `mean` is a NumPy model with one weight, whose sites need no files."""
+
+    seed: int
+    task: Task
+    place: Place
+    sites: tuple[Site, ...]
+    scale: float
+    """The deviation of the outcome."""
+    centre: float
+    """The mean of the outcome, in deviations."""
+    graph: str | None
+    """The graph of a decentralised run."""
+    weighting: Literal["examples", "uniform"]
+    masks: Literal["default", "sized"] | None
+    """With `sized`, the run file states a range and a weight that fit the sites."""
+
+    @property
+    def is_analysis(self) -> bool:
+        return self.task in ("describe", "regression")
+
+    @property
+    def present(self) -> list[Site]:
+        return [site for site in self.sites if not site.absence]
+
+
+def draw(seed: int) -> Case:
+    """Returns the case of a seed."""
+    rng = np.random.default_rng(seed)
+
+    def pick(*options: _T) -> _T:
+        return options[rng.integers(len(options))]
+
+    tasks: tuple[Task, ...] = "describe", "regression", "training", "training", "mean"
+    real_places: tuple[Place, ...] = "coordinator", "coordinator", "relay"
+    task, place = pick(*tasks), "simulator" if seed % REAL_EVERY else pick(*real_places)
+    can_gossip = task in ("training", "mean") and place != "relay"
+    graph = pick(*GRAPHS) if can_gossip and rng.random() < 0.3 else None
+    # Files of up to a million rows are slow, and therefore rare.
+    digits = 8 if task == "mean" and place != "simulator" else 6 if rng.random() < 0.04 else 4
+    skew, missing = pick(0.0, 0.5, 2.0), pick(0.0, 0.0, 0.05, 0.5)
+    formats = pick(FORMATS, FORMATS[:4], FORMATS[:4], FORMATS[4:5], FORMATS[5:])
+    count = int(rng.integers(3, 6))
+    sizes = [int(10 ** rng.uniform(least, digits)) for least in [max(2.7, digits - 0.3)] + [0] * (count - 1)]
+    absences: list[Literal["refuses", "never approves"] | None] = [None] * count
+    if place != "simulator" and not graph and count > 3 and rng.random() < 0.6:
+        absences[-1] = "refuses" if rng.random() < 0.5 else "never approves"
+    sites = tuple(
+        Site(f"site-{number}", rows, skew * rng.normal(), missing * rng.random(), pick(*formats), absence)
+        for number, (rows, absence) in enumerate(zip(sizes, absences, strict=True))
+    )
+    is_masked = not graph and rng.random() < 0.35
+    return Case(
+        seed=seed,
+        task=task,
+        place=place,
+        sites=sites,
+        scale=10 ** rng.uniform(-3, 7),
+        centre=pick(0.0, 3.0, 30.0),
+        graph=graph,
+        weighting="uniform" if task in ("training", "mean") and rng.random() < 0.25 else "examples",
+        masks=("sized" if task == "mean" and rng.random() < 0.5 else "default") if is_masked else None,
+    )

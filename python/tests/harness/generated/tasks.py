@@ -1,0 +1,122 @@
+"""For each task, the run file, the pooled answer and the way to read Starling's answer."""
+
+import io
+import json
+import math
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+from safetensors.numpy import load_file
+
+from harness.generated.case import Case
+from harness.generated.tables import COLUMNS, Array, sample
+from harness.processes import Processes
+from harness.settings import Settings, merged
+
+DATA = "visits"
+# The inputs at which a trained model is compared with the pooled one.
+PROBES = np.array([[0.0, 50.0], [1.0, 50.0], [0.0, 60.0]])
+
+
+@dataclass(frozen=True)
+class PooledRows:
+    """The rows with an outcome of the sites that are present, and their weights in the answer."""
+
+    inputs: Array
+    outcomes: Array
+    weights: Array
+    repeats: Array
+
+
+def _pool(case: Case) -> PooledRows:
+    tables = [sample(case, site).complete() for site in case.present]
+    weights = [table.repeats / (table.repeats.sum() if case.weighting == "uniform" else 1) for table in tables]
+    values = np.concatenate([table.values for table in tables])
+    repeats = np.concatenate([table.repeats for table in tables]).astype(float)
+    return PooledRows(values[:, :-1], values[:, -1], np.concatenate(weights), repeats)
+
+
+def _with_intercept(inputs: Array) -> Array:
+    return np.column_stack([np.ones(len(inputs)), inputs])
+
+
+def site_means(case: Case) -> list[float]:
+    """Returns the update of each site in the task `mean`."""
+    return [case.scale * (case.centre + site.shift + number / 10) for number, site in enumerate(case.sites)]
+
+
+def _gradient_descent(case: Case) -> Settings:
+    """With one full-batch step in each round, FedAvg is gradient descent on the pooled rows."""
+    rows = _pool(case)
+    centred = rows.inputs - np.average(rows.inputs, axis=0, weights=rows.repeats)
+    inputs = _with_intercept(centred / np.sqrt(np.average(centred**2, axis=0, weights=rows.repeats)))
+    curvatures = np.linalg.eigvalsh(inputs.T * rows.weights @ inputs / rows.weights.sum())
+    return {
+        "rounds": 8 + math.ceil(4 * curvatures[-1] / curvatures[0]),
+        "model.kind": "linear",
+        "data": {"name": DATA, "predicts": "number"},
+        "local": {
+            "steps": 1,
+            "batch": max(site.rows for site in case.sites),
+            "lr": 0.9 / (curvatures[0] + curvatures[-1]),
+        },
+        "evaluation": {"federated": True, "details": True},
+    }
+
+
+def run_file(case: Case) -> Settings:
+    """Returns the settings of a case's run."""
+    run: Settings
+    if case.task == "describe":
+        run = {"data.name": DATA, "analysis": {"kind": "describe", "columns": COLUMNS}}
+    elif case.task == "regression":
+        run = {"data.name": DATA, "analysis": {"kind": "glm", "family": "linear", "formula": "y ~ dose + age"}}
+    elif case.task == "training":
+        run = _gradient_descent(case)
+    else:
+        options = {"rows": [site.rows for site in case.sites], "means": site_means(case)}
+        run = {"rounds": 12 if case.graph else 2, "model": {"kind": "custom", "name": "mean", "options": options}}
+    if case.graph:
+        graph = {"kind": case.graph, "nodes": len(case.sites), "weighting": case.weighting}
+        run |= {"mode": "decentralised", "algorithm.kind": "dfedavg", "topology": graph}
+    elif not case.is_analysis:
+        run["algorithm"] = {"kind": "fedavg", "weighting": case.weighting}
+    if case.masks:
+        bounds = {"range": 2 * max(map(abs, site_means(case))), "weight": max(site.rows for site in case.sites)}
+        run["secure"] = bounds if case.masks == "sized" else {}
+    if any(site.absence == "never approves" for site in case.sites):
+        run["cohort.timeout_s"] = 2
+    return merged({"name": "generated", "seed": case.seed}, run)
+
+
+def pooled_answer(case: Case) -> tuple[Array, float]:
+    """Returns the answer for the sites that are present, and the error that is tolerated."""
+    if case.task == "mean":
+        means = [mean for mean, site in zip(site_means(case), case.sites, strict=True) if not site.absence]
+        weights = [1 if case.weighting == "uniform" else site.rows for site in case.present]
+        return np.array([np.average(means, weights=weights)]), 1e-4 * max(map(abs, means))
+    rows = _pool(case)
+    if case.task == "describe":
+        mean = np.average(rows.outcomes, weights=rows.weights)
+        variance = rows.weights @ (rows.outcomes - mean) ** 2 / (rows.weights.sum() - 1)
+        return np.array([mean, np.sqrt(variance)]), 1e-6 * case.scale
+    root = np.sqrt(rows.weights)
+    coefficients = np.linalg.lstsq(_with_intercept(rows.inputs) * root[:, None], rows.outcomes * root, rcond=None)[0]
+    return _with_intercept(PROBES) @ coefficients, (1e-6 if case.is_analysis else 0.02) * case.scale
+
+
+def read_answer(case: Case, result: Path, processes: Processes) -> Array:
+    """Reads the answer from a report or a model file."""
+    if case.task == "mean":
+        return np.asarray(load_file(result)["array_0"], float)
+    if case.task == "training":
+        pd.DataFrame(PROBES, columns=COLUMNS[:-1]).to_csv(processes.folder / "probes.csv", index=False)
+        output = processes.run("starling", "predict", result, "--data", "probes.csv")
+        return np.asarray(pd.read_csv(io.StringIO(output))["prediction"], float)
+    tables = json.loads(result.read_text())["tables"]
+    if case.task == "describe":
+        (outcome,) = (row for row in tables["summary"] if row["column"] == "y")
+        return np.array([outcome["mean"], outcome["sd"]])
+    return _with_intercept(PROBES) @ np.array([row["estimate"] for row in tables["coefficients"]])

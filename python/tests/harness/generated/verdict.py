@@ -1,0 +1,99 @@
+"""Judges a case: the pooled answer without a warning, or a warning or an error that names the cause."""
+
+import json
+import re
+from collections.abc import Callable
+
+import numpy as np
+
+from harness.generated import running
+from harness.generated.case import Case
+from harness.generated.tables import sample
+from harness.generated.tasks import pooled_answer, read_answer, site_means
+from harness.processes import Processes
+from harness.settings import Settings
+
+# The kinds of fault that are not fixed yet, each with the cases in which it can occur.
+KNOWN_FAULTS: dict[str, Callable[[Case], bool]] = {
+    "peers settle away from the pooled answer unless the graph is complete and the weights are uniform": lambda case: (
+        case.graph is not None and (case.graph, case.weighting) != ("full", "uniform")
+    ),
+}
+# The fewest usable rows with which a site certainly passes its own checks before an exact analysis.
+ANALYSIS_ROWS = 40
+POOR_MODEL = {"diverged", "below_best_round", "no_better_than_constant", "biased_predictions"}
+
+
+class Fault(AssertionError):
+    """A case does not meet the standard."""
+
+
+def _require(condition: object, problem: str) -> None:
+    if not condition:
+        raise Fault(problem)
+
+
+def _exceeds_masks(case: Case) -> bool:
+    return case.task == "mean" and case.masks == "default" and max(map(abs, site_means(case))) > 128
+
+
+def _mixes_formats(case: Case) -> bool:
+    """In a folder, the simulator reads JSON and ZIP files only if there is no other table."""
+    kinds = {site.file_format if site.file_format in ("jsonl", "zip") else "text" for site in case.sites}
+    return case.place == "simulator" and case.task != "mean" and len(kinds) > 1
+
+
+def _check_error(case: Case, error: str) -> None:
+    causes = [r"secure\.range"] * _exceeds_masks(case)
+    causes += ["not read: "] * _mixes_formats(case)
+    if case.is_analysis:
+        small = [site for site in case.sites if sample(case, site).complete().repeats.sum() < ANALYSIS_ROWS]
+        causes += [rf"(?s){site.name}.*policy\." for site in small if not case.masks]
+        causes += [site.name for site in case.sites if site.absence]
+    _require(any(re.search(cause, error) for cause in causes), f"an error without a cause in the case: {error}")
+
+
+def _check_counts(case: Case, summary: Settings) -> None:
+    sites, rows = summary["sites"], summary["rows"]
+    counts = sites["expected"], sites["contributed"]
+    _require(counts == (len(case.sites), len(case.present)), f"the summary has these sites: {sites}")
+    absent = [site["site"].removeprefix("relay.") for site in sites["absent"]]
+    _require(absent == [site.name for site in case.sites if site.absence], f"the absent sites are {sites['absent']}")
+    if rows and case.task != "mean":
+        tables = [sample(case, site) for site in case.present]
+        used = sum((table if case.task == "describe" else table.complete()).repeats.sum() for table in tables)
+        _require(rows["used"] == used, f"{used} rows are usable, but the summary has {rows}")
+
+
+def check(case: Case, processes: Processes) -> str:
+    """Raises `Fault`, or returns how the case met the standard."""
+    outcome = running.run(case, processes)
+    if outcome.error:
+        _check_error(case, outcome.error)
+        return "error"
+    summary = outcome.summary["summary"]
+    warnings = {warning["cause"]["code"]: warning["text"] for warning in summary["warnings"]}
+    if _mixes_formats(case):
+        _require("not_read" in warnings, f"a site's file is skipped, with the warnings {warnings}")
+        return "warning"
+    expected, tolerance = pooled_answer(case)
+    error = np.abs([read_answer(case, model, processes) - expected for model in outcome.models]).max()
+    if not error <= tolerance:
+        causes = POOR_MODEL if case.graph else {"sites_missing"} if _exceeds_masks(case) else set()
+        _require(causes & set(warnings), f"the answer is off by {error / tolerance:.3g} tolerances, with {warnings}")
+        return "warning"
+    _check_counts(case, summary)
+    required = {"sites_missing"} if len(case.present) < len(case.sites) else set()
+    allowed = {"rows_dropped"} if any(site.missing > 0.1 for site in case.sites) else set()
+    if np.ptp([site.shift for site in case.sites]) > 1.5:
+        allowed.add("site_difference")
+    if case.weighting == "uniform":
+        allowed |= POOR_MODEL  # The answer suits the average site, but the scores are those of all rows.
+    _require(required <= set(warnings) <= required | allowed, f"the answer is right, with the warnings {warnings}")
+    if case.is_analysis and case.place == "simulator":
+        again = running.run_rearranged(case, processes)
+        _require(not again.error, f"the rearranged analysis failed: {again.error}")
+        first, second = (json.loads(one.models[0].read_text())["tables"] for one in (outcome, again))
+        different = [name for name in first if first[name] != second[name]]
+        _require(not different, f"rearranging changes {[(first[name], second[name]) for name in different[:1]]}")
+    return "warning" if warnings else "answer"
