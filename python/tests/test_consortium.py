@@ -83,7 +83,7 @@ def cases():
     for group, feature, place in product(GROUPS, FEATURES, ["simulated", "real"]):
         if place == "simulated" and (feature == "policy" or group == "failure"):
             continue  # Simulated clients have no policy and never fail.
-        is_long = place == "real" and feature not in ("plain", "dp_sgd") and group not in ("compatible", "all")
+        is_long = place == "real" and feature != "plain" and group not in ("compatible", "all")
         yield pytest.param(group, feature, place, marks=[NIGHTLY] * is_long)
 
 

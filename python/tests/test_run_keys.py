@@ -27,14 +27,12 @@ def bench(program, tmp_path_factory):
 
 
 def is_routine(case, kind, target):
-    """Simulations try every case. Slower scenarios skip the parameters of a `kind`, or try one key per section."""
-    if os.getenv("STARLING_NIGHTLY") == "1" or (target == "simulator" and kind != "custom"):
+    """Simulations skip the parameters of a `kind`, except for privacy. Slower scenarios try one key per section."""
+    if os.getenv("STARLING_NIGHTLY") == "1":
         return True
     section = case.key.split(".")[0]
-    if (kind, target) == ("training", "coordinator") and section not in ("model", "privacy"):
-        return case.kind is None
-    if (kind, target) in (("custom", "simulator"), ("evaluation", "coordinator")) and section == "data":
-        return case.kind is None
+    if target == "simulator" and kind != "custom":
+        return case.kind is None or section in ("privacy", "secure")
     is_ignored_by_peers = target == "peer" and section in ("cohort", "vetting") and case.kind is None
     return is_ignored_by_peers or (kind != "custom" and case is FIRST_OF_SECTION[section])
 
