@@ -156,4 +156,5 @@ def test_the_exported_model_equals_hand_written_federated_averaging(name, tmp_pa
     expected = federated_average(start, cross_entropy, data, model.rounds_of, optimizer, keep_optimizers=keep)
     assert_same_model(loaded(build(), file), expected, case.tolerance)
     assert [len(rounds) for rounds in model.rounds_of.values()] == [3, 3]
-    assert "warning:" not in capfd.readouterr().err
+    # Without a line search, L-BFGS does diverge here.
+    assert capfd.readouterr().err.count("warning:") == (name == "LBFGS")

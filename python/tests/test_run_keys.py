@@ -95,7 +95,7 @@ def test_the_keys_of_a_sweep_select_trials_or_are_refused(bench):
 def test_the_tests_that_cases_refer_to_exist():
     for file, name in {tuple(case.shown_by.split("::")) for case in CASES if case.shown_in}:
         source = (Path(__file__).parents[2] / file).read_text()
-        assert re.search(rf"test.*\]\s*(#\[.*\s*)*(async )?fn {name}\(", source), f"{file} has no test {name}"
+        assert re.search(rf"(test.*\]\s*(#\[.*\s*)*(async )?fn|def) {name}\(", source), f"{file} has no test {name}"
 
 
 @pytest.mark.parametrize("target", TARGETS)

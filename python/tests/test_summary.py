@@ -191,6 +191,71 @@ def test_the_simulator_names_a_site_without_labels_and_accepts_a_locally_rare_cl
     assert "east is left out" in json.dumps(simulate_sites(processes, RUN).summary["summary"]["warnings"])
 
 
+def test_a_personalised_run_is_judged_by_its_personalised_models(processes):
+    sites(processes, rows=1500)
+    write_table(processes.folder / "sites/east.csv", 3000, lambda a, b, noise: np.where(a + b < 0, "ill", "well"))
+    summary = simulate_sites(processes, merged(RUN, {"algorithm.kind": "ditto"})).summary["summary"]
+    assert codes(summary) == [] and summary["scores"][0]["value"] > 0.7
+
+
+def test_class_weights_are_judged_by_balanced_accuracy(processes):
+    sites(processes, rows=3000, outcome=lambda a, b, noise: np.digitize(a + 2 * noise, [-2.3, 2.3]).astype(str) + "c")
+    run = merged(RUN, {"data.class_weights": {"0c": 14.0, "2c": 14.0}})
+    assert codes(simulate_sites(processes, run).summary["summary"]) == []
+
+
+def test_trees_show_their_validation_rows_and_loss(processes):
+    sites(processes, rows=1000)
+    summary = simulate_sites(processes, merged(TREES, {"analysis.early_stopping": 3})).summary["summary"]
+    assert summary["rows"]["held_out"] > 0 and summary["scores"][0]["metric"] == "log_loss"
+
+
+def test_a_cancelled_run_and_a_selecting_combiner_are_warnings(processes):
+    coordinator = Coordinator(processes, sites(processes))
+    run = coordinator.submit(
+        merged(RUN, {"rounds": 10**5, "combiner": {"kind": "krum", "byzantine": 0}, "cohort.min_updates": 3})
+    )
+    wait_until(lambda: processes.show(run)["committed"] > 1, "two rounds")
+    processes.run("starling", "run", "cancel", run)
+    assert {"rounds_missed", "update_rejected"} <= set(codes(processes.show(run)["summary"]))
+
+
+def test_several_analyses_report_the_one_that_drops_most_rows(processes):
+    sites(processes, outcome=lambda a, b, noise: a + noise, without=100)
+    analyses = {"all": {"kind": "describe"}, "fit": {"kind": "glm", "family": "linear", "formula": "y ~ a"}}
+    summary = simulate(
+        processes, {"name": "r", "data": {"name": "ward"}, "analyses": analyses}, "--data=sites"
+    ).summary["summary"]
+    assert (summary["rows"]["used"], codes(summary)) == (900, ["rows_dropped"])
+
+
+def test_an_untrained_text_model_is_a_warning(processes):
+    (processes.folder / "text.txt").write_text("the ward is quiet and the night is long. " * 300)
+    run = {
+        "name": "r",
+        "rounds": 1,
+        "model": {"kind": "char-lstm", "hidden": 8, "layers": 1},
+        "data": {"name": "t", "partition": {"kind": "iid"}},
+    }
+    outcome = simulate(processes, merged(run, {"local": {"steps": 1, "lr": 1e-9}}), "--data=text.txt", "--clients=2")
+    assert "no_better_than_constant" in codes(outcome.summary["summary"]), outcome.error
+
+
+def test_rows_that_are_drawn_twice_count_once(processes):
+    write_table(processes.folder / "all.csv", outcome=lambda a, b, noise: np.where(a > 1.5, "ill", "well"))
+    run = merged(RUN, {"data.partition": {"kind": "dirichlet", "alpha": 1000.0, "replacement": True}})
+    summary = simulate(processes, run, "--data=all.csv", "--read=label=y", "--clients=3").summary["summary"]
+    assert summary["rows"]["used"] < 250 and "unexplained" not in codes(summary)
+
+
+def test_a_comparison_trains_alone_only_as_long_as_the_run(processes):
+    write_unequal_sites(processes)
+    stopped = merged(REGRESSION, {"rounds": 50, "evaluation": {"best": "loss", "stop": {"after": 1, "by": 10.0}}})
+    first = simulate_sites(processes, stopped, "--compare")
+    second = simulate_sites(processes, merged(stopped, {"rounds": len(first.rounds)}), "--compare")
+    assert len(first.rounds) < 50 and first.summary["comparison"] == second.summary["comparison"]
+
+
 LARGE = Case(
     seed=0,
     task="mean",

@@ -170,11 +170,18 @@ def test_a_simulation_reports_an_update_that_changes_nothing(tmp_path, capfd):
     assert capfd.readouterr().err.count("local training changed nothing") == 2
 
 
-@pytest.mark.parametrize("input_scale, advice", [(1, "scale the targets"), (1e6, "standardised inputs and targets")])
-def test_regression_on_unscaled_prices_gets_advice(input_scale, advice, tmp_path):
-    prices = TensorDataset(input_scale * X, 250_000 + 80_000 * X[:, :1])
-    model = Torch(nn.Linear(4, 1), lambda model, batch: F.mse_loss(model(batch[0]), batch[1]), lambda _: prices)
-    assert advice in failure(model, tmp_path, "")
+def price_model(inputs):
+    prices = TensorDataset(inputs, 250_000 + 80_000 * X[:, :1])
+    return Torch(nn.Linear(4, 1), lambda model, batch: F.mse_loss(model(batch[0]), batch[1]), lambda _: prices)
+
+
+def test_regression_on_unscaled_prices_works(tmp_path, capfd):
+    simulate(price_model(X), tmp_path, rounds=3)
+    assert "warning:" not in capfd.readouterr().err
+
+
+def test_regression_on_unscaled_inputs_gets_advice(tmp_path):
+    assert "standardised inputs and targets" in failure(price_model(1e6 * X), tmp_path, "")
 
 
 def test_the_thread_count_of_a_simulation_reaches_pytorch_and_is_restored(tmp_path):

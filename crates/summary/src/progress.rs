@@ -3,7 +3,10 @@
 use crate::{FinalScores, ResultSummary, text::format_score};
 use algorithms::evaluation::{ACCURACY, LOSS};
 use causes::Code;
-use proto::{event::RoundMetrics, spec::RunSpec};
+use proto::{
+    event::{PersonalScores, RoundMetrics},
+    spec::RunSpec,
+};
 
 /// Training has diverged if its last loss is this many times its first.
 const DIVERGED_RATIO: f64 = 3.0;
@@ -11,7 +14,11 @@ const DIVERGED_RATIO: f64 = 3.0;
 const UNCHANGED_ROUNDS: usize = 5;
 
 fn held_out_loss(line: &RoundMetrics) -> Option<f64> {
-    line.federated_loss.or(line.eval_loss)
+    personal(line).map(|own| own.mean_loss).or(line.federated_loss).or(line.eval_loss)
+}
+
+fn personal(line: &RoundMetrics) -> Option<&PersonalScores> {
+    line.clients.as_ref()?.personal.as_ref()
 }
 
 fn series(lines: &[RoundMetrics], value: impl Fn(&RoundMetrics) -> Option<f64>) -> Vec<(u64, f64)> {
@@ -71,8 +78,11 @@ impl ResultSummary {
 
     /// `error` is 1 / √rows.
     fn compare_with_best(&mut self, spec: &RunSpec, lines: &[RoundMetrics], error: f64) {
-        let accuracy = series(lines, |line| line.federated_accuracy.or(line.eval_accuracy));
-        let r2 = series(lines, |line| line.eval_metrics.get("r2").copied());
+        let accuracy = series(lines, |line| {
+            personal(line).map(|own| own.mean_accuracy).or(line.federated_accuracy).or(line.eval_accuracy)
+        });
+        let r2 =
+            series(lines, |line| line.eval_metrics.get("r2").copied().filter(|_| personal(line).is_none()));
         let negated_loss =
             series(lines, |line| held_out_loss(line).filter(|loss| *loss > 0.0).map(|loss| -loss));
         let drop = |values: &[(u64, f64)], tolerance: &dyn Fn(f64, f64) -> f64| {

@@ -7,6 +7,8 @@ use proto::{event::RoundMetrics, spec::RunSpec};
 use serde::{Deserialize, Serialize};
 use std::{borrow::Cow, collections::BTreeMap};
 
+/// The model that carries Python sums, which predict nothing.
+const SUMS_MODEL: &str = "sums";
 /// The half-width of an interval, in standard errors.
 const Z: f64 = 2.0;
 /// A model is no better than a constant if it may have no skill, and cannot have this much. A perfect model has 1.
@@ -69,7 +71,37 @@ impl FinalScores {
             }
         };
         scores.confusion = scores.confusion.or_else(|| line.clients.as_ref()?.confusion.clone());
-        scores
+        scores.or_personal(line)
+    }
+
+    /// Returns the scores of the personalised models instead, if the round has any. They are the run's result.
+    #[must_use]
+    pub fn or_personal(self, line: &RoundMetrics) -> Self {
+        let Some(own) = line.clients.as_ref().and_then(|clients| clients.personal.as_ref()) else {
+            return self;
+        };
+        let figures = [(ACCURACY, own.mean_accuracy), (LOSS, own.mean_loss)];
+        let figures = figures.into_iter().filter(|(name, _)| self.figures.contains_key(*name));
+        Self {
+            figures: figures.map(|(name, value)| (name.to_owned(), value)).collect(),
+            class_rows: self.rows_by_class(),
+            confusion: None,
+            curves: None,
+            ..self
+        }
+    }
+
+    /// Returns an interval for the skill in balanced accuracy, which a run with class weights aims at.
+    fn balanced_skill(&self) -> Option<[f64; 2]> {
+        let matrix = self.confusion.as_ref().filter(|_| self.noise.is_none())?;
+        let classes = self.rows_by_class().into_iter().enumerate().filter(|(_, rows)| *rows > 0);
+        let recalls: Vec<(f64, f64)> = classes
+            .map(|(class, rows)| (matrix.row(class)[class] as f64 / rows as f64, rows as f64))
+            .collect();
+        let count = recalls.len() as f64;
+        let sum: f64 = recalls.iter().map(|(recall, _)| recall).sum();
+        let error = recalls.iter().map(|(_, rows)| 0.25 / rows).sum::<f64>().sqrt();
+        (count > 1.0).then(|| [-Z, Z].map(|z| (sum + z * error - 1.0) / (count - 1.0)))
     }
 
     /// Reads a pooled evaluation.
@@ -182,11 +214,15 @@ impl ResultSummary {
         }
         let scores = &*scores;
         self.scores = scores.main_scores();
+        if self.scores.is_empty() && spec.external().is_some_and(|model| model.name == SUMS_MODEL) {
+            return;
+        }
         if self.scores.is_empty() {
             let text = "the model was not evaluated, so nothing shows whether it is any good; use `starling evaluate`";
             return self.note(Code::NotEvaluated, text);
         }
-        match scores.skill() {
+        let is_weighted = !spec.data.class_weights.is_empty() && scores.binary_auroc().is_none();
+        match if is_weighted { scores.balanced_skill() } else { scores.skill() } {
             Some([low, high]) if low <= 0.0 && high < USEFUL_SKILL => {
                 let keys = if spec.pipeline().is_gossip() {
                     "`local.lr`, `topology.weighting`"

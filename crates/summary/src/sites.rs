@@ -5,7 +5,7 @@ use crate::{
     participation::SiteRecord,
     text::{plural, shorten},
 };
-use algorithms::cohort::cohort_size;
+use algorithms::{cohort::cohort_size, combine::Combiner};
 use causes::{Code, PublicMessage};
 use proto::spec::RunSpec;
 use serde::{Deserialize, Serialize};
@@ -127,6 +127,14 @@ impl ResultSummary {
             summary.check_rounds(participation, is_sampled);
         }
         summary.check_masks(spec, participation);
+        if matches!(
+            spec.combiner,
+            Some(Combiner::Krum { .. } | Combiner::MultiKrum { .. } | Combiner::Bulyan { .. })
+        ) {
+            let text = "`[combiner]` discards the most unusual updates in every round, so an honest site that differs may be \
+                        absent from the model although it counts as contributing";
+            summary.warn(Code::UpdateRejected, text);
+        }
         summary
     }
 

@@ -123,10 +123,11 @@ pub fn measure_groups(
     row_groups(examples.len(), examples.people().as_deref(), groups).iter().map(measure).collect()
 }
 
-/// Trains the model in `start` for all rounds of its run, with plain local steps and without noise. `steps` multiplies
+/// Trains the model in `start` for the first `rounds` of its run, with plain local steps and without noise. `steps` multiplies
 /// `local.steps`, so that a pooled model sees as many examples as all sites together.
 pub fn train_alone(
     start: EvaluateJob,
+    rounds: u64,
     steps: u32,
     engine: LocalRunFn<'_>,
 ) -> Result<EvaluateJob, TrainError> {
@@ -134,7 +135,7 @@ pub fn train_alone(
     let mut plain = spec.as_ref().clone();
     plain.local.steps = plain.local.steps.map(|own| own.saturating_mul(steps));
     let plain = Arc::new(plain);
-    for round in 0..spec.rounds {
+    for round in 0..rounds {
         let plan = plain.with_optimizer(LocalPlan::default());
         let job = TrainJob {
             spec: Arc::clone(&plain),

@@ -316,7 +316,7 @@ def cohort():
         "cohort.require_all",
         True,
         shown_by="python/tests/test_summary.py::test_" + every,
-        shown_in=TRAINING + ANALYSES + EVALUATIONS + simulated,
+        shown_in=(*TRAINING, *ANALYSES, *EVALUATIONS, *simulated, "analysis-simulator"),
     )
     given = {"cohort.size": 2}
     yield Case("cohort.sampler.kind", "size-weighted", given)

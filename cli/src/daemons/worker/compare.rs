@@ -102,14 +102,17 @@ fn score_training(config: &Config, args: &CompareArgs) -> Result<[Vec<Evaluation
         buffers: has_buffers.then(|| values(&first.buffers)).transpose()?,
     };
     let federated = trainer.measure_groups(&federated, GROUPS).map_err(failed)?;
-    output::note(format!("training alone for {}", crate::table::pluralise(spec.rounds as usize, "round")));
+    // The run may have stopped early.
+    let rounds = run.shared.as_ref().and_then(|model| model.round).map_or(spec.rounds, |last| last + 1);
+    output::note(format!("training alone for {}", crate::table::pluralise(rounds as usize, "round")));
     let start = EvaluateJob {
         spec,
         model: Arc::new(first.initial),
         buffers: has_buffers.then(|| Arc::new(first.first_buffers)),
     };
-    let alone = train_alone(start, 1, &mut |job| trainer.train(job, &mut |_| ControlFlow::Continue(())))
-        .map_err(failed)?;
+    let alone =
+        train_alone(start, rounds, 1, &mut |job| trainer.train(job, &mut |_| ControlFlow::Continue(())))
+            .map_err(failed)?;
     Ok([trainer.measure_groups(&alone, GROUPS).map_err(failed)?, federated])
 }
 

@@ -137,6 +137,12 @@ impl EndedRun {
                         format!("the scores are those of round {}, not of the final model", line.round),
                     );
                 }
+            } else if record.round > 0 {
+                summary.assess(spec, &scores);
+                summary.warn(
+                    Code::RoundsMissed,
+                    format!("the run ended after {} of its {} rounds", record.round, spec.rounds),
+                );
             }
         }
         self.add_alerts(&mut summary);

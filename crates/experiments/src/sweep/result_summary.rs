@@ -52,7 +52,20 @@ pub(super) fn summarise(
         } else if setup.own.is_none() && test.labels().is_some() && scores.rows.is_none() {
             scores.class_rows = test.class_histogram().into_iter().map(|rows| rows as u64).collect();
         }
+        if let DataInfo::Text { vocabulary, .. } = test.info() {
+            scores.class_rows = vec![0; *vocabulary];
+            for example in 0..test.len() {
+                test.batch(&[example], None)
+                    .labels
+                    .iter()
+                    .for_each(|next| scores.class_rows[*next as usize] += 1);
+            }
+            scores.rows = Some(scores.class_rows.iter().sum());
+        }
         scores.rows = scores.rows.or(Some(test.len() as u64));
+    }
+    if let Some(line) = lines.iter().rfind(|line| line.clients.is_some()) {
+        scores = scores.or_personal(line);
     }
     scores.classes = train.schema().map(Schema::classes).unwrap_or_default();
     summary.check_progress(spec, lines, &scores);
@@ -107,7 +120,12 @@ fn rows(setup: &SimulationSetup, shards: Option<ClientShards>, participation: &P
         }
     }
     if !matches!(spec.data.partition, Some(PartitionSpec::Iid {} | PartitionSpec::Natural {})) {
-        unused += (train.len() as u64).saturating_sub(assigned);
+        // A partition may leave rows out, or draw them with replacement.
+        let repeats = shards
+            .repeats((0..*clients).filter(|client| reported.contains_key(client_name(*client).as_str())))
+            as u64;
+        used = used.saturating_sub(repeats);
+        unused = (train.len() as u64).saturating_sub(assigned - unused - repeats);
     }
     // DP-SGD keeps unreadable rows as blank examples, which are already counted as left out.
     rows.used = used.saturating_sub((train.len() as u64).saturating_sub(rows.used));
@@ -138,7 +156,11 @@ pub(super) fn consensus_scores(line: &simulation::peers::PeerRoundMetrics) -> Fi
 }
 
 /// Compares the final model in `file` with each client's own model and a pooled one.
-pub(super) fn compare(setup: &SimulationSetup, file: &[u8]) -> Result<Vec<SiteComparison>, ExperimentError> {
+pub(super) fn compare(
+    setup: &SimulationSetup,
+    file: &[u8],
+    rounds: u64,
+) -> Result<Vec<SiteComparison>, ExperimentError> {
     let spec = &setup.spec;
     if spec.personal.is_some() || spec.provider().is_some() || matches!(spec.model, ModelSpec::Flat { .. }) {
         return Err(ExperimentError::usage(
@@ -157,6 +179,6 @@ pub(super) fn compare(setup: &SimulationSetup, file: &[u8]) -> Result<Vec<SiteCo
     let model = Model::new(&whole, setup.train.info()).map_err(ExperimentError::internal)?;
     let mut weights = load_safetensors(&model, file).map_err(ExperimentError::internal)?;
     let buffers = weights.split_off(weights.len() - spec.external().map_or(0, ExternalModel::buffer_scalars));
-    compare_clients(setup, Arc::new(weights), (!buffers.is_empty()).then(|| Arc::new(buffers)))
+    compare_clients(setup, Arc::new(weights), (!buffers.is_empty()).then(|| Arc::new(buffers)), rounds)
         .map_err(|error| failure(&error))
 }

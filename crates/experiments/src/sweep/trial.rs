@@ -145,7 +145,9 @@ pub(super) fn run(
     if how.compares {
         let path = folder.join("model.safetensors");
         let model = std::fs::read(&path).map_err(|error| unwritable(&path, &error))?;
-        summary["comparison"] = json!(compare(&setup, &model)?);
+        // The run may have stopped early.
+        let rounds = summary["rounds"].as_u64().unwrap_or(setup.spec.rounds);
+        summary["comparison"] = json!(compare(&setup, &model, rounds)?);
     }
     Ok(summary)
 }

@@ -29,11 +29,12 @@ impl Trainer<'_> {
         start: &EvaluateJob,
         client: usize,
         examples: &Dataset,
+        rounds: u64,
         steps: u32,
     ) -> Result<EvaluateJob, TrainError> {
         let (name, rows) = (client_name(client), examples.rows());
         let go = &mut |_| ControlFlow::Continue(());
-        train_alone(start.clone(), steps, &mut |job: &TrainJob| match self {
+        train_alone(start.clone(), rounds, steps, &mut |job: &TrainJob| match self {
             Self::BuiltIn(model) => local_run(model, examples, job, &name, go),
             Self::Custom(pool, info) => {
                 pool.train(info, job, ClientRows { name: &name, number: client, rows: &rows }, go)
@@ -61,7 +62,7 @@ impl Trainer<'_> {
     }
 }
 
-/// Compares the `federated` weights and buffers at each client.
+/// Compares the `federated` weights and buffers, which took `rounds` rounds, at each client.
 ///
 /// # Errors
 /// Fails if there are too many clients or too few held-out examples, or if training fails.
@@ -69,6 +70,7 @@ pub fn compare_clients(
     setup: &SimulationSetup,
     federated: Vector,
     buffers: Option<Vector>,
+    rounds: u64,
 ) -> Result<Vec<SiteComparison>, SimulationError> {
     let SimulationSetup { spec, clients, train, .. } = setup;
     if *clients > CLIENTS_MAX {
@@ -100,14 +102,17 @@ pub fn compare_clients(
         ));
     }
     let pooled = (!has_own_data)
-        .then(|| trainer.train(&start, 0, train, *clients as u32))
+        .then(|| trainer.train(&start, 0, train, rounds, *clients as u32))
         .transpose()
         .map_err(failed)?;
     let compare = |client: usize| {
         let shard = shards.shard(client);
-        let examples = held_out.as_ref().map_or_else(|| train.subset(&[]), |all| all.shard(client));
+        let examples = held_out.as_ref().zip(setup.test.as_ref()).map_or_else(
+            || train.subset(&[]),
+            |(divided, test)| shards.held_out(spec, client, test, divided),
+        );
         let measure = |job: &EvaluateJob| trainer.measure(job, &shard, &examples);
-        let alone = measure(&trainer.train(&start, client, &shard, 1)?)?;
+        let alone = measure(&trainer.train(&start, client, &shard, rounds, 1)?)?;
         let pooled = pooled.as_ref().map(measure).transpose()?.unwrap_or_default();
         let name = Some(shards.names(client).join(" + ")).filter(|name| !name.is_empty() && !has_own_data);
         Ok(SiteComparison::new(

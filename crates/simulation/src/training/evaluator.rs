@@ -19,7 +19,7 @@ use algorithms::{
     personal::PersonalLayers,
 };
 use coordinator::machine::{FederatedEvaluation, MissingScores, PredictionTotals, WorkerReport};
-use data::{DataInfo, Dataset, sample_matching_labels};
+use data::{DataInfo, Dataset};
 use engine::Model;
 use proto::{
     event::AverageMetrics,
@@ -192,20 +192,12 @@ impl Evaluator<'_> {
 
     /// Evaluates the named clients and returns their reports in the same order.
     pub(super) fn evaluate_clients(&self, server: &Vectors, asked: &[(String, u64)]) -> Vec<WorkerReport> {
-        let clients = self.shares.clients();
-        let seed = self.spec.partition_seed();
         let Some(test) = self.test else { return vec![WorkerReport::default(); asked.len()] };
         let run_evaluation = |at: usize| {
             let (Some(divided), Some(client)) = (self.held_out, client_index(&asked[at].0)) else {
                 return WorkerReport::default();
             };
-            let examples = if self.spec.evaluation.matched {
-                let histogram = self.shares.shard(client).class_histogram();
-                test.subset(&sample_matching_labels(test, &histogram, clients, &[seed, client as u64]))
-            } else {
-                divided.shard(client)
-            };
-            self.evaluate_client(server, client, &self.shares.with_client_noise(client, examples))
+            self.evaluate_client(server, client, &self.shares.held_out(&self.spec, client, test, divided))
         };
         parallel_map(self.threads, asked.len(), run_evaluation)
     }

@@ -133,6 +133,26 @@ impl ClientShards {
         if self.flipped.contains(&client) { share.flipped() } else { share }
     }
 
+    /// Returns the examples of `test` on which a client is evaluated. `divided` is the partition of `test`.
+    pub(super) fn held_out(&self, spec: &RunSpec, client: usize, test: &Dataset, divided: &Self) -> Dataset {
+        let examples = if spec.evaluation.matched {
+            let (histogram, seeds) =
+                (self.shard(client).class_histogram(), [spec.partition_seed(), client as u64]);
+            test.subset(&data::sample_matching_labels(test, &histogram, self.clients(), &seeds))
+        } else {
+            divided.shard(client)
+        };
+        self.with_client_noise(client, examples)
+    }
+
+    /// Returns how many of these clients' examples repeat one that is already among them.
+    #[doc(hidden)]
+    pub fn repeats(&self, clients: impl Iterator<Item = usize>) -> usize {
+        let mut is_seen = vec![false; self.data.len()];
+        let examples = clients.flat_map(|client| self.range(client));
+        examples.filter(|example| std::mem::replace(&mut is_seen[**example as usize], true)).count()
+    }
+
     /// Applies a client's feature noise to `examples`.
     pub(super) fn with_client_noise(&self, client: usize, examples: Dataset) -> Dataset {
         match self.noise {
