@@ -72,7 +72,10 @@ def run_file(case: Case) -> Settings:
     if case.task == "describe":
         run = {"data.name": DATA, "analysis": {"kind": "describe", "columns": COLUMNS}}
     elif case.task == "regression":
-        run = {"data.name": DATA, "analysis": {"kind": "glm", "family": "linear", "formula": "y ~ dose + age"}}
+        run = {
+            "data.name": DATA,
+            "analysis": {"kind": "glm", "family": "linear", "outcome": "y", "columns": COLUMNS[:-1]},
+        }
     elif case.task == "training":
         run = _gradient_descent(case)
     else:

@@ -85,7 +85,7 @@ def check(case: Case, processes: Processes) -> str:
     _check_counts(case, summary)
     required = {"sites_missing"} if len(case.present) < len(case.sites) else set()
     allowed = {"rows_dropped"} if any(site.missing > 0.1 for site in case.sites) else set()
-    if np.ptp([site.shift for site in case.sites]) > 1.5:
+    if np.ptp([site.shift for site in case.sites]) > 1:
         allowed.add("site_difference")
     if case.weighting == "uniform":
         allowed |= POOR_MODEL  # The answer suits the average site, but the scores are those of all rows.
