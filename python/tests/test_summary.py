@@ -229,6 +229,12 @@ def test_several_analyses_report_the_one_that_drops_most_rows(processes):
     assert (summary["rows"]["used"], codes(summary)) == (900, ["rows_dropped"])
 
 
+def test_a_file_next_to_the_only_table_is_not_skipped_silently(processes):
+    table = pd.read_csv(write_table(processes.folder / "sites/east.csv"))
+    table.to_json(processes.folder / "sites/north.jsonl", orient="records", lines=True)
+    assert codes(simulate_sites(processes, TREES).summary["summary"]) == ["not_read"]
+
+
 def test_an_untrained_text_model_is_a_warning(processes):
     (processes.folder / "text.txt").write_text("the ward is quiet and the night is long. " * 300)
     run = {

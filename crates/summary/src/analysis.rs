@@ -5,64 +5,58 @@ use analyses::{AnalysisKind, Report, report::Cell};
 use causes::{Code, RowTally, legacy};
 
 /// The codes of the warnings that the text of a report shows too.
-pub const REPORT_CODES: [Code; 4] =
-    [Code::AnalysisSuspect, Code::SiteDifference, Code::DataSuspect, Code::NotRead];
+pub const REPORT_CODES: [Code; 3] = [Code::AnalysisSuspect, Code::SiteDifference, Code::DataSuspect];
 
 fn count(cell: &Cell) -> Option<u64> {
     if let Cell::Count(count) = cell { Some(*count) } else { None }
 }
 
-impl ResultSummary {
-    /// Adds what a report states.
-    pub fn add_report(&mut self, report: &Report) {
-        let parts = analyses::report::standalone_parts(report);
-        let notes = report.notes.iter().chain(parts.iter().flat_map(|(_, part)| &part.notes));
-        self.warn_about_all(notes.filter_map(|note| legacy::report_warning(note)));
-        // Several analyses use the rows of the one that leaves out the most.
-        let mut reports: Vec<&Report> = parts.iter().map(|(_, part)| part).collect();
-        if reports.is_empty() {
-            reports.push(report);
-        }
-        let with_held_out: Vec<(&Report, u64)> = reports
-            .into_iter()
-            .map(|report| {
-                (report, if report.kind == AnalysisKind::Trees { self.add_validation(report) } else { 0 })
-            })
-            .collect();
-        let Some((report, held_out)) =
-            with_held_out.into_iter().max_by_key(|(report, _)| count(&report.rows_left_out))
-        else {
-            return;
-        };
-        let Some(used) = count(&report.rows_used) else { return };
-        let mut rows = RowTally { used: used.saturating_sub(held_out), held_out, ..RowTally::default() };
-        let mut add = |code, cell: &Cell| count(cell).map(|count| rows.leave_out(code, "", count)).is_some();
-        let mut is_complete = add(Code::MissingValue, &report.rows_left_out);
-        for cell in report.table("filters").iter().flat_map(|table| &table.rows).filter_map(|row| row.get(1))
-        {
-            is_complete &= add(Code::Filtered, cell);
-        }
-        rows.read = is_complete.then(|| rows.explained());
-        self.set_rows(rows);
+pub(crate) fn add_report(summary: &mut ResultSummary, report: &Report) {
+    let parts = analyses::report::standalone_parts(report);
+    let notes = report.notes.iter().chain(parts.iter().flat_map(|(_, part)| &part.notes));
+    summary.warn_about_all(notes.filter_map(|note| legacy::report_warning(note)));
+    // Several analyses use the rows of the one that leaves out the most.
+    let mut reports: Vec<&Report> = parts.iter().map(|(_, part)| part).collect();
+    if reports.is_empty() {
+        reports.push(report);
     }
+    let with_held_out: Vec<(&Report, u64)> = reports
+        .into_iter()
+        .map(|report| {
+            (report, if report.kind == AnalysisKind::Trees { add_validation(summary, report) } else { 0 })
+        })
+        .collect();
+    let Some((report, held_out)) =
+        with_held_out.into_iter().max_by_key(|(report, _)| count(&report.rows_left_out))
+    else {
+        return;
+    };
+    let Some(used) = count(&report.rows_used) else { return };
+    let mut rows = RowTally { used: used.saturating_sub(held_out), held_out, ..RowTally::default() };
+    let mut add = |code, cell: &Cell| count(cell).map(|count| rows.leave_out(code, "", count)).is_some();
+    let mut is_complete = add(Code::MissingValue, &report.rows_left_out);
+    for cell in report.table("filters").iter().flat_map(|table| &table.rows).filter_map(|row| row.get(1)) {
+        is_complete &= add(Code::Filtered, cell);
+    }
+    rows.read = is_complete.then(|| rows.explained());
+    summary.set_rows(rows);
+}
 
-    /// Adds the validation loss of trees, and returns the number of validation rows.
-    fn add_validation(&mut self, report: &Report) -> u64 {
-        let validation = report.table("fit").and_then(|fit| Some((fit.columns.get(2)?, fit.rows.get(1)?)));
-        let Some((metric, [_, rows, Cell::Number(value)])) =
-            validation.map(|(metric, row)| (metric, &row[..]))
-        else {
-            self.note(
-                Code::NotEvaluated,
-                "the trees were not evaluated on held-out rows; use `starling evaluate`",
-            );
-            return 0;
-        };
-        self.scores = vec![Score { metric: metric.clone(), value: *value, constant: None }];
-        self.note(
-            Code::QualityUnknown,
-            "the report has no loss of a constant prediction to compare with; use `starling evaluate`",
+/// Adds the validation loss of trees, and returns the number of validation rows.
+fn add_validation(summary: &mut ResultSummary, report: &Report) -> u64 {
+    let validation = report.table("fit").and_then(|fit| Some((fit.columns.get(2)?, fit.rows.get(1)?)));
+    let Some((metric, [_, rows, Cell::Number(value)])) = validation.map(|(metric, row)| (metric, &row[..]))
+    else {
+        summary.note(
+            Code::NotEvaluated,
+            "the trees were not evaluated on held-out rows; use `starling evaluate`",
         );
-        count(rows).unwrap_or(0)
-    }
+        return 0;
+    };
+    summary.scores = vec![Score { metric: metric.clone(), value: *value, constant: None }];
+    summary.note(
+        Code::QualityUnknown,
+        "the report has no loss of a constant prediction to compare with; use `starling evaluate`",
+    );
+    count(rows).unwrap_or(0)
 }

@@ -21,7 +21,9 @@ pub use quality::{FinalScores, Score};
 pub use sites::{AbsentSite, SiteCounts};
 pub use text::SummaryLine;
 
+use analyses::Report;
 use causes::{Code, PublicMessage, RowTally, legacy};
+use proto::{event::RoundMetrics, spec::RunSpec};
 use serde::{Deserialize, Serialize};
 
 /// The most texts that one finding repeats.
@@ -44,6 +46,31 @@ pub struct ResultSummary {
 }
 
 impl ResultSummary {
+    /// Starts the summary of a run with its sites.
+    pub fn new(spec: &RunSpec, participation: &Participation) -> Self {
+        sites::summarise(spec, participation)
+    }
+
+    /// Sets the rows, and warns if they do not add up or if many were dropped.
+    pub fn set_rows(&mut self, rows: RowTally) {
+        rows::set_rows(self, rows);
+    }
+
+    /// Warns if the rows that `reader` has read differ from those that are used, held out or left out.
+    pub fn check_rows(&mut self, reader: &str, rows: &RowTally) {
+        rows::check_rows(self, reader, rows);
+    }
+
+    /// Checks the metrics of all rounds. `scores` gives the precision of the held-out figures.
+    pub fn check_progress(&mut self, spec: &RunSpec, lines: &[RoundMetrics], scores: &FinalScores) {
+        progress::check_progress(self, spec, lines, scores);
+    }
+
+    /// Adds what a report states.
+    pub fn add_report(&mut self, report: &Report) {
+        analysis::add_report(self, report);
+    }
+
     /// Parses a summary. Returns `None` for the empty text that an older machine leaves in its place.
     pub fn from_json(text: &str) -> Option<Self> {
         serde_json::from_str(text).ok()

@@ -25,95 +25,87 @@ fn series(lines: &[RoundMetrics], value: impl Fn(&RoundMetrics) -> Option<f64>) 
     lines.iter().filter_map(|line| Some((line.round, value(line)?))).collect()
 }
 
-impl ResultSummary {
-    /// Checks the metrics of all rounds. `scores` gives the precision of the held-out figures.
-    pub fn check_progress(&mut self, spec: &RunSpec, lines: &[RoundMetrics], scores: &FinalScores) {
-        let is_private = spec.pipeline().is_private();
-        let train_loss = series(lines, |line| line.train_loss.filter(|_| !is_private));
-        let held_out = series(lines, |line| held_out_loss(line).filter(|_| scores.noise.is_none()));
-        // A sampled cohort can have an unusually low loss, so the first three rounds set the reference.
-        let growth = |losses: &[(u64, f64)]| {
-            let ((_, last), earlier) = losses.split_last()?;
-            let first = earlier.iter().take(3).map(|(_, loss)| *loss).reduce(f64::max)?;
-            let is_growing = earlier.first()?.1 * DIVERGED_RATIO.powi(3) < *last;
-            (earlier[0].1 > 0.0 && (*last > DIVERGED_RATIO * first || is_growing))
-                .then_some((earlier[0].1, *last))
-        };
-        let found = growth(&train_loss).map(|growth| ("training", growth));
-        if let Some((kind, (first, last))) =
-            found.or_else(|| growth(&held_out).map(|growth| ("held-out", growth)))
-        {
-            let [first, last] = [first, last].map(|loss| format_score(LOSS, loss));
-            let advice = if kind == "training" {
-                "lower `local.lr`, or set `local.clip`"
-            } else {
-                "lower `local.lr` or `rounds`"
-            };
-            self.warn(
-                Code::Diverged,
-                format!("training has diverged: the {kind} loss rose from {first} to {last}; {advice}"),
-            );
-        } else if scores.noise.is_none() {
-            self.compare_with_best(spec, lines, scores.unit_error());
-        }
-        let Some(last) = lines.last() else { return };
-        let equal = lines
-            .iter()
-            .rev()
-            .take_while(|line| line.model_digest == last.model_digest && line.participants > 0)
-            .count();
-        if equal >= UNCHANGED_ROUNDS && !is_private && spec.personal.is_none() {
-            self.note(
-                Code::ModelUnchanged,
-                format!("the last {} rounds did not change the model", equal - 1),
-            );
-        }
-        let has_loss_sum = spec.pipeline().is_masked() && !is_private && last.participants > 0;
-        if has_loss_sum && last.train_loss.is_none() {
-            let text = "the training loss is unknown, because a site reported none or one too large for the masked sum; \
-                        any `secure.range` with 64 bits, such as 128, makes room for it";
-            self.note(Code::MaskedRange, text);
-        }
-    }
-
-    /// `error` is 1 / √rows.
-    fn compare_with_best(&mut self, spec: &RunSpec, lines: &[RoundMetrics], error: f64) {
-        let accuracy = series(lines, |line| {
-            personal(line).map(|own| own.mean_accuracy).or(line.federated_accuracy).or(line.eval_accuracy)
-        });
-        let r2 =
-            series(lines, |line| line.eval_metrics.get("r2").copied().filter(|_| personal(line).is_none()));
-        let negated_loss =
-            series(lines, |line| held_out_loss(line).filter(|loss| *loss > 0.0).map(|loss| -loss));
-        let drop = |values: &[(u64, f64)], tolerance: &dyn Fn(f64, f64) -> f64| {
-            let (round, best) = values.iter().copied().max_by(|a, b| a.1.total_cmp(&b.1))?;
-            let last = values.last()?.1;
-            (best - last > tolerance(best, last)).then_some((round, best, last))
-        };
-        let found = if r2.is_empty() {
-            let of_accuracy =
-                drop(&accuracy, &|_, last| 0.05 + 3.0 * (last * (1.0 - last)).abs().sqrt() * error);
-            let first = negated_loss.first().map_or(0.0, |(_, loss)| -loss);
-            let of_loss =
-                || drop(&negated_loss, &|best, last| -0.5 * best - 2.0 * last * error + 0.1 * first);
-            of_accuracy
-                .map(|found| (ACCURACY, found))
-                .or_else(|| of_loss().map(|(round, best, last)| (LOSS, (round, -best, -last))))
+pub(crate) fn check_progress(
+    summary: &mut ResultSummary,
+    spec: &RunSpec,
+    lines: &[RoundMetrics],
+    scores: &FinalScores,
+) {
+    let is_private = spec.pipeline().is_private();
+    let train_loss = series(lines, |line| line.train_loss.filter(|_| !is_private));
+    let held_out = series(lines, |line| held_out_loss(line).filter(|_| scores.noise.is_none()));
+    // A sampled cohort can have an unusually low loss, so the first three rounds set the reference.
+    let growth = |losses: &[(u64, f64)]| {
+        let ((_, last), earlier) = losses.split_last()?;
+        let first = earlier.iter().take(3).map(|(_, loss)| *loss).reduce(f64::max)?;
+        let is_growing = earlier.first()?.1 * DIVERGED_RATIO.powi(3) < *last;
+        (earlier[0].1 > 0.0 && (*last > DIVERGED_RATIO * first || is_growing))
+            .then_some((earlier[0].1, *last))
+    };
+    let found = growth(&train_loss).map(|growth| ("training", growth));
+    if let Some((kind, (first, last))) =
+        found.or_else(|| growth(&held_out).map(|growth| ("held-out", growth)))
+    {
+        let [first, last] = [first, last].map(|loss| format_score(LOSS, loss));
+        let advice = if kind == "training" {
+            "lower `local.lr`, or set `local.clip`"
         } else {
-            drop(&r2, &|best, _| 0.1 + 3.0 * (1.0 - best) * error).map(|found| ("r2", found))
+            "lower `local.lr` or `rounds`"
         };
-        let Some((metric, (round, best, last))) = found else { return };
-        let is_kept = spec.evaluation.best.is_some();
-        let advice = if is_kept {
-            "use the best round's model"
-        } else {
-            "set `evaluation.best` to keep the best round"
-        };
-        let [best, last] = [best, last].map(|value| format_score(metric, value));
-        self.report(
-            !is_kept,
-            Code::BelowBestRound,
-            format!("the final {metric} is {last}, but it was {best} in round {round}; {advice}"),
+        summary.warn(
+            Code::Diverged,
+            format!("training has diverged: the {kind} loss rose from {first} to {last}; {advice}"),
         );
+    } else if scores.noise.is_none() {
+        compare_with_best(summary, spec, lines, scores.unit_error());
     }
+    let Some(last) = lines.last() else { return };
+    let equal = lines
+        .iter()
+        .rev()
+        .take_while(|line| line.model_digest == last.model_digest && line.participants > 0)
+        .count();
+    if equal >= UNCHANGED_ROUNDS && !is_private && spec.personal.is_none() {
+        summary.note(Code::ModelUnchanged, format!("the last {} rounds did not change the model", equal - 1));
+    }
+    let has_loss_sum = spec.pipeline().is_masked() && !is_private && last.participants > 0;
+    if has_loss_sum && last.train_loss.is_none() {
+        let text = "the training loss is unknown, because a site reported none or one too large for the masked sum; \
+                        any `secure.range` with 64 bits, such as 128, makes room for it";
+        summary.note(Code::MaskedRange, text);
+    }
+}
+
+/// `error` is 1 / √rows.
+fn compare_with_best(summary: &mut ResultSummary, spec: &RunSpec, lines: &[RoundMetrics], error: f64) {
+    let accuracy = series(lines, |line| {
+        personal(line).map(|own| own.mean_accuracy).or(line.federated_accuracy).or(line.eval_accuracy)
+    });
+    let r2 = series(lines, |line| line.eval_metrics.get("r2").copied().filter(|_| personal(line).is_none()));
+    let negated_loss = series(lines, |line| held_out_loss(line).filter(|loss| *loss > 0.0).map(|loss| -loss));
+    let drop = |values: &[(u64, f64)], tolerance: &dyn Fn(f64, f64) -> f64| {
+        let (round, best) = values.iter().copied().max_by(|a, b| a.1.total_cmp(&b.1))?;
+        let last = values.last()?.1;
+        (best - last > tolerance(best, last)).then_some((round, best, last))
+    };
+    let found = if r2.is_empty() {
+        let of_accuracy = drop(&accuracy, &|_, last| 0.05 + 3.0 * (last * (1.0 - last)).abs().sqrt() * error);
+        let first = negated_loss.first().map_or(0.0, |(_, loss)| -loss);
+        let of_loss = || drop(&negated_loss, &|best, last| -0.5 * best - 2.0 * last * error + 0.1 * first);
+        of_accuracy
+            .map(|found| (ACCURACY, found))
+            .or_else(|| of_loss().map(|(round, best, last)| (LOSS, (round, -best, -last))))
+    } else {
+        drop(&r2, &|best, _| 0.1 + 3.0 * (1.0 - best) * error).map(|found| ("r2", found))
+    };
+    let Some((metric, (round, best, last))) = found else { return };
+    let is_kept = spec.evaluation.best.is_some();
+    let advice =
+        if is_kept { "use the best round's model" } else { "set `evaluation.best` to keep the best round" };
+    let [best, last] = [best, last].map(|value| format_score(metric, value));
+    summary.report(
+        !is_kept,
+        Code::BelowBestRound,
+        format!("the final {metric} is {last}, but it was {best} in round {round}; {advice}"),
+    );
 }

@@ -6,34 +6,30 @@ use causes::{Code, RowTally};
 /// From one in this many rows, dropping those with missing or unreadable values is a warning.
 const MANY_DROPPED: u64 = 10;
 
-impl ResultSummary {
-    /// Sets the rows, and warns if they do not add up or if many were dropped.
-    pub fn set_rows(&mut self, rows: RowTally) {
-        self.check_rows("the run", &rows);
-        let is_fault =
-            |code: &str| [Code::MissingValue, Code::UnreadableRows].iter().any(|fault| fault.name() == code);
-        let faults: Vec<_> = rows.left_out.iter().filter(|part| is_fault(&part.code)).cloned().collect();
-        let dropped = faults.iter().map(|part| part.rows).fold(0, u64::saturating_add);
-        let wanted = dropped.saturating_add(rows.used).saturating_add(rows.held_out);
-        if dropped > 0 && dropped.saturating_mul(MANY_DROPPED) >= wanted {
-            let percent = 100.0 * dropped as f64 / wanted as f64;
-            let text = format!(
-                "{percent:.0} % of the rows are left out, which may bias the result: {}",
-                left_out(&faults)
-            );
-            self.warn(Code::RowsDropped, text);
-        }
-        self.rows = Some(rows);
+pub(crate) fn set_rows(summary: &mut ResultSummary, rows: RowTally) {
+    summary.check_rows("the run", &rows);
+    let is_fault =
+        |code: &str| [Code::MissingValue, Code::UnreadableRows].iter().any(|fault| fault.name() == code);
+    let faults: Vec<_> = rows.left_out.iter().filter(|part| is_fault(&part.code)).cloned().collect();
+    let dropped = faults.iter().map(|part| part.rows).fold(0, u64::saturating_add);
+    let wanted = dropped.saturating_add(rows.used).saturating_add(rows.held_out);
+    if dropped > 0 && dropped.saturating_mul(MANY_DROPPED) >= wanted {
+        let percent = 100.0 * dropped as f64 / wanted as f64;
+        let text = format!(
+            "{percent:.0} % of the rows are left out, which may bias the result: {}",
+            left_out(&faults)
+        );
+        summary.warn(Code::RowsDropped, text);
     }
+    summary.rows = Some(rows);
+}
 
-    /// Warns if the rows that `reader` has read differ from those that are used, held out or left out.
-    pub fn check_rows(&mut self, reader: &str, rows: &RowTally) {
-        if let Some(read) = rows.read.filter(|read| *read != rows.explained()) {
-            let text = format!(
-                "{reader} read {read} rows, but {} are used, held out or left out for a reason",
-                rows.explained()
-            );
-            self.warn(Code::Unexplained, text);
-        }
+pub(crate) fn check_rows(summary: &mut ResultSummary, reader: &str, rows: &RowTally) {
+    if let Some(read) = rows.read.filter(|read| *read != rows.explained()) {
+        let text = format!(
+            "{reader} read {read} rows, but {} are used, held out or left out for a reason",
+            rows.explained()
+        );
+        summary.warn(Code::Unexplained, text);
     }
 }

@@ -57,7 +57,7 @@ impl SiteCounts {
 /// Returns whether a round of the run asks only some of its `sites`.
 fn samples_sites(spec: &RunSpec, sites: usize) -> bool {
     spec.secret_rate().is_some()
-        || spec.asynchronous.is_some()
+        || spec.pipeline().is_asynchronous()
         || spec.cohort.sampler.is_some()
         || spec.privacy.as_ref().is_some_and(|privacy| privacy.participation().is_some())
         || cohort_size(sites, spec.cohort.fraction, spec.cohort.size) < sites
@@ -82,143 +82,135 @@ fn by_reason<'a>(sites: impl Iterator<Item = (&'a str, String)>) -> String {
     shorten(&texts, CAUSES, "; ")
 }
 
-impl ResultSummary {
-    /// Starts the summary of a run with its sites.
-    pub fn new(spec: &RunSpec, participation: &Participation) -> Self {
-        let expected = participation.sites.len();
-        let (is_sampled, secret) = (samples_sites(spec, expected), spec.secret_rate().is_some());
-        let mut summary =
-            Self { sites: SiteCounts { expected, secret, ..SiteCounts::default() }, ..Self::default() };
-        let mut absent = Vec::new();
-        let pace = participation.updates_per_site();
-        for (name, site) in &participation.sites {
-            let is_silent = participation.has_fallen_silent(site, pace);
-            let is_available = !site.never_joined
-                && !is_silent
-                && site.cause.as_ref().is_none_or(|why| why.cause.is(Code::NotConnected));
-            if site.contributed > 0 || (secret && is_available) {
-                summary.sites.contributed += 1;
-            } else if is_sampled && site.asked == 0 && is_available {
-                summary.sites.not_sampled += 1;
+pub(crate) fn summarise(spec: &RunSpec, participation: &Participation) -> ResultSummary {
+    let expected = participation.sites.len();
+    let (is_sampled, secret) = (samples_sites(spec, expected), spec.secret_rate().is_some());
+    let mut summary = ResultSummary {
+        sites: SiteCounts { expected, secret, ..SiteCounts::default() },
+        ..ResultSummary::default()
+    };
+    let mut absent = Vec::new();
+    let pace = participation.updates_per_site();
+    for (name, site) in &participation.sites {
+        let is_silent = participation.has_fallen_silent(site, pace);
+        let is_available = !site.never_joined
+            && !is_silent
+            && site.cause.as_ref().is_none_or(|why| why.cause.is(Code::NotConnected));
+        if site.contributed > 0 || (secret && is_available) {
+            summary.sites.contributed += 1;
+        } else if is_sampled && site.asked == 0 && is_available {
+            summary.sites.not_sampled += 1;
+        } else {
+            let why = if is_silent && site.cause.is_none() {
+                PublicMessage::new(Code::Late, "too slow")
             } else {
-                let why = if is_silent && site.cause.is_none() {
-                    PublicMessage::new(Code::Late, "too slow")
-                } else {
-                    reason(site)
-                };
-                absent.push(AbsentSite { site: name.clone(), why });
-            }
-        }
-        summary.sites.missing = absent.len();
-        if !absent.is_empty() && participation.rounds > 0 {
-            let names = by_reason(absent.iter().map(|site| (site.site.as_str(), site.why.text.clone())));
-            let is_ordinary = is_sampled && absent.len() * ORDINARY_LOSS <= expected;
-            let can_wait = !is_sampled && absent.iter().any(|site| site.why.cause.is(Code::ApprovalPending));
-            let advice = if can_wait { "; `cohort.require_all = true` waits for every site" } else { "" };
-            summary.report(
-                !is_ordinary,
-                Code::SitesMissing,
-                format!("{}: {names}{advice}", summary.sites.headline()),
-            );
-        }
-        absent.truncate(LISTED);
-        summary.sites.absent = absent;
-        if !secret {
-            summary.check_rounds(participation, is_sampled);
-        }
-        summary.check_masks(spec, participation);
-        if matches!(
-            spec.combiner,
-            Some(Combiner::Krum { .. } | Combiner::MultiKrum { .. } | Combiner::Bulyan { .. })
-        ) {
-            let text = "`[combiner]` discards the most unusual updates in every round, so an honest site that differs may be \
-                        absent from the model although it counts as contributing";
-            summary.warn(Code::UpdateRejected, text);
-        }
-        summary
-    }
-
-    /// Reports the sites that contributed to only some of the rounds that should have had them.
-    fn check_rounds(&mut self, participation: &Participation, is_sampled: bool) {
-        let due = |site: &SiteRecord| if is_sampled { site.asked } else { participation.rounds };
-        let partial: Vec<(&String, &SiteRecord)> = participation
-            .sites
-            .iter()
-            .filter(|(_, site)| (1..due(site)).contains(&site.contributed))
-            .collect();
-        let matters = |site: &SiteRecord| {
-            4 * site.contributed <= 3 * due(site)
-                || (!is_sampled && site.last_round != participation.last_round)
-        };
-        let serious = partial.iter().filter(|(_, site)| matters(site)).count();
-        if !partial.is_empty() {
-            let describe = |site: &SiteRecord| {
-                let last = if is_sampled || site.last_round == participation.last_round {
-                    ""
-                } else {
-                    ", not the last"
-                };
-                // A round does not ask a site that is disconnected.
-                let was_away = site.cause.is_none() && site.asked < due(site);
-                let why = if was_away { "not connected".to_owned() } else { reason(site).text };
-                format!("in {} of {} rounds{last}; {why}", site.contributed, due(site))
+                reason(site)
             };
-            let names = by_reason(partial.iter().map(|(name, site)| (name.as_str(), describe(site))));
-            let is_ordinary = serious == 0 || (is_sampled && serious * ORDINARY_LOSS <= self.sites.expected);
-            self.report(!is_ordinary, Code::RoundsMissed, format!("the result underweights {names}"));
-        }
-        let pace = participation.updates_per_site();
-        let silent = participation
-            .sites
-            .iter()
-            .filter(|(_, site)| site.contributed > 0 && participation.has_fallen_silent(site, pace));
-        let silent: Vec<_> = silent
-            .map(|(name, site)| {
-                (name.as_str(), format!("no update after round {}", site.last_round.unwrap_or_default()))
-            })
-            .collect();
-        if !silent.is_empty() {
-            let is_ordinary = silent.len() * ORDINARY_LOSS <= self.sites.expected;
-            self.report(
-                !is_ordinary,
-                Code::RoundsMissed,
-                format!("the result underweights {}", by_reason(silent.into_iter())),
-            );
-        }
-        if let Some(round) = participation.miscounted_round {
-            self.warn(
-                Code::Unexplained,
-                format!("round {round} has another number of updates than were accepted"),
-            );
+            absent.push(AbsentSite { site: name.clone(), why });
         }
     }
+    summary.sites.missing = absent.len();
+    if !absent.is_empty() && participation.rounds > 0 {
+        let names = by_reason(absent.iter().map(|site| (site.site.as_str(), site.why.text.clone())));
+        let is_ordinary = is_sampled && absent.len() * ORDINARY_LOSS <= expected;
+        let can_wait = !is_sampled && absent.iter().any(|site| site.why.cause.is(Code::ApprovalPending));
+        let advice = if can_wait { "; `cohort.require_all = true` waits for every site" } else { "" };
+        summary.report(
+            !is_ordinary,
+            Code::SitesMissing,
+            format!("{}: {names}{advice}", summary.sites.headline()),
+        );
+    }
+    absent.truncate(LISTED);
+    summary.sites.absent = absent;
+    if !secret {
+        check_rounds(&mut summary, participation, is_sampled);
+    }
+    check_masks(&mut summary, spec, participation);
+    if matches!(
+        spec.combiner,
+        Some(Combiner::Krum { .. } | Combiner::MultiKrum { .. } | Combiner::Bulyan { .. })
+    ) {
+        let text = "`[combiner]` discards the most unusual updates in every round, so an honest site that differs may be \
+                        absent from the model although it counts as contributing";
+        summary.warn(Code::UpdateRejected, text);
+    }
+    summary
+}
 
-    /// Reports what masks hide from the coordinator.
-    fn check_masks(&mut self, spec: &RunSpec, participation: &Participation) {
-        let Participation { void_rounds, rounds, void_reason, .. } = participation;
-        if *void_rounds > 0 && !spec.pipeline().is_analysis() {
-            let all = void_rounds + rounds;
-            let text =
-                format!("{void_rounds} of {all} rounds are void and did not change the model: {void_reason}");
-            self.report(4 * void_rounds >= all, Code::RoundVoid, text);
-        }
-        let Some(secure) = spec.secure.filter(|_| !spec.has_private_sum() && !spec.pipeline().is_analysis())
-        else {
-            return;
+/// Reports the sites that contributed to only some of the rounds that should have had them.
+fn check_rounds(summary: &mut ResultSummary, participation: &Participation, is_sampled: bool) {
+    let due = |site: &SiteRecord| if is_sampled { site.asked } else { participation.rounds };
+    let partial: Vec<(&String, &SiteRecord)> =
+        participation.sites.iter().filter(|(_, site)| (1..due(site)).contains(&site.contributed)).collect();
+    let matters = |site: &SiteRecord| {
+        4 * site.contributed <= 3 * due(site) || (!is_sampled && site.last_round != participation.last_round)
+    };
+    let serious = partial.iter().filter(|(_, site)| matters(site)).count();
+    if !partial.is_empty() {
+        let describe = |site: &SiteRecord| {
+            let last =
+                if is_sampled || site.last_round == participation.last_round { "" } else { ", not the last" };
+            // A round does not ask a site that is disconnected.
+            let was_away = site.cause.is_none() && site.asked < due(site);
+            let why = if was_away { "not connected".to_owned() } else { reason(site).text };
+            format!("in {} of {} rounds{last}; {why}", site.contributed, due(site))
         };
-        if participation.has_hidden_decline() {
-            let text = format!(
-                "a site also declines a masked update with an element above {}; if so, its log names a value for \
+        let names = by_reason(partial.iter().map(|(name, site)| (name.as_str(), describe(site))));
+        let is_ordinary = serious == 0 || (is_sampled && serious * ORDINARY_LOSS <= summary.sites.expected);
+        summary.report(!is_ordinary, Code::RoundsMissed, format!("the result underweights {names}"));
+    }
+    let pace = participation.updates_per_site();
+    let silent = participation
+        .sites
+        .iter()
+        .filter(|(_, site)| site.contributed > 0 && participation.has_fallen_silent(site, pace));
+    let silent: Vec<_> = silent
+        .map(|(name, site)| {
+            (name.as_str(), format!("no update after round {}", site.last_round.unwrap_or_default()))
+        })
+        .collect();
+    if !silent.is_empty() {
+        let is_ordinary = silent.len() * ORDINARY_LOSS <= summary.sites.expected;
+        summary.report(
+            !is_ordinary,
+            Code::RoundsMissed,
+            format!("the result underweights {}", by_reason(silent.into_iter())),
+        );
+    }
+    if let Some(round) = participation.miscounted_round {
+        summary.warn(
+            Code::Unexplained,
+            format!("round {round} has another number of updates than were accepted"),
+        );
+    }
+}
+
+/// Reports what masks hide from the coordinator.
+fn check_masks(summary: &mut ResultSummary, spec: &RunSpec, participation: &Participation) {
+    let Participation { void_rounds, rounds, void_reason, .. } = participation;
+    if *void_rounds > 0 && !spec.pipeline().is_analysis() {
+        let all = void_rounds + rounds;
+        let text =
+            format!("{void_rounds} of {all} rounds are void and did not change the model: {void_reason}");
+        summary.report(4 * void_rounds >= all, Code::RoundVoid, text);
+    }
+    let Some(secure) = spec.secure.filter(|_| !spec.has_private_sum() && !spec.pipeline().is_analysis())
+    else {
+        return;
+    };
+    if participation.has_hidden_decline() {
+        let text = format!(
+            "a site also declines a masked update with an element above {}; if so, its log names a value for \
                  `secure.range`, such as 1048576",
-                secure.range.unwrap_or(algorithms::fold::ELEMENT_MAX)
-            );
-            self.note(Code::MaskedRange, text);
-        }
-        if let Some(weight) = secure.weight.filter(|_| spec.has_narrow_sums()) {
-            self.note(
-                Code::WeightCapped,
-                format!("a site with over {weight} examples counts as {weight} (`secure.weight`)"),
-            );
-        }
+            secure.range.unwrap_or(algorithms::fold::ELEMENT_MAX)
+        );
+        summary.note(Code::MaskedRange, text);
+    }
+    if let Some(weight) = secure.weight.filter(|_| spec.has_narrow_sums()) {
+        summary.note(
+            Code::WeightCapped,
+            format!("a site with over {weight} examples counts as {weight} (`secure.weight`)"),
+        );
     }
 }

@@ -310,7 +310,7 @@ async fn a_run_that_diverges_at_every_worker_ends_long_before_its_deadline() {
     let mut federation = TestFederation::start().await;
     federation.add("w0", TrainerKind::Engine { share: (0, 1), threads: 1 });
     let spec = "name='far'\nrounds=3\n[model]\nkind='linear'\n[data]\nname='digits'\n\
-        [local]\nbatch=20\nlr=1e6\n[cohort]\ndeadline_s=600\n";
+        [local]\nbatch=20\nlr=1e20\n[cohort]\ndeadline_s=600\n";
     let run = federation.operator.submit(spec).await;
     let events = federation.operator.watch(&run, RunEvent::is_last).await;
     let Some(RunEvent::Failed { reason }) = events.last() else { panic!("{events:#?}") };

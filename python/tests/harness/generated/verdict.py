@@ -45,7 +45,7 @@ def _mixes_formats(case: Case) -> bool:
 
 def _check_error(case: Case, error: str) -> None:
     causes = [r"secure\.range"] * _exceeds_masks(case)
-    causes += ["not read: "] * _mixes_formats(case)
+    causes += ["not read: ", "but the simulation has [12];"] * _mixes_formats(case)
     if case.is_analysis:
         small = [site for site in case.sites if sample(case, site).complete().repeats.sum() < ANALYSIS_ROWS]
         causes += [rf"(?s){site.name}.*policy\." for site in small if not case.masks]
@@ -69,7 +69,8 @@ def check(case: Case, processes: Processes) -> str:
     """Raises `Fault`, or returns how the case met the standard."""
     outcome = running.run(case, processes)
     if outcome.error:
-        _check_error(case, outcome.error)
+        notes = (outcome.summary.get("summary") or {}).get("notes", [])
+        _check_error(case, "\n".join([outcome.error, *(note["text"] for note in notes)]))
         return "error"
     summary = outcome.summary["summary"]
     warnings = {warning["cause"]["code"]: warning["text"] for warning in summary["warnings"]}
