@@ -57,7 +57,7 @@ pub fn detect(path: &Path) -> Result<(String, DataSource), DataError> {
             return Ok((folder_name(path), table_source(path).1));
         }
         // The folder's reader names the files that it skips, which may be other sites.
-        (_, [only]) if has_fallback_tables(path) && SplitTables::from_paths(&tables).is_none() => {
+        (_, [only]) if table::may_skip_tables(path) && SplitTables::from_paths(&tables).is_none() => {
             return Ok((table_source(only).0, table_source(path).1));
         }
         (_, [only]) => return Ok(table_source(only)),

@@ -159,6 +159,12 @@ pub(crate) fn fallback_files(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
     Ok(Vec::new())
 }
 
+/// Returns whether a folder has files that may be tables in a further format. A `.json` file is usually metadata.
+pub(crate) fn may_skip_tables(folder: &Path) -> bool {
+    let [records, _, archives] = FALLBACK_ENDINGS;
+    files_with_endings(folder, &[records, archives].concat()).is_ok_and(|found| !found.is_empty())
+}
+
 /// Lists the tables directly in a folder, with any known extension.
 fn any_files(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
     let tables = files(folder)?;

@@ -95,7 +95,8 @@ pub(crate) use added_options::{ResolvedOptions, has_test_query};
 pub(crate) use content::{TableFormat, measure_converted};
 pub(crate) use decoding::decode;
 pub(crate) use listing::{
-    ENDINGS, SplitTables, fallback_files, files, has_table_extension, is_parquet, is_partitioned_table, stem,
+    ENDINGS, SplitTables, fallback_files, files, has_table_extension, is_parquet, is_partitioned_table,
+    may_skip_tables, stem,
 };
 pub(crate) use load::{RowSelection, SourceTables};
 pub(crate) use numeric::{NumericCsv, csv_header};

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from harness.generated.case import draw
-from harness.generated.verdict import KNOWN_FAULTS, Fault, check
+from harness.generated.verdict import KNOWN_FAULTS, WrongAnswer, check
 from harness.processes import Processes
 
 
@@ -23,7 +23,7 @@ def judge(program: Path, seed: int, folder: Path) -> str:
         with Processes(folder, program) as processes:
             return check(case, processes)
     except AssertionError as fault:
-        known = [kind for kind, applies in KNOWN_FAULTS.items() if isinstance(fault, Fault) and applies(case)]
+        known = [kind for kind, applies in KNOWN_FAULTS.items() if isinstance(fault, WrongAnswer) and applies(case)]
         if known:
             return f"known fault: {known[0]}"
         replay = f"cd {Path(__file__).parents[2]} && {sys.executable} -m harness.generated {program} {seed}"

@@ -9,7 +9,7 @@ _T = TypeVar("_T")
 Task = Literal["describe", "regression", "training", "mean"]
 Place = Literal["simulator", "coordinator", "relay"]
 FORMATS = ("csv", "tsv", "semicolon.csv", "csv.gz", "jsonl", "zip")
-GRAPHS = ("full", "ring", "star", "one-peer-exponential", "path")
+GRAPHS = ("full", "ring", "star", "base-graph", "path")
 # One seed in this many runs on real processes.
 REAL_EVERY = 10
 

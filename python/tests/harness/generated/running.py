@@ -13,7 +13,10 @@ from harness.targets import Coordinator, Outcome, Peers, simulate
 
 MEAN_MODEL = [sys.executable, str(Path(__file__).with_name("mean_model.py"))]
 POLICY = {"analyses": ["describe", "glm"], "trusts_coordinator": True}
-ABSENCES = {"refuses": {"policy.min_records": 10**9}, "never approves": {"policy.runs": "approved"}}
+ABSENCES: dict[str, Settings] = {
+    "refuses": {"policy.min_records": 10**9},
+    "never approves": {"policy.runs": "approved"},
+}
 
 
 def run(case: Case, processes: Processes) -> Outcome:

@@ -40,7 +40,7 @@ class Table:
         if file_format == "jsonl":
             header, lines = "", [json.dumps(dict(zip(COLUMNS, row, strict=True))) for row in rows]
         else:
-            separator, point = {"tsv": "\t.", "semicolon.csv": ";,"}.get(file_format, ",.")
+            separator, point = {"tsv": ("\t", "."), "semicolon.csv": (";", ",")}.get(file_format, (",", "."))
             cells = [["" if value is None else repr(value).replace(".", point) for value in row] for row in rows]
             header, lines = separator.join(COLUMNS) + "\n", list(map(separator.join, cells))
         body = "".join(f"{line}\n" * count for line, count in zip(lines, self.repeats.tolist(), strict=True))

@@ -82,7 +82,7 @@ def run_file(case: Case) -> Settings:
         options = {"rows": [site.rows for site in case.sites], "means": site_means(case)}
         run = {"rounds": 12 if case.graph else 2, "model": {"kind": "custom", "name": "mean", "options": options}}
     if case.graph:
-        graph = {"kind": case.graph, "nodes": len(case.sites), "weighting": case.weighting}
+        graph = {"kind": case.graph, "nodes": len(case.sites), "weighting": case.weighting.replace("uniform", "peers")}
         run |= {"mode": "decentralised", "algorithm.kind": "dfedavg", "topology": graph}
     elif not case.is_analysis:
         run["algorithm"] = {"kind": "fedavg", "weighting": case.weighting}
@@ -122,4 +122,4 @@ def read_answer(case: Case, result: Path, processes: Processes) -> Array:
     if case.task == "describe":
         (outcome,) = (row for row in tables["summary"] if row["column"] == "y")
         return np.array([outcome["mean"], outcome["sd"]])
-    return _with_intercept(PROBES) @ np.array([row["estimate"] for row in tables["coefficients"]])
+    return np.asarray(_with_intercept(PROBES) @ np.array([row["estimate"] for row in tables["coefficients"]]))

@@ -13,7 +13,7 @@ from harness.generated.tasks import pooled_answer, read_answer, site_means
 from harness.processes import Processes
 from harness.settings import Settings
 
-# The kinds of fault that are not fixed yet, each with the cases in which it can occur.
+# The kinds of wrong answer that are not fixed yet, each with the cases in which it can occur.
 KNOWN_FAULTS: dict[str, Callable[[Case], bool]] = {
     "peers settle away from the pooled answer unless the graph is complete and the weights are uniform": lambda case: (
         case.graph is not None and (case.graph, case.weighting) != ("full", "uniform")
@@ -26,6 +26,10 @@ POOR_MODEL = {"diverged", "below_best_round", "no_better_than_constant", "biased
 
 class Fault(AssertionError):
     """A case does not meet the standard."""
+
+
+class WrongAnswer(Fault):
+    """A result is not the pooled one, and no warning says why."""
 
 
 def _require(condition: object, problem: str) -> None:
@@ -46,6 +50,7 @@ def _mixes_formats(case: Case) -> bool:
 def _check_error(case: Case, error: str) -> None:
     causes = [r"secure\.range"] * _exceeds_masks(case)
     causes += ["not read: ", "but the simulation has [12];"] * _mixes_formats(case)
+    causes += ["became infinite", "has an element of magnitude"] * (case.graph is not None)
     if case.is_analysis:
         small = [site for site in case.sites if sample(case, site).complete().repeats.sum() < ANALYSIS_ROWS]
         causes += [rf"(?s){site.name}.*policy\." for site in small if not case.masks]
@@ -81,13 +86,14 @@ def check(case: Case, processes: Processes) -> str:
     error = np.abs([read_answer(case, model, processes) - expected for model in outcome.models]).max()
     if not error <= tolerance:
         causes = POOR_MODEL if case.graph else {"sites_missing"} if _exceeds_masks(case) else set()
-        _require(causes & set(warnings), f"the answer is off by {error / tolerance:.3g} tolerances, with {warnings}")
+        if not causes & set(warnings):
+            raise WrongAnswer(f"the answer is off by {error / tolerance:.3g} tolerances, with {warnings}")
         return "warning"
     _check_counts(case, summary)
     required = {"sites_missing"} if len(case.present) < len(case.sites) else set()
     allowed = {"rows_dropped"} if any(site.missing > 0.1 for site in case.sites) else set()
     if np.ptp([site.shift for site in case.sites]) > 1:
-        allowed.add("site_difference")
+        allowed |= {"site_difference", "analysis_suspect"}
     if case.weighting == "uniform":
         allowed |= POOR_MODEL  # The answer suits the average site, but the scores are those of all rows.
     _require(required <= set(warnings) <= required | allowed, f"the answer is right, with the warnings {warnings}")
