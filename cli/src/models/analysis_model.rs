@@ -100,7 +100,8 @@ pub(crate) fn predict(
     Ok(table.with_columns(&names, &|row| {
         let Some(values) = rows[row] else { return vec![PredictionCell::Class(String::new()); names.len()] };
         let class = classes.get(likeliest(values)).map(|&class| PredictionCell::Class(class.to_owned()));
-        class.into_iter().chain(values.iter().copied().map(PredictionCell::Number)).collect()
+        let cell = if class.is_some() { super::predict::probability_cell } else { PredictionCell::Number };
+        class.into_iter().chain(values.iter().copied().map(cell)).collect()
     }))
 }
 

@@ -203,7 +203,7 @@ fn with_classes(rows: &InferenceData, classes: &[String], logits: &[f32], json: 
     rows.with_columns(&names, &|row| {
         let (class, chances) = predict(row);
         std::iter::once(PredictionCell::Class(class))
-            .chain(chances.into_iter().map(PredictionCell::Number))
+            .chain(chances.into_iter().map(probability_cell))
             .collect()
     })
 }
@@ -285,8 +285,13 @@ fn with_characters(rows: &InferenceData, schema: &TextSchema, next: &[(usize, f6
         );
     }
     rows.with_columns(&[PREDICTION.to_owned(), format!("p({PREDICTION})")], &|row| {
-        vec![PredictionCell::Class(character(row)), PredictionCell::Number(next[row].1)]
+        vec![PredictionCell::Class(character(row)), probability_cell(next[row].1)]
     })
+}
+
+/// A probability always has six decimals, whereas a tiny number is written in scientific notation.
+pub(super) fn probability_cell(probability: f64) -> PredictionCell {
+    PredictionCell::Number(if probability < 5e-7 { 0.0 } else { probability })
 }
 
 #[cfg(test)]

@@ -53,7 +53,7 @@ impl PredictionCell {
     pub(crate) fn format(&self, decimal: char) -> String {
         match self {
             Self::Class(name) => escape_formula(name).into_owned(),
-            Self::Number(x) if x.abs() < 1e-4 && *x != 0.0 => {
+            Self::Number(x) if x.abs() < 5e-7 && *x != 0.0 => {
                 format!("{x:.5e}").replace('.', &decimal.to_string())
             }
             Self::Number(x) => format!("{x:.6}").replace('.', &decimal.to_string()),
