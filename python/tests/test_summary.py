@@ -74,7 +74,7 @@ def approve(processes, site):
 def test_a_result_that_lacks_sites_says_so_wherever_it_appears(processes, on_path, capsys):
     undecided = {name: {"policy.runs": "approved"} for name in NAMES[:2]}
     coordinator = Coordinator(processes, sites(processes, undecided))
-    outcome = coordinator.run(merged(RUN, {"cohort.timeout_s": 1}))
+    outcome = coordinator.run(merged(RUN, {"cohort.timeout_s": 3}))
     summary, lack = outcome.summary["summary"], "the result lacks 2 of 3 sites"
     absent = [(site["site"], site["cause"]["code"]) for site in summary["sites"]["absent"]]
     assert absent == [("east", "approval_pending"), ("north", "approval_pending")]

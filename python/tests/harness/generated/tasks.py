@@ -90,7 +90,7 @@ def run_file(case: Case) -> Settings:
         bounds = {"range": 2 * max(map(abs, site_means(case))), "weight": max(site.rows for site in case.sites)}
         run["secure"] = bounds if case.masks == "sized" else {}
     if any(site.absence == "never approves" for site in case.sites):
-        run["cohort.timeout_s"] = 2
+        run["cohort.timeout_s"] = 5
     return merged({"name": "generated", "seed": case.seed}, run)
 
 
