@@ -39,7 +39,7 @@ pub(crate) fn release_due(
     }
 }
 
-/// Releases the counts that the policy allows. A withheld count cannot be told from a count of zero.
+/// Releases the counts that the policy allows. A withheld count looks like a count of zero.
 fn release(trainer: &mut dyn Train, permit: &JobPermit) -> Result<Option<Checked<Body>>, JobError> {
     let Some(RecordCounts { used, dropped, truncated }) = trainer.record_counts(permit.plan.spec()) else {
         return Ok(None);

@@ -103,7 +103,7 @@ fn rows(setup: &SimulationSetup, shards: Option<ClientShards>, participation: &P
         ..RowTally::default()
     });
     if rows.held_out == 0 {
-        // The held-out examples come from files of their own.
+        // The held-out examples come from separate files.
         (rows.read, rows.held_out) = (rows.read.map(|read| read + held_out), held_out);
     }
     let Some(shards) = shards else { return rows };

@@ -78,7 +78,7 @@ fn mismatch(here: &Moments, there: &Moments) -> Option<(String, String, &'static
     (small > 0.0 && is_far).then(|| (format!("about {a:.4}"), format!("about {b:.4}"), CHECK_UNIT))
 }
 
-/// Tells two units from populations that differ. Two units divide all sites into two tight groups, and convert the
+/// Distinguishes units from differing populations. Two units divide all sites into two tight groups, and convert the
 /// deviation together with the mean.
 fn suggests_units(here: &Moments, there: &Moments, all: &[(&str, &Moments)]) -> bool {
     let (Some((a, one)), Some((b, other))) = (here.mean_and_deviation(), there.mean_and_deviation()) else {

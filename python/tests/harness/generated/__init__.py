@@ -1,1 +1,1 @@
-"""Generates a federation from a seed, runs a task with a known pooled answer on it, and judges the result."""
+"""Generates a federation from a seed, runs a task with a known pooled answer on it, and checks the result."""

@@ -1,4 +1,4 @@
-"""Judges a case: the pooled answer without a warning, or a warning or an error that names the cause."""
+"""Checks a case: the pooled answer without a warning, or a warning or an error that names the cause."""
 
 import json
 import re
