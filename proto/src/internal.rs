@@ -6,4 +6,4 @@ pub use crate::cause::{
 };
 
 /// Worker capability required by runs that set `secure.range` or `secure.weight` for 64-bit sums.
-pub const WIDE_BOUNDS: &str = "wide-bounds";
+pub const WIDE_BOUNDS: &str = crate::WIDE_BOUNDS;

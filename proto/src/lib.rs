@@ -138,6 +138,7 @@ pub const RELAYED_RELEASE_REPORTS: &str = "relayed-release-reports";
 pub const RUN_EPSILON: &str = "run_epsilon";
 /// Capability of a worker that knows the run file key `project`.
 pub const PROJECTS: &str = "projects";
+const WIDE_BOUNDS: &str = "wide-bounds";
 /// The capabilities that every worker of this build has in addition to [`CAPABILITIES`].
 pub const ADDED_CAPABILITIES: &[&str] = &[
     EVALUATION_ONLY,
@@ -151,7 +152,7 @@ pub const ADDED_CAPABILITIES: &[&str] = &[
     PROJECTS,
     NOISE_POST_PROCESSING,
     score_sums::CAPABILITY,
-    internal::WIDE_BOUNDS,
+    WIDE_BOUNDS,
 ];
 /// Optional features that this build supports. The length is part of the type, so new ones go into
 /// [`ADDED_CAPABILITIES`].
