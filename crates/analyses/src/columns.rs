@@ -18,6 +18,9 @@ pub struct Column {
     pub kind: ColumnKind,
 }
 
+/// The NaN that stands for a cell which a private analysis cannot read as its declared type.
+pub const UNREADABLE: f64 = f64::from_bits(f64::NAN.to_bits() | 1);
+
 /// The type of a column.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -163,7 +166,9 @@ impl Columns {
             if let Values::Numbers(numbers) = values {
                 for number in numbers {
                     // Adding zero turns -0 into 0, so that equal numbers have equal bits.
-                    *number = if number.is_finite() { *number + 0.0 } else { f64::NAN };
+                    if number.to_bits() != UNREADABLE.to_bits() {
+                        *number = if number.is_finite() { *number + 0.0 } else { f64::NAN };
+                    }
                 }
             }
             if !column.accepts(values) || values.rows() != rows {
@@ -214,6 +219,7 @@ impl Columns {
     /// level is unlisted.
     pub fn from_numbers(columns: &[Column], numbers: Vec<Vec<f64>>) -> Result<Self, AnalysisError> {
         let code = |level: &f64| match *level {
+            level if level.to_bits() == UNREADABLE.to_bits() => UNLISTED,
             level if level.is_nan() => MISSING,
             ..0.0 => UNLISTED,
             level => level as u16,

@@ -19,7 +19,7 @@ pub struct ScoreCurves {
     pub task: ScoreTask,
     /// One-versus-rest curves of the first [`RANKED`] classes that have positive and negative rows.
     pub roc: Vec<RocCurve>,
-    /// The non-empty tenths of the probability range.
+    /// The non-empty tenths of the probability range. Those with fewer than 5 rows are merged with a neighbour.
     pub calibration: Vec<CalibrationPoint>,
     /// The confusion matrix, for at most [`RANKED`] classes.
     pub confusion: Option<ConfusionMatrix>,
@@ -86,8 +86,7 @@ impl ScoreCurves {
                 .filter_map(|(class, bins)| Some(RocCurve { class, ..ranking(bins)? }))
                 .take(RANKED)
                 .collect(),
-            calibration: counts
-                .calibration_bins(10)
+            calibration: merge_small_bins(counts.calibration_bins(10))
                 .into_iter()
                 .filter_map(CalibrationPoint::from_sums)
                 .collect(),
@@ -103,6 +102,24 @@ impl ScoreCurves {
             .map(|class| Some(area(class)?.auroc))
             .collect()
     }
+}
+
+/// Merges neighbouring bins until each has enough rows. A report is shared, and a smaller bin would show single outcomes.
+fn merge_small_bins(bins: Vec<[f64; 3]>) -> Vec<[f64; 3]> {
+    const MIN_ROWS: f64 = 5.0;
+    let add =
+        |sums: &mut [f64; 3], more: [f64; 3]| sums.iter_mut().zip(more).for_each(|(sum, more)| *sum += more);
+    let mut merged: Vec<[f64; 3]> = Vec::new();
+    for bin in bins {
+        match merged.last_mut() {
+            Some(last) if last[0] < MIN_ROWS => add(last, bin),
+            _ => merged.push(bin),
+        }
+    }
+    if let (Some(small), Some(last)) = (merged.pop_if(|last| last[0] < MIN_ROWS), merged.last_mut()) {
+        add(last, small);
+    }
+    merged
 }
 
 /// Returns the ROC curve of a histogram, or `None` unless it has positive and negative rows.
@@ -159,4 +176,19 @@ pub(super) fn average_precision(bins: &BTreeMap<u32, [f64; 2]>) -> Option<f64> {
 fn wilson(share: f64, rows: f64) -> [f64; 2] {
     let spread = (share * (1.0 - share) * rows + Z * Z / 4.0).sqrt();
     [-Z, Z].map(|z| ((share * rows + Z * Z / 2.0 + z * spread) / (rows + Z * Z)).clamp(0.0, 1.0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::merge_small_bins;
+
+    #[test]
+    fn no_calibration_bin_has_fewer_than_five_rows() {
+        let merged = |rows: &[f64]| merge_small_bins(rows.iter().map(|rows| [*rows; 3]).collect());
+        assert_eq!(
+            merged(&[1.0, 0.0, 30.0, 5.0, 2.0, 3.0, 8.0, 0.0, 2.0]),
+            [31.0, 5.0, 5.0, 10.0].map(|rows| [rows; 3])
+        );
+        assert!(merged(&[2.0, 2.0]).is_empty());
+    }
 }

@@ -112,6 +112,37 @@ impl Progress {
         groups.iter().map(|&group| self.moments[series.number][group]).collect()
     }
 
+    /// Returns the largest group and the small ones that are counted in it. Together they have too few rows or values to be left out,
+    /// because a summary without `by` would then reveal their rows by subtraction.
+    fn merged_groups(&self, min_count: u64) -> Option<(usize, Vec<usize>)> {
+        let sizes = &self.counts.sizes;
+        let small: Vec<usize> = (0..sizes.len()).filter(|&group| sizes[group].is_small(min_count)).collect();
+        let together = Count::union(small.iter().map(|&group| sizes[group]), self.counts.has_repeats());
+        let largest = self.shown.iter().copied().max_by_key(|&group| sizes[group].rows())?;
+        let has_few_values = |by_group: &Vec<Moments>| {
+            (1..min_count).contains(&small.iter().map(|&group| by_group[group].count).sum())
+        };
+        (together.is_small(min_count) || self.moments.iter().any(has_few_values)).then_some((largest, small))
+    }
+
+    /// Returns the moments behind a series' mean and deviation, which include the merged groups.
+    fn reported_moments(&self, series: Series, min_count: u64) -> Moments {
+        let own = Moments::pool(&self.moments(series));
+        let is_in_series = |(largest, _): &(usize, _)| series.group.is_none_or(|group| group == *largest);
+        let Some((_, small)) = self.merged_groups(min_count).filter(is_in_series) else { return own };
+        // The squares of a hidden mean were taken around 0.
+        let centred = |Moments { count, mean, squares, .. }| Moments {
+            count,
+            mean,
+            squares: (squares - count as f64 * mean * mean).max(0.0),
+            is_hidden: false,
+        };
+        let parts = small.into_iter().map(|group| centred(self.moments[series.number][group]));
+        let all = Moments::pool(&parts.chain([own]).collect::<Vec<_>>());
+        // The check for dominant values has not seen the merged rows.
+        Moments { is_hidden: all.is_hidden || all.squares > 2.0 * own.squares, ..all }
+    }
+
     fn count(&self, series: Series) -> u64 {
         self.moments(series).iter().map(|moments| moments.count).sum()
     }
@@ -223,10 +254,10 @@ impl ExactDescribe {
     }
 
     fn statistics(&self, progress: &Progress, series: Series) -> Statistics {
-        let moments = Moments::pool(&progress.moments(series));
+        let (moments, count) = (progress.reported_moments(series, self.min_count()), progress.count(series));
         let cell = |value: f64| if moments.is_hidden { Cell::Hidden } else { value.into() };
-        let quantile = |&share: &f64| match QuantileRanks::new(share, moments.count, self.min_count()) {
-            None if moments.count == 0 => Cell::Empty,
+        let quantile = |&share: &f64| match QuantileRanks::new(share, count, self.min_count()) {
+            None if count == 0 => Cell::Empty,
             None => Cell::Hidden,
             Some(found)
                 if found.ranks.iter().any(|&rank| progress.is_extreme(series, rank, self.min_count())) =>
@@ -246,8 +277,17 @@ impl ExactDescribe {
     /// `reader` holds the histograms for `edges`, which is empty if there are none.
     fn report(&self, progress: &Progress, edges: Vec<Vec<f64>>, reader: &mut SumReader) -> Report {
         let (plan, counts) = (&self.0, &progress.counts);
-        let shown =
-            |by_group: &[Vec<Count>]| progress.shown.iter().map(|&group| by_group[group].clone()).collect();
+        let merged = progress.merged_groups(self.min_count());
+        let shown = |by_group: &[Vec<Count>]| -> Vec<Vec<Count>> {
+            let mut by_group = by_group.to_vec();
+            for (largest, small) in
+                merged.iter().flat_map(|(largest, all)| all.iter().map(|small| (*largest, *small)))
+            {
+                let more = std::mem::take(&mut by_group[small]);
+                by_group[largest].iter_mut().zip(more).for_each(|(count, more)| *count += more);
+            }
+            progress.shown.iter().map(|&group| by_group[group].clone()).collect()
+        };
         let mut columns: Vec<ColumnSummary> = counts
             .cells
             .iter()
@@ -262,10 +302,11 @@ impl ExactDescribe {
                 counts.sizes.iter().map(|_| reader.tallies(edges.len() + 1)).collect();
             (columns[*position].bins, columns[*position].edges) = (shown(&bins), edges);
         }
-        let groups: Vec<(usize, u64)> =
-            progress.shown.iter().map(|&group| (group, counts.sizes[group].rows())).collect();
+        let sizes = shown(&counts.sizes.iter().map(|size| vec![*size]).collect::<Vec<_>>());
+        let groups = progress.shown.iter().zip(sizes).map(|(&group, size)| (group, size[0].rows())).collect();
         let (min_count, has_repeats) = (self.min_count(), counts.has_repeats());
-        let small_groups = counts.sizes.iter().copied().filter(|size| size.is_small(min_count));
+        let small_groups =
+            counts.sizes.iter().copied().filter(|size| size.is_small(min_count) && merged.is_none());
         let left_out = Count::union(small_groups.chain([counts.left_out]), has_repeats);
         let mut report = Summary { groups, left_out, has_repeats, columns, min_count }.report(plan);
         report.tables.extend(flags::table(&report, &progress.screening.flags));
@@ -285,6 +326,13 @@ impl ExactDescribe {
             report.notes.push(format!("Quantiles are accurate to within {min_count} {unit}."));
         }
         plan.groups.note_left_out(&mut report, left_out.rows(), self.min_count());
+        if let Some((largest, _)) = merged {
+            report.notes.push(format!(
+                "Warning: groups with fewer than {min_count} rows are counted in `{}`, because a summary without \
+                 `by` would otherwise reveal them.",
+                plan.groups.names[largest]
+            ));
+        }
         if counts.unlisted.rows() > 0 {
             report.note_unlisted_values();
         }

@@ -12,10 +12,11 @@ use crate::{
     analysis::check_length,
     distributions::student_975,
     noised::{self, DOMINANT_SHARE, MAX_VARIANCE_NOISE, to_count},
-    report::Cell,
+    report::{Cell, Table},
     rounding::{significant, tidy},
-    variables::check_layout,
+    variables::{Groups, check_layout},
 };
+use std::collections::BTreeMap;
 
 /// What one row adds to a count. The fine unit makes the rounding of integer noise negligible.
 const UNIT: i64 = 1 << 16;
@@ -206,6 +207,40 @@ fn add_intervals(report: &mut Report, precisions: &[Option<Precision>]) {
     }
 }
 
+/// Makes the percentages of each categorical column add up, and adds their intervals. `noise` is the standard deviation of
+/// a count in one of the `groups`.
+fn add_percent_intervals(table: &mut Table, groups: usize, noise: f64) {
+    let text = |row: usize, name: &str| table.cell(row, name).text().unwrap_or_default().to_owned();
+    let number = |row: usize, name: &str| table.cell(row, name).number().unwrap_or(0.0);
+    let levels: Vec<usize> =
+        (0..table.rows.len()).filter(|&row| *table.cell(row, "level") != Cell::Empty).collect();
+    // The total and the number of levels, by column and group.
+    let mut totals = BTreeMap::new();
+    for &row in &levels {
+        let total =
+            totals.entry((text(row, "column"), text(row, "group"))).or_insert((number(row, "missing"), 0.0));
+        *total = (total.0 + number(row, "count"), total.1 + 1.0);
+    }
+    let estimate = |row: usize| {
+        let (total, others) = totals[&(text(row, "column"), text(row, "group"))];
+        let variance =
+            noise * noise * if text(row, "group") == Groups::OVERALL { groups as f64 } else { 1.0 };
+        let share = number(row, "count") / total;
+        let by_noise = variance * ((1.0 - share) * (1.0 - share) + others * share * share) / (total * total);
+        let margin = student_975(total.max(1.0)) * libm::sqrt(share * (1.0 - share) / total + by_noise);
+        (row, [share, share - margin, share + margin].map(|share| Cell::from(100.0 * share.clamp(0.0, 1.0))))
+    };
+    let estimates: Vec<_> = levels.iter().copied().map(estimate).collect();
+    let (percent, width) = (table.columns.iter().position(|name| name == "percent"), table.columns.len());
+    table.columns.extend(["percent_lower", "percent_upper"].map(str::to_owned));
+    table.rows.iter_mut().for_each(|row| row.resize(width + 2, Cell::Empty));
+    for (row, cells) in estimates {
+        for (at, cell) in percent.into_iter().chain([width, width + 1]).zip(cells) {
+            table.rows[row][at] = cell;
+        }
+    }
+}
+
 impl Analysis for PrivateDescribe {
     fn limits(&self) -> Limits {
         Limits { rounds: 1, answer_words: self.length(), question_bytes: 8 }
@@ -283,6 +318,7 @@ impl Analysis for PrivateDescribe {
             significant(noise)
         ));
         add_intervals(&mut report, &precisions);
+        add_percent_intervals(&mut report.tables[0], sizes.len(), noise);
         Ok(Step::Done(Box::new(report)))
     }
 

@@ -244,6 +244,11 @@ fn summary_lines(report: &Report, summary: &Table, blocks: &[usize], group_count
             let percent = |row| show(summary.cell(row, "percent"), |value| format!("{value:.1}%"));
             let label = labelled(&format!("{column} = {}", show(summary.cell(block, "level"), compact)));
             lines.push(line(label, block, &|row| pair(row, "count", format!("({})", percent(row)))));
+            if summary.columns.iter().any(|column| column == "percent_lower") {
+                let bounds = |row| ["percent_lower", "percent_upper"].map(|name| summary.cell(row, name));
+                let cell = |row| interval(bounds(row)[0], bounds(row)[1], |value| format!("{value:.1}%"));
+                lines.push(line("  95% CI".to_owned(), block, &cell));
+            }
         }
     } else if let Some((flags, start)) = flag_rows(report, summary.cell(first, "column")) {
         lines.push(line(labelled(&format!("{column} = 1")), 0, &|group| {

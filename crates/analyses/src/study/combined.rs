@@ -14,13 +14,11 @@ pub(super) struct Combined {
 }
 
 impl Combined {
-    pub(super) fn new(study: &Study, parts: Vec<Box<dyn Analysis>>, context: &Context) -> Self {
-        let is_private = context.privacy.is_some();
+    pub(super) fn new(study: &Study, rounds: Parallel, context: &Context) -> Self {
         Self {
             names: study.analyses.iter().map(|analysis| analysis.name.clone()).collect(),
-            // Each private answer is one release, with the sensitivity of one analysis.
-            rounds: if is_private { Parallel::sequential(parts) } else { Parallel::new(parts) },
-            is_private,
+            rounds,
+            is_private: context.privacy.is_some(),
             notes: shared_category_notes(study, context),
         }
     }
@@ -130,7 +128,12 @@ impl Analysis for Combined {
     }
 
     fn sensitivity(&self, question: &Question) -> Option<f64> {
-        let [(part, question)] = &self.rounds.split(question).ok()?[..] else { return None };
-        self.rounds.parts[*part].sensitivity(question)
+        if !self.is_private {
+            return None;
+        }
+        let [(part, question), ..] = &self.rounds.split(question).ok()?[..] else { return None };
+        // The parts that can share a round have equal sensitivities. Counting the finished ones too keeps the noise of the
+        // others at what their estimates assume.
+        Some(self.rounds.parts[*part].sensitivity(question)? * libm::sqrt(self.rounds.most_at_once() as f64))
     }
 }

@@ -1,5 +1,6 @@
 //! The analyses of one run. They share one approval, one schema and one snapshot of each site's rows.
 
+pub(crate) mod checked;
 mod combined;
 mod keys;
 mod kinds;
@@ -7,6 +8,7 @@ mod method;
 mod parallel;
 mod parse;
 mod projection;
+mod repeated;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -200,17 +202,53 @@ impl Study {
         if let Some(problem) = context.privacy.and_then(|_| self.privacy_refusal()) {
             return Err(StudyError { key: "privacy".to_owned(), problem });
         }
-        let site = self.named_columns().into_iter().filter(|name| *name == SITE);
-        let reserved = distinct(self.methods().flat_map(Method::grouping_columns).chain(site));
-        let mut built = Vec::new();
-        for NamedAnalysis { name, method, .. } in &self.analyses {
-            let analysis = build_without(&**method, context, &reserved).and_then(settings::check_answer_size);
-            built.push(analysis.map_err(|error| StudyError::new(name, error))?);
-        }
+        let mut built = self.build_each(context)?;
         if self.analyses[0].name.is_empty() {
             return Ok(built.remove(0));
         }
-        Ok(Box::new(combined::Combined::new(self, built, context)))
+        // Each private answer is one release, with the sensitivity of one analysis.
+        let rounds =
+            if context.privacy.is_some() { Parallel::sequential(built) } else { Parallel::new(built) };
+        Ok(Box::new(combined::Combined::new(self, rounds, context)))
+    }
+
+    fn build_each(&self, context: &Context) -> Result<Vec<Box<dyn Analysis>>, StudyError> {
+        self.analyses.iter().map(|analysis| self.build_one(analysis, context)).collect()
+    }
+
+    fn build_one(
+        &self,
+        analysis: &NamedAnalysis,
+        context: &Context,
+    ) -> Result<Box<dyn Analysis>, StudyError> {
+        let site = self.named_columns().into_iter().filter(|name| *name == SITE);
+        let reserved = distinct(self.methods().flat_map(Method::grouping_columns).chain(site));
+        let built =
+            build_without(&*analysis.method, context, &reserved).and_then(settings::check_answer_size);
+        built.map_err(|error| StudyError::new(&analysis.name, error))
+    }
+
+    /// Like [`Self::build`], but private analyses share every round if their answers fit in one.
+    fn build_sharing(&self, context: &Context) -> Result<Box<dyn Analysis>, StudyError> {
+        let limits: Vec<_> = self.build_each(context)?.iter().map(|part| part.limits()).collect();
+        let fit = limits.iter().all(|own| own.answer_words * limits.len() <= crate::MAX_ANSWER_WORDS / 2);
+        let Some(privacy) = context.privacy.filter(|_| fit && limits.len() > 1) else {
+            return self.build(context);
+        };
+        let rounds: u32 = limits.iter().map(|own| own.rounds).sum();
+        let mut parts: Vec<Box<dyn Analysis>> = Vec::new();
+        for (analysis, own) in self.analyses.iter().zip(&limits) {
+            let times = rounds / own.rounds;
+            let noise_multiplier =
+                privacy.noise_multiplier * libm::sqrt(limits.len() as f64 / f64::from(times));
+            let context =
+                Context { privacy: Some(crate::RecordPrivacy { noise_multiplier }), ..context.clone() };
+            parts.push(Box::new(repeated::RepeatedAnalysis {
+                inner: self.build_one(analysis, &context)?,
+                times,
+            }));
+        }
+        Ok(Box::new(combined::Combined::new(self, Parallel::new(parts), context)))
     }
 }
 

@@ -56,6 +56,11 @@ impl Parallel {
         Self { parts, width: 1 }
     }
 
+    /// Returns the most parts that one question can ask.
+    pub(crate) fn most_at_once(&self) -> usize {
+        self.width.min(self.parts.len())
+    }
+
     pub(crate) fn limits(&self) -> Limits {
         let limits: Vec<Limits> = self.parts.iter().map(|part| part.limits()).collect();
         let combine = if self.width < limits.len() { u32::saturating_add } else { u32::max };

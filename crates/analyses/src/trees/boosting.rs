@@ -74,6 +74,9 @@ struct Progress {
     best: Option<(u32, f64)>,
     /// The number of iterations that were trained, including those after the best.
     trained: u32,
+    /// The validation loss before the first tree. It is stored after the rest, and an earlier release's state lacks it.
+    #[serde(skip)]
+    constant_loss: Option<f64>,
 }
 
 /// A node that was split. Sites sum only its smaller child, and the other follows by subtraction.
@@ -94,15 +97,23 @@ struct OpenNode {
 
 impl Progress {
     fn ask(&self, question: Question) -> Step {
-        Step::Ask(State { question, retained: encode(self) })
+        Step::Ask(State { question, retained: encode(&(self, self.constant_loss)) })
+    }
+
+    fn parse(bytes: &[u8]) -> Result<Self, AnalysisError> {
+        decode(bytes)
+            .map(|(progress, constant_loss)| Self { constant_loss, ..progress })
+            .or_else(|_| decode(bytes))
     }
 
     fn record_validation_loss(&mut self, problem: &Problem, history: &History, words: &[i64]) {
         let iterations = history.head.iterations;
         self.trained = self.trained.max(iterations);
-        if problem.settings.early_stopping.is_some() && iterations > 0 {
+        if problem.settings.early_stopping.is_some() {
             let loss = problem.objective.metric(words, self.rows.validation.rows(), history.setup.scale);
-            if self.best.is_none_or(|(_, best)| loss < best) {
+            if iterations == 0 {
+                self.constant_loss = Some(loss).filter(|loss| *loss > 0.0);
+            } else if self.best.is_none_or(|(_, best)| loss < best) {
                 self.best = Some((iterations, loss));
             }
         }
@@ -274,6 +285,7 @@ impl Boosting {
                 progress.rows.training.rows(),
                 history.setup.scale,
             ),
+            constant_loss: progress.constant_loss,
             validation_loss: progress.best.map(|(_, loss)| loss),
         };
         Ok(Step::Done(Box::new(report::build(problem, history, Some(&fit))?)))
@@ -376,7 +388,7 @@ impl Analysis for Boosting {
         let (problem, question) = (&self.problem, &state.question);
         let (request, length) = self.parse(question)?;
         check_length(sum, length)?;
-        let mut progress: Progress = decode(&state.retained)?;
+        let mut progress: Progress = Progress::parse(&state.retained)?;
         let min_count = problem.settings.min_count;
         match request {
             Request::Summary { centre } => self.after_summary(progress, centre, sum),

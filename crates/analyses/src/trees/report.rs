@@ -16,6 +16,8 @@ pub(super) struct Fit {
     pub(super) trained: u32,
     pub(super) training_loss: f64,
     pub(super) validation_loss: Option<f64>,
+    /// The validation loss of a constant prediction.
+    pub(super) constant_loss: Option<f64>,
 }
 
 /// Builds the report. A private model has no `fit`.
@@ -50,6 +52,10 @@ pub(super) fn build(
     losses.rows.push(vec!["training".into(), Cell::Count(training), fit.training_loss.into()]);
     losses.rows.extend(
         fit.validation_loss.map(|loss| vec!["validation".into(), Cell::Count(validation), loss.into()]),
+    );
+    losses.rows.extend(
+        fit.constant_loss
+            .map(|loss| vec!["validation, without trees".into(), Cell::Count(validation), loss.into()]),
     );
     report.tables = vec![importance(problem, &trees), losses, size];
     report.notes = notes(problem, fit, history.head.iterations);

@@ -1,5 +1,6 @@
 //! Differentially private regression, survival curves and means, on generated populations with known parameters.
 
+mod checked;
 mod coverage;
 mod reports;
 mod sensitivity;

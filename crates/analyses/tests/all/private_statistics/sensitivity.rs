@@ -32,7 +32,7 @@ const EXTREMES: [f64; 16] = [
 /// The encoding of a regression's question: scales, then the whitening, the coefficients and three factors.
 type RegressionQuestion = (Vec<[f64; 2]>, Option<(Vec<Vec<f64>>, Vec<f64>, [f64; 3])>);
 
-fn kinds() -> [Value; 5] {
+pub(super) fn kinds() -> [Value; 5] {
     [
         regression("logistic", &[]),
         regression("linear", &[]),
@@ -43,7 +43,7 @@ fn kinds() -> [Value; 5] {
 }
 
 /// Returns rows in which a quarter of the cells are extreme, missing or unlisted.
-fn unusual_rows(random: &mut Random) -> Columns {
+pub(super) fn unusual_rows(random: &mut Random) -> Columns {
     let Sample { context, rows } = population(40, random);
     let disturb = |(column, values): (&Column, &analyses::Values)| {
         let odd = if column.levels().is_empty() { &EXTREMES[..] } else { &[-1.0, 0.0, 1.0, f64::NAN] };

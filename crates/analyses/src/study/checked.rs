@@ -1,0 +1,214 @@
+//! Adds noised counts of values outside their declarations to the answers of a private analysis.
+//!
+//! A site cannot refuse such values, because a refusal would depend on single rows. Without the counts, a site with another
+//! unit or other codes would shift the result unnoticed. They take 2 % of each release, so they need no budget of their own.
+//!
+//! A marker among a question's blocks asks for this form. Workers of earlier releases know only the plain one. The first
+//! question is the plain one with a marker, so that a coordinator can fall back by removing that block.
+
+use super::{Study, StudyError};
+use crate::{
+    Analysis, AnalysisError, Cache, Column, Columns, Context, Limits, Question, RecordPrivacy, State, Step,
+    Values,
+    analysis::{check_length, decode, encode},
+    columns::UNREADABLE,
+    noised::to_count,
+    rounding::compact,
+};
+
+/// The last block of the first question.
+pub const FIRST_MARKER: &[u8] = b"checked answers: first";
+/// The last block of every later question.
+const MARKER: &[u8] = b"checked answers: later";
+/// The sensitivity of the counts, as a fraction of that of the analysis.
+const WEIGHT: f64 = 0.15;
+/// A count stands out above this many deviations of its noise, and this share of the rows.
+const DEVIATIONS: f64 = 4.0;
+const SHARE: f64 = 0.05;
+
+/// Builds a private analysis that can answer in both forms.
+///
+/// # Errors
+/// Those of [`Study::build`].
+pub fn build_checked(study: &Study, context: &Context) -> Result<Box<dyn Analysis>, StudyError> {
+    let plain = study.build(context)?;
+    let Some(privacy) = context.privacy else { return Ok(plain) };
+    let noise_multiplier = privacy.noise_multiplier * libm::hypot(1.0, WEIGHT);
+    let checked = study
+        .build_sharing(&Context { privacy: Some(RecordPrivacy { noise_multiplier }), ..context.clone() })?;
+    Ok(Box::new(CheckedAnalysis {
+        plain,
+        checked,
+        columns: context.columns.clone(),
+        noise: noise_multiplier / WEIGHT,
+    }))
+}
+
+#[derive(Debug)]
+struct CheckedAnalysis {
+    plain: Box<dyn Analysis>,
+    /// The same analysis, for the noise that it gets next to the counts.
+    checked: Box<dyn Analysis>,
+    columns: Vec<Column>,
+    /// The standard deviation of the noise in one round's count.
+    noise: f64,
+}
+
+/// The counts of all rounds so far, added up. The first is that of the rows without such a value, and one for each column
+/// follows.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+struct Counts {
+    sums: Vec<f64>,
+    rounds: u32,
+}
+
+fn marked(mut question: Question, marker: &[u8]) -> Question {
+    question.blocks.push(marker.into());
+    question
+}
+
+impl CheckedAnalysis {
+    /// Returns the question for `checked`, or `None` for a plain one.
+    fn unmarked(&self, question: &Question) -> Option<Question> {
+        match question.blocks.split_last()? {
+            (last, _) if **last == *FIRST_MARKER => Some(self.checked.start().question),
+            (last, blocks) if **last == *MARKER => {
+                Some(Question { blocks: blocks.to_vec(), body: question.body.clone() })
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns what one row adds to the counts, as an L2 norm in words.
+    fn unit(&self, question: &Question) -> Result<f64, AnalysisError> {
+        let sensitivity = self.checked.sensitivity(question).map(|sensitivity| WEIGHT * sensitivity);
+        sensitivity.ok_or_else(|| AnalysisError::Message("the question has no private answer".to_owned()))
+    }
+
+    fn count(&self, rows: &Columns, unit: f64) -> Vec<i64> {
+        let ranges: Vec<_> = self.columns.iter().map(Column::declared_range).collect();
+        let (mut counts, mut outside) = (vec![0; 1 + self.columns.len()], Vec::new());
+        for row in 0..rows.rows() {
+            outside.clear();
+            for (at, (values, range)) in rows.values().iter().zip(&ranges).enumerate() {
+                let is_outside = match (values, range) {
+                    (Values::Numbers(numbers), Some([low, high])) => {
+                        numbers[row] < *low
+                            || numbers[row] > *high
+                            || numbers[row].to_bits() == UNREADABLE.to_bits()
+                    }
+                    _ => values.is_unlisted(row),
+                };
+                outside.extend(is_outside.then_some(1 + at));
+            }
+            if outside.is_empty() {
+                outside.push(0);
+            }
+            // The cast rounds towards zero, so a row adds at most `unit`.
+            let share = (unit / libm::sqrt(outside.len() as f64)) as i64;
+            for at in &outside {
+                counts[*at] += share;
+            }
+        }
+        counts
+    }
+
+    fn warning(&self, counts: &Counts) -> Option<String> {
+        let rounds = f64::from(counts.rounds);
+        let (clean, by_column) = counts.sums.split_first()?;
+        let rows = (clean + by_column.iter().copied().fold(0.0, f64::max)) / rounds;
+        let least = (DEVIATIONS * self.noise / libm::sqrt(rounds)).max(SHARE * rows);
+        let describe = |(column, sum): (&Column, &f64)| {
+            let declared = match column.declared_range() {
+                Some([low, high]) => {
+                    format!("unreadable or outside its declared range [{}, {}]", compact(low), compact(high))
+                }
+                None => "not among its declared values".to_owned(),
+            };
+            format!("about {} or more values of `{}` are {declared}", to_count(sum / rounds), column.name)
+        };
+        let found: Vec<_> = self
+            .columns
+            .iter()
+            .zip(by_column)
+            .filter(|(_, sum)| **sum / rounds > least)
+            .map(describe)
+            .collect();
+        (!found.is_empty()).then(|| {
+            format!(
+                "Warning: {}. A site may use another unit or other codes. Before the next run, each owner can compare \
+                 the table with the declarations in `starling worker pending`.",
+                found.join("; ")
+            )
+        })
+    }
+}
+
+#[deny(clippy::missing_trait_methods, reason = "a default method would bypass the wrapped analysis")]
+impl Analysis for CheckedAnalysis {
+    crate::forward_analysis!(self => self.plain; parts, check_site, figures, question_figures, rows_used, is_screening);
+
+    fn limits(&self) -> Limits {
+        let (plain, checked) = (self.plain.limits(), self.checked.limits());
+        Limits {
+            rounds: plain.rounds,
+            answer_words: plain.answer_words.max(checked.answer_words + 1 + self.columns.len()),
+            question_bytes: plain.question_bytes.max(checked.question_bytes) + 2 * MARKER.len(),
+        }
+    }
+
+    fn start(&self) -> State {
+        let State { question, retained } = self.plain.start();
+        State { question: marked(question, FIRST_MARKER), retained }
+    }
+
+    fn answer_length(&self, question: &Question) -> Result<usize, AnalysisError> {
+        let Some(inner) = self.unmarked(question) else { return self.plain.answer_length(question) };
+        Ok(self.checked.answer_length(&inner)? + 1 + self.columns.len())
+    }
+
+    fn answer(
+        &self,
+        question: &Question,
+        rows: &Columns,
+        cache: &mut Cache,
+    ) -> Result<Vec<i64>, AnalysisError> {
+        let Some(inner) = self.unmarked(question) else { return self.plain.answer(question, rows, cache) };
+        Ok([self.checked.answer(&inner, rows, cache)?, self.count(rows, self.unit(&inner)?)].concat())
+    }
+
+    fn step(&self, state: &State, sum: &[i64]) -> Result<Step, AnalysisError> {
+        let Some(question) = self.unmarked(&state.question) else { return self.plain.step(state, sum) };
+        check_length(sum, self.answer_length(&state.question)?)?;
+        let (mut counts, retained): (Counts, Vec<u8>) =
+            if state.question.blocks.last().is_some_and(|last| **last == *MARKER) {
+                decode(&state.retained)?
+            } else {
+                (Counts::default(), self.checked.start().retained)
+            };
+        let (own, words) = sum.split_at(sum.len() - 1 - self.columns.len());
+        let unit = self.unit(&question)?;
+        counts.sums.resize(words.len(), 0.0);
+        counts.sums.iter_mut().zip(words).for_each(|(total, word)| *total += *word as f64 / unit);
+        counts.rounds += 1;
+        match self.checked.step(&State { question, retained }, own) {
+            Ok(Step::Ask(next)) => Ok(Step::Ask(State {
+                question: marked(next.question, MARKER),
+                retained: encode(&(counts, next.retained)),
+            })),
+            Ok(Step::Done(mut report)) => {
+                report.notes.splice(0..0, self.warning(&counts));
+                Ok(Step::Done(report))
+            }
+            Err(AnalysisError::NoResult(reason)) => Err(AnalysisError::NoResult(
+                self.warning(&counts).into_iter().fold(reason, |reason, why| format!("{reason}. {why}")),
+            )),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn sensitivity(&self, question: &Question) -> Option<f64> {
+        let Some(inner) = self.unmarked(question) else { return self.plain.sensitivity(question) };
+        Some(self.checked.sensitivity(&inner)? * libm::hypot(1.0, WEIGHT))
+    }
+}
