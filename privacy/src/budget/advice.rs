@@ -40,9 +40,15 @@ impl BudgetAccount {
             return Some(format!("{limit} has δ = 0, which no run can meet; its `delta` must be above 0"));
         }
         if after.breaks_single_mechanism() {
+            let first = after.state.rule.as_ref().and_then(|rule| rule.only.as_ref());
+            let allowed = if first.is_some_and(|first| after.is_exact(first)) {
+                "Gaussian noise and no sampling, such as an analysis,"
+            } else {
+                "the same noise multiplier and sampling"
+            };
             return Some(format!(
-                "its first run was planned to use nearly all of {limit}; only a run with the same noise multiplier and \
-                 sampling can use the rest, unless the budget is raised"
+                "its first run was planned to use nearly all of {limit}; only a run with {allowed} can use the rest, \
+                 unless the budget is raised"
             ));
         }
         let total = after.charged().filter(|total| total.is_finite());

@@ -13,7 +13,8 @@ use std::num::NonZeroU64;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct GateRule {
     pub(super) gate: BudgetGate,
-    /// The only mechanism and sampling that the gate is valid for. `None` allows any.
+    /// The only mechanism and sampling that the gate is valid for. `None` allows any, and Gaussian noise without sampling
+    /// allows any other such noise.
     pub(super) only: Option<PrivacyEvent>,
 }
 

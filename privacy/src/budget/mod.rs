@@ -141,6 +141,7 @@ impl BudgetAccount {
         let rule = match &self.state.rule {
             None => "gaussian_filter",
             Some(GateRule { only: None, .. }) => "renyi_filter",
+            Some(GateRule { only: Some(first), .. }) if self.is_exact(first) => "gaussian_filter",
             Some(_) => "single_mechanism",
         };
         Some(BudgetStatus {
@@ -155,7 +156,15 @@ impl BudgetAccount {
     fn breaks_single_mechanism(&self) -> bool {
         let Some(GateRule { only: Some(only), .. }) = &self.state.rule else { return false };
         let checked = self.state.schedules.as_deref().unwrap_or(&self.ledger.events()[self.released..]);
-        checked.iter().any(|event| !is_same_kind(event, only))
+        // Among Gaussian releases without sampling, the exact accountant is itself a filter, and needs no δ for tails.
+        let has_no_tails =
+            self.is_exact(only) && self.ledger.events().iter().all(|event| self.is_exact(event));
+        !has_no_tails && checked.iter().any(|event| !is_same_kind(event, only))
+    }
+
+    /// Returns whether an event is Gaussian noise without sampling, which composes exactly.
+    fn is_exact(&self, event: &PrivacyEvent) -> bool {
+        single_event(&self.ledger, event).is_some_and(|alone| gaussian::mu(&alone, 1).is_some())
     }
 
     /// Gives every event a schedule, and chooses the rule once there is a first event.
