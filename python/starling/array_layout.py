@@ -64,6 +64,8 @@ class ArrayLayout:
             if array.dtype.kind in "iu" and array.size and np.abs(array).max() > LARGEST_INTEGER:
                 text = f"`{tensor.name}` has an integer that float32 cannot represent; leave it out of the weights"
                 raise Failure(text, "model")
+            if array.dtype.kind == "f" and array.itemsize > vector.itemsize and _overflows(array):
+                raise Failure(f"`{tensor.name}` has a value beyond the range of float32; rescale it", "model")
             vector[start : start + array.size] = array.reshape(-1)
             start += array.size
 
@@ -127,6 +129,10 @@ class ArrayLayout:
             for name, dtype in self._types.items()
         }
         return arrays if self._is_mapping else list(arrays.values())
+
+
+def _overflows(array: NDArray[Any]) -> bool:
+    return bool(np.finfo(np.float32).max < np.abs(array).max(initial=0) < np.inf)
 
 
 def _is_rounded_from(found: NDArray[Any], expected: NDArray[Any]) -> bool:

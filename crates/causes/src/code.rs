@@ -180,6 +180,9 @@ codes! {
         "The result may reveal an outlier. That check and other diagnostics need an upgrade of these workers: {sites}.",
     ];
 
+    /// Some sites are too old to count the values outside their declarations in a private analysis.
+    NotChecked = "not_checked" ["values outside their declarations are not counted until these workers are upgraded: {sites}"];
+
     // Why a site is missing from a result, apart from declines.
 
     /// The site was not connected in time.
@@ -216,6 +219,10 @@ codes! {
     SitesMissing = "sites_missing" [];
     /// A site contributed to only some of the rounds.
     RoundsMissed = "rounds_missed" [];
+    /// The run failed or was cancelled before its last round.
+    EndedEarly = "ended_early" [];
+    /// The combiner discards updates without naming their sites.
+    UpdatesDiscarded = "updates_discarded" [];
     /// Many rows are left out because of missing or unreadable values.
     RowsDropped = "rows_dropped" [];
     /// The model is no better than a constant prediction.

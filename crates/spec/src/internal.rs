@@ -8,3 +8,20 @@ pub use crate::{
     secure::sum_format,
     worker_selection::requires_all_sites,
 };
+
+/// Returns whether a run computes Python sums, whatever its model is called.
+pub fn computes_sums(spec: &crate::RunSpec) -> bool {
+    spec.external()
+        .is_some_and(|model| ["computation", "about"].iter().all(|key| model.options.contains_key(*key)))
+}
+
+/// Returns whether the sites of a DP-SGD run send their sizes as weights. The guarantee treats those as public, unless it
+/// hides whether a record exists.
+pub fn weights_private_sites(spec: &crate::RunSpec) -> bool {
+    let has_public_sizes = spec.privacy.as_ref().is_some_and(|privacy| {
+        privacy.mechanism() == privacy::spec::MechanismKind::DpSgd
+            && privacy.adjacency() != privacy::Adjacency::AddRemove
+    });
+    has_public_sizes
+        && spec.algorithm.params.get("weighting").is_some_and(|weighting| weighting == "examples")
+}

@@ -12,6 +12,22 @@ pub fn nearest<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> Opt
         .map(|(_, candidate)| candidate)
 }
 
+/// Returns ` (did you mean `NAME`?)` for the nearest candidate, or an empty text.
+#[doc(hidden)]
+pub fn suggestion<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> String {
+    // A request may be long, and the distance takes quadratic time.
+    let given: String = given.to_lowercase().chars().take(256).collect();
+    let known: std::collections::BTreeMap<String, &str> =
+        known.into_iter().map(|name| (name.to_lowercase(), name)).collect();
+    let names = || known.keys().map(String::as_str);
+    // A site behind a relay has the relay's name as a prefix.
+    let relayed = names().find(|name| name.rsplit_once('.').is_some_and(|(_, own)| own == given));
+    let near = relayed
+        .or_else(|| nearest(&given, names()))
+        .or_else(|| names().find(|name| given.len() > 2 && name.contains(&given)));
+    near.map(|near| format!(" (did you mean `{}`?)", known[near].escape_debug())).unwrap_or_default()
+}
+
 /// Replaces the Rust number types that a serde error expects with the values that they allow.
 fn describe_number_types(message: &str) -> String {
     // Allowed text match: serde's error.

@@ -7,7 +7,7 @@
 use crate::{AddedKeys, RunSpec, SpecError, check::require};
 use analyses::{
     Analysis, AnalysisError, Context, Question, State, Step,
-    internal::forward_analysis,
+    internal::{build_checked, forward_analysis},
     study::{Study, StudyError},
 };
 
@@ -35,7 +35,7 @@ pub(crate) fn build(
 ) -> Result<Box<dyn Analysis>, StudyError> {
     let Some(privacy) = &mut context.privacy else { return study.build(context) };
     privacy.noise_multiplier *= f64::from(rows);
-    Ok(Box::new(PersonLevel { per_row: study.build(context)?, rows }))
+    Ok(Box::new(PersonLevel { per_row: build_checked(study, context)?, rows }))
 }
 
 #[derive(Debug)]

@@ -135,7 +135,7 @@ mod tests {
                 "[evaluation]\nfederated=true\nbudget_share=1.0\n[algorithm]",
                 "evaluation.budget_share",
             ),
-            (STEPS, "kind='fedavg'", "kind='fedavg'\nweighting='examples'", "algorithm.weighting"),
+            (&local, "kind='fedavg'", "kind='fedavg'\nweighting='examples'", "algorithm.weighting"),
             (STEPS, "kind='poisson',rate=0.1", "kind='fixed_size',population=9,sample=2", "privacy.sampling"),
             (&local, "'fedavg'", "'scaffold'", "algorithm.kind"),
             (&local, "'fedavg'", "'fednova'", "algorithm.kind"),

@@ -7,6 +7,10 @@ use causes::{Code, RowTally, legacy};
 /// The codes of the warnings that the text of a report shows too.
 pub const REPORT_CODES: [Code; 3] = [Code::AnalysisSuspect, Code::SiteDifference, Code::DataSuspect];
 
+/// The gain over a constant that chance explains: the loss of this many rows, and at most this fraction of all.
+const CHANCE_ROWS: f64 = 4.0;
+const CHANCE_GAIN: f64 = 0.05;
+
 fn count(cell: &Cell) -> Option<u64> {
     if let Cell::Count(count) = cell { Some(*count) } else { None }
 }
@@ -53,10 +57,21 @@ fn add_validation(summary: &mut ResultSummary, report: &Report) -> u64 {
         );
         return 0;
     };
-    summary.scores = vec![Score { metric: metric.clone(), value: *value, constant: None }];
-    summary.note(
-        Code::QualityUnknown,
-        "the report has no loss of a constant prediction to compare with; use `starling evaluate`",
-    );
+    let constant = report.table("fit").and_then(|fit| fit.rows.get(2)?.get(2)?.number());
+    summary.scores = vec![Score { metric: metric.clone(), value: *value, constant }];
+    match constant.zip(count(rows)) {
+        // Early stopping picks the luckiest iteration, which gains a few rows' worth of loss even on noise.
+        Some((constant, rows)) if 1.0 - value / constant < (CHANCE_ROWS / rows as f64).min(CHANCE_GAIN) => {
+            summary.warn(
+                Code::NoBetterThanConstant,
+                "the trees are no better than a constant prediction; check the inputs",
+            );
+        }
+        Some(_) => {}
+        None => summary.note(
+            Code::QualityUnknown,
+            "the report has no loss of a constant prediction to compare with; use `starling evaluate`",
+        ),
+    }
     count(rows).unwrap_or(0)
 }

@@ -66,6 +66,11 @@ impl ResultSummary {
         progress::check_progress(self, spec, lines, scores);
     }
 
+    /// Checks one site's training loss by round. Peers share no losses, so only each site can notice divergence.
+    pub fn check_own_losses(&mut self, losses: &[(u64, f64)]) {
+        progress::check_own_losses(self, losses);
+    }
+
     /// Adds what a report states.
     pub fn add_report(&mut self, report: &Report) {
         analysis::add_report(self, report);

@@ -25,6 +25,25 @@ fn series(lines: &[RoundMetrics], value: impl Fn(&RoundMetrics) -> Option<f64>) 
     lines.iter().filter_map(|line| Some((line.round, value(line)?))).collect()
 }
 
+/// Returns the first and the last of these losses if they show divergence.
+fn growth(losses: &[(u64, f64)]) -> Option<(f64, f64)> {
+    let ((_, last), earlier) = losses.split_last()?;
+    // A sampled cohort can have an unusually low loss, so the first three rounds set the reference.
+    let first = earlier.iter().take(3).map(|(_, loss)| *loss).reduce(f64::max)?;
+    let is_growing = earlier.first()?.1 * DIVERGED_RATIO.powi(3) < *last;
+    (earlier[0].1 > 0.0 && (*last > DIVERGED_RATIO * first || is_growing)).then_some((earlier[0].1, *last))
+}
+
+pub(crate) fn check_own_losses(summary: &mut ResultSummary, losses: &[(u64, f64)]) {
+    if let Some((first, last)) = growth(losses).filter(|_| !summary.has_warning(Code::Diverged)) {
+        let [first, last] = [first, last].map(|loss| format_score(LOSS, loss));
+        let text = format!(
+            "training has diverged: this site's training loss rose from {first} to {last}; lower `local.lr`"
+        );
+        summary.warn(Code::Diverged, text);
+    }
+}
+
 pub(crate) fn check_progress(
     summary: &mut ResultSummary,
     spec: &RunSpec,
@@ -34,14 +53,6 @@ pub(crate) fn check_progress(
     let is_private = spec.pipeline().is_private();
     let train_loss = series(lines, |line| line.train_loss.filter(|_| !is_private));
     let held_out = series(lines, |line| held_out_loss(line).filter(|_| scores.noise.is_none()));
-    // A sampled cohort can have an unusually low loss, so the first three rounds set the reference.
-    let growth = |losses: &[(u64, f64)]| {
-        let ((_, last), earlier) = losses.split_last()?;
-        let first = earlier.iter().take(3).map(|(_, loss)| *loss).reduce(f64::max)?;
-        let is_growing = earlier.first()?.1 * DIVERGED_RATIO.powi(3) < *last;
-        (earlier[0].1 > 0.0 && (*last > DIVERGED_RATIO * first || is_growing))
-            .then_some((earlier[0].1, *last))
-    };
     let found = growth(&train_loss).map(|growth| ("training", growth));
     if let Some((kind, (first, last))) =
         found.or_else(|| growth(&held_out).map(|growth| ("held-out", growth)))

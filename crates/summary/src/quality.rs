@@ -7,8 +7,6 @@ use proto::{event::RoundMetrics, spec::RunSpec};
 use serde::{Deserialize, Serialize};
 use std::{borrow::Cow, collections::BTreeMap};
 
-/// The model that carries Python sums, which predict nothing.
-const SUMS_MODEL: &str = "sums";
 /// The half-width of an interval, in standard errors.
 const Z: f64 = 2.0;
 /// A model is no better than a constant if it may have no skill, and cannot have this much. A perfect model has 1.
@@ -214,7 +212,7 @@ impl ResultSummary {
         }
         let scores = &*scores;
         self.scores = scores.main_scores();
-        if self.scores.is_empty() && spec.external().is_some_and(|model| model.name == SUMS_MODEL) {
+        if self.scores.is_empty() && proto::spec::internal::computes_sums(spec) {
             return;
         }
         if self.scores.is_empty() {

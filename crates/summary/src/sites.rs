@@ -133,7 +133,7 @@ pub(crate) fn summarise(spec: &RunSpec, participation: &Participation) -> Result
     ) {
         let text = "`[combiner]` discards the most unusual updates in every round, so an honest site that differs may be \
                         absent from the model although it counts as contributing";
-        summary.warn(Code::UpdateRejected, text);
+        summary.warn(Code::UpdatesDiscarded, text);
     }
     summary
 }

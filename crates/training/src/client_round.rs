@@ -139,7 +139,7 @@ impl ClientRound<'_> {
             (down.get(BUFFERS), &buffers, vectors.read.get(BUFFERS))
         {
             BufferUpdate { received, trained, uploaded, examples: reported.examples }
-                .warn_if_limited(spec, privacy.round);
+                .check(spec, privacy.round)?;
         }
         if algorithm.overlaps() {
             overlap::prepare_next_round(&mut vectors.next, privacy.round, buffers);
@@ -154,6 +154,9 @@ impl ClientRound<'_> {
         match result {
             Some(LocalResult { run, examples, loss }) if self.privacy.is_non_private() => {
                 ReportedMetadata { examples: *examples, steps: run.steps, train_loss: *loss }
+            }
+            Some(LocalResult { examples, .. }) if spec::internal::weights_private_sites(self.spec) => {
+                ReportedMetadata { examples: *examples, ..public }
             }
             Some(LocalResult { loss, .. }) if pays => ReportedMetadata { train_loss: *loss, ..public },
             _ => public,

@@ -43,8 +43,10 @@ impl RegressionErrors {
             ("mean_outcome", Metric::new(outcomes * scale + n * centre, n)),
         ];
         for (name, metric) in named.into_iter().chain(details.into_iter().filter(|_| in_detail)) {
-            // Skip a metric that has zero weight or is not finite.
-            let _ = metrics.insert(name, metric);
+            // A metric has no weight without rows, and R² has none if every outcome is the mean.
+            if metric.weight > 0.0 {
+                metrics.insert_or_omit(name, metric);
+            }
         }
         metrics
     }

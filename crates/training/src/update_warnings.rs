@@ -2,6 +2,7 @@
 //!
 //! They go to the local log only, because they depend on the site's records. A simulation prints them.
 
+use crate::TrainError;
 use algorithms::{LocalRun, Vector, fold::ELEMENT_MAX};
 use platform::internal::lock;
 use spec::RunSpec;
@@ -70,12 +71,17 @@ pub(crate) struct BufferUpdate<'a> {
 }
 
 impl BufferUpdate<'_> {
-    /// Warns if the upload does not represent the change of the buffers.
-    pub(crate) fn warn_if_limited(&self, spec: &RunSpec, round: u64) {
+    /// Warns if the upload does not represent the change of the buffers. Fails if it is clipped in the last round,
+    /// because no later one can correct it.
+    pub(crate) fn check(&self, spec: &RunSpec, round: u64) -> Result<(), TrainError> {
         static WARNING: OncePerRound = OncePerRound::new();
-        if let Some(text) = self.describe_limit(spec) {
-            WARNING.warn(spec, round, &text);
+        let Some(text) = self.describe_limit(spec) else { return Ok(()) };
+        let is_last = round + 1 == spec.rounds && !spec.pipeline().is_private();
+        if is_last && self.uploaded.iter().any(|change| f64::from(change.abs()) >= CLIPPED) {
+            return Err(TrainError::Model(format!("{text}, or raise `rounds`")));
         }
+        WARNING.warn(spec, round, &text);
+        Ok(())
     }
 
     fn describe_limit(&self, spec: &RunSpec) -> Option<String> {

@@ -246,17 +246,19 @@ impl NumeratorLayout {
     pub(super) fn validate<T: Scalar>(&self, done: &TrainResult<T>) -> Result<(), String> {
         let is_own = self.own_parameters.is_some();
         let length = if is_own { self.length } else { self.parameters() };
-        let right = |vector: &[T]| vector.len() == length && T::all_finite(vector);
         let kept = done.gradient.as_deref();
         if is_own && !kept.is_none_or(T::all_finite) {
             return Err("the algorithm keeps a vector that is not finite".into());
         }
         let all = [Some(&done.change[..]), kept.filter(|_| !is_own), done.difference.as_deref()];
-        if !all.into_iter().flatten().all(right) || !done.step.is_finite() {
+        if let Some(wrong) = all.into_iter().flatten().find(|vector| vector.len() != length) {
             return Err(format!(
                 "the model change has {} values, expected {length} finite values",
-                done.change.len()
+                wrong.len()
             ));
+        }
+        if !all.into_iter().flatten().all(T::all_finite) || !done.step.is_finite() {
+            return Err("the model change is not finite, so training has diverged; lower `local.lr`".into());
         }
         let compressed = matches!(self.method, MixingMethod::Compressed { .. });
         if compressed != done.difference.is_some() {

@@ -25,6 +25,9 @@ from starling.model import Options, Unsupported
 from starling.settings import flatten_keys
 
 RoundConfig = Callable[[int], Mapping[str, Any]]
+# How the names of Flower's strategies with differential privacy start.
+PRIVACY_WRAPPERS = ("DifferentialPrivacy", "DPFedAvg")
+MOST_CLASSES = 200
 
 
 def serve(job: Job) -> None:
@@ -37,6 +40,10 @@ def serve(job: Job) -> None:
     server = entry["server_app"] and pkgutil.resolve_name(entry["server_app"])
     client = pkgutil.resolve_name(entry["client_app"])
     work(_Project(client, server, node_config | entry["node_config"], flatten_keys(entry["run_config"])))
+
+
+class PrivacyWrapperNeedsPrivacySection(Unsupported):
+    """The run would lose the project's privacy. On real data, the coordinator learns only the name of this class."""
 
 
 class _StrategyStarted(BaseException):
@@ -67,9 +74,8 @@ class _Project(Flower):
         if not self._server:
             return super()._build(index, options)
         settings = flatten_keys(options)
-        arrays, train, evaluate = _start(
-            self._server, Context(1, 0, {}, RecordDict(), {**self._run_config, **settings})
-        )
+        context = Context(1, 0, {}, RecordDict(), {**self._run_config, **settings})
+        arrays, train, evaluate = _start(self._server, context, "privacy" in (self._run_context.features or ()))
         self._arrays = None if arrays is None else _to_dictionary(arrays)
         self._config = train
         node = super()._build(index, options)
@@ -77,10 +83,34 @@ class _Project(Flower):
         return node
 
 
-def _start(server: Any, context: Context) -> tuple[Any, RoundConfig | None, RoundConfig | None]:
+def _replace(strategy: Any, is_private: bool) -> None:
+    """Reports that a strategy does not run. Refuses to drop a privacy wrapper, also inside another one."""
+    names, inner = list[str](), strategy
+    while inner is not None and len(names) < MOST_CLASSES:
+        names += [kind.__name__ for kind in type(inner).__mro__]
+        inner = getattr(inner, "strategy", None)
+    wrapper = next((name for name in names if name.startswith(PRIVACY_WRAPPERS)), None)
+    if wrapper and not is_private:
+        raise PrivacyWrapperNeedsPrivacySection(
+            f"PrivacyWrapperNeedsPrivacySection: the project's strategy does not run, so {wrapper} would add no noise; "
+            "give the run file `[privacy]`"
+        )
+    if strategy is not None:
+        print(f"note: the run's `[algorithm]` and `rounds` replace {type(strategy).__name__}", file=sys.stderr)
+
+
+def _start(server: Any, context: Context, is_private: bool) -> tuple[Any, RoundConfig | None, RoundConfig | None]:
     """Returns the initial weights, and the configurations for training and for evaluation."""
     if server._main is None:
-        strategy = server._server_fn(context).strategy if server._server_fn else server._strategy
+        if server._server_fn:
+            components = server._server_fn(context)
+            given, strategy = components.server, components.strategy
+        else:
+            given, strategy = server._server, server._strategy
+        # Flower prefers the strategy of a custom server.
+        strategy = getattr(given, "strategy", strategy)
+        _replace(strategy, is_private)
+        strategy = getattr(strategy, "strategy", strategy)
         parameters = getattr(strategy, "initial_parameters", None)
         train, evaluate = (getattr(strategy, f"on_{step}_config_fn", None) for step in ("fit", "evaluate"))
         return parameters and parameters_to_ndarrays(parameters), train, evaluate
@@ -96,7 +126,7 @@ def _start(server: Any, context: Context) -> tuple[Any, RoundConfig | None, Roun
         *others: Any,
         **options: Any,
     ) -> NoReturn:
-        print(f"note: the run's `[algorithm]` and `rounds` replace {type(strategy).__name__}", file=sys.stderr)
+        _replace(strategy, is_private)
         raise _StrategyStarted(initial_arrays, dict(train_config or {}), dict(evaluate_config or {}))
 
     try:

@@ -46,7 +46,7 @@ impl ColumnRemark {
             }
             Self::FreeText => {
                 "is left out, because it looks like free text, identifiers or dates; to use it, declare its type in \
-                 `[data.variables]`"
+                 `[data.variables]`; for identifiers and names, the site's owner must set `types`"
             }
             Self::SimilarName => {
                 "is left out, because only case or punctuation distinguishes its name from another; to keep both, \

@@ -32,7 +32,8 @@ pub struct DeclaredVariable {
     /// The column's name in the tables and plots of an analysis. Default: the name of the column.
     #[serde(skip_serializing_if = "Option::is_none")]
     label: Option<String>,
-    /// Whether training predicts this column. A private run without `[data.schema]` needs one target. Default: `false`.
+    /// Whether training predicts this column. A private run without `[data.schema]` needs one target. An analysis
+    /// ignores it. Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     target: bool,
 }
@@ -190,7 +191,7 @@ impl DeclaredVariables {
             let advice = "a private run cannot measure its columns; add `values` or `range`";
             let kind = kind.ok_or_else(|| SpecError::new(&format!("{KEY}.{name}"), advice))?;
             let column = Column { name: name.to_owned(), kind };
-            if variable.target {
+            if variable.target && !is_analysis {
                 label = Some(column);
             } else {
                 columns.push(column);
@@ -204,7 +205,7 @@ impl DeclaredVariables {
         Ok(table.into())
     }
 
-    fn check_schema(&self, schema: &Schema) -> Result<(), SpecError> {
+    fn check_schema(&self, schema: &Schema, is_analysis: bool) -> Result<(), SpecError> {
         let SchemaContent::Table(table) = schema.content() else {
             return Err(SpecError::new(KEY, "applies only to tables; remove the section"));
         };
@@ -219,7 +220,7 @@ impl DeclaredVariables {
                 "`[data.schema]` gives this column another type, unit or list of values; make them equal"
                     .into()
             })?;
-            require(!variable.target || *column == table.label, &key, || {
+            require(!variable.target || is_analysis || *column == table.label, &key, || {
                 format!(
                     "is the target, but the run predicts `{}`; set `label` at the sites",
                     table.label.name.escape_debug()
@@ -264,8 +265,6 @@ pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
         variable.check(&format!("{KEY}.{name}"))?;
     }
     let targets = declared.iter().filter(|(_, variable)| variable.target).count();
-    require(targets <= usize::from(!is_analysis), KEY, || {
-        "training has at most one `target`, and an analysis has none; remove the key".into()
-    })?;
-    spec.data.schema.as_ref().map_or(Ok(()), |schema| declared.check_schema(schema))
+    require(targets <= 1, KEY, || "a run has at most one `target`; remove the others".into())?;
+    spec.data.schema.as_ref().map_or(Ok(()), |schema| declared.check_schema(schema, is_analysis))
 }

@@ -24,11 +24,17 @@ pub(super) fn declare(spec: &RunSpec, steps: &mut Steps) {
     let name = format!("`{}`", spec.algorithm.label());
     client(spec, algorithm.as_ref(), steps.add(Stage::Train, KEY, &name));
     server(spec, algorithm.as_ref(), steps.add(Stage::Aggregate, KEY, &name));
-    if spec.algorithm.params.get("weighting").is_some_and(|weighting| weighting == "examples") {
+    let asks_for_sizes =
+        spec.algorithm.params.get("weighting").is_some_and(|weighting| weighting == "examples");
+    if asks_for_sizes && !crate::internal::weights_private_sites(spec) {
         steps
             .add(Stage::Aggregate, "algorithm.weighting", "`examples`")
             .needs(Property::ExampleWeights, "weights updates by their number of examples")
-            .remedy("expected `uniform`");
+            .remedy(if spec.pipeline().noise() == Some(crate::plan::Noise::Records) {
+                "expected `uniform`, or a `privacy.adjacency` other than `add_remove`, which hides the sizes"
+            } else {
+                "expected `uniform`"
+            });
     }
 }
 

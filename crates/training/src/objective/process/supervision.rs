@@ -20,7 +20,8 @@ pub struct Supervision {
 }
 
 /// Exception types that an error message may name. Any other name could be made from a record.
-const EXCEPTIONS: &str = "DataNotGranted ModelNotStarted Unsupported AssertionError AttributeError EOFError FileNotFoundError FloatingPointError ImportError \
+const EXCEPTIONS: &str = "PrivacyWrapperNeedsPrivacySection \
+    DataNotGranted ModelNotStarted Unsupported AssertionError AttributeError EOFError FileNotFoundError FloatingPointError ImportError \
     IndexError IsADirectoryError KeyError MemoryError ModuleNotFoundError NameError NotADirectoryError \
     NotImplementedError OSError OutOfMemoryError OverflowError PermissionError RecursionError RuntimeError \
     StopIteration SystemExit Failure SyntaxError TimeoutError TypeError UnboundLocalError UnicodeDecodeError ValueError ZeroDivisionError";
