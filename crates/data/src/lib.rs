@@ -5,6 +5,8 @@
 
 mod compat;
 pub mod formats;
+#[doc(hidden)]
+pub mod internal;
 pub mod raw;
 
 mod alphabet;

@@ -17,6 +17,8 @@ use super::dataset::{Dataset, DatasetParts, InputStore, KeyColumn, Normalisation
 use super::table::decode;
 use super::{DataError, DataInfo, Split, TextKey};
 
+/// The percentage of a text from which skipping short speakers is a warning.
+const MANY_SKIPPED: f64 = 10.0;
 /// Maximum length of a speaker's name, in characters.
 const LONGEST_NAME: usize = 60;
 
@@ -128,14 +130,19 @@ impl TextCorpus {
     pub(crate) fn dataset(&self, schema: &TextSchema, cut: WindowSelection) -> Result<Dataset, DataError> {
         let numbers = TokenIds::new(schema);
         let vocabulary = schema.vocabulary();
-        let data = if vocabulary <= Tokens::NARROW {
+        let (skipped, data) = if vocabulary <= Tokens::NARROW {
             let windows = self.windows(cut, |character| numbers.token_id(character) as u8)?;
-            windows.into_dataset(vocabulary, cut, Tokens::Narrow)
+            (windows.skipped, windows.into_dataset(vocabulary, cut, Tokens::Narrow))
         } else {
             let windows = self.windows(cut, |character| numbers.token_id(character))?;
-            windows.into_dataset(vocabulary, cut, Tokens::Wide)
+            (windows.skipped, windows.into_dataset(vocabulary, cut, Tokens::Wide))
         };
-        Ok(data.with_summary(self.summary(schema)))
+        let percent = 100.0 * skipped as f64 / self.characters.total() as f64;
+        let note = format!(
+            "; warning: {percent:.0} % of the text is left out, because its speakers have fewer than two windows: lower \
+             `sequence`"
+        );
+        Ok(data.with_summary(self.summary(schema) + if percent >= MANY_SKIPPED { &note } else { "" }))
     }
 
     fn windows<T: Copy>(
@@ -240,18 +247,21 @@ struct TokenWindows<T> {
     starts: Vec<u32>,
     names: Vec<String>,
     of: Vec<u32>,
+    /// The number of characters of the speakers without two windows.
+    skipped: usize,
 }
 
 impl<T: Copy> TokenWindows<T> {
     fn new(sequence: usize, split: Split) -> Self {
         let (tokens, starts, names, of) = Default::default();
-        Self { sequence, split, tokens, starts, names, of }
+        Self { sequence, split, tokens, starts, names, of, skipped: 0 }
     }
 
     /// Adds the windows of one speaker that belong to the split.
     fn add(&mut self, name: &str, stream: &[T]) {
         let count = stream.len().saturating_sub(1) / self.sequence;
         if count < 2 {
+            self.skipped += stream.len();
             return;
         }
         let train = count - (count / 10).max(1);

@@ -41,6 +41,9 @@ pub(crate) struct AddedOptions {
     pub(crate) database: DatabaseKeys,
     /// The run that the table is read for. It never appears in a file.
     pub(crate) run: Option<RunBinding>,
+    /// The entries of `types` that a run has declared, and not the owner. They never appear in a file either.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) declared_types: Vec<String>,
 }
 
 /// All options of a table, decoded. It dereferences to the released ones.
@@ -95,7 +98,7 @@ impl<'de> Deserialize<'de> for TableOptions {
             AllKeys::<ReleasedOptions, AddedTableKeys, DatabaseKeys>::deserialize(deserializer)?;
         let mut options = Self::from(released);
         options.types.extend(keys.person.take().map(|column| (column, ColumnType::Person)));
-        AddedOptions { keys, database, run: None }.attach_to(&mut options);
+        AddedOptions { keys, database, ..AddedOptions::default() }.attach_to(&mut options);
         Ok(options)
     }
 }

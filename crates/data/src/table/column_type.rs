@@ -7,6 +7,7 @@ use super::{
     inference::{CellMapping, InferredType, NumberReader},
     label,
     packed::word_id,
+    repeated_identifiers::reason_to_withhold,
     rows::RawColumn,
     summary,
     units::{self, SuffixCounts},
@@ -78,6 +79,13 @@ impl<'a> ColumnInference<'a> {
 
     /// Infers the type.
     pub(super) fn infer(&self) -> Result<InferenceResult, TableReadError> {
+        let found = self.infer_type()?;
+        let is_category = matches!(found, InferenceResult::Kept(InferredType::Category { .. }, _));
+        let withheld = is_category.then(|| reason_to_withhold(self.sheet, self.index, self.keys)).flatten();
+        Ok(withheld.map_or(found, left_out))
+    }
+
+    fn infer_type(&self) -> Result<InferenceResult, TableReadError> {
         let computed = &self.sheet.computed;
         if computed.is_computed(self.index) {
             return Self { configured: computed.column_type(self.index), is_requested: true, ..*self }

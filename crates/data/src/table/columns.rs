@@ -172,10 +172,15 @@ impl TableColumns {
             }
             let is_shifted = record.exceeds(table.names.len());
             for ((column, index, categories, unmatched), values) in bound.iter_mut().zip(&mut self.values) {
-                let value = cells.unscaled(&column.kind, categories.as_ref(), record.cell(*index));
-                let value = value.ok().filter(|_| !is_shifted);
+                let cell = record.cell(*index);
+                let is_missing =
+                    || cell.is_empty() || keys.is_missing(cell) || cells.missing_marker(cell).is_some();
+                let value = cells.unscaled(&column.kind, categories.as_ref(), cell).ok();
+                let value = value
+                    .filter(|value| !is_shifted && (value.is_some() || categories.is_none() || is_missing()));
                 *unmatched += usize::from(value.is_none());
-                values.push(value.flatten().filter(|x| x.is_finite()).unwrap_or(f64::NAN));
+                let number = |value: Option<f64>| value.filter(|x| x.is_finite()).unwrap_or(f64::NAN);
+                values.push(value.map_or(analyses::internal::UNREADABLE, number));
             }
         }
         for (column, _, _, unmatched) in bound {

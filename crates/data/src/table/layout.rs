@@ -3,7 +3,9 @@
 //! Only the first rows are inspected. The best separator gives rows of equal width, and cells that contain no
 //! other separator.
 
-use super::{TableOptions, TableReadError, cell, chunks::RecordReader, header::TableHeader};
+use super::{
+    TableOptions, TableReadError, cell, chunks::RecordReader, header::TableHeader, units::is_plain_unit,
+};
 use spec::schema::COLUMNS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +17,24 @@ const HEAD: usize = 256 << 10;
 const LONG_HEAD: usize = 4 << 20;
 /// Maximum number of rows inspected.
 const ROWS: usize = 400;
+
+/// What a row of units may say about a column without a unit.
+const TYPE_NAMES: [&str; 14] = [
+    "text",
+    "string",
+    "date",
+    "id",
+    "code",
+    "unit",
+    "units",
+    "yyyy-mm-dd",
+    "dd.mm.yyyy",
+    "m/f",
+    "yes/no",
+    "y/n",
+    "0/1",
+    "1/2",
+];
 
 /// The detected layout of a table.
 #[derive(Debug, Clone)]
@@ -149,8 +169,9 @@ pub(super) fn find(
     let (width, _) = most_common(rows.iter().skip(1).map(Vec::len));
     let body = SampleRows { rows, quoted: &quoted, width: width.max(1), origin };
     let (header, names) = body.header(keys.header)?;
-    let units = header && body.has_units();
-    let unit_of = if units { rows[1].clone() } else { Vec::new() };
+    let units = header && origin != TextOrigin::Records && body.has_units(keys);
+    let known = |cell: &String| if is_plain_unit(cell) { cell.clone() } else { String::new() };
+    let unit_of = if units { rows[1].iter().map(known).collect() } else { Vec::new() };
     Ok(TableLayout {
         person: keys.person_column().and_then(|name| TableHeader(&names).find(name)),
         separator: best.separator,
@@ -277,6 +298,10 @@ impl SampleRows<'_> {
         let names: Vec<String> = names.iter().map(|name| cell::unescape_formula(name).to_owned()).collect();
         let mut seen = BTreeSet::new();
         match names.iter().find(|name| !name.is_empty() && !seen.insert(name.as_str())) {
+            Some(twice) if specified.is_none() => {
+                Err(TableReadError::new("header", format!("two columns are called `{twice}`"))
+                    .with_public_message("two columns have the same name"))
+            }
             Some(twice) => Err(TableReadError::new("header", format!("two columns are called `{twice}`"))),
             None => Ok((header, names)),
         }
@@ -299,23 +324,37 @@ impl SampleRows<'_> {
             let is_typed = cell::is_date(cell) || is_number(cell) && suffix(cell).is_none_or(is_shared);
             for_it += usize::from(mostly && !is_typed);
             let is_value = if is_typed { mostly } else { self.column(at).any(|other| other == cell) };
-            against += usize::from(is_value);
+            against += usize::from(is_value || !mostly && self.has_form_of_column(at, cell));
         }
         let whole: Vec<Option<i64>> =
             first.iter().filter(|cell| !cell.is_empty()).map(|cell| cell.parse().ok()).collect();
         let counts = |from: i64| whole.iter().zip(from..).all(|(found, expected)| *found == Some(expected));
         let numbers: BTreeSet<i64> = whole.iter().flatten().copied().collect();
-        let years = whole.iter().flatten().count() == against
+        let years = against > 0
+            && whole.iter().flatten().count() == against
             && numbers.len() == against
             && numbers.iter().all(|year| (1800..2200).contains(year));
         if whole.len() > 2 && (counts(0) || counts(1)) || for_it > 0 && years || self.names_years(first) {
             return Ok(true);
         }
+        // One remark in a record that also has a missing value would pass for a name.
+        let has_missing_value =
+            first.iter().any(|cell| ["NA", "N/A", "NULL", "NaN", "?"].contains(&cell.as_str()));
         match (for_it, against) {
-            (_, 0) => Ok(true),
+            (_, 0) if for_it > 1 || !has_missing_value => Ok(true),
+            (0, 0) => Err(TableReadError::new("header", "the first line has a missing value: set `header`")),
             (0, _) if !(years && against > 1) => Ok(false),
             _ => Err(TableReadError::new("header", "the first line has both names and values: set `header`")),
         }
+    }
+
+    /// Returns whether a cell has the form of most cells below it, as `P0001` above `P0002`, or is an email address.
+    fn has_form_of_column(&self, at: usize, cell: &str) -> bool {
+        let form = |cell: &str| cell.replace(|c: char| c.is_ascii_digit(), "0");
+        let is_alike =
+            |other: &&String| form(other) == form(cell) || other.contains('@') && cell.contains('@');
+        (cell.contains('@') || cell.bytes().filter(u8::is_ascii_digit).count() > 2)
+            && 2 * self.column(at).filter(is_alike).count() > self.column(at).count()
     }
 
     /// Returns whether the first row has three or more ascending years above columns that hold no years, as in the
@@ -330,18 +369,33 @@ impl SampleRows<'_> {
         numbers.len() > 2 && numbers.iter().all(is_name) && numbers.is_sorted_by(|one, next| one.1 < next.1)
     }
 
-    /// Returns whether the second row holds units: it has no numbers, although the later rows do.
-    fn has_units(&self) -> bool {
+    /// Returns whether the second row holds units: it has no numbers although the later rows do, and no cell that looks like
+    /// part of a record.
+    fn has_units(&self, keys: &TableOptions) -> bool {
         let (Some(second), true) = (self.rows.get(1), self.rows.len() > 3) else { return false };
         let numeric = |at: usize| {
             let cells =
                 || self.rows[2..].iter().filter_map(|row| row.get(at)).filter(|cell| !cell::is_missing(cell));
             cells().count() > 0 && cells().all(|cell| is_number(cell))
         };
-        let above_numbers = (0..self.width).filter(|&at| numeric(at)).filter_map(|at| second.get(at));
-        let words = above_numbers.filter(|cell| !cell::is_missing(cell)).count();
-        let all_missing = second.iter().all(|cell| cell::is_missing(cell));
-        (words > 0 || all_missing) && !second.iter().any(|cell| is_number(cell))
+        let is_bracketed = |cell: &str| cell.starts_with(['(', '[']) && cell.ends_with([')', ']']);
+        let (mut known, mut unknown) = (0, BTreeSet::new());
+        for (at, cell) in second.iter().enumerate().filter(|(_, cell)| !cell::is_missing(cell)) {
+            let is_unit = is_plain_unit(cell) || is_bracketed(cell);
+            let recurs = self.column(at).filter(|other| *other == cell).count() > 1;
+            if is_number(cell) || recurs || keys.is_listed_in_gaps(cell) {
+                return false;
+            }
+            match (numeric(at), is_unit) {
+                (true, true) => known += 1,
+                (_, false) if TYPE_NAMES.contains(&cell.to_lowercase().as_str()) => {}
+                (true, false) if cell.starts_with(char::is_alphabetic) => drop(unknown.insert(cell)),
+                (false, true) => {}
+                _ => return false,
+            }
+        }
+        // A single unknown word is more likely a remark in the first record.
+        known > 0 || unknown.len() > 1 || second.iter().all(|cell| cell::is_missing(cell))
     }
 }
 

@@ -324,3 +324,10 @@ fn reject_split_names(folder: &Path, parts: &[PathBuf]) -> Result<(), DataError>
 fn not_read(names: impl std::fmt::Display, reason: impl std::fmt::Display) -> String {
     Message::new(Code::NotRead).local("names", names).local("reason", reason).local_text()
 }
+
+/// Returns the notes on the files and folders that a source of tables skips. It opens no table.
+pub fn skipped_files(source: &crate::DataSource) -> Vec<String> {
+    let crate::DataSource::Table(table) = source.as_table() else { return Vec::new() };
+    let notes = locate(&table, &table.path, false).into_iter().flatten().flat_map(|table| table.notes);
+    notes.filter(|note| causes::legacy::note(note) == Some(Code::NotRead)).collect()
+}

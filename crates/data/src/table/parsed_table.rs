@@ -254,6 +254,8 @@ impl ParsedTable {
             self.notes.push(format!("{level}{} above the table left out", lines(self.layout.above)));
         }
         self.notes
+            .extend(self.layout.units.then(|| "a row of units at the top of the table left out".to_owned()));
+        self.notes
             .extend((empty > 0).then(|| format!("{} without any value in the table left out", lines(empty))));
         self.notes.extend((short > 0).then(|| {
             format!(

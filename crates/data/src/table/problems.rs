@@ -257,6 +257,8 @@ pub fn check_declared_variables(source: &DataSource, spec: &RunSpec) -> Result<(
 pub fn with_declared_types(source: &DataSource, declared: &DeclaredVariables) -> DataSource {
     let mut source = source.clone();
     let DataSource::Table(table) = &mut source else { return source };
+    // Reading the table reports options that cannot be decoded.
+    let Ok(mut added) = table.resolved_options().map(|options| options.added) else { return source };
     let configured: Vec<String> = table.keys.types.keys().cloned().collect();
     for (name, variable) in declared.iter() {
         let kind = match variable.kind() {
@@ -266,9 +268,11 @@ pub fn with_declared_types(source: &DataSource, declared: &DeclaredVariables) ->
         };
         let local = table.keys.local_name(name).to_owned();
         if !configured.iter().any(|other| normalise_name(other) == normalise_name(&local)) {
+            added.declared_types.push(local.clone());
             table.keys.types.insert(local, kind);
         }
     }
+    added.attach_to(&mut table.keys);
     source
 }
 

@@ -35,6 +35,21 @@ fn is_known(suffix: &str) -> bool {
     suffix.trim_end_matches('.').split('/').any(is_listed)
 }
 
+/// Parts of laboratory units and of other notations that occur only in a row of units, in the form of [`KNOWN`].
+const IN_UNIT_ROWS: &str = "u mu miu µiu meq µmol μmol umol nmol pmol mol pg fl µl μl ul mm3 mm³ cm2 cm3 m3 1.73m2 1.73m² cell beat \
+                            breath point score count n 10^3 10^6 10^9 10^12 x10^9 x10^12 10e3 10e6 10e9 10e12 deg degc degf degree c \
+                            f pa mbar a ma j t ha kph kt percent ratio index 1";
+
+/// Returns whether a cell is nothing but a common unit. Any other text may be part of a record, and is never sent.
+pub(super) fn is_plain_unit(cell: &str) -> bool {
+    let is_listed = |part: &str| {
+        let mut units = KNOWN.split(' ').chain(IN_UNIT_ROWS.split(' '));
+        units.any(|unit| [part, singular(part)].iter().any(|part| part.to_lowercase() == unit))
+    };
+    let unit = cell.trim_matches(['(', ')', '[', ']']).trim_end_matches('.').trim_start_matches('/');
+    unit.split(['/', '*', '·']).map(str::trim).all(is_listed)
+}
+
 /// Returns whether `suffix` may scale its number.
 pub(super) fn is_multiplier(suffix: &str) -> bool {
     let suffix = suffix.trim_end_matches('.');

@@ -7,6 +7,7 @@ mod digits;
 mod disclosure;
 mod excluded_columns;
 mod formats;
+mod identifiers;
 mod layouts;
 mod numeric_csv;
 mod parquet;

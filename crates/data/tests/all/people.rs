@@ -23,7 +23,7 @@ fn visits(people: usize) -> String {
     std::iter::once("visit,age,ward,ill,patient\n".to_owned()).chain((0..6 * people).map(line)).collect()
 }
 
-fn table(text: &str, keys: &str) -> (TempDir, DataSource) {
+pub(crate) fn table(text: &str, keys: &str) -> (TempDir, DataSource) {
     let folder = TempDir::new().unwrap();
     let path = folder.path().join("visits.csv");
     fs::write(&path, text).unwrap();
@@ -65,11 +65,11 @@ fn describe(history: &mut DescriptionHistory, text: &str, keys: &str, minimum: u
     history.describe_columns_with_minimum(&tables, &EVERYTHING, "site", &[], minimum).unwrap()
 }
 
-fn describe_once(text: &str, keys: &str, minimum: u64) -> DataDescription {
+pub(crate) fn describe_once(text: &str, keys: &str, minimum: u64) -> DataDescription {
     describe(&mut DescriptionHistory::default(), text, keys, minimum)
 }
 
-fn mentions(description: &DataDescription, word: &str) -> bool {
+pub(crate) fn mentions(description: &DataDescription, word: &str) -> bool {
     json!(description.sites).to_string().contains(word)
 }
 

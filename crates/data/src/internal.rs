@@ -1,0 +1,5 @@
+//! Items for Starling's own crates. They are outside the compatibility promise, and can change in any release.
+
+pub use crate::table::{
+    IdentifierColumn, compare_with_run, doubtful_columns, find_identifiers, skipped_files,
+};
