@@ -7,3 +7,14 @@ pub use crate::cause::{
 
 /// Worker capability required by runs that set `secure.range` or `secure.weight` for 64-bit sums.
 pub const WIDE_BOUNDS: &str = crate::WIDE_BOUNDS;
+
+/// The metadata key of a reply whose call found nothing to change.
+pub const UNCHANGED: &str = "starling-unchanged";
+
+/// The prefix of a key of `Welcome.charged_runs` that names an installed model.
+pub const MODEL_KEY: &str = "model ";
+
+/// Worker capability required by DP-SGD with `algorithm.weighting = "examples"`.
+pub const PRIVATE_WEIGHTS: &str = crate::PRIVATE_WEIGHTS;
+/// Capability of a worker whose private answers can count the values outside their declarations.
+pub const CHECKED_ANSWERS: &str = crate::CHECKED_ANSWERS;

@@ -139,6 +139,8 @@ pub const RUN_EPSILON: &str = "run_epsilon";
 /// Capability of a worker that knows the run file key `project`.
 pub const PROJECTS: &str = "projects";
 const WIDE_BOUNDS: &str = "wide-bounds";
+const PRIVATE_WEIGHTS: &str = "weighted-dp-sgd";
+const CHECKED_ANSWERS: &str = "checked-private-answers";
 /// The capabilities that every worker of this build has in addition to [`CAPABILITIES`].
 pub const ADDED_CAPABILITIES: &[&str] = &[
     EVALUATION_ONLY,
@@ -153,6 +155,8 @@ pub const ADDED_CAPABILITIES: &[&str] = &[
     NOISE_POST_PROCESSING,
     score_sums::CAPABILITY,
     WIDE_BOUNDS,
+    PRIVATE_WEIGHTS,
+    CHECKED_ANSWERS,
 ];
 /// Optional features that this build supports. The length is part of the type, so new ones go into
 /// [`ADDED_CAPABILITIES`].

@@ -31,9 +31,9 @@ pub(crate) struct IdentityArgs {
 
 #[derive(Debug, Subcommand)]
 enum IdentityCommand {
-    /// Lists the certificates that the coordinator has issued, and unused tokens.
+    /// Lists the certificates that the coordinator has issued, the people who have signed in, and unused tokens.
     ///
-    /// JSON fields (one object per line) for a certificate: role, name, serial, not_after, revoked,
+    /// JSON fields (one object per line) for a holder: role, name, display_name, serial, not_after, revoked,
     /// connections. For a token: token, role, name, expires, creator, uses.
     List {
         #[command(flatten)]
@@ -41,18 +41,19 @@ enum IdentityCommand {
         #[command(flatten)]
         remote: RemoteArgs,
     },
-    /// Revokes all certificates of a holder and closes its connections immediately.
+    /// Ends a holder's access immediately, by every route, and blocks its name.
     ///
-    /// JSON fields: role, name, serial, not_after, revoked, connections.
-    Revoke {
-        /// Role of the holder: worker, operator, observer, relay or member
-        #[arg(value_parser = parse_role)]
-        role: Role,
-        /// Name of the holder; for a person of the identity provider, `oidc:ID` or `subject:SUBJECT`
-        name: String,
-        #[command(flatten)]
-        remote: RemoteArgs,
-    },
+    /// The block lasts until `starling identity restore`, or until a new token is made and used for that name. A name
+    /// that matches no known holder is blocked too, with a warning.
+    ///
+    /// JSON fields: role, name, display_name, serial, not_after, revoked, connections, warnings.
+    Revoke(HolderArgs),
+    /// Lifts the block on a revoked name.
+    ///
+    /// A person can then sign in again, and a site behind a relay can connect. Revoked certificates stay invalid.
+    ///
+    /// JSON fields: role, name, display_name, serial, not_after, revoked, connections.
+    Restore(HolderArgs),
     /// Exchanges a join token for the certificate of an operator, an observer or a member.
     ///
     /// Workers enrol automatically and do not need this command.
@@ -97,28 +98,65 @@ enum IdentityCommand {
     },
 }
 
+#[derive(Debug, clap::Args)]
+struct HolderArgs {
+    /// Role of the holder: worker, operator, observer, relay or member
+    #[arg(value_parser = parse_role)]
+    role: Role,
+    /// Name of the holder; for a person of the identity provider also an email address, `oidc:ID` or `subject:SUBJECT`
+    name: String,
+    #[command(flatten)]
+    remote: RemoteArgs,
+}
+
 /// Runs the selected `starling identity` subcommand.
 pub(crate) fn main(args: IdentityArgs) -> Result<(), CommandError> {
     match args.what {
         IdentityCommand::Show { file, json } => show(&file, json),
         IdentityCommand::List { page, remote } => lifecycle::runtime()?.block_on(list(&page.into(), &remote)),
-        IdentityCommand::Revoke { role: kind, name, remote } => lifecycle::runtime()?.block_on(async {
-            let request = current::RevokeIdentityRequest { role: kind.into(), name };
-            let ended = OperatorConnection::connect(&remote.target).await?.revoke(request).await?;
-            if remote.json {
-                return output::line(holder_json(&ended));
-            }
-            let cut = if ended.connections == 1 {
-                "1 connection was".to_owned()
-            } else {
-                format!("{} connections were", ended.connections)
-            };
-            output::line(format!("{} {} is revoked; {cut} closed", role(kind), ended.name))
-        }),
+        IdentityCommand::Revoke(holder) => lifecycle::runtime()?.block_on(revoke(holder)),
+        IdentityCommand::Restore(holder) => lifecycle::runtime()?.block_on(restore(holder)),
         IdentityCommand::Renew { remote } => lifecycle::runtime()?.block_on(renew(&remote)),
         IdentityCommand::Enrol { token, name, to, coordinator, json } => {
             lifecycle::runtime()?.block_on(enrol(&token, name, &to, &coordinator, json))
         }
+    }
+}
+
+async fn revoke(HolderArgs { role: kind, name, remote }: HolderArgs) -> Result<(), CommandError> {
+    let request = current::RevokeIdentityRequest { role: kind.into(), name };
+    let ended = OperatorConnection::connect(&remote.target).await?.revoke(request).await?;
+    ended.warnings.iter().for_each(|warning| output::note(format!("warning: {warning}")));
+    if remote.json {
+        let mut object = holder_json(&ended);
+        object["warnings"] = json!(ended.warnings);
+        return output::line(object);
+    }
+    let cut = if ended.connections == 1 {
+        "1 connection was".to_owned()
+    } else {
+        format!("{} connections were", ended.connections)
+    };
+    output::line(format!("{} {} is revoked; {cut} closed", role(kind), readable_name(&ended)))
+}
+
+async fn restore(HolderArgs { role: kind, name, remote }: HolderArgs) -> Result<(), CommandError> {
+    let request = current::RevokeIdentityRequest { role: kind.into(), name };
+    let holder = OperatorConnection::connect(&remote.target).await?.restore(request).await?;
+    if remote.json {
+        return output::line(holder_json(&holder));
+    }
+    output::line(format!(
+        "{} {} is no longer blocked; a certificate that this coordinator has revoked stays invalid",
+        role(kind),
+        readable_name(&holder)
+    ))
+}
+
+fn readable_name(holder: &current::IdentitySummary) -> String {
+    match holder.display_name.as_str() {
+        "" => holder.name.clone(),
+        shown => format!("{shown} ({})", holder.name),
     }
 }
 
@@ -210,7 +248,7 @@ async fn list(page: &Page, remote: &RemoteArgs) -> Result<(), CommandError> {
 
 fn holder_json(holder: &current::IdentitySummary) -> Value {
     json!({
-        "role": role(holder.role()), "name": holder.name, "serial": holder.serial,
+        "role": role(holder.role()), "name": holder.name, "display_name": holder.display_name, "serial": holder.serial,
         "not_after": holder.not_after, "revoked": holder.revoked, "connections": holder.connections,
     })
 }
@@ -223,13 +261,16 @@ fn token_json(token: &current::TokenSummary) -> Value {
 }
 
 fn holder_row(holder: &current::IdentitySummary) -> Vec<String> {
+    let has_expired = holder.not_after <= std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let state = match holder.revoked {
+        0 if has_expired && !holder.display_name.is_empty() => "may sign in".to_owned(),
+        0 if has_expired => "expired".to_owned(),
         0 => "enrolled".to_owned(),
         at => format!("revoked {}", table::instant(at)),
     };
     vec![
         role(holder.role()).into(),
-        holder.name.clone(),
+        readable_name(holder),
         state,
         if holder.not_after == 0 { "–".into() } else { table::instant(holder.not_after) },
         holder.connections.to_string(),

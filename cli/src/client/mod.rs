@@ -313,25 +313,30 @@ impl OperatorConnection {
         Ok(list)
     }
 
-    pub(crate) async fn release(&mut self, worker: &str) -> Result<v1::WorkerSummary, CommandError> {
+    /// Releases a worker from quarantine. Also returns false if it was not quarantined.
+    pub(crate) async fn release(&mut self, worker: &str) -> Result<(v1::WorkerSummary, bool), CommandError> {
         let reply = self
             .client
             .release_worker(request_with_deadline(v1::ReleaseWorkerRequest { worker: worker.to_owned() }))
             .await;
         let status = match reply {
-            Ok(reply) => return Ok(reply.into_inner()),
+            Ok(reply) => {
+                let was_quarantined = !reply.metadata().contains_key(proto::internal::UNCHANGED);
+                return Ok((reply.into_inner(), was_quarantined));
+            }
             Err(status) => status,
         };
         if status.code() != tonic::Code::NotFound {
             return Err(self.failure(&status));
         }
         let known: Vec<String> = self.workers().await?.into_iter().map(|worker| worker.name).collect();
+        let near = spec::nearest::suggestion(worker, known.iter().map(String::as_str));
         let known = if known.is_empty() {
             "there are none yet".into()
         } else {
             format!("known: {}", known.join(", "))
         };
-        Err(CommandError::new(FailureCode::NotFound, format!("no worker `{worker}`; {known}")))
+        Err(CommandError::new(FailureCode::NotFound, format!("no worker `{worker}`; {known}{near}")))
     }
 
     pub(crate) async fn ledgers(
@@ -374,6 +379,14 @@ impl OperatorConnection {
         request: current::RevokeIdentityRequest,
     ) -> Result<current::IdentitySummary, CommandError> {
         let reply = self.access.revoke_identity(request_with_deadline(request)).await;
+        reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
+    }
+
+    pub(crate) async fn restore(
+        &mut self,
+        request: current::RevokeIdentityRequest,
+    ) -> Result<current::IdentitySummary, CommandError> {
+        let reply = self.access.restore_identity(request_with_deadline(request)).await;
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
 

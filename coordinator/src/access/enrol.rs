@@ -1,10 +1,12 @@
-//! Join tokens, enrolment, renewal and revocation. Each change is stored in one transaction with its audit
+//! Join tokens, enrolment and renewal. Each change is stored in one transaction with its audit
 //! entry.
 
-use super::{AccessControl, TlsState, audit_note, caller_name, transport::RemotePeer};
+use super::{
+    AccessControl, TlsState, audit_note, caller_name, revocation::is_blocked, transport::RemotePeer,
+};
 use crate::{
     Clock,
-    projects::{PERSON, member_key},
+    projects::PERSON,
     store::{AccessTables, CertificateSubject, StoreError, SubjectRecord, TokenRecord, audit::AuditAction},
 };
 use identity::{Identity, Role, Token, ValidityPeriod};
@@ -15,10 +17,7 @@ use proto::{
     names::WorkerName,
     v1::{self, ErrorCode},
 };
-use std::{
-    collections::BTreeMap,
-    sync::{PoisonError, atomic::Ordering},
-};
+use std::{collections::BTreeMap, sync::atomic::Ordering};
 use tonic::Status;
 
 /// The allowed clock skew in seconds. A certificate dated further in the future was issued by a clock that
@@ -54,14 +53,14 @@ impl EnrolmentLimiter {
 }
 
 /// Returns the protobuf role of a certificate subject, and the name by which people know it.
-fn subject_to_proto(role: Role, name: &str) -> (i32, String) {
+pub(super) fn subject_to_proto(role: Role, name: &str) -> (i32, String) {
     let (label, name) = Identity::describe_subject(role, name);
     let role = current::Role::from_str_name(&format!("ROLE_{}", label.to_uppercase()));
     (role.unwrap_or_default().into(), name.to_owned())
 }
 
 /// Returns the subject that a request names. The name is not validated.
-fn subject_from(role: current::Role, name: &str) -> Result<CertificateSubject, Status> {
+pub(super) fn subject_from(role: current::Role, name: &str) -> Result<CertificateSubject, Status> {
     let role = match role {
         current::Role::Worker => Role::Worker,
         current::Role::Operator => Role::Operator,
@@ -81,12 +80,12 @@ fn subject_from(role: current::Role, name: &str) -> Result<CertificateSubject, S
 }
 
 /// Names a subject as the audit log does.
-fn describe(role: Role, name: &str) -> String {
+pub(super) fn describe(role: Role, name: &str) -> String {
     let (role, name) = Identity::describe_subject(role, name);
     format!("{role} {name}")
 }
 
-fn name_from(name: &str) -> Result<String, Status> {
+pub(super) fn name_from(name: &str) -> Result<String, Status> {
     let name: WorkerName = name
         .parse()
         .map_err(|error: proto::names::NameError| ErrorCode::Malformed.status(error.to_string()))?;
@@ -146,6 +145,16 @@ impl AccessControl {
         self.store.access().change::<_, Status>(|tables| {
             tables.drop_tokens(now)?;
             tables.put_token(&token.id(), &record)?;
+            // A site behind a relay never enrols here, so creating its token is what admits it again.
+            if let Some(name) = record.name.clone().filter(|name| role == Role::Worker && name.contains('.'))
+            {
+                let holder = CertificateSubject { role, name };
+                if let Some(until) = closed.revoked_until(&holder)
+                    && tables.holder(&holder)?.is_none_or(|known| !known.has_certificate())
+                {
+                    tables.lift_revocation(&holder, until)?;
+                }
+            }
             Ok(tables.note(note, Clock::unix_ms())?)
         })?;
         Ok(v1::JoinToken { token: token.text(), id: token.id(), expires: record.expires })
@@ -217,7 +226,9 @@ impl AccessControl {
             return Err(refused(format!("the token was used already; it enrols only {many}")));
         }
         let holder = CertificateSubject { role: token.role, name };
-        if token.name.as_ref() != Some(&holder.name) && closed.revoked_until(&holder).is_some() {
+        // A used token admits the same key again, which must not undo a revocation.
+        let is_new_for_name = token.name.as_ref() == Some(&holder.name) && token.left() > 0;
+        if !is_new_for_name && is_blocked(closed.revoked_until(&holder), tables.holder(&holder)?.as_ref()) {
             let text =
                 format!("{} `{}` was revoked; it needs a token for that name", holder.role, holder.name);
             return Err(ErrorCode::Forbidden.status(text));
@@ -270,93 +281,6 @@ impl AccessControl {
         })
     }
 
-    /// Revokes all certificates of a subject and closes its connections.
-    pub(crate) fn revoke(
-        &self,
-        peer: &RemotePeer,
-        request: &current::RevokeIdentityRequest,
-    ) -> Result<current::IdentitySummary, Status> {
-        let closed = self.closed()?;
-        let name =
-            if request.role() == current::Role::Member && !request.name.starts_with(crate::projects::GROUP) {
-                member_key(&request.name, self.sign_in.issuer())
-                    .map_err(|why| ErrorCode::Malformed.status(why))?
-                    .0
-            } else {
-                name_from(&request.name)?
-            };
-        let holder = subject_from(request.role(), &name)?;
-        let (until, voided_tokens) = self.store.access().change::<_, Status>(|tables| {
-            // If the clock is behind, the current time may precede the last issue time.
-            let issued = tables.holder(&holder)?.map_or(0, |record| record.issued);
-            let until = Clock::wall_s().max(issued);
-            let voided = tables.revoke(&holder, until)?;
-            let note = audit_note(peer, AuditAction::Revoked, describe(holder.role, &holder.name));
-            tables.note(note, Clock::unix_ms())?;
-            Ok((until, voided))
-        })?;
-        closed.revoked.write().unwrap_or_else(PoisonError::into_inner).insert(holder.clone(), until);
-        let cut = self.connections.close_all(&holder);
-        tracing::warn!(
-            role = Identity::describe_subject(holder.role, &holder.name).0,
-            name,
-            cut,
-            voided_tokens,
-            by = caller_name(peer),
-            "revoked"
-        );
-        let record = self.store.access().holders()?.remove(&holder);
-        Ok(summary(&holder, record.as_ref(), until, cut))
-    }
-
-    /// Lists the newest certificate of each enrolled subject, all others that were used, and the unused tokens.
-    pub(crate) fn identities(&self) -> Result<current::IdentityList, Status> {
-        let closed = self.closed()?;
-        let mut holders = self.store.access().holders()?;
-        let revoked = closed.revoked.read().unwrap_or_else(PoisonError::into_inner).clone();
-        let mut identities = Vec::new();
-        let mut used = self.used_certificates()?;
-        for record in holders.values() {
-            used.remove(&record.serial);
-        }
-        let mut used: Vec<Identity> = used.into_values().collect();
-        used.sort_by_key(|identity| (identity.role, identity.name.clone(), identity.issued));
-        for (holder, until) in &revoked {
-            let record = holders.remove(holder);
-            if record.is_none()
-                && used.iter().any(|used| used.role == holder.role && used.name == holder.name)
-            {
-                continue;
-            }
-            identities.push(summary(holder, record.as_ref(), *until, self.connections.count_for(holder)));
-        }
-        for (holder, record) in &holders {
-            identities.push(summary(holder, Some(record), 0, self.connections.count_for(holder)));
-        }
-        let now = Clock::wall_s();
-        for Identity { role, name, serial, issued, not_after } in used {
-            let holder = CertificateSubject { role, name };
-            let until = closed.revoked_until(&holder).filter(|_| closed.is_revoked(&holder, issued, now));
-            let subject = summary(&holder, None, until.unwrap_or(0), self.connections.count_for(&holder));
-            identities.push(current::IdentitySummary { serial: serial.0, not_after, ..subject });
-        }
-        let tokens = self.store.access().tokens()?.into_iter().filter(|(_, token)| token.left() > 0);
-        let tokens = tokens.filter(|(_, token)| token.expires >= now).map(|(id, token)| {
-            let (role, name) = subject_to_proto(token.role, token.name.as_deref().unwrap_or_default());
-            current::TokenSummary {
-                id,
-                role,
-                uses: token.left(),
-                name,
-                expires: token.expires,
-                creator: token.creator,
-            }
-        });
-        Ok(current::IdentityList { identities, tokens: tokens.collect(), next: String::new() })
-    }
-}
-
-impl AccessControl {
     /// Lists the valid certificates of the CA, the coordinator, workers and relays. The list is empty without
     /// TLS. A worker with an expired certificate is left out, because it must enrol again.
     pub(crate) fn certificates(&self) -> Result<Vec<CertificateExpiry>, StoreError> {
@@ -446,23 +370,6 @@ impl TlsState {
     }
 }
 
-fn summary(
-    holder: &CertificateSubject,
-    record: Option<&SubjectRecord>,
-    revoked: u64,
-    open: usize,
-) -> current::IdentitySummary {
-    let (role, name) = subject_to_proto(holder.role, &holder.name);
-    current::IdentitySummary {
-        role,
-        name,
-        serial: record.map(|record| record.serial.to_string()).unwrap_or_default(),
-        not_after: record.map_or(0, |record| record.not_after),
-        revoked,
-        connections: u32::try_from(open).unwrap_or(u32::MAX),
-    }
-}
-
 /// Returns the digest that identifies the key in a signing request.
 pub(super) fn key_of(request: &[u8]) -> Result<String, Status> {
     if request.len() > limits::REQUEST_BYTES {
@@ -477,40 +384,6 @@ pub(super) fn key_of(request: &[u8]) -> Result<String, Status> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Config, TlsConfig, store::Store};
-    use identity::{CertificateAuthority, SerialNumberHex};
-    use proto::pacing::ConnectionSpeed;
-    use std::sync::Arc;
-
-    #[test]
-    fn a_revocation_takes_effect_even_if_the_clock_is_behind() {
-        let folder = tempfile::tempdir().unwrap();
-        let (now, file) = (Clock::wall_s(), folder.path().join("authority.pem"));
-        CertificateAuthority::create("test", ValidityPeriod::lasting(now, 9_000))
-            .unwrap()
-            .save(&file)
-            .unwrap();
-        let store = Arc::new(Store::open(&folder.path().join("data")).unwrap());
-        let config = Config { tls: Some(TlsConfig::new(file)), ..Config::default() };
-        let access = AccessControl::open(&config, Arc::clone(&store), Clock::new()).unwrap();
-        let holder = CertificateSubject { role: Role::Worker, name: "w".into() };
-        let issued = now + 1_000;
-        let serial = SerialNumberHex("01".into());
-        let record = SubjectRecord { key: "k".into(), serial, issued, not_after: issued + 500 };
-        store.access().change::<_, StoreError>(|tables| tables.put_holder(&holder, &record)).unwrap();
-
-        let peer = RemotePeer {
-            address: ([127, 0, 0, 1], 1).into(),
-            identity: None,
-            speed: ConnectionSpeed::default(),
-        };
-        let request = current::RevokeIdentityRequest { role: current::Role::Worker.into(), name: "w".into() };
-        access.revoke(&peer, &request).unwrap();
-        let closed = access.closed().unwrap();
-        let is_revoked = |issued| closed.is_revoked(&holder, issued, now + 1_100);
-        assert_eq!([issued, issued + 1].map(is_revoked), [true, false]);
-        assert_eq!(store.access().revoked().unwrap()[&holder], issued, "after a restart, too");
-    }
 
     #[test]
     fn the_rate_limit_bucket_refills() {

@@ -9,6 +9,7 @@ mod connections;
 mod enrol;
 mod layer;
 mod permissions;
+pub(crate) mod revocation;
 mod sign_in;
 pub(crate) mod transport;
 mod used_certificates;

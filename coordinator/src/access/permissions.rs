@@ -34,6 +34,7 @@ const RULES: &[(&str, AllowedCallers)] = &[
     ("/starling.v1.Access/CreateToken", OPERATORS),
     ("/starling.v1.Access/ListIdentities", OBSERVERS),
     ("/starling.v1.Access/RevokeIdentity", OPERATORS),
+    ("/starling.v1.Access/RestoreIdentity", OPERATORS),
     ("/starling.v1.Access/ReadAudit", OBSERVERS),
     ("/starling.v1.Fleet/Session", AllowedCallers::Sites),
     ("/starling.v1.Fleet/Fetch", AllowedCallers::Sites),

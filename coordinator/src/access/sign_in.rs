@@ -3,7 +3,7 @@
 //! A person becomes the member `oidc:ID`, whose roles follow from the groups at the latest sign-in. The provider is asked
 //! again after eight hours at the latest, because neither the certificate nor a browser's session can be renewed.
 
-use super::{AccessControl, audit_note, enrol::key_of, transport::RemotePeer};
+use super::{AccessControl, audit_note, enrol::key_of, revocation::is_name_blocked, transport::RemotePeer};
 use crate::{
     Clock, Settings,
     projects::{PersonRecord, person_name},
@@ -182,7 +182,22 @@ fn try_admit(
     let (role, name) = Identity::member_subject(member);
     let holder = CertificateSubject { role, name };
     let _one_at_a_time = lock(&access.sign_in.recording);
+    if is_name_blocked(access, &holder)? {
+        return Err(ErrorCode::Forbidden.status(format!(
+            "your access was revoked; an operator can lift that with `starling identity restore member {member}`"
+        )));
+    }
     let known = registry.people.get(member);
+    // Before a first sign-in, an operator can only have revoked the user name.
+    if let Some(username) = person.username.as_deref().filter(|_| known.is_none()) {
+        let (role, name) = Identity::member_subject(username);
+        if is_name_blocked(access, &CertificateSubject { role, name })? {
+            return Err(ErrorCode::Forbidden.status(format!(
+                "your user name was revoked; an operator can lift that with `starling identity restore member {}`",
+                username.escape_debug()
+            )));
+        }
+    }
     let mut used_tokens = known.as_ref().map(|known| known.used_tokens.clone()).unwrap_or_default();
     if let Some(token) = device_token {
         let is_revoked = closed.revoked_until(&holder).is_some_and(|revoked| person.issued_s < revoked);
@@ -218,8 +233,15 @@ fn try_admit(
         let note = audit_note(&RemotePeer::new(address, Some(&identity)), AuditAction::Enrolled, described);
         let note =
             note.with_outcome(format!("{}; groups: {groups}", if has_role { "ok" } else { "no role" }));
-        let record =
-            PersonRecord { issuer, subject, name: shown(name), groups: person.groups.clone(), used_tokens };
+        let email = person.email.as_deref().map(shown).unwrap_or_default();
+        let record = PersonRecord {
+            issuer,
+            subject,
+            name: shown(name),
+            email,
+            groups: person.groups.clone(),
+            used_tokens,
+        };
         save_person(&access.store, member, record, (note, "signed_in"))?;
     }
     if !has_role {

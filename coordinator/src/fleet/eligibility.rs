@@ -81,6 +81,7 @@ pub(crate) fn check_offers(
             proto::internal::WIDE_BOUNDS,
         ),
         (pipeline.is_masked() && pipeline.compression().is_some(), proto::COMMON_PLACES),
+        (proto::spec::internal::weights_private_sites(spec), proto::internal::PRIVATE_WEIGHTS),
         (is_packed, proto::COMPRESSION),
         (is_packed && spec.has_personal_tensors(), proto::PERSONAL_PARTS),
     ];

@@ -4,7 +4,7 @@ use super::{Fleet, KnownWorker, LastSeen};
 use crate::{
     Clock,
     store::{
-        Store,
+        Store, StoreError,
         holdings::{self, Holdings},
         set_last_seen,
     },
@@ -68,4 +68,17 @@ fn current_holdings<'a>(fleet: &Fleet, names: impl Iterator<Item = &'a String>) 
     names
         .filter_map(|name| Some((name.clone(), workers.get(name).filter(is_current)?.offers.holdings())))
         .collect()
+}
+
+/// Returns the names of all workers that have ever connected.
+pub(crate) fn known_workers(fleet: &Fleet) -> Vec<String> {
+    lock(&fleet.workers).keys().cloned().collect()
+}
+
+/// Ends a revoked worker's session and forgets what it offered, so that later runs do not expect it.
+pub(crate) fn dismiss(fleet: &Fleet, store: &Store, worker: &str) -> Result<(), StoreError> {
+    fleet.end_session(worker);
+    let forget = |known: &mut KnownWorker| (known.offers, known.earlier_offers) = Default::default();
+    let is_known = lock(&fleet.workers).get_mut(worker).map(forget).is_some();
+    if is_known { holdings::save(store, &[(worker.to_owned(), Holdings::default())]) } else { Ok(()) }
 }

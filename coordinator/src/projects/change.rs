@@ -2,6 +2,7 @@
 
 use super::{GROUP, PERSON, Project, person_name};
 use privacy::PrivacyBudget;
+use proto::spec::nearest::suggestion;
 use proto::{current::ChangeProjectRequest, names::WorkerName};
 use std::{collections::BTreeSet, num::NonZeroU32};
 
@@ -26,8 +27,9 @@ pub(crate) fn apply_change(mut project: Project, change: &ChangeProjectRequest) 
     change_patterns(&mut project.datasets, &change.add_datasets, &change.remove_datasets, "data set")?;
     for dataset in &change.remove_allowances {
         if project.allowances.remove(dataset).is_none() {
+            let near = suggestion(dataset, project.allowances.keys().map(String::as_str));
             return Err(format!(
-                "the project has no allowance for `{dataset:.80}`; see `starling project show`"
+                "the project has no allowance for `{dataset:.80}`{near}; see `starling project show`"
             ));
         }
     }
@@ -61,8 +63,9 @@ fn change_patterns(
     what: &str,
 ) -> Result<(), String> {
     if let Some(unknown) = removed.iter().find(|pattern| !patterns.contains(*pattern)) {
+        let near = suggestion(unknown, patterns.iter().map(String::as_str));
         return Err(format!(
-            "the project does not list the {what} `{unknown:.80}`; see `starling project show`"
+            "the project does not list the {what} `{unknown:.80}`{near}; see `starling project show`"
         ));
     }
     patterns.retain(|pattern| !removed.contains(pattern));

@@ -163,9 +163,19 @@ pub(crate) struct PersonRecord {
     pub(crate) issuer: String,
     pub(crate) subject: String,
     pub(crate) name: String,
+    /// The verified email address, or empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) email: String,
     pub(crate) groups: Vec<String>,
     /// The digests of recently used ID tokens, each with the time at which it becomes too old.
     pub(crate) used_tokens: BTreeMap<String, u64>,
+}
+
+impl PersonRecord {
+    /// Returns whether `name` is the person's displayed name or email address.
+    pub(crate) fn is_called(&self, name: &str) -> bool {
+        !name.is_empty() && [&self.name, &self.email].iter().any(|own| own.eq_ignore_ascii_case(name))
+    }
 }
 
 /// Returns the member name of a person of the identity provider.

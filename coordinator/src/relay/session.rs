@@ -51,6 +51,8 @@ pub(crate) struct UpstreamSession {
     pub(crate) incarnation: u64,
     /// The epoch of the coordinator's lease, or 0 if it holds none.
     pub(crate) epoch: u64,
+    /// The private runs that the coordinator knows the worker was charged for.
+    pub(crate) charged_runs: std::collections::BTreeMap<String, String>,
 }
 
 /// A guard that keeps forwarding an upstream session until it is dropped.
@@ -138,6 +140,7 @@ impl Relay {
                     history: welcome.history,
                     incarnation: welcome.incarnation,
                     epoch: welcome.epoch,
+                    charged_runs: welcome.charged_runs,
                 })
             }
             (_, Some(Body::Refusal(refusal))) => Err((refusal.code(), refusal.detail)),

@@ -2,7 +2,8 @@
 
 use super::{CoordinatorService, draining, peer_of};
 use crate::{
-    access::{AccessControl, create_link, exchange_token},
+    access::{AccessControl, create_link, exchange_token, revocation},
+    fleet::last_seen::{dismiss, known_workers},
     store::audit,
 };
 use futures::Stream;
@@ -45,7 +46,7 @@ impl AccessService for CoordinatorService {
         request: Request<current::ListIdentitiesRequest>,
     ) -> Result<Response<current::IdentityList>, Status> {
         decide(&self.parts.access, request, |access, _, request| {
-            let mut list = access.identities()?;
+            let mut list = revocation::identities(access)?;
             request.page.clone().unwrap_or_default().apply_to_identities(&mut list);
             Ok(list)
         })
@@ -56,7 +57,26 @@ impl AccessService for CoordinatorService {
         &self,
         request: Request<current::RevokeIdentityRequest>,
     ) -> Result<Response<current::IdentitySummary>, Status> {
-        decide(&self.parts.access, request, AccessControl::revoke).await
+        let (fleet, store) = (Arc::clone(&self.parts.fleet), Arc::clone(&self.parts.store));
+        decide(&self.parts.access, request, move |access, peer, request| {
+            let mut revoked = revocation::revoke(access, peer, request, &known_workers(&fleet))?;
+            if request.role() == current::Role::Worker {
+                // A site behind a relay has a session, but no connection of its own.
+                let was_relayed =
+                    fleet.is_relayed(&request.name) && fleet.session_number(&request.name).is_some();
+                revoked.connections += u32::from(was_relayed);
+                dismiss(&fleet, &store, &request.name)?;
+            }
+            Ok(revoked)
+        })
+        .await
+    }
+
+    async fn restore_identity(
+        &self,
+        request: Request<current::RevokeIdentityRequest>,
+    ) -> Result<Response<current::IdentitySummary>, Status> {
+        decide(&self.parts.access, request, revocation::restore).await
     }
 
     async fn read_sign_in_settings(

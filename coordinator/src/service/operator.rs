@@ -300,7 +300,12 @@ impl Operator for CoordinatorService {
     ) -> Result<Response<v1::WorkerSummary>, Status> {
         let caller = self.caller(&mut request, Action::Control).await?;
         let worker = request.into_inner().worker;
-        release(self, caller, worker).await.map(Response::new)
+        let (summary, was_quarantined) = release(self, caller, worker).await?;
+        let mut reply = Response::new(summary);
+        if !was_quarantined {
+            reply.metadata_mut().insert(proto::internal::UNCHANGED, 1.into());
+        }
+        Ok(reply)
     }
 
     async fn copy_run(
@@ -363,7 +368,7 @@ async fn release(
     service: &CoordinatorService,
     caller: Caller,
     worker: String,
-) -> Result<v1::WorkerSummary, Status> {
+) -> Result<(v1::WorkerSummary, bool), Status> {
     let summary =
         || service.workers_for(&caller, Action::Read).into_iter().find(|known| known.name == worker);
     let unknown = || {
@@ -388,6 +393,7 @@ async fn release(
         service.run_for(&caller, Action::Control, other).await?;
     }
     scopes.extend(own.into_iter().map(Some));
+    let was_quarantined = !scopes.is_empty();
     let (name, note) = (worker.clone(), caller.note(AuditAction::Released, worker.as_str()));
     blocking(&service.parts, move |parts| {
         Ok(scopes
@@ -395,7 +401,7 @@ async fn release(
             .try_for_each(|run| parts.fleet.set_quarantine(run.as_deref(), &name, false, note.clone()))?)
     })
     .await?;
-    summary().ok_or_else(unknown)
+    Ok((summary().ok_or_else(unknown)?, was_quarantined))
 }
 
 /// Requests a reset of all client states for a run that is about to be resumed.

@@ -13,6 +13,7 @@ use crate::{
         projects::{ExactNote, save_project},
     },
 };
+use proto::spec::nearest::suggestion;
 use proto::{
     current::{self, ChangeProjectRequest, ErrorCode, PrivacyAllowance, ProjectList, ProjectMember},
     spec::{
@@ -42,9 +43,10 @@ pub(super) async fn project_for(
     let projects = parts.fleet.projects.projects.read();
     projects.get(name).cloned().ok_or_else(|| {
         let known = projects.keys().filter(|known| caller.may(Action::ReadMetrics, Resource::Project(known)));
+        let near = suggestion(name, known.clone().map(String::as_str));
         let known = known.take(20).map(String::as_str).collect::<Vec<_>>().join(", ");
         ErrorCode::NotFound
-            .status(format!("no project `{name}`; known: {known}. `starling project create` adds one"))
+            .status(format!("no project `{name}`{near}; known: {known}. `starling project create` adds one"))
     })
 }
 
@@ -224,10 +226,18 @@ pub(super) async fn set_member(
     let ProjectMember { name: member, role, .. } = request.member.unwrap_or_default();
     let (key, subject) = member_key(&member, parts.access.sign_in.issuer()).map_err(malformed)?;
     let outcome = if role.is_empty() {
-        let unknown = || {
-            format!("project `{name}` has no member `{member}`; `starling project show {name}` lists them")
-        };
-        project.members.remove(&key).ok_or_else(|| ErrorCode::NotFound.status(unknown()))?;
+        if project.members.remove(&key).is_none() {
+            let is_meant = |id: &&String| {
+                parts.fleet.projects.people.get(id).is_some_and(|person| person.is_called(&member))
+            };
+            let near = project.members.keys().find(is_meant).map_or_else(
+                || suggestion(&member, project.members.keys().map(String::as_str)),
+                |id| format!(" (did you mean `{id}`?)"),
+            );
+            return Err(ErrorCode::NotFound.status(format!(
+                "project `{name}` has no member `{member}`{near}; `starling project show {name}` lists them"
+            )));
+        }
         format!("ok; removed {member}")
     } else {
         project

@@ -7,12 +7,12 @@ use super::{
     rollback::{ReportReceiver, check_for_rollback},
 };
 use crate::{
-    access::{check_acts_for, transport::RemotePeer},
+    access::{check_acts_for, revocation::check_not_revoked, transport::RemotePeer},
     fleet::{Session, WorkerOffers, command::ActorCommand},
     machine::{Event, HelperAnswer},
     relay::UpstreamSession,
     run::RunContext,
-    store::{StoredRunState, tombstone},
+    store::{StoredRunState, charged_runs, tombstone},
 };
 use futures::Stream;
 use proto::{
@@ -117,6 +117,14 @@ async fn serve_session(
             .as_ref()
             .map_or_else(|| service.parts.reconciler.incarnation(), |above| above.incarnation),
         epoch: joined.as_ref().map_or_else(|| service.parts.store.epoch(), |above| above.epoch),
+        charged_runs: match &joined {
+            Some(above) => above.charged_runs.clone(),
+            None => charged_runs::read(&service.parts.store, &worker)
+                .inspect_err(
+                    |error| tracing::error!(worker, %error, "a worker's private runs cannot be read"),
+                )
+                .unwrap_or_default(),
+        },
     };
     let _ = outbox.send(Ok(to_message(Body::Welcome(welcome)))).await;
     // The guard ends the upstream session together with this one.
@@ -170,6 +178,7 @@ fn register_worker(
     let worker: WorkerName =
         hello.worker.parse().map_err(|e: proto::names::NameError| (ErrorCode::Name, e.to_string()))?;
     check_acts_for(peer, worker.as_str()).map_err(|why| (ErrorCode::Forbidden, why))?;
+    check_not_revoked(&parts.access, peer, worker.as_str())?;
     if hello.datasets.len() > limits::DATASETS_MAX {
         let detail = format!("{} data sets, at most {} are kept", hello.datasets.len(), limits::DATASETS_MAX);
         return Err((ErrorCode::Limit, detail));
@@ -191,6 +200,10 @@ fn register_worker(
         cancel: parts.stop.child_token(),
     };
     parts.fleet.register_session(worker.as_str(), session.clone(), parts.config.workers_max)?;
+    // A revocation between the first check and the registration would have found no session to end.
+    if check_not_revoked(&parts.access, peer, worker.as_str()).is_err() {
+        session.cancel.cancel();
+    }
     Ok((worker.into(), session))
 }
 

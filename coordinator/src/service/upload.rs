@@ -4,7 +4,7 @@
 
 use super::{CoordinatorService, masked, relay_sum, weights::receive_from_worker};
 use crate::{
-    access::{check_acts_for, transport::RemotePeer},
+    access::{check_acts_for, revocation::check_not_revoked, transport::RemotePeer},
     aggregation::{
         aggregator::Contribution,
         numerics::{UploadRequirements, validate_header, validate_values},
@@ -95,6 +95,10 @@ fn may_send(
     let is_relay = peer.identity.as_ref().is_none_or(|identity| identity.role == Role::Relay);
     if !header.summed.is_empty() && (!is_relay || service.relay.is_some()) {
         return Err("only a relay may send a sum of updates, and only to a coordinator".to_owned());
+    }
+    // A sum also has the updates of other sites, and was made before the revocation.
+    if let ([worker], true) = (workers, header.summed.is_empty()) {
+        check_not_revoked(&service.parts.access, peer, worker).map_err(|(_, why)| why)?;
     }
     workers.iter().try_for_each(|worker| check_acts_for(peer, worker))
 }

@@ -92,6 +92,13 @@ pub struct SubjectRecord {
     pub not_after: u64,
 }
 
+impl SubjectRecord {
+    /// Returns false for the record of a name whose revocation was lifted, until its next certificate.
+    pub(crate) fn has_certificate(&self) -> bool {
+        !self.serial.0.is_empty()
+    }
+}
+
 /// The access tables, opened in one write transaction.
 pub struct AccessTables<'t> {
     transaction: &'t dyn Writer,
@@ -167,7 +174,8 @@ impl AccessTables<'_> {
         holder: &CertificateSubject,
         now: u64,
     ) -> Result<(), StoreError> {
-        let Some(SubjectRecord { serial, issued, not_after, .. }) = self.holder(holder)? else {
+        let newest = self.holder(holder)?.filter(SubjectRecord::has_certificate);
+        let Some(SubjectRecord { serial, issued, not_after, .. }) = newest else {
             return Ok(());
         };
         // Serial numbers are hexadecimal.
@@ -200,6 +208,20 @@ impl AccessTables<'_> {
             }
         }
         Ok(voided)
+    }
+
+    /// Unblocks a name that was revoked at `until`. A later record is what ends a block, so this writes one without a
+    /// certificate.
+    pub(crate) fn lift_revocation(
+        &mut self,
+        holder: &CertificateSubject,
+        until: u64,
+    ) -> Result<(), StoreError> {
+        let serial = SerialNumberHex(String::new());
+        self.put_holder(
+            holder,
+            &SubjectRecord { key: String::new(), serial, issued: until + 1, not_after: 0 },
+        )
     }
 
     /// Appends to the audit log.
@@ -275,6 +297,15 @@ impl AccessStore<'_> {
                 Ok((holder(&key.name)?, decode(&key.name, &bytes)?))
             })
             .collect()
+    }
+
+    /// Looks up a certificate subject.
+    pub(crate) fn newest_certificate(
+        &self,
+        holder: &CertificateSubject,
+    ) -> Result<Option<SubjectRecord>, StoreError> {
+        let key = key(holder);
+        self.database.begin_read()?.get(HOLDERS, &key)?.map(|bytes| decode(&key, &bytes)).transpose()
     }
 
     /// Records a certificate that a caller has presented, unless it is already known.

@@ -16,6 +16,8 @@ mod backup;
 mod best_round;
 mod blobs;
 mod budget;
+pub(crate) mod charged_runs;
+pub(crate) mod checked_answers;
 mod chunk_pool;
 pub(crate) mod code;
 pub(crate) mod csv_headers;

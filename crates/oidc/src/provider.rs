@@ -259,9 +259,23 @@ impl Provider {
 
     fn person(&self, claims: &IdTokenClaims<OtherClaims, CoreGenderClaim>) -> Result<Person, OidcError> {
         let email = claims.email().filter(|_| claims.email_verified() == Some(true));
+        let subject = match self.settings.subject_claim.as_deref() {
+            None | Some("sub") => claims.subject().to_string(),
+            Some(name) => {
+                let value = claims.additional_claims().claims.get(name).and_then(Value::as_str);
+                value.filter(|value| !value.is_empty()).map(str::to_owned).ok_or_else(|| {
+                    OidcError::Setting {
+                        key: "subject_claim",
+                        problem: format!(
+                            "the ID token has no custom claim `{name}` with text. Name one such as `oid`"
+                        ),
+                    }
+                })?
+            }
+        };
         Ok(Person {
             issuer: self.settings.issuer.clone(),
-            subject: claims.subject().to_string(),
+            subject,
             username: claims.preferred_username().map(|name| name.to_string()),
             name: claims.name().and_then(|name| name.get(None)).map(|name| name.to_string()),
             email: email.map(|email| email.to_string()),

@@ -29,6 +29,10 @@ pub struct ProviderSettings {
     /// `realm_access.roles`. Default: `groups`.
     #[serde(default = "default_groups_claim")]
     pub groups_claim: String,
+    /// The claim that identifies a person for good. Set `oid` for Entra ID, whose `sub` differs between clients. People
+    /// must be unable to choose its value, and changing this key gives everyone a new identity. Default: `sub`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject_claim: Option<String>,
     /// A PEM file with the authorities that may certify the provider. Default: those of the system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("format" = "path"))]
@@ -60,6 +64,7 @@ impl ProviderSettings {
             device_client_id: None,
             scopes: default_scopes(),
             groups_claim: default_groups_claim(),
+            subject_claim: None,
             ca_file: None,
             timeout_s: default_timeout(),
         }

@@ -268,6 +268,9 @@ async fn make_call(channel: &Channel, call: &str, project: &str, run: &str) -> R
         }
         "ListIdentities" => text(access.list_identities(current::ListIdentitiesRequest::default()).await),
         "RevokeIdentity" => text(access.revoke_identity(current::RevokeIdentityRequest { role, name }).await),
+        "RestoreIdentity" => {
+            text(access.restore_identity(current::RevokeIdentityRequest { role, name }).await)
+        }
         "ReadAudit" => first(access.read_audit(current::ReadAuditRequest::default()).await).await,
         "Session" => first(fleet.session(stream::empty()).await).await,
         "Fetch" => first(fleet.fetch(current::FetchRequest::default()).await).await,

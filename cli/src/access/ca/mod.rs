@@ -162,10 +162,11 @@ pub(crate) fn main(args: &CaArgs) -> Result<(), CommandError> {
 }
 
 fn run_issue_command(role: Role, args: &IssueArgs) -> Result<(), CommandError> {
-    if let Some(file) = &args.request {
-        return request::sign(role, args, file);
-    }
     let authority = args.dir.join("authority.pem");
+    if let Some(file) = &args.request {
+        return request::sign(role, args, file)
+            .inspect(|()| revoke::record_issued(&authority, role, args.name.as_str()));
+    }
     let until =
         issue_certificate(&authority, role, args.name.as_str(), u64::from(args.days) * DAY_S, &args.to)?;
     report_identity(role, args.name.as_str(), &args.to, until, args.json)
@@ -205,13 +206,15 @@ fn issue_certificate(
     to: &Path,
 ) -> Result<u64, CommandError> {
     output::refuse_existing_secret(to)?;
-    let authority = CertificateAuthority::load(authority)
-        .map_err(|error| CommandError::new(FailureCode::NotFound, error))?;
+    let file = authority;
+    let authority =
+        CertificateAuthority::load(file).map_err(|error| CommandError::new(FailureCode::NotFound, error))?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let validity = ValidityPeriod::lasting(now, lifetime_s);
     let bundle =
         IdentityBundle::issue(&authority, role, name, &[], validity).map_err(CommandError::internal)?;
     bundle.save(to).map_err(|error| CommandError::new(FailureCode::Create, error))?;
+    revoke::record_issued(file, role, name);
     Ok(bundle.identity().not_after)
 }
 

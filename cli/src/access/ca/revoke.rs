@@ -17,6 +17,9 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
+/// The file next to the authority with the name in each peer certificate that it has issued.
+const ISSUED: &str = "peers.txt";
+
 #[derive(Debug, clap::Args)]
 pub(super) struct RevokeArgs {
     /// Folder that contains authority.pem and, after the first revocation, revoked.txt
@@ -40,6 +43,15 @@ pub(super) struct RevokeArgs {
 pub(super) async fn main(args: &RevokeArgs) -> Result<(), CommandError> {
     let file = args.dir.join("revoked.txt");
     let list = revoke(&args.dir.join("authority.pem"), args.name.as_str(), &file)?;
+    let issued = fs::read_to_string(args.dir.join(ISSUED)).unwrap_or_default();
+    if !issued.lines().any(|name| name == args.name.as_str()) {
+        output::note(format!(
+            "warning: {} lists no peer `{}`{}; check the name, unless an earlier release issued its certificate",
+            args.dir.join(ISSUED).display(),
+            args.name,
+            spec::nearest::suggestion(args.name.as_str(), issued.lines())
+        ));
+    }
     let identity = args.identity.clone().unwrap_or_else(|| args.dir.join("operator.pem"));
     for peer in &args.tell {
         let who = CallerIdentity { identity: identity.clone(), members: None };
@@ -57,6 +69,14 @@ pub(super) async fn main(args: &RevokeArgs) -> Result<(), CommandError> {
         ("list", format!("{}  (public; number {})", file.display(), list.number())),
         ("sent to", notified),
     ]))
+}
+
+/// Records a peer's name, so that a revocation can report a misspelt one. The authority's folder may be read-only.
+pub(super) fn record_issued(authority: &Path, role: Role, name: &str) {
+    if role == Role::Peer {
+        let file = fs::File::options().create(true).append(true).open(authority.with_file_name(ISSUED));
+        let _ = file.and_then(|mut file| io::Write::write_all(&mut file, format!("{name}\n").as_bytes()));
+    }
 }
 
 /// Adds a peer to the revocation list in `file`, creating the file if necessary.

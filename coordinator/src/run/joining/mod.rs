@@ -19,6 +19,7 @@ use super::{
     status::alerts::{AlertSources, track_pause},
 };
 use crate::machine::{Event, MachineTimer, RunPhase, query_coverage::RemainingRounds};
+use crate::store::checked_answers::allow_outdated_members;
 use confirmation::StartDecision;
 use csv_headers::HeaderConflict;
 use key_exchange::key_exchange_timeout_ms;
@@ -27,6 +28,7 @@ use proto::{
     event::RunEvent,
     v1::{self, DeclineReason},
 };
+use std::borrow::Cow;
 
 impl RunActor {
     /// Passes a session's event to the machine, unless the worker must first approve the run or send its
@@ -211,8 +213,12 @@ impl RunActor {
             if confirmations.has_asked(site) || !machine.is_connected(site) || machine.is_paused() {
                 continue;
             }
+            let mut record = Cow::Borrowed(&*record);
+            if parts.fleet.lacks_capability(site, proto::internal::CHECKED_ANSWERS) {
+                allow_outdated_members(record.to_mut(), std::slice::from_ref(site));
+            }
             let assignment =
-                messages::assignment(shared, record, round, machine.committed().get(site).copied(), timeout);
+                messages::assignment(shared, &record, round, machine.committed().get(site).copied(), timeout);
             let request = if checks_queries
                 && !parts.fleet.lacks_capability(site, proto::confirmation::QUERY_BUDGETS)
             {

@@ -427,6 +427,17 @@ impl RunActor {
     pub(super) fn publish(&mut self, event: RunEvent) {
         let Some(event) = self.shared.privacy.redact_event(event) else { return };
         status::log_event(&self.shared.id, &event);
+        if let RunEvent::UpdateApplied { worker, .. } | RunEvent::UpdateBuffered { worker, .. } = &event
+            && self.shared.spec.charges_workers()
+            && let Err(error) = crate::store::charged_runs::save(
+                &self.parts.store,
+                worker,
+                &self.shared.id,
+                &self.shared.spec,
+            )
+        {
+            tracing::error!(%error, "a worker's private run cannot be recorded");
+        }
         let message = self.causes.observe(&event, &self.alerts);
         if let Some(message) = &message
             && let Err(error) =
@@ -468,6 +479,8 @@ impl RunActor {
         let had_members = !self.record.members.is_empty();
         self.record.sync_from_machine(&self.machine, false);
         if !had_members {
+            let outdated = self.parts.fleet.lacking(&self.record.members, proto::internal::CHECKED_ANSWERS);
+            crate::store::checked_answers::allow_outdated_members(&mut self.record, &outdated);
             crate::store::request_sizes(&mut self.record, &|worker, name| {
                 self.parts.fleet.has_capability(worker, name)
             });

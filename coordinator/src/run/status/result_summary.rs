@@ -8,7 +8,7 @@ use crate::{
         RunRecord, Store, StoreError, StoredRunState, evaluations, event_causes, read_report, summaries,
     },
 };
-use causes::{Code, LeftOutRows, PublicMessage, RowTally};
+use causes::{Code, LeftOutRows, PublicMessage, RowTally, legacy};
 use proto::{
     alert::AlertKind,
     current::RecordReport,
@@ -140,7 +140,7 @@ impl EndedRun {
             } else if record.round > 0 {
                 summary.assess(spec, &scores);
                 summary.warn(
-                    Code::RoundsMissed,
+                    Code::EndedEarly,
                     format!("the run ended after {} of its {} rounds", record.round, spec.rounds),
                 );
             }
@@ -232,7 +232,14 @@ impl EndedRun {
             AlertKind::CodeMismatch,
         ];
         let found = self.alerts.iter().filter(|alert| mismatches.iter().any(|kind| alert.is(*kind)));
-        let is_known = |text: &str| summary.warnings.iter().any(|warning| warning.text.contains(text));
+        let is_known = |text: &str| {
+            // A long warning lists only its first findings.
+            let code = legacy::note(&format!("{}{text}", legacy::WARNING));
+            summary
+                .warnings
+                .iter()
+                .any(|warning| warning.text.contains(text) || code.is_some_and(|code| warning.cause.is(code)))
+        };
         let new: Vec<&str> =
             found.map(|alert| alert.detail.as_str()).filter(|text| !is_known(text)).collect();
         summary.warn_about_all(new.into_iter().map(|text| (Code::SetupMismatch, text)));
