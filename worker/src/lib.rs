@@ -18,6 +18,8 @@ mod compat;
 pub mod config;
 pub mod driver;
 mod error;
+#[doc(hidden)]
+pub mod internal;
 pub mod message;
 #[cfg(test)]
 mod mock_coordinator;

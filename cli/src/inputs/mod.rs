@@ -6,4 +6,5 @@ pub(crate) mod model_host;
 pub(crate) mod read_options;
 pub(crate) mod run_file;
 pub(crate) mod scoring;
+pub(crate) mod site_file;
 pub(crate) mod weights;

@@ -74,6 +74,8 @@ enum LedgerCommand {
     },
     /// Resets a ledger's privacy cost to zero, keeping its earlier entries.
     ///
+    /// With --state-dir, it also accepts the loss of a site's ledger.
+    ///
     /// JSON fields: dataset, unit, adjacency, releases, resets, delta, epsilon, accountant, accountants.
     Reset {
         /// Name of the data set
@@ -124,7 +126,7 @@ impl LedgerSource {
         let wanted = |journal: &&PrivacyJournal| dataset.is_none_or(|dataset| journal.dataset() == dataset);
         let found: Vec<PrivacyJournal> = ledgers.journals().filter(wanted).cloned().collect();
         if let Some(dataset) = dataset.filter(|_| found.is_empty()) {
-            return Err(missing_ledger(dir, dataset));
+            return Err(missing_ledger(dir, &ledgers, dataset));
         }
         // The ledgers must stay readable when the stored budgets are damaged.
         let status = |journal: &PrivacyJournal| {
@@ -154,17 +156,34 @@ impl LedgerSource {
         }
         let failed =
             |error: &dyn std::fmt::Display| CommandError::new(FailureCode::Failed, error.to_string());
+        if !dir.is_dir() {
+            return Err(CommandError::new(
+                FailureCode::NotFound,
+                format!("{} does not exist; {START_FIRST}", dir.display()),
+            ));
+        }
         // A running worker would keep counting from its in-memory ledger.
         let _lock = worker::client_state::lock(dir)
             .map_err(|error| failed(&format!("{error}; stop the worker first")))?;
         let mut ledgers = PrivacyLedgers::open(dir).map_err(|error| failed(&error))?;
-        let journal = ledgers.reset(dataset, reason.trim()).map_err(|error| failed(&error))?;
-        journal.cloned().ok_or_else(|| missing_ledger(dir, dataset))
+        let journal = ledgers.reset(dataset, reason.trim()).map_err(|error| failed(&error))?.cloned();
+        journal.ok_or_else(|| {
+            let mut error = missing_ledger(dir, &ledgers, dataset);
+            error.message.extend(["; ", START_FIRST]);
+            error
+        })
     }
 }
 
-fn missing_ledger(dir: &Path, dataset: &str) -> CommandError {
-    CommandError::new(FailureCode::NotFound, format!("{}: no privacy ledger of `{dataset}`", dir.display()))
+const START_FIRST: &str =
+    "to accept a lost ledger, start the worker once with this state directory, and stop it";
+
+fn missing_ledger(dir: &Path, ledgers: &PrivacyLedgers, dataset: &str) -> CommandError {
+    let near = spec::nearest::suggestion(dataset, ledgers.journals().map(PrivacyJournal::dataset));
+    CommandError::new(
+        FailureCode::NotFound,
+        format!("{}: no privacy ledger of `{dataset}`{near}", dir.display()),
+    )
 }
 
 /// Runs the selected `starling privacy ledger` subcommand.
@@ -217,7 +236,9 @@ async fn show(
         });
     }
     if journals.is_empty() {
-        output::line("nothing was released under a privacy guarantee yet")?;
+        output::line(
+            "no privacy ledger is stored here; either nothing was released yet, or the ledgers were lost",
+        )?;
     } else {
         let heading = ["data set", "unit", "adjacency", "releases", "resets", "ε", "at δ", "accountant"];
         let rows: Vec<_> = journals.iter().map(|journal| row(journal, &status(journal), delta)).collect();

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 ///
 /// The statistic is a record count, per-class counts, quantiles of a per-record value, or a model's metrics.
 /// It gets exact discrete Gaussian noise (`opendp`) and is charged to the ledger in the worker's state
-/// folder.
+/// folder. It must fit the `[budgets]` with which that worker last started.
 ///
 /// The result is stored. Repeating the command with the same --name returns the same numbers at no further
 /// cost, even if the data has changed.
@@ -32,7 +32,7 @@ pub(crate) struct ReleaseArgs {
     /// Data set, as for `starling simulate`
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
-    /// Name of the data set in the ledger [default: the detected name]
+    /// Name of the data set in the ledger [default: the name of its budget, or else the detected name]
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     dataset: Option<String>,
     /// State folder of the worker whose ledger is charged; stop the worker first
@@ -100,7 +100,7 @@ struct StatisticArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum StatisticKind {
-    /// The number of records
+    /// The number of training records
     Records,
     /// The number of records of each class
     Classes,
@@ -179,7 +179,17 @@ fn parse_name(text: &str) -> Result<String, String> {
 
 /// Releases the statistic and prints it.
 pub(crate) fn main(args: &ReleaseArgs) -> Result<(), CommandError> {
-    print_report(args, &release::run(&args.options(), &args.asked.read()?)?)
+    let report = release::run(&args.options(), &args.asked.read()?)?;
+    let (name, budgets) =
+        (&report.drawn.dataset, ::worker::internal::budget_names(&args.state_dir).unwrap_or_default());
+    if report.paid && args.budget.is_none() && !budgets.contains(name) {
+        output::note(format!(
+            "warning: no worker with a budget for `{name}` has started with this state folder, so none applies; if the site's \
+             folder is another one or was lost, do not publish this result"
+        ));
+    }
+    output::note("note: the figures describe the training records, without those that are held out");
+    print_report(args, &report)
 }
 
 fn print_report(args: &ReleaseArgs, report: &ReleaseReport) -> Result<(), CommandError> {

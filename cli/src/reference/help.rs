@@ -22,12 +22,12 @@ starling demo --data patients.csv --read label=ill --out results
 starling demo --mode decentralised --workers 8 --topology ring --algorithm dfedavg
 [init]
 starling init run ward.csv --target diagnosis
-starling init site ward.csv --name hospital-a
+starling init site ward.csv --name hospital-a --preset consortium
 [init run]
 starling init run ward.csv --target diagnosis
 starling init run scans --size 64 --out scans.toml
 [init site]
-starling init site ward.csv --target diagnosis --name hospital-a
+starling init site ward.csv --target diagnosis --name hospital-a --preset consortium
 starling init site export.xlsx --dataset ward --coordinator https://fl.example.org:7077
 [coordinator]
 starling coordinator --config coordinator.toml
@@ -95,7 +95,7 @@ starling relay --config relay.toml
 starling peer --config peer.toml --run run.toml
 starling peer status --peer 127.0.0.1:7079 --identity ca/operator.pem
 [peer init]
-starling peer init --name north --address north.example.org:7079 --data ward=ward.csv
+starling peer init --name north --address example.org:7079 --data ward=ward.csv --preset consortium
 [peer key]
 starling peer key --name monitor --role observer --to monitor.pem
 [peer propose]
@@ -246,6 +246,8 @@ starling identity revoke worker hospital-a
 starling identity list
 [identity revoke]
 starling identity revoke worker hospital-a
+[identity restore]
+starling identity restore member ada@example.org
 [identity enrol]
 starling identity enrol --token $TOKEN --coordinator https://fl.example.org:7077 --out alice.pem
 [identity renew]

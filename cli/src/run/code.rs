@@ -39,7 +39,30 @@ pub(super) fn pack(folder: &Path, run_file: &Path, spec: &RunSpec) -> Result<Bun
     let files: Vec<String> = bundle.files().keys().map(|name| bundle::escape(name)).collect();
     let packages = table::pluralise(bundle.requirements().len(), "pinned package");
     output::note(format!("code {digest}, with {packages}: {}", files.join(", ")));
+    if let bundle::Entry::Flower { server_app: Some(_), .. } = bundle.entry() {
+        report_replaced_strategy(bundle, spec);
+    }
     Ok(packed.bundle)
+}
+
+/// Tells the submitter that a Flower project's strategy does not run. The sites refuse a privacy wrapper that is really used.
+fn report_replaced_strategy(bundle: &Bundle, spec: &RunSpec) {
+    let algorithm = spec.algorithm.label();
+    output::note(format!(
+        "note: the project's Flower strategy does not run; the run file's `[algorithm]` (`{algorithm}`) and `rounds` replace it"
+    ));
+    // Allowed text match: the names of Flower's classes.
+    let has_wrapper =
+        bundle.files().values().any(|text| text.contains("DifferentialPrivacy") || text.contains("DPFedAvg"));
+    if has_wrapper && spec.pipeline().is_private() {
+        output::note(
+            "note: the run file's `[privacy]` replaces the clipping and noise of the project's privacy wrapper",
+        );
+    } else if has_wrapper {
+        output::note(
+            "warning: sites refuse a strategy with differential privacy unless the run file has `[privacy]` to replace it",
+        );
+    }
 }
 
 /// Puts the digest of the code into a run file.

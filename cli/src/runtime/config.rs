@@ -165,10 +165,14 @@ impl ConfigLayers {
         Ok((more, ExtendedConfig::from_file(AllKeys::new(released, added))))
     }
 
-    /// Reads a site's settings from the configuration of a worker or of a peer. Only a peer's has `run`, `listen` or
-    /// `bootstrap`.
+    /// Returns whether a site's configuration is that of a peer, and not of a worker.
+    pub(crate) fn is_peer(&self) -> bool {
+        ["run", "listen", "bootstrap"].iter().any(|key| self.merged.contains(key))
+    }
+
+    /// Reads a site's settings from the configuration of a worker or of a peer.
     pub(crate) fn extract_site(self) -> Result<::worker::Config, CommandError> {
-        if ["run", "listen", "bootstrap"].iter().any(|key| self.merged.contains(key)) {
+        if self.is_peer() {
             // The peer may get its run from a flag, and nothing here depends on it.
             return Ok(::worker::peer::review_config(&self.flag("run", Some("")).extract()?));
         }

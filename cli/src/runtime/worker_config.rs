@@ -1,7 +1,7 @@
 //! Reads a worker's configuration, for the daemon and for commands that act on its behalf.
 
 use super::config::ConfigLayers;
-use crate::terminal::exit::CommandError;
+use crate::terminal::exit::{CommandError, FailureCode};
 
 /// Extracts and validates a worker's configuration.
 pub(crate) fn configure(layers: &ConfigLayers) -> Result<::worker::Settings, CommandError> {
@@ -9,4 +9,13 @@ pub(crate) fn configure(layers: &ConfigLayers) -> Result<::worker::Settings, Com
     config.read_token().map_err(CommandError::usage)?;
     config.check().map_err(CommandError::usage)?;
     Ok(config)
+}
+
+/// Lets a site notice if the directory with its privacy ledgers is lost later.
+pub(crate) fn link_ledgers(
+    file: Option<&std::path::Path>,
+    site: &::worker::Config,
+) -> Result<(), CommandError> {
+    ::worker::internal::link_ledgers(file, site)
+        .map_err(|error| CommandError::new(FailureCode::Create, error))
 }

@@ -87,6 +87,9 @@ async fn a_peer_revoked_mid_run_is_fenced_and_the_others_continue() {
     // A signed list given to one peer reaches all of them, and closes open connections.
     let list = scene.authority.revoke(&RevocationList::default(), Role::Peer, "c", now()).unwrap();
     assert_eq!(revoke(&scene.operator, a.address, &list).await.unwrap(), 1);
+    let after_loss = scene.authority.revoke(&RevocationList::default(), Role::Peer, "b", now()).unwrap();
+    let refusal = revoke(&scene.operator, a.address, &after_loss).await.unwrap_err();
+    assert!(refusal.message().contains("omits the earlier revocation of c"), "{refusal}");
     for peer in [&a, &b] {
         let without = |status: &v1::PeerStatusReply| live(status) == ["a", "b"] || live(status) == ["b", "a"];
         let start_round = scene.operator.wait_for_status(peer.address, without).await.round;

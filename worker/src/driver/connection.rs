@@ -140,6 +140,14 @@ async fn read_session(
                     .into(),
             );
         }
+        if let Some(proto::current::coordinator_message::Body::Welcome(welcome)) = &message.body
+            && !welcome.charged_runs.is_empty()
+        {
+            let (config, runs) = (config.clone(), welcome.charged_runs.clone());
+            let recorded =
+                spawn_blocking(move || crate::site::ledger_loss::record_charged_runs(&config, &runs)).await;
+            recorded.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+        }
         if let Some(body) = message.body.as_ref().filter(|body| PrivateRunLog::is_relevant(body)).cloned() {
             // A private round must be on disk before its job starts.
             let round_history = Arc::clone(round_history);

@@ -25,6 +25,27 @@ impl PeerCertificates {
         Ok(self.revoked.take(RevocationList::read(text, &self.authority)?))
     }
 
+    /// Returns why a valid list would undo a revocation or have no effect, as after the loss of the authority's copy.
+    pub(super) fn conflict_with(&self, text: &str) -> Option<String> {
+        let (new, known) = (RevocationList::read(text, &self.authority).ok()?, self.revoked.list());
+        let omitted: Vec<_> =
+            known.names(Role::Peer).filter(|name| new.until(Role::Peer, name).is_none()).collect();
+        if !omitted.is_empty() {
+            return Some(format!(
+                "the list omits the earlier revocation of {}, so `revoked.txt` was lost; revoke each of them again without \
+                 --notify, and then repeat this command",
+                omitted.join(", ")
+            ));
+        }
+        let adds_a_name = new.names(Role::Peer).any(|name| known.until(Role::Peer, name).is_none());
+        (adds_a_name && new.number() <= known.number()).then(|| {
+            format!(
+                "this peer has list number {}; repeat this command until its list has a higher one",
+                known.number()
+            )
+        })
+    }
+
     pub(super) fn record_certificate(&self, who: &Identity) {
         let mut issued = lock(&self.issued);
         match issued.get_mut(&who.name) {

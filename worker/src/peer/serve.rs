@@ -408,7 +408,12 @@ impl Peers for PeerService {
     }
 
     async fn revoke(&self, request: Request<v1::RevokeRequest>) -> Result<Response<v1::RevokeReply>, Status> {
-        let (host, _) = self.admit(&request, &[Role::Peer, Role::Operator])?;
+        let (host, who) = self.admit(&request, &[Role::Peer, Role::Operator])?;
+        if who.role == Role::Operator
+            && let Some(conflict) = host.certificates.conflict_with(&request.get_ref().revocations)
+        {
+            return Err(Status::failed_precondition(conflict));
+        }
         Ok(Response::new(v1::RevokeReply {
             number: apply_revocations(&host, &request.into_inner().revocations)?,
         }))

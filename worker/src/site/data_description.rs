@@ -115,6 +115,7 @@ impl DataDescriber {
                 withhold_doubtful_names(&mut description);
             }
             write(&history_file, &histories)?;
+            log_withheld_identifiers(source, &description);
             return self.encode(description);
         }
         let source = &data::with_declared_types(source, &DeclaredVariables::from_spec(spec));
@@ -135,10 +136,19 @@ impl DataDescriber {
             write(&self.file, &sent)?;
         }
         write(&history_file, &histories)?;
+        log_withheld_identifiers(source, &description);
         self.encode(description)
     }
 
-    fn encode(&self, description: DataDescription) -> Result<(String, Contents), TrainError> {
+    fn encode(&self, mut description: DataDescription) -> Result<(String, Contents), TrainError> {
+        // A folder may have one file for each patient, named after them.
+        for (site, number) in description.sites.iter_mut().zip(1..) {
+            if let SiteDescription::Table(table) = site
+                && table.site != self.worker.as_str()
+            {
+                table.site = format!("{}/{number}", self.worker);
+            }
+        }
         let json = serde_json::to_string(&description.sites)
             .map_err(|error| history_file_error(&self.file, &error))?;
         let mut contents = Contents::new(Vec::new());
@@ -162,7 +172,26 @@ impl DataDescriber {
     }
 }
 
-/// Refuses a table without numbers or recurring values. Nothing shows that its first row is a header and not a record.
+/// Tells the owner which columns wait for a decision.
+fn log_withheld_identifiers(source: &DataSource, description: &DataDescription) {
+    let remark = ColumnRemark::FreeText.to_column("").name;
+    let left_out: Vec<_> =
+        description.columns.iter().filter_map(|(name, _)| name.strip_suffix(&remark)).collect();
+    if left_out.is_empty() {
+        return;
+    }
+    for column in data::internal::find_identifiers(source).unwrap_or_default() {
+        if left_out.contains(&spec::schema::normalise_name(&column.name).as_str()) {
+            tracing::warn!(
+                "{column} seems to hold repeated identifiers or names, and is not sent; name it in `person` or `exclude`, or \
+                 allow it as a category in `types`"
+            );
+        }
+    }
+}
+
+/// Refuses a table with fewer than two columns of numbers or recurring values. One unusual cell would make its first record
+/// look like a header.
 fn refuse_only_unique_text(description: &DataDescription) -> Result<(), TrainError> {
     let is_unique_text = |summary: &ColumnSummary| match summary {
         ColumnSummary::Category { values } => values.is_empty(),
@@ -171,9 +200,10 @@ fn refuse_only_unique_text(description: &DataDescription) -> Result<(), TrainErr
     for site in &description.sites {
         if let SiteDescription::Table(table) = site
             && !table.columns.is_empty()
-            && table.columns.iter().all(|column| is_unique_text(&column.told))
+            && table.columns.iter().filter(|column| !is_unique_text(&column.told)).count() < 2
+            && table.columns.iter().any(|column| is_unique_text(&column.told))
         {
-            let text = "the table has no numbers or categories, so its first row may be a record: name the columns in \
+            let text = "the table has at most one column of numbers or categories, so its first row may be a record: name the columns in \
                         the run file, or set `header` at the site";
             return Err(TrainError::Data(text.to_owned()));
         }
@@ -301,8 +331,8 @@ mod tests {
             let error = describe(rows, text, None).unwrap_err().to_string();
             assert!(error.contains("set `header`") && !error.contains("Ada"), "{error}");
         }
-        assert!(!describe(60, |row| ["flu", "cold"][row % 2].to_owned(), None).unwrap().contains("Ada"));
-        assert!(describe(60, |row| (row % 7).to_string(), None).unwrap().contains("Ada"));
+        describe(60, |row| ["flu", "cold"][row % 2].to_owned(), None).unwrap_err();
+        describe(60, |row| (row % 7).to_string(), None).unwrap_err();
         assert!(describe(60, text, Some(true)).unwrap().contains("Ada"));
     }
 }

@@ -21,13 +21,15 @@ pub(crate) struct Contents {
     /// The columns that were read, if they do not follow from the run's schema.
     pub(crate) columns: Option<Vec<String>>,
     pub(crate) figures: Vec<Figure>,
+    /// Figures that the policy allows whatever their size. Only the history states them.
+    pub(crate) exempt: Vec<Figure>,
     /// What was withheld, and what could not be counted.
     pub(crate) notes: Vec<String>,
 }
 
 impl Contents {
     pub(crate) fn new(figures: Vec<Figure>) -> Self {
-        Self { columns: None, figures, notes: Vec::new() }
+        Self { columns: None, figures, exempt: Vec::new(), notes: Vec::new() }
     }
 
     /// Describes a disclosure that has no figure to check. The owner reads `reason` in the history.
@@ -106,7 +108,7 @@ impl Description {
 
     /// Adds what a job has computed.
     pub(crate) fn with(mut self, contents: Contents) -> Self {
-        for figure in contents.figures.iter().filter(|figure| figure.people() > 0) {
+        for figure in contents.figures.iter().chain(&contents.exempt).filter(|figure| figure.people() > 0) {
             let fewest = self.people.entry(figure.label()).or_insert(u64::MAX);
             *fewest = figure.people().min(*fewest);
         }

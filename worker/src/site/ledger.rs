@@ -11,6 +11,7 @@
 //! entry, and `ledger-entries.json` records how many entries each ledger has at least. That file is outside the
 //! folder of ledgers, so that it also reveals the loss of the whole folder.
 
+use super::ledger_loss;
 pub use crate::compat::in_ledger::*;
 pub use crate::error::LedgerError;
 use privacy::{
@@ -129,7 +130,14 @@ impl PrivacyLedgers {
         }
         let path = self.folder.with_file_name(COUNTS);
         files::replace_file(&path, files::SHARED, |out| Ok(serde_json::to_writer(out, &counts)?))
-            .map_err(|error| LedgerError::Io { path, error })
+            .map_err(|error| LedgerError::Io { path, error })?;
+        ledger_loss::record_counts(self);
+        Ok(())
+    }
+
+    /// Returns the state directory.
+    pub(super) fn directory(&self) -> &Path {
+        self.folder.parent().unwrap_or(&self.folder)
     }
 
     /// Returns all journals, ordered by data set name.
@@ -250,16 +258,23 @@ impl PrivacyLedgers {
         self.append(journal, length, &text)
     }
 
-    /// Resets a ledger's total while keeping its earlier entries. Returns `None` if there is no such ledger.
+    /// Resets a ledger's total while keeping its earlier entries, and accepts the loss of any others. Returns `None` if there is no such ledger.
     ///
     /// # Errors
     /// Fails if the entry cannot be written, in which case nothing changes.
     pub fn reset(&mut self, dataset: &str, reason: &str) -> Result<Option<&PrivacyJournal>, LedgerError> {
-        let Some(stored) = self.by_dataset.get(dataset) else { return Ok(None) };
-        let mut journal = stored.journal.clone();
-        let length = stored.length;
-        let line = journal.reset(reason);
-        self.append(journal, length, &line)?;
+        let is_lost = ledger_loss::check(self, dataset)?.is_some();
+        let (mut journal, header, length) = match self.by_dataset.get(dataset) {
+            Some(stored) => (stored.journal.clone(), String::new(), stored.length),
+            // The next release sets the unit and the adjacency of an empty ledger.
+            None if is_lost => self.journal_for_append(dataset, PrivacyUnit::Record, Adjacency::ZeroOut),
+            None => return Ok(None),
+        };
+        let text = header + &journal.reset(reason);
+        self.append(journal, length, &text)?;
+        if is_lost {
+            ledger_loss::accept(self, dataset)?;
+        }
         Ok(self.by_dataset.get(dataset).map(|stored| &stored.journal))
     }
 

@@ -20,6 +20,7 @@ pub(crate) mod gateway;
 pub(crate) mod jobs;
 pub(crate) mod json_lines;
 pub mod ledger;
+pub(crate) mod ledger_loss;
 pub(crate) mod limits;
 pub(crate) mod noised_scores;
 pub(crate) mod people;

@@ -10,7 +10,7 @@ use training::TrainError;
 /// File next to the ledgers that maps the name of each such data set to its paths.
 const FILE: &str = "person-tables.json";
 
-fn absolute_paths(source: &DataSource) -> Vec<String> {
+pub(super) fn absolute_paths(source: &DataSource) -> Vec<String> {
     source
         .paths()
         .into_iter()

@@ -111,6 +111,8 @@ pub(crate) fn disclosable(
     contents.notes.extend(
         lacks_histograms.then(|| "withheld: score histograms (`policy.score_histograms`)".to_owned()),
     );
+    let smallest = smallest_bin(&shared, details.as_ref());
+    contents.exempt.extend(smallest.map(|rows| Figure::part("smallest bin of the scores", rows.min(people))));
     Ok((WorkerEvaluation { shared, personal, details }, contents))
 }
 
@@ -121,4 +123,16 @@ fn smallest_class(details: &EvaluationDetails) -> u64 {
         *by_class.entry(cell.label).or_default() += cell.count;
     }
     by_class.into_values().filter(|&count| count > 0).min().unwrap_or(0)
+}
+
+/// Returns the fewest rows in a cell of a confusion matrix or a bin of a histogram that is not empty.
+fn smallest_bin(result: &EvaluationResult, details: Option<&EvaluationDetails>) -> Option<u64> {
+    let of_scores = result.metrics.scores().flat_map(|(_, counts)| {
+        let bins = counts.histograms.iter().flat_map(BTreeMap::values).flatten();
+        bins.chain(&counts.confusion).map(|rows| rows.ceil() as u64)
+    });
+    let of_details = details.into_iter().flat_map(|details| {
+        details.confusion.iter().map(|cell| cell.count).chain(details.parts.iter().map(|bin| bin.count))
+    });
+    of_scores.chain(of_details).filter(|rows| *rows > 0).min()
 }

@@ -3,7 +3,10 @@
 
 use crate::{
     access::ca,
-    inputs::read_options::ReadOptionArgs,
+    inputs::{
+        read_options::ReadOptionArgs,
+        site_file::{Preset, SiteKind, SiteSections},
+    },
     terminal::{
         exit::{CommandError, FailureCode},
         output,
@@ -60,6 +63,9 @@ pub(super) struct InitArgs {
     data: Vec<DataArg>,
     #[command(flatten)]
     reading: ReadOptionArgs,
+    /// Policy to write [default: none]
+    #[arg(long, value_enum)]
+    preset: Option<Preset>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -88,8 +94,6 @@ struct InitialConfig<'a> {
     state_dir: PathBuf,
     listen: Option<SocketAddr>,
     advertise: Option<&'a str>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    data: BTreeMap<String, DataSource>,
 }
 
 fn parse_address(text: &str) -> Result<String, &'static str> {
@@ -144,8 +148,8 @@ pub(super) fn init(args: &InitArgs) -> Result<(), CommandError> {
         state_dir: absolute(&args.dir.join("starling-peer"))?,
         listen: args.listen.or_else(|| listen_address(address.as_ref()?)),
         advertise: address.as_deref(),
-        data: datasets(args)?,
     };
+    let sections = SiteSections::new(SiteKind::Peer, args.preset, &mut datasets(args)?)?;
     let members = MembersFile::read(&config.members)?;
     if members.list.peers().iter().any(|(listed, _)| listed == name.as_str()) {
         return Err(CommandError::usage(format!(
@@ -153,9 +157,10 @@ pub(super) fn init(args: &InitArgs) -> Result<(), CommandError> {
             config.members.display()
         )));
     }
-    let text = toml::to_string(&config).map_err(CommandError::internal)?;
+    let text = toml::to_string(&config).map_err(CommandError::internal)? + &sections.text;
     let report = members.add(&args.member, Role::Peer, &config.identity)?;
     output::write_file(&file, false, &[text.as_bytes()])?;
+    sections.notes.iter().for_each(|note| output::note(spec::escape_control_characters(note)));
     output::note(format!("when all sites are listed, run `starling peer --config {}`", file.display()));
     output::line(report)
 }

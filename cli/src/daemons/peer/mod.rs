@@ -206,6 +206,9 @@ fn serve(args: &PeerDaemonArgs) -> Result<(), CommandError> {
     RunPlan::compile(spec.clone(), Target::Peer)
         .map_err(|error| locate(&config.run, CommandError::usage(error)))?;
     missing_data::warn(&config.datasets);
+    let state_dir = config.ledger_dir.clone().unwrap_or_else(|| config.state_dir.clone());
+    let site = ::worker::Config { state_dir, ..node::site_config(&config) };
+    crate::runtime::worker_config::link_ledgers(args.daemon.config.as_deref(), &site)?;
     let stop = CancellationToken::new();
     let parent = parent::find(args.model.as_ref(), &stop)?;
     let sources = BaseModelArgs::for_site(config.pretrained.as_ref());

@@ -81,7 +81,15 @@ fn print_decision(
     config: &Config,
     decided: Result<ConsentReview, ReviewError>,
 ) -> Result<(), CommandError> {
-    let review = decided.map_err(|error| failure(&error, FailureCode::Create))?;
+    let review = decided.map_err(|error| {
+        let mut failure = failure(&error, FailureCode::Create);
+        if let ReviewError::Unknown(given) = &error {
+            let known = consent::list(config).unwrap_or_default();
+            let ids = known.iter().flat_map(|review| [review.id.as_str(), review.run.as_str()]);
+            failure.message += &spec::nearest::suggestion(given, ids);
+        }
+        failure
+    })?;
     if site.json {
         return output::line(as_json(site, config, &review)?);
     }
@@ -103,10 +111,20 @@ fn as_json(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
         "decisions": review.decisions(config).map_err(|error| failure(&error, FailureCode::Data))?,
         "id": review.id, "run": review.run, "state": review.state.label(), "received": review.received,
         "submitter": review.submitter, "trains": trains, "reads": reads, "sends": sends,
+        "table_differences": table_differences(config, review),
         "code": ::worker::code::review(config, &review.spec).as_ref().map(super::code::review_json),
         // Convert through text, so that 32-bit floats keep their written form.
         "spec": serde_json::from_str::<Value>(&review.spec.to_json()).unwrap_or_default(),
     }))
+}
+
+/// Lists how this site's table contradicts the variables of a run that is not decided yet. Nothing of it leaves the site.
+pub(super) fn table_differences(config: &Config, review: &ConsentReview) -> Vec<String> {
+    let is_due = review.state == ReviewState::Pending && review.spec.external().is_none();
+    let source = config.datasets.get(&review.spec.data.name).filter(|_| is_due);
+    let found =
+        source.map(|source| data::internal::compare_with_run(source, &review.spec)).unwrap_or_default();
+    found.iter().map(|text| spec::escape_control_characters(text)).collect()
 }
 
 /// States who has signed a run.
@@ -130,6 +148,13 @@ fn as_text(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
         format!("It reads:\n  - {}", bullets(reads)),
         format!("What leaves this site:\n  - {}", bullets(sends)),
     ];
+    let differences = table_differences(config, review);
+    if !differences.is_empty() {
+        lines.push(format!(
+            "Your table differs from what the run declares (only you see this):\n  - {}",
+            bullets(differences)
+        ));
+    }
     lines.extend(::worker::code::review(config, &review.spec).as_ref().map(super::code::review_text));
     for record in review.decisions(config).map_err(|error| failure(&error, FailureCode::Data))? {
         let verb = if record.is_approved { "Approved" } else { "Refused" };

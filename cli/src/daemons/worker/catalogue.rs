@@ -130,9 +130,13 @@ pub(super) fn main(command: CatalogueCommand) -> Result<(), CommandError> {
             site.print(&entry)
         }
         CatalogueCommand::Withdraw { dataset, site } => {
-            if !catalogue::withdraw(&site.load()?, &dataset).map_err(CommandError::usage)? {
+            let config = site.load()?;
+            if !catalogue::withdraw(&config, &dataset).map_err(CommandError::usage)? {
+                let entries: Vec<_> = catalogue::entries(&config).into_iter().flatten().flatten().collect();
+                let near =
+                    spec::nearest::suggestion(&dataset, entries.iter().map(|entry| entry.dataset.as_str()));
                 let text = format!(
-                    "`{dataset}` is not published; `starling worker catalogue list` shows the entries"
+                    "`{dataset}` is not published{near}; `starling worker catalogue list` shows the entries"
                 );
                 return Err(CommandError::new(FailureCode::NotFound, text));
             }

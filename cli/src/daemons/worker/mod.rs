@@ -11,6 +11,7 @@ mod history;
 mod results;
 mod secure;
 
+use crate::runtime::worker_config::link_ledgers;
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     describe,
@@ -106,7 +107,7 @@ enum WorkerCommand {
     /// Shows what each run would read and what would leave the site.
     ///
     /// JSON fields (one object per run): id, run, state, received, submitter, trains, reads, sends, code, spec,
-    /// decisions (is_approved, digest, time, account, approver, in_console).
+    /// table_differences, decisions (is_approved, digest, time, account, approver, in_console).
     Pending {
         /// Also shows the runs that were approved or refused
         #[arg(long)]
@@ -217,6 +218,7 @@ fn serve(args: &WorkerDaemonArgs) -> Result<(), CommandError> {
         .map_err(|error| CommandError::new(FailureCode::Unavailable, error.to_string()))?;
     let offered: Vec<String> = trainers.offers().into_iter().map(|offer| offer.name).collect();
     *config = (*config).clone().bind_models(&offered).map_err(CommandError::usage)?;
+    link_ledgers(args.daemon.config.as_deref(), &config)?;
     lifecycle::runtime()?.block_on(async {
         // Report readiness without waiting for a connection. An unreachable coordinator must neither block
         // the machine's boot nor make systemd kill the worker.
@@ -245,11 +247,16 @@ async fn list(page: &proto::current::Page, remote: &RemoteArgs) -> Result<(), Co
 }
 
 async fn release(name: &str, remote: &RemoteArgs) -> Result<(), CommandError> {
-    let worker = OperatorConnection::connect(&remote.target).await?.release(name).await?;
+    let (worker, was_quarantined) = OperatorConnection::connect(&remote.target).await?.release(name).await?;
+    if !was_quarantined {
+        output::note(format!(
+            "warning: {name} was not quarantined, so nothing has changed; see `starling worker list`"
+        ));
+    }
     if remote.json {
         return output::line(describe::worker_json(&worker));
     }
-    output::line(format!("{} may take part again", worker.name))
+    if was_quarantined { output::line(format!("{} may take part again", worker.name)) } else { Ok(()) }
 }
 
 fn listing(workers: &[WorkerSummary]) -> String {

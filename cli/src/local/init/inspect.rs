@@ -72,6 +72,14 @@ impl Inspection {
         })
     }
 
+    /// Describes the data again, after columns were excluded.
+    pub(super) fn update(&mut self, source: &DataSource) {
+        if let Ok(TrainTestSplit { train, notes, .. }) = source.load_both(&DataSpec::default()) {
+            self.summary = train.summary().map_or_else(|| self.summary.clone(), str::to_owned);
+            self.notes = notes;
+        }
+    }
+
     pub(super) fn task(&self) -> &'static str {
         match self.info {
             DataInfo::Images { .. } | DataInfo::Features { .. } => "classification",

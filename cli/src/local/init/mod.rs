@@ -5,7 +5,7 @@ mod run;
 mod site;
 
 use crate::{
-    inputs::read_options::ReadOptionArgs,
+    inputs::{read_options::ReadOptionArgs, site_file::entry},
     terminal::{exit::CommandError, output},
 };
 use inspect::Inspection;
@@ -116,11 +116,6 @@ fn flag(name: &str, value: &str) -> String {
 fn path_argument(path: &Path) -> String {
     let text = path.to_string_lossy();
     quote(&if text.starts_with('-') { format!("./{text}") } else { text.into_owned() })
-}
-
-/// Formats one line of TOML. `key` must need no quotes.
-fn entry(key: &str, value: impl Into<toml::Value>) -> String {
-    format!("{key} = {}\n", value.into())
 }
 
 #[cfg(test)]

@@ -134,5 +134,8 @@ fn site_command(args: &InitRunArgs, data: &Inspection) -> String {
     let options = args.shared.reading.as_given();
     let options = options.iter().filter(|option| option.split('=').next().map(str::trim) != Some("label"));
     let reading: String = options.map(|option| flag("read", option)).collect();
-    format!("starling init site FILE{}{target}{reading} --name SITE", flag("dataset", &data.name))
+    format!(
+        "starling init site FILE{}{target}{reading} --name SITE --preset consortium",
+        flag("dataset", &data.name)
+    )
 }

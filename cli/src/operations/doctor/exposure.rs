@@ -9,12 +9,26 @@ use ::worker::{
     policy::{AllowedRuns, SitePolicy},
 };
 
+/// The largest ε and δ of a budget that still protects people.
+const MEANINGFUL_EPSILON: f64 = 10.0;
+const MEANINGFUL_DELTA: f64 = 1e-3;
+
 /// Reports who may start runs, what each data set and custom model exposes, and what failures reveal.
 pub(super) fn check(report: &mut DoctorReport, config: &Config) {
     let policy = config.effective_policy();
-    report.ok("exposure to submitters", submitters(&policy));
+    let proposers = "another peer can start a run here once you have approved it, or if `policy.submitters` has signed it";
+    report.ok(
+        "exposure to submitters",
+        if report.subject == "peer" { proposers.to_owned() } else { submitters(&policy) },
+    );
     for name in config.datasets.keys() {
-        report.ok(&format!("exposure of data `{name}`"), exposure(config, &policy, name, Some(name)));
+        report_exposure(
+            report,
+            config,
+            &format!("exposure of data `{name}`"),
+            name,
+            exposure(config, &policy, name, Some(name)),
+        );
     }
     check_shared_files(report, config);
     check_person_ledgers(report, config);
@@ -26,7 +40,7 @@ pub(super) fn check(report: &mut DoctorReport, config: &Config) {
         let detail =
             format!("{} {}", exposure(config, &policy, ledger, None), model_inputs(config, &policy, name));
         if config.budgets.is_empty() || config.budgets.contains_key(ledger) {
-            report.ok(&what, detail);
+            report_exposure(report, config, &what, ledger, detail);
         } else {
             let advice = format!(
                 "no budget covers this model; if it reads data that have one, set `data` under [policy.model.{name}]"
@@ -52,6 +66,23 @@ pub(super) fn check(report: &mut DoctorReport, config: &Config) {
     report.ok("exposure through failures", failures);
     if let Some(detail) = ::worker::code::describe_exposure(config) {
         report.ok("exposure through delivered code", detail);
+    }
+}
+
+/// Reports an exposure as a warning if its budget is too large to protect anyone.
+fn report_exposure(report: &mut DoctorReport, config: &Config, what: &str, ledger: &str, detail: String) {
+    match config.budgets.get(ledger) {
+        Some(budget) if budget.epsilon() > MEANINGFUL_EPSILON => {
+            report.warn(
+                what,
+                detail,
+                &format!("an ε above {MEANINGFUL_EPSILON} hardly limits what is revealed; lower it"),
+            );
+        }
+        Some(budget) if budget.delta() > MEANINGFUL_DELTA => {
+            report.warn(what, detail, "δ is the chance that a record is revealed outright; set it well below 1 / people, such as 1e-5");
+        }
+        _ => report.ok(what, detail),
     }
 }
 

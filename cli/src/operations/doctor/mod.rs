@@ -44,8 +44,8 @@ pub(crate) struct DoctorArgs {
     /// Configuration file of a coordinator on this machine
     #[arg(long, value_name = "FILE", group = "subject")]
     coordinator_config: Option<PathBuf>,
-    /// Configuration file of a worker on this machine
-    #[arg(long, value_name = "FILE", group = "subject")]
+    /// Configuration file of a worker or a peer on this machine
+    #[arg(long, visible_alias = "peer-config", value_name = "FILE", group = "subject")]
     worker_config: Option<PathBuf>,
     /// Coordinator to connect to as a client, or several separated by commas
     #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", group = "subject")]
@@ -183,7 +183,10 @@ async fn examine(args: &DoctorArgs) -> Vec<CheckResult> {
         findings.extend(coordinator(file));
     }
     if let Some(file) = &args.worker_config {
-        findings.extend(worker(file, args.coordinator_config.is_some()).await);
+        findings.extend(match ConfigLayers::read(file) {
+            Ok(layers) if layers.is_peer() => peer(file, &layers),
+            _ => worker(file, args.coordinator_config.is_some()).await,
+        });
     }
     if args.coordinator.is_some() || args.identity.is_some() {
         findings.extend(client(&coordinator_url(args), args.identity.as_deref()).await);
@@ -249,6 +252,50 @@ fn coordinator(file: &Path) -> Vec<CheckResult> {
     report.findings
 }
 
+/// Checks what workers and peers have in common. `config.state_dir` is the directory with the ledgers.
+fn site(report: &mut DoctorReport, file: &Path, config: &::worker::Config) {
+    disk::data_sets(report, &config.datasets);
+    people::check(report, &config.datasets);
+    if let Err(error) = ::worker::ledger::PrivacyLedgers::open(&config.state_dir) {
+        report.fail(
+            "privacy ledger",
+            error,
+            &format!("the {} does not start until this is fixed", report.subject),
+        );
+    }
+    for loss in ::worker::internal::describe_lost_ledgers(Some(file), config) {
+        report.fail("privacy ledger", loss, "private runs are declined until this is fixed");
+    }
+}
+
+fn peer(file: &Path, layers: &ConfigLayers) -> Vec<CheckResult> {
+    let mut report = DoctorReport::new("peer");
+    let Some(config) = report.configuration(file, crate::daemons::peer::configure(layers)) else {
+        return report.findings;
+    };
+    match identity::IdentityBundle::load(&config.identity) {
+        Ok(Some(bundle)) if bundle.identity().not_after > clock::now() => {
+            report.ok("certificate", bundle.identity());
+        }
+        Ok(Some(_)) => report.fail(
+            "certificate",
+            "it has expired",
+            "renew it with `starling peer key` or `starling ca peer`",
+        ),
+        Ok(None) => {
+            report.fail("certificate", "there is none", "run `starling peer init` or `starling ca peer`");
+        }
+        Err(error) => report.fail("certificate", error, "correct `identity`"),
+    }
+    report.check_bind("address", config.listen);
+    disk::folder(&mut report, "state directory", &config.state_dir);
+    let state_dir = config.ledger_dir.clone().unwrap_or_else(|| config.state_dir.clone());
+    let as_site = ::worker::Config { state_dir, ..::worker::peer::review_config(&config) };
+    site(&mut report, file, &as_site);
+    exposure::check(&mut report, &as_site);
+    report.findings
+}
+
 /// Checks a worker. `beside_coordinator` is true if a coordinator also runs on this machine.
 async fn worker(file: &Path, beside_coordinator: bool) -> Vec<CheckResult> {
     let mut report = DoctorReport::new("worker");
@@ -257,12 +304,8 @@ async fn worker(file: &Path, beside_coordinator: bool) -> Vec<CheckResult> {
     let now = clock::now();
     let bundle = if config.is_encrypted() { certificates::worker(&mut report, &config, now) } else { None };
     disk::folder(&mut report, "state directory", &config.state_dir);
-    disk::data_sets(&mut report, &config.datasets);
-    people::check(&mut report, &config.datasets);
+    site(&mut report, file, &config);
     let advice = "the worker does not start until this is fixed";
-    if let Err(error) = ::worker::ledger::PrivacyLedgers::open(&config.state_dir) {
-        report.fail("privacy ledger", error, advice);
-    }
     if let Some(settings) = &config.secure {
         if let Err(error) = ::worker::secure::check_files(&config.state_dir) {
             report.fail("secure aggregation state", error, advice);

@@ -26,6 +26,7 @@ use privacy::{
 };
 use serde_json::json;
 use std::{fs, num::NonZeroU64, path::PathBuf};
+use worker::internal::{admit_release, budget_names, budget_of_files};
 use worker::ledger::{LedgerError, PrivacyCharge, PrivacyLedgers};
 
 /// Adjacency relation used if the data set has no ledger yet.
@@ -71,7 +72,7 @@ pub fn run(options: &ReleaseOptions, asked: &ReleaseRequest) -> Result<ReleaseRe
         .map_err(|error| failed(&format!("{error}; stop the worker first")))?;
     let (found, source) =
         detect(&options.data).map_err(|error| ExperimentError::new(FailureKind::Data, error))?;
-    let dataset = options.dataset.clone().unwrap_or(found);
+    let dataset = ledger_name(options, found, &source)?;
     let mut ledgers = PrivacyLedgers::open(&options.state_dir)
         .map_err(|error| ExperimentError::new(FailureKind::Data, error))?;
     let file = NoisyRelease::file(&options.state_dir, &dataset, &options.name);
@@ -85,8 +86,10 @@ pub fn run(options: &ReleaseOptions, asked: &ReleaseRequest) -> Result<ReleaseRe
             )));
         }
         let exact = exact::exact_values(asked, &source)?;
+        let payment = payment(options, &dataset, &ledgers, &asked.question, exact.len())?;
         ledgers
-            .admit(&payment(options, &dataset, &ledgers, &asked.question, exact.len())?)
+            .admit(&payment)
+            .and_then(|()| admit_release(&options.state_dir, &payment))
             .map_err(refused)?;
         let values = noise::add_noise(&exact, &asked.question, options.deviation)?;
         let name = options.name.clone();
@@ -97,6 +100,10 @@ pub fn run(options: &ReleaseOptions, asked: &ReleaseRequest) -> Result<ReleaseRe
         drawn
     };
     let payment = payment(options, &dataset, &ledgers, &drawn.question, drawn.values.len())?;
+    if !journal(&ledgers, &dataset).is_some_and(|journal| journal.is_charged(&payment.run, payment.round)) {
+        // Runs may have used the budget since a stored result was sampled.
+        admit_release(&options.state_dir, &payment).map_err(refused)?;
+    }
     let before = lines(&ledgers, &dataset);
     let digest = blake3::hash(drawn.text()?.as_bytes());
     ledgers.charge(&payment, &digest.to_string()).map_err(refused)?;
@@ -104,6 +111,26 @@ pub fn run(options: &ReleaseOptions, asked: &ReleaseRequest) -> Result<ReleaseRe
     let ledger = journal(&ledgers, &drawn.dataset).map(PrivacyJournal::ledger);
     let epsilon = ledger.map_or(0.0, |ledger| report::epsilon(ledger, options.delta, 1).epsilon);
     Ok(ReleaseReport { drawn, epsilon, paid })
+}
+
+/// Returns the ledger to charge. A table with a budget cannot be charged under another name.
+fn ledger_name(
+    options: &ReleaseOptions,
+    detected: String,
+    source: &data::DataSource,
+) -> Result<String, ExperimentError> {
+    let budgets = budget_names(&options.state_dir).map_err(refused)?;
+    match (options.dataset.clone(), budget_of_files(&options.state_dir, source).map_err(refused)?) {
+        (Some(given), Some(own)) if given != own => Err(ExperimentError::usage(format!(
+            "the site's budget `{own}` covers these data, so they cannot be charged to `{given}`: leave out --dataset"
+        ))),
+        (Some(name), _) | (None, Some(name)) => Ok(name),
+        (None, None) if budgets.is_empty() || budgets.contains(&detected) => Ok(detected),
+        (None, None) => Err(ExperimentError::usage(format!(
+            "the site has budgets for {}, and these files are not its own: name their ledger with --dataset",
+            budgets.join(", ")
+        ))),
+    }
 }
 
 fn refused(error: LedgerError) -> ExperimentError {

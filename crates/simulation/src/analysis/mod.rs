@@ -216,13 +216,8 @@ fn simulate_rows(
         match plan.analysis.step(&state, &sum).map_err(|error| AnalysisFailure::Failed(error.to_string()))? {
             Step::Ask(next) => state = next,
             Step::Done(mut report) => {
-                if let (AnalysisKind::Glm | AnalysisKind::Trees, Cell::Count(used), Cell::Count(left_out)) =
-                    (report.kind, &report.rows_used, &report.rows_left_out)
-                    && used + left_out != selected
-                {
-                    let explained = used + left_out;
-                    report.notes.push(format!("Warning: {selected} rows were read, but {explained} are used or left out for a reason."));
-                }
+                let warning = unexplained_rows(&report, selected).filter(|_| !spec.pipeline().is_private());
+                report.notes.extend(warning);
                 names.sort();
                 let privacy = privacy.as_ref().map(|privacy| (privacy.spec(), privacy.numbers()));
                 let epsilon = privacy.map(|(_, noise)| noise.whole.epsilon);
@@ -400,6 +395,19 @@ fn unreported_warnings(
             && !notes.iter().any(|note| causes::legacy::is_difference_in(note, &column.name))
     });
     tables.local_warnings(&columns)
+}
+
+/// Returns a warning if the counts in an exact report do not add up to the `selected` rows.
+fn unexplained_rows(report: &analyses::Report, selected: u64) -> Option<String> {
+    let (AnalysisKind::Glm | AnalysisKind::Trees, Cell::Count(used), Cell::Count(left_out)) =
+        (report.kind, &report.rows_used, &report.rows_left_out)
+    else {
+        return None;
+    };
+    let explained = used + left_out;
+    (explained != selected).then(|| {
+        format!("Warning: {selected} rows were read, but {explained} are used or left out for a reason.")
+    })
 }
 
 /// Assigns the rows to `count` sites of nearly equal size.

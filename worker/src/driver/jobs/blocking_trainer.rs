@@ -515,7 +515,7 @@ impl BlockingTrainer {
     ) -> Result<(), JobError> {
         self.run_blocking(move |context| {
             let personal = context.personalise(&spec, &announced, &shared).unwrap_or_else(|error| {
-                log_state_error(Err(error));
+                tracing::warn!(%error, "the personalised model cannot be built");
                 None
             });
             context.results.keep(&spec, &announced, &shared, personal.as_ref()).map_err(results_error)

@@ -257,10 +257,13 @@ async fn evaluate(
             .then(|| crate::site::scores::measure(evaluator.as_mut(), &job, report))
             .transpose()?
             .map(|(scores, _)| scores);
+        let failed = |why: &str| JobError::failed(DeclineReason::Data, why.to_owned());
         let scores = scores
-            .filter(|scores| *scores != EvaluationResult::default() && scores.scores.loss_sum.is_finite());
-        let scores = scores
-            .ok_or_else(|| JobError::failed(DeclineReason::Data, "it has no held-out scores".to_owned()))?;
+            .filter(|scores| *scores != EvaluationResult::default())
+            .ok_or_else(|| failed("it has no held-out scores"))?;
+        if !scores.scores.loss_sum.is_finite() {
+            return Err(failed("its held-out loss is not finite, so training has probably diverged"));
+        }
         site.record_scores(round, &scores);
         site.disclosable_scores(scores)
     };

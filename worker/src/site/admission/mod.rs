@@ -4,6 +4,8 @@
 //! refusal therefore reveals nothing about the site's records and can be sent in full. [`crate::budget`]
 //! checks afterwards whether enough privacy budget remains.
 
+mod sums;
+
 use super::pretrained;
 use crate::{
     Config,
@@ -208,6 +210,9 @@ fn check_inputs(config: &Config, policy: &ResolvedPolicy, plan: &RunPlan) -> Res
             .map_err(|why| JobRefusal::new(DeclineReason::Model, why))?;
     } else if let Some(model) = plan.external() {
         check_options(policy, model)?;
+        if spec::internal::computes_sums(plan) && plan.code_digest().is_none() {
+            sums::check(config, plan, model).map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))?;
+        }
     } else if let Some(source) = config.datasets.get(&plan.data.name) {
         source
             .for_run(plan, Some(config.name.as_str()))

@@ -4,6 +4,7 @@
 //! stored in `ledger/plans.json`. The ledgers record only actual releases.
 //! [`privacy::budget`] has the rules.
 
+pub(crate) mod owner_release;
 mod plan;
 pub(crate) mod preview;
 
@@ -303,6 +304,11 @@ impl PrivacyBudgets {
 
     /// Returns the journal and the plan that `round` is charged to. Fails if their charges protect something else.
     fn ledger_for(&self, round: &PrivacyCharge) -> Result<(PrivacyJournal, LedgerPlan), LedgerError> {
+        if self.limits.contains_key(&round.dataset)
+            && let Some(loss) = super::ledger_loss::check(&self.ledgers, &round.dataset)?
+        {
+            return Err(LedgerError::Refused(loss));
+        }
         let journal = self.ledgers.journal_for(round)?;
         let plan = self.plans.current(&journal, self.limits.get(&round.dataset).copied());
         plan.check_person(&journal, self.person_column(&round.dataset, round.unit))

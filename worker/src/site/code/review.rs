@@ -58,9 +58,11 @@ pub fn approved(config: &Config) -> Result<Vec<ApprovedCode>, CodeError> {
 
 /// Withdraws the approval of some code by refusing the runs with which it was approved. Returns those runs.
 pub fn revoke(config: &Config, digest: &str) -> Result<Vec<String>, CodeError> {
-    let code = approved(config)?.into_iter().find(|code| code.digest == digest).ok_or_else(|| {
+    let all = approved(config)?;
+    let near = spec::nearest::suggestion(digest, all.iter().map(|code| code.digest.as_str()));
+    let code = all.into_iter().find(|code| code.digest == digest).ok_or_else(|| {
         CodeError::NotFound(format!(
-            "no approved code has the digest `{}`; see `starling worker code list`",
+            "no approved code has the digest `{}`{near}; see `starling worker code list`",
             digest.escape_debug()
         ))
     })?;

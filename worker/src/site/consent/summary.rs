@@ -403,6 +403,8 @@ fn protection(spec: &RunSpec, wording: Wording) -> String {
     };
     let masks = if spec.pipeline().is_masked() {
         format!("Updates are masked: the coordinator sees only sums of at least {}.", spec.required_updates())
+    } else if spec::internal::weights_private_sites(spec) {
+        "Updates are not masked, and state the number of training records or people.".to_owned()
     } else if spec.has_local_noise() {
         "Updates are not masked.".to_owned()
     } else {

@@ -227,6 +227,9 @@ impl SiteResults {
         if let Ok(rows) = serde_json::from_str(&read(ROWS)) {
             summary.set_rows(rows);
         }
+        let rounds = self.metrics(run).unwrap_or_default();
+        let losses: Vec<_> = rounds.iter().filter_map(|line| Some((line.round, line.train_loss?))).collect();
+        summary.check_own_losses(&losses);
         summary
     }
 

@@ -164,6 +164,7 @@ fn review_page(
     let settings = serde_json::from_str(&review.spec.to_json()).unwrap_or_default();
     let delivered = ::worker::code::review(config, &review.spec);
     let can_be_read = delivered.as_ref().is_none_or(|code| code.changes.is_ok());
+    let differences = crate::daemons::worker::approval::table_differences(config, review);
     let title = format!("Run {}", review.run);
     let body = html! {
         (heading(&title, &html! { p { (state_badge(review.state)) " " span class="dim" { (origin(review)) } } }, &html! {}))
@@ -173,6 +174,9 @@ fn review_page(
             p { (signature_text(review)) }
             h2 { "What it reads" } (list(&reads))
             h2 { "What leaves this site" } (list(&sends))
+        }
+        @if !differences.is_empty() {
+            section class="card" id="differences" { h2 { "How your table differs from the run" } p { "Only you see this." } (list(&differences)) }
         }
         @if let Some(delivered) = &delivered { (code::review_section(delivered)) }
         details class="card" id="settings" { summary { "All settings" } (settings_table(&settings)) }

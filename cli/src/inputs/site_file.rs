@@ -1,0 +1,151 @@
+//! Writes the data, policy and budget sections of a site's configuration, for `init site` and `peer init`.
+
+use crate::terminal::exit::CommandError;
+use data::{
+    ColumnType, DataSource,
+    internal::{doubtful_columns, find_identifiers},
+};
+use spec::aliases::CONFIGURATION;
+use std::collections::BTreeMap;
+use toml::{Table, Value};
+
+/// A set of policy keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Preset {
+    /// Every run and analysis, without approval; for public data
+    Open,
+    /// Runs that you approve, without histograms of scores
+    Consortium,
+    /// Like consortium, and only runs with differential privacy within a budget
+    Private,
+}
+
+/// The kind of process that a file is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SiteKind {
+    Worker,
+    Peer,
+}
+
+const MINIMUM: &str = "min_records = 5  # the fewest records, or people, behind an update or a statistic\n";
+const BUDGET: &str = " = { epsilon = 3.0, delta = 1e-5 }  # the total of all runs, for each person\n";
+const ALL_RUNS: &str = "runs = \"all\"  # with \"approved\", each run waits for `starling worker approve`\n";
+const APPROVED_RUNS: &str = "runs = \"approved\"  # each new run waits for `starling worker approve`
+score_histograms = false  # a bin of a histogram can hold a single record
+";
+const ANALYSES: &str = r#"analyses = ["describe", "glm", "cox", "kaplan-meier", "trees", "thresholds"]  # the statistics that may run
+expressions = true  # runs may filter rows and derive variables
+"#;
+
+/// The sections, and what to tell the owner about them.
+pub(crate) struct SiteSections {
+    pub(crate) text: String,
+    pub(crate) notes: Vec<String>,
+}
+
+impl SiteSections {
+    /// A preset also sets `person` and `exclude` in `datasets`. Without one, the policy is the one that the command has always written.
+    pub(crate) fn new(
+        kind: SiteKind,
+        preset: Option<Preset>,
+        datasets: &mut BTreeMap<String, DataSource>,
+    ) -> Result<Self, CommandError> {
+        let (mut text, mut notes, mut budgets) = (String::new(), Vec::new(), String::new());
+        for (name, source) in datasets {
+            notes.extend(protect_identifiers(source, preset.is_some()));
+            let doubtful = preset.map(|_| doubtful_columns(source)).unwrap_or_default();
+            notes.extend(doubtful.iter().map(|name| {
+                format!("`{name}` has many different values; name it in `person` or `exclude` if they identify people")
+            }));
+            let key = if name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c)) {
+                name.clone()
+            } else {
+                Value::from(name.as_str()).to_string()
+            };
+            text += &data_section(&key, source)?;
+            budgets.extend([&key, BUDGET]);
+        }
+        let analyses = if kind == SiteKind::Worker { ANALYSES } else { "" };
+        let policy = match (preset, kind) {
+            (None, SiteKind::Peer) => String::new(),
+            (None, SiteKind::Worker) => format!("\n[policy]\n{ALL_RUNS}{MINIMUM}"),
+            (Some(Preset::Open), _) => format!("\n[policy]\n{ALL_RUNS}{MINIMUM}{analyses}"),
+            (Some(Preset::Consortium), _) => format!("\n[policy]\n{APPROVED_RUNS}{MINIMUM}{analyses}"),
+            (Some(Preset::Private), _) => {
+                format!("\n[policy]\n{APPROVED_RUNS}{MINIMUM}{analyses}\n[budgets]\n{budgets}")
+            }
+        };
+        text += &policy;
+        let unprotected = match kind {
+            SiteKind::Worker => {
+                "any operator can start a run without your approval, and evaluations can show single records"
+            }
+            SiteKind::Peer => {
+                "an update can come from a single record, and every peer sees this site's scores"
+            }
+        };
+        notes.extend(preset.is_none().then(|| {
+            format!("warning: without --preset, {unprotected}; use `--preset consortium` for real data")
+        }));
+        Ok(Self { text, notes })
+    }
+}
+
+/// Sets `person` and `exclude` for the repeated identifiers and names of a table, or only reports them.
+fn protect_identifiers(source: &mut DataSource, may_change: bool) -> Vec<String> {
+    let mut found = match find_identifiers(source) {
+        Ok(found) => found,
+        Err(error) => return vec![format!("warning: the data were not checked for identifiers: {error}")],
+    };
+    let listed = |columns: &[data::internal::IdentifierColumn]| {
+        columns.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    };
+    let (has_person, mut notes) = (source.person_column().is_some(), Vec::new());
+    found.retain(|column| Some(column.name.as_str()) != source.person_column());
+    let (DataSource::Table(table), true) = (source, may_change) else {
+        notes.extend((!found.is_empty() && !has_person).then(|| {
+            format!(
+                "warning: {} may identify people, but minimums count rows; a preset sets `person`",
+                listed(&found)
+            )
+        }));
+        return notes;
+    };
+    if !has_person && found.first().is_some_and(|first| first.can_be_person) {
+        let person = found.remove(0);
+        notes.push(format!("{person} is taken to identify people, so minimums and budgets count those; change `person` if it does not"));
+        table.keys.leave_out.retain(|name| *name != person.name);
+        table.keys.types.insert(person.name, ColumnType::Person);
+    } else if !has_person && !found.is_empty() {
+        notes.push("warning: no column certainly identifies a person in every row; set `person` if people have several rows".to_owned());
+    }
+    found.retain(|column| {
+        !table.keys.leave_out.iter().chain(&table.keys.key).any(|name| *name == column.name)
+    });
+    if !found.is_empty() {
+        notes.push(format!("excluded as likely identifiers or names: {}", listed(&found)));
+        table.keys.leave_out.extend(found.into_iter().map(|column| column.name));
+    }
+    notes
+}
+
+/// Formats one line of TOML. `key` must need no quotes.
+pub(crate) fn entry(key: &str, value: impl Into<Value>) -> String {
+    format!("{key} = {}\n", value.into())
+}
+
+/// Writes `[data.KEY]` with standard names, and without the keys that are empty.
+fn data_section(key: &str, source: &DataSource) -> Result<String, CommandError> {
+    let mut keys = Table::try_from(source).map_err(|error| {
+        CommandError::usage(format!(
+            "cannot write the data's path as TOML ({error}); rename the file or its folder"
+        ))
+    })?;
+    keys.retain(|_, value| {
+        !value.as_array().is_some_and(Vec::is_empty) && !value.as_table().is_some_and(Table::is_empty)
+    });
+    let mut text = format!("\n[data.{key}]\n");
+    text.extend(["kind", "path"].into_iter().filter_map(|key| Some(entry(key, keys.remove(key)?))));
+    text.extend(keys.into_iter().map(|(key, value)| entry(CONFIGURATION.standard_name(&key), value)));
+    Ok(text)
+}
