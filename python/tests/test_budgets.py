@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
@@ -79,7 +80,7 @@ def test_the_coordinators_budget_covers_central_noise_and_survives_a_restart(pro
     assert "has a privacy budget for `ward`" in federation.run(merged(SAMPLE, {"privacy": None})).error
     sampled = privacy("central_gaussian", sampling={"kind": "poisson", "rate": 0.5})
     for section in sampled, privacy("dp_ftrl"), privacy("central_discrete_gaussian"):
-        run = merged(SAMPLE, {"rounds": 3, "privacy": section, "cohort.population": 2})
+        run = merged(SAMPLE, {"rounds": 3, "algorithm": None, "privacy": section, "cohort.population": 2})
         outcome = federation.run(costing(run, 1.0, noise_multiplier=None))
         assert outcome.error is None
     shown = ledger(processes)
@@ -132,3 +133,111 @@ def test_a_runs_page_does_not_present_later_runs_as_its_own_cost(processes):
     assert federation.run(costing(SUMMARY, 2.0)).error is None
     html = build_opener(ProxyHandler({})).open(f"http://{page}/runs/{first}").read().decode()
     assert "by all runs together, which is above this run's limit of 1" in html
+
+
+@pytest.mark.parametrize("evidence", ["coordinator", "configuration"])
+def test_a_lost_state_directory_does_not_renew_the_budget(processes, evidence):
+    federation = Coordinator(processes, {"a": SITE | BUDGET})
+    assert federation.run(costing(SUMMARY, 2.5)).error is None
+    processes.kill("a")
+    (processes.folder / "state-a").rename(processes.folder / "saved")
+    if evidence == "coordinator":
+        (processes.folder / ".a.toml.a.ledgers").unlink()
+    else:
+        (processes.folder / "a.toml").rename(processes.folder / "renamed.toml")
+        assert "ledger of `ward` lacks" in starling(processes, "doctor", "--worker-config=renamed.toml").stdout
+        processes.kill("coordinator")
+        shutil.rmtree(processes.folder / "coordinator")
+        federation.serve()
+    federation.start_workers({"a": SITE | BUDGET})
+    refused = federation.run(costing(SUMMARY, 0.5))
+    assert "ledger of `ward` lacks" in refused.error and str(processes.folder) not in refused.error
+
+    processes.kill("a")
+    if evidence == "coordinator":
+        processes.run("starling", "privacy", "ledger", "reset", "ward", "--reason=the disk failed", *AT_SITE)
+    else:
+        shutil.rmtree(processes.folder / "state-a")
+        (processes.folder / "saved").rename(processes.folder / "state-a")
+    federation.start_workers({"a": SITE | BUDGET})
+    assert federation.run(costing(SUMMARY, 0.5)).error is None
+
+
+def test_a_new_name_for_the_same_table_does_not_renew_the_budget(processes):
+    federation = Coordinator(processes, {"a": SITE | BUDGET})
+    assert federation.run(costing(SUMMARY, 2.5)).error is None
+
+    def run_as(name):
+        processes.kill("a")
+        keys = {
+            f"data.{name}": SITE["data.ward"],
+            f"budgets.{name}": BUDGET["budgets"]["ward"],
+            "policy.analyses": ["describe"],
+        }
+        federation.start_workers({"a": keys})
+        return federation.run(merged(costing(SUMMARY, 0.5), {"data.name": name})).error
+
+    processes.kill("a")
+    federation.start_workers({"a": {"data.digits.kind": "digits"}})
+    for name in "second", "third":
+        assert "charged to the privacy ledger of `ward`" in run_as(name)
+    assert run_as("ward") is None
+    processes.run(
+        "starling", "init", "site", SAMPLES / "ward-2.csv", "--name=b", "--out=a.toml", "--force", "--preset=private"
+    )
+    assert tomllib.loads((processes.folder / "a.toml").read_text())["state_dir"].endswith("/state-a")
+
+
+def test_a_first_run_that_stops_early_leaves_the_rest_of_the_budget(processes):
+    rng, names = np.random.default_rng(0), [f"x{column}" for column in range(12)]
+    rows = [",".join(map(str, [*rng.random(12).round(2), ["ill", "well"][row % 2]])) for row in range(30)]
+    (processes.folder / "a.csv").write_text("\n".join([",".join([*names, "y"]), *rows]))
+    site = merged(SITE, BUDGET, {"data.ward.path": "a.csv", "policy.analyses": ["describe", "glm"]})
+    variables = {name: {"range": [0, 1]} for name in names} | {"y": {"values": ["well", "ill"], "target": True}}
+    summary = merged(SUMMARY, {"data": {"name": "ward", "variables": variables}})
+    regression = merged(summary, {"analysis": {"kind": "glm", "family": "logistic", "outcome": "y"}})
+    federation = Coordinator(processes, {"a": site})
+    assert "rows" in federation.run(costing(regression, 3.0)).error
+    assert ledger(processes, *AT_SITE)["budget"]["charged"] < 1.5
+    assert "budget of 3" not in (federation.run(costing(summary, 2.0)).error or "")
+    assert 2.0 < ledger(processes, *AT_SITE)["budget"]["charged"] < 3.0
+    assert "budget of 3" in federation.run(costing(summary, 2.5)).error
+
+
+def test_an_owners_release_obeys_the_sites_budget(processes):
+    Coordinator(processes, {"a": SITE | BUDGET})
+    processes.kill("a")
+    release = "privacy", "release", "--what=records", "--data", SAMPLES / "ward-2.csv", *AT_SITE
+    refused = starling(processes, *release, "--name=precise", "--deviation=0.5")
+    assert refused.returncode and "budget of 3" in refused.stderr
+    processes.run("starling", *release, "--name=rough", "--deviation=10")
+    shown = ledger(processes, *AT_SITE)
+    assert (shown["dataset"], shown["releases"]) == ("ward", 1)
+
+
+def test_weights_keep_a_small_site_from_spoiling_dp_sgd(processes):
+    rng, names = np.random.default_rng(0), [f"x{column}" for column in range(12)]
+
+    def write(name, rows):
+        x = rng.uniform(-1, 1, (rows, 12)).round(3)
+        y = np.where(rng.logistic(size=rows) < 1.5 * x[:, :3].sum(axis=1), "ill", "well")
+        lines = [",".join([*names, "y"]), *(",".join(map(str, [*row, label])) for row, label in zip(x, y, strict=True))]
+        (processes.folder / f"{name}.csv").write_text("\n".join(lines))
+        return {"data.ward": {"kind": "table", "path": f"{name}.csv"}}
+
+    federation = Coordinator(processes, {"large": write("large", 2000), "small": write("small", 20)})
+    write("test", 1000)
+    variables = {name: {"range": [-1, 1]} for name in names} | {"y": {"values": ["ill", "well"], "target": True}}
+    run = merged(SAMPLE, {"data": {"name": "ward", "variables": variables}, "cohort.min_workers": 2})
+
+    def loss(keys):
+        settings = costing(merged(run, keys), 2.0)
+        model = federation.run(settings).models[0]
+        return processes.query("evaluate", "--model", model, "--run", federation.run_file(settings), "--data=test.csv")[
+            0
+        ]["loss"]
+
+    # A constant has a loss of 0.69, and the true model 0.52.
+    assert loss({}) < 0.62 < loss({"algorithm.weighting": None})
+    unknown_sizes = federation.run_file(merged(run, {"privacy.adjacency": "add_remove"}))
+    assert starling(processes, "run", "check", unknown_sizes).returncode

@@ -289,12 +289,26 @@ def test_code_that_hangs_is_named_by_a_check_and_killed_when_it_is_revoked(proce
     assert "did not finish in time" in sites.check("--timeout=6").stdout
 
 
+def write_flower_project(folder, strategy="FedAvg()"):
+    (folder / "mean/model.py").unlink()
+    for name, text in FLOWER_PROJECT.items():
+        (folder / "mean" / name).parent.mkdir(exist_ok=True)
+        (folder / "mean" / name).write_text(text.replace("FedAvg()", strategy))
+
+
+def test_a_flower_project_does_not_lose_its_privacy_wrapper(processes):
+    sites = CodeSites(processes, {"a": {}})
+    wrapper = "__import__('flwr.serverapp.strategy', fromlist='*').DifferentialPrivacyServerSideFixedClipping"
+    write_flower_project(processes.folder, f"{wrapper}(FedAvg(), 1.0, 0.1, 1)")
+    submitted = starling(processes, "run", "submit", sites.run_file({}), "--code=mean", "--json")
+    assert "strategy does not run" in submitted.stderr and "unless the run file has `[privacy]`" in submitted.stderr
+    sites.approve()
+    sites.shows(json.loads(submitted.stdout)["id"], "PrivacyWrapperNeedsPrivacySection")
+
+
 def test_a_flower_project_runs_as_it_is(processes):
     sites = CodeSites(processes, {"a": {}, "b": {}})
-    (processes.folder / "mean/model.py").unlink()
-    for name, text in FLOWER_PROJECT.items():
-        (processes.folder / "mean" / name).parent.mkdir(exist_ok=True)
-        (processes.folder / "mean" / name).write_text(text)
+    write_flower_project(processes.folder)
     run = sites.submit()
     sites.approve()
     assert sites.result(run) == pytest.approx(pooled_mean("ab"))

@@ -214,7 +214,8 @@ def test_declarations_replace_the_schema_of_a_private_run(processes):
     schema = model_schema(train(processes, private, {"data.variables.ill.target": True}))
     assert list(schema) == ["weight", "ill"] and schema["weight"]["mean"] == 80
     run = merged(analysis("describe", variables), {"privacy": {"epsilon": 5.0, "delta": 1e-5}})
-    assert "Warning" not in str(report(simulate(processes, run, "--data=sites")))
+    (warning,) = (note for note in report(simulate(processes, run, "--data=sites"))["notes"] if "Warning" in note)
+    assert "values of `weight` are unreadable or outside" in warning  # One site has pounds.
     assert "declare `days`" in simulate(processes, merged(run, {"analysis.columns": ["days"]}), "--data=sites").error
 
 

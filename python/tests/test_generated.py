@@ -7,7 +7,8 @@ from harness.generated.case import draw
 from harness.generated.verdict import Fault, check
 
 # `.ci/nightly generated-1` runs other seeds every day.
-SEEDS = range(12)
+# In seed 300810, more columns differ between the sites than one warning lists.
+SEEDS = [*range(12), 300810]
 
 
 @pytest.mark.parametrize("seed", SEEDS)

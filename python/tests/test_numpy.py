@@ -160,6 +160,8 @@ def test_statistics_are_buffers_and_inexact_integers_are_refused():
     assert [name for name, _, kind in layout.tensors if kind == "trained"] == ["w"]
     with pytest.raises(starling.Failure, match="float32 cannot represent"):
         layout.write(arrays, np.zeros(4, np.float32))
+    with pytest.raises(starling.Failure, match="`w` has a value beyond the range of float32"):
+        layout.write(arrays | {"w": np.full(1, 1e39)}, np.zeros(4, np.float32))
 
 
 def test_a_damaged_file_is_refused(tmp_path):

@@ -59,7 +59,7 @@ def test_a_project_uses_only_its_sites_and_data_and_its_runs_can_be_filtered_and
     assert "pilot" in (sites.folder / "edit.toml").read_text()
     with pytest.raises(StarlingError, match="`lung` is not a data set of project `cardio`"):
         client.submit(merged(TRAINING, {"data.name": "lung"}), project="cardio")
-    with pytest.raises(StarlingError, match="no project `cardo`; known: cardio, default"):
+    with pytest.raises(StarlingError, match=r"no project `cardo` \(did you mean `cardio`\?\); known: cardio, default"):
         client.submit(TRAINING, project="cardo")
 
     # A change of sites reaches an active run.

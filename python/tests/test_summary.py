@@ -208,6 +208,27 @@ def test_trees_show_their_validation_rows_and_loss(processes):
     sites(processes, rows=1000)
     summary = simulate_sites(processes, merged(TREES, {"analysis.early_stopping": 3})).summary["summary"]
     assert summary["rows"]["held_out"] > 0 and summary["scores"][0]["metric"] == "log_loss"
+    assert summary["scores"][0]["constant"] == pytest.approx(np.log(2), abs=0.01) and not codes(summary)
+    sites(processes, rows=1000, outcome=lambda a, b, noise: np.where(noise > 0, "ill", "well"))
+    useless = simulate_sites(processes, merged(TREES, {"analysis.early_stopping": 3})).summary["summary"]
+    assert "no_better_than_constant" in codes(useless)
+
+
+def test_text_that_is_lost_to_short_speakers_is_a_warning(processes):
+    speeches = [
+        f"SPEAKER {name}:\n{'to be or not ' * (100 if name in 'AB' else 8)}\n\n" for name in "ABABCDEFGHIJKLMNOP"
+    ]
+    (processes.folder / "play.txt").write_text("".join(speeches))
+    assert "% of the text is left out" in "".join(starling(processes, "data", "play.txt").stdout)
+
+
+def test_a_peer_tells_its_owner_that_its_loss_has_diverged(processes):
+    configs = sites(processes, outcome=lambda a, b, noise: a + b + noise)
+    Peers(processes, configs).run(
+        merged(REGRESSION, PEERS, {"rounds": 6, "local": {"steps": 2, "lr": 2.5, "batch": 400}}), agree=True
+    )
+    (result,) = processes.query("worker", "results", "--config=east.toml")
+    assert "diverged" in codes(result["summary"])
 
 
 def test_a_cancelled_run_and_a_selecting_combiner_are_warnings(processes):
@@ -217,7 +238,7 @@ def test_a_cancelled_run_and_a_selecting_combiner_are_warnings(processes):
     )
     wait_until(lambda: processes.show(run)["committed"] > 1, "two rounds")
     processes.run("starling", "run", "cancel", run)
-    assert {"rounds_missed", "update_rejected"} <= set(codes(processes.show(run)["summary"]))
+    assert {"ended_early", "updates_discarded"} <= set(codes(processes.show(run)["summary"]))
 
 
 def test_several_analyses_report_the_one_that_drops_most_rows(processes):

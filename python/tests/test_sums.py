@@ -2,6 +2,7 @@
 
 import math
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -231,6 +232,33 @@ def test_a_computation_that_no_site_allows_ends_with_the_reason(on_path):
         federation.add_worker(Site(FRAME, allow=[Remembering]), name="a")
         with pytest.raises(starling.StarlingError, match="does not allow the computation"):
             Federation(federation, ["a"], timeout=PATIENCE).run(Totals(columns=("age",)))
+
+
+@pytest.mark.parametrize(
+    ("table", "keys", "columns", "message"),
+    [
+        ({"exclude": ["sex"]}, {}, ["age"], "policy.model.sums.data"),
+        ({"exclude": ["sex"]}, {"data": "ward"}, ["age", "sex"], "`sex`"),
+        ({"exclude": ["sex"]}, {"data": "ward"}, ["age"], None),
+        ({"person": "patient"}, {"data": "ward"}, ["age"], "has a `person` column"),
+        ({"person": "patient"}, {"data": "other"}, ["age"], None),
+        ({"exclude": ["sex"]}, {"data": "Wards"}, ["age", "sex"], "did you mean `ward`"),
+        ({}, {}, ["age"], "policy.model.sums.data"),
+        ({}, {"data": "ward"}, ["age"], "budget"),
+    ],
+)
+def test_sums_obey_the_keys_of_the_owners_table(on_path, tmp_path, table, keys, columns, message):
+    frame = FRAME.assign(sex=np.arange(len(FRAME)) % 2)
+    frame.assign(patient=range(len(frame))).to_csv("ward.csv", index=False)
+    config = {"data": {"ward": {"kind": "table", "path": str(tmp_path / "ward.csv"), **table}}}
+    config |= {"policy": {"model": {"sums": keys}}} if keys else {}
+    config |= {} if table else {"budgets": {"ward": {"epsilon": 3.0, "delta": 1e-5}}}
+    with starling.LocalFederation() as federation:
+        federation.add_worker(Site(frame, allow=[Totals]), name="a", config=config)
+        with pytest.raises(starling.StarlingError, match=message) if message else nullcontext():
+            assert (
+                Federation(federation, ["a"], timeout=PATIENCE).run(Totals(columns=tuple(columns))) == FRAME.age.sum()
+            )
 
 
 SITE = """

@@ -159,10 +159,11 @@ def test_a_layer_that_is_frozen_after_wrapping_is_not_sent():
     assert [tensor.name for tensor in model.open({}, 0, 0)] == ["weight"]
 
 
-def test_limited_batch_norm_statistics_cause_a_warning(tmp_path, capfd):
+def test_limited_batch_norm_statistics_in_the_last_round_are_an_error(tmp_path):
     net = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 2))
-    simulate(Torch(net, cross_entropy, lambda _: TensorDataset(300 * X, DATA.tensors[1])), tmp_path, rounds=1)
-    assert capfd.readouterr().err.count("the update of the buffer `0.running_var` was limited") == 1
+    model = Torch(net, cross_entropy, lambda _: TensorDataset(300 * X, DATA.tensors[1]))
+    with pytest.raises(starling.StarlingError, match=r"`0.running_var` was limited.*or raise `rounds`"):
+        simulate(model, tmp_path, rounds=2)
 
 
 def test_a_simulation_reports_an_update_that_changes_nothing(tmp_path, capfd):

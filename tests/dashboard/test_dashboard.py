@@ -148,6 +148,13 @@ def test_alerts_name_the_worker_and_the_remedy(federation: Federation, page: Pag
         screenshot(page, name)
 
 
+def test_a_run_page_shows_the_summary(federation: Federation, page: Page) -> None:
+    run = federation.submit("name = 'unscored'\nrounds = 1\nmodel = { kind = 'linear' }\ndata = { name = 'digits' }\n")
+    federation.wait_for_run(run, lambda status: status["state"] == "finished")
+    page.goto(f"{federation.url}/runs/{run}")
+    expect(page.locator("#result-summary")).to_contain_text("the result lacks 1 of 3 sites")
+
+
 def test_pages_fit_a_narrow_screen(federation: Federation, page: Page) -> None:
     pages = [("overview", ""), ("run", "runs/fast-1"), ("compare", "compare"), ("site", "runs/fast-1/site?name=east")]
     for name, path in pages:

@@ -49,7 +49,7 @@ def _mixes_formats(case: Case) -> bool:
 
 def _check_error(case: Case, error: str) -> None:
     causes = [r"secure\.range"] * _exceeds_masks(case)
-    causes += ["not read: ", "but the simulation has [12];", "no column is left"] * _mixes_formats(case)
+    causes += ["not read: "] * _mixes_formats(case)
     causes += ["became infinite", "has an element of magnitude"] * (case.graph is not None)
     if case.is_analysis:
         small = [site for site in case.sites if sample(case, site).complete().repeats.sum() < ANALYSIS_ROWS]
