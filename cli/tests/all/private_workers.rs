@@ -253,6 +253,7 @@ fn sites_with_budgets_train_with_dp_sgd_int8_and_a_median_despite_crashes() {
         fs::write(config, text).unwrap();
     }
     let text = sample("run-ward-private.toml").replace("min_workers = 3", "min_updates = 3");
+    let text = text.replace("weighting = \"examples\"", "");
     let file = fleet.path("run.toml");
     fs::write(&file, text + "[compression]\nkind = 'int8'\n[combiner]\nkind = 'median'\n").unwrap();
     fleet.start();
