@@ -8,7 +8,8 @@ from harness.generated.verdict import Fault, check
 
 # `.ci/nightly generated-1` runs other seeds every day.
 # In seed 300810, more columns differ between the sites than one warning lists.
-SEEDS = [*range(12), 300810]
+# In seed 700243, skipped files cause an error.
+SEEDS = [*range(12), 300810, 700243]
 
 
 @pytest.mark.parametrize("seed", SEEDS)

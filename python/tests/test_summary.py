@@ -185,8 +185,9 @@ def test_an_asynchronous_run_reports_only_a_site_that_falls_silent(processes):
 def test_the_simulator_names_a_site_without_labels_and_accepts_a_locally_rare_class(processes):
     sites(processes)
     write_table(processes.folder / "sites/east.csv", outcome=lambda a, b, noise: ["ill"] * 3 + ["well"] * 397)
-    outcome = simulate_sites(processes, RUN)
-    assert "data_suspect" not in codes(outcome.summary["summary"]) and "not reported (ill)" not in outcome.messages
+    for run in RUN, merged(RUN, {"data.variables.y.target": True}):
+        outcome = simulate_sites(processes, run)
+        assert "data_suspect" not in codes(outcome.summary["summary"]) and "not reported (ill)" not in outcome.messages
     write_table(processes.folder / "sites/east.csv", 30, without=30)
     assert "east is left out" in json.dumps(simulate_sites(processes, RUN).summary["summary"]["warnings"])
 

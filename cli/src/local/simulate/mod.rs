@@ -201,7 +201,10 @@ fn report_plans(sweep: &Sweep) -> Result<(), CommandError> {
 pub(crate) fn main(args: &SimulateArgs) -> Result<(), CommandError> {
     simulate(args).map_err(|mut error| {
         // A skipped site can be the reason for too few clients, rows or columns.
-        if matches!(error.code, FailureCode::Data | FailureCode::Failed | FailureCode::Usage) {
+        if matches!(
+            error.code,
+            FailureCode::Data | FailureCode::NotFound | FailureCode::Failed | FailureCode::Usage
+        ) {
             let sources = args.data.iter().filter_map(|given| data::detect(given.path()).ok());
             for note in sources.flat_map(|(_, source)| data::internal::skipped_files(&source)) {
                 error.message.extend(["\nnote: ", &spec::escape_control_characters(&note)]);

@@ -245,18 +245,7 @@ impl<'a> SourceTables<'a> {
     ) -> Result<NegotiatedSchema, DataError> {
         let Some((sites, notes)) = self.describe_as_sites()? else { return self.derive_schema() };
         let (notes, agreed) = match negotiate(sites) {
-            Ok(agreed) => {
-                let known = agreed.schema.classes();
-                let are_known =
-                    |classes: Vec<&str>| classes.iter().all(|class| known.iter().any(|known| known == class));
-                (
-                    notes
-                        .into_iter()
-                        .filter(|note| !legacy::withheld_classes(note).is_some_and(are_known))
-                        .collect(),
-                    agreed,
-                )
-            }
+            Ok(agreed) => (notes, agreed),
             Err(conflicts) => {
                 let warning = format!(
                     "{WARNING}real workers would need `[data.schema]`, because they could not negotiate one: {conflicts}. \
@@ -265,7 +254,7 @@ impl<'a> SourceTables<'a> {
                 (vec![warning], self.derive_schema()?)
             }
         };
-        Ok(NegotiatedSchema { notes: [notes, agreed.notes].concat(), ..agreed })
+        Ok(with_site_notes(agreed, notes))
     }
 
     /// The tables, each with its path.
@@ -518,4 +507,12 @@ impl SelectedRows {
             self.clients.push(client);
         }
     }
+}
+
+/// Adds the sites' notes to a schema, except those on a locally rare class that another site has reported.
+pub(super) fn with_site_notes(agreed: NegotiatedSchema, mut notes: Vec<String>) -> NegotiatedSchema {
+    let known = agreed.schema.classes();
+    let are_known = |classes: Vec<&str>| classes.iter().all(|class| known.iter().any(|known| known == class));
+    notes.retain(|note| !legacy::withheld_classes(note).is_some_and(are_known));
+    NegotiatedSchema { notes: [notes, agreed.notes].concat(), ..agreed }
 }

@@ -306,5 +306,5 @@ pub fn declared_schema(
     let mut completed = spec.clone();
     completed.data.schema = Some(agreed.schema.clone());
     completed.check().map_err(|error| conflict(error.to_string()))?;
-    Ok(Some(NegotiatedSchema { notes: [notes, agreed.notes].concat(), ..agreed }))
+    Ok(Some(super::load::with_site_notes(agreed, notes)))
 }

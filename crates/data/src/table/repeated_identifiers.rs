@@ -228,12 +228,12 @@ fn have_one_form(words: &[&str]) -> bool {
     lengths.values().any(|count| 3 * count >= 2 * words.len())
 }
 
-/// Returns whether all values are numbers after a few prefixes, as in `S1`, `S2` and so on.
+/// Returns whether all values are numbers after one prefix, as in `S1`, `S2` and so on. Diagnosis codes have several.
 fn are_numbered(words: &[&str]) -> bool {
     let prefixes: BTreeSet<&str> =
         words.iter().map(|word| word.trim_end_matches(|c: char| c.is_ascii_digit())).collect();
     let is_prefix = |prefix: &&str| prefix.starts_with(char::is_alphabetic) && !words.contains(prefix);
-    words.len() >= 2 * MIN_OTHER_VALUES.max(4 * prefixes.len()) && prefixes.iter().all(is_prefix)
+    words.len() >= 2 * MIN_OTHER_VALUES && prefixes.len() == 1 && prefixes.iter().all(is_prefix)
 }
 
 fn has_common_name(word: &str) -> bool {

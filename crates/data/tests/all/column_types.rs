@@ -335,10 +335,10 @@ fn messages_name_the_types_key() {
 #[test]
 fn rare_values_of_a_column_with_many_values_are_pooled() {
     let code = |row: usize| if row < 750 { format!("E{}", row % 150) } else { format!("R{row}") };
-    let table = Table::with_column("icd", 790, code, "");
-    let values = table.column("icd")["values"].as_array().unwrap().clone();
+    let table = Table::with_column("x", 790, code, "");
+    let values = table.column("x")["values"].as_array().unwrap().clone();
     assert_eq!((values.len(), &values[150]), (151, &json!("(rare values)")));
-    assert_contains(&table.report(), "40 cells of icd pooled as rare");
+    assert_contains(&table.report(), "40 cells of x pooled as rare");
     let train = table.load().train;
     assert_eq!(inputs(&train).last(), Some(&1.0));
     let described = table.source.describe_for_schema(&DataSpec::default(), "site").unwrap();
