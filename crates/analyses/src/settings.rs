@@ -172,13 +172,24 @@ impl AnalysisSettings {
     }
 
     /// Validates the settings against the agreed columns and creates the analysis.
+    ///
+    /// A summary leaves out every small group. Runs use [`Study::build`](crate::study::Study::build), which merges those
+    /// that a second summary without `by` would reveal.
     pub fn build(&self, context: &Context) -> Result<Box<dyn Analysis>, AnalysisError> {
+        self.build_with(context, describe::SmallGroups::LeftOut)
+    }
+
+    pub(crate) fn build_with(
+        &self,
+        context: &Context,
+        small_groups: describe::SmallGroups,
+    ) -> Result<Box<dyn Analysis>, AnalysisError> {
         self.validate()?;
         if let Some(problem) = context.privacy.and_then(|_| self.privacy_refusal()) {
             return Err(AnalysisError::setting("kind", problem));
         }
         let analysis = match self {
-            Self::Describe(settings) => describe::build(settings, context),
+            Self::Describe(settings) => describe::build(settings, context, small_groups),
             Self::Glm(settings) => glm::build(settings, context),
             Self::Cox(settings) => cox::build(settings, context),
             Self::KaplanMeier(settings) => kaplan_meier::build(settings, context),

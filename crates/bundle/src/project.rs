@@ -37,10 +37,7 @@ impl fmt::Display for Entry {
             Self::Script(path) => out.write_str(path),
             Self::Flower { client_app, server_app: None, .. } => write!(out, "Flower app {client_app}"),
             Self::Flower { client_app, server_app: Some(server_app), .. } => {
-                write!(
-                    out,
-                    "Flower app {client_app}, initialised by {server_app}, whose strategy does not run"
-                )
+                write!(out, "Flower app {client_app}, initialised by {server_app}")
             }
         }
     }

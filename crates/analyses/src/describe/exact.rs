@@ -126,10 +126,10 @@ impl Progress {
     }
 
     /// Returns the moments behind a series' mean and deviation, which include the merged groups.
-    fn reported_moments(&self, series: Series, min_count: u64) -> Moments {
+    fn reported_moments(&self, series: Series, merged: Option<(usize, Vec<usize>)>) -> Moments {
         let own = Moments::pool(&self.moments(series));
         let is_in_series = |(largest, _): &(usize, _)| series.group.is_none_or(|group| group == *largest);
-        let Some((_, small)) = self.merged_groups(min_count).filter(is_in_series) else { return own };
+        let Some((_, small)) = merged.filter(is_in_series) else { return own };
         // The squares of a hidden mean were taken around 0.
         let centred = |Moments { count, mean, squares, .. }| Moments {
             count,
@@ -153,7 +153,7 @@ impl Progress {
 }
 
 #[derive(Debug)]
-pub(super) struct ExactDescribe(pub(super) Plan);
+pub(super) struct ExactDescribe(pub(super) Plan, pub(super) super::SmallGroups);
 
 impl ExactDescribe {
     fn min_count(&self) -> u64 {
@@ -253,8 +253,13 @@ impl ExactDescribe {
         edges.iter().any(|edges| !edges.is_empty()).then_some(Request::Histograms(edges))
     }
 
+    fn merged_groups(&self, progress: &Progress) -> Option<(usize, Vec<usize>)> {
+        progress.merged_groups(self.min_count()).filter(|_| self.1 == super::SmallGroups::Merged)
+    }
+
     fn statistics(&self, progress: &Progress, series: Series) -> Statistics {
-        let (moments, count) = (progress.reported_moments(series, self.min_count()), progress.count(series));
+        let (moments, count) =
+            (progress.reported_moments(series, self.merged_groups(progress)), progress.count(series));
         let cell = |value: f64| if moments.is_hidden { Cell::Hidden } else { value.into() };
         let quantile = |&share: &f64| match QuantileRanks::new(share, count, self.min_count()) {
             None if count == 0 => Cell::Empty,
@@ -277,7 +282,7 @@ impl ExactDescribe {
     /// `reader` holds the histograms for `edges`, which is empty if there are none.
     fn report(&self, progress: &Progress, edges: Vec<Vec<f64>>, reader: &mut SumReader) -> Report {
         let (plan, counts) = (&self.0, &progress.counts);
-        let merged = progress.merged_groups(self.min_count());
+        let merged = self.merged_groups(progress);
         let shown = |by_group: &[Vec<Count>]| -> Vec<Vec<Count>> {
             let mut by_group = by_group.to_vec();
             for (largest, small) in

@@ -161,9 +161,18 @@ impl Plan {
     }
 }
 
+/// What an exact summary does with groups that are too small even together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SmallGroups {
+    /// A summary without `by` then reveals their rows.
+    LeftOut,
+    Merged,
+}
+
 pub(crate) fn build(
     settings: &DescribeSettings,
     context: &Context,
+    small_groups: SmallGroups,
 ) -> Result<Box<dyn Analysis>, AnalysisError> {
     let groups = Groups::new(context, settings.by.as_deref())?;
     let reserved: Vec<usize> = groups.by.iter().map(|(index, _)| *index).collect();
@@ -177,7 +186,7 @@ pub(crate) fn build(
     let plan =
         Plan { settings: settings.clone(), columns: context.columns.clone(), groups, selected, numbers };
     Ok(match context.privacy {
-        None => Box::new(exact::ExactDescribe(plan)),
+        None => Box::new(exact::ExactDescribe(plan, small_groups)),
         Some(privacy) => {
             Box::new(private::PrivateDescribe { plan, noise_multiplier: privacy.noise_multiplier })
         }

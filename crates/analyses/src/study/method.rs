@@ -96,7 +96,7 @@ impl Method for AnalysisSettings {
     }
 
     fn build(&self, context: &Context) -> Result<Box<dyn Analysis>, AnalysisError> {
-        Self::build(self, context)
+        self.build_with(context, crate::describe::SmallGroups::Merged)
     }
 
     fn coded_columns(&self) -> Vec<&str> {

@@ -120,18 +120,14 @@ fn no_total_reveals_a_hidden_count() {
 }
 
 #[test]
-fn small_groups_are_left_out_of_every_total_if_they_are_enough_together() {
-    let levels = ["a", "b", "c"];
-    let table = Dataset::patients().with_levels(
-        "ward",
-        &levels,
-        (0..300).map(|row| if row < 8 { 1 + row % 2 } else { 0 }),
-    );
+fn a_small_group_is_left_out_of_every_total() {
+    let table = Dataset::patients().with_levels("ward", &["a", "b"], (0..300).map(|row| u16::from(row < 3)));
     let settings = json!({"kind": "describe", "by": "ward", "columns": ["age", "smoker"]});
     let report = table.run(&settings);
-    let without = table.with_levels("ward", &levels, (0..300).map(|row| if row < 8 { MISSING } else { 0 }));
+    let without =
+        table.with_levels("ward", &["a", "b"], (0..300).map(|row| if row < 3 { MISSING } else { 0 }));
     assert_eq!(report, without.run(&settings));
-    assert_eq!((report.rows_used, report.rows_left_out), (Cell::Count(292), Cell::Count(8)));
+    assert_eq!((report.rows_used, report.rows_left_out), (Cell::Count(297), Cell::Hidden));
 }
 
 #[test]
@@ -216,14 +212,21 @@ fn a_private_summary_without_noise_describes_the_clamped_values() {
     );
 }
 
+fn run_as_study(table: &Dataset, settings: &serde_json::Value) -> analyses::Report {
+    let definitions = [(String::new(), settings.as_object().expect("a map").clone())].into();
+    let study = analyses::study::Study::parse(&definitions).expect("the settings are valid");
+    let analysis = study.build(&table.context).expect("the columns exist");
+    analyses::run_locally(&*analysis, &[table.rows()]).expect("the analysis has a result")
+}
+
 #[test]
 fn a_summary_without_groups_reveals_no_group_that_is_too_small_to_show() {
     let wards = (0..101).map(|row| if row == 100 { 1 } else { 2 * u16::from(row % 3 == 0) });
     let table = Dataset::default()
         .with_numbers("age", (0..101).map(|row| f64::from(30 + row % 41)))
         .with_levels("ward", &["east", "north", "west"], wards);
-    let plain = table.run(&json!({"kind": "describe", "columns": ["age"]}));
-    let grouped = table.run(&json!({"kind": "describe", "columns": ["age"], "by": "ward"}));
+    let plain = run_as_study(&table, &json!({"kind": "describe", "columns": ["age"]}));
+    let grouped = run_as_study(&table, &json!({"kind": "describe", "columns": ["age"], "by": "ward"}));
     for column in ["count", "mean", "sd"] {
         assert_close(
             number(&grouped, "summary", 2, column),
@@ -248,7 +251,7 @@ fn small_groups_with_one_value_between_them_are_not_left_out() {
             &["east", "icu", "burns"],
             (0..106).map(|row: u16| if row < 100 { 0 } else { 1 + row % 2 }),
         );
-    let plain = table.run(&json!({"kind": "describe", "columns": ["crp"]}));
-    let grouped = table.run(&json!({"kind": "describe", "columns": ["crp"], "by": "ward"}));
+    let plain = run_as_study(&table, &json!({"kind": "describe", "columns": ["crp"]}));
+    let grouped = run_as_study(&table, &json!({"kind": "describe", "columns": ["crp"], "by": "ward"}));
     assert_close(number(&grouped, "summary", 0, "mean"), &json!(number(&plain, "summary", 0, "mean")), 1e-9);
 }

@@ -139,7 +139,7 @@ options.num-supernodes = 10
     let packed = Bundle::pack_with(project.path(), &options).unwrap();
     assert_eq!(
         packed.bundle.entry().to_string(),
-        "Flower app app.client_app:app, initialised by app.server_app:app, whose strategy does not run"
+        "Flower app app.client_app:app, initialised by app.server_app:app"
     );
     assert_eq!(packed.left_out[0].to_string(), "final_model.pt (not text)");
     assert_refused(Bundle::pack_with(folder(&files[..3]).path(), &options), "`app.server_app:app` is not");
