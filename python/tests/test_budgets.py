@@ -240,4 +240,4 @@ def test_weights_keep_a_small_site_from_spoiling_dp_sgd(processes):
     # A constant has a loss of 0.69, and the true model 0.52.
     assert loss({}) < 0.62 < loss({"algorithm.weighting": None})
     unknown_sizes = federation.run_file(merged(run, {"privacy.adjacency": "add_remove"}))
-    assert starling(processes, "run", "check", unknown_sizes).returncode
+    assert "which hides the sizes" in starling(processes, "run", "check", unknown_sizes).stderr

@@ -39,7 +39,7 @@ def start_worker(team, name, url, secret):
 
 
 def open_browser(team, *identity):
-    """Signs a browser in, and returns a function that tells whether it still sees the runs."""
+    """Signs a browser in, and returns a function that checks whether it still has access."""
     browser, url = (
         build_opener(ProxyHandler({}), HTTPCookieProcessor()),
         team.query("login", "--web", *identity)[0]["url"],

@@ -37,7 +37,7 @@ const ANALYSES: &str = r#"analyses = ["describe", "glm", "cox", "kaplan-meier", 
 expressions = true  # runs may filter rows and derive variables
 "#;
 
-/// The sections, and what to tell the owner about them.
+/// The sections, and the notes to print for the owner.
 pub(crate) struct SiteSections {
     pub(crate) text: String,
     pub(crate) notes: Vec<String>,

@@ -45,7 +45,7 @@ pub(super) fn pack(folder: &Path, run_file: &Path, spec: &RunSpec) -> Result<Bun
     Ok(packed.bundle)
 }
 
-/// Tells the submitter that a Flower project's strategy does not run. The sites refuse a privacy wrapper that is really used.
+/// Reports that a Flower project's strategy does not run. The sites refuse a privacy wrapper that is really used.
 fn report_replaced_strategy(bundle: &Bundle, spec: &RunSpec) {
     let algorithm = spec.algorithm.label();
     output::note(format!(

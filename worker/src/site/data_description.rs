@@ -172,7 +172,7 @@ impl DataDescriber {
     }
 }
 
-/// Tells the owner which columns wait for a decision.
+/// Logs the columns that wait for a decision by the owner.
 fn log_withheld_identifiers(source: &DataSource, description: &DataDescription) {
     let remark = ColumnRemark::FreeText.to_column("").name;
     let left_out: Vec<_> =
