@@ -18,3 +18,6 @@ pub const MODEL_KEY: &str = "model ";
 pub const PRIVATE_WEIGHTS: &str = crate::PRIVATE_WEIGHTS;
 /// Capability of a worker whose private answers can count the values outside their declarations.
 pub const CHECKED_ANSWERS: &str = crate::CHECKED_ANSWERS;
+
+/// The most sites that an offer names.
+pub const CLAIMED_SITES: usize = 100;

@@ -23,6 +23,8 @@ pub mod digest;
 pub mod download;
 pub mod event;
 pub mod health;
+#[doc(hidden)]
+pub mod hook;
 #[cfg(not(doc))]
 #[doc(hidden)]
 pub mod internal;

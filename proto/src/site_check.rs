@@ -60,3 +60,42 @@ impl crate::current::CheckFinding {
         matches!(self.severity(), Problem | Unspecified)
     }
 }
+
+#[cfg(not(doc))]
+impl crate::current::CheckFinding {
+    /// Returns whether the run cannot start at a site as long as this finding holds.
+    pub fn is_blocking(&self) -> bool {
+        self.is_problem() || self.severity() == crate::current::CheckSeverity::Unanswered
+    }
+}
+
+#[cfg(not(doc))]
+impl crate::current::SiteCheckReport {
+    /// Returns whether nothing is known to stop the run.
+    pub fn is_ready(&self) -> bool {
+        !self
+            .findings
+            .iter()
+            .chain(self.sites.iter().flat_map(|site| &site.findings))
+            .any(crate::current::CheckFinding::is_blocking)
+    }
+
+    /// States at how many sites nothing stops the run, and how many of those could be checked only in part.
+    pub fn headline(&self) -> String {
+        use crate::current::{CheckFinding, CheckSeverity::Unchecked};
+        let ready: Vec<_> =
+            self.sites.iter().filter(|site| !site.findings.iter().any(CheckFinding::is_blocking)).collect();
+        let partly = ready
+            .iter()
+            .filter(|site| site.findings.iter().any(|finding| finding.severity() == Unchecked))
+            .count();
+        let partly =
+            if partly > 0 { format!(", {partly} of them checked only in part") } else { String::new() };
+        let whole = if self.findings.iter().any(CheckFinding::is_blocking) {
+            "; the run as a whole is not"
+        } else {
+            ""
+        };
+        format!("{} of {} ready{partly}{whole}", ready.len(), self.sites.len())
+    }
+}

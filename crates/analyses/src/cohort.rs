@@ -54,18 +54,30 @@ pub fn with_cohort(
 
 /// Adds the definition of a cohort to a JSON object.
 pub fn with_definition(json: &str, definition: &Value) -> String {
+    with_entry(json, KEY, definition)
+}
+
+/// Adds an entry to the JSON of a model or a schema.
+#[doc(hidden)]
+pub fn with_entry(json: &str, key: &str, definition: &Value) -> String {
     let mut file: Value = serde_json::from_str(json).expect("models and schemas are JSON");
     match file.pointer_mut(ATTRIBUTES) {
-        Some(attributes) => attributes[KEY] = definition.to_string().into(),
-        None => file[KEY] = definition.clone(),
+        Some(attributes) => attributes[key] = definition.to_string().into(),
+        None => file[key] = definition.clone(),
     }
     if json.trim_end().contains('\n') { format!("{file:#}") } else { file.to_string() }
 }
 
 /// Returns what [`with_definition`] added.
 pub fn stored_definition(json: &str) -> Option<Value> {
+    stored_entry(json, KEY)
+}
+
+/// Returns what [`with_entry`] added.
+#[doc(hidden)]
+pub fn stored_entry(json: &str, key: &str) -> Option<Value> {
     let file: Value = serde_json::from_str(json.trim_start_matches('\u{feff}')).ok()?;
-    let stored = file.pointer(ATTRIBUTES).unwrap_or(&file).get(KEY)?;
+    let stored = file.pointer(ATTRIBUTES).unwrap_or(&file).get(key)?;
     Some(stored.as_str().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_else(|| stored.clone()))
 }
 

@@ -363,7 +363,8 @@ impl Dataset {
     /// and the client and person of each example.
     pub fn context_digest(&self) -> String {
         let mut hash = blake3::Hasher::new();
-        hash.update(self.schema().map(Schema::to_json).unwrap_or_default().as_bytes());
+        let schema = self.schema().map(|schema| schema.clone().without_spellings().to_json());
+        hash.update(schema.unwrap_or_default().as_bytes());
         for person in self.people.as_deref().unwrap_or_default() {
             hash.update(&person.to_le_bytes());
         }

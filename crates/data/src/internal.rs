@@ -1,5 +1,6 @@
 //! Items for Starling's own crates. They are outside the compatibility promise, and can change in any release.
 
 pub use crate::table::{
-    IdentifierColumn, compare_with_run, doubtful_columns, find_identifiers, skipped_files,
+    IdentifierColumn, compare_with_run, doubtful_columns, find_identifiers, has_several_sites, skipped_files,
+    survey::{TableSurvey, survey},
 };

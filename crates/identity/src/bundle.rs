@@ -266,6 +266,12 @@ pub(crate) fn read(file: &Path) -> Result<(String, Vec<CertificateDer<'static>>)
     let wrong = |detail: String| BundleError::Content { file: file.to_owned(), detail };
     files::refuse_large(file).map_err(|error| file_error(file, &error))?;
     let text = fs::read_to_string(file).map_err(|error| file_error(file, &error))?;
+    // Allowed text match: the label of a PEM block.
+    if !text.contains("PRIVATE KEY") && text.contains("CERTIFICATE") {
+        return Err(wrong(
+            "no private key, only a public certificate; give an identity file such as operator.pem".into(),
+        ));
+    }
     if let Some(exposure) = platform::access::exposure(file).map_err(|error| file_error(file, &error))? {
         let file = file.to_owned();
         return Err(match exposure.mode_and_group {

@@ -317,6 +317,7 @@ impl RunSpec {
     pub fn for_workers(&self) -> Self {
         let mut spec = crate::with_buffer_hashes(Self { history: None, download: None, ..self.clone() }, []);
         spec.cohort.workers = None;
+        spec.data.schema = spec.data.schema.take().map(schema::Schema::without_spellings);
         crate::project::without_annotations(crate::worker_selection::without_site_requirement(spec))
     }
 

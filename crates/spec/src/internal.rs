@@ -5,6 +5,7 @@ pub use crate::{
     json_schema::{configuration_keys, configuration_schema, run_file_schema},
     key_faults::{Diagnosis, KeyFault, UnknownKey, line_of_key, non_finite_number, value_at},
     run_file::find_run_file_fault,
+    schema::spellings::Spellings,
     secure::sum_format,
     worker_selection::requires_all_sites,
 };
@@ -25,3 +26,5 @@ pub fn weights_private_sites(spec: &crate::RunSpec) -> bool {
     has_public_sizes
         && spec.algorithm.params.get("weighting").is_some_and(|weighting| weighting == "examples")
 }
+
+pub use crate::prediction_target::check as check_prediction_target;

@@ -21,7 +21,7 @@ pub enum PredictionTarget {
 }
 
 /// Rejects a schema that contradicts `data.predicts`.
-pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
+pub fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let (Some(predicts), Some(schema)) = (spec.data.predicts, &spec.data.schema) else { return Ok(()) };
     let (specified, found) = match (predicts, schema.quantity().is_some()) {
         (PredictionTarget::Number, false) => ("a number", "classes"),

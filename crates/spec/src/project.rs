@@ -1,4 +1,4 @@
-//! The run-file keys `project`, `description` and `tags`.
+//! The run-file keys `project`, `purpose`, `share_result`, `description` and `tags`.
 //!
 //! The project is sent to sites and signed, so that a site need not trust the coordinator's label. `default` is never
 //! written out, so older workers can still serve that project. The description and the tags stay at the coordinator.
@@ -24,6 +24,18 @@ pub fn project(spec: &RunSpec) -> &str {
 /// Returns the description of a run, which may be empty.
 pub fn description(spec: &RunSpec) -> &str {
     added(spec, "description").and_then(Value::as_str).unwrap_or_default()
+}
+
+/// Returns the purpose of a run, which may be empty.
+#[doc(hidden)]
+pub fn purpose(spec: &RunSpec) -> &str {
+    added(spec, "purpose").and_then(Value::as_str).unwrap_or_default()
+}
+
+/// Returns `share_result`.
+#[doc(hidden)]
+pub fn shares_result(spec: &RunSpec) -> bool {
+    added(spec, "share_result") == Some(&Value::Bool(true))
 }
 
 /// Returns the tags of a run.
@@ -103,17 +115,18 @@ pub(crate) fn unless_default<'de, D: Deserializer<'de>>(from: D) -> Result<Optio
     Ok(Option::<String>::deserialize(from)?.filter(|project| project != DEFAULT))
 }
 
-/// Returns whether a run has added keys besides these three, which do not change how it is validated.
+/// Returns whether a run has added keys besides those of this module, which do not change how it is validated.
 pub(crate) fn has_other_keys(added: &AddedKeys) -> bool {
     let mut others = added.clone();
-    (others.project, others.description, others.tags) = Default::default();
+    (others.project, others.purpose, others.share_result, others.description, others.tags) =
+        Default::default();
     others != AddedKeys::default()
 }
 
-/// Removes the description and the tags.
+/// Removes the keys that only the coordinator reads.
 pub(crate) fn without_annotations(mut spec: RunSpec) -> RunSpec {
     if let Some(Value::Object(added)) = spec.algorithm.params.get_mut(ENTRY) {
-        added.retain(|key, _| key != "description" && key != "tags");
+        added.retain(|key, _| !["description", "tags", "share_result"].contains(&key.as_str()));
         if added.is_empty() {
             spec.algorithm.params.remove(ENTRY);
         }
@@ -122,12 +135,24 @@ pub(crate) fn without_annotations(mut spec: RunSpec) -> RunSpec {
 }
 
 pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
-    let AddedKeys { description, tags, .. } = AddedKeys::from_spec(spec)?;
+    let AddedKeys { description, purpose, tags, .. } = AddedKeys::from_spec(spec)?;
     check_name(project(spec)).map_err(|why| SpecError::new("project", why))?;
-    let length = description.chars().count();
-    require(length <= DESCRIPTION_CHARS, "description", || {
-        format!("{length} characters, expected at most {DESCRIPTION_CHARS}")
-    })?;
+    for (key, text) in [("description", description), ("purpose", purpose)] {
+        let length = text.chars().count();
+        require(length <= DESCRIPTION_CHARS, key, || {
+            format!("{length} characters, expected at most {DESCRIPTION_CHARS}")
+        })?;
+    }
+    if shares_result(spec) {
+        require(spec.mode != crate::RunMode::Decentralised, "share_result", || {
+            "peers always keep the final model; remove the key".into()
+        })?;
+        let is_personal =
+            || spec.make_algorithm().is_ok_and(|algorithm| spec.has_personal_models(algorithm.as_ref()));
+        require(spec.evaluation.best.is_none() || !is_personal(), "share_result", || {
+            "sites keep their personalised models of the last round only; remove the key".into()
+        })?;
+    }
     require(tags.len() <= TAGS_MAX, "tags", || format!("{} tags, expected at most {TAGS_MAX}", tags.len()))?;
     tags.iter().try_for_each(|tag| {
         let is_allowed = |c: char| c.is_alphanumeric() || "-_.:=/".contains(c);

@@ -228,7 +228,24 @@ fn parser_fault(file: &Value) -> Option<KeyFault> {
     let is_analysis = is_analysis(file);
     let parse = |file: &Value| deserialize(is_analysis, file.clone()).err().map(|error| explain(&error));
     let diagnosis = Diagnosis::new(file, &parse)?;
-    Some(diagnosis.schema_fault(json_schema::run_file_keys()).unwrap_or_else(|| diagnosis.narrow()))
+    let mut fault =
+        diagnosis.schema_fault(json_schema::run_file_keys()).unwrap_or_else(|| diagnosis.narrow());
+    fault.problem.extend(advice(file, &fault.path.join(".")));
+    Some(fault)
+}
+
+/// Returns the next step for two common mistakes.
+fn advice(file: &Value, key: &str) -> Option<&'static str> {
+    const TREES: [&str; 7] = ["trees", "xgboost", "lightgbm", "catboost", "gbdt", "forest", "random-forest"];
+    match key {
+        "model.kind" if TREES.contains(&file.get("model")?.get("kind")?.as_str()?) => Some(
+            "; boosted trees are an analysis, for which `starling init run DATA --model trees` writes a run file",
+        ),
+        "privacy" if file.get("privacy")?.get("unit").is_none() => Some(
+            "; to protect each row, write `unit = \"record\"`, and see the complete example in docs/guides/differential-privacy.md",
+        ),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

@@ -21,6 +21,12 @@ pub fn with_labels(spec: &RunSpec, mut report: analyses::Report) -> analyses::Re
     if let Some(study) = study(spec) {
         study.apply_labels(&crate::schema::DeclaredVariables::from_spec(spec).labels(), &mut report);
     }
+    analyses::report::update_parts(&mut report, &mut |_, part| {
+        use analyses::report::Model::{Glm, Xgboost};
+        if let (Some(Glm(json) | Xgboost(json)), Some(schema)) = (&mut part.model, &spec.data.schema) {
+            schema.spellings().store_in(json);
+        }
+    });
     report
 }
 

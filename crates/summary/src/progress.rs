@@ -110,9 +110,13 @@ fn compare_with_best(summary: &mut ResultSummary, spec: &RunSpec, lines: &[Round
         drop(&r2, &|best, _| 0.1 + 3.0 * (1.0 - best) * error).map(|found| ("r2", found))
     };
     let Some((metric, (round, best, last))) = found else { return };
-    let is_kept = spec.evaluation.best.is_some();
-    let advice =
-        if is_kept { "use the best round's model" } else { "set `evaluation.best` to keep the best round" };
+    let is_ranked = !spec.evaluation.federated || lines.iter().any(RoundMetrics::has_federated_scores);
+    let is_kept = spec.evaluation.best.is_some() && is_ranked;
+    let advice = match spec.evaluation.best {
+        Some(_) if is_ranked => "use the best round's model",
+        Some(_) => "no round was kept, because no site sent scores",
+        None => "set `evaluation.best` to keep the best round",
+    };
     let [best, last] = [best, last].map(|value| format_score(metric, value));
     summary.report(
         !is_kept,

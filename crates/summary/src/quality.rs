@@ -11,6 +11,8 @@ use std::{borrow::Cow, collections::BTreeMap};
 const Z: f64 = 2.0;
 /// A model is no better than a constant if it may have no skill, and cannot have this much. A perfect model has 1.
 const USEFUL_SKILL: f64 = 0.3;
+/// With fewer held-out rows, single rows can decide a score.
+const FEW_ROWS: u64 = 100;
 /// How far below 0 the R² of a diverged model is.
 const DIVERGED_SKILL: f64 = 3.0;
 /// The held-out rows that a class needs before it is surprising that it is never predicted.
@@ -233,9 +235,12 @@ impl ResultSummary {
                     ),
                     None => "the model is no better than a constant prediction".to_owned(),
                 };
+                let doubt = scores.rows.filter(|rows| *rows < FEW_ROWS).map(|rows| {
+                    format!(". Only {rows} rows were held out, so a few outliers can cause this")
+                });
                 self.warn(
                     Code::NoBetterThanConstant,
-                    format!("{text}; check the inputs, {keys} and `rounds`"),
+                    format!("{text}; check the inputs, {keys} and `rounds`{}", doubt.unwrap_or_default()),
                 );
             }
             Some([low, _]) if low <= 0.0 => {
@@ -245,8 +250,11 @@ impl ResultSummary {
                 );
             }
             _ if scores.figure(ACCURACY).is_some() && scores.constant_accuracy().is_none() => {
-                let advice =
-                    if spec.evaluation.details { "per-class results" } else { "`evaluation.details = true`" };
+                let advice = if spec.evaluation.details {
+                    "per-class results, which a site's `policy.score_histograms` or `policy.min_records` withholds"
+                } else {
+                    "`evaluation.details = true`"
+                };
                 let text = format!(
                     "a high accuracy may only reflect a rare class; comparing it with a constant needs {advice}"
                 );

@@ -44,6 +44,9 @@ pub(crate) struct AddedOptions {
     /// The entries of `types` that a run has declared, and not the owner. They never appear in a file either.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) declared_types: Vec<String>,
+    /// Whether every row gets a prediction, so that a row without values must keep its place.
+    #[serde(skip)]
+    pub(crate) keeps_blank_rows: bool,
 }
 
 /// All options of a table, decoded. It dereferences to the released ones.
@@ -72,6 +75,11 @@ impl ResolvedOptions {
             TableReadError::new("not_missing", text).with_public_message(text)
         })?;
         Ok(Self { released: options.clone(), added })
+    }
+
+    /// Returns the options with another `header`.
+    pub(super) fn with_header(&self, header: Option<bool>) -> Self {
+        Self { released: TableOptions { header, ..self.released.clone() }, added: self.added.clone() }
     }
 
     /// Returns the options without the query and the connection keys.

@@ -258,6 +258,33 @@ impl AnalysisTables {
         Ok(sites)
     }
 
+    /// Describes the columns with all their values, however rare. The result must stay at the site.
+    #[doc(hidden)]
+    pub fn describe_all_values(
+        &self,
+        selection: &ColumnSelection,
+    ) -> Result<Vec<SiteDescription>, DataError> {
+        let mut sites = self.describe(selection)?;
+        for (site, (_, _, sheet)) in sites.iter_mut().zip(&self.tables) {
+            let SiteDescription::Table(table) = site else { continue };
+            for column in &mut table.columns {
+                let Some(index) = sheet.find(self.keys.local_name(&column.name)) else { continue };
+                let rule = ReportRule { minimum: 1, people: None };
+                let exact = super::inference::disclose_alone(
+                    sheet,
+                    &self.keys,
+                    index,
+                    selection.named.iter().find(|request| request.name == column.name),
+                    rule,
+                );
+                if let (ColumnSummary::Category { .. }, Ok(Some((exact, _)))) = (&column.told, exact) {
+                    column.told = exact.told;
+                }
+            }
+        }
+        Ok(sites)
+    }
+
     /// Describes the tables as those of the worker `site`, or else each under its own name.
     pub(crate) fn disclose(
         &self,

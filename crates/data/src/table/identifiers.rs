@@ -4,8 +4,10 @@ use super::column_type::ExclusionReason;
 use std::collections::BTreeSet;
 
 /// Words in the name of a column that holds identifiers if all its values are different.
-const IDENTIFIER_WORDS: [&str; 10] =
-    ["id", "nr", "no", "number", "key", "mrn", "index", "rownames", "obs", "patient"];
+const IDENTIFIER_WORDS: [&str; 15] = [
+    "id", "pid", "uid", "ptid", "subjid", "subject", "nr", "no", "number", "key", "mrn", "index", "rownames",
+    "obs", "patient",
+];
 /// Words in the name of a column whose numbers are probably codes.
 const CODE_WORDS: [&str; 11] =
     ["id", "code", "zip", "zipcode", "postcode", "postal", "plz", "fips", "icd", "icd9", "drg"];

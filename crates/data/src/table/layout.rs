@@ -52,6 +52,8 @@ pub(super) struct TableLayout {
     pub(super) origin: TextOrigin,
     /// The `person` column. It is kept as text, because different long identifiers can round to one number.
     pub(super) person: Option<usize>,
+    /// Whether a row of empty cells is kept if another row follows.
+    pub(super) keeps_blank_rows: bool,
 }
 
 /// What a text was made from, which limits how irregular its rows can be.
@@ -174,6 +176,7 @@ pub(super) fn find(
     let unit_of = if units { rows[1].iter().map(known).collect() } else { Vec::new() };
     Ok(TableLayout {
         person: keys.person_column().and_then(|name| TableHeader(&names).find(name)),
+        keeps_blank_rows: false,
         separator: best.separator,
         above,
         header,

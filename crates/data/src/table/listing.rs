@@ -331,3 +331,9 @@ pub fn skipped_files(source: &crate::DataSource) -> Vec<String> {
     let notes = locate(&table, &table.path, false).into_iter().flatten().flat_map(|table| table.notes);
     notes.filter(|note| causes::legacy::note(note) == Some(Code::NotRead)).collect()
 }
+
+/// Returns whether a table source has several sites: one for each file, or for each value of `key`. Reads no table.
+pub fn has_several_sites(source: &crate::DataSource) -> bool {
+    let crate::DataSource::Table(table) = source else { return false };
+    table.keys.key.is_some() || locate(table, &table.path, false).is_ok_and(|tables| tables.len() > 1)
+}

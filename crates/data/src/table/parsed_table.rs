@@ -104,10 +104,7 @@ impl ParsedTable {
 
     fn from_converted(table: ConvertedTable, request: ReadRequest<'_>) -> Result<Self, TableReadError> {
         let ConvertedTable { text, is_exact, notes, durations, uncomputed, parts, partition_columns } = table;
-        let keys = &TableOptions {
-            header: is_exact.then_some(true).or(request.keys.header),
-            ..TableOptions::clone(request.keys)
-        };
+        let keys = &request.keys.with_header(is_exact.then_some(true).or(request.keys.header));
         let origin = if is_exact { TextOrigin::Records } else { TextOrigin::Workbook };
         let source = text.as_str();
         let mut sheet = Self::from_text(&source, first_chunk(&source)?, Some(b'\t'), origin, keys)?
@@ -132,7 +129,7 @@ impl ParsedTable {
         let separator = decoding::validate_character("separator", keys.separator, decoding::SEPARATORS)?;
         let first = first_chunk(text)?;
         if text.is_snapshot() {
-            let keys = &TableOptions { header: Some(true), ..TableOptions::clone(keys) };
+            let keys = &keys.with_header(Some(true));
             return Ok(Self::from_text(text, first, Some(b'\t'), TextOrigin::Records, keys)?
                 .map(|sheet| (sheet, None)));
         }
@@ -156,7 +153,7 @@ impl ParsedTable {
         first: TextChunk,
         separator: Option<u8>,
         origin: TextOrigin,
-        keys: &TableOptions,
+        keys: &ResolvedOptions,
     ) -> Result<Option<Self>, TableReadError> {
         let is_book = matches!(origin, TextOrigin::Workbook | TextOrigin::Records);
         let configured = decoding::validate_character("decimal", keys.decimal, decoding::DECIMALS)?;
@@ -164,7 +161,8 @@ impl ParsedTable {
         if first.is_last && head.trim().is_empty() {
             return Err(TableReadError::new("damaged", "is empty"));
         }
-        let layout = layout::find(head, separator, origin, keys)?;
+        let mut layout = layout::find(head, separator, origin, keys)?;
+        layout.keeps_blank_rows = keys.added.keeps_blank_rows;
         let mut decimal = match configured {
             // Workbook numbers were converted to text with a decimal point.
             _ if is_book => b'.',

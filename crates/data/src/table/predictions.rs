@@ -114,7 +114,8 @@ impl RawTable {
     /// # Errors
     /// If the file is not a table.
     pub fn read(path: &Path, keys: &TableOptions, schema: &TableSchema) -> Result<Self, DataError> {
-        let resolved = ResolvedOptions::new(keys).map_err(DataError::table(path))?;
+        let mut resolved = ResolvedOptions::new(keys).map_err(DataError::table(path))?;
+        resolved.added.keeps_blank_rows = true;
         let request = ReadRequest { held_out: true, ..ReadRequest::strict(&resolved, Some(schema)) };
         let mut sheet = if path.is_dir()
             && let Some(parts) = partitioned::find(path)?

@@ -253,7 +253,7 @@ pub fn check_declared_variables(source: &DataSource, spec: &RunSpec) -> Result<(
     ))
 }
 
-/// Returns a source that infers the types which a training run declares. The owner's `types` take precedence.
+/// Returns a source with the types and the target that a training run declares. The owner's keys take precedence.
 pub fn with_declared_types(source: &DataSource, declared: &DeclaredVariables) -> DataSource {
     let mut source = source.clone();
     let DataSource::Table(table) = &mut source else { return source };
@@ -273,6 +273,16 @@ pub fn with_declared_types(source: &DataSource, declared: &DeclaredVariables) ->
         }
     }
     added.attach_to(&mut table.keys);
+    let keys = &mut table.keys;
+    let target = declared.target().map(|name| keys.local_name(name).to_owned());
+    // The owner's `classes` belong to the column that the owner expects to be the label.
+    if keys.label.is_none() && keys.classes.is_empty() {
+        let is_key =
+            |name: &str| keys.key.as_ref().is_some_and(|key| normalise_name(key) == normalise_name(name));
+        keys.label = target.filter(|name| {
+            keys.uses(name) && !keys.leaves_out(name) && !keys.is_person(name) && !is_key(name)
+        });
+    }
     source
 }
 

@@ -532,6 +532,13 @@ impl<'a> ChunkRows<'a> {
 
     fn record(&mut self, record: &csv::ByteRecord, line: usize) -> Result<(), TableReadError> {
         let filled = record.iter().filter(|cell| !cell.trim_ascii().is_empty()).take(2).count();
+        if filled == 0 && self.layout.keeps_blank_rows && self.skip == 0 && record.len() > 1 {
+            if self.layout.origin == TextOrigin::Records {
+                return self.row(record, line);
+            }
+            self.sparse.push((line, record.clone()));
+            return Ok(());
+        }
         if filled == 0 {
             self.irregular[0] += usize::from(self.skip == 0 && record.len() > 1);
             return Ok(());

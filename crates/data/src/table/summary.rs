@@ -13,6 +13,8 @@ use std::{
 
 /// Maximum number of column or class names listed in the summary.
 const SHOWN: usize = 5;
+/// The length from which a summary is displayed with one fact per line.
+const LINE_CHARS: usize = 320;
 /// Percentage of rows without a label from which the summary warns.
 const UNLABELLED_PERCENT: usize = 10;
 /// The start of a note that needs the user's attention.
@@ -181,6 +183,19 @@ pub fn format_summary(summary: &str, notes: &[String]) -> String {
         } else {
             let _ = write!(lines[0], "; {note}");
         }
+    }
+    if lines[0].chars().count() > LINE_CHARS {
+        let mut parts: Vec<String> = Vec::new();
+        for part in std::iter::once(description)
+            .flat_map(|text| text.split("; "))
+            .chain(notes.iter().filter(|note| !legacy::is_warning(note)).map(String::as_str))
+        {
+            let line = if parts.is_empty() { part.to_owned() } else { format!("  {part}") };
+            if !parts.contains(&line) {
+                parts.push(line);
+            }
+        }
+        lines.splice(..1, parts);
     }
     lines.iter().map(|line| escape_control_characters(line)).collect::<Vec<_>>().join("\n")
 }

@@ -35,6 +35,13 @@ pub struct SweepAxis {
 }
 
 impl SweepAxis {
+    /// Returns whether this axis sets `key`, a part of it or a table that holds it.
+    #[doc(hidden)]
+    pub fn affects(&self, key: &str) -> bool {
+        self.path == [SETTINGS]
+            || self.released_path().iter().zip(key.split('.')).all(|(own, other)| own == other)
+    }
+
     /// Returns the key path in released names.
     fn released_path(&self) -> Vec<String> {
         RUN_FILE.spellings(self.path.iter().map(String::as_str)).0.into_iter().map(str::to_owned).collect()

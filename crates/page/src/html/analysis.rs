@@ -7,7 +7,8 @@ use maud::{Markup, html};
 /// Maximum number of rows in a table. The run's JSON has all of them.
 const ROWS: usize = 500;
 
-pub(super) fn report_section(report: &Report) -> Markup {
+/// Renders the warnings, the plot and the tables of an analysis.
+pub fn report_section(report: &Report) -> Markup {
     html! {
         (section("report", &report.title, report))
         @for (name, part) in analyses::report::parts(report) {
@@ -17,16 +18,19 @@ pub(super) fn report_section(report: &Report) -> Markup {
 }
 
 fn section(id: &str, title: &str, report: &Report) -> Markup {
+    let (warnings, notes): (Vec<_>, Vec<_>) =
+        report.display_notes().into_iter().partition(|note| causes::legacy::report_warning(note).is_some());
     html! {
         section id=(id) {
             h2 { (title) }
             p class="dim" { (report.coverage()) }
+            @if !warnings.is_empty() { ul class="alerts" { @for warning in &warnings { li { (with_code(warning)) } } } }
+            @if let Some(svg) = report.to_svg() { figure class="wide" { (inline_svg(&svg)) } }
             @for (index, table) in report.display_tables().iter().enumerate() {
                 @if index > 0 { h2 { (table.title) } }
                 (result_table(table))
             }
-            @for note in report.display_notes() { p class="dim" { (with_code(&note)) } }
-            @if let Some(svg) = report.to_svg() { figure { (inline_svg(&svg)) } }
+            @for note in &notes { p class="dim" { (with_code(note)) } }
         }
     }
 }

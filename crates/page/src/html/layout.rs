@@ -95,7 +95,7 @@ enum Account {
 /// What surrounds a page for one visitor. The default has no navigation.
 #[derive(Debug, Clone, Default)]
 pub struct Frame {
-    console: &'static str,
+    console: String,
     /// The label of each link, and its path relative to the overview.
     links: Vec<(&'static str, &'static str)>,
     account: Account,
@@ -104,12 +104,19 @@ pub struct Frame {
 impl Frame {
     /// Creates the frame of the console with this name. Each link is a label and a path relative to the overview.
     pub fn new(console: &'static str, links: &[(&'static str, &'static str)]) -> Self {
-        Self { console, links: links.to_vec(), account: Account::Hidden }
+        Self { console: console.to_owned(), links: links.to_vec(), account: Account::Hidden }
     }
 
     /// Returns the frame of the read-only dashboard.
     pub fn dashboard() -> Self {
         Self::new("", &[("Runs", ""), ("Compare", "compare"), ("Workers", "workers")])
+    }
+
+    /// Replaces the name of the console.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn named(self, console: String) -> Self {
+        Self { console, ..self }
     }
 
     /// Adds a link to the sign-in page.

@@ -4,7 +4,7 @@
 //! refresh every few seconds. Every link is relative, so the pages work under any path prefix.
 
 mod alerts;
-mod analysis;
+pub(crate) mod analysis;
 mod charts;
 mod compare;
 mod layout;

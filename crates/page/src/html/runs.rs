@@ -11,16 +11,15 @@ use crate::{
     describe::{committed_rounds, is_analysis, state},
     metric_names::display_name,
     plot::PlotPoint,
-    table::{bytes, percent},
+    table::percent,
     view::{CoordinatorView, ListPage, RunView},
 };
 use algorithms::evaluation::{ACCURACY, LOSS};
-use analyses::svg::{self, Axis};
 use maud::{Markup, html};
 use proto::v1::RunSummary;
 
 /// Maximum number of alerts per run. The run's page lists all of them.
-const ALERTS: usize = 3;
+const ALERTS: usize = 1;
 
 /// What a console adds to the overview. Each part may be empty.
 #[derive(Debug, Clone, Default)]
@@ -34,6 +33,9 @@ pub struct OverviewAdditions {
     pub filtered_url: Option<String>,
     /// Text below each run's name, in the order of the runs.
     pub captions: Vec<Markup>,
+    /// Whether the visitor could see more runs after signing in.
+    #[doc(hidden)]
+    pub may_sign_in: bool,
 }
 
 /// Renders the overview page.
@@ -66,6 +68,8 @@ pub fn overview_page(
             (pagination(additions.filtered_url.as_deref().unwrap_or("./"), runs.page, runs.pages))
         } @else if additions.filtered_url.is_some() {
             (empty("No run matches this search."))
+        } @else if additions.may_sign_in {
+            (empty("No public runs. Sign in to see the runs of your projects."))
         } @else {
             (empty("No runs yet. Submitted runs appear here."))
         }
@@ -92,8 +96,8 @@ fn table(runs: &[RunView], evaluations: &[RunEvaluations], captions: &[Markup]) 
         table id="runs" {
             tr {
                 th { "run" } th { "state" } th class="optional" { "rounds" }
-                @for name in ["score", "loss", "ledger ε", "traffic"] { th class="n optional" { (name) } }
-                th class="optional" { "trend" }
+                @for name in ["score", "loss", "ledger ε"] { th class="n optional" { (name) } }
+
             }
             @for (index, run) in runs.iter().enumerate() { (row(run, evaluations.get(index), captions.get(index))) }
         }
@@ -135,13 +139,9 @@ fn row(run: &RunView, evaluations: Option<&RunEvaluations>, caption: Option<&Mar
                 td class="n optional" { (shown(value)) @if let Some(label) = label.flatten() { small { (label) } } }
             }
             td class="n optional" { (shown(epsilon.map(|epsilon| format!("{epsilon:.4}")))) }
-            td class="n optional" {
-                @if run.cohort.hidden { "–" } @else { (bytes(run.totals.bytes_down)) " down" br; (bytes(run.totals.bytes_up)) " up" }
-            }
-            td class="optional" { (spark(&run.points, run.best_metric())) }
         }
         @if has_notes {
-            tr { td colspan="8" class="w" {
+            tr { td colspan="6" class="w" {
                 span class="dim" { (with_code(&summary.reason)) }
                 (alert_list(&run.alerts, ALERTS, "./"))
             } }
@@ -179,26 +179,6 @@ pub(super) fn cohort_summary(run: &RunView) -> Markup {
             @for (at, (state, count)) in cohort.states.iter().enumerate() {
                 @if at > 0 { ", " } (count) " " (state)
             }
-        }
-    }
-}
-
-/// Renders a sparkline. The y-axis runs from 0 to 1 for accuracy, and from 0 to the maximum for other
-/// metrics.
-fn spark(points: &[PlotPoint], best: Option<&str>) -> Markup {
-    let newest = points.iter().rev().find_map(|point| point.main_score(best));
-    let scores = points.iter().filter_map(|point| Some((point.round as f64, point.main_score(best)?)));
-    let same = scores.filter(|(_, (name, _))| newest.is_some_and(|(of, _)| of == *name));
-    let values: Vec<(f64, f64)> = same.map(|(round, (_, value))| (round, value)).collect();
-    let most = values.iter().map(|(_, value)| *value).fold(f64::MIN_POSITIVE, f64::max);
-    let whole = if newest.is_some_and(|(name, _)| name == "accuracy") { 1.0 } else { most };
-    let (Some(first), Some(last)) = (values.first(), values.last()) else { return html! {} };
-    let x = Axis::new([first.0, last.0], [1.0, 119.0]);
-    let y = Axis::new([0.0, whole], [23.0, 1.0]);
-    let line = svg::points(values.iter().map(|(round, value)| [x.at(*round), y.at(*value)]));
-    html! {
-        svg width="120" height="24" viewBox="0 0 120 24" role="img" aria-label="score by round" {
-            polyline points=(line) fill="none" stroke=(svg::colour(0)) stroke-width="1.5" {}
         }
     }
 }

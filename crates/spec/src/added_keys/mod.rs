@@ -28,8 +28,14 @@ added_keys! {
         /// The project that the run belongs to. Signatures and approvals cover it. Default: `default`.
         #[serde(deserialize_with = "crate::project::unless_default")]
         project: Option<String>,
-        /// The purpose of the run, in at most 2,000 characters. It is not sent to sites. Default: none.
+        /// A note for the project's members, in at most 2,000 characters. It is not sent to sites. Default: none.
         description: String,
+        /// Why the run is needed, in at most 2,000 characters. Site owners read it before they approve, and a signature
+        /// covers it. Default: none.
+        purpose: String,
+        /// Whether the sites receive the result of an analysis, or the model of the best round instead of the last. Default:
+        /// false.
+        share_result: Option<bool>,
         /// Up to 32 labels by which runs can be filtered, each of 1 to 64 letters, digits and `-_.:=/`. They are not sent to
         /// sites. Default: none.
         tags: Vec<String>,

@@ -10,7 +10,9 @@ pub enum SchemaConflict {
     #[error("some sites have {0}")]
     Kinds(String),
     /// Two sites use different label columns.
-    #[error("{first} predicts {here}, {other} predicts {there}: set `label` under `[data.NAME]` of a worker")]
+    #[error(
+        "{first} predicts {here}, {other} predicts {there}: set `label` under `[data.NAME]` of a worker, or remove it to use the run's target"
+    )]
     Label {
         /// Name of the first site.
         first: String,

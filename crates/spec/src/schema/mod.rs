@@ -17,6 +17,7 @@ mod remark;
 mod requirements;
 mod site;
 mod site_differences;
+pub(crate) mod spellings;
 mod text;
 pub(crate) mod variables;
 
@@ -39,6 +40,7 @@ pub use public_scale::template;
 pub use remark::ColumnRemark;
 pub use site::{SiteDescription, negotiate_schema};
 pub use site_differences::SITE_DIFFERENCE;
+use spellings::Spellings;
 pub use text::{ALPHABET_MAX, TextDescription, TextSchema, negotiate_text_schema, to_nfc};
 pub use variables::{DeclaredVariable, DeclaredVariables};
 
@@ -95,6 +97,9 @@ pub struct Schema {
     /// Description of the data.
     #[serde(flatten)]
     content: SchemaContent,
+    /// How predictions spell no and yes, by column, as in `{ relapse = ["False", "True"] }`. Default: `no` and `yes`.
+    #[serde(default, skip_serializing_if = "Spellings::is_empty")]
+    spellings: Spellings,
 }
 
 /// Description of a table, image or text dataset, selected by `kind`.
@@ -243,19 +248,19 @@ fn uniform_scale([low, high]: [f64; 2]) -> (f64, f64) {
 
 impl From<ImageSchema> for Schema {
     fn from(images: ImageSchema) -> Self {
-        Self { version: VERSION, content: SchemaContent::Images(images) }
+        Self { version: VERSION, content: SchemaContent::Images(images), spellings: Spellings::default() }
     }
 }
 
 impl From<TableSchema> for Schema {
     fn from(table: TableSchema) -> Self {
-        Self { version: VERSION, content: SchemaContent::Table(table) }
+        Self { version: VERSION, content: SchemaContent::Table(table), spellings: Spellings::default() }
     }
 }
 
 impl From<TextSchema> for Schema {
     fn from(text: TextSchema) -> Self {
-        Self { version: VERSION, content: SchemaContent::Text(text) }
+        Self { version: VERSION, content: SchemaContent::Text(text), spellings: Spellings::default() }
     }
 }
 
@@ -343,6 +348,8 @@ impl Schema {
 #[derive(Deserialize)]
 struct VersionedSchema {
     version: u32,
+    #[serde(default)]
+    spellings: Spellings,
     #[serde(flatten)]
     content: serde_json::Map<String, serde_json::Value>,
 }
@@ -372,7 +379,7 @@ impl TryFrom<VersionedSchema> for Schema {
             SchemaContent::Text(text) => text.check(),
         };
         checked.map_err(SchemaError::Content)?;
-        Ok(Self { version, content })
+        Ok(Self { version, content, spellings: read.spellings })
     }
 }
 

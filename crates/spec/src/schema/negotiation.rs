@@ -207,7 +207,10 @@ pub(super) fn negotiate_tables(
         Ok(kind) if faults.is_empty() => {
             let label = Column { name: first.label.name.clone(), kind };
             let notes = notes.iter().map(|note| escape_control_characters(note)).collect();
-            Ok(NegotiatedSchema { schema: TableSchema { label, columns: agreed }.into(), notes })
+            let schema = Schema::from(TableSchema { label, columns: agreed });
+            let spellings =
+                super::Spellings::from_tables(&schema, all.iter().filter(|_| !run.is_decentralised));
+            Ok(NegotiatedSchema { schema: schema.with_spellings(spellings), notes })
         }
         Ok(_) => Err(SchemaConflicts(faults)),
         Err(conflicts) => Err(SchemaConflicts([conflicts, faults].concat())),

@@ -15,6 +15,8 @@ pub(super) struct RunRequirements {
     /// The normalised names of the events and binary outcomes of the run's analyses.
     outcomes: Vec<String>,
     pub(super) has_filters: bool,
+    /// Peers of all releases must derive the same bytes.
+    pub(super) is_decentralised: bool,
 }
 
 impl RunRequirements {
@@ -24,6 +26,7 @@ impl RunRequirements {
         Self {
             declared: DeclaredVariables::from_spec(spec),
             outcomes,
+            is_decentralised: spec.mode == crate::RunMode::Decentralised,
             has_filters: !crate::Cohort::for_run(spec).filters().is_empty(),
         }
     }

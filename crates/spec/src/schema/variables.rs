@@ -32,7 +32,7 @@ pub struct DeclaredVariable {
     /// The column's name in the tables and plots of an analysis. Default: the name of the column.
     #[serde(skip_serializing_if = "Option::is_none")]
     label: Option<String>,
-    /// Whether training predicts this column. A private run without `[data.schema]` needs one target. An analysis
+    /// Whether training predicts this column, at every site that sets no `label`. A private run without `[data.schema]` needs one target. An analysis
     /// ignores it. Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     target: bool,
@@ -168,6 +168,12 @@ impl DeclaredVariables {
         self.0.iter().map(|(name, variable)| (name.as_str(), variable))
     }
 
+    /// Returns the column that training predicts, if the run names it.
+    #[doc(hidden)]
+    pub fn target(&self) -> Option<&str> {
+        self.iter().find(|(_, variable)| variable.target).map(|(name, _)| name)
+    }
+
     /// Returns the label of each column that has one.
     pub fn labels(&self) -> BTreeMap<String, String> {
         self.iter().filter_map(|(name, variable)| Some((name.to_owned(), variable.label.clone()?))).collect()
@@ -222,7 +228,7 @@ impl DeclaredVariables {
             })?;
             require(!variable.target || is_analysis || *column == table.label, &key, || {
                 format!(
-                    "is the target, but the run predicts `{}`; set `label` at the sites",
+                    "is the target, but the run predicts `{}`; a site's `label`, `classes`, `use` or `exclude` overrides the run",
                     table.label.name.escape_debug()
                 )
             })?;

@@ -62,6 +62,9 @@ pub struct RunReport {
     ledgers: Option<LedgerList>,
     warnings: Vec<String>,
     result: Markup,
+    is_simulated: bool,
+    /// The cost of a simulated run, which has no ledger.
+    simulated_epsilon: Option<f64>,
 }
 
 impl RunReport {
@@ -83,6 +86,8 @@ impl RunReport {
             submitted_ms: None,
             ledgers: None,
             result: Markup::default(),
+            is_simulated: false,
+            simulated_epsilon: None,
             warnings: detail.alerts.iter().map(RunAlert::message).collect(),
             detail,
         }
@@ -103,6 +108,12 @@ impl RunReport {
     #[doc(hidden)]
     pub fn set_summary(&mut self, summary: &summary::ResultSummary) {
         self.result = super::summary::result_summary(summary);
+    }
+
+    /// Marks the run as simulated, with its privacy cost. It then has neither an event log nor a ledger.
+    #[doc(hidden)]
+    pub fn set_simulated(&mut self, epsilon: Option<f64>) {
+        (self.is_simulated, self.simulated_epsilon) = (true, epsilon);
     }
 
     /// Returns whether the run has differential privacy, so that the report needs its ledger.
@@ -128,19 +139,21 @@ impl RunReport {
             h1 { (title) }
             p class="dim" { "Written at " (instant(now_s)) " by Starling " (proto::build_info::version()) "." }
             (self.result)
-            (self.summary())
             (notices(&self.warnings))
+            @if self.is_training() && latest.len() > 1 {
+                section id="progress" { h2 { "Progress by round" } (run_charts(&self.run, &self.evaluations)) }
+            }
+            (self.summary())
             (self.results())
             @if self.is_training() && !latest.is_empty() {
-                section id="progress" {
-                    h2 { "Progress by round" }
+                section id="latest" {
+                    h2 { "Latest rounds" }
                     @if self.is_private() { p class="dim" { "Here, ε is the total of the data set, including earlier runs." } }
-                    @if latest.len() > 1 { (run_charts(&self.run, &self.evaluations)) }
                     (rounds(latest, &self.evaluations, 1))
                     (omitted(self.records.len(), ROUNDS, "rounds"))
                 }
             }
-            (sites::section(self))
+            @if !self.is_simulated { (sites::section(self)) }
             (privacy_cost::section(self))
             (settings::section(&self.spec))
         };
@@ -242,7 +255,7 @@ impl RunReport {
                 (notices(&notes))
                 @if summary.is_none() && has_worker_scores(record) {
                     p class="dim" { "The coordinator recorded no coverage, ROC curve or calibration curve for this round. Earlier releases do not record them." }
-                } @else {
+                } @else if self.spec["evaluation"]["details"] != true || summary.is_some_and(|summary| summary.curves.is_some()) {
                     (score_plots::section(summary, &names))
                 }
                 @if let Some((totals, coverage)) = class_totals(record, summary) {

@@ -24,7 +24,7 @@ pub(super) fn section(report: &RunReport) -> Markup {
                         dt { "differential privacy" }
                         @if let Some(privacy) = &spec.privacy { (guarantee(report, privacy)) } @else { dd { "no: the results have no formal privacy guarantee" } }
                     }
-                    @if spec.pipeline().is_private() {
+                    @if spec.pipeline().is_private() && !report.is_simulated {
                         p class="dim" {
                             "These costs come from the coordinator's ledger. Each site's own ledger shows what that site was charged."
                             @if report.is_training() { " The ε of this run does not cover its initial weights or the coordinator's held-out set." }
@@ -40,7 +40,8 @@ fn guarantee(report: &RunReport, privacy: &PrivacySpec) -> Markup {
     let run = &report.run.summary;
     let ledgers = report.ledgers.as_ref();
     let at_delta = |epsilon: f64| format!("{epsilon:.4} at δ = {:e}", privacy.delta());
-    let spent = ledgers.and_then(|ledgers| run_epsilon(ledgers, &run.id, privacy));
+    let spent =
+        ledgers.and_then(|ledgers| run_epsilon(ledgers, &run.id, privacy)).or(report.simulated_epsilon);
     let budget = ledgers
         .and_then(|ledgers| serde_json::from_str::<BudgetStatus>(ledgers.budgets.get(&run.data)?).ok());
     html! {
