@@ -54,6 +54,12 @@ pub use system::{
     host::{EvaluationTotals, HostError, HostedModel, ModelEvaluation, ModelHost},
 };
 
+/// Items for Starling's own crates. They are outside the compatibility promise, and can change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::serve::invitations::create_tokens_offline;
+}
+
 /// JSON encoding of a run's state machine and record, for crates that embed them in their own files.
 pub mod json {
     pub use crate::store::json::*;

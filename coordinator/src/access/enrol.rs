@@ -161,6 +161,26 @@ impl AccessControl {
     }
 
     /// Issues a certificate in exchange for a join token.
+    /// Returns a warning about the sites that a run with `cohort.require_all` lacks because their invitations are unused.
+    pub(crate) fn unused_invitations(&self, spec: &proto::spec::RunSpec, known: &[String]) -> Option<String> {
+        let now = self
+            .closed()
+            .and_then(super::TlsState::time)
+            .ok()
+            .filter(|_| proto::spec::internal::requires_all_sites(spec))?;
+        let tokens = self.store.access().tokens().ok()?.into_values();
+        let unused =
+            tokens.filter(|token| token.role == Role::Worker && token.used.is_none() && token.expires > now);
+        let is_absent =
+            |name: &String| !name.ends_with('*') && !known.contains(name) && spec.cohort.selects(name);
+        let names: std::collections::BTreeSet<_> =
+            unused.filter_map(|token| token.name).filter(is_absent).collect();
+        let names = crate::run::status::list_workers(names.into_iter())?;
+        Some(format!(
+            "invited, but not joined yet: {names}; wait for them, or list the sites in `cohort.workers`"
+        ))
+    }
+
     pub(crate) fn enrol(
         &self,
         peer: &RemotePeer,

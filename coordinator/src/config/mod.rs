@@ -25,12 +25,21 @@ pub struct AddedKeys {
     /// The OpenID Connect provider through which people sign in, with `starling login` and in a browser. Needs `[tls]`.
     /// Not allowed on a relay. Default: none.
     pub(crate) oidc: Option<oidc::ProviderSettings>,
+    /// A program and its arguments, started without a shell when a run waits for an owner or for workers, or ends. It reads
+    /// one JSON object from standard input. Not allowed on a relay. Default: none.
+    pub(crate) hook: Vec<String>,
 }
 
 impl AddedKeys {
     /// Returns the standing privacy budgets, by data set.
     pub fn budgets(&self) -> &BTreeMap<String, PrivacyBudget> {
         &self.budgets
+    }
+
+    /// Returns whether a `hook` command is set.
+    #[doc(hidden)]
+    pub fn has_hook(&self) -> bool {
+        !self.hook.is_empty()
     }
 
     /// Rejects a run without noise on a data set that has a budget, because its cost has no bound.

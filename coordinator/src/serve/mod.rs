@@ -2,6 +2,7 @@
 //! shutdown.
 
 #[cfg(feature = "connectors")]
+pub(crate) mod invitations;
 mod leadership;
 
 use crate::{

@@ -250,6 +250,9 @@ async fn request_final_models(parts: &RunContext, worker: &str, observed: &[Hear
         .filter_map(|observed| {
             parts.fleet.run_by_id(&observed.run).filter(crate::fleet::RunHandle::has_ended)
         })
+        .filter(|run| {
+            !run.shared.spec.pipeline().is_analysis() || proto::spec::project::shares_result(&run.shared.spec)
+        })
         .take(limits::SESSION_QUEUE / 8)
         .collect();
     for run in ended {

@@ -176,6 +176,7 @@ impl AnalysisForm {
                         (field("name", "Name").hint("Letters, digits, `-`, `_` and `.`").required().input("text"))
                         (field("tags", "Tags").hint("Optional, separated by commas.").input("text"))
                     }
+                    (field("purpose", "Purpose").hint("Optional. Site owners read it before they approve, and receive the result.").input("text"))
                     (field("description", "Description").hint("Optional. The members of the project can read it.").input("text"))
                     div class="actions" { (buttons()) button name="action" value="edit" formnovalidate { "Edit as a run file" } }
                 }
@@ -274,11 +275,13 @@ impl AnalysisForm {
         }
         let cohort =
             table([("workers", list("sites")), ("min_workers", (form.all("sites").count() as i64).into())]);
-        let mut file =
-            table(["name", "project", "description"].map(|key| (key, form.get(key).trim().into())));
+        let mut file = table(
+            ["name", "project", "purpose", "description"].map(|key| (key, form.get(key).trim().into())),
+        );
         let data = table([("name", form.get("dataset").into())]);
         file.extend(table([
             ("tags", tags.into()),
+            ("share_result", true.into()),
             ("data", data.into()),
             ("analysis", analysis.into()),
             ("cohort", cohort.into()),
@@ -305,7 +308,8 @@ pub(super) async fn show(
     let token = visitor.csrf_token()?;
     let mut form = AnalysisForm::new(&console, &visitor, Form::from_query(&uri)).await?;
     form.fields.set("name", form.kind.id);
-    if form.sites.len() >= SECURE_SITES {
+    let can_mask = |entry: &SiteEntry| console.service.fleet().can_mask(&entry.site);
+    if form.sites.len() >= SECURE_SITES && form.sites.iter().all(can_mask) {
         form.fields.set("secure", "yes");
     }
     for entry in &form.sites {

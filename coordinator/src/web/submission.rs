@@ -20,14 +20,19 @@ use page::{
         widgets::{Field, Tone, introduction, notice},
     },
 };
+use proto::current::{CheckSitesRequest, SiteCheckReport};
 use proto::{
     current::{CopyRunRequest, ListProjectsRequest, Project, operator_server::Operator},
     limits::SPEC_BYTES,
     v1::{SubmitRunFromRequest, SubmitRunRequest, submit_run_from_request::First},
 };
+use std::collections::BTreeMap;
 
 /// Maximum size of a form with a run file, in bytes. Encoding can triple the file's size.
 pub(super) const FORM_BYTES: usize = 3 * SPEC_BYTES + 4096;
+
+/// Seconds that a site has for each reply to Check.
+const CHECK_TIMEOUT_S: u32 = 10;
 
 /// Returns the caller's projects.
 pub(super) async fn projects(console: &WebConsole, caller: &Caller) -> Result<Vec<Project>, Refusal> {
@@ -101,14 +106,14 @@ pub(super) async fn editor(
     } else {
         let project = projects.first().map_or("default", String::as_str);
         let rest = "rounds = 20\n\n[data]\nname = \"patients\"\n\n[model]\nkind = \"linear\"\n\n[cohort]\nmin_workers = 2\n";
-        form.set("text", format!("name = \"example\"\nproject = \"{project}\"\n{rest}"));
+        form.set("text", format!("name = \"example\"\nproject = \"{project}\"\nshare_result = true\n{rest}"));
     }
     Ok(editor_page(token, &form, &messages).into_response())
 }
 
 pub(super) fn editor_page(token: &str, form: &Form, messages: &Markup) -> Page {
     let body = html! {
-        (introduction("Run file", "The same TOML as for `starling run submit`. Check validates it and starts nothing."))
+        (introduction("Run file", "The same TOML as for `starling run submit`. Check asks the sites about it and starts nothing."))
         (messages)
         form class="card" method="post" action="./run-file" {
             (csrf_field(token))
@@ -154,8 +159,16 @@ pub(super) async fn process(
 ) -> Answer {
     let (service, caller) = (console.service.clone(), visitor.caller.clone());
     if form.get("action") != "submit" {
-        return Ok(match crate::service::validate(&service, &caller, &spec).await {
-            Ok(notes) => page(&html! { (notice(Tone::Good, "The run is valid. Nothing has been submitted yet.")) (warnings(&notes)) }).into_response(),
+        let checked = match crate::service::validate(&service, &caller, &spec).await {
+            Ok(notes) => {
+                let request =
+                    CheckSitesRequest { spec, timeout_s: CHECK_TIMEOUT_S, ..CheckSitesRequest::default() };
+                service.check_sites(caller.request(request)).await.map(|report| (notes, report.into_inner()))
+            }
+            Err(status) => Err(status),
+        };
+        return Ok(match checked {
+            Ok((notes, report)) => page(&check_result(&notes, &report)).into_response(),
             Err(status) => rejected(&refusal(status), page),
         });
     }
@@ -180,6 +193,36 @@ pub(super) async fn process(
         .into_response(),
         Err(status) => rejected(&refusal(status), page),
     })
+}
+
+/// Renders the findings of `starling run check --sites`, and the `notes` that they do not repeat.
+fn check_result(notes: &[String], report: &SiteCheckReport) -> Markup {
+    let of_sites = report
+        .sites
+        .iter()
+        .flat_map(|site| site.findings.iter().map(|finding| (site.site.as_str(), finding)));
+    let findings: Vec<_> =
+        report.findings.iter().map(|finding| ("The run", finding)).chain(of_sites).collect();
+    let is_new = |note: &&String| findings.iter().all(|(_, finding)| finding.message != **note);
+    let (tone, verdict) = if report.is_ready() {
+        (Tone::Good, "The run is valid")
+    } else {
+        (Tone::Bad, "The run is valid, but would not start")
+    };
+    let mut others = BTreeMap::<&str, Vec<&str>>::new();
+    for (site, finding) in findings.iter().filter(|(_, finding)| !finding.is_blocking()) {
+        others.entry(&finding.message).or_default().push(site);
+    }
+    html! {
+        (notice(tone, &format!("{verdict}. Sites: {}. Nothing has been submitted yet.", report.headline())))
+        @for (site, finding) in findings.iter().filter(|(_, finding)| finding.is_blocking()) {
+            (notice(Tone::Bad, &format!("{site}: {}", finding.message)))
+        }
+        (warnings(&notes.iter().filter(is_new).cloned().collect::<Vec<_>>()))
+        @if !others.is_empty() {
+            ul id="check-findings" { @for (message, sites) in &others { li { (sites.join(", ")) ": " (page::html::with_code(message)) } } }
+        }
+    }
 }
 
 /// Shows a form again with the reason why it was not accepted.

@@ -40,7 +40,15 @@ pub type Settings = proto::spec::added_keys::ExtendedConfig<Config, AddedKeys>;
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(default)]
 #[non_exhaustive]
-pub struct AddedKeys {}
+pub struct AddedKeys {
+    /// A program and its arguments, started without a shell when a run waits for your approval or ends. It reads one JSON
+    /// object from standard input. Defaults to none.
+    pub(crate) hook: Vec<String>,
+    /// Also serves the owner's web console on loopback, and prints its link, as `starling worker console` does. Defaults to
+    /// false.
+    #[doc(hidden)]
+    pub console: bool,
+}
 
 /// A worker's configuration. Unknown keys are errors.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]

@@ -170,23 +170,7 @@ async fn read_session(
         {
             masker.answer(request).await;
         }
-        if let Some(current::coordinator_message::Body::FinalModel(model)) = &message.body
-            && let (Ok(run), Some(summary)) =
-                (model.run.parse(), summary::ResultSummary::from_json(&model.summary))
-        {
-            // The released type of the announcement has no field for the summary.
-            let results = crate::results::SiteResults::new(&config.state_dir);
-            spawn_blocking(move || results.keep_summary(&run, &summary))
-                .await
-                .map_err(|error| error.to_string())?;
-        }
-        if let Some(current::coordinator_message::Body::Code(code)) = &message.body {
-            // The code must be on disk before the offer that follows it is answered.
-            let (config, archive) = (Arc::clone(&config), code.archive.clone());
-            spawn_blocking(move || crate::code::receive(&config, &archive))
-                .await
-                .map_err(|error| error.to_string())?;
-        }
+        keep_additions(&config, &message).await?;
         if let Some(current::coordinator_message::Body::Check(request)) = &message.body
             && checks.try_send(QueuedCheck::new(request.clone(), out.clone())).is_err()
         {
@@ -209,6 +193,31 @@ async fn read_session(
         let _ = events.send((Some(id), SessionEvent::Received(command))).await;
     }
     Ok(())
+}
+
+/// Stores the parts of a message for which the session's released types have no field. They must be on disk before the
+/// message, or the offer that follows it, is answered.
+async fn keep_additions(config: &Arc<Config>, message: &current::CoordinatorMessage) -> Result<(), String> {
+    use current::coordinator_message::Body::{Code, FinalModel, Offer};
+    let Some(body @ (Code(_) | FinalModel(_) | Offer(_))) = &message.body else { return Ok(()) };
+    let (config, body) = (Arc::clone(config), body.clone());
+    let keep = move || match body {
+        Code(code) => crate::code::receive(&config, &code.archive),
+        FinalModel(model) => {
+            if let (Ok(run), Some(summary)) =
+                (model.run.parse(), summary::ResultSummary::from_json(&model.summary))
+            {
+                SiteResults::new(&config.state_dir).keep_summary(&run, &summary);
+            }
+        }
+        Offer(offer) if consent::is_required(&config) => {
+            if let Ok(run) = offer.run.parse() {
+                consent::record_claims(&config, &run, offer.claims);
+            }
+        }
+        _ => {}
+    };
+    spawn_blocking(keep).await.map_err(|error| error.to_string())
 }
 
 /// Converts an outgoing session message to protobuf.

@@ -24,21 +24,24 @@ const OFFERS_DUE: Duration = Duration::from_secs(30);
 /// Starts the task if the owner requires approval or a signature. It ends when the sender is dropped.
 pub(super) fn start(
     config: &Arc<Config>,
+    hook: super::hook::RunHook,
     events: &mpsc::Sender<TaggedEvent>,
     tasks: &mut JoinSet<()>,
 ) -> Option<mpsc::Sender<ConsentWork>> {
     consent::is_required(config).then(|| {
         let (sender, queue) = mpsc::channel(QUEUE);
-        tasks.spawn(serve(RunOffers::new(Arc::clone(config)), queue, events.clone()));
+        tasks.spawn(serve(Arc::clone(config), hook, queue, events.clone()));
         sender
     })
 }
 
 async fn serve(
-    mut offers: RunOffers,
+    config: Arc<Config>,
+    hook: super::hook::RunHook,
     mut queue: mpsc::Receiver<ConsentWork>,
     events: mpsc::Sender<TaggedEvent>,
 ) {
+    let mut offers = RunOffers::new(Arc::clone(&config));
     let mut poll = interval(POLL);
     poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut prune_at = None;
@@ -55,11 +58,19 @@ async fn serve(
             prune_at = Some(Instant::now() + OFFERS_DUE);
         }
         let is_prune_due = prune_at.take_if(|at| queue.is_empty() && *at <= Instant::now()).is_some();
+        let (config, hook) = (Arc::clone(&config), hook.clone());
         let step = spawn_blocking(move || {
             let due = match work {
                 Some(work) => offers.handle(work),
                 None => offers.poll(),
             };
+            for event in &due {
+                if let crate::session::SessionEvent::Answered(answer) = event
+                    && answer.state() == proto::v1::ApprovalState::Pending
+                {
+                    hook.approval_pending(&config, &answer.run);
+                }
+            }
             if is_prune_due && let Err(error) = offers.prune() {
                 tracing::warn!(%error, "requests of ended runs cannot be removed");
             }

@@ -12,8 +12,9 @@ mod csv_headers;
 mod deleted_runs;
 mod fencing;
 mod health;
+mod hook;
 mod job_channel;
-mod jobs;
+pub(crate) mod jobs;
 mod masked_scores;
 mod private_runs;
 mod progress;
@@ -175,7 +176,8 @@ async fn run_until(
         (Some(masking), Some(orders))
     });
     let session = Session::new(&config.name).until_done(config.until_done).masking(masking.is_some());
-    let consent = consent::start(&config, &events, &mut tasks);
+    let hook = hook::RunHook::new(&settings);
+    let consent = consent::start(&config, hook.clone(), &events, &mut tasks);
     let session = session.requiring_consent(consent.is_some()).with_analysis_lane();
     let lend = |trainer, states| {
         let [first, second] = [(); 2].map(|()| Arc::clone(&round_history));
@@ -191,7 +193,8 @@ async fn run_until(
         masking.clone().map(|masking| masked_scores::ScoreMasker { masking, line: channel.clone() });
     let history = Arc::clone(&round_history);
     let snapshots = crate::site::snapshots::SnapshotStore::new(&config, move || history.history());
-    let jobs = JobRunner::new(&config, channel, trainer, descriptions, masking, Arc::clone(&snapshots));
+    let mut jobs = JobRunner::new(&config, channel, trainer, descriptions, masking, Arc::clone(&snapshots));
+    jobs.hook = hook;
     let catalogue = catalogue::CataloguePublisher::new(Arc::clone(&config), jobs.gateway.clone());
     if crate::config::policy::code::CodePolicy::from_config(&config).is_some() {
         tasks.spawn(released_logs::serve(jobs.gateway.clone(), SessionWatch(line.subscribe())));

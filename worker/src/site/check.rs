@@ -78,7 +78,7 @@ pub(crate) fn check_settings(
     } else if *consent == ConsentVerdict::Pending {
         (
             unadmitted,
-            "the site's owner has not approved this check; ask with --request-approval, and repeat it afterwards",
+            "the site's owner has not approved this check; ask with --request-approval in `starling run check --sites`, and repeat it afterwards",
         )
     } else if plan.pipeline().is_private() {
         (

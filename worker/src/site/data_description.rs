@@ -252,6 +252,21 @@ fn history_file_error(file: &Path, error: &dyn std::fmt::Display) -> TrainError 
     }
 }
 
+/// Returns a run whose schema spells yes and no as this site has described them.
+pub(crate) fn with_own_spellings(config: &Config, spec: &RunSpec) -> RunSpec {
+    let SentDescriptions(sent) = read(&config.state_dir.join(FILE)).unwrap_or_default();
+    let tables = sent.get(&spec.data.name).into_iter().flatten().rev().filter_map(|site| match site {
+        SiteDescription::Table(table) => Some(table),
+        _ => None,
+    });
+    let mut spec = spec.clone();
+    spec.data.schema = spec.data.schema.take().map(|schema| {
+        let spellings = spec::internal::Spellings::from_tables(&schema, tables);
+        schema.with_spellings(spellings)
+    });
+    spec
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

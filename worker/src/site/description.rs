@@ -25,11 +25,12 @@ pub(crate) struct Contents {
     pub(crate) exempt: Vec<Figure>,
     /// What was withheld, and what could not be counted.
     pub(crate) notes: Vec<String>,
+    pub(crate) local_cause: Option<String>,
 }
 
 impl Contents {
     pub(crate) fn new(figures: Vec<Figure>) -> Self {
-        Self { columns: None, figures, exempt: Vec::new(), notes: Vec::new() }
+        Self { columns: None, figures, exempt: Vec::new(), notes: Vec::new(), local_cause: None }
     }
 
     /// Describes a disclosure that has no figure to check. The owner reads `reason` in the history.
@@ -60,6 +61,10 @@ pub struct Description {
     /// The digest of the code that the run delivered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
+    /// The full cause of a failure, if the message that was sent has less. It never leaves the site.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub local_cause: Option<String>,
 }
 
 impl Description {
@@ -112,7 +117,12 @@ impl Description {
             let fewest = self.people.entry(figure.label()).or_insert(u64::MAX);
             *fewest = figure.people().min(*fewest);
         }
-        Self { columns: contents.columns.or(self.columns), notes: contents.notes, ..self }
+        Self {
+            columns: contents.columns.or(self.columns),
+            notes: contents.notes,
+            local_cause: contents.local_cause,
+            ..self
+        }
     }
 
     /// Returns what the numbers count.

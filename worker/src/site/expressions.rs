@@ -47,12 +47,13 @@ pub(crate) fn check_site_variable(
     Err(JobError::declined(DeclineReason::Privacy, detail.to_owned()))
 }
 
-/// Checks and remembers the rows that a run selects for training, evaluation or schema statistics.
+/// Checks the rows that a run selects for training, evaluation or schema statistics, and stores them if `remember` is set.
 pub(crate) fn check_table(
     config: &Config,
     policy: &ResolvedPolicy,
     run: &RunId,
     spec: &RunSpec,
+    remember: bool,
 ) -> Result<(), JobError> {
     let config = &super::snapshots::redirected(config);
     let Some(source) = config.datasets.get(&spec.data.name) else { return Ok(()) };
@@ -72,7 +73,7 @@ pub(crate) fn check_table(
         SelectedData::read(source, spec, config.name.as_str(), &label).map_err(TrainError::from)?;
     let audit = Audit::for_table(derived, &label, &selection, policy.min_records);
     audit.check(&policy.limits(spec)).map_err(|error| refusal(&error))?;
-    compare_cohorts(config, policy, run, spec, &audit, true)
+    compare_cohorts(config, policy, run, spec, &audit, remember)
 }
 
 /// Compares the rows that a run selects with those of earlier runs, and stores them if `remember` is set.

@@ -335,7 +335,7 @@ impl JobPermit {
         let digest = Digest::hash(format!("{} {}", self.run, spec.to_json()).as_bytes());
         let mut checked = lock(&self.checked);
         if !checked.contains(&digest) {
-            super::expressions::check_table(&self.config, &self.policy, &self.run, spec)?;
+            super::expressions::check_table(&self.config, &self.policy, &self.run, spec, true)?;
             checked.insert(digest);
         }
         Ok(())
@@ -357,6 +357,12 @@ impl JobPermit {
 
     pub(crate) fn allows_score_histograms(&self) -> bool {
         self.policy.added.score_histograms
+    }
+
+    /// Returns what lets the check of a secure run compare the sites' masking secrets, or else nothing.
+    pub(crate) fn secret_tag(&self) -> String {
+        let secure = self.config.secure.as_ref().filter(|_| self.plan.spec().secure.is_some());
+        secure.map(|secure| secure.secret.tag(self.run.as_str())).unwrap_or_default()
     }
 
     /// Applies the owner's policy to figures. The message does not reveal their counts.
@@ -422,9 +428,11 @@ impl JobPermit {
         let reads_header =
             self.hides_failures && reason == DeclineReason::Data && self.kind != JobKind::Evaluation;
         let cause = if reads_header { self.inspect(check::public_cause).await.ok().flatten() } else { None };
+        let local = failure.local_text();
         let (reason, message) = self.public_failure(reason, failure);
         let message = cause.unwrap_or(message);
-        let contents = Contents::without_figures("only this message was sent");
+        let mut contents = Contents::without_figures("only this message was sent");
+        contents.local_cause = Some(local).filter(|local| *local != message.text);
         let recorded =
             self.release((), PendingDisclosure::text(DisclosureKind::Failure, &message.text), contents).await;
         recorded.err().unwrap_or(JobError::Declined(reason, message))

@@ -88,11 +88,24 @@ impl RunActor {
             return self.join(worker).await;
         }
         code::deliver(&self.parts, &self.shared.plan, &worker).await;
-        let offer = self.approvals.offer(&worker, &self.record, self.parts.clock.now());
-        self.send(&worker, Body::Offer(offer));
+        self.send_offer(&worker);
         if self.approvals.has_accepted(&worker) {
             self.join(worker).await;
         }
+    }
+
+    /// Offers the run, with what the owner needs to know beyond the run file.
+    pub(super) fn send_offer(&mut self, worker: &str) {
+        let offer = self.approvals.offer(worker, &self.record, self.parts.clock.now());
+        let mut sites = super::status::result_summary::expected_sites(&self.parts.fleet, &self.shared);
+        sites.remove(worker);
+        let claims = proto::current::RunClaims {
+            submitter: self.parts.fleet.projects.owner(&self.shared.id).submitter_name.clone(),
+            site_count: sites.len() as u32,
+            sites: sites.into_iter().take(proto::internal::CLAIMED_SITES).collect(),
+            shares_result: proto::spec::project::shares_result(&self.record.spec),
+        };
+        self.send(worker, Body::Offer(proto::current::RunOffer { claims: Some(claims), ..offer.into() }));
     }
 
     pub(super) async fn offer_answered(&mut self, worker: String, answer: &v1::OfferAnswer) {

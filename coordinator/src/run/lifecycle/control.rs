@@ -8,7 +8,6 @@ use crate::{
     store::{StoredEvent, audit::AuditNote, audited},
 };
 use proto::{
-    current::coordinator_message::Body,
     event::RunEvent,
     spec::RunSpec,
     v1::{self, RunSummary},
@@ -117,8 +116,7 @@ async fn sign(actor: &mut RunActor, signature: v1::RunSignature, signed: &RunSpe
         if actor.alerts.clear_decline(&worker) {
             actor.approvals.reconnected(&worker);
         }
-        let offer = actor.approvals.offer(&worker, &actor.record, actor.parts.clock.now());
-        actor.send(&worker, Body::Offer(offer));
+        actor.send_offer(&worker);
     }
     Some(actor.display.summary())
 }

@@ -31,8 +31,11 @@ pub(in crate::run) async fn finish(actor: &mut RunActor, end: RunOutcome) {
     actor.record.end_secure_run();
     actor.record.state = state;
     summarise(actor).await;
-    actor.publish(event);
+    actor.publish(event.clone());
     actor.persist().await;
+    if let Some(event) = actor.shared.privacy.redact_event(event) {
+        crate::run::status::hook::notify(actor, &event);
+    }
     let (run, round, summary) =
         (actor.shared.id.clone(), actor.record.round, actor.causes.summary_for_sites());
     let mut offered = actor.approvals.reset(&actor.record);
@@ -68,6 +71,10 @@ async fn summarise(actor: &mut RunActor) {
             .map(with_connection)
             .collect(),
         ineligible: actor.display.ineligible().clone(),
+        invited: actor
+            .parts
+            .access
+            .unused_invitations(&run.spec, &crate::fleet::last_seen::known_workers(fleet)),
         quarantined: actor.machine.quarantined().cloned().collect(),
         alerts: actor.alerts.current().to_vec(),
     };

@@ -33,21 +33,34 @@ pub(crate) fn file_parts(record: &RunRecord) -> FileParts {
     record.file.as_ref().map(|file| file.parts.clone()).unwrap_or_default()
 }
 
-/// Sends the final model to a member of a finished run, if the worker keeps models. Returns whether it was sent.
+/// Sends the final model, or what `share_result` selects, to a member of a finished run, if the worker keeps models. Returns whether it was sent.
 /// The caller must send `Abandon` afterwards.
 pub(crate) fn announce(fleet: &Fleet, record: &RunRecord, worker: &str, summary: &str) -> bool {
     let is_finished =
         matches!(record.state, StoredRunState::Finished { .. } | StoredRunState::Exhausted { .. });
     let took_part = record.members.contains(worker) || record.committed.contains_key(worker);
-    let has_model = record.has_model() && record.analysis.is_none();
+    let is_shared = proto::spec::project::shares_result(&record.spec);
+    // The other vectors of an analysis derive from raw sums.
+    let has_model = record.has_model()
+        && record.analysis.as_ref().is_none_or(|progress| is_shared && progress.is_complete);
     if !(is_finished && has_model && took_part && fleet.receives_final_models(worker)) {
         return false;
     }
+    let best =
+        record.selected.best().filter(|_| is_shared).and_then(|(best, _)| record.as_of_round(best.round));
+    let mut summary = summary.to_owned();
+    if let Some(mut earlier) = summary::ResultSummary::from_json(&summary)
+        .filter(|_| best.as_ref().is_some_and(|best| best.round != record.round))
+    {
+        earlier.forget_final_model();
+        summary = serde_json::json!(earlier).to_string();
+    }
+    let record = best.as_ref().unwrap_or(record);
     let [buffers, constants] = buffers_and_constants(record);
     let parts =
         ModelParts { tensors: record.tensors.clone(), file: file_parts(record), ..ModelParts::default() };
     let model = proto::current::FinalModel {
-        summary: summary.to_owned(),
+        summary,
         run: record.id.clone(),
         round: record.round.checked_sub(1),
         committed: record.committed.get(worker).copied(),

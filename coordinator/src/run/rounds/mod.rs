@@ -427,6 +427,10 @@ impl RunActor {
     pub(super) fn publish(&mut self, event: RunEvent) {
         let Some(event) = self.shared.privacy.redact_event(event) else { return };
         status::log_event(&self.shared.id, &event);
+        // The end of a run is reported once it is stored.
+        if !self.record.has_ended() {
+            status::hook::notify(self, &event);
+        }
         if let RunEvent::UpdateApplied { worker, .. } | RunEvent::UpdateBuffered { worker, .. } = &event
             && self.shared.spec.charges_workers()
             && let Err(error) = crate::store::charged_runs::save(

@@ -67,16 +67,22 @@ pub(crate) fn explain_federated(
         alerts.push(alert("", detail, "see `starling worker list`"));
     }
     let is_regression = spec.data.schema.as_ref().is_some_and(|schema| schema.quantity().is_some());
-    if spec.evaluation.details && found.without_details > 0 && !is_regression {
+    // If several sites all withhold them, as the consortium preset does, no figure is partial, and the summary has a note.
+    let is_unanimous =
+        spec.external().is_none() && found.reported > 1 && found.without_details == found.reported;
+    if spec.evaluation.details && found.without_details > 0 && !is_regression && !is_unanimous {
         // The workers are not named, because that would reveal which site has a rare class.
         let detail = format!(
             "per-class results leave out {} of {} workers; a site withholds them if a class has fewer held-out records \
-             than its `policy.min_records`, and regression and some custom models have none",
+             than its `policy.min_records` or if `policy.score_histograms` is false, and some custom models have none",
             found.without_details, found.reported
         );
         alerts.push(alert("", detail, ""));
     }
-    alerts.extend(summary.notes.iter().map(|note| alert("", note, "")));
+    let withheld = algorithms::evaluation::Omission::Policy.to_string();
+    // Allowed text match: finds a repeated value, whatever its wording.
+    let notes = summary.notes.iter().filter(|note| !(is_unanimous && note.ends_with(&withheld)));
+    alerts.extend(notes.map(|note| alert("", note, "")));
     alerts.extend(found.missing.iter().map(|(worker, why)| {
         let timeout;
         let (cause, remedy) = match why {

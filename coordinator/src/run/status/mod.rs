@@ -5,6 +5,7 @@ pub(crate) mod cause_board;
 pub(crate) mod display;
 pub(crate) mod empty_update;
 pub(crate) mod event_log;
+pub(super) mod hook;
 pub(crate) mod missing_metrics;
 pub(crate) mod result_summary;
 mod stalls;

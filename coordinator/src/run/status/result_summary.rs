@@ -84,6 +84,8 @@ pub(crate) struct EndedRun {
     pub(crate) expected: BTreeMap<String, bool>,
     /// The workers that cannot take part, and why.
     pub(crate) ineligible: BTreeMap<String, String>,
+    /// The warning about invited sites that have not joined.
+    pub(crate) invited: Option<String>,
     pub(crate) quarantined: Vec<String>,
     pub(crate) alerts: Vec<RunAlert>,
 }
@@ -144,6 +146,9 @@ impl EndedRun {
                     format!("the run ended after {} of its {} rounds", record.round, spec.rounds),
                 );
             }
+        }
+        if let Some(text) = &self.invited {
+            summary.warn(Code::SitesMissing, text);
         }
         self.add_alerts(&mut summary);
         Ok(summary)

@@ -94,6 +94,12 @@ async fn collect(
         }
     }
     ask(service, &mut replies, |reply| reply.findings.is_empty(), &request).await;
+    let invited = service
+        .parts
+        .access
+        .unused_invitations(plan.spec(), &crate::fleet::last_seen::known_workers(service.fleet()));
+    findings.extend(invited.map(|text| CheckFinding::warning("cohort", &text)));
+    findings.extend(secret_conflict(&replies));
     if !request.wants_description && csv_header::reads_by_position(plan.spec()) {
         findings.extend(header_conflicts(service.fleet(), &plan.spec().data.name, &replies));
     }
@@ -153,7 +159,7 @@ async fn ask(
                 let mut reply = service.checks.ask(service.fleet(), site, request).await;
                 reply.findings.retain(|finding| !known.findings.contains(finding));
                 known.findings.extend(reply.findings);
-                known.description = reply.description;
+                (known.description, known.secret_tag) = (reply.description, reply.secret_tag);
             });
         }
     }
@@ -215,6 +221,25 @@ fn select_sites(fleet: &Fleet, plan: &RunPlan) -> (Replies, Vec<CheckFinding>) {
         Err(error) => findings.push(CheckFinding::problem("cohort", &error.to_string())),
     }
     (replies, findings)
+}
+
+/// Names the groups of sites that share a masking secret, if there are several.
+fn secret_conflict(replies: &Replies) -> Option<CheckFinding> {
+    let mut groups = BTreeMap::<&str, Vec<&str>>::new();
+    for (site, reply) in replies.iter().filter(|(_, reply)| !reply.secret_tag.is_empty()) {
+        groups.entry(&reply.secret_tag).or_default().push(site);
+    }
+    let mut groups: Vec<String> = groups.values().map(|sites| sites.join(", ")).collect();
+    groups.sort();
+    (groups.len() > 1).then(|| {
+        CheckFinding::problem(
+            "secure",
+            &format!(
+                "`secure.secret` differs between {}; compare `starling worker fingerprint --secret`",
+                groups.join(" and ")
+            ),
+        )
+    })
 }
 
 /// Compares the headers of a `csv` data set that the run would read by position.

@@ -28,7 +28,7 @@ impl JobRunner {
             masking.clone(),
             Arc::clone(snapshots),
         );
-        Self { gateway: gateway.clone(), lane: lane.for_analyses(), ..runner }
+        Self { gateway: gateway.clone(), hook: self.hook.clone(), lane: lane.for_analyses(), ..runner }
     }
 
     /// Prepares the rows of a job whose data set is a database query. An analysis that cannot run concurrently with the

@@ -428,6 +428,7 @@ impl BlockingTrainer {
             let Assignment { run, spec, .. } = &order;
             let noise = context.account.lock().local_noise(&plan, 0)?;
             let pending = context.tables.answer(&order, &question, noise.as_ref())?;
+            context.results.begin(run, spec, 0, true);
             if cancel.is_cancelled() {
                 return Err(JobError::Cancelled);
             }
@@ -514,6 +515,9 @@ impl BlockingTrainer {
         shared: ModelVectors,
     ) -> Result<(), JobError> {
         self.run_blocking(move |context| {
+            if spec.pipeline().is_analysis() {
+                return context.results.keep_report(&announced.run, &shared.weights).map_err(results_error);
+            }
             let personal = context.personalise(&spec, &announced, &shared).unwrap_or_else(|error| {
                 tracing::warn!(%error, "the personalised model cannot be built");
                 None

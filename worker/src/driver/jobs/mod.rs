@@ -8,6 +8,7 @@ mod analysed_tables;
 mod analysis;
 mod blocking_trainer;
 mod confirmation;
+pub(crate) mod dry_run;
 mod final_model;
 mod interrupt;
 mod lanes;
@@ -117,6 +118,7 @@ pub(super) struct JobRunner {
     /// For each run, the basis of the last upload that was rejected as invalid, with the reason. That upload
     /// is never resent.
     faulty: BTreeMap<RunId, (Digest, String)>,
+    pub(super) hook: super::hook::RunHook,
     /// Start time of the current job.
     began: Instant,
 }
@@ -147,6 +149,7 @@ impl JobRunner {
             tells_scores: config.tells_scores,
             threads: config.training_threads(),
             faulty: BTreeMap::new(),
+            hook: super::hook::RunHook::default(),
             began: Instant::now(),
         }
     }
@@ -169,6 +172,7 @@ impl JobRunner {
                 JobSpec::Evaluate(evaluation) => self.evaluate_or_report(&evaluation, &cancel).await,
                 JobSpec::Open(opening) => self.open_or_decline(&opening, &cancel).await,
                 JobSpec::KeepModel(model) => {
+                    self.hook.track(&model.run);
                     final_model::keep(&mut self.trainer, &mut self.line, &mut self.cache, model, &cancel)
                         .await;
                 }
@@ -177,7 +181,8 @@ impl JobRunner {
                 }
                 JobSpec::Release { run } => {
                     self.cache.forget(&run);
-                    self.trainer.release(run).await;
+                    self.trainer.release(run.clone()).await;
+                    self.hook.ended(&run, "failed");
                 }
                 JobSpec::Forget { run, finished } => {
                     self.cache.forget(&run);
@@ -189,7 +194,8 @@ impl JobRunner {
                     self.counted.remove(&run);
                     self.installed_code.remove(&run);
                     self.snapshots.end(&run, finished);
-                    self.trainer.forget(run, finished).await;
+                    self.trainer.forget(run.clone(), finished).await;
+                    self.hook.ended(&run, if finished { "finished" } else { "cancelled" });
                 }
             }
             self.lane.end();
@@ -199,6 +205,7 @@ impl JobRunner {
 
     async fn train_or_decline(&mut self, order: &Assignment, cancel: &CancellationToken) {
         let Assignment { run, round, spec, .. } = order;
+        self.hook.track(run);
         let ended = match self.gateway.admit(run, *round, spec, JobKind::Training) {
             Err(refusal) => refusal,
             Ok(permit) => match round::run(self, order, &permit, cancel).await {

@@ -116,7 +116,8 @@ async fn answer(
     let (gateway, request) = (runner.gateway.clone(), request.clone());
     let admitted = tokio::task::spawn_blocking(move || gateway.admit_check(&id, &spec, kind, request));
     let (permit, findings, depth) = admitted.await.map_err(|_| JobError::Cancelled)??;
-    let mut reply = SiteCheckReply { findings, ..SiteCheckReply::default() };
+    let secret_tag = permit.secret_tag();
+    let mut reply = SiteCheckReply { findings, secret_tag, ..SiteCheckReply::default() };
     if depth == CheckDepth::Code {
         let (id, interrupt) = (permit.run.clone(), Arc::clone(&runner.trainer.interrupt));
         let until =

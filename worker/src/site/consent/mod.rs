@@ -6,10 +6,12 @@
 //! * `verdict`: the consent rules.
 //! * `terms`: a signature's expiry, single use and initial weights.
 //! * `store`: requests and decisions in the state directory.
+//! * `claims`: a run's purpose, submitter and other sites.
 //! * `offers`: answers to the coordinator.
 //! * `review`: the owner's commands.
 //! * `summary`: a description of a run for the owner.
 
+mod claims;
 mod offers;
 mod review;
 mod review_details;
@@ -22,7 +24,10 @@ mod tests;
 mod verdict;
 
 pub use crate::config::submitters::check_submitters;
+pub(crate) use claims::record_claims;
 pub(crate) use offers::RunOffers;
+#[doc(hidden)]
+pub use review::refuse_with_reason;
 pub use review::{ConsentReview, ReviewError, ReviewState, Submitter, approve, list, refuse};
 pub use store::{DecisionRecord, StoreError};
 pub use summary::RunSummary;
@@ -120,7 +125,7 @@ pub(crate) fn offer_to_peer(
     );
     match stored.and_then(|()| ConsentStore::new(&config.state_dir).decision(run)) {
         Ok(Some(decision)) if !decision.is_approved => {
-            ConsentVerdict::Refused(verdict::refusal("the site's owner has refused the run"))
+            ConsentVerdict::Refused(verdict::owners_refusal(&decision))
         }
         Ok(_) => accepted,
         Err(error) => {

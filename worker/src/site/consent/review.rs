@@ -54,7 +54,18 @@ impl ConsentReview {
         if is_approved && current.is_some_and(|current| !covers(&self.spec, &current.spec)) {
             return Err(ReviewError::Unknown(self.id.clone()));
         }
-        record_decision(config, &self.id, is_approved, Channel::Console { approver })
+        record_decision(config, &self.id, is_approved, Channel::Console { approver }, "")
+    }
+
+    /// Refuses this request in the console, with a reason that may be empty.
+    #[doc(hidden)]
+    pub fn refuse_in_console(
+        &self,
+        config: &Config,
+        approver: Option<&str>,
+        reason: &str,
+    ) -> Result<Self, ReviewError> {
+        record_decision(config, &self.id, false, Channel::Console { approver }, reason)
     }
 }
 
@@ -138,12 +149,17 @@ pub fn list(config: &Config) -> Result<Vec<ConsentReview>, ReviewError> {
 
 /// Approves the request with this id, even if it was refused before.
 pub fn approve(config: &Config, id: &str) -> Result<ConsentReview, ReviewError> {
-    record_decision(config, id, true, Channel::Command)
+    record_decision(config, id, true, Channel::Command, "")
 }
 
 /// Refuses the request with this id, or the run with this id. This withdraws any approval of the run.
 pub fn refuse(config: &Config, id: &str) -> Result<ConsentReview, ReviewError> {
-    record_decision(config, id, false, Channel::Command)
+    refuse_with_reason(config, id, "")
+}
+
+/// Like [`refuse`], with a reason that the coordinator receives.
+pub fn refuse_with_reason(config: &Config, id: &str, reason: &str) -> Result<ConsentReview, ReviewError> {
+    record_decision(config, id, false, Channel::Command, reason)
 }
 
 fn record_decision(
@@ -151,6 +167,7 @@ fn record_decision(
     id: &str,
     is_approved: bool,
     channel: Channel<'_>,
+    reason: &str,
 ) -> Result<ConsentReview, ReviewError> {
     let all = load(config)?;
     let by_id = all.iter().find(|(_, review)| review.id == id);
@@ -175,8 +192,23 @@ fn record_decision(
     };
     let (digest, time) = (review.id.clone(), crate::site::unix_time());
     let mut records = review.decisions(config)?;
-    records.push(DecisionRecord { is_approved, digest, time, account: account(), approver, in_console });
-    ConsentStore::new(&config.state_dir).save_decision(&ConsentDecision { is_approved, request, records })?;
+    let reason = Some(reason.trim().to_owned()).filter(|reason| !reason.is_empty());
+    records.push(DecisionRecord {
+        is_approved,
+        digest,
+        time,
+        account: account(),
+        approver,
+        in_console,
+        reason,
+    });
+    let claims = review.claims(config);
+    ConsentStore::new(&config.state_dir).save_decision(&ConsentDecision {
+        is_approved,
+        request,
+        records,
+        claims,
+    })?;
     Ok(ConsentReview { state: decided(is_approved), ..review })
 }
 

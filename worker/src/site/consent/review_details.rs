@@ -16,7 +16,7 @@ pub(super) fn columns(config: &Config, spec: &RunSpec) -> Vec<String> {
     let tables = source.filter(|source| matches!(source, DataSource::Table(_) | DataSource::Csv { .. }));
     let found = match tables {
         Some(DataSource::Table(table)) if is_pretrained(spec) => {
-            let [inputs, label] = super::summary::open_columns(&table.keys);
+            let [inputs, label] = super::summary::open_columns(&table.keys, spec);
             let model = spec.external().and_then(spec::ExternalModel::fine_tuning);
             let has_labels = model.is_none_or(|model| model.task.is_classification());
             return if has_labels { vec![inputs, label] } else { vec![inputs] };
@@ -40,7 +40,10 @@ fn table_columns(source: &DataSource, spec: &RunSpec) -> Option<String> {
     let (sites, label) = match ColumnSelection::for_run(spec) {
         Some(selection) if !selection.all_others => return None,
         Some(selection) => (AnalysisTables::open(source).and_then(|tables| tables.describe(&selection)), ""),
-        None => (source.describe_for_schema(&spec.data_to_read(), "site"), ", with the label last"),
+        None => {
+            let source = data::with_declared_types(source, &spec::schema::DeclaredVariables::from_spec(spec));
+            (source.describe_for_schema(&spec.data_to_read(), "site"), ", with the label last")
+        }
     };
     let Ok(sites) = sites else {
         return Some(

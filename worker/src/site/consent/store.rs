@@ -3,6 +3,7 @@
 //! The worker writes requests and the owner's commands write decisions, each file atomically, so no lock is needed. A
 //! decision holds a copy of its request: a coordinator that changes the run cannot change what was approved.
 
+use super::claims::RunClaims;
 use platform::access::{give_file_to_owner, give_path_to_owner};
 use proto::{
     digest::Digest, limits::MESSAGE_BYTES, names::RunId, signature::SignedWeights, spec::RunSpec,
@@ -74,6 +75,8 @@ pub(super) struct ConsentDecision {
     /// Every decision on the run, oldest first. Earlier releases recorded none.
     #[serde(default)]
     pub(super) records: Vec<DecisionRecord>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) claims: Option<RunClaims>,
 }
 
 /// Who approved or refused a run, and what they were shown.
@@ -92,6 +95,10 @@ pub struct DecisionRecord {
     pub approver: Option<String>,
     /// Whether the decision was made in the console instead of with a command.
     pub in_console: bool,
+    /// The reason for a refusal, which is sent to the coordinator.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub reason: Option<String>,
 }
 
 impl DecisionRecord {
@@ -124,6 +131,7 @@ pub(super) struct ConsentStore {
     state_dir: PathBuf,
     requests: PathBuf,
     decisions: PathBuf,
+    claims: PathBuf,
     signatures: PathBuf,
     weight_mismatches: PathBuf,
 }
@@ -135,6 +143,7 @@ impl ConsentStore {
             state_dir: state_dir.to_owned(),
             requests: folder.join("requests"),
             decisions: folder.join("decisions"),
+            claims: folder.join("claims"),
             signatures: folder.join("signatures"),
             weight_mismatches: folder.join("weight-mismatches"),
         }
@@ -188,6 +197,26 @@ impl ConsentStore {
     pub(super) fn remove_request(&self, run: &RunId) -> Result<(), StoreError> {
         let path = file(&self.requests, run);
         unless_absent(fs::remove_file(&path), &path).map(drop)
+    }
+
+    pub(super) fn claims(&self, run: &RunId) -> Option<RunClaims> {
+        read(&file(&self.claims, run)).ok().flatten()
+    }
+
+    /// Replaces the claims of an offer, and removes the oldest ones beyond the limit on requests.
+    pub(super) fn save_claims(&self, run: &RunId, claims: Option<&RunClaims>) -> Result<(), StoreError> {
+        let remove = |run: &RunId| {
+            let path = file(&self.claims, run);
+            unless_absent(fs::remove_file(&path), &path).map(drop)
+        };
+        match claims {
+            None => return remove(run),
+            Some(claims) if self.claims(run).as_ref() == Some(claims) => return Ok(()),
+            Some(claims) => self.write(&self.claims, run, claims)?,
+        }
+        let mut stored = entries::<RunId>(&self.claims)?;
+        stored.sort_by_key(|(other, metadata)| std::cmp::Reverse((other == run, metadata.modified().ok())));
+        stored.iter().skip(REQUESTS_MAX).try_for_each(|(run, _)| remove(run))
     }
 
     pub(super) fn save_decision(&self, decision: &ConsentDecision) -> Result<(), StoreError> {

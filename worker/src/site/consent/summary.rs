@@ -184,7 +184,7 @@ fn reads(config: &Config, spec: &RunSpec) -> Vec<String> {
         }
         (Some(SchemaContent::Images(_)), _) => lines.push("The images and their classes.".to_owned()),
         (Some(SchemaContent::Text(_)), _) => lines.push("The whole text.".to_owned()),
-        (None, DataSource::Table(table)) => lines.extend(open_columns(&table.keys)),
+        (None, DataSource::Table(table)) => lines.extend(open_columns(&table.keys, spec)),
         (None, DataSource::Csv { label, .. }) => {
             lines.push(format!("All columns. Label column: {}.", quote(label)));
         }
@@ -239,15 +239,17 @@ fn column_name(name: &str, keys: Option<&TableOptions>) -> String {
 }
 
 /// Describes the table columns that a run without a schema can read.
-pub(super) fn open_columns(keys: &TableOptions) -> [String; 2] {
+pub(super) fn open_columns(keys: &TableOptions, spec: &RunSpec) -> [String; 2] {
     let list = |names: &[String]| names.iter().map(|name| quote(name)).collect::<Vec<_>>().join(", ");
     let allowed =
         if keys.only.is_empty() { "any column".to_owned() } else { format!("any of {}", list(&keys.only)) };
     let except =
         if keys.leave_out.is_empty() { String::new() } else { format!(" except {}", list(&keys.leave_out)) };
+    let declared = spec::schema::DeclaredVariables::from_spec(spec);
     let label = keys
         .label
         .as_deref()
+        .or(declared.target())
         .map_or_else(|| "your configuration sets none, so the run can choose one of those".to_owned(), quote);
     [
         format!("Input columns: the run file lists none, so it may use {allowed}{except}."),

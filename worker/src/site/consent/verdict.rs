@@ -94,10 +94,15 @@ pub(super) fn decide(
     // Where runs need no approval, a changed run must not escape its refusal.
     let applies = |decision: &&ConsentDecision| !needs_approval || covers(&decision.request.spec, spec);
     match decision.filter(applies) {
-        Some(ConsentDecision { is_approved: false, .. }) => {
-            ConsentVerdict::Refused(refusal("this site's owner has refused the run"))
-        }
+        Some(decision) if !decision.is_approved => ConsentVerdict::Refused(owners_refusal(decision)),
         None if needs_approval => ConsentVerdict::Pending,
         _ => ConsentVerdict::Accepted { submitter: signed.map(|signed| signed.key) },
     }
+}
+
+/// Returns the message for a run that the owner has refused, with the owner's reason.
+pub(super) fn owners_refusal(decision: &ConsentDecision) -> PublicMessage {
+    let reason = decision.records.last().and_then(|record| record.reason.as_ref());
+    let reason = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+    refusal(format!("this site's owner has refused the run{reason}"))
 }

@@ -6,6 +6,7 @@
 //! STATE_DIR/results/RUN/metrics.jsonl         one line for each local run and each evaluation
 //! STATE_DIR/results/RUN/summary.json          the summary of the result, once the run has finished
 //! STATE_DIR/results/RUN/rows.json             what became of the rows of this site's table
+//! STATE_DIR/results/RUN/report.bin            the result of an analysis with `share_result`
 //! STATE_DIR/results/RUN/shared.safetensors    the final model
 //! STATE_DIR/results/RUN/personal.safetensors  the personalised model, if there is one
 //! STATE_DIR/results/RUN/personal.state        the client state, if the run was deleted before that was written
@@ -37,6 +38,7 @@ use std::{
 const RECORD: &str = "run.json";
 const METRICS: &str = "metrics.jsonl";
 const SUMMARY: &str = "summary.json";
+const REPORT: &str = "report.bin";
 const ROWS: &str = "rows.json";
 
 /// Error in reading or writing a site's results.
@@ -198,7 +200,21 @@ impl SiteResults {
         let mut ids: Vec<String> =
             entries.iter().filter_map(|entry| entry.file_name().into_string().ok()).collect();
         ids.sort();
-        Ok(ids.iter().filter_map(|id| self.run(id).transpose()).collect())
+        // An analysis has no parameters, and no result unless the run shares it.
+        let is_listed = |run: &SiteRun| run.parameters > 0 || self.folder.join(&run.id).join(REPORT).exists();
+        Ok(ids.iter().filter_map(|id| self.run(id).map(|run| run.filter(is_listed)).transpose()).collect())
+    }
+
+    /// Reads the result of an analysis. Returns `None` for any other run.
+    #[doc(hidden)]
+    pub fn report(&self, run: &SiteRun) -> Result<Option<analyses::Report>, ResultsError> {
+        let path = self.folder.join(&run.id).join(REPORT);
+        match fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            bytes => analyses::Report::from_bytes(&bytes.map_err(ResultsError::io(&path))?)
+                .map(Some)
+                .map_err(|error| ResultsError::damaged(&path, error)),
+        }
     }
 
     fn run(&self, id: &str) -> Result<Option<SiteRun>, ResultsError> {

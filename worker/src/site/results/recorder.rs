@@ -29,6 +29,9 @@ use std::{
 /// Environment variable that gives a custom model's process the path of its run's final model.
 pub(crate) const FINAL_MODEL_VARIABLE: &str = "STARLING_FINAL_MODEL";
 
+/// The size of the largest report that a site accepts.
+const REPORT_BYTES: u64 = 256 << 20;
+
 /// The values of a final model.
 #[derive(Debug, Clone)]
 pub(crate) struct ModelVectors {
@@ -65,7 +68,8 @@ impl ResultRecorder {
     /// reopens a finished run, because an evaluation can arrive after the end.
     pub(crate) fn begin(&mut self, run: &RunId, spec: &Arc<RunSpec>, length: usize, is_training: bool) {
         // A benchmark's `flat` model is of no use to a site.
-        let is_kept = self.config.keeps_results() && !matches!(spec.model, ModelSpec::Flat { .. });
+        let is_kept = self.config.keeps_results()
+            && (spec.pipeline().is_analysis() || !matches!(spec.model, ModelSpec::Flat { .. }));
         let current = ((self.history)(), Arc::clone(spec));
         if is_kept && self.active.get(run) != Some(&current) {
             warn_on_error(run, self.open_run(run, spec, length, is_training));
@@ -83,8 +87,8 @@ impl ResultRecorder {
         let history = (self.history)();
         let is_same = |known: &SiteRun| {
             let trains_alike = |old: RunSpec| {
-                (&old.model, &old.data, &old.algorithm, old.seed)
-                    == (&spec.model, &spec.data, &spec.algorithm, spec.seed)
+                (&old.model, &old.data, &old.algorithm, &old.analysis, old.seed)
+                    == (&spec.model, &spec.data, &spec.algorithm, &spec.analysis, spec.seed)
             };
             known.history == history && RunSpec::from_json(&known.spec).is_ok_and(trains_alike)
         };
@@ -176,6 +180,14 @@ impl ResultRecorder {
         let Some(known) = self.current(&announced.run)? else { return Ok(None) };
         let spec = RunSpec::from_json(&known.spec)
             .map_err(|error| ResultsError::damaged(&self.folder(&announced.run).join(RECORD), error))?;
+        let limit = limit_bytes(&self.config.effective_policy().memory).map_err(ResultsError::Mismatch)?;
+        if spec.pipeline().is_analysis() {
+            let fits = announced.model.length.saturating_mul(4) <= limit.min(REPORT_BYTES);
+            if fits && announced.buffers.is_none() && announced.constants.is_none() {
+                return Ok(Some(spec));
+            }
+            return Err(ResultsError::Mismatch("the report is too large".to_owned()));
+        }
         let [weights, _, constants] = announced.parts.vector_lengths().map_err(mismatch)?;
         let buffers = spec.external().map_or(0, ExternalModel::buffer_scalars) as u64;
         let lengths = [
@@ -187,7 +199,6 @@ impl ResultRecorder {
         if let Some((got, expected)) = lengths.into_iter().find(|(got, expected)| got != expected) {
             return Err(mismatch(ModelError::Length { got, expected }));
         }
-        let limit = limit_bytes(&self.config.effective_policy().memory).map_err(ResultsError::Mismatch)?;
         if constants as u64 * 4 > limit {
             return Err(ResultsError::Mismatch(format!(
                 "its constants exceed `policy.memory` ({limit} bytes)"
@@ -224,6 +235,20 @@ impl ResultRecorder {
         Ok(())
     }
 
+    /// Stores the report of an analysis that [`Self::expect`] has accepted.
+    pub(crate) fn keep_report(&self, run: &RunId, vector: &[f32]) -> Result<(), ResultsError> {
+        let Some(known) = self.current(run)? else { return Ok(()) };
+        let bytes =
+            proto::analysis::unpack(vector).ok().filter(|bytes| analyses::Report::from_bytes(bytes).is_ok());
+        let bytes =
+            bytes.ok_or_else(|| ResultsError::Mismatch("it is not the report of an analysis".to_owned()))?;
+        let file = self.folder(run).join(super::REPORT);
+        files::replace_file(&file, files::SECRET, |out| out.write_all(bytes))
+            .map_err(ResultsError::io(&file))?;
+        tracing::info!(%run, "kept the analysis; `starling worker results` shows it");
+        self.save(&SiteRun { state: SiteRunState::Finished, ..known })
+    }
+
     /// Stores the final model on which peers have agreed. `notes` goes into the file's metadata.
     pub(crate) fn keep_agreed(
         &self,
@@ -235,7 +260,15 @@ impl ResultRecorder {
     ) -> Result<(), ResultsError> {
         let Some(known) = self.current(run)? else { return Ok(()) };
         let file = self.folder(run).join(ModelKind::Shared.file_name());
-        let shared = Some(write_model(&file, files::SECRET, header, values, notes)?);
+        let own = crate::site::data_description::with_own_spellings(&self.config, spec);
+        let schema = own.model_metadata().remove("schema").unwrap_or_else(|| header.schema.clone());
+        let shared = Some(write_model(
+            &file,
+            files::SECRET,
+            &ExportHeader { schema, ..header.clone() },
+            values,
+            notes,
+        )?);
         self.deliver(spec, &file)?;
         self.save(&SiteRun { state: SiteRunState::Finished, shared, ..known })
     }
@@ -254,6 +287,7 @@ impl ResultRecorder {
         vectors: &ModelVectors,
     ) -> Result<StoredModel, ResultsError> {
         let FinalModel { run, round, parts, .. } = announced;
+        let spec = &crate::site::data_description::with_own_spellings(&self.config, spec);
         let mut header = ExportHeader {
             round: *round,
             buffers: vectors.buffers.as_ref().map(|_| VectorRef::default()),
