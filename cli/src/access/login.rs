@@ -4,9 +4,11 @@
 //! The certificate is stored under the coordinator's address, so it is never presented to another coordinator.
 
 use super::identity::identity_file_json;
+use super::invitation::{Invitation, Invitee};
+use crate::client::sign_in;
 use crate::{
     client::{
-        DEFAULT_URL, OperatorConnection, RemoteArgs, project_failure, request_with_deadline,
+        OperatorConnection, RemoteArgs, project_failure, request_with_deadline,
         sign_in::{certificate_file, is_from_sign_in},
     },
     runtime::lifecycle,
@@ -33,14 +35,19 @@ use std::{
 };
 use worker::{access::CoordinatorRoute, addresses};
 
-/// Signs in through the federation's identity provider, or creates a link for a browser.
+/// Signs in with an invitation or through an identity provider, or creates a link for a browser.
 ///
-/// Prints an address and a code to confirm in a browser. Later commands to the same coordinator then need no --identity
+/// After an invitation, later commands need neither --coordinator nor --identity.
+///
+/// With a provider, prints an address and a code to confirm in a browser. Later commands to the same coordinator then need no --identity
 /// for eight hours.
 ///
 /// JSON fields: role, name, not_after, file, display_name, projects (your role in each). With --web: url, expires.
 #[derive(Debug, clap::Args)]
 pub(crate) struct LoginArgs {
+    /// An analyst's invitation from `starling init federation`; with --web, also prints a link
+    #[arg(value_name = "INVITATION", conflicts_with_all = ["to", "provider_ca"])]
+    invitation: Option<PathBuf>,
     /// Prints a link that signs one browser in to the web pages with your certificate; needs no provider
     #[arg(long, conflicts_with_all = ["to", "provider_ca"])]
     web: bool,
@@ -63,7 +70,7 @@ pub(crate) struct LoginArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct LogoutArgs {
     /// Coordinator URL, or several separated by commas
-    #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", default_value = DEFAULT_URL)]
+    #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", default_value_t = sign_in::default_url())]
     coordinator: String,
     /// Prints JSON instead of text
     #[arg(long)]
@@ -71,8 +78,49 @@ pub(crate) struct LogoutArgs {
 }
 
 pub(crate) fn main(args: &LoginArgs) -> Result<(), CommandError> {
-    lifecycle::runtime()?
-        .block_on(async { if args.web { print_link(&args.remote).await } else { sign_in(args).await } })
+    lifecycle::runtime()?.block_on(async {
+        match &args.invitation {
+            Some(file) => accept(file, args).await,
+            None if args.web => print_link(&args.remote).await,
+            None => sign_in(args).await,
+        }
+    })
+}
+
+/// Enrols with an invitation, and makes its coordinator the default.
+async fn accept(file: &Path, args: &LoginArgs) -> Result<(), CommandError> {
+    let (Invitation { name, terms, .. }, token) = Invitation::read(file, Invitee::Analyst)?;
+    let url = &terms.coordinator;
+    let given = &args.remote.target.coordinator;
+    if given != url && *given != sign_in::default_url() {
+        return Err(CommandError::usage(format!(
+            "the invitation is for {url}, not {given}; leave out --coordinator and STARLING_COORDINATOR"
+        )));
+    }
+    let (to, address) = certificate_file(url)
+        .zip(sign_in::address_file())
+        .ok_or_else(|| CommandError::usage("neither HOME nor XDG_CONFIG_HOME is set; set one"))?;
+    let cannot =
+        |error| CommandError::new(FailureCode::Create, format!("cannot write {}: {error}", to.display()));
+    to.parent().map_or(Ok(()), std::fs::create_dir_all).map_err(cannot)?;
+    let enrolling =
+        worker::access::enrol(url, Arc::new(ProxyDialer::from_environment()), &token, name.as_str(), &to);
+    let bundle = enrolling.await.map_err(|status| crate::client::failure(url, &status))?;
+    output::write_file(&address, true, &[url.as_bytes()])?;
+    if args.remote.json {
+        output::line(identity_file_json(bundle.identity(), &to))?;
+    } else {
+        output::line(format!(
+            "signed in to {url} as {name}; the sites call their data set `{}`",
+            terms.dataset
+        ))?;
+    }
+    if !args.web {
+        return Ok(());
+    }
+    let target =
+        crate::client::CoordinatorTarget { coordinator: url.clone(), identity: Some(to), insecure: false };
+    print_link(&RemoteArgs { target, json: args.remote.json }).await
 }
 
 pub(crate) fn logout(LogoutArgs { coordinator, json }: &LogoutArgs) -> Result<(), CommandError> {
@@ -81,6 +129,12 @@ pub(crate) fn logout(LogoutArgs { coordinator, json }: &LogoutArgs) -> Result<()
         std::fs::remove_file(file).map_err(|error| {
             CommandError::new(FailureCode::Create, format!("{}: {error}", file.display()))
         })?;
+    }
+    if let Some(address) = sign_in::address_file()
+        .filter(|address| std::fs::read_to_string(address).is_ok_and(|url| url == *coordinator))
+    {
+        // A remaining file only keeps the default address.
+        let _ = std::fs::remove_file(address);
     }
     match (json, file) {
         (true, file) => output::line(json!({ "removed": file.is_some() })),

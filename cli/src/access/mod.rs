@@ -3,6 +3,7 @@
 pub(crate) mod audit;
 pub(crate) mod ca;
 pub(crate) mod identity;
+pub(crate) mod invitation;
 pub(crate) mod login;
 pub mod loopback;
 pub(crate) mod project;

@@ -41,7 +41,7 @@ pub(crate) const DEFAULT_URL: &str = "https://127.0.0.1:7077";
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct CoordinatorTarget {
     /// Coordinator URL, or several separated by commas; use http:// if it serves plaintext
-    #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", default_value = DEFAULT_URL)]
+    #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", default_value_t = sign_in::default_url())]
     pub(crate) coordinator: String,
     /// Your key and certificate, from `starling ca init` or `starling identity enrol` [default: your `starling login`]
     #[arg(long, value_name = "FILE", env = "STARLING_IDENTITY")]
@@ -94,7 +94,7 @@ impl CoordinatorTarget {
     }
 
     fn load_identity(&self) -> Result<ClientIdentity, CommandError> {
-        let login = sign_in::certificate_file(&self.coordinator).filter(|file| file.exists());
+        let login = sign_in::default_identity(&self.coordinator);
         let Some(file) = self.identity.as_ref().or(login.as_ref()) else {
             return Err(CommandError::usage(format!(
                 "{} requires a client certificate: run `starling login`, or pass --identity FILE or STARLING_IDENTITY (`starling ca init` \
@@ -418,6 +418,15 @@ pub(crate) fn failure(url: &str, status: &Status) -> CommandError {
             FailureCode::Unavailable,
             format!("{url} is not a coordinator of this version of starling: {text}"),
         ),
+        // Allowed text match: the error of the HTTP/2 library.
+        Grpc::Internal if url.starts_with("http://") && text.contains("h2 protocol error") => {
+            CommandError::new(
+                FailureCode::Unavailable,
+                format!(
+                    "{url} did not answer in plaintext ({text}); if the coordinator uses TLS, write https://"
+                ),
+            )
+        }
         _ if ::coordinator::is_disk_full(text) => CommandError::internal(explain_full_disk(text)),
         code => CommandError::internal(format!("{code}: {text}")),
     };

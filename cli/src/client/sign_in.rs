@@ -17,3 +17,36 @@ pub(crate) fn certificate_file(coordinator: &str) -> Option<PathBuf> {
 pub(crate) fn is_from_sign_in(holder: &Identity) -> bool {
     holder.member().is_some_and(|name| name.starts_with("oidc:"))
 }
+
+/// The usual name of a coordinator's configuration file.
+pub(crate) const COORDINATOR_FILE: &str = "coordinator.toml";
+/// Where `starling init federation` writes the first operator's identity.
+pub(crate) const OPERATOR_FILE: &str = "ca/operator.pem";
+/// Where `starling init federation` keeps what all invitations have in common.
+pub(crate) const TERMS_FILE: &str = "ca/invitations.toml";
+
+/// Returns the file with the address from the last invitation that this user accepted.
+pub(crate) fn address_file() -> Option<PathBuf> {
+    Some(platform::system::config_folder()?.join("starling").join("coordinator"))
+}
+
+/// Returns the address of the coordinator that `starling init federation` has set up in the working directory.
+pub(crate) fn local_url() -> Option<String> {
+    let read =
+        |file: &str| files::read_settings(std::path::Path::new(file)).ok()?.parse::<toml::Table>().ok();
+    let public = read(TERMS_FILE)?.get("coordinator")?.as_str()?.to_owned();
+    let listen: std::net::SocketAddr = read(COORDINATOR_FILE)?.get("listen")?.as_str()?.parse().ok()?;
+    Some(if listen.ip().is_unspecified() { format!("https://127.0.0.1:{}", listen.port()) } else { public })
+}
+
+/// Returns the coordinator's address for a command without `--coordinator`.
+pub(crate) fn default_url() -> String {
+    let accepted = || Some(files::read_settings(&address_file()?).ok()?.trim().to_owned());
+    local_url().or_else(accepted).unwrap_or_else(|| super::DEFAULT_URL.to_owned())
+}
+
+/// Returns the identity for a command without `--identity`: the operator's in a federation's folder, or else a sign-in.
+pub(crate) fn default_identity(coordinator: &str) -> Option<PathBuf> {
+    let operator = (local_url().as_deref() == Some(coordinator)).then(|| PathBuf::from(OPERATOR_FILE));
+    operator.into_iter().chain(certificate_file(coordinator)).find(|file| file.exists())
+}

@@ -1,5 +1,6 @@
 //! `starling coordinator`: configures the coordinator process, runs it and shuts it down cleanly.
 
+use crate::{client::sign_in::COORDINATOR_FILE, runtime::daemon::usual_file};
 use crate::{
     inputs::{missing_data, model_host::EngineHost},
     runtime::{
@@ -28,9 +29,9 @@ use training::objective::ProcessCommand;
 /// configuration file.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CoordinatorArgs {
-    /// Configuration file (TOML); see deploy/samples/coordinator.toml
+    /// Configuration file (TOML); see deploy/samples/coordinator.toml [default: coordinator.toml]
     #[arg(long, value_name = "FILE")]
-    config: PathBuf,
+    config: Option<PathBuf>,
     /// Address to listen on; port 0 selects a free port
     #[arg(long, value_name = "ADDR")]
     listen: Option<SocketAddr>,
@@ -160,7 +161,8 @@ impl Listen for NotifyingListener {
 /// Runs the coordinator until it is asked to stop.
 pub(crate) fn main(args: &CoordinatorArgs) -> Result<(), CommandError> {
     log::init(&args.log)?;
-    let layers = ConfigLayers::read(&args.config)?
+    let file = args.config.clone().map_or_else(|| usual_file(COORDINATOR_FILE), Ok)?;
+    let layers = ConfigLayers::read(&file)?
         .flag("listen", args.listen)
         .flag("data_dir", args.data_dir.as_ref())
         .flag("plaintext", args.plaintext.then_some(true))

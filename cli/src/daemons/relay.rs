@@ -114,6 +114,9 @@ pub(crate) fn configure(
             "a relay has no dashboard, because its upstream coordinator shows the runs; remove [dashboard]",
         ));
     }
+    if config.added_keys().has_hook() {
+        return Err(CommandError::usage("a relay has no runs of its own; move `hook` to the coordinator"));
+    }
     if !config.added_keys().budgets().is_empty() {
         return Err(CommandError::usage(
             "a relay keeps no privacy ledger; move [budgets] to the coordinator or the workers",

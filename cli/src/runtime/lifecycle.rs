@@ -34,6 +34,7 @@ pub(crate) async fn supervise<E: Into<Box<dyn Error>>>(
         let error: Box<dyn Error> = error.into();
         CommandError::new(code(error.as_ref()), crate::terminal::exit::error_chain(error.as_ref()))
     };
+    let _hooks = HookGuard;
     let mut signals = ShutdownSignals::new(args)?;
     let mut work = pin!(work);
     let mut alive = pin!(service::keep_alive());
@@ -62,6 +63,15 @@ pub(crate) async fn supervise<E: Into<Box<dyn Error>>>(
     Ok(())
 }
 
+/// Lets queued `hook` commands run when a daemon stops.
+struct HookGuard;
+
+impl Drop for HookGuard {
+    fn drop(&mut self) {
+        proto::hook::flush();
+    }
+}
+
 /// Returns the exit code for a daemon's error. The code lets a service manager skip restarts that cannot
 /// help.
 fn code(error: &(dyn Error + 'static)) -> FailureCode {
@@ -76,7 +86,9 @@ fn code(error: &(dyn Error + 'static)) -> FailureCode {
         _ => {}
     }
     match error.downcast_ref::<worker::WorkerError>() {
-        Some(worker::WorkerError::StateDirInUse { .. }) => FailureCode::Usage,
+        Some(worker::WorkerError::StateDirInUse { .. } | worker::WorkerError::Identity { .. }) => {
+            FailureCode::Usage
+        }
         Some(worker::WorkerError::Denied { .. }) => FailureCode::Denied,
         Some(worker::WorkerError::Ledger(LedgerError::Incomplete { .. } | LedgerError::Damaged { .. })) => {
             FailureCode::Data

@@ -167,10 +167,10 @@ struct ProposeArgs {
 }
 
 /// Runs a peer or the selected subcommand.
-pub(crate) fn main(args: PeerArgs) -> Result<(), CommandError> {
+pub(crate) fn main(mut args: PeerArgs) -> Result<(), CommandError> {
     match args.ask {
         Some(ask) => lifecycle::runtime()?.block_on(run_subcommand(ask)),
-        None => serve(&args.serve),
+        None => args.serve.daemon.default_to("peer.toml").and_then(|()| serve(&args.serve)),
     }
 }
 

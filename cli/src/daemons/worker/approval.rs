@@ -1,5 +1,6 @@
 //! `starling worker pending`, `approve` and `refuse`: the site owner's decisions on runs.
 
+use crate::runtime::daemon::WORKER_FILE;
 use crate::{
     runtime::config::ConfigLayers,
     table,
@@ -19,7 +20,7 @@ use std::path::PathBuf;
 #[derive(Debug, clap::Args)]
 pub(super) struct ApprovalArgs {
     /// Configuration file of the worker or peer
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", default_value = WORKER_FILE)]
     config: PathBuf,
     /// Worker state folder [default: from the configuration]
     #[arg(long, value_name = "DIR")]
@@ -29,10 +30,33 @@ pub(super) struct ApprovalArgs {
     pub(super) json: bool,
 }
 
+/// The most characters in the reason for a refusal. A coordinator keeps 512 of the whole message.
+pub(super) const REASON_CHARS: usize = 400;
+
+/// Validates the reason for a refusal.
+pub(super) fn parse_reason(text: &str) -> Result<String, String> {
+    match text.chars().count() {
+        length if length > REASON_CHARS => {
+            Err(format!("the reason has {length} characters; shorten it to {REASON_CHARS}"))
+        }
+        _ => Ok(text.to_owned()),
+    }
+}
+
 impl ApprovalArgs {
+    pub(super) fn new(config: PathBuf, state_dir: PathBuf) -> Self {
+        Self { config, state_dir: Some(state_dir), json: false }
+    }
+
+    /// Returns the site's name, unless only a flag of the worker gives it.
+    pub(super) fn site_name(&self) -> Option<String> {
+        Some(ConfigLayers::read(&self.config).ok()?.extract_site().ok()?.name.to_string())
+    }
+
     pub(super) fn load(&self) -> Result<Config, CommandError> {
-        // The worker may get its name from a flag, and nothing here depends on the name.
-        let layers = ConfigLayers::read(&self.config)?.flag("name", Some("worker"));
+        // The worker may get its name from a flag.
+        let layers = ConfigLayers::read(&self.config)?
+            .flag("name", Some(self.site_name().unwrap_or_else(|| "worker".to_owned())));
         layers.flag("state_dir", self.state_dir.as_ref()).extract_site()
     }
 
@@ -71,9 +95,9 @@ pub(super) fn approve(site: &ApprovalArgs, id: &str) -> Result<(), CommandError>
     print_decision(site, &config, consent::approve(&config, id))
 }
 
-pub(super) fn refuse(site: &ApprovalArgs, id: &str) -> Result<(), CommandError> {
+pub(super) fn refuse(site: &ApprovalArgs, id: &str, reason: &str) -> Result<(), CommandError> {
     let config = site.load()?;
-    print_decision(site, &config, consent::refuse(&config, id))
+    print_decision(site, &config, consent::refuse_with_reason(&config, id, reason))
 }
 
 fn print_decision(
@@ -112,6 +136,10 @@ fn as_json(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
         "id": review.id, "run": review.run, "state": review.state.label(), "received": review.received,
         "submitter": review.submitter, "trains": trains, "reads": reads, "sends": sends,
         "table_differences": table_differences(config, review),
+        "would_decline": reasons_to_decline(config, review),
+        "purpose": spec::project::purpose(&review.spec),
+        "project": spec::project::project(&review.spec),
+        "claims": review.claims(config),
         "code": ::worker::code::review(config, &review.spec).as_ref().map(super::code::review_json),
         // Convert through text, so that 32-bit floats keep their written form.
         "spec": serde_json::from_str::<Value>(&review.spec.to_json()).unwrap_or_default(),
@@ -119,7 +147,7 @@ fn as_json(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
 }
 
 /// Lists how this site's table contradicts the variables of a run that is not decided yet. Nothing of it leaves the site.
-pub(super) fn table_differences(config: &Config, review: &ConsentReview) -> Vec<String> {
+fn table_differences(config: &Config, review: &ConsentReview) -> Vec<String> {
     let is_due = review.state == ReviewState::Pending && review.spec.external().is_none();
     let source = config.datasets.get(&review.spec.data.name).filter(|_| is_due);
     let found =
@@ -127,12 +155,30 @@ pub(super) fn table_differences(config: &Config, review: &ConsentReview) -> Vec<
     found.iter().map(|text| spec::escape_control_characters(text)).collect()
 }
 
+/// Lists why this site would decline a run that is not decided yet. Nothing of it leaves the site.
+fn reasons_to_decline(config: &Config, review: &ConsentReview) -> Vec<String> {
+    if review.state != ReviewState::Pending {
+        return Vec::new();
+    }
+    let found = ::worker::internal::reasons_to_decline(config, &review.run, &review.spec);
+    found.iter().map(|text| spec::escape_control_characters(text)).collect()
+}
+
+/// Returns the reasons to decline, and the table's differences that are not among them.
+pub(super) fn local_findings(config: &Config, review: &ConsentReview) -> [Vec<String>; 2] {
+    let (obstacles, mut differences) =
+        (reasons_to_decline(config, review), table_differences(config, review));
+    // Allowed text match: finds a repeated value, whatever its wording.
+    differences.retain(|text| !obstacles.iter().any(|reason| reason.contains(text) || text.contains(reason)));
+    [obstacles, differences]
+}
+
 /// States who has signed a run.
 pub(super) fn signature_text(review: &ConsentReview) -> String {
     match &review.submitter {
         Some(Submitter { key, listed: true }) => format!("Signed by {key}, one of your submitters."),
         Some(Submitter { key, listed: false }) => format!("Signed by {key}, a key that you have not listed."),
-        None => "No valid signature: the submitter is unknown.".to_owned(),
+        None => "No valid signature: the submitter is not verified.".to_owned(),
     }
 }
 
@@ -143,12 +189,25 @@ fn as_text(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
     let flags = site.flags();
     let mut lines = vec![
         format!("Run {run}: {}, received {}", state.label(), table::instant(*received)),
+        review
+            .background(config)
+            .iter()
+            .map(|(label, text)| format!("{label}: {text}"))
+            .collect::<Vec<_>>()
+            .join("\n"),
         signature_text(review),
         format!("It trains {trains}."),
         format!("It reads:\n  - {}", bullets(reads)),
         format!("What leaves this site:\n  - {}", bullets(sends)),
     ];
-    let differences = table_differences(config, review);
+    let [obstacles, differences] = local_findings(config, review);
+    if !obstacles.is_empty() {
+        lines.push(format!(
+            "Even if you approve, this site would decline (only you see this):\n  - {}",
+            bullets(obstacles)
+        ));
+    }
+
     if !differences.is_empty() {
         lines.push(format!(
             "Your table differs from what the run declares (only you see this):\n  - {}",
@@ -160,6 +219,9 @@ fn as_text(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
         let verb = if record.is_approved { "Approved" } else { "Refused" };
         let (time, digest) = (table::instant(record.time), &record.digest);
         lines.push(format!("{verb} by {} at {time}, as request {digest}.", record.decider()));
+        lines.extend(
+            record.reason.map(|reason| format!("Reason: {}", spec::escape_control_characters(&reason))),
+        );
     }
     if *state != ReviewState::Approved {
         lines.push(format!("To approve: starling worker approve {id} {flags}"));

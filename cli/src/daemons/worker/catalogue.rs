@@ -18,7 +18,7 @@ use std::path::PathBuf;
 #[derive(Debug, clap::Args)]
 pub(super) struct SiteArgs {
     /// Configuration file of the worker
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", default_value = crate::runtime::daemon::WORKER_FILE)]
     config: PathBuf,
     /// Worker state folder [default: from the configuration]
     #[arg(long, value_name = "DIR")]

@@ -21,7 +21,7 @@ pub(super) const HEADINGS: [&str; 9] =
 ///
 /// JSON fields (one object per disclosure): time, coordinator, run, round, kind, data, columns, run_file,
 /// run_file_path, statistics_path, submitter, bytes, digest, masked, epsilon, delta, budget, remaining, message,
-/// person_column, people, notes, expressions, analyses, code.
+/// person_column, people, notes, expressions, analyses, code, local_cause (of a failure; never sent).
 #[derive(Debug, clap::Args)]
 pub(super) struct HistoryArgs {
     /// Shows only this run, by its id or its name
@@ -84,6 +84,7 @@ fn as_json(log: &DisclosureLog, entry: &DisclosureEntry, description: &Descripti
     object["notes"] = json!(description.notes);
     object["expressions"] = json!(description.expressions);
     object["analyses"] = json!(description.analyses);
+    object["local_cause"] = json!(description.local_cause);
     object["code"] = json!(description.code);
     object["budget"] = json!(budget);
     object["remaining"] = json!(remaining);
@@ -113,7 +114,8 @@ fn content(entry: &Disclosure, description: &Description) -> String {
             return "progress reports reveal the number of records".to_owned();
         }
         DisclosureKind::StepCounts | DisclosureKind::Failure => {
-            return entry.message.clone().unwrap_or_default();
+            let cause = description.local_cause.as_ref().map(|cause| format!(" (not sent: {cause})"));
+            return entry.message.clone().unwrap_or_default() + &cause.unwrap_or_default();
         }
         _ => {}
     }

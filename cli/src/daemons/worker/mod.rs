@@ -11,6 +11,7 @@ mod history;
 mod results;
 mod secure;
 
+use crate::runtime::daemon::WORKER_FILE;
 use crate::runtime::worker_config::link_ledgers;
 use crate::{
     client::{OperatorConnection, RemoteArgs},
@@ -107,7 +108,8 @@ enum WorkerCommand {
     /// Shows what each run would read and what would leave the site.
     ///
     /// JSON fields (one object per run): id, run, state, received, submitter, trains, reads, sends, code, spec,
-    /// table_differences, decisions (is_approved, digest, time, account, approver, in_console).
+    /// table_differences, would_decline, purpose, project, claims (submitter, sites, site_count, shares_result),
+    /// decisions (is_approved, digest, time, account, approver, in_console, reason).
     Pending {
         /// Also shows the runs that were approved or refused
         #[arg(long)]
@@ -130,6 +132,9 @@ enum WorkerCommand {
     Refuse {
         /// Request ID from `worker pending`, or the run's ID
         id: String,
+        /// Why you refuse; the submitter and the operator can read it
+        #[arg(long, value_name = "TEXT", value_parser = approval::parse_reason)]
+        reason: Option<String>,
         #[command(flatten)]
         site: approval::ApprovalArgs,
     },
@@ -174,7 +179,7 @@ enum WorkerCommand {
 }
 
 /// Runs a worker or the selected subcommand.
-pub(crate) fn main(args: WorkerArgs) -> Result<(), CommandError> {
+pub(crate) fn main(mut args: WorkerArgs) -> Result<(), CommandError> {
     match args.ask {
         Some(WorkerCommand::Devices { json }) => devices::main(json),
         Some(WorkerCommand::Code(command)) => code::main(command),
@@ -186,7 +191,9 @@ pub(crate) fn main(args: WorkerArgs) -> Result<(), CommandError> {
         Some(WorkerCommand::Export(args)) => results::export(&args),
         Some(WorkerCommand::Pending { all, site }) => approval::pending(&site, all),
         Some(WorkerCommand::Approve { id, site }) => approval::approve(&site, &id),
-        Some(WorkerCommand::Refuse { id, site }) => approval::refuse(&site, &id),
+        Some(WorkerCommand::Refuse { id, reason, site }) => {
+            approval::refuse(&site, &id, &reason.unwrap_or_default())
+        }
         Some(WorkerCommand::Secret { json }) => secure::secret(json),
         Some(WorkerCommand::Fingerprint { secret, json, place }) => {
             secure::show_fingerprint(&place, secret, json)
@@ -198,7 +205,7 @@ pub(crate) fn main(args: WorkerArgs) -> Result<(), CommandError> {
         Some(WorkerCommand::Release { name, remote }) => {
             lifecycle::runtime()?.block_on(release(&name, &remote))
         }
-        None => serve(&args.serve),
+        None => args.serve.daemon.default_to(WORKER_FILE).and_then(|()| serve(&args.serve)),
     }
 }
 
@@ -224,6 +231,10 @@ fn serve(args: &WorkerDaemonArgs) -> Result<(), CommandError> {
         // the machine's boot nor make systemd kill the worker.
         platform::service::ready();
         let folder = config.state_dir.clone();
+        if let Some(file) = args.daemon.config.clone().filter(|_| config.added_keys().console) {
+            let site = approval::ApprovalArgs::new(file, folder.clone());
+            tokio::spawn(console::start(([127, 0, 0, 1], 0).into(), None, site, stop.clone()).await?);
+        }
         let dial = std::sync::Arc::new(identity::ProxyDialer::from_environment());
         let work = ::worker::run_worker(config, Box::new(trainers), dial, stop.clone().cancelled_owned());
         lifecycle::supervise(args.daemon.life, stop, work)

@@ -1,6 +1,7 @@
 //! `starling worker results` and `starling worker export`: a site's own metrics and final models.
 
 use super::secure::LocalWorker;
+use crate::run::analysis_report::ReportFile;
 use crate::terminal::summary as result;
 use crate::{
     table,
@@ -27,7 +28,8 @@ pub(super) const RUN_HEADINGS: [&str; 5] = ["run", "started", "state", "last rou
 /// JSON fields without RUN (one object per run): run, name, coordinator, started, state (unfinished,
 /// awaiting_model, finished or cancelled), parameters, round, digest, personal_digest, warnings, summary, pooled (the
 /// metrics of a decentralised run over all sites). With RUN (one object per
-/// round): round, examples, train_loss, predictions, shared and personal (both with metrics by name).
+/// round): round, examples, train_loss, predictions, shared and personal (both with metrics by name). For an analysis:
+/// run, report.
 #[derive(Debug, clap::Args)]
 #[allow(clippy::doc_markdown, reason = "the doc comments are help text")]
 pub(super) struct ResultsArgs {
@@ -45,17 +47,25 @@ pub(super) struct ResultsArgs {
 /// If the run personalises its model, this is the site's personalised model. The command reads only the worker's
 /// state folder. `starling predict`, `starling evaluate` and `starling.torch.load` read the file.
 ///
-/// JSON fields: run, round, digest, parameters, personalised, untrained, file, warnings, summary.
+/// JSON fields: run, round, digest, parameters, personalised, untrained, file, warnings, summary. For an analysis with
+/// `share_result`: run, analysis, file, summary.
 #[derive(Debug, clap::Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(super) struct ExportArgs {
     /// ID or name of the run
     run: String,
-    /// Output file (safetensors)
+    /// Output file: safetensors for a model, and .csv, .json or .svg for an analysis
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
     /// Writes the model that all sites share instead of the personalised one
     #[arg(long)]
     shared: bool,
+    /// For an analysis, writes the fitted regression or trees as JSON instead of the report
+    #[arg(long)]
+    model: bool,
+    /// For a run with `[analyses.NAME]`, the analysis to write [default: all of them, as JSON]
+    #[arg(long, value_name = "NAME")]
+    analysis: Option<String>,
     /// Overwrites the output file if it exists
     #[arg(long)]
     force: bool,
@@ -137,6 +147,12 @@ pub(super) fn show(args: &ResultsArgs) -> Result<(), CommandError> {
         return local.damage.map_or(Ok(()), |error| Err(error.into()));
     };
     let run = local.find(wanted)?;
+    if let Some(report) = local.results.report(&run)? {
+        if args.json {
+            return output::line(json!({ "run": run.id, "report": report.exported() }));
+        }
+        return output::line(report.to_text().trim_end());
+    }
     let rounds = local.results.metrics(&run)?;
     if args.json {
         return rounds.iter().try_for_each(|round| output::line(json!(round)));
@@ -190,6 +206,7 @@ pub(super) fn run_row(run: &SiteRun) -> Vec<String> {
         SiteRunState::Cancelled => "cancelled",
     };
     let models = match (&run.shared, &run.personal) {
+        (None, _) if run.parameters == 0 => "analysis",
         (None, _) => "–",
         (Some(_), None) => "shared",
         (Some(_), Some(_)) => "shared, personalised",
@@ -230,12 +247,22 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), CommandError> {
     output::refuse_existing(&args.to, args.force)?;
     let mut local = LocalRuns::read(&args.place)?;
     let run = local.find(&args.run)?;
+    if let Some(report) = local.results.report(&run)? {
+        return export_report(args, &run, report, &local.results.summary(&run));
+    }
+    if args.model || args.analysis.is_some() {
+        return Err(CommandError::usage(format!(
+            "`{}` is not an analysis; leave --model and --analysis out",
+            run.id
+        )));
+    }
     let is_personal = run.is_personalised && !args.shared;
     let kind = if is_personal { ModelKind::Personal } else { ModelKind::Shared };
     let (Some(model), Some(bytes)) = (run.model(kind), local.results.read_model(&run, kind)?) else {
         return Err(CommandError::new(FailureCode::Failed, why_no_model(&run)));
     };
     output::write_file(&args.to, args.force, &[&bytes])?;
+    output::warn_unless_safetensors(&args.to);
     if run.state != SiteRunState::Finished {
         output::note(format!(
             "warning: `{}` was extended after this model, and no newer one has arrived",
@@ -264,6 +291,25 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), CommandError> {
         model.digest
     ))?;
     args.strict.check(Some(&summary))
+}
+
+fn export_report(
+    args: &ExportArgs,
+    run: &SiteRun,
+    report: analyses::Report,
+    summary: &summary::ResultSummary,
+) -> Result<(), CommandError> {
+    let part = if args.model { ReportFile::Model } else { ReportFile::from_extension(&args.to, None)? };
+    let report = part.select(report, args.analysis.as_deref())?;
+    part.write(&report, &args.to, args.force)?;
+    result::print_warnings(Some(summary));
+    let (file, what) = (args.to.to_string_lossy(), if args.model { "model" } else { "result" });
+    output::line(if args.json {
+        json!({ "run": run.id, "analysis": report.kind, "file": file, "summary": summary }).to_string()
+    } else {
+        format!("{file}: {what} of the `{}` analysis {}", report.kind, run.id)
+    })?;
+    args.strict.check(Some(summary))
 }
 
 pub(super) fn why_no_model(run: &SiteRun) -> String {

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 /// Flags that locate the local worker, which does not have to be running.
 #[derive(Debug, clap::Args)]
 pub(super) struct LocalWorker {
-    /// Configuration file of the worker or peer [default: environment variables and the default state folder]
+    /// Configuration file of the worker or peer [default: worker.toml, unless the default state folder exists]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Worker state folder [default: from the configuration]
@@ -25,7 +25,13 @@ pub(super) struct LocalWorker {
 
 impl LocalWorker {
     pub(super) fn worker(&self) -> Result<::worker::Config, CommandError> {
-        let layers = match &self.config {
+        // Earlier releases used the default state folder, whatever files were beside it.
+        let has_state = self.state_dir.is_some()
+            || Path::new("starling-worker").is_dir()
+            || std::env::var_os("STARLING__STATE_DIR").is_some();
+        let usual =
+            Some(Path::new(crate::runtime::daemon::WORKER_FILE)).filter(|file| !has_state && file.exists());
+        let layers = match self.config.as_deref().or(usual) {
             Some(file) => ConfigLayers::read(file)?,
             // Nothing here depends on the name.
             None => ConfigLayers::without_file().flag("name", Some("worker")),

@@ -4,13 +4,16 @@ use super::SharedArgs;
 use crate::terminal::exit::{CommandError, FailureCode};
 use data::{DataError, DataInfo, DataSource, TrainTestSplit};
 use proto::spec::{
-    DataSpec,
+    DataSpec, PredictionTarget,
     schema::{ImageSize, Schema},
 };
 use spec::aliases::CONFIGURATION;
 
 /// The side in pixels to which large or unequal images are scaled. The first dense layer grows with its square.
 const IMAGE_SIDE: u16 = 64;
+
+/// The most whole numbers in a target that could just as well be class codes.
+const MOST_CLASSES: usize = 50;
 
 /// What reading a data set has shown.
 pub(super) struct Inspection {
@@ -27,8 +30,10 @@ pub(super) struct Inspection {
     pub(super) size: Option<u16>,
     /// The number of training examples.
     pub(super) examples: usize,
-    /// Whether a table's rows belong to several named clients.
-    pub(super) has_clients: bool,
+    /// The number of named sites among a table's rows, or 1.
+    pub(super) sites: usize,
+    /// Whether each run chooses the column to predict.
+    pub(super) is_target_open: bool,
     pub(super) summary: String,
     pub(super) notes: Vec<String>,
 }
@@ -36,7 +41,55 @@ pub(super) struct Inspection {
 impl Inspection {
     /// Loads the data. `size` is the side of images, if the user chose one.
     pub(super) fn new(args: &SharedArgs, size: Option<u16>) -> Result<Self, CommandError> {
+        Self::load(args, size, None)
+    }
+
+    /// Like [`Self::new`], but reads a target of many whole numbers as a quantity instead of asking.
+    pub(super) fn for_run(args: &SharedArgs, size: Option<u16>) -> Result<Self, CommandError> {
+        Self::new(args, size).or_else(|error| {
+            let has_many = |data: &Self| matches!(data.info, DataInfo::Features { classes, .. } if classes > MOST_CLASSES);
+            let as_classes = Self::load(args, size, Some(PredictionTarget::Classes)).ok().filter(has_many);
+            let mut data = as_classes.and_then(|_| Self::load(args, size, Some(PredictionTarget::Number)).ok()).ok_or(error)?;
+            data.notes.push(format!(
+                "warning: the target has more than {MOST_CLASSES} whole numbers, and is read as a quantity; if they are class codes, add `--read predicts=classes`"
+            ));
+            Ok(data)
+        })
+    }
+
+    /// Like [`Self::new`], for a table of which each run chooses the column to predict.
+    pub(super) fn without_target(args: &SharedArgs) -> Result<Self, CommandError> {
         let (name, source) = detect(args)?;
+        let DataSource::Table(table) = &source else { return Self::new(args, None) };
+        if table.keys.label.is_some() {
+            return Self::new(args, None);
+        }
+        let data::internal::TableSurvey { rows, columns, identifiers, notes, .. } =
+            data::internal::survey(table).map_err(|error| unreadable(&error))?;
+        Ok(Self {
+            name: dataset_name(&name),
+            info: DataInfo::Quantity { dimension: columns },
+            target: None,
+            identifiers,
+            size: None,
+            examples: rows,
+            sites: 1,
+            is_target_open: true,
+            summary: format!("{rows} rows, {columns} columns"),
+            notes,
+            source,
+        })
+    }
+
+    fn load(
+        args: &SharedArgs,
+        size: Option<u16>,
+        predicts: Option<PredictionTarget>,
+    ) -> Result<Self, CommandError> {
+        let (name, mut source) = detect(args)?;
+        if let DataSource::Table(table) = &mut source {
+            table.keys.predicts = table.keys.predicts.or(predicts);
+        }
         let is_scalable = matches!(source, DataSource::Folder { .. } | DataSource::Parquet(_));
         if size.is_some() && !is_scalable {
             return Err(CommandError::usage(
@@ -65,7 +118,8 @@ impl Inspection {
             identifiers: identifiers.map_err(|error| unreadable(&error))?.unwrap_or_default(),
             size,
             examples: train.len(),
-            has_clients: table.is_some() && train.keys().is_some_and(|keys| keys.names.len() > 1),
+            sites: table.and(train.keys()).map_or(1, |keys| keys.names.len()),
+            is_target_open: false,
             summary: train.summary().map_or_else(|| format!("{} examples", train.len()), str::to_owned),
             notes,
             source,
@@ -82,6 +136,7 @@ impl Inspection {
 
     pub(super) fn task(&self) -> &'static str {
         match self.info {
+            _ if self.is_target_open => "chosen by each run",
             DataInfo::Images { .. } | DataInfo::Features { .. } => "classification",
             DataInfo::Quantity { .. } => "regression",
             DataInfo::Text { .. } => "next-character prediction",

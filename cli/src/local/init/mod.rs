@@ -1,6 +1,8 @@
-//! `starling init`: writes a short run file or site configuration for a data file.
+//! `starling init`: writes a run file, a federation or a site configuration.
 
+mod federation;
 mod inspect;
+mod questions;
 mod run;
 mod site;
 
@@ -13,7 +15,7 @@ use proto::names::RunId;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
-/// Writes a run file or a site configuration for a data file.
+/// Writes a run file, a federation with invitations, or a site configuration.
 #[derive(Debug, clap::Args)]
 pub(crate) struct InitArgs {
     #[command(subcommand)]
@@ -23,16 +25,17 @@ pub(crate) struct InitArgs {
 #[derive(Debug, clap::Subcommand)]
 enum InitCommand {
     Run(run::InitRunArgs),
+    Federation(federation::InitFederationArgs),
     Site(site::InitSiteArgs),
 }
 
-/// The arguments of both subcommands.
+/// The arguments of the subcommands that read data.
 #[derive(Debug, clap::Args)]
 struct SharedArgs {
     /// Table, image folder, text file or any other data set that `starling data` reads
     data: PathBuf,
     /// Column of a table to predict [default: one with a name such as `label`, or else the last one]
-    #[arg(long, value_name = "COLUMN")]
+    #[arg(long, aliases = ["label", "outcome"], value_name = "COLUMN")]
     target: Option<String>,
     /// Name of the data set, which must be the same in the run file and at every site [default: the name of the file]
     #[arg(long, value_name = "NAME")]
@@ -50,6 +53,8 @@ struct SharedArgs {
 /// A file to write, and what to tell the user about it.
 struct Draft {
     text: String,
+    /// Whether the text has a secret.
+    is_secret: bool,
     notes: Vec<String>,
     /// The next steps, each as a description and a command.
     next: Vec<(&'static str, String)>,
@@ -59,6 +64,7 @@ struct Draft {
 pub(crate) fn main(args: &InitArgs) -> Result<(), CommandError> {
     match &args.what {
         InitCommand::Run(args) => run::main(args),
+        InitCommand::Federation(args) => federation::main(args),
         InitCommand::Site(args) => site::main(args),
     }
 }
@@ -77,7 +83,11 @@ impl SharedArgs {
 
     /// Writes the file, and prints what was found and what to do next.
     fn finish(&self, out: &Path, data: &Inspection, draft: &Draft) -> Result<(), CommandError> {
-        output::write_file(out, self.force, &[draft.text.as_bytes()])?;
+        if draft.is_secret {
+            output::write_secret(out, &draft.text)?;
+        } else {
+            output::write_file(out, self.force, &[draft.text.as_bytes()])?;
+        }
         let notes = [data.notes.as_slice(), &draft.notes].concat();
         if self.json {
             return output::line(json!({
@@ -88,7 +98,8 @@ impl SharedArgs {
         }
         let mut lines = vec![format!("{}: {}", data.name, data::format_summary(&data.summary, &data.notes))];
         lines.extend(draft.notes.iter().map(|note| spec::escape_control_characters(note)));
-        lines.push(format!("wrote {} ({})", out.display(), data.task()));
+        let task = if data.is_target_open { String::new() } else { format!(" ({})", data.task()) };
+        lines.push(format!("wrote {}{task}", out.display()));
         lines.extend(draft.next.iter().map(|(purpose, command)| format!("\n{purpose}:\n  {command}")));
         output::line(lines.join("\n"))
     }

@@ -1,7 +1,7 @@
 //! `starling init run`: writes a run file that trains a built-in model.
 //!
 //! A run file is sent to the coordinator and to every site. This one therefore has no schema, and no setting that
-//! depends on the values or the number of the records.
+//! depends on the values of the records. It reveals only which of three ranges their number is in.
 
 use super::{Draft, SharedArgs, entry, flag, inspect::Inspection, path_argument};
 use crate::{
@@ -13,12 +13,25 @@ use proto::spec::{ModelSpec, RunSpec};
 use std::path::PathBuf;
 use toml::{Table, Value};
 
-/// Local steps per round. A number of epochs would have to depend on the number of records.
+/// Local steps per round for images and text. A number of epochs would have to depend on the number of records.
 const STEPS: u32 = 100;
 /// The shortest side in pixels that both convolutional defaults accept.
 const SMALLEST_SIDE: usize = 12;
-/// The number of clients in the suggested simulation of one site's data.
-const CLIENTS: usize = 3;
+/// The fewest sites among which workers accept secure aggregation by default.
+const SECURE_SITES: usize = 3;
+const TREES: &str =
+    "count = 300\nearly_stopping = 20  # keeps the trees with the lowest held-out loss\nbins = 255\n";
+
+/// The kind of model to train.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum ModelChoice {
+    /// A neural network
+    Network,
+    /// Gradient-boosted trees, which are usually the most accurate on tables; implies --secure
+    Trees,
+    /// Linear or logistic regression, trained by gradient descent
+    Linear,
+}
 
 /// Writes a run file that trains a built-in model on a data set.
 ///
@@ -33,17 +46,29 @@ pub(super) struct InitRunArgs {
     /// Run file to write
     #[arg(long, value_name = "FILE", default_value = "run.toml")]
     out: PathBuf,
-    /// Number of sites that the run waits for
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    /// Kind of model
+    #[arg(long, value_enum, default_value = "network")]
+    model: ModelChoice,
+    /// Masks each site's updates with secure aggregation, which needs three sites and their owners' secret
+    #[arg(long)]
+    secure: bool,
+    /// Fewest sites that the run waits for; with a folder of tables, their number if that is larger
+    #[arg(long, aliases = ["clients", "workers"], value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     sites: u16,
     /// Height and width to resize images to [default: 64 if they are larger or differ]
     #[arg(long, value_name = "PIXELS", value_parser = clap::value_parser!(u16).range(1..))]
     size: Option<u16>,
 }
 
+impl InitRunArgs {
+    fn is_secure(&self) -> bool {
+        self.secure || self.model == ModelChoice::Trees
+    }
+}
+
 pub(super) fn main(args: &InitRunArgs) -> Result<(), CommandError> {
     args.shared.check_output(&args.out)?;
-    let data = Inspection::new(&args.shared, args.size)?;
+    let data = Inspection::for_run(&args.shared, args.size)?;
     let text = run_file(args, &data)?;
     RunSpec::from_toml(&text).map_err(|error| {
         CommandError::usage(format!("{}: cannot write a valid run file: {error}", args.shared.data.display()))
@@ -55,6 +80,18 @@ pub(super) fn main(args: &InitRunArgs) -> Result<(), CommandError> {
             data.identifiers.join(", ")
         ));
     }
+    let options = args.shared.reading.table()?;
+    let local: Vec<_> = options
+        .keys()
+        .map(|key| spec::aliases::CONFIGURATION.standard_name(key))
+        .filter(|key| !["label", "predicts"].contains(key))
+        .collect();
+    if !local.is_empty() {
+        notes.push(format!("warning: a run file cannot hold reading options ({}); give the same --read flags to `simulate` and to `init site`, also with --invitation", local.join(", ")));
+    }
+    if args.is_secure() && (2..SECURE_SITES).contains(&data.sites) {
+        notes.push(format!("warning: secure aggregation needs {SECURE_SITES} sites, but the data have {}, so the command below splits the rows at random", data.sites));
+    }
     if !data.source.negotiates_schema() {
         let shape = Value::try_from(&data.info).map_err(CommandError::internal)?;
         notes.push(format!(
@@ -62,48 +99,108 @@ pub(super) fn main(args: &InitRunArgs) -> Result<(), CommandError> {
             Value::from(&*data.name)
         ));
     }
+    if args.model == ModelChoice::Network && data.target.is_some() {
+        notes.push(
+            "on tables, boosted trees are usually more accurate than a network; try --model trees".to_owned(),
+        );
+    }
     let next = vec![
         ("Try it on this machine", simulate_command(args, &data)),
         ("Configure each site with its own file", site_command(args, &data)),
+        (
+            "Or invite the sites to a new federation",
+            format!(
+                "starling init federation --host HOST{} --sites A,B,C --analyst NAME",
+                flag("dataset", &data.name)
+            ),
+        ),
     ];
-    args.shared.finish(&args.out, &data, &Draft { text, notes, next })
+    args.shared.finish(&args.out, &data, &Draft { text, is_secret: false, notes, next })
 }
 
 fn run_file(args: &InitRunArgs, data: &Inspection) -> Result<String, CommandError> {
-    let DemoDefaults { mut model, rounds, mut local, .. } = defaults(&data.info, &data.source);
+    let is_secure = args.is_secure();
+    let mut source = vec!["\n[data]\n".to_owned(), entry("name", &*data.name)];
+    source.extend(data.size.map(|size| format!("size = {size}\n")));
+    if data.target.is_some() {
+        let is_number = matches!(data.info, DataInfo::Quantity { .. });
+        source.push(entry("predicts", if is_number { "number" } else { "classes" }));
+    }
+    let (rounds, method) = match (args.model, &data.target) {
+        (ModelChoice::Trees, Some(target)) => {
+            (String::new(), format!("\n[analysis]\nkind = \"trees\"\n{}{TREES}", entry("outcome", &**target)))
+        }
+        (ModelChoice::Trees, None) => {
+            return Err(CommandError::usage("--model trees needs a table; leave the flag out"));
+        }
+        (_, target) => {
+            let declaration = Table::from_iter([("target".to_owned(), true.into())]);
+            source.extend(
+                target.clone().map(|name| entry("variables", Table::from_iter([(name, declaration.into())]))),
+            );
+            training(args.model, data)?
+        }
+    };
+    // A `key` column may name thousands of clients, which are not sites.
+    let tables = if args.shared.data.is_dir() { data.sites } else { 1 };
+    let sites = usize::from(args.sites).max(tables).max(if is_secure { SECURE_SITES } else { 1 });
+    Ok(format!(
+        "{}{rounds}share_result = true  # the sites receive the model\n{}{method}\n[cohort]\n\
+         min_workers = {sites}  # the run starts when this many sites are connected\n\
+         require_all = true  # and it waits for every other known site with this data set\n{}",
+        entry("name", &*data.name),
+        source.concat(),
+        if is_secure { "\n[secure]  # the coordinator sees only sums over all sites\n" } else { "" }
+    ))
+}
+
+/// Returns the `rounds` key, and the sections about the model, its training and its evaluation.
+fn training(choice: ModelChoice, data: &Inspection) -> Result<(String, String), CommandError> {
+    let DemoDefaults { mut model, mut rounds, mut local, .. } = defaults(&data.info, &data.source);
+    let (mut steps, mut every, mut algorithm) = (local.steps.unwrap_or(STEPS), 1, String::new());
     match data.info {
+        DataInfo::Text { .. } if choice == ModelChoice::Linear => {
+            return Err(CommandError::usage("--model linear cannot predict text; leave the flag out"));
+        }
         DataInfo::Images { height, width, .. } if height.min(width) < SMALLEST_SIDE => {
             model = ModelSpec::Mlp { hidden: vec![64] };
         }
-        // A small table is seen many times in one round.
-        DataInfo::Features { .. } | DataInfo::Quantity { .. } => local.weight_decay = 1e-3,
+        // With so few local steps, the average update is close to the pooled gradient however much the sites differ.
+        // python/benchmarks/defaults.py measures these settings.
+        DataInfo::Features { .. } | DataInfo::Quantity { .. } => {
+            let (hidden, mut server_lr);
+            (hidden, rounds, steps, local.batch, local.weight_decay, server_lr) = match data.examples {
+                ..500 => (vec![64], 100, 2, 128, 2e-2, 0.03),
+                500..20_000 => (vec![64, 64], 300, 1, 256, 3e-3, 0.02),
+                _ => (vec![64, 64], 400, 1, 1024, 3e-4, 0.02),
+            };
+            if choice == ModelChoice::Linear {
+                (local.weight_decay, server_lr) = (local.weight_decay / 10.0, 0.1);
+            }
+            (model, local.lr, local.clip, every) = (ModelSpec::Mlp { hidden }, 0.05, Some(5.0), 10);
+            algorithm = format!("\n[algorithm]\nkind = \"fedadam\"\nserver_lr = {server_lr}\n");
+        }
         _ => {}
     }
     let mut model = Table::try_from(model).map_err(CommandError::internal)?;
-    let mut lines =
-        vec![entry("name", &*data.name), format!("rounds = {rounds}\n"), "\n[model]\n".to_owned()];
+    if choice == ModelChoice::Linear {
+        model = Table::from_iter([("kind".to_owned(), "linear".into())]);
+    }
+    let mut lines = vec!["\n[model]\n".to_owned()];
     lines.extend(model.remove("kind").map(|kind| entry("kind", kind)));
     lines.extend(model.into_iter().map(|(key, value)| entry(&key, value)));
-
-    lines.extend(["\n[data]\n".to_owned(), entry("name", &*data.name)]);
-    lines.extend(data.size.map(|size| format!("size = {size}\n")));
-    if let Some(target) = &data.target {
-        let is_number = matches!(data.info, DataInfo::Quantity { .. });
-        lines.push(entry("predicts", if is_number { "number" } else { "classes" }));
-        let declaration = Table::from_iter([("target".to_owned(), true.into())]);
-        lines.push(entry("variables", Table::from_iter([(target.clone(), declaration.into())])));
-    }
-
-    let steps = local.steps.unwrap_or(STEPS);
-    lines.push(format!("\n[local]\nsteps = {steps}\nbatch = {}\nlr = {:?}\n", local.batch, local.lr));
-    lines.extend(local.clip.map(|clip| format!("clip = {clip:?}\n")));
-    lines.extend((local.weight_decay > 0.0).then(|| format!("weight_decay = {}\n", local.weight_decay)));
+    let schedule = if algorithm.is_empty() { "" } else { "schedule = { kind = \"cosine\" }\n" };
     lines.push(format!(
-        "\n[cohort]\nmin_workers = {}  # the run starts when this many sites are connected\n",
-        args.sites
+        "{algorithm}\n[local]\nsteps = {steps}\nbatch = {}\nlr = {:?}\n{schedule}",
+        local.batch, local.lr
     ));
-    lines.push("\n[evaluation]\nfederated = true\ndetails = true  # lets the summary compare the model with a constant\n".to_owned());
-    Ok(lines.concat())
+    lines.extend(local.clip.map(|clip| format!("clip = {clip:?}\n")));
+    lines.extend((local.weight_decay > 0.0).then(|| format!("weight_decay = {:.0e}\n", local.weight_decay)));
+    lines.push(format!(
+        "\n[evaluation]\nfederated = true\nevery = {every}\ndetails = true  # lets the summary compare the model with a constant\n\
+         best = \"loss\"  # keeps the round with the lowest held-out loss\n"
+    ));
+    Ok((format!("rounds = {rounds}\n"), lines.concat()))
 }
 
 fn simulate_command(args: &InitRunArgs, data: &Inspection) -> String {
@@ -112,20 +209,12 @@ fn simulate_command(args: &InitRunArgs, data: &Inspection) -> String {
     let path = if path.contains('=') { format!("{}={path}", data.name) } else { path.into_owned() };
     let mut command = format!("starling simulate {}{}", path_argument(&args.out), flag("data", &path));
     command.extend(args.shared.reading.as_given().iter().map(|option| flag("read", option)));
-    if let Some(target) = &args.shared.target {
-        // `--read` would parse a name such as `true` or `[kg]` as TOML.
-        let is_bare =
-            target.starts_with(char::is_alphabetic) && !["true", "false"].contains(&target.as_str());
-        let value = if is_bare { target.clone() } else { Value::from(target.as_str()).to_string() };
-        command += &flag("read", &format!("label={value}"));
+    if data.examples < SECURE_SITES {
+        command += &flag("sites", &data.examples.to_string());
+    } else if args.is_secure() && (2..SECURE_SITES).contains(&data.sites) {
+        command += &flag("sites", &SECURE_SITES.to_string());
     }
-    if data.has_clients {
-        command + " --set data.partition.kind=natural"
-    } else {
-        let clients = if args.sites > 1 { args.sites.into() } else { CLIENTS };
-        // The run file has no partition, because real sites have their own data.
-        format!("{command} --set data.partition.kind=iid --clients {}", clients.min(data.examples))
-    }
+    command
 }
 
 fn site_command(args: &InitRunArgs, data: &Inspection) -> String {

@@ -1,9 +1,14 @@
 //! `starling init site`: writes the configuration of a worker that has one data set.
 
-use super::{Draft, SharedArgs, entry, flag, inspect::Inspection};
+use super::{Draft, SharedArgs, entry, flag, inspect::Inspection, questions};
 use crate::{
+    access::invitation::{Invitation, Invitee},
     inputs::site_file::{Preset, SiteKind, SiteSections},
-    terminal::exit::CommandError,
+    runtime::{daemon::WORKER_FILE, lifecycle},
+    terminal::{
+        exit::{CommandError, FailureCode},
+        output,
+    },
 };
 use data::DataSource;
 use proto::names::WorkerName;
@@ -13,6 +18,10 @@ use std::path::{Path, PathBuf};
 ///
 /// The file stays at the site. Columns that seem to be identifiers are listed in `exclude`, so that no run can use them.
 /// With a preset, one that identifies people with several rows becomes `person`.
+///
+/// With --invitation, the name, the coordinator and the data set's name come from that file. The command shows the
+/// proposed policy and asks you to confirm it, whether to publish the column names, and for the owners' masking secret.
+/// With --preset it asks nothing, publishes nothing, and takes a secret from `STARLING__SECURE__SECRET`.
 ///
 /// JSON fields: file, dataset, task, target, identifiers, summary, notes, next (commands).
 #[derive(Debug, clap::Args)]
@@ -31,6 +40,9 @@ pub(super) struct InitSiteArgs {
     /// Policy to write [default: every run without approval, and no analyses]
     #[arg(long, value_enum)]
     preset: Option<Preset>,
+    /// This site's invitation from `starling init federation`
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["name", "coordinator"])]
+    invitation: Option<PathBuf>,
 }
 
 /// Returns the state directory of the file that will be replaced, if a new one would renew a budget.
@@ -42,10 +54,74 @@ fn state_dir_with_ledgers(file: &Path) -> Option<PathBuf> {
 
 pub(super) fn main(args: &InitSiteArgs) -> Result<(), CommandError> {
     args.shared.check_output(&args.out)?;
-    let mut config = ::worker::Config::new(args.name.clone());
-    config.coordinator.clone_from(&args.coordinator);
+    let invitation =
+        args.invitation.as_deref().map(|file| Invitation::read(file, Invitee::Site)).transpose()?;
+    let invitation = invitation.map(|(invitation, _)| invitation);
+    let terms = invitation.as_ref().map(|invitation| &invitation.terms);
+    let mut config =
+        ::worker::Config::new(invitation.as_ref().map_or(&args.name, |invitation| &invitation.name).clone());
+    config.coordinator.clone_from(terms.map_or(&args.coordinator, |terms| &terms.coordinator));
     config.check().map_err(CommandError::usage)?;
-    let mut data = Inspection::new(&args.shared, None)?;
+    let mut data = if terms.is_some() {
+        Inspection::without_target(&args.shared)?
+    } else {
+        Inspection::new(&args.shared, None)?
+    };
+    if let Some(name) = args.shared.dataset.as_ref().or(terms.map(|terms| &terms.dataset)) {
+        data.name = name.to_string();
+    }
+    let (sections, mut notes) = sections(&mut data, args.preset.or(terms.map(|terms| terms.preset)))?;
+    // The ledgers and approvals must be found from any working directory.
+    let kept = state_dir_with_ledgers(&args.out);
+    notes
+        .extend(kept.iter().map(|dir| {
+            format!("kept the state directory {}, because it has privacy ledgers", dir.display())
+        }));
+    config.state_dir =
+        std::path::absolute(kept.unwrap_or_else(|| format!("starling-{}", config.name).into()))
+            .map_err(CommandError::usage)?;
+    let head = [
+        entry("name", config.name.as_str()),
+        entry("coordinator", &*config.coordinator),
+        entry("state_dir", &*config.state_dir.to_string_lossy()),
+    ]
+    .concat();
+    let file = flag("config", &args.out.to_string_lossy());
+    let Some(invitation) = &invitation else {
+        notes.push(format!(
+            "the data set is named `{}`, and a run needs the same name at every site; set it with --dataset",
+            data.name
+        ));
+        let start = if config.is_encrypted() {
+            "Set STARLING__TOKEN to a join token from the operator, and start the worker"
+        } else {
+            "Start the worker"
+        };
+        let next = vec![(start, format!("starling worker{file}"))];
+        return args.shared.finish(
+            &args.out,
+            &data,
+            &Draft { text: head + &sections, is_secret: false, notes, next },
+        );
+    };
+    let file = if args.out == Path::new(WORKER_FILE) { "" } else { &file };
+    let mut draft = Draft {
+        text: head,
+        is_secret: true,
+        notes,
+        next: vec![("Start the worker", format!("starling worker{file}"))],
+    };
+    if !join(args.preset.is_none(), invitation, &config.state_dir, &sections, &data.name, &mut draft)? {
+        draft.next.push((
+            "To show analysts your column names",
+            format!("starling worker catalogue publish {}{file}", data.name),
+        ));
+    }
+    args.shared.finish(&args.out, &data, &draft)
+}
+
+/// Returns the sections about the data and the policy, and notes on them.
+fn sections(data: &mut Inspection, preset: Option<Preset>) -> Result<(String, Vec<String>), CommandError> {
     let mut source = data.source.clone();
     let mut notes = Vec::new();
     if let DataSource::Table(table) = &mut source {
@@ -54,7 +130,7 @@ pub(super) fn main(args: &InitSiteArgs) -> Result<(), CommandError> {
         table.keys.leave_out.extend(data.identifiers.iter().cloned());
     }
     let mut datasets = [(data.name.clone(), source)].into();
-    let sections = SiteSections::new(SiteKind::Worker, args.preset, &mut datasets)?;
+    let sections = SiteSections::new(SiteKind::Worker, preset, &mut datasets)?;
     let source = &datasets[&data.name];
     let excluded: Vec<_> = data
         .identifiers
@@ -63,42 +139,84 @@ pub(super) fn main(args: &InitSiteArgs) -> Result<(), CommandError> {
         .filter(|name| Some(*name) != source.person_column())
         .collect();
     if !excluded.is_empty() {
-        let advice = if args.preset.is_some() {
+        let advice = if preset.is_some() {
             ""
         } else {
             "; if a person can have several rows, name the column in `person` instead"
         };
         notes.push(format!("excluded as likely identifiers: {}{advice}", excluded.join(", ")));
     }
-    if args.preset.is_some() && matches!(source, DataSource::Table(_)) {
+    if preset.is_some() && matches!(source, DataSource::Table(_)) && !data.is_target_open {
         data.update(source);
     }
     notes.extend(sections.notes);
-    notes.push(format!(
-        "the data set is named `{}`, and a run needs the same name at every site; set it with --dataset",
-        data.name
-    ));
-    let name = args.name.as_str();
-    // The ledgers and approvals must be found from any working directory.
-    let kept = state_dir_with_ledgers(&args.out);
-    notes
-        .extend(kept.iter().map(|dir| {
-            format!("kept the state directory {}, because it has privacy ledgers", dir.display())
-        }));
-    let state_dir = std::path::absolute(kept.unwrap_or_else(|| format!("starling-{name}").into()))
-        .map_err(CommandError::usage)?;
-    let text = [
-        entry("name", name),
-        entry("coordinator", &*args.coordinator),
-        entry("state_dir", &*state_dir.to_string_lossy()),
-        sections.text,
-    ];
-    let file = flag("config", &args.out.to_string_lossy());
-    let start = if config.is_encrypted() {
-        "Set STARLING__TOKEN to a join token from the operator, and start the worker"
-    } else {
-        "Start the worker"
-    };
-    let next = vec![(start, format!("starling worker{file}"))];
-    args.shared.finish(&args.out, &data, &Draft { text: text.concat(), notes, next })
+    Ok((sections.text, notes))
+}
+
+/// Has the owner confirm the policy if `asks`, and completes the draft. Returns whether the columns were published.
+fn join(
+    asks: bool,
+    invitation: &Invitation,
+    state_dir: &Path,
+    sections: &str,
+    dataset: &str,
+    draft: &mut Draft,
+) -> Result<bool, CommandError> {
+    if asks {
+        let Invitation { name, terms, .. } = invitation;
+        output::note(format!(
+            "{} invites `{name}`, and proposes these settings:\n{sections}",
+            terms.coordinator
+        ));
+        if terms.preset == Preset::Open {
+            output::note(
+                "warning: this policy lets every run and analysis use your data without your approval",
+            );
+        }
+        if !questions::confirm("Accept this policy?") {
+            return Err(CommandError::usage(
+                "the policy was not accepted, so nothing was written; choose one with --preset",
+            ));
+        }
+    }
+    let publishes = asks
+        && questions::confirm("Show analysts the column names, their types and the rounded number of rows?");
+    let secret = questions::masking_secret(asks)?;
+    let token_file = state_dir.join("join-token");
+    draft.text += &entry("token_file", &*token_file.to_string_lossy());
+    draft.text += "console = true  # the worker prints a link to your web console\n";
+    draft.text += sections;
+    if let Some(secret) = secret {
+        draft.text.extend([
+            "\n[secure]\n",
+            &entry("secret", secret.text()),
+            "required = false  # with true, runs without secure aggregation are declined\n",
+        ]);
+    }
+    std::fs::create_dir_all(state_dir).map_err(|error| {
+        CommandError::new(FailureCode::Create, format!("cannot create {}: {error}", state_dir.display()))
+    })?;
+    output::write_secret(&token_file, &invitation.token)?;
+
+    let mut keys: toml::Table = draft.text.parse().map_err(CommandError::internal)?;
+    spec::aliases::CONFIGURATION.translate(&mut &mut keys, &[]).map_err(CommandError::internal)?;
+    let config: ::worker::Settings = keys.try_into().map_err(CommandError::internal)?;
+    if !publishes {
+        // An earlier call may have published the columns.
+        if asks {
+            ::worker::catalogue::withdraw(&config, dataset)
+                .map_err(|error| CommandError::new(FailureCode::Create, error))?;
+        }
+        return Ok(false);
+    }
+    let publishing = ::worker::catalogue::publish(&config, dataset, String::new(), Vec::new(), None);
+    match lifecycle::runtime()?.block_on(publishing) {
+        Ok(entry) if !entry.columns.is_empty() => return Ok(true),
+        Ok(_) => draft.notes.push(
+            "no column was published, because this policy lets you only declare them with --column"
+                .to_owned(),
+        ),
+        Err(error) => draft.notes.push(format!("warning: the columns were not published: {error}")),
+    }
+    Ok(false)
 }

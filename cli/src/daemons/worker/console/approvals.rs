@@ -1,6 +1,7 @@
 //! The pages on which the owner reviews runs and decides on them.
 
 use super::{Answer, ConsoleState, CsrfToken, FORM_BYTES, SiteConsole, code};
+use crate::daemons::worker::approval::{REASON_CHARS, local_findings, parse_reason};
 use crate::{daemons::worker::approval::signature_text, table};
 use ::worker::{
     Config,
@@ -113,7 +114,9 @@ fn lists(config: &Config, reviews: &[ConsentReview], query: &Form) -> Result<Mar
             section class="card" { div class="heading" style="margin:0" {
                 div {
                     h2 style="margin:0" { (review.run) " " (state_badge(review.state)) }
-                    p { "It trains " (with_code(&RunSummary::new(config, &review.spec).trains)) "." }
+                    @let purpose = spec::project::purpose(&review.spec);
+                        @if !purpose.is_empty() { p { "Stated purpose: " (purpose) } }
+                        p { "It trains " (with_code(&RunSummary::new(config, &review.spec).trains)) "." }
                     p class="dim" { (origin(review)) }
                 }
                 a class="button primary" href=(link(review)) aria-label={ "Review " (review.run) } { "Review" }
@@ -164,10 +167,18 @@ fn review_page(
     let settings = serde_json::from_str(&review.spec.to_json()).unwrap_or_default();
     let delivered = ::worker::code::review(config, &review.spec);
     let can_be_read = delivered.as_ref().is_none_or(|code| code.changes.is_ok());
-    let differences = crate::daemons::worker::approval::table_differences(config, review);
+    let [obstacles, differences] = local_findings(config, review);
     let title = format!("Run {}", review.run);
     let body = html! {
         (heading(&title, &html! { p { (state_badge(review.state)) " " span class="dim" { (origin(review)) } } }, &html! {}))
+        @if !obstacles.is_empty() {
+            div id="would-decline" {
+                @for why in &obstacles { (notice(Tone::Bad, &format!("Even if you approve, this site would decline: {why}. Only you see this."))) }
+            }
+        }
+        section class="card" id="background" {
+            dl { @for (label, text) in review.background(config) { dt { (label) } dd { (text) } } }
+        }
         section class="card" id="approval-text" {
             h2 { "What it does" }
             p { "It trains " (with_code(&trains)) "." }
@@ -184,6 +195,11 @@ fn review_page(
             h2 { "Your decision" }
             p { "It applies to exactly these settings, whose digest is " code id="digest" { (review.id) } ". It is recorded with your name, and you can change it later." }
             (csrf_field(&csrf.0))
+            @if review.state != ReviewState::Refused {
+                // In a single-line field, Enter would press Approve.
+                label for="reason" { "Reason for refusing (optional; the submitter reads it)" }
+                textarea id="reason" name="reason" rows="2" maxlength=(REASON_CHARS) style="width:100%;min-height:0" {}
+            }
             div class="actions" {
                 @if review.state != ReviewState::Approved && can_be_read { button class="primary" name="decision" value="approve" { "Approve" } }
                 @if review.state != ReviewState::Refused { button class="danger" name="decision" value="refuse" { "Refuse" } }
@@ -205,10 +221,16 @@ pub(super) async fn decide(State(console): ConsoleState, Path(id): Path<String>,
             ));
         }
     };
+    let reason =
+        parse_reason(form.get("reason")).map_err(|why| Refusal::new(StatusCode::BAD_REQUEST, why))?;
     console
         .with_config(move |console, config| {
-            let decided =
-                find(&config, &id)?.decide_in_console(&config, is_approved, console.approver.as_deref());
+            let (review, approver) = (find(&config, &id)?, console.approver.as_deref());
+            let decided = if is_approved {
+                review.decide_in_console(&config, true, approver)
+            } else {
+                review.refuse_in_console(&config, approver, &reason)
+            };
             Ok(Redirect::to(&format!("../?decided={}", decided.map_err(|error| refusal(&error))?.id)))
         })
         .await

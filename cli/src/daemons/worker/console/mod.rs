@@ -1,7 +1,7 @@
 //! `starling worker console`: the site owner's web page.
 //!
-//! It is a process of its own that reads and writes the state directory, like the owner's commands. It has no
-//! connection to the coordinator, which therefore cannot approve anything.
+//! It reads and writes the state directory, like the owner's commands. It shares nothing with the connection to the
+//! coordinator, which therefore cannot approve anything.
 
 mod approvals;
 mod code;
@@ -71,6 +71,8 @@ pub(super) struct ConsoleArgs {
 struct SiteConsole {
     site: ApprovalArgs,
     approver: Option<String>,
+    /// The name in the header.
+    name: String,
     /// The overview's URL. Its path is secret, because browsers send a cookie to every port of a host, but only for the
     /// cookie's path.
     url: PublicUrl,
@@ -148,27 +150,38 @@ pub(super) fn main(ConsoleArgs { listen, approver, site, life }: ConsoleArgs) ->
         ));
     }
     lifecycle::runtime()?.block_on(async {
-        let unavailable = |error| {
-            CommandError::new(
-                FailureCode::Unavailable,
-                format!("cannot listen on {listen}: {error}; change --listen"),
-            )
-        };
-        let listener = TcpListener::bind(listen).await.map_err(unavailable)?;
-        let address = listener.local_addr().map_err(unavailable)?;
-        let url = format!("http://{address}/{:032x}/", u128::from_le_bytes(identity::random()));
-        let url = PublicUrl::try_from(url).map_err(CommandError::internal)?;
-        let (sessions, links) = (Console::new(None, None), OneTimeLinks::default());
-        let console = Arc::new(SiteConsole { site, approver, url: url.clone(), sessions, links });
         let stop = CancellationToken::new();
-        let serving = http::serve(listener, router(&console), LoopbackAccess(url), stop.clone());
-        announce(console)?;
+        let serving = start(listen, approver, site, stop.clone()).await?;
         lifecycle::supervise(life, stop, async {
             serving.await;
             Ok::<_, Infallible>(())
         })
         .await
     })
+}
+
+/// Listens and prints the first link. The returned future serves until `stop` is cancelled.
+pub(super) async fn start(
+    listen: SocketAddr,
+    approver: Option<String>,
+    site: ApprovalArgs,
+    stop: CancellationToken,
+) -> Result<impl Future<Output = ()> + Send + 'static, CommandError> {
+    let unavailable = |error| {
+        CommandError::new(
+            FailureCode::Unavailable,
+            format!("cannot listen on {listen}: {error}; change --listen"),
+        )
+    };
+    let listener = TcpListener::bind(listen).await.map_err(unavailable)?;
+    let address = listener.local_addr().map_err(unavailable)?;
+    let url = format!("http://{address}/{:032x}/", u128::from_le_bytes(identity::random()));
+    let url = PublicUrl::try_from(url).map_err(CommandError::internal)?;
+    let (sessions, links) = (Console::new(None, None), OneTimeLinks::default());
+    let name = site.site_name().map_or_else(|| "site".to_owned(), |name| format!("site {name}"));
+    let console = Arc::new(SiteConsole { site, approver, name, url: url.clone(), sessions, links });
+    let serving = http::serve(listener, router(&console), LoopbackAccess(url), stop);
+    announce(console).map(|()| serving)
 }
 
 fn is_valid_approver(name: &str) -> bool {
@@ -178,7 +191,7 @@ fn is_valid_approver(name: &str) -> bool {
 /// Prints the first link, and another one for each line that is entered in a terminal.
 fn announce(console: Arc<SiteConsole>) -> Result<(), CommandError> {
     let minutes = LINK_LIFETIME.as_secs() / 60;
-    output::note(format!("Open this link within {minutes} minutes. It works once."));
+    output::note(format!("Open this link to your console within {minutes} minutes. It works once."));
     console.print_link()?;
     if std::io::stdin().is_terminal() && platform::process::is_in_foreground() {
         output::note("Press Enter for a new link, or Ctrl-C to stop.");
@@ -219,7 +232,9 @@ async fn require_session(State(console): ConsoleState, mut request: Request, nex
     request.extensions_mut().insert(CsrfToken(session.csrf_token().to_owned()));
     let mut response = next.run(request).await;
     let name = console.approver.as_deref().unwrap_or("Site owner");
-    response.extensions_mut().insert(Frame::new("site", &NAVIGATION).signed_in(name, session.csrf_token()));
+    response.extensions_mut().insert(
+        Frame::new("site", &NAVIGATION).named(console.name.clone()).signed_in(name, session.csrf_token()),
+    );
     response
 }
 

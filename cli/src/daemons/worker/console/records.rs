@@ -5,6 +5,7 @@ use crate::{
     daemons::worker::history::{HEADINGS, is_of_run, row},
     table,
 };
+use ::worker::disclosures::{DisclosureEntry, DisclosureKind};
 use ::worker::{Config, disclosures::DisclosureLog, ledger::PrivacyLedgers};
 use axum::{extract::State, http::Uri};
 use maud::{Markup, html};
@@ -17,10 +18,13 @@ use page::{
     view::ListPage,
 };
 use privacy::accountants::report;
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
 /// The number of disclosures per page.
 const DISCLOSURES: usize = 100;
+/// The number of failures on the page of results.
+const FAILURES: usize = 3;
 /// The δ at which the cost of a ledger without a budget is shown.
 const DEFAULT_DELTA: f64 = 1e-5;
 
@@ -37,14 +41,20 @@ fn history_page(config: &Config, query: &Form) -> Result<Page, Refusal> {
             entries()?.flatten().filter(|entry| run.is_empty() || is_of_run(&entry.disclosure, run)),
         )
     };
-    // The record is read several times, because it can be too long to keep in memory.
-    let (damage, total) = (entries()?.find_map(Result::err), selected()?.count());
-    let part = ListPage::new(vec![(); total], query.get("page").parse().unwrap_or(1), DISCLOSURES);
-    let older = total.saturating_sub(part.page * DISCLOSURES);
-    let shown: Vec<_> = selected()?.skip(older).take(part.items.len()).collect();
-    let rows = shown.iter().rev().map(|entry| {
-        let cells = row(entry, &log.describe(entry).unwrap_or_default());
-        cells.iter().map(|cell| html! { (cell) }).collect()
+    // Only the groups are kept, because the record can be too long for memory.
+    let (damage, groups) = (entries()?.find_map(Result::err), group(selected()?, run.is_empty()));
+    let part = ListPage::new(groups, query.get("page").parse().unwrap_or(1), DISCLOSURES);
+    let shown = &part.items;
+    let rows = shown.iter().map(|(entry, count)| {
+        let mut cells: Vec<Markup> = row(entry, &log.describe(entry).unwrap_or_default())
+            .iter()
+            .map(|cell| html! { (cell) })
+            .collect();
+        if *count > 1 {
+            let url = Form::url("./history", &[("run", entry.disclosure.run.as_str())]);
+            cells[3] = html! { (cells[3]) " " a href=(url) { "and " (count - 1) " earlier" } };
+        }
+        cells
     });
     let body = html! {
         (introduction("History", "Everything that has left this site and depends on its records, newest first."))
@@ -61,6 +71,47 @@ fn history_page(config: &Config, query: &Form) -> Result<Page, Refusal> {
         }
     };
     Ok(Page::new("History", body).in_section("history"))
+}
+
+/// Returns the entries, newest first. If `merges`, the latest stands for all of one kind in a run, with their number.
+fn group(entries: impl Iterator<Item = DisclosureEntry>, merges: bool) -> Vec<(DisclosureEntry, usize)> {
+    let mut groups = BTreeMap::new();
+    for (index, entry) in entries.enumerate() {
+        let sent = &entry.disclosure;
+        let is_routine =
+            matches!(sent.kind, DisclosureKind::Update | DisclosureKind::Answer | DisclosureKind::Scores);
+        let key = (
+            sent.coordinator.clone(),
+            sent.run.clone(),
+            sent.kind as u8,
+            (!merges || !is_routine).then_some(index),
+        );
+        let count = groups.get(&key).map_or(0, |(_, _, count)| *count);
+        groups.insert(key, (index, entry, count + 1));
+    }
+    let mut groups: Vec<_> = groups.into_values().collect();
+    groups.sort_by_key(|(index, ..)| std::cmp::Reverse(*index));
+    groups.into_iter().map(|(_, entry, count)| (entry, count)).collect()
+}
+
+/// Returns the full cause of the latest runs that failed here and have sent no update or answer since.
+pub(super) fn latest_failures(config: &Config) -> Vec<(String, String)> {
+    let log = DisclosureLog::new(&config.state_dir);
+    let mut failed: Vec<DisclosureEntry> = Vec::new();
+    for entry in log.entries().into_iter().flatten().flatten() {
+        let sent = &entry.disclosure;
+        if matches!(sent.kind, DisclosureKind::Failure | DisclosureKind::Update | DisclosureKind::Answer) {
+            failed.retain(|earlier| earlier.disclosure.run != sent.run);
+        }
+        if sent.kind == DisclosureKind::Failure && !proto::site_check::is_check_id(&sent.run) {
+            failed.push(entry);
+        }
+    }
+    let cause = |entry: &DisclosureEntry| {
+        let local = log.describe(entry).unwrap_or_default().local_cause;
+        (entry.disclosure.run.clone(), local.or_else(|| entry.disclosure.message.clone()).unwrap_or_default())
+    };
+    failed.iter().rev().take(FAILURES).map(cause).collect()
 }
 
 pub(super) async fn budgets(State(console): ConsoleState) -> Answer {

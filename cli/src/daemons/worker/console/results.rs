@@ -1,6 +1,7 @@
 //! The pages with the site's own metrics and final models.
 
 use super::{Answer, ConsoleState};
+use crate::run::analysis_report::ReportFile;
 use crate::{
     daemons::worker::results::{LocalRuns, RUN_HEADINGS, metrics_rows, run_row, why_no_model},
     table,
@@ -45,8 +46,11 @@ pub(super) async fn overview(State(console): ConsoleState, uri: Uri) -> Answer {
             [link].into_iter().chain(run_row(run).iter().skip(1).map(|cell| html! { (cell) })).collect()
         });
         let body = html! {
-            (introduction("Results", "The models that this site has helped to train, and their metrics on its own records."))
+            (introduction("Results", "The models and analyses that this site has contributed to, with metrics on its own records."))
             @if let Some(error) = &local.damage { (notice(Tone::Bad, &error.to_string())) }
+            @for (run, cause) in super::records::latest_failures(&config) {
+                (notice(Tone::Bad, &format!("{run} failed at this site: {cause}")))
+            }
             @if part.items.is_empty() { (empty("This site has no results yet.")) }
             @else { div class="card" { (records("results", &RUN_HEADINGS, rows)) } }
             (pagination("./results", part.page, part.pages))
@@ -61,11 +65,25 @@ pub(super) async fn run(State(console): ConsoleState, Path(id): Path<String>, ur
         .with_config(move |_, config| {
             let mut local = LocalRuns::in_folder(&config.state_dir)?;
             let run = local.find(&id)?;
+            if let Some(report) = local.results.report(&run).map_err(CommandError::from)? {
+                return Ok(Page::new(&run.id, analysis_body(&run, &report)).in_section("results"));
+            }
             let rounds = local.results.metrics(&run).map_err(CommandError::from)?;
             Ok(Page::new(&run.id, run_body(&run, &local.results.summary(&run), &rounds, page_number(&uri)))
                 .in_section("results"))
         })
         .await
+}
+
+fn analysis_body(run: &SiteRun, report: &analyses::Report) -> Markup {
+    let downloads = html! {
+        a class="button primary" href={ "./" (run.id) "/report" } { "Result (JSON)" }
+        @if report.model.is_some() { a class="button" href={ "./" (run.id) "/model" } { "Model (JSON)" } }
+    };
+    html! {
+        (heading(&run.id, &html! { p class="dim" { "Started " (table::instant(run.started)) } }, &downloads))
+        div class="card" { (page::internal::report_section(report)) }
+    }
 }
 
 fn run_body(run: &SiteRun, summary: &summary::ResultSummary, rounds: &[SiteMetrics], page: usize) -> Markup {
@@ -111,6 +129,10 @@ pub(super) async fn file(State(console): ConsoleState, Path(names): Path<(String
             let mut local = LocalRuns::in_folder(&config.state_dir)?;
             let run = local.find(&id)?;
             let stem = format!("{}-{file}", run.id);
+            if let Some(report) = local.results.report(&run).map_err(CommandError::from)? {
+                let part = if file == "model" { ReportFile::Model } else { ReportFile::Json };
+                return Ok(download(&stem, "json", part.render(&report)?.into_bytes()));
+            }
             if file == "metrics" {
                 return Ok(csv_download(
                     &stem,
