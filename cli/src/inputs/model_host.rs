@@ -111,7 +111,8 @@ impl EngineHost {
                 .into()
         };
         Err(format!(
-            "the coordinator does not know the data set `{name}`; known: {known}. {advice} [data.{name}] (with a \
+            "the coordinator does not know the data set `{name}`; known: {known}. If the name is misspelt, correct \
+             `data.name`: `starling worker list` shows the sites' data sets. {advice} [data.{name}] (with a \
              held-out set) or [shapes.{name}] (the shape of an input only) to the coordinator's configuration, and restart it"
         ))
     }

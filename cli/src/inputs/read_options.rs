@@ -53,7 +53,8 @@ impl ReadOptionArgs {
             }
             let wrong = || CommandError::usage(format!("--read {text}: expected KEY=VALUE, e.g. label=ill"));
             let (key, value) = text.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or_else(wrong)?;
-            let key = key.trim();
+            // Run files and `init` call the column to predict the target.
+            let key = if key.trim() == "target" { "label" } else { key.trim() };
             // Values such as `header=false` and `exclude=["id"]` are parsed as TOML. All others are
             // strings.
             let read =

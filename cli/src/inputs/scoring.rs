@@ -8,7 +8,7 @@ use data::Dataset;
 use engine::{EngineError, Model, read_safetensors_metadata};
 use proto::{
     model_file::{RUN_FILE, UNTRAINED, untrained_warning},
-    spec::{RunSpec, schema::Schema},
+    spec::{ModelSpec, RunSpec, schema::Schema},
 };
 use std::path::Path;
 
@@ -25,20 +25,33 @@ pub(crate) fn schema_of(file: &Path, bytes: &[u8]) -> Result<Option<Schema>, Com
     schema.map_err(|error| damaged(&error))
 }
 
-/// Returns the run file that a site's model file includes.
+/// Returns the run file that a site's model file includes, or else the parts of it that every model file records.
 pub(crate) fn embedded_spec(file: &Path, bytes: &[u8]) -> Result<RunSpec, CommandError> {
     let damaged = |error: &dyn std::fmt::Display| {
         CommandError::new(FailureCode::Data, format!("{}: {error}", file.display()))
     };
     let notes = read_safetensors_metadata(bytes).map_err(|error| damaged(&error))?;
-    let spec = notes.get(RUN_FILE).ok_or_else(|| {
+    if let Some(spec) = notes.get(RUN_FILE) {
+        return RunSpec::from_json(spec).map_err(|error| damaged(&error));
+    }
+    let parsed = |key: &str| serde_json::from_str::<serde_json::Value>(notes.get(key)?).ok();
+    let is_built_in = |network: &serde_json::Value| {
+        serde_json::from_value(network.clone())
+            .is_ok_and(|model| !matches!(model, ModelSpec::External(_) | ModelSpec::BlackBox { .. }))
+    };
+    let network = parsed("network").filter(is_built_in).ok_or_else(|| {
         CommandError::usage(format!(
             "{} does not include its run file; give that with --run FILE. For a custom model, load the file with \
              `starling.torch.load` instead",
             file.display()
         ))
     })?;
-    RunSpec::from_json(spec).map_err(|error| damaged(&error))
+    let mut spec =
+        serde_json::json!({"name": "model", "rounds": 1, "model": network, "data": {"name": "data"}});
+    if let Some(sequence) = parsed("sequence") {
+        spec["data"]["sequence"] = sequence;
+    }
+    RunSpec::from_json(&spec.to_string()).map_err(|error| damaged(&error))
 }
 
 /// Warns if a model file holds personal tensors that were never trained.

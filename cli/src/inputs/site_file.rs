@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use toml::{Table, Value};
 
 /// A set of policy keys.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum Preset {
     /// Every run and analysis, without approval; for public data
     Open,

@@ -15,6 +15,7 @@ use analyses::{ColumnKind, Columns, Predictor, RegressionErrors};
 use data::{PredictionCell, RawTable, TableOptions};
 use serde_json::{Map, Value, json};
 use simulation::evaluation::assess_logits;
+use spec::internal::Spellings;
 use spec::schema;
 use std::path::Path;
 
@@ -62,6 +63,7 @@ pub(crate) fn read_table(
 /// Returns the output of `starling predict`.
 pub(crate) fn predict(
     model: &Predictor,
+    file: &[u8],
     data: &Path,
     keys: &TableOptions,
     json: bool,
@@ -77,7 +79,9 @@ pub(crate) fn predict(
             "warning: no prediction for {rows}, because a regression needs a valid value in every input"
         ));
     }
-    let classes = model.outcome().levels();
+    let levels = model.outcome().levels().into_iter().map(str::to_owned).collect();
+    let classes = Spellings::from_model(&String::from_utf8_lossy(file)).apply(&model.outcome().name, levels);
+    let classes: Vec<&str> = classes.iter().map(String::as_str).collect();
     if json {
         let line = |(row, values): (usize, Option<&[f64]>)| {
             let (prediction, probabilities) = match values {

@@ -62,10 +62,12 @@ const SHOWN: usize = 20;
 #[derive(Debug, clap::Args)]
 pub(crate) struct EvaluateArgs {
     /// Model file from `run export`, `worker export`, `demo` or `simulate`
+    #[arg(value_name = "MODEL", required_unless_present = "model", conflicts_with = "model")]
+    file: Option<PathBuf>,
+    /// Alternative to the MODEL argument
     #[arg(long, value_name = "FILE")]
-    model: PathBuf,
-    /// Run file that the model was trained with, which defines the network and the data set [default: the one in
-    /// a file from `worker export`]
+    model: Option<PathBuf>,
+    /// Run file that the model was trained with; needed only if the model file does not describe its inputs
     #[arg(long, value_name = "FILE")]
     run: Option<PathBuf>,
     /// Data file or folder; not needed for synthetic digits
@@ -136,7 +138,7 @@ fn evaluate_pretrained(args: &EvaluateArgs) -> Result<(), CommandError> {
         SplitArgs { .. } => EvaluatedRows::All,
     };
     let action = Action::Evaluate {
-        model: args.model.clone(),
+        model: args.model().to_owned(),
         data: data.path().to_owned(),
         read: read_options(&args.reading)?,
         rows,
@@ -148,6 +150,10 @@ fn evaluate_pretrained(args: &EvaluateArgs) -> Result<(), CommandError> {
 }
 
 impl EvaluateArgs {
+    fn model(&self) -> &Path {
+        self.file.as_deref().or(self.model.as_deref()).unwrap_or(Path::new(""))
+    }
+
     /// Returns the number of classes in the calibration error.
     pub(crate) fn top(&self, classes: usize) -> usize {
         usize::from(self.top).min(classes)
@@ -189,27 +195,27 @@ pub(crate) fn main(args: &EvaluateArgs) -> Result<(), CommandError> {
         );
         return Err(CommandError::usage(text));
     }
-    let bytes = read_model_bytes(&args.model)?;
+    let bytes = read_model_bytes(args.model())?;
     if is_pretrained_file(&bytes) {
         return evaluate_pretrained(args);
     }
     args.pretrained.base.refuse()?;
     if args.pretrained.untuned || given.as_ref().is_some_and(is_pretrained) {
-        let text = format!("{} is not a fine-tuned pretrained model", args.model.display());
+        let text = format!("{} is not a fine-tuned pretrained model", args.model().display());
         return Err(CommandError::usage(format!(
             "{text}; give the file of a run with `kind = \"pretrained\"`"
         )));
     }
-    if let Some(model) = analysis_model::parse(&args.model, &bytes)? {
+    if let Some(model) = analysis_model::parse(args.model(), &bytes)? {
         return analysis_model::evaluate(&model, &bytes, args);
     }
-    let mut spec = given.map_or_else(|| embedded_spec(&args.model, &bytes), Ok)?;
+    let mut spec = given.map_or_else(|| embedded_spec(args.model(), &bytes), Ok)?;
     warn_if_untrained(&bytes);
     let damaged = |error: &dyn std::fmt::Display| {
-        CommandError::new(FailureCode::Data, format!("{}: {error}", args.model.display()))
+        CommandError::new(FailureCode::Data, format!("{}: {error}", args.model().display()))
     };
     let reads_text = matches!(spec.model, ModelSpec::CharLstm { .. } | ModelSpec::CharGpt { .. });
-    if let Some(schema) = schema_of(&args.model, &bytes)? {
+    if let Some(schema) = schema_of(args.model(), &bytes)? {
         spec.data.schema = Some(schema);
     } else if reads_text && spec.data.schema.is_none() {
         // Use the fixed vocabulary, regardless of the characters in this text.

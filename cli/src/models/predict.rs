@@ -119,7 +119,7 @@ pub(crate) fn main(args: &PredictArgs) -> Result<(), CommandError> {
     if let Some(model) = analysis_model::parse(path, &bytes)? {
         let inputs: Vec<&str> = model.inputs().iter().map(|column| column.name.as_str()).collect();
         let keys = model_cohort::for_prediction(&bytes, &inputs, args.reading.keys()?)?;
-        return write(args, &analysis_model::predict(&model, &args.data, &keys, args.json)?);
+        return write(args, &analysis_model::predict(&model, &bytes, &args.data, &keys, args.json)?);
     }
     let damaged =
         |error: &dyn std::fmt::Display| CommandError::new(FailureCode::Data, format!("{file}: {error}"));
@@ -160,6 +160,7 @@ pub(crate) fn main(args: &PredictArgs) -> Result<(), CommandError> {
         with_characters(&rows, text, &next, args.json)
     } else {
         let outputs = outputs(&model, &w, rows.inputs())?;
+        let classes = schema.spellings().apply(schema.predicts(), schema.classes());
         match schema.quantity() {
             Some(scale) => {
                 let value = |row: usize| scale.mean + scale.std * f64::from(outputs[row]);
@@ -171,7 +172,7 @@ pub(crate) fn main(args: &PredictArgs) -> Result<(), CommandError> {
                     })
                 }
             }
-            None => with_classes(&rows, &schema.classes(), &outputs, args.json),
+            None => with_classes(&rows, &classes, &outputs, args.json),
         }
     };
     write(args, &scored)

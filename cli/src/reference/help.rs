@@ -25,8 +25,13 @@ starling init run ward.csv --target diagnosis
 starling init site ward.csv --name hospital-a --preset consortium
 [init run]
 starling init run ward.csv --target diagnosis
+starling init run sites --target diagnosis --model trees
 starling init run scans --size 64 --out scans.toml
+[init federation]
+starling init federation --host fl.example.org --dataset ward --sites a,b,c --analyst analyst
+starling init federation --sites d
 [init site]
+starling init site ward.csv --invitation a.invite
 starling init site ward.csv --target diagnosis --name hospital-a --preset consortium
 starling init site export.xlsx --dataset ward --coordinator https://fl.example.org:7077
 [coordinator]
@@ -197,6 +202,7 @@ starling project delete cardio
 starling catalogue
 starling catalogue heart --project cardio --json
 [login]
+starling login analyst.invite
 starling login --coordinator https://fl.example.org:7077 --authority ca.pem
 starling login --web --identity ada.pem
 [logout]

@@ -1,6 +1,7 @@
 //! Converts the report of an analysis to the files that `simulate` and `run export` write.
 
 use crate::terminal::exit::CommandError;
+use crate::terminal::output;
 use analyses::Report;
 use std::path::Path;
 
@@ -52,6 +53,19 @@ impl<'a> ReportFile<'a> {
             }
         };
         Ok(parts.swap_remove(position.map_err(CommandError::usage)?).1)
+    }
+
+    /// Writes this part of a report.
+    pub(crate) fn write(self, report: &Report, to: &Path, replace: bool) -> Result<(), CommandError> {
+        output::write_file(to, replace, &[self.render(report)?.as_bytes()])?;
+        if self == Self::Model {
+            output::warn_on_extension_mismatch(
+                to,
+                "JSON",
+                &["safetensors", "onnx", "ubj", "pt", "pkl", "csv", "svg"],
+            );
+        }
+        Ok(())
     }
 
     /// Returns the file's contents, or an error if this report has no such part.

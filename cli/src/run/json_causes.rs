@@ -33,6 +33,12 @@ pub(super) fn add_detailed_causes(run: &mut Value, causes: &RunCauses) {
             })
         })
         .collect();
+    for approval in run["approvals"].as_array_mut().into_iter().flatten() {
+        let cause =
+            |detail| causes::legacy::decline(detail).unwrap_or_else(|| causes::Code::PolicyRefused.into());
+        approval["cause"] =
+            json!(approval["detail"].as_str().filter(|_| approval["state"] == "refused").map(cause));
+    }
     run["notes"] = causes
         .notes
         .iter()

@@ -23,7 +23,7 @@ pub(super) struct LabelArgs {
     /// Project of the run, instead of `project` in the run file
     #[arg(long, value_name = "NAME")]
     pub(super) project: Option<String>,
-    /// Purpose of the run, instead of `description` in the run file
+    /// Note for the project's members, instead of `description` in the run file
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
     /// A label for filtering, instead of `tags` in the run file; can be repeated

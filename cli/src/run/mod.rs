@@ -359,6 +359,7 @@ async fn save(
         scratch = tempfile::tempdir().map_err(CommandError::internal)?;
         scratch.path().join("model.safetensors")
     };
+    output::warn_unless_safetensors(&file);
     let notes = summary.as_ref().map(ResultSummary::model_metadata).unwrap_or_default();
     let exported = export(&mut operator, wanted, &file, to.force, &notes).await?;
     if let Some((format, out)) = converted {

@@ -74,7 +74,7 @@ pub(super) async fn export(
     let part =
         if args.model { ReportFile::Model } else { ReportFile::from_extension(to, args.table.as_deref())? };
     let report = part.select(report, args.analysis.as_deref())?;
-    output::write_file(to, replace, &[part.render(&report)?.as_bytes()])?;
+    part.write(&report, to, replace)?;
     if one.remote.json {
         return output::line(json!({ "run": run, "analysis": report.kind, "file": to, "summary": summary }));
     }

@@ -40,6 +40,9 @@ pub(super) struct SubmitArgs {
     signing_key: Option<PathBuf>,
     #[command(flatten)]
     terms: signature_terms::TermsArgs,
+    /// Why the run is needed, for the site owners who approve it, instead of `purpose` in the run file
+    #[arg(long, value_name = "TEXT")]
+    purpose: Option<String>,
     #[command(flatten)]
     labels: metadata::LabelArgs,
     #[command(flatten)]
@@ -66,6 +69,11 @@ pub(super) async fn main(args: &SubmitArgs) -> Result<(), CommandError> {
 async fn submit(args: &SubmitArgs) -> Result<String, CommandError> {
     let SubmitArgs { file, base, from, signing_key, terms, labels, remote, .. } = args;
     let (mut text, mut spec, defaults) = read_with_defaults(file)?;
+    if args.purpose.is_some() {
+        text = spec::project::relabel(&text, &[("purpose", args.purpose.as_deref())], &[])
+            .map_err(CommandError::usage)?;
+        spec = RunSpec::from_toml(&text).map_err(CommandError::usage)?;
+    }
     labels.apply(&mut text, &mut spec)?;
     crate::models::pretrained::check_template(&spec)?;
     defaults.note().into_iter().for_each(output::note);

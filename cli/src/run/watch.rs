@@ -104,7 +104,28 @@ pub(super) async fn watch(
         result::print(result.as_ref(), if is_analysis { &summary::REPORT_CODES } else { &[] })?;
     }
     outcome.map_err(|error| error.with_cause(cause))?;
+    if let Some(spec) = RunSpec::from_json(&detail.spec)
+        .ok()
+        .filter(|_| !remote.json && matches!(ended, RunEvent::Finished { .. }))
+    {
+        output::note(format!("next: starling run {}", next_command(&id, &spec)));
+    }
     strict.check(result.as_ref())
+}
+
+/// Returns the subcommand that saves the result of a finished run.
+fn next_command(run: &str, spec: &RunSpec) -> String {
+    let pipeline = spec.pipeline();
+    if spec::study(spec).is_some_and(|study| study.kind_names() == "trees") {
+        format!("export {run} --model --to model.json")
+    } else if pipeline.is_analysis() || pipeline.is_evaluation() {
+        format!("report {run}")
+    } else {
+        format!(
+            "export {run}{} --to model.safetensors",
+            if spec.evaluation.best.is_some() { " --best" } else { "" }
+        )
+    }
 }
 
 /// Warns if a run is quiet because the coordinator cannot write. No event reports that, since events are stored first.

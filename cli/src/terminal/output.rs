@@ -37,6 +37,11 @@ pub(crate) fn note(text: impl Display) {
     let _ = writeln!(std::io::stderr().lock(), "{}", printable(&text.to_string()));
 }
 
+/// Prints a question to stderr, without a line break.
+pub(crate) fn prompt(text: &str) {
+    let _ = write!(std::io::stderr().lock(), "{}", printable(text));
+}
+
 /// Writes a file atomically. Fails if it exists, unless `replace` is true.
 pub(crate) fn write_file(path: &Path, replace: bool, bytes: &[&[u8]]) -> Result<(), CommandError> {
     refuse_existing(path, replace)?;
@@ -50,6 +55,13 @@ pub(crate) fn write_file(path: &Path, replace: bool, bytes: &[&[u8]]) -> Result<
         files::create_file(path, files::SHARED, write)
     };
     written.map_err(cannot)
+}
+
+/// Replaces a file atomically, with one that only its owner can read.
+pub(crate) fn write_secret(path: &Path, text: &str) -> Result<(), CommandError> {
+    files::replace_file(path, files::SECRET, |out| out.write_all(text.as_bytes())).map_err(|error| {
+        CommandError::new(FailureCode::Create, format!("cannot write {}: {error}", path.display()))
+    })
 }
 
 /// Fails early, before minutes of work, when a file would be overwritten.
@@ -94,6 +106,12 @@ pub(crate) fn warn_on_extension_mismatch(file: &Path, format: &str, others: &[&s
     if file.extension().is_some_and(|ending| others.iter().any(|other| ending.eq_ignore_ascii_case(other))) {
         note(format!("warning: {} is written as {format}, regardless of its extension", file.display()));
     }
+}
+
+/// Warns if the extension of a model file names another format than safetensors.
+pub(crate) fn warn_unless_safetensors(file: &Path) {
+    let others = "onnx pt pth ckpt bin pkl pickle joblib h5 hdf5 keras pb tflite gguf npy npz pmml rds json csv txt zip";
+    warn_on_extension_mismatch(file, "safetensors", &others.split(' ').collect::<Vec<_>>());
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ pub(crate) struct ProgressDisplay {
     counted: usize,
     result: String,
     formatter: events::EventFormatter,
-    /// Whether the events of an undisturbed round are printed.
+    /// Whether the events of an undisturbed round are printed. On a terminal, the bar replaces them.
     prints_rounds: bool,
 }
 
@@ -41,7 +41,7 @@ impl ProgressDisplay {
             counted: 0,
             result: String::new(),
             formatter: events::EventFormatter::default(),
-            prints_rounds: true,
+            prints_rounds: !(visible && std::io::stdout().is_terminal()),
         }
     }
 
@@ -128,6 +128,11 @@ impl ProgressDisplay {
             .as_ref()
             .map_or_else(|| logged.line(), |event| self.formatter.line(event, &logged.body));
         self.line(&text)
+    }
+
+    /// Returns false if the bar replaces the lines of ordinary rounds.
+    pub(crate) fn prints_rounds(&self) -> bool {
+        self.prints_rounds
     }
 
     /// Removes the bar.

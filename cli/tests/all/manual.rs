@@ -77,8 +77,8 @@ fn every_command_in_the_manual_parses() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: GNU timeout")]
-fn a_newcomer_can_copy_the_first_federation() {
-    let mut blocks = scripts(&read("docs/tutorials/first-federation.md"));
+fn a_newcomer_can_copy_the_manual_setup() {
+    let mut blocks = scripts(&read("docs/tutorials/manual-setup.md"));
     blocks.retain(|block| !block.starts_with("cargo install"));
     let script = blocks.concat();
     // Run the tutorial's commands on a free port, with fewer rounds.

@@ -197,7 +197,12 @@ async fn train(
         }
         let Some(event) = &logged.event else { return Ok(()) };
         board.event(event);
-        if args.json || events::is_routine(event) { Ok(()) } else { board.line(&logged.line()) }
+        let is_in_table = matches!(event, RunEvent::RoundMetrics { .. }) && !board.prints_rounds();
+        if args.json || events::is_routine(event) || is_in_table {
+            Ok(())
+        } else {
+            board.line(&logged.line())
+        }
     };
     let ended = fleet.follow(&run.id, each).await;
     board.finish();

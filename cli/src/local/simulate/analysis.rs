@@ -72,13 +72,15 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<Result
         simulate_with_policy(spec, &source, options, policy).map_err(failed)?;
     let seconds = started.elapsed().as_secs_f64();
     trial.cohort_warnings(report.sites.len()).for_each(output::note);
-    let written = write_files(&report, folder)?;
+    let mut written = write_files(&report, folder)?;
     let mut participation = Participation::default();
     for site in &report.sites {
         participation.record(site, 1, 1);
     }
     let mut summary = ResultSummary::new(spec, &participation);
     summary.add_report(&report);
+    super::html_report::for_analysis(spec, &report, &summary, epsilon, folder)?;
+    written.push(super::html_report::FILE.to_owned());
     let comparison =
         args.compare.then(|| compare_sites(spec, &source, options, policy)).transpose().map_err(failed)?;
     if args.json {

@@ -2,8 +2,10 @@
 //! process. It uses the same state machines and engine as the daemons.
 
 mod analysis;
+mod defaults;
 mod forget;
 mod host;
+mod html_report;
 mod list;
 mod peers;
 mod report;
@@ -34,6 +36,9 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 /// `clients` and `seeds`. [sweep] gives a list of values for each key path to vary, and `settings`, a list of
 /// labelled tables that override the file. Each combination of settings and seed is one trial. Every setting
 /// runs with its first seed before any runs with the next.
+///
+/// Without `data.partition`, each table in --data is a site, and other data are split evenly at random. A single trial
+/// also writes report.html to --out.
 ///
 /// Results are bit-identical on any number of threads. They also match a real federation with the same seed,
 /// cohort and partition whose workers are named worker-1, worker-2 and so on, except for the secret noise of
@@ -66,9 +71,8 @@ pub(crate) struct SimulateArgs {
     /// Seeds: 0..3 (0, 1 and 2) or 0,4,7; several make a sweep
     #[arg(long, value_name = "SEEDS")]
     seeds: Option<Seeds>,
-    /// Number of virtual clients [default: `simulation.clients`, or the number of natural clients in the
-    /// data]
-    #[arg(long, alias = "workers", value_name = "N")]
+    /// Number of simulated sites [default: `simulation.clients`, or one for each table in --data, or 3]
+    #[arg(long, visible_alias = "sites", alias = "workers", value_name = "N")]
     clients: Option<usize>,
     /// Data file or folder, or NAME=PATH for each data set of a sweep; not needed for synthetic digits
     #[arg(long, value_name = "PATH")]
@@ -215,12 +219,20 @@ pub(crate) fn main(args: &SimulateArgs) -> Result<(), CommandError> {
 }
 
 fn simulate(args: &SimulateArgs) -> Result<(), CommandError> {
+    let mut names = std::collections::BTreeSet::new();
+    if let Some(second) = args.data.iter().find(|data| !names.insert(data.name())) {
+        return Err(CommandError::usage(format!(
+            "--data {}: a data set has one path; put one table per site in a folder, and give that folder",
+            second.path().display()
+        )));
+    }
     let text = crate::inputs::run_file::inline_analysis_model(
         &args.file,
         crate::inputs::run_file::read_without_members(&args.file)?,
     )?;
     let mut rules = CustomAlgorithmLoader::for_run_file(&args.file);
-    let mut sweep = Sweep::read(&text, &args.sets, args.seeds.as_ref(), args.clients, &mut rules)
+    let (sets, clients) = defaults::split(args, &text)?;
+    let mut sweep = Sweep::read(&text, &sets, args.seeds.as_ref(), clients, &mut rules)
         .map_err(|problem| CommandError::usage(format!("{}: {problem}", args.file.display())))?;
     report_plans(&sweep)?;
     if sweep.points.iter().any(|point| point.spec.pipeline().is_analysis()) {
@@ -254,7 +266,13 @@ fn simulate(args: &SimulateArgs) -> Result<(), CommandError> {
     let mut strictness = Ok(());
     let outcome = sweep::run(&sweep, &options, args, &mut |summary| {
         strictness = strictness.clone().and(args.strict.check(result::from_object(summary).as_ref()));
-        Ok(report(summary, args.json, many)?)
+        let page =
+            if many { None } else { html_report::for_training(&sweep.points[0].spec, summary, &args.out) };
+        report(summary, args.json, many)?;
+        if let Some(page) = page.filter(|_| !args.json) {
+            output::line(format!("report: {}", page.display()))?;
+        }
+        Ok(())
     });
     // With overrides, the file's line may not be the one that gave the value.
     let is_as_written = args.sets.is_empty() && !many;

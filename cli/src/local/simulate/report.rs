@@ -82,12 +82,13 @@ fn text(summary: &Value) -> String {
         Some(format!("{} (95 %: {} to {}), debiased ℓ2 estimate", ece?, low?, high?))
     };
     let clients = || {
-        // Custom models and regression models are evaluated by the clients themselves.
         let accuracy = &summary["client_scores"]["accuracy"];
-        let mean = percent(&summary["client_accuracy"]).or_else(|| percent(&accuracy["mean"]))?;
-        let worst = percent(&summary["client_accuracy_worst_decile"]);
-        let worst = worst.or_else(|| percent(&accuracy["worst_decile"]))?;
-        Some(format!("{mean} on average, {worst} for the worst 10 %"))
+        let measured = percent(&accuracy["mean"]).zip(percent(&accuracy["worst_decile"]));
+        let method = if measured.is_some() { "" } else { " (estimated from class shares)" };
+        let estimate =
+            || percent(&summary["client_accuracy"]).zip(percent(&summary["client_accuracy_worst_decile"]));
+        let (mean, worst) = measured.or_else(estimate)?;
+        Some(format!("{mean} on average, {worst} for the worst 10 %{method}"))
     };
     let best = || {
         let best = &summary["best"];
@@ -133,7 +134,7 @@ fn named_figures(summary: &Value) -> Vec<(String, String)> {
     };
     let figures = federated.figures.iter().map(|(name, figure)| {
         let name = if [LOSS, ACCURACY].contains(&name.as_str()) {
-            format!("clients' {name}")
+            format!("workers' {name}")
         } else {
             page::display_name(name)
         };

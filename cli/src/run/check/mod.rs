@@ -43,7 +43,7 @@ use traffic::Traffic;
 /// JSON fields (one object per trial of a sweep): name, trial, target, kind, trains, parameters, stages (stage,
 /// description), leaves_site, is_private, privacy (epsilon, epsilon_before, delta, unit, mechanism, noise_multiplier), traffic
 /// (upload, first_download, download, participants, rounds, total_upload, total_download, accuracy), warnings (key,
-/// line, message), assumptions, missing. Sizes are in bytes. --sites adds site_check (id, status, sites, findings).
+/// line, message), assumptions, missing. Sizes are in bytes. --sites adds site_check (id, status, ready, sites, findings).
 /// Each finding has site, severity, topic and message.
 #[derive(Debug, clap::Args)]
 pub(super) struct CheckArgs {

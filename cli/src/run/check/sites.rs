@@ -152,10 +152,15 @@ pub(super) struct SiteCheck {
     status: Severity,
     sites: std::collections::BTreeMap<String, Severity>,
     findings: Vec<Finding>,
+    /// Whether nothing is known to stop the run.
+    ready: bool,
+    #[serde(skip)]
+    headline: String,
 }
 
 impl SiteCheck {
     fn new(report: SiteCheckReport) -> Self {
+        let (ready, headline) = (report.is_ready(), report.headline());
         let mut findings = Vec::new();
         let sites = report.sites.into_iter().map(|reply| {
             let first = findings.len();
@@ -165,7 +170,7 @@ impl SiteCheck {
         });
         let sites = sites.collect();
         findings.extend(report.findings.into_iter().map(|finding| Finding::new(None, finding)));
-        Self { id: report.id, status: highest_severity(&findings), sites, findings }
+        Self { id: report.id, status: highest_severity(&findings), sites, findings, ready, headline }
     }
 
     /// Converts the most severe finding to the command's exit code.
@@ -190,8 +195,7 @@ impl SiteCheck {
 
 impl fmt::Display for SiteCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ready = self.sites.values().filter(|status| **status == Severity::Ready).count();
-        write!(f, "Sites ({ready} of {} ready)", self.sites.len())?;
+        write!(f, "Sites ({})", self.headline)?;
         for site in self.sites.keys().map(|site| Some(site.as_str())).chain([None]) {
             let mut findings =
                 self.findings.iter().filter(|finding| finding.site.as_deref() == site).peekable();

@@ -1,0 +1,61 @@
+//! Splits `--data` among simulated sites if neither the run file nor a flag says how.
+
+use super::SimulateArgs;
+use crate::terminal::{exit::CommandError, output};
+use experiments::sweep::SweepAxis;
+use toml::{Table, Value};
+
+/// The fewest sites among which secure aggregation works by default.
+const SITES: usize = 3;
+
+/// Returns the overrides and the number of clients, with a partition if one is missing.
+pub(super) fn split(
+    args: &SimulateArgs,
+    text: &str,
+) -> Result<(Vec<SweepAxis>, Option<usize>), CommandError> {
+    let given = Ok((args.sets.clone(), args.clients));
+    // The sweep's parser reports an invalid file.
+    let (Ok(file), [data]) = (text.parse::<Table>().map(Value::Table), &args.data[..]) else { return given };
+    let value = |key: &str| key.split('.').try_fold(&file, |section, name| section.get(name));
+    let number = |key| value(key)?.as_integer().and_then(|count| usize::try_from(count).ok());
+    let is_set = |key| args.sets.iter().any(|set| set.affects(key));
+    let is_own_model =
+        matches!(value("model.kind").and_then(Value::as_str), Some("custom" | "external" | "flat"));
+    if is_own_model
+        || value("sweep").is_some()
+        || value("data.partition").is_some()
+        || ["data.partition", "simulation.clients", "topology.nodes"].into_iter().any(is_set)
+    {
+        return given;
+    }
+    let Ok((_, source)) = data::detect(data.path()) else { return given };
+    let has_sites = data::internal::has_several_sites(&source.with_keys(&args.reading.keys()?));
+    let clients = args.clients.or_else(|| number("simulation.clients")).or_else(|| number("topology.nodes"));
+    let needed = number("cohort.min_workers").unwrap_or(1);
+    let note =
+        |count: usize| output::note(format!("splitting the data evenly at random among {count} sites"));
+    if value("analysis").or(value("analyses")).is_some() {
+        let needed = if value("secure").is_some() { needed.max(SITES) } else { needed };
+        let split = args.clients.or((clients.is_none() && !has_sites && needed > 1).then_some(needed));
+        return Ok((
+            args.sets.clone(),
+            split.inspect(|count| {
+                if *count > 1 {
+                    note(*count);
+                }
+            }),
+        ));
+    }
+    let is_natural = has_sites && args.clients.is_none() && number("simulation.clients").is_none();
+    let count = clients.unwrap_or(needed.max(SITES));
+    if count == 1 {
+        return given;
+    }
+    if !is_natural {
+        note(count);
+    }
+    let partition = format!("data.partition.kind={}", if is_natural { "natural" } else { "iid" });
+    let sets =
+        args.sets.iter().cloned().chain([partition.parse().map_err(CommandError::internal)?]).collect();
+    Ok((sets, args.clients.or((!is_natural && clients.is_none()).then_some(count))))
+}

@@ -1,0 +1,93 @@
+//! Writes the HTML report of a simulation, which has the same form as that of a real run.
+
+use crate::terminal::{exit::CommandError, output, summary::from_object};
+use page::html::RunReport;
+use proto::{
+    spec::{RunSpec, schema::Schema},
+    v1::{BestRound, RunDetail, RunState, RunSummary},
+};
+use serde_json::Value;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::UNIX_EPOCH,
+};
+use summary::ResultSummary;
+
+pub(super) const FILE: &str = "report.html";
+
+fn finished(spec: &RunSpec, algorithm: String, model: String, rounds: u64) -> RunSummary {
+    RunSummary {
+        id: format!("{} (simulated)", spec.name),
+        name: spec.name.clone(),
+        state: RunState::Finished.into(),
+        committed: rounds,
+        rounds: spec.rounds,
+        algorithm,
+        model,
+        data: spec.data.name.clone(),
+        ..RunSummary::default()
+    }
+}
+
+fn write(
+    mut report: RunReport,
+    summary: Option<&ResultSummary>,
+    epsilon: Option<f64>,
+    folder: &Path,
+) -> Result<PathBuf, CommandError> {
+    summary.inspect(|summary| report.set_summary(summary));
+    report.set_simulated(epsilon);
+    let (file, now_s) = (folder.join(FILE), UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
+    output::write_file(&file, true, &[report.to_html(now_s).as_bytes()]).map(|()| file)
+}
+
+/// Writes the report of a finished trial. A failure is only a warning, because the results are already stored.
+pub(super) fn for_training(spec: &RunSpec, results: &Value, folder: &Path) -> Option<PathBuf> {
+    let records = fs::read_to_string(folder.join("metrics.jsonl")).ok()?;
+    let mut spec = spec.clone();
+    // The class names are in the schema, which the simulation has derived.
+    spec.data.schema = spec.data.schema.take().or_else(|| stored_schema(&folder.join("model.safetensors")));
+    let model = serde_json::json!(spec.model)["kind"].as_str().unwrap_or_default().to_owned();
+    let best = &results["best"];
+    let best = best["round"].as_u64().zip(best["value"].as_f64()).map(|(round, value)| BestRound {
+        round,
+        metric: best["metric"].as_str().unwrap_or_default().to_owned(),
+        value,
+    });
+    let metrics: Vec<String> = records.lines().map(str::to_owned).collect();
+    let run = RunSummary { best, ..finished(&spec, spec.algorithm.label(), model, metrics.len() as u64) };
+    let report = RunReport::new(RunDetail {
+        summary: Some(run),
+        spec: spec.to_json(),
+        metrics,
+        ..RunDetail::default()
+    });
+    let written = write(report, from_object(results).as_ref(), results["epsilon"].as_f64(), folder);
+    written.inspect_err(|error| output::note(format!("warning: {error}"))).ok()
+}
+
+/// Reads only the header of a model file, which may be large.
+fn stored_schema(file: &Path) -> Option<Schema> {
+    use std::io::Read;
+    let (mut file, mut length) = (fs::File::open(file).ok()?, [0; 8]);
+    file.read_exact(&mut length).ok()?;
+    let header: Value =
+        serde_json::from_reader(std::io::BufReader::new(file.take(u64::from_le_bytes(length)))).ok()?;
+    Schema::from_json(header["__metadata__"]["schema"].as_str()?).ok()
+}
+
+/// Writes the report of an analysis.
+pub(super) fn for_analysis(
+    spec: &RunSpec,
+    result: &analyses::Report,
+    summary: &ResultSummary,
+    epsilon: Option<f64>,
+    folder: &Path,
+) -> Result<PathBuf, CommandError> {
+    let run = finished(spec, proto::analysis::ALGORITHM.to_owned(), result.kind.to_string(), 0);
+    let mut report =
+        RunReport::new(RunDetail { summary: Some(run), spec: spec.to_json(), ..RunDetail::default() });
+    report.set_analysis(result.clone());
+    write(report, Some(summary), epsilon, folder)
+}
