@@ -8,7 +8,7 @@ place=$(mktemp -d)
 trap 'rm -rf "$place"' EXIT
 git clone --quiet "$(git -C "$(dirname "$0")" rev-parse --show-toplevel)" "$place/starling"
 cd "$place/starling"
-export CARGO_INSTALL_ROOT=$place PATH=$place/bin:$PATH
+export XDG_CONFIG_HOME=$place/config CARGO_INSTALL_ROOT=$place PATH=$place/bin:$PATH
 awk '/^```/ { inside = $0 == "```sh"; next } inside && !/^(cargo test|docker )/' \
   README.md docs/tutorials/first-federation.md > "$place/commands"
 bash -eux "$place/commands"

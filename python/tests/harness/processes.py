@@ -36,6 +36,8 @@ class Processes:
         (folder / "bin/starling").symlink_to(program)
         name, value = "STARLING_TEST", str(uuid.uuid4())
         self.environment = {**os.environ, "PATH": f"{folder / 'bin'}:{os.environ['PATH']}", name: value}
+        # `starling login` stores a certificate and a default address there.
+        self.environment["XDG_CONFIG_HOME"] = str(folder / "user-config")
         self.folder, self._mark = folder, f"{name}={value}".encode()
         self._started: dict[str, subprocess.Popen[bytes]] = {}
         self._commands: dict[str, tuple[object, ...]] = {}

@@ -25,6 +25,9 @@ def top_level():
     policy = "worker/src/config/policy/projects.rs::a_site_serves_only_the_listed_projects_with_their_data_sets"
     yield Case("project", "other", shown_by=policy, shown_in=(*served, *PEERS))
     yield Case("description", "A pilot", shown_by=labels, shown_in=served)
+    first_hour = "python/tests/test_invitations.py::test_owners_see_the_purpose_and_receive_the_analysis"
+    yield Case("purpose", "A pilot", shown_by=first_hour, shown_in=(*served, *PEERS))
+    yield Case("share_result", True, shown_by=first_hour, shown_in=served)
     yield Case("tags", ["pilot"], shown_by=labels, shown_in=served)
     yield Case("analyses", {"first": {"kind": "describe"}}, also={"analysis": None})
     yield Case("mode", "federated", {"mode": "decentralised"}, also={"topology": None, "algorithm": None})
