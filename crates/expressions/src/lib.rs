@@ -6,6 +6,7 @@
 pub mod calendar;
 mod evaluate;
 mod parse;
+mod text;
 mod tokens;
 mod tree;
 mod types;
@@ -32,13 +33,14 @@ pub struct Expression {
     text: String,
     columns: Vec<String>,
     root: Node,
+    texts: text::ComputedTexts,
 }
 
 impl Expression {
     /// Parses an expression, and checks it as far as that is possible without the types of its columns.
     pub fn parse(text: &str) -> Result<Self, ExpressionError> {
         let (root, columns) = parse::parse(text)?;
-        let expression = Self { text: text.to_owned(), columns, root };
+        let expression = Self { text: text.to_owned(), columns, root, texts: text::ComputedTexts::default() };
         expression.check(&[])?;
         Ok(expression)
     }
@@ -46,7 +48,12 @@ impl Expression {
     /// Creates the expression that reads one column, whatever characters its name has.
     pub fn from_column(name: &str) -> Self {
         let text = format!("\"{}\"", name.replace('"', "\"\""));
-        Self { text, columns: vec![name.to_owned()], root: Node::Column(0) }
+        Self {
+            text,
+            columns: vec![name.to_owned()],
+            root: Node::Column(0),
+            texts: text::ComputedTexts::default(),
+        }
     }
 
     /// Returns the columns that the expression reads, in order of first use.
@@ -71,20 +78,85 @@ impl Expression {
 
     /// Evaluates the expression on the values of [`Self::columns`]. An undefined operation gives a missing value.
     pub fn evaluate<'a>(&'a self, row: &[Value<'a>]) -> Value<'a> {
-        evaluate::evaluate(&self.root, evaluate::Row::Values(row))
+        evaluate::evaluate(&self.root, evaluate::Row::Values(row), &self.texts)
     }
 
     /// Like [`Self::evaluate`], for numbers. NaN is a missing value, and true is 1.
     pub fn evaluate_numbers(&self, row: &[f64]) -> f64 {
-        evaluate::evaluate(&self.root, evaluate::Row::Numbers(row)).number()
+        evaluate::evaluate(&self.root, evaluate::Row::Numbers(row), &self.texts).number()
     }
 
     /// Returns the texts that the column at this index of [`Self::columns`] is tested to equal.
     pub fn compared_texts(&self, column: usize) -> Vec<&str> {
-        let mut texts = Vec::new();
+        self.compared_with(column, |node| node).filter_map(Node::as_text).collect()
+    }
+
+    /// Returns the texts and numbers that a column is tested to equal.
+    #[doc(hidden)]
+    pub fn compared_constants(&self, column: usize) -> Vec<Value<'_>> {
+        let constants = self.compared_with(column, Node::without_case).filter_map(|node| match node {
+            Node::Text(text) if !text.is_empty() => Some(Value::Text(text)),
+            Node::Constant(number @ Value::Number(_)) => Some(*number),
+            _ => None,
+        });
+        constants.collect()
+    }
+
+    /// Returns the patterns that a column is matched with by `LIKE`.
+    #[doc(hidden)]
+    pub fn patterns(&self, column: usize) -> Vec<&str> {
+        let likes = self.operations().filter(|(operator, operands)| {
+            matches!(operator, Operator::Like { .. }) && operands[0] == Node::Column(column)
+        });
+        likes.filter_map(|(_, operands)| operands[1].as_text()).collect()
+    }
+
+    /// Returns whether the result depends on how a column's cells are written, and not only on their numeric value.
+    #[doc(hidden)]
+    pub fn reads_as_text(&self, column: usize) -> bool {
+        let fits = |kind| self.check(&[vec![Type::Unknown; column], vec![kind]].concat()).is_ok();
+        let is_cast = |(operator, operands): (Operator, &[Node])| {
+            matches!(operator, Operator::Cast(_)) && operands[0].results().contains(&&Node::Column(column))
+        };
+        !fits(Type::Number) && fits(Type::Code) || self.operations().any(is_cast)
+    }
+
+    /// Returns whether a column is ordered alphabetically, as in `icd < '460'`.
+    #[doc(hidden)]
+    pub fn orders_as_text(&self, column: usize) -> bool {
+        self.operations().any(|(operator, operands)| {
+            matches!(operator, Operator::Less | Operator::Greater | Operator::Between)
+                && operands.contains(&Node::Column(column))
+                && operands.iter().any(|node| node.as_text().is_some())
+        })
+    }
+
+    /// Returns whether earlier releases refuse the expression, or read its codes or long integers by their rounded value.
+    #[doc(hidden)]
+    pub fn needs_exact_cells(&self) -> bool {
+        use Operator::{Cast, Lower, Replace, Substring, Trim, Upper};
+        let is_exact =
+            |node: &Node| matches!(node, Node::LongInteger(..)) || node.as_text().is_some_and(is_respelled);
+        self.operations().any(|(operator, operands)| {
+            matches!(operator, Cast(_) | Lower | Replace | Substring | Trim | Upper)
+                || operands.iter().any(is_exact)
+        })
+    }
+
+    fn operations(&self) -> impl Iterator<Item = (Operator, &[Node])> {
         let mut pending = vec![&self.root];
-        while let Some(node) = pending.pop() {
-            let Node::Apply(operator, operands) = node else { continue };
+        std::iter::from_fn(move || {
+            loop {
+                if let Node::Apply(operator, operands) = pending.pop()? {
+                    pending.extend(operands);
+                    return Some((*operator, operands.as_slice()));
+                }
+            }
+        })
+    }
+
+    fn compared_with(&self, column: usize, reduce: fn(&Node) -> &Node) -> impl Iterator<Item = &Node> {
+        self.operations().flat_map(move |(operator, operands)| {
             let compared: Vec<&Node> = match operator {
                 Operator::In | Operator::Same | Operator::NullIf => operands.iter().collect(),
                 Operator::Switch => {
@@ -92,13 +164,9 @@ impl Expression {
                 }
                 _ => Vec::new(),
             };
-            let compared: Vec<&Node> = compared.into_iter().flat_map(Node::results).collect();
-            if compared.contains(&&Node::Column(column)) {
-                texts.extend(compared.into_iter().filter_map(Node::as_text));
-            }
-            pending.extend(operands);
-        }
-        texts
+            let compared: Vec<&Node> = compared.into_iter().map(reduce).flat_map(Node::results).collect();
+            if compared.contains(&&Node::Column(column)) { compared } else { Vec::new() }
+        })
     }
 }
 
@@ -106,4 +174,13 @@ impl std::fmt::Display for Expression {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.write_str(&self.text)
     }
+}
+
+/// Returns whether a text is a number that a float would print otherwise, such as `250.10`. A leading zero makes it no number.
+#[doc(hidden)]
+pub fn is_respelled(text: &str) -> bool {
+    let is_padded = text.starts_with('0') && text[1..].starts_with(|next: char| next.is_ascii_digit());
+    !is_padded
+        && text.starts_with(|first: char| first.is_ascii_digit())
+        && text.parse::<f64>().is_ok_and(|number| number.to_string() != text)
 }

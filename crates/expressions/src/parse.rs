@@ -1,5 +1,6 @@
 //! Parses an expression with `sqlparser`, within the limits, and converts the supported subset to a [`Node`].
 
+use crate::text::CastType;
 use crate::{
     ExpressionError, MAX_DEPTH, MAX_LENGTH, Value, calendar,
     tokens::{RowDialect, tokenize},
@@ -181,7 +182,11 @@ impl Converter {
 
     fn call(&mut self, call: &ast::Function) -> Result<Node, ExpressionError> {
         let name = call.name.to_string().to_lowercase();
-        let Some(&(_, operator, fewest, most)) = FUNCTIONS.iter().find(|function| function.0 == name) else {
+        // The tokenizer has made the type a second argument.
+        let cast = ("cast", Operator::Cast(CastType::Text), 2, 2);
+        let Some(&(_, operator, fewest, most)) =
+            FUNCTIONS.iter().chain([&cast]).find(|function| function.0 == name)
+        else {
             let known: Vec<&str> = FUNCTIONS.iter().map(|function| function.0).collect();
             return Err(ExpressionError(format!(
                 "unknown function `{name}`: use one of {}",
@@ -203,6 +208,15 @@ impl Converter {
             };
             operands.push(operand);
         }
+        if let Operator::Cast(_) = operator {
+            let target = match operands[..] {
+                [_, Expr::Identifier(name)] => CastType::from_name(&name.value),
+                _ => None,
+            };
+            let expected = "write CAST(x AS type), with the type INTEGER, REAL, TEXT or DATE";
+            let target = target.ok_or_else(|| ExpressionError(expected.to_owned()))?;
+            return self.apply(Operator::Cast(target), &operands[..1]);
+        }
         let given = operands.len();
         if !(fewest..=most).contains(&given) {
             let (bound, limit) = if given < fewest { ("at least", fewest) } else { ("at most", most) };
@@ -216,6 +230,12 @@ impl Converter {
 
 fn literal(value: &ast::Value) -> Result<Node, ExpressionError> {
     Ok(Node::Constant(match value {
+        ast::Value::Number(digits, _)
+            if digits.len() > 15
+                && let Ok(exact) = digits.parse::<i128>() =>
+        {
+            return Ok(Node::LongInteger(exact as f64, digits.clone()));
+        }
         ast::Value::Number(digits, _) => Value::Number(
             digits.parse().ok().filter(|x: &f64| x.is_finite()).ok_or_else(|| unsupported(value))?,
         ),

@@ -48,11 +48,21 @@ pub(crate) fn tokenize(text: &str) -> Result<Vec<TokenWithSpan>, ExpressionError
                     return Err(ExpressionError(format!("'{text}' is not a date like '2024-03-31'")));
                 }
             }
+            Token::RParen => rewrite_cast(&mut tokens),
+            Token::LParen if matches!(&tokens[..], [.., keyword, TokenWithSpan { token: Token::Word(_), .. }] if keyword.to_string().eq_ignore_ascii_case("as") && tokens.iter().any(|token| token.to_string().eq_ignore_ascii_case("cast"))) =>
+            {
+                return Err(ExpressionError(
+                    "a type takes no size: write CAST(x AS REAL) or CAST(x AS TEXT), with `round` or `left`"
+                        .to_owned(),
+                ));
+            }
+            Token::DoubleColon => {
+                return Err(ExpressionError("`::` is not supported: write CAST(x AS type)".to_owned()));
+            }
             Token::Word(_)
             | Token::Number(..)
             | Token::Comma
             | Token::LParen
-            | Token::RParen
             | Token::Eq
             | Token::DoubleEq
             | Token::Neq
@@ -76,4 +86,17 @@ pub(crate) fn tokenize(text: &str) -> Result<Vec<TokenWithSpan>, ExpressionError
         tokens.push(next);
     }
     Ok(tokens)
+}
+
+/// Turns the `AS type` before a closing bracket into a further argument, so that neither word need be a keyword.
+fn rewrite_cast(tokens: &mut Vec<TokenWithSpan>) {
+    let is = |token: &TokenWithSpan, word: &str| token.to_string().eq_ignore_ascii_case(word);
+    if matches!(&tokens[..], [.., first, second] if is(first, "double") && is(second, "precision")) {
+        tokens.pop();
+    }
+    if let [.., keyword, TokenWithSpan { token: Token::Word(_), .. }] = &mut tokens[..]
+        && is(keyword, "as")
+    {
+        keyword.token = Token::Comma;
+    }
 }

@@ -6,6 +6,8 @@ use crate::Value;
 pub(crate) enum Node {
     Constant(Value<'static>),
     Text(String),
+    /// An integer with more digits than a float holds.
+    LongInteger(f64, String),
     /// An index into the expression's columns.
     Column(usize),
     Apply(Operator, Vec<Node>),
@@ -41,6 +43,12 @@ pub(crate) enum Operator {
     DatePart(u8),
     YearsBetween,
     Left,
+    Lower,
+    Upper,
+    Trim,
+    Substring,
+    Replace,
+    Cast(crate::text::CastType),
 }
 
 /// A function of one or two numbers.
@@ -78,11 +86,17 @@ pub(crate) const FUNCTIONS: &[(&str, Operator, usize, usize)] = &[
     ("log10", Operator::Math(Math::Log10), 1, 1),
     ("log1p", Operator::Math(Math::Log1p), 1, 1),
     ("log2", Operator::Math(Math::Log2), 1, 1),
+    ("lower", Operator::Lower, 1, 1),
     ("month", Operator::DatePart(1), 1, 1),
     ("nullif", Operator::NullIf, 2, 2),
     ("power", Operator::Math(Math::Power), 2, 2),
+    ("replace", Operator::Replace, 3, 3),
     ("round", Operator::Math(Math::Round), 1, 2),
     ("sqrt", Operator::Math(Math::Sqrt), 1, 1),
+    ("substr", Operator::Substring, 2, 3),
+    ("substring", Operator::Substring, 2, 3),
+    ("trim", Operator::Trim, 1, 2),
+    ("upper", Operator::Upper, 1, 1),
     ("year", Operator::DatePart(0), 1, 1),
     ("years_between", Operator::YearsBetween, 2, 2),
 ];
@@ -92,6 +106,18 @@ impl Node {
 
     pub(crate) fn as_text(&self) -> Option<&str> {
         if let Self::Text(text) = self { Some(text) } else { None }
+    }
+
+    /// Returns the node without any `lower`, `upper` or `trim` of spaces around it.
+    pub(crate) fn without_case(&self) -> &Self {
+        match self {
+            Self::Apply(Operator::Lower | Operator::Upper | Operator::Trim, operands)
+                if operands.len() == 1 =>
+            {
+                operands[0].without_case()
+            }
+            _ => self,
+        }
     }
 
     pub(crate) fn negated_if(self, is_negated: bool) -> Self {

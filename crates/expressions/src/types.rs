@@ -58,6 +58,7 @@ impl TypeChecker<'_> {
         let (operator, operands) = match node {
             Node::Constant(value) => return Ok(value.kind()),
             Node::Text(_) => return Ok(Type::Text),
+            Node::LongInteger(..) => return Ok(Type::Number),
             Node::Column(index) => return Ok(self.types.get(*index).copied().unwrap_or(Type::Unknown)),
             Node::Apply(operator, operands) => (*operator, operands),
         };
@@ -70,10 +71,27 @@ impl TypeChecker<'_> {
             Operator::And | Operator::Or | Operator::Not => all(Type::Boolean, Type::Boolean),
             Operator::Like { .. } => all(Type::Text, Type::Boolean),
             Operator::DatePart(_) | Operator::YearsBetween => all(Type::Date, Type::Number),
-            Operator::Left => {
+            Operator::Left | Operator::Substring => {
                 self.require(&operands[0], Type::Text)?;
-                self.require(&operands[1], Type::Number).map(|()| Type::Text)
+                operands[1..]
+                    .iter()
+                    .try_for_each(|node| self.require(node, Type::Number))
+                    .map(|()| Type::Text)
             }
+            Operator::Lower | Operator::Upper | Operator::Trim | Operator::Replace => {
+                all(Type::Text, Type::Text)
+            }
+            Operator::Cast(target) => match (self.check(&operands[0])?, target.result()) {
+                (found @ Type::Date, Type::Number)
+                | (found @ (Type::Number | Type::Boolean | Type::Code), Type::Date) => {
+                    Err(ExpressionError(format!(
+                        "cannot cast {} to {}",
+                        self.describe(&operands[0], found),
+                        target.result().noun()
+                    )))
+                }
+                (_, result) => Ok(result),
+            },
             Operator::In | Operator::Less | Operator::Greater | Operator::Between => {
                 let kind = self.comparison(&Vec::from_iter(operands))?;
                 // Numbers or dates with stray words among them would be ordered alphabetically.
@@ -136,6 +154,16 @@ impl TypeChecker<'_> {
             return Err(ExpressionError(
                 "a comparison with NULL is never true: use IS NULL or IS NOT NULL".to_owned(),
             ));
+        }
+        for text in operands.iter().filter_map(|node| node.as_text()) {
+            let function = match operands[0] {
+                Node::Apply(Operator::Lower, _) if text.contains(char::is_uppercase) => "lower",
+                Node::Apply(Operator::Upper, _) if text.contains(char::is_lowercase) => "upper",
+                _ => continue,
+            };
+            return Err(ExpressionError(format!(
+                "`{function}` never gives '{text}': write it in {function} case"
+            )));
         }
         let is_answer =
             |node: &&&Node| matches!(node, Node::Column(at) if self.types.get(*at) == Some(&Type::Boolean));

@@ -67,6 +67,16 @@ impl<'a> Value<'a> {
         }
     }
 
+    /// Returns the exact value of an integer that a float may have rounded.
+    #[doc(hidden)]
+    #[inline]
+    pub fn long_integer(self) -> Option<i128> {
+        match self {
+            Self::Code(number, digits) if number.abs() >= 1e15 => digits.parse().ok(),
+            _ => None,
+        }
+    }
+
     /// Returns `None` if a value is missing or the two cannot be compared.
     #[inline]
     pub(crate) fn compare(self, other: Self) -> Option<Ordering> {
@@ -81,7 +91,10 @@ impl<'a> Value<'a> {
                     value.kind() == Type::Boolean && words.iter().any(|word| word.eq_ignore_ascii_case(text));
                 Some(if is_same_answer { Ordering::Equal } else { self.text()?.cmp(other.text()?) })
             }
-            _ => self.number().partial_cmp(&other.number()),
+            _ => match (self.long_integer(), other.long_integer()) {
+                (Some(left), Some(right)) => Some(left.cmp(&right)),
+                _ => self.number().partial_cmp(&other.number()),
+            },
         }
     }
 }
