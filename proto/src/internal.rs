@@ -21,3 +21,7 @@ pub const CHECKED_ANSWERS: &str = crate::CHECKED_ANSWERS;
 
 /// The most sites that an offer names.
 pub const CLAIMED_SITES: usize = 100;
+
+/// Capability of a worker that keeps the text of codes, has functions on text and filters of single analyses, and accepts
+/// a run's `purpose`.
+pub const EXACT_CELLS: &str = "exact-cells";

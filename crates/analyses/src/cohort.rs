@@ -41,8 +41,8 @@ pub fn with_cohort(
     min_count: Option<u64>,
 ) -> Box<dyn Analysis> {
     let one_line = |text: &String| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let notes =
-        derived.iter().map(|(name, text)| format!("`{name}` is derived as `{}`.", one_line(text))).collect();
+    let derived = derived.iter().filter(|(name, _)| !crate::study::row_filter::is_row_filter(name));
+    let notes = derived.map(|(name, text)| format!("`{name}` is derived as `{}`.", one_line(text))).collect();
     Box::new(WithCohort {
         inner,
         filters: filters.iter().map(one_line).collect(),
@@ -118,6 +118,21 @@ impl WithCohort {
             .collect()
     }
 
+    /// Returns the cohort of one analysis, in which its own `where` is one more filter.
+    fn definition_for(&self, analysis: &str) -> Value {
+        let mut definition = self.definition.clone();
+        let Some(derived) = definition.get_mut("derive").and_then(Value::as_object_mut) else {
+            return definition;
+        };
+        let own = derived.remove(&crate::study::row_filter::key(analysis));
+        derived.retain(|name, _| !crate::study::row_filter::is_row_filter(name));
+        if let Some(own) = own {
+            let own = own.as_str().unwrap_or_default().trim_end_matches(" AND TRUE").to_owned();
+            definition["where"] = [self.filters.clone(), vec![own]].concat().into();
+        }
+        definition
+    }
+
     /// Shows no totals, because a hidden count would follow from them.
     fn complete(&self, report: &mut Report, words: &[[i64; 2]]) {
         let mut table =
@@ -138,9 +153,9 @@ impl WithCohort {
         }
         report.tables.extend(Some(table).filter(|table| !table.rows.is_empty()));
         report.notes.extend(self.notes.iter().cloned());
-        update_parts(report, &mut |_, part| {
+        update_parts(report, &mut |name, part| {
             if let Some(Model::Glm(json) | Model::Xgboost(json)) = &mut part.model {
-                *json = with_definition(json, &self.definition);
+                *json = with_definition(json, &self.definition_for(name));
             }
         });
     }

@@ -243,8 +243,13 @@ impl Columns {
 
     /// Returns the table with one more numeric column.
     pub(crate) fn with_numbers(&self, numbers: Vec<f64>) -> Self {
+        self.with_values([Values::Numbers(numbers)])
+    }
+
+    /// Returns the table with more columns.
+    pub(crate) fn with_values(&self, values: impl IntoIterator<Item = Values>) -> Self {
         let mut extended = self.clone();
-        extended.values.push(Values::Numbers(numbers));
+        extended.values.extend(values);
         extended
     }
 

@@ -2,6 +2,8 @@
 
 pub use crate::{
     columns::UNREADABLE,
+    cox::local_strata::{NO_STRATUM, stratum_column, stratum_key},
     forward_analysis,
     study::checked::{FIRST_MARKER, build_checked},
+    study::row_filter::{is_filtered, is_row_filter},
 };

@@ -72,8 +72,7 @@ impl Predictor {
             return Ok(Self { inputs, outcome, model: FittedModel::Trees(model) });
         }
         if keys.format.is_none() {
-            let problem =
-                "it holds neither trees nor a regression: write the model with `starling run export --model`";
+            let problem = "it holds neither trees nor a regression: write the model with `starling run export --model`, or at a site with `starling worker export --model`";
             return Err(AnalysisError::Model(problem.to_owned()));
         }
         if keys.format.is_some_and(|format| format == CoxModel::FORMAT) {

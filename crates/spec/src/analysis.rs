@@ -14,6 +14,7 @@ use super::{
         Column, ColumnKind, DeclaredVariables, SchemaContent, is_same_name, normalise_name, placeholder_label,
     },
 };
+use analyses::site_comparison::Expectation;
 use analyses::{Analysis, AnalysisError, AnalysisSettings, Context, RecordPrivacy, study::Study};
 use privacy::{Adjacency, NoiseMultiplier, PrivacySpec, Sampling, spec::MechanismKind};
 use schemars::JsonSchema;
@@ -388,7 +389,11 @@ impl PlannedAnalysis {
         let is_known =
             |name: &str| everything.iter().any(|column| normalise_name(&column.name) == normalise_name(name));
         // With all columns, the error about an unknown name can list the alternatives.
-        let is_complete = selection.named.iter().all(|request| is_known(&request.name));
+        let strata = study.local_strata();
+        let is_complete = selection
+            .named
+            .iter()
+            .all(|request| is_known(&request.name) || strata.contains(&request.name.as_str()));
         let columns = if is_complete { selection.in_schema(&spec.data) } else { everything };
         let noise_multiplier = noise.map_or(1.0, NoiseMultiplier::get) * (sites as f64).sqrt();
         let mut context = Context {
@@ -417,7 +422,15 @@ fn with_site_comparison(
         return analysis;
     }
     let declared = DeclaredVariables::from_spec(spec);
-    let columns = context.columns.iter().map(|column| (column.clone(), declared.expectation(&column.name)));
+    let strata: Vec<String> =
+        crate::study(spec).iter().flat_map(Study::private_strata).map(normalise_name).collect();
+    let expectation = |column: &analyses::Column| match declared.expectation(&column.name) {
+        Expectation::Any if strata.contains(&normalise_name(&column.name)) => Expectation::Strata,
+        // Without masks, a flag would show the coordinator that a few people at one site have a rare value.
+        Expectation::Any => Expectation::CommonLevels(if spec.secure.is_some() { 1 } else { min_count }),
+        declared => declared,
+    };
+    let columns = context.columns.iter().map(|column| (column.clone(), expectation(column)));
     analyses::site_comparison::with_site_comparison(analysis, columns.collect(), min_count, sites)
 }
 

@@ -55,7 +55,8 @@ impl RunSpec {
         require(text.len() <= limits::SPEC_BYTES, "run file", || {
             format!("{} bytes, at most {} are read", text.len(), limits::SPEC_BYTES)
         })?;
-        crate::run_file::parse(text).map_err(|error| error.into_spec_error(text))?.completed()
+        let spec = crate::run_file::parse(text).map_err(|error| error.into_spec_error(text))?.completed()?;
+        crate::cohort::check_constants(&spec).map(|()| spec)
     }
 
     /// Parses and validates a run specification in its JSON wire format.

@@ -55,6 +55,14 @@ impl Cohort {
     pub(crate) fn from_keys(spec: &RunSpec, added: &AddedKeys) -> Self {
         let mut cohort =
             Self { filters: added.filters.clone(), derived: added.derived.clone(), ..Self::default() };
+        if let Some(Ok(study)) = added
+            .analyses
+            .as_ref()
+            .filter(|all| all.values().any(|keys| keys.contains_key("where")))
+            .map(analyses::study::Study::parse)
+        {
+            cohort.derived.extend(study.row_filters());
+        }
         if cohort.is_empty() {
             return cohort;
         }
@@ -236,11 +244,88 @@ impl ParsedCohort {
         names.into_iter().map(str::to_owned).collect()
     }
 
+    /// Returns the texts that any expression compares a column with.
+    pub(crate) fn compared_texts(&self, column: &str) -> Vec<&str> {
+        let expressions = self.derived.iter().map(|(_, expression)| expression).chain(&self.filters);
+        let texts = expressions.filter_map(|expression| {
+            Some(
+                expression
+                    .compared_texts(expression.columns().iter().position(|name| is_same(name, column))?),
+            )
+        });
+        texts.flatten().collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// Returns the constants that a column is compared with and that are not among `values`, as they are written. The column is
+    /// the table's, or with `is_declared` the variable that may have replaced it.
+    pub(crate) fn unknown_constants(
+        &self,
+        column: &str,
+        values: &[String],
+        is_declared: bool,
+    ) -> Vec<String> {
+        use crate::schema::{POOLED_VALUE, normalise_value, parse_bool};
+        let number = |text: &str| text.parse::<f64>().ok().or(parse_bool(text).map(f64::from));
+        let is_replaced = self.derived.iter().any(|(name, _)| is_same(name, column));
+        let derived =
+            self.derived.iter().filter(|(name, _)| !is_replaced || is_same(name, column) != is_declared);
+        let filters = self.filters.iter().filter(|_| !is_replaced || is_declared);
+        let mut unknown = BTreeSet::new();
+        for expression in derived.map(|(_, expression)| expression).chain(filters) {
+            let Some(index) = expression.columns().iter().position(|name| is_same(name, column)) else {
+                continue;
+            };
+            for constant in expression.compared_constants(index) {
+                let (text, amount) =
+                    (constant.text(), constant.text().map_or(Some(constant.number()), number));
+                let matches = |value: &String| {
+                    value == POOLED_VALUE
+                        || text.is_some_and(|text| normalise_value(text) == normalise_value(value))
+                        || amount.is_some() && amount == number(value)
+                };
+                if !values.iter().any(matches) {
+                    unknown.insert(
+                        text.map_or_else(|| constant.number().to_string(), |text| format!("'{text}'")),
+                    );
+                }
+            }
+        }
+        unknown.into_iter().collect()
+    }
+
     /// Returns whether two variables are computed from a common column.
     pub fn share_a_source(&self, one: &str, other: &str) -> bool {
         let sources = self.sources(one);
         self.sources(other).iter().any(|column| sources.iter().any(|source| is_same(source, column)))
     }
+}
+
+/// Returns whether a worker of an earlier release would refuse a run's codes, filters or strata, or select other rows.
+pub fn needs_exact_cells(spec: &RunSpec) -> bool {
+    let ParsedCohort { derived, filters } = Cohort::for_run(spec).parse().unwrap_or_default();
+    let has_private_strata = || {
+        let agreed = crate::ColumnSelection::for_run(spec)
+            .map(|selection| selection.in_schema(&spec.data))
+            .unwrap_or_default();
+        let is_absent = |name: &&str| agreed.iter().all(|column| !is_same(&column.name, name));
+        crate::study(spec).is_some_and(|study| study.local_strata().iter().any(is_absent))
+    };
+    derived
+        .iter()
+        .any(|(name, expression)| analyses::internal::is_row_filter(name) || expression.needs_exact_cells())
+        || filters.iter().any(Expression::needs_exact_cells)
+        || DeclaredVariables::from_spec(spec)
+            .iter()
+            .flat_map(|(_, variable)| variable.values())
+            .any(|value| expressions::is_respelled(value))
+        || spec.data.schema.is_some() && has_private_strata()
+}
+
+/// Returns the JSON of a model's schema, with the run's cohort and declarations.
+pub(crate) fn model_schema(spec: &RunSpec, schema: &crate::schema::Schema) -> String {
+    let mut json = Cohort::for_run(spec).store_in(schema.to_json());
+    DeclaredVariables::store_in(spec, &mut json);
+    json
 }
 
 /// Returns whether a run's analyses or expressions name [`SITE`].
@@ -280,11 +365,46 @@ fn check_types(parsed: &ParsedCohort, declared: &DeclaredVariables) -> Result<()
     Ok(())
 }
 
+/// Refuses a constant that is not among the declared values of its column. Stored runs are not checked, so that they open.
+pub(crate) fn check_constants(spec: &RunSpec) -> Result<(), SpecError> {
+    let parsed = Cohort::for_run(spec).parse()?;
+    for (name, variable) in
+        DeclaredVariables::from_spec(spec).iter().filter(|(_, variable)| !variable.values().is_empty())
+    {
+        let unknown = parsed.unknown_constants(name, variable.values(), true);
+        require(unknown.is_empty(), &format!("data.variables.{name}"), || {
+            format!(
+                "an expression compares the column with {}, but its values are {}; correct one of them",
+                unknown.join(", "),
+                variable.values().join(", ")
+            )
+        })?;
+    }
+    Ok(())
+}
+
+/// Validates the `where` of each analysis.
+fn check_row_filters(spec: &RunSpec) -> Result<(), SpecError> {
+    for analysis in crate::study(spec).iter().flat_map(analyses::study::Study::analyses) {
+        let key = analysis.filter_key();
+        for text in analysis.filters() {
+            Expression::parse(text)
+                .and_then(|filter| filter.check_condition(&[]))
+                .map_err(|error| SpecError::new(&key, error.to_string()))?;
+            require(spec.privacy.is_none(), &key, || {
+                "a private run has one cohort; move the filter to `data.where`".into()
+            })?;
+        }
+    }
+    Ok(())
+}
+
 pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let cohort = Cohort::for_run(spec);
     if cohort.is_empty() {
         return Ok(());
     }
+    check_row_filters(spec)?;
     let parsed = cohort.parse()?;
     let key = if cohort.filters.is_empty() { DERIVE } else { WHERE };
     let reads_data =
@@ -299,7 +419,9 @@ pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     for (outcome, named) in analyses::cohort::outcomes_with_default_columns(&study) {
         let mut candidates = parsed.sources(outcome).into_iter().chain(cohort.derived.keys().cloned());
         let leaks = |column: &String| {
-            !named.iter().any(|name| is_same(name, column)) && parsed.share_a_source(outcome, column)
+            !analyses::internal::is_row_filter(column)
+                && !named.iter().any(|name| is_same(name, column))
+                && parsed.share_a_source(outcome, column)
         };
         if let Some(column) = candidates.find(leaks) {
             return Err(SpecError::new(

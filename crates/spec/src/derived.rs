@@ -58,8 +58,7 @@ impl RunSpec {
             return crate::pretrained::model_metadata(self).unwrap_or_default();
         }
         let network = serde_json::to_string(&self.model).expect("names and finite numbers only");
-        let schema = schema
-            .map(|schema| ("schema".to_owned(), crate::Cohort::for_run(self).store_in(schema.to_json())));
+        let schema = schema.map(|schema| ("schema".to_owned(), crate::cohort::model_schema(self, schema)));
         let sequence = reads_text.then(|| ("sequence".to_owned(), self.data.sequence.to_string()));
         schema.into_iter().chain(sequence).chain([("network".to_owned(), network)]).collect()
     }

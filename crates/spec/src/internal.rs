@@ -28,3 +28,9 @@ pub fn weights_private_sites(spec: &crate::RunSpec) -> bool {
 }
 
 pub use crate::prediction_target::check as check_prediction_target;
+
+pub use crate::schema::expression_inputs::{rare_constants_report, unit_report};
+
+pub use crate::cohort::needs_exact_cells;
+
+pub use crate::schema::variables::reads_cells_by_value;

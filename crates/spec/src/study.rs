@@ -25,6 +25,7 @@ pub fn with_labels(spec: &RunSpec, mut report: analyses::Report) -> analyses::Re
         use analyses::report::Model::{Glm, Xgboost};
         if let (Some(Glm(json) | Xgboost(json)), Some(schema)) = (&mut part.model, &spec.data.schema) {
             schema.spellings().store_in(json);
+            crate::schema::DeclaredVariables::store_in(spec, json);
         }
     });
     report

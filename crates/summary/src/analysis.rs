@@ -19,7 +19,7 @@ pub(crate) fn add_report(summary: &mut ResultSummary, report: &Report) {
     let parts = analyses::report::standalone_parts(report);
     let notes = report.notes.iter().chain(parts.iter().flat_map(|(_, part)| &part.notes));
     summary.warn_about_all(notes.filter_map(|note| legacy::report_warning(note)));
-    // Several analyses use the rows of the one that leaves out the most.
+    // Several analyses use the rows of the one that leaves out the most. One with its own `where` counts only if it leaves out many.
     let mut reports: Vec<&Report> = parts.iter().map(|(_, part)| part).collect();
     if reports.is_empty() {
         reports.push(report);
@@ -30,15 +30,21 @@ pub(crate) fn add_report(summary: &mut ResultSummary, report: &Report) {
             (report, if report.kind == AnalysisKind::Trees { add_validation(summary, report) } else { 0 })
         })
         .collect();
-    let Some((report, held_out)) =
-        with_held_out.into_iter().max_by_key(|(report, _)| count(&report.rows_left_out))
-    else {
+    let Some((report, held_out)) = with_held_out.into_iter().max_by_key(|(report, _)| {
+        let (used, left_out) = (count(&report.rows_used), count(&report.rows_left_out));
+        let is_whole = !analyses::internal::is_filtered(report);
+        let drops_many = used
+            .zip(left_out)
+            .is_some_and(|(used, left_out)| 100 * left_out > crate::rows::MANY_DROPPED * (used + left_out));
+        (drops_many, is_whole, left_out)
+    }) else {
         return;
     };
     let Some(used) = count(&report.rows_used) else { return };
     let mut rows = RowTally { used: used.saturating_sub(held_out), held_out, ..RowTally::default() };
     let mut add = |code, cell: &Cell| count(cell).map(|count| rows.leave_out(code, "", count)).is_some();
-    let mut is_complete = add(Code::MissingValue, &report.rows_left_out);
+    let mut is_complete =
+        add(Code::MissingValue, &report.rows_left_out) && !analyses::internal::is_filtered(report);
     for cell in report.table("filters").iter().flat_map(|table| &table.rows).filter_map(|row| row.get(1)) {
         is_complete &= add(Code::Filtered, cell);
     }

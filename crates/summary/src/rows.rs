@@ -4,7 +4,7 @@ use crate::{ResultSummary, text::left_out};
 use causes::{Code, RowTally};
 
 /// From one in this many rows, dropping those with missing or unreadable values is a warning.
-const MANY_DROPPED: u64 = 10;
+pub(crate) const MANY_DROPPED: u64 = 10;
 
 pub(crate) fn set_rows(summary: &mut ResultSummary, rows: RowTally) {
     summary.check_rows("the run", &rows);

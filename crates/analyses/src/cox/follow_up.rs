@@ -27,11 +27,13 @@ pub(super) struct Strata {
     /// The index and the number of levels of each column.
     pub(super) columns: Vec<(usize, usize)>,
     pub(super) count: usize,
+    /// The names of the columns, if `columns` holds only the numbers that a site has given to its strata.
+    pub(super) local: Vec<String>,
 }
 
 impl Strata {
     pub(super) fn new(context: &Context, names: &[String]) -> Result<Self, AnalysisError> {
-        let mut strata = Self { columns: Vec::new(), count: 1 };
+        let mut strata = Self { columns: Vec::new(), count: 1, local: Vec::new() };
         for name in names {
             let index = context.find("strata", name)?;
             let levels = context.columns[index].levels().len();

@@ -41,9 +41,13 @@ impl PartialLikelihood {
 
     fn title(&self, design: &Design) -> String {
         let mut strata = Vec::from_iter((self.baseline == Baseline::Site).then_some("site"));
-        strata.extend(
-            self.follow_up.strata.columns.iter().map(|&(column, _)| design.columns[column].name.as_str()),
-        );
+        let own = &self.follow_up.strata;
+        let agreed = own
+            .columns
+            .iter()
+            .filter(|_| own.local.is_empty())
+            .map(|&(column, _)| &design.columns[column].name);
+        strata.extend(agreed.chain(&own.local).map(String::as_str));
         strata.dedup();
         let strata = if strata.is_empty() {
             "unstratified".to_owned()
@@ -99,11 +103,11 @@ impl Likelihood for PartialLikelihood {
             figure("events", events),
             Figure::part("censored rows", censored),
         ];
-        if strata.count > 1 {
+        let count = site.complete.iter().map(|row| strata.get(site.rows, *row) + 1).max().unwrap_or(1);
+        if strata.count > 1 || !strata.local.is_empty() {
             let is_complete = site.rows.mask(site.complete.iter().copied());
-            let sizes = site
-                .rows
-                .count_classes(strata.count, |row| is_complete[row].then(|| strata.get(site.rows, row)));
+            let sizes =
+                site.rows.count_classes(count, |row| is_complete[row].then(|| strata.get(site.rows, row)));
             let smallest = sizes.iter().map(|size| size.people()).filter(|&people| people > 0).min();
             figures.push(Figure::part("rows in its smallest stratum", smallest.unwrap_or(0)));
         }

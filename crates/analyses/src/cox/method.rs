@@ -1,5 +1,6 @@
 //! A Cox model with all keys of its run file.
 
+use super::local_strata::{StrataColumns, WithLocalStrata};
 use std::sync::Arc;
 
 use schemars::JsonSchema;
@@ -166,9 +167,39 @@ impl CoxMethod {
         Some(("errors", self.options.errors.as_ref()?.cluster()?))
     }
 
+    fn build_with(&self, context: &Context, strata: Strata) -> Result<Box<dyn Analysis>, AnalysisError> {
+        let Self { settings, options, .. } = self;
+        let follow_up = FollowUp {
+            survival: Survival::new(
+                context,
+                &settings.time,
+                &settings.event,
+                settings.event_value.as_deref(),
+            )?,
+            entry: options
+                .entry
+                .as_ref()
+                .map(|name| Variable::numeric(context, "entry", name))
+                .transpose()?,
+            strata,
+        };
+        let regression = Regression {
+            design: self.design(context, &follow_up)?,
+            likelihood: PartialLikelihood {
+                follow_up,
+                baseline: options.baseline,
+                ties: options.ties,
+                weights: options.weights.clone(),
+            },
+            min_count: settings.min_count,
+        };
+        Ok(Box::new(Cox::new(regression, options.time_transform, options.step)?))
+    }
+
     fn design(&self, context: &Context, follow_up: &FollowUp) -> Result<Design, AnalysisError> {
         let FollowUp { survival, entry, strata } = follow_up;
         let mut reserved = vec![survival.event.index, survival.time.index];
+        reserved.extend(strata.columns.iter().map(|(column, _)| column));
         for (key, name) in self.auxiliary_columns() {
             reserved.push(context.find(key, name)?);
         }
@@ -273,32 +304,27 @@ impl Method for CoxMethod {
     }
 
     fn build(&self, context: &Context) -> Result<Box<dyn Analysis>, AnalysisError> {
-        let Self { settings, options, .. } = self;
-        let follow_up = FollowUp {
-            survival: Survival::new(
-                context,
-                &settings.time,
-                &settings.event,
-                settings.event_value.as_deref(),
-            )?,
-            entry: options
-                .entry
-                .as_ref()
-                .map(|name| Variable::numeric(context, "entry", name))
-                .transpose()?,
-            strata: Strata::new(context, &options.strata)?,
-        };
-        let regression = Regression {
-            design: self.design(context, &follow_up)?,
-            likelihood: PartialLikelihood {
-                follow_up,
-                baseline: options.baseline,
-                ties: options.ties,
-                weights: options.weights.clone(),
-            },
-            min_count: settings.min_count,
-        };
-        Ok(Box::new(Cox::new(regression, options.time_transform, options.step)?))
+        let names = &self.options.strata;
+        let agreed: Vec<String> =
+            names.iter().filter(|name| context.find("strata", name).is_ok()).cloned().collect();
+        if self.local_strata().is_empty() {
+            return self.build_with(context, Strata::new(context, names)?);
+        }
+        Strata::new(context, &agreed)?;
+        let (columns, extended) = StrataColumns::new(context, names);
+        let name = |name: &String| Ok(extended.columns[extended.find("strata", name)?].name.clone());
+        let local = names.iter().map(name).collect::<Result<_, AnalysisError>>()?;
+        let strata = Strata { columns: vec![(extended.columns.len() - 1, 1)], count: 1, local };
+        Ok(Box::new(WithLocalStrata { inner: self.build_with(&extended, strata)?, columns }))
+    }
+
+    fn local_strata(&self) -> Vec<&str> {
+        self.options
+            .strata
+            .iter()
+            .filter(|_| self.options.baseline == Baseline::Site)
+            .map(String::as_str)
+            .collect()
     }
 
     /// Includes the keys that split sums by time. An owner who has only allowed `cox` does not expect such sums.

@@ -43,16 +43,29 @@ impl Audit {
         let has_expressions = selection.is_kept.contains(&false)
             || !selection.derived.is_empty()
             || !study.expressions().is_empty();
+        let is_filtered: Vec<bool> =
+            study.analyses().iter().map(|analysis| !analysis.filters().is_empty()).collect();
+        let has_filters = is_filtered.contains(&true);
         let named = analysis.parts();
         let (mut audit, mut subsets) = (Self::default(), Vec::new());
         for (index, settings) in study.analyses().iter().enumerate() {
             let analysis = named.get(index).map_or(analysis, |(_, part)| *part);
             let figures = analysis.figures(rows).map_err(|error| locate(settings.name(), error))?;
             let part = analysed_part(settings, context, analysis.rows_used(rows));
+            if !settings.filters().is_empty() {
+                table.add_filtered(&part, &mut subsets);
+            }
+            if has_filters && matches!(settings.kind(), AnalysisKind::Describe | AnalysisKind::KaplanMeier) {
+                let groups = settings.method.categorical_columns().into_iter();
+                groups
+                    .filter_map(|name| context.find("by", name).ok())
+                    .for_each(|column| table.add_groups(&part, column, &mut subsets));
+            }
             audit.add_part(&table, part, figures, has_expressions, &mut subsets);
         }
         let mut shared = if named.is_empty() { Vec::new() } else { analysis.figures(rows)? };
         shared.retain(|figure| audit.groups.iter().all(|(_, figures)| !figures.contains(figure)));
+        shared.extend(has_filters.then(|| table.remainder(&audit.parts, &is_filtered)));
         Ok(audit.finish(&table, shared, subsets))
     }
 

@@ -122,6 +122,19 @@ impl Figure {
         Self { is_exposed: true, ..self }
     }
 
+    /// Converts a figure of the `kept` rows to one of the table with `total` rows from which they were selected.
+    pub(crate) fn before_selection(mut self, kept: &[usize], total: usize) -> Self {
+        if matches!(self.kind, FigureKind::Total | FigureKind::Parameters(_)) {
+            self.name += " that its `where` keeps";
+        }
+        if let FigureKind::Subset(Some((rows, members))) = &mut self.kind
+            && *rows == kept.len()
+        {
+            (*rows, *members) = (total, members.iter().map(|row| kept[*row as usize] as u32).collect());
+        }
+        self
+    }
+
     /// Returns the number of people behind the figure.
     pub fn people(&self) -> u64 {
         self.people

@@ -161,6 +161,35 @@ impl<'a> SelectedTable<'a> {
         figures
     }
 
+    /// Adds the rows that the `where` of an analysis keeps, and those that it excludes, to `subsets`.
+    pub(super) fn add_filtered(&self, part: &AnalysedPart, subsets: &mut Vec<SelectedRows>) {
+        let excluded = self.set(&|row| !part.is_used[row] && self.is_complete(part, row));
+        subsets.push(self.named(part, "kept rows", self.set(&|row| part.is_used[row])));
+        subsets.push(self.named(part, "excluded rows", excluded));
+    }
+
+    /// Adds each group of an analysis to `subsets`, because the `where` of another may select nearly the same rows.
+    pub(super) fn add_groups(&self, part: &AnalysedPart, column: usize, subsets: &mut Vec<SelectedRows>) {
+        let name = format!("rows with one value of `{}`", self.columns[column].name);
+        for code in (0..self.columns[column].levels().len()).take(MAX_COMPARED.saturating_sub(subsets.len()))
+        {
+            let rows = self.set(&|row| part.is_used[row] && self.values[column].get(row) == code as f64);
+            subsets.push(self.named(part, &name, rows));
+        }
+    }
+
+    /// Describes the rows that only the analyses without a `where` use. Subtracting all others would reveal them.
+    pub(super) fn remainder(&self, parts: &[AnalysedPart], is_filtered: &[bool]) -> Figure {
+        let is_used = |row: usize, kind: bool| {
+            parts.iter().zip(is_filtered).any(|(part, is_filtered)| *is_filtered == kind && part.is_used[row])
+        };
+        self.difference(
+            "rows that no `where` of an analysis keeps",
+            &self.set(&|row| is_used(row, false) && !is_used(row, true)),
+            false,
+        )
+    }
+
     /// Adds the indicators and interaction cells among the figures of an analysis to `subsets`.
     pub(super) fn add_terms(&self, part: &AnalysedPart, figures: &[Figure], subsets: &mut Vec<SelectedRows>) {
         for figure in figures.iter().filter(|figure| !figure.is_exposed) {

@@ -119,6 +119,10 @@ impl Method for RefitMethod {
         self.models().flat_map(Method::grouping_columns).chain(self.grouping_column()).collect()
     }
 
+    fn local_strata(&self) -> Vec<&str> {
+        self.models().flat_map(Method::local_strata).collect()
+    }
+
     fn identifier_columns(&self) -> Vec<&str> {
         self.models().flat_map(Method::identifier_columns).collect()
     }

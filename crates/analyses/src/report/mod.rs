@@ -21,6 +21,9 @@ pub(crate) use text::printable;
 
 use crate::{AnalysisError, AnalysisKind, Column};
 
+const UNLISTED_NOTE: &str = "Some categorical values are not in the schema and are not used. The schema omits values that are \
+                             rare at every site. To include them, list them in [data.variables].";
+
 /// The name of the constant term in a table of coefficients.
 pub const INTERCEPT: &str = "(intercept)";
 
@@ -87,9 +90,7 @@ impl Report {
     }
 
     pub(crate) fn note_unlisted_values(&mut self) {
-        let note = "Some categorical values are not in the schema and count as missing. The schema omits values \
-                    that are rare at every site. To include them, list them in [data.variables].";
-        self.notes.push(note.to_owned());
+        self.notes.push(UNLISTED_NOTE.to_owned());
     }
 
     /// Returns the table with this name.

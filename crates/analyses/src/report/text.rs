@@ -291,9 +291,14 @@ fn summary_lines(report: &Report, summary: &Table, blocks: &[usize], group_count
         }
     }
     if (first..first + group_count).any(|row| *summary.cell(row, "missing") != Cell::Count(0)) {
-        lines.push(line(format!("{name}, missing"), first, &|row| {
-            show(summary.cell(row, "missing"), compact)
-        }));
+        // Allowed text match: a stored report has only its notes.
+        let has_rare = summary.cell(first, "level").text().is_some()
+            && report.notes.iter().any(|note| note == super::UNLISTED_NOTE);
+        lines.push(line(
+            format!("{name}, missing{}", if has_rare { " or rare" } else { "" }),
+            first,
+            &|row| show(summary.cell(row, "missing"), compact),
+        ));
     }
     lines
 }

@@ -16,6 +16,7 @@ use profile::{ColumnProfile, Difference, MIN_PEOPLE, NUMBER_CLASSES};
 const PREFIX: &[u8] = b"\xffsite-comparison";
 /// The most bytes of one word in a question.
 const WORD_BYTES: usize = 10;
+const RARE: &str = "has values that are too rare at every site to be reported, so they are not used";
 const ADVICE: &str = "To find the site behind a warning, declare the column's `values` or `range` in [data.variables] \
                       and use `starling run check --sites`. A site converts its data in [data.NAME.variables].";
 
@@ -29,6 +30,10 @@ pub enum Expectation {
     Levels,
     /// The lowest and the highest value.
     Range([f64; 2]),
+    /// Any value is possible, but the levels omit rare ones. A site flags them if this many people have one.
+    CommonLevels(u64),
+    /// The values name strata within each site, so the sites are not compared.
+    Strata,
 }
 
 /// Adds the comparison to an exact analysis of `columns`. `sites` affects only [`Analysis::step`].
@@ -75,7 +80,7 @@ impl SiteComparison {
     fn unexpected_people(&self, rows: &Columns, index: usize) -> Option<u64> {
         let values = &rows.values()[index];
         let count = match self.columns[index].1 {
-            Expectation::Any => return None,
+            Expectation::Any | Expectation::CommonLevels(_) | Expectation::Strata => return None,
             Expectation::Levels => rows.count(|row| values.is_unlisted(row)),
             Expectation::Range([low, high]) => {
                 rows.count(|row| values.get(row) < low || values.get(row) > high)
@@ -94,9 +99,14 @@ impl SiteComparison {
 
     fn flags(&self, rows: &Columns, profiles: &[ColumnProfile], mut pooled: &[i64]) -> Vec<i64> {
         let mut flags = Vec::new();
-        for (index, ((column, _), profile)) in self.columns.iter().zip(profiles).enumerate() {
+        for (index, ((column, expectation), profile)) in self.columns.iter().zip(profiles).enumerate() {
             let (total, rest) = pooled.split_at(profile.words.len());
-            flags.push(self.unexpected_people(rows, index) > Some(0));
+            flags.push(match expectation {
+                Expectation::CommonLevels(minimum) => {
+                    rows.count(|row| rows.values()[index].is_unlisted(row)).people() >= (*minimum).max(1)
+                }
+                _ => self.unexpected_people(rows, index) > Some(0),
+            });
             flags.extend(profile::differences(column).map(|difference| profile.shows(difference, total)));
             pooled = rest;
         }
@@ -117,9 +127,17 @@ impl SiteComparison {
                 Expectation::Range([low, high]) => format!(
                     "has values outside its declared range of {low} to {high}. The result includes them"
                 ),
+                Expectation::CommonLevels(_) => {
+                    format!("{RARE}. To include them, list its `values` in [data.variables]")
+                }
                 _ => "has undeclared values. They count as missing".to_owned(),
             });
-            let found: Vec<_> = profile::differences(column).zip(&mut flags).collect();
+            let mut found: Vec<_> = profile::differences(column).zip(&mut flags).collect();
+            found.retain(|(difference, _)| match expectation {
+                Expectation::Range(_) => *difference != Difference::Scale,
+                Expectation::Strata => *difference == Difference::Empty,
+                _ => true,
+            });
             // One cause often raises several flags, and the first is the most specific.
             let first =
                 found.into_iter().find_map(|(difference, sites)| Some(explain(column, difference, &sites?)));
@@ -204,8 +222,11 @@ impl Analysis for SiteComparison {
 
     fn step(&self, state: &State, sum: &[i64]) -> Result<Step, AnalysisError> {
         if !is_comparison(&state.question) {
-            let is_needed =
-                self.sites > 1 || self.columns.iter().any(|(_, expected)| *expected != Expectation::Any);
+            let is_needed = self.sites > 1
+                || self
+                    .columns
+                    .iter()
+                    .any(|(_, expected)| matches!(expected, Expectation::Levels | Expectation::Range(_)));
             return Ok(match self.inner.step(state, sum)? {
                 Step::Done(report) if is_needed => ask(None, report.to_bytes()),
                 step => step,

@@ -41,6 +41,11 @@ pub(crate) trait Method: KindSettings + Any + Debug + Send + Sync {
         Vec::new()
     }
 
+    /// Returns the columns that form strata within each site. Their values need not be in the schema.
+    fn local_strata(&self) -> Vec<&str> {
+        Vec::new()
+    }
+
     /// Explains why the analysis cannot run with `[privacy]`, or returns `None` if it can.
     fn privacy_refusal(&self) -> Option<String> {
         let problem = "this analysis has no differentially private form: remove [privacy]";

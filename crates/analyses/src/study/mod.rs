@@ -9,6 +9,7 @@ mod parallel;
 mod parse;
 mod projection;
 mod repeated;
+pub(crate) mod row_filter;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -60,6 +61,7 @@ pub struct NamedAnalysis {
     name: String,
     kind_name: String,
     presentation: Presentation,
+    filters: Vec<String>,
     pub(crate) method: Arc<dyn Method>,
 }
 
@@ -82,6 +84,20 @@ impl NamedAnalysis {
     /// Returns how many working copies of its rows a site holds for this analysis.
     pub fn table_copies(&self, context: &Context) -> usize {
         self.method.downcast::<crate::refit::RefitMethod>().map_or(1, |refit| refit.table_copies(context))
+            + usize::from(!self.filters.is_empty())
+            + usize::from(!self.method.local_strata().is_empty())
+    }
+
+    /// Returns the analysis's own `where`.
+    #[doc(hidden)]
+    pub fn filters(&self) -> &[String] {
+        &self.filters
+    }
+
+    /// Returns the path of the analysis's `where` in the run file.
+    #[doc(hidden)]
+    pub fn filter_key(&self) -> String {
+        row_filter::key(&self.name)
     }
 
     /// Returns the settings, if [`AnalysisSettings`] can express them.
@@ -104,6 +120,7 @@ impl From<AnalysisSettings> for Study {
                 name: String::new(),
                 kind_name,
                 presentation: Presentation::default(),
+                filters: Vec::new(),
                 method: Arc::new(settings),
             }],
         }
@@ -169,6 +186,49 @@ impl Study {
         distinct(self.methods().flat_map(Method::identifier_columns))
     }
 
+    /// Returns the columns that form strata within each site.
+    #[doc(hidden)]
+    pub fn local_strata(&self) -> Vec<&str> {
+        distinct(self.methods().flat_map(Method::local_strata))
+    }
+
+    /// Returns those of [`Self::local_strata`] that no analysis names for another purpose.
+    #[doc(hidden)]
+    pub fn private_strata(&self) -> Vec<&str> {
+        let is_private = |name: &&str| {
+            self.methods().all(|method| {
+                method.local_strata().contains(name)
+                    || method.named_columns().iter().all(|(_, other)| other != name)
+            })
+        };
+        self.local_strata().into_iter().filter(|name| *name != SITE).filter(is_private).collect()
+    }
+
+    /// Returns the keys of the filters behind which a column is read, unless an analysis without one reads it.
+    #[doc(hidden)]
+    pub fn filters_of(&self, column: &str) -> Option<Vec<String>> {
+        let reads = |analysis: &&NamedAnalysis| {
+            analysis.method.uses_all_columns()
+                || analysis.method.named_columns().iter().any(|(_, name)| *name == column)
+        };
+        self.analyses
+            .iter()
+            .filter(reads)
+            .map(|analysis| (!analysis.filters.is_empty()).then(|| analysis.filter_key()))
+            .collect()
+    }
+
+    /// Returns the name and the expression of a derived variable for each analysis with its own `where`.
+    #[doc(hidden)]
+    pub fn row_filters(&self) -> Vec<(String, String)> {
+        let filtered = self.analyses.iter().filter(|analysis| !analysis.filters.is_empty());
+        filtered
+            .map(|analysis| {
+                (analysis.filter_key(), format!("({}) AND TRUE", analysis.filters.join(") AND (")))
+            })
+            .collect()
+    }
+
     /// Returns the formulas and weights with which an analyst could single out rows.
     pub fn expressions(&self) -> Vec<String> {
         distinct(self.methods().flat_map(Method::expressions))
@@ -225,7 +285,15 @@ impl Study {
         let reserved = distinct(self.methods().flat_map(Method::grouping_columns).chain(site));
         let built =
             build_without(&*analysis.method, context, &reserved).and_then(settings::check_answer_size);
-        built.map_err(|error| StudyError::new(&analysis.name, error))
+        let inner = built.map_err(|error| StudyError::new(&analysis.name, error))?;
+        if analysis.filters.is_empty() {
+            return Ok(inner);
+        }
+        Ok(Box::new(row_filter::Filtered {
+            inner,
+            key: analysis.filter_key(),
+            filters: analysis.filters.clone(),
+        }))
     }
 
     /// Like [`Self::build`], but private analyses share every round if their answers fit in one.

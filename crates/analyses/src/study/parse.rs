@@ -1,5 +1,6 @@
 //! Parses the analyses of a run file, and resolves the references between them.
 
+use super::row_filter::FilterKeys;
 use std::{cell::RefCell, collections::BTreeMap, sync::Arc};
 
 use schemars::{JsonSchema, SchemaGenerator};
@@ -34,11 +35,21 @@ impl Earlier<'_> {
             format!("at most {MAX_REFERENCE_DEPTH} analyses can build on one another: shorten the chain")
         } else {
             match self.parse(name) {
-                Ok(analysis) => return Ok(analysis.method),
+                Ok(analysis) if analysis.filters.iter().all(|filter| self.has_filter(filter)) => {
+                    return Ok(analysis.method);
+                }
+                Ok(_) => format!("`{name}` has its own `where`: repeat its filters in this analysis"),
                 Err(error) => StudyError::new(name, error).to_string(),
             }
         };
         Err(AnalysisError::setting(key, problem))
+    }
+
+    /// Returns whether the analysis that is being parsed has this filter.
+    fn has_filter(&self, filter: &str) -> bool {
+        let filters =
+            self.open.borrow().last().and_then(|name| self.definitions[name].get("where")?.as_array());
+        filters.is_some_and(|filters| filters.iter().any(|other| other == filter))
     }
 
     /// Returns the `kind` of an analysis that [`Self::get`] has found.
@@ -57,6 +68,7 @@ impl Earlier<'_> {
         })?;
         let mut keys = Keys::new(keys);
         let presentation = keys.take()?;
+        let FilterKeys { filters } = keys.take()?;
         self.open.borrow_mut().push(name.to_owned());
         let method = (kind.parse)(keys, self);
         self.open.borrow_mut().pop();
@@ -64,6 +76,7 @@ impl Earlier<'_> {
             name: name.to_owned(),
             kind_name: kind.name.to_owned(),
             presentation,
+            filters,
             method: method?,
         })
     }
@@ -84,7 +97,12 @@ impl Study {
         for kind in KINDS {
             let mut properties = Map::new();
             let mut required = Vec::new();
-            for keys in kind.keys.iter().copied().chain([Presentation::json_schema as _]) {
+            for keys in kind
+                .keys
+                .iter()
+                .copied()
+                .chain([Presentation::json_schema as _, FilterKeys::json_schema as _])
+            {
                 let keys = keys(generator).to_value();
                 properties.extend(keys["properties"].as_object().cloned().unwrap_or_default());
                 required.extend(keys["required"].as_array().cloned().unwrap_or_default());

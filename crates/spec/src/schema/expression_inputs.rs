@@ -45,13 +45,70 @@ impl InputReport {
     }
 }
 
+/// Separates the name of a column from its unit in a report.
+const UNIT: &str = " (remark: expressions read it in ";
+
+/// Returns the entry of a table description that states the unit of a column which an expression reads.
+pub fn unit_report(column: &str, unit: &str) -> ReportedColumn {
+    ReportedColumn { name: format!("{column}{UNIT}{unit})"), told: ColumnSummary::Empty {} }
+}
+
+/// Separates the name of a column from the constants that are rare in it.
+const RARE: &str = " (remark: rare constants '";
+const SEPARATOR: &str = "', '";
+
+/// Returns the entry of a table description that lists the constants which few or no people have in a column.
+pub fn rare_constants_report(column: &str, constants: &[&str]) -> ReportedColumn {
+    ReportedColumn {
+        name: format!("{column}{RARE}{}')", constants.join(SEPARATOR)),
+        told: ColumnSummary::Empty {},
+    }
+}
+
+/// Warns about the texts that expressions compare a column with, but that no site reports.
+fn unreported_constants(
+    column: &str,
+    sites: &[SiteCodes<'_>],
+    cohort: &crate::ParsedCohort,
+) -> Option<String> {
+    let values: Vec<String> = sites
+        .iter()
+        .flat_map(|(_, codes)| codes.iter().cloned())
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect();
+    let mut unknown = cohort.unknown_constants(column, &values, false);
+    // A number that no row has is often a guard, as in `nullif(x, 0)`.
+    unknown.retain(|constant| constant.starts_with('\''));
+    (!unknown.is_empty()).then(|| {
+        format!("{SITE_DIFFERENCE}{column} is compared with {}, but the sites report only {}; correct the expression, or declare the column's `values` if they are rare", shorten(&unknown), shorten(&values))
+    })
+}
+
 /// A site's name and the normalised values that it reports.
 type SiteCodes<'a> = (&'a str, BTreeSet<String>);
 
 /// Removes the reports from the sites' columns, and returns the resulting warnings and notes.
-pub(super) fn take_reports(tables: &mut [TableDescription]) -> Vec<String> {
+pub(super) fn take_reports(tables: &mut [TableDescription], cohort: &crate::ParsedCohort) -> Vec<String> {
     let mut inputs: BTreeMap<(String, InputReport), Vec<SiteCodes<'_>>> = BTreeMap::new();
+    let mut rare: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut units: BTreeMap<String, BTreeMap<String, &str>> = BTreeMap::new();
     for TableDescription { site, columns, .. } in tables {
+        columns.retain(|column| {
+            // Allowed text match: a reserved name in the wire format.
+            if let Some((name, list)) = column.name.split_once(RARE) {
+                rare.entry(name.to_owned())
+                    .or_default()
+                    .push(list.strip_suffix("')").unwrap_or(list).to_owned());
+                return false;
+            }
+            // Allowed text match: a reserved name in the wire format.
+            let Some((name, unit)) = column.name.split_once(UNIT) else { return true };
+            let unit = unit.trim_end_matches(')').to_lowercase();
+            let unit = unit.strip_suffix('s').filter(|stem| stem.len() > 1).unwrap_or(&unit);
+            units.entry(name.to_owned()).or_default().entry(unit.to_owned()).or_insert(site.as_str());
+            false
+        });
         for column in &*columns {
             let Some((name, report)) = InputReport::parse(column) else { continue };
             let codes = column.told.values().iter().map(|value| normalise_value(value)).collect();
@@ -60,12 +117,33 @@ pub(super) fn take_reports(tables: &mut [TableDescription]) -> Vec<String> {
         columns.retain(|column| InputReport::parse(column).is_none());
     }
     let (mut notes, mut uncompared) = (Vec::new(), Vec::new());
+    for (name, units) in units.iter().filter(|(_, units)| units.len() > 1) {
+        let units: Vec<String> = units.iter().map(|(unit, site)| format!("in {unit} at {site}")).collect();
+        notes.push(format!("{SITE_DIFFERENCE}{name} is {}, and an expression reads it; convert it in a site's `[data.NAME.variables]`", units.join(", but ")));
+    }
     for ((name, report), mut sites) in inputs {
         let count = sites.len();
         sites.retain(|(_, codes)| !codes.is_empty());
         if report == InputReport::Codes {
-            notes.extend(differing_codes(&name, &sites));
-            uncompared.extend((count > 1 && sites.len() < count).then_some(name));
+            // Sites may lack each other's other values, if all have the words that the expressions name.
+            let words = cohort.compared_texts(&name);
+            let is_shared = |word: &&str| {
+                sites.iter().all(|(_, codes)| codes.contains(&normalise_value(word)))
+                    && word.parse::<f64>().is_err()
+            };
+            if words.is_empty() || !words.iter().all(is_shared) {
+                notes.extend(differing_codes(&name, &sites));
+            }
+            notes.extend(unreported_constants(&name, &sites, cohort).filter(|_| sites.len() == count));
+            let lists = rare.remove(&name).unwrap_or_default();
+            let is_rare = |word: &&str| {
+                lists.len() == count
+                    && lists.iter().all(|list| list.split(SEPARATOR).any(|other| other == *word))
+            };
+            let missed: Vec<String> =
+                words.iter().copied().filter(is_rare).map(|word| format!("'{word}'")).collect();
+            notes.extend((!missed.is_empty()).then(|| format!("column {name} is compared with {}, which few or no people have at any site; check the spelling", shorten(&missed))));
+            uncompared.extend((count > 1 && sites.len() < count && lists.is_empty()).then_some(name));
         } else if !sites.is_empty() {
             let sites = shorten(&sites.iter().map(|(site, _)| *site).collect::<Vec<_>>());
             notes.push(format!(

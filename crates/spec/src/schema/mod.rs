@@ -7,7 +7,7 @@
 
 mod conflict;
 mod exact_sums;
-mod expression_inputs;
+pub(crate) mod expression_inputs;
 mod images;
 mod merge;
 mod negotiation;

@@ -147,7 +147,7 @@ pub(super) fn negotiate_tables(
 ) -> Result<NegotiatedSchema, SchemaConflicts> {
     all.sort_by(|a, b| a.site.cmp(&b.site));
     let mut notes = run.take_remarks(&mut all);
-    notes.extend(super::expression_inputs::take_reports(&mut all));
+    notes.extend(super::expression_inputs::take_reports(&mut all, &run.cohort));
     let mut faults: Vec<_> = all.iter_mut().flat_map(|table| run.adopt_names(table)).collect();
     let Some(first) = all.first() else { return Err(SchemaConflict::Nobody("a table").into()) };
     let label = negotiate_label(&all, run, &mut notes, &mut faults);
@@ -164,9 +164,18 @@ pub(super) fn negotiate_tables(
         let (name, sites) = (&reports[0].column.name, summaries(reports));
         let declared =
             run.declared.get(name).and_then(|variable| declared_kind(name, variable, &sites, &mut faults));
+        let is_stratum = run.is_local_stratum(name);
+        if is_stratum
+            && declared.is_none()
+            && sites.iter().any(|(_, summary)| **summary == ColumnSummary::Empty {})
+        {
+            continue;
+        }
         match declared.map_or_else(|| negotiate_input(reports, &all, run, &mut notes), |kind| Ok(Ok(kind))) {
             Ok(Ok(kind)) => {
-                notes.extend(site_differences::warnings(name, &sites));
+                if !is_stratum {
+                    notes.extend(site_differences::warnings(name, &sites, run.has_range(name)));
+                }
                 notes.extend(site_differences::other_symbols(
                     reports.iter().map(|one| (one.site, &*one.column.name)),
                 ));
@@ -253,7 +262,7 @@ fn negotiate_label(
         there: other.column.name.clone(),
     }));
     let sites = summaries(&labels);
-    notes.extend(site_differences::warnings(name, &sites));
+    notes.extend(site_differences::warnings(name, &sites, run.has_range(name)));
     if let Some(kind) =
         run.declared.get(name).and_then(|variable| declared_kind(name, variable, &sites, faults))
     {
@@ -387,6 +396,7 @@ fn join(summary: &[SiteColumn<'_>], notes: &mut Vec<String>) -> Result<ColumnSum
         return Err(conflicts);
     }
     if let ColumnSummary::Category { values } = &mut joined {
+        notes.extend(site_differences::unify_numerals(&first.column.name, values, &summaries(summary)));
         let mut is_pooled = values.iter().any(|value| value == POOLED_VALUE);
         values.retain(|value| value != POOLED_VALUE);
         let number = |value: &String| value.parse::<i64>().ok();
@@ -568,7 +578,7 @@ mod tests {
         let faults = negotiate_table_schema(vec![one, two]).unwrap_err();
         assert_eq!(
             faults.lines(),
-            "a predicts ill, b predicts outcome: set `label` under `[data.NAME]` of a worker\n\
+            "a predicts ill, b predicts outcome: set `label` under `[data.NAME]` of a worker, or remove it to use the run's target\n\
              column crp is in mg/l at a, in µg/l at b\n\
              column sex is words at a, a number at b"
         );

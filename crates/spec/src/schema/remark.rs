@@ -15,6 +15,10 @@ pub enum ColumnRemark {
     SimilarName,
     /// The column is left out, because its text cannot be read as numbers or categories.
     FreeText,
+    /// An isolated number such as 999 probably stands for a missing value.
+    MissingCode,
+    /// Cells differ only in punctuation from a text in an expression.
+    OtherNotation,
 }
 
 impl ColumnRemark {
@@ -23,6 +27,8 @@ impl ColumnRemark {
             Self::MergedSpellings => " (remark: spellings are merged)",
             Self::SimilarName => " (remark: another column has a similar name)",
             Self::FreeText => " (remark: free text, identifiers or dates)",
+            Self::MissingCode => " (remark: a number such as 999 may mark missing values)",
+            Self::OtherNotation => " (remark: codes are punctuated unlike those in an expression)",
         }
     }
 
@@ -33,7 +39,14 @@ impl ColumnRemark {
 
     /// Reverses [`Self::to_column`].
     pub(super) fn parse(column: &ReportedColumn) -> Option<(&str, Self)> {
-        let mut all = [Self::MergedSpellings, Self::SimilarName, Self::FreeText].into_iter();
+        let mut all = [
+            Self::MergedSpellings,
+            Self::SimilarName,
+            Self::FreeText,
+            Self::MissingCode,
+            Self::OtherNotation,
+        ]
+        .into_iter();
         all.find_map(|remark| Some((column.name.strip_suffix(remark.suffix())?, remark)))
     }
 
@@ -47,6 +60,14 @@ impl ColumnRemark {
             Self::FreeText => {
                 "is left out, because it looks like free text, identifiers or dates; to use it, declare its type in \
                  `[data.variables]`; for identifiers and names, the site's owner must set `types`"
+            }
+            Self::MissingCode => {
+                "often has a number such as 999 or -9 that is far from its other values; if that marks a missing value, use \
+                 `nullif` in `data.derive` or have the site list it in `missing_values`, and otherwise declare a `range`"
+            }
+            Self::OtherNotation => {
+                "has codes that an expression misses only because of punctuation or zeros, as `I210` and `I21.0`, or `250` and \
+                 `250.00`; if they are the same codes, list both forms"
             }
             Self::SimilarName => {
                 "is left out, because only case or punctuation distinguishes its name from another; to keep both, \

@@ -15,6 +15,10 @@ pub(super) struct RunRequirements {
     /// The normalised names of the events and binary outcomes of the run's analyses.
     outcomes: Vec<String>,
     pub(super) has_filters: bool,
+    /// The normalised names of the columns that are only strata within each site.
+    strata: Vec<String>,
+    /// The run's expressions.
+    pub(super) cohort: crate::ParsedCohort,
     /// Peers of all releases must derive the same bytes.
     pub(super) is_decentralised: bool,
 }
@@ -27,8 +31,18 @@ impl RunRequirements {
             declared: DeclaredVariables::from_spec(spec),
             outcomes,
             is_decentralised: spec.mode == crate::RunMode::Decentralised,
+            strata: study.iter().flat_map(|study| study.private_strata()).map(normalise_name).collect(),
+            cohort: crate::Cohort::for_run(spec).parse().unwrap_or_default(),
             has_filters: !crate::Cohort::for_run(spec).filters().is_empty(),
         }
+    }
+
+    pub(super) fn is_local_stratum(&self, name: &str) -> bool {
+        self.strata.contains(&normalise_name(name))
+    }
+
+    pub(super) fn has_range(&self, name: &str) -> bool {
+        self.declared.get(name).is_some_and(|variable| variable.range().is_some())
     }
 
     pub(super) fn is_outcome(&self, name: &str) -> bool {
@@ -42,7 +56,9 @@ impl RunRequirements {
             for (name, remark) in columns.iter().filter_map(ColumnRemark::parse) {
                 let has_values =
                     self.declared.get(name).is_some_and(|variable| !variable.values().is_empty());
-                if remark != ColumnRemark::MergedSpellings || !has_values {
+                let is_settled = remark == ColumnRemark::MergedSpellings && has_values
+                    || remark == ColumnRemark::MissingCode && self.has_range(name);
+                if !is_settled {
                     sites.entry((name.to_owned(), remark)).or_default().push(site);
                 }
             }

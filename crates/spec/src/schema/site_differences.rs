@@ -33,13 +33,15 @@ const CHECK_UNIT: &str = "unless their populations differ this much, check that 
 pub(super) type SiteSummary<'a> = (&'a str, &'a ColumnSummary);
 
 /// Compares each site with the first one that reports enough about the column.
-pub(super) fn warnings(column: &str, sites: &[SiteSummary<'_>]) -> Vec<String> {
+/// A declared range is checked exactly, and so replaces the comparison of scales.
+pub(super) fn warnings(column: &str, sites: &[SiteSummary<'_>], has_range: bool) -> Vec<String> {
     let numbers: Vec<_> =
         sites.iter().filter_map(|(site, summary)| Some((*site, moments(summary)?))).collect();
     let reference = numbers.iter().find(|(_, moments)| moments.count >= MIN_ROWS).or(numbers.first());
     let scales = numbers.iter().filter_map(|(site, there)| {
         let (first, here) = reference?;
-        let (a, b, advice) = mismatch(here, there)?;
+        let (a, b, advice) =
+            mismatch(here, there).filter(|(.., advice)| !has_range || *advice == CHECK_CODES)?;
         Some(if advice == CHECK_CODES || suggests_units(here, there, &numbers) {
             format!("{SITE_DIFFERENCE}{column} is {a} at {first}, but {b} at {site}; {advice}")
         } else {
@@ -123,6 +125,38 @@ fn disjoint_categories(column: &str, sites: &[SiteSummary<'_>]) -> Option<String
     Some(format!("{SITE_DIFFERENCE}{column} has no value in common at {first} and {site}; {CHECK_CODES}"))
 }
 
+/// Handles the equal numbers among `values` that no site tells apart. `1.0` becomes `1`. Others stay apart, with a warning.
+pub(super) fn unify_numerals(
+    column: &str,
+    values: &mut Vec<String>,
+    sites: &[SiteSummary<'_>],
+) -> Option<String> {
+    let mut by_value = BTreeMap::<u64, Vec<String>>::new();
+    for value in values.iter().filter(|value| {
+        value.len() < 16 && !value.starts_with('0') || value.starts_with("0.") || *value == "0"
+    }) {
+        if let Ok(number) = value.parse::<f64>() {
+            by_value.entry(number.to_bits()).or_default().push(value.clone());
+        }
+    }
+    let mut warning = None;
+    for mut group in by_value.into_values().filter(|group| group.len() > 1) {
+        if sites
+            .iter()
+            .any(|(_, site)| site.values().iter().filter(|value| group.contains(value)).count() > 1)
+        {
+            continue;
+        }
+        group.sort();
+        if group[1] == format!("{}.0", group[0]) {
+            values.retain(|value| *value != group[1]);
+        } else {
+            warning.get_or_insert(format!("{SITE_DIFFERENCE}{column} has {} at one site and {} at another, which count as different values; {CHECK_CODES}", group[0], group[1]));
+        }
+    }
+    warning
+}
+
 /// Warns about an outcome that has two consecutive codes at every site, but not the same two.
 pub(super) fn shifted_codes(column: &str, sites: &[SiteSummary<'_>]) -> Option<String> {
     let mut by_lower_code: BTreeMap<i32, Vec<&str>> = BTreeMap::new();
@@ -161,7 +195,14 @@ pub(super) fn type_conflict(column: &str, sites: &[SiteSummary<'_>]) -> SchemaCo
     }
     let mut clauses = groups.iter().map(|(kind, names)| format!("{kind} at {}", names.join(" and ")));
     let here = clauses.next().unwrap_or_default();
-    SchemaConflict::Column { column: column.to_owned(), here, there: clauses.collect::<Vec<_>>().join(", ") }
+    let mut there = clauses.collect::<Vec<_>>().join(", ");
+    let is_mixed = |summary: &ColumnSummary| {
+        !are_codes(summary.values()) && summary.values().iter().any(|value| value.parse::<f64>().is_ok())
+    };
+    if has_number && sites.iter().any(|(_, summary)| is_mixed(summary)) {
+        there += "; if it holds codes, declare its `values`, or give it the type `category` with `types` at the sites";
+    }
+    SchemaConflict::Column { column: column.to_owned(), here, there }
 }
 
 /// Warns if the sites' names for one column differ in a symbol, as `cd4` and `cd4%` do.
@@ -239,7 +280,7 @@ mod tests {
             (categories("F M"), categories("x"), None),
         ] {
             // A site that withholds its sums must not hide a difference between the others.
-            let found = warnings("x", &[("a", &numbers(&[], 0)), ("b", &here), ("c", &there)]);
+            let found = warnings("x", &[("a", &numbers(&[], 0)), ("b", &here), ("c", &there)], false);
             assert_eq!(
                 found.first().and_then(|text| text.rsplit(' ').next()),
                 expected,

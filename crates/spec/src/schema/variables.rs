@@ -12,6 +12,18 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 pub(crate) const KEY: &str = "data.variables";
+/// The key of the declarations in a model file.
+const MODEL_KEY: &str = "declared";
+/// Marks a model with expressions or dates that was fitted on the exact text of codes and on local dates.
+const EXACT_KEY: &str = "exact_cells";
+
+/// Returns whether the JSON of a model or schema is from a release that read codes by their value and dates in UTC, and
+/// whether that can affect the model.
+pub fn reads_cells_by_value(json: &str) -> bool {
+    // Allowed text match: the unit of a date column, in any kind of model.
+    let is_affected = analyses::cohort::stored_definition(json).is_some() || json.contains("days since 1970");
+    is_affected && analyses::cohort::stored_entry(json, EXACT_KEY).is_none()
+}
 
 /// What a run declares about one column.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -122,8 +134,18 @@ impl DeclaredVariable {
     pub(super) fn undeclared<'a>(&self, reported: &'a [String]) -> Vec<&'a str> {
         let known: std::collections::BTreeSet<_> =
             self.values().iter().map(|value| super::normalise_value(value)).collect();
-        let is_unknown =
-            |value: &&str| *value != POOLED_VALUE && !known.contains(&super::normalise_value(value));
+        // A site whose codes are all whole numbers reports `250.00` as `250`.
+        let is_numeral = |value: &str| {
+            value.parse::<i64>().is_ok_and(|code| {
+                known.iter().any(|other| other.contains('.') && other.parse() == Ok(code as f64))
+            })
+        };
+        let is_unknown = |value: &&str| {
+            *value != POOLED_VALUE
+                && !known.contains(&super::normalise_value(value))
+                && !is_numeral(value)
+                && !value.strip_suffix(".0").is_some_and(|code| known.contains(code))
+        };
         let takes_all = known.contains(POOLED_VALUE);
         let is_coded =
             |value: &str| super::is_zero_and_one(self.values()) && super::binary_code(value).is_some();
@@ -151,6 +173,28 @@ impl DeclaredVariables {
 
     pub(crate) fn from_keys(added: &AddedKeys) -> Self {
         Self(added.variables.clone().unwrap_or_default())
+    }
+
+    /// Reads the declarations in the JSON of a model or of its schema.
+    #[doc(hidden)]
+    pub fn from_model(json: &str) -> Self {
+        let stored = analyses::cohort::stored_entry(json, MODEL_KEY);
+        Self(stored.and_then(|entry| serde_json::from_value(entry).ok()).unwrap_or_default())
+    }
+
+    /// Adds to the JSON of a model what its columns do not show: ranges, units, and the values that expressions read.
+    pub(crate) fn store_in(spec: &RunSpec, json: &mut String) {
+        let (Self(mut declared), inputs) = (Self::from_spec(spec), crate::Cohort::for_run(spec).inputs());
+        declared.retain(|name, variable| {
+            variable.is_numeric()
+                || variable.values.is_some() && inputs.iter().any(|input| is_same_name(input, name))
+        });
+        if !declared.is_empty() {
+            *json = analyses::cohort::with_entry(json, MODEL_KEY, &serde_json::json!(declared));
+        }
+        if reads_cells_by_value(json) {
+            *json = analyses::cohort::with_entry(json, EXACT_KEY, &true.into());
+        }
     }
 
     /// Returns whether no variable is declared.
