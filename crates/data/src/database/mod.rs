@@ -16,8 +16,15 @@ pub(crate) use keys::{DatabaseKeys, add_sql_kind};
 use crate::{DataError, DataSource, TableReadError, TableSource, table::ResolvedOptions};
 use std::{borrow::Cow, io::Write, path::Path};
 
-/// The first line of a snapshot. Tab-separated text with a header and decimal points follows it.
-pub(crate) const SNAPSHOT_MAGIC: &[u8] = b"\x01starling query result 1\n";
+/// The start of a snapshot's first line. A space and a letter for each column may follow: `t` for text, and otherwise `-`.
+/// The further lines are tab-separated text with a header and decimal points.
+const SNAPSHOT_MAGIC: &[u8] = b"\x01starling query result 1";
+
+/// Returns the length of a snapshot's first line and its columns of text, or `None` for any other file.
+pub(crate) fn snapshot_head(file: &[u8]) -> Option<(usize, Vec<usize>)> {
+    let line = file.strip_prefix(SNAPSHOT_MAGIC)?.split_inclusive(|byte| *byte == b'\n').next()?;
+    Some((SNAPSHOT_MAGIC.len() + line.len(), memchr::memchr_iter(b't', &line[1..]).collect()))
+}
 
 /// The reason that a query failed. Its text has no SQL, credentials or cells, so a worker may log it.
 #[derive(thiserror::Error)]

@@ -84,7 +84,12 @@ impl Session {
         let formats: Vec<CellFormat> =
             columns.iter().map(CellFormat::from_column).collect::<Result<_, _>>()?;
         let names: Vec<&str> = columns.iter().map(Column::name).collect();
-        let mut writer = ResultWriter::new(source, &names, output)?;
+        let mut writer = ResultWriter::new(
+            source,
+            &names,
+            formats.iter().map(|format| matches!(format, CellFormat::Text)),
+            output,
+        )?;
         let fetch = format!("FETCH {} FROM starling", BATCH_CELLS.div_ceil(columns.len()));
         let mut has_rows = true;
         while std::mem::take(&mut has_rows) {

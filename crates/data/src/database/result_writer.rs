@@ -32,6 +32,7 @@ impl<'a> ResultWriter<'a> {
     pub(super) fn new(
         source: &DatabaseSource<'_>,
         names: &[&str],
+        is_text: impl Iterator<Item = bool>,
         output: &'a mut dyn Write,
     ) -> Result<Self, QueryError> {
         if names.len() < 2 {
@@ -42,7 +43,8 @@ impl<'a> ResultWriter<'a> {
             let summary = format!("column {} of the query repeats a name; rename it with AS", index + 1);
             return Err(QueryError { summary, detail: Some(names[index].to_owned()) });
         }
-        output.write_all(SNAPSHOT_MAGIC).map_err(write_error)?;
+        let types: Vec<u8> = is_text.map(|is_text| if is_text { b't' } else { b'-' }).collect();
+        output.write_all(&[SNAPSHOT_MAGIC, b" ", &types, b"\n"].concat()).map_err(write_error)?;
         let mut writer = csv::WriterBuilder::new().delimiter(b'\t').from_writer(output);
         writer.write_record(names).map_err(write_error)?;
         Ok(Self { writer, has_decimal_commas: source.options.decimal == Some(',') })

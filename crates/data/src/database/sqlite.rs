@@ -61,7 +61,12 @@ fn copy_rows(
         )));
     }
     let width = names.len();
-    let mut writer = ResultWriter::new(source, &names, output)?;
+    // These words give a column SQLite's text affinity.
+    let is_text =
+        |declared: &str| ["CHAR", "CLOB", "TEXT"].iter().any(|word| declared.to_uppercase().contains(word));
+    let texts: Vec<bool> =
+        statement.columns().map(|column| column.decl_type().is_some_and(is_text)).collect();
+    let mut writer = ResultWriter::new(source, &names, texts.into_iter(), output)?;
     let mut rows = statement.query([]).map_err(query_error)?;
     while let Some(row) = rows.next().map_err(query_error)? {
         for index in 0..width {

@@ -44,9 +44,25 @@ pub(crate) struct AddedOptions {
     /// The entries of `types` that a run has declared, and not the owner. They never appear in a file either.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) declared_types: Vec<String>,
+    /// Whether categories keep the spelling of numbers, as they do in every run.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) keeps_codes: bool,
+    /// The columns whose cells a run uses as names.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) nominal: super::exact_text::NominalColumns,
+    /// The declarations of a model, with which the table is compared.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) declarations: BTreeMap<String, spec::schema::DeclaredVariable>,
+    /// Whether the table is read for a model that was fitted on codes by their value and on dates in UTC.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) is_for_older_model: bool,
     /// Whether every row gets a prediction, so that a row without values must keep its place.
     #[serde(skip)]
     pub(crate) keeps_blank_rows: bool,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// All options of a table, decoded. It dereferences to the released ones.

@@ -43,7 +43,10 @@ impl Categories {
             *codes.entry(cell.to_bits()).or_default() += 1;
         }
         let mut values: BTreeMap<String, CategoryValue> = BTreeMap::new();
-        let words = words.map(|id| (raw.words[id - 1].clone(), raw.counts[id], Some(id), None));
+        let is_padded = raw.has_padded_integers();
+        let spelling =
+            |word| super::exact_text::unpadded(word).filter(|_| is_padded).unwrap_or(word).to_owned();
+        let words = words.map(|id| (spelling(&raw.words[id - 1]), raw.counts[id], Some(id), None));
         let codes = codes
             .into_iter()
             .map(|(bits, cells)| (f64::from_bits(bits).to_string(), cells, None, Some(bits)));

@@ -234,7 +234,11 @@ pub(super) fn is_date(cell: &str) -> bool {
             && named().any(|p| digits(&p))
             && named().any(|p| p.starts_with(char::is_alphabetic) && month(p))
     };
-    (parts.len() == 3 && parts.iter().all(digits) && parts.iter().any(|p| p.len() == 4 || p.len() == 2))
+    // A drug code such as `0002-1433-80` has a longer middle part.
+    (parts.len() == 3
+        && parts[1].len() <= 2
+        && parts.iter().all(digits)
+        && parts.iter().any(|p| p.len() == 4 || p.len() == 2))
         || is_time(cell)
         || has_month_name()
 }

@@ -19,9 +19,9 @@ pub(super) trait TextSource {
     /// Returns a reader positioned at the start of the text.
     fn open(&self) -> Result<Box<dyn Read + Send + '_>, TableReadError>;
 
-    /// Whether the text is a query's result, whose separator and header are known.
-    fn is_snapshot(&self) -> bool {
-        false
+    /// Returns the columns of text if this is a query's result, whose separator and header are known.
+    fn snapshot_types(&self) -> Option<Vec<usize>> {
+        None
     }
 }
 

@@ -1,8 +1,8 @@
 //! Warns when a column that `types` declares categorical has codes that differ only as text, such as the ICD-9 codes
 //! `250.1` and `250.10`.
 //!
-//! Workers of all releases match a numeric code to a schema by its value, so a schema cannot keep such codes apart.
-//! Parsing discards the spelling of numbers, which is why the text is read again.
+//! That happens only for a model of an earlier release, and for a Rust program that reads a table without a run. Their
+//! inputs must keep their number. Parsing discards the spelling of numbers, which is why the text is read again.
 
 use super::{
     ColumnType, ParsedTable, TableOptions, TableReadError,
@@ -39,7 +39,12 @@ pub(super) fn warnings(
 ) -> Result<Vec<String>, TableReadError> {
     let categories = keys.types.iter().filter(|(_, kind)| **kind == ColumnType::Category);
     let mut columns: Vec<CodeSpellings> = categories
-        .filter_map(|(name, _)| sheet.find(name).filter(|column| sheet.column(*column).numbers() > 0))
+        .filter_map(|(name, _)| {
+            sheet.find(name).filter(|column| {
+                sheet.layout.exactness[*column] < super::exact_text::Exactness::Spelling
+                    && sheet.column(*column).numbers() > 0
+            })
+        })
         .map(|column| CodeSpellings { column, spellings: BTreeMap::new(), example: None })
         .collect();
     if columns.is_empty() {

@@ -1,5 +1,6 @@
 //! Infers the type of one column from all its cells, unless the `types` key sets it.
 
+use super::exact_text;
 use super::{
     ColumnType, ParsedTable, PredictionTarget, TableOptions, TableReadError,
     categories::{self, CLASSES_MAX, Categories, UNPOOLED_MAX},
@@ -112,7 +113,9 @@ impl<'a> ColumnInference<'a> {
             }
             Some(ColumnType::Date) => return self.as_dates(),
             Some(ColumnType::Category) => return Ok(self.as_category(&values)),
-            None if has_signs || self.has_grades() => return Ok(self.as_category(&values)),
+            None if has_signs || self.has_grades() || self.has_codes(&values) => {
+                return Ok(self.as_category(&values));
+            }
             None | Some(ColumnType::Number) => {}
         }
         if let Some(found) = self.as_numbers(&values)? {
@@ -137,6 +140,25 @@ impl<'a> ColumnInference<'a> {
         self.raw().numbers() == 0
             && self.has_few_values()
             && words.map(|word| normalise_value(word.text)).collect::<BTreeSet<_>>().len() == 1
+    }
+
+    /// Returns whether cells that look like numbers are codes, according to the stored type, the name and the other cells.
+    fn has_codes(&self, values: &[Word<'a>]) -> bool {
+        let (layout, name) = (&self.sheet.layout, self.name());
+        let is_number = |word: &Word<'a>| super::rows::plain_number(word.text, b'.').is_some();
+        let mut others = values.iter().filter(|word| !is_number(word)).peekable();
+        if others.peek().is_none() {
+            let is_long = |word: &Word<'a>| word.text.len() > 15 && word.text.parse::<i128>().is_ok();
+            return layout.holds_codes(name)
+                || self.is_label
+                    && self.keys.predicts == Some(PredictionTarget::Classes)
+                    && values.iter().any(is_long);
+        }
+        let is_code = |word: &Word<'a>| {
+            exact_text::is_lettered_code(word.text)
+                || word.text.starts_with('0') && word.text.parse::<f64>().is_ok()
+        };
+        (layout.is_text(name) || identifiers::is_code_name(name)) && others.all(is_code)
     }
 
     /// Returns whether the column is a scale such as `0`, `1`, `2`, `2+`, in which `2+` differs from `2`.

@@ -305,7 +305,9 @@ impl AnalysisTables {
 
     /// Summarises all cells of all rows, independently of any schema and of the order of rows.
     pub fn fingerprint(&self) -> RowFingerprint {
-        RowFingerprint::from_hashes(self.tables.iter().flat_map(|(_, _, sheet)| row_hashes(sheet)))
+        RowFingerprint::from_hashes(
+            self.tables.iter().flat_map(|(_, _, sheet)| row_hashes(sheet, &self.keys)),
+        )
     }
 
     /// Returns a hash of each row's person, in the row order of [`Self::into_columns`], or `None` without a `person`
@@ -357,22 +359,6 @@ impl AnalysisTables {
         Ok(sites)
     }
 
-    /// Hashes the columns by which a run's analyses cluster rows, in the row order of [`Self::into_columns`]. The hashes must
-    /// stay at the site.
-    ///
-    /// # Errors
-    /// Fails if such a column is absent or excluded, or if a row has no value in it.
-    pub fn identifiers(&self, run: &spec::RunSpec) -> Result<analyses::Identifiers, DataError> {
-        let mut all = analyses::Identifiers::new();
-        for name in spec::study(run).iter().flat_map(analyses::study::Study::identifier_columns) {
-            for (path, _, sheet) in &self.tables {
-                let hashes = cluster_hashes(sheet, &self.keys, name).map_err(DataError::table(path))?;
-                all.entry(name.to_owned()).or_default().extend(hashes);
-            }
-        }
-        Ok(all)
-    }
-
     /// Converts the tables to these columns, and frees their cells along the way.
     ///
     /// # Errors
@@ -384,20 +370,6 @@ impl AnalysisTables {
         }
         Ok(read)
     }
-}
-
-/// The owner's `person` column can form clusters, although no run can read its values.
-fn cluster_hashes(sheet: &ParsedTable, keys: &TableOptions, name: &str) -> Result<Vec<u64>, TableReadError> {
-    let header = sheet.header();
-    let index = header.locate(&[Column { name: name.to_owned(), kind: ColumnKind::YesNo {} }], keys)?[0];
-    if !keys.is_person(&header.0[index]) {
-        check_allowed(header, keys, None, index)?;
-    }
-    people::hash_column(sheet, keys, index).map_err(|place| {
-        let text =
-            format!("{place}: the row has no cluster: fill it in, or exclude such rows with data.where");
-        TableReadError::new("path", text)
-    })
 }
 
 fn table_source(source: &DataSource) -> Result<TableSource, DataError> {
@@ -513,7 +485,11 @@ fn disclose_table(
         for index in header.by_preference(keys) {
             let name = &header.0[index];
             let is_allowed = refuse_excluded(keys, name, label == Some(index), name).is_ok();
-            if name.is_empty() || !is_allowed || wanted.contains_key(&index) {
+            if name.is_empty()
+                || analyses::internal::is_row_filter(name)
+                || !is_allowed
+                || wanted.contains_key(&index)
+            {
                 continue;
             }
             let name = header.schema_name(index, keys);
@@ -540,6 +516,11 @@ fn disclose_table(
             continue;
         };
         check_classes(sheet, keys, label, index)?;
+        if let ColumnSummary::Number { .. } = column.told
+            && !super::missing_codes::is_filtered_out(sheet, keys, index, &column.name)
+        {
+            remarks.extend(super::missing_codes::remark(sheet, index, &column.name, rule));
+        }
         if matches!(column.told, ColumnSummary::Category { .. })
             && MergedSpellings::find(sheet, index, keys).is_reportable(rule)
         {
@@ -592,12 +573,19 @@ fn append(
 }
 
 /// Hashes each row. The result does not depend on the order of columns.
-fn row_hashes(sheet: &ParsedTable) -> Vec<u64> {
+fn row_hashes(sheet: &ParsedTable, keys: &TableOptions) -> Vec<u64> {
     let mut hashes = vec![0_u64; sheet.len()];
     for (index, name) in sheet.names().iter().enumerate() {
         let column = sheet.column(index);
         let salt = hash_bytes(normalise_name(name).as_bytes());
-        let words = column.words.iter().map(|word| hash_bytes(word.as_bytes()));
+        // The hash must not depend on whether a run keeps the spelling of numbers.
+        let is_person = keys.is_person(name);
+        let number = |word: &str| {
+            super::rows::plain_number(word, b'.').filter(|_| !is_person && !keys.is_listed_in_gaps(word))
+        };
+        let words = column.words.iter().map(|word| {
+            number(word).map_or_else(|| hash_bytes(word.as_bytes()), |(number, _)| number.to_bits())
+        });
         let words: Vec<u64> = std::iter::once(1).chain(words).collect();
         for (hash, cell) in hashes.iter_mut().zip(column.cells.iter()) {
             let value = word_id(cell).map_or(cell.to_bits(), |word| words[word]);

@@ -4,7 +4,7 @@ use super::{
     ResolvedOptions, TableOptions, TableReadError, archive, converted::ConvertedTable, decoding, json, numpy,
     parquet, request::ReadRequest, workbook,
 };
-use crate::{database::SNAPSHOT_MAGIC, foreign_formats::ForeignFormat};
+use crate::{database::snapshot_head, foreign_formats::ForeignFormat};
 use std::path::Path;
 
 /// The format of a file, after gzip is removed.
@@ -34,7 +34,7 @@ impl TableFormat {
             [b'P', b'K', 3, 4, ..] => Self::Zip,
             [0xd0, 0xcf, 0x11, 0xe0, ..] => Self::Ole,
             _ if head.starts_with(numpy::MAGIC) => Self::Array,
-            _ if head.starts_with(SNAPSHOT_MAGIC) => Self::Snapshot,
+            _ if snapshot_head(head).is_some() => Self::Snapshot,
             _ if json::is_json(head) => Self::Json,
             _ => ForeignFormat::from_content(head).map_or(Self::Text, Self::Foreign),
         }
@@ -80,10 +80,11 @@ impl TableContent {
         let converted = match TableFormat::from_head(&bytes) {
             TableFormat::Text => return Ok(Self::Text(bytes)),
             TableFormat::Snapshot => {
-                bytes.drain(..SNAPSHOT_MAGIC.len());
+                let (length, texts) = snapshot_head(&bytes).unwrap_or_default();
+                bytes.drain(..length);
                 let text = String::from_utf8(bytes)
                     .map_err(|error| TableReadError::new("damaged", error.to_string()))?;
-                Ok(ConvertedTable { text, is_exact: true, ..ConvertedTable::default() })
+                Ok(ConvertedTable { text, texts, is_exact: true, ..ConvertedTable::default() })
             }
             TableFormat::Json => json::convert(bytes, packed, request),
             TableFormat::Parquet => parquet::convert(bytes, request),

@@ -30,6 +30,8 @@ pub(super) struct ConvertedTable {
     pub(super) notes: Vec<String>,
     /// Indices of the columns that hold durations in seconds.
     pub(super) durations: Vec<usize>,
+    /// Indices of the columns that are stored as text.
+    pub(super) texts: Vec<usize>,
     /// For each column of a workbook, the number of formulas without a stored value.
     pub(super) uncomputed: BTreeMap<usize, usize>,
     /// The files of a table that was written in parts.

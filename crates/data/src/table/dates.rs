@@ -1,6 +1,6 @@
 //! Converts a date column to days since 1970, when the data owner selects it as an input.
 //!
-//! The time of day is ignored. A time with a zone uses its UTC date, because Parquet stores nothing else. The
+//! The time of day is ignored. A time with a zone keeps the date that is written, except for older models. The
 //! order of day and month in a date like 03/04/2024 is inferred from the whole column or set with the `dates`
 //! key.
 
@@ -26,13 +26,13 @@ pub enum DateOrder {
 /// Parses a date as day-first and as month-first, giving days since 1970. An entry is `None` if the date is
 /// invalid in that order.
 fn readings(cell: &str) -> [Option<i32>; 2] {
-    let (date, time) = cell.split_once(['T', ' ']).unwrap_or((cell, ""));
+    let date = cell.split(['T', ' ']).next().unwrap_or(cell);
     let parts: Vec<&str> = date.split(['-', '/', '.']).collect();
     let number = |part: &str| part.parse::<u16>().ok().map(i32::from);
     let of = |year: &str, month: &str, day: &str| {
         // A two-digit year is rejected, because both its century and its position are ambiguous.
         let year = number(year).filter(|_| year.len() == 4)?;
-        Some(days_of(year, number(month)?, number(day)?)? + days_to_utc(time).unwrap_or(0))
+        days_of(year, number(month)?, number(day)?)
     };
     match parts[..] {
         [digits] if digits.len() == 8 && digits.is_ascii() => {
@@ -101,7 +101,11 @@ pub(super) fn parse_column(
     let dates: Vec<(usize, [Option<i32>; 2])> = raw
         .used_words()
         .filter(|(_, word)| !keys.is_missing(word))
-        .map(|(number, word)| (number, readings(word)))
+        .map(|(number, word)| {
+            let time = word.split_once(['T', ' ']).filter(|_| sheet.layout.is_for_older_model);
+            let shift = time.and_then(|(_, time)| days_to_utc(time)).unwrap_or(0);
+            (number, readings(word).map(|day| Some(day? + shift)))
+        })
         .collect();
     let misfits = |order: usize| dates.iter().filter(|(_, days)| days[order].is_none()).count();
     let unclear = dates.iter().find(|(_, [day_first, month_first])| day_first != month_first);
@@ -135,11 +139,11 @@ mod tests {
             ("1970-01-01", [Some(0); 2]),
             ("1900-03-01T10:00:00", [Some(-25_508); 2]),
             ("2024/02/29 23:59", [Some(19_782); 2]),
-            ("1970-01-02 23:30:00-05:00", [Some(2); 2]),
-            ("1970-01-02T05:29:59.5+0530", [Some(0); 2]),
+            ("1970-01-02 23:30:00-05:00", [Some(1); 2]),
+            ("1970-01-02T05:29:59.5+0530", [Some(1); 2]),
             ("1970-01-02 01:00:00+01", [Some(1); 2]),
             ("1970-01-02 23:59:59.000 +00:00", [Some(1); 2]),
-            ("1970-01-02 11:30 PM -05:00", [Some(2); 2]),
+            ("1970-01-02 11:30 PM -05:00", [Some(1); 2]),
             ("1970-01-02 14:00-16:00", [Some(1); 2]),
             ("1970-01-02 11:00-12:00", [Some(1); 2]),
             ("3.4.24", [None; 2]),

@@ -5,7 +5,7 @@
 
 use super::{ResolvedOptions, TableReadError, chunks, content::TableFormat};
 use crate::{
-    DataError, DatabaseSource, database::SNAPSHOT_MAGIC, foreign_formats::ForeignFormat,
+    DataError, DatabaseSource, database::snapshot_head, foreign_formats::ForeignFormat,
     gzip::LimitedGzipReader,
 };
 use encoding_rs::{Encoding, KOI8_R, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1251, WINDOWS_1252};
@@ -88,7 +88,7 @@ pub(crate) fn read_whole(path: &Path) -> Result<Vec<u8>, DataError> {
 pub(super) struct TextFile<'a> {
     path: &'a Path,
     is_packed: bool,
-    is_snapshot: bool,
+    snapshot_types: Option<Vec<usize>>,
     /// Length of the byte order mark, or of the first line of a snapshot.
     mark: u64,
 }
@@ -101,14 +101,14 @@ impl<'a> TextFile<'a> {
         }
         let mut start = Vec::new();
         File::open(path)?.take(GZIP.len() as u64).read_to_end(&mut start)?;
-        let mut file = Self { path, is_packed: start == GZIP, is_snapshot: false, mark: 0 };
+        let mut file = Self { path, is_packed: start == GZIP, snapshot_types: None, mark: 0 };
         let mut head = Vec::new();
         if file.reader()?.take(HEAD).read_to_end(&mut head).is_err() {
             // The caller then reads the whole file, which reports the error.
             return Ok(None);
         }
-        if head.starts_with(SNAPSHOT_MAGIC) {
-            return Ok(Some(Self { is_snapshot: true, mark: SNAPSHOT_MAGIC.len() as u64, ..file }));
+        if let Some((length, texts)) = snapshot_head(&head) {
+            return Ok(Some(Self { snapshot_types: Some(texts), mark: length as u64, ..file }));
         }
         let marked = Encoding::for_bom(&head);
         file.mark = marked.map_or(0, |(_, length)| length as u64);
@@ -127,8 +127,8 @@ impl<'a> TextFile<'a> {
 }
 
 impl chunks::TextSource for TextFile<'_> {
-    fn is_snapshot(&self) -> bool {
-        self.is_snapshot
+    fn snapshot_types(&self) -> Option<Vec<usize>> {
+        self.snapshot_types.clone()
     }
 
     fn open(&self) -> Result<Box<dyn Read + Send + '_>, TableReadError> {

@@ -143,7 +143,11 @@ impl<'a> CellReader<'a> {
         match kind {
             ColumnKind::Category { .. } => {
                 let reader = NumberReader { decimal: self.decimal.unwrap_or('.'), keys: self.keys };
-                let text = if marker.is_some() { cell.into() } else { self.category_text(cell) };
+                let text = if marker.is_some() || super::exact_text::is_respelled(cell) {
+                    cell.into()
+                } else {
+                    self.category_text(cell)
+                };
                 let values = categories.filter(|_| !cell.is_empty());
                 let index = values.map(|values| values.find(&text, &reader));
                 Ok(index.filter(|index| *index >= 0.0))

@@ -8,9 +8,11 @@ const IDENTIFIER_WORDS: [&str; 15] = [
     "id", "pid", "uid", "ptid", "subjid", "subject", "nr", "no", "number", "key", "mrn", "index", "rownames",
     "obs", "patient",
 ];
-/// Words in the name of a column whose numbers are probably codes.
-const CODE_WORDS: [&str; 11] =
-    ["id", "code", "zip", "zipcode", "postcode", "postal", "plz", "fips", "icd", "icd9", "drg"];
+/// Words in the name of a column whose numbers are probably codes. The first two name no system.
+const CODE_WORDS: [&str; 16] = [
+    "id", "code", "snomed", "ndc", "icd10", "cpt", "loinc", "zip", "zipcode", "postcode", "postal", "plz",
+    "fips", "icd", "icd9", "drg",
+];
 
 /// Returns whether a column name contains one of `words`, as in `patient_id` or `PatientID`.
 fn contains_word(name: &str, words: &[&str]) -> bool {
@@ -32,6 +34,11 @@ pub(super) fn is_identifier_name(name: &str) -> bool {
 /// Returns whether a name suggests that the numbers in its column are codes, such as ZIP codes.
 pub(super) fn is_code_name(name: &str) -> bool {
     contains_word(name, &CODE_WORDS)
+}
+
+/// Returns whether a name is that of a system of codes. `sex_code` is not, and other sites may store it as a number.
+pub(super) fn names_code_system(name: &str) -> bool {
+    contains_word(name, &CODE_WORDS[2..])
 }
 
 /// Returns whether `word` is a digit string with a leading zero, such as a postcode or ward number.

@@ -1,5 +1,6 @@
 //! Infers the types of a table's columns, and describes the table for schema negotiation.
 
+use super::missing_codes;
 use super::{
     ColumnType, ParsedTable, TableOptions, TableReadError, cell,
     column_type::{ColumnInference, ExclusionReason, InferenceResult},
@@ -205,6 +206,19 @@ impl TypedTable<'_> {
         found.map(|(name, _)| name.as_str())
     }
 
+    fn numeric_columns(&self) -> impl Iterator<Item = &TypedColumn> {
+        self.columns
+            .iter()
+            .chain([&self.label])
+            .filter(|column| matches!(column.kind, InferredType::Number { .. }))
+    }
+
+    /// Returns a warning for the data owner about each column that seems to have a code for missing values.
+    pub(super) fn missing_code_warnings(&self) -> Vec<String> {
+        let numeric: Vec<_> = self.numeric_columns().collect();
+        numeric.par_iter().filter_map(|column| missing_codes::warning(self.sheet, column.at)).collect()
+    }
+
     fn left_out_note(&self) -> Option<String> {
         let each: Vec<String> =
             self.left_out.iter().map(|(name, why)| format!("{name} ({})", why.text)).collect();
@@ -313,6 +327,12 @@ impl TypedTable<'_> {
                 && MergedSpellings::find(self.sheet, column.at, keys).is_reportable(rule)
         });
         columns.extend(merged.map(|column| ColumnRemark::MergedSpellings.to_column(&column.name)));
+        let numeric: Vec<_> = self.numeric_columns().collect();
+        columns.par_extend(
+            numeric
+                .par_iter()
+                .filter_map(|column| missing_codes::remark(self.sheet, column.at, &column.name, rule)),
+        );
         columns.extend(self.similar.iter().map(|name| ColumnRemark::SimilarName.to_column(name)));
         columns.extend(self.unusable.iter().filter_map(|at| free_text_remark(self.sheet, keys, *at, rule)));
         bases.resize_with(columns.len(), ReportBasis::default);
@@ -403,6 +423,11 @@ pub(super) fn disclose_alone(
     request: Option<&ColumnRequest>,
     rule: ReportRule<'_>,
 ) -> Result<Option<(ReportedColumn, ReportBasis)>, TableReadError> {
+    if sheet.has_private_strata(at, rule.minimum) {
+        let column =
+            ReportedColumn { name: sheet.header().schema_name(at, keys), told: ColumnSummary::Empty {} };
+        return Ok(Some((column, ReportBasis::default())));
+    }
     let (is_label, predicts) = match request.map(|request| request.role) {
         Some(ColumnRole::Groups) => (true, Some(PredictionTarget::Classes)),
         Some(ColumnRole::Target(predicts)) => (true, predicts.or(keys.predicts)),

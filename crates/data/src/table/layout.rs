@@ -3,9 +3,7 @@
 //! Only the first rows are inspected. The best separator gives rows of equal width, and cells that contain no
 //! other separator.
 
-use super::{
-    TableOptions, TableReadError, cell, chunks::RecordReader, header::TableHeader, units::is_plain_unit,
-};
+use super::{TableOptions, TableReadError, cell, chunks::RecordReader, units::is_plain_unit};
 use spec::schema::COLUMNS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,6 +36,7 @@ const TYPE_NAMES: [&str; 14] = [
 
 /// The detected layout of a table.
 #[derive(Debug, Clone)]
+#[allow(clippy::struct_excessive_bools, reason = "independent properties")]
 pub(super) struct TableLayout {
     pub(super) separator: u8,
     /// Number of non-blank records above the header, or above the first row if there is no header.
@@ -50,8 +49,14 @@ pub(super) struct TableLayout {
     pub(super) names: Vec<String>,
     pub(super) unit_of: Vec<String>,
     pub(super) origin: TextOrigin,
-    /// The `person` column. It is kept as text, because different long identifiers can round to one number.
-    pub(super) person: Option<usize>,
+    /// How much of its cells' text each column of the file keeps.
+    pub(super) exactness: Vec<super::exact_text::Exactness>,
+    /// The columns that a database or a Parquet file stores as text.
+    pub(super) texts: BTreeSet<String>,
+    /// Whether codes are read by their value and dates in UTC, as when a model of an earlier release was fitted.
+    pub(super) is_for_older_model: bool,
+    /// The columns that a run uses only as strata within this site.
+    pub(super) local_strata: Vec<String>,
     /// Whether a row of empty cells is kept if another row follows.
     pub(super) keeps_blank_rows: bool,
 }
@@ -163,7 +168,11 @@ pub(super) fn find(
         return Err(irregular_rows(head, best));
     }
     let (typical, _) = most_common(best.rows.iter().map(|row| filled(row)));
-    let above = best.rows.iter().position(|row| 2 * filled(row) > typical).unwrap_or(0);
+    let above = best
+        .rows
+        .iter()
+        .position(|row| origin == TextOrigin::Records || 2 * filled(row) > typical)
+        .unwrap_or(0);
     let rows = &best.rows[above..];
     if rows.len() < 2 {
         return Err(TableReadError::new("header", "has no row below the header"));
@@ -175,7 +184,10 @@ pub(super) fn find(
     let known = |cell: &String| if is_plain_unit(cell) { cell.clone() } else { String::new() };
     let unit_of = if units { rows[1].iter().map(known).collect() } else { Vec::new() };
     Ok(TableLayout {
-        person: keys.person_column().and_then(|name| TableHeader(&names).find(name)),
+        exactness: Vec::new(),
+        texts: BTreeSet::new(),
+        local_strata: Vec::new(),
+        is_for_older_model: false,
         keeps_blank_rows: false,
         separator: best.separator,
         above,
@@ -254,7 +266,7 @@ impl SampleRows<'_> {
     fn first(&self) -> Result<Vec<String>, TableReadError> {
         let mut first = self.rows[0].clone();
         // NumPy starts its header line with a comment sign.
-        if let Some(rest) = first[0].strip_prefix('#') {
+        if let Some(rest) = first[0].strip_prefix('#').filter(|_| self.origin != TextOrigin::Records) {
             first[0] = String::from(rest.trim());
             if first[0].is_empty() && first.len() == self.width + 1 {
                 first.remove(0);

@@ -222,6 +222,7 @@ impl<'a> SourceTables<'a> {
             let (typed, remarks) = self.infer_types(table)?;
             sites.push(self.keys().with_schema_classes(typed.describe(&table.name)));
             notes.extend(remarks);
+            notes.extend(typed.missing_code_warnings().iter().map(|warning| self.prefixed(table, warning)));
             self.label_note = typed.label_note(self.keys());
         }
         Ok((sites, notes))

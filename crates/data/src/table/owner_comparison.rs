@@ -28,7 +28,9 @@ pub fn compare_with_run(source: &DataSource, spec: &RunSpec) -> Vec<String> {
     let is_training = selected.is_none();
     let columns = selected.unwrap_or_else(|| table.columns.iter().chain([&table.label]).cloned().collect());
     // A filter would hide the values of a site with another unit, so only derived variables are compared after it.
-    let unfiltered = (!Cohort::for_run(spec).is_empty()).then(|| AnalysisTables::open(source).ok()).flatten();
+    let unfiltered = (!Cohort::for_run(spec).is_empty())
+        .then(|| AnalysisTables::open(&source.with_nominal_columns(spec).ok()?).ok())
+        .flatten();
     let is_own = |column: &Column| {
         unfiltered.as_ref().is_some_and(|all| {
             all.tables

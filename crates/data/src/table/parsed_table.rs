@@ -4,12 +4,12 @@ use super::{
     ResolvedOptions, TableOptions, TableReadError, cell,
     cell::DecimalMarkHint,
     chunks::{TextChunk, TextChunker, TextSource},
-    code_spellings,
     computed::{self, ComputedColumns},
     content::TableContent,
     converted::ConvertedTable,
     decoding::{self, TextFile},
     dialect::{RewrittenText, TextDialect},
+    exact_text::{self, Exactness},
     header::TableHeader,
     json,
     layout::{self, TableLayout, TextOrigin},
@@ -103,12 +103,20 @@ impl ParsedTable {
     }
 
     fn from_converted(table: ConvertedTable, request: ReadRequest<'_>) -> Result<Self, TableReadError> {
-        let ConvertedTable { text, is_exact, notes, durations, uncomputed, parts, partition_columns } = table;
+        let ConvertedTable { text, is_exact, notes, durations, uncomputed, parts, partition_columns, texts } =
+            table;
         let keys = &request.keys.with_header(is_exact.then_some(true).or(request.keys.header));
         let origin = if is_exact { TextOrigin::Records } else { TextOrigin::Workbook };
         let source = text.as_str();
-        let mut sheet = Self::from_text(&source, first_chunk(&source)?, Some(b'\t'), origin, keys)?
-            .expect("text is UTF-8");
+        let mut sheet = Self::from_text(
+            &source,
+            first_chunk(&source)?,
+            Some(b'\t'),
+            origin,
+            &texts,
+            ReadRequest { keys, ..request },
+        )?
+        .expect("text is UTF-8");
         let TableLayout { unit_of, width, .. } = &mut sheet.layout;
         for column in durations.into_iter().filter(|column| column < width) {
             unit_of.resize(unit_of.len().max(*width), String::new());
@@ -128,32 +136,41 @@ impl ParsedTable {
         let keys = request.keys;
         let separator = decoding::validate_character("separator", keys.separator, decoding::SEPARATORS)?;
         let first = first_chunk(text)?;
-        if text.is_snapshot() {
+        if let Some(types) = text.snapshot_types() {
             let keys = &keys.with_header(Some(true));
-            return Ok(Self::from_text(text, first, Some(b'\t'), TextOrigin::Records, keys)?
-                .map(|sheet| (sheet, None)));
+            return Ok(Self::from_text(
+                text,
+                first,
+                Some(b'\t'),
+                TextOrigin::Records,
+                &types,
+                ReadRequest { keys, ..request },
+            )?
+            .map(|sheet| (sheet, None)));
         }
         let Ok(head) = std::str::from_utf8(&first.bytes) else { return Ok(None) };
         let dialect = TextDialect::detect(head, separator, request);
         let sheet = if let Some(dialect) = dialect {
             let text = RewrittenText { source: text, dialect };
             let origin = if dialect.is_aligned { TextOrigin::Aligned } else { TextOrigin::Delimited };
-            Self::from_text(&text, first_chunk(&text)?, Some(dialect.separator), origin, keys)?
+            Self::from_text(&text, first_chunk(&text)?, Some(dialect.separator), origin, &[], request)?
         } else {
             let start = first.bytes[..first.bytes.len().min(1 << 10)].to_vec();
-            Self::from_text(text, first, separator, TextOrigin::Delimited, keys)
+            Self::from_text(text, first, separator, TextOrigin::Delimited, &[], request)
                 .map_err(|error| json::explain_stray_lines(error, &start))?
         };
         Ok(sheet.map(|sheet| (sheet, dialect)))
     }
 
-    /// Parses standard CSV that starts with the chunk `first`. Returns `None` if it is not UTF-8.
+    /// Parses standard CSV that starts with the chunk `first`. `texts` lists the columns that were stored as text.
+    /// Returns `None` if it is not UTF-8.
     fn from_text(
         text: &dyn TextSource,
         first: TextChunk,
         separator: Option<u8>,
         origin: TextOrigin,
-        keys: &ResolvedOptions,
+        texts: &[usize],
+        ReadRequest { keys, schema, .. }: ReadRequest<'_>,
     ) -> Result<Option<Self>, TableReadError> {
         let is_book = matches!(origin, TextOrigin::Workbook | TextOrigin::Records);
         let configured = decoding::validate_character("decimal", keys.decimal, decoding::DECIMALS)?;
@@ -163,6 +180,11 @@ impl ParsedTable {
         }
         let mut layout = layout::find(head, separator, origin, keys)?;
         layout.keeps_blank_rows = keys.added.keeps_blank_rows;
+        layout.texts = texts.iter().filter_map(|column| layout.names.get(*column).cloned()).collect();
+        layout.local_strata =
+            keys.added.nominal.local_strata.iter().map(|name| keys.local_name(name).to_owned()).collect();
+        layout.is_for_older_model = keys.added.is_for_older_model;
+        layout.exactness = exact_text::from_header(&layout, keys, schema);
         let mut decimal = match configured {
             // Workbook numbers were converted to text with a decimal point.
             _ if is_book => b'.',
@@ -178,16 +200,31 @@ impl ParsedTable {
         };
         drop(first);
         let missing = keys.missing_numbers();
-        let read = |decimal| {
-            rows::read(TextChunker::new(text.open()?, Some(layout.separator)), &layout, decimal, &missing)
+        let read = |layout: &TableLayout, decimal| {
+            rows::read(TextChunker::new(text.open()?, Some(layout.separator)), layout, decimal, &missing)
         };
-        let Some(mut rows) = read(decimal)? else { return Ok(None) };
+        let Some(mut rows) = read(&layout, decimal)? else { return Ok(None) };
+        let mut has_lost_codes = false;
+        for (column, exactness) in rows.columns.iter().zip(&mut layout.exactness) {
+            if *exactness < Exactness::Spelling
+                && keys.added.keeps_codes
+                && !layout.is_for_older_model
+                && column.has_lost_codes()
+            {
+                (*exactness, has_lost_codes) = (Exactness::Code, true);
+            }
+        }
+        if has_lost_codes {
+            drop(rows);
+            let Some(again) = read(&layout, decimal)? else { return Ok(None) };
+            rows = again;
+        }
         if configured.is_none() && !is_book {
             let found = detect_decimal_mark(&rows.evidence, &layout)?;
             if found != decimal {
                 decimal = found;
                 drop(rows);
-                let Some(again) = read(decimal)? else { return Ok(None) };
+                let Some(again) = read(&layout, decimal)? else { return Ok(None) };
                 rows = again;
                 detect_decimal_mark(&rows.evidence, &layout)?;
             }
@@ -206,10 +243,12 @@ impl ParsedTable {
             computed: ComputedColumns::default(),
         };
         sheet.drop_footer();
+        sheet.notes.extend(exact_text::marker_warnings(&sheet, keys));
         if sheet.is_empty() {
             return Err(TableReadError::new("header", "has no row below the header"));
         }
-        sheet.notes.extend(code_spellings::warnings(&sheet, text, keys)?);
+
+        sheet.notes.extend(super::code_spellings::warnings(&sheet, text, keys)?);
         Ok(Some(sheet))
     }
 
@@ -233,7 +272,11 @@ impl ParsedTable {
 
     /// Removes trailing totals and notes.
     fn drop_footer(&mut self) {
-        let rows = (2..self.rows.len).rev().take(FOOTER_MAX);
+        let rows = (2..self.rows.len).rev().take(if self.layout.origin == TextOrigin::Records {
+            0
+        } else {
+            FOOTER_MAX
+        });
         if let Some(first) = rows.take_while(|row| self.is_footer(*row)).last() {
             self.rows.columns.iter_mut().for_each(|column| column.truncate(first));
             self.rows.lines.truncate(first);

@@ -121,6 +121,11 @@ impl RawTable {
             && let Some(parts) = partitioned::find(path)?
         {
             ParsedTable::open_files(&parts, request)?
+        } else if path.is_dir() {
+            return Err(DataError::table(path)(super::TableReadError::new(
+                "path",
+                "is a folder; give one of its tables",
+            )));
         } else {
             ParsedTable::from_bytes(request.read_table(path)?, request).map_err(DataError::table(path))?
         };

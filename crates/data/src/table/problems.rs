@@ -1,5 +1,6 @@
 //! Compares a site's tables with the columns that a run names or declares, and lists every problem.
 
+use super::declarations::{self, Contradiction};
 use super::{
     AnalysisTables, ColumnType, ParsedTable, SourceTables, TableOptions, TableReadError,
     columns::{check_allowed, check_classes},
@@ -178,7 +179,9 @@ impl ColumnCheck<'_> {
         let rule = ReportRule { minimum: MIN_REPORTED_ROWS, people: None };
         let found = inference::disclose_alone(self.sheet, self.keys, index, Some(self.request), rule);
         match found.or_else(|error| self.unreadable(&error))?.map(|(column, _)| column.told) {
-            Some(ColumnSummary::Empty {}) => self.fail(Severity::Warning, "has only missing values"),
+            Some(ColumnSummary::Empty {}) if !self.sheet.has_private_strata(index, rule.minimum) => {
+                self.fail(Severity::Warning, "has only missing values")
+            }
             Some(ColumnSummary::Category { .. })
                 if MergedSpellings::find(self.sheet, index, self.keys).warning(&[]).is_some() =>
             {
@@ -214,8 +217,10 @@ impl ColumnCheck<'_> {
                 )
             };
         }
-        if let Some([low, high]) = self.variable.and_then(DeclaredVariable::range)
-            && values.iter().any(|x| *x < low || *x > high)
+        if let Some(variable) = self.variable
+            && let Some([low, high]) = variable.range()
+            && declarations::check(sheet, keys, index, variable)
+                .is_ok_and(|rows| rows.contains(&Some(Contradiction::Range)))
         {
             let problem = format!("has values outside its declared range of {low} to {high}: {MAP_IT}");
             return self.fail(Severity::Cells, &problem);

@@ -365,7 +365,8 @@ fn examine(sheet: &ParsedTable, index: usize, keys: &TableOptions, scope: Scope)
         Evidence::PersonHeader => true,
         Evidence::Header => has_many || has_small_groups,
         Evidence::OtherIdentifier => false,
-        _ => has_small_groups,
+        // A diagnosis can fix the sex, too.
+        _ => has_small_groups && !is_classification,
     };
     Some(found(evidence, can_be_person))
 }

@@ -41,6 +41,11 @@ impl Cells {
                 if cell::is_missing(word) || tables.keys.is_listed_in_gaps(word) {
                     return f64::NAN;
                 }
+                if let Some((number, _)) =
+                    super::rows::plain_number(word, b'.').filter(|_| column.numbers() > 0)
+                {
+                    return number;
+                }
                 let next = words.len();
                 *words.entry(word.clone()).or_insert(next) as f64
             };
@@ -78,7 +83,7 @@ impl SelectedData {
             .collect();
         drop(filtered);
 
-        let table = AnalysisTables::open(source)?;
+        let table = AnalysisTables::open(&source.with_nominal_columns(spec)?)?;
         let parsed = cohort.parse().unwrap_or_default();
         selection.is_kept = if excluded_by.is_empty() {
             vec![true; kept]

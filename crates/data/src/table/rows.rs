@@ -3,20 +3,21 @@
 //! The text arrives in chunks that end at record boundaries. The result does not depend on the number of
 //! chunks, and only a few are in memory at once.
 
+pub(super) use super::number_scan::plain_number;
 use super::{
     TableReadError, cell,
     cell::DecimalMarkHint,
     chunks::{RecordReader, TextChunk, TextChunker},
+    exact_text::Exactness,
     layout::{TableLayout, TextOrigin},
-    packed::{EMPTY_CELL, PackedCells, TENS, word_cell, word_id},
+    number_scan::{ParsedNumber, plain, scan, trimmed},
+    packed::{EMPTY_CELL, PackedCells, word_cell, word_id},
 };
 use rayon::prelude::*;
 use std::collections::BTreeMap;
 
 /// Number of chunks read at a time per thread.
 const PARTS: usize = 4;
-/// Marker for an unknown number of decimal places.
-const UNKNOWN: u8 = u8::MAX;
 /// Number of slots in the cache that maps short, recently seen non-numeric cell values to their ids.
 const RECENT: usize = 16;
 
@@ -29,6 +30,8 @@ pub(super) struct RawColumn {
     pub(super) words: Vec<String>,
     /// Number of cells with each word id. Entry 0 counts empty cells.
     pub(super) counts: Vec<usize>,
+    /// Whether a cell that is stored as a number may have been written otherwise, as `250.00` is.
+    pub(super) is_respelled: bool,
     index: BTreeMap<Box<[u8]>, u32>,
 }
 
@@ -104,6 +107,7 @@ impl RawColumn {
     /// Appends the cells of the next chunk, translating its word ids to this column's.
     fn append(&mut self, part: ChunkColumn) {
         let ChunkColumn { mut cells, decimals, words, has_words, .. } = part;
+        self.is_respelled |= decimals > 0;
         if has_words {
             let places: Vec<u32> =
                 std::iter::once(0).chain(words.into_iter().map(|word| self.number_of(word))).collect();
@@ -170,11 +174,21 @@ impl ChunkColumn {
     }
 
     /// Replaces each number in `markers` with its word.
-    fn with_markers(mut self, markers: &[(f64, &str)]) -> Self {
+    fn with_markers(mut self, markers: &[(f64, &str)], exactness: Exactness) -> Self {
         for (number, word) in markers {
-            if self.cells.contains(number) {
+            let is_kept = |(other, _): &(&String, u32)| {
+                (Exactness::Spelling..Exactness::Person).contains(&exactness)
+                    && plain_number(other, b'.').is_some_and(|(x, _)| x == *number)
+            };
+            let mut found: Vec<u64> =
+                self.words.iter().zip(1..).filter(is_kept).map(|(_, id)| word_cell(id).to_bits()).collect();
+            found.extend(self.cells.contains(number).then_some(number.to_bits()));
+            if !found.is_empty() {
                 let marker = word_cell(self.number_of(word.as_bytes()));
-                self.cells.iter_mut().filter(|cell| **cell == *number).for_each(|cell| *cell = marker);
+                self.cells
+                    .iter_mut()
+                    .filter(|cell| **cell == *number || found.contains(&cell.to_bits()))
+                    .for_each(|cell| *cell = marker);
                 self.has_words = true;
             }
         }
@@ -223,112 +237,6 @@ fn short(word: &[u8]) -> Option<u128> {
     Some(u128::from_le_bytes(bytes))
 }
 
-/// A parsed number and details of its notation.
-#[derive(Clone, Copy)]
-struct ParsedNumber {
-    x: f64,
-    mark: DecimalMarkHint,
-    /// Number of decimal places.
-    decimals: u8,
-}
-
-/// Parses a number without a unit or thousands separators, and notes whether its decimal mark is ambiguous.
-fn plain(cell: &[u8], decimal: u8) -> Option<ParsedNumber> {
-    let digits = cell.strip_prefix(b"-").unwrap_or(cell);
-    if !(1..=40).contains(&digits.len())
-        || digits.len() > 1 && digits[0] == b'0' && digits[1].is_ascii_digit()
-    {
-        return None;
-    }
-    let mut at: Option<usize> = None;
-    for (index, &byte) in digits.iter().enumerate() {
-        match byte {
-            b'0'..=b'9' => {}
-            _ if byte == decimal && at.is_none() => at = Some(index),
-            b'e' | b'E' | b'-' | b'+' if index > 0 => {}
-            _ => return None,
-        }
-    }
-    let x: f64 = if decimal == b',' && at.is_some() {
-        let mut copy = [0; 41];
-        copy[..cell.len()].copy_from_slice(cell);
-        let place: usize = at?;
-        copy[place + cell.len() - digits.len()] = b'.';
-        fast_float2::parse(&copy[..cell.len()]).ok()?
-    } else {
-        fast_float2::parse(cell).ok()?
-    };
-    let either = at.is_some_and(|at| {
-        digits.len() == at + 4
-            && (1..=3).contains(&at)
-            && digits[0] != b'0'
-            && digits[at + 1..].iter().all(u8::is_ascii_digit)
-    });
-    let mark = match (at, either, decimal) {
-        (None, ..) => DecimalMarkHint::None,
-        (_, false, b'.') => DecimalMarkHint::Point,
-        (_, false, _) => DecimalMarkHint::Comma,
-        (_, true, b'.') => DecimalMarkHint::EitherPoint,
-        _ => DecimalMarkHint::EitherComma,
-    };
-    let is_plain = !digits.iter().any(|byte| b"eE+-".contains(byte));
-    let decimals = at.map_or(0, |at| (digits.len() - at - 1) as u8);
-    x.is_finite().then_some(ParsedNumber { x, mark, decimals: if is_plain { decimals } else { UNKNOWN } })
-}
-
-/// Reads a cell of digits without a unit or thousands separators, and reports its evidence for the decimal mark.
-pub(super) fn plain_number(cell: &str, decimal: u8) -> Option<(f64, DecimalMarkHint)> {
-    plain(cell.as_bytes(), decimal).map(|digits| (digits.x, digits.mark))
-}
-
-/// Trims whitespace around a cell, including Unicode whitespace.
-fn trimmed(cell: &[u8]) -> &[u8] {
-    match (cell.first(), cell.last()) {
-        (Some(b'!'..=b'~'), Some(b'!'..=b'~')) => cell,
-        _ => std::str::from_utf8(cell).map_or(cell, |text| text.trim().as_bytes()),
-    }
-}
-
-/// Scans the cell that starts at `from` in a single pass. Returns its end offset and, if it is a simple
-/// number, its value.
-fn scan(line: &[u8], from: usize, separator: u8, decimal: u8) -> (usize, Option<ParsedNumber>) {
-    let negative = line.get(from) == Some(&b'-');
-    let first = from + usize::from(negative);
-    let mut at = first;
-    let mut digits = 0_u64;
-    let mut dot = None;
-    while let Some(&byte) = line.get(at) {
-        let digit = byte.wrapping_sub(b'0');
-        if digit < 10 {
-            digits = digits.wrapping_mul(10).wrapping_add(u64::from(digit));
-        } else if byte == separator {
-            break;
-        } else if byte == decimal && dot.is_none() {
-            dot = Some(at);
-        } else {
-            return (memchr::memchr(separator, &line[at..]).map_or(line.len(), |next| at + next), None);
-        }
-        at += 1;
-    }
-    let count = at - first - usize::from(dot.is_some());
-    let behind = dot.map_or(0, |dot| at - dot - 1);
-    if !(1..=15).contains(&count) || count > 1 && line[first] == b'0' && line[first + 1].is_ascii_digit() {
-        return (at, None);
-    }
-    // Both operands are exact, so the quotient is correctly rounded.
-    let x = digits as f64 / TENS[behind];
-    let either =
-        behind == 3 && dot.is_some_and(|dot| (1..=3).contains(&(dot - first))) && line[first] != b'0';
-    let mark = match (dot, either, decimal) {
-        (None, ..) => DecimalMarkHint::None,
-        (_, false, b'.') => DecimalMarkHint::Point,
-        (_, false, _) => DecimalMarkHint::Comma,
-        (_, true, b'.') => DecimalMarkHint::EitherPoint,
-        _ => DecimalMarkHint::EitherComma,
-    };
-    (at, Some(ParsedNumber { x: if negative { -x } else { x }, mark, decimals: behind as u8 }))
-}
-
 /// Returns whether the file looks truncated: its last row is short and has no line end. A short line after an
 /// empty line is a note instead.
 fn is_truncated(text: &[u8], cells: usize, width: usize) -> bool {
@@ -370,7 +278,7 @@ pub(super) fn read(
         let (next, read) = rayon::join(|| parts.next_chunks(at_once), all);
         let read: Option<Vec<ChunkRows<'_>>> = read.into_iter().collect::<Result<_, TableReadError>>()?;
         let Some(read) = read else { return Ok(None) };
-        whole.append(read, missing);
+        whole.append(read, missing, &layout.exactness);
         these = next?;
     }
     // The word indices are only needed while parsing.
@@ -379,7 +287,7 @@ pub(super) fn read(
 }
 
 impl ParsedRows {
-    fn append(&mut self, parts: Vec<ChunkRows<'_>>, missing: &[(f64, &str)]) {
+    fn append(&mut self, parts: Vec<ChunkRows<'_>>, missing: &[(f64, &str)], exactness: &[Exactness]) {
         let mut columns: Vec<Vec<ChunkColumn>> = self.columns.iter().map(|_| Vec::new()).collect();
         for mut part in parts {
             self.evidence.merge(part.evidence);
@@ -393,10 +301,10 @@ impl ParsedRows {
             self.irregular = [0, 1].map(|kind| self.irregular[kind] + part.irregular[kind]);
             columns.iter_mut().zip(part.columns).for_each(|(all, column)| all.push(column));
         }
-        let both = self.columns.par_iter_mut().zip(columns);
-        both.for_each(|(whole, parts)| {
+        let both = self.columns.par_iter_mut().zip(columns).zip(exactness);
+        both.for_each(|((whole, parts), exactness)| {
             for part in parts {
-                whole.append(part.with_markers(missing));
+                whole.append(part.with_markers(missing, *exactness));
             }
         });
     }
@@ -469,13 +377,24 @@ impl<'a> ChunkRows<'a> {
             }
             cell => cell,
         };
+        let exactness = self.layout.exactness[at];
+        let is_code = |cell: &[u8]| {
+            exactness == Exactness::Person || exactness == Exactness::Code && !cell.contains(&b',')
+        };
         if cell.is_empty() {
             self.columns[at].gap();
-        } else if self.layout.person == Some(at) {
-            self.columns[at].word(cell);
-        } else if let Some(digits) = plain(cell, self.decimal) {
-            self.number(at, digits, cell, line);
+        } else if let Some(mut digits) = plain(cell, self.decimal) {
+            if is_code(cell) {
+                digits.mark = DecimalMarkHint::None;
+            }
+            if exactness.keeps(cell, digits.x) {
+                self.columns[at].word(cell);
+                self.evidence.see(digits.mark, line, at, &String::from_utf8_lossy(cell));
+            } else {
+                self.number(at, digits, cell, line);
+            }
         } else if let Some(word) = self.columns[at].word(cell)
+            && !is_code(cell)
             && !cell::is_date(word)
             && let Some(bare) = cell::split_unit(word)
         {
@@ -557,7 +476,7 @@ impl<'a> ChunkRows<'a> {
 
     fn unquoted(&mut self, bytes: &[u8], first_line: usize) -> Result<(), TableReadError> {
         let separator = self.layout.separator;
-        let width = self.layout.width;
+        let (width, exactness) = (self.layout.width, &self.layout.exactness[..]);
         let mut from = 0;
         let mut number = first_line;
         while from < bytes.len() {
@@ -572,7 +491,8 @@ impl<'a> ChunkRows<'a> {
             while self.skip == 0 && self.sparse.is_empty() && at < width {
                 let (end, digits) = scan(line, next, separator, self.decimal);
                 filled += usize::from(end > next);
-                match digits.filter(|_| self.layout.person != Some(at)) {
+                // `scan` reads no number of more than 15 digits.
+                match digits.filter(|_| exactness[at] <= Exactness::Digits) {
                     Some(digits) => self.number(at, digits, &line[next..end], place),
                     None => self.cell(at, &line[next..end], place),
                 }

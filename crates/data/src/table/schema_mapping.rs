@@ -12,6 +12,7 @@ use super::{
     spellings::MergedSpellings,
     units::{self, RemovedUnits},
 };
+use super::{exact_text, rows::plain_number};
 use crate::disclosure::ReportRule;
 use crate::encode_target;
 use causes::{Code, Message};
@@ -265,6 +266,8 @@ pub(super) struct CategoryIndices {
     is_label: bool,
     /// Whether the values are 0 and 1, which a table may write as false and true.
     is_binary: bool,
+    /// Whether the values tell `250.1` from `250.10`. No schema of an earlier release does.
+    is_spelled: bool,
 }
 
 impl CategoryIndices {
@@ -279,6 +282,7 @@ impl CategoryIndices {
             exact: BTreeMap::new(),
             is_label,
             is_binary: spec::schema::is_zero_and_one(values),
+            is_spelled: values.iter().any(|value| exact_text::is_respelled(value)),
         };
         known.insert(values.iter().zip((0..).map(f64::from)).collect());
         // All aliases are resolved first, because one site's code may be the run's code for another class.
@@ -319,8 +323,19 @@ impl CategoryIndices {
         if let Some(index) = self.get(cell) {
             return index;
         }
+        let value =
+            plain_number(cell, b'.').filter(|_| !self.is_spelled).map(|(number, _)| number.to_string());
+        if let Some(index) = value.as_deref().or(exact_text::unpadded(cell)).and_then(|value| self.get(value))
+        {
+            return index;
+        }
+        if let Some(index) =
+            cell.parse::<i64>().ok().filter(|_| self.is_spelled).and_then(|_| self.get(&format!("{cell}.0")))
+        {
+            return index;
+        }
         // Type inference reads the labels `+1` and `-1` as the classes 1 and -1.
-        let number = self.is_label.then(|| reader.read(cell)).flatten();
+        let number = (self.is_label && !self.is_spelled).then(|| reader.read(cell)).flatten();
         let number = number.filter(|(_, unit)| unit.is_empty() && !has_leading_zero(cell));
         match number.and_then(|(class, _)| self.indices.get(&(class + 0.0).to_string())) {
             Some(index) => *index,
@@ -422,7 +437,9 @@ impl SchemaMapper<'_> {
         }
         let mut meaning = vec![f64::NAN; raw.words.len() + 1];
         for (number, word) in raw.used_words() {
-            meaning[number] = match cell::parse_bool(word) {
+            let code = exact_text::unpadded(word)
+                .filter(|code| ["0", "1"].contains(code) && !self.keys.is_missing(word));
+            meaning[number] = match cell::parse_bool(word).or(code.map(|code| code == "1")) {
                 Some(yes) => f64::from(yes),
                 None if self.keys.is_missing(word) => f64::NAN,
                 None => return self.refuse(at, word, "yes or no"),

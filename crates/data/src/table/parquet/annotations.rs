@@ -1,4 +1,4 @@
-//! Reads what pandas and Arrow note in a Parquet footer: which columns are the index, and which are durations.
+//! Reads what pandas and Arrow note in a Parquet footer: the index, the durations and the time zones.
 //!
 //! Parquet has no duration type. Arrow stores plain integers, and their unit in the metadata key `ARROW:schema`.
 //! Metadata that cannot be parsed is ignored.
@@ -16,6 +16,9 @@ const FIELD_NAME: usize = 0;
 const FIELD_TYPE_TAG: usize = 2;
 const FIELD_TYPE: usize = 3;
 const DURATION_UNIT: usize = 0;
+const TIMESTAMP_ZONE: usize = 1;
+/// The tag of `Timestamp` in the union `Type`.
+const TIMESTAMP: u8 = 10;
 /// The tag of `Duration` in the union `Type`.
 const DURATION: u8 = 18;
 /// The units of time in the order of Arrow's `TimeUnit`, each with its NumPy type and its number per second.
@@ -32,6 +35,8 @@ pub(super) struct ColumnAnnotations {
     index: BTreeSet<String>,
     /// For each duration column, the number of stored units in a second.
     durations: BTreeMap<String, f64>,
+    /// The time zone of each timestamp column that has one.
+    zones: BTreeMap<String, String>,
 }
 
 impl ColumnAnnotations {
@@ -45,11 +50,51 @@ impl ColumnAnnotations {
             let (_, units) = UNITS.iter().find(|(name, _)| column["numpy_type"] == *name)?;
             Some((column["field_name"].as_str()?.to_owned(), *units))
         };
-        let arrow = value("ARROW:schema").and_then(|text| arrow_durations(&STANDARD.decode(text).ok()?));
-        Self {
-            index: list("index_columns").filter_map(Value::as_str).map(str::to_owned).collect(),
-            durations: arrow.unwrap_or_else(|| list("columns").filter_map(duration).collect()),
-        }
+        let zone = |column: &Value| {
+            Some((
+                column["field_name"].as_str()?.to_owned(),
+                column["metadata"]["timezone"].as_str()?.to_owned(),
+            ))
+        };
+        let arrow = value("ARROW:schema").and_then(|text| Self::from_arrow(&STANDARD.decode(text).ok()?));
+        let types = arrow.unwrap_or_else(|| Self {
+            durations: list("columns").filter_map(duration).collect(),
+            zones: list("columns").filter_map(zone).collect(),
+            ..Self::default()
+        });
+        Self { index: list("index_columns").filter_map(Value::as_str).map(str::to_owned).collect(), ..types }
+    }
+
+    /// Finds the durations and time zones in a serialised Arrow schema.
+    fn from_arrow(message: &[u8]) -> Option<Self> {
+        // The message starts with its length, which newer writers precede with a marker.
+        let buffer = FlatBuffer(message.strip_prefix(&[0xff; 4]).unwrap_or(message).get(4..)?);
+        let schema = buffer.child(buffer.follow(0)?, MESSAGE_HEADER)?;
+        let fields = buffer.child(schema, SCHEMA_FIELDS)?;
+        let typed = |index: usize, tag: u8| {
+            let field = buffer.follow(fields + 4 + 4 * index)?;
+            (buffer.byte(field, FIELD_TYPE_TAG)? == tag).then_some(())?;
+            Some((buffer.text(field, FIELD_NAME)?, buffer.child(field, FIELD_TYPE)?))
+        };
+        let duration = |index| {
+            let (name, kind) = typed(index, DURATION)?;
+            Some((name, UNITS.get(usize::from(buffer.byte(kind, DURATION_UNIT).unwrap_or(DEFAULT_UNIT)))?.1))
+        };
+        let zone = |index| {
+            let (name, kind) = typed(index, TIMESTAMP)?;
+            Some((name, buffer.text(kind, TIMESTAMP_ZONE).filter(|zone| !zone.is_empty())?))
+        };
+        let all = 0..buffer.length(fields)?.min(COLUMNS_MAX);
+        Some(Self {
+            durations: all.clone().filter_map(duration).collect(),
+            zones: all.filter_map(zone).collect(),
+            ..Self::default()
+        })
+    }
+
+    /// Returns the time zone of a timestamp column, if it has one.
+    pub(super) fn zone(&self, column: &str) -> Option<&str> {
+        self.zones.get(column).map(String::as_str)
     }
 
     pub(super) fn is_index(&self, column: &str) -> bool {
@@ -60,24 +105,6 @@ impl ColumnAnnotations {
     pub(super) fn duration(&self, column: &str) -> Option<f64> {
         self.durations.get(column).copied()
     }
-}
-
-/// Finds the duration columns in a serialised Arrow schema.
-fn arrow_durations(message: &[u8]) -> Option<BTreeMap<String, f64>> {
-    // The message starts with its length, which newer writers precede with a marker.
-    let buffer = FlatBuffer(message.strip_prefix(&[0xff; 4]).unwrap_or(message).get(4..)?);
-    let schema = buffer.child(buffer.follow(0)?, MESSAGE_HEADER)?;
-    let fields = buffer.child(schema, SCHEMA_FIELDS)?;
-    let duration = |index: usize| {
-        let field = buffer.follow(fields + 4 + 4 * index)?;
-        (buffer.byte(field, FIELD_TYPE_TAG)? == DURATION).then_some(())?;
-        let unit = buffer.byte(buffer.child(field, FIELD_TYPE)?, DURATION_UNIT).unwrap_or(DEFAULT_UNIT);
-        let name = buffer.child(field, FIELD_NAME)?;
-        let length = buffer.length(name).filter(|length| *length <= NAME_MAX)?;
-        let name = str::from_utf8(buffer.0.get(name + 4..name + 4 + length)?).ok()?;
-        Some((name.to_owned(), UNITS.get(usize::from(unit))?.1))
-    };
-    Some((0..buffer.length(fields)?.min(COLUMNS_MAX)).filter_map(duration).collect())
 }
 
 /// A bounds-checked view of FlatBuffers data. Positions are byte offsets.
@@ -112,6 +139,13 @@ impl FlatBuffer<'_> {
     /// Returns the position of the table, vector or string in a field.
     fn child(self, table: usize, number: usize) -> Option<usize> {
         self.follow(self.field(table, number)?)
+    }
+
+    /// Reads a string field.
+    fn text(self, table: usize, number: usize) -> Option<String> {
+        let start = self.child(table, number)?;
+        let length = self.length(start).filter(|length| *length <= NAME_MAX)?;
+        Some(str::from_utf8(self.0.get(start + 4..start + 4 + length)?).ok()?.to_owned())
     }
 
     /// Reads the lowest byte of an integer field.

@@ -191,6 +191,8 @@ impl TableShards {
             indices,
             request,
             durations: BTreeSet::new(),
+            texts: BTreeSet::new(),
+            unknown_zones: BTreeSet::new(),
             out_of_range: BTreeSet::new(),
         };
         let mut parts = Vec::new();
@@ -208,7 +210,15 @@ impl TableShards {
                 names.join(", ")
             ));
         }
-        Ok(ConvertedTable { durations: decoder.durations.into_iter().collect(), parts, ..table })
+        table.notes.extend(decoder.unknown_zones.iter().map(|name| {
+            format!("warning: the time zone of {name} is not known, so its dates are those in UTC")
+        }));
+        Ok(ConvertedTable {
+            texts: decoder.texts.into_iter().collect(),
+            durations: decoder.durations.into_iter().collect(),
+            parts,
+            ..table
+        })
     }
 }
 
@@ -220,6 +230,10 @@ struct ShardDecoder<'a> {
     request: ReadRequest<'a>,
     /// Positions of the duration columns in the converted table.
     durations: BTreeSet<usize>,
+    /// Positions of the text columns in the converted table.
+    texts: BTreeSet<usize>,
+    /// Names of the columns whose time zone is not known.
+    unknown_zones: BTreeSet<String>,
     /// Names of the columns with a date that is out of range.
     out_of_range: BTreeSet<String>,
 }
@@ -233,7 +247,13 @@ impl ShardDecoder<'_> {
             let duration = shard.annotations.duration(column.name());
             let duration = duration.filter(|_| !self.request.expects_raw_duration(column.name()));
             self.durations.extend(duration.map(|_| self.plan.position(index)));
-            converters.push((index, ValueConverter::new(column, duration, self.request.tolerance)));
+            let info = column.get_basic_info();
+            let is_text = info.converted_type() == ConvertedType::UTF8;
+            self.texts.extend(is_text.then(|| self.plan.position(index)));
+            let zone = shard.annotations.zone(column.name()).map(values::time_zone);
+            self.unknown_zones.extend((zone == Some(None)).then(|| column.name().to_owned()));
+            converters
+                .push((index, ValueConverter::new(column, duration, zone.flatten(), self.request.tolerance)));
         }
         let is_list =
             |(_, index): &(&String, &usize)| matches!(self.plan.shape(**index), ColumnShape::List(_));

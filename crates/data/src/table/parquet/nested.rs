@@ -148,7 +148,7 @@ fn to_json(field: &Field, kind: &Type) -> String {
             }
         }
         Field::Bytes(bytes) if bytes.as_utf8().is_ok() => quoted(&String::from_utf8_lossy(bytes.data())),
-        _ => match ValueConverter::new(kind, None, ReadTolerance::Tolerant).cell(field.clone()) {
+        _ => match ValueConverter::new(kind, None, None, ReadTolerance::Tolerant).cell(field.clone()) {
             Ok(Data::Float(number)) => Value::from(number).to_string(),
             Ok(Data::DateTimeIso(text)) if serde_json::from_str::<&RawValue>(&text).is_ok() => text,
             Ok(Data::String(text) | Data::DateTimeIso(text)) => quoted(&text),

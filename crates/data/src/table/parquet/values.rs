@@ -5,6 +5,10 @@ use crate::{
     table::{TableReadError, converted::verbatim},
 };
 use calamine::Data;
+use jiff::{
+    Timestamp,
+    tz::{Offset, TimeZone},
+};
 use parquet::{
     basic::{LogicalType, TimeUnit},
     record::Field,
@@ -24,21 +28,38 @@ pub(super) struct ValueConverter {
     /// For a duration column, the number of stored units in a second.
     units_per_second: Option<f64>,
     has_nanoseconds: bool,
+    /// The zone in which timestamps were written.
+    zone: Option<TimeZone>,
     tolerance: ReadTolerance,
     has_out_of_range_dates: bool,
 }
 
 impl ValueConverter {
-    pub(super) fn new(column: &Type, units_per_second: Option<f64>, tolerance: ReadTolerance) -> Self {
+    pub(super) fn new(
+        column: &Type,
+        units_per_second: Option<f64>,
+        zone: Option<TimeZone>,
+        tolerance: ReadTolerance,
+    ) -> Self {
         let kind = column.get_basic_info().logical_type_ref();
         let has_nanoseconds =
             matches!(kind, Some(LogicalType::Timestamp(time)) if time.unit == TimeUnit::NANOS);
-        Self { units_per_second, has_nanoseconds, tolerance, has_out_of_range_dates: false }
+        Self { units_per_second, has_nanoseconds, zone, tolerance, has_out_of_range_dates: false }
     }
 
     /// Whether a date was treated as missing because it is out of range.
     pub(super) fn has_out_of_range_dates(&self) -> bool {
         self.has_out_of_range_dates
+    }
+
+    fn local_time(&self, field: &Field) -> Option<String> {
+        let zone = self.zone.clone().filter(|zone| *zone != TimeZone::UTC)?;
+        let time = match field {
+            Field::TimestampMillis(time) => Timestamp::from_millisecond(*time),
+            Field::TimestampMicros(time) => Timestamp::from_microsecond(*time),
+            _ => return None,
+        };
+        Some(time.ok()?.to_zoned_datetime(zone).strftime("%Y-%m-%d %H:%M:%S%.f%:z").to_string())
     }
 
     pub(super) fn cell(&mut self, field: Field) -> Result<Data, TableReadError> {
@@ -66,11 +87,21 @@ impl ValueConverter {
             _ => 0,
         };
         if DAYS.contains(&day) {
-            return Ok(plain_cell(field));
+            return Ok(self.local_time(&field).map_or_else(|| plain_cell(field), verbatim));
         }
         self.has_out_of_range_dates = true;
         Ok(Data::Empty)
     }
+}
+
+/// Parses Arrow's name for a time zone, which is an IANA name or an offset such as `+01:00`.
+pub(super) fn time_zone(name: &str) -> Option<TimeZone> {
+    let Some((hours, minutes)) = name.strip_prefix(['+', '-']).and_then(|offset| offset.split_once(':'))
+    else {
+        return TimeZone::get(name).ok();
+    };
+    let seconds = 3_600 * i32::from(hours.parse::<u8>().ok()?) + 60 * i32::from(minutes.parse::<u8>().ok()?);
+    Offset::from_seconds(if name.starts_with('-') { -seconds } else { seconds }).ok().map(TimeZone::fixed)
 }
 
 /// Converts a value that needs no check.
@@ -82,6 +113,9 @@ pub(super) fn plain_cell(field: Field) -> Data {
         Field::Double(x) => Data::Float(x),
         // The shortest decimal representation matches the same table saved as text.
         Field::Float(x) => verbatim(x.to_string()),
+        Field::Decimal(ref number) if number.precision() <= 38 => {
+            verbatim(field.to_string().trim_end_matches('.').to_owned())
+        }
         Field::Decimal(_) | Field::Float16(_) => Data::Float(field.to_string().parse().unwrap_or(f64::NAN)),
         other => verbatim(other.to_string()),
     }
