@@ -3,4 +3,5 @@
 pub use crate::table::{
     IdentifierColumn, compare_with_run, doubtful_columns, find_identifiers, has_several_sites, skipped_files,
     survey::{TableSurvey, survey},
+    with_declarations,
 };

@@ -430,7 +430,7 @@ impl DataSource {
         let line = data.summary().unwrap_or_default();
         let part = source.keys.held_out_part();
         let note = &format!(
-            "the model was trained on this table: evaluated on {part}, which training left out unless the file joins several sites' tables"
+            "the model was trained on this table: evaluated on {part}, which training left out unless the file was reordered or joins several sites' tables"
         );
         Ok(data.clone().with_summary(crate::table::add_summary_note(line, note)))
     }

@@ -24,8 +24,8 @@ pub(crate) struct RunBinding {
     pub(super) owners_use: Vec<String>,
     /// The columns in the owner's `types`. Any others come from the run's declarations.
     pub(super) owners_types: Vec<String>,
-    /// The declared range of each variable that has one.
-    pub(super) ranges: Vec<(String, [f64; 2])>,
+    /// The run's `[data.variables]`.
+    pub(super) declared: Vec<(String, spec::schema::DeclaredVariable)>,
 }
 
 /// The variable `site`, for tables that have no such column.
@@ -56,21 +56,54 @@ impl DataSource {
         self.bind(spec, None)
     }
 
+    /// Returns a source whose categories keep the spelling of numbers, as they do in every run.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_exact_codes(mut self) -> Self {
+        // Reading the table reports options that cannot be decoded.
+        if let Self::Table(table) = &mut self
+            && let Ok(mut added) = table.resolved_options().map(|options| options.added)
+        {
+            added.keeps_codes = true;
+            added.attach_to(&mut table.keys);
+        }
+        self
+    }
+
+    /// Returns a source that keeps the text of the columns that a run uses as names.
+    ///
+    /// # Errors
+    /// Fails if the options cannot be decoded.
+    #[doc(hidden)]
+    pub fn with_nominal_columns(&self, spec: &RunSpec) -> Result<Self, DataError> {
+        let mut source = self.clone();
+        if let Self::Table(table) = &mut source {
+            let mut added = table.resolved_options()?.added;
+            added.keeps_codes = true;
+            added.nominal = crate::table::exact_text::NominalColumns::for_run(spec);
+            let of_model = added.declarations.iter().filter(|(_, variable)| !variable.values().is_empty());
+            added.nominal.declared.extend(of_model.map(|(name, _)| name.clone()));
+            added.attach_to(&mut table.keys);
+        }
+        Ok(source)
+    }
+
     fn bind(&self, spec: &RunSpec, site: Option<BuiltInSite>) -> Result<Self, DataError> {
         let run = RunBinding {
             cohort: Cohort::for_run(spec),
             site,
             is_training: !spec.pipeline().is_analysis(),
-            ranges: DeclaredVariables::from_spec(spec)
+            declared: DeclaredVariables::from_spec(spec)
                 .iter()
-                .filter_map(|(name, variable)| Some((name.to_owned(), variable.range()?)))
+                .map(|(name, variable)| (name.to_owned(), variable.clone()))
                 .collect(),
             ..RunBinding::default()
         };
+        let source = self.with_nominal_columns(spec)?;
         if run.cohort.is_empty() && run.site.is_none() {
-            return Ok(self.clone());
+            return Ok(source);
         }
-        let Self::Table(mut table) = self.as_table() else {
+        let Self::Table(mut table) = source.as_table() else {
             let expected = "`table`, because `data.where`, `data.derive` and `site` need columns".to_owned();
             return Err(DataError::Config { key: "kind", value: "not a table".to_owned(), expected });
         };

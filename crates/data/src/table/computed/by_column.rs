@@ -82,7 +82,10 @@ pub(in crate::table) fn apply(
     keys: &ResolvedOptions,
     name: &str,
 ) -> Result<(), TableReadError> {
-    let Some(plan) = TablePlan::new(sheet.names(), keys, name)? else { return Ok(()) };
+    let Some(plan) = TablePlan::new(sheet.names(), keys, name)? else {
+        sheet.notes.extend(crate::table::declarations::warnings(sheet, keys));
+        return Ok(());
+    };
     let width = sheet.names().len();
     sheet.layout.unit_of.resize(width, String::new());
     let origin = |index: usize| ColumnOrigin { slot: plan.slots[index].clone(), ..ColumnOrigin::default() };
@@ -112,8 +115,9 @@ pub(in crate::table) fn apply(
             });
         });
     }
-    sheet.computed.inputs = input_reports::record(sheet, keys, &plan);
+    sheet.computed.inputs = input_reports::record(sheet, keys, &plan, &excluded_by);
     arrange(sheet, keys, &plan, width);
+    sheet.notes.extend(crate::table::declarations::warnings(sheet, keys));
     if !plan.filters.is_empty() {
         drop_rows(sheet, keys, &plan, excluded_by)?;
     }
@@ -361,7 +365,12 @@ impl ColumnBuilder {
         match (value, value.text().filter(|_| kind != Type::Number)) {
             (Value::Null, _) => EMPTY_CELL,
             (Value::Date(days), _) => self.word(&calendar::format(days)),
-            (Value::Code(number, text), _) if plain_number(text, b'.').is_some() => number,
+            (Value::Code(_, digits), _) if value.long_integer().is_some() => self.word(digits),
+            (Value::Code(number, text), _)
+                if plain_number(text, b'.').is_some() && !crate::table::exact_text::is_respelled(text) =>
+            {
+                number
+            }
             (_, Some(text)) => self.word(text),
             (_, None) => Some(value.number()).filter(|number| number.is_finite()).unwrap_or(EMPTY_CELL),
         }

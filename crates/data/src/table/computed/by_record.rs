@@ -109,7 +109,11 @@ impl RecordProgram {
         let types: Vec<_> = values.iter().map(|value| value.kind()).collect();
         let kind = step.check(&types).map_err(|_| "a value whose type does not fit the expression")?;
         let result = step.evaluate(&values);
-        Ok(if kind == expressions::Type::Number { Value::from_number(result.number()) } else { result })
+        Ok(if kind == expressions::Type::Number && result.long_integer().is_none() {
+            Value::from_number(result.number())
+        } else {
+            result
+        })
     }
 
     fn is_missing(&self, text: &str, reader: &CellReader<'_>) -> bool {

@@ -4,12 +4,13 @@ use super::{
     inputs::TypedInput,
     plan::{Stage, TablePlan},
 };
+use crate::table::{declarations, missing_codes, packed::word_id, units::is_plain_unit};
 use crate::{
     disclosure::{Histogram, ReportBasis, ReportRule, hash_bytes},
     table::{ParsedTable, TableOptions, cell},
 };
 use expressions::{Type, Value};
-use spec::schema::{InputReport, POOLED_VALUE, ReportedColumn, is_same_name, normalise_value};
+use spec::schema::{ColumnRemark, InputReport, ReportedColumn, is_same_name, normalise_value};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A column with more distinct values is not reported as codes.
@@ -19,14 +20,31 @@ const MAX_CODES: usize = 12;
 #[derive(Debug)]
 pub(super) struct InputValues {
     name: String,
-    report: InputReport,
+    report: Report,
     values: Vec<String>,
     /// Each row's index in `values`.
     rows: Vec<Option<u8>>,
 }
 
+/// What is reported about an input.
+#[derive(Debug, Clone, Copy)]
+enum Report {
+    Input(InputReport),
+    /// The remark is made if enough people have the only value.
+    Remark(ColumnRemark),
+    /// The only value is the column's unit.
+    Unit,
+    /// The values are constants of the expressions, of which the rare ones are reported.
+    Constants,
+}
+
 /// Records the inputs of the run's expressions. `sheet` must still have all slots and rows.
-pub(super) fn record(sheet: &ParsedTable, keys: &TableOptions, plan: &TablePlan) -> Vec<InputValues> {
+pub(super) fn record(
+    sheet: &ParsedTable,
+    keys: &TableOptions,
+    plan: &TablePlan,
+    excluded_by: &[u8],
+) -> Vec<InputValues> {
     let derived = || plan.variables.iter().filter(|step| step.stage == Stage::Derived);
     let first_derived = plan.slots.len() - derived().count();
     let (mut found, mut seen) = (Vec::new(), BTreeSet::new());
@@ -39,22 +57,90 @@ pub(super) fn record(sheet: &ParsedTable, keys: &TableOptions, plan: &TablePlan)
             // Only a column that is merely copied can fail here, and its copy is checked like any column.
             let typed = TypedInput::new(sheet, slot, keys, sheet.computed.column_type(slot), step, input);
             let Some(typed) = typed.ok().filter(|typed| typed.kind != Type::Date) else { continue };
-            let declared = plan.run.cohort.declared_values(name);
-            let range =
-                plan.run.ranges.iter().find(|(other, _)| is_same_name(other, name)).map(|(_, range)| *range);
-            let name = name.clone();
+            let declared = plan.run.declared.iter().find(|(other, _)| is_same_name(other, name));
             // The declaration of a replaced column describes the derived variable.
-            if !plan.output.contains(&slot) || declared.is_empty() && range.is_none() {
-                let (values, rows) = codes(&typed).unwrap_or_default();
-                found.push(InputValues { name, report: InputReport::Codes, values, rows });
-            } else if !plan.filters.is_empty() {
-                let (values, rows) =
-                    (vec!["contradicted".to_owned()], contradictions(&typed, declared, range));
-                found.push(InputValues { name, report: InputReport::Contradiction, values, rows });
+            let declared = declared
+                .map(|(_, variable)| variable)
+                .filter(|variable| variable.kind().is_some() && plan.output.contains(&slot));
+            let mut add =
+                |report, values, rows| found.push(InputValues { name: name.clone(), report, values, rows });
+            let mut has_many_values = false;
+            match declared {
+                None => {
+                    let (values, rows) = codes(&typed).unwrap_or_default();
+                    has_many_values = values.is_empty();
+                    add(Report::Input(InputReport::Codes), values, rows);
+                }
+                Some(variable) if !plan.filters.is_empty() => {
+                    let rows = declarations::check(sheet, keys, slot, variable).unwrap_or_default();
+                    add(
+                        Report::Input(InputReport::Contradiction),
+                        vec!["contradicted".to_owned()],
+                        rows.iter().map(|row| row.map(|_| 0)).collect(),
+                    );
+                }
+                Some(_) => {}
+            }
+            let uses = || {
+                derived().chain(&plan.filters).flat_map(|step| {
+                    (0..step.inputs.len())
+                        .filter(move |index| step.inputs[*index].slot == slot)
+                        .map(move |index| (step, index))
+                })
+            };
+            if typed.kind == Type::Number {
+                if let Some((unit, rows)) = stated_unit(sheet, slot).filter(|_| declared.is_none()) {
+                    add(Report::Unit, vec![unit], rows);
+                }
+                let is_ignored = |code: &f64| uses().any(|(step, index)| !handles(step, index, *code));
+                if let Some(code) = missing_codes::candidate(sheet, slot).filter(is_ignored) {
+                    let passes = |row: usize, step: &super::plan::Computation| {
+                        let own = sheet
+                            .names()
+                            .iter()
+                            .rposition(|name| *name == step.name && analyses::internal::is_row_filter(name));
+                        own.is_none_or(|filter| {
+                            sheet.cell_text(filter, row).is_some_and(|answer| answer == "yes")
+                        })
+                    };
+                    let is_kept = |row: usize| {
+                        excluded_by.get(row).is_none_or(|filter| *filter == 0)
+                            && uses().any(|(step, _)| passes(row, step))
+                    };
+                    let rows = typed
+                        .raw
+                        .cells
+                        .iter()
+                        .enumerate()
+                        .map(|(row, cell)| (cell == code && is_kept(row)).then_some(0))
+                        .collect();
+                    add(Report::Remark(ColumnRemark::MissingCode), vec![String::new()], rows);
+                }
+            } else if typed.is_reportable {
+                let texts: Vec<&str> =
+                    uses().flat_map(|(step, index)| step.expression.compared_texts(index)).collect();
+                if has_many_values && !texts.is_empty() {
+                    let (values, rows) = constants(&typed, &texts);
+                    add(Report::Constants, values, rows);
+                }
+                let patterns: Vec<&str> =
+                    uses().flat_map(|(step, index)| step.expression.patterns(index)).collect();
+                add(
+                    Report::Remark(ColumnRemark::OtherNotation),
+                    vec![String::new()],
+                    other_notations(&typed, &texts, &patterns),
+                );
             }
         }
     }
     found
+}
+
+/// Returns whether an expression names a code for missing values in one of its inputs, or leaves such rows out.
+fn handles(step: &super::plan::Computation, input: usize, code: f64) -> bool {
+    let row = [Value::Number(code)];
+    let result = (step.inputs.len() == 1).then(|| step.evaluate(&row));
+    step.expression.compared_constants(input).contains(&row[0]) || result == Some(Value::Null)
 }
 
 /// Spells a value as expressions compare it, so that `yes`, `01` and `1` are one code.
@@ -92,22 +178,70 @@ fn codes(input: &TypedInput<'_>) -> Option<(Vec<String>, Vec<Option<u8>>)> {
     Some((values, rows))
 }
 
-/// Gives the index 0 to each row that contradicts the declaration.
-fn contradictions(input: &TypedInput<'_>, declared: &[String], range: Option<[f64; 2]>) -> Vec<Option<u8>> {
-    let mut allowed = BTreeSet::new();
-    for value in declared {
-        let truth = cell::parse_bool(value).map(f64::from);
-        allowed.extend(value.parse::<f64>().ok().or(truth).map(|number| number.to_string()));
-        allowed.insert(normalise_value(value));
+/// Gives the index 0 to each row whose cell differs only in punctuation or zeros from a text that the column is compared with.
+fn other_notations(input: &TypedInput<'_>, texts: &[&str], patterns: &[&str]) -> Vec<Option<u8>> {
+    let bare = |text: &str| normalise_value(text).replace(['.', '-', ' '], "");
+    let equal: BTreeSet<String> = texts.iter().map(|text| bare(text)).collect();
+    let prefixes: Vec<&str> = patterns.iter().filter_map(|pattern| pattern.strip_suffix('%')).collect();
+    if texts.is_empty() && prefixes.is_empty() {
+        return Vec::new();
     }
-    let mut known = BTreeMap::new();
-    let mut contradicts = |cell: f64| match (input.value(cell), range) {
-        (value, Some([low, high])) => value.number() < low || value.number() > high,
-        (value, None) => *known.entry(cell.to_bits()).or_insert_with(|| {
-            spell(value).is_some_and(|code| !allowed.contains(&code) && !allowed.contains(POOLED_VALUE))
-        }),
+    // Without a letter, the position of the point tells codes apart, as in `25.01` and `250.1`.
+    let is_near = |word: &str| {
+        let has_prefix = |prefix: &&str| {
+            prefix.contains('.')
+                && !word.contains('.')
+                && bare(word).starts_with(&bare(prefix))
+                && !prefix.ends_with('.')
+        };
+        let is_listed = texts.iter().any(|text| normalise_value(text) == normalise_value(word));
+        (word.contains(char::is_alphabetic) || !word.contains('.'))
+            && (!is_listed && equal.contains(&bare(word)) || prefixes.iter().any(has_prefix))
     };
-    input.raw.cells.iter().map(|cell| contradicts(cell).then_some(0)).collect()
+    let mut values = BTreeMap::new();
+    for cell in input.raw.cells.iter() {
+        values.entry(cell.to_bits()).or_insert_with(|| input.value(cell).text());
+    }
+    // A spreadsheet turns `250.00` into `250`, and `01234` into `1234`.
+    let absent = texts.iter().filter(|text| !values.values().any(|value| *value == Some(**text)));
+    let lost: Vec<f64> = absent.filter_map(|text| text.parse().ok()).collect();
+    let is_near = |word: &str| {
+        is_near(word) || !texts.contains(&word) && word.parse().is_ok_and(|number| lost.contains(&number))
+    };
+    let mut known = BTreeMap::new();
+    let row = |cell: f64| {
+        *known
+            .entry(cell.to_bits())
+            .or_insert_with(|| input.value(cell).text().is_some_and(is_near).then_some(0))
+    };
+    input.raw.cells.iter().map(row).collect()
+}
+
+/// Returns the first distinct `texts`, and each row's index among them.
+fn constants(input: &TypedInput<'_>, texts: &[&str]) -> (Vec<String>, Vec<Option<u8>>) {
+    let distinct: BTreeSet<&str> = texts.iter().copied().filter(|text| !text.is_empty()).collect();
+    let indices: BTreeMap<&str, u8> = distinct.into_iter().zip(0..=u8::MAX).collect();
+    let rows = input.raw.cells.iter().map(|cell| indices.get(input.value(cell).text()?).copied());
+    (indices.keys().map(|text| (*text).to_owned()).collect(), rows.collect())
+}
+
+/// Returns the common unit that a column states, and gives the index 0 to each row that has it.
+fn stated_unit(sheet: &ParsedTable, slot: usize) -> Option<(String, Vec<Option<u8>>)> {
+    let raw = sheet.column(slot);
+    if let Some(unit) = sheet.unit(slot).filter(|unit| is_plain_unit(unit)) {
+        return Some((unit, vec![Some(0); sheet.len()]));
+    }
+    let unit_of =
+        |word: &str| cell::split_unit(word).map(|number| number.unit).filter(|unit| is_plain_unit(unit));
+    let unit = raw.used_words().find_map(|(_, word)| unit_of(word))?;
+    let has_it: Vec<bool> = raw.words.iter().map(|word| unit_of(word).as_ref() == Some(&unit)).collect();
+    Some((
+        unit,
+        raw.cells
+            .iter()
+            .map(|cell| word_id(cell).filter(|word| *word > 0 && has_it[word - 1]).map(|_| 0))
+            .collect(),
+    ))
 }
 
 /// Appends the report of each input and its basis. Values of too few people are withheld.
@@ -132,7 +266,21 @@ pub(in crate::table) fn disclose_inputs(
         let histogram = Histogram::from_words(values.iter().zip(counts));
         let mut basis = rule.basis(histogram, indices().map(|index| Some(hashes[index?])));
         basis.behind_values = people.into_iter().flatten().min();
-        columns.push(report.to_column(name, common));
-        bases.push(basis);
+        let column = match report {
+            Report::Input(report) => Some(report.to_column(name, common)),
+            Report::Remark(remark) => {
+                common.first().map(|_| remark.to_column(name)).filter(|column| !columns.contains(column))
+            }
+            Report::Constants => {
+                let rare: Vec<&str> =
+                    values.iter().filter(|value| !common.contains(value)).map(String::as_str).collect();
+                Some(spec::internal::rare_constants_report(name, &rare))
+            }
+            Report::Unit => common.first().map(|unit| spec::internal::unit_report(name, unit)),
+        };
+        if let Some(column) = column {
+            columns.push(column);
+            bases.push(if let Report::Input(_) = report { basis } else { ReportBasis::default() });
+        }
     }
 }

@@ -39,10 +39,7 @@ impl<'a> TypedInput<'a> {
         input: &'a Input,
     ) -> Result<Self, TableReadError> {
         let raw = sheet.column(index);
-        let inferred =
-            ColumnInference { sheet, index, keys, is_label: false, configured, is_requested: true }
-                .infer()?;
-        let (found, meaning) = match inferred {
+        let (found, meaning) = match infer(sheet, index, keys, configured, input)? {
             InferenceResult::Kept(found, meaning) => (Some(found), meaning),
             InferenceResult::LeftOut(_) => (None, CellMapping::default()),
         };
@@ -64,16 +61,28 @@ impl<'a> TypedInput<'a> {
         });
         let mut words = vec![Value::Null; raw.words.len() + 1];
         let mut originals = BTreeMap::new();
+        let is_padded = raw.has_padded_integers();
+        let is_float = !input.has_point && !sheet.layout.is_text(&sheet.names()[index]);
         for (id, word) in present() {
-            let text = input.respell(word);
-            if kind == Type::Text && !input.is_declared && originals.insert(text, word).is_some() {
+            let integer = crate::table::exact_text::unpadded(word)
+                .filter(|integer| is_padded && (is_float || input.lists(integer)) && !input.lists(word));
+            let text = integer.unwrap_or_else(|| input.respell(word));
+            if kind == Type::Text
+                && !input.is_declared
+                && integer.is_none()
+                && originals.insert(text, word).is_some()
+            {
                 return Err(step.error(&format!(
                     "a column has several spellings of '{text}': declare its values in `[data.variables]`, or compare with ILIKE"
                 )));
             }
             let number = meaning.words.get(id).copied();
             let value = match kind {
-                Type::Number => number.map(Value::from_number),
+                Type::Number => number.map(|number| {
+                    Some(Value::Code(number, word))
+                        .filter(|value| value.long_integer().is_some())
+                        .unwrap_or(Value::from_number(number))
+                }),
                 Type::Date => number.map(Value::Date),
                 Type::Boolean => cell::parse_bool(word).map(|truth| Value::Code(truth.into(), text)),
                 Type::Code => code(word).map(|number| Value::Code(number, text)),
@@ -94,9 +103,36 @@ impl<'a> TypedInput<'a> {
     pub(super) fn value(&self, cell: f64) -> Value<'_> {
         match (word_id(cell), self.kind) {
             (Some(word), _) => self.words[word],
-            (None, Type::Code | Type::Text) => Value::Code(cell, &self.texts[&cell.to_bits()]),
+            (None, Type::Code) => Value::Code(cell, &self.texts[&cell.to_bits()]),
+            (None, Type::Text) => Value::Text(&self.texts[&cell.to_bits()]),
             (None, Type::Date) => Value::Date(self.meaning.value(cell)),
             (None, _) => Value::Number(cell),
         }
     }
+}
+
+/// Infers the type of a column. One that an expression reads as text is categorical, unless it holds dates or quantities.
+fn infer(
+    sheet: &ParsedTable,
+    index: usize,
+    keys: &TableOptions,
+    configured: Option<ColumnType>,
+    input: &Input,
+) -> Result<InferenceResult, TableReadError> {
+    let infer = |configured| {
+        ColumnInference { sheet, index, keys, is_label: false, configured, is_requested: true }.infer()
+    };
+    let found = infer(configured);
+    let has_codes = match &found {
+        _ if configured.is_some() || !input.is_text => false,
+        Ok(InferenceResult::Kept(InferredType::Number { unit: None }, _)) => {
+            let is_plain =
+                |(_, word): (usize, &str)| is_missing_word(keys, word) || word.parse::<f64>().is_ok();
+            (input.is_code || sheet.layout.is_text(&sheet.names()[index]))
+                && sheet.column(index).used_words().all(is_plain)
+        }
+        Ok(_) => false,
+        Err(_) => !sheet.column(index).used_words().any(|(_, word)| cell::is_date(word)),
+    };
+    if has_codes { infer(Some(ColumnType::Category)) } else { found }
 }

@@ -67,6 +67,8 @@ impl LocalCode {
                 code == text
                     || !is_exact && !code.is_empty() && normalise_value(code) == normalise_value(text)
             }
+            // Quoted codes such as "250.1" and "250.10" differ, unless the mapping lists only one.
+            (Value::Code(_, code), Some(text)) if is_exact => code == text,
             (code, _) => code.number() == cell.number(),
         }
     }
@@ -97,4 +99,17 @@ impl VariableMapping {
         let twice = self.values.values().flatten().find(|code| meanings(code) > 1);
         twice.or_else(|| self.missing.iter().find(|code| meanings(code) > 0))
     }
+}
+
+/// Returns whether the mapping of a variable lists a code such as `"250.10"`, whose spelling matters.
+pub(in crate::table) fn lists_spellings(keys: &crate::table::ResolvedOptions, name: &str) -> bool {
+    let added = &keys.added.keys;
+    let mappings = added
+        .sites
+        .values()
+        .map(|site| &site.variables)
+        .chain([&added.variables])
+        .filter_map(|all| all.get(name));
+    let mut codes = mappings.flat_map(|mapping| mapping.values.values().flatten());
+    codes.any(|code| matches!(code, LocalCode::Text(text) if crate::table::exact_text::is_respelled(text)))
 }

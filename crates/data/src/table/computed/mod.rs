@@ -18,8 +18,9 @@ pub(super) use by_column::{ComputedColumns, apply};
 pub(super) use by_record::{COMPUTED_NUMBER, RecordOutcome, RecordProgram};
 pub use cohort_rows::CohortRows;
 pub(super) use input_reports::disclose_inputs;
+pub(super) use mapping::lists_spellings;
 pub(crate) use mapping::{SiteOptions, VariableMappings};
-pub(super) use plan::{check_site_names, input_names};
+pub(super) use plan::{check_site_names, definitions, input_names};
 
 use super::TableReadError;
 use spec::schema::normalise_name;

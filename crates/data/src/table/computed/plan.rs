@@ -25,14 +25,26 @@ pub(super) struct Slot {
 
 /// A column that an expression reads.
 #[derive(Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "independent properties")]
 pub(super) struct Input {
     pub(super) slot: usize,
     /// The declared values, and the texts that the expression compares the column with.
     spellings: BTreeSet<String>,
     pub(super) is_declared: bool,
+    /// Whether the expression depends on how the cells are written.
+    pub(super) is_text: bool,
+    /// Whether the expression shows that cells which all look like numbers are codes. `age > '9'` and `sex = 'f'` do not.
+    pub(super) is_code: bool,
+    /// Whether a text in the expression has a point, so that the `.0` of a cell may be meant.
+    pub(super) has_point: bool,
 }
 
 impl Input {
+    /// Returns whether the run spells a value in this way.
+    pub(super) fn lists(&self, text: &str) -> bool {
+        self.spellings.contains(text)
+    }
+
     /// Returns the run's spelling of a cell, if there is exactly one.
     pub(super) fn respell<'a>(&'a self, text: &'a str) -> &'a str {
         if self.spellings.is_empty() || self.spellings.contains(text) {
@@ -88,6 +100,9 @@ impl Computation {
     pub(super) fn error(&self, problem: &str) -> TableReadError {
         match self.stage {
             Stage::Mapping => mapping_error(&self.name, problem),
+            Stage::Derived if analyses::internal::is_row_filter(&self.name) => {
+                public_error("expression", &format!("`{}`: {problem}", self.name))
+            }
             Stage::Derived => public_error("expression", &format!("`data.derive.{}`: {problem}", self.name)),
             Stage::Filter => public_error("expression", &format!("the filter `{}`: {problem}", self.name)),
         }
@@ -340,6 +355,11 @@ fn input(expression: &Expression, index: usize, slot: usize, declared: &[String]
         slot,
         spellings: compared.iter().map(|text| (*text).to_owned()).chain(kept).collect(),
         is_declared: !declared.is_empty(),
+        has_point: expression.to_string().split('\'').skip(1).step_by(2).any(|text| text.contains('.')),
+        is_text: expression.reads_as_text(index),
+        is_code: !expression.orders_as_text(index)
+            && (compared.is_empty()
+                || compared.iter().any(|text| text.contains(|c: char| c.is_ascii_digit()))),
     }
 }
 
@@ -423,4 +443,20 @@ pub(in crate::table) fn input_names(keys: &ResolvedOptions) -> Vec<String> {
         }
     }
     names
+}
+
+/// Returns the expression of each filter, derived variable and mapping, with the name of its result. Each comes before the
+/// variables that it reads.
+pub(in crate::table) fn definitions(keys: &ResolvedOptions) -> Vec<(Option<String>, Expression)> {
+    let run = keys.added.run.as_ref().and_then(|run| run.parse().ok()).unwrap_or_default();
+    let mut all: Vec<_> = run.filters.into_iter().map(|filter| (None, filter)).collect();
+    all.extend(run.derived.into_iter().rev().map(|(name, expression)| (Some(name), expression)));
+    let added = &keys.added.keys;
+    for (name, mapping) in added.variables.iter().chain(added.sites.values().flat_map(|site| &site.variables))
+    {
+        let from = mapping.from.as_deref().unwrap_or(keys.local_name(name));
+        let readings = Expression::parse(from).into_iter().chain([Expression::from_column(from)]);
+        all.extend(readings.map(|expression| (Some(name.clone()), expression)));
+    }
+    all
 }
