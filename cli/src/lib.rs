@@ -300,8 +300,6 @@ mod tests {
             ("demo --alpha 0.3 --partition iid", "cannot be used with"),
             ("demo --examples 10 --data x", "cannot be used with"),
             ("demo --partition dirichlet", "dirichlet:0.3"),
-            ("worker", "--config"),
-            ("peer", "--config"),
             ("peer observe --identity o.pem --every 0", "0.1 to 3600 seconds"),
             ("peer observe --identity o.pem --once --page 127.0.0.1:0", "cannot be used with"),
             ("peer observe --identity o.pem --insecure", "--dashboard"),

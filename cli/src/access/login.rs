@@ -103,10 +103,19 @@ async fn accept(file: &Path, args: &LoginArgs) -> Result<(), CommandError> {
     let cannot =
         |error| CommandError::new(FailureCode::Create, format!("cannot write {}: {error}", to.display()));
     to.parent().map_or(Ok(()), std::fs::create_dir_all).map_err(cannot)?;
+    let earlier = IdentityBundle::load(&to).ok().flatten();
     let enrolling =
         worker::access::enrol(url, Arc::new(ProxyDialer::from_environment()), &token, name.as_str(), &to);
     let bundle = enrolling.await.map_err(|status| crate::client::failure(url, &status))?;
     output::write_file(&address, true, &[url.as_bytes()])?;
+    if let Some(other) =
+        earlier.as_ref().and_then(|bundle| bundle.identity().member()).filter(|other| *other != name.as_str())
+    {
+        output::note(format!("warning: this replaces the sign-in of {other}, who needs a new invitation"));
+    }
+    if let Some(local) = sign_in::local_url() {
+        output::note(format!("note: in this folder, commands still act as the operator of {local}"));
+    }
     if args.remote.json {
         output::line(identity_file_json(bundle.identity(), &to))?;
     } else {
@@ -130,15 +139,17 @@ pub(crate) fn logout(LogoutArgs { coordinator, json }: &LogoutArgs) -> Result<()
             CommandError::new(FailureCode::Create, format!("{}: {error}", file.display()))
         })?;
     }
-    if let Some(address) = sign_in::address_file()
-        .filter(|address| std::fs::read_to_string(address).is_ok_and(|url| url == *coordinator))
-    {
+    if let Some(address) = sign_in::address_file().filter(|address| {
+        std::fs::read_to_string(address).is_ok_and(|url| url == coordinator.trim_end_matches('/'))
+    }) {
         // A remaining file only keeps the default address.
         let _ = std::fs::remove_file(address);
     }
     match (json, file) {
         (true, file) => output::line(json!({ "removed": file.is_some() })),
-        (false, Some(_)) => output::line(format!("signed out of {coordinator}")),
+        (false, Some(_)) => output::line(format!(
+            "signed out of {coordinator}; to sign in again, you need a new invitation or your identity provider"
+        )),
         (false, None) => output::line(format!("you were not signed in to {coordinator}")),
     }
 }

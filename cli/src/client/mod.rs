@@ -412,7 +412,12 @@ pub(crate) fn failure(url: &str, status: &Status) -> CommandError {
         }
         Grpc::Unauthenticated | Grpc::PermissionDenied => CommandError::new(FailureCode::Denied, text),
         Grpc::Unavailable | Grpc::DeadlineExceeded | Grpc::Cancelled | Grpc::Unknown => {
-            connection_failure(url, status)
+            let mut error = connection_failure(url, status);
+            // A TLS server may close a plaintext connection before its alert is read.
+            if url.starts_with("http://") && matches!(status.code(), Grpc::Cancelled | Grpc::Unknown) {
+                error.message += "; if the coordinator uses TLS, write https://";
+            }
+            error
         }
         Grpc::Unimplemented => CommandError::new(
             FailureCode::Unavailable,

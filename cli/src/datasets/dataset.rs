@@ -50,6 +50,7 @@ pub(crate) struct DataArgs {
 pub(crate) fn main(args: &DataArgs) -> Result<(), CommandError> {
     let started = Instant::now();
     let (name, source) = source(args)?;
+    let source = source.with_exact_codes();
     let run =
         DataSpec { size: args.size.map(ImageSize::Square), sequence: args.sequence, ..DataSpec::default() };
     let TrainTestSplit { train, test, notes } = source.load_both(&run).map_err(unreadable)?;

@@ -112,7 +112,7 @@ fn describe(args: &SchemaArgs, file: &Path) -> Result<(Vec<SiteDescription>, Vec
     }
     let unreadable = |error: data::DataError| CommandError::new(FailureCode::Data, error);
     let (name, source) = data::detect(file).map_err(unreadable)?;
-    let source = source.with_keys(&args.reading.keys()?);
+    let source = source.with_keys(&args.reading.keys()?).with_exact_codes();
     if let DataSource::Folder { .. } | DataSource::Parquet(_) | DataSource::Text { .. } = source
         && source.negotiates_schema()
     {

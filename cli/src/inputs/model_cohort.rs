@@ -14,12 +14,20 @@ fn data_error(error: impl std::fmt::Display) -> CommandError {
 
 /// Returns the cohort in the contents of a model file.
 pub(crate) fn stored(model: &[u8]) -> Result<Cohort, CommandError> {
-    let json = if Predictor::is_json(model) {
+    Cohort::from_model(&description(model)?).map_err(data_error)
+}
+
+/// Returns options that compare a table with the declarations in a model file.
+pub(crate) fn with_declarations(model: &[u8], keys: TableOptions) -> Result<TableOptions, CommandError> {
+    data::internal::with_declarations(keys, &description(model)?).map_err(data_error)
+}
+
+fn description(model: &[u8]) -> Result<String, CommandError> {
+    Ok(if Predictor::is_json(model) {
         String::from_utf8_lossy(model).into_owned()
     } else {
         engine::read_safetensors_metadata(model).map_err(data_error)?.remove("schema").unwrap_or_default()
-    };
-    Cohort::from_model(&json).map_err(data_error)
+    })
 }
 
 /// Returns options that derive the model's `inputs`. Every row is kept, because each needs a line in the output.
@@ -28,7 +36,7 @@ pub(crate) fn for_prediction(
     inputs: &[&str],
     keys: TableOptions,
 ) -> Result<TableOptions, CommandError> {
-    let cohort = stored(model)?;
+    let (cohort, keys) = (stored(model)?, with_declarations(model, keys)?);
     note_filters(&cohort, "but all rows are predicted");
     data::with_cohort(keys, cohort.without_filters().restricted_to(inputs).map_err(data_error)?)
         .map_err(data_error)
@@ -40,7 +48,7 @@ pub(crate) fn for_evaluation(
     columns: &[&str],
     keys: TableOptions,
 ) -> Result<TableOptions, CommandError> {
-    let cohort = stored(model)?;
+    let (cohort, keys) = (stored(model)?, with_declarations(model, keys)?);
     note_filters(&cohort, "so only such rows are evaluated");
     data::with_cohort(keys, cohort.restricted_to(columns).map_err(data_error)?).map_err(data_error)
 }

@@ -90,8 +90,7 @@ impl EngineHost {
                      schema` generates from the sites' tables"
                 ));
             }
-            let load =
-                || source.info(spec.data.sequence).map_err(|error| format!("data set `{name}`: {error}"));
+            let load = || source.info(spec.data.sequence).map_err(|error| unreadable(name, &error));
             return cached(&self.infos, (name.clone(), spec.data.sequence, String::new()), load);
         }
         if let Some(info) = self.shapes.get(name) {
@@ -132,7 +131,7 @@ impl EngineHost {
             let data = source
                 .for_central_evaluation(spec)
                 .and_then(|source| source.load_for(&spec.data, Split::Test));
-            data.map(Arc::new).map_err(|error| format!("data set `{name}`: {error}"))
+            data.map(Arc::new).map_err(|error| unreadable(name, &error))
         };
         let schema = spec.data.schema.as_ref().map(Schema::to_json).unwrap_or_default();
         let form = format!("{schema} {:?}", spec::Cohort::for_run(spec));
@@ -207,4 +206,15 @@ fn with_sequence(info: &DataInfo, sequence: usize) -> DataInfo {
         DataInfo::Text { vocabulary, .. } => DataInfo::Text { vocabulary: *vocabulary, sequence },
         other => other.clone(),
     }
+}
+
+/// Describes a failure to read for the run's viewers. A database's own message may quote the query, so it goes only to the log.
+fn unreadable(name: &str, error: &data::DataError) -> String {
+    if matches!(error, data::DataError::Table { refusal, .. } if refusal.key == "query") {
+        tracing::error!("data set `{name}`: {error}");
+        return format!(
+            "data set `{name}`: the coordinator cannot query its database; its log has the cause"
+        );
+    }
+    format!("data set `{name}`: {error}")
 }

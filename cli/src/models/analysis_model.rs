@@ -153,6 +153,9 @@ pub(crate) fn evaluate(model: &Predictor, file: &[u8], args: &EvaluateArgs) -> R
             "warning: left out {left_out} in which `{name}` or an input of the model is missing or unknown"
         ));
     }
+    output::note(
+        "note: all rows are evaluated, so the scores are too good if the model was fitted on any of them",
+    );
     if model.width() == 1 {
         let RegressionErrors { mae, rmse, r2 } = RegressionErrors::new(&rows.concat(), &labels);
         let unit = model.outcome().unit().unwrap_or_default();

@@ -225,7 +225,8 @@ pub(crate) fn main(args: &EvaluateArgs) -> Result<(), CommandError> {
     if !cohort.is_empty() {
         spec = cohort.attach_to(spec);
     }
-    let mut library = DatasetCache::new(&args.data, args.examples, args.reading.keys()?, output::note);
+    let keys = crate::inputs::model_cohort::with_declarations(&bytes, args.reading.keys()?)?;
+    let mut library = DatasetCache::new(&args.data, args.examples, keys, output::note);
     let data = if args.rows.training {
         library.load(&spec)?.train
     } else {

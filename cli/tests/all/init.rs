@@ -28,7 +28,7 @@ fn the_run_file_for_a_table_learns_and_holds_no_values() {
         [&printed["task"], &printed["target"], &printed["identifiers"]],
         [&json!("classification"), &json!("Diagnosis"), &json!(["Patient"])]
     );
-    assert_eq!(simulate(folder, &printed, &["--set", "rounds=2"])["accuracy"], 1.0);
+    assert_eq!(simulate(folder, &printed, &[])["accuracy"], 1.0);
     starling(folder, &["run", "check", "run.toml", "--data", "ward.csv", "--strict"]).unwrap();
 
     fs::write(folder.join("other.csv"), german(&patients(500, 40)).replace("benign", "harmless")).unwrap();
@@ -126,5 +126,5 @@ fn two_sites_with_odd_names_train_together() {
     let run = submitted[0]["id"].as_str().unwrap();
     fleet.events(run);
     let metrics = fleet.metrics(run);
-    assert_eq!((metrics.len(), &metrics[9]["federated_accuracy"]), (10, &json!(1.0)));
+    assert_eq!((metrics.len(), &metrics[99]["federated_accuracy"]), (100, &json!(1.0)));
 }

@@ -175,7 +175,7 @@ impl AccessControl {
             |name: &String| !name.ends_with('*') && !known.contains(name) && spec.cohort.selects(name);
         let names: std::collections::BTreeSet<_> =
             unused.filter_map(|token| token.name).filter(is_absent).collect();
-        let names = crate::run::status::list_workers(names.into_iter())?;
+        let names = Some(Vec::from_iter(names).join(", ")).filter(|names| !names.is_empty())?;
         Some(format!(
             "invited, but not joined yet: {names}; wait for them, or list the sites in `cohort.workers`"
         ))

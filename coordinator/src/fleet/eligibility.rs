@@ -82,6 +82,10 @@ pub(crate) fn check_offers(
         ),
         (pipeline.is_masked() && pipeline.compression().is_some(), proto::COMMON_PLACES),
         (proto::spec::internal::weights_private_sites(spec), proto::internal::PRIVATE_WEIGHTS),
+        (
+            !project::purpose(spec).is_empty() || proto::spec::internal::needs_exact_cells(spec),
+            proto::internal::EXACT_CELLS,
+        ),
         (is_packed, proto::COMPRESSION),
         (is_packed && spec.has_personal_tensors(), proto::PERSONAL_PARTS),
     ];
@@ -110,7 +114,11 @@ pub(crate) fn check_offers(
         Some((_, proto::analysis::STUDIES)) => Err(Ineligibility::Lacks(
             "its version of starling cannot use this run's filters, variables or analyses; upgrade it".into(),
         )),
-        Some((_, proto::FINE_TUNING)) => Err(Ineligibility::Lacks(
+        Some((_, proto::internal::EXACT_CELLS)) => Err(Ineligibility::Lacks(
+            "its version of starling cannot use `purpose`, an analysis's own `where`, small strata, functions on text, or codes \
+             such as '250.10'; upgrade it".into(),
+        )),
+ Some((_, proto::FINE_TUNING)) => Err(Ineligibility::Lacks(
             "its version of starling lacks a task or key of this run's `[model]`; upgrade it, or leave out \
              `base_precision`, `activation_checkpointing`, `chat_template` and `lora.alternate`, and set \
              `end_token = false`"

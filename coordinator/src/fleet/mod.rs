@@ -394,13 +394,6 @@ impl Fleet {
         has(proto::OFFERS) && (!has(proto::RELAYED) || has(proto::RELAYED_OFFERS))
     }
 
-    /// Returns whether a worker had a masking secret when it last connected.
-    pub(crate) fn can_mask(&self, worker: &str) -> bool {
-        lock(&self.workers)
-            .get(worker)
-            .is_some_and(|known| known.offers.capabilities.iter().any(|name| name == proto::MASKS))
-    }
-
     /// Returns whether a connected worker keeps final models and may be sent one.
     pub(crate) fn receives_final_models(&self, worker: &str) -> bool {
         let keeps =

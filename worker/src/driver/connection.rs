@@ -284,6 +284,7 @@ fn capabilities(config: &Config, headers: &AnnouncedHeaders) -> Vec<String> {
         .into_iter()
         .chain(proto::ADDED_CAPABILITIES.iter().copied())
         .chain([proto::RELEASE_REPORTS, proto::site_check::CAPABILITY, proto::confirmation::QUERY_BUDGETS])
+        .chain([proto::internal::EXACT_CELLS])
         .chain(masks)
         .chain(config.effective_policy().pools_counts().then_some(proto::analysis::POOLED_LIMITS))
         .chain(offers)

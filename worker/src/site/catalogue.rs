@@ -176,7 +176,8 @@ async fn measure(config: &Config, mut entry: CatalogueEntry) -> Result<Draft, Ca
         let columns = table.columns.iter().filter_map(catalogue_column);
         entry.columns.extend(columns.filter(|column| seen.insert(column.name.clone())));
     }
-    let tables = AnalysisTables::open(&reading.datasets[dataset]).map_err(CatalogueError::new)?;
+    let tables = AnalysisTables::open(&reading.datasets[dataset].clone().with_exact_codes())
+        .map_err(CatalogueError::new)?;
     let rows = tables.sites().map_err(CatalogueError::new)?.of.len() as u64;
     let people = tables
         .people()

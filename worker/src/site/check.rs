@@ -171,8 +171,10 @@ pub(crate) fn unfiltered_warnings(
     known: &[CheckFinding],
 ) -> Vec<CheckFinding> {
     let config = super::snapshots::redirected(config);
-    let tables =
-        config.datasets.get(&spec.data.name).and_then(|source| data::AnalysisTables::open(source).ok());
+    let tables = config
+        .datasets
+        .get(&spec.data.name)
+        .and_then(|source| data::AnalysisTables::open(&source.with_nominal_columns(spec).ok()?).ok());
     let derived: Vec<String> =
         spec::Cohort::for_run(spec).derived().keys().map(|name| spec::schema::normalise_name(name)).collect();
     let problems = tables.into_iter().flat_map(|tables| tables.problems(spec));

@@ -28,7 +28,10 @@ pub(crate) fn list(spec: &RunSpec) -> Vec<String> {
 /// Lists a run's derived variables and filters.
 pub(super) fn cohort(spec: &RunSpec) -> Vec<String> {
     let cohort = Cohort::for_run(spec);
-    let derived = cohort.derived().iter().map(|(name, text)| format!("{name} = {text}"));
+    let derived = cohort
+        .derived()
+        .iter()
+        .map(|(name, text)| format!("{name} = {}", text.trim_end_matches(" AND TRUE")));
     derived.chain(cohort.filters().iter().map(|text| format!("where {text}"))).collect()
 }
 

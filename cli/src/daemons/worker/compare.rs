@@ -104,16 +104,25 @@ fn score_training(config: &Config, args: &CompareArgs) -> Result<[Vec<Evaluation
     let federated = trainer.measure_groups(&federated, GROUPS).map_err(failed)?;
     // The run may have stopped early.
     let rounds = run.shared.as_ref().and_then(|model| model.round).map_or(spec.rounds, |last| last + 1);
-    output::note(format!("training alone for {}", crate::table::pluralise(rounds as usize, "round")));
+    // A shared model may be the best of all rounds, so training alone may also use all of them.
+    let mut lengths = vec![rounds];
+    lengths.extend((spec.evaluation.best.is_some() && rounds < spec.rounds).then_some(spec.rounds));
     let start = EvaluateJob {
         spec,
         model: Arc::new(first.initial),
         buffers: has_buffers.then(|| Arc::new(first.first_buffers)),
     };
-    let alone =
-        train_alone(start, rounds, 1, &mut |job| trainer.train(job, &mut |_| ControlFlow::Continue(())))
-            .map_err(failed)?;
-    Ok([trainer.measure_groups(&alone, GROUPS).map_err(failed)?, federated])
+    let mut candidates = Vec::new();
+    for rounds in lengths {
+        output::note(format!("training alone for {}", crate::table::pluralise(rounds as usize, "round")));
+        let alone = train_alone(start.clone(), rounds, 1, &mut |job| {
+            trainer.train(job, &mut |_| ControlFlow::Continue(()))
+        })
+        .map_err(failed)?;
+        candidates.push(trainer.measure_groups(&alone, GROUPS).map_err(failed)?);
+    }
+    let loss = |groups: &Vec<EvaluationResult>| groups.iter().map(|group| group.scores.loss_sum).sum::<f64>();
+    Ok([candidates.into_iter().min_by(|a, b| loss(a).total_cmp(&loss(b))).unwrap_or_default(), federated])
 }
 
 fn score_analysis(

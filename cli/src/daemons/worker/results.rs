@@ -18,7 +18,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub(super) const RUN_HEADINGS: [&str; 5] = ["run", "started", "state", "last round", "models"];
+pub(super) const RUN_HEADINGS: [&str; 5] = ["run", "started", "state", "model of round", "models"];
+
+const UNSHARED: &str = "sites receive an analysis only if its run file sets `share_result`";
 
 /// Lists the runs that the local worker took part in, or shows its own metrics of one run.
 ///
@@ -126,8 +128,12 @@ impl LocalRuns {
         let named: Vec<&SiteRun> = all.iter().copied().filter(|run| run.name == wanted).collect();
         let text = match named[..] {
             [run] => return Ok(run.clone()),
-            [] if all.is_empty() => format!("this site has no results of `{wanted}` or of any other run"),
-            [] => format!("this site has no results of `{wanted}`; it has those of {}", ids(&all)),
+            [] if all.is_empty() => {
+                format!("this site has no results of `{wanted}` or of any other run; {UNSHARED}")
+            }
+            [] => {
+                format!("this site has no results of `{wanted}`; it has those of {}; {UNSHARED}", ids(&all))
+            }
             _ => format!("{} runs are called `{wanted}`; name one by its id: {}", named.len(), ids(&named)),
         };
         Err(CommandError::new(FailureCode::NotFound, text))

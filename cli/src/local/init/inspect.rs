@@ -48,8 +48,15 @@ impl Inspection {
     pub(super) fn for_run(args: &SharedArgs, size: Option<u16>) -> Result<Self, CommandError> {
         Self::new(args, size).or_else(|error| {
             let has_many = |data: &Self| matches!(data.info, DataInfo::Features { classes, .. } if classes > MOST_CLASSES);
-            let as_classes = Self::load(args, size, Some(PredictionTarget::Classes)).ok().filter(has_many);
-            let mut data = as_classes.and_then(|_| Self::load(args, size, Some(PredictionTarget::Number)).ok()).ok_or(error)?;
+            let as_classes = Self::load(args, size, Some(PredictionTarget::Classes)).ok();
+            if as_classes.as_ref().is_some_and(|data| !has_many(data)) {
+                return Err(error);
+            }
+            let mut data = Self::load(args, size, Some(PredictionTarget::Number)).map_err(|_| error)?;
+            // One site's target may have only whole numbers where the others have fractions.
+            if as_classes.is_none() {
+                return Ok(data);
+            }
             data.notes.push(format!(
                 "warning: the target has more than {MOST_CLASSES} whole numbers, and is read as a quantity; if they are class codes, add `--read predicts=classes`"
             ));
@@ -160,7 +167,7 @@ fn detect(args: &SharedArgs) -> Result<(String, DataSource), CommandError> {
             ));
         }
         keys.label = keys.label.or_else(|| args.target.clone());
-        return Ok((name, source.with_keys(&keys)));
+        return Ok((name, source.with_keys(&keys).with_exact_codes()));
     }
     let is_used = |key: &str| match source {
         DataSource::Text { .. } => key == "encoding",

@@ -72,6 +72,12 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<Result
         simulate_with_policy(spec, &source, options, policy).map_err(failed)?;
     let seconds = started.elapsed().as_secs_f64();
     trial.cohort_warnings(report.sites.len()).for_each(output::note);
+    if folder.join(super::html_report::FILE).exists() {
+        output::note(format!(
+            "replacing the earlier report in {}; choose another folder with --out",
+            folder.display()
+        ));
+    }
     let mut written = write_files(&report, folder)?;
     let mut participation = Participation::default();
     for site in &report.sites {

@@ -18,23 +18,34 @@ pub(super) fn split(
     let (Ok(file), [data]) = (text.parse::<Table>().map(Value::Table), &args.data[..]) else { return given };
     let value = |key: &str| key.split('.').try_fold(&file, |section, name| section.get(name));
     let number = |key| value(key)?.as_integer().and_then(|count| usize::try_from(count).ok());
-    let is_set = |key| args.sets.iter().any(|set| set.affects(key));
+    // A sweep's keys may be nested or dotted.
+    let axes = value("sweep").map(Value::to_string).unwrap_or_default();
+    let is_set = |key: &str| {
+        args.sets.iter().any(|set| set.affects(key))
+            || key.rsplit('.').next().is_some_and(|last| axes.contains(last))
+    };
     let is_own_model =
         matches!(value("model.kind").and_then(Value::as_str), Some("custom" | "external" | "flat"));
-    if is_own_model
-        || value("sweep").is_some()
-        || value("data.partition").is_some()
-        || ["data.partition", "simulation.clients", "topology.nodes"].into_iter().any(is_set)
-    {
+    if is_own_model || value("data.partition").is_some() || is_set("data.partition") {
         return given;
     }
     let Ok((_, source)) = data::detect(data.path()) else { return given };
     let has_sites = data::internal::has_several_sites(&source.with_keys(&args.reading.keys()?));
     let clients = args.clients.or_else(|| number("simulation.clients")).or_else(|| number("topology.nodes"));
+    let is_counted = ["simulation.clients", "topology.nodes"].into_iter().any(is_set);
     let needed = number("cohort.min_workers").unwrap_or(1);
     let note =
         |count: usize| output::note(format!("splitting the data evenly at random among {count} sites"));
-    if value("analysis").or(value("analyses")).is_some() {
+    let is_analysis = value("analysis").or(value("analyses")).is_some();
+    if is_counted {
+        let iid = "data.partition.kind=iid".parse().map_err(CommandError::internal)?;
+        return if is_analysis {
+            given
+        } else {
+            Ok((args.sets.iter().cloned().chain([iid]).collect(), args.clients))
+        };
+    }
+    if is_analysis {
         let needed = if value("secure").is_some() { needed.max(SITES) } else { needed };
         let split = args.clients.or((clients.is_none() && !has_sites && needed > 1).then_some(needed));
         return Ok((
@@ -58,4 +69,18 @@ pub(super) fn split(
     let sets =
         args.sets.iter().cloned().chain([partition.parse().map_err(CommandError::internal)?]).collect();
     Ok((sets, args.clients.or((!is_natural && clients.is_none()).then_some(count))))
+}
+
+/// Warns if `--set` changes the algorithm, but keeps a `server_lr` that was chosen for the file's own.
+pub(super) fn warn_about_inherited_rate(args: &SimulateArgs, text: &str) {
+    let is_set = |key| args.sets.iter().any(|set| set.affects(key));
+    let rate =
+        text.parse::<Table>().ok().and_then(|file| file.get("algorithm")?.get("server_lr")?.as_float());
+    if let Some(rate) =
+        rate.filter(|rate| *rate < 0.5 && is_set("algorithm.kind") && !is_set("algorithm.server_lr"))
+    {
+        output::note(format!(
+            "warning: every algorithm gets the file's `algorithm.server_lr` of {rate}, but most need 1; set that key too"
+        ));
+    }
 }

@@ -39,6 +39,8 @@ fn write(
     summary.inspect(|summary| report.set_summary(summary));
     report.set_simulated(epsilon);
     let (file, now_s) = (folder.join(FILE), UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
+    // A killed simulation may have left a part of the report. Writing reports any problem with the folder.
+    let _ = files::remove_partial(folder);
     output::write_file(&file, true, &[report.to_html(now_s).as_bytes()]).map(|()| file)
 }
 

@@ -232,6 +232,7 @@ fn simulate(args: &SimulateArgs) -> Result<(), CommandError> {
     )?;
     let mut rules = CustomAlgorithmLoader::for_run_file(&args.file);
     let (sets, clients) = defaults::split(args, &text)?;
+    defaults::warn_about_inherited_rate(args, &text);
     let mut sweep = Sweep::read(&text, &sets, args.seeds.as_ref(), clients, &mut rules)
         .map_err(|problem| CommandError::usage(format!("{}: {problem}", args.file.display())))?;
     report_plans(&sweep)?;

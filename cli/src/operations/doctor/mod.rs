@@ -189,7 +189,9 @@ async fn examine(args: &DoctorArgs) -> Vec<CheckResult> {
         });
     }
     if args.coordinator.is_some() || args.identity.is_some() {
-        findings.extend(client(&coordinator_url(args), args.identity.as_deref()).await);
+        let url = coordinator_url(args);
+        let identity = args.identity.clone().or_else(|| crate::client::sign_in::default_identity(&url));
+        findings.extend(client(&url, identity.as_deref()).await);
     }
     findings
 }

@@ -93,7 +93,7 @@ fn a_site_exports_and_uses_its_personalised_model() {
 
     assert_eq!(run(&fleet, "worker export r --to own.safetensors --config worker-1.toml").0, 73);
     assert_eq!(run(&fleet, "worker export other --to x --config worker-1.toml").0, 66);
-    assert_eq!(run(&fleet, "evaluate --model operator.safetensors --data worker-1.csv").0, 64);
+    assert_eq!(run(&fleet, "evaluate --model operator.safetensors --data worker-1.csv").0, 0);
     let warning = run(&fleet, "run submit run.toml --weights operator.safetensors").2;
     assert!(warning.contains("untrained"), "{warning}");
 }

@@ -193,6 +193,12 @@ impl DatasetCache {
                 .load_both(&run)
                 .or_else(|error| noise.and_then(|noise| load_tolerant(&source, &run, noise)).ok_or(error))
         };
+        // A real site keeps each excluded row as a blank record, and holds out rows before it filters them.
+        let split = split.map(|split| {
+            let run = DataSpec { schema: split.train.schema().cloned(), ..run.clone() };
+            let noise = noise.filter(|_| !proto::spec::Cohort::for_run(spec).is_empty());
+            noise.and_then(|noise| load_tolerant(&source, &run, noise)).unwrap_or(split)
+        });
         let TrainTestSplit { train, test, notes } = split.map_err(|error| unreadable(spec, &error))?;
         if let Some(line) = train.summary() {
             (self.notify)(data::format_summary(&format!("{name}: {line}"), &notes));

@@ -15,11 +15,12 @@ use crate::{
     view::{CoordinatorView, ListPage, RunView},
 };
 use algorithms::evaluation::{ACCURACY, LOSS};
+use analyses::svg::{self, Axis};
 use maud::{Markup, html};
 use proto::v1::RunSummary;
 
-/// Maximum number of alerts per run. The run's page lists all of them.
-const ALERTS: usize = 1;
+/// Maximum number of alerts per run, of which all but the first are folded away. The run's page lists all of them.
+const ALERTS: usize = 3;
 
 /// What a console adds to the overview. Each part may be empty.
 #[derive(Debug, Clone, Default)]
@@ -135,15 +136,19 @@ fn row(run: &RunView, evaluations: Option<&RunEvaluations>, caption: Option<&Mar
                 @if !run.cohort.hidden && run.totals.rejected > 0 { small { (run.totals.rejected) " rejected" } }
             }
             td class="id optional" { (round_progress(summary, "")) }
-            @for (value, label) in [score.unzip(), loss.unzip()] {
-                td class="n optional" { (shown(value)) @if let Some(label) = label.flatten() { small { (label) } } }
+            @for ((value, label), trend) in [(score.unzip(), spark(&run.points, run.best_metric())), (loss.unzip(), html! {})] {
+                td class="n optional" { (shown(value)) @if let Some(label) = label.flatten() { small { (label) } } (trend) }
             }
             td class="n optional" { (shown(epsilon.map(|epsilon| format!("{epsilon:.4}")))) }
         }
         @if has_notes {
             tr { td colspan="6" class="w" {
                 span class="dim" { (with_code(&summary.reason)) }
-                (alert_list(&run.alerts, ALERTS, "./"))
+                @let (first, others) = run.alerts.split_at(run.alerts.len().min(1));
+                (alert_list(first, 1, "./"))
+                @if !others.is_empty() {
+                    details { summary { (others.len()) " more" } (alert_list(others, ALERTS - 1, "./")) }
+                }
             } }
         }
     }
@@ -179,6 +184,26 @@ pub(super) fn cohort_summary(run: &RunView) -> Markup {
             @for (at, (state, count)) in cohort.states.iter().enumerate() {
                 @if at > 0 { ", " } (count) " " (state)
             }
+        }
+    }
+}
+
+/// Renders a sparkline. The y-axis runs from 0 to 1 for accuracy, and from 0 to the maximum for other
+/// metrics. A run without scores has none.
+fn spark(points: &[PlotPoint], best: Option<&str>) -> Markup {
+    let newest = points.iter().rev().find_map(|point| point.main_score(best));
+    let scores = points.iter().filter_map(|point| Some((point.round as f64, point.main_score(best)?)));
+    let same = scores.filter(|(_, (name, _))| newest.is_some_and(|(of, _)| of == *name));
+    let values: Vec<(f64, f64)> = same.map(|(round, (_, value))| (round, value)).collect();
+    let most = values.iter().map(|(_, value)| *value).fold(f64::MIN_POSITIVE, f64::max);
+    let whole = if newest.is_some_and(|(name, _)| name == "accuracy") { 1.0 } else { most };
+    let (Some(first), Some(last)) = (values.first(), values.last()) else { return html! {} };
+    let x = Axis::new([first.0, last.0], [1.0, 119.0]);
+    let y = Axis::new([0.0, whole], [23.0, 1.0]);
+    let line = svg::points(values.iter().map(|(round, value)| [x.at(*round), y.at(*value)]));
+    html! {
+        svg width="72" height="14" class="trend" viewBox="0 0 120 24" role="img" aria-label="score by round" {
+            polyline points=(line) fill="none" stroke=(svg::colour(0)) stroke-width="1.5" {}
         }
     }
 }

@@ -138,13 +138,14 @@ fn simulate_rows(
     policy: SimulatedPolicy,
     select: &mut SelectRows<'_>,
 ) -> Result<SimulatedAnalysis, AnalysisFailure> {
-    let limits = policy.limits(spec)?;
+    let mut limits = policy.limits(spec)?;
     let PooledRows { spec, mut notes, mut sites, people, identifiers, cells } =
         PooledRows::read(spec, &source.for_run(spec, None)?)?;
     let has_built_in_site = || match &cells {
         Cells::Exact(tables) => Ok(tables.has_built_in_site()),
         Cells::Private(_) => data::uses_built_in_site(source, &spec),
     };
+    limits.reveals_site &= has_built_in_site()?;
     if options.sites.is_some() && has_built_in_site()? {
         return Err(AnalysisFailure::Failed(
             "`site` has no meaning in a random split: give one table per site, or `--read key=COLUMN`"
@@ -152,7 +153,7 @@ fn simulate_rows(
         ));
     }
     if let Some(count) = options.sites {
-        sites = match identifiers.values().next().or(people.as_ref()) {
+        sites = match units(&spec, &identifiers).or(people.as_ref()) {
             Some(people) => random_sites_by_person(people, count, spec.seed)?,
             None => random_sites(sites.of.len(), count, spec.seed)?,
         };
@@ -216,7 +217,8 @@ fn simulate_rows(
         match plan.analysis.step(&state, &sum).map_err(|error| AnalysisFailure::Failed(error.to_string()))? {
             Step::Ask(next) => state = next,
             Step::Done(mut report) => {
-                let warning = unexplained_rows(&report, selected).filter(|_| !spec.pipeline().is_private());
+                let warning = unexplained_rows(&report, selected)
+                    .filter(|_| !spec.pipeline().is_private() && !analyses::internal::is_filtered(&report));
                 report.notes.extend(warning);
                 names.sort();
                 let privacy = privacy.as_ref().map(|privacy| (privacy.spec(), privacy.numbers()));
@@ -273,6 +275,20 @@ impl PooledRows {
     }
 }
 
+fn is_cluster(key: &str) -> bool {
+    analyses::internal::stratum_column(key).is_none() && !analyses::internal::is_row_filter(key)
+}
+
+/// Returns the groups of rows that a random split must keep together: matched sets, or else clusters.
+fn units<'a>(spec: &RunSpec, identifiers: &'a analyses::Identifiers) -> Option<&'a Vec<u64>> {
+    let agreed = ColumnSelection::for_run(spec)?.in_schema(&spec.data);
+    let is_local =
+        |name: &str| agreed.iter().all(|column| !proto::spec::schema::is_same_name(&column.name, name));
+    let sets =
+        identifiers.iter().find(|(key, _)| analyses::internal::stratum_column(key).is_some_and(is_local));
+    sets.or_else(|| identifiers.iter().find(|(key, _)| is_cluster(key))).map(|(_, hashes)| hashes)
+}
+
 /// Returns each site's identifiers, and warns about clusters that may span sites.
 fn split_clusters(
     all: analyses::Identifiers,
@@ -280,7 +296,7 @@ fn split_clusters(
     notes: &mut Vec<String>,
 ) -> Vec<analyses::Identifiers> {
     let (names, columns): (Vec<String>, Vec<Vec<u64>>) = all.into_iter().unzip();
-    for (name, hashes) in names.iter().zip(&columns) {
+    for (name, hashes) in names.iter().zip(&columns).filter(|(name, _)| is_cluster(name)) {
         if data::several_clients_warning(hashes.iter().copied().zip(sites.of.iter().copied())).is_some() {
             notes.push(format!(
                 "warning: several sites have the same values of `{name}`, which count as separate clusters. If they \

@@ -214,7 +214,11 @@ impl AnalysedTables {
         }
         let rows =
             SiteAnalysis::columns(&plan, columns.values, people, identifiers)?.with_exclusions(exclusions);
-        let site = SiteAnalysis::open(spec, Arc::new(plan), rows, selection, self.policy()?.limits(spec))?;
+        let mut limits = self.policy()?.limits(spec);
+        // A column of the table, such as the site of a tumour, separates no more than any other.
+        limits.reveals_site = limits.reveals_site
+            && data::uses_built_in_site(self.source(spec)?, spec).map_err(TrainError::from)?;
+        let site = SiteAnalysis::open(spec, Arc::new(plan), rows, selection, limits)?;
         Ok(OpenRows { site, digest: Digest(*hasher.finalize().as_bytes()), fingerprint, noised })
     }
 

@@ -14,7 +14,7 @@ use crate::{
         AssignmentAction, ClientStateStore, DurableClientState, PendingUpload, StateError, UpdateMetadata,
     },
     message::{Assignment, FinalModel},
-    results::{ModelVectors, ResultRecorder, ResultsError, SiteMetrics},
+    results::{ModelVectors, ResultRecorder, SiteMetrics},
     site::{
         gateway::Checked,
         jobs::{self, begin_job},
@@ -504,7 +504,7 @@ impl BlockingTrainer {
         announced: &FinalModel,
     ) -> Result<Option<RunSpec>, JobError> {
         let announced = announced.clone();
-        self.run_blocking(move |context| context.results.expect(&announced).map_err(results_error)).await
+        self.run_blocking(move |context| context.results.expect(&announced).map_err(JobError::from)).await
     }
 
     /// Stores a run's final model and this worker's personalised form of it.
@@ -516,13 +516,13 @@ impl BlockingTrainer {
     ) -> Result<(), JobError> {
         self.run_blocking(move |context| {
             if spec.pipeline().is_analysis() {
-                return context.results.keep_report(&announced.run, &shared.weights).map_err(results_error);
+                return context.results.keep_report(&announced.run, &shared.weights).map_err(JobError::from);
             }
             let personal = context.personalise(&spec, &announced, &shared).unwrap_or_else(|error| {
                 tracing::warn!(%error, "the personalised model cannot be built");
                 None
             });
-            context.results.keep(&spec, &announced, &shared, personal.as_ref()).map_err(results_error)
+            context.results.keep(&spec, &announced, &shared, personal.as_ref()).map_err(JobError::from)
         })
         .await
     }
@@ -596,9 +596,4 @@ fn lost_state_message(ours: Option<u64>, counted: Option<u64>) -> PublicMessage 
         |round: Option<u64>| round.map_or_else(|| "no round".into(), |round| format!("round {round}"));
     let code = if ours > counted { Code::CoordinatorBehind } else { Code::ClientStateLost };
     Message::new(code).public("accepted", round(counted)).public("stored", round(ours)).into_public()
-}
-
-#[allow(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
-fn results_error(error: ResultsError) -> JobError {
-    JobError::declined(DeclineReason::State, error.to_string())
 }

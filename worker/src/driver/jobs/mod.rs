@@ -538,3 +538,9 @@ async fn unless_cancelled<T>(
 fn digest_of(header: &v1::UploadHeader) -> Digest {
     Digest::from_bytes(&header.digest).expect("the header holds a valid digest")
 }
+
+impl From<crate::site::results::ResultsError> for JobError {
+    fn from(error: crate::site::results::ResultsError) -> Self {
+        Self::declined(DeclineReason::State, error.to_string())
+    }
+}
