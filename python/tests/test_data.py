@@ -46,7 +46,7 @@ def test_invalid_data_is_reported_before_joining(text):
 
 
 def test_augmentation_does_not_depend_on_the_number_of_loaders():
-    found = []
+    found, of_other_tests = [], set(multiprocessing.active_children())
     for loaders in ({}, {"num_workers": 2}, {"num_workers": 2, "persistent_workers": True}):
         model = Torch(linear(), loss, Drawn(200, 10, is_augmented=True), **loaders)
         model.open({}, 0, 0)
@@ -58,7 +58,7 @@ def test_augmentation_does_not_depend_on_the_number_of_loaders():
         losses = [model.gradient(batch) for batch in range(3)]
         found.append((losses, model.weights.gradients[0].clone()))
         model.close()
-        assert not multiprocessing.active_children()
+        assert set(multiprocessing.active_children()) <= of_other_tests
     for losses, gradient in found[1:]:
         assert losses == found[0][0] and torch.equal(gradient, found[0][1])
 

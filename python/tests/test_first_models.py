@@ -103,7 +103,10 @@ def test_many_whole_numbers_are_a_quantity_with_a_warning(processes):
 
 @pytest.mark.parametrize(
     ("keys", "advice"),
-    [("model.kind = 'xgboost'", "--model trees"), ("model.kind = 'linear'\nprivacy.run_epsilon = 1", 'unit = "record"')],
+    [
+        ("model.kind = 'xgboost'", "--model trees"),
+        ("model.kind = 'linear'\nprivacy.run_epsilon = 1", 'unit = "record"'),
+    ],
 )
 def test_common_mistakes_name_the_next_step(processes, keys, advice):
     (processes.folder / "run.toml").write_text(f"name = 'r'\nrounds = 1\ndata.name = 'd'\n{keys}\n")
@@ -114,6 +117,17 @@ def test_nothing_that_was_given_is_dropped_silently(processes):
     write_sites(processes.folder)
     said = processes.attempt("starling", "init", "run", "sites", "--target", "relapse", "--read", "exclude=c")
     assert "cannot hold reading options (exclude)" in said.stdout + said.stderr
-    ended = processes.attempt("starling", "simulate", "run.toml", "--data", "sites/north.csv", "--data", "sites/east.csv")
+    ended = processes.attempt(
+        "starling", "simulate", "run.toml", "--data", "sites/north.csv", "--data", "sites/east.csv"
+    )
     assert ended.returncode == 64
     assert "in a folder" in ended.stderr
+
+
+def test_a_target_with_whole_numbers_at_one_site_is_a_quantity(processes):
+    (processes.folder / "sites").mkdir()
+    for seed, name in enumerate(["east", "north"]):
+        rows = patients(200, 0.5, seed)
+        rows.assign(dose=rows.b if seed else rows.index % 3).to_csv(processes.folder / f"sites/{name}.csv", index=False)
+    processes.run("starling", "init", "run", "sites", "--target", "dose")
+    assert 'predicts = "number"' in (processes.folder / "run.toml").read_text()

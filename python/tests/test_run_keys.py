@@ -77,6 +77,10 @@ def test_every_key_of_the_schema_has_a_case():
         ("Simulation", None, "seeds"),
         # `run submit --code` sets this. test_code_delivery.py covers it.
         ("ModelSpec", None, "code"),
+        # Negotiation sets this, and only `predict` reads it. test_first_models.py covers it.
+        ("Schema", None, "spellings"),
+        # These kinds need a second analysis. test_declarations.py covers them.
+        *(("AnalysisSettings", kind, "where") for kind in ("validate", "meta-analysis")),
         # These are not part of the run. test_peer_networks.py covers them.
         *(("MemberEntry", None, key) for key in ("name", "role", "fingerprint", "address")),
     }

@@ -105,7 +105,11 @@ def test_a_regression_goes_from_sign_in_through_approval_to_a_csv_file(consortiu
     assert "Logistic regression of readmitted" in download(page, "report (HTML)").read_text()
     follow(owner, "History")
     inspect(owner, "site-history")
-    assert "answer" in {row["sent"] for row in table(owner, "history") if row["run"] == run}
+    assert any(row["sent"].startswith("answer") for row in table(owner, "history") if row["run"] == run)
+    follow(owner, "Results")
+    follow(owner, run)
+    inspect(owner, "site-analysis")
+    expect(owner.locator("main")).to_contain_text("Logistic regression of readmitted")
 
 
 def test_mistakes_are_explained_and_the_input_is_kept(consortium: Consortium, page: Page) -> None:
@@ -148,7 +152,8 @@ def test_a_check_finds_runs_that_sites_or_other_projects_would_suffer_from(conso
 def test_the_editors_example_and_every_kind_of_analysis_are_valid(consortium: Consortium, page: Page) -> None:
     sign_in_at_provider(page, f"{consortium.url}run-file", "ada")
     press(page, "Check")
-    expect(page.get_by_role("status").first).to_contain_text("The run is valid")
+    expect(page.get_by_role("alert").first).to_contain_text("The run is valid, but would not start")
+    expect(page.get_by_role("alert").last).to_contain_text("the connected workers have heart")
     for kind in ["describe", "linear", "poisson", "cox", "kaplan-meier"]:
         page.goto(f"{consortium.url}new-analysis?project=cardio&dataset=heart&kind={kind}")
         for choice, column in zip(page.locator("select[required]").all(), ["age", "readmitted"], strict=False):
@@ -160,7 +165,7 @@ def test_the_editors_example_and_every_kind_of_analysis_are_valid(consortium: Co
             expect(page.get_by_role("alert")).to_contain_text("does not allow cox analyses")
         press(page, "Edit as a run file")
         press(page, "Check")
-        expect(page.get_by_role("status").first).to_contain_text("The run is valid")
+        expect(page.get_by_role("alert" if kind == "cox" else "status").first).to_contain_text("The run is valid")
 
 
 def test_a_run_is_copied_compared_found_and_downloaded(consortium: Consortium, page: Page) -> None:

@@ -71,6 +71,16 @@ def test_the_page_shows_the_whole_text_and_records_who_decided(
     assert [float(row["train_loss"]) for row in rows] == [record["train_loss"] for record in rounds]
 
 
+def test_a_refusal_takes_a_reason(consortium: Consortium, pending: dict[str, str], page: Page) -> None:
+    open_link(page, consortium.console("north"))
+    page.get_by_role("link", name=f"Review {pending['run']}").click()
+    page.get_by_label("Reason for refusing").fill("Outside our <b>ethics</b> approval")
+    page.get_by_role("button", name="Refuse").click()
+    wait_until(
+        lambda: "Outside our <b>ethics</b> approval" in json.dumps(consortium.show(pending["run"])), "the reason"
+    )
+
+
 def test_a_run_that_changed_since_it_was_displayed_is_not_approved(
     consortium: Consortium, pending: dict[str, str]
 ) -> None:

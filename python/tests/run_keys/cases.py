@@ -85,6 +85,7 @@ def model():
 def analysis():
     def keys(kind, /, **keys):
         cases = table("analysis", kind=kind, **keys)
+        cases.append(Case("analysis.where", ["x > 0.1"], cases[0].given))
         return [*cases, Case("analysis.min_count", 1000, cases[0].given, fails=True)]
 
     survival = {"time": ("days", "visits"), "event": ("dead", "smoker"), "event_value": "no"}
