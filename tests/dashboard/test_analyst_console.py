@@ -165,7 +165,9 @@ def test_the_editors_example_and_every_kind_of_analysis_are_valid(consortium: Co
             expect(page.get_by_role("alert")).to_contain_text("does not allow cox analyses")
         press(page, "Edit as a run file")
         press(page, "Check")
-        expect(page.get_by_role("alert" if kind == "cox" else "status").first).to_contain_text("The run is valid")
+        expect(page.get_by_role("alert" if kind in ("cox", "kaplan-meier") else "status").first).to_contain_text(
+            "The run is valid"
+        )
 
 
 def test_a_run_is_copied_compared_found_and_downloaded(consortium: Consortium, page: Page) -> None:
