@@ -391,3 +391,23 @@ def test_an_older_worker_is_named_instead_of_selecting_other_rows(processes):
     checked = processes.attempt("starling", "run", "check", sites.run_file(run), "--sites")
     assert checked.returncode == 1
     assert "upgrade it" in checked.stdout
+
+
+def test_a_default_is_not_a_value_and_a_time_is_not_text(processes):
+    write(processes, lambda site, rows: rows.assign(came="2024-03-01 10:00"))
+    known = {"data.where": ["coalesce(smoking, 'unknown') <> 'unknown'"]}
+    for declared in {}, {"data.variables": {"smoking": {"values": ["never", "former", "current"]}}}:
+        assert not warnings(analyse(processes, "age", known, declared))
+    assert "cannot cast a date" in analyse(processes, "age", {"data.where": ["CAST(came AS TEXT) LIKE '%:00'"]}).error
+
+
+@NEEDS_RELEASE
+def test_an_older_worker_does_not_merge_agreed_codes_silently(processes):
+    write(processes, lambda site, rows: rows.assign(icd=np.resize(["250.1", "250.10", "V58.6"], len(rows))))
+    source = {"kind": "table", "types": {"icd": "category"}}
+    policy = {"analyses": ["glm"]}
+    workers = {site: {"data": {"d": {**source, "path": f"sites/{site}.csv"}}, "policy": policy} for site in SITES}
+    run = {"name": "codes", "data": {"name": "d"}, "cohort": {"min_workers": 3}}
+    run["analysis"] = {"kind": "glm", "family": "logistic", "outcome": "ill", "columns": ["age", "icd"]}
+    outcome = Coordinator(processes, workers, released=["west"]).run(run, until=["alert"])
+    assert "'250.10'; upgrade it" in json.dumps([outcome.error, outcome.messages, outcome.summary])

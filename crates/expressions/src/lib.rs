@@ -88,17 +88,18 @@ impl Expression {
 
     /// Returns the texts that the column at this index of [`Self::columns`] is tested to equal.
     pub fn compared_texts(&self, column: usize) -> Vec<&str> {
-        self.compared_with(column, |node| node).filter_map(Node::as_text).collect()
+        self.compared_with(column, Node::results).filter_map(Node::as_text).collect()
     }
 
-    /// Returns the texts and numbers that a column is tested to equal.
+    /// Returns the texts and numbers that a column itself is tested to equal, which leaves out those of `coalesce` or `CASE`.
     #[doc(hidden)]
     pub fn compared_constants(&self, column: usize) -> Vec<Value<'_>> {
-        let constants = self.compared_with(column, Node::without_case).filter_map(|node| match node {
-            Node::Text(text) if !text.is_empty() => Some(Value::Text(text)),
-            Node::Constant(number @ Value::Number(_)) => Some(*number),
-            _ => None,
-        });
+        let constants =
+            self.compared_with(column, |node| vec![node.without_case()]).filter_map(|node| match node {
+                Node::Text(text) if !text.is_empty() => Some(Value::Text(text)),
+                Node::Constant(number @ Value::Number(_)) => Some(*number),
+                _ => None,
+            });
         constants.collect()
     }
 
@@ -155,7 +156,7 @@ impl Expression {
         })
     }
 
-    fn compared_with(&self, column: usize, reduce: fn(&Node) -> &Node) -> impl Iterator<Item = &Node> {
+    fn compared_with(&self, column: usize, expand: fn(&Node) -> Vec<&Node>) -> impl Iterator<Item = &Node> {
         self.operations().flat_map(move |(operator, operands)| {
             let compared: Vec<&Node> = match operator {
                 Operator::In | Operator::Same | Operator::NullIf => operands.iter().collect(),
@@ -164,7 +165,7 @@ impl Expression {
                 }
                 _ => Vec::new(),
             };
-            let compared: Vec<&Node> = compared.into_iter().map(reduce).flat_map(Node::results).collect();
+            let compared: Vec<&Node> = compared.into_iter().flat_map(expand).collect();
             if compared.contains(&&Node::Column(column)) { compared } else { Vec::new() }
         })
     }

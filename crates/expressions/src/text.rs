@@ -91,7 +91,7 @@ impl CastType {
     pub(crate) fn apply<'a>(self, value: Value<'a>, texts: &'a ComputedTexts) -> Option<Value<'a>> {
         Some(match (self, value) {
             (Self::Text, Value::Number(number)) => texts.keep(number.to_string().into()),
-            (Self::Text, Value::Date(days)) => texts.keep(calendar::format(days).into()),
+
             (Self::Text, _) => Value::Text(value.text()?),
             (Self::Date, Value::Date(_)) => value,
             (Self::Date, _) => Value::Date(calendar::parse(value.text()?.trim().split([' ', 'T']).next()?)?),

@@ -90,7 +90,9 @@ impl TypeChecker<'_> {
                         target.result().noun()
                     )))
                 }
-                (_, result) => Ok(result),
+                (Type::Date, Type::Text) => Err(ExpressionError(
+ "cannot cast a date to text, because dates have no time of day: use `year`, `month` or `day`".to_owned())),
+ (_, result) => Ok(result),
             },
             Operator::In | Operator::Less | Operator::Greater | Operator::Between => {
                 let kind = self.comparison(&Vec::from_iter(operands))?;

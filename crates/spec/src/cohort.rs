@@ -318,7 +318,20 @@ pub fn needs_exact_cells(spec: &RunSpec) -> bool {
             .iter()
             .flat_map(|(_, variable)| variable.values())
             .any(|value| expressions::is_respelled(value))
-        || spec.data.schema.is_some() && has_private_strata()
+        || spec.data.schema.as_ref().is_some_and(|schema| has_equal_numerals(schema) || has_private_strata())
+}
+
+/// Returns whether a column has two values such as `250.1` and `250.10`.
+fn has_equal_numerals(schema: &crate::schema::Schema) -> bool {
+    let SchemaContent::Table(table) = schema.content() else { return false };
+    table.columns.iter().chain([&table.label]).any(|column| {
+        let crate::schema::ColumnKind::Category { values } = &column.kind else { return false };
+        let mut numbers = values
+            .iter()
+            .filter(|value| expressions::is_respelled(value))
+            .filter_map(|value| value.parse::<f64>().ok());
+        numbers.any(|number| values.contains(&number.to_string()))
+    })
 }
 
 /// Returns the JSON of a model's schema, with the run's cohort and declarations.
