@@ -49,6 +49,7 @@ pub struct RobustMean {
     /// The distance beyond which a model is an outlier. It is set for the last pass.
     cutoff: Option<f64>,
     passes: u32,
+    is_weighted: bool,
 }
 
 impl RobustMean {
@@ -63,6 +64,7 @@ impl RobustMean {
             distances: Vec::new(),
             cutoff: None,
             passes: 0,
+            is_weighted: false,
         }
     }
 
@@ -72,6 +74,13 @@ impl RobustMean {
     /// # Panics
     /// If the model has the wrong length.
     pub fn add<T: Scalar>(&mut self, model: &[T]) -> bool {
+        self.add_weighted(model, 1.0)
+    }
+
+    /// Like [`Self::add`], with the model's `share` in the final mean. Outliers are still found by a count of members.
+    #[doc(hidden)]
+    pub fn add_weighted<T: Scalar>(&mut self, model: &[T], share: f64) -> bool {
+        self.is_weighted |= share != 1.0;
         assert_eq!(model.len(), self.sum.len(), "robust mean: lengths differ");
         if !T::all_finite(model) {
             return false;
@@ -80,7 +89,7 @@ impl RobustMean {
         self.distances.push(distance);
         let weight = match self.cutoff {
             Some(cutoff) if distance > cutoff => return false,
-            Some(_) => 1.0,
+            Some(_) => share,
             None => (self.radius / distance).min(1.0),
         };
         self.sum.iter_mut().zip(model).for_each(|(sum, value)| *sum += weight * value.wide());
@@ -94,7 +103,8 @@ impl RobustMean {
         let weight = std::mem::take(&mut self.weight);
         self.sum.iter_mut().for_each(|sum| *sum /= weight);
         let mut distances = std::mem::take(&mut self.distances);
-        if self.cutoff.is_some() || distances.iter().all(|distance| *distance <= self.radius) {
+        let is_plain_mean = !self.is_weighted && distances.iter().all(|distance| *distance <= self.radius);
+        if self.cutoff.is_some() || is_plain_mean || distances.is_empty() {
             return Some(self.sum.iter().map(|value| *value as f32).collect());
         }
         self.passes += 1;

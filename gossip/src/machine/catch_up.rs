@@ -6,21 +6,27 @@
 //! node that is far behind *jumps* to the others' round, which also bounds the transfers that it holds.
 //!
 //! A node skips only rounds in which another node has already sent, so some node has trained in every round.
-//! It never skips the last round, so no training is outstanding once it has finished.
+//! It skips the last round only if its driver reports that the trainer is stuck.
 //!
 //! None of this is stored. A restarted node requests the training of its current round.
 
-use super::missed_rounds::{Lag, lag};
-use super::update_estimate::UpdateEstimate;
 use super::{
-    Member, MessageBody, MixingMethod, PeerAction, PeerMachine, RefusalReason, RoundPhase, TrainResult,
-    TransferVerdict, method, method::MethodState, transfer,
+    Envelope, Member, MessageBody, MixingMethod, PeerAction, PeerMachine, RefusalReason, RoundBarrier,
+    RoundPhase, TrainResult, TransferVerdict, method,
+    method::MethodState,
+    missed_rounds::{Lag, lag, left_behind_at},
+    transfer,
+    update_estimate::UpdateEstimate,
 };
 use crate::kernel::Scalar;
 use std::{collections::BTreeSet, sync::Arc};
 
 /// A node that has missed more training rounds than this jumps over them.
 const MAX_MISSED_ROUNDS: u64 = 5;
+/// A model that is at most this many training rounds old counts as current.
+pub const CURRENT_ROUNDS: u64 = 2;
+/// An older model is harmless if this many times its age remains for training.
+const RECOVERY_FACTOR: u64 = 4;
 
 /// The progress of a node's training relative to its mixing.
 #[derive(Debug, Clone)]
@@ -34,6 +40,8 @@ pub(super) struct CatchUp<T> {
     awaited_since: Option<u64>,
     /// Whether the node has been late since its last punctual training.
     is_slow: bool,
+    /// Whether the outstanding training may never end.
+    is_stuck: bool,
     /// `None` until a training has been late.
     estimate: Option<UpdateEstimate<T>>,
 }
@@ -51,11 +59,25 @@ struct OutstandingTraining<T> {
     result: Option<TrainResult<T>>,
 }
 
+impl<T> OutstandingTraining<T> {
+    fn new(step: u64) -> Self {
+        Self { step, start: None, published: None, skipped: 0, result: None }
+    }
+}
+
 impl<T> CatchUp<T> {
     pub(super) fn new(rounds: u64, repeats: u64) -> Self {
         let repeats = repeats.max(1);
         let last_training = rounds.saturating_sub(1).saturating_mul(repeats);
-        Self { repeats, last_training, training: None, awaited_since: None, is_slow: false, estimate: None }
+        Self {
+            repeats,
+            last_training,
+            training: None,
+            awaited_since: None,
+            is_slow: false,
+            is_stuck: false,
+            estimate: None,
+        }
     }
 
     /// Returns whether a training was requested and has not been applied.
@@ -123,10 +145,16 @@ impl<T: Scalar> PeerMachine<T> {
             return None;
         }
         let step = self.state.round;
-        let request = OutstandingTraining { step, start: None, published: None, skipped: 0, result: None };
-        let training = pace.training.get_or_insert(request);
+        let training = pace.training.get_or_insert(OutstandingTraining::new(step));
         if !step.is_multiple_of(pace.repeats) {
             return (training.step != step).then(|| self.stand_in(training, None));
+        }
+        if step > pace.last_training && training.step <= pace.last_training {
+            // The training was skipped, and no round is left for it.
+            if training.result.is_some() {
+                *training = OutstandingTraining::new(step);
+            }
+            return None;
         }
         if let Some(training) = pace.training.take_if(|training| training.result.is_some()) {
             return self.finish_training(pace, training);
@@ -155,6 +183,9 @@ impl<T: Scalar> PeerMachine<T> {
 
     /// Returns whether to skip the current round's training. Starts the timer if another node is waiting.
     fn is_overdue(&self, pace: &mut CatchUp<T>) -> bool {
+        if pace.is_stuck && self.state.round <= pace.last_training {
+            return self.always_waits() || self.lag(pace).is_reached;
+        }
         if self.state.round >= pace.last_training {
             return false;
         }
@@ -181,7 +212,7 @@ impl<T: Scalar> PeerMachine<T> {
             self.close_round();
         }
         let target = lag.reached - lag.reached % pace.repeats;
-        self.state.mixer(&self.config, &mut self.pool).mix_held(target - 1);
+        self.state.mixer(&self.config, &self.graph, &mut self.pool).mix_held(target - 1);
         method::update_momentum(&mut self.state, self.config.method);
         self.state.expected.clear();
         self.state.round = target;
@@ -214,10 +245,10 @@ impl<T: Scalar> PeerMachine<T> {
             let start = training.start.unwrap_or_else(|| Arc::clone(&model));
             let estimate =
                 UpdateEstimate::new(pace.estimate.as_ref(), start, done.change.clone(), training.skipped);
-            if pace.is_slow
-                && let Some(change) = estimate.at(&model, self.state.w.value())
-            {
-                done.change = change;
+            match estimate.at(&model, self.state.w.value()).filter(|_| pace.is_slow) {
+                Some(change) => done.change = change,
+                None if pace.is_slow && self.weighting.is_some() => done.change = estimate.remainder(&model),
+                None => {}
             }
             pace.estimate = Some(estimate);
         }
@@ -248,6 +279,42 @@ impl<T: Scalar> PeerMachine<T> {
             training.published = Some(Arc::new(moved));
         }
         done
+    }
+
+    /// Returns whether another node has sent in a round for which this node is still training.
+    #[doc(hidden)]
+    pub fn is_overtaken(&self) -> bool {
+        self.catch_up
+            .as_ref()
+            .is_some_and(|pace| self.state.phase == RoundPhase::Training && self.lag(pace).is_reached)
+    }
+
+    /// Makes the node skip its training in every round that another node reaches, including the last. It takes effect
+    /// with the next event.
+    #[doc(hidden)]
+    pub fn set_stuck(&mut self, is_stuck: bool) {
+        if let Some(pace) = &mut self.catch_up {
+            pace.is_stuck = is_stuck;
+        }
+    }
+
+    /// Returns the sender's step if a message shows that the others have trained on while this node stood still. Its model
+    /// is then outdated. Call it before handling the message.
+    #[doc(hidden)]
+    pub fn left_behind_at(&self, message: &Envelope<T>) -> Option<u64> {
+        let pace = self.catch_up.as_ref()?;
+        let end = pace.last_training + pace.repeats;
+        left_behind_at(&self.state, &self.graph, self.config.barrier, message, CURRENT_ROUNDS * pace.repeats)
+            .map(|step| step.min(end))
+    }
+
+    /// Returns the first step whose models may still be mixed in. The remaining rounds could not undo an older one.
+    pub(super) fn outdated_before(&self) -> u64 {
+        let Some(pace) = self.catch_up.as_ref().filter(|_| self.weighting.is_some()) else { return 0 };
+        let lag = if let RoundBarrier::Bounded { rounds } = self.config.barrier { rounds } else { 0 };
+        let remaining = pace.last_training.saturating_sub(self.state.round);
+        let oldest = (CURRENT_ROUNDS * pace.repeats).saturating_add(lag).max(remaining / RECOVERY_FACTOR);
+        self.state.round.saturating_sub(oldest)
     }
 
     /// Reports this node's round to the neighbours that receive no transfer from it.

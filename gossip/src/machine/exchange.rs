@@ -52,6 +52,8 @@ pub(super) struct ExchangeContext<'a, T> {
     pub(super) phase: RoundPhase,
     /// The model after training, while a synchronous round is open.
     pub(super) base: Option<&'a Payload<T>>,
+    /// Models from before this round are not mixed in.
+    pub(super) outdated_before: u64,
 }
 
 impl<T: Scalar> ExchangeContext<'_, T> {
@@ -67,6 +69,9 @@ impl<T: Scalar> ExchangeContext<'_, T> {
         let peer = link.peer.id;
         let method = mixer.config.method;
         let late = Some(TransferVerdict::Refused(RefusalReason::Late));
+        if offer.round < self.outdated_before {
+            return late;
+        }
         if mixer.config.is_synchronous() {
             let waiting = matches!(self.phase, RoundPhase::Waiting { .. });
             match offer.round.cmp(&self.round) {
@@ -103,8 +108,9 @@ impl<T: Scalar> ExchangeContext<'_, T> {
     ) -> Result<(), String> {
         let peer = link.peer.id;
         let method = mixer.config.method;
-        let sound =
-            theirs.len() == offer.payload.len() && T::all_finite(theirs) && has_valid_count(method, theirs);
+        let sound = theirs.len() == offer.payload.len()
+            && T::all_finite(theirs)
+            && has_valid_count(method, self.graph, theirs);
         let ends = ExchangedPayloads { mine: &offer.payload, theirs };
         match offer.content {
             TransferKind::Offer { weight } if sound && method.has_per_link_payload() => {
@@ -113,10 +119,11 @@ impl<T: Scalar> ExchangeContext<'_, T> {
                     mixer.x,
                     mixer.config,
                     self.round.saturating_sub(offer.round),
-                    weight,
+                    self.graph.pull(peer, offer.round, weight),
                     ends,
                 );
             }
+            TransferKind::Offer { .. } if sound && offer.round < self.outdated_before => {}
             TransferKind::Offer { weight } if sound => {
                 let weight = self.options.clipped_weight(weight, ends.mine, ends.theirs);
                 mixer.move_towards(peer, offer, weight, ends);

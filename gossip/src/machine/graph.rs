@@ -3,8 +3,10 @@
 //! The graph is derived from the configuration and the membership. It is rebuilt for each epoch and never
 //! stored.
 
-use super::custom_graph::CustomGraph;
-use super::{MachineError, Member, Membership, MixingMethod, MixingMode, PeerMachineConfig};
+use super::{
+    MachineError, Member, Membership, MixingMethod, MixingMode, PeerMachineConfig, custom_graph::CustomGraph,
+    weights::NodeWeights,
+};
 use crate::{MixingSchedule, MixingShare, Params, make};
 use std::sync::Arc;
 
@@ -17,6 +19,7 @@ pub(super) struct EpochGraph {
     pub(super) schedule: MixingSchedule,
     /// The warning for a custom graph that no longer connects the live members.
     pub(super) split: Option<String>,
+    pub(super) weights: NodeWeights,
 }
 
 impl EpochGraph {
@@ -29,7 +32,7 @@ impl EpochGraph {
         let live = membership.live();
         let split =
             CustomGraph::new(config.topology.as_ref(), membership).and_then(|graph| graph.split(&live));
-        Self { me, live, schedule, split }
+        Self { me, live, schedule, split, weights: NodeWeights::default() }
     }
 
     /// Returns this node's receivers in `round`, with their weights.

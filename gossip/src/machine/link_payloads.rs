@@ -21,12 +21,14 @@
 //! Sums from a previous tree disappear after as many rounds as that tree has hops. They are still dropped at
 //! each epoch, and sums whose count exceeds the number of nodes are rescaled.
 
-use super::exchange::ExchangedPayloads;
-use super::graph::EpochGraph;
-use super::link::{LinkLedger, LinkLedgers, PendingPayload};
-use super::message::{Payload, Transfer, TransferKind};
-use super::{CowVector, Member, MixingMethod, PeerMachineConfig, PeerState};
-use crate::kernel::{Scalar, add, axpy};
+use super::{
+    CowVector, Member, MixingMethod, PeerMachineConfig, PeerState,
+    exchange::ExchangedPayloads,
+    graph::EpochGraph,
+    link::{LinkLedger, LinkLedgers, PendingPayload},
+    message::{Payload, Transfer, TransferKind},
+};
+use crate::kernel::{Scalar, add, axpy, scaled};
 use std::collections::BTreeSet;
 
 /// Maximum valid model count in a relayed sum.
@@ -88,13 +90,17 @@ pub(super) fn owe<T: Scalar>(
 }
 
 /// Queues this round's RelaySum message for every neighbour.
-pub(super) fn queue_relay_messages<T: Scalar>(state: &mut PeerState<T>, column: &[(Member, f64)]) {
+pub(super) fn queue_relay_messages<T: Scalar>(
+    state: &mut PeerState<T>,
+    graph: &EpochGraph,
+    column: &[(Member, f64)],
+) {
     let neighbours: Vec<u64> = column.iter().map(|(peer, _)| peer.id).collect();
     let got = |id: &u64| state.links.get(id).map(|link| &link.got).filter(|got| !got.is_empty());
-    let mut messages = Vec::new();
+    let (mut messages, weight) = (Vec::new(), graph.weights.inertia(state.me.id));
     for to in &neighbours {
-        let mut message = state.x.to_vec();
-        message.push(T::of(1.0));
+        let mut message = scaled(weight, &state.x);
+        message.push(T::of(weight));
         neighbours.iter().filter(|other| *other != to).filter_map(got).for_each(|got| add(&mut message, got));
         messages.push((*to, Payload::from(message)));
     }
@@ -121,10 +127,11 @@ pub(super) fn compensate_missed_rounds<T: Scalar>(
     }
 }
 
-/// Returns whether a RelaySum payload ends with a valid model count. Always true for other methods.
-pub(super) fn has_valid_count<T: Scalar>(method: MixingMethod, payload: &[T]) -> bool {
+/// Returns whether a RelaySum payload ends with a valid model count or total weight. Always true for other methods.
+pub(super) fn has_valid_count<T: Scalar>(method: MixingMethod, graph: &EpochGraph, payload: &[T]) -> bool {
     let count = payload.last().map_or(0.0, |count| count.wide());
-    method != MixingMethod::Relay || ((1.0..=MOST).contains(&count) && count.trunc() == count)
+    method != MixingMethod::Relay
+        || (count > 0.0 && count <= MOST && (graph.weights.relays_weights || count.trunc() == count))
 }
 
 /// Ends a round by stepping towards the neighbours' public copies, or by averaging the relayed sums.
@@ -139,7 +146,9 @@ pub(super) fn apply_link_payloads<T: Scalar>(
     match method {
         MixingMethod::Compressed { gamma } => {
             let mut step = vec![T::default(); state.x.len()];
-            near.for_each(|(link, weight)| axpy(&mut step, T::of(weight), &link.got));
+            for (link, weight) in near {
+                axpy(&mut step, T::of(graph.pull(link.peer.id, state.round, weight)), &link.got);
+            }
             axpy(state.x.edit(), T::of(gamma), &step);
         }
         MixingMethod::Relay => {
@@ -151,7 +160,7 @@ pub(super) fn apply_link_payloads<T: Scalar>(
                 count += link.got[d].wide();
             }
             // The count can exceed the number of nodes while sums from a previous tree are still circulating.
-            let own = (graph.live.len() as f64 - count).max(1.0);
+            let own = (graph.live.len() as f64 - count).max(graph.weights.inertia(state.me.id));
             for (x, sum) in state.x.edit().iter_mut().zip(&sum) {
                 *x = T::of((own * x.wide() + sum.wide()) / (own + count));
             }

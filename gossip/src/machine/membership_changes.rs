@@ -9,9 +9,12 @@
 //! Mass never carries over to a new incarnation, because every unsettled transfer would count twice. A
 //! returning peer starts with mass 1, and with its own model (after a partition) or a copy of a sponsor's.
 
-use super::link::LinkLedger;
-use super::vector::BufferPool;
-use super::{Member, PeerAction, PeerMachineConfig, PeerState, RoundPhase, TransferKind};
+use super::{
+    Member, PeerAction, PeerMachineConfig, PeerState, RoundPhase, TransferKind,
+    graph::EpochGraph,
+    link::{InFlightTransfer, LinkLedger},
+    vector::BufferPool,
+};
 use crate::{Mass, kernel::Scalar};
 
 /// Returns the action that publishes the epoch and this node's account.
@@ -51,31 +54,28 @@ pub(super) fn replenish<T: Scalar>(state: &mut PeerState<T>) {
     state.account += missing;
 }
 
-/// Fences off every peer that is no longer live.
+/// Removes the link to every peer that is no longer live, and refunds any unsettled transfer. The node's account is
+/// adjusted by the net mass that it received over the link.
+///
+/// A share may have waited for many rounds. With `drops_old_values`, only its mass returns.
 pub(super) fn fence_evicted<T: Scalar>(
     state: &mut PeerState<T>,
     config: &PeerMachineConfig,
+    graph: &EpochGraph,
     pool: &mut BufferPool<T>,
+    drops_old_values: bool,
 ) {
-    let known = state.links.values().map(|link| link.peer);
-    let gone: Vec<Member> = known.filter(|peer| !state.membership.is_live(*peer)).collect();
-    for peer in gone {
-        fence(state, config, pool, peer);
+    let membership = &state.membership;
+    let gone: Vec<_> = state.links.extract_if(.., |_, link| !membership.is_live(link.peer)).collect();
+    for (id, mut link) in gone {
+        if let Some(InFlightTransfer { mut transfer, .. }) = link.under_way.take() {
+            let mut mixer = state.mixer(config, graph, pool);
+            if drops_old_values && let TransferKind::Share { mass } = transfer.content {
+                transfer.payload = mixer.at_current_model(mass, transfer.payload.values).into();
+            }
+            mixer.refund(&mut link, &transfer);
+        }
+        state.account += link.received - link.sent;
+        state.expected.retain(|(_, peer)| *peer != id);
     }
-}
-
-/// Removes the link to `peer` permanently and refunds any unsettled transfer. The node's account is adjusted
-/// by the net mass that it received over the link.
-fn fence<T: Scalar>(
-    state: &mut PeerState<T>,
-    config: &PeerMachineConfig,
-    pool: &mut BufferPool<T>,
-    peer: Member,
-) {
-    let Some(mut link) = state.links.remove(&peer.id) else { return };
-    if let Some(under_way) = link.under_way.take() {
-        state.mixer(config, pool).refund(&mut link, &under_way.transfer);
-    }
-    state.account += link.received - link.sent;
-    state.expected.retain(|(_, id)| *id != peer.id);
 }

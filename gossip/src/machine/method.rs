@@ -18,7 +18,7 @@
 
 use super::{
     CowVector, Payload, PeerMachineConfig, PeerState, RoundPhase, custom::CustomState, graph::EpochGraph,
-    link::PendingPayload, link_payloads::owe, vector::BufferPool,
+    link::PendingPayload, link_payloads::owe, vector::BufferPool, weights,
 };
 use crate::kernel::{Scalar, add, axpy};
 use serde::{Deserialize, Serialize};
@@ -87,6 +87,8 @@ pub(super) enum MethodState<T> {
     Copy(CowVector<T>),
     /// The state of a custom algorithm, whose formulas the driver evaluates.
     Own(CustomState<T>),
+    /// The inertia that a node in push mode has added, because its mass was low. See `weights`.
+    Reserve(f64),
 }
 
 /// A request for the driver to run local training. See [`super::PeerMachine::train_request`].
@@ -103,7 +105,7 @@ pub struct TrainRequest<T> {
 
 impl<T: Scalar> TrainRequest<T> {
     /// Builds the request for the current round. Returns `None` if the node has no mass.
-    pub(super) fn from_state(state: &PeerState<T>, config: &PeerMachineConfig) -> Option<Self> {
+    pub(super) fn from_state(state: &PeerState<T>, config: &PeerMachineConfig, weight: f64) -> Option<Self> {
         let model = state.model(config.method)?;
         let mut shift = None;
         let mut copy = None;
@@ -119,7 +121,7 @@ impl<T: Scalar> TrainRequest<T> {
             _ => {}
         }
         let tracks = config.method == MixingMethod::Tracking;
-        let weight = if config.weighted { state.membership.weight(state.me) } else { 1.0 };
+
         Some(Self { model, shift, copy, tracks, weight })
     }
 
@@ -188,6 +190,10 @@ impl<T> From<Vec<T>> for TrainResult<T> {
 }
 
 impl<T: Scalar> MethodState<T> {
+    pub(super) fn reserve(&self) -> f64 {
+        if let Self::Reserve(reserve) = self { *reserve } else { 0.0 }
+    }
+
     /// Creates the initial state for a node that starts with `model`.
     pub(super) fn new(method: MixingMethod, model: &[T]) -> Self {
         let zeros = || vec![T::default(); model.len()].into();
@@ -282,10 +288,15 @@ pub(super) fn apply_training<T: Scalar>(
     }
     let TrainResult { change, step, gradient, difference } = done;
     let d = state.layout(method).parameters();
-    add(&mut state.x.edit()[..d], &change);
+    let factor = weights::step_factor(state, graph);
+    if factor == 1.0 {
+        add(&mut state.x.edit()[..d], &change);
+    } else {
+        axpy(&mut state.x.edit()[..d], T::of(factor), &change);
+    }
     pool.recycle(change.into());
     match &mut state.memory {
-        MethodState::Nothing | MethodState::Own(_) => {}
+        MethodState::Nothing | MethodState::Own(_) | MethodState::Reserve(_) => {}
         MethodState::Momentum { step: last, .. } => *last = Some(step),
         MethodState::Gradient(before) => {
             if let Some(gradient) = gradient {

@@ -6,8 +6,9 @@
 //! node can be n − 1 rounds ahead even though every node waits. This module therefore computes from the graph
 //! how far a peer can advance without this node, and counts only the rounds beyond that.
 
-use super::graph::EpochGraph;
-use super::{Envelope, Member, MessageBody, PeerState, RoundBarrier, RoundPhase};
+use super::{
+    Envelope, Member, MessageBody, PeerState, RoundBarrier, RoundPhase, graph::EpochGraph, link::LinkLedger,
+};
 
 /// Returns the number of rounds that a message's sender has completed without this node. See
 /// [`super::PeerMachine::missed`].
@@ -17,20 +18,44 @@ pub(super) fn missed<T>(
     barrier: RoundBarrier,
     message: &Envelope<T>,
 ) -> u64 {
-    let Envelope { from, to, body } = message;
-    let reached = match body {
-        MessageBody::Transfer(transfer) => transfer.round,
-        // A leaving peer reports `u64::MAX`, which is not a real round.
-        MessageBody::Progress { round } if *round < u64::MAX => *round,
-        _ => return 0,
-    };
-    let link = state.link(*from).filter(|_| *to == state.me);
-    let Some(last_received) = link.and_then(|link| link.heard) else { return 0 };
+    let Some((link, reached)) = senders_step(state, message) else { return 0 };
+    let Some(last_received) = link.heard else { return 0 };
     let known = last_received.max(state.round);
     if reached <= known || barrier == RoundBarrier::Asynchronous {
         return 0;
     }
-    reached.saturating_sub(known.max(limit(state, graph, barrier, *from, reached)))
+    reached.saturating_sub(known.max(limit(state, graph, barrier, link.peer, reached)))
+}
+
+/// Returns the link on which a message has arrived, and the step that it shows its sender to have reached.
+fn senders_step<'a, T>(state: &'a PeerState<T>, message: &Envelope<T>) -> Option<(&'a LinkLedger<T>, u64)> {
+    let reached = match &message.body {
+        MessageBody::Transfer(transfer) => transfer.round,
+        // A leaving peer reports `u64::MAX`, which is not a real round.
+        MessageBody::Progress { round } if *round < u64::MAX => *round,
+        _ => return None,
+    };
+    Some((state.link(message.from).filter(|_| message.to == state.me)?, reached))
+}
+
+/// See [`super::PeerMachine::left_behind_at`]. A lag of up to `tolerance` steps does not count.
+pub(super) fn left_behind_at<T>(
+    state: &PeerState<T>,
+    graph: &EpochGraph,
+    barrier: RoundBarrier,
+    message: &Envelope<T>,
+    tolerance: u64,
+) -> Option<u64> {
+    let (link, reached) = senders_step(state, message)?;
+    // One side of a partition may be slower than the other, but its training is worth keeping.
+    let own_progress = link.heard.map_or(0, |heard| state.round.saturating_sub(heard));
+    let tolerance = tolerance.max(own_progress);
+    if reached <= state.round + tolerance {
+        return None;
+    }
+    let is_free = barrier == RoundBarrier::Asynchronous;
+    let furthest = if is_free { state.round } else { limit(state, graph, barrier, link.peer, reached) };
+    (reached > furthest + tolerance).then_some(reached)
 }
 
 /// How far the other nodes are ahead of this one, in mixing steps.
@@ -38,6 +63,8 @@ pub(super) fn missed<T>(
 pub(super) struct Lag {
     /// The latest step in which another node has sent, if that is not before this node's step.
     pub(super) reached: u64,
+    /// Whether there is such a step.
+    pub(super) is_reached: bool,
     /// The largest number of steps that another node has completed without this one.
     pub(super) missed: u64,
     /// Whether another node needs this one to complete its step.
@@ -66,7 +93,7 @@ pub(super) fn lag<T>(
         } else {
             limit(state, graph, barrier, link.peer, reached + 1)
         };
-        lag.reached = lag.reached.max(reached);
+        (lag.reached, lag.is_reached) = (lag.reached.max(reached), true);
         lag.missed = lag.missed.max(reached.saturating_sub(limit));
         lag.is_awaited |= !is_asynchronous && reached >= limit;
     }

@@ -44,11 +44,14 @@ mod state;
 mod transfer;
 mod update_estimate;
 mod vector;
+mod weights;
 
 #[allow(deprecated, reason = "released names stay available")]
 pub use crate::compat::Errand;
 pub use crate::compat::in_machine::*;
 use crate::{Mass, MixingError, kernel::Scalar, report::MixingMode};
+#[doc(hidden)]
+pub use catch_up::CURRENT_ROUNDS;
 use catch_up::CatchUp;
 pub use custom::CustomRequest;
 use custom::CustomState;
@@ -70,6 +73,8 @@ use std::{
 use transfer::TransferHandler;
 use vector::BufferPool;
 pub use vector::CowVector;
+#[doc(hidden)]
+pub use weights::{NEGLIGIBLE, WeightingRule};
 
 /// The state machine of one peer.
 #[derive(Debug, Clone)]
@@ -83,6 +88,8 @@ pub struct PeerMachine<T> {
     now: u64,
     /// Set by [`Self::with_recovery`].
     catch_up: Option<CatchUp<T>>,
+    /// Set by [`Self::set_weighting`].
+    weighting: Option<WeightingRule>,
 }
 
 impl<T: Scalar> PeerMachine<T> {
@@ -131,7 +138,8 @@ impl<T: Scalar> PeerMachine<T> {
             other => other?,
         };
         membership_changes::open_links(&mut state, &live);
-        let graph = EpochGraph::new(&config, state.me, &state.membership, schedule);
+        let mut graph = EpochGraph::new(&config, state.me, &state.membership, schedule);
+        graph.weights = weights::NodeWeights::new(&config, None, &state, &graph.schedule);
         let outbox = Outbox::new(state.me);
         let options = options::TransferOptions::default();
         Ok(Self {
@@ -143,6 +151,7 @@ impl<T: Scalar> PeerMachine<T> {
             outbox,
             now: 0,
             catch_up: None,
+            weighting: None,
         })
     }
 
@@ -219,7 +228,7 @@ impl<T: Scalar> PeerMachine<T> {
         }
         self.keep_pace();
         if leave::is_ready(&self.state) {
-            self.state.mixer(&self.config, &mut self.pool).mix_held(u64::MAX);
+            self.state.mixer(&self.config, &self.graph, &mut self.pool).mix_held(u64::MAX);
             leave::depart(&mut self.state, &self.config, self.now, &mut self.outbox);
         }
         let skip_at = self.catch_up.as_ref().and_then(|pace| pace.skip_at(self.config.deadline_ms));
@@ -270,9 +279,12 @@ impl<T: Scalar> PeerMachine<T> {
 
     fn merge(&mut self, membership: &Membership) {
         let before = self.state.membership.epoch();
-        // A change in example counts alone does not start a new epoch.
-        if !self.state.membership.merge(membership) || self.state.membership.epoch() == before {
+        if !self.state.membership.merge(membership) {
             return;
+        }
+        // A change in example counts alone does not start a new epoch.
+        if self.state.membership.epoch() == before {
+            return self.update_weights();
         }
         if !self.state.membership.is_live(self.state.me) {
             self.state.phase = RoundPhase::Over;
@@ -281,7 +293,14 @@ impl<T: Scalar> PeerMachine<T> {
         }
         // In a graph that has split, even a peer that leaves may have no receiver for its mass.
         let is_mass_lost = membership_changes::has_crashed_peer(&self.state) || self.graph.split.is_some();
-        membership_changes::fence_evicted(&mut self.state, &self.config, &mut self.pool);
+        let drops_old_values = self.weighting.is_some();
+        membership_changes::fence_evicted(
+            &mut self.state,
+            &self.config,
+            &self.graph,
+            &mut self.pool,
+            drops_old_values,
+        );
         if let Some(pace) = &self.catch_up {
             if is_mass_lost {
                 membership_changes::replenish(&mut self.state);
@@ -300,6 +319,7 @@ impl<T: Scalar> PeerMachine<T> {
         let fallback = planned.as_ref().err().map(ToString::to_string);
         let schedule = planned.unwrap_or_else(|_| graph::fallback_schedule(&self.config, live.len()));
         self.graph = EpochGraph::new(&self.config, self.state.me, &self.state.membership, schedule);
+        self.update_weights();
         self.outbox.push(membership_changes::announcement(&self.state, fallback));
         if self.state.layout(self.config.method).resets_each_epoch() {
             // Process transfers from peers that reached this epoch first.
@@ -309,21 +329,24 @@ impl<T: Scalar> PeerMachine<T> {
 
     fn transfers(&mut self) -> TransferHandler<'_, T> {
         let layout = self.state.layout(self.config.method);
+        let (reserve, outdated_before) = (self.state.memory.reserve(), self.outdated_before());
         let PeerState { membership, round, phase, x, w, links, held, expected, base, .. } = &mut self.state;
-        let mixer = Mixer { config: &self.config, layout, membership, x, w, held, pool: &mut self.pool };
+        let (config, graph, pool) = (&self.config, &self.graph, &mut self.pool);
+        let mixer = Mixer { config, graph, layout, membership, x, w, reserve, held, pool };
         let exchange = ExchangeContext {
             graph: &self.graph,
             options: self.options,
             round: *round,
             phase: *phase,
             base: base.as_ref(),
+            outdated_before,
         };
         TransferHandler { links, expected, mixer, exchange, outbox: &mut self.outbox }
     }
 
     /// Returns the training request for the current round, or `None` if the node has no mass.
     pub fn train_request(&self) -> Option<TrainRequest<T>> {
-        TrainRequest::from_state(&self.state, &self.config)
+        TrainRequest::from_state(&self.state, &self.config, self.graph.weights.step)
     }
 
     /// Returns the inputs of a custom algorithm's round, or `None` for a built-in method.

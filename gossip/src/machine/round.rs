@@ -12,10 +12,40 @@ use super::link::LinkLedger;
 use super::{
     MixingMethod, MixingMode, PeerAction, PeerMachine, RoundBarrier, RoundPhase, TrainResult, exchange,
     link_payloads, method, push,
+    weights::{NEGLIGIBLE, NodeWeights, WeightingRule},
 };
 use crate::kernel::Scalar;
 
 impl<T: Scalar> PeerMachine<T> {
+    /// Makes the node put its weight into the mixing, and keep old values out of its model. Call it before the first
+    /// event, also after resuming, and whenever `rule` changes.
+    #[doc(hidden)]
+    pub fn set_weighting(&mut self, rule: WeightingRule) {
+        if self.weighting.as_ref() != Some(&rule) {
+            self.weighting = Some(rule);
+            self.update_weights();
+        }
+    }
+
+    pub(super) fn update_weights(&mut self) {
+        if self.state.membership.is_live(self.state.me) {
+            let rule = self.weighting.as_ref();
+            self.graph.weights = NodeWeights::new(&self.config, rule, &self.state, &self.graph.schedule);
+        }
+    }
+
+    /// Returns the weight of this node's model in the final mean, or `None` if that is its mass.
+    ///
+    /// If all nodes have equally curved losses, the mean with these weights is the pooled optimum however far apart the
+    /// nodes are.
+    #[doc(hidden)]
+    pub fn final_weight(&self) -> Option<f64> {
+        let rule = self.weighting.as_ref().filter(|rule| self.config.weighted && !rule.scales_steps)?;
+        let (membership, me) = (&self.state.membership, self.state.me);
+        let is_idle = rule.idle.contains(&me.id) || membership.examples(me) == 0;
+        Some(if is_idle { NEGLIGIBLE / membership.live().len().pow(2) as f64 } else { membership.weight(me) })
+    }
+
     /// Requests the training of the current round, unless `keep_pace` decides when to train.
     pub(super) fn request_training(&mut self) {
         if self.catch_up.is_none() {
@@ -55,7 +85,7 @@ impl<T: Scalar> PeerMachine<T> {
         }
         let column = self.graph.column(round);
         if self.config.method == MixingMethod::Relay {
-            link_payloads::queue_relay_messages(&mut self.state, &column);
+            link_payloads::queue_relay_messages(&mut self.state, &self.graph, &column);
         }
         self.state.phase = RoundPhase::Waiting { since: self.now };
         self.state.poll_at = self.now + self.config.retry_ms.max(1);
@@ -94,6 +124,17 @@ impl<T: Scalar> PeerMachine<T> {
         }
     }
 
+    /// Returns the ids of the reachable peers for which the round is waiting.
+    #[doc(hidden)]
+    pub fn awaited(&self) -> impl Iterator<Item = u64> {
+        let is_waiting = matches!(self.state.phase, RoundPhase::Waiting { .. });
+        let is_awaited = move |link: &&LinkLedger<T>| {
+            let is_expected = self.state.expected.iter().any(|(_, id)| *id == link.peer.id);
+            is_waiting && !link.suspected && (is_expected || link.under_way.is_some())
+        };
+        self.state.links.values().filter(is_awaited).map(|link| link.peer.id)
+    }
+
     /// Closes the round if the barrier is open, and returns whether it did.
     pub(super) fn advance(&mut self) -> bool {
         if !matches!(self.state.phase, RoundPhase::Waiting { .. }) {
@@ -119,7 +160,7 @@ impl<T: Scalar> PeerMachine<T> {
     /// Mixes in what the node has received for this round, and opens the next one.
     pub(super) fn close_round(&mut self) {
         let round = self.state.round;
-        self.state.mixer(&self.config, &mut self.pool).mix_held(round);
+        self.state.mixer(&self.config, &self.graph, &mut self.pool).mix_held(round);
         link_payloads::apply_link_payloads(&mut self.state, self.config.method, &self.graph);
         method::update_momentum(&mut self.state, self.config.method);
         self.state.base = None;

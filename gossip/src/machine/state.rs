@@ -2,11 +2,14 @@
 //!
 //! The names and order of the fields are the storage format. Handlers borrow only the fields that they need.
 
-use super::link::{LinkLedger, LinkLedgers};
-use super::method::{MethodState, NumeratorLayout};
-use super::mixer::{HeldByRound, HeldTransfer, Mixer};
-use super::vector::BufferPool;
-use super::{CowVector, Member, Membership, MixingMethod, Payload, PeerMachineConfig};
+use super::{
+    CowVector, Member, Membership, MixingMethod, Payload, PeerMachineConfig,
+    graph::EpochGraph,
+    link::{LinkLedger, LinkLedgers},
+    method::{MethodState, NumeratorLayout},
+    mixer::{HeldByRound, HeldTransfer, Mixer},
+    vector::BufferPool,
+};
 use crate::{Mass, kernel::Scalar};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -59,7 +62,7 @@ impl<T> PeerState<T> {
         let mut all = vec![&mut self.x];
         all.extend(self.base.as_mut().map(|base| &mut base.values));
         match &mut self.memory {
-            MethodState::Nothing => {}
+            MethodState::Nothing | MethodState::Reserve(_) => {}
             MethodState::Momentum { m, before, .. } => all.extend([m, before]),
             MethodState::Gradient(vector) | MethodState::Copy(vector) => all.push(vector),
             MethodState::Own(memory) => all.extend(&mut memory.kept),
@@ -165,11 +168,13 @@ impl<T: Scalar> PeerState<T> {
     pub(super) fn mixer<'a>(
         &'a mut self,
         config: &'a PeerMachineConfig,
+        graph: &'a EpochGraph,
         pool: &'a mut BufferPool<T>,
     ) -> Mixer<'a, T> {
         let layout = self.layout(config.method);
+        let reserve = self.memory.reserve();
         let Self { membership, x, w, held, .. } = self;
-        Mixer { config, layout, membership, x, w, held, pool }
+        Mixer { config, graph, layout, membership, x, w, reserve, held, pool }
     }
 
     /// Records that a peer will send no more transfers for `round` or earlier.

@@ -84,7 +84,9 @@ fn decide_verdict<T: Scalar>(
     if transfer.payload.len() != mixer.layout.scalars() {
         return refused(RefusalReason::Shape);
     }
-    if !T::all_finite(&transfer.payload) || !has_valid_count(mixer.config.method, &transfer.payload) {
+    if !T::all_finite(&transfer.payload)
+        || !has_valid_count(mixer.config.method, mixer.graph, &transfer.payload)
+    {
         return refused(RefusalReason::NotFinite);
     }
     if mixer.layout.resets_each_epoch() {
@@ -97,11 +99,11 @@ fn decide_verdict<T: Scalar>(
     }
     match (transfer.content, mixer.config.mode) {
         (TransferKind::Share { mass }, MixingMode::Push) if mass > Mass::ZERO => {
-            mixer.take(
-                transfer.round,
-                link.peer.id,
-                HeldTransfer { mass, payload: transfer.payload.values.clone() },
-            );
+            let mut payload = transfer.payload.values.clone();
+            if transfer.round < exchange.outdated_before {
+                payload = mixer.at_current_model(mass, payload);
+            }
+            mixer.take(transfer.round, link.peer.id, HeldTransfer { mass, payload });
             Some(TransferVerdict::Applied)
         }
         (TransferKind::Share { .. }, MixingMode::Push) => refused(RefusalReason::NotFinite),

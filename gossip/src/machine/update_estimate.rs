@@ -36,6 +36,18 @@ impl<T: Scalar> UpdateEstimate<T> {
         skipped <= 2 * (self.skipped + 1)
     }
 
+    /// Returns the part of the update that `model` has not made yet. It needs no damping, so it suits a first training.
+    pub(super) fn remainder(&self, model: &[T]) -> Vec<T> {
+        let terms = || model.iter().zip(&*self.start).zip(&self.change);
+        let made: f64 =
+            terms().map(|((now, start), change)| (now.wide() - start.wide()) * change.wide()).sum();
+        let length: f64 = self.change.iter().map(|change| change.wide().powi(2)).sum();
+        crate::kernel::scaled(
+            if length > 0.0 { (1.0 - made / length).clamp(0.0, 1.0) } else { 1.0 },
+            &self.change,
+        )
+    }
+
     /// Returns the estimated update for a node with this model and mass.
     pub(super) fn at(&self, model: &[T], mass: f64) -> Option<Vec<T>> {
         // An update moves the model by 1/mass times its size, so more damping would overshoot.

@@ -105,7 +105,7 @@ fn enough_repeats(report: &TopologyReport) -> String {
 fn slow(report: &TopologyReport) -> Option<String> {
     let rounds = report.rounds_to_1e2?;
     let planned = report.plan.rounds?;
-    (rounds as f64 > planned as f64 / 10.0).then(|| {
+    (rounds > 1 && rounds as f64 > planned as f64 / 10.0).then(|| {
         let repeats = enough_repeats(report);
         format!("disagreement takes {rounds} rounds to fall to 1 %, the run has {planned}; try {repeats}")
     })

@@ -13,4 +13,5 @@ mod rules;
 mod support;
 mod transfer_options;
 mod vectors;
+mod weighted_mixing;
 mod weights;

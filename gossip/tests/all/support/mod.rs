@@ -9,7 +9,7 @@ use gossip::{
     Mass, Params,
     machine::{
         Envelope, Member, Membership, MessageBody, MixingMethod, PeerAction, PeerEvent, PeerMachine,
-        PeerMachineConfig, RoundBarrier, RoundPhase, TrainResult,
+        PeerMachineConfig, RoundBarrier, RoundPhase, TrainResult, WeightingRule,
     },
     make,
     report::MixingMode,
@@ -84,6 +84,10 @@ pub struct Net {
     /// Increase in the number of examples from one node id to the next. With 0, all nodes have the same
     /// number.
     pub sizes: u64,
+    /// The number of examples of each id, if `sizes` does not give it.
+    counts: BTreeMap<u64, u64>,
+    /// Whether nodes weight their mixing and drop old values, as real peers do.
+    has_weighting_rule: bool,
     /// Local steps per round.
     pub steps: u64,
     /// The compressor, as a function from a vector to its decoded value.
@@ -166,6 +170,29 @@ impl Net {
         net
     }
 
+    /// Like [`Self::mean_test`], with the weighting of real peers. Each site is the number that it learns and its examples.
+    pub fn weighted_mean_test(
+        config: PeerMachineConfig,
+        sites: &[(f64, u64)],
+        step: f64,
+        rounds: u64,
+        repeats: u64,
+    ) -> Self {
+        let mut net = Self::new(config, 0, 1);
+        (net.length, net.has_weighting_rule, net.eta) = (Some((rounds, repeats)), true, step);
+        net.tasks =
+            (0..).zip(sites).map(|(id, (value, _))| (id, (vec![1.0, 0.5, 0.1], vec![*value; 3]))).collect();
+        net.counts = (0..).zip(sites).map(|(id, (_, count))| (id, *count)).collect();
+        let mut members = Membership::new(net.counts.keys().map(|id| Member { id: *id, incarnation: 0 }));
+        for member in members.live() {
+            members.set_examples(member, net.examples(member));
+        }
+        for member in members.live() {
+            net.start(member, members.clone(), 0, ORIGIN.to_vec());
+        }
+        net
+    }
+
     /// Starts a [`Self::mean_test`] again, with gradient tracking as a custom algorithm.
     pub fn switch_to_custom_tracking(&mut self) {
         self.own = Some(1);
@@ -194,6 +221,8 @@ impl Net {
             eta: 0.05,
             tasks: BTreeMap::new(),
             sizes,
+            counts: BTreeMap::new(),
+            has_weighting_rule: false,
             steps: 1,
             compress: <[f64]>::to_vec,
             training: 5,
@@ -262,7 +291,8 @@ impl Net {
 
     /// Returns a node's number of training examples.
     fn examples(&self, member: Member) -> u64 {
-        if self.sizes == 0 { 7 } else { 1 + member.id * self.sizes }
+        let by_id = if self.sizes == 0 { 7 } else { 1 + member.id * self.sizes };
+        self.counts.get(&member.id).copied().unwrap_or(by_id)
     }
 
     /// Returns the largest distance of any model from `point`.
@@ -328,6 +358,9 @@ impl Net {
 
     fn install(&mut self, mut node: Node) {
         let id = node.me().id;
+        if self.has_weighting_rule {
+            node.set_weighting(WeightingRule::default());
+        }
         if let Some((rounds, repeats)) = self.length {
             node = node.with_recovery(rounds, repeats);
             self.queue.retain(|_, due| !matches!(due, Due::Trained { member, .. } if member.id == id));

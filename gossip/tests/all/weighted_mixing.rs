@@ -1,0 +1,95 @@
+//! The mean test with very unequal sites, and local training that nearly converges in each round.
+
+use crate::support::{Faults, Net, Node, config};
+use gossip::{
+    Params,
+    machine::{MixingMethod, PeerMachineConfig, RoundBarrier},
+    report::MixingMode,
+    rule::choose,
+    rules::RULES,
+};
+use serde_json::json;
+
+const ROUNDS: u64 = 400;
+const DOMINANT: [(f64, u64); 4] = [(10.0, 9_500), (20.0, 250), (30.0, 150), (40.0, 100)];
+const SEPARATED: [(f64, u64); 5] = [(10.0, 4_000), (20.0, 3), (30.0, 3_000), (40.0, 50), (50.0, 500)];
+const BARRIERS: [RoundBarrier; 3] =
+    [RoundBarrier::Synchronous, RoundBarrier::Bounded { rounds: 1 }, RoundBarrier::Asynchronous];
+
+/// Finishes the run, and returns the distance of its final model from the answer.
+fn error(net: &mut Net) -> f64 {
+    net.finish();
+    let weight = |node: &Node| node.final_weight().unwrap_or_else(|| node.mass().value());
+    let total: f64 = net.up().map(weight).sum();
+    let mean = |k: usize| net.up().map(|node| weight(node) * node.model().unwrap()[k]).sum::<f64>() / total;
+    let errors: Vec<f64> =
+        net.optimum().iter().enumerate().map(|(k, answer)| (mean(k) - answer).abs()).collect();
+    assert!(errors.iter().all(|error| error.is_finite()));
+    errors.into_iter().fold(0.0, f64::max)
+}
+
+#[test]
+fn every_site_has_its_true_share_with_every_algorithm_and_graph() {
+    let mut failures = Vec::new();
+    for (row, sites) in RULES.iter().flat_map(|row| [(row, &DOMINANT[..]), (row, &SEPARATED[..])]) {
+        let rule = choose(row.name, &Params::new()).unwrap().rule;
+        let graphs: &[&str] = match (row.mode, rule.method()) {
+            (_, MixingMethod::Tracking) => continue,
+            (_, MixingMethod::Relay) => &["path", "star"],
+            (_, MixingMethod::Compressed { .. }) => &["ring", "full"],
+            (MixingMode::Push, _) => {
+                &["one-peer-exponential", "directed-ring", "broadcast-hub", "star", "full"]
+            }
+            (MixingMode::Symmetric, _) => &["path", "star", "base-graph", "full"],
+        };
+        for graph in graphs {
+            let base =
+                config(graph, json!({}), row.mode, rule.barrier().unwrap_or(RoundBarrier::Synchronous));
+            let config = PeerMachineConfig { method: rule.method(), weighted: true, ..base };
+            // Long steps leave a bias on graphs that change in each round, but they must not diverge. Without a barrier, the
+            // nodes also train unequally often.
+            let exact = if config.barrier == RoundBarrier::Synchronous { 0.1 } else { 0.5 };
+            for (step, rounds, tolerance) in [(0.95, ROUNDS, 4.0), (0.08, 5 * ROUNDS, exact)] {
+                let mut net = Net::weighted_mean_test(config.clone(), sites, step, rounds, rule.repeats());
+                let off = error(&mut net);
+                failures.extend((off > tolerance).then(|| {
+                    format!("{} on {graph}, {} sites, step {step}: {off:.3}", row.name, sites.len())
+                }));
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn push_sum_is_stable_with_a_slow_site_and_lost_messages() {
+    let mut failures = Vec::new();
+    for (barrier, weighted) in BARRIERS.into_iter().flat_map(|barrier| [(barrier, false), (barrier, true)]) {
+        let base = config("one-peer-exponential", json!({}), MixingMode::Push, barrier);
+        let mut net = Net::weighted_mean_test(
+            PeerMachineConfig { weighted, deadline_ms: Some(30), ..base },
+            &DOMINANT,
+            0.95,
+            ROUNDS,
+            1,
+        );
+        net.delays = [(0, 100), (1, 10), (2, 10), (3, 10)].into();
+        net.faults = Faults { loss: 0.05, duplicate: 0.1, delay: 8 };
+        let off = error(&mut net);
+        // The slow site misses rounds, so this tests only that the result stays near the answer.
+        failures.extend((off > 5.0).then(|| format!("{barrier:?}, weighted {weighted}: {off:.3}")));
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn a_late_eviction_refunds_the_mass_without_the_old_values() {
+    let config = config("one-peer-exponential", json!({}), MixingMode::Push, RoundBarrier::Synchronous);
+    let mut net = Net::weighted_mean_test(config, &[(100.0, 1); 4], 0.95, ROUNDS, 1);
+    net.crash(3);
+    net.run_until(100);
+    (0..3).for_each(|id| net.suspect(id, 3, true));
+    net.finish();
+    net.agree();
+    assert!(net.distance(&[100.0; 3]) < 1e-3, "{:?}", net.mean_model());
+}
