@@ -216,3 +216,36 @@ fn constants<'a>(header: &ExportHeader, values: &'a [f32]) -> Result<[&'a [u8]; 
     let (wide, rest) = all.split_at_checked(wide).ok_or_else(lost)?;
     Ok([wide, rest.get(..narrow).ok_or_else(lost)?])
 }
+
+/// Returns the schema in a model file, if it has a readable one. This reads only the header.
+#[doc(hidden)]
+pub fn stored_schema(file: &std::path::Path) -> Option<crate::spec::schema::Schema> {
+    crate::spec::schema::Schema::from_json(&schema_entry(file)?).ok()
+}
+
+/// Returns the filters and derived variables that a model file stores with its schema.
+#[doc(hidden)]
+pub fn stored_cohort(file: &std::path::Path) -> Option<crate::spec::Cohort> {
+    crate::spec::Cohort::from_model(&schema_entry(file)?).ok()
+}
+
+/// Encodes a model's header as a protobuf message.
+#[doc(hidden)]
+pub fn encode_header(header: &crate::v1::ExportHeader) -> Vec<u8> {
+    prost::Message::encode_to_vec(header)
+}
+
+/// Decodes the result of [`encode_header`].
+#[doc(hidden)]
+pub fn decode_header(bytes: &[u8]) -> Option<crate::v1::ExportHeader> {
+    prost::Message::decode(bytes).ok()
+}
+
+fn schema_entry(file: &std::path::Path) -> Option<String> {
+    use std::io::Read;
+    let (mut file, mut length) = (std::fs::File::open(file).ok()?, [0; 8]);
+    file.read_exact(&mut length).ok()?;
+    let header = std::io::BufReader::new(file.take(u64::from_le_bytes(length)));
+    let header: serde_json::Value = serde_json::from_reader(header).ok()?;
+    header["__metadata__"]["schema"].as_str().map(str::to_owned)
+}

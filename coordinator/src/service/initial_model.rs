@@ -107,6 +107,27 @@ pub(super) fn check_model_to_evaluate(
     }
 }
 
+/// Compares a run file's schema and derived variables with those of the run that it starts from. Returns warnings about
+/// any differences.
+pub(super) fn check_schema_of_source(
+    fleet: &Fleet,
+    spec: &RunSpec,
+    first: &InitialWeights,
+) -> Result<Vec<String>, Status> {
+    use proto::spec::{Cohort, internal};
+    let (InitialWeights::Run(run), None) = (first, spec.external()) else { return Ok(Vec::new()) };
+    let source = run_by_id(fleet, run)?.shared;
+    let Some(trained) = source.spec.data.schema.as_ref().filter(|_| !spec.pipeline().is_analysis()) else {
+        return Ok(Vec::new());
+    };
+    let compared = spec.data.schema.as_ref().map(|schema| internal::check_continuation(trained, schema));
+    let difference = compared.transpose().map_err(|why| ErrorCode::Spec.status(why))?.flatten();
+    Ok(difference
+        .into_iter()
+        .chain(internal::derivation_warning(&Cohort::for_run(&source.spec), trained, spec))
+        .collect())
+}
+
 /// Checks that workers can be expected to describe the dataset: either the connected ones can, or none is
 /// connected and the coordinator does not know the dataset.
 fn check_workers_can_describe(fleet: &Fleet, spec: &RunSpec, error: &HostError) -> Result<(), Status> {

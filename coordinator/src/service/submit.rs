@@ -119,6 +119,7 @@ pub(super) async fn submit(
     check_data_access(&service.parts, &spec)?;
     let mut notes = check_workers(service.fleet(), &spec)?;
     notes.extend(check_model_to_evaluate(service.fleet(), &spec, &first)?);
+    notes.extend(super::initial_model::check_schema_of_source(service.fleet(), &spec, &first)?);
     check_run_limit(&service.parts, &spec)?;
     let code = super::code::archive_for(service, caller, &spec).await?;
     let preparing = service.clone();

@@ -255,6 +255,8 @@ codes! {
     AnalysisSuspect = "analysis_suspect" [];
     /// Some peers did not take part in the final model as planned.
     PeersDisagree = "peers_disagree" [];
+    /// The peers' last models differed, so their mean may differ from the result of federated training.
+    PeersApart = "peers_apart" [];
 }
 
 impl Code {

@@ -145,6 +145,13 @@ impl Cohort {
         self.parse().unwrap_or_default().inputs()
     }
 
+    /// Takes the derived variables of `earlier` if there are none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn or_derived_from(self, earlier: Self) -> Self {
+        if self.derived.is_empty() { Self { derived: earlier.derived, ..self } } else { self }
+    }
+
     /// Drops the filters.
     #[must_use]
     pub fn without_filters(self) -> Self {

@@ -9,13 +9,11 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     if !evaluation.only {
         return Ok(());
     }
-    require(spec.mode == RunMode::Federated, KEY, || {
-        "an evaluation-only run needs a coordinator; use `starling evaluate` at each peer".into()
-    })?;
+    let has_peers = spec.mode == RunMode::Decentralised;
     require(*rounds == 1, "rounds", || {
         format!("{rounds}, but an evaluation-only run evaluates its model once; set `rounds = 1`")
     })?;
-    require(evaluation.federated, KEY, || {
+    require(evaluation.federated || has_peers, KEY, || {
         "the workers evaluate the model in such a run; set `federated = true`, too".into()
     })?;
     require(evaluation.every > 0, "evaluation.every", || {
@@ -25,11 +23,15 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
         "a `flat` model has no loss and no accuracy; choose another model".into()
     })?;
     require(spec.privacy.is_none(), "privacy", || {
-        "noised evaluation takes a share of a training run's budget, and this run trains nothing; use [secure] instead, or \
-         let each site run `starling evaluate`".into()
+        let masking = if has_peers { "" } else { "use [secure] instead, or " };
+        format!(
+            "noised evaluation takes a share of a training run's budget, and this run trains nothing; {masking}let each site \
+             run `starling evaluate`"
+        )
     })?;
     let training_keys = [
-        ("algorithm", !spec.algorithm.is_default()),
+        // The run file of peers always names an algorithm.
+        ("algorithm", !spec.algorithm.is_default() && !has_peers),
         ("personal", spec.personal.is_some()),
         ("compression", spec.compression.is_some()),
         ("download", spec.download.is_some()),

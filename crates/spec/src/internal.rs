@@ -5,7 +5,10 @@ pub use crate::{
     json_schema::{configuration_keys, configuration_schema, run_file_schema},
     key_faults::{Diagnosis, KeyFault, UnknownKey, line_of_key, non_finite_number, value_at},
     run_file::find_run_file_fault,
-    schema::spellings::Spellings,
+    schema::{
+        continuation::{check_continuation, derivation_warning},
+        spellings::Spellings,
+    },
     secure::sum_format,
     worker_selection::requires_all_sites,
 };

@@ -369,7 +369,7 @@ pub struct CohortSpec {
     /// Number of eligible workers that must be connected before the first round starts. Default: 1.
     pub min_workers: usize,
     /// Round timeout in seconds. After it, the round closes with the updates received so far, if there are at
-    /// least `min_updates`. Default: 600.
+    /// least `min_updates`. Peers wait this long for a member whose training makes no progress. Default: 600.
     pub deadline_s: u64,
     /// Seconds that a round waits for a disconnected cohort member to reconnect. Default: 30.
     pub rejoin_s: u64,
@@ -404,15 +404,15 @@ pub struct EvaluationSpec {
     /// Evaluates on the workers' held-out sets. Their sums are masked under `[secure]`, and noised under `dp_sgd`.
     /// Default: `false`.
     pub federated: bool,
-    /// Evaluates the model given by `run submit --from` or `--weights`, without training it. Requires `federated`
-    /// and `rounds = 1`. Default: `false`.
+    /// Evaluates the model given by `run submit --from` or `--weights`, without training it. Requires `rounds = 1`,
+    /// and `federated` at a coordinator. Peers evaluate the model of `peer propose --from`, or their `weights`. Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schemars(!skip_serializing_if)]
     pub only: bool,
     /// Makes workers also report a confusion matrix and the sums needed for AUROC, average precision and calibration.
     /// This reveals to the coordinator how many held-out examples of each class a worker has, and how
     /// they score. A Python model reports them whenever it returns scores and targets.
-    /// Requires `federated`. Default: `false`.
+    /// Requires `federated`, except between peers. Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schemars(!skip_serializing_if)]
     pub details: bool,

@@ -47,7 +47,7 @@ pub(super) fn deserialize_criterion<'de, D: Deserializer<'de>>(
 
 pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let EvaluationSpec { federated, details, matched, .. } = spec.evaluation;
-    require(!details || federated, "evaluation.details", || {
+    require(!details || federated || spec.pipeline().is_gossip(), "evaluation.details", || {
         "details are reported by federated evaluation; set `federated = true`, too".into()
     })?;
     require(!matched || federated, "evaluation.matched", || {

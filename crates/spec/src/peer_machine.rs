@@ -34,7 +34,7 @@ impl MixingSpec {
     /// Fails if the peer is not a live member.
     pub fn machine(&self, spec: &RunSpec, start: MachineStart<'_>) -> Result<PeerMachine<f32>, MachineError> {
         let config = self.config.clone();
-        let machine = match start {
+        let mut machine = match start {
             MachineStart::New { me, membership, round, model, origin } => {
                 PeerMachine::begin(config, me, membership, round, model)?
                     .from_origin(origin)
@@ -42,6 +42,7 @@ impl MixingSpec {
             }
             MachineStart::Resumed(state) => PeerMachine::resume(config, *state)?,
         };
+        machine.set_weighting(gossip::machine::WeightingRule::default());
         Ok(machine.with_clip_radius(clip_radius(spec)).with_bf16_transfers(self.has_bf16_transfers()))
     }
 

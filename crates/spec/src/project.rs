@@ -1,9 +1,9 @@
-//! The run-file keys `project`, `purpose`, `share_result`, `description` and `tags`.
+//! The run-file keys `project`, `purpose`, `share_result`, `start_from`, `description` and `tags`.
 //!
 //! The project is sent to sites and signed, so that a site need not trust the coordinator's label. `default` is never
 //! written out, so older workers can still serve that project. The description and the tags stay at the coordinator.
 
-use crate::{AddedKeys, RunSpec, SpecError, added_keys::ENTRY, check::require};
+use crate::{AddedKeys, RunSpec, SpecError, added_keys::ENTRY, check::require, names::RunId};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
@@ -36,6 +36,24 @@ pub fn purpose(spec: &RunSpec) -> &str {
 #[doc(hidden)]
 pub fn shares_result(spec: &RunSpec) -> bool {
     added(spec, "share_result") == Some(&Value::Bool(true))
+}
+
+/// Returns `start_from`.
+#[doc(hidden)]
+pub fn start_from(spec: &RunSpec) -> Option<RunId> {
+    added(spec, "start_from")?.as_str()?.parse().ok()
+}
+
+/// Returns the run with `start_from` set.
+///
+/// # Errors
+/// Fails if the run cannot start from another one.
+#[doc(hidden)]
+pub fn starting_from(spec: RunSpec, earlier: &RunId) -> Result<RunSpec, SpecError> {
+    let mut added = AddedKeys::from_spec(&spec)?;
+    added.start_from = Some(earlier.to_string());
+    let spec = added.attach_to(spec);
+    spec.check().map(|()| spec)
 }
 
 /// Returns the tags of a run.
@@ -118,8 +136,14 @@ pub(crate) fn unless_default<'de, D: Deserializer<'de>>(from: D) -> Result<Optio
 /// Returns whether a run has added keys besides those of this module, which do not change how it is validated.
 pub(crate) fn has_other_keys(added: &AddedKeys) -> bool {
     let mut others = added.clone();
-    (others.project, others.purpose, others.share_result, others.description, others.tags) =
-        Default::default();
+    (
+        others.project,
+        others.purpose,
+        others.share_result,
+        others.start_from,
+        others.description,
+        others.tags,
+    ) = Default::default();
     others != AddedKeys::default()
 }
 
@@ -135,7 +159,13 @@ pub(crate) fn without_annotations(mut spec: RunSpec) -> RunSpec {
 }
 
 pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
-    let AddedKeys { description, purpose, tags, .. } = AddedKeys::from_spec(spec)?;
+    let AddedKeys { description, purpose, tags, start_from, .. } = AddedKeys::from_spec(spec)?;
+    if let Some(earlier) = start_from {
+        require(spec.mode == crate::RunMode::Decentralised, "start_from", || {
+            "is for peers; use `starling run submit --from RUN`".into()
+        })?;
+        earlier.parse::<RunId>().map_err(|error| SpecError::new("start_from", error.to_string()))?;
+    }
     check_name(project(spec)).map_err(|why| SpecError::new("project", why))?;
     for (key, text) in [("description", description), ("purpose", purpose)] {
         let length = text.chars().count();

@@ -40,7 +40,7 @@ pub struct TopologySpec {
     #[serde(default = "default_w_min")]
     pub w_min: f64,
     /// Seconds after which a round continues without missing peers, at most 86,400. By default, the round
-    /// waits until they are evicted.
+    /// waits until they are evicted, or until their training has made no progress for `cohort.timeout_s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deadline_s: Option<f64>,
     /// Milliseconds before an unacknowledged message is resent, from 10 to 600,000. Default: 2000.
@@ -80,8 +80,8 @@ pub enum PeerWeighting {
     /// Minimises the mean of the peers' losses.
     #[default]
     Peers,
-    /// Minimises the mean loss over all examples. Each peer's update is multiplied by its fraction of all
-    /// examples and by the number of peers. Peers therefore reveal their example counts to each other.
+    /// Minimises the mean loss over all examples. Mixing and the final model weight each peer by its fraction of all
+    /// examples. Peers therefore reveal their example counts to each other.
     Examples,
 }
 

@@ -71,6 +71,11 @@ impl ResultSummary {
         progress::check_own_losses(self, losses);
     }
 
+    /// Notes if the peers' last models were far from their mean, which is `model`.
+    pub fn check_consensus(&mut self, consensus_distance: Option<f64>, model: impl Iterator<Item = f32>) {
+        progress::check_consensus(self, consensus_distance, model);
+    }
+
     /// Adds what a report states.
     pub fn add_report(&mut self, report: &Report) {
         analysis::add_report(self, report);

@@ -38,9 +38,32 @@ pub(crate) fn check_own_losses(summary: &mut ResultSummary, losses: &[(u64, f64)
     if let Some((first, last)) = growth(losses).filter(|_| !summary.has_warning(Code::Diverged)) {
         let [first, last] = [first, last].map(|loss| format_score(LOSS, loss));
         let text = format!(
-            "training has diverged: this site's training loss rose from {first} to {last}; lower `local.lr`"
+            "this site's training loss rose from {first} to {last}, so training has diverged or the other sites' data differ widely; \
+             if the pooled scores are poor too, lower `local.lr`"
         );
         summary.warn(Code::Diverged, text);
+    }
+}
+
+/// On a sparse graph, each peer trains near its own optimum. The mean is then biased by up to the peers' distance from it.
+pub(crate) fn check_consensus(
+    summary: &mut ResultSummary,
+    distance: Option<f64>,
+    model: impl Iterator<Item = f32>,
+) {
+    /// The distance that is tolerated, as a fraction of the model's norm.
+    const TOLERANCE: f64 = 0.01;
+    let squared_norm: f64 = model.map(|weight| f64::from(weight).powi(2)).sum();
+    if let Some(ratio) = distance
+        .map(|distance| (distance / squared_norm).sqrt())
+        .filter(|ratio| ratio.is_finite() && *ratio > TOLERANCE)
+    {
+        let text = format!(
+            "the peers' last models were {:.0} % of the model's norm from their mean, so the result may differ from that of federated \
+ training; the graph `full` with synchronous rounds removes the difference, and a lower `local.lr` reduces it",
+            100.0 * ratio
+        );
+        summary.note(Code::PeersApart, text);
     }
 }
 

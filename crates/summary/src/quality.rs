@@ -218,7 +218,11 @@ impl ResultSummary {
             return;
         }
         if self.scores.is_empty() {
-            let text = "the model was not evaluated, so nothing shows whether it is any good; use `starling evaluate`";
+            let text = if spec.pipeline().is_gossip() && spec.pipeline().is_private() {
+                "peers share no scores of a private run, so only each site's own show whether the model is any good"
+            } else {
+                "the model was not evaluated, so nothing shows whether it is any good; use `starling evaluate`"
+            };
             return self.note(Code::NotEvaluated, text);
         }
         let is_weighted = !spec.data.class_weights.is_empty() && scores.binary_auroc().is_none();
@@ -229,7 +233,13 @@ impl ResultSummary {
                 } else {
                     "`local.lr`"
                 };
-                let text = match scores.figure("r2").filter(|_| high < -DIVERGED_SKILL) {
+                let is_evaluation = spec.pipeline().is_evaluation();
+                let advice = if is_evaluation {
+                    "check that every site has the units and codes that the model was trained on".to_owned()
+                } else {
+                    format!("check the inputs, {keys} and `rounds`")
+                };
+                let text = match scores.figure("r2").filter(|_| high < -DIVERGED_SKILL && !is_evaluation) {
                     Some(r2) => format!(
                         "the model is far worse than a constant prediction (R² {r2:.1}), so training has probably diverged"
                     ),
@@ -240,7 +250,7 @@ impl ResultSummary {
                 });
                 self.warn(
                     Code::NoBetterThanConstant,
-                    format!("{text}; check the inputs, {keys} and `rounds`{}", doubt.unwrap_or_default()),
+                    format!("{text}; {advice}{}", doubt.unwrap_or_default()),
                 );
             }
             Some([low, _]) if low <= 0.0 => {
@@ -272,14 +282,14 @@ impl ResultSummary {
             _ => {}
         }
         if scores.noise.is_none() {
-            self.check_classes(scores);
+            self.check_classes(spec, scores);
             if spec.data.class_weights.is_empty() {
-                self.check_bias(scores);
+                self.check_bias(spec, scores);
             }
         }
     }
 
-    fn check_classes(&mut self, scores: &FinalScores) {
+    fn check_classes(&mut self, spec: &RunSpec, scores: &FinalScores) {
         let Some(matrix) = &scores.confusion else { return };
         let rows = scores.rows_by_class();
         let is_predicted = |class: &usize| (0..matrix.classes).any(|label| matrix.row(label)[*class] > 0);
@@ -295,15 +305,27 @@ impl ResultSummary {
             _ => String::new(),
         };
         let is_surprising = never.iter().any(|class| rows[*class] >= CLASS_ROWS);
-        let text = format!(
-            "the model {only}finds 0 of {missed} cases of {}: train for more rounds, or set `data.class_weights` for rare classes",
-            shorten(&names, 5, ", ")
-        );
+        let advice = if spec.pipeline().is_evaluation() {
+            "check that the sites have the units and codes that it was trained on"
+        } else {
+            "train for more rounds, or set `data.class_weights` for rare classes"
+        };
+        let text =
+            format!("the model {only}finds 0 of {missed} cases of {}: {advice}", shorten(&names, 5, ", "));
         self.report(is_surprising, Code::ClassNeverPredicted, text);
     }
 
-    fn check_bias(&mut self, scores: &FinalScores) {
-        const ADVICE: &str = "try a lower `local.lr`; sites that differ may need fewer local steps or `algorithm.kind = \"scaffold\"`";
+    fn check_bias(&mut self, spec: &RunSpec, scores: &FinalScores) {
+        let remedy = if spec.pipeline().is_gossip() {
+            "the graph `full` with `topology.weighting = \"examples\"`"
+        } else {
+            "`algorithm.kind = \"scaffold\"`"
+        };
+        let advice = if spec.pipeline().is_evaluation() {
+            "check that every site has the units and codes that the model was trained on".to_owned()
+        } else {
+            format!("try a lower `local.lr`; sites that differ may need fewer local steps or {remedy}")
+        };
         let margin = |deviation: f64| Z * deviation * scores.unit_error();
         if let (Some(bias), Some(rmse), Some(r2)) =
             (scores.figure("mean_error"), scores.figure("rmse"), scores.figure("r2"))
@@ -311,7 +333,7 @@ impl ResultSummary {
         {
             self.warn(
                 Code::BiasedPredictions,
-                format!("the predictions are off by {bias:+.4} on average; {ADVICE}"),
+                format!("the predictions are off by {bias:+.4} on average; {advice}"),
             );
         }
         let Some(curves) = scores.curves.as_ref().filter(|curves| curves.task == ScoreTask::Binary) else {
@@ -329,7 +351,7 @@ impl ResultSummary {
             > TOLERATED_BIAS * observed.min(1.0 - observed)
         {
             let text = format!(
-                "the mean predicted probability of {} is {:.1} %, but its share is {:.1} %; {ADVICE}",
+                "the mean predicted probability of {} is {:.1} %, but its share is {:.1} %; {advice}",
                 scores.class_name(1),
                 100.0 * predicted,
                 100.0 * observed

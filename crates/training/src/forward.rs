@@ -32,6 +32,11 @@ macro_rules! forward_train {
             $inner.take_data_failure()
         }
     };
+    (@schema_warnings $this:ident, $inner:expr) => {
+        fn schema_warnings(&mut $this, spec: &::spec::RunSpec) -> Vec<String> {
+            $inner.schema_warnings(spec)
+        }
+    };
     (@count_records $this:ident, $inner:expr) => {
         fn count_records(
             &mut $this,

@@ -235,6 +235,12 @@ pub trait Train: Send {
         None
     }
 
+    /// Returns the warnings about columns of the run's table that do not fit its schema. They are for the site's owner.
+    #[doc(hidden)]
+    fn schema_warnings(&mut self, _spec: &RunSpec) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Counts the records in this worker's part of a split. Returns `None` if the trainer cannot count them.
     /// With a `person` column, all rows of a person count as one record.
     ///

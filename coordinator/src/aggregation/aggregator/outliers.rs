@@ -1,15 +1,9 @@
 //! Finds updates that are far larger than those of the other sites.
-//!
-//! No size is wrong in itself: a model may predict prices. An update is rejected only if it exceeds the fixed-point range
-//! and neither most other updates nor the model come close to it.
 
 use crate::machine::UpdateRejection;
-use algorithms::fold::ELEMENT_MAX;
+use algorithms::internal::{outlier_reason, typical_magnitude};
 use proto::v1::RejectReason;
-use std::collections::BTreeMap;
-
-/// How many times larger than the typical update and the model an outlier is.
-const RATIO: f64 = 100.0;
+use std::{cell::LazyCell, collections::BTreeMap};
 
 /// The largest scaled element of each worker's update.
 #[derive(Debug, Default)]
@@ -24,26 +18,15 @@ impl UpdateMagnitudes {
 
     /// Removes and returns the outliers. `model` returns the model's largest weight, and is rarely called.
     pub(super) fn take_outliers(&mut self, model: impl FnOnce() -> f64) -> Vec<(String, UpdateRejection)> {
-        let largest = self.0.values().copied().fold(0.0, f64::max);
-        if largest <= ELEMENT_MAX {
-            return Vec::new();
-        }
-        let mut sorted: Vec<f64> = self.0.values().copied().collect();
-        sorted.sort_by(f64::total_cmp);
-        // For an update in the upper half, this is the upper median of the others.
-        let typical = sorted[(sorted.len() - 1) / 2];
-        if largest <= RATIO * typical {
-            return Vec::new();
-        }
-        let limit = ELEMENT_MAX.max(RATIO * typical.max(model()));
-        let rejection = |(worker, magnitude): (String, f64)| {
-            let detail = format!(
-                "it has an element of magnitude {magnitude:.4e}, over {RATIO} times those of the model and of most other \
-                 updates; check the site's units, or set `vetting.max_norm` to accept updates up to that norm"
-            );
-            (worker, UpdateRejection::new(RejectReason::Range, detail))
+        let typical = typical_magnitude(self.0.values().copied()).unwrap_or_default();
+        let model = LazyCell::new(model);
+        let rejection = |(worker, magnitude): (&String, &f64)| {
+            let detail = outlier_reason(*magnitude, typical, || *model)?;
+            Some((worker.clone(), UpdateRejection::new(RejectReason::Range, detail)))
         };
-        self.0.extract_if(.., |_, magnitude| *magnitude > limit).map(rejection).collect()
+        let outliers: Vec<_> = self.0.iter().filter_map(rejection).collect();
+        self.0.retain(|worker, _| outliers.iter().all(|(outlier, _)| outlier != worker));
+        outliers
     }
 }
 

@@ -9,7 +9,7 @@ use crate::blank::BLANK;
 use spec::schema::{Column, ColumnKind, TableSchema};
 
 /// Fewer rows can differ from the schema by chance.
-const MIN_ROWS: usize = 20;
+pub(super) const MIN_ROWS: usize = 20;
 /// Larger tables are sampled.
 const MAX_ROWS: usize = 2_000;
 const MAX_WARNINGS: usize = 5;

@@ -99,6 +99,9 @@ impl LoadReport {
             ));
         }
         for (column, cells) in unknown {
+            if self.rows >= super::schema_fit::MIN_ROWS && *cells > self.rows / 4 {
+                parts.push(format!("{WARNING}column {column} has an unknown value in over a quarter of the rows: check its codes"));
+            }
             let cells = count(*cells, "cell", "cells");
             parts.push(format!("{cells} of {column} not in the schema, treated as missing"));
         }

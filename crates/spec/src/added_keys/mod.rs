@@ -36,6 +36,9 @@ added_keys! {
         /// Whether the sites receive the result of an analysis, or the model of the best round instead of the last. Default:
         /// false.
         share_result: Option<bool>,
+        /// For a decentralised run, the id of a finished run whose final model and schema it starts from. `peer propose --from
+        /// RUN` sets it. Default: the run starts from the peers' `weights`, or else from its seed.
+        start_from: Option<String>,
         /// Up to 32 labels by which runs can be filtered, each of 1 to 64 letters, digits and `-_.:=/`. They are not sent to
         /// sites. Default: none.
         tags: Vec<String>,

@@ -40,6 +40,7 @@ pub enum Aggregation {
 
 /// How a run protects, encodes and aggregates updates.
 #[derive(Debug, Clone, Copy, PartialEq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent choices")]
 pub struct Pipeline {
     noise: Option<Noise>,
     compression: Option<CompressionSpec>,
@@ -50,6 +51,7 @@ pub struct Pipeline {
     is_partial: bool,
     /// Whether an update can count more than once, which only the coordinator knows.
     has_repeats: bool,
+    is_evaluation: bool,
 }
 
 impl Pipeline {
@@ -80,6 +82,7 @@ impl Pipeline {
             combiner: spec.combiner,
             aggregation,
             is_partial: spec.has_personal_tensors(),
+            is_evaluation: spec.evaluation.only && spec.analysis.is_none(),
             has_repeats: spec.cohort.sampler == Some(CohortSampler::WithReplacement {}),
         }
     }
@@ -126,7 +129,7 @@ impl Pipeline {
 
     /// Returns whether sites only evaluate a model.
     pub fn is_evaluation(self) -> bool {
-        self.aggregation == Aggregation::Scores
+        self.is_evaluation
     }
 
     /// Returns whether peers train without a coordinator.

@@ -170,16 +170,21 @@ fn report(plan: &RunPlan) -> KeyReport {
 
 fn gossip(spec: &RunSpec, mixing: &MixingSpec, report: &mut KeyReport) {
     report.add_where(
-        |key| is_within(key, "cohort") && key != "cohort.min_updates",
-        "every peer takes part in every round, under the timeouts of `[topology]`",
+        |key| is_within(key, "cohort") && !["cohort.min_updates", "cohort.deadline_s"].contains(&key),
+        "every peer takes part in every round",
     );
+    let is_evaluation = spec.pipeline().is_evaluation();
     report.add(
-        spec.vetting.max_norm.is_none(),
-        &["vetting"],
-        "peers reject no update without `update_validation.max_norm`",
+        is_evaluation,
+        &["local", "vetting", "data.augment", "data.class_weights"],
+        "the run evaluates its model once and trains nothing",
     );
     report.add_where(
-        |key| is_within(key, "evaluation") && key != "evaluation.every",
+        |key| {
+            is_within(key, "evaluation")
+                && !["evaluation.every", "evaluation.only", "evaluation.details"].contains(&key)
+                && !((is_evaluation || spec.evaluation.details) && key == "evaluation.federated")
+        },
         "peers evaluate on their own held-out sets, and pool only the final model's metrics",
     );
     let asked = spec.topology.as_ref().map(|topology| topology.barrier);
@@ -335,7 +340,11 @@ fn simulator(plan: &RunPlan, report: &mut KeyReport) {
         ],
         "simulated clients never disconnect or lose a message",
     );
-    report.add(plan.pipeline().is_gossip(), &["cohort.min_updates"], "simulated peers never disconnect");
+    report.add(
+        plan.pipeline().is_gossip(),
+        &["cohort.min_updates", "cohort.deadline_s"],
+        "simulated peers never disconnect or stall",
+    );
     report.add(plan.pipeline().is_analysis(), &["cohort.deadline_s"], "a simulated analysis has no clock");
     report.add(true, &["project", "description", "tags"], "only a coordinator lists runs by it");
     report.add(spec.history.is_some(), &["history"], "only a coordinator keeps these checkpoints");

@@ -6,6 +6,7 @@
 //! model files store it as JSON.
 
 mod conflict;
+pub(crate) mod continuation;
 mod exact_sums;
 pub(crate) mod expression_inputs;
 mod images;

@@ -149,6 +149,17 @@ impl DatasetCache {
         Ok(if spec.charges_workers() { examples.without_blanks() } else { examples })
     }
 
+    /// Returns the warnings about scales and codes that arose when the run's training split was loaded.
+    pub(super) fn schema_warnings(&mut self, spec: &RunSpec) -> Vec<String> {
+        let loaded = self.loaded.iter_mut().find(|data| data.matches_run(spec));
+        let line = loaded.and_then(|data| data.split(Split::Train).as_ref()?.summary()).unwrap_or_default();
+        let notes = causes::legacy::summary_parts(line)
+            .1
+            .into_iter()
+            .map(|text| format!("{}{text}", causes::legacy::WARNING));
+        notes.filter(|note| causes::legacy::note(note) == Some(causes::Code::SiteDifference)).collect()
+    }
+
     /// Counts the distinct people in this worker's part of a split.
     pub(super) fn count(&mut self, spec: &RunSpec, split: Split) -> Result<usize, TrainError> {
         // Expressions choose which records are blank, so a private run must count the blanks too.

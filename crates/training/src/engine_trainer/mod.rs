@@ -241,6 +241,10 @@ impl Train for EngineTrainer {
         self.spare = Vec::new();
     }
 
+    fn schema_warnings(&mut self, spec: &RunSpec) -> Vec<String> {
+        self.examples.schema_warnings(spec)
+    }
+
     fn take_data_failure(&mut self) -> Option<causes::Message> {
         self.examples.failure.take()
     }

@@ -22,6 +22,7 @@ use crate::{
     table::{bytes, instant},
     view::RunView,
 };
+use algorithms::evaluation::EvaluationSummary;
 use maud::{Markup, html};
 use proto::{
     current::LedgerList,
@@ -65,6 +66,15 @@ pub struct RunReport {
     is_simulated: bool,
     /// The cost of a simulated run, which has no ledger.
     simulated_epsilon: Option<f64>,
+    /// Set if a site writes the report. Its records then hold its own metrics.
+    site_view: Option<SiteView>,
+}
+
+/// The final model's metrics over all sites, as far as one site knows them.
+#[derive(Debug)]
+struct SiteView {
+    pooled: Option<RoundMetrics>,
+    evaluation: Option<EvaluationSummary>,
 }
 
 impl RunReport {
@@ -88,6 +98,7 @@ impl RunReport {
             result: Markup::default(),
             is_simulated: false,
             simulated_epsilon: None,
+            site_view: None,
             warnings: detail.alerts.iter().map(RunAlert::message).collect(),
             detail,
         }
@@ -116,6 +127,12 @@ impl RunReport {
         (self.is_simulated, self.simulated_epsilon) = (true, epsilon);
     }
 
+    /// Marks the report as a site's own, with the final model's pooled metrics if the site has them.
+    #[doc(hidden)]
+    pub fn set_site_view(&mut self, pooled: Option<RoundMetrics>, evaluation: Option<EvaluationSummary>) {
+        self.site_view = Some(SiteView { pooled, evaluation });
+    }
+
     /// Returns whether the run has differential privacy, so that the report needs its ledger.
     pub fn is_private(&self) -> bool {
         self.spec["privacy"].is_object()
@@ -138,14 +155,20 @@ impl RunReport {
         let body = html! {
             h1 { (title) }
             p class="dim" { "Written at " (instant(now_s)) " by Starling " (proto::build_info::version()) "." }
+            @if self.site_view.is_some() {
+                p class="dim" { "The row counts and the curves are exact figures of this site's own records. Check them before you share the report." }
+            }
             (self.result)
             (notices(&self.warnings))
             @if self.is_training() && latest.len() > 1 {
-                section id="progress" { h2 { "Progress by round" } (run_charts(&self.run, &self.evaluations)) }
+                section id="progress" {
+                    h2 { "Progress by round" @if self.site_view.is_some() { " at this site" } }
+                    (run_charts(&self.run, &self.evaluations))
+                }
             }
             (self.summary())
             (self.results())
-            @if self.is_training() && !latest.is_empty() {
+            @if self.is_training() && !latest.is_empty() && self.site_view.is_none() {
                 section id="latest" {
                     h2 { "Latest rounds" }
                     @if self.is_private() { p class="dim" { "Here, ε is the total of the data set, including earlier runs." } }
@@ -153,7 +176,7 @@ impl RunReport {
                     (omitted(self.records.len(), ROUNDS, "rounds"))
                 }
             }
-            @if !self.is_simulated { (sites::section(self)) }
+            @if !self.is_simulated && self.site_view.is_none() { (sites::section(self)) }
             (privacy_cost::section(self))
             (settings::section(&self.spec))
         };
@@ -165,7 +188,7 @@ impl RunReport {
     }
 
     fn is_federated(&self) -> bool {
-        self.spec["evaluation"]["federated"] == true
+        self.spec["evaluation"]["federated"] == true || self.site_view.is_some()
     }
 
     fn summary(&self) -> Markup {
@@ -188,8 +211,9 @@ impl RunReport {
                 dt { "data" } dd { (summary.data) }
                 @if self.is_training() {
                     dt { "algorithm" } dd { (summary.algorithm) }
-                    dt { "rounds" } dd { (committed_rounds(summary, " of ")) " committed" (void(&self.detail.spec, &self.records)) }
-                    @if !self.records.iter().all(hides_participation) {
+                    dt { "rounds" } dd { (committed_rounds(summary, " of ")) " committed"
+                        @if self.site_view.is_none() { (void(&self.detail.spec, &self.records)) } }
+                    @if self.site_view.is_none() && !self.records.iter().all(hides_participation) {
                         dt { "traffic" } dd { (bytes(totals.bytes_down)) " down, " (bytes(totals.bytes_up)) " up" }
                     }
                 }
@@ -203,6 +227,9 @@ impl RunReport {
     fn results(&self) -> Markup {
         if let Some(result) = &self.run.report {
             return report_section(result);
+        }
+        if let Some(SiteView { pooled: Some(pooled), .. }) = &self.site_view {
+            return self.round_results(pooled, false);
         }
         let has_scores =
             |record: &&RoundMetrics| has_worker_scores(record) || !record.eval_metrics.is_empty();
@@ -233,7 +260,9 @@ impl RunReport {
     }
 
     fn round_results(&self, record: &RoundMetrics, is_best: bool) -> Markup {
-        let summary = self.evaluations.get(record.round);
+        let pooled =
+            self.site_view.as_ref().map(|view| view.pooled.as_ref().map(|_| view.evaluation.as_ref()));
+        let summary = pooled.flatten().flatten().or_else(|| self.evaluations.get(record.round));
         let names = class_names(&self.detail.spec);
         let prefix = if is_best { "best-" } else { "" };
         // Allowed text match: finds a repeated value, whatever its wording.
@@ -243,7 +272,11 @@ impl RunReport {
         html! {
             section id=(format!("{prefix}results")) {
                 h2 {
-                    @if !self.is_training() { "Results of evaluation without training" }
+                    @if let Some(pooled) = pooled {
+                        @if pooled.is_some() { "Results of the final model, pooled over the sites" }
+                        @else { "Results of round " (record.round) " at this site" }
+                    }
+                    @else if !self.is_training() { "Results of evaluation without training" }
                     @else if is_best { "Results of round " (record.round) ", the best" }
                     @else { "Results of round " (record.round) ", the last evaluated" }
                 }
@@ -253,7 +286,8 @@ impl RunReport {
                 }
                 (figure_table(record, summary, self.is_federated(), FIGURES))
                 (notices(&notes))
-                @if summary.is_none() && has_worker_scores(record) {
+                @if pooled.is_some() && summary.is_none_or(|summary| summary.curves.is_none()) {
+                } @else if summary.is_none() && has_worker_scores(record) {
                     p class="dim" { "The coordinator recorded no coverage, ROC curve or calibration curve for this round. Earlier releases do not record them." }
                 } @else if self.spec["evaluation"]["details"] != true || summary.is_some_and(|summary| summary.curves.is_some()) {
                     (score_plots::section(summary, &names))

@@ -24,7 +24,7 @@ pub(super) fn section(report: &RunReport) -> Markup {
                         dt { "differential privacy" }
                         @if let Some(privacy) = &spec.privacy { (guarantee(report, privacy)) } @else { dd { "no: the results have no formal privacy guarantee" } }
                     }
-                    @if spec.pipeline().is_private() && !report.is_simulated {
+                    @if spec.pipeline().is_private() && !report.is_simulated && report.site_view.is_none() {
                         p class="dim" {
                             "These costs come from the coordinator's ledger. Each site's own ledger shows what that site was charged."
                             @if report.is_training() { " The ε of this run does not cover its initial weights or the coordinator's held-out set." }
@@ -39,6 +39,11 @@ pub(super) fn section(report: &RunReport) -> Markup {
 fn guarantee(report: &RunReport, privacy: &PrivacySpec) -> Markup {
     let run = &report.run.summary;
     let ledgers = report.ledgers.as_ref();
+    let unknown = if report.site_view.is_some() {
+        "`starling worker history` shows this site's charges"
+    } else {
+        "unknown: the ledger could not be read"
+    };
     let at_delta = |epsilon: f64| format!("{epsilon:.4} at δ = {:e}", privacy.delta());
     let spent =
         ledgers.and_then(|ledgers| run_epsilon(ledgers, &run.id, privacy)).or(report.simulated_epsilon);
@@ -48,7 +53,7 @@ fn guarantee(report: &RunReport, privacy: &PrivacySpec) -> Markup {
         // The mechanism in the settings of an analysis is only a placeholder.
         dd { "yes" @if !is_analysis(run) { ": " (plain(privacy.mechanism())) } }
         dt { "unit" } dd { (plain(&report.spec["privacy"]["unit"])) ", with " (plain(privacy.adjacency())) " adjacency" }
-        dt { "ε of this run" } dd id="run-epsilon" { (spent.map_or_else(|| "unknown: the ledger could not be read".to_owned(), at_delta)) }
+        dt { "ε of this run" } dd id="run-epsilon" { (spent.map_or_else(|| unknown.to_owned(), at_delta)) }
         @if let Some(total) = report.records.iter().rev().find_map(|record| record.epsilon) {
             dt { "ε of the data set" } dd id="total-epsilon" { (at_delta(total)) ", for all runs up to this run's latest round" }
         }

@@ -20,6 +20,12 @@ pub(super) fn declare(spec: &RunSpec, steps: &mut Steps) {
         model(spec, steps);
         alternation(spec, steps);
     }
+    if crate::project::start_from(spec).is_some() {
+        steps
+            .add_key(Train, "start_from")
+            .needs(Property::RealSites, "names a run that real peers have finished")
+            .remedy("leave the key out");
+    }
     if crate::code::digest(spec).is_some() {
         let step = steps.add_key(Train, crate::code::KEY);
         step.describe("delivered code, which runs in a sandbox at each site");
