@@ -72,6 +72,12 @@ fn fill(tensors: &[(String, Vec<u64>)], given: &TensorsByName<'_>, to: &mut [f32
     Ok(())
 }
 
+/// Returns whether a peer's `weights`, which are for its `configured` run, also apply to `spec`.
+pub(crate) fn shares_weights(configured: &spec::RunSpec, spec: &spec::RunSpec) -> bool {
+    let is_alike = configured.model == spec.model && configured.data.name == spec.data.name;
+    spec::project::start_from(spec).is_none() && (is_alike || proto::approval::covers(configured, spec))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -267,7 +267,8 @@ impl Trainers {
         Ok(Self { pool: Arc::new(Mutex::new(pool)), first: None, sweeper: None, records_used: None })
     }
 
-    /// Replaces the initial weights of the model that a peer opens for `run`, or for any run if that is `None`.
+    /// Replaces the initial weights of the model that a peer opens for `run` and for runs with the same model and
+    /// data set, or for any run if that is `None`.
     #[must_use]
     pub fn with_initial_weights(mut self, run: Option<RunSpec>, weights: Option<InitialModelData>) -> Self {
         self.first = weights.map(|weights| (run, weights));
@@ -276,7 +277,7 @@ impl Trainers {
 
     fn initial_weights(&self, spec: &RunSpec) -> Option<&InitialModelData> {
         let (run, weights) = self.first.as_ref()?;
-        run.as_ref().is_none_or(|run| proto::approval::covers(run, spec)).then_some(weights)
+        run.as_ref().is_none_or(|run| initial_weights::shares_weights(run, spec)).then_some(weights)
     }
 
     /// Calls `call` with the trainer for a run.
@@ -371,6 +372,10 @@ impl Train for Trainers {
 
     fn release_run(&mut self, run: &str) {
         lock(&self.pool).release_run(run);
+    }
+
+    fn schema_warnings(&mut self, spec: &RunSpec) -> Vec<String> {
+        lock(&self.pool).engine.schema_warnings(spec)
     }
 
     fn take_data_failure(&mut self) -> Option<causes::Message> {

@@ -102,6 +102,17 @@ pub(super) fn next_step(me: &str, votes: &BTreeMap<String, Vote>, quorum: usize)
         .map_or(Step::Compute, |(holder, (_, candidate))| Step::Accept(holder.clone(), candidate.clone()))
 }
 
+/// Returns the other members that are still training, or else those that are behind `me` in the agreement.
+pub(super) fn awaited<'a>(me: &str, votes: &'a BTreeMap<String, Vote>) -> Vec<&'a String> {
+    let stage = |vote: &Vote| (vote.contribution.is_some(), vote.promised.clone(), vote.accepted.is_some());
+    let earliest = votes.values().map(stage).min();
+    votes
+        .iter()
+        .filter(|(name, vote)| *name != me && Some(stage(vote)) == earliest)
+        .map(|(name, _)| name)
+        .collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

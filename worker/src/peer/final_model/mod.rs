@@ -4,50 +4,38 @@
 //! gossip node, which keeps the membership up to date.
 
 mod agreement;
+mod evaluation;
+mod model_file;
 mod reduction;
 mod result;
 mod storage;
 mod voting;
 
 pub(super) use agreement::Vote;
+pub(super) use model_file::restore;
 pub(super) use reduction::{ReductionTree, reduce};
-pub(super) use result::{Contribution, RunResult};
-pub(super) use storage::load;
+pub(super) use result::{Contribution, RunResult, step_scaling_warning};
+pub(super) use storage::{load, load_final, load_header};
 
 use super::{
     host::{ActiveRun, PeerHost, listed},
     notices::{TICK, Verdict},
     site_trainer::SiteJobs,
 };
-use crate::{
-    WorkerError,
-    admission::JobKind,
-    message,
-    results::write_model,
-    site::{
-        JobError,
-        gateway::{Checked, PendingDisclosure},
-    },
-};
+use crate::{WorkerError, results::SiteResults};
+use causes::Code;
 use platform::internal::lock;
-use proto::{
-    model_file::{ModelValues, RUN_FILE},
-    v1::DeclineReason,
-};
+use proto::model_file::ModelValues;
 use result::{PooledMetrics, SiteScores};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::ControlFlow,
     sync::Arc,
     time::Duration,
 };
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use training::{EvaluateJob, EvaluationResult, Train};
+use training::Train;
 
 const RECORD: &str = "vote.json";
 /// Time for which a member that disappeared during the final step may return and still find the others.
@@ -73,6 +61,12 @@ pub(super) struct FinalStep<'a> {
     record: VoteRecord,
     /// Members that have finished with another model during a partition.
     finished_apart: BTreeSet<String>,
+    /// The time at which this peer had done all rounds.
+    finished_at: Option<Instant>,
+    /// Whether this peer has stopped waiting for the members of an older release.
+    is_without_older: bool,
+    /// Whether the final model's loss on this site's held-out records is not finite.
+    has_diverged: bool,
 }
 
 impl<'a> FinalStep<'a> {
@@ -84,7 +78,17 @@ impl<'a> FinalStep<'a> {
     ) -> Result<Self, WorkerError> {
         let record: VoteRecord = active.run.read(RECORD)?.unwrap_or_default();
         host.notices.publish(|notice| notice.progress.vote = record.vote.clone());
-        Ok(Self { host, active, site, last_step, record, finished_apart: BTreeSet::new() })
+        Ok(Self {
+            host,
+            active,
+            site,
+            last_step,
+            record,
+            finished_apart: BTreeSet::new(),
+            finished_at: None,
+            is_without_older: false,
+            has_diverged: false,
+        })
     }
 
     /// Completes when this peer has stored the result and the others no longer need it.
@@ -94,32 +98,39 @@ impl<'a> FinalStep<'a> {
         stop: &CancellationToken,
     ) -> Result<(), WorkerError> {
         let (host, run) = (self.host, &self.active.run);
-        let mut result = match run.read(RunResult::FILE)? {
-            Some(result) => result,
-            None => self.agree().await?,
+        let (stored, had_header) = (run.read(RunResult::FILE)?, load_header(run).is_some());
+        if !had_header {
+            storage::store_header(run, self.active.header.get().expect("the model is open"))?;
+        }
+        let mut result = match stored {
+            Some(result) if had_header => result,
+            Some(result) => restore(host, run).map(|()| result)?,
+            None => {
+                let agreed = self.agree().await?;
+                self.keep(agreed)?
+            }
         };
         self.active.shared.view().is_decided = true;
-        let weights = load(run, result.model.digest)?;
-        self.keep(&result, &weights)?;
         if self.record.vote.scores.is_none() {
-            let scores =
-                evaluate(Arc::clone(&self.site), self.active, evaluator, weights, stop.clone()).await;
+            let weights = load(run, result.model.digest)?;
+            let scores;
+            (scores, self.has_diverged) =
+                evaluation::evaluate(Arc::clone(&self.site), self.active, evaluator, weights, stop.clone())
+                    .await;
             self.update_vote(|vote| vote.scores = Some(scores))?;
         }
         let deadline = Instant::now() + RETURN_TIMEOUT;
         if result.pooled.is_none() {
-            result.pooled = Some(self.pool_scores(&result, deadline).await);
+            let pooled = self.pool_scores(&result, deadline).await;
+            let metrics: Vec<String> =
+                pooled.metrics.iter().map(|(name, value)| format!("{name} {value:.4}")).collect();
+            result.pooled = Some(pooled);
             self.annotate(&result)?;
+            tracing::info!(run = %run.id, digest = %result.model.digest, members = listed(result.model.members.keys()), pooled = metrics.join(", "), "the run has finished; `starling worker export` writes its final model");
         }
         self.update_vote(|vote| vote.is_done = true)?;
-        let metrics = result
-            .pooled
-            .iter()
-            .flat_map(|pooled| &pooled.metrics)
-            .map(|(name, value)| format!("{name} {value:.4}"));
-        tracing::info!(run = %run.id, digest = %result.model.digest, members = listed(result.model.members.keys()),
-            pooled = metrics.collect::<Vec<_>>().join(", "), "the run has finished; `starling worker export` writes its final model");
         self.wait_for_members(deadline).await;
+        self.active.shared.view().waits.clear();
         run.write(RECORD, &self.record)?;
         if !self.record.awaited.is_empty() && host.settings.until_done {
             tracing::warn!(
@@ -145,41 +156,67 @@ impl<'a> FinalStep<'a> {
         Ok(())
     }
 
-    /// Writes the final model to the site's results and to `final_model`. The file is the same at every member.
-    fn keep(&self, result: &RunResult, weights: &[f32]) -> Result<(), WorkerError> {
+    /// Writes the final model to the site's results and to `final_model`, and then the result, which finishes the run. The
+    /// file is the same at every member.
+    fn keep(&self, mut result: RunResult) -> Result<RunResult, WorkerError> {
         let (run, spec) = (&self.active.run, &self.site.spec);
-        let header = self.active.header.get().expect("the model is open");
-        let values = ModelValues { weights, ..ModelValues::default() };
-        let members: Vec<&String> = result.model.members.keys().collect();
-        let mut notes = vec![
-            ("members", serde_json::json!(members).to_string()),
-            ("missing_members", serde_json::json!(result.model.missing).to_string()),
-        ];
-        notes.extend(spec.external().is_none().then(|| (RUN_FILE, spec.to_json())));
-        let kept = lock(&self.site.results).keep_agreed(&run.id, spec, header, values, &notes);
-        kept.map_err(|error| super::runs::unusable(&run.site.state_dir, error))?;
-        if let Some(file) = &self.host.settings.final_model {
-            write_model(file, files::SHARED, header, values, &notes)
-                .map_err(|error| WorkerError::Model(format!("`final_model`: {error}")))?;
+        {
+            let view = self.active.shared.view();
+            result.stuck.extend(view.stuck_members(&self.host.name).cloned());
+            result.scaled_steps_for.extend(view.scaled_steps_for.iter().cloned());
         }
-        self.annotate(result)?;
+        let (header, weights) =
+            (self.active.header.get().expect("the model is open"), load(run, result.model.digest)?);
+        let values = ModelValues { weights: &weights, ..ModelValues::default() };
+        let kept = lock(&self.site.results).keep_agreed(
+            &run.id,
+            spec,
+            header,
+            values,
+            &model_file::notes(spec, &result),
+        );
+        kept.map_err(|error| super::runs::unusable(&run.site.state_dir, error))?;
+        model_file::write(self.host, run, &result)?;
+        self.annotate(&result)?;
         storage::remove_others(run, result.model.digest);
-        Ok(())
+        Ok(result)
     }
 
+    /// Stores the result, and adds to the site's own results what only its owner may see.
     fn annotate(&self, result: &RunResult) -> Result<(), WorkerError> {
-        let run = &self.active.run;
-        let metrics = result.pooled.as_ref().map(|pooled| pooled.metrics.clone()).unwrap_or_default();
+        let (run, spec) = (&self.active.run, &self.site.spec);
         let own = result.seen_by(&self.host.name);
-        let summary = own.summary(&self.site.spec);
-        if result.pooled.is_some() {
+        let (mut summary, weights) = (own.summary(spec), load(run, result.model.digest)?);
+        let consensus_distance = self.active.shared.view().consensus_distance;
+        summary.check_consensus(consensus_distance, weights.iter().copied());
+        {
+            let view = self.active.shared.view();
+            summary.add_data_notes(
+                view.schema.iter().flat_map(|schema| &schema.notes).chain(&view.own_data_notes),
+            );
+            summary
+                .warn_about_all(view.schema_difference.iter().map(|text| (Code::DataSuspect, text.as_str())));
+        }
+        if self.has_diverged {
+            summary.warn(Code::Diverged, "training has diverged: the final model's loss on this site's held-out records is not finite; lower `local.lr`");
+        }
+        let results = SiteResults::new(&run.site.state_dir);
+        if let Some(pooled) = &result.pooled {
+            results.keep_evaluation(&run.id, &pooled.evaluation_with_curves());
             for warning in &summary.warnings {
                 tracing::warn!(run = %run.id, code = warning.cause.name(), "{warning}");
             }
         }
-        crate::results::SiteResults::new(&run.site.state_dir).keep_summary(&run.id, &summary);
-        lock(&self.site.results).annotate(&run.id, own.warnings(&self.site.spec), metrics);
+        results.keep_summary(&run.id, &summary);
+        let metrics = result.pooled.as_ref().map(|pooled| pooled.metrics.clone()).unwrap_or_default();
+        lock(&self.site.results).annotate(&run.id, own.warnings_with(spec, summary), metrics);
         run.write(RunResult::FILE, result)
+    }
+
+    /// Returns whether to stop waiting for a member that answers. One of this release limits its own jobs.
+    fn has_timed_out(&self, name: &str, deadline: Instant) -> bool {
+        deadline.elapsed().as_secs() > self.site.spec.cohort.deadline_s
+            && self.active.shared.view().older.contains(name)
     }
 
     /// Collects the scores of the model's members. One that cannot be reached is waited for until `deadline`.
@@ -193,13 +230,18 @@ impl<'a> FinalStep<'a> {
                 let found = match notices.get(name) {
                     _ if *name == self.host.name => self.record.vote.scores.clone(),
                     _ if result.model.older.contains(name) => Some(withheld("it runs an older release")),
-                    Some(notice) => notice.progress.vote.scores.clone(),
+                    Some(notice) => notice.progress.vote.scores.clone().or_else(|| {
+                        self.has_timed_out(name, deadline)
+                            .then(|| withheld("it sent none within `cohort.timeout_s`"))
+                    }),
                     None => (Instant::now() > deadline).then(|| withheld("it could not be reached")),
                 };
                 if let Some(found) = found {
                     scores.entry(name.clone()).or_insert(found);
                 }
             }
+            let awaited = result.model.members.keys().filter(|name| !scores.contains_key(*name));
+            self.active.shared.view().set_wait("final model", "the evaluation of the final model", awaited);
         }
         PooledMetrics::new(&scores)
     }
@@ -230,52 +272,15 @@ impl<'a> FinalStep<'a> {
                 !view.has_started() || view.has_been_member(name)
             });
             self.record.awaited.retain(|name| !notices.is_older(name));
-            let is_working = |name| together.get(name).is_some_and(|notice| notice.progress.has_started);
+            let is_working = |name: &String| {
+                together.get(name).is_some_and(|notice| notice.progress.has_started)
+                    && !self.has_timed_out(name, deadline)
+            };
+            self.active.shared.view().set_wait("final model", "the end of the run", &self.record.awaited);
             if self.record.awaited.iter().all(|name| !is_working(name) && Instant::now() > deadline) {
                 return;
             }
             sleep(TICK).await;
         }
     }
-}
-
-/// Evaluates the final model for the site's own results, and returns what the policy lets the other members see.
-async fn evaluate(
-    site: Arc<SiteJobs>,
-    active: &ActiveRun,
-    mut evaluator: Box<dyn Train>,
-    model: Arc<Vec<f32>>,
-    stop: CancellationToken,
-) -> SiteScores {
-    let round = site.spec.rounds - 1;
-    let permit = site.permit(round, JobKind::Evaluation);
-    let measure = move || {
-        let job = EvaluateJob { spec: Arc::clone(&site.spec), model, buffers: None };
-        let report =
-            &mut |_| if stop.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
-        let scores = (site.spec.evaluation.every > 0)
-            .then(|| crate::site::scores::measure(evaluator.as_mut(), &job, report))
-            .transpose()?
-            .map(|(scores, _)| scores);
-        let failed = |why: &str| JobError::failed(DeclineReason::Data, why.to_owned());
-        let scores = scores
-            .filter(|scores| *scores != EvaluationResult::default())
-            .ok_or_else(|| failed("it has no held-out scores"))?;
-        if !scores.scores.loss_sum.is_finite() {
-            return Err(failed("its held-out loss is not finite, so training has probably diverged"));
-        }
-        site.record_scores(round, &scores);
-        site.disclosable_scores(scores)
-    };
-    let measured = spawn_blocking(measure).await.unwrap_or(Err(JobError::Cancelled));
-    let sent = match (permit, measured) {
-        (Err(refusal), _) => Err(refusal),
-        (Ok(permit), Err(failure)) => Err(permit.disclose(failure).await),
-        (Ok(permit), Ok((scores, contents))) => {
-            let sums = SiteScores::from(&scores.shared);
-            let report = message::current_report(&active.run.id, round, scores, false);
-            permit.release(sums, PendingDisclosure::scores(&report), contents).await.map(Checked::into_inner)
-        }
-    };
-    sent.unwrap_or_else(|reason| SiteScores::Withheld(reason.to_string()))
 }

@@ -1,4 +1,5 @@
-//! Computes the mean `Σ x / Σ w` of the members' last models over a tree.
+//! Computes the mean `Σ x / Σ w` of the members' last models over a tree. In a run that is weighted by examples, each
+//! member's share replaces w.
 //!
 //! A member downloads its children's partial means one at a time, so its memory does not depend on their number. In a
 //! custom graph, a model travels only along the graph's edges.
@@ -8,6 +9,7 @@ use crate::peer::{
     host::{ActiveRun, PeerHost},
     net::ConnectionKind,
 };
+use gossip::machine::NEGLIGIBLE;
 use proto::{
     current::{ModelRequest, PeerStatusReply},
     limits::CALL,
@@ -57,7 +59,7 @@ pub(super) async fn final_mean(
         for member in std::iter::once(&host.name).chain(tree.0.keys()) {
             let (model, mass) = reduce(host, active, &tree.path(member)).await?;
             total += mass;
-            outliers.extend((!robust.add(&model)).then(|| member.clone()));
+            outliers.extend((!robust.add_weighted(&model, mass)).then(|| member.clone()));
         }
         if let Some(model) = robust.finish_pass() {
             return Ok((model, total, outliers));
@@ -79,11 +81,15 @@ pub(in crate::peer) async fn reduce(
         return partial_mean(host, active, child, tree).await.map_err(|why| format!("`{child}`: {why}"));
     }
     let length = active.shared.parameters();
+    // A copy of a sponsor's model would count that sponsor twice.
+    let factor = if active.shared.view().is_copy { NEGLIGIBLE } else { 1.0 };
     let own = active.inspect(move |machine| {
-        (
-            machine.numerator()[..length].iter().map(|x| f64::from(*x)).collect::<Vec<_>>(),
-            machine.holding().value(),
-        )
+        let scaled =
+            |x: &[f32], by: f64| x[..length].iter().map(|x| factor * by * f64::from(*x)).collect::<Vec<_>>();
+        match machine.final_weight().zip(machine.model()) {
+            Some((weight, model)) => (scaled(&model, weight), factor * weight),
+            None => (scaled(&machine.numerator(), 1.0), factor * machine.holding().value()),
+        }
     });
     let (mut sum, mut total) = own.await.map_err(|status| status.message().to_owned())?;
     for child in children {

@@ -1,8 +1,9 @@
 //! The result of a decentralised run: its final model, who contributed to it, and its pooled metrics.
 
 use crate::peer::host::listed;
-use algorithms::evaluation::ConfusionMatrix;
-use algorithms::evaluation::{EvaluationSummary, Metric, MetricExtras, MetricPool, MetricTransform, Metrics};
+use algorithms::evaluation::{
+    EvaluationSummary, Metric, MetricExtras, MetricPool, MetricTransform, Metrics, ScoreCurves,
+};
 use causes::{Code, PublicMessage};
 use proto::{digest::Digest, spec::escape_control_characters};
 use serde::{Deserialize, Serialize};
@@ -78,9 +79,9 @@ pub(super) struct PooledMetrics {
     /// The coverage of each figure.
     #[serde(default)]
     evaluation: EvaluationSummary,
-    /// The pooled confusion matrix. It is used only for this member's summary.
+    /// The pooled curves and confusion matrix. They are used only for this member's own results.
     #[serde(skip)]
-    confusion: Option<ConfusionMatrix>,
+    curves: Option<ScoreCurves>,
 }
 
 impl PooledMetrics {
@@ -112,8 +113,14 @@ impl PooledMetrics {
         }
         // Members receive each other's sums, so no total is hidden from them.
         let (totals, mut evaluation) = pool.finish(sites.len(), |_| true);
-        let confusion = evaluation.curves.take().and_then(|curves| curves.confusion);
-        Self { metrics: totals.values(), evaluation, confusion, ..pooled }
+        let curves = evaluation.curves.take();
+        Self { metrics: totals.values(), evaluation, curves, ..pooled }
+    }
+
+    pub(super) fn evaluation_with_curves(&self) -> EvaluationSummary {
+        let mut evaluation = self.evaluation.clone();
+        evaluation.curves.clone_from(&self.curves);
+        evaluation
     }
 
     fn without_small_pools(mut self) -> Self {
@@ -132,10 +139,36 @@ pub(in crate::peer) struct RunResult {
     pub(in crate::peer) model: FinalModel,
     /// `None` until the members have sent their scores.
     pub(super) pooled: Option<PooledMetrics>,
+    /// The members whose trainers were stuck at the end. Like the next field, it is not part of the candidate, which members
+    /// of older releases must repeat exactly.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) stuck: BTreeSet<String>,
+    /// The members of an older release for which steps were scaled by examples.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) scaled_steps_for: BTreeSet<String>,
+}
+
+/// Describes the weighting that peers fall back on, if some members have an `older` release.
+pub(in crate::peer) fn step_scaling_warning(older: &BTreeSet<String>) -> Option<String> {
+    (!older.is_empty()).then(|| format!("the peers cannot agree on weighted mixing, because of the older release at {}; they scale their steps instead, which can \
+ diverge unless the graph is `full` and no member fails; upgrade every peer", listed(older)))
 }
 
 impl RunResult {
+    pub(super) fn new(model: FinalModel) -> Self {
+        Self { model, pooled: None, stuck: BTreeSet::new(), scaled_steps_for: BTreeSet::new() }
+    }
+
     pub(in crate::peer) const FILE: &str = "result.json";
+
+    /// Returns whether the run has trained a model. An evaluation has not, and neither has a run in which every member's
+    /// updates were rejected from the start or until its quarantine.
+    pub(in crate::peer) fn has_trained(&self, spec: &RunSpec) -> bool {
+        let limit =
+            Some(u64::from(spec.vetting.quarantine_after)).filter(|limit| *limit > 0).unwrap_or(u64::MAX);
+        let is_rejected = |own: &Contribution| own.rejected > 0 && own.rejected >= own.rounds.min(limit);
+        !spec.pipeline().is_evaluation() && !self.model.members.values().all(is_rejected)
+    }
 
     /// Returns the result for a reader who is not a member. The metrics of one or two sites could reveal a site's own.
     pub(in crate::peer) fn without_small_pools(self) -> Self {
@@ -156,10 +189,12 @@ impl RunResult {
             (Code::PeersDisagree, format!("the final model may be biased, because {problem}"))
         }));
         for (name, Contribution { rounds: trained, rejected }) in members {
-            if *trained < rounds {
+            if *trained < rounds && self.stuck.contains(name) {
+                found.push((Code::RoundsMissed, format!("the training of `{name}` got stuck after {trained} of the {rounds} rounds, so the final model may lack its data")));
+            } else if *trained < rounds {
                 found.push((Code::RoundsMissed, format!(
-                    "`{name}` trained in only {trained} of the {rounds} rounds, so the final model may underweight its data; the site was \
-                     absent, out of privacy budget, or not waited for (`topology.timeout_s`, `topology.barrier`)"
+                    "`{name}` trained in only {trained} of the {rounds} rounds, so the final model may underweight its data, most of all if it missed the last ones; the site was \
+                     absent, failing, out of privacy budget, or not waited for (`topology.timeout_s`, `topology.barrier`)"
                 )));
             }
             if *rejected > 0 {
@@ -175,6 +210,7 @@ impl RunResult {
                 ),
             ));
         }
+        found.extend(step_scaling_warning(&self.scaled_steps_for).map(|text| (Code::PeersDisagree, text)));
         if !older.is_empty() {
             found.push((
                 Code::PeersDisagree,
@@ -239,7 +275,7 @@ impl RunResult {
                 spec,
                 &FinalScores {
                     classes,
-                    confusion: pooled.confusion.clone(),
+                    confusion: pooled.curves.as_ref().and_then(|curves| curves.confusion.clone()),
                     ..FinalScores::from_evaluation(&pooled.evaluation)
                 },
             );
@@ -249,8 +285,12 @@ impl RunResult {
 
     /// Returns the differences, and the summary's warnings about the model's quality.
     pub(in crate::peer) fn warnings(&self, spec: &RunSpec) -> Vec<String> {
-        let differences = self.differences(spec.rounds);
-        let mut others = self.summary(spec).warnings;
+        self.warnings_with(spec, self.summary(spec))
+    }
+
+    /// Like [`Self::warnings`], for a summary with further warnings.
+    pub(super) fn warnings_with(&self, spec: &RunSpec, summary: ResultSummary) -> Vec<String> {
+        let (differences, mut others) = (self.differences(spec.rounds), summary.warnings);
         others.retain(|warning| differences.iter().all(|(code, _)| !warning.cause.is(*code)));
         let all = differences
             .into_iter()

@@ -1,14 +1,17 @@
 //! Stores the weights of the candidate that a peer has accepted, in the run's folder.
 
+use super::RunResult;
 use crate::{
     WorkerError,
     peer::runs::{KnownRun, unusable},
 };
 use platform::internal::lock;
-use proto::digest::Digest;
+use proto::{digest::Digest, model_file, v1::ExportHeader};
 use std::{fs, io::Write, sync::Arc};
 
 const PREFIX: &str = "final-";
+/// The file with the encoded `ExportHeader` of the final model. Older releases wrote none.
+const HEADER: &str = "model-header";
 
 pub(super) fn store(run: &KnownRun, weights: &[f32]) -> Result<Digest, WorkerError> {
     let digest = Digest::hash_vector(weights);
@@ -45,4 +48,21 @@ pub(super) fn remove_others(run: &KnownRun, digest: Digest) {
             let _ = fs::remove_file(entry.path());
         }
     }
+}
+
+pub(super) fn store_header(run: &KnownRun, header: &ExportHeader) -> Result<(), WorkerError> {
+    let path = run.folder.join(HEADER);
+    files::replace_file(&path, files::SECRET, |out| out.write_all(&model_file::encode_header(header)))
+        .map_err(|error| unusable(&path, error))
+}
+
+pub(in crate::peer) fn load_header(run: &KnownRun) -> Option<ExportHeader> {
+    model_file::decode_header(&fs::read(run.folder.join(HEADER)).ok()?)
+}
+
+/// Returns the weights of a finished run's final model.
+pub(in crate::peer) fn load_final(run: &KnownRun) -> Result<Arc<Vec<f32>>, WorkerError> {
+    let result: RunResult =
+        run.read(RunResult::FILE)?.ok_or_else(|| unusable(&run.folder, "the run has no result"))?;
+    load(run, result.model.digest)
 }

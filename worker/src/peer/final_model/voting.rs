@@ -2,7 +2,7 @@
 
 use super::{
     FinalStep, ReductionTree, RunResult,
-    agreement::{Step, Vote, next_step},
+    agreement::{Step, Vote, awaited, next_step},
     reduction::{final_mean, status_of},
     result::{Contribution, FinalModel},
     storage,
@@ -22,7 +22,7 @@ use proto::{
     peers::peer_id,
 };
 use std::collections::{BTreeMap, BTreeSet};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// Why a step did not complete.
 enum Setback {
@@ -91,15 +91,21 @@ impl FinalStep<'_> {
             return Ok(None);
         }
         live.retain(|name| !self.finished_apart.contains(name));
+        let notices = host.notices.in_run(&run.id);
+        if self.has_waited_for_older_members() {
+            // They cannot report a stuck trainer, and would wait for each other without limit.
+            let older = self.active.shared.view().older.clone();
+            live.retain(|name| !older.contains(name));
+        }
         let (older, voters): (BTreeSet<String>, BTreeSet<String>) =
             live.into_iter().partition(|name| host.notices.is_older(name));
         self.record.awaited.extend(voters.iter().filter(|name| **name != host.name).cloned());
-        let notices = host.notices.in_run(&run.id);
         let vote_of =
             |name: &String| notices.get(name).map(|notice| notice.progress.vote.clone()).unwrap_or_default();
         let mut votes: BTreeMap<String, Vote> =
             voters.iter().map(|name| (name.clone(), vote_of(name))).collect();
         votes.insert(host.name.clone(), self.record.vote.clone());
+        self.active.shared.view().set_wait("final model", "the final model", awaited(&host.name, &votes));
         let candidate =
             match next_step(&host.name, &votes, run.spec.required_updates().saturating_sub(older.len())) {
                 Step::Wait => None,
@@ -117,12 +123,20 @@ impl FinalStep<'_> {
                 Step::Accept(holder, candidate) => {
                     self.fetch(&holder, candidate.digest).await.map(|()| Some(candidate))?
                 }
-                Step::Decide(model) => return Ok(Some(RunResult { model, pooled: None })),
+                Step::Decide(model) => return Ok(Some(RunResult::new(model))),
             };
         if candidate.is_some() {
             self.update_vote(|vote| vote.accepted = vote.promised.clone().zip(candidate))?;
         }
         Ok(None)
+    }
+
+    /// Returns whether `cohort.timeout_s` has passed since this peer finished, and no candidate exists.
+    fn has_waited_for_older_members(&mut self) -> bool {
+        let since = *self.finished_at.get_or_insert_with(Instant::now);
+        self.is_without_older |= self.record.vote.accepted.is_none()
+            && since.elapsed().as_secs() > self.active.run.spec.cohort.deadline_s;
+        self.is_without_older
     }
 
     /// Fetches the result from a member that has it. The result of a smaller side of a partition is not adopted.
@@ -177,6 +191,7 @@ impl FinalStep<'_> {
         for name in &older {
             let status = status_of(host, name).await.map_err(|why| format!("`{name}`: {why}"))?;
             if status.phase != "finished" {
+                active.shared.view().set_wait("final model", "the final model", [name]);
                 return Ok(None);
             }
             members.insert(name.clone(), Contribution { rounds: status.rounds, rejected: 0 });

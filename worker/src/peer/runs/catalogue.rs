@@ -7,9 +7,10 @@ use crate::{
     Config, WorkerError,
     consent::{self, ConsentVerdict},
     peer::{
-        SEEN, Settings, config::requiring_consent, final_model::RunResult, review_config, store::stored_run,
+        SEEN, Settings, config::requiring_consent, final_model::RunResult, review_config,
+        schema_negotiation::AgreedSchema, store::stored_run,
     },
-    site::{gateway::DisclosureGateway, unix_time},
+    site::{admission::JobKind, budget, gateway::DisclosureGateway, unix_time},
 };
 use platform::internal::lock;
 use proto::{
@@ -30,6 +31,8 @@ use std::{
 
 const RUNS: &str = "runs";
 const RUN_FILE: &str = "run.json";
+/// The run file of a configured run. It has its own name, because the owner may propose that run while the peer starts.
+const CONFIGURED_FILE: &str = "configured-run.json";
 /// The file that names the run to which the working files belong.
 const CURRENT: &str = "current-run.json";
 /// Marks a run that a release without run ids started. Its ledger entries carry the run's name.
@@ -64,7 +67,7 @@ fn unnamed_id(digest: [u8; 32]) -> RunId {
 /// Proposes a run to the other members, and approves it at this site. The peer passes it on when it is running.
 ///
 /// # Errors
-/// Fails if this site's own policy refuses the run, if it has finished already, or if it cannot be stored.
+/// Fails if this site's own policy or budget refuses the run, if it has finished already, or if it cannot be stored.
 pub fn propose(
     settings: &Settings,
     spec: &RunSpec,
@@ -79,6 +82,9 @@ pub fn propose(
         return Err(WorkerError::Run(format!(
             "run {id} has finished; to repeat it, change its `name` or `seed`"
         )));
+    }
+    if let Some(refusal) = budget_refusal(settings, &config, &id, spec) {
+        return Err(WorkerError::Run(refusal));
     }
     if let ConsentVerdict::Refused(reason) = consent::offer_to_peer(&config, &id, spec, signature.clone()) {
         return Err(WorkerError::Run(reason.text));
@@ -99,6 +105,23 @@ pub fn propose(
         let _ = platform::access::give_path_to_owner(path, &config.state_dir);
     }
     Ok(id)
+}
+
+/// Returns why the site's remaining privacy budget does not cover a run. Any other problem is reported when it starts.
+pub(super) fn budget_refusal(
+    settings: &Settings,
+    site: &Config,
+    id: &RunId,
+    spec: &RunSpec,
+) -> Option<String> {
+    let state_dir = settings.ledger_dir.as_ref().unwrap_or(&settings.state_dir).clone();
+    budget::preview(&Config { state_dir, ..site.clone() }, id.as_str(), spec).ok()??.refusal
+}
+
+/// Reads the runs in a peer's state directory, without its lock.
+pub(super) fn stored_runs(settings: &Settings) -> Result<Vec<Arc<KnownRun>>, WorkerError> {
+    let has_runs = settings.state_dir.join(RUNS).exists();
+    if has_runs { RunCatalogue::new(review_config(settings), None).reload() } else { Ok(Vec::new()) }
 }
 
 /// A run file as it is stored and sent.
@@ -125,7 +148,8 @@ pub(in crate::peer) struct KnownRun {
     pub(in crate::peer) gateway: DisclosureGateway,
     /// The final model that is being sent, which concurrent downloads share.
     pub(in crate::peer) served: Mutex<Option<(Digest, Weak<Vec<f32>>)>>,
-    modified: SystemTime,
+    /// The path of the run file, and the time of its last change.
+    version: (PathBuf, SystemTime),
 }
 
 impl KnownRun {
@@ -140,6 +164,22 @@ impl KnownRun {
 
     pub(in crate::peer) fn is_finished(&self) -> bool {
         self.folder.join(RunResult::FILE).exists()
+    }
+
+    /// Returns the time at which the result was written.
+    pub(super) fn finished_at(&self) -> Option<SystemTime> {
+        fs::metadata(self.folder.join(RunResult::FILE)).and_then(|metadata| metadata.modified()).ok()
+    }
+
+    /// Returns the kind of job under which the site takes part.
+    pub(in crate::peer) fn job_kind(&self) -> JobKind {
+        if self.spec.pipeline().is_evaluation() { JobKind::Evaluation } else { JobKind::Training }
+    }
+
+    /// Returns the run file of a run that has started, with its negotiated schema if it has one.
+    pub(in crate::peer) fn completed_spec(&self) -> Result<Arc<RunSpec>, WorkerError> {
+        let schema: Option<AgreedSchema> = self.read(AgreedSchema::FILE)?.flatten();
+        schema.map_or_else(|| Ok(Arc::clone(&self.spec)), |schema| schema.complete(&self.spec).map(Arc::new))
     }
 
     /// Returns the id under which the run is charged to the privacy ledger.
@@ -166,24 +206,39 @@ impl KnownRun {
 pub(in crate::peer) struct RunCatalogue {
     site: Arc<Config>,
     gateway: DisclosureGateway,
-    configured: (RunId, Arc<RunSpec>),
+    configured: Option<(RunId, Arc<RunSpec>)>,
     known: Mutex<BTreeMap<RunId, Arc<KnownRun>>>,
 }
 
 impl RunCatalogue {
+    fn new(site: Config, configured: Option<RunSpec>) -> Self {
+        let (gateway, configured) = (
+            DisclosureGateway::new(&site, Target::Peer),
+            configured.map(|spec| (run_id(&spec), Arc::new(spec))),
+        );
+        Self { site: Arc::new(site), gateway, configured, known: Mutex::default() }
+    }
+
+    pub(in crate::peer) fn configured(&self) -> &RunSpec {
+        &self.configured.as_ref().expect("a running peer has a configured run").1
+    }
+
+    /// Returns the run that has produced this site's latest final model.
+    pub(in crate::peer) fn last_trained(&self) -> Result<Option<Arc<KnownRun>>, WorkerError> {
+        let trained = self.reload()?.into_iter().filter(|run| {
+            matches!(run.read::<RunResult>(RunResult::FILE), Ok(Some(result)) if result.has_trained(&run.spec))
+        });
+        Ok(trained.max_by_key(|run| run.finished_at()))
+    }
+
     /// Opens the catalogue and adds the configured run to it.
     pub(in crate::peer) fn open(site: Config, spec: RunSpec) -> Result<Self, WorkerError> {
-        let (id, gateway) = (run_id(&spec), DisclosureGateway::new(&site, Target::Peer));
-        let file = RunFile { spec: spec.to_json(), signature: None, proposer: None, time: unix_time() };
-        let catalogue = Self {
-            site: Arc::new(site),
-            gateway,
-            configured: (id.clone(), Arc::new(spec)),
-            known: Mutex::default(),
-        };
-        if !run_folder(&catalogue.site.state_dir, &id).join(RUN_FILE).exists() {
-            catalogue.add(&id, &file)?;
+        let folder = run_folder(&site.state_dir, &run_id(&spec));
+        if ![RUN_FILE, CONFIGURED_FILE].iter().any(|name| folder.join(name).exists()) {
+            let file = RunFile { spec: spec.to_json(), signature: None, proposer: None, time: unix_time() };
+            write_json(&folder.join(CONFIGURED_FILE), &file)?;
         }
+        let catalogue = Self::new(site, Some(spec));
         for run in catalogue.reload()?.iter().filter(|run| !run.is_configured && run.file.proposer.is_none())
         {
             consent::withdraw_offer(&run.site, &run.id);
@@ -203,18 +258,23 @@ impl RunCatalogue {
     pub(in crate::peer) fn reload(&self) -> Result<Vec<Arc<KnownRun>>, WorkerError> {
         let parent = self.site.state_dir.join(RUNS);
         for entry in fs::read_dir(&parent).map_err(|error| unusable(&parent, error))?.flatten() {
-            let (folder, path) = (entry.path(), entry.path().join(RUN_FILE));
+            let folder = entry.path();
+            let path = Some(folder.join(RUN_FILE))
+                .filter(|path| path.exists())
+                .unwrap_or_else(|| folder.join(CONFIGURED_FILE));
             let Some(id) = entry.file_name().to_str().and_then(|name| name.parse::<RunId>().ok()) else {
                 continue;
             };
             let Ok(modified) = fs::metadata(&path).and_then(|metadata| metadata.modified()) else { continue };
-            if self.get(&id).is_some_and(|run| run.modified == modified) {
+            let version = (path.clone(), modified);
+            if self.get(&id).is_some_and(|run| run.version == version) {
                 continue;
             }
             let Some(file) = read_json::<RunFile>(&path)? else { continue };
-            let is_configured = id == self.configured.0;
-            let spec = if is_configured {
-                Arc::clone(&self.configured.1)
+            let configured = self.configured.as_ref().filter(|(configured, _)| *configured == id);
+            let is_configured = configured.is_some();
+            let spec = if let Some((_, spec)) = configured {
+                Arc::clone(spec)
             } else {
                 Arc::new(RunSpec::from_json(&file.spec).map_err(|error| unusable(&path, error))?)
             };
@@ -234,7 +294,7 @@ impl RunCatalogue {
                 site,
                 gateway,
                 served: Mutex::default(),
-                modified,
+                version,
             };
             lock(&self.known).insert(id, Arc::new(run));
         }

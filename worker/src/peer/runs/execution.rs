@@ -1,13 +1,13 @@
 //! Executes one run: settles its schema, opens its model, meets the other peers, trains, and agrees on the final model.
 
-use super::{KnownRun, unusable};
+use super::{KnownRun, RunStart, unusable, unused_weights_note};
 use crate::{
     WorkerError,
     admission::JobKind,
     peer::{
         PeerExit, ReceiptEntry, SEEN, WireFormat,
         base_commit::{self, BaseState},
-        bootstrap::PeerBootstrap,
+        bootstrap::{InitialPeerState, PeerBootstrap},
         buffers::{BufferedTrainer, check_buffer_names},
         clock::PeerClock,
         context::PeerContext,
@@ -27,8 +27,10 @@ use crate::{
         schema_negotiation::{self, AgreedSchema, SchemaState},
         serve::{NodeInput, SharedPeerState},
         site_trainer::{SharedTrainer, SiteJobs, SiteTrainer, fatal},
+        stall_watch::{StallWatch, training_timeout},
         status::RunDescription,
         store::{PeerStateRecord, PeerStore},
+        trainer_states,
     },
     site::snapshots::SnapshotStore,
 };
@@ -42,7 +44,7 @@ use spec::{
 use std::{
     collections::BTreeSet,
     pin::pin,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, TryLockError},
     time::Duration,
 };
 use tokio::{
@@ -57,6 +59,9 @@ use training::{InitialModel, Train};
 const EVENTS: usize = 64;
 /// Time that a stopping peer waits for the current training step.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Time that a run waits for the trainer, which a job of the previous run may still hold.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a process lends to each of its runs.
 pub(in crate::peer) struct RunResources {
@@ -96,6 +101,17 @@ pub(super) async fn execute(
     run: &Arc<KnownRun>,
     stop: &CancellationToken,
 ) -> Result<PeerExit, WorkerError> {
+    let started = Instant::now();
+    while matches!(resources.trainer.try_lock(), Err(TryLockError::WouldBlock)) && !stop.is_cancelled() {
+        if run.is_finished() {
+            stop.cancelled().await;
+        } else if started.elapsed() > HANDOVER_TIMEOUT {
+            return Err(WorkerError::Run(
+                "its trainer is stuck in a job of an earlier run; restart the peer".into(),
+            ));
+        }
+        sleep(TICK).await;
+    }
     let snapshots = SnapshotStore::new(&run.site, || 0);
     let exit = Box::pin(take_part(host, resources, run, &snapshots, stop)).await;
     if run.is_finished() {
@@ -137,14 +153,17 @@ async fn take_part(
         reducing: tokio::sync::Mutex::default(),
     });
     *lock(&host.active) = Some(Arc::clone(&active));
+    let is_new = stored.is_none();
     let setup = RunSetup {
         host,
         resources,
         snapshots,
         active: &active,
         detector: &detector,
-        is_new: stored.is_none(),
+        is_new,
+        source: RunStart::find(host, run).map_err(WorkerError::Run)?,
     };
+    let mut exchanging = pin!(trainer_states::exchange_forever(host, &active));
     let me = Member { id: peer_id(&host.name), incarnation: clock.now() };
     let StartedRun { machine, training, evaluator, description, site, participation } = tokio::select! {
         biased;
@@ -152,7 +171,9 @@ async fn take_part(
         // The schedule starts the run again, and this peer then adopts the other schema.
         () = setup.until_outranked() => return Ok(PeerExit::Stopped),
         started = setup.start(me, stored, &mut inputs) => started?,
+        never = &mut exchanging => match never {},
     };
+    drop(setup);
     host.notices.publish(|notice| notice.progress.has_started = true);
     let context = Arc::clone(&description.context);
     let final_step =
@@ -169,7 +190,7 @@ async fn take_part(
         ),
         reachability: Reachability::new(detector, Duration::from_secs_f64(context.mixing.evict_after_s)),
         revocations: host.read_revocations()?,
-        recovery: PartitionRecovery::default(),
+        recovery: PartitionRecovery::new(is_new),
         description,
         site: Arc::clone(&site),
         participation,
@@ -192,6 +213,7 @@ async fn take_part(
     tokio::select! {
         biased;
         ended = &mut mixing => ended,
+        never = exchanging => match never {},
         Some(finished) = stop.run_until_cancelled(finishing) => {
             stop.cancel();
             mixing.await.and(finished)
@@ -222,6 +244,7 @@ struct RunSetup<'a> {
     detector: &'a FailureDetector,
     /// Whether the peer has no stored state of the run.
     is_new: bool,
+    source: RunStart,
 }
 
 struct StartedRun {
@@ -237,7 +260,8 @@ struct StartedRun {
 impl RunSetup<'_> {
     /// Tracks the peers with this run file, until one of them has a schema that takes precedence.
     async fn until_outranked(&self) {
-        while !(self.is_new && schema_negotiation::is_outranked(self.host, self.active)) {
+        let may_yield = self.is_new && !self.source.is_given();
+        while !(may_yield && schema_negotiation::is_outranked(self.host, self.active)) {
             let live = self.detector.live().await;
             self.active.shared.view().detected = live;
             sleep(TICK).await;
@@ -254,9 +278,12 @@ impl RunSetup<'_> {
         let (run, shared) = (&active.run, &active.shared);
         let (plan, mixing) = check_run(&run.spec)?;
         plan.warnings().iter().for_each(|unused| tracing::warn!("{unused}"));
+        shared
+            .view()
+            .set_warning("weights", unused_weights_note(&host.settings, host.runs.configured(), &run.spec));
         let report = mixing.report(run.spec.rounds);
         tracing::info!(run = %run.id, "topology of the run\n{}", report.to_string().trim_end());
-        if !mixing.config.weighted {
+        if !mixing.config.weighted && !plan.pipeline().is_evaluation() {
             tracing::info!("all sites have equal weight, whatever their size; see `topology.weighting`");
         }
         let selected = self.snapshots.select(&run.id, &run.spec, !self.is_new && !run.is_finished()).await;
@@ -286,12 +313,13 @@ impl RunSetup<'_> {
             *lock(&shared.receipts) =
                 Some(ReceiptLog::open(resources.store.path(SEEN), &started, mixing.config.barrier)?);
         }
+        shared.view().examples = examples;
         let initial = Arc::new(initial);
         let context = Arc::new(PeerContext {
             name: host.name.clone(),
             net: host.network.connections.clone(),
             shared: Arc::clone(shared),
-            examples: if mixing.config.weighted { examples } else { 0 },
+
             origin: if mixing.sends_differences() { Arc::clone(&initial) } else { Arc::default() },
             spec: Arc::clone(&spec),
             mixing,
@@ -310,38 +338,73 @@ impl RunSetup<'_> {
             (MachineStart::Resumed(record.machine.into()), record.last_end.map(|end| end.shared()), false)
         } else {
             let first = InitialTensorHashes::new(&description.tensors, &initial).with_base(&description.base);
-            let start = PeerBootstrap { context: &context, first }.begin(me, self.detector, inputs).await?;
+            let start = self.meet(PeerBootstrap { context: &context, first }, me, inputs).await?;
             let is_sponsored = start.model.is_some();
-            if is_sponsored {
-                shared.record_receipt(|receipts| receipts.record_sponsor(start.round))?;
-            }
-            let mut view = shared.view();
-            view.blockers.clear();
-            run.write(AgreedSchema::FILE, &view.schema)?;
             (start.with_initial_model(&initial), None, is_sponsored)
         };
         let machine = context.machine(start)?;
-        let participation = Participation::open(
-            run,
-            if self.is_new {
-                0
-            } else {
-                context.rounds_done(machine.round())
-                    + u64::from(machine.phase() != gossip::machine::RoundPhase::Training)
-            },
-        );
-        let training = LocalTraining::new(context, trainer, resources.pace, last_end, is_sponsored);
+        let participation = self.open_participation(&context, &machine);
+        let limit =
+            run.site.effective_policy().round_seconds.map(|seconds| Duration::from_secs(seconds.get()));
+        let watch = StallWatch::new(training_timeout(&spec), limit);
+        let training = LocalTraining::new(context, trainer, resources.pace, last_end, is_sponsored, watch);
         Ok(StartedRun { machine, training, evaluator, description, site, participation })
+    }
+
+    /// Founds or joins the run. An evaluation starts after its only round.
+    async fn meet(
+        &self,
+        bootstrap: PeerBootstrap<'_>,
+        me: Member,
+        inputs: &mut mpsc::Receiver<NodeInput>,
+    ) -> Result<InitialPeerState, WorkerError> {
+        let (run, shared) = (&self.active.run, &self.active.shared);
+        let mut start = bootstrap.begin(me, self.detector, inputs).await?;
+        if start.model.is_some() {
+            shared.record_receipt(|receipts| receipts.record_sponsor(start.round))?;
+        }
+        if run.spec.pipeline().is_evaluation() {
+            start.round = bootstrap.context.mixing.repeats;
+        }
+        let mut view = shared.view();
+        view.blockers.clear();
+        view.waits.clear();
+        run.write(AgreedSchema::FILE, &view.schema).map(|()| start)
+    }
+
+    fn open_participation(&self, context: &PeerContext, machine: &PeerMachine<f32>) -> Participation {
+        let done = context.rounds_done(machine.round())
+            + u64::from(machine.phase() != gossip::machine::RoundPhase::Training);
+        let participation = Participation::open(
+            &self.active.run,
+            if self.is_new && !context.spec.pipeline().is_evaluation() { 0 } else { done },
+        );
+        let trainer = &mut context.shared.view().trainer;
+        (trainer.has_trained, trainer.largest_update) =
+            (participation.has_trained(), participation.largest_update);
+        participation
     }
 
     /// Returns the run file with its negotiated schema, if it has one.
     async fn settle_schema(&self) -> Result<Arc<RunSpec>, WorkerError> {
         let Self { host, active, .. } = self;
         let run = &active.run;
-        let schema: Option<AgreedSchema> = if self.is_new {
-            schema_negotiation::negotiate(host, active).await?
-        } else {
-            run.read(AgreedSchema::FILE)?.flatten()
+        let difference = if run.is_finished() { None } else { self.source.compare_schema(&run.spec)? };
+        // Data that a file's weights could be used on without a schema stay so, for the sake of older releases.
+        let needs_schema = matches!(self.source, RunStart::Run(_))
+            || run.site.datasets.get(&run.spec.data.name).is_some_and(data::DataSource::needs_schema);
+        let schema: Option<AgreedSchema> = match self
+            .source
+            .schema(&run.spec)?
+            .filter(|_| needs_schema && run.spec.data.schema.is_none())
+        {
+            _ if !self.is_new => run.read(AgreedSchema::FILE)?.flatten(),
+            Some(schema) if run.spec.asks_for_schema() => Some(AgreedSchema::from_weights(schema)),
+            Some(_) => return Err(WorkerError::Run(
+                "a private run needs the schema of its initial weights as `[data.schema]` in the run file"
+                    .into(),
+            )),
+            None => schema_negotiation::negotiate(host, active, &self.source).await?,
         };
         let spec = schema
             .as_ref()
@@ -359,38 +422,57 @@ impl RunSetup<'_> {
         let state = SchemaState::Settled(schema.as_ref().map(AgreedSchema::digest));
         let mut view = active.shared.view();
         if is_unscaled {
-            let text = "the sites have no common schema, so each one encodes and scales its data in its own way; a private run, given \
-                        `weights` and older releases cannot negotiate one, so add `[data.schema]` to the run file";
+            let text = "the sites have no common schema, so each one encodes and scales its data in its own way; a private run, \
+                 `weights` without a schema and older releases cannot negotiate one, so add `[data.schema]` to the run file";
             view.warnings.insert("schema", text.to_owned());
         }
-        (view.schema, view.description) = (schema, None);
+        view.set_warning("initial schema", difference.clone());
+        (view.schema, view.description, view.schema_difference) = (schema, None, difference);
         host.notices.publish(|notice| (notice.progress.schema, notice.progress.csv_header) = (state, header));
         Ok(spec)
     }
 
     async fn open_model(&self, site: &Arc<SiteJobs>) -> Result<InitialModel, WorkerError> {
         let run = &self.active.run;
-        let has_weights = run.is_configured && self.host.settings.weights.is_some();
+        let has_weights = self.source.is_given();
         // Several founders must have equal weights already. A single one supplies them to all who join.
         if self.is_new && run.nodes() == 1 && run.spec.external().is_some() && !has_weights {
             site.permit(0, JobKind::InitialWeights).map_err(fatal)?;
         }
         let pin = |commit: &str| lock(&self.resources.trainer).set_base_commit(run.id.as_str(), commit);
-        if let Some(commit) = base_commit::agree(self.host, self.active, self.is_new).await? {
-            pin(&commit);
-        }
-        let (site, is_new) = (Arc::clone(site), self.is_new);
+        let commit = match self.source.base_commit()? {
+            None => base_commit::agree(self.host, self.active, self.is_new).await?,
+            earlier => earlier,
+        };
+        commit.inspect(|commit| pin(commit));
+        let (spec, known) = (Arc::clone(&site.spec), Arc::clone(run));
+        let (site, is_new, source) = (Arc::clone(site), self.is_new, self.source.clone());
         let open = move || {
-            let opened = SiteTrainer(Arc::clone(&site))
+            let mut opened = SiteTrainer(Arc::clone(&site))
                 .open(&site.spec)
                 .map_err(|error| WorkerError::Training(error.to_string()))?;
+            source.load(&mut opened)?;
             check_buffer_names(&site.spec, &opened.buffers).map_err(WorkerError::Run)?;
             site.check_signed_weights(&opened, has_weights).map_err(WorkerError::Run)?;
             site.begin(is_new).map_err(fatal)?;
-            Ok::<_, WorkerError>(opened)
+            Ok::<_, WorkerError>((opened, super::held_out::check(&known, &source)?))
         };
-        let opened =
+        self.active.shared.view().set_wait(
+            "start",
+            "the start, which needs the model and the data to be loaded,",
+            [&self.host.name],
+        );
+        let (opened, moved_rows) =
             spawn_blocking(open).await.map_err(|error| WorkerError::Internal(error.to_string()))??;
+        let notes = lock(&self.resources.trainer).schema_warnings(&spec);
+        {
+            let mut view = self.active.shared.view();
+            view.waits.clear();
+            if view.schema.as_ref().is_none_or(|schema| schema.notes.is_empty()) {
+                view.own_data_notes = notes;
+            }
+            view.own_data_notes.extend(moved_rows.map(|text| format!("{}{text}", causes::legacy::WARNING)));
+        }
         let commit = spec::pretrained::recorded_commit(&opened.frozen);
         if let Some(commit) = &commit {
             run.write(base_commit::FILE, commit)?;

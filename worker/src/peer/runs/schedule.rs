@@ -1,12 +1,13 @@
 //! Chooses the run that a peer executes, and follows proposals and the owner's decisions.
 
-use super::{KnownRun, RunFile, RunResources, execution::execute, run_id};
+use super::{
+    KnownRun, RunFile, RunResources, RunStart, catalogue::budget_refusal, execution::execute, run_id,
+};
 use crate::{
     WorkerError,
-    admission::JobKind,
     consent::{self, ConsentVerdict},
     peer::{
-        PeerExit, documents,
+        PeerExit, documents, final_model,
         host::PeerHost,
         notices::{RunProgress, RunStanding, Verdict},
     },
@@ -14,7 +15,15 @@ use crate::{
 };
 use platform::internal::lock;
 use proto::{current::PeerDocumentKind, names::RunId, spec::RunSpec, v1::DeclineReason};
-use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    pin::pin,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, SystemTime},
+};
 use tokio::time::sleep;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -32,6 +41,7 @@ struct RunOption {
     is_agreed: bool,
     /// `Some` if the peer has this run's mixing state. The flag is whether the others still need it in the run.
     started: Option<bool>,
+    finished_at: Option<SystemTime>,
 }
 
 /// Returns the index of the run to execute or wait for. `options` is ordered by age.
@@ -46,19 +56,32 @@ fn choose(options: &[RunOption], until_done: bool) -> Option<usize> {
             })
         })
         .or_else(|| first(&|run| run.started.is_some() && run.verdict == Verdict::Finished))
+        .or_else(|| {
+            (0..options.len())
+                .filter(|at| options[*at].finished_at.is_some())
+                .max_by_key(|at| options[*at].finished_at)
+        })
         .or_else(|| first(&|run| run.is_configured))
 }
 
 struct RunSchedule<'a> {
     host: &'a Arc<PeerHost>,
-    /// The proposed runs that have failed here since the process started, with the reason that others may see.
+    /// The proposed or finished runs that have failed here since the process started, with the reason that others may see.
     failed: BTreeMap<RunId, String>,
+    /// The budget's verdict on each proposal. It is slow to compute, and changes only when a run starts or ends.
+    budgets: Mutex<BTreeMap<RunId, Option<String>>>,
+    /// Whether a run was in progress at the last review.
+    was_closing: AtomicBool,
 }
 
 impl RunSchedule<'_> {
     fn verdict(&self, run: &KnownRun) -> Verdict {
         if run.is_finished() {
             return Verdict::Finished;
+        }
+        if let Some(refusal) = self.obstacle(run) {
+            consent::withdraw_offer(&run.site, &run.id);
+            return Verdict::Refused(refusal);
         }
         match consent::offer_to_peer(&run.site, &run.id, &run.spec, run.file.signature.clone()) {
             ConsentVerdict::Accepted { .. } => {
@@ -69,11 +92,30 @@ impl RunSchedule<'_> {
         }
     }
 
+    /// Returns why a proposal could not start here even with the owner's approval.
+    fn obstacle(&self, run: &KnownRun) -> Option<String> {
+        if run.is_configured || self.has_state(run) {
+            return None;
+        }
+        let budget = || budget_refusal(&self.host.settings, &run.site, &run.id, &run.spec);
+        RunStart::find(self.host, run)
+            .err()
+            .or_else(|| lock(&self.budgets).entry(run.id.clone()).or_insert_with(budget).clone())
+    }
+
+    fn has_state(&self, run: &KnownRun) -> bool {
+        run.folder.join("state").exists()
+            || self.host.runs.started().is_ok_and(|started| started.as_ref() == Some(&run.id))
+    }
+
     /// Publishes this site's verdicts. Returns the chosen run, and whether the site may execute it.
     fn review(&self) -> Result<(Arc<KnownRun>, bool), WorkerError> {
         let host = self.host;
         let (others, started) = (host.notices.others(), host.runs.started()?);
         let is_closing = host.active().is_some_and(|active| !active.shared.view().is_closed);
+        if self.was_closing.swap(is_closing, Ordering::Relaxed) != is_closing {
+            lock(&self.budgets).clear();
+        }
         let (mut standings, mut runs, mut options) = (BTreeMap::new(), Vec::new(), Vec::new());
         for run in host.runs.reload()? {
             let is_offered = run.is_configured || run.file.proposer.is_some();
@@ -93,13 +135,23 @@ impl RunSchedule<'_> {
             if is_offered {
                 let started =
                     (started.as_ref() == Some(&run.id)).then_some(verdict != Verdict::Finished || is_closing);
-                options.push(RunOption { verdict, is_configured: run.is_configured, is_agreed, started });
+                options.push(RunOption {
+                    verdict,
+                    is_configured: run.is_configured,
+                    is_agreed,
+                    started,
+                    finished_at: run.finished_at(),
+                });
                 runs.push(run);
             }
         }
         host.notices.publish(|notice| notice.runs = standings);
         let at = choose(&options, host.settings.until_done).expect("the configured run is a candidate");
-        Ok((runs.swap_remove(at), matches!(options[at].verdict, Verdict::Accepted | Verdict::Finished)))
+        let (run, verdict) = (runs.swap_remove(at), &options[at].verdict);
+        // A finished run without its state would start again from the first round, so the peer stays idle.
+        let can_reopen = self.has_state(&run) && !self.failed.contains_key(&run.id);
+        let may_execute = *verdict == Verdict::Accepted || (*verdict == Verdict::Finished && can_reopen);
+        Ok((run, may_execute))
     }
 
     /// Completes when `run` is no longer the one to execute.
@@ -122,7 +174,7 @@ impl RunSchedule<'_> {
                 "its data or its training failed; its log has the cause".into(),
             ),
         };
-        let reason = match run.gateway.admit(&run.id, 0, &run.spec, JobKind::Training) {
+        let reason = match run.gateway.admit(&run.id, 0, &run.spec, run.job_kind()) {
             Ok(permit) => permit.disclose(failure).await,
             Err(refusal) => refusal,
         };
@@ -137,7 +189,21 @@ pub(in crate::peer) async fn serve_runs(
     stop: &CancellationToken,
 ) -> Result<PeerExit, WorkerError> {
     let _collecting = AbortOnDropHandle::new(tokio::spawn(collect_proposals(Arc::clone(host))));
-    let mut schedule = RunSchedule { host, failed: BTreeMap::new() };
+    let mut schedule = RunSchedule {
+        host,
+        failed: BTreeMap::new(),
+        budgets: Mutex::default(),
+        was_closing: AtomicBool::new(false),
+    };
+    for run in host
+        .runs
+        .reload()?
+        .iter()
+        .filter(|run| run.is_configured && host.settings.until_done)
+        .chain(&host.runs.last_trained()?.filter(|_| !host.settings.until_done))
+    {
+        final_model::restore(host, run)?;
+    }
     while !stop.is_cancelled() {
         if host.left.is_cancelled() {
             // Let the reply to the request go out.
@@ -148,6 +214,9 @@ pub(in crate::peer) async fn serve_runs(
         host.notices
             .publish(|notice| (notice.current, notice.progress) = (run.id.clone(), RunProgress::default()));
         if !may_execute {
+            if host.settings.until_done && run.is_finished() {
+                return Ok(PeerExit::Done);
+            }
             stop.run_until_cancelled(sleep(POLL)).await;
             continue;
         }
@@ -173,6 +242,11 @@ pub(in crate::peer) async fn serve_runs(
                 Verdict::Accepted,
             ) if !run.is_configured => {
                 schedule.give_up(&run, error).await;
+            }
+            // The site's data may have changed since the run ended. That must not keep it out of later runs.
+            (Err(error @ WorkerError::Training(_)), Verdict::Finished) => {
+                tracing::warn!(run = %run.id, %error, "the finished run cannot be opened again; its result is kept, and the peer waits for a proposal");
+                schedule.failed.insert(run.id.clone(), String::new());
             }
             (ended, _) => return ended,
         }
@@ -223,10 +297,20 @@ mod tests {
 
     #[test]
     fn a_proposal_starts_once_it_is_agreed_and_the_current_run_is_over() {
-        let configured =
-            |verdict, started| RunOption { verdict, is_configured: true, is_agreed: false, started };
-        let proposal =
-            |verdict, is_agreed| RunOption { verdict, is_configured: false, is_agreed, started: None };
+        let configured = |verdict, started| RunOption {
+            verdict,
+            is_configured: true,
+            is_agreed: false,
+            started,
+            finished_at: None,
+        };
+        let proposal = |verdict, is_agreed| RunOption {
+            verdict,
+            is_configured: false,
+            is_agreed,
+            started: None,
+            finished_at: None,
+        };
         for (options, expected) in [
             (vec![configured(Accepted, Some(true)), proposal(Accepted, true)], 0),
             (vec![configured(Finished, Some(true)), proposal(Accepted, true)], 0),
@@ -243,5 +327,23 @@ mod tests {
         ] {
             assert_eq!(choose(&options, false), Some(expected), "{options:?}");
         }
+    }
+
+    #[test]
+    fn after_a_failed_proposal_the_peer_returns_to_the_run_that_finished_last() {
+        let run = |verdict, is_configured, seconds: Option<u64>| RunOption {
+            verdict,
+            is_configured,
+            is_agreed: false,
+            started: None,
+            finished_at: seconds.map(|seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)),
+        };
+        let options = [
+            run(Finished, true, Some(1)),
+            run(Finished, false, Some(3)),
+            run(Finished, false, Some(2)),
+            run(Refused(String::new()), false, None),
+        ];
+        assert_eq!([false, true].map(|until_done| choose(&options, until_done)), [Some(1), Some(0)]);
     }
 }

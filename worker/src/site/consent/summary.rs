@@ -111,8 +111,12 @@ fn trains(spec: &RunSpec, wording: Wording) -> String {
         let fields = serde_json::to_value(&spec.model).unwrap_or_default();
         format!("the built-in model {}", quote(fields["kind"].as_str().unwrap_or_default()))
     };
+    let model = match spec::project::start_from(spec) {
+        Some(run) => format!("{model}, from the final model of run {run},"),
+        None => model,
+    };
     if spec.pipeline().is_evaluation() {
-        return format!("nothing: it only evaluates {model}");
+        return format!("nothing: it only evaluates {}", model.trim_end_matches(','));
     }
     let origin = if spec.algorithm.is_custom() { "the submitter's own algorithm" } else { "the algorithm" };
     format!("{model} with {origin} {}", quote(&spec.algorithm.label()))
@@ -359,6 +363,13 @@ fn peer_messages(config: &Config, spec: &RunSpec, wording: Wording) -> Vec<Strin
     lines.push("The peer's model, to a member that joins late and to the member that computes the final model. Every member receives the final model.".to_owned());
     if !spec.pipeline().is_private() && spec.evaluation.every > 0 {
         lines.push(format!("Scores of the final model on {} held-out records, without noise, to the other members: their number, loss and metrics.", wording.your));
+        lines.extend(spec.evaluation.details.then(|| {
+            "With them, a confusion matrix, and histograms of the scores if the policy allows those."
+                .to_owned()
+        }));
+    }
+    if !spec.pipeline().is_private() && spec.vetting.max_norm.is_none() {
+        lines.push("The order of magnitude of the largest update, to the other members.".to_owned());
     }
     if !spec.pipeline().is_private() && config.tells_scores {
         lines.push("Each round's loss and scores, to members, operators and observers.".to_owned());

@@ -5,6 +5,7 @@
 //! STATE_DIR/results/RUN/run.json              the run file, the run's state and the checksums of its models
 //! STATE_DIR/results/RUN/metrics.jsonl         one line for each local run and each evaluation
 //! STATE_DIR/results/RUN/summary.json          the summary of the result, once the run has finished
+//! STATE_DIR/results/RUN/evaluation.json       at a peer, the final model's pooled figures and curves
 //! STATE_DIR/results/RUN/rows.json             what became of the rows of this site's table
 //! STATE_DIR/results/RUN/report.bin            the result of an analysis with `share_result`
 //! STATE_DIR/results/RUN/shared.safetensors    the final model
@@ -21,6 +22,7 @@ mod recorder;
 #[cfg(test)]
 mod tests;
 
+use algorithms::evaluation::EvaluationSummary;
 pub use metrics::SiteMetrics;
 pub(crate) use recorder::{FINAL_MODEL_VARIABLE, ModelVectors, ResultRecorder, model_link, write_model};
 use spec::names::RunId;
@@ -40,6 +42,7 @@ const METRICS: &str = "metrics.jsonl";
 const SUMMARY: &str = "summary.json";
 const REPORT: &str = "report.bin";
 const ROWS: &str = "rows.json";
+const EVALUATION: &str = "evaluation.json";
 
 /// Error in reading or writing a site's results.
 #[derive(Debug, thiserror::Error)]
@@ -252,6 +255,16 @@ impl SiteResults {
     /// Stores the summary of a run of which the site has results.
     pub(crate) fn keep_summary(&self, run: &RunId, summary: &ResultSummary) {
         self.keep_beside(run, SUMMARY, summary);
+    }
+
+    pub(crate) fn keep_evaluation(&self, run: &RunId, evaluation: &EvaluationSummary) {
+        self.keep_beside(run, EVALUATION, evaluation);
+    }
+
+    /// Returns the pooled evaluation of a decentralised run's final model.
+    #[doc(hidden)]
+    pub fn evaluation(&self, run: &SiteRun) -> Option<EvaluationSummary> {
+        serde_json::from_slice(&fs::read(self.folder.join(&run.id).join(EVALUATION)).ok()?).ok()
     }
 
     fn keep_beside(&self, run: &RunId, name: &str, content: &impl Serialize) {

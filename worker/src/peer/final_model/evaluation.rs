@@ -1,0 +1,96 @@
+//! Evaluates the final model at this site.
+
+use super::result::SiteScores;
+use crate::{
+    message,
+    peer::{host::ActiveRun, notices::TICK, site_trainer::SiteJobs, stall_watch::StallWatch},
+    site::{
+        JobError,
+        admission::JobKind,
+        gateway::{Checked, PendingDisclosure},
+    },
+};
+use proto::v1::DeclineReason;
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, timeout},
+};
+use tokio_util::sync::CancellationToken;
+use training::{EvaluateJob, EvaluationResult, Train};
+
+fn failed(why: &str) -> JobError {
+    JobError::failed(DeclineReason::Data, why.to_owned())
+}
+
+/// Evaluates the final model for the site's own results. Returns what the policy lets the other members see, and whether
+/// the loss is not finite.
+pub(super) async fn evaluate(
+    site: Arc<SiteJobs>,
+    active: &ActiveRun,
+    evaluator: Box<dyn Train>,
+    model: Arc<Vec<f32>>,
+    stop: CancellationToken,
+) -> (SiteScores, bool) {
+    let (round, trainer) = (site.spec.rounds - 1, active.shared.view().trainer);
+    let permit = site.permit(round, JobKind::Evaluation);
+    let measured = if trainer.is_stuck {
+        Err(failed("its trainer is stuck"))
+    } else {
+        measure(&site, evaluator, model, stop).await
+    };
+    let has_diverged = measured.as_ref().is_ok_and(|scores| !scores.scores.loss_sum.is_finite());
+    let disclosable = move || {
+        let scores = measured?;
+        if has_diverged {
+            return Err(failed("its held-out loss is not finite, so training has probably diverged"));
+        }
+        site.record_scores(round, &scores);
+        // As at a coordinator, the scores of a site with suspect data do not count.
+        if trainer.is_quarantined {
+            return Err(failed("it is quarantined"));
+        }
+        site.disclosable_scores(scores)
+    };
+    let sent = match (permit, spawn_blocking(disclosable).await.unwrap_or(Err(JobError::Cancelled))) {
+        (Err(refusal), _) => Err(refusal),
+        (Ok(permit), Err(failure)) => Err(permit.disclose(failure).await),
+        (Ok(permit), Ok((scores, contents))) => {
+            let sums = SiteScores::from(&scores.shared);
+            let report = message::current_report(&active.run.id, round, scores, false);
+            permit.release(sums, PendingDisclosure::scores(&report), contents).await.map(Checked::into_inner)
+        }
+    };
+    (sent.unwrap_or_else(|reason| SiteScores::Withheld(reason.to_string())), has_diverged)
+}
+
+/// Evaluates the model, and gives up if that makes no progress for `cohort.timeout_s`.
+async fn measure(
+    site: &SiteJobs,
+    mut evaluator: Box<dyn Train>,
+    model: Arc<Vec<f32>>,
+    stop: CancellationToken,
+) -> Result<EvaluationResult, JobError> {
+    let absent = || failed("it has no held-out scores");
+    if site.spec.evaluation.every == 0 {
+        return Err(absent());
+    }
+    let mut watch = StallWatch::new(Duration::from_secs(site.spec.cohort.deadline_s), None);
+    let (heartbeat, job) =
+        (watch.begin(Instant::now()), EvaluateJob { spec: Arc::clone(&site.spec), model, buffers: None });
+    watch.note_awaited(Instant::now());
+    let mut measuring = spawn_blocking(move || {
+        let report = &mut |_| {
+            heartbeat.beat();
+            if stop.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        crate::site::scores::measure(evaluator.as_mut(), &job, report)
+    });
+    while !watch.is_stuck(Instant::now()) {
+        if let Ok(measured) = timeout(TICK, &mut measuring).await {
+            let (scores, _) = measured.map_err(|_| JobError::Cancelled)??;
+            return Some(scores).filter(|scores| *scores != EvaluationResult::default()).ok_or_else(absent);
+        }
+    }
+    Err(failed("its evaluation made no progress for `cohort.timeout_s`"))
+}
