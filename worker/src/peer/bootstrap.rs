@@ -13,7 +13,7 @@ use super::{
     serve::{NodeInput, NodeRequest},
 };
 use crate::WorkerError;
-use gossip::machine::{Member, Membership, check_member, may_send};
+use gossip::machine::{Envelope, Member, Membership, MessageBody, check_member, may_send};
 use proto::{current::ModelRequest, limits::CALL, peers, v1};
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
@@ -73,7 +73,9 @@ impl PeerBootstrap<'_> {
     /// Returns a membership that contains only this peer.
     pub(super) fn sole_membership(&self, me: Member) -> Membership {
         let mut alone = Membership::new([me]);
-        alone.set_examples(me, self.context.examples);
+        if self.context.mixing.config.weighted {
+            alone.set_examples(me, self.context.shared.view().examples);
+        }
         alone
     }
 
@@ -111,6 +113,7 @@ impl PeerBootstrap<'_> {
                     continue;
                 }
                 tracing::info!(sponsor = name, round = reply.round, "the run has begun: joining it");
+                self.retire(name, address, &membership, me.id).await;
                 if let Some((round, model)) = self.fetch_from_sponsor(name, address, me).await {
                     me = me.max(membership.next(me.id));
                     membership.merge(&self.sole_membership(me));
@@ -136,7 +139,12 @@ impl PeerBootstrap<'_> {
     ) -> Option<Membership> {
         let mut membership = self.sole_membership(me);
         for (name, address) in live.iter().filter(|(name, _)| **name != self.context.name) {
-            let reply = self.query_peer(name, address, me).await?;
+            let reply = self.query_peer(name, address, me).await;
+            let what = "the start, which needs every member to open its model with the same schema,";
+            let Some(reply) = reply else {
+                self.context.shared.view().set_wait("start", what, [name]);
+                return None;
+            };
             let theirs = peers::read_membership(reply.membership?).ok()?;
             // That peer has started meanwhile, so the run already has a membership.
             if reply.begun {
@@ -179,6 +187,30 @@ impl PeerBootstrap<'_> {
                 None
             }
         }
+    }
+
+    /// Tells a peer that the incarnation of `id` in its `membership` has ended, if it is live there. The peer would
+    /// otherwise keep waiting for it, and refuse its successor a model.
+    pub(super) async fn retire(
+        &self,
+        name: &str,
+        address: &SocketAddr,
+        membership: &Membership,
+        id: u64,
+    ) -> Option<()> {
+        let member = |id| membership.live().into_iter().find(|member| member.id == id);
+        let (from, to, mut without) = (member(id)?, member(peers::peer_id(name))?, membership.clone());
+        without.evict(from);
+        let (message, _) = peers::write(&Envelope { from, to, body: MessageBody::Membership(without) });
+        let request = v1::TellRequest {
+            run: self.context.shared.run.to_vec(),
+            body: Some(v1::tell_request::Body::Message(message)),
+        };
+        let mut client =
+            self.context.net.connect(Some(name), &address.to_string(), ConnectionKind::Small).ok()?;
+        timeout(CALL, client.tell(request)).await.ok()?.ok()?;
+        // The peer answers in order, so it has applied the change by then.
+        self.query_peer(name, address, from).await.map(drop)
     }
 
     /// Downloads a sponsor's model and then asks for its current round.

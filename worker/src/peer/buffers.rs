@@ -75,7 +75,7 @@ impl Train for BufferedTrainer {
     forward_train!(self => self.trainer;
         offers, begin_job, release_run, count_records, held_out_per_class, prepare, query_capacity, tensors,
         records_used, set_evaluated_round, columns_used, record_counts, row_tally, measure_groups, interrupt_flag, code_digest, set_base_commit,
-        open, layers, take_data_failure,
+        open, layers, take_data_failure, schema_warnings,
     );
 
     fn train(&mut self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, TrainError> {
@@ -133,15 +133,12 @@ impl Train for BufferedTrainer {
 /// Names the conflicting setting and the alternatives.
 pub fn check_buffer_names<Shape>(spec: &RunSpec, buffers: &[(String, Shape)]) -> Result<(), String> {
     let Some((name, _)) = buffers.first() else { return Ok(()) };
-    let mixing = spec.mixing().ok();
-    let compresses = mixing.as_ref().is_some_and(MixingSpec::sends_differences);
-    let weighs = mixing.is_some_and(|mixing| mixing.config.weighted);
-    let reason = match (&spec.privacy, compresses, weighs) {
-        (Some(_), ..) => "`[privacy]` neither clips nor noises",
-        (None, true, _) => "compression can make negative",
-        // The update of a peer with many examples gets a weight above 1.
-        (None, false, true) => "`weighting = \"examples\"` can make negative",
-        (None, false, false) => return Ok(()),
+    let reason = match &spec.privacy {
+        Some(_) => "`[privacy]` neither clips nor noises",
+        None if spec.mixing().as_ref().is_ok_and(MixingSpec::sends_differences) => {
+            "compression can make negative"
+        }
+        None => return Ok(()),
     };
     Err(format!("the model has statistics such as `{name}`, which {reason}; use GroupNorm or LayerNorm"))
 }

@@ -13,8 +13,6 @@ pub(super) struct PeerContext {
     pub(super) mixing: MixingSpec,
     pub(super) net: PeerConnections,
     pub(super) shared: Arc<SharedPeerState>,
-    /// Number of training examples if updates are weighted by examples, otherwise 0.
-    pub(super) examples: u64,
     /// The run's initial model if compression uses it as the origin of public copies, otherwise empty.
     pub(super) origin: Arc<Vec<f32>>,
 }

@@ -10,6 +10,7 @@ use super::{
 use platform::internal::lock;
 use proto::{current::PeerDocumentKind, names::RunId, spec::escape_control_characters};
 use serde_json::Value;
+use spec::project::start_from;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -23,6 +24,8 @@ use tokio::{
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Time for which a blocker must last before it is logged. Shorter ones are normal while peers start.
 const LOG_AFTER: Duration = Duration::from_secs(3);
+/// Time for which a wait must last before it is logged. The status shows it after [`LOG_AFTER`].
+const LONG_WAIT: Duration = Duration::from_secs(30);
 /// Maximum number of differing keys in a message.
 const KEYS_SHOWN: usize = 5;
 
@@ -34,7 +37,7 @@ pub(super) struct Diagnosis {
 
 /// Keeps the diagnosis and the health status up to date, and logs each finding once.
 pub(super) async fn monitor(host: Arc<PeerHost>, is_healthy: watch::Sender<bool>) {
-    let mut run_files = BTreeMap::new();
+    let (mut run_files, mut waits) = (BTreeMap::new(), BTreeMap::new());
     // The time at which each finding is due to be logged, or `None` once it has been.
     let mut due: BTreeMap<String, Option<Instant>> = BTreeMap::new();
     loop {
@@ -62,9 +65,25 @@ pub(super) async fn monitor(host: Arc<PeerHost>, is_healthy: watch::Sender<bool>
                 .extend(host.network.problems());
         }
         found.warnings.extend(host.network.warnings());
+        found.warnings.extend(long_waits(&host, &mut waits));
         is_healthy.send_replace(found.blockers.is_empty());
         *lock(&host.diagnosis) = found;
     }
+}
+
+/// Returns the waits that have lasted long enough to be shown. `known` has the start of each, and whether it was logged.
+fn long_waits(host: &PeerHost, known: &mut BTreeMap<String, (Instant, bool)>) -> Vec<String> {
+    let mut waits: Vec<String> =
+        host.active().iter().flat_map(|active| active.shared.view().waits.clone().into_values()).collect();
+    known.retain(|text, _| waits.contains(text));
+    waits.retain(|text| {
+        let (since, is_logged) = known.entry(text.clone()).or_insert_with(|| (Instant::now(), false));
+        if since.elapsed() > LONG_WAIT && !std::mem::replace(is_logged, true) {
+            tracing::info!("{text}");
+        }
+        since.elapsed() > LOG_AFTER
+    });
+    waits
 }
 
 /// Fetches the run files of the peers that do not know this peer's run.
@@ -136,7 +155,8 @@ fn proposals(host: &PeerHost, own: &Notice) -> Vec<String> {
     for (id, standing) in
         own.runs.iter().filter(|(id, standing)| **id != own.current && standing.verdict != Verdict::Finished)
     {
-        let Some(proposer) = host.runs.get(id).and_then(|run| run.file.proposer.clone()) else { continue };
+        let Some(run) = host.runs.get(id) else { continue };
+        let Some(proposer) = &run.file.proposer else { continue };
         if others.values().any(|notice| notice.verdict(id) == Some(&Verdict::Finished)) {
             continue;
         }
@@ -145,10 +165,17 @@ fn proposals(host: &PeerHost, own: &Notice) -> Vec<String> {
             waits.extend(
                 others.iter().filter_map(|(name, notice)| objection(Some(name), id, notice.verdict(id))),
             );
+            let older =
+                others.iter().filter(|(_, notice)| !notice.reports_trainer && notice.verdict(id).is_none());
+            let needs_upgrade = start_from(&run.spec).is_some() || run.spec.pipeline().is_evaluation();
+            waits.extend(older.filter(|_| needs_upgrade).map(|(name, _)| format!("`{name}` runs an older release, which cannot continue or evaluate a model; upgrade it for run {id}")));
         }
         if waits.is_empty() {
+            let approved =
+                1 + others.values().filter(|notice| notice.verdict(id) == Some(&Verdict::Accepted)).count();
             waits.push(format!(
-                "run {id} starts when the current run is over and `topology.nodes` members have approved it"
+                "run {id} starts when the current run is over and `topology.nodes` = {} members have approved it; {approved} of those that can be reached have",
+                run.nodes()
             ));
         }
         notes.extend(waits.iter().map(|wait| format!("proposal of `{proposer}`: {wait}")));

@@ -10,8 +10,8 @@ use super::{
     serve::NodeRequest,
 };
 use crate::{
-    admission::JobKind, disclosures::DisclosureKind, site::description::Contents,
-    site::gateway::PendingDisclosure,
+    disclosures::DisclosureKind,
+    site::{description::Contents, gateway::PendingDisclosure},
 };
 use futures::{
     StreamExt,
@@ -55,7 +55,7 @@ pub(super) async fn serve(
     let digest = Digest::hash_vector(&values);
     let recipient = format!("{} {}", caller.role, caller.name);
     let round = header.round.unwrap_or(0);
-    let permit = run.gateway.admit(&run.id, round, &run.spec, JobKind::Training).map_err(withheld)?;
+    let permit = run.gateway.admit(&run.id, round, &run.spec, run.job_kind()).map_err(withheld)?;
     let spent =
         host.active().filter(|active| active.run.id == run.id).and_then(|active| active.shared.view().spent);
     let release = PendingDisclosure::vectors(DisclosureKind::Update, values.len() as u64 * 4, digest, spent)
@@ -108,6 +108,7 @@ async fn authorise(host: &PeerHost, caller: &Identity, request: &ModelRequest) -
         let digest = Digest::from_bytes(&request.digest).map_err(|_| no_model())?;
         let values = final_model::load(&run, digest).map_err(|_| no_model())?;
         let header = header
+            .or_else(|| final_model::load_header(&run))
             .unwrap_or_else(|| ExportHeader { round: Some(run.spec.rounds - 1), ..ExportHeader::default() });
         return Ok(Download { run, what: "the final model", header, values, mass: None });
     }

@@ -3,15 +3,16 @@
 use super::{
     context::PeerContext,
     round_log::TrainedRound,
+    stall_watch::StallWatch,
     training_job::{JobOutcome, LocalSummary, PeerTrainingJob, PeerUpdate},
 };
 use crate::WorkerError;
 use gossip::machine::{PeerMachine, TrainResult};
-use std::{panic::resume_unwind, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc,
-    task::{JoinSet, spawn_blocking},
-    time::sleep,
+    task::JoinSet,
+    time::{Instant, sleep},
 };
 use tokio_util::sync::CancellationToken;
 use training::Train;
@@ -42,6 +43,7 @@ pub(super) struct LocalTraining {
     resumed: Option<TrainedRound>,
     /// Whether the current model came from a sponsor and has not been evaluated here yet.
     is_sponsored: bool,
+    pub(super) watch: StallWatch,
 }
 
 impl LocalTraining {
@@ -52,7 +54,9 @@ impl LocalTraining {
         pace: Duration,
         last_end: Option<Arc<Vec<f32>>>,
         is_sponsored: bool,
+        watch: StallWatch,
     ) -> Self {
+        context.shared.view().is_copy = is_sponsored;
         let (outcome_sender, results) = mpsc::unbounded_channel();
         Self {
             context,
@@ -69,6 +73,7 @@ impl LocalTraining {
             summary: None,
             resumed: None,
             is_sponsored,
+            watch,
         }
     }
 
@@ -124,8 +129,7 @@ impl LocalTraining {
         let job = PeerTrainingJob {
             life: self.life,
             step,
-            request,
-            own: machine.custom_request(),
+            heartbeat: self.watch.begin(Instant::now()),
             measure: measured.then_some(evaluate),
             train: (round < spec.rounds).then_some(round),
             last_end: self.last_end.clone(),
@@ -133,28 +137,13 @@ impl LocalTraining {
 
             context: Arc::clone(&self.context),
         };
-        self.spawn(job, trainer);
-    }
-
-    fn spawn(&mut self, job: PeerTrainingJob, trainer: Box<dyn Train>) {
-        let outcome_sender = self.teller.clone();
-        let pace = self.pace;
-        let run = move || {
-            let send_outcome = |outcome| drop(outcome_sender.send(outcome));
-            let done = job.run(trainer, send_outcome);
-            send_outcome(done);
-        };
-        if pace.is_zero() {
-            self.jobs.spawn_blocking(run);
-            return;
-        }
+        let (pace, running) =
+            (self.pace, job.run(request, machine.custom_request(), trainer, self.teller.clone()));
         self.jobs.spawn(async move {
-            sleep(pace).await;
-            if let Err(error) = spawn_blocking(run).await
-                && let Ok(panic) = error.try_into_panic()
-            {
-                resume_unwind(panic);
+            if !pace.is_zero() {
+                sleep(pace).await;
             }
+            running.await;
         });
     }
 
@@ -182,6 +171,7 @@ impl LocalTraining {
     /// Takes the trainer back from a job.
     pub(super) fn take_back(&mut self, trainer: Box<dyn Train>) {
         self.trainer = Some(trainer);
+        self.watch.end(Instant::now());
     }
 
     /// Stores the data that the next local run and this round's report need, and returns the result for the
@@ -227,6 +217,7 @@ impl LocalTraining {
     pub(super) fn start_over(&mut self, is_sponsored: bool) {
         self.life += 1;
         self.is_sponsored = is_sponsored;
+        self.context.shared.view().is_copy |= is_sponsored;
         (self.summary, self.resumed, self.wanted) = (None, None, None);
     }
 

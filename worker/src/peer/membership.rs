@@ -2,16 +2,18 @@
 //! and rejoins after an eviction.
 
 use super::{
+    final_model::step_scaling_warning,
     host::listed,
     node::PeerNode,
     partition_recovery::{NextIncarnation, ViewAction, compare_views},
     run_view::RunView,
 };
 use crate::WorkerError;
-use gossip::analysis::components;
-use gossip::machine::{Envelope, Member, Membership, MessageBody, PeerEvent, RoundPhase};
-use proto::peers::peer_id;
-use proto::v1::tell_request::Body as TellBody;
+use gossip::{
+    analysis::components,
+    machine::{Envelope, Member, Membership, MessageBody, PeerEvent, RoundPhase},
+};
+use proto::{peers::peer_id, v1::tell_request::Body as TellBody};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -24,6 +26,15 @@ impl PeerNode {
         self.reachability.refresh(me.id, &self.context.shared, &mut self.outbox).await;
         self.round_log.flush_ready(Instant::now());
         let others = self.others();
+        if self.check_trainer() {
+            self.drive(PeerEvent::Tick).await?;
+        }
+        if self.has_new_size() && !others.is_empty() && !self.recovery.is_evicted() {
+            tracing::info!(
+                "this site's number of examples has changed, so it rejoins the run with its new weight"
+            );
+            self.recovery.evict();
+        }
         let has_quorum = self.publish_view();
         if let Some(turn) = self.clock.next_turn() {
             self.gossip_view(turn, &others);
@@ -54,6 +65,13 @@ impl PeerNode {
         Ok(())
     }
 
+    /// Returns whether the site's weight is outdated by over a tenth. An incarnation has one weight for its lifetime.
+    fn has_new_size(&self) -> bool {
+        let (known, now) =
+            (self.machine.membership().examples(self.machine.me()), self.context.shared.view().examples);
+        self.context.mixing.config.weighted && !self.finished() && known.abs_diff(now) > known / 10
+    }
+
     /// Updates the run's snapshot, and pauses or resumes training. Returns whether the peer has a quorum or needs none.
     pub(super) fn publish_view(&mut self) -> bool {
         let (me, shared) = (self.machine.me(), Arc::clone(&self.context.shared));
@@ -80,15 +98,35 @@ impl PeerNode {
         view.departed = named(&|_, gone| gone);
         view.present = named(&|member, gone| !gone && is_present(member));
         view.departing = named(&|member, _| self.departing.contains(&member));
+        let mut awaited: Vec<String> =
+            self.machine.awaited().map(|id| self.participation.name_of(id)).collect();
+        let training: Vec<String> = view
+            .trainers(&self.context.name)
+            .filter(|(_, trainer)| trainer.is_awaited)
+            .map(|(name, _)| name.clone())
+            .collect();
+        if !awaited.is_empty() && !training.is_empty() {
+            awaited = training;
+        }
+        view.set_wait("round", &format!("round {}", self.context.rounds_done(self.machine.round())), awaited);
+        let rule = view.weighting_rule(&self.context.name);
+        if rule.scales_steps && self.context.mixing.config.weighted && !self.finished() {
+            let older: Vec<String> = view.older_members().cloned().collect();
+            view.scaled_steps_for.extend(older);
+        }
+        let warning = step_scaling_warning(&view.scaled_steps_for).filter(|_| !view.is_decided);
+        view.set_warning("weighting", warning);
+        self.machine.set_weighting(rule);
         let is_settled = self.finished()
-            && self.training.is_idle()
+            && (self.training.is_idle() || view.trainer.is_stuck)
             && self.round_log.is_written()
             && !self.leaving
             && !self.recovery.is_evicted()
             && self.others().iter().all(|member| self.machine.in_flight(*member).is_none());
+        view.consensus_distance = self.round_log.last.as_ref().and_then(|line| line.consensus_distance);
         view.settled = is_settled.then_some(self.participation.contribution);
         let quorum = self.context.spec.required_updates();
-        let has_quorum = view.assess_members(quorum) || self.leaving;
+        let has_quorum = view.assess_members(&self.context.name, quorum, self.finished()) || self.leaving;
         let is_split =
             quorum > 1 && !self.leaving && !view.is_decided && !self.finished() && self.is_split(&view);
         let blocker = is_split.then(|| {
@@ -208,7 +246,11 @@ impl PeerNode {
             return Ok(());
         };
         self.context.shared.record_receipt(|receipts| receipts.record_sponsor(round))?;
-        tracing::warn!(incarnation = me.incarnation, round, "this peer was evicted; rejoining the run");
+        tracing::warn!(
+            incarnation = me.incarnation,
+            round,
+            "this peer was evicted or left behind; rejoining the run"
+        );
         let origin = &self.context.origin;
         let start = spec::MachineStart::New { me, membership, round, model: model.into(), origin };
         self.machine = self.context.machine(start)?;
@@ -216,6 +258,7 @@ impl PeerNode {
         self.training.start_over(is_sponsored);
         self.clock.wake_at(None);
         self.reachability.start_over();
+        self.publish_view();
         self.drive(PeerEvent::Start).await
     }
 }

@@ -6,7 +6,8 @@
 //! 1. `runs`: successive runs, and the life of one run.
 //! 2. `notices`, `schema_negotiation` and `bootstrap`: what peers settle before the first round.
 //! 3. `node`: the event loop.
-//! 4. `local_training`, `step` and `site_trainer`: training, under the controls of the site layer.
+//! 4. `local_training`, `step` and `site_trainer`: training, under the controls of the site layer. `stall_watch` and
+//!    `trainer_states` handle trainers that stop or fail.
 //! 5. `membership`, `reachability`, `partition_recovery`, `failure_detector` and `revocation`: membership.
 //! 6. `outbox`, `serve`, `downloads` and `network`: messages and connections.
 //! 7. `final_model`: the result.
@@ -51,9 +52,11 @@ mod sender_check;
 mod serve;
 mod shared_state;
 mod site_trainer;
+mod stall_watch;
 mod status;
 pub mod step;
 mod store;
+mod trainer_states;
 mod training_job;
 mod vector_slots;
 mod wire_format;
@@ -66,6 +69,8 @@ pub use network::{dialer::split_address, member_list::MemberList};
 pub use node::PeerExit;
 pub use peer_round::{PeerRound, answer, difference_seed};
 pub use receipt_log::{ReceiptEntry, SEEN};
+#[doc(hidden)]
+pub use runs::{continuing, unused_weights_note};
 pub use runs::{is_stored, propose, run_folder, run_id};
 pub use wire_format::WireFormat;
 

@@ -15,10 +15,11 @@ use super::{
     revocation::RevocationLists,
     round_log::{LocalRoundMetrics, RoundLog},
     serve::{NodeInput, NodeRequest},
-    site_trainer::SiteJobs,
+    site_trainer::{FAILURES_MAX, SiteJobs},
     status::RunDescription,
+    step::UpdateStatus,
     store::{PeerStateRecord, PeerStore},
-    training_job::{JobOutcome, ModelSummary},
+    training_job::{JobOutcome, ModelSummary, PeerUpdate},
 };
 use crate::WorkerError;
 use gossip::machine::{Envelope, Member, MessageBody, PeerAction, PeerEvent, PeerMachine, RoundPhase};
@@ -122,6 +123,13 @@ impl PeerNode {
                 {
                     self.publish_view();
                 }
+                if matches!(envelope.body, MessageBody::Poll) && self.machine.phase() == RoundPhase::Training
+                {
+                    self.training.watch.note_awaited(Instant::now());
+                }
+                if !self.leaving && self.recovery.is_left_behind(&self.context, &self.machine, &envelope) {
+                    return Ok(());
+                }
                 self.context
                     .shared
                     .record_receipt(|receipts| receipts.record_message(&envelope, &self.machine))?;
@@ -160,7 +168,12 @@ impl PeerNode {
                     .last
                     .as_deref()
                     .map(|line| self.description.metrics(line, is_owner, self.site.tells_scores()));
-                drop(reply.send(self.description.status(&self.machine, &self.reachability, last)));
+                drop(reply.send(self.description.status(
+                    &self.machine,
+                    &self.reachability,
+                    &self.participation,
+                    last,
+                )));
             }
             NodeRequest::Model(reply) => {
                 let rounds = self.context.rounds_done(self.machine.round());
@@ -195,6 +208,9 @@ impl PeerNode {
         // to, and a slow peer can start a round on a timer.
         let moved = position(&self.machine) != before
             || actions.iter().any(|action| !matches!(action, PeerAction::WakeAt(_) | PeerAction::Send(_)));
+        if self.machine.round() != before.1 {
+            self.recovery.note_round();
+        }
         // Never persist an evicted state. After a crash, the peer resumes from the previous state and learns
         // of the eviction again.
         let evicted = actions.contains(&PeerAction::Evicted);
@@ -251,23 +267,12 @@ impl PeerNode {
             }
             JobOutcome::Done { life: incarnation, step, trained, trainer } => {
                 self.training.take_back(trainer);
+                self.check_trainer();
                 let trained = trained.map_err(|error| WorkerError::Training(error.to_string()))?;
                 match trained.filter(|_| self.training.is_current(incarnation)) {
                     Some(trained) => {
                         if step.is_multiple_of(self.context.mixing.repeats) {
-                            let round = self.context.rounds_done(step);
-                            self.round_log.record_trained(round, trained.summary.loss);
-                            let mut view = self.context.shared.view();
-                            view.set_warning(
-                                "vetting",
-                                trained.rejection.as_ref().map(|_| {
-                                    "`[update_validation]` rejects this peer's updates; its log has the details"
-                                        .to_owned()
-                                }),
-                            );
-                            if !view.is_exhausted {
-                                self.participation.count(round, trained.rejection.is_some());
-                            }
+                            self.record_update(self.context.rounds_done(step), &trained);
                         }
                         let done = self.training.store_result(step, trained);
                         self.drive(PeerEvent::Trained { round: step, done }).await?;
@@ -281,6 +286,47 @@ impl PeerNode {
             }
         }
         Ok(())
+    }
+
+    fn record_update(&mut self, round: u64, update: &PeerUpdate) {
+        self.round_log.record_trained(round, update.summary.loss);
+        let mut view = self.context.shared.view();
+        let is_rejected = update.rejection.is_some();
+        let problem = if view.failures > 0 {
+            Some("this peer's last local run has failed")
+        } else {
+            is_rejected.then_some("`[update_validation]` rejects this peer's updates")
+        };
+        view.set_warning("vetting", problem.map(|problem| format!("{problem}; its log has the details")));
+        let status = UpdateStatus::from_state(&self.context.spec.vetting, update.end.as_deref());
+        view.trainer.is_quarantined = status == UpdateStatus::Quarantined;
+        view.trainer.is_failing = view.failures >= FAILURES_MAX;
+        if !view.is_exhausted && view.failures == 0 {
+            view.is_copy &= is_rejected;
+            self.participation.largest_update = view.trainer.largest_update;
+            self.participation.count(round, is_rejected);
+        }
+        let accepted = self.participation.contribution.rounds - self.participation.contribution.rejected;
+        view.trainer.has_trained_most = 2 * accepted >= self.context.spec.rounds && !view.is_copy;
+    }
+
+    /// Tells the state machine and the other members whether this peer's trainer is stuck, and returns that.
+    pub(super) fn check_trainer(&mut self) -> bool {
+        if self.machine.is_overtaken() {
+            self.training.watch.note_awaited(Instant::now());
+        }
+        let is_stuck = self.training.watch.is_stuck(Instant::now());
+        self.machine.set_stuck(is_stuck);
+        let mut view = self.context.shared.view();
+        view.trainer.is_stuck = is_stuck;
+        view.trainer.is_awaited = !is_stuck && self.training.watch.is_awaited(Instant::now());
+        let is_silent = !is_stuck && self.training.watch.is_overdue(Instant::now());
+        view.set_wait(
+            "trainer",
+            "the run, whose training has reported no progress for longer than its timeout,",
+            is_silent.then_some(&self.context.name),
+        );
+        is_stuck
     }
 
     /// Reports the round before `step` to all members and records it in the metrics log.

@@ -6,7 +6,7 @@
 
 use super::{
     base_commit::BaseState, final_model::Vote, host::PeerHost, net::ConnectionKind,
-    schema_negotiation::SchemaState,
+    schema_negotiation::SchemaState, trainer_states::TrainerState,
 };
 use platform::internal::lock;
 use proto::{
@@ -44,6 +44,9 @@ pub(super) struct Notice {
     pub(super) current: RunId,
     /// The peer's part in that run. Only peers in the same run receive it.
     pub(super) progress: RunProgress,
+    /// False for older releases. They also weight by examples in another way.
+    #[serde(default)]
+    pub(super) reports_trainer: bool,
 }
 
 /// A site's position on one run.
@@ -73,6 +76,7 @@ pub(super) struct RunProgress {
     pub(super) base: BaseState,
     pub(super) has_started: bool,
     pub(super) vote: Vote,
+    pub(super) trainer: TrainerState,
 }
 
 impl Notice {
@@ -112,6 +116,7 @@ impl NoticeBoard {
             runs: BTreeMap::new(),
             current,
             progress: RunProgress::default(),
+            reports_trainer: true,
         };
         Self { name: name.to_owned(), own: watch::Sender::new(own), contacts: Mutex::default() }
     }
@@ -197,7 +202,7 @@ pub(super) fn notice_for(host: &PeerHost, recipient: &str) -> PeerNotice {
     match host.active().filter(|_| is_together) {
         None => notice.progress = RunProgress::default(),
         Some(active) if !active.shared.view().has_been_member(recipient) => {
-            notice.progress.vote = Vote::default();
+            (notice.progress.vote, notice.progress.trainer) = Default::default();
         }
         Some(_) => {}
     }

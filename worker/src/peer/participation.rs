@@ -1,6 +1,6 @@
 //! Counts the rounds to which this peer has contributed, and remembers the members' names across restarts.
 
-use super::{final_model::Contribution, runs::KnownRun};
+use super::{final_model::Contribution, runs::KnownRun, step::UpdateSize};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
@@ -15,6 +15,8 @@ pub(super) struct Participation {
     next_round: u64,
     /// Names by member id, because the membership holds only ids.
     names: BTreeMap<u64, String>,
+    #[serde(default)]
+    pub(super) largest_update: Option<UpdateSize>,
 }
 
 impl Participation {
@@ -31,6 +33,10 @@ impl Participation {
             self.contribution.rejected += u64::from(is_rejected);
             self.save();
         }
+    }
+
+    pub(super) fn has_trained(&self) -> bool {
+        self.next_round > 0
     }
 
     pub(super) fn remember(&mut self, name: &str) {

@@ -6,7 +6,8 @@
 //! a new incarnation. An evicted state is never persisted, so a peer that crashes before rejoining learns of
 //! its eviction again.
 //!
-//! A peer that falls behind without being evicted does not rejoin. Its state machine catches up by itself.
+//! A peer that stood still while the others trained rejoins in the same way, so that its old model is dropped. A peer that
+//! is only slow does not. Its state machine catches up by itself.
 
 use super::{
     bootstrap::PeerBootstrap,
@@ -14,7 +15,7 @@ use super::{
     initial_hashes::InitialTensorHashes,
     reachability::{PeerContact, Reachability},
 };
-use gossip::machine::{Member, Membership, PeerMachine};
+use gossip::machine::{CURRENT_ROUNDS, Envelope, Member, Membership, PeerMachine};
 use proto::peers;
 use std::{
     cmp::{Ordering, Reverse},
@@ -27,9 +28,10 @@ use tokio::time::Instant;
 /// Minimum interval between replies to the same peer, which prevents reply loops, and between attempts to
 /// rejoin.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// A rejoining peer that is more than this many rounds behind or ahead adopts a sponsor's model and round.
-/// Otherwise it catches up itself and keeps its training.
-const MAX_ROUND_LAG: u64 = 5;
+/// A peer whose round has not changed for this long may have been absent. In faster rounds, lagging is normal.
+const STANDSTILL: Duration = Duration::from_secs(2);
+/// Number of rounds after a standstill or a restart in which a peer may still learn that it was left behind.
+const ROUNDS_AFTER_ABSENCE: u32 = 3;
 /// Time that an evicted peer spends looking for the others' round before it continues with its own model.
 /// News of the eviction may arrive before the failure detector counts any other peer as reachable.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
@@ -76,6 +78,10 @@ pub(super) struct PartitionRecovery {
     failed: Option<Instant>,
     /// Start of the search for a peer that reports the others' round.
     searching_since: Option<Instant>,
+    /// The member that has shown this peer to be left behind, and its step.
+    ahead: Option<(u64, u64)>,
+    /// The time of the last change of round, and the number of changes since the last standstill.
+    steady: Option<(Instant, u32)>,
 }
 
 /// Initial state of the incarnation that follows an eviction.
@@ -90,6 +96,35 @@ pub(super) struct NextIncarnation {
 }
 
 impl PartitionRecovery {
+    /// Creates the state of a peer whose model is current, or of one that resumes with a stored model.
+    pub(super) fn new(is_current: bool) -> Self {
+        Self { steady: is_current.then(|| (Instant::now(), ROUNDS_AFTER_ABSENCE)), ..Self::default() }
+    }
+
+    fn steady_rounds(&self) -> u32 {
+        self.steady.filter(|(at, _)| at.elapsed() < STANDSTILL).map_or(0, |(_, rounds)| rounds)
+    }
+
+    pub(super) fn note_round(&mut self) {
+        self.steady = Some((Instant::now(), self.steady_rounds().saturating_add(1)));
+    }
+
+    /// Returns whether this peer's model is outdated, as far as the messages up to this one show. If so, it must rejoin.
+    pub(super) fn is_left_behind(
+        &mut self,
+        context: &PeerContext,
+        machine: &PeerMachine<f32>,
+        message: &Envelope<f32>,
+    ) -> bool {
+        if self.ahead.is_none() && self.steady_rounds() < ROUNDS_AFTER_ABSENCE {
+            let step =
+                machine.left_behind_at(message).filter(|step| !has_better_model(context, machine, *step));
+            self.ahead = step.map(|step| (message.from.id, step));
+            self.evicted |= self.ahead.is_some();
+        }
+        self.ahead.is_some()
+    }
+
     pub(super) fn is_evicted(&self) -> bool {
         self.evicted
     }
@@ -136,24 +171,28 @@ impl PartitionRecovery {
         let mut is_model_missing = model.is_none();
         let mut is_answered = false;
         let bootstrap = PeerBootstrap { context, first: InitialTensorHashes::default() };
-        for contact in sponsors(peers, machine, &membership) {
+        for contact in sponsors(peers, machine, &membership, self.ahead.map(|(id, _)| id)) {
             let asked = bootstrap.query_peer(&contact.name, &contact.address, old).await;
-            let Some(reply) = asked.filter(|reply| reply.begun) else { continue };
+            let few = CURRENT_ROUNDS * context.mixing.repeats;
+            let is_current = |round: u64| self.ahead.is_none_or(|(_, step)| round + few >= step);
+            let Some(reply) = asked.filter(|reply| reply.begun && is_current(reply.round)) else { continue };
             if let Some(Ok(theirs)) = reply.membership.map(proto::peers::read_membership) {
+                bootstrap.retire(&contact.name, &contact.address, &theirs, old.id).await;
                 me = me.max(theirs.next(old.id));
                 // Replace the view instead of merging, because this side may have evicted all the others.
                 if theirs.live().len() >= membership.live().len() {
                     membership = theirs;
                 }
             }
-            let few = MAX_ROUND_LAG * context.mixing.repeats;
             is_answered = true;
             if model.is_some() && reply.round.abs_diff(round) <= few {
                 is_model_missing = false;
                 break;
             }
-            if !machine.may_send(peers::peer_id(&contact.name), old.id) {
-                // No peer with an edge to this one has provided a model, so only the round is adopted.
+            if !machine.may_send(peers::peer_id(&contact.name), old.id)
+                || (model.is_some() && has_better_model(context, machine, reply.round))
+            {
+                // No peer with an edge to this one has a better model, so only the round is adopted.
                 round = reply.round;
                 break;
             }
@@ -173,7 +212,11 @@ impl PartitionRecovery {
             return None;
         };
         membership.merge(&bootstrap.sole_membership(me));
-        *self = Self { answered: std::mem::take(&mut self.answered), ..Self::default() };
+        if let Some((_, step)) = self.ahead.filter(|_| !is_sponsored) {
+            // Otherwise the next message would end this incarnation too.
+            round = round.max(step - step % context.mixing.repeats);
+        }
+        *self = Self { answered: std::mem::take(&mut self.answered), ..Self::new(true) };
         Some(NextIncarnation { me, membership, round, model, is_sponsored })
     }
 
@@ -183,15 +226,30 @@ impl PartitionRecovery {
     }
 }
 
-/// Returns candidate sponsors. Peers that may send to this one come first, and among them the members of the
-/// side being rejoined.
-fn sponsors(peers: &Reachability, machine: &PeerMachine<f32>, membership: &Membership) -> Vec<PeerContact> {
+/// Returns whether this peer's model is nearer to the answer than that of members at `step`. That is so if it holds most
+/// of the examples, and has trained for longer than it was absent.
+fn has_better_model(context: &PeerContext, machine: &PeerMachine<f32>, step: u64) -> bool {
+    let (membership, me) = (machine.membership(), machine.me());
+    let others = membership.live().into_iter().filter(|member| member.id != me.id);
+    let others: u64 = others.map(|member| membership.examples(member)).fold(0, u64::saturating_add);
+    let view = context.shared.view();
+    context.mixing.config.weighted && view.examples > others && !view.is_copy && 2 * machine.round() >= step
+}
+
+/// Returns candidate sponsors. Peers that may send to this one come first, and among them the one that is `ahead` and
+/// the members of the side being rejoined.
+fn sponsors(
+    peers: &Reachability,
+    machine: &PeerMachine<f32>,
+    membership: &Membership,
+    ahead: Option<u64>,
+) -> Vec<PeerContact> {
     let me = machine.me().id;
     let live: BTreeSet<u64> = membership.live().iter().map(|member| member.id).collect();
     let mut contacts = peers.others(me);
     contacts.sort_by_key(|contact| {
         let id = peers::peer_id(&contact.name);
-        (!machine.may_send(id, me), !live.contains(&id))
+        (!machine.may_send(id, me), ahead != Some(id), !live.contains(&id))
     });
     contacts
 }

@@ -1,6 +1,8 @@
 //! What the tasks of one run know about it: its members, this site's contribution, and what the owner should be told.
 
-use super::{final_model::Contribution, host::listed, schema_negotiation::AgreedSchema};
+use super::{
+    final_model::Contribution, host::listed, schema_negotiation::AgreedSchema, trainer_states::TrainerState,
+};
 use crate::site::privacy_account::PrivacySpent;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,12 +36,32 @@ pub(super) struct RunView {
     pub(super) spent: Option<PrivacySpent>,
     /// Whether the privacy budget did not cover the last round.
     pub(super) is_exhausted: bool,
+    /// The site's number of training examples.
+    pub(super) examples: u64,
+    /// The number of consecutive local runs that have failed.
+    pub(super) failures: u32,
+    /// Whether this peer's model is a sponsor's, to which it has added no update.
+    pub(super) is_copy: bool,
+    pub(super) trainer: TrainerState,
+    pub(super) other_trainers: BTreeMap<String, TrainerState>,
+    /// The peers whose release does not publish a [`TrainerState`].
+    pub(super) older: BTreeSet<String>,
+    /// The older members with which this peer has scaled its steps by its examples.
+    pub(super) scaled_steps_for: BTreeSet<String>,
+    /// How the run's schema differs from that of its initial weights.
+    pub(super) schema_difference: Option<String>,
+    /// Warnings about this site's table, which only its owner sees.
+    pub(super) own_data_notes: Vec<String>,
+    /// The consensus distance of the last round that was measured.
+    pub(super) consensus_distance: Option<f64>,
     /// Whether the policy lets the status show the last held-out scores to others.
     pub(super) may_show_scores: bool,
     /// What keeps the run from progressing, by topic.
     pub(super) blockers: BTreeMap<&'static str, String>,
     /// What else the owner should know, by topic.
     pub(super) warnings: BTreeMap<&'static str, String>,
+    /// The members that this peer waits for, by topic. Waiting is normal, so only a long wait is shown.
+    pub(super) waits: BTreeMap<&'static str, String>,
 }
 
 impl RunView {
@@ -52,7 +74,27 @@ impl RunView {
     }
 
     /// Reports the members that are absent. Returns false if the run must pause, because fewer than `quorum` are present.
-    pub(super) fn assess_members(&mut self, quorum: usize) -> bool {
+    pub(super) fn assess_members(&mut self, me: &str, quorum: usize, is_finished: bool) -> bool {
+        let stuck: BTreeSet<String> = self
+            .trainers(me)
+            .filter(|(_, trainer)| trainer.is_stuck || trainer.is_failing)
+            .map(|(name, _)| name.clone())
+            .collect();
+        let training = self.present.difference(&stuck).count();
+        let stuck_text = (!stuck.is_empty()).then(|| {
+            format!(
+                "the training of {} makes no progress or keeps failing; check its log, and restart the peer",
+                listed(&stuck)
+            )
+        });
+        let is_held_up =
+            !self.is_decided && !is_finished && self.present.len() >= quorum && training.max(1) < quorum;
+        let paused = stuck_text
+            .as_ref()
+            .filter(|_| is_held_up)
+            .map(|text| format!("paused below the quorum: `cohort.min_updates` is {quorum}, but {text}"));
+        self.set_blocker("stuck", paused);
+        self.set_warning("stuck", stuck_text.filter(|_| !is_held_up && !self.is_decided));
         let has_quorum = self.is_decided || self.present.len().max(1) >= quorum;
         let mut unreachable: Vec<&String> = self.live.difference(&self.present).collect();
         let blocker = if has_quorum {
@@ -71,7 +113,7 @@ impl RunView {
             "members",
             is_reduced.then(|| format!("the run continues without {}", listed(&self.departed))),
         );
-        has_quorum
+        has_quorum && !is_held_up
     }
 
     /// Returns the notes of the schema negotiation, such as columns that differ between the sites.
@@ -83,6 +125,18 @@ impl RunView {
     pub(super) fn set_warning(&mut self, topic: &'static str, text: Option<String>) {
         self.warnings.remove(topic);
         self.warnings.extend(text.map(|text| (topic, text)));
+    }
+
+    /// Records that `what` waits for the members `names`, if there are any.
+    pub(super) fn set_wait<T: std::fmt::Display>(
+        &mut self,
+        topic: &'static str,
+        what: &str,
+        names: impl IntoIterator<Item = T>,
+    ) {
+        let names = listed(names);
+        self.waits.remove(topic);
+        self.waits.extend((!names.is_empty()).then(|| (topic, format!("{what} waits for {names}"))));
     }
 
     pub(super) fn set_blocker(&mut self, topic: &'static str, text: Option<String>) {

@@ -8,6 +8,7 @@ use super::{
     documents,
     host::{ActiveRun, PeerHost},
     notices::TICK,
+    runs::RunStart,
     site_trainer::fatal,
 };
 use crate::{
@@ -59,6 +60,10 @@ pub(super) struct AgreedSchema {
 impl AgreedSchema {
     pub(super) const FILE: &str = "schema.json";
 
+    pub(super) fn from_weights(schema: Schema) -> Self {
+        Self { schema, notes: Vec::new() }
+    }
+
     pub(super) fn digest(&self) -> Digest {
         Digest::hash(&serde_json::to_vec(&self.schema).expect("a schema has string keys only"))
     }
@@ -76,12 +81,14 @@ impl AgreedSchema {
 pub(super) async fn negotiate(
     host: &PeerHost,
     active: &ActiveRun,
+    start: &RunStart,
 ) -> Result<Option<AgreedSchema>, WorkerError> {
     let run = &active.run;
     if !run.spec.asks_for_schema() {
         return Ok(None);
     }
-    let offer = describe(host, active).await?;
+    // Given weights already fix the model's inputs.
+    let offer = if start.is_given() { SchemaState::Unknown } else { describe(active).await? };
     host.notices.publish(|notice| notice.progress.schema = offer.clone());
     loop {
         let others = host.notices.in_run(&run.id);
@@ -104,6 +111,13 @@ pub(super) async fn negotiate(
                 .map_err(|why| format!("`{name}` has not sent the schema: {why}")),
             None if offer == SchemaState::Unknown => return Ok(None),
             None if needs.len() < run.nodes() || needs.keys().next() != Some(&&host.name) => {
+                let silent: Vec<&String> = others.keys().filter(|name| !needs.contains_key(name)).collect();
+                let merging = needs.keys().take(usize::from(needs.len() >= run.nodes())).copied();
+                active.shared.view().set_wait(
+                    "start",
+                    "the negotiation of the schema",
+                    silent.into_iter().chain(merging),
+                );
                 sleep(TICK).await;
                 continue;
             }
@@ -171,15 +185,10 @@ pub(super) fn check_csv_header(host: &PeerHost, active: &ActiveRun, name: &str) 
 }
 
 /// Describes this site's data, if they can be described.
-async fn describe(host: &PeerHost, active: &ActiveRun) -> Result<SchemaState, WorkerError> {
+async fn describe(active: &ActiveRun) -> Result<SchemaState, WorkerError> {
     let run = Arc::clone(&active.run);
-    // Given weights already fix the model's inputs.
-    let has_weights = run.is_configured && host.settings.weights.is_some();
-    let source = run
-        .site
-        .datasets
-        .get(&run.spec.data.name)
-        .filter(|source| source.negotiates_schema() && !has_weights);
+
+    let source = run.site.datasets.get(&run.spec.data.name).filter(|source| source.negotiates_schema());
     let Some(source) = source.cloned() else { return Ok(SchemaState::Unknown) };
     let shared = Arc::clone(&active.shared);
     let describing = spawn_blocking(move || {

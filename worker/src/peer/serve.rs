@@ -142,7 +142,8 @@ async fn status(host: &PeerHost, is_owner: bool) -> Result<current::PeerStatusRe
     } else {
         let mut met = host.active().map(|active| active.shared.view().detected.clone()).unwrap_or_default();
         met.insert(host.name.clone(), host.network.address);
-        if met.len() < run.nodes() && blockers.is_empty() {
+        let is_over = run.is_finished() && host.active().is_none();
+        if met.len() < run.nodes() && blockers.is_empty() && !run.is_finished() {
             warnings.push(format!(
                 "waiting for peers: {} of the {} in `topology.nodes` have met",
                 met.len(),
@@ -159,7 +160,8 @@ async fn status(host: &PeerHost, is_owner: bool) -> Result<current::PeerStatusRe
         v1::PeerStatusReply {
             name: host.name.clone(),
             run: run.spec.name.clone(),
-            phase: "meeting".to_owned(),
+            phase: if is_over { "finished" } else { "meeting" }.to_owned(),
+            round: if is_over { run.spec.rounds } else { 0 },
             rounds: run.spec.rounds,
             members: met.into_iter().map(summary).collect(),
             balanced: true,

@@ -40,13 +40,19 @@ use std::{
     fs::File,
     ops::ControlFlow,
     path::Path,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 use training::{
     EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalNoise, LocalResult, ProgressCallback,
     Train, TrainError, TrainJob, WorkerEvaluation, clips_layers, internal::forward_train,
 };
+
+/// After this many failed local runs in a row, a peer loses its weight in the mixing until it trains again.
+pub(super) const FAILURES_MAX: u32 = 3;
 
 /// The trainer of a process, which serves one run after another.
 pub(super) type SharedTrainer = Arc<Mutex<Box<dyn Train>>>;
@@ -63,6 +69,7 @@ pub(super) struct SiteJobs {
     /// The lock of a `ledger_dir`, which other processes may share.
     _ledger_lock: Option<File>,
     pub(super) results: Mutex<ResultRecorder>,
+    has_succeeded: AtomicBool,
 }
 
 /// Converts a job's failure into the error that ends the run at this site.
@@ -103,6 +110,7 @@ impl SiteJobs {
             account: Mutex::new(account),
             _ledger_lock: ledger_lock,
             results,
+            has_succeeded: AtomicBool::new(false),
         })
     }
 
@@ -146,7 +154,7 @@ impl SiteJobs {
         if run.is_finished() {
             return Ok(());
         }
-        let permit = self.permit(0, JobKind::Training)?;
+        let permit = self.permit(0, run.job_kind())?;
         let length = jobs::load_data(lock(&self.trainer).as_mut(), &permit, Split::Train)?;
         if let Some(account) = lock(&self.account).as_mut().filter(|_| is_new) {
             account.admit(&run.ledger_id(), 0, &permit.plan, length)?;
@@ -191,6 +199,32 @@ impl SiteJobs {
         )
     }
 
+    /// Trains, and turns a failure into a round without an update. Only a failure that is unlikely to pass is an error: this
+    /// peer has never trained, or no member can train any more.
+    fn train_or_skip(&self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, JobError> {
+        let error = match self.train(job, report) {
+            Err(error @ JobError::Failed(..)) => error,
+            other => {
+                self.has_succeeded.store(true, Ordering::Relaxed);
+                self.shared.view().failures = 0;
+                return other;
+            }
+        };
+        let (has_succeeded, me) = (self.has_succeeded.load(Ordering::Relaxed), self.run.site.name.as_str());
+        let mut view = self.shared.view();
+        view.failures += 1;
+        let is_hopeless =
+            !has_succeeded || view.trainers(me).all(|(name, trainer)| name == me || trainer.is_idle());
+        if is_hopeless && view.failures >= FAILURES_MAX || !has_succeeded && job.round + 1 == self.spec.rounds
+        {
+            return Err(error);
+        }
+        drop(view);
+        tracing::warn!(round = job.round, %error, "training failed, so this peer has no update in this round");
+        lock(&self.results).record(&self.run.id, &SiteMetrics::from_training(job.round, None));
+        Ok(no_update(job, 0))
+    }
+
     fn train(&self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, JobError> {
         let Self { run, spec, .. } = self;
         let (round, length) = (job.round, job.model.len());
@@ -209,6 +243,8 @@ impl SiteJobs {
         }
         let private =
             account.as_mut().map(|account| account.local_noise(&permit.plan, length)).transpose()?.flatten();
+        // The run must be able to end while the trainer is stuck.
+        drop(account);
         let job = TrainJob { private, ..job.clone() };
         let mut trainer = lock(&self.trainer);
         jobs::load_data(trainer.as_mut(), &permit, Split::Train)?;
@@ -219,6 +255,10 @@ impl SiteJobs {
             }
             result => result,
         })?;
+        // A custom model may report the examples of each local run instead.
+        if spec.external().is_none() && result.examples > 0 {
+            self.shared.view().examples = result.examples;
+        }
         let used = trainer.records_used();
         let contents = jobs::describe_update(trainer.as_mut(), &permit, result.examples, used)?;
         if job.noisy_steps().is_some() {
@@ -228,6 +268,7 @@ impl SiteJobs {
             let layers = if clips_layers(spec) { trainer.layers(spec)? } else { Vec::new() };
             result.run.end = with_noise(std::mem::take(&mut result.run.end), &job.model, noise, &layers)?;
         }
+        let mut account = lock(&self.account);
         if permit.discloses() || account.is_some() {
             let digest = Digest::hash_vector(&result.run.end);
             let charge = |account: &mut PrivacyAccount| {
@@ -316,7 +357,7 @@ impl Train for SiteTrainer {
     forward_train!(self => lock(&self.0.trainer);
         offers, begin_job, release_run, count_records, held_out_per_class, prepare, query_capacity, tensors,
         records_used, set_evaluated_round, columns_used, record_counts, row_tally, measure_groups, interrupt_flag, code_digest, set_base_commit,
-        layers, take_data_failure,
+        layers, take_data_failure, schema_warnings,
     );
 
     fn open(&mut self, spec: &RunSpec) -> Result<InitialModel, TrainError> {
@@ -326,7 +367,7 @@ impl Train for SiteTrainer {
     }
 
     fn train(&mut self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, TrainError> {
-        self.0.train(job, report).map_err(train_error)
+        self.0.train_or_skip(job, report).map_err(train_error)
     }
 
     fn reuse(&mut self, vector: Vec<f32>) {

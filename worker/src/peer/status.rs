@@ -1,6 +1,9 @@
 //! Builds a peer's status reply and the header of its exported model.
 
-use super::{context::PeerContext, reachability::Reachability, round_log::PeerRoundMetrics};
+use super::{
+    context::PeerContext, participation::Participation, reachability::Reachability,
+    round_log::PeerRoundMetrics,
+};
 use gossip::machine::{PeerMachine, RoundPhase};
 use proto::{model::ModelParts, peers, v1};
 use std::sync::Arc;
@@ -21,6 +24,7 @@ impl RunDescription {
         &self,
         machine: &PeerMachine<f32>,
         reachability: &Reachability,
+        participation: &Participation,
         last: Option<String>,
     ) -> v1::PeerStatusReply {
         let Self { context, topology, .. } = self;
@@ -35,7 +39,9 @@ impl RunDescription {
         let members = machine.membership().all().map(|(member, gone)| {
             let address = reachability.contact(member.id).map(|contact| contact.address.to_string());
             v1::PeerSummary {
-                name: reachability.name_of(member.id),
+                name: reachability
+                    .contact(member.id)
+                    .map_or_else(|| participation.name_of(member.id), |contact| contact.name.clone()),
                 address: address.unwrap_or_default(),
                 member: Some(peers::member(member)),
                 live: !gone,

@@ -1,16 +1,23 @@
-//! A peer's training job, which runs on a blocking thread. It first measures the mixed model (sketch, digest
-//! and evaluation) and then trains from it.
+//! A peer's training job, which measures the mixed model (sketch, digest and evaluation), trains from it, and
+//! validates the update.
 
 use super::{
     context::PeerContext,
-    step::{PeerStep, StepOutcome, StepRequest},
+    notices::TICK,
+    stall_watch::{Heartbeat, training_timeout},
+    step::{PeerStep, StepOutcome, StepRequest, TrainedStep, UpdateSize},
 };
 use gossip::{
     machine::{CustomRequest, TrainRequest, TrainResult},
     sketch::sketch,
 };
 use proto::digest::Digest;
-use std::{ops::ControlFlow, sync::Arc};
+use std::{ops::ControlFlow, panic::resume_unwind, sync::Arc};
+use tokio::{
+    sync::mpsc::UnboundedSender,
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
 use tokio_util::sync::CancellationToken;
 use training::{EvaluateJob, EvaluationResult, Train, TrainError, TrainJob};
 
@@ -58,43 +65,60 @@ pub(super) struct PeerTrainingJob {
     pub(super) life: u64,
     /// The state machine's mixing step.
     pub(super) step: u64,
-    pub(super) request: TrainRequest<f32>,
-    /// The corresponding request for a custom algorithm.
-    pub(super) own: Option<CustomRequest<f32>>,
     /// `Some` if a round ended with this model. The flag says whether to evaluate it.
     pub(super) measure: Option<bool>,
     /// The training round, or `None` if the run has ended.
     pub(super) train: Option<u64>,
     pub(super) last_end: Option<Arc<Vec<f32>>>,
     pub(super) cancel: CancellationToken,
+    pub(super) heartbeat: Heartbeat,
 }
 
 impl PeerTrainingJob {
-    /// Runs the job. The measurements are passed to `send_outcome` before training starts.
-    pub(super) fn run(self, mut trainer: Box<dyn Train>, send_outcome: impl Fn(JobOutcome)) -> JobOutcome {
-        let model = &self.request.model;
-        if let Some(evaluate) = self.measure {
-            let scores = evaluate.then(|| self.evaluate(trainer.as_mut(), model)).flatten();
-            let seed = self.context.spec.seed;
-            let measured = ModelSummary {
-                sketch: sketch(seed, model),
-                correction: self.request.correction().map(|off| sketch(seed, off)),
-                digest: self.context.shared.digests.get_or_compute(model),
-                scores,
-                epsilon: self.context.shared.view().spent.map(|spent| spent.epsilon),
-            };
-            send_outcome(JobOutcome::Measured { life: self.life, step: self.step, measured });
+    /// Runs the job. `own` is the request of a custom algorithm. The measurements are sent before training starts.
+    pub(super) async fn run(
+        self,
+        request: TrainRequest<f32>,
+        own: Option<CustomRequest<f32>>,
+        mut trainer: Box<dyn Train>,
+        outcomes: UnboundedSender<JobOutcome>,
+    ) {
+        let job = Arc::new(self);
+        let (working, sender) = (Arc::clone(&job), outcomes.clone());
+        let (trained, trainer) = blocking(move || {
+            if let Some(evaluate) = working.measure {
+                let measured = working.measure(trainer.as_mut(), &request, evaluate);
+                drop(sender.send(JobOutcome::Measured { life: working.life, step: working.step, measured }));
+            }
+            let request = own.map_or(StepRequest::BuiltIn(request), StepRequest::Custom);
+            (working.train.map(|round| working.train(trainer.as_mut(), round, request)).transpose(), trainer)
+        })
+        .await;
+        let trained = match trained {
+            Ok(Some(trained)) => {
+                let (typical, working) = (job.typical_update(&trained).await, Arc::clone(&job));
+                blocking(move || working.complete(trained, typical)).await.map(Some)
+            }
+            other => other.map(|_| None),
+        };
+        drop(outcomes.send(JobOutcome::Done { life: job.life, step: job.step, trained, trainer }));
+    }
+
+    fn measure(&self, trainer: &mut dyn Train, request: &TrainRequest<f32>, evaluate: bool) -> ModelSummary {
+        let (model, seed) = (&request.model, self.context.spec.seed);
+        ModelSummary {
+            scores: evaluate.then(|| self.evaluate(trainer, model)).flatten(),
+            sketch: sketch(seed, model),
+            correction: request.correction().map(|off| sketch(seed, off)),
+            digest: self.context.shared.digests.get_or_compute(model),
+            epsilon: self.context.shared.view().spent.map(|spent| spent.epsilon),
         }
-        let incarnation = self.life;
-        let step = self.step;
-        let trained = self.train.map(|round| self.train(trainer.as_mut(), round));
-        JobOutcome::Done { life: incarnation, step, trained: trained.transpose(), trainer }
     }
 
     fn evaluate(&self, trainer: &mut dyn Train, model: &Arc<Vec<f32>>) -> Option<EvaluationResult> {
         let spec = Arc::clone(&self.context.spec);
         let job = EvaluateJob { spec, model: Arc::clone(model), buffers: None };
-        match trainer.measure(&job, &mut |_| check_cancelled(&self.cancel)) {
+        match trainer.measure(&job, &mut |_| self.report_progress()) {
             Ok(found) => Some(found).filter(|found| *found != EvaluationResult::default()),
             Err(TrainError::Cancelled) => None,
             Err(error) => {
@@ -104,20 +128,74 @@ impl PeerTrainingJob {
         }
     }
 
-    fn train(self, trainer: &mut dyn Train, round: u64) -> Result<PeerUpdate, TrainError> {
+    fn peer_step(&self) -> Result<PeerStep<'_>, TrainError> {
         let PeerContext { spec, mixing, shared, name, origin, .. } = self.context.as_ref();
         let format =
             shared.form.get().ok_or_else(|| TrainError::Training("the model is not open yet".into()))?;
-        let request = self.own.map_or(StepRequest::BuiltIn(self.request), StepRequest::Custom);
-        let stored = self.last_end.as_deref().map(Vec::as_slice);
-        let mut train = |job: &TrainJob| trainer.train(job, &mut |_| check_cancelled(&self.cancel));
+        Ok(PeerStep::new(spec, mixing, format, origin, name))
+    }
+
+    fn stored(&self) -> Option<&[f32]> {
+        self.last_end.as_deref().map(Vec::as_slice)
+    }
+
+    fn train(
+        &self,
+        trainer: &mut dyn Train,
+        round: u64,
+        request: StepRequest,
+    ) -> Result<TrainedStep, TrainError> {
+        let mut train = |job: &TrainJob| trainer.train(job, &mut |_| self.report_progress());
+        self.peer_step()?.train(round, request, self.stored(), &mut train)
+    }
+
+    /// Publishes the size of this update, and returns the typical one. A large first update waits for those of the others.
+    async fn typical_update(&self, trained: &TrainedStep) -> Option<UpdateSize> {
+        let PeerContext { spec, shared, name, .. } = self.context.as_ref();
+        let started = Instant::now();
+        loop {
+            {
+                let mut view = shared.view();
+                view.trainer.has_trained = true;
+                view.trainer.largest_update = view.trainer.largest_update.max(trained.size());
+                let mut awaited = view.undecided_by(name, trained);
+                if self.report_progress().is_break() || started.elapsed() > training_timeout(spec) {
+                    awaited.clear();
+                }
+                view.set_wait("validation", "the validation of this site's update", &awaited);
+                if awaited.is_empty() {
+                    return view.typical_update(name);
+                }
+            }
+            sleep(TICK).await;
+        }
+    }
+
+    fn complete(&self, trained: TrainedStep, typical: Option<UpdateSize>) -> Result<PeerUpdate, TrainError> {
         let StepOutcome { done, state, loss, rejection } =
-            PeerStep::new(spec, mixing, format, origin, name).run(round, request, stored, &mut train)?;
-        let sketch = sketch(spec.seed, &done.change[..format.parameters]);
+            self.peer_step()?.complete(trained, self.stored(), typical)?;
+        // The state machine would ignore such a result, and wait for another one.
+        if !algorithms::is_finite(&done.change) || !done.gradient.as_deref().is_none_or(algorithms::is_finite)
+        {
+            return Err(TrainError::Training(
+                "the model change is not finite, so training has diverged; lower `local.lr`".into(),
+            ));
+        }
+        let sketch = sketch(self.context.spec.seed, &done.change[..self.context.parameters()]);
         Ok(PeerUpdate { done, end: state, summary: LocalSummary { sketch, loss }, rejection })
+    }
+
+    fn report_progress(&self) -> ControlFlow<()> {
+        self.heartbeat.beat();
+        if self.cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 }
 
-fn check_cancelled(cancel: &CancellationToken) -> ControlFlow<()> {
-    if cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+/// Runs `work` on a blocking thread, and passes on its panic. It never completes if the runtime is shutting down.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
+        Ok(done) => done,
+        Err(Ok(panic)) => resume_unwind(panic),
+        Err(Err(_)) => std::future::pending().await,
+    }
 }

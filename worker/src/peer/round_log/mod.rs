@@ -297,6 +297,10 @@ impl RoundLog {
 
     /// Predicts the consensus distance from the updates of recent rounds, if all members reported them.
     fn predicted(&mut self, round: u64, members: &BTreeSet<u64>) -> Option<f64> {
+        // The forecast assumes the mixing of equal peers.
+        if self.mixing.config.weighted {
+            return None;
+        }
         let all = self.reports.get(&round).filter(|reports| reports.keys().eq(members.iter()));
         // Private runs report no updates.
         let all = all.filter(|reports| reports.values().all(|report| !report.change.is_empty()));

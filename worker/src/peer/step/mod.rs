@@ -9,11 +9,16 @@ mod validation;
 
 pub use super::buffers::{check_buffer_names, train_with_buffers};
 pub(super) use state::release_from_quarantine;
+#[doc(hidden)]
+pub use validation::UpdateSize;
 pub use validation::UpdateStatus;
 
 use super::{CustomPeerRound, PeerRound, WireFormat, answer, difference_seed};
-use algorithms::{LocalRun, custom::RoundContext};
-use gossip::machine::{CustomRequest, TrainRequest, TrainResult};
+use algorithms::{
+    LocalRun, Vector,
+    custom::{PeerProgram, RoundContext},
+};
+use gossip::machine::{CustomRequest, MixingMethod, TrainRequest, TrainResult};
 use spec::{MixingSpec, RunSpec};
 use state::StepState;
 use std::sync::Arc;
@@ -56,12 +61,34 @@ pub struct PeerStep<'a> {
     name: &'a str,
 }
 
-/// A local run after validation.
-struct ValidatedRun {
-    /// `None` if the peer has no update in this round.
-    run: Option<LocalRun>,
-    loss: f64,
-    rejection: Option<String>,
+/// A step whose local run has ended, and whose update has not been validated.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct TrainedStep {
+    round: u64,
+    request: StepRequest,
+    /// The weights at which the local run started.
+    start: Vector,
+    /// `None` if the peer is quarantined.
+    result: Option<LocalResult>,
+    /// The largest element of the update, if it is to be compared with those of the other peers.
+    magnitude: Option<f64>,
+}
+
+impl TrainedStep {
+    /// Returns what the other peers may learn about the update's size.
+    pub fn size(&self) -> Option<UpdateSize> {
+        self.magnitude.map(UpdateSize::new)
+    }
+
+    /// Returns whether the update would be rejected if the peers' typical update had this size.
+    pub fn is_outlier(&self, typical: UpdateSize) -> bool {
+        self.outlier_reason(Some(typical)).is_some()
+    }
+
+    fn outlier_reason(&self, typical: Option<UpdateSize>) -> Option<String> {
+        validation::outlier_reason(self.magnitude?, typical?, &self.start)
+    }
 }
 
 impl<'a> PeerStep<'a> {
@@ -87,32 +114,61 @@ impl<'a> PeerStep<'a> {
         stored: Option<&[f32]>,
         train: LocalTrainer<'_>,
     ) -> Result<StepOutcome, TrainError> {
-        let state = StepState::decode(stored.unwrap_or_default());
-        let spec = self.spec;
+        self.complete(self.train(round, request, stored, train)?, stored, None)
+    }
+
+    /// Performs the first part of [`Self::run`]: trains, unless the peer is quarantined.
+    #[doc(hidden)]
+    pub fn train(
+        &self,
+        round: u64,
+        request: StepRequest,
+        stored: Option<&[f32]>,
+        train: LocalTrainer<'_>,
+    ) -> Result<TrainedStep, TrainError> {
+        let (spec, state) = (self.spec, StepState::decode(stored.unwrap_or_default()));
         let local = PeerRound { spec, local: &self.mixing.local, round, last_end: Some(state.algorithm) };
-        let (done, algorithm, loss, rejection) = match request {
+        let job = match &request {
             StepRequest::BuiltIn(request) => {
                 let mut job = local.job(&request.model, request.shift.clone());
                 if spec.peer_outer_optimizer().is_some() {
                     diloco::resume_adamw(&mut job, state.algorithm);
                 }
-                let ValidatedRun { run, loss, rejection } = self.train(&job, state, train)?;
-                // The job shares the gradient correction, which the answer overwrites in place.
-                drop(job);
-                let (done, algorithm) = self.finish(round, request, run, state.algorithm)?;
-                (done, algorithm, loss, rejection)
+                job
             }
+            StepRequest::Custom(request) => local
+                .job(&CustomPeerRound { program: &self.program(round)?, request, spec, round }.start(), None),
+        };
+        let is_quarantined = validation::quarantine(&spec.vetting, state.withheld).is_some();
+        let result = (!is_quarantined).then(|| train(&job)).transpose()?;
+        // Clipping bounds a private update, and its size must not bypass the graph's edges.
+        let is_compared = spec.vetting.max_norm.is_none() && !spec.pipeline().is_private();
+        let compared = result.as_ref().filter(|result| is_compared && result.run.steps > 0);
+        let magnitude = compared.map(|result| validation::largest_change(&job.model, &result.run.end));
+        Ok(TrainedStep { round, request, start: job.model, result, magnitude })
+    }
+
+    /// Performs the rest of [`Self::run`]: validates the update, and builds the result. Without a `typical` size, the
+    /// update is not compared with those of the other peers.
+    #[doc(hidden)]
+    pub fn complete(
+        &self,
+        trained: TrainedStep,
+        stored: Option<&[f32]>,
+        typical: Option<UpdateSize>,
+    ) -> Result<StepOutcome, TrainError> {
+        let (spec, state) = (self.spec, StepState::decode(stored.unwrap_or_default()));
+        let rejection = self.validate(&trained, state.withheld, typical);
+        let TrainedStep { round, request, start, result, .. } = trained;
+        let loss = result.as_ref().map_or(f64::NAN, |result| result.loss);
+        let run = result.map(|result| result.run).filter(|run| rejection.is_none() && run.steps > 0);
+        let (done, algorithm) = match request {
+            StepRequest::BuiltIn(request) => self.finish(round, request, run, state.algorithm)?,
             StepRequest::Custom(request) => {
-                let program = self.mixing.own.as_ref();
-                let program =
-                    program.ok_or_else(|| TrainError::Training("the run has no formulas".into()))?;
-                let program = &program.for_round(RoundContext::client(spec.seed, round, self.name));
-                let custom = CustomPeerRound { program, request: &request, spec, round };
-                let start = custom.start();
-                let ValidatedRun { run, loss, rejection } =
-                    self.train(&local.job(&start, None), state, train)?;
+                let custom =
+                    CustomPeerRound { program: &self.program(round)?, request: &request, spec, round };
                 let (end, steps) = run.map_or_else(|| (start.to_vec(), 0), |run| (run.end, run.steps));
-                (custom.answer(&start, end, steps), Vec::new(), loss, rejection)
+                (custom.answer(&start, end, steps), Vec::new())
             }
         };
         let next = StepState::encode(algorithm, if rejection.is_some() { state.withheld + 1 } else { 0 });
@@ -120,25 +176,22 @@ impl<'a> PeerStep<'a> {
         Ok(StepOutcome { done, state, loss, rejection })
     }
 
-    /// Trains unless the peer is quarantined, and validates the update.
-    fn train(
-        &self,
-        job: &TrainJob,
-        state: StepState<'_>,
-        train: LocalTrainer<'_>,
-    ) -> Result<ValidatedRun, TrainError> {
+    fn program(&self, round: u64) -> Result<PeerProgram, TrainError> {
+        let program = self.mixing.own.as_ref();
+        let program = program.ok_or_else(|| TrainError::Training("the run has no formulas".into()))?;
+        Ok(program.for_round(RoundContext::client(self.spec.seed, round, self.name)))
+    }
+
+    /// Returns why the peer has no update, and logs a new rejection.
+    fn validate(&self, trained: &TrainedStep, withheld: u32, typical: Option<UpdateSize>) -> Option<String> {
         let limits = &self.spec.vetting;
-        if let Some(reason) = validation::quarantine(limits, state.withheld) {
-            return Ok(ValidatedRun { run: None, loss: f64::NAN, rejection: Some(reason) });
+        let Some(result) = &trained.result else { return validation::quarantine(limits, withheld) };
+        let reason = validation::rejection(limits, &trained.start, &result.run.end)
+            .or_else(|| trained.outlier_reason(typical))?;
+        for text in std::iter::once(&reason).chain(&validation::quarantine(limits, withheld + 1)) {
+            tracing::warn!(target: UPDATE_WARNINGS, "round {} of peer `{}`: {text}", trained.round, self.name);
         }
-        let LocalResult { run, loss, .. } = train(job)?;
-        let rejection = validation::rejection(limits, &job.model, &run.end);
-        if let Some(reason) = &rejection {
-            for text in std::iter::once(reason).chain(&validation::quarantine(limits, state.withheld + 1)) {
-                tracing::warn!(target: UPDATE_WARNINGS, "round {} of peer `{}`: {text}", job.round, self.name);
-            }
-        }
-        Ok(ValidatedRun { run: (rejection.is_none() && run.steps > 0).then_some(run), loss, rejection })
+        Some(reason)
     }
 
     /// Returns the result of a built-in algorithm and its next state.
@@ -167,6 +220,10 @@ impl<'a> PeerStep<'a> {
         let pack = |difference: Vec<f32>| self.format.pack(&difference, seed);
         let lr = self.spec.lr(round).into();
         let mut done = answer(request, &model, change, lr, steps.into(), self.origin, pack)?;
+        if matches!(self.mixing.config.method, MixingMethod::Momentum { .. }) {
+            // The momentum is added in each step, so it is the round's displacement per step.
+            done.step *= f64::from(steps.max(1));
+        }
         if withdraws_gradient {
             // Otherwise the other peers would keep following this peer's last gradient.
             done.gradient = Some(vec![0.0; model.len()].into());
