@@ -105,6 +105,7 @@ starling peer init --name north --address example.org:7079 --data ward=ward.csv 
 starling peer key --name monitor --role observer --to monitor.pem
 [peer propose]
 starling peer propose next.toml --config peer.toml
+starling peer propose more.toml --from ward --config peer.toml
 [peer status]
 starling peer status --config peer.toml
 starling peer status --peer 127.0.0.1:7079 --identity ca/operator.pem

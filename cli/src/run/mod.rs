@@ -268,10 +268,21 @@ async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
 fn adopt_schema_of_weights(
     text: &mut String,
     spec: &mut RunSpec,
+    file: &std::path::Path,
     schema: Option<spec::schema::Schema>,
 ) -> Result<(), CommandError> {
-    if spec.data.schema.is_none() && spec.external().is_none() && schema.is_some() {
-        spec.data.schema = schema;
+    let Some(trained) = schema.filter(|_| spec.external().is_none()) else { return Ok(()) };
+    let warn = |warning: Option<String>| {
+        if let Some(warning) = &warning {
+            output::note(format!("warning: {}", spec::escape_control_characters(warning)));
+        }
+    };
+    let cohort = proto::model_file::stored_cohort(file);
+    warn(cohort.and_then(|cohort| spec::internal::derivation_warning(&cohort, &trained, spec)));
+    if let Some(own) = &spec.data.schema {
+        warn(spec::internal::check_continuation(&trained, own).map_err(CommandError::usage)?);
+    } else {
+        spec.data.schema = Some(trained);
         *text = toml::to_string(spec).map_err(CommandError::internal)?;
     }
     Ok(())

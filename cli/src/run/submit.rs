@@ -91,7 +91,7 @@ async fn submit(args: &SubmitArgs) -> Result<String, CommandError> {
         None => (sign(&text, None)?, from.clone().map(First::Run)),
         Some(file) => {
             let weights::InitialWeightsFile { model, schema } = base.initial_weights(file, &spec)?;
-            adopt_schema_of_weights(&mut text, &mut spec, schema)?;
+            adopt_schema_of_weights(&mut text, &mut spec, file, schema)?;
             let signature = sign(&text, Some(&model))?;
             let digest = upload::upload_weights(&mut operator, model, !remote.json).await?;
             (signature, Some(First::Weights(digest)))

@@ -169,6 +169,13 @@ impl CommandRuntime {
         let work: Pin<Box<dyn Future<Output = T> + '_>> = Box::pin(work);
         self.0.block_on(work)
     }
+
+    /// Like [`Self::block_on`], but does not wait for a blocking thread that is stuck once `work` has ended.
+    pub(crate) fn block_on_and_abandon<T>(self, work: impl Future<Output = T>) -> T {
+        let done = self.block_on(work);
+        self.0.shutdown_timeout(Duration::from_secs(2));
+        done
+    }
 }
 
 /// Calls `first` with the signal's name on the first SIGINT or SIGTERM, for synchronous work. A second signal

@@ -32,6 +32,15 @@ pub(crate) struct PeerAccess {
 const DEFAULT_ADDRESS: &str = "127.0.0.1:7079";
 
 impl PeerAccess {
+    pub(super) fn new(
+        peer: String,
+        identity: Option<PathBuf>,
+        members: Option<PathBuf>,
+        config: Option<PathBuf>,
+    ) -> Self {
+        Self { peer, identity, members, config }
+    }
+
     /// Returns a client and the peer's address.
     pub(super) fn connect(self) -> Result<(PeerQueryClient, String), CommandError> {
         let Self { peer, identity, members, config } = self;

@@ -84,7 +84,8 @@ enum PeerCommand {
     Key(init::KeyArgs),
     /// Proposes a further run to the other members, and approves it at this site.
     ///
-    /// The run starts when the current one is over and `topology.nodes` owners have approved it.
+    /// The run starts when the current one is over and `topology.nodes` owners have approved it. With
+    /// `evaluation.only`, it evaluates the model of --from at every site without training it.
     ///
     /// JSON fields: run.
     Propose(ProposeArgs),
@@ -153,6 +154,9 @@ struct ProposeArgs {
     /// Configuration of this site's peer
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
+    /// Starts from the final model and the schema of this finished run, given by its ID or name
+    #[arg(long, value_name = "RUN")]
+    from: Option<String>,
     /// Signs the run with this key, for sites that set `policy.submitters`
     #[arg(long, value_name = "FILE")]
     signing_key: Option<PathBuf>,
@@ -221,7 +225,7 @@ fn serve(args: &PeerDaemonArgs) -> Result<(), CommandError> {
     let trainers = Trainers::start(&node::site_config(&config), parent)
         .map(|trainers| trainers.with_initial_weights(Some(spec.clone()), first))
         .map_err(|error| CommandError::new(FailureCode::Unavailable, error.to_string()))?;
-    lifecycle::runtime()?.block_on(async {
+    lifecycle::runtime()?.block_on_and_abandon(async {
         let cannot = |error| {
             CommandError::new(
                 FailureCode::Unavailable,
@@ -303,10 +307,46 @@ async fn run_subcommand(ask: PeerCommand) -> Result<(), CommandError> {
     }
 }
 
+/// Applies --from, and reports whether the run starts from the peer's `weights`.
+fn with_start(
+    args: &ProposeArgs,
+    settings: &node::Settings,
+    spec: spec::RunSpec,
+) -> Result<spec::RunSpec, CommandError> {
+    if let Some(earlier) = args.from.clone().or_else(|| Some(spec::project::start_from(&spec)?.to_string())) {
+        let (spec, warning) = node::continuing(settings, spec, &earlier)
+            .map_err(|error| locate(&args.file, CommandError::usage(error)))?;
+        if let Some(warning) = &warning {
+            output::note(format!("warning: {}", spec::escape_control_characters(warning)));
+        }
+        return Ok(spec);
+    }
+    if settings.weights.is_none() && spec.pipeline().is_evaluation() {
+        return Err(CommandError::usage("evaluation.only: the run has no model to evaluate; add --from RUN"));
+    }
+    if let Some(file) = &settings.weights {
+        // The running peer may get its run from a flag. It then reports this itself.
+        let configured = ConfigLayers::read(&args.config)
+            .and_then(|layers| configure(&layers))
+            .and_then(|own| read_with_defaults(&own.run));
+        if let Ok((_, configured, _)) = configured {
+            let unused = node::unused_weights_note(settings, &configured, &spec);
+            output::note(format!(
+                "note: {}",
+                unused.unwrap_or_else(|| format!(
+                    "the run starts from this peer's `weights`, {}",
+                    file.display()
+                ))
+            ));
+        }
+    }
+    Ok(spec)
+}
+
 fn propose(args: &ProposeArgs) -> Result<(), CommandError> {
     let settings = configure(&ConfigLayers::read(&args.config)?.flag("run", Some(&args.file)))?;
-    let spec = read_run(&settings)?;
     let refused = |why: String| locate(&args.file, CommandError::usage(why));
+    let spec = with_start(args, &settings, read_run(&settings)?)?;
     let plan = RunPlan::compile(spec.clone(), Target::Peer).map_err(|error| refused(error.to_string()))?;
     plan.warnings().iter().for_each(|unused| output::note(format!("warning: {unused}")));
     let key = args.signing_key.as_deref().map(run::signing::load_key).transpose()?;

@@ -83,6 +83,12 @@ impl SiteArgs {
     fn load(&self) -> Result<Config, CommandError> {
         // The worker may get its name from a flag, and no entry depends on the name.
         let layers = ConfigLayers::read(&self.config)?.flag("name", Some("worker"));
+        if layers.is_peer() {
+            return Err(CommandError::usage(format!(
+                "{} configures a peer, but only a coordinator keeps a catalogue; give a worker's --config",
+                self.config.display()
+            )));
+        }
         let settings: Settings = layers.flag("state_dir", self.state_dir.as_ref()).extract()?;
         Ok(settings.into_released())
     }

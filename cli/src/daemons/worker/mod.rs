@@ -8,6 +8,7 @@ mod console;
 mod devices;
 pub(crate) mod final_model_link;
 mod history;
+mod report;
 mod results;
 mod secure;
 

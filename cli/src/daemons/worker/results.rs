@@ -30,7 +30,8 @@ const UNSHARED: &str = "sites receive an analysis only if its run file sets `sha
 /// JSON fields without RUN (one object per run): run, name, coordinator, started, state (unfinished,
 /// awaiting_model, finished or cancelled), parameters, round, digest, personal_digest, warnings, summary, pooled (the
 /// metrics of a decentralised run over all sites). With RUN (one object per
-/// round): round, examples, train_loss, predictions, shared and personal (both with metrics by name). For an analysis:
+/// round): round, examples, train_loss, predictions, shared and personal (both with metrics by name), and the
+/// run's warnings. For an analysis:
 /// run, report.
 #[derive(Debug, clap::Args)]
 #[allow(clippy::doc_markdown, reason = "the doc comments are help text")]
@@ -56,7 +57,7 @@ pub(super) struct ResultsArgs {
 pub(super) struct ExportArgs {
     /// ID or name of the run
     run: String,
-    /// Output file: safetensors for a model, and .csv, .json or .svg for an analysis
+    /// Output file: safetensors for a model, .csv, .json or .svg for an analysis, or .html for a report of the run
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
     /// Writes the model that all sites share instead of the personalised one
@@ -161,7 +162,11 @@ pub(super) fn show(args: &ResultsArgs) -> Result<(), CommandError> {
     }
     let rounds = local.results.metrics(&run)?;
     if args.json {
-        return rounds.iter().try_for_each(|round| output::line(json!(round)));
+        return rounds.iter().try_for_each(|round| {
+            let mut line = json!(round);
+            line["warnings"] = json!(run.warnings());
+            output::line(line)
+        });
     }
     output::line(metrics_table(&rounds))?;
     if !run.pooled_metrics().is_empty() {
@@ -253,6 +258,14 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), CommandError> {
     output::refuse_existing(&args.to, args.force)?;
     let mut local = LocalRuns::read(&args.place)?;
     let run = local.find(&args.run)?;
+    if args
+        .to
+        .extension()
+        .is_some_and(|extension| ["html", "htm"].iter().any(|known| extension.eq_ignore_ascii_case(known)))
+        && !args.model
+    {
+        return export_page(args, &local.results, &run);
+    }
     if let Some(report) = local.results.report(&run)? {
         return export_report(args, &run, report, &local.results.summary(&run));
     }
@@ -296,6 +309,19 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), CommandError> {
         "{file}: {what} model, {parameters} parameters of {id}, {after}, digest {}",
         model.digest
     ))?;
+    args.strict.check(Some(&summary))
+}
+
+fn export_page(args: &ExportArgs, results: &SiteResults, run: &SiteRun) -> Result<(), CommandError> {
+    let summary = results.summary(run);
+    output::write_file(&args.to, args.force, &[super::report::render(results, run, &summary)?.as_bytes()])?;
+    result::print_warnings(Some(&summary));
+    let file = args.to.to_string_lossy();
+    output::line(if args.json {
+        json!({ "run": run.id, "file": file, "summary": summary }).to_string()
+    } else {
+        format!("{file}: report of {}", run.id)
+    })?;
     args.strict.check(Some(&summary))
 }
 

@@ -3,7 +3,7 @@
 use crate::terminal::{exit::CommandError, output, summary::from_object};
 use page::html::RunReport;
 use proto::{
-    spec::{RunSpec, schema::Schema},
+    spec::RunSpec,
     v1::{BestRound, RunDetail, RunState, RunSummary},
 };
 use serde_json::Value;
@@ -49,7 +49,11 @@ pub(super) fn for_training(spec: &RunSpec, results: &Value, folder: &Path) -> Op
     let records = fs::read_to_string(folder.join("metrics.jsonl")).ok()?;
     let mut spec = spec.clone();
     // The class names are in the schema, which the simulation has derived.
-    spec.data.schema = spec.data.schema.take().or_else(|| stored_schema(&folder.join("model.safetensors")));
+    spec.data.schema = spec
+        .data
+        .schema
+        .take()
+        .or_else(|| proto::model_file::stored_schema(&folder.join("model.safetensors")));
     let model = serde_json::json!(spec.model)["kind"].as_str().unwrap_or_default().to_owned();
     let best = &results["best"];
     let best = best["round"].as_u64().zip(best["value"].as_f64()).map(|(round, value)| BestRound {
@@ -67,16 +71,6 @@ pub(super) fn for_training(spec: &RunSpec, results: &Value, folder: &Path) -> Op
     });
     let written = write(report, from_object(results).as_ref(), results["epsilon"].as_f64(), folder);
     written.inspect_err(|error| output::note(format!("warning: {error}"))).ok()
-}
-
-/// Reads only the header of a model file, which may be large.
-fn stored_schema(file: &Path) -> Option<Schema> {
-    use std::io::Read;
-    let (mut file, mut length) = (fs::File::open(file).ok()?, [0; 8]);
-    file.read_exact(&mut length).ok()?;
-    let header: Value =
-        serde_json::from_reader(std::io::BufReader::new(file.take(u64::from_le_bytes(length)))).ok()?;
-    Schema::from_json(header["__metadata__"]["schema"].as_str()?).ok()
 }
 
 /// Writes the report of an analysis.

@@ -36,5 +36,6 @@ pub(super) fn format_summary(summary: &Value, peers: usize, time: &str) -> Strin
         ("metrics", text("metrics_file")),
         ("plot", text("plot_file")),
     ];
-    table::pairs(&pairs)
+    // The first two lines are accuracies, which a regression lacks.
+    table::pairs(&pairs[if summary["accuracy"].is_number() { 0 } else { 2 }..])
 }

@@ -59,7 +59,7 @@ impl SiteCheckArgs {
         let (mut text, mut spec) = read_spec(file)?;
         crate::run::metadata::LabelArgs::from_project(self.project.clone()).apply(&mut text, &mut spec)?;
         if let Some(weights) = weights.filter(|_| !spec::pretrained::is_pretrained(&spec)) {
-            adopt_schema_of_weights(&mut text, &mut spec, weights::read(weights)?.schema)?;
+            adopt_schema_of_weights(&mut text, &mut spec, weights, weights::read(weights)?.schema)?;
         }
         code.map_or(Ok(()), |code| crate::run::code::name_in_run_file(code, &mut text, &mut spec))?;
         let key = self.signing_key.as_deref().map(signing::load_key).transpose()?;

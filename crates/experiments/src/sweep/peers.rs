@@ -72,11 +72,18 @@ fn results(
     }
     let scores = last_evaluated.map(consensus_scores).unwrap_or_default();
     let mut summary = summarise(setup, &participation, &metrics, scores, &outcome.model);
-    if let Some(rejected) = metrics.last().map(|line| line.rejected).filter(|rejected| *rejected > 0) {
-        summary.warn(
-            causes::Code::UpdateRejected,
-            format!("the last updates of {rejected} peers were rejected"),
+    let values = outcome.model[outcome.model.len().saturating_sub(4 * outcome.parameters)..].as_chunks().0;
+    summary.check_consensus(
+        last.and_then(|line| line.consensus_distance),
+        values.iter().copied().map(f32::from_le_bytes),
+    );
+    let rounds = metrics.iter().filter(|line| line.rejected > 0).count();
+    if rounds > 0 {
+        let text = format!(
+            "updates were rejected in {rounds} of {} rounds; the log names the peers and any quarantine",
+            metrics.len()
         );
+        summary.warn(causes::Code::UpdateRejected, text);
     }
     Ok(json!({
         "summary": summary,

@@ -3,7 +3,7 @@
 
 use super::{
     PeerOutcome, PeerRoundMetrics, PeerSimulationEvent, PeerSimulationOutcome,
-    fleet::{PeerSnapshot, PeerTask, PeerTaskResult, SimulatedPeers},
+    fleet::{PeerProgress, PeerSnapshot, PeerTask, PeerTaskResult, SimulatedPeers},
     round_log::RoundLog,
 };
 use crate::{
@@ -167,12 +167,7 @@ impl PeerEventLoop<'_, '_> {
                 self.clock.due.iter_mut().filter_map(|((_, at), (_, work))| Some((*at, work.take()?)));
             todo.extend(early.take(room));
         }
-        for (at, finished) in self.fleet.work(todo) {
-            let name = || self.fleet.node(at).name.clone();
-            let finished =
-                finished.map_err(|error| SimulationError::Failed(format!("{}: {error}", name())))?;
-            self.clock.ready.insert(at, finished);
-        }
+        self.work(todo)?;
         for (at, round) in rounds {
             if let Some(finished) = self.clock.ready.remove(&at) {
                 let done = self.fleet.record_result(at, finished);
@@ -183,6 +178,28 @@ impl PeerEventLoop<'_, '_> {
             events.entry(*at).or_default().push(PeerEvent::Tick);
         }
         Ok(events)
+    }
+
+    /// Performs work and keeps its results. A large update is validated once all pending work is done too.
+    fn work(&mut self, todo: Vec<(usize, PeerTask)>) -> Step {
+        let fleet = self.fleet;
+        let mut done = fleet.work(todo);
+        if done.iter().any(|(_, progress)| matches!(progress, Ok(PeerProgress::Unvalidated(..)))) {
+            let pending =
+                self.clock.due.iter_mut().filter_map(|((_, at), (_, work))| Some((*at, work.take()?)));
+            done.extend(fleet.work(pending.collect()));
+        }
+        for (at, progress) in done {
+            let finished = progress.and_then(|progress| match progress {
+                PeerProgress::Done(finished) => Ok(finished),
+                PeerProgress::Unvalidated(round, trained) => {
+                    fleet.complete(at, round, *trained, fleet.typical_update())
+                }
+            });
+            let failed = |error| SimulationError::Failed(format!("{}: {error}", fleet.node(at).name));
+            self.clock.ready.insert(at, finished.map_err(failed)?);
+        }
+        Ok(())
     }
 
     /// Processes the events, and all messages that they cause, at the current time.

@@ -13,8 +13,8 @@ use engine::Model;
 use gossip::{
     MixingSchedule,
     machine::{
-        CustomRequest, Member, Membership, PeerAction, PeerEvent, PeerMachine, PeerState, TrainRequest,
-        TrainResult,
+        CustomRequest, Member, Membership, PeerAction, PeerEvent, PeerMachine, PeerState, RoundBarrier,
+        TrainRequest, TrainResult, WeightingRule,
     },
     sketch::sketch,
 };
@@ -36,7 +36,10 @@ use training::{
 };
 use worker::peer::{
     WireFormat,
-    step::{PeerStep, StepOutcome, StepRequest, UpdateStatus, check_buffer_names, train_with_buffers},
+    step::{
+        PeerStep, StepOutcome, StepRequest, TrainedStep, UpdateSize, UpdateStatus, check_buffer_names,
+        train_with_buffers,
+    },
 };
 
 /// Number of rounds before an evaluation in which large models are sketched, to predict the consensus
@@ -56,6 +59,8 @@ pub(super) struct SimulatedPeer {
     step_state: Option<Vec<f32>>,
     /// Sketch of the last local update, and its mean loss.
     pub(super) trained: (Vec<f32>, f64),
+    /// Not in a checkpoint, because it matters only for an update that is far larger than the model.
+    largest_update: Option<UpdateSize>,
 }
 
 /// Durable state of a peer.
@@ -83,6 +88,13 @@ pub(super) struct PeerTaskResult {
     pub(super) done: TrainResult<f32>,
     /// Sketch of the update, mean loss, and the state for the next step.
     facts: Option<(Vec<f32>, f64, Option<Vec<f32>>)>,
+}
+
+/// A peer's work after its local run.
+pub(super) enum PeerProgress {
+    Done(PeerTaskResult),
+    /// The update is so large that it must be compared with those of the others, in the given round.
+    Unvalidated(u64, Box<TrainedStep>),
 }
 
 /// All peers, sorted by id as the topology expects.
@@ -164,7 +176,14 @@ impl SimulatedPeers {
             let start = MachineStart::New { me, membership, round: 0, model, origin: &origin };
             let machine = mixing.machine(spec, start).map_err(|error| wrong(error.to_string()))?;
             let trained = (Vec::new(), 0.0);
-            nodes.push(SimulatedPeer { machine, name, share, step_state: None, trained });
+            nodes.push(SimulatedPeer {
+                machine,
+                name,
+                share,
+                step_state: None,
+                trained,
+                largest_update: None,
+            });
         }
         nodes.sort_by_key(|node| node.machine.me().id);
         let places = nodes.iter().enumerate().map(|(at, node)| (node.machine.me().id, at)).collect();
@@ -203,6 +222,7 @@ impl SimulatedPeers {
             node.machine = machine.map_err(|error| SimulationError::Failed(error.to_string()))?;
             (node.step_state, node.trained) = (step_state, trained);
         }
+        self.update_weighting();
         Ok(())
     }
 
@@ -230,7 +250,13 @@ impl SimulatedPeers {
 
     /// Returns the duration of a peer's local training, in virtual milliseconds.
     pub(super) fn duration(&self, at: usize, round: u64) -> u64 {
-        let examples = self.shares.size(self.node(at).share);
+        // Real peers keep in step by estimating the updates that they miss. Here, small sites would finish alone instead.
+        let config = &self.mixing.config;
+        let examples = if config.weighted && config.barrier == RoundBarrier::Asynchronous {
+            (0..self.len()).map(|share| self.shares.size(share)).max().unwrap_or(0)
+        } else {
+            self.shares.size(self.node(at).share)
+        };
         u64::from(steps_due(&self.spec, round, examples)) * STEP_MS
     }
 
@@ -254,7 +280,7 @@ impl SimulatedPeers {
     pub(super) fn work(
         &self,
         todo: Vec<(usize, PeerTask)>,
-    ) -> Vec<(usize, Result<PeerTaskResult, TrainError>)> {
+    ) -> Vec<(usize, Result<PeerProgress, TrainError>)> {
         let all: Vec<(usize, Mutex<Option<PeerTask>>)> =
             todo.into_iter().map(|(at, work)| (at, Mutex::new(Some(work)))).collect();
         parallel_map(self.threads, all.len(), |index| {
@@ -264,10 +290,13 @@ impl SimulatedPeers {
         })
     }
 
-    fn one(&self, at: usize, work: PeerTask) -> Result<PeerTaskResult, TrainError> {
+    fn one(&self, at: usize, work: PeerTask) -> Result<PeerProgress, TrainError> {
         let (round, request) = match work {
             PeerTask::Idle => {
-                return Ok(PeerTaskResult { done: vec![0.0; self.origin.len()].into(), facts: None });
+                return Ok(PeerProgress::Done(PeerTaskResult {
+                    done: vec![0.0; self.origin.len()].into(),
+                    facts: None,
+                }));
             }
             PeerTask::Own(round, request) => (round, StepRequest::Custom(*request)),
             PeerTask::Local(round, request) => (round, StepRequest::BuiltIn(*request)),
@@ -286,8 +315,34 @@ impl SimulatedPeers {
             })
         };
         let step = PeerStep::new(&self.spec, &self.mixing, &self.form, &self.origin, &name);
-        let StepOutcome { done, state, loss, .. } =
-            step.run(round, request, stored.as_deref(), &mut train)?;
+        let trained = step.train(round, request, stored.as_deref(), &mut train)?;
+        let largest = self.node(at).largest_update.max(trained.size());
+        self.node(at).largest_update = largest;
+        // A Byzantine peer does not compare its own update.
+        if trained.is_outlier(UpdateSize::default()) && self.is_honest(at) {
+            return Ok(PeerProgress::Unvalidated(round, Box::new(trained)));
+        }
+        self.complete(at, round, trained, None).map(PeerProgress::Done)
+    }
+
+    pub(super) fn typical_update(&self) -> Option<UpdateSize> {
+        UpdateSize::typical((0..self.len()).filter_map(|at| self.node(at).largest_update))
+    }
+
+    /// Validates a peer's update.
+    pub(super) fn complete(
+        &self,
+        at: usize,
+        round: u64,
+        trained: TrainedStep,
+        typical: Option<UpdateSize>,
+    ) -> Result<PeerTaskResult, TrainError> {
+        let (name, stored) = {
+            let node = self.node(at);
+            (node.name.clone(), node.step_state.clone())
+        };
+        let step = PeerStep::new(&self.spec, &self.mixing, &self.form, &self.origin, &name);
+        let StepOutcome { done, state, loss, .. } = step.complete(trained, stored.as_deref(), typical)?;
         let sketch = self.sketch(round, &done.change[..self.origin.len()]);
         Ok(PeerTaskResult { done, facts: Some((sketch, loss, state)) })
     }
@@ -320,8 +375,21 @@ impl SimulatedPeers {
 
     /// Counts the peers whose last step had this status.
     pub(super) fn count(&self, status: UpdateStatus) -> usize {
-        let last = |at| UpdateStatus::from_state(&self.spec.vetting, self.node(at).step_state.as_deref());
-        (0..self.len()).filter(|at| last(*at) == status).count()
+        (0..self.len()).filter(|at| self.status(*at) == status).count()
+    }
+
+    fn status(&self, at: usize) -> UpdateStatus {
+        UpdateStatus::from_state(&self.spec.vetting, self.node(at).step_state.as_deref())
+    }
+
+    /// Takes the quarantined peers' weight out of the mixing.
+    fn update_weighting(&self) {
+        let quarantined = (0..self.len()).filter(|at| self.status(*at) == UpdateStatus::Quarantined);
+        let rule = WeightingRule {
+            idle: quarantined.map(|at| self.node(at).machine.me().id).collect(),
+            scales_steps: false,
+        };
+        (0..self.len()).for_each(|at| self.node(at).machine.set_weighting(rule.clone()));
     }
 
     /// Returns true if models are evaluated after `round`.
@@ -344,10 +412,14 @@ impl SimulatedPeers {
 
     /// Stores the driver's part of a training result, and returns the part for the state machine.
     pub(super) fn record_result(&self, at: usize, finished: PeerTaskResult) -> TrainResult<f32> {
-        let mut node = self.node(at);
+        let before = self.status(at);
         if let Some((sketch, loss, end)) = finished.facts {
+            let mut node = self.node(at);
             node.trained = (sketch, loss);
             node.step_state = end.or_else(|| node.step_state.take());
+        }
+        if self.status(at) != before {
+            self.update_weighting();
         }
         finished.done
     }

@@ -29,10 +29,14 @@ struct OpenRound {
     told: BTreeMap<usize, PeerReport>,
     /// `Σ w z`, or the concatenated models of all peers if the run needs a robust mean.
     models: Vec<f64>,
+    /// Each peer's weight in the consensus model, if that is not its push-sum weight.
+    #[serde(skip)]
+    shares: BTreeMap<usize, f64>,
 }
 
 impl OpenRound {
     fn add(&mut self, fleet: &SimulatedPeers, ends: &[PeerRoundEnd]) {
+        self.shares.extend(ends.iter().filter_map(|end| Some((end.at, end.share?))));
         if !fleet.spec.needs_robust_mean() {
             return add(&mut self.models, ends, fleet.threads);
         }
@@ -45,14 +49,17 @@ impl OpenRound {
     /// Returns the consensus model, once all peers have been added.
     fn consensus(&self, fleet: &SimulatedPeers, round: u64) -> Vec<f32> {
         let parameters = self.models.len() / fleet.len();
+        let share =
+            |at: usize| self.shares.get(&at).copied().or_else(|| fleet.node(at).machine.final_weight());
         let Some(mut mean) = fleet.spec.robust_mean(parameters) else {
-            let mass: f64 = self.told.values().map(|report| report.w).sum();
+            let mass: f64 = self.told.iter().map(|(at, report)| share(*at).unwrap_or(report.w)).sum();
             return self.models.iter().map(|sum| (sum / mass) as f32).collect();
         };
         loop {
             let models = self.models.chunks(parameters).enumerate();
-            let outliers: Vec<usize> =
-                models.filter_map(|(at, model)| (!mean.add(model)).then_some(at)).collect();
+            let outliers: Vec<usize> = models
+                .filter_map(|(at, model)| (!mean.add_weighted(model, share(at).unwrap_or(1.0))).then_some(at))
+                .collect();
             if let Some(model) = mean.finish_pass() {
                 for at in outliers.into_iter().filter(|_| round + 1 == fleet.spec.rounds) {
                     let name = &fleet.node(at).name;
@@ -87,6 +94,7 @@ pub(super) struct RoundLog {
 struct PeerRoundEnd {
     at: usize,
     w: f64,
+    share: Option<f64>,
     z: Arc<Vec<f32>>,
     sketch: Vec<f32>,
     scores: Option<EvaluationResult>,
@@ -131,8 +139,7 @@ impl RoundLog {
             return Ok(None);
         }
         if fleet.count(UpdateStatus::Quarantined) == fleet.len() {
-            let text =
-                "every peer is quarantined; raise `update_validation.max_norm`, or lower the learning rate";
+            let text = "every peer is quarantined; lower the learning rate, or raise `update_validation.max_norm` if it is set";
             return Err(SimulationError::Failed(text.into()));
         }
         let Some(open) = self.open.remove(&round) else { return Ok(None) };
@@ -167,8 +174,9 @@ impl RoundLog {
         let sketches: Vec<Vec<f32>> = honest().map(|reports| reports.model.clone()).collect();
         let measured = fleet.is_measured(round);
         let changes = measured.then(|| reports.iter().map(|reports| reports.change.clone()).collect());
-        let predicted =
-            self.predicted(fleet, round, changes).filter(|_| measured && fleet.spec.attack.is_none());
+        let predicted = self
+            .predicted(fleet, round, changes)
+            .filter(|_| measured && fleet.spec.attack.is_none() && !fleet.mixing.config.weighted);
         let evaluations: Vec<EvaluationScores> =
             reports.iter().filter_map(|reports| reports.scores).collect();
         let mean =
@@ -244,14 +252,14 @@ fn inspect_peer(
     round: u64,
     test: Option<&Dataset>,
 ) -> Result<PeerRoundEnd, SimulationError> {
-    let (w, z) = {
+    let (w, share, z) = {
         let node = fleet.node(at);
-        (node.machine.mass().value(), node.machine.model())
+        (node.machine.mass().value(), node.machine.final_weight(), node.machine.model())
     };
     let z = z.ok_or_else(|| SimulationError::Failed("a peer has no push-sum weight".into()))?;
     let test = test.filter(|_| fleet.is_honest(at));
     let scores = test.map(|test| fleet.evaluate(&z, test)).transpose().map_err(failed)?;
-    Ok(PeerRoundEnd { at, w, sketch: fleet.sketch(round, &z), z, scores })
+    Ok(PeerRoundEnd { at, w, share, sketch: fleet.sketch(round, &z), z, scores })
 }
 
 /// Computes `sum ← sum + Σ w z`. Each coordinate is summed in peer order, so the result does not depend on
@@ -263,7 +271,8 @@ fn add(sum: &mut Vec<f64>, ends: &[PeerRoundEnd], threads: usize) {
     thread::scope(|scope| {
         for (number, sum) in sum.chunks_mut(part).enumerate() {
             scope.spawn(move || {
-                for PeerRoundEnd { w, z, .. } in ends {
+                for PeerRoundEnd { w, share, z, .. } in ends {
+                    let w = share.unwrap_or(*w);
                     let z = &z[number * part..][..sum.len()];
                     sum.iter_mut().zip(z).for_each(|(sum, z)| *sum += w * f64::from(*z));
                 }

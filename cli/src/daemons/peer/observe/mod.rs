@@ -7,9 +7,12 @@
 mod peer_view;
 mod serve;
 
-use super::status::{findings, status_json};
+use super::{
+    client::PeerAccess,
+    status::{findings, status_json},
+};
 use crate::{
-    client::peer::{CallerIdentity, PeerQueryClient},
+    client::peer::PeerQueryClient,
     runtime::lifecycle,
     terminal::{
         exit::{CommandError, FailureCode},
@@ -46,8 +49,11 @@ pub(super) struct ObserveArgs {
     )]
     peer: Vec<String>,
     /// Your key and certificate, from `starling ca observer` or `starling ca init`
-    #[arg(long, value_name = "FILE", env = "STARLING_IDENTITY")]
-    identity: PathBuf,
+    #[arg(long, value_name = "FILE", env = "STARLING_IDENTITY", required_unless_present = "config")]
+    identity: Option<PathBuf>,
+    /// Configuration of this site's peer; its key replaces --identity, and its address the default of --peer
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
     /// File with the pinned members, if the peers use no certificate authority
     #[arg(long, value_name = "FILE", env = "STARLING_MEMBERS")]
     members: Option<PathBuf>,
@@ -75,14 +81,21 @@ fn seconds(text: &str) -> Result<f64, String> {
 
 /// Polls until every peer has finished or the command is interrupted.
 pub(super) async fn main(args: &ObserveArgs) -> Result<(), CommandError> {
-    let who = CallerIdentity { identity: args.identity.clone(), members: args.members.clone() };
-    let asked = PeerQueryClient::new(&who)?;
+    let mut addresses = args.peer.clone();
+    let access = PeerAccess::new(
+        addresses[0].clone(),
+        args.identity.clone(),
+        args.members.clone(),
+        args.config.clone(),
+    );
+    let asked;
+    (asked, addresses[0]) = access.connect()?;
     let (view_sender, seen) = watch::channel(PeersView::default());
     let _serving = match args.page {
         Some(address) => Some(serve::start(address, args.insecure, seen).await?),
         None => None,
     };
-    let mut view = PeerView::new(&args.peer);
+    let mut view = PeerView::new(&addresses);
     let mut screen = StatusPrinter::new(args.json);
     lifecycle::interruptible(async {
         loop {
@@ -95,7 +108,7 @@ pub(super) async fn main(args: &ObserveArgs) -> Result<(), CommandError> {
                 .is_some_and(|run| !replies.is_empty() && replies.values().all(|reply| reply.run != *run))
             {
                 // All peers have gone on to another run.
-                view = PeerView::new(&args.peer);
+                view = PeerView::new(&addresses);
             }
             screen.show(&peers, &replies)?;
             if args.once {

@@ -1,0 +1,76 @@
+//! Renders a site's own results of a run as an HTML report.
+
+use crate::terminal::exit::CommandError;
+use ::worker::results::{SiteMetrics, SiteResults, SiteRun, SiteRunState};
+use page::html::RunReport;
+use proto::{
+    digest::Digest,
+    event::RoundMetrics,
+    v1::{RunDetail, RunState, RunSummary},
+};
+use serde_json::json;
+use std::{collections::BTreeMap, time::UNIX_EPOCH};
+use summary::ResultSummary;
+
+/// Loss and accuracy are among the named metrics, because the record's own fields stand for a coordinator's or workers'.
+fn record(round: u64, digest: Digest, eval_metrics: BTreeMap<String, f64>) -> RoundMetrics {
+    RoundMetrics { eval_metrics, ..RoundMetrics::new(round, digest) }
+}
+
+pub(super) fn render(
+    results: &SiteResults,
+    run: &SiteRun,
+    summary: &ResultSummary,
+) -> Result<String, CommandError> {
+    let (spec, digest) = (results.run_file(run)?, run.shared.as_ref().map(|model| model.digest));
+    let (rounds, analysis, of_model) =
+        (results.metrics(run)?, results.report(run)?, digest.unwrap_or(Digest([0; 32])));
+    let own = |line: &SiteMetrics| {
+        json!(RoundMetrics {
+            train_loss: line.train_loss,
+            ..record(line.round, of_model, line.shared.clone())
+        })
+        .to_string()
+    };
+    let last = run.shared.as_ref().and_then(|model| model.round).or(rounds.last().map(|line| line.round));
+    let state = match run.state {
+        SiteRunState::Unfinished => RunState::Running,
+        SiteRunState::AwaitingModel | SiteRunState::Finished => RunState::Finished,
+        SiteRunState::Cancelled => RunState::Cancelled,
+    };
+    let algorithm = match &analysis {
+        Some(_) => proto::analysis::ALGORITHM.to_owned(),
+        None if spec.pipeline().is_evaluation() => page::describe::EVALUATION_ONLY.to_owned(),
+        None => spec.algorithm.label(),
+    };
+    let model = json!(spec.model)["kind"].as_str().unwrap_or_default().to_owned();
+    let header = RunSummary {
+        id: run.id.clone(),
+        name: run.name.clone(),
+        state: state.into(),
+        committed: last.map_or(0, |round| round + 1),
+        rounds: spec.rounds,
+        algorithm,
+        model: analysis.as_ref().map_or(model, |report| report.kind.to_string()),
+        data: spec.data.name.clone(),
+        model_digest: digest.map(|digest| digest.to_string()).unwrap_or_default(),
+        ..RunSummary::default()
+    };
+    let metrics = rounds.iter().map(own).collect();
+    let mut report = RunReport::new(RunDetail {
+        summary: Some(header),
+        spec: spec.to_json(),
+        metrics,
+        ..RunDetail::default()
+    });
+    report.set_summary(summary);
+    let pooled = last.filter(|_| !run.pooled_metrics().is_empty());
+    report.set_site_view(
+        pooled.map(|round| record(round, of_model, run.pooled_metrics().clone())),
+        results.evaluation(run),
+    );
+    if let Some(analysis) = analysis {
+        report.set_analysis(analysis);
+    }
+    Ok(report.to_html(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()))
+}
