@@ -210,4 +210,19 @@ mutant "leak: the text of a failure" worker/src/site/gateway.rs 's/if self.hides
 mutant "leak: step counts in progress reports" $jobs/mod.rs 's/hides_site_metrics\(\);/is_masked();/' \
     'counts_no_steps' tests progress_of_a_private_run
 
+# The result of peers, on a simulated network.
+lifecycle() { processes network "peers::lifecycle::$1"; }
+peer=worker/src/peer
+mutant "peers: steps are scaled by examples" $peer/trainer_states.rs \
+    's/scales_steps: self.older_members\(\).next\(\).is_some\(\)/scales_steps: true/' 'far from the answer' lifecycle successive
+mutant "peers: updates are not compared" $peer/step/mod.rs 's/let is_compared = /let is_compared = false \&\& /' \
+    'Corrupt .* far from the answer' lifecycle a_corrupt_site
+mutant "peers: a finished run writes its model again" $peer/final_model/mod.rs \
+    's/Some\(result\) if had_header => result,/Some(result) if had_header => { host.settings.final_model.iter().for_each(|file| drop(std::fs::remove_file(file))); self.keep(result)? }/' \
+    'written again' lifecycle successive
+mutant "peers: an eviction refunds old values" gossip/src/machine/mod.rs 's/let drops_old_values = self.weighting.is_some\(\)/let drops_old_values = false/' \
+    'Dies .* far from the answer' lifecycle eviction
+mutant "peers: a stuck trainer is waited for" $peer/node.rs 's/self.machine.set_stuck\(is_stuck\);//' \
+    'Stuck .* waited in vain' lifecycle a_stuck_trainer
+
 exit $survived

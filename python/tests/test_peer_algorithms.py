@@ -108,21 +108,24 @@ def test_the_other_sites_reach_their_own_optimum_without_a_rejected_site(kind, p
 
 
 def test_clipped_gossip_matches_the_reference_and_resists_a_corrupt_site(processes):
-    run = merged(RUN, {"algorithm": {"kind": "clipped-gossip", "radius": 1.5}})
+    # Without a limit of its own, validation would reject the corrupt site before its updates are clipped.
+    plain = merged(RUN, {"vetting.max_norm": 1e9})
+    run = merged(plain, {"algorithm": {"kind": "clipped-gossip", "radius": 1.5}})
     real, simulation = peers(processes).run(run), simulated(processes, run)
     assert_same_models(real, simulation)
     expected = clipped_gossip(np.full((4, 4), 0.25), 1.5, LR, RUN["rounds"])[:3].mean(0)
     assert simulation.messages.count("leaves out") == simulation.messages.count("leaves out `worker-4`") == 1
     assert weights(simulation)[0] == pytest.approx(expected, abs=1e-5)
     assert np.linalg.norm(expected - TARGETS[:3].mean(0)) < 1.5
-    assert np.linalg.norm(weights(simulated(processes, RUN))) > 200
+    assert np.linalg.norm(weights(simulated(processes, plain))) > 200
 
 
 @pytest.mark.parametrize("scale", [10.0, 1e25])
-def test_a_simulated_attack_ruins_only_plain_gossip(scale, processes):
+def test_only_an_attack_that_passes_validation_ruins_plain_gossip(scale, processes):
     attack = {"rounds": 15, "attack": {"kind": "sign-flip", "scale": scale, "fraction": 0.25}}
     clipped = {"algorithm": {"kind": "clipped-gossip", "radius": 0.1}}
-    assert on_digits(processes, attack).summary["consensus_accuracy"] < 0.15
+    plain = on_digits(processes, attack).summary["consensus_accuracy"]
+    assert plain < 0.15 if scale == 10.0 else plain > 0.3
     assert on_digits(processes, attack, clipped).summary["consensus_accuracy"] > 0.3
 
 

@@ -93,7 +93,8 @@ def test_the_final_model_of_clipped_gossip_resists_a_corrupt_member_that_compute
     edges = [list(pair) for pair in ["ab", "bc", "cd", "db"]]
     run = {"algorithm": {"kind": "clipped-gossip", "radius": 6.0}, "topology.kind": "edges", "topology.edges": edges}
     sites.create(
-        merged(RUN, run, {"topology.directed": False}), {"a": mean_site(1e9), **dict.fromkeys("bcd", mean_site(20))}
+        merged(RUN, run, {"topology.directed": False, "update_validation.max_norm": 1e12}),
+        {"a": mean_site(1e9), **dict.fromkeys("bcd", mean_site(20))},
     )
     sites.start("abcd")
     assert [sites.result(name)["outliers"] for name in "abcd"] == [["a"]] * 4
@@ -239,8 +240,8 @@ def test_proposed_runs_need_approval_and_share_one_budget(sites):
     propose("open", privacy=None)
     sites.says("a", "has set a privacy budget", "warnings")
     propose("long", rounds=300)
-    sites.decide("b")
     sites.says("a", "above the budget of 4", "warnings")
+    assert not sites.records("b", "worker", "pending")
     propose("second")
     assert sites.says("a", "waits for the approval of `b`", "warnings")["run"] == "r"
     sites.decide("b")
@@ -329,7 +330,9 @@ def test_the_tutorial_survives_a_hidden_a_slow_and_a_killed_site(sites, is_priva
     reached = accuracy(sites.model(names, "biopsies"))
     assert "INCOMPLETE" not in processes.log("north") and reached > 0.85
     if is_private:
-        assert all(2 < sites.records(name, "worker", "history")[-1]["epsilon"] <= 4.02 for name in names)
+        spent = {name: sites.records(name, "worker", "history")[-1]["epsilon"] for name in names}
+        # The killed site may have to repeat a round with new noise.
+        assert 2 < spent.pop("east") <= 4.4 and all(2 < epsilon <= 4.02 for epsilon in spent.values())
         return
     workers = {f"worker-{name}": {"data.biopsies": {"kind": "table", "path": f"{name}/biopsies.csv"}} for name in names}
     run = merged(PAIR, dict.fromkeys(["mode", "algorithm", "topology"]), {"rounds": 20, "local.steps": 4})

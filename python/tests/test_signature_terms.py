@@ -86,7 +86,7 @@ def test_peers_enforce_the_terms_of_a_proposal(processes, site):
     sites.start("ab")
     assert sites.owner("a", "peer", "propose", "run.toml", *SIGNED, "--weights", weights).returncode == 0
     sites.result("b")
-    # Only the configured run starts from the file.
+    # The signature names the seed's weights, but the peers start this model from their file.
     other = write_toml(sites.folder / "other.toml", merged(run, {"name": "other"}))
-    assert sites.owner("a", "peer", "propose", other, *SIGNED, "--weights", weights).returncode == 0
+    assert sites.owner("a", "peer", "propose", other, *SIGNED).returncode == 0
     wait_until(lambda: "but the run starts from others" in processes.log("b"), "the refusal")

@@ -10,16 +10,18 @@ from harness.processes import PATIENCE, Processes, free_addresses, wait_until
 from harness.settings import Settings, write_toml
 from harness.targets import peer_config, starling
 
-# Learns one number. It waits before each step while the file `hold` exists.
+# Learns one number. It waits before each step while the file `hold` exists, and its third step may have a fault.
 MEAN = """
-import os, sys, time
+import itertools, os, sys, time
 import starling
+
+steps = itertools.count(1)
 
 class Mean(starling.Model):
     def open(self, options, seed, threads):
         return [starling.Tensor("mean", (int(sys.argv[3]),))]
     def examples(self, client):
-        return 10, 0
+        return int(open(sys.argv[5]).read()) if sys.argv[5] else 10, 0
     def bind(self, parts):
         self.w, self.g = parts["weights"].cast("f"), parts["gradient"].cast("f")
     def initial(self, seed):
@@ -28,7 +30,12 @@ class Mean(starling.Model):
         pass
     def gradient(self, batch, again):
         time.sleep(float(sys.argv[2]))
-        while os.path.exists("hold"):
+        fault = sys.argv[4] if not os.path.exists("failed") and next(steps) == 3 else ""
+        if fault == "raise":
+            open("failed", "w").close()
+            raise OSError("the share is offline")
+        parent = os.getppid()
+        while os.path.exists("hold") or (fault == "hang" and os.getppid() == parent):
             time.sleep(0.02)
         self.g[0] = self.w[0] - float(sys.argv[1])
         return self.g[0] ** 2 / 2
@@ -37,9 +44,12 @@ starling.work(Mean())
 """
 
 
-def mean_site(value: float, seconds: float = 0.0, parameters: int = 1) -> Settings:
-    """Returns the settings of a site whose model learns `value`, and takes `seconds` per step."""
-    return {"model.m.command": [sys.executable, "-c", MEAN, str(value), str(seconds), str(parameters)]}
+def mean_site(value: float, seconds: float = 0.0, parameters: int = 1, fault: str = "", rows: str = "") -> Settings:
+    """Returns the settings of a site whose model learns `value`, and takes `seconds` per step.
+
+    `fault` is `raise` or `hang`, and the file `rows` holds the site's number of examples.
+    """
+    return {"model.m.command": [sys.executable, "-c", MEAN, str(value), str(seconds), str(parameters), fault, rows]}
 
 
 class PeerSites:

@@ -179,7 +179,7 @@ class Peers:
     def run(self, run: Settings, during: AbstractContextManager[None] | None = None, agree: bool = False) -> Outcome:
         """Runs until all peers are done or one exits. `during` is entered while they train.
 
-        With `agree`, they are done only when they have a final model and its summary.
+        With `agree`, they are done only when they have a final model and its summary, and the outcome has that model.
         """
         processes = self.processes
         folder, file = _new_run(processes, run)
@@ -212,9 +212,10 @@ class Peers:
             if errors():
                 return Outcome(error="\n".join(errors()))
             models = [folder / f"{name}.safetensors" for name in addresses]
+            command = "consensus" if agree else "export"
             for address, model in zip(addresses.values(), models, strict=True):
                 processes.run(
-                    "starling", "peer", "export", "--peer", address, "--identity=ca/operator.pem", "--to", model
+                    "starling", "peer", command, "--peer", address, "--identity=ca/operator.pem", "--to", model
                 )
             warnings = [
                 f"{name}: {line}" for name in addresses for line in processes.log(name).splitlines() if " WARN " in line

@@ -28,6 +28,8 @@ def top_level():
     first_hour = "python/tests/test_invitations.py::test_owners_see_the_purpose_and_receive_the_analysis"
     yield Case("purpose", "A pilot", shown_by=first_hour, shown_in=(*served, *PEERS))
     yield Case("share_result", True, shown_by=first_hour, shown_in=served)
+    later = "python/tests/test_peer_recovery.py::test_a_proposal_continues_or_evaluates_an_earlier_run_with_its_schema"
+    yield Case("start_from", "earlier", shown_by=later, shown_in=PEERS)
     yield Case("tags", ["pilot"], shown_by=labels, shown_in=served)
     yield Case("analyses", {"first": {"kind": "describe"}}, also={"analysis": None})
     yield Case("mode", "federated", {"mode": "decentralised"}, also={"topology": None, "algorithm": None})

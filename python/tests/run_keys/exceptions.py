@@ -18,7 +18,11 @@ EXCEPTIONS = [
     # Starling generates this key from `algorithm.rule`.
     (r"algorithm\.program-own-rule", r".*"),
     # No update is rejected here. The case with an attack shows the effect.
-    (r"vetting\.quarantine_after", r".*-simulator"),
+    (r"vetting\.quarantine_after", r".*-(simulator|peer)"),
+    # Simulated peers always report details. Real ones add them to the final result, as `test_peer_recovery.py` shows.
+    (r"evaluation\.details.*", r"gossip-.*"),
+    # No trainer is stuck here. `test_peer_recovery.py` shows the effect.
+    (r"cohort\.deadline_s", r"gossip-peer"),
     # The simulator refuses both files, but only the model can tell whether it needs a partition.
     (r"data\.partition_seed-no-partition", r"custom-simulator"),
     # For a custom model, this name only selects the ledger of a private run.

@@ -29,6 +29,7 @@ const NOT_WRAPPERS: &[&str] = &[
     "ObjectiveTrainer",
     // Trainers of tests
     "CustomModelTrainer",
+    "FaultyTrainer",
     "Halving",
     "QuadraticTrainer",
     "ShrinkTrainer",

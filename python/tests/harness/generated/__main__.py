@@ -12,20 +12,17 @@ from functools import partial
 from pathlib import Path
 
 from harness.generated.case import draw
-from harness.generated.verdict import KNOWN_FAULTS, WrongAnswer, check
+from harness.generated.verdict import check
 from harness.processes import Processes
 
 
 def judge(program: Path, seed: int, folder: Path) -> str:
-    """Returns the verdict on a seed. An unknown fault raises `AssertionError` with the command that replays it."""
+    """Returns the verdict on a seed. A fault raises `AssertionError` with the command that replays it."""
     case = draw(seed)
     try:
         with Processes(folder, program) as processes:
             return check(case, processes)
     except AssertionError as fault:
-        known = [kind for kind, applies in KNOWN_FAULTS.items() if isinstance(fault, WrongAnswer) and applies(case)]
-        if known:
-            return f"known fault: {known[0]}"
         replay = f"cd {Path(__file__).parents[2]} && {sys.executable} -m harness.generated {program} {seed}"
         raise AssertionError(f"seed {seed}: {fault}\n{case}\nreplay: {replay}") from None
 

@@ -80,8 +80,10 @@ def run_file(case: Case) -> Settings:
         run = _gradient_descent(case)
     else:
         options = {"rows": [site.rows for site in case.sites], "means": site_means(case)}
-        run = {"rounds": 12 if case.graph else 2, "model": {"kind": "custom", "name": "mean", "options": options}}
+        run = {"rounds": 200 if case.graph else 2, "model": {"kind": "custom", "name": "mean", "options": options}}
     if case.graph:
+        # Sparse graphs converge more slowly.
+        run["rounds"] *= 3 if case.task == "training" and case.graph != "full" else 1
         graph = {"kind": case.graph, "nodes": len(case.sites), "weighting": case.weighting.replace("uniform", "peers")}
         run |= {"mode": "decentralised", "algorithm.kind": "dfedavg", "topology": graph}
     elif not case.is_analysis:

@@ -2,7 +2,6 @@
 
 import json
 import re
-from collections.abc import Callable
 
 import numpy as np
 
@@ -13,12 +12,6 @@ from harness.generated.tasks import pooled_answer, read_answer, site_means
 from harness.processes import Processes
 from harness.settings import Settings
 
-# The kinds of wrong answer that are not fixed yet, each with the cases in which it can occur.
-KNOWN_FAULTS: dict[str, Callable[[Case], bool]] = {
-    "peers settle away from the pooled answer unless the graph is complete and the weights are uniform": lambda case: (
-        case.graph is not None and (case.graph, case.weighting) != ("full", "uniform")
-    ),
-}
 # The fewest usable rows with which a site certainly passes its own checks before an exact analysis.
 ANALYSIS_ROWS = 40
 POOR_MODEL = {"diverged", "below_best_round", "no_better_than_constant", "biased_predictions"}
@@ -26,10 +19,6 @@ POOR_MODEL = {"diverged", "below_best_round", "no_better_than_constant", "biased
 
 class Fault(AssertionError):
     """A case does not meet the standard."""
-
-
-class WrongAnswer(Fault):
-    """A result is not the pooled one, and no warning says why."""
 
 
 def _require(condition: object, problem: str) -> None:
@@ -50,7 +39,7 @@ def _mixes_formats(case: Case) -> bool:
 def _check_error(case: Case, error: str) -> None:
     causes = [r"secure\.range"] * _exceeds_masks(case)
     causes += ["not read: "] * _mixes_formats(case)
-    causes += ["became infinite", "has an element of magnitude"] * (case.graph is not None)
+    causes += ["became infinite", "every peer is quarantined"] * (case.graph is not None)
     if case.is_analysis:
         small = [site for site in case.sites if sample(case, site).complete().repeats.sum() < ANALYSIS_ROWS]
         causes += [rf"(?s){site.name}.*policy\." for site in small if not case.masks]
@@ -86,8 +75,10 @@ def check(case: Case, processes: Processes) -> str:
     error = np.abs([read_answer(case, model, processes) - expected for model in outcome.models]).max()
     if not error <= tolerance:
         causes = POOR_MODEL if case.graph else {"sites_missing"} if _exceeds_masks(case) else set()
-        if not causes & set(warnings):
-            raise WrongAnswer(f"the answer is off by {error / tolerance:.3g} tolerances, with {warnings}")
+        # Only sites whose losses are curved differently can settle away from the answer.
+        is_apart = case.task == "training" and any(note["cause"]["code"] == "peers_apart" for note in summary["notes"])
+        problem = f"the answer is off by {error / tolerance:.3g} tolerances, with {warnings}"
+        _require(causes & set(warnings) or is_apart, problem)
         return "warning"
     _check_counts(case, summary)
     required = {"sites_missing"} if len(case.present) < len(case.sites) else set()

@@ -6,6 +6,7 @@
 //! unseeded randomness. A seed therefore reproduces the faults and, if rounds wait for every peer, each
 //! round's models bit for bit.
 
+mod lifecycle;
 mod mass_audit;
 mod scenario;
 mod schedule;
@@ -126,6 +127,7 @@ fn a_slow_peer_keeps_its_weight_and_its_influence() {
         // Without the slow peer, the mean would be 1.5. Asynchronous runs vary with timing, from about 1.8 to 1.9.
         let tolerance = if way == 1 { 0.3 } else { 0.2 };
         assert!((mean - 2.0).abs() < tolerance && off < CLOSE && skipped > 30, "way {way}");
-        assert_eq!(outcome.epochs, 1, "way {way}: a peer was evicted");
+        // The restarted peer may rejoin once, with a current model.
+        assert!(outcome.epochs <= 2, "way {way}: a peer was evicted");
     }
 }

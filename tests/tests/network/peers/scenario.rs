@@ -20,14 +20,14 @@ use tokio_util::sync::CancellationToken;
 use turmoil::Sim;
 use worker::peer::{Config, ConnectionKind, PeerConnections, PeerEnvironment};
 
-const PORT: u16 = 7079;
+pub(super) const PORT: u16 = 7079;
 /// Duration of one simulation step.
-const TICK: Duration = Duration::from_millis(5);
+pub(super) const TICK: Duration = Duration::from_millis(5);
 /// Interval between checks of the total mass.
 const COUNT_MS: u64 = 25;
 /// Duration of one local training run.
-const PACE: Duration = Duration::from_millis(60);
-const LATENCY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(40));
+pub(super) const PACE: Duration = Duration::from_millis(60);
+pub(super) const LATENCY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(40));
 const SLOW: Duration = Duration::from_secs(1);
 /// Time after the last fault by which the remaining peers must have agreed and continued. It allows for
 /// detecting hung connections (8 s, or 24 s for vectors), call timeouts (20 s), an evicted peer rejoining,
@@ -36,7 +36,7 @@ const BOUND_MS: u64 = 180_000;
 /// Number of fault-free rounds after which all peers must be close to each other and to the optimum.
 const CALM_ROUNDS: u64 = 120;
 /// Wall-clock start of every scenario, in milliseconds since 1970.
-const WALL_MS: u64 = 1_700_000_000_000;
+pub(super) const WALL_MS: u64 = 1_700_000_000_000;
 
 /// The result of a scenario.
 pub(crate) struct Outcome {
@@ -52,13 +52,37 @@ pub(crate) struct Outcome {
     pub(crate) seconds: f64,
 }
 
-fn name(peer: usize) -> String {
+pub(super) fn name(peer: usize) -> String {
     format!("peer-{peer}")
 }
 
 /// Returns the weight value that minimises a peer's loss.
 pub(crate) fn centre(peer: usize) -> f32 {
     peer as f32
+}
+
+pub(super) fn peer_config(sim: &Sim<'_>, root: &Path, peer: usize, identity: PathBuf) -> Config {
+    let address = |peer| SocketAddr::from((sim.lookup(name(peer)), PORT));
+    Config {
+        name: name(peer).parse().unwrap(),
+        run: root.join("run.toml"),
+        listen: address(peer),
+        advertise: None,
+        bootstrap: [0, 1].map(|other| address(other).to_string()).into(),
+        identity,
+        state_dir: root.join(name(peer)),
+        ledger_dir: None,
+        revoked: None,
+        threads: 1,
+        datasets: [].into(),
+        models: [].into(),
+        pretrained: None,
+        rules: worker::custom_algorithms::AlgorithmPolicy::default(),
+        weights: None,
+        share: None,
+        until_done: false,
+        final_model: None,
+    }
 }
 
 struct PeerScenario<'a> {
@@ -139,26 +163,7 @@ impl PeerScenario<'_> {
 
     /// Starts a peer as a simulated host.
     fn launch(&mut self, peer: usize) -> Result<(), String> {
-        let config = Config {
-            name: name(peer).parse().map_err(|_| "a name")?,
-            run: self.root.join("run.toml"),
-            listen: self.address(peer),
-            advertise: None,
-            bootstrap: [0, 1].map(|other| self.address(other).to_string()).into(),
-            identity: self.issue(Role::Peer, &name(peer))?,
-            state_dir: self.root.join(name(peer)),
-            ledger_dir: None,
-            revoked: None,
-            threads: 1,
-            datasets: [].into(),
-            models: [].into(),
-            pretrained: None,
-            rules: worker::custom_algorithms::AlgorithmPolicy::default(),
-            weights: None,
-            share: None,
-            until_done: false,
-            final_model: None,
-        };
+        let config = peer_config(&self.sim, &self.root, peer, self.issue(Role::Peer, &name(peer))?);
         let spec = RunSpec::from_toml(&self.schedule.spec()).map_err(|error| error.to_string())?;
         let pace = if self.schedule.slow_peer == Some(peer) { 10 * PACE } else { PACE };
         self.sim.host(name(peer), move || {
