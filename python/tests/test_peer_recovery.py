@@ -172,7 +172,8 @@ def test_a_continued_run_keeps_derived_variables_and_survives_changed_tables(sit
     with (sites.folder / "b.csv").open("a") as file:
         file.write("50,lung,no\n")
     finish(sites, merged(check, {"name": "changed"}), "--from", "r")
-    assert "table has changed" in warnings(sites, "a", "changed") and "check its codes" in warnings(sites, "a", "changed")
+    assert "table has changed" in warnings(sites, "a", "changed")
+    assert "check its codes" in warnings(sites, "a", "changed")
     assert "table has changed" not in warnings(sites, "b", "changed")
 
     sites.processes.kill("b")

@@ -32,10 +32,10 @@ const CENTRES: [f32; SITES] = [10.0, 20.0, 30.0, 40.0];
 const SIZES: [[u64; SITES]; 2] = [[9_500, 250, 150, 100], [4_000, 50, 3_000, 500]];
 /// Algorithm, graph and tolerance. On a graph that changes in each round, the mean oscillates around the answer.
 const MIXING: [(&str, &str, f32); 4] = [
-    ("sgp", "directed-ring", 0.3),
+    ("sgp", "full", 0.3),
     ("dfedavg", "ring", 0.3),
     ("sgp", "one-peer-exponential", 1.5),
-    ("sgp", "full", 0.3),
+    ("sgp", "directed-ring", 0.3),
 ];
 const ROUNDS: u64 = 40;
 /// Virtual time within which each run must end.
@@ -230,7 +230,7 @@ impl Consortium<'_> {
             SiteFault::ReturnsLate => self.wait_until("the last round", |this| {
                 let metrics =
                     fs::read_to_string(this.state_dir(other).join("metrics.jsonl")).unwrap_or_default();
-                metrics.lines().count() as u64 == ROUNDS
+                metrics.contains(&format!("{{\"round\":{},", ROUNDS - 1))
             }),
             SiteFault::LosesState => fs::remove_file(self.state_dir(faulty).join("state")).unwrap(),
             _ => self.hangs.store(true, Ordering::Relaxed),

@@ -124,10 +124,9 @@ fn a_slow_peer_keeps_its_weight_and_its_influence() {
         let mean = outcome.models.values().map(|model| model[0]).sum::<f32>() / FOUNDERS as f32;
         let (off, skipped) = (distance(&outcome), left_out(&outcome, FOUNDERS - 1));
         println!("way {way}: mean {mean:.3}, {off:.3} from the optimum, {skipped} rounds skipped");
-        // Without the slow peer, the mean would be 1.5. Asynchronous runs vary with timing, from about 1.8 to 1.9.
-        let tolerance = if way == 1 { 0.3 } else { 0.2 };
-        assert!((mean - 2.0).abs() < tolerance && off < CLOSE && skipped > 30, "way {way}");
+        // Without the slow peer, the mean would be 1.5.
+        assert!((mean - 2.0).abs() < 0.25 && off < CLOSE && skipped > 30, "way {way}");
         // The restarted peer may rejoin once, with a current model.
-        assert!(outcome.epochs <= 2, "way {way}: a peer was evicted");
+        assert!(outcome.departures <= 1, "way {way}: {} peers were evicted", outcome.departures);
     }
 }

@@ -48,6 +48,8 @@ pub(crate) struct Outcome {
     pub(crate) alone: u64,
     pub(crate) counted: u64,
     pub(crate) epochs: usize,
+    /// The number of incarnations that have ended.
+    pub(crate) departures: usize,
     /// Virtual duration in seconds.
     pub(crate) seconds: f64,
 }
@@ -326,12 +328,16 @@ impl PeerScenario<'_> {
         }
         let up = self.schedule.survivors();
         let nodes = self.books.nodes.iter().filter(|(peer, _)| up.contains(peer));
+        let departures = |node: &gossip::machine::PeerMachine<f32>| {
+            node.membership().all().filter(|(_, gone)| *gone).count()
+        };
         Ok(Outcome {
             models: nodes.filter_map(|(peer, node)| Some((*peer, node.model()?.to_vec()))).collect(),
             rounds,
             alone: 0,
             counted: self.books.counted,
             epochs: self.books.epochs(),
+            departures: self.books.nodes.values().map(departures).max().unwrap_or(0),
             seconds: at as f64 / 1e3,
         })
     }

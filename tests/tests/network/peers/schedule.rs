@@ -180,7 +180,9 @@ impl Schedule {
     pub(crate) fn with_slow_peer(way: usize) -> Self {
         let peer = FOUNDERS - 1;
         let step = TimedFault { from: 1_500, until: 2_000, a: peer, b: peer, fault: Fault::Crash };
-        Self { seed: 1, way, steps: vec![step], rounds: 80, slow_peer: Some(peer), evict_after_s: 600.0 }
+        // Without a barrier the others never wait, so the slow peer needs more rounds to train as often.
+        let rounds = if MIXING_CONFIGS[way].2 == "asynchronous" { 240 } else { 80 };
+        Self { seed: 1, way, steps: vec![step], rounds, slow_peer: Some(peer), evict_after_s: 600.0 }
     }
 
     /// Returns the same schedule without faults.
