@@ -1,8 +1,8 @@
 //! Starts and stops the coordinator: opens the store, resumes every unfinished run, serves, and drains on
 //! shutdown.
 
-#[cfg(feature = "connectors")]
 pub(crate) mod invitations;
+#[cfg(feature = "connectors")]
 mod leadership;
 
 use crate::{
