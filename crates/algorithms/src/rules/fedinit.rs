@@ -86,7 +86,7 @@ fn build<S: Scalar>(params: &Params) -> Result<Box<dyn Algorithm<S>>, ParamError
     let Config { base, beta, server } = parse(NAME, &own)?;
     non_negative(NAME, "beta", beta)?;
     if base == NAME {
-        let expected = "an algorithm other than `fedinit`";
+        let expected = "an algorithm other than `fedinit`, because no wrapper can wrap itself";
         return Err(ParamError::Range { rule: NAME, key: "base", value: base, expected });
     }
     let base: Box<dyn Algorithm<S>> = make_base(NAME, &base, &rest)?;
