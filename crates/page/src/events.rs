@@ -68,7 +68,7 @@ pub fn line(event: &RunEvent) -> String {
     match event {
         RunEvent::Submitted { .. } => "submitted".into(),
         RunEvent::Waiting { eligible, needed } => {
-            format!("waiting for workers: {eligible} of {needed} eligible workers connected")
+            format!("waiting for workers: {eligible} of {needed} are connected and eligible")
         }
         RunEvent::ApprovalPending { worker } => {
             format!("{worker} waits for its owner's approval (`starling worker pending` at that site)")
@@ -310,7 +310,7 @@ pub(crate) mod tests {
             (RunEvent::Submitted { name: "a".into() }, "submitted"),
             (
                 RunEvent::Waiting { eligible: 1, needed: 2 },
-                "waiting for workers: 1 of 2 eligible workers connected",
+                "waiting for workers: 1 of 2 are connected and eligible",
             ),
             (
                 RunEvent::Quarantined { worker, rejections: 3 },
