@@ -8,7 +8,7 @@
 //! The building blocks are published: per-run keys with a helper committee (Ma et al., Flamingo, S&P 2023), a
 //! sparse neighbour graph (Bell et al., CCS 2020) and double masking (Bonawitz et al., CCS 2017). Their
 //! combination, the vote and the requirement that ¾ of each member's neighbours survive are new, and no
-//! cryptographer has reviewed them. `docs/concepts/secure-aggregation-protocol.md` specifies the protocol,
+//! cryptographer has reviewed them. `docs/concepts/secure-aggregation.md` specifies the protocol,
 //! and a test compares that page with this crate.
 //!
 //! The crate is pure: it uses no files, clocks, threads or network. The caller supplies all randomness from

@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn updates_are_encoded_as_in_the_vectors_of_the_specification() {
-        let page = include_str!("../../../docs/concepts/secure-aggregation-protocol.md");
+        let page = include_str!("../../../docs/concepts/secure-aggregation.md");
         let updates =
             [("0", [0.5, -0.1], 10, 0.75), ("1", [0.25, 0.3], 20, 0.6), ("3", [-1.0, 0.001], 70, 1.5)];
         for (name, keys) in [("x", ""), ("x32", "bits=32\nrange=1.0\nweight=50")] {
@@ -175,7 +175,7 @@ mod tests {
                     spec.ring(4).encode(&folds, &shapes, &values, &metadata, Some(loss)).unwrap().widened();
                 let words: Vec<String> = words.iter().map(i64::to_string).collect();
                 let line = format!("\n{name}[{member}] = {}\n", words.join(" "));
-                assert!(page.contains(&line), "docs/concepts/secure-aggregation-protocol.md lacks {line}");
+                assert!(page.contains(&line), "docs/concepts/secure-aggregation.md lacks {line}");
             }
         }
     }

@@ -1,5 +1,5 @@
 //! Checks the labels, sizes, failure probabilities and test vectors in
-//! `docs/concepts/secure-aggregation-protocol.md` against this crate.
+//! `docs/concepts/secure-aggregation.md` against this crate.
 
 use crate::common::{owner, receipt, reveal, vote};
 use masks::{
@@ -14,7 +14,7 @@ use std::{
     fs,
 };
 
-const PAGE: &str = include_str!("../../../../docs/concepts/secure-aggregation-protocol.md");
+const PAGE: &str = include_str!("../../../../docs/concepts/secure-aggregation.md");
 const RUN: &str = "demo-1";
 const ROUND: u64 = 7;
 /// Members of the group of four that upload.
