@@ -1,11 +1,10 @@
 //! Retains and exports the model of the best round so far.
 
-use super::{SimulationError, round::AsyncCheckpoint};
-use algorithms::Vector;
+use super::{SimulationError, round::AsyncCheckpoint, server::SimulatedCoordinator};
+use algorithms::{MODEL, Vectors, model_buffers::BUFFERS};
 use coordinator::store::{RunRecord, Store};
-use engine::{Model, save_safetensors};
-use proto::{event::BestRound, spec::RunSpec};
-use std::collections::BTreeMap;
+use proto::{digest::Digest, event::BestRound};
+use std::{collections::BTreeMap, sync::Arc};
 
 /// The best round of a simulation.
 #[derive(Debug, Clone, PartialEq)]
@@ -16,42 +15,51 @@ pub struct BestModel {
     pub model: Vec<u8>,
 }
 
-/// Loads the best model from the checkpoint of an interrupted simulation.
+/// Returns the server vectors that make up a model.
+pub(super) fn model_vectors(server: &Vectors) -> Vectors {
+    [MODEL, BUFFERS]
+        .into_iter()
+        .filter_map(|name| Some((name.to_owned(), Arc::clone(server.get(name)?))))
+        .collect()
+}
+
+/// Returns the digests of the best round's vectors.
+pub(super) fn best_digests(record: &RunRecord) -> impl Iterator<Item = (&String, &Digest)> {
+    record.selected.best().and_then(|(best, _)| record.selected.models.get(&best.round)).into_iter().flatten()
+}
+
+/// Loads the best round's vectors from the checkpoint of an interrupted simulation.
 pub(super) fn load_best(
     record: &RunRecord,
     paused: Option<&AsyncCheckpoint>,
     store: &Store,
-) -> Result<Option<Vector>, SimulationError> {
-    match (record.selected.best(), paused) {
-        (Some(_), Some(paused)) => Ok(paused.best()),
-        (Some((_, digest)), None) => Ok(Some(store.blobs().get(digest, Vec::new)?)),
-        (None, _) => Ok(None),
+) -> Result<Vectors, SimulationError> {
+    if let Some(paused) = paused {
+        return Ok(paused.best());
     }
+    let mut vectors = Vectors::new();
+    for (name, digest) in best_digests(record) {
+        match store.blobs().get(*digest, Vec::new) {
+            // Older releases did not store them.
+            Err(_) if name == BUFFERS => {}
+            vector => drop(vectors.insert(name.clone(), vector?)),
+        }
+    }
+    Ok(vectors)
 }
 
-/// Returns the best round with its serialised model. `weights` are that round's weights, and `notes` is extra
-/// file metadata.
-pub(super) fn best_model(
-    spec: &RunSpec,
-    record: &RunRecord,
-    model: &Model,
-    weights: Option<&Vector>,
-    notes: &BTreeMap<String, String>,
-) -> Result<Option<BestModel>, SimulationError> {
-    let criterion = spec.evaluation.best.as_ref();
-    let (Some(criterion), Some(w), Some((scored, digest))) = (criterion, weights, record.selected.best())
+/// Returns the best round with its serialised model.
+pub(super) fn best_model(server: &SimulatedCoordinator<'_>) -> Result<Option<BestModel>, SimulationError> {
+    let criterion = server.spec.evaluation.best.as_ref();
+    let (Some(criterion), Some(weights), Some((scored, digest))) =
+        (criterion, server.best.get(MODEL), server.record.selected.best())
     else {
         return Ok(None);
     };
     let found = BestRound::new(criterion, scored);
-    let mut metadata = BTreeMap::from([
-        ("format".to_owned(), "pt".to_owned()),
-        ("name".to_owned(), spec.name.clone()),
+    let metadata = BTreeMap::from([
         ("round".to_owned(), found.round.to_string()),
         ("digest".to_owned(), digest.to_string()),
     ]);
-    metadata.extend(notes.clone());
-    let model =
-        save_safetensors(model, w, &metadata).map_err(|error| SimulationError::Failed(error.to_string()))?;
-    Ok(Some(BestModel { found, model }))
+    Ok(Some(BestModel { found, model: server.model_file(weights, server.best.get(BUFFERS), metadata)? }))
 }

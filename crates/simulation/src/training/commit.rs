@@ -1,7 +1,9 @@
 //! Commits a round: computes the means, calls [`close_round`], updates client state, evaluates and builds the
 //! metrics record.
 
-use super::{SimulatedRoundMetrics, SimulationError, client_index, server::SimulatedCoordinator};
+use super::{
+    SimulatedRoundMetrics, SimulationError, best::model_vectors, client_index, server::SimulatedCoordinator,
+};
 use algorithms::{
     MODEL, RoundMetadata, Vectors,
     evaluation::{ModelSelection, is_due},
@@ -12,7 +14,7 @@ use coordinator::{
     machine::{Action, Millis, RoundMachine},
 };
 use proto::spec::EvaluationSpec;
-use std::{convert::Infallible, sync::Arc};
+use std::convert::Infallible;
 
 impl SimulatedCoordinator<'_> {
     /// Handles the state machine's [`Action::Commit`] and returns the round's metrics record.
@@ -87,7 +89,7 @@ impl SimulatedCoordinator<'_> {
     /// current model.
     pub(super) fn select(&mut self, round: u64, selection: &ModelSelection) {
         if selection.best().is_some_and(|best| best.round == round) {
-            self.best = Some(Arc::clone(&self.vectors[MODEL]));
+            self.best = model_vectors(&self.vectors);
         }
         self.record.update_selection(Some(selection));
     }

@@ -5,7 +5,7 @@ use super::participation::{self, read_participation};
 use super::{
     STEP_MS, SimulatedRoundMetrics, SimulationError, SimulationSetup, StopSignal,
     absent::ExcludedClients,
-    best::load_best,
+    best::{best_digests, load_best},
     byzantine::ByzantineClients,
     client_index, client_name,
     evaluator::Evaluator,
@@ -63,8 +63,8 @@ pub(super) struct SimulatedCoordinator<'a> {
     pub(super) states: &'a Mutex<ClientStates>,
     pub(super) record: RunRecord,
     pub(super) vectors: Vectors,
-    /// The model of the best round so far, if the run tracks it.
-    pub(super) best: Option<Vector>,
+    /// The model and buffers of the best round so far, if the run tracks it.
+    pub(super) best: Vectors,
     pub(super) aggregator: LocalAggregator,
     pub(super) attackers: Option<ByzantineClients>,
     /// Each client's step time, as a multiple of the standard step time.
@@ -105,7 +105,7 @@ pub(super) struct SimulationResources {
     pub(super) maker: Option<NoiseShareEncoder>,
     record: RunRecord,
     vectors: Vectors,
-    best: Option<Vector>,
+    best: Vectors,
     /// Held-out examples, with the run's feature noise applied.
     test: Option<Dataset>,
 }
@@ -380,10 +380,10 @@ impl SimulatedCoordinator<'_> {
                 self.store.blobs().put(vector)?;
             }
         }
-        if let (Some(best), Some((_, digest))) = (&self.best, self.record.selected.best())
-            && put.insert(digest)
-        {
-            self.store.blobs().put(best)?;
+        for (name, digest) in best_digests(&self.record) {
+            if let Some(vector) = self.best.get(name).filter(|_| put.insert(*digest)) {
+                self.store.blobs().put(vector)?;
+            }
         }
         for client in self.quarantined.drain(..) {
             self.store.set_quarantine(&client, true)?;
@@ -418,12 +418,22 @@ impl SimulatedCoordinator<'_> {
     ) -> Result<Vec<u8>, SimulationError> {
         let round = self.record.round.saturating_sub(1);
         let mut metadata = BTreeMap::from([
-            ("format".to_owned(), "pt".to_owned()),
-            ("name".to_owned(), self.spec.name.clone()),
             ("round".to_owned(), round.to_string()),
             ("digest".to_owned(), self.record.vectors[vector].to_string()),
         ]);
         metadata.extend(average.map(|name| ("average".to_owned(), name.to_owned())));
+        self.model_file(&self.vectors[vector], self.vectors.get(BUFFERS), metadata)
+    }
+
+    /// Serialises weights and buffers as safetensors, with the run's metadata added to `metadata`.
+    pub(super) fn model_file(
+        &self,
+        weights: &Vector,
+        buffers: Option<&Vector>,
+        mut metadata: BTreeMap<String, String>,
+    ) -> Result<Vec<u8>, SimulationError> {
+        metadata
+            .extend([("format".to_owned(), "pt".to_owned()), ("name".to_owned(), self.spec.name.clone())]);
         metadata.extend(self.notes.clone());
         let frozen = self.spec.external().map(|model| &model.frozen).filter(|frozen| !frozen.is_empty());
         metadata.extend(
@@ -433,10 +443,10 @@ impl SimulatedCoordinator<'_> {
                 .map(|(key, text)| (key.to_owned(), text)),
         );
         let failed = |error: engine::EngineError| SimulationError::Failed(error.to_string());
-        let Some((own, buffers)) = self.spec.external().zip(self.vectors.get(BUFFERS)) else {
-            return save_safetensors(self.model, &self.vectors[vector], &metadata).map_err(failed);
+        let Some((own, buffers)) = self.spec.external().zip(buffers) else {
+            return save_safetensors(self.model, weights, &metadata).map_err(failed);
         };
-        let values = [self.vectors[vector].as_slice(), buffers].concat();
+        let values = [weights.as_slice(), buffers].concat();
         super::save_with_buffers(own, &values, metadata).map_err(failed)
     }
 

@@ -19,7 +19,7 @@ use crate::{
         server::{STATE, SimulatedCoordinator, recorded_spec},
     },
 };
-use algorithms::{MODEL, Vector, Vectors};
+use algorithms::{MODEL, Vector, Vectors, model_buffers::BUFFERS};
 use coordinator::{
     json,
     machine::{BufferedUpdate, MachineTimer, Millis, RoundMachine},
@@ -59,6 +59,8 @@ struct CheckpointMetadata {
     /// Index of the best round's model.
     #[serde(default)]
     best: Option<usize>,
+    #[serde(default)]
+    best_buffers: Option<usize>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -127,9 +129,10 @@ impl AsyncCheckpoint {
         (self.record.clone(), self.named(&self.facts.server))
     }
 
-    /// Returns the model of the best round so far.
-    pub(in crate::training) fn best(&self) -> Option<Vector> {
-        self.facts.best.map(|at| self.vector(at))
+    /// Returns the model and buffers of the best round so far.
+    pub(in crate::training) fn best(&self) -> Vectors {
+        let places = [(MODEL, self.facts.best), (BUFFERS, self.facts.best_buffers)];
+        places.into_iter().filter_map(|(name, at)| Some((name.to_owned(), self.vector(at?)))).collect()
     }
 
     /// Restores the checkpoint, requeues the pending assignments and returns the state machine.
@@ -235,7 +238,8 @@ pub(super) fn write(
         buffer,
         bytes: server.bytes,
         quarantined: server.quarantined.clone(),
-        best: server.best.as_ref().map(|best| shelf.place(best)),
+        best: server.best.get(MODEL).map(|best| shelf.place(best)),
+        best_buffers: server.best.get(BUFFERS).map(|best| shelf.place(best)),
     };
     let metadata = serde_json::to_string(&metadata).map_err(failed)?;
     let vectors: Vec<&[f32]> = shelf.vectors.iter().map(|vector| vector.as_slice()).collect();
