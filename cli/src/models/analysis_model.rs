@@ -50,6 +50,7 @@ pub(crate) fn read_table(
     let table = RawTable::read(data, keys, &schema).map_err(data_error)?;
     table.notes().iter().for_each(output::note);
     let read = table.inputs().map_err(data_error)?;
+    table.scale_warnings(&read).into_iter().for_each(output::note);
     for (name, cells) in &read.unmatched {
         output::note(format!(
             "warning: column `{}` has a value that the model does not know in {}, which counts as missing",

@@ -11,6 +11,9 @@ use serde_json::Value;
 use summary::{ResultSummary, SummaryLine};
 use training::internal::{ComparedScore, SiteComparison};
 
+/// The relative difference below which two scores count as equal.
+const ROUNDING: f64 = 1e-5;
+
 /// The flag of commands that end with a result.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub(crate) struct StrictArgs {
@@ -62,32 +65,32 @@ pub(crate) fn print_warnings(summary: Option<&ResultSummary>) {
 
 /// Formats one table for each site.
 pub(crate) fn comparison_text(sites: &[SiteComparison]) -> String {
-    let row = |ComparedScore { metric, alone, federated, pooled, interval }: &ComparedScore| {
-        let is_share = metric == algorithms::evaluation::ACCURACY;
-        let value = |value: f64| if is_share { percent(value) } else { format!("{value:.4}") };
-        let is_lower_better =
-            algorithms::evaluation::MetricGoal::for_metric(metric) == algorithms::evaluation::MetricGoal::Min;
-        let verdict = match interval {
-            Some([low, high]) if *low > 0.0 || *high < 0.0 => {
-                if (*high < 0.0) == is_lower_better {
-                    "federated"
-                } else {
-                    "alone"
-                }
-            }
-            _ => "unclear",
+    let row =
+        |ComparedScore { metric, alone, federated, pooled, interval }: &ComparedScore| {
+            let is_share = metric == algorithms::evaluation::ACCURACY;
+            let value = |value: f64| if is_share { percent(value) } else { format!("{value:.4}") };
+            let is_lower_better = algorithms::evaluation::MetricGoal::for_metric(metric)
+                == algorithms::evaluation::MetricGoal::Min;
+            // Rounding errors can be consistent across rows.
+            let margin = ROUNDING * alone.abs();
+            let verdict =
+                match interval {
+                    Some([low, high]) if *low > margin || *high < -margin => {
+                        if (*high < 0.0) == is_lower_better { "federated" } else { "alone" }
+                    }
+                    _ => "unclear",
+                };
+            let interval = or_dash(*interval, |[low, high]| format!("{} to {}", value(low), value(high)));
+            vec![
+                metric.clone(),
+                value(*alone),
+                value(*federated),
+                or_dash(*pooled, value),
+                interval,
+                verdict.to_owned(),
+            ]
         };
-        let interval = or_dash(*interval, |[low, high]| format!("{} to {}", value(low), value(high)));
-        vec![
-            metric.clone(),
-            value(*alone),
-            value(*federated),
-            or_dash(*pooled, value),
-            interval,
-            verdict.to_owned(),
-        ]
-    };
-    let site = |site: &SiteComparison| {
+    let scores = |site: &SiteComparison| {
         let name = spec::escape_control_characters(&site.site);
         if site.scores.is_empty() {
             return format!("{name} has no held-out scores");
@@ -95,6 +98,11 @@ pub(crate) fn comparison_text(sites: &[SiteComparison]) -> String {
         let title = format!("{name}, {} held out", site.rows);
         let headings = [title.as_str(), "alone", "federated", "pooled", "federated − alone (95 %)", "better"];
         table(&headings, &site.scores.iter().map(row).collect::<Vec<_>>())
+    };
+    let site = |site: &SiteComparison| {
+        let warnings =
+            site.warnings.iter().map(|text| format!("\nwarning: {}", spec::escape_control_characters(text)));
+        scores(site) + &warnings.collect::<Vec<_>>().concat()
     };
     sites.iter().map(site).collect::<Vec<_>>().join("\n\n")
 }

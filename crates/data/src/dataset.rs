@@ -218,13 +218,16 @@ impl Dataset {
         self.tally.as_deref()
     }
 
-    /// Appends the warnings among `notes` to the summary.
+    /// Adds the `notes` that a result warns about to the summary.
     #[doc(hidden)]
     #[must_use]
     pub fn with_warnings(self, notes: &[String]) -> Self {
         let warnings = notes.iter().map(String::as_str).filter(|note| causes::legacy::is_warning(note));
-        let line =
-            [self.summary().unwrap_or_default()].into_iter().chain(warnings).collect::<Vec<_>>().join("; ");
+        let mut line = self.summary().unwrap_or_default().to_owned();
+        for note in notes.iter().filter(|note| !causes::legacy::columns_that_sites_lack(note).is_empty()) {
+            line = crate::table::add_summary_note(&line, note);
+        }
+        let line = [line.as_str()].into_iter().chain(warnings).collect::<Vec<_>>().join("; ");
         if line.is_empty() { self } else { self.with_summary(line) }
     }
 

@@ -14,8 +14,8 @@ const OTHERS: &str = "exactly one .txt file, tables (.csv, .tsv, .xlsx, .parquet
 /// Conventional names of the label column in a numeric CSV file.
 const LABELS: [&str; 5] = ["label", "class", "target", "y", "labels"];
 
-/// Stems of text and table files that accompany image folders and are not data sets themselves.
-const ABOUT_IMAGES: [&str; 7] =
+/// Stems of text and table files that accompany a data set and are not data sets themselves.
+const METADATA_NAMES: [&str; 7] =
     ["readme", "license", "licence", "labels", "classes", "metadata", "annotations"];
 
 /// Detects a data set from its files. Returns the name by which runs refer to it, and its source.
@@ -38,8 +38,7 @@ pub fn detect(path: &Path) -> Result<(String, DataSource), DataError> {
     }
     let mut texts: Vec<_> = entries.iter().filter(|entry| entry.is_file() && ends(entry, "txt")).collect();
     let mut tables = table::files(path)?;
-    let is_about =
-        |path: &Path| ABOUT_IMAGES.contains(&stem(path).to_lowercase().as_str()) || table::is_parquet(path);
+    let is_about = |path: &Path| has_metadata_name(path) || table::is_parquet(path);
     let may_be_metadata =
         texts.iter().any(|text| is_about(text)) || tables.iter().any(|table| is_about(table));
     // Do not search subfolders next to other data, because they may be unrelated.
@@ -52,7 +51,7 @@ pub fn detect(path: &Path) -> Result<(String, DataSource), DataError> {
         texts.clear();
     }
     match (&texts[..], &tables[..]) {
-        ([only], _) => return text_source(only),
+        ([only], _) if takes_precedence(only, &tables) => return text_source(only),
         (_, [_, ..]) if table::is_partitioned_table(path) => {
             return Ok((folder_name(path), table_source(path).1));
         }
@@ -100,6 +99,19 @@ pub fn detect(path: &Path) -> Result<(String, DataSource), DataError> {
         return Ok((folder_name(path), DataSource::Leaf { path: path.to_owned() }));
     }
     Err(foreign_formats::find_in_folder(path).unwrap_or_else(unknown))
+}
+
+fn has_metadata_name(path: &Path) -> bool {
+    METADATA_NAMES.contains(&stem(path).to_lowercase().as_str())
+}
+
+/// Returns whether a `.txt` file is the data set, rather than a note on the `tables` next to it or one more of them.
+fn takes_precedence(text: &Path, tables: &[PathBuf]) -> bool {
+    let size = |path: &Path| path.metadata().map_or(0, |file| file.len());
+    let is_corpus =
+        || !table::is_text_table(text) && size(text) > tables.iter().map(|table| size(table)).sum();
+    tables.is_empty()
+        || !has_metadata_name(text) && (tables.iter().all(|table| has_metadata_name(table)) || is_corpus())
 }
 
 /// Returns whether a folder has tables with a less common extension. Of `.json` files, the first must hold records.
@@ -195,13 +207,7 @@ pub fn detect_plain(path: &Path) -> Result<DataSource, DataError> {
 
 /// Detects whether a `.txt` file is prose or a table.
 fn text_source(path: &Path) -> Result<(String, DataSource), DataError> {
-    let head = FileHead::read(path).map_err(DataError::read(path))?;
-    let is_table = match head.format() {
-        TableFormat::Json => head.has_json_records(),
-        TableFormat::Text | TableFormat::Foreign(_) => head.has_numeric_columns(),
-        _ => true,
-    };
-    if is_table {
+    if table::is_text_table(path) {
         return Ok(table_source(path));
     }
     let key = if text::has_speakers(path)? { TextKey::Speaker } else { TextKey::None };

@@ -2,6 +2,7 @@
 
 pub use crate::table::{
     IdentifierColumn, compare_with_run, doubtful_columns, find_identifiers, has_several_sites, skipped_files,
+    split_people_warning,
     survey::{TableSurvey, survey},
-    with_declarations,
+    unnamed_person, with_declarations,
 };

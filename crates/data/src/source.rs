@@ -424,7 +424,11 @@ impl DataSource {
         }
         let tables = SourceTables::open(source, run.schema.as_ref())?;
         if !tables.matches_schema_statistics(schema)? && !tables.matches_negotiated_statistics(schema) {
-            return tables.into_dataset(schema, RowSelection::All);
+            let data = tables.into_dataset(schema, RowSelection::All)?;
+            let note = "evaluated on every row, which needs a table that the model was not trained on";
+            return Ok(data
+                .clone()
+                .with_summary(crate::table::add_summary_note(data.summary().unwrap_or_default(), note)));
         }
         let data = tables.into_dataset(schema, RowSelection::Of(Split::Test))?;
         let line = data.summary().unwrap_or_default();
@@ -432,7 +436,11 @@ impl DataSource {
         let note = &format!(
             "the model was trained on this table: evaluated on {part}, which training left out unless the file was reordered or joins several sites' tables"
         );
-        Ok(data.clone().with_summary(crate::table::add_summary_note(line, note)))
+        let people = crate::table::split_people_warning(self);
+        Ok(data
+            .clone()
+            .with_summary(crate::table::add_summary_note(line, note))
+            .with_warnings(people.as_slice()))
     }
 
     /// Returns the files and folders that must exist for the source to load.

@@ -243,6 +243,9 @@ impl ResultSummary {
                     Some(r2) => format!(
                         "the model is far worse than a constant prediction (R² {r2:.1}), so training has probably diverged"
                     ),
+                    None if low + high > 0.0 => {
+                        "the model is not clearly better than a constant prediction".to_owned()
+                    }
                     None => "the model is no better than a constant prediction".to_owned(),
                 };
                 let doubt = scores.rows.filter(|rows| *rows < FEW_ROWS).map(|rows| {

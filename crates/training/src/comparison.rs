@@ -3,16 +3,12 @@
 //! The rows are divided into groups, and a jackknife over the groups gives an interval for the difference. This needs only
 //! sums, so it works for any model. All rows of a person are in one group.
 
-use crate::{EvaluateJob, EvaluationResult, LocalRunFn, TrainError, TrainJob, measure_in_detail};
-use algorithms::{
-    evaluation::{ACCURACY, LOSS, Metrics},
-    local::LocalPlan,
-    model_buffers::BUFFERS,
-};
+use crate::{EvaluationResult, TrainError, measure_in_detail};
+use algorithms::evaluation::{ACCURACY, LOSS, Metrics};
 use data::Dataset;
 use engine::Model;
 use serde::{Deserialize, Serialize};
-use std::{ops::ControlFlow, sync::Arc};
+use std::ops::ControlFlow;
 
 /// The number of groups of held-out rows.
 pub const GROUPS: usize = 20;
@@ -31,6 +27,9 @@ pub struct SiteComparison {
     pub rows: u64,
     /// One entry for each metric.
     pub scores: Vec<ComparedScore>,
+    /// Why there are no scores, or why they may mislead.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// One metric of the compared models.
@@ -77,11 +76,28 @@ impl SiteComparison {
         if !own.contains_key("rmse") {
             scores.extend(compare(LOSS));
         }
-        Self { site: site.to_owned(), rows: alone.iter().map(|group| group.scores.predictions).sum(), scores }
+        let rows = federated.iter().map(|group| group.scores.predictions).sum();
+        Self { site: site.to_owned(), rows, scores, warnings: Vec::new() }
+    }
+
+    /// Describes a site that cannot train a model of its own.
+    pub fn failed(site: &str, reason: impl std::fmt::Display) -> Self {
+        let warnings = vec![format!("training alone failed: {reason}")];
+        Self { site: site.to_owned(), rows: 0, scores: Vec::new(), warnings }
+    }
+
+    /// Warns that the site was not allowed to use these `columns`, which the federation left out.
+    pub fn warn_about_columns(&mut self, columns: &[&str]) {
+        if !columns.is_empty() {
+            self.warnings.push(format!(
+                "`alone` has only the federation's columns; a site that also uses {} may do better alone",
+                columns.join(", ")
+            ));
+        }
     }
 }
 
-fn total(groups: &[EvaluationResult], without: Option<usize>) -> Metrics {
+pub(crate) fn total(groups: &[EvaluationResult], without: Option<usize>) -> Metrics {
     let mut all = Metrics::default();
     for (_, EvaluationResult { scores, metrics }) in
         groups.iter().enumerate().filter(|(index, _)| Some(*index) != without)
@@ -121,35 +137,6 @@ pub fn measure_groups(
         Ok(measure_in_detail(model, &examples.subset(rows), w, &mut |_| ControlFlow::Continue(()))?.0)
     };
     row_groups(examples.len(), examples.people().as_deref(), groups).iter().map(measure).collect()
-}
-
-/// Trains the model in `start` for the first `rounds` of its run, with plain local steps and without noise. `steps` multiplies
-/// `local.steps`, so that a pooled model sees as many examples as all sites together.
-pub fn train_alone(
-    start: EvaluateJob,
-    rounds: u64,
-    steps: u32,
-    engine: LocalRunFn<'_>,
-) -> Result<EvaluateJob, TrainError> {
-    let EvaluateJob { spec, mut model, mut buffers } = start;
-    let mut plain = spec.as_ref().clone();
-    plain.local.steps = plain.local.steps.map(|own| own.saturating_mul(steps));
-    let plain = Arc::new(plain);
-    for round in 0..rounds {
-        let plan = plain.with_optimizer(LocalPlan::default());
-        let job = TrainJob {
-            spec: Arc::clone(&plain),
-            round,
-            lr: plain.lr(round),
-            model,
-            plan,
-            buffers,
-            private: None,
-        };
-        let mut run = engine(&job)?.run;
-        (model, buffers) = (Arc::new(run.end), run.carried.remove(BUFFERS));
-    }
-    Ok(EvaluateJob { spec, model, buffers })
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Items for Starling's own crates. They are outside the compatibility promise, and can change in any release.
 
 pub use crate::{
-    comparison::{ComparedScore, GROUPS, SiteComparison, measure_groups, row_groups, train_alone},
+    alone::{LoneRun, LoneSite, has_lone_algorithm},
+    comparison::{ComparedScore, GROUPS, SiteComparison, measure_groups, row_groups},
     forward_train,
 };

@@ -3,6 +3,7 @@
 //! The `Train` trait separates jobs from the engine, so the simulator and the tests can train toy objectives
 //! with the real sessions, client state and transfers.
 
+mod alone;
 mod black_box;
 mod bounded_evaluation;
 mod client_round;

@@ -20,15 +20,18 @@ use simulation::{
     analysis::{AnalysisOptions, simulate},
     internal::score_groups,
 };
-use spec::RunSpec;
+use spec::{
+    DataSpec, RunSpec,
+    schema::{Schema, SchemaContent, normalise_name},
+};
 use std::{
     ops::ControlFlow,
     path::{Path, PathBuf},
     sync::Arc,
 };
 use training::{
-    EvaluateJob, EvaluationResult,
-    internal::{GROUPS, SiteComparison, train_alone},
+    EvaluateJob, EvaluationResult, LocalResult, TrainError, TrainJob,
+    internal::{GROUPS, LoneRun, LoneSite, SiteComparison, has_lone_algorithm},
 };
 
 /// Trains a run's model at the local site alone, and compares it with the federated model.
@@ -36,7 +39,7 @@ use training::{
 /// Both are scored on the site's held-out rows, with a paired 95 % interval. Nothing leaves the site, so no privacy budget
 /// is spent. For trees and regressions, give the run file and --model; the data set then needs a `test` table.
 ///
-/// JSON fields: site, rows, scores (metric, alone, federated, pooled, interval).
+/// JSON fields: site, rows, scores (metric, alone, federated, pooled, interval), and warnings if there are any.
 #[derive(Debug, clap::Args)]
 pub(super) struct CompareArgs {
     /// ID or name of the run, or with --model its run file
@@ -57,11 +60,10 @@ fn failed(error: impl std::fmt::Display) -> CommandError {
 
 pub(super) fn main(args: &CompareArgs) -> Result<(), CommandError> {
     let config = args.place.worker()?;
-    let [alone, federated] = match &args.model {
-        Some(model) => score_analysis(&config, Path::new(&args.run), model)?,
-        None => score_training(&config, args)?,
+    let comparison = match &args.model {
+        Some(model) => compare_analysis(&config, Path::new(&args.run), model)?,
+        None => compare_training(&config, args)?,
     };
-    let comparison = SiteComparison::new(config.name.as_str(), [&alone, &federated, &[]]);
     if comparison.scores.is_empty() {
         return Err(failed("this site has no held-out scores, so the models cannot be compared"));
     }
@@ -72,15 +74,25 @@ pub(super) fn main(args: &CompareArgs) -> Result<(), CommandError> {
     })
 }
 
-fn score_training(config: &Config, args: &CompareArgs) -> Result<[Vec<EvaluationResult>; 2], CommandError> {
+fn compare_training(config: &Config, args: &CompareArgs) -> Result<SiteComparison, CommandError> {
     let mut local = LocalRuns::read(&args.place)?;
     let run = local.find(&args.run)?;
     let kind = if run.is_personalised { ModelKind::Personal } else { ModelKind::Shared };
     let file = local.results.read_model(&run, kind)?.ok_or_else(|| failed(why_no_model(&run)))?;
-    let spec = Arc::new(local.results.run_file(&run)?);
+    let mut spec = local.results.run_file(&run)?;
+    // Otherwise the site has the last round's model, so training alone must not select a round either.
+    if !spec::project::shares_result(&spec) {
+        (spec.evaluation.best, spec.evaluation.stop) = (None, None);
+    }
+    let spec = Arc::new(spec);
     if spec.provider().is_some() || spec::code::digest(&spec).is_some() {
         return Err(failed(
             "a black-box model or delivered code runs only for an approved job, so it cannot be trained alone",
+        ));
+    }
+    if !has_lone_algorithm(&spec) {
+        return Err(failed(
+            "the run's server step is Python code of its analyst, so it cannot be trained alone",
         ));
     }
     let mut trainer = Trainers::start(config, None).map_err(failed)?.without_stored_states();
@@ -102,34 +114,58 @@ fn score_training(config: &Config, args: &CompareArgs) -> Result<[Vec<Evaluation
         buffers: has_buffers.then(|| values(&first.buffers)).transpose()?,
     };
     let federated = trainer.measure_groups(&federated, GROUPS).map_err(failed)?;
-    // The run may have stopped early.
-    let rounds = run.shared.as_ref().and_then(|model| model.round).map_or(spec.rounds, |last| last + 1);
-    // A shared model may be the best of all rounds, so training alone may also use all of them.
-    let mut lengths = vec![rounds];
-    lengths.extend((spec.evaluation.best.is_some() && rounds < spec.rounds).then_some(spec.rounds));
+    // A shared model may be the best of all rounds. Otherwise the run may have stopped early.
+    let last = run.shared.as_ref().and_then(|model| model.round).filter(|_| spec.evaluation.best.is_none());
+    let rounds = last.map_or(spec.rounds, |last| last + 1);
+    let shapes: Vec<Vec<usize>> =
+        first.tensors.iter().map(|(_, shape)| shape.iter().map(|size| *size as usize).collect()).collect();
+    let own_columns = columns_outside_run(config, &spec);
     let start = EvaluateJob {
         spec,
         model: Arc::new(first.initial),
         buffers: has_buffers.then(|| Arc::new(first.first_buffers)),
     };
-    let mut candidates = Vec::new();
-    for rounds in lengths {
-        output::note(format!("training alone for {}", crate::table::pluralise(rounds as usize, "round")));
-        let alone = train_alone(start.clone(), rounds, 1, &mut |job| {
-            trainer.train(job, &mut |_| ControlFlow::Continue(()))
-        })
-        .map_err(failed)?;
-        candidates.push(trainer.measure_groups(&alone, GROUPS).map_err(failed)?);
-    }
-    let loss = |groups: &Vec<EvaluationResult>| groups.iter().map(|group| group.scores.loss_sum).sum::<f64>();
-    Ok([candidates.into_iter().min_by(|a, b| loss(a).total_cmp(&loss(b))).unwrap_or_default(), federated])
+    output::note(format!("training alone for {}", crate::table::pluralise(rounds as usize, "round")));
+    let (name, mut site) = (config.name.as_str(), Site(trainer));
+    let alone = LoneRun { start: &start, shapes: &shapes, rounds, steps: 1 }.train(name, &mut site);
+    let alone = alone.and_then(|alone| site.measure(&alone, GROUPS)).map_err(failed)?;
+    let mut comparison = SiteComparison::new(name, [&alone, &federated, &[]]);
+    comparison.warn_about_columns(&own_columns.iter().map(String::as_str).collect::<Vec<_>>());
+    Ok(comparison)
 }
 
-fn score_analysis(
-    config: &Config,
-    run_file: &Path,
-    model: &Path,
-) -> Result<[Vec<EvaluationResult>; 2], CommandError> {
+struct Site(Trainers);
+
+impl LoneSite for Site {
+    fn train(&mut self, job: &TrainJob) -> Result<LocalResult, TrainError> {
+        self.0.train(job, &mut |_| ControlFlow::Continue(()))
+    }
+
+    fn measure(&mut self, job: &EvaluateJob, groups: usize) -> Result<Vec<EvaluationResult>, TrainError> {
+        self.0.measure_groups(job, groups)
+    }
+}
+
+/// Returns the columns of the site's table that a run of this site alone would use, and the federation did not.
+fn columns_outside_run(config: &Config, spec: &RunSpec) -> Vec<String> {
+    let columns = |schema: &Schema| match schema.content() {
+        SchemaContent::Table(table) => {
+            Some(table.columns.iter().map(|it| it.name.clone()).collect::<Vec<_>>())
+        }
+        _ => None,
+    };
+    let find = || {
+        let shared = columns(spec.data.schema.as_ref()?)?;
+        let unbound = DataSpec { schema: None, ..spec.data.clone() };
+        let mut own =
+            columns(config.datasets.get(&spec.data.name)?.load_both(&unbound).ok()?.train.schema()?)?;
+        own.retain(|name| !shared.iter().any(|known| normalise_name(known) == normalise_name(name)));
+        Some(own)
+    };
+    find().unwrap_or_default()
+}
+
+fn compare_analysis(config: &Config, run_file: &Path, model: &Path) -> Result<SiteComparison, CommandError> {
     let mut spec = RunSpec::from_toml(&read_without_members(run_file)?).map_err(CommandError::usage)?;
     // One site needs neither masks nor noise against itself.
     (spec.secure, spec.privacy, spec.cohort) = (None, None, spec::CohortSpec::default());
@@ -160,5 +196,5 @@ fn score_analysis(
             None,
         ))
     };
-    Ok([score(&alone)?, score(&federated)?])
+    Ok(SiteComparison::new(config.name.as_str(), [&score(&alone)?, &score(&federated)?, &[]]))
 }

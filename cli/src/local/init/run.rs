@@ -8,7 +8,7 @@ use crate::{
     local::demo::{DemoDefaults, defaults},
     terminal::exit::CommandError,
 };
-use data::DataInfo;
+use data::{DataInfo, internal::unnamed_person};
 use proto::spec::{ModelSpec, RunSpec};
 use std::path::PathBuf;
 use toml::{Table, Value};
@@ -209,6 +209,7 @@ fn simulate_command(args: &InitRunArgs, data: &Inspection) -> String {
     let path = if path.contains('=') { format!("{}={path}", data.name) } else { path.into_owned() };
     let mut command = format!("starling simulate {}{}", path_argument(&args.out), flag("data", &path));
     command.extend(args.shared.reading.as_given().iter().map(|option| flag("read", option)));
+    command.extend(unnamed_person(&data.source).map(|column| flag("read", &format!("person={column}"))));
     if data.examples < SECURE_SITES {
         command += &flag("sites", &data.examples.to_string());
     } else if args.is_secure() && (2..SECURE_SITES).contains(&data.sites) {

@@ -85,6 +85,11 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<Result
     }
     let mut summary = ResultSummary::new(spec, &participation);
     summary.add_report(&report);
+    let holds_out = args.compare || !summary.scores.is_empty();
+    if let Some(warning) = holds_out.then(|| data::internal::split_people_warning(&source)).flatten() {
+        summary.add_data_notes([&warning]);
+        output::note(warning);
+    }
     super::html_report::for_analysis(spec, &report, &summary, epsilon, folder)?;
     written.push(super::html_report::FILE.to_owned());
     let comparison =

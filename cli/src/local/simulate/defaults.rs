@@ -38,6 +38,11 @@ pub(super) fn split(
         |count: usize| output::note(format!("splitting the data evenly at random among {count} sites"));
     let is_analysis = value("analysis").or(value("analyses")).is_some();
     if is_counted {
+        if has_sites && !is_analysis {
+            output::note(
+                "splitting the data evenly at random; `--set data.partition.kind=natural` keeps its sites",
+            );
+        }
         let iid = "data.partition.kind=iid".parse().map_err(CommandError::internal)?;
         return if is_analysis {
             given
@@ -59,10 +64,7 @@ pub(super) fn split(
     }
     let is_natural = has_sites && args.clients.is_none() && number("simulation.clients").is_none();
     let count = clients.unwrap_or(needed.max(SITES));
-    if count == 1 {
-        return given;
-    }
-    if !is_natural {
+    if !is_natural && count > 1 {
         note(count);
     }
     let partition = format!("data.partition.kind={}", if is_natural { "natural" } else { "iid" });

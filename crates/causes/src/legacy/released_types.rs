@@ -4,6 +4,7 @@ use crate::{Code, Message};
 
 /// The start of a note that is a warning.
 pub const WARNING: &str = "warning: ";
+const LACKS_COLUMN: &str = " has no usable column of that name";
 const NOT_READ: &str = "not read: ";
 const SITE_DIFFERENCE: &str = "warning: column ";
 
@@ -127,7 +128,7 @@ pub fn report_warning(text: &str) -> Option<(Code, &str)> {
 
 /// Returns the code and the text of a note on a schema or a data set, if the note is a warning.
 pub fn data_warning(text: &str) -> Option<(Code, &str)> {
-    if text.starts_with("column ") && text.ends_with(" has no usable column of that name") {
+    if text.starts_with("column ") && text.ends_with(LACKS_COLUMN) {
         return Some((Code::SetupMismatch, text));
     }
     // The note of a folder's table starts with its site.
@@ -136,6 +137,12 @@ pub fn data_warning(text: &str) -> Option<(Code, &str)> {
         Some(text) => Some((Code::NotRead, text)),
         None => Some((note(text).unwrap_or(Code::DataSuspect), warning(text)?)),
     }
+}
+
+/// Returns the columns that a data set's summary reports as left out, because some site lacks them.
+pub fn columns_that_sites_lack(summary: &str) -> Vec<&str> {
+    let notes = summary.split("; ").filter(|note| note.ends_with(LACKS_COLUMN));
+    notes.filter_map(|note| Some(note.strip_prefix("column ")?.split_once(" is left out: ")?.0)).collect()
 }
 
 /// Returns whether the note of a table reports rows or lines that are not read as records.

@@ -1,7 +1,7 @@
 //! Finds the tables in a folder. They are either the splits of one data set, as published on Hugging Face or
 //! by competitions, or one table per client.
 
-use super::{TableSource, partitioned};
+use super::{FileHead, TableFormat, TableSource, partitioned};
 use crate::{DataError, Split, folder, inventory::has_extension};
 use causes::{Code, Message};
 use std::{
@@ -118,6 +118,7 @@ fn table_name(path: &Path) -> String {
 fn skipped_files_note(folder: &Path, tables: &[PathBuf]) -> Result<Option<String>, DataError> {
     let names: BTreeSet<String> = tables.iter().map(|path| table_name(path)).collect();
     let mut skipped = files_with_endings(folder, &FALLBACK_ENDINGS.concat())?;
+    skipped.extend(text_tables(folder)?);
     skipped.retain(|path| !names.contains(&table_name(path)));
     skipped.extend(
         files_with_endings(folder, &["parquet"])?
@@ -163,6 +164,21 @@ pub(crate) fn fallback_files(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
 pub(crate) fn may_skip_tables(folder: &Path) -> bool {
     let [records, _, archives] = FALLBACK_ENDINGS;
     files_with_endings(folder, &[records, archives].concat()).is_ok_and(|found| !found.is_empty())
+        || text_tables(folder).is_ok_and(|found| !found.is_empty())
+}
+
+/// Lists the `.txt` files of a folder that hold tables.
+fn text_tables(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
+    Ok(files_with_endings(folder, &["txt"])?.into_iter().filter(|path| is_text_table(path)).collect())
+}
+
+/// Returns whether a `.txt` file holds a table instead of prose.
+pub(crate) fn is_text_table(path: &Path) -> bool {
+    FileHead::read(path).is_ok_and(|head| match head.format() {
+        TableFormat::Json => head.has_json_records(),
+        TableFormat::Text | TableFormat::Foreign(_) => head.has_numeric_columns(),
+        _ => true,
+    })
 }
 
 /// Lists the tables directly in a folder, with any known extension.

@@ -95,7 +95,9 @@ pub use parsed_table::ParsedTable;
 pub use predictions::{InferenceTable, PredictionCell, RawTable};
 pub use problems::{TableProblem, check_declared_variables, declared_schema, with_declared_types};
 pub use recognition::holds_json_records;
-pub use repeated_identifiers::{IdentifierColumn, doubtful_columns, find_identifiers};
+pub use repeated_identifiers::{
+    IdentifierColumn, doubtful_columns, find_identifiers, split_people_warning, unnamed_person,
+};
 pub use row_selection::{SelectedData, uses_built_in_site};
 pub use schema_mapping::without_class_name;
 pub use spec::PredictionTarget;
@@ -107,7 +109,7 @@ pub(crate) use content::{TableFormat, measure_converted};
 pub(crate) use decoding::decode;
 pub(crate) use listing::{
     ENDINGS, SplitTables, fallback_files, files, has_table_extension, is_parquet, is_partitioned_table,
-    may_skip_tables, stem,
+    is_text_table, may_skip_tables, stem,
 };
 pub(crate) use load::{RowSelection, SourceTables};
 pub(crate) use numeric::{NumericCsv, csv_header};

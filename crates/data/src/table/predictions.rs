@@ -7,6 +7,7 @@ use super::{
     load::table_schema,
     partitioned,
     request::ReadRequest,
+    schema_fit::{prediction_warnings, scale},
     schema_mapping::{column_values, map_to_schema},
     summary::LoadReport,
 };
@@ -15,7 +16,7 @@ use crate::{
     augment::Augmentation,
     dataset::{Dataset, DatasetParts, InputStore, Normalisation},
 };
-use spec::schema::{Schema, TableSchema};
+use spec::schema::{Column, ColumnKind, Schema, TableSchema};
 use std::{
     borrow::Cow,
     path::{Path, PathBuf},
@@ -77,8 +78,9 @@ impl InferenceTable {
         };
         super::schema_fit::check_magnitudes(table, &values).map_err(DataError::table(path))?;
         let dimension = table.dimension();
-        let load_report =
-            LoadReport { rows: sheet.len(), cells, notes: sheet.notes.clone(), ..LoadReport::default() };
+        let mut notes = sheet.notes.clone();
+        notes.extend(rows.inputs().iter().flat_map(|inputs| rows.scale_warnings(inputs)));
+        let load_report = LoadReport { rows: sheet.len(), cells, notes, ..LoadReport::default() };
         let inputs = Dataset::new(DatasetParts {
             info: DataInfo::from_schema(schema),
             store: InputStore::Features { dimension, values },
@@ -107,6 +109,19 @@ impl RawTable {
     #[doc(hidden)]
     pub fn notes(&self) -> &[String] {
         &self.sheet.notes
+    }
+
+    /// Warns about `inputs` that are far from those that the model was trained on.
+    #[doc(hidden)]
+    pub fn scale_warnings(&self, inputs: &TableColumns) -> Vec<String> {
+        let mut warnings = prediction_warnings(&self.schema, &inputs.values, &super::stem(&self.path));
+        // The files of trees and regressions have no means, so a code shows only next to the table's other values.
+        let is_unscaled =
+            |column: &&Column| matches!(column.kind, ColumnKind::Number { .. }) && scale(column).is_none();
+        let unscaled =
+            self.schema.columns.iter().filter(is_unscaled).filter_map(|it| self.sheet.find(&it.name));
+        warnings.extend(unscaled.filter_map(|column| super::missing_codes::warning(&self.sheet, column)));
+        warnings
     }
 
     /// Reads a table for a model with this schema.

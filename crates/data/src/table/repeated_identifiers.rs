@@ -7,6 +7,7 @@ use super::{
     ParsedTable, ResolvedOptions, SourceTables, TableOptions, cell, identifiers, packed::word_id, people,
 };
 use crate::{DataError, DataSource};
+use causes::legacy::WARNING;
 use spec::schema::normalise_name;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -145,6 +146,26 @@ pub fn find_identifiers(source: &DataSource) -> Result<Vec<IdentifierColumn>, Da
         found.retain(|column| column.is_text || column.evidence != Evidence::LastingAttribute);
     }
     Ok(found)
+}
+
+/// Returns the column that probably identifies people with several rows, if the choice of held-out rows ignores it.
+pub fn unnamed_person(source: &DataSource) -> Option<String> {
+    let DataSource::Table(table) = source else { return None };
+    if table.test.is_some() || source.person_column().is_some() {
+        return None;
+    }
+    let column = find_identifiers(source).ok()?.into_iter().next().filter(|column| column.can_be_person)?;
+    // People who are clients are meant to be evaluated on their own rows.
+    (table.keys.key.as_ref() != Some(&column.name)).then_some(column.name)
+}
+
+/// Warns a command's user if one person's rows can be both trained on and held out.
+pub fn split_people_warning(source: &DataSource) -> Option<String> {
+    let column = spec::escape_control_characters(&unnamed_person(source)?);
+    Some(format!(
+        "{WARNING}`{column}` seems to identify people with several rows, so people from training are among the held-out \
+         rows and the scores may be too high: add `--read person={column}`"
+    ))
 }
 
 /// Returns whether the owner has let runs use a column. A run's own declaration of its type does not count.

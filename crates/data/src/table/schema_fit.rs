@@ -15,6 +15,8 @@ const MAX_ROWS: usize = 2_000;
 const MAX_WARNINGS: usize = 5;
 /// The distance from the middle of a declared `range` to its ends, in standard deviations (√3, rounded up).
 const HALF_RANGE: f64 = 1.74;
+/// The standard deviations beyond which a value is more likely a code, or in another unit, than a measurement.
+const EXTREME: f64 = 20.0;
 
 /// The mean of each model input over the rows of one table.
 pub(super) struct InputMeans<'a> {
@@ -47,18 +49,7 @@ impl<'a> InputMeans<'a> {
 
     /// Warns about numeric columns whose mean is outside the schema's range. `place` names the table.
     pub(super) fn scale_warnings(&self, place: &str) -> Vec<String> {
-        let warnings = self.columns().filter_map(|(column, distance)| {
-            let ColumnKind::Number { mean, std, .. } = column.kind else { return None };
-            let is_scaled = std > 0.0 && (mean, std) != (0.0, 1.0);
-            (is_scaled && distance.abs() > HALF_RANGE).then(|| {
-                format!(
-                    "{WARNING}column {} is about {:.4} in {}, far from the schema's mean of {mean:.4}: check its unit and codes",
-                    column.name.escape_debug(),
-                    mean + distance * std,
-                    place.escape_debug()
-                )
-            })
-        });
+        let warnings = self.columns().filter_map(|(column, distance)| scale_warning(column, distance, place));
         warnings.take(MAX_WARNINGS).collect()
     }
 
@@ -77,6 +68,42 @@ impl<'a> InputMeans<'a> {
             )
         })
     }
+}
+
+/// Returns the mean and the standard deviation of a numeric column, if the schema has them.
+pub(super) fn scale(column: &Column) -> Option<(f64, f64)> {
+    let ColumnKind::Number { mean, std, .. } = column.kind else { return None };
+    (std > 0.0 && (mean, std) != (0.0, 1.0)).then_some((mean, std))
+}
+
+/// Warns if a column's mean is too many standard deviations (`distance`) from the schema's.
+fn scale_warning(column: &Column, distance: f64, place: &str) -> Option<String> {
+    let (mean, std) = scale(column).filter(|_| distance.abs() > HALF_RANGE)?;
+    Some(format!(
+        "{WARNING}column {} is about {:.4} in {}, far from the schema's mean of {mean:.4}: check its unit and codes",
+        column.name.escape_debug(),
+        mean + distance * std,
+        place.escape_debug()
+    ))
+}
+
+/// Warns about the rows to predict, whose `values` are unscaled. Each gets its own result, so one wrong cell matters.
+pub(super) fn prediction_warnings(schema: &TableSchema, values: &[Vec<f64>], place: &str) -> Vec<String> {
+    let check = |(column, values): (&Column, &Vec<f64>)| {
+        let (mean, std) = scale(column)?;
+        let distances = || values.iter().filter(|value| !value.is_nan()).map(|value| (value - mean) / std);
+        let (count, extreme) = (distances().count(), distances().filter(|it| it.abs() > EXTREME).count());
+        if extreme > 0 {
+            return Some(format!(
+                "{WARNING}column {} is over {EXTREME} standard deviations from the model's mean of {mean:.4} in {extreme} of \
+                 {} rows: check its unit and `missing_values`",
+                column.name.escape_debug(),
+                values.len()
+            ));
+        }
+        scale_warning(column, distances().sum::<f64>() / count as f64, place).filter(|_| count >= MIN_ROWS)
+    };
+    schema.columns.iter().zip(values).filter_map(check).take(MAX_WARNINGS).collect()
 }
 
 /// Fails if an encoded input has overflowed, which would make every prediction NaN.

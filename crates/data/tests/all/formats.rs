@@ -239,6 +239,10 @@ fn folders_may_hold_the_additional_formats() {
     );
     assert_eq!(sizes(&[("a.json", &bytes("ward.json")), ("b.json", &bytes("ward.json"))]), (72, 8, 2));
     assert_eq!(sizes(&[("a/x.data", &csv), ("b/x.npz", &bytes("ward.npz"))]), (72, 8, 2));
+    for note in ["README.txt", "notes.txt"] {
+        assert_eq!(sizes(&[("a.csv", &csv), ("b.csv", &csv), (note, b"Two wards")]), (72, 8, 2));
+        assert_eq!(sizes(&[("a.csv", &csv), (note, b"One ward")]), (36, 4, 1));
+    }
     // Logs and archives next to the usual formats are not clients.
     assert_eq!(
         sizes(&[("a.csv", &csv), ("log.jsonl", &records), ("a.zip", &bytes("ward.csv.zip"))]),

@@ -2,7 +2,10 @@
 //! trials.
 
 use crate::{ExperimentError, FailureKind, Notify};
-use data::{self, DataSource, Dataset, Split, TableOptions, TableSource, TrainTestSplit};
+use data::{
+    self, DataSource, Dataset, Split, TableOptions, TableSource, TrainTestSplit,
+    internal::split_people_warning,
+};
 use privacy::spec::MechanismKind;
 use proto::spec::{
     DataSpec, PartitionSpec, RunSpec,
@@ -199,7 +202,8 @@ impl DatasetCache {
             let noise = noise.filter(|_| !proto::spec::Cohort::for_run(spec).is_empty());
             noise.and_then(|noise| load_tolerant(&source, &run, noise)).unwrap_or(split)
         });
-        let TrainTestSplit { train, test, notes } = split.map_err(|error| unreadable(spec, &error))?;
+        let TrainTestSplit { train, test, mut notes } = split.map_err(|error| unreadable(spec, &error))?;
+        notes.extend(split_people_warning(&source));
         if let Some(line) = train.summary() {
             (self.notify)(data::format_summary(&format!("{name}: {line}"), &notes));
         }
@@ -243,7 +247,8 @@ impl DatasetCache {
         let data = if held_out { source.load_as(&run, Split::Test) } else { source.load_unseen(&run) };
         let data = data.map_err(|error| unreadable(spec, &error))?;
         if let Some(line) = data.summary() {
-            (self.notify)(data::format_summary(line, &[]));
+            let people = held_out.then(|| split_people_warning(&source)).flatten();
+            (self.notify)(data::format_summary(line, people.as_slice()));
         }
         Ok(data)
     }

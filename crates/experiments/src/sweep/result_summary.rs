@@ -15,7 +15,10 @@ use simulation::{
 };
 use std::{ops::ControlFlow, sync::Arc};
 use summary::{FinalScores, Participation, ResultSummary};
-use training::{internal::SiteComparison, measure_in_detail, model_for};
+use training::{
+    internal::{SiteComparison, has_lone_algorithm},
+    measure_in_detail, model_for,
+};
 
 /// Summarises a finished run. `scores` describes its last evaluation, and `model` is the file of its final model.
 pub(super) fn summarise(
@@ -155,7 +158,7 @@ pub(super) fn consensus_scores(line: &simulation::peers::PeerRoundMetrics) -> Fi
     scores
 }
 
-/// Compares the final model in `file` with each client's own model and a pooled one.
+/// Compares the model in `file` with each client's own model and a pooled one.
 pub(super) fn compare(
     setup: &SimulationSetup,
     file: &[u8],
@@ -165,6 +168,11 @@ pub(super) fn compare(
     if spec.personal.is_some() || spec.provider().is_some() || matches!(spec.model, ModelSpec::Flat { .. }) {
         return Err(ExperimentError::usage(
             "--compare needs one shared model that can be trained alone; leave it out",
+        ));
+    }
+    if !has_lone_algorithm(spec) {
+        return Err(ExperimentError::usage(
+            "--compare cannot run a server step in Python at each site; leave it out, or use a built-in algorithm",
         ));
     }
     let whole = spec.external().map_or_else(

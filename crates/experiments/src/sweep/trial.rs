@@ -65,6 +65,7 @@ pub(super) struct TrialData {
     pub(super) answers: Option<BlackBoxModel>,
 }
 
+const BEST: &str = "best.safetensors";
 /// Advice appended to file errors.
 const RESUME_ADVICE: &str = "once that is fixed, run the same command to resume";
 
@@ -143,7 +144,8 @@ pub(super) fn run(
     // A process that was killed just after writing the summary also leaves its state behind.
     remove_state(folder, how.notify);
     if how.compares {
-        let path = folder.join("model.safetensors");
+        // A run that tracks the best round is used for that round's model.
+        let path = folder.join(if summary["best"].is_object() { BEST } else { "model.safetensors" });
         let model = std::fs::read(&path).map_err(|error| unwritable(&path, &error))?;
         // The run may have stopped early.
         let rounds = summary["rounds"].as_u64().unwrap_or(setup.spec.rounds);
@@ -404,7 +406,7 @@ fn results(
         averages.insert(name.clone(), found);
     }
     let best = outcome.best.as_ref().map(|BestModel { found, model }| -> Result<Value, ExperimentError> {
-        let to = path("best.safetensors");
+        let to = path(BEST);
         storage::write_file(&to, model)?;
         Ok(json!({"round": found.round, "metric": found.metric, "value": found.value, "model_file": to}))
     });

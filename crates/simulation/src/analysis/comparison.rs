@@ -141,7 +141,7 @@ pub fn score_groups(
 /// Compares the model of all sites with each site's own. An exact analysis of all sites is also the pooled one.
 ///
 /// # Errors
-/// Fails if the analysis has no model that predicts a column, or has no result at some site.
+/// Fails if the analysis has no model that predicts a column.
 pub fn compare_sites(
     spec: &RunSpec,
     source: &DataSource,
@@ -155,10 +155,10 @@ pub fn compare_sites(
     }
     let (federated, sites) = fit(spec, source, options, policy, None)?;
     let compare = |(index, rows): (usize, &HeldOut)| {
-        let at_site = |error| {
-            AnalysisFailure::Failed(format!("--compare: site `{}` alone: {error}", rows.site.escape_debug()))
+        let alone = match fit(spec, source, options, policy, Some(index)) {
+            Ok((alone, _)) => alone,
+            Err(error) => return Ok(SiteComparison::failed(&rows.site, error)),
         };
-        let (alone, _) = fit(spec, source, options, policy, Some(index)).map_err(at_site)?;
         let shared = score(&federated, rows)?;
         Ok(SiteComparison::new(&rows.site, [&score(&alone, rows)?, &shared, &shared]))
     };

@@ -5,12 +5,13 @@ use super::{
 };
 use crate::parallel::parallel_map;
 use algorithms::Vector;
+use causes::legacy;
 use data::Dataset;
 use engine::Model;
 use std::{ops::ControlFlow, sync::Arc};
 use training::{
-    EvaluateJob, EvaluationResult, TrainError, TrainJob,
-    internal::{GROUPS, SiteComparison, measure_groups, row_groups, train_alone},
+    EvaluateJob, EvaluationResult, LocalResult, TrainError, TrainJob,
+    internal::{GROUPS, LoneRun, LoneSite, SiteComparison, measure_groups, row_groups},
     local_run, model_for,
 };
 
@@ -23,40 +24,38 @@ enum Trainer<'a> {
     Custom(&'a CustomModelPool, &'a CustomModelInfo),
 }
 
-impl Trainer<'_> {
-    fn train(
-        &self,
-        start: &EvaluateJob,
-        client: usize,
-        examples: &Dataset,
-        rounds: u64,
-        steps: u32,
-    ) -> Result<EvaluateJob, TrainError> {
-        let (name, rows) = (client_name(client), examples.rows());
+/// The examples of one client, or of all together.
+struct Site<'a> {
+    trainer: &'a Trainer<'a>,
+    client: usize,
+    train: &'a Dataset,
+    held_out: &'a Dataset,
+}
+
+impl LoneSite for Site<'_> {
+    fn train(&mut self, job: &TrainJob) -> Result<LocalResult, TrainError> {
+        let name = client_name(self.client);
         let go = &mut |_| ControlFlow::Continue(());
-        train_alone(start.clone(), rounds, steps, &mut |job: &TrainJob| match self {
-            Self::BuiltIn(model) => local_run(model, examples, job, &name, go),
-            Self::Custom(pool, info) => {
-                pool.train(info, job, ClientRows { name: &name, number: client, rows: &rows }, go)
-            }
-        })
+        match self.trainer {
+            Trainer::BuiltIn(model) => local_run(model, self.train, job, &name, go),
+            Trainer::Custom(pool, info) => pool.train(
+                info,
+                job,
+                ClientRows { name: &name, number: self.client, rows: &self.train.rows() },
+                go,
+            ),
+        }
     }
 
-    /// Evaluates on a client's `held_out` examples. `shard` identifies the client's own data set, if it has one.
-    fn measure(
-        &self,
-        job: &EvaluateJob,
-        shard: &Dataset,
-        held_out: &Dataset,
-    ) -> Result<Vec<EvaluationResult>, TrainError> {
-        match self {
-            Self::BuiltIn(model) => measure_groups(model, held_out, &job.model, GROUPS),
-            Self::Custom(pool, info) => {
-                let (number, rows) = info.held_out_rows(shard, held_out);
+    fn measure(&mut self, job: &EvaluateJob, groups: usize) -> Result<Vec<EvaluationResult>, TrainError> {
+        match self.trainer {
+            Trainer::BuiltIn(model) => measure_groups(model, self.held_out, &job.model, groups),
+            Trainer::Custom(pool, info) => {
+                let (number, rows) = info.held_out_rows(self.train, self.held_out);
                 let measure = |group: &Vec<usize>| {
                     pool.evaluate_rows(job, number, &group.iter().map(|at| rows[*at]).collect::<Vec<_>>())
                 };
-                row_groups(rows.len(), None, GROUPS).iter().map(measure).collect()
+                row_groups(rows.len(), None, groups).iter().map(measure).collect()
             }
         }
     }
@@ -101,24 +100,41 @@ pub fn compare_clients(
             "--compare needs held-out examples at every client; simulate fewer clients".to_owned(),
         ));
     }
-    let pooled = (!has_own_data)
-        .then(|| trainer.train(&start, 0, train, rounds, *clients as u32))
-        .transpose()
-        .map_err(failed)?;
+    let shapes: Vec<Vec<usize>> = match &trainer {
+        Trainer::BuiltIn(model) => model.tensors().iter().map(|tensor| tensor.shape.clone()).collect(),
+        Trainer::Custom(_, info) => info
+            .spec
+            .external()
+            .into_iter()
+            .flat_map(|own| &own.tensors)
+            .map(|(_, shape)| shape.clone())
+            .collect(),
+    };
+    let run = LoneRun { start: &start, shapes: &shapes, rounds, steps: 1 };
+    let pooled = setup.test.as_ref().filter(|_| !has_own_data).map(|held_out| {
+        let mut all = Site { trainer: &trainer, client: 0, train, held_out };
+        LoneRun { steps: *clients as u32, ..run }.train(&client_name(0), &mut all)
+    });
+    let pooled = pooled.transpose().map_err(failed)?;
+    let left_out = legacy::columns_that_sites_lack(train.summary().unwrap_or_default());
     let compare = |client: usize| {
         let shard = shards.shard(client);
         let examples = held_out.as_ref().zip(setup.test.as_ref()).map_or_else(
             || train.subset(&[]),
             |(divided, test)| shards.held_out(spec, client, test, divided),
         );
-        let measure = |job: &EvaluateJob| trainer.measure(job, &shard, &examples);
-        let alone = measure(&trainer.train(&start, client, &shard, rounds, 1)?)?;
-        let pooled = pooled.as_ref().map(measure).transpose()?.unwrap_or_default();
         let name = Some(shards.names(client).join(" + ")).filter(|name| !name.is_empty() && !has_own_data);
-        Ok(SiteComparison::new(
-            &name.unwrap_or_else(|| client_name(client)),
-            [&alone, &measure(&federated)?, &pooled],
-        ))
+        let name = name.unwrap_or_else(|| client_name(client));
+        let mut site = Site { trainer: &trainer, client, train: &shard, held_out: &examples };
+        let alone = match run.train(&client_name(client), &mut site) {
+            Ok(alone) => site.measure(&alone, GROUPS)?,
+            Err(error) => return Ok(SiteComparison::failed(&name, error)),
+        };
+        let pooled = pooled.as_ref().map(|job| site.measure(job, GROUPS)).transpose()?.unwrap_or_default();
+        let mut comparison =
+            SiteComparison::new(&name, [&alone, &site.measure(&federated, GROUPS)?, &pooled]);
+        comparison.warn_about_columns(&left_out);
+        Ok(comparison)
     };
     parallel_map(setup.threads, *clients, compare).into_iter().collect::<Result<_, _>>().map_err(failed)
 }

@@ -1,0 +1,149 @@
+"""The comparison with training alone is fair, and held-out scores are not inflated without a warning."""
+
+import sys
+
+import numpy as np
+import pandas as pd
+import pytest
+from safetensors.numpy import load_file
+
+from harness.settings import merged, write_toml
+from harness.targets import simulate, starling
+from test_summary import RUN, TREES, codes, simulate_sites, sites, write_table
+
+NETWORK = merged(RUN, {"rounds": 6, "model": {"kind": "mlp", "hidden": [4]}, "local": {"steps": 2, "lr": 0.05}})
+
+
+def scores(site):
+    return {score["metric"]: score for score in site["scores"]}
+
+
+def test_with_one_site_every_algorithm_gives_the_same_model_alone(processes):
+    write_table(processes.folder / "one.csv")
+    kinds = [entry["kind"] for entry in processes.query("algorithm", "list")]
+    assert {"fedadam", "scaffold", "fednova", "fedlesam"} <= set(kinds)
+    for kind in kinds:
+        run = merged(NETWORK, {"algorithm.kind": kind})
+        outcome = simulate(processes, run, "--data=one.csv", "--read=label=y", "--clients=1", "--compare")
+        assert not outcome.error, kind
+        loss = scores(outcome.summary["comparison"][0])["loss"]
+        assert [loss["alone"], loss["pooled"]] == pytest.approx([loss["federated"]] * 2, rel=1e-3), kind
+
+
+def test_the_best_round_is_compared_with_the_best_round_alone(processes):
+    write_table(processes.folder / "one.csv", 60, lambda a, b, noise: np.where(noise > 0, "ill", "well"))
+    run = merged(NETWORK, {"rounds": 40, "model.hidden": [32], "local.steps": 50, "local.lr": 0.2})
+    flags = "--data=one.csv", "--read=label=y", "--clients=1", "--compare"
+    summary = simulate(processes, merged(run, {"evaluation.best": "loss"}), *flags).summary
+    loss = scores(summary["comparison"][0])["loss"]
+    assert summary["best"]["value"] < 0.9 * summary["loss"]
+    assert [loss["alone"], loss["federated"]] == pytest.approx([summary["best"]["value"]] * 2, rel=1e-2)
+
+
+def test_a_column_that_only_some_sites_have_is_named(processes):
+    sites(processes)
+    pd.read_csv(processes.folder / "sites/east.csv").drop(columns="b").to_csv(
+        processes.folder / "sites/east.csv", index=False
+    )
+    results = simulate_sites(processes, RUN, "--compare").summary
+    assert "setup_mismatch" in codes(results["summary"])
+    (warning,) = results["comparison"][1]["warnings"]
+    assert "a site that also uses b may do better alone" in warning
+
+
+def test_a_site_that_cannot_train_alone_does_not_hide_the_others(processes):
+    sites(processes)
+    write_table(processes.folder / "sites/east.csv", outcome=lambda a, b, noise: "well")
+    east, north, _ = simulate_sites(processes, TREES, "--compare").summary["comparison"]
+    assert not east["scores"] and east["warnings"][0].startswith("training alone failed")
+    assert north["scores"] and "warnings" not in north
+
+
+def write_visits(processes):
+    for name, config in sites(processes, rows=60).items():
+        table = pd.read_csv(path := config["data"]["ward"]["path"])
+        table["patient_id"] = [f"{name}-{row:04}" for row in range(60)]
+        table.loc[table.index.repeat(5)].to_csv(path, index=False)
+
+
+@pytest.mark.parametrize("run", [RUN, TREES], ids=["linear", "trees"])
+def test_people_on_both_sides_of_the_split_are_reported(run, processes):
+    write_visits(processes)
+    warnings = simulate_sites(processes, run, "--compare").summary["summary"]["warnings"]
+    assert any("`--read person=patient_id`" in warning["text"] for warning in warnings)
+    assert "data_suspect" not in codes(simulate_sites(processes, run, "--read=person=patient_id").summary["summary"])
+    assert "--read person=patient_id" in processes.run("starling", "init", "run", "sites", "--target=y")
+
+
+@pytest.mark.parametrize("rows", [["--data=sites"], ["--data=sites/east.csv", "--held-out"]])
+def test_evaluating_without_the_person_column_of_training_is_reported(rows, processes):
+    write_visits(processes)
+    (model,) = simulate_sites(processes, RUN, "--read=person=patient_id").models
+    assert "`--read person=patient_id`" in starling(processes, "evaluate", model, *rows).stderr
+    assert "seems to identify" not in starling(processes, "evaluate", model, *rows, "--read=person=patient_id").stderr
+
+
+def test_an_evaluation_says_when_it_uses_every_row(processes):
+    sites(processes)
+    (model,) = simulate_sites(processes, RUN).models
+    assert "evaluated on every row" in starling(processes, "evaluate", model, "--data=sites/east.csv").stderr
+
+
+GLM = merged(TREES, {"analysis": {"kind": "glm", "family": "logistic"}})
+
+
+@pytest.mark.parametrize("run", [RUN, TREES, GLM], ids=["linear", "trees", "glm"])
+def test_predictions_for_other_units_and_codes_have_a_warning(run, processes):
+    sites(processes)
+    (model,) = simulate_sites(processes, run).models
+    model = model if run is RUN else model.with_name("model.json")
+    table = pd.read_csv(processes.folder / "sites/east.csv")
+
+    def warnings(rows):
+        rows.to_csv(processes.folder / "new.csv", index=False)
+        ended = starling(processes, "predict", model, "--data=new.csv")
+        assert not ended.returncode, ended.stderr
+        return "".join(line for line in ended.stderr.splitlines() if line.startswith("warning"))
+
+    assert not warnings(table)
+    assert "`missing_values`" in warnings(table.assign(a=table["a"].mask(table.index < 10, -999)))
+    if run is RUN:
+        assert "column a is over 20 standard deviations" in warnings(table.head(3).assign(a=[0.1, -999, 0.2]))
+        assert "column b is about" in warnings(table.assign(b=table["b"] + 5))
+
+
+@pytest.mark.parametrize("others", [["north"], ["north", "south"]])
+def test_a_table_saved_as_text_does_not_replace_the_other_sites(others, processes):
+    for name in others:
+        write_table(processes.folder / f"sites/{name}.csv")
+    write_table(processes.folder / "sites/east.txt")
+    file = write_toml(processes.folder / "run.toml", RUN)
+    ended = starling(processes, "simulate", file, "--data=sites", "--read=label=y", "--strict")
+    assert ended.returncode == 4 and "east.txt" in ended.stderr
+    assert f"rows: {400 * len(others)} read" in ended.stdout
+
+
+BATCH_NORM = """
+import torch, starling
+from starling.torch import Torch
+torch.manual_seed(0)
+x = torch.randn(200, 3) + 5
+rows = lambda part: torch.utils.data.TensorDataset(x[part], (x[part].sum(1) > 15).long())
+loss = lambda model, batch: torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+model = torch.nn.Sequential(torch.nn.BatchNorm1d(3), torch.nn.Linear(3, 2))
+starling.work(Torch(model, loss, train=rows(slice(100)), test=rows(slice(100, None))))
+"""
+
+
+def test_the_best_model_of_a_simulation_has_the_buffers_of_its_round(processes):
+    (processes.folder / "model.py").write_text(BATCH_NORM)
+    run = {"name": "r", "rounds": 3, "model": {"kind": "custom", "name": "m"}, "local": {"steps": 2, "lr": 0.1}}
+    # The loss falls, so its maximum is in the first round.
+    run |= {"data.partition.kind": "iid", "evaluation.best": {"metric": "loss", "goal": "max"}}
+    outcome = simulate(processes, run, f"--model={sys.executable} model.py", "--clients=2", "--compare")
+    assert not outcome.error and outcome.summary["best"]["round"] == 0
+    best, last = load_file(outcome.summary["best"]["model_file"]), load_file(outcome.models[0])
+    assert best.keys() == last.keys()
+    # Two steps with a momentum of 0.1 move the mean 19 % of the way from 0 to 5.
+    assert best["0.running_mean"] == pytest.approx([0.95] * 3, abs=0.1)
+    assert all(score["scores"] for score in outcome.summary["comparison"])
