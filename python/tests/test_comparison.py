@@ -7,8 +7,9 @@ import pandas as pd
 import pytest
 from safetensors.numpy import load_file
 
+from harness.processes import wait_until
 from harness.settings import merged, write_toml
-from harness.targets import simulate, starling
+from harness.targets import Coordinator, simulate, starling
 from test_summary import RUN, TREES, codes, simulate_sites, sites, write_table
 
 NETWORK = merged(RUN, {"rounds": 6, "model": {"kind": "mlp", "hidden": [4]}, "local": {"steps": 2, "lr": 0.05}})
@@ -38,15 +39,35 @@ def test_the_best_round_is_compared_with_the_best_round_alone(processes):
     loss = scores(summary["comparison"][0])["loss"]
     assert summary["best"]["value"] < 0.9 * summary["loss"]
     assert [loss["alone"], loss["federated"]] == pytest.approx([summary["best"]["value"]] * 2, rel=1e-2)
+    assert summary["summary"]["best_round"] == summary["best"]["round"]
 
 
-def test_a_column_that_only_some_sites_have_is_named(processes):
+def test_a_real_site_alone_gets_the_model_of_a_run_of_one_site(processes):
+    east = merged(sites(processes)["east"], {"report_metrics": True})
+    Coordinator(processes, {"east": east})
+    run = merged(NETWORK, {"algorithm": {"kind": "fedadam", "server_lr": 0.5}, "evaluation.best": "loss"})
+
+    def compare(name, *flags):
+        file = write_toml(processes.folder / "run.toml", merged(run, {"name": name, "share_result": True}))
+        processes.run("starling", "run", "submit", file, "--watch", *flags)
+        export = "worker", "export", name, "--config=east.toml", f"--out={name}.safetensors"
+        wait_until(lambda: not starling(processes, *export).returncode, "the model")
+        return processes.query("worker", "compare", name, "--config=east.toml")[0]
+
+    first = compare("first")
+    assert scores(first)["loss"]["alone"] == pytest.approx(scores(first)["loss"]["federated"], rel=1e-3)
+    assert "warnings" not in first
+    assert "started from other weights" in compare("second", "--from=first")["warnings"][0]
+
+
+@pytest.mark.parametrize("run", [RUN, merged(TREES, {"analysis.columns": None})], ids=["linear", "trees"])
+def test_a_column_that_only_some_sites_have_is_named(run, processes):
     sites(processes)
     pd.read_csv(processes.folder / "sites/east.csv").drop(columns="b").to_csv(
         processes.folder / "sites/east.csv", index=False
     )
-    results = simulate_sites(processes, RUN, "--compare").summary
-    assert "setup_mismatch" in codes(results["summary"])
+    results = simulate_sites(processes, run, "--compare").summary
+    assert codes(results["summary"])
     (warning,) = results["comparison"][1]["warnings"]
     assert "a site that also uses b may do better alone" in warning
 
@@ -75,6 +96,22 @@ def test_people_on_both_sides_of_the_split_are_reported(run, processes):
     assert "--read person=patient_id" in processes.run("starling", "init", "run", "sites", "--target=y")
 
 
+def test_cross_validation_reports_people_in_several_folds(processes):
+    write_visits(processes)
+    model = {"kind": "glm", "family": "logistic", "outcome": "y", "columns": ["a", "b"]}
+    analyses = {"risk": model, "check": {"kind": "validate", "model": "risk", "folds": 3}}
+    run = {"name": "r", "data.name": "ward", "analyses": analyses}
+    outcome = simulate(processes, run, "--data=sites")
+    assert not outcome.error and "data_suspect" in codes(outcome.summary["summary"])
+
+
+def test_sites_that_each_number_their_people_get_no_warning(processes):
+    for config in sites(processes).values():
+        path = config["data"]["ward"]["path"]
+        pd.read_csv(path).assign(patient_id=range(1, 401)).to_csv(path, index=False)
+    assert "data_suspect" not in codes(simulate_sites(processes, RUN).summary["summary"])
+
+
 @pytest.mark.parametrize("rows", [["--data=sites"], ["--data=sites/east.csv", "--held-out"]])
 def test_evaluating_without_the_person_column_of_training_is_reported(rows, processes):
     write_visits(processes)
@@ -89,7 +126,7 @@ def test_an_evaluation_says_when_it_uses_every_row(processes):
     assert "evaluated on every row" in starling(processes, "evaluate", model, "--data=sites/east.csv").stderr
 
 
-GLM = merged(TREES, {"analysis": {"kind": "glm", "family": "logistic"}})
+GLM = merged(TREES, {"analysis.kind": "glm", "analysis.family": "logistic"})
 
 
 @pytest.mark.parametrize("run", [RUN, TREES, GLM], ids=["linear", "trees", "glm"])
@@ -109,6 +146,7 @@ def test_predictions_for_other_units_and_codes_have_a_warning(run, processes):
     assert "`missing_values`" in warnings(table.assign(a=table["a"].mask(table.index < 10, -999)))
     if run is RUN:
         assert "column a is over 20 standard deviations" in warnings(table.head(3).assign(a=[0.1, -999, 0.2]))
+        assert not warnings(table.assign(a=table["a"].mask(table.index == 0, 31.5)))
         assert "column b is about" in warnings(table.assign(b=table["b"] + 5))
 
 

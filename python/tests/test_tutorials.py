@@ -121,8 +121,8 @@ def test_the_table_example_of_the_readme_prints_what_it_shows(processes, tmp_pat
     shutil.copytree(ROOT / "deploy/samples", tmp_path / "deploy/samples")
     output = processes.run("bash", "-euc", PRELUDE + commands)
     assert_shown(shown, output)
-    losses = re.findall(r"^loss +([\d.]+) +([\d.]+) .* federated$", output, re.MULTILINE)
-    assert len(losses) == 3 and all(float(federated) < float(alone) for alone, federated in losses)
+    losses = re.findall(r"^loss +[\d.]+ +([\d.]+) +([\d.]+) ", output, re.MULTILINE)
+    assert len(losses) == 3 and all(abs(float(federated) - float(pooled)) < 0.01 for federated, pooled in losses)
 
 
 def readme_commands(word):

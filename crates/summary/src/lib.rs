@@ -39,6 +39,9 @@ pub struct ResultSummary {
     pub rows: Option<RowTally>,
     /// The final model's main scores.
     pub scores: Vec<Score>,
+    /// The best round, if it is not the last one, which the scores describe.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub best_round: Option<u64>,
     /// Why the result may be wrong. Each code appears once, and missing sites come first.
     pub warnings: Vec<PublicMessage>,
     /// What else a reader should know.
@@ -138,6 +141,12 @@ impl ResultSummary {
             .any(|code| self.warnings.iter().chain(&self.notes).any(|finding| finding.cause.is(*code)));
         if !has_peaked {
             // No round was much better, so the findings apply to the other model too.
+            let findings = self.warnings.iter_mut().chain(&mut self.notes);
+            for finding in
+                findings.filter(|it| self.best_round.is_some() && it.cause.is(Code::BiasedPredictions))
+            {
+                finding.text.insert_str(0, "in the last round, ");
+            }
             return;
         }
         for findings in [&mut self.warnings, &mut self.notes] {

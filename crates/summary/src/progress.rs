@@ -94,6 +94,8 @@ pub(crate) fn check_progress(
         compare_with_best(summary, spec, lines, scores.unit_error());
     }
     let Some(last) = lines.last() else { return };
+    let best = lines.iter().rev().find_map(|line| line.best.as_ref());
+    summary.best_round = best.map(|best| best.round).filter(|round| *round != last.round);
     let equal = lines
         .iter()
         .rev()

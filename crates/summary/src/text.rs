@@ -35,7 +35,10 @@ impl ResultSummary {
             new.map(|finding| escape_control_characters(&finding.text)).collect()
         };
         let (first, others) = self.warnings.split_at(usize::from(self.missing_sites().is_some()));
-        let scores = self.scores.iter().map(score).collect::<Vec<_>>().join(", ");
+        let mut scores = self.scores.iter().map(score).collect::<Vec<_>>().join(", ");
+        if self.best_round.is_some() && !scores.is_empty() {
+            scores += " in the last round";
+        }
         let facts = [
             ("sites", self.site_line()),
             ("rows", self.rows.as_ref().map(rows).unwrap_or_default()),

@@ -16,6 +16,7 @@ use crate::{
 use ::worker::{Config, Train, Trainers, results::ModelKind};
 use analyses::Predictor;
 use data::DataSource;
+use proto::digest::Digest;
 use simulation::{
     analysis::{AnalysisOptions, simulate},
     internal::score_groups,
@@ -79,12 +80,7 @@ fn compare_training(config: &Config, args: &CompareArgs) -> Result<SiteCompariso
     let run = local.find(&args.run)?;
     let kind = if run.is_personalised { ModelKind::Personal } else { ModelKind::Shared };
     let file = local.results.read_model(&run, kind)?.ok_or_else(|| failed(why_no_model(&run)))?;
-    let mut spec = local.results.run_file(&run)?;
-    // Otherwise the site has the last round's model, so training alone must not select a round either.
-    if !spec::project::shares_result(&spec) {
-        (spec.evaluation.best, spec.evaluation.stop) = (None, None);
-    }
-    let spec = Arc::new(spec);
+    let spec = Arc::new(local.results.run_file(&run)?);
     if spec.provider().is_some() || spec::code::digest(&spec).is_some() {
         return Err(failed(
             "a black-box model or delivered code runs only for an approved job, so it cannot be trained alone",
@@ -119,6 +115,10 @@ fn compare_training(config: &Config, args: &CompareArgs) -> Result<SiteCompariso
     let rounds = last.map_or(spec.rounds, |last| last + 1);
     let shapes: Vec<Vec<usize>> =
         first.tensors.iter().map(|(_, shape)| shape.iter().map(|size| *size as usize).collect()).collect();
+    // A download format rounds the model.
+    let first_model = local.results.first_model(&run).filter(|_| spec.download.is_none());
+    let has_other_start = spec::project::start_from(&spec).is_some()
+        || first_model.is_some_and(|digest| digest != Digest::hash_vector(&first.initial));
     let own_columns = columns_outside_run(config, &spec);
     let start = EvaluateJob {
         spec,
@@ -131,6 +131,10 @@ fn compare_training(config: &Config, args: &CompareArgs) -> Result<SiteCompariso
     let alone = alone.and_then(|alone| site.measure(&alone, GROUPS)).map_err(failed)?;
     let mut comparison = SiteComparison::new(name, [&alone, &federated, &[]]);
     comparison.warn_about_columns(&own_columns.iter().map(String::as_str).collect::<Vec<_>>());
+    comparison.warnings.extend(has_other_start.then(|| {
+        "the run started from other weights than `alone`, as it does with --from or --weights; the difference includes \
+         what those had already learnt".to_owned()
+    }));
     Ok(comparison)
 }
 

@@ -11,6 +11,7 @@ use crate::{
     },
 };
 use analyses::Report;
+use causes::legacy::columns_that_sites_lack;
 use data::DataSource;
 use experiments::sweep::{DataArg, Sweep, Trial, trial_folder};
 use serde_json::json;
@@ -85,15 +86,19 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<Result
     }
     let mut summary = ResultSummary::new(spec, &participation);
     summary.add_report(&report);
-    let holds_out = args.compare || !summary.scores.is_empty();
+    let validates =
+        spec::study(spec).is_some_and(|study| study.analyses().iter().any(|it| it.kind_name() == "validate"));
+    let holds_out = args.compare || validates || !summary.scores.is_empty();
     if let Some(warning) = holds_out.then(|| data::internal::split_people_warning(&source)).flatten() {
         summary.add_data_notes([&warning]);
         output::note(warning);
     }
     super::html_report::for_analysis(spec, &report, &summary, epsilon, folder)?;
     written.push(super::html_report::FILE.to_owned());
-    let comparison =
+    let mut comparison =
         args.compare.then(|| compare_sites(spec, &source, options, policy)).transpose().map_err(failed)?;
+    let left_out: Vec<&str> = report.notes.iter().flat_map(|note| columns_that_sites_lack(note)).collect();
+    comparison.iter_mut().flatten().for_each(|site| site.warn_about_columns(&left_out));
     if args.json {
         output::line(json!({
             "summary": summary,

@@ -139,10 +139,10 @@ pub fn data_warning(text: &str) -> Option<(Code, &str)> {
     }
 }
 
-/// Returns the columns that a data set's summary reports as left out, because some site lacks them.
+/// Returns the columns that a note or a data set's summary reports as left out, because some site lacks them.
 pub fn columns_that_sites_lack(summary: &str) -> Vec<&str> {
     let notes = summary.split("; ").filter(|note| note.ends_with(LACKS_COLUMN));
-    notes.filter_map(|note| Some(note.strip_prefix("column ")?.split_once(" is left out: ")?.0)).collect()
+    notes.filter_map(|note| Some(note.split_once("column ")?.1.split_once(" is left out: ")?.0)).collect()
 }
 
 /// Returns whether the note of a table reports rows or lines that are not read as records.

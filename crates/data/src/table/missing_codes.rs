@@ -44,6 +44,11 @@ fn candidates(cells: &PackedCells) -> Vec<f64> {
     found
 }
 
+/// Returns whether a value is a usual code that is rarely a measurement.
+pub(super) fn is_large_code(value: f64) -> bool {
+    (value <= -99.0 || value >= 999.0) && CODES.contains(&value)
+}
+
 fn is_near(value: f64, code: f64) -> bool {
     value * code > 0.7 * code * code
 }

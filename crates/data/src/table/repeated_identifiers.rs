@@ -156,7 +156,24 @@ pub fn unnamed_person(source: &DataSource) -> Option<String> {
     }
     let column = find_identifiers(source).ok()?.into_iter().next().filter(|column| column.can_be_person)?;
     // People who are clients are meant to be evaluated on their own rows.
-    (table.keys.key.as_ref() != Some(&column.name)).then_some(column.name)
+    if table.keys.key.as_ref() == Some(&column.name) {
+        return None;
+    }
+    let tables = SourceTables::open(table, None).ok()?;
+    let repeats = tables.sheets().any(|(_, sheet)| repeats_at_a_site(sheet, &table.keys, &column.name));
+    repeats.then_some(column.name)
+}
+
+/// Returns whether one site has a value of `column` twice. Sites that each number their people from 1 do not.
+fn repeats_at_a_site(sheet: &ParsedTable, keys: &TableOptions, column: &str) -> bool {
+    let hashes = |name: &str| people::hash_column(sheet, keys, sheet.find(name)?).ok();
+    let sites = keys.key.as_deref().and_then(hashes).unwrap_or_default();
+    let mut seen = BTreeSet::new();
+    hashes(column)
+        .into_iter()
+        .flatten()
+        .enumerate()
+        .any(|(row, person)| !seen.insert((sites.get(row), person)))
 }
 
 /// Warns a command's user if one person's rows can be both trained on and held out.

@@ -4,6 +4,7 @@
 //! warnings stay in its log.
 
 use super::TableReadError;
+use super::missing_codes::is_large_code;
 use super::summary::WARNING;
 use crate::blank::BLANK;
 use spec::schema::{Column, ColumnKind, TableSchema};
@@ -93,7 +94,10 @@ pub(super) fn prediction_warnings(schema: &TableSchema, values: &[Vec<f64>], pla
         let (mean, std) = scale(column)?;
         let distances = || values.iter().filter(|value| !value.is_nan()).map(|value| (value - mean) / std);
         let (count, extreme) = (distances().count(), distances().filter(|it| it.abs() > EXTREME).count());
-        if extreme > 0 {
+        // Sparse and skewed columns have a few extreme values of their own.
+        let has_code =
+            values.iter().any(|value| is_large_code(*value) && ((value - mean) / std).abs() > EXTREME);
+        if has_code || extreme * 100 > count {
             return Some(format!(
                 "{WARNING}column {} is over {EXTREME} standard deviations from the model's mean of {mean:.4} in {extreme} of \
                  {} rows: check its unit and `missing_values`",

@@ -43,6 +43,7 @@ const SUMMARY: &str = "summary.json";
 const REPORT: &str = "report.bin";
 const ROWS: &str = "rows.json";
 const EVALUATION: &str = "evaluation.json";
+const FIRST_MODEL: &str = "first-model.json";
 
 /// Error in reading or writing a site's results.
 #[derive(Debug, thiserror::Error)]
@@ -265,6 +266,12 @@ impl SiteResults {
     #[doc(hidden)]
     pub fn evaluation(&self, run: &SiteRun) -> Option<EvaluationSummary> {
         serde_json::from_slice(&fs::read(self.folder.join(&run.id).join(EVALUATION)).ok()?).ok()
+    }
+
+    /// Returns the digest of the model that a run started from, if the site trained in its first round.
+    #[doc(hidden)]
+    pub fn first_model(&self, run: &SiteRun) -> Option<Digest> {
+        serde_json::from_slice(&fs::read(self.folder.join(&run.id).join(FIRST_MODEL)).ok()?).ok()
     }
 
     fn keep_beside(&self, run: &RunId, name: &str, content: &impl Serialize) {

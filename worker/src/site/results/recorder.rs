@@ -156,6 +156,11 @@ impl ResultRecorder {
         }
     }
 
+    /// Records the model that the site receives in a run's first round.
+    pub(crate) fn record_first_model(&self, run: &RunId, model: &[f32]) {
+        self.results.keep_beside(run, super::FIRST_MODEL, &Digest::hash_vector(model));
+    }
+
     /// Records what became of the rows of this site's table, and returns the counts that were recorded before.
     pub(crate) fn record_rows(&mut self, run: &RunId, rows: &RowTally) -> Option<RowTally> {
         let earlier = self.rows.insert(run.clone(), rows.clone());
