@@ -419,28 +419,7 @@ impl DataSource {
     /// table, its held-out rows are used. Otherwise all examples are used, as in [`Self::load_new`].
     pub fn load_unseen(&self, run: &DataSpec) -> Result<Dataset, DataError> {
         let (Self::Table(source), Some(schema)) = (self, &run.schema) else { return self.load_new(run) };
-        if let Some(held_out) = SourceTables::open_held_out(source, run.schema.as_ref())? {
-            return held_out.into_dataset(schema, RowSelection::All);
-        }
-        let tables = SourceTables::open(source, run.schema.as_ref())?;
-        if !tables.matches_schema_statistics(schema)? && !tables.matches_negotiated_statistics(schema) {
-            let data = tables.into_dataset(schema, RowSelection::All)?;
-            let note = "evaluated on every row, which needs a table that the model was not trained on";
-            return Ok(data
-                .clone()
-                .with_summary(crate::table::add_summary_note(data.summary().unwrap_or_default(), note)));
-        }
-        let data = tables.into_dataset(schema, RowSelection::Of(Split::Test))?;
-        let line = data.summary().unwrap_or_default();
-        let part = source.keys.held_out_part();
-        let note = &format!(
-            "the model was trained on this table: evaluated on {part}, which training left out unless the file was reordered or joins several sites' tables"
-        );
-        let people = crate::table::split_people_warning(self);
-        Ok(data
-            .clone()
-            .with_summary(crate::table::add_summary_note(line, note))
-            .with_warnings(people.as_slice()))
+        crate::table::load_unseen(source, schema)
     }
 
     /// Returns the files and folders that must exist for the source to load.

@@ -115,6 +115,7 @@ pub(crate) use load::{RowSelection, SourceTables};
 pub(crate) use numeric::{NumericCsv, csv_header};
 pub(crate) use numpy::has_test_arrays;
 pub(crate) use partitioned::partition_of;
+pub(crate) use provenance::load_unseen;
 pub(crate) use recognition::{FileHead, read_head};
 pub(crate) use splits::load_splits;
 pub(crate) use summary::add_summary_note;

@@ -3,9 +3,34 @@
 //!
 //! The statistics come from exact sums over all rows, so another table will not match by chance.
 
-use super::{SourceTables, load::table_schema, schema_mapping::map_to_schema};
-use crate::DataError;
+use super::{
+    RowSelection, SourceTables, TableSource, add_summary_note, load::table_schema,
+    schema_mapping::map_to_schema, split_people_warning,
+};
+use crate::{DataError, DataSource, Dataset, Split};
 use spec::schema::{ColumnKind, MIN_REPORTED_ROWS, Moments, Schema, TableSchema, negotiate_schema};
+
+/// Loads the rows that a model with this schema was probably not trained on, with a note that says which they are.
+pub(crate) fn load_unseen(source: &TableSource, schema: &Schema) -> Result<Dataset, DataError> {
+    if let Some(held_out) = SourceTables::open_held_out(source, Some(schema))? {
+        return held_out.into_dataset(schema, RowSelection::All);
+    }
+    let with_note = |data: Dataset, note: &str| {
+        let line = add_summary_note(data.summary().unwrap_or_default(), note);
+        data.with_summary(line)
+    };
+    let tables = SourceTables::open(source, Some(schema))?;
+    if !tables.matches_schema_statistics(schema)? && !tables.matches_negotiated_statistics(schema) {
+        let note = "evaluated on every row, which needs a table that the model was not trained on";
+        return Ok(with_note(tables.into_dataset(schema, RowSelection::All)?, note));
+    }
+    let part = source.keys.held_out_part();
+    let note = format!(
+        "the model was trained on this table: evaluated on {part}, which training left out unless the file was reordered or joins several sites' tables"
+    );
+    let data = with_note(tables.into_dataset(schema, RowSelection::Of(Split::Test))?, &note);
+    Ok(data.with_warnings(split_people_warning(&DataSource::Table(source.clone())).as_slice()))
+}
 
 impl SourceTables<'_> {
     /// Returns whether the schema's scaling was measured on exactly these tables. Returns `false` for tables

@@ -342,9 +342,7 @@ impl BlockingTrainer {
             let stateful = task.order.spec.has_client_state(task.algorithm.as_ref());
             let keeps = must_persist_state(&task.order.spec, stateful);
             let length = task.down[MODEL].len();
-            if round == 0 {
-                context.results.record_first_model(&run, &task.down[MODEL]);
-            }
+            context.results.record_first_model(&run, round, &task.down[MODEL]);
             let private = context.account.lock().local_noise(&permit.plan, length)?;
             let worker = context.states.worker().clone();
             let (order, algorithm) = (task.order.clone(), Arc::clone(&task.algorithm));

@@ -156,9 +156,11 @@ impl ResultRecorder {
         }
     }
 
-    /// Records the model that the site receives in a run's first round.
-    pub(crate) fn record_first_model(&self, run: &RunId, model: &[f32]) {
-        self.results.keep_beside(run, super::FIRST_MODEL, &Digest::hash_vector(model));
+    /// Records the model that the site has received, if `round` is the run's first.
+    pub(crate) fn record_first_model(&self, run: &RunId, round: u64, model: &[f32]) {
+        if round == 0 {
+            self.results.keep_beside(run, super::FIRST_MODEL, &Digest::hash_vector(model));
+        }
     }
 
     /// Records what became of the rows of this site's table, and returns the counts that were recorded before.
