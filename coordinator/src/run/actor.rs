@@ -244,7 +244,7 @@ impl RunActor {
                     self.approvals.reconnected(worker);
                     self.confirmations.reconnected(worker);
                     self.jobs.note_progress(worker, None);
-                    self.inline.forget(worker);
+                    self.inline.note_session(worker, self.parts.fleet.session_number(worker));
                     head_start::reconnected(self, worker);
                 }
                 if matches!(event, Event::Joined { .. }) && self.choose_schema().await {

@@ -19,16 +19,19 @@ const INLINE_BYTES: u64 = 128 << 10;
 /// The vectors that workers have been sent with their jobs.
 #[derive(Debug, Default)]
 pub(crate) struct InlineVectors {
-    /// The vectors of each worker's latest jobs, which it has cached.
-    sent: BTreeMap<String, BTreeSet<Digest>>,
+    /// The number of each worker's session, and the vectors of its latest jobs, which it has cached.
+    sent: BTreeMap<String, (Option<u64>, BTreeSet<Digest>)>,
     /// The vectors of the latest job, which the next worker probably needs too.
     loaded: BTreeMap<Digest, Bytes>,
 }
 
 impl InlineVectors {
-    /// Forgets what a worker has, because it may have restarted.
-    pub(crate) fn forget(&mut self, worker: &str) {
-        self.sent.remove(worker);
+    /// Forgets what a worker has if `session` is a new one, because the worker may have restarted. A run that starts
+    /// while a worker connects hears of the same session twice.
+    pub(crate) fn note_session(&mut self, worker: &str, session: Option<u64>) {
+        if self.sent.get(worker).is_some_and(|(known, _)| *known != session) {
+            self.sent.remove(worker);
+        }
     }
 }
 
@@ -69,7 +72,9 @@ fn load(actor: &mut RunActor, worker: &str, vectors: &[&VectorRef], is_training:
     let RunActor { inline: InlineVectors { sent, loaded }, parts, shared, .. } = actor;
     let named: BTreeSet<Digest> =
         vectors.iter().filter_map(|vector| Digest::from_bytes(&vector.digest).ok()).collect();
-    let sent = sent.entry(worker.to_owned()).or_default();
+    let (_, sent) = sent
+        .entry(worker.to_owned())
+        .or_insert_with(|| (parts.fleet.session_number(worker), BTreeSet::new()));
     loaded.retain(|digest, _| named.contains(digest));
     let mut inline = Vec::new();
     for digest in named.difference(sent) {
@@ -85,4 +90,19 @@ fn load(actor: &mut RunActor, worker: &str, vectors: &[&VectorRef], is_training:
     }
     sent.extend(named);
     inline
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_new_session_gets_its_vectors_again() {
+        let mut inline = InlineVectors::default();
+        inline.sent.insert("a".to_owned(), (Some(1), BTreeSet::new()));
+        inline.note_session("a", Some(1));
+        assert!(inline.sent.contains_key("a"));
+        inline.note_session("a", Some(2));
+        assert!(inline.sent.is_empty());
+    }
 }
