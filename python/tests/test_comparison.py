@@ -1,5 +1,7 @@
 """The comparison with training alone is fair, and held-out scores are not inflated without a warning."""
 
+import signal
+import subprocess
 import sys
 
 import numpy as np
@@ -9,8 +11,9 @@ from safetensors.numpy import load_file
 
 from harness.processes import wait_until
 from harness.settings import merged, write_toml
-from harness.targets import Coordinator, simulate, starling
-from test_summary import RUN, TREES, codes, simulate_sites, sites, write_table
+from harness.targets import Coordinator, Peers, json_lines, simulate, starling
+from test_rule import LIVE
+from test_summary import NAMES, PEERS, RUN, TREES, codes, simulate_sites, sites, write_table
 
 NETWORK = merged(RUN, {"rounds": 6, "model": {"kind": "mlp", "hidden": [4]}, "local": {"steps": 2, "lr": 0.05}})
 
@@ -58,6 +61,19 @@ def test_a_real_site_alone_gets_the_model_of_a_run_of_one_site(processes):
     assert scores(first)["loss"]["alone"] == pytest.approx(scores(first)["loss"]["federated"], rel=1e-3)
     assert "warnings" not in first
     assert "started from other weights" in compare("second", "--from=first")["warnings"][0]
+
+
+@pytest.mark.parametrize("place", ["masked", "peers"])
+def test_a_masked_run_and_a_run_between_peers_can_be_compared(place, processes):
+    if place == "peers":
+        Peers(processes, sites(processes)).run(merged(NETWORK, PEERS), agree=True)
+    else:
+        keys = dict.fromkeys(NAMES, {"secure.secret": processes.new_secret()})
+        Coordinator(processes, sites(processes, keys)).run(merged(NETWORK, {"secure": {}, "share_result": True}))
+    compare = "worker", "compare", RUN["name"], "--config=east.toml"
+    wait_until(lambda: not starling(processes, *compare).returncode, "the model")
+    loss = scores(processes.query(*compare)[0])["loss"]
+    assert loss["alone"] != loss["federated"] and loss["alone"] == pytest.approx(loss["federated"], rel=0.3)
 
 
 @pytest.mark.parametrize("run", [RUN, merged(TREES, {"analysis.columns": None})], ids=["linear", "trees"])
@@ -171,17 +187,53 @@ loss = lambda model, batch: torch.nn.functional.cross_entropy(model(batch[0]), b
 model = torch.nn.Sequential(torch.nn.BatchNorm1d(3), torch.nn.Linear(3, 2))
 starling.work(Torch(model, loss, train=rows(slice(100)), test=rows(slice(100, None))))
 """
+FIRST_IS_BEST = merged(
+    {"name": "r", "rounds": 3, "model": {"kind": "custom", "name": "m"}, "local": {"steps": 2, "lr": 0.1}},
+    # The loss falls, so its maximum is in the first round.
+    {"data.partition.kind": "iid", "evaluation.best": {"metric": "loss", "goal": "max"}},
+)
 
 
 def test_the_best_model_of_a_simulation_has_the_buffers_of_its_round(processes):
     (processes.folder / "model.py").write_text(BATCH_NORM)
-    run = {"name": "r", "rounds": 3, "model": {"kind": "custom", "name": "m"}, "local": {"steps": 2, "lr": 0.1}}
-    # The loss falls, so its maximum is in the first round.
-    run |= {"data.partition.kind": "iid", "evaluation.best": {"metric": "loss", "goal": "max"}}
-    outcome = simulate(processes, run, f"--model={sys.executable} model.py", "--clients=2", "--compare")
+    outcome = simulate(processes, FIRST_IS_BEST, f"--model={sys.executable} model.py", "--clients=2", "--compare")
     assert not outcome.error and outcome.summary["best"]["round"] == 0
     best, last = load_file(outcome.summary["best"]["model_file"]), load_file(outcome.models[0])
     assert best.keys() == last.keys()
     # Two steps with a momentum of 0.1 move the mean 19 % of the way from 0 to 5.
     assert best["0.running_mean"] == pytest.approx([0.95] * 3, abs=0.1)
     assert all(score["scores"] for score in outcome.summary["comparison"])
+
+
+@pytest.mark.parametrize("fault", [None, "absent", "damaged"])
+def test_a_resumed_simulation_keeps_the_best_buffers_or_says_why_not(fault, processes):
+    (processes.folder / "model.py").write_text(BATCH_NORM)
+    file, out = write_toml(processes.folder / "run.toml", FIRST_IS_BEST | {"rounds": 200}), processes.folder / "out"
+    command = "simulate", file, f"--model={sys.executable} model.py", "--clients=2", f"--out={out}"
+    with subprocess.Popen(["starling", *command], cwd=processes.folder, env=processes.environment) as first:
+        wait_until(lambda: len(json_lines(out / "metrics.jsonl")) > 2, "three rounds")
+        first.send_signal(signal.SIGINT)
+    blobs = [path for path in out.rglob("vectors/*") if path.is_file()]
+    (buffers,) = [
+        path for path in blobs if np.allclose(np.fromfile(path, "<f4")[:3], 0.95, atol=0.1) and path.stat().st_size < 40
+    ]
+    if fault == "absent":
+        buffers.unlink()
+    elif fault == "damaged":
+        buffers.write_bytes(bytes(buffers.stat().st_size))
+
+    ended = starling(processes, *command)
+    if fault == "damaged":
+        assert ended.returncode and "damaged" in ended.stderr
+    else:
+        assert not ended.returncode, ended.stderr
+        assert ("0.running_mean" in load_file(out / "best.safetensors")) == (fault is None)
+        assert ("lacks its buffers" in ended.stderr) == (fault == "absent")
+
+
+def test_a_server_step_in_python_is_refused_before_training(processes):
+    sites(processes)
+    (processes.folder / "idea.py").write_text(LIVE)
+    run = merged(RUN, {"algorithm": {"kind": "custom", "class": "idea.py:Live"}})
+    assert "--compare cannot run a server step in Python" in simulate_sites(processes, run, "--compare").error
+    assert not list(processes.folder.rglob("metrics.jsonl"))

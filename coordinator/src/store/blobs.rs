@@ -143,7 +143,8 @@ impl BlobStore {
     }
 
     /// Returns whether a vector that a run refers to is gone.
-    pub(crate) fn is_missing(&self, digest: Digest) -> bool {
+    #[doc(hidden)]
+    pub fn is_missing(&self, digest: Digest) -> bool {
         self.origin.as_ref().is_none_or(|origin| origin.is_lost(digest))
             && self.path(digest).try_exists().is_ok_and(|exists| !exists)
     }

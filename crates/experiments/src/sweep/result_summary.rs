@@ -7,7 +7,7 @@ use data::{DataInfo, Dataset};
 use engine::{Model, load_safetensors};
 use proto::{
     event::RoundMetrics,
-    spec::{ExternalModel, ModelSpec, PartitionSpec, schema::Schema},
+    spec::{ExternalModel, ModelSpec, PartitionSpec, RunSpec, schema::Schema},
 };
 use simulation::{
     internal::compare_clients,
@@ -158,13 +158,8 @@ pub(super) fn consensus_scores(line: &simulation::peers::PeerRoundMetrics) -> Fi
     scores
 }
 
-/// Compares the model in `file` with each client's own model and a pooled one.
-pub(super) fn compare(
-    setup: &SimulationSetup,
-    file: &[u8],
-    rounds: u64,
-) -> Result<Vec<SiteComparison>, ExperimentError> {
-    let spec = &setup.spec;
+/// Fails if the clients of a run cannot train its model alone.
+pub(super) fn check_comparable(spec: &RunSpec) -> Result<(), ExperimentError> {
     if spec.personal.is_some() || spec.provider().is_some() || matches!(spec.model, ModelSpec::Flat { .. }) {
         return Err(ExperimentError::usage(
             "--compare needs one shared model that can be trained alone; leave it out",
@@ -175,6 +170,16 @@ pub(super) fn compare(
             "--compare cannot run a server step in Python at each site; leave it out, or use a built-in algorithm",
         ));
     }
+    Ok(())
+}
+
+/// Compares the model in `file` with each client's own model and a pooled one.
+pub(super) fn compare(
+    setup: &SimulationSetup,
+    file: &[u8],
+    rounds: u64,
+) -> Result<Vec<SiteComparison>, ExperimentError> {
+    let spec = &setup.spec;
     let whole = spec.external().map_or_else(
         || spec.model.clone(),
         |own| {

@@ -1,6 +1,6 @@
 //! Runs one trial: prepares its folder, simulates it and writes its results.
 
-use super::result_summary::{compare, summarise};
+use super::result_summary::{check_comparable, compare, summarise};
 use super::{BlackBoxModel, ProgressFactory, claims::is_claim, clients, peers, plan::Trial};
 use crate::{
     ExperimentError, FailureKind, Notify,
@@ -113,6 +113,9 @@ pub(super) fn run(
         let parts =
             json!([model.tensors, model.buffers, without_base_record(&model.frozen), info.architecture()]);
         identity["architecture"] = json!(blake3::hash(parts.to_string().as_bytes()).to_hex().as_str());
+    }
+    if how.compares {
+        check_comparable(&point.spec)?;
     }
     let is_new = !folder.join(POINT).exists();
     let finished = claim(folder, &identity)?;

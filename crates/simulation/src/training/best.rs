@@ -39,10 +39,9 @@ pub(super) fn load_best(
     }
     let mut vectors = Vectors::new();
     for (name, digest) in best_digests(record) {
-        match store.blobs().get(*digest, Vec::new) {
-            // Older releases did not store them.
-            Err(_) if name == BUFFERS => {}
-            vector => drop(vectors.insert(name.clone(), vector?)),
+        // Older releases did not store the buffers.
+        if name != BUFFERS || !store.blobs().is_missing(*digest) {
+            vectors.insert(name.clone(), store.blobs().get(*digest, Vec::new)?);
         }
     }
     Ok(vectors)
@@ -57,6 +56,13 @@ pub(super) fn best_model(server: &SimulatedCoordinator<'_>) -> Result<Option<Bes
         return Ok(None);
     };
     let found = BestRound::new(criterion, scored);
+    if server.vectors.contains_key(BUFFERS) && !server.best.contains_key(BUFFERS) {
+        tracing::warn!(
+            target: training::UPDATE_WARNINGS,
+            "the best model lacks its buffers, such as BatchNorm statistics, because the checkpoint did not have them; \
+             simulate again with a new `--out` folder"
+        );
+    }
     let metadata = BTreeMap::from([
         ("round".to_owned(), found.round.to_string()),
         ("digest".to_owned(), digest.to_string()),
