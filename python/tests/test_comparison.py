@@ -68,7 +68,8 @@ def test_a_masked_run_and_a_run_between_peers_can_be_compared(place, processes):
     if place == "peers":
         Peers(processes, sites(processes)).run(merged(NETWORK, PEERS), agree=True)
     else:
-        keys = dict.fromkeys(NAMES, {"secure.secret": processes.new_secret()})
+        secret = processes.new_secret()
+        keys = {name: {"secure.secret": secret} for name in NAMES}
         Coordinator(processes, sites(processes, keys)).run(merged(NETWORK, {"secure": {}, "share_result": True}))
     compare = "worker", "compare", RUN["name"], "--config=east.toml"
     wait_until(lambda: not starling(processes, *compare).returncode, "the model")
