@@ -178,6 +178,16 @@ def test_a_table_saved_as_text_does_not_replace_the_other_sites(others, processe
     assert f"rows: {400 * len(others)} read" in ended.stdout
 
 
+def test_archives_next_to_one_file_of_records_are_named(processes):
+    table = pd.read_csv(write_table(processes.folder / "table.csv"))
+    (processes.folder / "sites").mkdir()
+    table.to_json(processes.folder / "sites/north.jsonl", orient="records", lines=True)
+    table.to_csv(processes.folder / "sites/east.csv.zip", index=False)
+    file = write_toml(processes.folder / "run.toml", RUN)
+    ended = starling(processes, "simulate", file, "--data=sites", "--read=label=y", "--strict")
+    assert ended.returncode == 4 and "east.csv.zip" in ended.stderr
+
+
 BATCH_NORM = """
 import torch, starling
 from starling.torch import Torch

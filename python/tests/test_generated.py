@@ -9,7 +9,8 @@ from harness.generated.verdict import Fault, check
 # `.ci/nightly generated-1` runs other seeds every day.
 # In seed 300810, more columns differ between the sites than one warning lists.
 # In seed 700243, skipped files cause an error.
-SEEDS = [*range(12), 300810, 700243]
+# In seed 2701021038, ZIP files are skipped next to one JSON Lines file.
+SEEDS = [*range(12), 300810, 700243, 2701021038]
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -55,11 +55,7 @@ pub fn detect(path: &Path) -> Result<(String, DataSource), DataError> {
         (_, [_, ..]) if table::is_partitioned_table(path) => {
             return Ok((folder_name(path), table_source(path).1));
         }
-        // The folder's reader names the files that it skips, which may be other sites.
-        (_, [only]) if table::may_skip_tables(path) && SplitTables::from_paths(&tables).is_none() => {
-            return Ok((table_source(only).0, table_source(path).1));
-        }
-        (_, [only]) => return Ok(table_source(only)),
+        (_, [only]) => return Ok(only_table_source(path, only)),
         (_, [_, _, ..]) => return Ok((folder_name(path), tables_source(path, &tables))),
         _ => {}
     }
@@ -88,7 +84,7 @@ pub fn detect(path: &Path) -> Result<(String, DataSource), DataError> {
     }
     if has_fallback_tables(path) {
         return Ok(match &table::fallback_files(path)?[..] {
-            [only] => table_source(only),
+            [only] => only_table_source(path, only),
             several => (folder_name(path), tables_source(path, several)),
         });
     }
@@ -168,6 +164,15 @@ fn table_source(path: &Path) -> (String, DataSource) {
     let source = TableSource { path: path.to_owned(), test, keys: TableOptions::default() };
     // `ward.csv.gz` is named `ward`.
     (stem(Path::new(&stem(path))), DataSource::Table(source))
+}
+
+/// Builds the source for a folder's only table. The folder's reader names the files that it skips, which may be other sites.
+fn only_table_source(folder: &Path, only: &Path) -> (String, DataSource) {
+    let (name, source) = table_source(only);
+    let has_splits = matches!(&source, DataSource::Table(table) if table.test.is_some())
+        || SplitTables::from_paths(&[only.to_owned()]).is_some();
+    let skips = !has_splits && table::may_skip_tables(folder, only);
+    (name, if skips { table_source(folder).1 } else { source })
 }
 
 /// Builds the source for several tables or folders of tables, which are either splits or one per client.

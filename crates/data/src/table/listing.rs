@@ -160,10 +160,11 @@ pub(crate) fn fallback_files(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
     Ok(Vec::new())
 }
 
-/// Returns whether a folder has files that may be tables in a further format. A `.json` file is usually metadata.
-pub(crate) fn may_skip_tables(folder: &Path) -> bool {
+/// Returns whether files next to the table `read` may be tables in a further format. A `.json` file is usually metadata.
+pub(crate) fn may_skip_tables(folder: &Path, read: &Path) -> bool {
     let [records, _, archives] = FALLBACK_ENDINGS;
-    files_with_endings(folder, &[records, archives].concat()).is_ok_and(|found| !found.is_empty())
+    files_with_endings(folder, &[records, archives].concat())
+        .is_ok_and(|found| found.iter().any(|file| file != read))
         || text_tables(folder).is_ok_and(|found| !found.is_empty())
 }
 
