@@ -195,7 +195,9 @@ def test_counting_the_noise_of_intermediate_peers_needs_plain_averaging(keys, pr
 @NIGHTLY
 def test_six_frameworks_train_one_model(processes):
     kinds = "optimizer", "loop", "huggingface", "lightning", "numpy", "flower"
-    outcome = peers(processes, kinds).run(merged(RUN, {"algorithm.kind": "sgp", "topology.nodes": 6, "local": None}))
+    # By default, the update of the site with the distant target would be rejected.
+    keys = {"algorithm.kind": "sgp", "topology.nodes": 6, "local": None, "update_validation.max_norm": 1000.0}
+    outcome = peers(processes, kinds).run(merged(RUN, keys))
     expected = TARGETS[np.arange(6) % 4].mean(0) * (1 - (1 - LR) ** RUN["rounds"])
     assert weights(outcome) == pytest.approx(np.tile(expected, (6, 1)), rel=1e-4)
     assert "not evaluated" not in outcome.messages
