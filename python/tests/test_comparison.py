@@ -188,6 +188,41 @@ def test_archives_next_to_one_file_of_records_are_named(processes):
     assert ended.returncode == 4 and "east.csv.zip" in ended.stderr
 
 
+def write_in_format(table, path):
+    if path.suffix == ".npz":
+        x, y = table.drop(columns="y").to_numpy(float), table["y"].to_numpy(str)
+        np.savez(path, x_train=x[:300], y_train=y[:300], x_test=x[300:], y_test=y[300:])
+    elif path.suffix == ".jsonl":
+        table.to_json(path, orient="records", lines=True)
+    elif path.suffix == ".parquet":
+        table.to_parquet(path)
+    else:
+        table.to_csv(path, index=False)
+
+
+@pytest.mark.parametrize(
+    ("read", "other", "named"),
+    [
+        ("train.csv", "east.csv.zip", True),
+        ("train.csv", "test.jsonl", True),
+        ("train.csv", "test.parquet", True),
+        ("test.csv", "train.csv.zip", True),
+        ("north.npz", "east.csv.zip", True),
+        ("train.npz", "east.csv.zip", True),
+        ("train.csv", "train.csv.zip", False),
+        ("train.csv", "train.parquet", False),
+    ],
+)
+def test_a_table_in_another_format_next_to_one_split_is_named(read, other, named, processes):
+    table = pd.read_csv(write_table(processes.folder / "table.csv"))
+    (processes.folder / "sites").mkdir()
+    for name in read, other:
+        write_in_format(table, processes.folder / "sites" / name)
+    folder, file = (processes.query("data", path, "--digest")[0] for path in ("sites", f"sites/{read}"))
+    assert (f"not read: {other}" in folder["line"]) == named
+    assert [folder[key] for key in ("digest", "held_out")] == [file[key] for key in ("digest", "held_out")]
+
+
 BATCH_NORM = """
 import torch, starling
 from starling.torch import Torch
@@ -248,3 +283,14 @@ def test_a_server_step_in_python_is_refused_before_training(processes):
     run = merged(RUN, {"algorithm": {"kind": "custom", "class": "idea.py:Live"}})
     assert "--compare cannot run a server step in Python" in simulate_sites(processes, run, "--compare").error
     assert not list(processes.folder.rglob("metrics.jsonl"))
+
+
+def test_a_site_refuses_to_compare_a_server_step_in_python(processes):
+    (processes.folder / "idea.py").write_text(LIVE)
+    east = merged(sites(processes)["east"], {"algorithms.custom": "allowed"})
+    command = [sys.executable, "-m", "starling.rule", "serve", "idea.py:Live"]
+    coordinator = Coordinator(processes, {"east": east}, {"algorithms": {"Live": {"command": command}}})
+    algorithm = {"kind": "custom", "class": f"{processes.folder}/idea.py:Live"}
+    assert not coordinator.run(merged(NETWORK, {"algorithm": algorithm, "share_result": True})).error
+    compare = "worker", "compare", RUN["name"], "--config=east.toml"
+    wait_until(lambda: "server step is Python code" in starling(processes, *compare).stderr, "the refusal")

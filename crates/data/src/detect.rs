@@ -168,11 +168,11 @@ fn table_source(path: &Path) -> (String, DataSource) {
 
 /// Builds the source for a folder's only table. The folder's reader names the files that it skips, which may be other sites.
 fn only_table_source(folder: &Path, only: &Path) -> (String, DataSource) {
-    let (name, source) = table_source(only);
-    let has_splits = matches!(&source, DataSource::Table(table) if table.test.is_some())
-        || SplitTables::from_paths(&[only.to_owned()]).is_some();
-    let skips = !has_splits && table::may_skip_tables(folder, only);
-    (name, if skips { table_source(folder).1 } else { source })
+    let (name, mut source) = table_source(only);
+    if let (DataSource::Table(table), true) = (&mut source, table::may_skip_tables(folder)) {
+        folder.clone_into(&mut table.path);
+    }
+    (name, source)
 }
 
 /// Builds the source for several tables or folders of tables, which are either splits or one per client.

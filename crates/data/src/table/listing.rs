@@ -90,6 +90,10 @@ fn locate_split(
         notes.push(format!("warning: {missing} of {} shards are not there", missing + files.len()));
     }
     notes.extend(splits.unused().iter().map(|name| format!("the split {name} is not read")));
+    // Next to both splits, other files are downloads or copies. Next to one, they may be the other or further sites.
+    if splits.find(Split::Test).is_none() && may_skip_tables(folder) {
+        notes.extend(skipped_files_note(folder, &tables)?);
+    }
     Ok(Some(TableFiles { path, name: name.to_owned(), files: files.to_vec(), notes, is_partitioned: false }))
 }
 
@@ -114,17 +118,19 @@ fn table_name(path: &Path) -> String {
     }
 }
 
-/// Returns a note on the files next to the clients' tables that may be further clients.
-fn skipped_files_note(folder: &Path, tables: &[PathBuf]) -> Result<Option<String>, DataError> {
+/// Lists the files next to `tables` that may be further tables in another format, and are not copies.
+fn other_formats(folder: &Path, tables: &[PathBuf]) -> Result<Vec<PathBuf>, DataError> {
     let names: BTreeSet<String> = tables.iter().map(|path| table_name(path)).collect();
-    let mut skipped = files_with_endings(folder, &FALLBACK_ENDINGS.concat())?;
-    skipped.extend(text_tables(folder)?);
-    skipped.retain(|path| !names.contains(&table_name(path)));
-    skipped.extend(
-        files_with_endings(folder, &["parquet"])?
-            .into_iter()
-            .filter(|path| !names.contains(&table_name(path))),
-    );
+    let mut others = files_with_endings(folder, &FALLBACK_ENDINGS.concat())?;
+    others.extend(text_tables(folder)?);
+    others.extend(files_with_endings(folder, &["parquet"])?);
+    others.retain(|path| !names.contains(&table_name(path)));
+    Ok(others)
+}
+
+/// Returns a note on the files next to `tables` that may be further clients or splits.
+fn skipped_files_note(folder: &Path, tables: &[PathBuf]) -> Result<Option<String>, DataError> {
+    let skipped = other_formats(folder, tables)?;
     let skipped: Vec<_> =
         skipped.iter().filter_map(|path| Some(path.file_name()?.to_string_lossy())).collect();
     let advice = "convert a client's table to the format of the others";
@@ -160,12 +166,10 @@ pub(crate) fn fallback_files(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
     Ok(Vec::new())
 }
 
-/// Returns whether files next to the table `read` may be tables in a further format. A `.json` file is usually metadata.
-pub(crate) fn may_skip_tables(folder: &Path, read: &Path) -> bool {
-    let [records, _, archives] = FALLBACK_ENDINGS;
-    files_with_endings(folder, &[records, archives].concat())
-        .is_ok_and(|found| found.iter().any(|file| file != read))
-        || text_tables(folder).is_ok_and(|found| !found.is_empty())
+/// Returns whether a folder may have tables in a format that is not read. A `.json` file is usually metadata.
+pub(crate) fn may_skip_tables(folder: &Path) -> bool {
+    let others = any_files(folder).and_then(|tables| other_formats(folder, &tables));
+    others.is_ok_and(|others| others.iter().any(|file| !has_extension(file, &["json"])))
 }
 
 /// Lists the `.txt` files of a folder that hold tables.
