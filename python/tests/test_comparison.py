@@ -3,6 +3,7 @@
 import signal
 import subprocess
 import sys
+import zipfile
 
 import numpy as np
 import pandas as pd
@@ -192,8 +193,8 @@ def write_in_format(table, path):
     if path.suffix == ".npz":
         x, y = table.drop(columns="y").to_numpy(float), table["y"].to_numpy(str)
         np.savez(path, x_train=x[:300], y_train=y[:300], x_test=x[300:], y_test=y[300:])
-    elif path.suffix == ".jsonl":
-        table.to_json(path, orient="records", lines=True)
+    elif path.suffix in (".json", ".jsonl"):
+        table.to_json(path, orient="records", lines=path.suffix == ".jsonl")
     elif path.suffix == ".parquet":
         table.to_parquet(path)
     else:
@@ -209,6 +210,7 @@ def write_in_format(table, path):
         ("test.csv", "train.csv.zip", True),
         ("north.npz", "east.csv.zip", True),
         ("train.npz", "east.csv.zip", True),
+        ("north.csv", "east.json", True),
         ("train.csv", "train.csv.zip", False),
         ("train.csv", "train.parquet", False),
     ],
@@ -221,6 +223,53 @@ def test_a_table_in_another_format_next_to_one_split_is_named(read, other, named
     folder, file = (processes.query("data", path, "--digest")[0] for path in ("sites", f"sites/{read}"))
     assert (f"not read: {other}" in folder["line"]) == named
     assert [folder[key] for key in ("digest", "held_out")] == [file[key] for key in ("digest", "held_out")]
+
+
+def write_splits(folder):
+    for split, rows in ("train", 400), ("test", 100):
+        write_table(folder / f"{split}.csv", rows)
+    return folder
+
+
+def test_a_table_next_to_both_splits_is_named_but_not_their_download_or_metadata(processes):
+    folder, east = write_splits(processes.folder / "sites"), processes.folder / "east"
+    plain = processes.query("data", "sites", "--digest")[0]
+
+    def pack(source, name):
+        with zipfile.ZipFile(folder / name, "w") as archive:
+            for split in "train.csv", "test.csv":
+                archive.write(source / split, f"data/{split}")
+
+    pack(folder, "download.zip")
+    (folder / "info.json").write_text('{"rows": 500}')
+    table = pd.read_csv(folder / "train.csv")
+    write_in_format(table, folder / "train-00000-of-00001.parquet")
+    assert processes.query("data", "sites", "--digest")[0]["line"] == plain["line"]
+
+    write_table(east / "train.csv", 300)
+    write_table(east / "test.csv", 50)
+    for other in "east.csv.zip", "east.parquet", "east.jsonl", "east.json", "east.zip":
+        if other == "east.zip":
+            pack(east, other)
+        else:
+            write_in_format(table, folder / other)
+        found = processes.query("data", "sites", "--digest")[0]
+        assert found["line"].count(other) == 1 and "not read" in found["line"]
+        assert [found[key] for key in ("digest", "held_out")] == [plain[key] for key in ("digest", "held_out")]
+        (folder / other).unlink()
+
+
+@pytest.mark.parametrize("target", ["coordinator", "peers"])
+def test_a_site_logs_the_table_that_it_skips_and_keeps_its_name(target, processes):
+    folder = write_splits(processes.folder / "east-data")
+    write_in_format(pd.read_csv(folder / "train.csv"), folder / "annex.parquet")
+    configs = sites(processes, {"east": {"data.ward.path": folder, "data.ward.test": folder}})
+    if target == "peers":
+        outcome = Peers(processes, configs).run(merged(RUN, PEERS))
+    else:
+        outcome = Coordinator(processes, configs).run(RUN)
+    assert not outcome.error and "not read: annex.parquet" in processes.log("east")
+    assert "annex" not in processes.log("north" if target == "peers" else "coordinator")
 
 
 BATCH_NORM = """

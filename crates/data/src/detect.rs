@@ -179,8 +179,12 @@ fn only_table_source(folder: &Path, only: &Path) -> (String, DataSource) {
 fn tables_source(path: &Path, parts: &[PathBuf]) -> DataSource {
     let splits = SplitTables::from_paths(parts);
     let find = |split| splits.as_ref()?.find(split).map(|(_, parts)| parts);
+    // Only the folder's reader names the files that it skips.
+    let skips_tables = |train: &Path| train.is_file() && table::may_skip_tables(path);
     let (train, test) = match (find(Split::Train), find(Split::Test)) {
-        (Some([train]), Some([test])) if parts.len() == 2 => (train.as_path(), test.as_path()),
+        (Some([train]), Some([test])) if parts.len() == 2 && !skips_tables(train) => {
+            (train.as_path(), test.as_path())
+        }
         (Some(_), Some(_)) => (path, path),
         _ => return table_source(path).1,
     };

@@ -8,8 +8,9 @@ use super::{
 };
 use crate::inventory::has_extension;
 use std::{
-    io::{Cursor, Read, Seek},
-    path::Path,
+    fs::File,
+    io::{BufReader, Cursor, Read, Seek},
+    path::{Path, PathBuf},
 };
 use zip::ZipArchive;
 
@@ -70,6 +71,17 @@ pub(super) fn are_arrays(members: &[String]) -> bool {
 /// Returns whether a ZIP file is a NumPy `.npz` file.
 pub(super) fn holds_arrays(bytes: &[u8]) -> bool {
     ZipFile::open(Cursor::new(bytes)).is_ok_and(|archive| are_arrays(&archive.members()))
+}
+
+/// Returns whether the ZIP file at `path` has a member with the name and size of each of `files`. It unpacks none.
+pub(super) fn holds_files(path: &Path, files: &[PathBuf]) -> bool {
+    let Ok(Ok(mut archive)) = File::open(path).map(BufReader::new).map(ZipFile::open) else { return false };
+    let members = archive.members();
+    files.iter().all(|file| {
+        let Ok(metadata) = file.metadata() else { return false };
+        let mut namesakes = members.iter().filter(|name| Path::new(name).file_name() == file.file_name());
+        namesakes.any(|name| archive.0.by_name(name).is_ok_and(|member| member.size() == metadata.len()))
+    })
 }
 
 /// Unpacks the table of a ZIP file: the member that `sheet` names, or else the only table. Returns `None` for a

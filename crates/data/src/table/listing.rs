@@ -1,7 +1,7 @@
 //! Finds the tables in a folder. They are either the splits of one data set, as published on Hugging Face or
 //! by competitions, or one table per client.
 
-use super::{FileHead, TableFormat, TableSource, partitioned};
+use super::{FileHead, TableFormat, TableSource, archive, partitioned, recognition::holds_json_records};
 use crate::{DataError, Split, folder, inventory::has_extension};
 use causes::{Code, Message};
 use std::{
@@ -90,8 +90,7 @@ fn locate_split(
         notes.push(format!("warning: {missing} of {} shards are not there", missing + files.len()));
     }
     notes.extend(splits.unused().iter().map(|name| format!("the split {name} is not read")));
-    // Next to both splits, other files are downloads or copies. Next to one, they may be the other or further sites.
-    if splits.find(Split::Test).is_none() && may_skip_tables(folder) {
+    if may_skip_tables(folder) {
         notes.extend(skipped_files_note(folder, &tables)?);
     }
     Ok(Some(TableFiles { path, name: name.to_owned(), files: files.to_vec(), notes, is_partitioned: false }))
@@ -120,11 +119,12 @@ fn table_name(path: &Path) -> String {
 
 /// Lists the files next to `tables` that may be further tables in another format, and are not copies.
 fn other_formats(folder: &Path, tables: &[PathBuf]) -> Result<Vec<PathBuf>, DataError> {
-    let names: BTreeSet<String> = tables.iter().map(|path| table_name(path)).collect();
+    let name = |path: &PathBuf| if shard_of(path).is_some() { split_name(path) } else { table_name(path) };
+    let names: BTreeSet<String> = tables.iter().map(name).collect();
     let mut others = files_with_endings(folder, &FALLBACK_ENDINGS.concat())?;
     others.extend(text_tables(folder)?);
     others.extend(files_with_endings(folder, &["parquet"])?);
-    others.retain(|path| !names.contains(&table_name(path)));
+    others.retain(|path| !names.contains(&name(path)));
     Ok(others)
 }
 
@@ -166,10 +166,18 @@ pub(crate) fn fallback_files(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
     Ok(Vec::new())
 }
 
-/// Returns whether a folder may have tables in a format that is not read. A `.json` file is usually metadata.
+/// Returns whether the folder of one data set may have tables in a format that is not read. A `.json` file without
+/// records is metadata, and an archive that holds all the splits is their download.
 pub(crate) fn may_skip_tables(folder: &Path) -> bool {
-    let others = any_files(folder).and_then(|tables| other_formats(folder, &tables));
-    others.is_ok_and(|others| others.iter().any(|file| !has_extension(file, &["json"])))
+    let Ok(tables) = any_files(folder) else { return false };
+    let may_be_table = |file: &PathBuf| {
+        if has_extension(file, &["json"]) {
+            holds_json_records(file)
+        } else {
+            !(tables.len() > 1 && has_extension(file, &["zip"]) && archive::holds_files(file, &tables))
+        }
+    };
+    other_formats(folder, &tables).is_ok_and(|others| others.iter().any(may_be_table))
 }
 
 /// Lists the `.txt` files of a folder that hold tables.
