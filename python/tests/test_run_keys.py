@@ -1,6 +1,6 @@
 """Every run-file key has an observable effect or is reported, in every kind of run and on every target.
 
-The nightly tier tries every case in every scenario. Other runs try the main keys in the simulator.
+The nightly tier tries every case in every scenario. Other runs try the privacy keys in the simulator.
 """
 
 import os
@@ -30,9 +30,8 @@ def is_routine(kind, target):
     return os.getenv("STARLING_NIGHTLY") == "1" or (target == "simulator" and kind != "custom")
 
 
-def is_main_key(case):
-    """Leaves out the parameters of a `kind`, except for privacy."""
-    return case.kind is None or case.key.split(".")[0] in ("privacy", "secure")
+def is_privacy_key(case):
+    return case.key.split(".")[0] in ("privacy", "secure")
 
 
 def verdict(bench, case, kind, target):
@@ -116,7 +115,7 @@ def test_a_scenario_repeats_exactly_or_is_refused(kind, target, bench):
 
 
 @pytest.mark.parametrize(
-    "case", [pytest.param(case, id=str(case), marks=[NIGHTLY] * (not is_main_key(case))) for case in CASES]
+    "case", [pytest.param(case, id=str(case), marks=[NIGHTLY] * (not is_privacy_key(case))) for case in CASES]
 )
 @pytest.mark.long
 def test_a_key_has_an_effect_or_is_reported(case, bench):
