@@ -5,7 +5,7 @@
 //! `cli/tests/all/crash.rs` uses real processes and real training.
 
 use algorithms::{rules::RULES, seed::mix};
-use proto::{digest::Digest, event::RunEvent};
+use proto::{digest::Digest, event::RunEvent, v1::RejectReason};
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
     stub_trainers::QuadraticTrainer,
@@ -72,14 +72,18 @@ async fn begin(pause_ms: u64) -> (TestFederation, Vec<String>) {
     (federation, runs)
 }
 
-/// Waits for all runs to finish and returns the model digests of each.
-async fn end(mut federation: TestFederation, runs: &[String]) -> Vec<Vec<Digest>> {
+/// Waits for all runs to finish and returns the model digests of each. After a kill, a worker may repeat an update
+/// that was counted, and the copy is stale if the round has closed by then.
+async fn end(mut federation: TestFederation, runs: &[String], had_kills: bool) -> Vec<Vec<Digest>> {
     let mut digests = Vec::new();
     for run in runs {
         let events = federation.operator.wait_until_finished(run).await;
-        let refused = events
-            .iter()
-            .find(|event| matches!(event, RunEvent::UpdateRejected { .. } | RunEvent::WorkerDeclined { .. }));
+        let refused = events.iter().find(|event| match event {
+            RunEvent::UpdateRejected { reason, .. } => {
+                !had_kills || reason != RejectReason::StaleRound.label()
+            }
+            _ => matches!(event, RunEvent::WorkerDeclined { .. }),
+        });
         assert_eq!(refused, None, "{run}");
         digests.push(federation.operator.digests(run).await);
     }
@@ -116,14 +120,14 @@ async fn disturbed(seed: u64) -> (Vec<Vec<Digest>>, [BTreeSet<String>; 2]) {
         }
         hit[usize::from(victim != COORDINATOR)].extend(middle);
     }
-    (end(federation, &runs).await, hit)
+    (end(federation, &runs, true).await, hit)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: kills processes"]
 async fn every_algorithm_gives_the_same_models_when_all_processes_are_killed() {
     let (federation, runs) = begin(0).await;
-    let want = end(federation, &runs).await;
+    let want = end(federation, &runs, false).await;
     let (digests, hit) = disturbed(7).await;
     for ((name, _), (got, want)) in every_run().iter().zip(digests.iter().zip(&want)) {
         assert_eq!(want.len(), ROUNDS, "{name}");
