@@ -4,6 +4,7 @@ import argparse
 import contextlib
 import io
 import os
+import subprocess
 import sys
 import tempfile
 from collections import Counter
@@ -22,7 +23,7 @@ def judge(program: Path, seed: int, folder: Path) -> str:
     try:
         with Processes(folder, program) as processes:
             return check(case, processes)
-    except AssertionError as fault:
+    except (AssertionError, subprocess.TimeoutExpired) as fault:
         replay = f"cd {Path(__file__).parents[2]} && {sys.executable} -m harness.generated {program} {seed}"
         raise AssertionError(f"seed {seed}: {fault}\n{case}\nreplay: {replay}") from None
 
