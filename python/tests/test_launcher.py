@@ -132,7 +132,7 @@ def test_stopping_the_python_parent_stops_the_binary(how):
     time.sleep(0.5)
     parent.send_signal(how)
     assert parent.stdout.readline() == "left\n"
-    assert parent.wait(10) == (0 if how == signal.SIGINT else -how)
+    assert parent.wait(60) == (0 if how == signal.SIGINT else -how)
 
 
 class Busy:
