@@ -225,6 +225,13 @@ def test_a_table_in_another_format_next_to_one_split_is_named(read, other, named
     assert [folder[key] for key in ("digest", "held_out")] == [file[key] for key in ("digest", "held_out")]
 
 
+@pytest.mark.parametrize("orient", ["columns", "split", "table"])
+def test_a_skipped_table_in_one_json_object_is_named(orient, processes):
+    table = pd.read_csv(write_table(processes.folder / "sites/north.csv"))
+    table[5:].to_json(processes.folder / "sites/east.json", orient=orient)
+    assert "not read: east.json" in processes.query("data", "sites")[0]["line"]
+
+
 def write_splits(folder):
     for split, rows in ("train", 400), ("test", 100):
         write_table(folder / f"{split}.csv", rows)

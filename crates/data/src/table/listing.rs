@@ -1,7 +1,7 @@
 //! Finds the tables in a folder. They are either the splits of one data set, as published on Hugging Face or
 //! by competitions, or one table per client.
 
-use super::{FileHead, TableFormat, TableSource, archive, partitioned, recognition::holds_json_records};
+use super::{FileHead, TableFormat, TableSource, archive, partitioned};
 use crate::{DataError, Split, folder, inventory::has_extension};
 use causes::{Code, Message};
 use std::{
@@ -167,12 +167,12 @@ pub(crate) fn fallback_files(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
 }
 
 /// Returns whether the folder of one data set may have tables in a format that is not read. A `.json` file without
-/// records is metadata, and an archive that holds all the splits is their download.
+/// rows is metadata, and an archive that holds all the splits is their download.
 pub(crate) fn may_skip_tables(folder: &Path) -> bool {
     let Ok(tables) = any_files(folder) else { return false };
     let may_be_table = |file: &PathBuf| {
         if has_extension(file, &["json"]) {
-            holds_json_records(file)
+            FileHead::read(file).is_ok_and(|head| head.has_json_records() || head.is_pandas_object())
         } else {
             !(tables.len() > 1 && has_extension(file, &["zip"]) && archive::holds_files(file, &tables))
         }

@@ -72,6 +72,21 @@ impl FileHead {
             || text.lines().filter(starts_record).count() > 1
     }
 
+    /// Returns whether the file starts like a table that pandas saved as one JSON object: by columns with numbered
+    /// rows, which is its default, or with `orient` set to `split` or `table`.
+    pub(crate) fn is_pandas_object(&self) -> bool {
+        let Some(text) = self.text() else { return false };
+        let Some((key, value)) = text.strip_prefix("{\"").and_then(|rest| rest.split_once("\":")) else {
+            return false;
+        };
+        let inner = value.strip_prefix("{\"").and_then(|rest| rest.split_once("\":"));
+        match (key, inner) {
+            ("schema", Some(("fields", _))) => true,
+            (_, Some((row, _))) => row.parse::<u64>().is_ok(),
+            (_, None) => key == "columns" && text.contains("],\"index\":["),
+        }
+    }
+
     /// Returns whether a `.json` file is meant as a table and not as a LEAF data set.
     pub(crate) fn is_json_table(&self) -> bool {
         let has_key = |key: &&str| memchr::memmem::find(&self.0, key.as_bytes()).is_some();
