@@ -1,5 +1,6 @@
 """The comparison with training alone is fair, and held-out scores are not inflated without a warning."""
 
+import json
 import signal
 import subprocess
 import sys
@@ -225,11 +226,37 @@ def test_a_table_in_another_format_next_to_one_split_is_named(read, other, named
     assert [folder[key] for key in ("digest", "held_out")] == [file[key] for key in ("digest", "held_out")]
 
 
-@pytest.mark.parametrize("orient", ["columns", "split", "table"])
-def test_a_skipped_table_in_one_json_object_is_named(orient, processes):
-    table = pd.read_csv(write_table(processes.folder / "sites/north.csv"))
-    table[5:].to_json(processes.folder / "sites/east.json", orient=orient)
+@pytest.mark.parametrize("indent", [None, 2])
+@pytest.mark.parametrize(
+    ("orient", "label", "rows"),
+    [
+        ("columns", int, 10),
+        ("columns", "patient {}".format, 100),
+        ("columns", "patient {}".format, 10_000),
+        ("index", int, 100),
+        ("split", int, 100),
+        ("table", int, 100),
+    ],
+)
+def test_a_skipped_table_in_one_json_object_is_named(orient, label, rows, indent, processes):
+    table = pd.read_csv(write_table(processes.folder / "sites/north.csv", rows))
+    table[5:].rename(index=label).to_json(processes.folder / "sites/east.json", orient=orient, indent=indent)
     assert "not read: east.json" in processes.query("data", "sites")[0]["line"]
+
+
+@pytest.mark.parametrize(
+    "metadata",
+    [
+        {f"column {number}": {"type": "number", "unit": "kg"} for number in range(40)},
+        {"id2label": {"0": "benign", "1": "malignant"}, "label2id": {"benign": 0, "malignant": 1}},
+        {"0": {"name": "benign"}, "1": {"name": "malignant"}},
+        {"codes": {f"code {number}": number for number in range(40)}},
+    ],
+)
+def test_nested_metadata_is_not_named_as_a_table(metadata, processes):
+    write_table(processes.folder / "sites/north.csv")
+    (processes.folder / "sites/about.json").write_text(json.dumps(metadata, indent=2))
+    assert "about.json" not in processes.query("data", "sites")[0]["line"]
 
 
 def write_splits(folder):
