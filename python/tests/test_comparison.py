@@ -226,37 +226,45 @@ def test_a_table_in_another_format_next_to_one_split_is_named(read, other, named
     assert [folder[key] for key in ("digest", "held_out")] == [file[key] for key in ("digest", "held_out")]
 
 
-@pytest.mark.parametrize("indent", [None, 2])
-@pytest.mark.parametrize(
-    ("orient", "label", "rows"),
-    [
-        ("columns", int, 10),
-        ("columns", "patient {}".format, 100),
-        ("columns", "patient {}".format, 10_000),
-        ("index", int, 100),
-        ("split", int, 100),
-        ("table", int, 100),
-    ],
-)
-def test_a_skipped_table_in_one_json_object_is_named(orient, label, rows, indent, processes):
-    table = pd.read_csv(write_table(processes.folder / "sites/north.csv", rows))
-    table[5:].rename(index=label).to_json(processes.folder / "sites/east.json", orient=orient, indent=indent)
+@pytest.mark.parametrize("orient", ["columns", "index", "split", "table", "values"])
+@pytest.mark.parametrize(("rows", "columns", "indent"), [(2, 1, None), (10, None, 2), (10_000, None, None)])
+def test_a_skipped_json_table_is_named_in_every_layout(orient, rows, columns, indent, processes):
+    table = pd.read_csv(write_table(processes.folder / "sites/north.csv", max(rows, 100)))
+    east = table.iloc[:rows, :columns].rename(index="patient {}".format)
+    east.to_json(processes.folder / "sites/east.json", orient=orient, indent=indent)
     assert "not read: east.json" in processes.query("data", "sites")[0]["line"]
 
 
 @pytest.mark.parametrize(
-    "metadata",
+    ("name", "metadata"),
     [
-        {f"column {number}": {"type": "number", "unit": "kg"} for number in range(40)},
-        {"id2label": {"0": "benign", "1": "malignant"}, "label2id": {"benign": 0, "malignant": 1}},
-        {"0": {"name": "benign"}, "1": {"name": "malignant"}},
-        {"codes": {f"code {number}": number for number in range(40)}},
+        ("about.json", {"rows": 400, "licence": "CC BY 4.0"}),
+        ("datapackage.json", {"resources": [{"path": "north.csv"}]}),
+        ("dataset_infos.json", {"default": {"features": {"y": {"names": ["no", "yes"]}}}}),
     ],
 )
-def test_nested_metadata_is_not_named_as_a_table(metadata, processes):
+def test_metadata_is_not_named_as_a_table(name, metadata, processes):
     write_table(processes.folder / "sites/north.csv")
-    (processes.folder / "sites/about.json").write_text(json.dumps(metadata, indent=2))
-    assert "about.json" not in processes.query("data", "sites")[0]["line"]
+    (processes.folder / "sites" / name).write_text(json.dumps(metadata, indent=2))
+    assert name not in processes.query("data", "sites")[0]["line"]
+
+
+@pytest.mark.parametrize(("read", "other"), [("csv", "jsonl"), ("csv", "csv.zip"), ("jsonl", "json")])
+def test_a_skipped_table_in_the_folder_of_a_client_is_named(read, other, processes):
+    table, sites = pd.read_csv(write_table(processes.folder / "table.csv")), processes.folder / "sites"
+    for site in "east", "north":
+        (sites / site).mkdir(parents=True)
+        write_in_format(table, sites / site / f"2025.{read}")
+    (sites / "east/about.json").write_text('{"rows": 400}')
+    plain = processes.query("data", "sites", "--digest")[0]
+    assert "not read" not in plain["line"]
+
+    write_in_format(table, sites / f"north/2026.{other}")
+    found = processes.query("data", "sites", "--digest")[0]
+    note = f"not read: north/2026.{other}"
+    assert note in found["line"]
+    assert sum(note in line for line in processes.query("schema", "sites")[0]["notes"]) == 1
+    assert found["digest"] == plain["digest"]
 
 
 def write_splits(folder):

@@ -120,8 +120,9 @@ fn describe(args: &SchemaArgs, file: &Path) -> Result<(Vec<SiteDescription>, Vec
         return data::describe_site(&source, &run, &name).map_err(unreadable);
     }
     let descriptions = source.describe().map_err(unreadable)?;
-    let TableDescriptions { sites, notes } = descriptions.ok_or_else(|| {
+    let TableDescriptions { sites, mut notes } = descriptions.ok_or_else(|| {
         CommandError::usage(format!("{}: expected a table, a folder of images or a text", file.display()))
     })?;
+    notes.extend(data::internal::skipped_files(&source));
     Ok((sites.into_iter().map(SiteDescription::Table).collect(), notes))
 }

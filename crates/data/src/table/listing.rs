@@ -17,6 +17,9 @@ pub(crate) const ENDINGS: [&str; 9] = ["csv", "tsv", "gz", "xlsx", "xls", "xlsb"
 pub(super) const FALLBACK_ENDINGS: [&[&str]; 3] =
     [&["jsonl", "ndjson", "npz", "xlsm", "data", "dat"], &["json"], &["zip"]];
 
+/// The names that Hugging Face, Kaggle and Frictionless Data give to the JSON file that describes a data set.
+const DESCRIPTIONS: [&str; 4] = ["dataset_info", "dataset_infos", "dataset-metadata", "datapackage"];
+
 /// The files of one table.
 #[derive(Debug)]
 pub(super) struct TableFiles {
@@ -91,7 +94,7 @@ fn locate_split(
     }
     notes.extend(splits.unused().iter().map(|name| format!("the split {name} is not read")));
     if may_skip_tables(folder) {
-        notes.extend(skipped_files_note(folder, &tables)?);
+        notes.extend(skipped_files_note(folder, folder, &tables)?);
     }
     Ok(Some(TableFiles { path, name: name.to_owned(), files: files.to_vec(), notes, is_partitioned: false }))
 }
@@ -128,11 +131,11 @@ fn other_formats(folder: &Path, tables: &[PathBuf]) -> Result<Vec<PathBuf>, Data
     Ok(others)
 }
 
-/// Returns a note on the files next to `tables` that may be further clients or splits.
-fn skipped_files_note(folder: &Path, tables: &[PathBuf]) -> Result<Option<String>, DataError> {
+/// Returns a note on the files in `folder` that may be further `tables`, with their paths below `root`.
+fn skipped_files_note(root: &Path, folder: &Path, tables: &[PathBuf]) -> Result<Option<String>, DataError> {
     let skipped = other_formats(folder, tables)?;
     let skipped: Vec<_> =
-        skipped.iter().filter_map(|path| Some(path.file_name()?.to_string_lossy())).collect();
+        skipped.iter().map(|path| path.strip_prefix(root).unwrap_or(path).to_string_lossy()).collect();
     let advice = "convert a client's table to the format of the others";
     Ok((!skipped.is_empty()).then(|| not_read(skipped.join(", "), advice)))
 }
@@ -166,13 +169,14 @@ pub(crate) fn fallback_files(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
     Ok(Vec::new())
 }
 
-/// Returns whether the folder of one data set may have tables in a format that is not read. A `.json` file without
-/// rows is metadata, and an archive that holds all the splits is their download.
+/// Returns whether the folder of one data set may have tables in a format that is not read. The
+/// [`DESCRIPTIONS`] and flat JSON objects are metadata, and an archive that holds all the splits is their download.
 pub(crate) fn may_skip_tables(folder: &Path) -> bool {
     let Ok(tables) = any_files(folder) else { return false };
     let may_be_table = |file: &PathBuf| {
         if has_extension(file, &["json"]) {
-            FileHead::read(file).is_ok_and(|head| head.has_json_records() || head.is_pandas_object())
+            !DESCRIPTIONS.contains(&stem(file).as_str())
+                && !FileHead::read(file).is_ok_and(|head| head.is_flat_json_object())
         } else {
             !(tables.len() > 1 && has_extension(file, &["zip"]) && archive::holds_files(file, &tables))
         }
@@ -285,7 +289,7 @@ fn clients(folder: &Path) -> Result<Vec<TableFiles>, DataError> {
     let here = any_files(folder)?;
     reject_split_names(folder, &here)?;
     if !here.is_empty() {
-        let note = skipped_files_note(folder, &here)?;
+        let note = skipped_files_note(folder, folder, &here)?;
         let mut tables: Vec<_> =
             here.into_iter().map(|path| TableFiles::from_file(stem(&path), path)).collect();
         tables[0].notes.extend(note);
@@ -309,12 +313,17 @@ fn clients(folder: &Path) -> Result<Vec<TableFiles>, DataError> {
         }
         let own = files(&inner)?;
         reject_split_names(&inner, &own)?;
-        let client = |path| TableFiles::from_file(name.clone(), path);
-        if own.is_empty() && fallback_files(&inner)?.is_empty() {
-            without_tables.push(name.clone());
+        let (group, own) =
+            if own.is_empty() { (&mut fallback, fallback_files(&inner)?) } else { (&mut usual, own) };
+        if own.is_empty() {
+            without_tables.push(name);
+            continue;
         }
-        usual.extend(own.into_iter().map(client));
-        fallback.extend(fallback_files(&inner)?.into_iter().map(client));
+        let mut note = if may_skip_tables(&inner) { skipped_files_note(folder, &inner, &own)? } else { None };
+        group.extend(own.into_iter().map(|path| TableFiles {
+            notes: Vec::from_iter(note.take()),
+            ..TableFiles::from_file(name.clone(), path)
+        }));
     }
     let Some(first) = usual.first_mut() else {
         for client in fallback.chunk_by(|a, b| a.name == b.name) {

@@ -26,8 +26,6 @@ const HEAD: u64 = 64 << 10;
 const ROWS: usize = 3;
 /// Minimum number of numeric columns in a table that could also be prose.
 const NUMBERS: usize = 2;
-/// Number of rows above which nested JSON objects are a table and not a description of columns or classes.
-const LABELLED_ROWS: usize = 20;
 /// Keys of a LEAF file, one of which comes first.
 const LEAF_KEYS: [&str; 4] = ["\"users\"", "\"user_data\"", "\"num_samples\"", "\"hierarchies\""];
 
@@ -54,11 +52,6 @@ pub fn holds_json_records(path: &Path) -> bool {
     FileHead::read(path).is_ok_and(|head| head.has_json_records())
 }
 
-/// Splits JSON without white space after the first key of the object that it starts with.
-fn first_key(json: &str) -> Option<(&str, &str)> {
-    json.strip_prefix("{\"")?.split_once("\":")
-}
-
 /// The start of a file.
 pub(crate) struct FileHead(Vec<u8>);
 
@@ -79,25 +72,11 @@ impl FileHead {
             || text.lines().filter(starts_record).count() > 1
     }
 
-    /// Returns whether the file starts like a table that pandas saved as one JSON object: by columns, which is its
-    /// default, or with `orient` set to `index`, `split` or `table`.
-    pub(crate) fn is_pandas_object(&self) -> bool {
-        let Some(mut text) = self.text() else { return false };
-        text.retain(|character| !character.is_ascii_whitespace());
-        let Some((key, value)) = first_key(&text) else { return false };
-        let Some((inner, rest)) = first_key(value) else {
-            return key == "columns" && text.contains("],\"index\":[");
-        };
-        let is_number = |label: &str| label.parse::<u64>().is_ok();
-        // Every column starts with the same row, and every row with the same column.
-        let repeats = rest.matches(&format!("{{\"{inner}\":")).count();
-        // The first column may be longer than the head.
-        let (first, is_cut) =
-            rest.split_once("},\"").map_or((rest, !rest.ends_with("}}")), |(first, _)| (first, false));
-        let has_rows = is_number(inner) || first.matches("\":").count() >= LABELLED_ROWS;
-        (key, inner) == ("schema", "fields")
-            || has_rows && (repeats > 0 || is_cut)
-            || is_number(key) && repeats >= LABELLED_ROWS
+    /// Returns whether the file is one JSON object without lists or inner objects, which cannot hold a table. Nested
+    /// JSON always can: a description of columns has the same shape as a table with row labels.
+    pub(crate) fn is_flat_json_object(&self) -> bool {
+        let Some(text) = self.text() else { return false };
+        text.trim_start().strip_prefix('{').is_some_and(|rest| !rest.contains(['{', '[']))
     }
 
     /// Returns whether a `.json` file is meant as a table and not as a LEAF data set.
