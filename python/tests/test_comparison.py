@@ -267,6 +267,16 @@ def test_a_skipped_table_in_the_folder_of_a_client_is_named(read, other, process
     assert found["digest"] == plain["digest"]
 
 
+def test_a_folder_inside_a_client_is_named_but_not_the_summary_of_its_site(processes):
+    (processes.folder / "sites").mkdir()
+    for table in "east/2025.csv", "north/2025.csv", "north/2026/may.csv":
+        write_table(processes.folder / "sites" / table)
+    processes.query("schema", "sites/east", "--summary", "sites/east/site-1.json")
+    assert (processes.folder / "sites/east/site-1.json").exists()
+    line = processes.query("data", "sites")[0]["line"]
+    assert "not read: north/2026" in line and "site-1.json" not in line
+
+
 def write_splits(folder):
     for split, rows in ("train", 400), ("test", 100):
         write_table(folder / f"{split}.csv", rows)

@@ -133,11 +133,21 @@ fn other_formats(folder: &Path, tables: &[PathBuf]) -> Result<Vec<PathBuf>, Data
 
 /// Returns a note on the files in `folder` that may be further `tables`, with their paths below `root`.
 fn skipped_files_note(root: &Path, folder: &Path, tables: &[PathBuf]) -> Result<Option<String>, DataError> {
-    let skipped = other_formats(folder, tables)?;
-    let skipped: Vec<_> =
-        skipped.iter().map(|path| path.strip_prefix(root).unwrap_or(path).to_string_lossy()).collect();
     let advice = "convert a client's table to the format of the others";
-    Ok((!skipped.is_empty()).then(|| not_read(skipped.join(", "), advice)))
+    Ok(paths_note(root, &other_formats(folder, tables)?, advice))
+}
+
+/// Returns a note on the subfolders of `folder` that hold tables, with their paths below `root`.
+fn skipped_folders_note(root: &Path, folder: &Path) -> Result<Option<String>, DataError> {
+    let mut skipped: Vec<_> = folder::folders(folder)?.iter().map(|name| folder.join(name)).collect();
+    skipped.retain(|inner| files(inner).is_ok_and(|own| !own.is_empty()));
+    Ok(paths_note(root, &skipped, "folders next to the clients' tables"))
+}
+
+fn paths_note(root: &Path, skipped: &[PathBuf], reason: &str) -> Option<String> {
+    let names: Vec<_> =
+        skipped.iter().map(|path| path.strip_prefix(root).unwrap_or(path).to_string_lossy()).collect();
+    (!names.is_empty()).then(|| not_read(names.join(", "), reason))
 }
 
 /// Returns whether a file has any extension that tables have.
@@ -170,13 +180,15 @@ pub(crate) fn fallback_files(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
 }
 
 /// Returns whether the folder of one data set may have tables in a format that is not read. The
-/// [`DESCRIPTIONS`] and flat JSON objects are metadata, and an archive that holds all the splits is their download.
+/// [`DESCRIPTIONS`], flat JSON objects and site summaries are metadata, and an archive that holds all the splits is
+/// their download.
 pub(crate) fn may_skip_tables(folder: &Path) -> bool {
     let Ok(tables) = any_files(folder) else { return false };
     let may_be_table = |file: &PathBuf| {
         if has_extension(file, &["json"]) {
             !DESCRIPTIONS.contains(&stem(file).as_str())
                 && !FileHead::read(file).is_ok_and(|head| head.is_flat_json_object())
+                && !super::recognition::is_site_summary(file)
         } else {
             !(tables.len() > 1 && has_extension(file, &["zip"]) && archive::holds_files(file, &tables))
         }
@@ -293,11 +305,7 @@ fn clients(folder: &Path) -> Result<Vec<TableFiles>, DataError> {
         let mut tables: Vec<_> =
             here.into_iter().map(|path| TableFiles::from_file(stem(&path), path)).collect();
         tables[0].notes.extend(note);
-        let mut inner = folder::folders(folder)?;
-        inner.retain(|name| files(&folder.join(name)).is_ok_and(|own| !own.is_empty()));
-        if !inner.is_empty() {
-            tables[0].notes.push(not_read(inner.join(", "), "folders next to the clients' tables"));
-        }
+        tables[0].notes.extend(skipped_folders_note(folder, folder)?);
         return Ok(tables);
     }
     let names = folder::folders(folder)?;
@@ -319,9 +327,11 @@ fn clients(folder: &Path) -> Result<Vec<TableFiles>, DataError> {
             without_tables.push(name);
             continue;
         }
-        let mut note = if may_skip_tables(&inner) { skipped_files_note(folder, &inner, &own)? } else { None };
+        let note = if may_skip_tables(&inner) { skipped_files_note(folder, &inner, &own)? } else { None };
+        let mut notes = Vec::from_iter(note);
+        notes.extend(skipped_folders_note(folder, &inner)?);
         group.extend(own.into_iter().map(|path| TableFiles {
-            notes: Vec::from_iter(note.take()),
+            notes: std::mem::take(&mut notes),
             ..TableFiles::from_file(name.clone(), path)
         }));
     }

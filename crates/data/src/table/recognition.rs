@@ -22,6 +22,8 @@ use std::{
 
 /// Number of leading bytes inspected.
 const HEAD: u64 = 64 << 10;
+/// Size in bytes of the largest file that is recognised as a site's summary.
+const SUMMARY: u64 = 4 << 20;
 /// Minimum number of rows in a table, including the header.
 const ROWS: usize = 3;
 /// Minimum number of numeric columns in a table that could also be prose.
@@ -50,6 +52,12 @@ pub(crate) fn read_head(path: &Path, length: u64) -> io::Result<Vec<u8>> {
 /// such as a site's summary. An unreadable file does not.
 pub fn holds_json_records(path: &Path) -> bool {
     FileHead::read(path).is_ok_and(|head| head.has_json_records())
+}
+
+/// Returns whether a file was written by `starling schema --summary`.
+pub(super) fn is_site_summary(path: &Path) -> bool {
+    read_head(path, SUMMARY)
+        .is_ok_and(|json| serde_json::from_slice::<spec::schema::SiteDescription>(&json).is_ok())
 }
 
 /// The start of a file.
