@@ -10,7 +10,8 @@ from harness.generated.verdict import Fault, check
 # In seed 300810, more columns differ between the sites than one warning lists.
 # In seed 700243, skipped files cause an error.
 # In seed 2701021038, ZIP files are skipped next to one JSON Lines file.
-SEEDS = [*range(12), 300810, 700243, 2701021038]
+# In seed 2701031828, a site declines only the first round, because its update is too large for the masks.
+SEEDS = [*range(12), 300810, 700243, 2701021038, 2701031828]
 
 
 @pytest.mark.parametrize("seed", SEEDS)

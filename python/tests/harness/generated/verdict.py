@@ -95,6 +95,8 @@ def check(case: Case, processes: Processes) -> str:
     allowed = {"rows_dropped"} if any(site.missing > 0.1 for site in case.sites) else set()
     if np.ptp([site.shift for site in case.sites]) > 1:
         allowed |= {"site_difference", "analysis_suspect"}
+    if _exceeds_masks(case):
+        allowed |= {"rounds_missed"}  # A site's update can exceed the range in the first round and fit in the second.
     if case.weighting == "uniform":
         allowed |= POOR_MODEL  # The answer suits the average site, but the scores are those of all rows.
     _require(required <= set(warnings) <= required | allowed, f"the answer is right, with the warnings {warnings}")
