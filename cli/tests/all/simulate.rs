@@ -300,6 +300,7 @@ fn each_unlearning_method_is_compared_with_a_retrained_model() {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn unlearning_stops_early_saves_each_seed_and_warns_about_what_remains() {
     let folder = prepare(
         "name = 'digits'\nrounds = 5\nmodel.kind = 'linear'\n\

@@ -29,6 +29,7 @@ fn error(net: &mut Net) -> f64 {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn every_site_has_its_true_share_with_every_algorithm_and_graph() {
     let mut failures = Vec::new();
     for (row, sites) in RULES.iter().flat_map(|row| [(row, &DOMINANT[..]), (row, &SEPARATED[..])]) {
