@@ -6,7 +6,7 @@
 # It needs the Git history and `cargo install cargo-semver-checks --locked`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-release=${RELEASE:-6e1bd7cf}
+release=${RELEASE:-f3fcdd5c}
 
 # The tidy test requires one file in tests/api for each production library of the workspace.
 production_crates() { basename -s .txt tests/api/*.txt; }
