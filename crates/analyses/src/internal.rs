@@ -7,6 +7,7 @@ pub use crate::{
         Audience, ComparedRows, DIFFERENCE_MODULUS, DIFFERENCE_WORDS, Releases, RunComparison,
         SmallDifference, item_keys, pooled_difference_refusal,
     },
+    disclosure::levels::{AnalysedRun, LevelHistory},
     evaluation::evaluate_at_site,
     fingerprint::model_fingerprint,
     formula::{Shape, Spline},

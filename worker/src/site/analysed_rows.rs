@@ -13,7 +13,7 @@ use crate::Config;
 use crate::config::policy::ResolvedPolicy;
 use algorithms::seed::hash_name;
 use analyses::{
-    Column, ColumnKind, Columns, Values,
+    AnalysisKind, Column, ColumnKind, Columns, Values,
     disclosure::SiteLimits,
     internal::{ComparedRows, Releases, RunComparison, SmallDifference, pooled_difference_refusal},
 };
@@ -43,6 +43,9 @@ struct AnalysedRows {
     columns: BTreeMap<String, AnalysedColumn>,
     #[serde(default, skip_serializing_if = "Releases::is_empty")]
     releases: Releases,
+    /// False if an earlier release stored this analysis, without its groups, levels and fits.
+    #[serde(default)]
+    has_levels: bool,
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -84,7 +87,7 @@ impl AnalysedRows {
             let analysed = AnalysedColumn { version, rows, values };
             (normalise_name(&column.name), analysed)
         });
-        Self { run, cohort, columns: columns.collect(), releases: Releases::default() }
+        Self { run, cohort, columns: columns.collect(), releases: Releases::default(), has_levels: true }
     }
 
     /// Fails if these values and those of an earlier analysis differ by 1 to `minimum` − 1 people in a column of both.
@@ -198,6 +201,56 @@ impl AnalysisHistory {
     }
 }
 
+/// Describes the analyses of a run, each with its key.
+fn analyses(run: &str, spec: &RunSpec, site: &SiteAnalysis) -> Vec<(u64, AnalysedRows)> {
+    let (columns, rows, cohort) = (&site.plan().context.columns, site.rows(), expressions::cohort(spec));
+    let analyses = site.audit().parts().iter().map(|part| {
+        let own: Vec<_> =
+            part.columns.iter().map(|&index| (&columns[index], &rows.values()[index])).collect();
+        (hash_name(&part.name), AnalysedRows::new(run.to_owned(), cohort.clone(), &own, rows, &part.is_used))
+    });
+    analyses.collect()
+}
+
+/// Returns the last run from before the worker's upgrade whose groups, levels or fit could matter to an exact run.
+pub(super) fn latest_before_upgrade(
+    config: &Config,
+    spec: &RunSpec,
+    site: &SiteAnalysis,
+) -> Result<Option<String>, JobError> {
+    let AnalysisHistory(mut history) = read(&config.state_dir.join(FILE))?;
+    let mut known = history.remove(&spec.data.name).unwrap_or_default();
+    known.retain(|earlier| !earlier.has_levels);
+    let Some(study) = spec::study(spec).filter(|_| !known.is_empty()) else { return Ok(None) };
+    let own = analyses("", spec, site);
+    let columns = site.plan().context.columns.iter().zip(site.rows().values());
+    let has_levels = |values: &Values| match values {
+        Values::Numbers(numbers) => numbers.iter().all(|x| x.is_nan() || *x == 0.0 || *x == 1.0),
+        Values::Codes(_) => true,
+    };
+    let with_levels: Vec<String> = columns
+        .filter(|(_, values)| has_levels(values))
+        .map(|(column, _)| normalise_name(&column.name))
+        .collect();
+    let matters = |earlier: &AnalysedRows| {
+        study.analyses().iter().zip(&own).any(|(settings, (_, analysis))| {
+            let shared: Vec<_> =
+                analysis.columns.keys().filter(|name| earlier.columns.contains_key(*name)).collect();
+            let is_counted = |name| settings.kind() == AnalysisKind::Describe || with_levels.contains(name);
+            // Either analysis may be a meta-analysis, which has the columns of its model and one of centres.
+            let [only_own, only_earlier] = [analysis, earlier].map(|one| one.columns.len() - shared.len());
+            let may_share_model = matches!(settings.kind(), AnalysisKind::Glm | AnalysisKind::Cox)
+                && shared.len() > 1
+                && (only_earlier == 1 || study.has_meta_analysis() && only_own == 1);
+            may_share_model
+                || shared
+                    .iter()
+                    .any(|&name| is_counted(name) && analysis.columns[name] != earlier.columns[name])
+        })
+    };
+    Ok(known.into_iter().rfind(matters).map(|earlier| earlier.run))
+}
+
 /// Compares an exact run with earlier cohorts, analyses and schema statistics. If it passes all three and `remember` is
 /// set, later runs are compared with it.
 pub(crate) fn compare_with_earlier(
@@ -211,17 +264,11 @@ pub(crate) fn compare_with_earlier(
 ) -> Result<(), JobError> {
     let (columns, rows, dataset) = (&site.plan().context.columns, site.rows(), &spec.data.name);
     let limits = policy.limits(spec);
-    let cohort = expressions::cohort(spec);
-    let analyses = site.audit().parts().iter().map(|part| {
-        let own: Vec<_> =
-            part.columns.iter().map(|&index| (&columns[index], &rows.values()[index])).collect();
-        (hash_name(&part.name), AnalysedRows::new(run.to_string(), cohort.clone(), &own, rows, &part.is_used))
-    });
     let file = config.state_dir.join(FILE);
     let mut history: AnalysisHistory = read(&file)?;
     let is_new = history.add(
         dataset,
-        analyses.collect(),
+        analyses(run.as_str(), spec, site),
         &limits,
         if rows.people().is_some() { "people" } else { "rows" },
         comparison,

@@ -34,6 +34,9 @@ const FILE: &str = "told.json";
 /// File in the same directory with the [`DescriptionHistory`] of each data set.
 pub(super) const HISTORY_FILE: &str = "description-history.json";
 
+/// Guards both files, because a worker works on several runs at once.
+static FILE_LOCK: std::sync::Mutex<()> = std::sync::Mutex::new(());
+
 /// Produces descriptions of a worker's data sets.
 #[derive(Debug, Clone)]
 pub(crate) struct DataDescriber {
@@ -101,6 +104,7 @@ impl DataDescriber {
             })?;
         let source = &source.for_run(spec, Some(self.worker.as_str()))?;
         let guesses_header = matches!(source, DataSource::Table(table) if table.keys.header.is_none());
+        let _guard = FILE_LOCK.lock();
         let mut sent: SentDescriptions = read(&self.file)?;
         let before = sent.0.entry(run.name.clone()).or_default();
         let history_file = self.file.with_file_name(HISTORY_FILE);
@@ -148,6 +152,31 @@ impl DataDescriber {
         write(&history_file, &histories)?;
         log_withheld_identifiers(source, &description);
         self.encode(description)
+    }
+
+    /// Stores a description of an analysis's columns without sending it. After a run that brought its own schema, later
+    /// statistics then repeat these sums until more than a few values have changed.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be read or the description cannot be stored.
+    pub(crate) fn remember_analysed(&self, spec: &RunSpec) -> Result<(), TrainError> {
+        let source = self.sources.get(&spec.data.name).filter(|source| source.negotiates_schema());
+        let Some((source, mut columns)) = source.zip(ColumnSelection::for_run(spec)) else { return Ok(()) };
+        columns.with_sums = false;
+        let site = self.worker.as_str();
+        let tables = AnalysisTables::open(&source.for_run(spec, Some(site))?)?;
+        let _guard = FILE_LOCK.lock();
+        let SentDescriptions(mut sent) = read(&self.file)?;
+        let before = sent.remove(&spec.data.name).unwrap_or_default();
+        let file = self.file.with_file_name(HISTORY_FILE);
+        let mut histories: BTreeMap<String, DescriptionHistory> = read(&file)?;
+        let history = histories.entry(spec.data.name.clone()).or_default();
+        // Descriptions from before the history was kept count only while it is empty.
+        if before.is_empty() || *history != DescriptionHistory::default() {
+            history.describe_columns_with_minimum(&tables, &columns, site, &before, self.min_records)?;
+            write(&file, &histories)?;
+        }
+        Ok(())
     }
 
     fn encode(&self, mut description: DataDescription) -> Result<(String, Contents), TrainError> {

@@ -21,6 +21,9 @@ use training::TrainError;
 /// File in the state directory with the [`CohortHistory`] of each data set. It never leaves the site.
 const FILE: &str = "cohorts.json";
 
+pub(super) const SITE_VARIABLE_REFUSAL: &str = "the variable `site` would reveal this site's own sums; ask its owner to set \
+                                                `policy.site_variable = true`, or remove it from the run file";
+
 /// Lists everything in a run file with which an analyst could single out rows.
 pub(crate) fn list(spec: &RunSpec) -> Vec<String> {
     [cohort(spec), spec::study(spec).map(|study| study.expressions()).unwrap_or_default()].concat()
@@ -46,9 +49,7 @@ pub(crate) fn check_site_variable(
     if policy.added.site_variable || !data::uses_built_in_site(source, spec).map_err(TrainError::from)? {
         return Ok(());
     }
-    let detail = "the variable `site` would reveal this site's own sums; ask its owner to set `policy.site_variable = true`, \
-                  or remove it from the run file";
-    Err(JobError::declined(DeclineReason::Privacy, detail.to_owned()))
+    Err(JobError::declined(DeclineReason::Privacy, SITE_VARIABLE_REFUSAL.to_owned()))
 }
 
 /// Checks the rows that a run selects for training, evaluation or schema statistics, and stores them if `remember` is set.

@@ -28,6 +28,7 @@ pub(crate) mod model_states;
 pub(crate) mod noised_scales;
 pub(crate) mod noised_scores;
 pub(crate) mod one_stage_fits;
+pub(crate) mod owner_warnings;
 pub(crate) mod people;
 pub mod pretrained;
 pub(crate) mod privacy_account;

@@ -18,7 +18,8 @@ use training::SiteAnalysis;
 /// File in the state directory with the history of each data set. It never leaves the site.
 const FILE: &str = "fits.json";
 
-/// Records the regressions that a question continues, and returns the form in which the site must answer it.
+/// Records the regressions that a question continues, and returns the form in which the site must answer it, with
+/// any warning for the owner.
 pub(crate) fn admit(
     config: &Config,
     policy: &ResolvedPolicy,
@@ -26,10 +27,10 @@ pub(crate) fn admit(
     spec: &RunSpec,
     site: &mut SiteAnalysis,
     question: &Question,
-) -> Result<Question, JobError> {
+) -> Result<(Question, Option<String>), JobError> {
     let limits = policy.limits(spec);
     let is_compared = limits.comparison.covers(false) && !spec.pipeline().is_private();
-    let Some(study) = spec::study(spec).filter(|_| is_compared) else { return Ok(question.clone()) };
+    let Some(study) = spec::study(spec).filter(|_| is_compared) else { return Ok((question.clone(), None)) };
     let figures = if study.has_meta_analysis() { site.question_figures(question)? } else { Vec::new() };
     let asked = AskedFits::new(run.as_str(), &study, &site.plan().context, site.audit(), &figures);
     let file = config.state_dir.join(FILE);
@@ -37,11 +38,11 @@ pub(crate) fn admit(
     let history = histories.entry(spec.data.name.clone()).or_default();
     let before = history.clone();
     // The coordinator knows which terms the site has withheld, so the cause is not hidden.
-    let question = history
+    let admitted = history
         .admit(question, asked, limits.rules.min_count)
         .map_err(|cause| JobError::declined(DeclineReason::Data, cause.to_string()))?;
     if *history != before {
         write(&file, &histories)?;
     }
-    Ok(question)
+    Ok(admitted)
 }

@@ -129,8 +129,25 @@ fn failure(error: &ReviewError, of_store: FailureCode) -> CommandError {
     CommandError::new(code, error)
 }
 
+/// Describes a run to the owner. One that is not decided yet includes what it could reveal together with earlier runs.
+pub(super) fn run_summary(
+    site: &ApprovalArgs,
+    config: &Config,
+    review: &ConsentReview,
+) -> Result<RunSummary, CommandError> {
+    let mut summary = RunSummary::for_review(&site.at_ledgers(config)?, review);
+    if review.state == ReviewState::Pending {
+        let warnings = ::worker::internal::disclosure_warnings(config, &review.run, &review.spec);
+        let line = |text: &String| {
+            format!("Warning (only you see this): {}.", spec::escape_control_characters(text))
+        };
+        summary.sends.extend(warnings.iter().map(line));
+    }
+    Ok(summary)
+}
+
 fn as_json(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Result<Value, CommandError> {
-    let RunSummary { trains, reads, sends } = RunSummary::for_review(&site.at_ledgers(config)?, review);
+    let RunSummary { trains, reads, sends } = run_summary(site, config, review)?;
     Ok(json!({
         "decisions": review.decisions(config).map_err(|error| failure(&error, FailureCode::Data))?,
         "id": review.id, "run": review.run, "state": review.state.label(), "received": review.received,
@@ -183,7 +200,7 @@ pub(super) fn signature_text(review: &ConsentReview) -> String {
 }
 
 fn as_text(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Result<String, CommandError> {
-    let RunSummary { trains, reads, sends } = RunSummary::for_review(&site.at_ledgers(config)?, review);
+    let RunSummary { trains, reads, sends } = run_summary(site, config, review)?;
     let ConsentReview { id, run, state, received, .. } = review;
     let bullets = |lines: Vec<String>| lines.join("\n  - ");
     let flags = site.flags();

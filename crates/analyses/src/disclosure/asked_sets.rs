@@ -10,10 +10,9 @@ use super::{
 };
 use crate::AnalysisError;
 
-/// What an [`Audit`] keeps to place such rows in the site's table.
+/// What an [`Audit`] keeps to compare such rows.
 #[derive(Debug, Clone, Default)]
 pub(super) struct AskedSets {
-    is_kept: Vec<bool>,
     /// The columns that a complete row needs, by the name of the analysis.
     required: BTreeMap<String, Option<Vec<String>>>,
     sets: Vec<SelectedRows>,
@@ -24,7 +23,6 @@ impl AskedSets {
         let required =
             |part: &AnalysedPart| table.named(part, "", RowSet::new(0, &mut [].into_iter())).required;
         Self {
-            is_kept: table.selection.is_kept.clone(),
             required: parts.iter().map(|part| (part.name.clone(), required(part))).collect(),
             sets: Vec::new(),
         }
@@ -43,7 +41,7 @@ impl Audit {
             else {
                 continue;
             };
-            let is_kept = &self.asked.is_kept;
+            let is_kept = &self.is_kept;
             if !std::mem::replace(&mut has_any, true) {
                 positions.extend((0..is_kept.len()).filter(|&row| is_kept[row]));
             }

@@ -1,7 +1,7 @@
 //! Collects every figure that one run computes from one site's rows.
 
 use super::{
-    AnalysedPart, Figure, RowSelection, SiteLimits, figure::FigureKind, row_set::SelectedRows,
+    AnalysedPart, Figure, RowSelection, SiteLimits, cells::Layout, figure::FigureKind, row_set::SelectedRows,
     selection::SelectedTable,
 };
 use crate::{
@@ -21,6 +21,8 @@ pub struct Audit {
     pub(super) implicit_sets: Vec<SelectedRows>,
     /// The person of each row of the table.
     pub(super) people: Option<Vec<u64>>,
+    /// Whether the filters keep each row of the table.
+    pub(super) is_kept: Vec<bool>,
     parts: Vec<AnalysedPart>,
     pub(super) asked: super::asked_sets::AskedSets,
 }
@@ -103,8 +105,13 @@ impl Audit {
         let is_used = |row: usize| required.iter().all(|&column| !values[column].get(row).is_nan());
         let size = table.figure("rows in the cohort", &table.set(&is_used), FigureKind::Subset(None));
         let is_used = (0..table.positions.len()).map(is_used).collect();
-        let part =
-            AnalysedPart { name: String::new(), columns: (0..columns.len()).collect(), is_used, required };
+        let part = AnalysedPart {
+            name: String::new(),
+            columns: (0..columns.len()).collect(),
+            is_used,
+            required,
+            layout: Layout::default(),
+        };
         let (mut audit, mut subsets) = (Self::default(), Vec::new());
         audit.add_part(&table, part, vec![size], true, &mut subsets);
         audit.finish(&table, Vec::new(), subsets)
@@ -145,7 +152,7 @@ impl Audit {
                 group: None,
             });
         }
-        Self { people: table.selection.people.clone(), ..self }
+        Self { people: table.selection.people.clone(), is_kept: table.selection.is_kept.clone(), ..self }
     }
 
     /// Explains the first figure that breaks `limits`.
@@ -210,5 +217,11 @@ fn analysed_part(analysis: &NamedAnalysis, context: &Context, is_used: Vec<bool>
         AnalysisKind::Trees => find(method.target().into_iter().chain(method.grouping_columns()).collect()),
         _ => columns.clone(),
     };
-    AnalysedPart { name: analysis.name().to_owned(), columns, is_used, required }
+    AnalysedPart {
+        name: analysis.name().to_owned(),
+        columns,
+        is_used,
+        required,
+        layout: Layout::new(analysis, context),
+    }
 }

@@ -5,8 +5,10 @@
 
 mod asked_sets;
 mod audit;
+mod cells;
 pub(crate) mod earlier_runs;
 mod figure;
+pub(crate) mod levels;
 mod limits;
 mod pooled;
 mod row_set;

@@ -38,7 +38,15 @@ impl RowSet {
         Self { words: self.words.iter().zip(&other.words).map(|(a, b)| a ^ b).collect(), ..*self }
     }
 
-    fn overlaps(&self, other: &Self) -> bool {
+    pub(super) fn table_rows(&self) -> usize {
+        self.table_rows
+    }
+
+    pub(super) fn contains(&self, row: usize) -> bool {
+        self.words.get(row / 64).is_some_and(|word| word >> (row % 64) & 1 == 1)
+    }
+
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
         self.words.iter().zip(&other.words).any(|(a, b)| a & b != 0)
     }
 
@@ -52,10 +60,7 @@ impl RowSet {
             return self.words.iter().map(|word| u64::from(word.count_ones())).sum();
         };
         let mut seen = BTreeSet::new();
-        let members = people
-            .iter()
-            .enumerate()
-            .filter(|(row, _)| self.words.get(row / 64).is_some_and(|word| word >> (row % 64) & 1 == 1));
+        let members = people.iter().enumerate().filter(|(row, _)| self.contains(*row));
         members.filter(|(_, person)| seen.insert(**person)).take(limit as usize).count() as u64
     }
 }

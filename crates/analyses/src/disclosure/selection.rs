@@ -6,13 +6,14 @@ use algorithms::seed::hash_name;
 
 use super::{
     Figure,
+    cells::Layout,
     figure::{FigureKind, majority_candidate},
     row_set::{Group, RowSet, SelectedRows},
 };
 use crate::{Column, Values, columns::same_name};
 
 /// The most subsets of one run that are compared with each other.
-const MAX_COMPARED: usize = 256;
+pub(super) const MAX_COMPARED: usize = 256;
 
 /// How a run's rows and columns derive from a site's table. The default is a run without filters or derived variables.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -40,6 +41,7 @@ pub struct AnalysedPart {
     pub is_used: Vec<bool>,
     /// The columns that a row needs to be complete.
     pub(super) required: Vec<usize>,
+    pub(super) layout: Layout,
 }
 
 /// A site's kept rows, with their positions in its table.

@@ -15,8 +15,8 @@ use crate::{
     disclosure::{Figure, SiteLimits},
     refit::{Grouping, exposed_figures, refit_methods, selected},
     report::Cell,
-    section::SectionContext,
-    study::{Method, Parallel, Progress, build_without},
+    section::{Section, SectionContext},
+    study::{Method, Parallel, Progress, build_without, withheld_sums_figure},
 };
 
 pub(super) const NO_ROWS: &str = "it has no complete rows";
@@ -29,6 +29,7 @@ pub(super) struct SiteFits {
     pub(super) grouping: Grouping,
     fits: Parallel,
     min_count: u64,
+    section: Section,
 }
 
 /// One site's rows, divided into the groups.
@@ -51,7 +52,13 @@ impl SiteFits {
         let of_model = SectionContext::new(&settings.model, context);
         let fits = grouping.levels.iter().map(|_| build_without(model, &of_model, &[settings.by()]));
         let fits = Parallel::new(fits.collect::<Result<_, _>>()?);
-        Ok(Self { settings: settings.clone(), grouping, fits, min_count: model.min_count() })
+        Ok(Self {
+            settings: settings.clone(),
+            grouping,
+            fits,
+            min_count: model.min_count(),
+            section: context.section.clone(),
+        })
     }
 
     fn header_words(&self) -> usize {
@@ -131,9 +138,11 @@ impl Analysis for SiteFits {
         rows: &Columns,
         cache: &mut Cache,
     ) -> Result<Vec<Figure>, AnalysisError> {
-        let GroupedRows { tables, cache, .. } = cache.get_or_try_insert_with(|| self.divide(rows))?;
+        let GroupedRows { tables, header, cache, .. } = cache.get_or_try_insert_with(|| self.divide(rows))?;
         let figures = self.fits.question_figures(question, &|group| &tables[group], cache)?;
-        Ok(figures.into_iter().map(Figure::exposed).collect())
+        let is_withheld = header[1..].chunks(2).any(|flags| flags[0] != 0);
+        let marker = is_withheld.then(|| withheld_sums_figure(&self.section));
+        Ok(figures.into_iter().map(Figure::exposed).chain(marker).collect())
     }
 
     fn rows_used(&self, rows: &Columns) -> Vec<bool> {

@@ -20,9 +20,9 @@ pub(crate) use combined::locate;
 pub(crate) use keys::Keys;
 pub(crate) use kinds::Parser;
 pub(crate) use method::{Method, no_local_model};
-pub(crate) use one_stage::uncovered_figure;
 #[doc(hidden)]
 pub use one_stage::{AskedFits, FitHistory};
+pub(crate) use one_stage::{uncovered_figure, withheld_sums_figure};
 pub(crate) use parallel::{Parallel, Progress};
 pub use parse::Definitions;
 pub(crate) use parse::Earlier;

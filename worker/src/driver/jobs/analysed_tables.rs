@@ -1,15 +1,11 @@
-//! The rows that this site's analyses work on, and the record that keeps them consistent.
-//!
-//! All rounds of an analysis must see the same rows, or the result would be silently wrong. The worker therefore stores a
-//! digest of them before its first answer, and compares it whenever it reads the table again.
-//!
-//! Under secure aggregation, the worker also stores the sites of its first answer. The sums of two different groups over
-//! one question would reveal the answers of the sites in which they differ.
+//! The rows that this site's analyses work on: it loads them, applies the site's limits and answers questions.
 
 use super::{
     Contents, JobError,
-    data_description::{read, write},
+    analysis_record::{AnalysisRecord, FILE, PinnedRows},
+    data_description::{DataDescriber, read, write},
     pooled_differences::Blinding,
+    site_table::SiteTable,
 };
 use crate::{
     Config,
@@ -20,7 +16,9 @@ use crate::{
     site::{
         analysed_rows::compare_with_earlier,
         expressions::{check_site_variable, compare_cohorts},
-        one_stage_fits, spec_error,
+        one_stage_fits,
+        owner_warnings::{compare_levels, exposes_site, uncompared_analyses},
+        spec_error,
     },
 };
 use algorithms::Vectors;
@@ -29,10 +27,8 @@ use analyses::{
     disclosure::{CountScope, Figure, RowSelection},
     internal::{Audience, DIFFERENCE_WORDS, RunComparison},
 };
-use causes::{Code, Message, Note};
-use data::{
-    AnalysisTables, DataSource, FileInventory, MemoryFootprint, RowFingerprint, SelectedData, TableColumns,
-};
+use causes::Note;
+use data::{DataSource, FileInventory, MemoryFootprint, RowFingerprint, SelectedData};
 use proto::{
     analysis::{ANSWER, COUNTS_PEOPLE, POOLED_COUNTS, SIZE_REQUEST},
     digest::Digest,
@@ -41,8 +37,11 @@ use proto::{
     spec::{PlannedAnalysis, RunSpec},
     v1::DeclineReason,
 };
-use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::Arc,
+};
 use training::{
     LocalNoise, PooledCounts, SiteAnalysis, TrainError,
     memory::{Workload, check_workload},
@@ -50,31 +49,6 @@ use training::{
 
 /// The fingerprints of models, and the sites of the masked run that fitted them.
 type FittedModels = (Vec<u64>, Vec<String>);
-
-/// File in the state directory that holds the [`AnalysisRecord`].
-const FILE: &str = "analyses.json";
-
-/// What the worker stores about its analyses. It is derived from the records, so it never leaves the site.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-struct AnalysisRecord {
-    /// The versions of each data set that an earlier release analysed. `site::analysed_rows` has all later ones.
-    versions: BTreeMap<String, Vec<RowFingerprint>>,
-    /// The rows of each unfinished analysis, by run id.
-    pins: BTreeMap<String, PinnedRows>,
-    /// The sites of each unfinished masked analysis, by run id.
-    #[serde(default)]
-    members: BTreeMap<String, Vec<String>>,
-    /// The totals of each unfinished analysis that had a size round, by run id.
-    #[serde(default)]
-    pooled: BTreeMap<String, Vec<i64>>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-struct PinnedRows {
-    /// Digest of the coordinator's history id and the run file, because another coordinator may reuse a run id.
-    run: Digest,
-    rows: Digest,
-}
 
 /// The rows of the active analyses.
 pub(in crate::driver) struct AnalysedTables {
@@ -84,6 +58,8 @@ pub(in crate::driver) struct AnalysedTables {
     /// Returns the history id of the current coordinator.
     history: Box<dyn Fn() -> u64 + Send>,
     loaded: BTreeMap<RunId, LoadedAnalysis>,
+    /// The runs for which this process has sent schema statistics, which therefore need not be stored again.
+    pub(super) described: BTreeSet<RunId>,
 }
 
 struct LoadedAnalysis {
@@ -112,17 +88,6 @@ struct OpenRows {
     notes: Vec<Note>,
 }
 
-struct SiteTable {
-    notes: Vec<Note>,
-    exclusions: Vec<analyses::cohort::Exclusion>,
-    columns: TableColumns,
-    people: Option<Vec<u64>>,
-    identifiers: analyses::Identifiers,
-    fingerprint: Option<RowFingerprint>,
-    /// The one figure of a private analysis.
-    noised: Option<Figure>,
-}
-
 impl AnalysedTables {
     pub(in crate::driver) fn new(config: &Config, history: impl Fn() -> u64 + Send + 'static) -> Self {
         let file = config.state_dir.join(FILE);
@@ -132,6 +97,7 @@ impl AnalysedTables {
             file,
             history: Box::new(history),
             loaded: BTreeMap::new(),
+            described: BTreeSet::new(),
         }
     }
 
@@ -170,9 +136,9 @@ impl AnalysedTables {
     }
 
     /// Describes the answers of an analysis whose rows are in memory.
-    pub(super) fn contents(&self, run: &RunId) -> Option<Contents> {
-        let LoadedAnalysis { rows, stage, .. } = self.loaded.get(run)?;
-        Some(match (stage, &rows.noised) {
+    pub(super) fn contents(&self, order: &Assignment) -> Result<Option<Contents>, JobError> {
+        let Some(LoadedAnalysis { rows, stage, .. }) = self.loaded.get(&order.run) else { return Ok(None) };
+        Ok(Some(match (stage, &rows.noised) {
             (Stage::Sizes(_), _) => Contents::without_figures("only counts, to check the pooled size"),
             (_, Some(figure)) => Contents::new(vec![figure.clone()]),
             _ => {
@@ -183,9 +149,10 @@ impl AnalysedTables {
                         .notes
                         .push(format!("the last answers score the model on up to {held_out} held-out rows"));
                 }
+                contents.notes.extend(read::<AnalysisRecord>(&self.file)?.warning_notes(order));
                 contents
             }
-        })
+        }))
     }
 
     /// Returns the notes on the table of an analysis whose rows are in memory.
@@ -316,7 +283,7 @@ impl AnalysedTables {
             let totals = differences.zip(members).zip(blinding.as_ref());
             let totals = totals.map(|((sum, members), blinding)| blinding.remove(sum, members));
             let audience = if self.pools_differences(spec)? && (is_asked || totals.is_some()) {
-                Audience::masked(members, exposes_site(spec, rows))
+                Audience::masked(members, exposes_site(spec, &rows.site))
             } else {
                 Audience::Local
             };
@@ -379,45 +346,63 @@ impl AnalysedTables {
         Ok(())
     }
 
-    /// Reads the columns. A private analysis has no fingerprint, because no refusal may depend on single rows.
     fn read_table(&self, spec: &RunSpec, plan: &PlannedAnalysis) -> Result<SiteTable, TrainError> {
-        let source = &self.source(spec)?.for_run(spec, Some(self.config.name.as_str()))?;
+        let source = self.source(spec)?.for_run(spec, Some(self.config.name.as_str()))?;
+        let has_versions = !spec.pipeline().is_private()
+            && read::<AnalysisRecord>(&self.file)?.versions.contains_key(&spec.data.name);
+        SiteTable::read(&source, spec, plan, has_versions)
+    }
+
+    /// Returns the risks of an accepted run that only the owner learns. With `remember`, later runs and schema statistics are
+    /// compared with this one.
+    fn review(
+        &self,
+        run: &RunId,
+        spec: &RunSpec,
+        site: &SiteAnalysis,
+        remember: bool,
+    ) -> Result<Vec<String>, JobError> {
         if spec.pipeline().is_private() {
-            let (columns, people) =
-                TableColumns::read_bounded(source, &plan.columns, spec::rows_per_person(spec))?;
-            return Ok(SiteTable {
-                notes: Vec::new(),
-                exclusions: Vec::new(),
-                columns,
-                people: None,
-                identifiers: analyses::Identifiers::new(),
-                fingerprint: None,
-                noised: Some(Figure::total("usable rows", people)),
-            });
+            return Ok(Vec::new());
         }
-        let tables = AnalysisTables::open(source)?;
-        for warning in tables.local_warnings(&plan.columns) {
-            tracing::warn!("data set `{}`: {warning}", spec.data.name);
+        let (config, policy) = (&self.config, self.policy()?);
+        let mut warnings = compare_levels(config, policy, run, spec, site, remember)?;
+        if policy.min_records > 1 && policy.added.compare_analyses {
+            let has_versions = read::<AnalysisRecord>(&self.file)?.versions.contains_key(&spec.data.name);
+            warnings.extend(uncompared_analyses(config, spec, site, has_versions)?);
+            if remember
+                && !self.described.contains(run)
+                && let Err(error) = DataDescriber::new(config).remember_analysed(spec)
+            {
+                warnings.push(format!(
+                    "later schema statistics cannot be compared with this run, and may reveal a small change of the table: {error}"
+                ));
+            }
         }
-        // Hashing all cells is only needed to compare them with the tables that an earlier release analysed.
-        let has_versions = read::<AnalysisRecord>(&self.file)?.versions.contains_key(&spec.data.name);
-        let fingerprint = Some(if has_versions {
-            tables.fingerprint()
-        } else {
-            RowFingerprint::from_hashes([].into_iter())
-        });
-        let notes = tables.run_notes(spec, &plan.columns);
-        let tables = tables.with_test_rows(source)?;
-        let people = tables.people()?;
-        Ok(SiteTable {
-            notes,
-            identifiers: tables.identifiers(spec)?,
-            exclusions: tables.cohort().exclusions(),
-            columns: tables.into_columns(&plan.columns)?,
-            people,
-            fingerprint,
-            noised: None,
-        })
+        Ok(warnings)
+    }
+
+    /// Returns the warnings that the owner would get for a run, and stores nothing.
+    pub(super) fn preview_warnings(&self, run: &RunId, spec: &RunSpec) -> Result<Vec<String>, JobError> {
+        self.review(run, spec, &self.read_rows(run, spec)?.site, false)
+    }
+
+    /// Warns the owner about an answer. The first answer of a run also has its rows reviewed.
+    fn warn_owner(&self, order: &Assignment, about_answer: Option<String>) -> Result<(), JobError> {
+        let Some(LoadedAnalysis { rows, stage: Stage::Answers, .. }) = self.loaded.get(&order.run) else {
+            return Ok(());
+        };
+        let stored: AnalysisRecord = read(&self.file)?;
+        let mut warnings = Vec::from_iter(about_answer);
+        if !stored.warnings.contains_key(order.run.as_str()) {
+            warnings.extend(self.review(&order.run, &order.spec, &rows.site, true)?);
+        }
+        let mut record = stored.clone();
+        record.warn_owner(order, warnings);
+        if record != stored {
+            write(&self.file, &record)?;
+        }
+        Ok(())
     }
 
     /// Answers a question of an analysis that [`Self::load`] has accepted.
@@ -429,11 +414,11 @@ impl AnalysedTables {
     ) -> Result<PendingUpload, JobError> {
         let LoadedAnalysis { rows, stage, .. } =
             self.loaded.get_mut(&order.run).ok_or(JobError::Cancelled)?;
-        let words = if let Stage::Sizes(counts) = stage {
-            counts.clone()
+        let (words, warning) = if let Stage::Sizes(counts) = stage {
+            (counts.clone(), None)
         } else {
             let policy = self.policy.as_ref().map_err(|error| *error)?;
-            let question = one_stage_fits::admit(
+            let (question, warning) = one_stage_fits::admit(
                 &self.config,
                 policy,
                 &order.run,
@@ -441,7 +426,7 @@ impl AnalysedTables {
                 &mut rows.site,
                 question,
             )?;
-            rows.site.answer(&question, noise)?
+            (rows.site.answer(&question, noise)?, warning)
         };
         if rows.site.has_asked_sets() {
             let policy = self.policy.as_ref().map_err(|error| *error)?;
@@ -458,6 +443,7 @@ impl AnalysedTables {
                 true,
             )?;
         }
+        self.warn_owner(order, warning)?;
         let payload: Vec<f32> = bytemuck::cast_slice(&words).to_vec();
         Ok(PendingUpload {
             round: order.round,
@@ -487,19 +473,10 @@ impl AnalysedTables {
     /// Stores the masking group of a run's first answer, and declines any other group afterwards.
     pub(super) fn pin_members(&self, run: &RunId, members: Vec<String>) -> Result<(), JobError> {
         let mut record: AnalysisRecord = read(&self.file)?;
-        let Some(pinned) = record.members.get(run.as_str()) else {
-            record.members.insert(run.to_string(), members);
-            return Ok(write(&self.file, &record)?);
-        };
-        if *pinned == members {
-            return Ok(());
+        if record.pin_members(run, members)? {
+            write(&self.file, &record)?;
         }
-        let detail = format!(
-            "the analysis started with the sites {}, but this round has {}: submit the analysis again",
-            pinned.join(", "),
-            members.join(", ")
-        );
-        Err(JobError::declined(DeclineReason::Privacy, detail))
+        Ok(())
     }
 
     /// Checks that the table has the columns of a private analysis. The rows are not pinned, so that a later change of
@@ -520,19 +497,13 @@ impl AnalysedTables {
     /// Frees the rows of a run that has ended, and deletes their digest.
     pub(super) fn forget(&mut self, run: &RunId) -> Result<(), JobError> {
         self.release(run);
+        self.described.remove(run);
         let mut record: AnalysisRecord = read(&self.file)?;
-        record.members.remove(run.as_str());
-        record.pooled.remove(run.as_str());
-        if record.pins.remove(run.as_str()).is_some() {
+        if record.forget(run) {
             write(&self.file, &record)?;
         }
         Ok(())
     }
-}
-
-/// Returns whether a run's result may show this site's own sums in spite of masks.
-fn exposes_site(spec: &RunSpec, rows: &OpenRows) -> bool {
-    spec::names_site(spec) || rows.site.audit().exposes_site()
 }
 
 fn comparison(run: &RunId, spec: &RunSpec, audience: Audience, totals: Option<Vec<i64>>) -> RunComparison {
@@ -547,36 +518,6 @@ fn has_vector(order: &Assignment, name: &str) -> bool {
 /// Returns whether a run may have a size round. Its counts are exact, and only masks hide them.
 fn can_pool(spec: &RunSpec) -> bool {
     spec.pipeline().is_masked() && !spec.pipeline().is_private()
-}
-
-impl AnalysisRecord {
-    /// Checks the rows against those of the run's earlier rounds. Returns true if the run is new.
-    fn pin(&mut self, order: &Assignment, pin: PinnedRows) -> Result<bool, JobError> {
-        match self.pins.insert(order.run.to_string(), pin).filter(|earlier| earlier.run == pin.run) {
-            Some(earlier) if earlier == pin => Ok(false),
-            Some(_) => Err(JobError::Failed(DeclineReason::Data, Message::new(Code::RowsChanged))),
-            None if order.committed.is_some() => Err(JobError::declined(
-                DeclineReason::State,
-                "this worker has lost its record of the rows that the analysis started with: submit the analysis again"
-                    .to_owned(),
-            )),
-            None => { self.members.remove(order.run.as_str()); Ok(true) }
-        }
-    }
-
-    /// Fails if a table is too close to one that an earlier release analysed.
-    fn check_versions(&self, dataset: &str, rows: &RowFingerprint, minimum: u64) -> Result<(), JobError> {
-        let versions = self.versions.get(dataset).map(Vec::as_slice).unwrap_or_default();
-        if !versions.contains(rows) && versions.iter().any(|earlier| rows.differs_slightly(earlier, minimum))
-        {
-            let detail = format!(
-                "fewer than {minimum} of this site's rows have changed since an earlier analysis, and comparing the \
-                 results would reveal them (`policy.min_records`): use the earlier table until more rows have changed"
-            );
-            return Err(JobError::failed(DeclineReason::Data, detail));
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Tells a site owner, before approving, why the site would decline a run. It sends and stores nothing.
+//! Tells a site owner, before approving, why the site would decline a run or warn about it. It sends and stores nothing.
 //!
 //! The other sites' categories are not known yet, so a run may still be declined for a larger model.
 
@@ -34,19 +34,50 @@ pub fn reasons_to_decline(config: &Config, run: &RunId, spec: &RunSpec) -> Vec<S
     }
 }
 
+/// Returns the warnings that this site's owner would get for an exact analysis of one of its table files.
+pub fn disclosure_warnings(config: &Config, run: &RunId, spec: &RunSpec) -> Vec<String> {
+    let warnings = || {
+        let source =
+            config.datasets.get(&spec.data.name).filter(|source| matches!(source, DataSource::Table(_)))?;
+        let selection = ColumnSelection::for_run(spec).filter(|_| !spec.pipeline().is_private())?;
+        let source = source.for_run(spec, Some(config.name.as_str())).ok()?;
+        let spec = with_own_schema(spec, &source, &selection).ok()??;
+        let mut tables = AnalysedTables::new(config, || 0);
+        tables.reserve_memory(&spec).and_then(|_| tables.preview_warnings(run, &spec)).ok()
+    };
+    // `reasons_to_decline` reports any failure.
+    warnings().unwrap_or_default()
+}
+
+/// Completes an analysis with the schema of this site alone. Returns `None` if that does not suffice to plan it.
+fn with_own_schema(
+    spec: &RunSpec,
+    source: &DataSource,
+    selection: &ColumnSelection,
+) -> Result<Option<RunSpec>, data::DataError> {
+    let mut spec = spec.clone();
+    if spec.data.schema.is_none() {
+        let own = AnalysisTables::open(source)?.describe_all_values(selection)?;
+        spec.data.schema = negotiate_sites_for_run(&spec, own).ok().map(|agreed| agreed.schema);
+        if spec.data.schema.is_none() || spec::PlannedAnalysis::new(&spec).is_err() {
+            return Ok(None);
+        }
+    }
+    Ok(Some(spec))
+}
+
 fn check_rows(config: &Config, run: &RunId, spec: &RunSpec, source: &DataSource) -> Result<(), JobError> {
     let failed = |error: data::DataError| JobError::from(training::TrainError::from(error));
     let policy = config.resolved_policy()?;
     expressions::check_table(config, &policy, run, spec, false)?;
     let source = source.for_run(spec, Some(config.name.as_str())).map_err(failed)?;
-    let mut spec = spec.clone();
-    let Some(selection) = ColumnSelection::for_run(&spec) else {
-        data::check_declared_variables(&source, &spec).map_err(failed)?;
-        let source = data::with_declared_types(&source, &DeclaredVariables::from_spec(&spec));
+    let Some(selection) = ColumnSelection::for_run(spec) else {
+        data::check_declared_variables(&source, spec).map_err(failed)?;
+        let source = data::with_declared_types(&source, &DeclaredVariables::from_spec(spec));
         if spec.data.schema.is_none() {
             let own =
                 source.describe_for_schema(&spec.data_to_read(), config.name.as_str()).map_err(failed)?;
-            if let Ok(agreed) = negotiate_sites_for_run(&spec, own) {
+            if let Ok(agreed) = negotiate_sites_for_run(spec, own) {
                 let mut alone = spec.clone();
                 alone.data.schema = Some(agreed.schema);
                 // Other sites' values can resolve any other conflict.
@@ -69,14 +100,6 @@ fn check_rows(config: &Config, run: &RunId, spec: &RunSpec, source: &DataSource)
         }
         return Ok(());
     };
-    if spec.data.schema.is_none() {
-        let own = AnalysisTables::open(&source)
-            .and_then(|tables| tables.describe_all_values(&selection))
-            .map_err(failed)?;
-        spec.data.schema = negotiate_sites_for_run(&spec, own).ok().map(|agreed| agreed.schema);
-        if spec.data.schema.is_none() || spec::PlannedAnalysis::new(&spec).is_err() {
-            return Ok(());
-        }
-    }
+    let Some(spec) = with_own_schema(spec, &source, &selection).map_err(failed)? else { return Ok(()) };
     AnalysedTables::new(config, || 0).check_rows(run, &spec, false)
 }

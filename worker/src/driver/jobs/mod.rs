@@ -6,6 +6,7 @@
 
 mod analysed_tables;
 mod analysis;
+mod analysis_record;
 mod blocking_trainer;
 mod confirmation;
 pub(crate) mod dry_run;
@@ -20,6 +21,7 @@ mod round;
 mod run_setup;
 mod score_sums;
 mod site_check;
+mod site_table;
 mod vector_checks;
 
 use super::{TaggedEvent, job_channel::JobChannel, progress::ProgressReporter, secure::MaskingHandle};

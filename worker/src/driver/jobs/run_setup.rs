@@ -73,6 +73,10 @@ pub(super) async fn describe(
     } else {
         description(descriptions, permit, cancel, message).await?
     };
+    if permit.plan.pipeline().is_analysis() {
+        let run = order.run.clone();
+        trainer.with_tables(move |tables| Ok(tables.described.insert(run))).await?;
+    }
     line.send(released, cancel).await;
     Ok(())
 }

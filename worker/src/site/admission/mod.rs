@@ -229,6 +229,7 @@ const RUN_CHECKS: &[RunCheck] = &[
     |config, policy, plan| plan.study().map_or(Ok(()), |study| check_analysis(config, policy, plan, study)),
     |config, _, plan| super::code::check_run(config, plan),
     check_inputs,
+    check_site_variable,
     |config, _, plan| {
         config.budgeted_ledger(plan).map_or(Ok(()), |ledger| check_budgeted(config, plan, &ledger))
     },
@@ -290,6 +291,19 @@ fn check_expressions(policy: &ResolvedPolicy, spec: &RunSpec) -> Result<(), JobR
         "this site does not accept filters, derived variables, formula terms or weights; ask its owner to set \
          `policy.expressions = true`, or remove them from the run file (`outcome` and `columns` specify a model without \
          a formula)".to_owned()
+    })
+}
+
+/// Refuses `site` without opening the table, if the configuration shows that no column of it can be meant.
+fn check_site_variable(config: &Config, policy: &ResolvedPolicy, plan: &RunPlan) -> Result<(), JobRefusal> {
+    let offers_no_column = |source: &data::DataSource| {
+        matches!(source, data::DataSource::Table(_))
+            && data::AnalysisTables::check_names(source, [spec::SITE]).is_err()
+    };
+    let is_built_in =
+        || spec::names_site(plan) && config.datasets.get(&plan.data.name).is_some_and(offers_no_column);
+    require(policy.added.site_variable || !is_built_in(), || {
+        super::expressions::SITE_VARIABLE_REFUSAL.to_owned()
     })
 }
 

@@ -1,7 +1,7 @@
 //! The pages on which the owner reviews runs and decides on them.
 
 use super::{Answer, ConsoleState, CsrfToken, FORM_BYTES, SiteConsole, code};
-use crate::daemons::worker::approval::{REASON_CHARS, local_findings, parse_reason};
+use crate::daemons::worker::approval::{REASON_CHARS, local_findings, parse_reason, run_summary};
 use crate::{daemons::worker::approval::signature_text, table};
 use ::worker::{
     Config,
@@ -161,8 +161,7 @@ fn review_page(
     review: &ConsentReview,
     csrf: &CsrfToken,
 ) -> Result<Page, Refusal> {
-    let RunSummary { trains, reads, sends } =
-        RunSummary::for_review(&console.site.at_ledgers(config)?, review);
+    let RunSummary { trains, reads, sends } = run_summary(&console.site, config, review)?;
     let list = |lines: &[String]| html! { ul { @for line in lines { li { (with_code(line)) } } } };
     let settings = serde_json::from_str(&review.spec.to_json()).unwrap_or_default();
     let delivered = ::worker::code::review(config, &review.spec);

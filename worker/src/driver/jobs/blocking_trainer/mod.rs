@@ -371,7 +371,7 @@ impl BlockingTrainer {
             if has_minimum {
                 tables.load(&order)?;
             }
-            Ok(tables.contents(&order.run).unwrap_or_else(|| Contents::without_figures(STORED_RESULT)))
+            Ok(tables.contents(&order)?.unwrap_or_else(|| Contents::without_figures(STORED_RESULT)))
         })
         .await
     }
