@@ -319,6 +319,54 @@ pub(crate) fn load_with(
     Ok(dataset.with_summary(raw.notes))
 }
 
+/// Returns whether the classes are named by their indices.
+pub(crate) fn are_numbered(classes: &[String]) -> bool {
+    classes.iter().enumerate().all(|(index, class)| *class == index.to_string())
+}
+
+/// Loads a format that has a fixed shape and no class names, with the normalisation of a run's schema.
+pub(crate) fn load_numbered(
+    reader: &dyn ImageSourceReader,
+    schema: &ImageSchema,
+    split: Split,
+    tolerance: ReadTolerance,
+) -> Result<Dataset, DataError> {
+    let (shape, classes) = (
+        ImageShape { channels: schema.channels, height: schema.height, width: schema.width },
+        schema.classes.len(),
+    );
+    if !are_numbered(&schema.classes) {
+        let expected =
+            r#""0", "1" and so on in this order, because IDX and CIFAR binary files have no class names"#;
+        return Err(DataError::Config {
+            key: "schema.classes",
+            value: schema.classes.join(", "),
+            expected: expected.into(),
+        });
+    }
+    let mismatch = |found: String| {
+        let expected =
+            format!("{shape} in {classes} classes; correct `[data.schema]` in the run file, or remove it");
+        DataError::malformed(reader.path(), format!("has {found}"), expected)
+    };
+    // A coordinator may have only the test split, whose shape is checked below.
+    if let Some(found) = reader.shape().ok().filter(|found| *found != shape) {
+        return Err(mismatch(format!("images of {found}")));
+    }
+    if let Some(found) = reader.fixed_classes()?.filter(|found| *found != classes) {
+        return Err(mismatch(format!("{found} classes")));
+    }
+    let Normalisation { mean, std } = schema_normalisation(schema);
+    let overrides = SourceOverrides { classes: Some(classes), mean: Some(&mean), std: Some(&std) };
+    let dataset = load_with(reader, overrides, split, tolerance)?;
+    let ImageShape { channels, height, width } = shape;
+    if *dataset.info() == (DataInfo::Images { channels, height, width, classes }) {
+        Ok(dataset)
+    } else {
+        Err(mismatch("images of another size".to_owned()))
+    }
+}
+
 /// Checks that the test images have the shape of the training images. Passes if there is no training split,
 /// as is usual on a coordinator.
 fn check_shape(reader: &dyn ImageSourceReader, test: ImageShape) -> Result<(), DataError> {

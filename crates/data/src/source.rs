@@ -260,6 +260,10 @@ impl DataSource {
                 // The schema's normalisation takes precedence over the configured one.
                 self.with_reader(run, ReadTolerance::Strict, |reader| images::load(reader, NO_OVERRIDES, split))
             }
+            (Self::Idx(_) | Self::CifarBinary(_), Some(SchemaContent::Images(schema))) => {
+                let tolerance = ReadTolerance::Strict;
+                self.with_reader(run, tolerance, |reader| images::load_numbered(reader, schema, split, tolerance))
+            }
             (Self::Text { path, key, encoding }, None) => {
                 let cut = WindowSelection { key: *key, split, sequence: run.sequence };
                 TextCorpus::read(path, encoding.as_deref())?.dataset(&TextSchema::plain(), cut)
@@ -271,8 +275,8 @@ impl DataSource {
             (_, Some(_)) => Err(DataError::Config {
                 key: "schema",
                 value: "for a different kind of data".into(),
-                expected: "a schema of tables for tables, of images for folders and Parquet, of text for text, and none for all \
-                           else"
+                expected: "a schema of tables for tables, of images for image files, of text for text, and none for generated \
+                           digits; correct `[data.schema]` in the run file, or remove it"
                     .into(),
             }),
             (_, None) => self.with_reader(run, ReadTolerance::Strict, |reader| images::load(reader, self.overrides(), split)),

@@ -33,6 +33,11 @@ pub(crate) fn load(source: &DataSource, run: &DataSpec, split: Split) -> Result<
                 images::load_with(reader, overrides, split, ReadTolerance::Tolerant)
             })
         }
+        (DataSource::Idx(_) | DataSource::CifarBinary(_), Some(SchemaContent::Images(schema))) => {
+            let tolerance = ReadTolerance::Tolerant;
+            source
+                .with_reader(run, tolerance, |reader| images::load_numbered(reader, schema, split, tolerance))
+        }
         // The schema is for another kind of data, which the strict reader reports without opening a file.
         (_, Some(_)) => source.load_as(run, split),
     }

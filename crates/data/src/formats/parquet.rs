@@ -23,7 +23,7 @@ use crate::detect::folder_name;
 use crate::image_decoding::{DecodeFormat, DecodedImages, EncodedImages};
 use crate::images::{
     DetectionResult, ImageDatasetFormat, ImageReadOptions, ImageSourceReader, NamedClassReader, RawImages,
-    ReadPurpose, SourceOverrides, belongs_to_split, class_count_summary,
+    ReadPurpose, SourceOverrides, are_numbered, belongs_to_split, class_count_summary,
 };
 use crate::parquet_file::ParquetFile;
 use crate::{DataError, DataSource, Split, folder, image_decoding, table};
@@ -254,11 +254,13 @@ impl<'a> ParquetImageReader<'a> {
         };
         let numbers: BTreeMap<String, u32> =
             classes.iter().map(|class| normalise_value(class)).zip(0..).collect();
+        // CIFAR's classes have the same numbers in every format, so a schema may name them by number.
+        let is_by_number = are_numbered(&classes) && self.source.cifar() == Some(classes.len());
         let mut labels = Vec::new();
         for path in self.source.files(split)? {
             let file = ParquetFile::open(&path)?.with_tolerance(self.form.tolerance);
             let column = self.source.label_column(&file)?;
-            let names = file.class_names(column).unwrap_or_default();
+            let names = file.class_names(column).filter(|_| !is_by_number).unwrap_or_default();
             for label in file.labels(column)? {
                 let name = name_of(&names, label as usize);
                 // Prefer an exact match, so that names that differ only in case keep their indices.
