@@ -98,7 +98,8 @@ impl CoordinatorTarget {
         let login = sign_in::default_identity(&self.coordinator);
         let Some(file) = self.identity.as_ref().or(login.as_ref()) else {
             return Err(CommandError::usage(format!(
-                "{} requires a client certificate: run `starling login`, or pass --identity FILE or STARLING_IDENTITY (`starling ca init` \
+                "{} requires a client certificate: change to the folder in which you ran `starling init federation`, \
+                 run `starling login`, or pass --identity FILE or STARLING_IDENTITY (`starling ca init` \
                  creates the first operator's, `starling identity enrol` obtains others; use http:// for \
                  a coordinator that serves plaintext)",
                 self.coordinator

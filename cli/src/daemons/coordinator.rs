@@ -18,7 +18,13 @@ use data::{DataInfo, DataSource};
 use identity::Listen;
 use schemars::JsonSchema;
 use serde::Deserialize;
-use std::{collections::BTreeMap, io, net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use training::objective::ProcessCommand;
@@ -129,6 +135,21 @@ pub(crate) fn configure(
     Ok((settings, config))
 }
 
+/// Fails if the authority's file is absent. Opening the store first would create an empty one at a folder's old path.
+pub(crate) fn check_authority(config: &::coordinator::Settings, file: &Path) -> Result<(), CommandError> {
+    let absent = config.tls.as_ref().filter(|tls| matches!(tls.authority.try_exists(), Ok(false)));
+    let Some(tls) = absent else { return Ok(()) };
+    Err(CommandError::new(
+        FailureCode::NotFound,
+        format!(
+            "`tls.authority` is {}, which does not exist; if its folder was moved or renamed, correct this path and \
+             `data_dir` in {}, and otherwise create an authority with `starling ca init`",
+            tls.authority.display(),
+            file.display()
+        ),
+    ))
+}
+
 /// Extracts the configuration for a command that does not listen, and so needs neither TLS nor `plaintext`.
 pub(crate) fn service_settings(layers: &ConfigLayers) -> Result<::coordinator::Settings, CommandError> {
     layers.extract_server::<CoordinatorSettings>().map(|(_, config)| config)
@@ -169,6 +190,7 @@ pub(crate) fn main(args: &CoordinatorArgs) -> Result<(), CommandError> {
         .flag("insecure", args.insecure.then_some(true))
         .flag("page.listen", args.page);
     let (settings, config) = configure(&layers)?;
+    check_authority(&config, &file)?;
     super::tls_hosts::warn(settings.listen, config.tls.as_ref());
     if settings.plaintext {
         tracing::warn!(listen = %settings.listen, "plaintext: anyone who can reach this address can read \

@@ -65,6 +65,10 @@ pub(crate) fn read(path: &Path) -> Result<InitialWeightsFile, CommandError> {
 /// Reads a whole model file into memory. A large file is rejected first if it is not a valid model.
 pub(crate) fn read_model_bytes(path: &Path) -> Result<Vec<u8>, CommandError> {
     let shown = path.display();
+    if path.is_dir() {
+        let text = format!("{shown} is a folder; give the model's .safetensors or .json file");
+        return Err(CommandError::new(FailureCode::NotFound, text));
+    }
     let unread =
         |error: std::io::Error| CommandError::new(FailureCode::NotFound, format!("{shown}: {error}"));
     let file = File::open(path).map_err(unread)?;

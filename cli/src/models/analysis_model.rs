@@ -23,7 +23,7 @@ use std::path::Path;
 
 /// Parses a model file if it is JSON. Returns `None` for the safetensors file of a network.
 pub(crate) fn parse(path: &Path, bytes: &[u8]) -> Result<Option<Predictor>, CommandError> {
-    super::table_model::refuse_onnx(bytes)
+    super::table_model::refuse_other_formats(bytes)
         .map_err(|problem| data_error(format!("{}: {problem}", path.display())))?;
     let parse = || Predictor::from_json(&String::from_utf8_lossy(bytes));
     let model = Predictor::is_json(bytes).then(parse).transpose();

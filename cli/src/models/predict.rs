@@ -33,8 +33,8 @@ use std::{
 
 /// Name of the output column.
 pub(crate) const PREDICTION: &str = "prediction";
-/// The value of `--data` that selects standard input.
-const STANDARD_INPUT: &str = "-";
+/// The value of `--data` that selects standard input, and of `--out` that selects standard output.
+const STANDARD_STREAM: &str = "-";
 
 /// Runs inference with a trained model on new table rows, images or lines of text.
 ///
@@ -91,6 +91,12 @@ pub(crate) struct PredictArgs {
     json: bool,
 }
 
+impl PredictArgs {
+    fn output_file(&self) -> Option<&Path> {
+        self.out.as_deref().filter(|out| *out != Path::new(STANDARD_STREAM))
+    }
+}
+
 fn predict_pretrained(args: &PredictArgs, model: &Path) -> Result<(), CommandError> {
     if args.sequence.is_some() {
         return Err(CommandError::usage(
@@ -103,7 +109,7 @@ fn predict_pretrained(args: &PredictArgs, model: &Path) -> Result<(), CommandErr
         model: model.to_owned(),
         data: args.data.clone(),
         read: read_options(&args.reading)?,
-        out: args.out.clone(),
+        out: args.output_file().map(Path::to_owned),
         json: args.json,
         generation: args.answers.options(),
     };
@@ -112,7 +118,7 @@ fn predict_pretrained(args: &PredictArgs, model: &Path) -> Result<(), CommandErr
 
 /// Runs `starling predict`.
 pub(crate) fn main(args: &PredictArgs) -> Result<(), CommandError> {
-    if let Some(out) = &args.out {
+    if let Some(out) = args.output_file() {
         output::refuse_existing(out, args.force)?;
         let (format, other) = if args.json { ("JSON", "csv") } else { ("CSV", "json") };
         output::warn_on_extension_mismatch(out, format, &["xlsx", "xls", "ods", "parquet", other, "gz"]);
@@ -202,7 +208,7 @@ pub(crate) fn main(args: &PredictArgs) -> Result<(), CommandError> {
 
 /// Reads the table in a file or on standard input.
 fn read_table(data: &Path, keys: &TableOptions, schema: &TableSchema) -> Result<RawTable, CommandError> {
-    if data != Path::new(STANDARD_INPUT) {
+    if data != Path::new(STANDARD_STREAM) {
         return RawTable::read(data, keys, schema).map_err(data_error);
     }
     let mut contents = Vec::new();
@@ -212,7 +218,7 @@ fn read_table(data: &Path, keys: &TableOptions, schema: &TableSchema) -> Result<
 }
 
 fn refuse_standard_input(args: &PredictArgs) -> Result<(), CommandError> {
-    if args.data == Path::new(STANDARD_INPUT) {
+    if args.data == Path::new(STANDARD_STREAM) {
         return Err(CommandError::usage(
             "only a table can be read from standard input; give --data a file or a folder",
         ));
@@ -221,7 +227,7 @@ fn refuse_standard_input(args: &PredictArgs) -> Result<(), CommandError> {
 }
 
 fn write(args: &PredictArgs, scored: &[u8]) -> Result<(), CommandError> {
-    match &args.out {
+    match args.output_file() {
         Some(out) => output::write_file(out, args.force, &[scored]),
         None => output::line(String::from_utf8_lossy(scored).trim_end_matches(['\r', '\n'])),
     }

@@ -46,21 +46,25 @@ pub(super) struct DenseLayer {
     pub(super) bias: Vec<f32>,
 }
 
-/// Fails for an ONNX file, which is an export that no command reads.
-pub(super) fn refuse_onnx(bytes: &[u8]) -> Result<(), String> {
-    if read_safetensors_metadata(bytes).is_err() && proto::onnx::ModelProto::is_model(bytes) {
-        return Err(
-            "it is an ONNX file; run it with ONNX Runtime, or use the model's .safetensors or .json file"
-                .to_owned(),
-        );
-    }
-    Ok(())
+/// Fails for a file that is neither safetensors nor JSON. ONNX is an export that no command reads.
+pub(super) fn refuse_other_formats(bytes: &[u8]) -> Result<(), String> {
+    let problem = if read_safetensors_metadata(bytes).is_ok() {
+        return Ok(());
+    } else if proto::onnx::ModelProto::is_model(bytes) {
+        "it is an ONNX file; run it with ONNX Runtime, or use the model's .safetensors or .json file"
+    } else if Predictor::is_json(bytes) || bytes.get(size_of::<u64>()) == Some(&b'{') {
+        // The parser reports a damaged file. A safetensors header follows its length.
+        return Ok(());
+    } else {
+        "it is not a model file; give the .safetensors or .json file that `run export` or `simulate` wrote"
+    };
+    Err(problem.to_owned())
 }
 
 impl TableModel {
     /// Parses a model file. The error says what kind of model it is otherwise.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        refuse_onnx(bytes)?;
+        refuse_other_formats(bytes)?;
         let mut model = if Predictor::is_json(bytes) {
             Self::from_json(&String::from_utf8_lossy(bytes))?
         } else {

@@ -376,7 +376,7 @@ async fn save(
     if report.is_used() || detail.summary.is_some_and(|run| run.algorithm == ALGORITHM) {
         let is_plain = wanted.average.is_none() && !wanted.best && converted.is_none();
         let file = to.to.as_ref().filter(|_| is_plain).ok_or_else(|| {
-            CommandError::usage("an analysis has one result; leave `--average`, `--best`, `--peft`, `--merged` and `--gguf` out")
+            CommandError::usage("an analysis has one result; leave `--average`, `--best`, `--peft`, `--merged` and `--gguf` out, and export trees or a regression with `--model --to model.json`")
         })?;
         report::export(&mut operator, one, report, file, to.force, summary.as_ref()).await?;
         return Ok(summary);

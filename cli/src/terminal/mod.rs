@@ -7,4 +7,5 @@ pub(crate) mod exit;
 pub(crate) mod listing;
 pub(crate) mod output;
 pub(crate) mod progress;
+pub(crate) mod shell;
 pub(crate) mod summary;

@@ -45,32 +45,47 @@ pub(crate) fn prompt(text: &str) {
 /// Writes a file atomically. Fails if it exists, unless `replace` is true.
 pub(crate) fn write_file(path: &Path, replace: bool, bytes: &[&[u8]]) -> Result<(), CommandError> {
     refuse_existing(path, replace)?;
-    let cannot = |error: std::io::Error| {
-        CommandError::new(FailureCode::Create, format!("cannot write {}: {error}", path.display()))
-    };
     let write = |out: &mut BufWriter<&File>| bytes.iter().try_for_each(|part| out.write_all(part));
     let written = if replace {
         files::replace_file(path, files::SHARED, write)
     } else {
         files::create_file(path, files::SHARED, write)
     };
-    written.map_err(cannot)
+    written.map_err(|error| write_failure(path, &error))
 }
 
 /// Replaces a file atomically, with one that only its owner can read.
 pub(crate) fn write_secret(path: &Path, text: &str) -> Result<(), CommandError> {
-    files::replace_file(path, files::SECRET, |out| out.write_all(text.as_bytes())).map_err(|error| {
-        CommandError::new(FailureCode::Create, format!("cannot write {}: {error}", path.display()))
-    })
+    files::replace_file(path, files::SECRET, |out| out.write_all(text.as_bytes()))
+        .map_err(|error| write_failure(path, &error))
 }
 
-/// Fails early, before minutes of work, when a file would be overwritten.
+fn write_failure(path: &Path, error: &std::io::Error) -> CommandError {
+    let absent = path.parent().filter(|folder| !folder.as_os_str().is_empty() && !folder.exists());
+    let cause = match absent {
+        Some(folder) if error.kind() == ErrorKind::NotFound => {
+            format!("the folder {} does not exist; create it first", folder.display())
+        }
+        _ => error.to_string(),
+    };
+    CommandError::new(FailureCode::Create, format!("cannot write {}: {cause}", path.display()))
+}
+
+/// Fails early, before minutes of work, when a file would be overwritten or `path` cannot be one.
 pub(crate) fn refuse_existing(path: &Path, replace: bool) -> Result<(), CommandError> {
-    if replace || !path.exists() {
+    let problem = if path.is_dir() || path.to_string_lossy().ends_with(std::path::is_separator) {
+        "is a folder; give the name of a file"
+    } else if !path.exists() {
         return Ok(());
-    }
-    let text = format!("{} exists already; use --force to replace it, or another name", path.display());
-    Err(CommandError::new(FailureCode::Create, text))
+    } else if !path.is_file() || path.parent() == Some(Path::new("/dev")) {
+        // Files are replaced by renaming, which would delete a pipe, a device or the link /dev/stdout.
+        "is not a regular file; give the name of one"
+    } else if replace {
+        return Ok(());
+    } else {
+        "exists already; use --force to replace it, or another name"
+    };
+    Err(CommandError::new(FailureCode::Create, format!("{} {problem}", path.display())))
 }
 
 /// Fails if `path` exists. Files with secrets are never overwritten, even with a flag.

@@ -50,6 +50,8 @@ pub(super) fn check_connected_workers(fleet: &Fleet, spec: &RunSpec) -> Result<V
 /// Explains why connected sites that have the run's data set do not describe it.
 pub(super) fn reasons_for_no_schema(fleet: &Fleet, spec: &RunSpec) -> Option<String> {
     let (data, mut silent) = (&spec.data.name, fleet.known_offers(spec));
+    // Data in a format that needs no schema are described by no site.
+    let is_described = silent.iter().any(|(_, offers, _)| offers.described.contains(data));
     silent.retain(|(_, offers, is_connected)| {
         *is_connected
             && offers.datasets.contains(data)
@@ -70,8 +72,17 @@ pub(super) fn reasons_for_no_schema(fleet: &Fleet, spec: &RunSpec) -> Option<Str
     });
     // Workers of earlier releases do not announce their budgets.
     let others = sites(false).map(|sites| {
+        let lead = if is_described {
+            format!("no schema of `{data}` comes from {sites}. If a site has")
+        } else {
+            format!(
+                "the coordinator does not know the shape of `{data}`, and no schema comes from {sites}. Generated digits and \
+                 MNIST or CIFAR files have none: add [data.{data}] or [shapes.{data}] to the coordinator's configuration, and \
+                 restart it. If a site has other data and"
+            )
+        };
         format!(
-            "no schema of `{data}` comes from {sites}. With `send_statistics = false`, a site needs `[data.schema]` in the run \
+            "{lead} `send_statistics = false`, it needs `[data.schema]` in the run \
              file, which `starling schema` writes. With a privacy budget, it needs `[privacy]`; {WRITE_PRIVATE_RUN}"
         )
     });

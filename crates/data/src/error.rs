@@ -112,6 +112,10 @@ impl DataError {
             }
             Self::Table { refusal, .. } | Self::Excluded(refusal) => refusal.without_cells(),
             Self::Config { .. } | Self::Partition { .. } => self.to_string(),
+            Self::Read { source, .. } if source.kind() == std::io::ErrorKind::NotFound => {
+                "the data cannot be read, because a file is missing; the data owner's log has its path"
+                    .to_owned()
+            }
             Self::Read { source, .. } => format!("the data cannot be read ({})", source.kind()),
             Self::Missing { .. } | Self::Malformed { .. } | Self::Unknown { .. } => {
                 "the data cannot be read; see the data owner's log for the reason".to_owned()

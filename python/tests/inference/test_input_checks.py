@@ -59,6 +59,43 @@ def test_one_row_is_checked_for_its_unit_but_may_lack_a_value(loan_models, loans
     assert predict(loan_models["trees"], loans.head(1).assign(ratio=np.nan))[1] == []
 
 
+def test_a_few_rows_are_checked_for_their_unit(loan_models, loans):
+    rows = loans.head(3)
+    for ratios in ([0.004, 0.003, 0.005], [1.1, 1.4, 1.2]):
+        assert "column ratio is about" in predict(loan_models["trees"], rows.assign(ratio=ratios))[1][0]
+    for ratios in ([0.004, 0.4, 0.005], [0.004, 1.4, 1.2], [0.6, 0.65, 0.62]):
+        assert predict(loan_models["trees"], rows.assign(ratio=ratios))[1] == []
+
+
+def test_one_value_near_zero_is_reported_for_a_narrow_column(processes, loans):
+    table = loans.assign(haemoglobin=np.random.default_rng(0).normal(130, 15, len(loans)).round())
+    model = fit(processes, table, "bad", "mlp", {})
+    assert predict(model, table.head(1).assign(haemoglobin=60))[1] == []
+    assert "column haemoglobin is at most 12.6" in predict(model, table.head(1).assign(haemoglobin=12.6))[1][0]
+
+
+@pytest.mark.parametrize("kind", ["mlp", "trees"])
+def test_an_empty_row_gets_a_warning(loan_models, loans, kind):
+    (warning,) = predict(loan_models[kind], loans.head(2).reindex([0, 9, 1]))[1]
+    assert warning.startswith("every input is missing in 1 of 3 rows")
+
+
+def test_the_output_for_a_file_from_excel_opens_in_excel(loan_models, loans, tmp_path):
+    loans.head(2).assign(name="Müller").to_csv("new.csv", index=False, encoding="cp1252")
+    command = ["starling", "predict", loan_models["mlp"], "--data=new.csv", "--out=-"]
+    text = subprocess.run(command, capture_output=True, check=True).stdout.decode()
+    assert text.startswith("\ufeffratio,") and ",Müller," in text
+    assert not (tmp_path / "-").exists()
+
+
+@pytest.mark.parametrize("command", ["predict", "evaluate"])
+@pytest.mark.parametrize(("model", "cause"), [("new.csv", "it is not a model file"), (".", ". is a folder")])
+def test_something_else_in_place_of_the_model_is_named(loans, command, model, cause):
+    loans.to_csv("new.csv", index=False)
+    ended = subprocess.run(["starling", command, model, "--data=new.csv"], capture_output=True, text=True)
+    assert ended.returncode != 0 and cause in ended.stderr
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_loaded_model_is_a_scikit_learn_classifier(loan_models, loans, kind):
     model = pickle.loads(pickle.dumps(starling.load(loan_models[kind])))
@@ -79,9 +116,11 @@ def test_a_loaded_model_is_a_scikit_learn_classifier(loan_models, loans, kind):
 
 def test_every_row_of_a_frame_gets_a_result(loan_models, loans):
     rows = loans.head(4).assign(note=["Total", "a\nb\u2028", "=1", None]).convert_dtypes().reindex([0, 9, 1, 2, 3, 8])
-    assert np.isfinite(starling.load(loan_models["trees"]).predict_proba(rows)).all()
-    with pytest.warns(starling.PredictionWarning, match="no prediction for 2 rows"):
+    with pytest.warns(starling.PredictionWarning, match="every input is missing in 2 of 6 rows"):
+        assert np.isfinite(starling.load(loan_models["trees"]).predict_proba(rows)).all()
+    with pytest.warns(starling.PredictionWarning) as raised:
         found = starling.load(loan_models["glm"]).predict(rows)
+    assert any("no prediction for 2 rows" in str(warning.message) for warning in raised)
     assert [value is None for value in found] == [False, True, False, False, False, True]
 
 

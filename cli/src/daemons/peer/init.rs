@@ -11,6 +11,7 @@ use crate::{
     terminal::{
         exit::{CommandError, FailureCode},
         output,
+        shell::flag,
     },
 };
 use ::worker::peer::{MemberList, split_address};
@@ -153,6 +154,23 @@ fn adopt_pretrained_run(file: &Path, datasets: &mut BTreeMap<String, DataSource>
     value("model", "base")
 }
 
+/// Warns about a run file with which the peer could not start.
+fn run_file_warning(args: &InitArgs, datasets: &BTreeMap<String, DataSource>) -> Option<String> {
+    let file = args.run.display();
+    if !args.run.exists() {
+        let text = format!(
+            "warning: there is no run file {file}, so a new one holds only this member; if you meant another file, delete \
+             the files that were written, and repeat the command with --run FILE"
+        );
+        return args.members.is_none().then_some(text);
+    }
+    let run: toml::Table = output::read_settings(&args.run).ok()?.parse().ok()?;
+    let name = run.get("data")?.get("name")?.as_str()?;
+    (!datasets.is_empty() && !datasets.contains_key(name)).then(|| {
+        format!("warning: {file} needs the data set `{name}`, which --data does not name; correct the name in peer.toml")
+    })
+}
+
 /// Runs `starling peer init`.
 pub(super) fn init(args: &InitArgs) -> Result<(), CommandError> {
     let MemberArgs { name, address, .. } = &args.member;
@@ -177,6 +195,7 @@ pub(super) fn init(args: &InitArgs) -> Result<(), CommandError> {
     for (name, source) in datasets.iter().filter(|_| args.preset == Some(Preset::Private)) {
         sections.notes.extend(second_budget_warning(&file, &config.state_dir, name, source));
     }
+    sections.notes.extend(run_file_warning(args, &datasets));
     let members = MembersFile::read(&config.members)?;
     if members.list.peers().iter().any(|(listed, _)| listed == name.as_str()) {
         return Err(CommandError::usage(format!(
@@ -188,7 +207,10 @@ pub(super) fn init(args: &InitArgs) -> Result<(), CommandError> {
     let report = members.add(&args.member, Role::Peer, &config.identity)?;
     output::write_file(&file, false, &[text.as_bytes()])?;
     sections.notes.iter().for_each(|note| output::note(spec::escape_control_characters(note)));
-    output::note(format!("when all sites are listed, run `starling peer --config {}`", file.display()));
+    output::note(format!(
+        "when all sites are listed, run `starling peer{}`",
+        flag("config", &file.to_string_lossy())
+    ));
     output::line(report)
 }
 
@@ -211,7 +233,18 @@ struct MembersFile<'a> {
 
 impl<'a> MembersFile<'a> {
     fn read(path: &'a Path) -> Result<Self, CommandError> {
-        Self::parse(path, if path.exists() { output::read_settings(path)? } else { String::new() })
+        let text = if path.exists() { output::read_settings(path)? } else { String::new() };
+        let keys = text.parse::<toml::Table>().unwrap_or_default();
+        let is_run = ["model", "analysis", "analyses"].iter().any(|key| keys.contains_key(*key));
+        // A member entry would make such a file invalid, for the coordinator too.
+        if is_run && keys.get("mode").and_then(toml::Value::as_str) != Some("decentralised") {
+            return Err(CommandError::usage(format!(
+                "{} is a run for a coordinator, because it lacks `mode = \"decentralised\"`; give the file that `starling \
+                 init run --mode decentralised` wrote",
+                path.display()
+            )));
+        }
+        Self::parse(path, text)
     }
 
     fn parse(path: &'a Path, text: String) -> Result<Self, CommandError> {

@@ -236,6 +236,7 @@ fn check_not_revoked(requests: &[CreateTokenRequest], known: &IdentityList) -> R
 fn create_tokens(requests: &[CreateTokenRequest]) -> Result<Vec<JoinToken>, CommandError> {
     let config =
         crate::daemons::coordinator::service_settings(&ConfigLayers::read(Path::new(COORDINATOR_FILE))?)?;
+    crate::daemons::coordinator::check_authority(&config, Path::new(COORDINATOR_FILE))?;
     let operator = identity::IdentityBundle::load(Path::new(OPERATOR_FILE)).map_err(CommandError::usage)?;
     let operator = operator.ok_or_else(|| {
         CommandError::new(

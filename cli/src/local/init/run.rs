@@ -11,12 +11,15 @@ use super::{
     private_run::{PrivateRun, parse_epsilon},
 };
 use crate::{
-    local::demo::{DemoDefaults, defaults},
+    local::{
+        demo::{DemoDefaults, defaults},
+        simulate::DEFAULT_FOLDER,
+    },
     terminal::exit::CommandError,
 };
 use data::{DataInfo, internal::unnamed_person};
 use proto::spec::{ModelSpec, RunSpec};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
 /// Local steps per round for images and text. A number of epochs would have to depend on the number of records.
@@ -359,6 +362,11 @@ fn simulate_command(args: &InitRunArgs, data: &Inspection) -> String {
         command += &flag("sites", &data.examples.to_string());
     } else if args.is_secure(data) && (2..SECURE_SITES).contains(&data.sites) {
         command += &flag("sites", &SECURE_SITES.to_string());
+    }
+    // The default folder then holds the results of another run file.
+    if args.out != Path::new("run.toml") && Path::new(DEFAULT_FOLDER).exists() {
+        let name = args.out.file_stem().unwrap_or_default().to_string_lossy();
+        command += &flag("out", &format!("{DEFAULT_FOLDER}-{name}"));
     }
     command
 }

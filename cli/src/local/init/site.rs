@@ -54,11 +54,14 @@ pub(super) struct InitSiteArgs {
     invitation: Option<PathBuf>,
 }
 
-/// Returns the state directory of the file that will be replaced, if a new one would renew a budget.
-fn state_dir_with_ledgers(file: &Path) -> Option<PathBuf> {
+/// Returns the state directory of the file that will be replaced, if a new one would renew a budget, or would lose this
+/// site's certificate, approvals and record of what it has sent.
+fn earlier_state_dir(file: &Path, name: &WorkerName) -> Option<PathBuf> {
     let keys: toml::Table = std::fs::read_to_string(file).ok()?.parse().ok()?;
     let dir = PathBuf::from(keys.get("state_dir")?.as_str()?);
-    ::worker::ledger::PrivacyLedgers::open(&dir).ok()?.journals().next().is_some().then_some(dir)
+    let is_same_site = keys.get("name").and_then(toml::Value::as_str) == Some(name.as_str()) && dir.is_dir();
+    (is_same_site || ::worker::ledger::PrivacyLedgers::open(&dir).ok()?.journals().next().is_some())
+        .then_some(dir)
 }
 
 pub(super) fn main(args: &InitSiteArgs) -> Result<(), CommandError> {
@@ -97,11 +100,10 @@ pub(super) fn main(args: &InitSiteArgs) -> Result<(), CommandError> {
         return Err(pretrained::unsuitable_data());
     }
     // The ledgers and approvals must be found from any working directory.
-    let kept = state_dir_with_ledgers(&args.out);
-    notes
-        .extend(kept.iter().map(|dir| {
-            format!("kept the state directory {}, because it has privacy ledgers", dir.display())
-        }));
+    let kept = earlier_state_dir(&args.out, &config.name);
+    notes.extend(kept.iter().map(|dir| {
+        format!("kept the state directory {}, with any certificate and privacy ledgers in it", dir.display())
+    }));
     config.state_dir =
         std::path::absolute(kept.unwrap_or_else(|| format!("starling-{}", config.name).into()))
             .map_err(CommandError::usage)?;
@@ -116,10 +118,12 @@ pub(super) fn main(args: &InitSiteArgs) -> Result<(), CommandError> {
     .concat();
     let file = flag("config", &args.out.to_string_lossy());
     let Some(invitation) = &invitation else {
-        notes.push(format!(
-            "the data set is named `{}`, and a run needs the same name at every site; set it with --dataset",
-            data.name
-        ));
+        if args.shared.dataset.is_none() {
+            notes.push(format!(
+                "the data set is named `{}`, and a run needs the same name at every site; set it with --dataset",
+                data.name
+            ));
+        }
         let start = if config.is_encrypted() {
             "Set STARLING__TOKEN to a join token from the operator, and start the worker"
         } else {

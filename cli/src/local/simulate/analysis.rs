@@ -81,6 +81,12 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<Result
             folder.display()
         ));
     }
+    if folder.join("model.safetensors").exists() {
+        output::note(format!(
+            "warning: the .safetensors files in {} are from an earlier training run, which this report does not describe",
+            folder.display()
+        ));
+    }
     let mut written = write_files(&report, folder)?;
     let mut participation = Participation::default();
     for site in &report.sites {

@@ -48,18 +48,20 @@ pub(super) fn split(
             data::detect(path).map(|(_, source)| source)
         }
     };
+    let clients = args.clients.or_else(|| number("simulation.clients")).or_else(|| number("topology.nodes"));
+    let is_counted = ["simulation.clients", "topology.nodes"].into_iter().any(is_set);
+    let is_analysis = value("analysis").or(value("analyses")).is_some();
     let has_sites = match args.data.first().map(|data| detect(data.path())) {
         Some(Ok(source)) => data::internal::has_several_sites(&source.with_keys(&args.reading.keys()?)),
         // Only the digits are generated without --data.
         None if value("data.name").and_then(Value::as_str) == Some("digits") && !is_set("data.name") => false,
-        _ => return given,
+        _ if clients.is_some() || is_counted || is_analysis || is_set("data.name") => return given,
+        // Loading reports why there are no data. Without a number of clients, the run file would be blamed first.
+        _ => return Ok((args.sets.clone(), Some(site_count(text)))),
     };
-    let clients = args.clients.or_else(|| number("simulation.clients")).or_else(|| number("topology.nodes"));
-    let is_counted = ["simulation.clients", "topology.nodes"].into_iter().any(is_set);
     let needed = number("cohort.min_workers").unwrap_or(1);
     let note =
         |count: usize| output::note(format!("splitting the data evenly at random among {count} sites"));
-    let is_analysis = value("analysis").or(value("analyses")).is_some();
     if is_counted {
         if has_sites && !is_analysis {
             output::note(

@@ -32,6 +32,9 @@ use proto::spec::plan::{RunPlan, Target};
 use report::report;
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
+/// The output folder without `--out`.
+pub(super) const DEFAULT_FOLDER: &str = "starling-simulation";
+
 /// Simulates federated training in one process, or sweeps over settings and seeds.
 ///
 /// FILE is a run file (see deploy/samples/run.toml) with two optional extra sections. [simulation] sets
@@ -121,7 +124,7 @@ pub(crate) struct SimulateArgs {
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     time_limit: Option<Duration>,
     /// Output folder; a sweep creates one subfolder per trial
-    #[arg(long, value_name = "DIR", default_value = "starling-simulation")]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_FOLDER)]
     out: PathBuf,
     /// Minimum interval between checkpoints in seconds; 0 saves every round
     #[arg(long, value_name = "SECONDS", default_value_t = 5)]

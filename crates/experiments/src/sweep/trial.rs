@@ -324,7 +324,7 @@ fn claim(folder: &Path, identity: &Value) -> Result<Option<Value>, ExperimentErr
     };
     if !file.exists() {
         if files_of(folder).map_err(cannot)?.iter().any(|name| name != super::SiteCode::FOLDER) {
-            return Err(refuse("not empty, and not made by a simulation"));
+            return Err(refuse("not empty, and holds no simulated training run"));
         }
         storage::write_file(&file, format!("{identity:#}\n").as_bytes())?;
         return Ok(None);

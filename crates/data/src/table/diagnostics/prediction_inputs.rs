@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 
 /// The standard deviations beyond which a value is more likely a code, or in another unit, than a measurement.
 const EXTREME: f64 = 20.0;
+/// A column whose mean is this many standard deviations from 0 has no values near 0, so one such value is suspect.
+const NARROW: f64 = 5.0;
 /// Fewer rows can all lack a value by chance.
 const MIN_EMPTY_ROWS: usize = 10;
 
@@ -48,6 +50,7 @@ pub(in crate::table) fn check(
         let text = format!("{} more columns do not fit the model: {}", rest.len(), list(&columns));
         notes.push(Note::warning(Code::SiteDifference, text).in_columns(columns));
     }
+    notes.extend(empty_rows_warning(values));
     let is_unscaled =
         |column: &&Column| matches!(column.kind, ColumnKind::Number { .. }) && scale(column).is_none();
     let unscaled: Vec<&String> =
@@ -58,6 +61,19 @@ pub(in crate::table) fn check(
         notes.push(Note::remark(text).in_columns(unscaled));
     }
     notes
+}
+
+/// A network or trees give such a row a prediction that looks like any other.
+fn empty_rows_warning(values: &[Vec<f64>]) -> Option<Note> {
+    let rows = values.first()?.len();
+    let empty = (0..rows).filter(|row| values.iter().all(|column| column[*row].is_nan())).count();
+    // With one input, an empty row is an ordinary missing value.
+    (empty > 0 && values.len() > 1).then(|| {
+        let text = format!(
+            "every input is missing in {empty} of {rows} rows: do not use a prediction for such a row"
+        );
+        Note::warning(Code::MissingValue, text)
+    })
 }
 
 fn list(names: &[&String]) -> String {
@@ -85,12 +101,13 @@ fn unit_warning(column: &Column, range: Option<[f64; 2]>, present: &[f64], place
     let distance = (present.iter().sum::<f64>() / count as f64 - mean) / std;
     let is_shifted =
         count >= MIN_ROWS && scale_warning(column, distances.sum::<f64>() / count as f64, place).is_some();
-    if is_shifted {
+    if is_shifted || are_all_far(present.iter().map(|value| (value - mean) / std)) {
         return scale_warning(column, distance, place);
     }
     // In a larger unit, a column whose mean is near 0 stays within its deviation.
     let largest = present.iter().fold(0.0, |largest: f64, value| largest.max(value.abs()));
-    let is_tiny = present.iter().filter(|value| **value != 0.0).count() >= MIN_ROWS
+    let needed = if mean.abs() > NARROW * std { 1 } else { MIN_ROWS };
+    let is_tiny = present.iter().filter(|value| **value != 0.0).count() >= needed
         && mean.abs() >= std / 3.0
         && largest < mean.abs() / 5.0;
     // A surveyed scale is rounded so that it looks like a range, but it differs from the declared one.
@@ -102,6 +119,18 @@ fn unit_warning(column: &Column, range: Option<[f64; 2]>, present: &[f64], place
         );
         Note::warning(Code::SiteDifference, text)
     })
+}
+
+/// Returns whether a few rows are too far on one side of the mean to be so by chance. `distances` are in standard
+/// deviations.
+///
+/// By Cantelli's inequality, at most 1 / (1 + z²) of any distribution is beyond z. The rows must together be as unlikely as
+/// one value beyond [`EXTREME`].
+fn are_all_far(distances: impl ExactSizeIterator<Item = f64> + Clone) -> bool {
+    let rows = distances.len() as f64;
+    let nearest = |side: f64| distances.clone().map(|distance| side * distance).fold(f64::INFINITY, f64::min);
+    let z = nearest(1.0).max(nearest(-1.0));
+    z > POPULATION_DISTANCE && (1.0 + z * z).powf(rows) > 1.0 + EXTREME * EXTREME
 }
 
 /// Returns whether a deviation is that of a declared `range`, whose middle says nothing about the usual values.

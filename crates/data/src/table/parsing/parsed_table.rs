@@ -42,7 +42,8 @@ pub struct ParsedTable {
     pub(in crate::table) decimal: char,
     /// Whether the table comes from a workbook or Parquet file, whose cells are typed.
     pub(in crate::table) is_book: bool,
-    /// Whether the file starts with a byte order mark, which spreadsheets use to detect the encoding.
+    /// Whether a copy in UTF-8 needs a byte order mark, which spreadsheets use to detect the encoding. It does if the file
+    /// has one, or has another encoding.
     pub(in crate::table) marked: bool,
     /// Notes for the data owner on how the table was read.
     pub(in crate::table) notes: Vec<Note>,
@@ -98,7 +99,7 @@ impl ParsedTable {
             TableContent::Converted(table) => return Self::from_converted(table, request),
             TableContent::Text(bytes) => bytes,
         };
-        let marked = decoding::has_bom(&bytes);
+        let marked = decoding::has_bom(&bytes) || str::from_utf8(&bytes).is_err();
         let (text, note) = decoding::decode(bytes, request.keys.encoding.as_deref())?;
         // Old Macs end lines with CR alone.
         let mut text =
