@@ -138,7 +138,7 @@ impl AnalysedRows {
         } else if self.cohort == earlier.cohort {
             (
                 format!("{few} have changed since the earlier analysis `{run}`"),
-                "use the earlier table until more rows have changed",
+                "wait until more rows have changed",
                 "compare_analyses",
             )
         } else {
@@ -298,7 +298,7 @@ fn check_descriptions(
         {
             let detail = format!(
                 "this site's rows have changed only slightly since it sent the sums of `{name}` for a schema, and the result \
-                 would reveal the change (`policy.min_records`): use the earlier table until more rows have changed, or ask \
+                 would reveal the change (`policy.min_records`): wait until more rows have changed, or ask \
                  the site's owner about `policy.compare_analyses`"
             );
             return Err(JobError::failed(DeclineReason::Data, detail));

@@ -125,7 +125,7 @@ impl AnalysisRecord {
         {
             let detail = format!(
                 "fewer than {minimum} of this site's rows have changed since an earlier analysis, and comparing the \
-                 results would reveal them (`policy.min_records`): use the earlier table until more rows have changed"
+                 results would reveal them (`policy.min_records`): wait until more rows have changed"
             );
             return Err(JobError::failed(DeclineReason::Data, detail));
         }
