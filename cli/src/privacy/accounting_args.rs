@@ -106,14 +106,16 @@ impl AccountingArgs {
         json!({"unit": self.unit, "adjacency": self.adjacency, "sampling": self.sampling()})
     }
 
-    /// Describes the assumptions in one line.
-    pub(super) fn text(&self) -> String {
+    /// Describes the assumptions in one line. Units are sampled anew in each `period`, which is "round" or "step".
+    pub(super) fn text(&self, period: &str) -> String {
         let who = match self.sampling() {
-            Sampling::Poisson { rate } => format!("taking part with probability {} each round", rate.get()),
-            Sampling::FixedSize { population, sample } => {
-                format!("{sample} of {population} taking part in a round")
+            Sampling::Poisson { rate } => {
+                format!("taking part with probability {} each {period}", rate.get())
             }
-            _ => "all taking part in every round".to_owned(),
+            Sampling::FixedSize { population, sample } => {
+                format!("{sample} of {population} taking part in a {period}")
+            }
+            _ => format!("all taking part in every {period}"),
         };
         format!("unit {}, adjacency {}, {who}", serialised_name(self.unit), serialised_name(self.adjacency))
     }

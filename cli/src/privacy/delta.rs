@@ -66,6 +66,6 @@ pub(crate) fn main(args: &DeltaArgs) -> Result<(), CommandError> {
         accountant.name(),
         args.rounds,
         args.noise_multiplier.get(),
-        args.setting.text()
+        args.setting.text("round")
     ))
 }

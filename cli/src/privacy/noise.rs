@@ -17,7 +17,7 @@ pub(crate) struct NoiseArgs {
     /// Number of rounds
     #[arg(long, value_name = "T")]
     rounds: NonZeroU64,
-    /// Noised steps in each round: `local.steps` of a `dp_sgd` run
+    /// Noised steps in each round: `local.steps` of a `dp_sgd` run; each step draws a new sample
     #[arg(long, value_name = "N", default_value = "1")]
     steps: NonZeroU64,
     #[command(flatten)]
@@ -39,6 +39,7 @@ pub(crate) fn main(args: &NoiseArgs) -> Result<(), CommandError> {
     limit.print_result(
         noise,
         releases,
+        if steps.get() == 1 { "round" } else { "step" },
         &format!("noise multiplier {:.6} keeps {rounds} rounds of {each} within", noise.get()),
     )
 }

@@ -28,5 +28,10 @@ pub(crate) fn main(args: &RoundsArgs) -> Result<(), CommandError> {
     let rounds = calibrate::rounds(&limit.setting.empty(), &event, limit.budget()?, limit.accountant.one());
     let rounds = rounds
         .map_err(|error| calibration_failure(error, "; use more noise or fewer participants a round"))?;
-    limit.print_result(*noise, rounds, &format!("{rounds} rounds with noise multiplier {} fit", noise.get()))
+    limit.print_result(
+        *noise,
+        rounds,
+        "round",
+        &format!("{rounds} rounds with noise multiplier {} fit", noise.get()),
+    )
 }

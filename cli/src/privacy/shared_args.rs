@@ -36,7 +36,7 @@ impl PlannedRunArgs {
     /// Describes the run in one line.
     pub(super) fn text(&self) -> String {
         let noise = self.noise_multiplier.get();
-        let setting = self.setting.text();
+        let setting = self.setting.text("round");
         format!("{} rounds with noise multiplier {noise}, {setting}", self.rounds)
     }
 }
@@ -71,6 +71,7 @@ impl BudgetArgs {
         &self,
         noise: NoiseMultiplier,
         rounds: NonZeroU64,
+        period: &str,
         found: &str,
     ) -> Result<(), CommandError> {
         let ledger = self.setting.ledger(noise, rounds)?;
@@ -85,7 +86,7 @@ impl BudgetArgs {
         }
         let budget = self.epsilon;
         let delta = self.delta;
-        let setting = self.setting.text();
+        let setting = self.setting.text(period);
         let cost = format!("{} by `{}`", format_epsilon(epsilon), accountant.name());
         output::line(format!("{found} epsilon {budget} at delta {delta:e} (cost: {cost}); {setting}"))
     }

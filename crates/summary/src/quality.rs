@@ -106,6 +106,12 @@ pub(crate) fn check_scores(
         Some(name) => crate::noised::check(summary, spec, &scores, name),
         None => check_skill(summary, spec, &scores),
     }
+    if !spec.data.class_weights.is_empty() {
+        summary.skip(
+            Code::BiasedPredictions,
+            "`data.class_weights` shifts the probabilities, so they are not risks",
+        );
+    }
     if scores.noise.is_none() {
         check_classes(summary, spec, &scores);
         if scores.is_selected_by_outcome() {

@@ -39,6 +39,15 @@ def mean(processes):
     return Report.read(processes.folder / "out").tables["summary"][0]["mean"]
 
 
+def test_day_numbers_at_one_site_are_named_as_the_cause(processes):
+    def edit(rows):
+        is_first = rows.equals(sample(0))
+        return rows.assign(born=(rows.born - pd.Timestamp("1960-01-01")).dt.days) if is_first else rows
+
+    ended = summarise(processes, edit, derive={"x": "seen - born"})
+    assert ended.returncode == 65 and "inputs are dates at every site, and not day numbers" in ended.stderr
+
+
 @pytest.mark.parametrize(
     ("expression", "where", "warns"),
     [

@@ -239,7 +239,9 @@ def test_a_personalised_run_is_judged_by_its_personalised_models(processes):
 def test_class_weights_are_judged_by_balanced_accuracy(processes):
     sites(processes, rows=3000, outcome=lambda a, b, noise: np.digitize(a + 2 * noise, [-2.3, 2.3]).astype(str) + "c")
     run = merged(RUN, {"data.class_weights": {"0c": 14.0, "2c": 14.0}})
-    assert codes(simulate_sites(processes, run).summary["summary"]) == []
+    summary = simulate_sites(processes, run).summary["summary"]
+    assert codes(summary) == []
+    assert any("so they are not risks" in note["text"] for note in summary["notes"])
 
 
 def test_trees_show_their_validation_rows_and_loss(processes):

@@ -248,3 +248,9 @@ def test_weights_keep_a_small_site_from_spoiling_dp_sgd(processes):
     assert loss({}) < 0.62 < loss({"algorithm.weighting": None})
     unknown_sizes = federation.run_file(merged(run, {"privacy.adjacency": "add_remove"}))
     assert "which hides the sizes" in starling(processes, "run", "check", unknown_sizes).stderr
+
+
+@pytest.mark.parametrize(("steps", "period"), [(1, "round"), (2, "step")])
+def test_calibration_says_how_often_units_are_sampled(processes, steps, period):
+    flags = f"--rounds 2 --steps {steps} --sampling-rate 0.1 --epsilon 3 --delta 1e-5 --accountant rdp"
+    assert f"probability 0.1 each {period}" in processes.run("starling", "privacy", "noise", *flags.split())

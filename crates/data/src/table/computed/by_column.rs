@@ -51,6 +51,11 @@ struct ColumnOrigin {
 }
 
 impl ComputedColumns {
+    /// Returns whether an expression gives this column numbers.
+    pub(in crate::table) fn is_computed_number(&self, index: usize) -> bool {
+        self.static_type(index) == Some(Type::Number)
+    }
+
     pub(super) fn static_type(&self, index: usize) -> Option<Type> {
         self.origins.get(index)?.kind.filter(|kind| *kind != Type::Unknown)
     }

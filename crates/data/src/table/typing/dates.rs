@@ -97,12 +97,16 @@ pub(in crate::table) fn parse_column(
     };
     let no_date =
         "is not a date like 2024-03-31 in the order of the others: correct it or name it in `missing_values`";
+    // A date minus a number is a date, so the fault may be in the other table.
+    let no_computed_date = "results from the expression here, but a date is expected, as from another table: check that the \
+                            expression's inputs are dates at every site, and not day numbers as SAS and Excel store them";
+    let no_date_number = if sheet.computed.is_computed_number(at) { no_computed_date } else { no_date };
     // The only plain numbers that are dates have the form 20240331.
     let mut codes = BTreeMap::new();
     for number in raw.cells.iter().filter(|cell| !cell.is_nan()).take(raw.numbers()) {
         if let Entry::Vacant(entry) = codes.entry(number.to_bits()) {
             let [day, _] = readings(&number.to_string());
-            entry.insert(f64::from(day.ok_or_else(|| refuse("gaps", None, no_date))?));
+            entry.insert(f64::from(day.ok_or_else(|| refuse("gaps", None, no_date_number))?));
         }
     }
     let dates: Vec<(usize, [Option<i32>; 2])> = raw
