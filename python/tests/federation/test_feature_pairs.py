@@ -64,6 +64,11 @@ NEWLY_ALLOWED = {
     "peers + attack": "4b1c80999a694f68",
     "peers + clipped-gossip": "f93b398a98fcf0ce",
     "peers + gossip-diloco": "5a0b173169ab91e5",
+    # Exact sums between peers give the release's model of the same algorithm with a coordinator.
+    "peers + fedavg": "19461bf6a03fcf0e",
+    "peers + fedprox": "367baa6ce9e19af3",
+    "peers + fedadam": "11ae027acfcd2dea",
+    "peers + fedsam": "22f898b8a81a0b03",
 }
 
 
