@@ -101,13 +101,19 @@ impl Participation {
                 });
             }
             RunEvent::WorkerLost { worker, .. } => self.explain(worker, not_connected()),
-            RunEvent::Late { workers, .. } => workers.iter().for_each(|worker| self.miss_deadline(worker)),
+            RunEvent::Late { workers, .. } => {
+                workers.iter().for_each(|worker| self.exceed_limit(worker, "cohort.timeout_s"));
+            }
             RunEvent::Quarantined { worker, .. } => self.add_cause(worker, quarantined()),
             _ => {}
         }
     }
 
     fn reject(&mut self, worker: &str, reason: &str, detail: &str) {
+        // The coordinator also reports this for the task of a site that has disconnected, and the data is not the cause.
+        if reason == RejectReason::TooStale.label() {
+            return self.exceed_limit(worker, "async.max_staleness");
+        }
         // An outlier is rejected after it was accepted.
         if reason == RejectReason::Range.label() && !self.is_buffered {
             self.accepted.remove(worker);
@@ -120,10 +126,10 @@ impl Participation {
         }
     }
 
-    fn miss_deadline(&mut self, worker: &str) {
+    fn exceed_limit(&mut self, worker: &str, key: &str) {
         let site = self.sites.entry(worker.to_owned()).or_default();
         if site.cause.as_ref().is_none_or(|known| !known.cause.is(Code::NotConnected)) {
-            site.cause = Some(PublicMessage::new(Code::Late, "too slow for `cohort.timeout_s`"));
+            site.cause = Some(PublicMessage::new(Code::Late, format!("too slow for `{key}`")));
         }
     }
 
@@ -285,6 +291,16 @@ fn quarantined() -> PublicMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stale_task_is_explained_by_the_speed_or_the_connection_of_its_site() {
+        let mut run = Participation::default();
+        run.expect_disconnected("lost");
+        for (site, code) in [("lost", Code::NotConnected), ("slow", Code::Late)] {
+            run.reject(site, RejectReason::TooStale.label(), "101 versions behind");
+            assert!(run.sites[site].cause.as_ref().unwrap().cause.is(code), "{site}");
+        }
+    }
 
     #[test]
     fn a_site_that_declines_the_end_of_a_short_asynchronous_run_has_fallen_silent() {
