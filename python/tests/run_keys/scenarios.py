@@ -236,8 +236,10 @@ class Bench(ExitStack):
 
     def _deploy(self, deployment, target, run):
         if target == "peer":
-            # The first messages may be sent before their receiver is ready.
-            return deployment.run({**run, "topology": {"retry_ms": 200, **run["topology"]}})
+            # The first messages of gossip may be sent before their receiver is ready. Exact sums refuse the key.
+            retrying = {**run, "topology": {"retry_ms": 200, **run["topology"]}}
+            error, unused = self.check(target, retrying)
+            return deployment.run(run if error or "topology.retry_ms" in unused else retrying)
         flags = []
         if run.get("evaluation", {}).get("only"):
             inputs = {
