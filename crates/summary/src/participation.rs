@@ -102,7 +102,9 @@ impl Participation {
             }
             RunEvent::WorkerLost { worker, .. } => self.explain(worker, not_connected()),
             RunEvent::Late { workers, .. } => {
-                workers.iter().for_each(|worker| self.exceed_limit(worker, "cohort.timeout_s"));
+                for worker in workers {
+                    self.exceed_limit(worker, "cohort.timeout_s");
+                }
             }
             RunEvent::Quarantined { worker, .. } => self.add_cause(worker, quarantined()),
             _ => {}

@@ -17,7 +17,7 @@ use super::{
     is_small,
     row_set::RowSet,
 };
-use crate::{Column, Columns, count::Count, settings::quoted_list};
+use crate::{Column, Columns, count::Count, people::People, settings::quoted_list};
 
 /// The most analyses, rows of all their tables, and cells that a [`LevelHistory`] keeps.
 const REMEMBERED: usize = 64;
@@ -109,7 +109,7 @@ impl Present<'_> {
         }
         if !self.has_same_table(basis) {
             // Positions no longer identify rows, and unrelated cohorts often have similar counts.
-            let most_rows = self.run.rows.people.iter().flat_map(|people| people.rows()).map(<[u32]>::len);
+            let most_rows = self.run.rows.people.iter().flat_map(People::rows).map(<[u32]>::len);
             let most_rows = most_rows.max().unwrap_or(1) as u64;
             return has_same_definition
                 && close.iter().any(|(_, now, then)| {

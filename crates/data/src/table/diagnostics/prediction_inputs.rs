@@ -126,10 +126,13 @@ fn unit_warning(column: &Column, range: Option<[f64; 2]>, present: &[f64], place
 ///
 /// By Cantelli's inequality, at most 1 / (1 + z²) of any distribution is beyond z. The rows must together be as unlikely as
 /// one value beyond [`EXTREME`].
-fn are_all_far(distances: impl ExactSizeIterator<Item = f64> + Clone) -> bool {
+fn are_all_far(distances: impl ExactSizeIterator<Item = f64>) -> bool {
     let rows = distances.len() as f64;
-    let nearest = |side: f64| distances.clone().map(|distance| side * distance).fold(f64::INFINITY, f64::min);
-    let z = nearest(1.0).max(nearest(-1.0));
+    let (lowest, highest) = distances
+        .fold((f64::INFINITY, f64::NEG_INFINITY), |(lowest, highest), distance| {
+            (lowest.min(distance), highest.max(distance))
+        });
+    let z = lowest.max(-highest);
     z > POPULATION_DISTANCE && (1.0 + z * z).powf(rows) > 1.0 + EXTREME * EXTREME
 }
 
