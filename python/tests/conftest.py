@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
-from harness.marks import RELEASED
+from harness.marks import LAST_RELEASED, RELEASED
 from harness.processes import Processes
 
 # The tests' processes share a few cores. These variables must be set before torch is imported.
@@ -101,8 +101,8 @@ def assign_tier(item):
         item.add_marker(pytest.mark.skip(reason="belongs to the nightly tier; set STARLING_NIGHTLY=1"))
     if "on_demand" in markers and os.getenv("STARLING_ON_DEMAND") != "1":
         item.add_marker(pytest.mark.skip(reason="is a full run of a research example; set STARLING_ON_DEMAND=1"))
-    if "mixed_release" in markers and not RELEASED:
-        item.add_marker(pytest.mark.skip(reason="needs STARLING_RELEASED_PROGRAM; run `.ci/nightly mixed-release`"))
+    if "mixed_release" in markers and not (RELEASED and LAST_RELEASED):
+        item.add_marker(pytest.mark.skip(reason="needs released binaries; run `.ci/nightly mixed-release`"))
     if not markers & {"nightly", "on_demand", "mixed_release", "standalone"}:
         is_feature = item.path.name in FEATURE_FILES or item.path.name.startswith("test_examples")
         item.add_marker("features" if is_feature else "safety")

@@ -70,13 +70,14 @@ class Coordinator:
         config: Settings | None = None,
         relay: bool = False,
         released: Collection[str] = (),
+        release: str = RELEASED,
     ) -> None:
         """`workers` holds each worker's configuration. With `relay`, their names get the prefix `relay.`.
 
-        The processes whose names are in `released` run the last release.
+        The processes whose names are in `released` run the binary `release`.
         """
         self.processes, self.folder, self.released = processes, processes.folder, set(released)
-        self._config, self._has_relay = config or {}, relay
+        self._config, self._has_relay, self._release = config or {}, relay, release
         self.serve()
         if workers:
             self.start_workers(workers)
@@ -93,7 +94,7 @@ class Coordinator:
         return self.processes.start_server(role, role, config, program=self._program(role))
 
     def _program(self, name: str) -> str:
-        return RELEASED if name in self.released else "starling"
+        return self._release if name in self.released else "starling"
 
     def start_workers(self, workers: dict[str, Settings]) -> None:
         """Starts workers with these configurations, and waits until they are connected."""

@@ -10,7 +10,7 @@ import pytest
 import tomllib
 from safetensors import safe_open
 
-from harness.marks import NEEDS_RELEASE
+from harness.marks import LAST_RELEASED, NEEDS_RELEASE
 from harness.paths import ROOT
 from harness.settings import merged
 from harness.targets import Coordinator, Peers, simulate, starling
@@ -222,5 +222,6 @@ def test_peers_agree_on_surveyed_scales(processes):
 @NEEDS_RELEASE
 def test_an_older_worker_is_refused_by_name(processes):
     run = generate(processes, "number")
-    outcome = Coordinator(processes, site_configs(processes), released=["east"]).run(run, until=["alert"])
+    coordinator = Coordinator(processes, site_configs(processes), released=["east"], release=LAST_RELEASED)
+    outcome = coordinator.run(run, until=["alert"])
     assert "east" in outcome.error + outcome.messages and "`privacy.survey`" in outcome.error + outcome.messages

@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from harness.marks import NEEDS_RELEASE
+from harness.marks import LAST_RELEASED, NEEDS_RELEASE
 from harness.processes import wait_until
 from harness.settings import merged
 from harness.targets import Coordinator
@@ -40,7 +40,8 @@ def start(processes, sites="a", change=lambda site, rows: rows, table=None, rele
     for site in sites:
         change(site, patients(site)).to_csv(processes.folder / f"{site}.csv", index=False)
     own = {site: {"data.t": {"kind": "table", "path": f"{site}.csv", **(table or {})}} for site in sites}
-    return Coordinator(processes, {site: merged(shared, keys) for site, keys in own.items()}, released=released)
+    configs = {site: merged(shared, keys) for site, keys in own.items()}
+    return Coordinator(processes, configs, released=released, release=LAST_RELEASED)
 
 
 def run(analysis, without=None, sites="a", **data):

@@ -9,7 +9,7 @@ import tomllib
 from scipy.optimize import brentq
 from scipy.stats import norm
 
-from harness.marks import NEEDS_RELEASE
+from harness.marks import LAST_RELEASED, NEEDS_RELEASE
 from harness.settings import merged
 from harness.targets import Coordinator, simulate
 
@@ -118,6 +118,6 @@ def test_a_summary_costs_its_survey_and_its_repeated_sums(processes):
 def test_a_worker_of_the_last_release_is_refused_by_name(processes):
     write_sites(processes, "binary")
     sites = {site: {"data.d": {"kind": "table", "path": f"d/{site}.csv"}} for site in ["north"]}
-    coordinator = Coordinator(processes, sites, released=["north"])
+    coordinator = Coordinator(processes, sites, released=["north"], release=LAST_RELEASED)
     outcome = coordinator.run(merged(run_file("binary", TREES), {"data.held_out": None}), until=["alert"])
     assert "`privacy.survey`; upgrade it" in json.dumps([outcome.error, outcome.messages, outcome.summary])
