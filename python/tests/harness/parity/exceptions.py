@@ -64,6 +64,6 @@ DIFFERENCES = [
         [name for name, scenario in SCENARIOS.items() if "analysis" in scenario.run],
         PEERS,
         "Peers run no analyses.",
-        refusal="unknown field|analysis|secure: this setting",
+        refusal="regressions and boosted trees need a coordinator",
     ),
 ]
