@@ -47,7 +47,7 @@ pub enum Difference {
     Constant,
     /// The site seems to use another unit.
     Scale,
-    /// The site lacks the class with this index, and has one of its own instead.
+    /// The site lacks the class with this index. It has one of its own instead, or the class is the usual outcome.
     Absent(usize),
     /// The input's association with the outcome has the opposite sign.
     Opposite,

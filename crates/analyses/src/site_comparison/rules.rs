@@ -21,6 +21,8 @@ const WITHHELD_SIGNIFICANCE: f64 = 1e-2;
 /// Something is common if this share of the people have it. An outcome matters even if it is rarer.
 const COMMON_SHARE: f64 = 0.1;
 const COMMON_OUTCOME_SHARE: f64 = 0.02;
+/// An outcome is the usual one if it is this many times as frequent as all others together.
+const USUAL_OUTCOME_ODDS: f64 = 3.0;
 
 /// The smallest flagged difference in scale, in doublings. Pounds and kilograms differ by 1.14.
 const MIN_SHIFT: f64 = 0.8;
@@ -89,7 +91,7 @@ impl<'a> Contrast<'a> {
                     && self.lacks(self.own.varied, VARIED, PRESENT, share) < limit
             }
             Difference::Scale => self.has_other_unit(),
-            Difference::Absent(class) => self.replaces(class),
+            Difference::Absent(class) => self.replaces(class) || self.lacks_usual_outcome(class),
             Difference::Opposite => self.has_opposite_sign(),
             Difference::Leak => self.own.association.is_leak == Some(true),
             Difference::Reversed => is_reversed(table),
@@ -134,6 +136,24 @@ impl<'a> Contrast<'a> {
         let lacks = self.lacks(count, at, PRESENT, COMMON_SHARE);
         let hidden = count.map_or(f64::from(self.own.minimum) - 1.0, |_| 0.0);
         lacks < 1.0 && lacks * chance_of_few(hidden, elsewhere, unique, here) < CODE_SIGNIFICANCE
+    }
+
+    /// With swapped codes of a rare outcome, a site lacks the usual one. Its exceptions may be too few for correlations.
+    fn lacks_usual_outcome(&self, class: usize) -> bool {
+        let is_full = self.words[self.layout.at(Word::Sites)] > 0;
+        let is_code = !self.layout.is_numeric() || self.layout.classes[class].parse::<u8>().is_ok();
+        if !(self.layout.is_outcome && is_full && is_code) {
+            return false;
+        }
+        let at = CLASSES + 2 * class;
+        let others =
+            || (0..self.layout.classes.len()).map(|class| CLASSES + 2 * class).filter(|other| *other != at);
+        let count = self.own.classes.get(&self.layout.classes[class]).copied();
+        // A profile without counts of classes does not show an absence.
+        2.0 * others().map(|other| self.words[other] as f64).sum::<f64>() >= self.words[PRESENT] as f64
+            && self.rest[at] >= USUAL_OUTCOME_ODDS * others().map(|other| self.rest[other]).sum::<f64>()
+            && self.is_usual(self.rest[at + 1])
+            && self.lacks(count, at, PRESENT, 0.5) < SIGNIFICANCE
     }
 
     fn shift(&self) -> Option<Shift> {

@@ -242,6 +242,30 @@ fn a_faulty_outcome_is_found_in_analyses_and_in_training() {
 }
 
 #[test]
+fn swapped_codes_of_a_rare_outcome_are_found_without_correlations() {
+    // Each entry is the number of cases among a site's 400 rows.
+    let federations: [([usize; 3], &[usize]); 6] = [
+        ([50, 397, 20], &[1]),
+        ([50, 397, 0], &[1]),
+        ([3, 397, 2], &[1]),
+        ([50, 3, 20], &[]),
+        ([200, 3, 180], &[]),
+        ([3, 2, 5], &[]),
+    ];
+    for has_classes in [true, false] {
+        for (cases, swapped) in federations {
+            let mut rows = rows(1_200, has_classes);
+            for (index, row) in rows.iter_mut().enumerate() {
+                row[4] = f64::from(index % 400 < cases[index / 400]);
+            }
+            let (text, sites) = compare(&tables(&rows, has_classes, |_, _| {}), has_classes);
+            assert_eq!(sites, swapped, "{cases:?}: {text}");
+            assert_eq!(text.contains("`y` rarely or never has the value"), !swapped.is_empty(), "{text}");
+        }
+    }
+}
+
+#[test]
 fn an_input_that_only_cases_have_gives_the_outcome_away() {
     let only_for_cases: Edit = |_, row| row[3] = if row[4] > 0.0 { row[3] } else { f64::NAN };
     let (text, _) = compare(&tables(&rows(1_200, true), true, only_for_cases), true);
