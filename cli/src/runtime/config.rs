@@ -175,6 +175,12 @@ impl ConfigLayers {
         ["name", "coordinator"].iter().all(|key| self.merged.contains(key))
     }
 
+    /// No configuration has a text in these keys.
+    fn is_run_file(&self) -> bool {
+        let is_text = |key| self.merged.find_value(key).is_ok_and(|value| value.as_str().is_some());
+        is_text("data.name") && (is_text("model.kind") || is_text("analysis.kind"))
+    }
+
     /// Reads a site's settings from the configuration of a worker or of a peer.
     pub(crate) fn extract_site(self) -> Result<::worker::Config, CommandError> {
         if self.is_peer() {
@@ -209,6 +215,15 @@ impl ConfigLayers {
             return Err(self.key_failure(&fault, &fault.problem));
         }
         Value::from(keys).deserialize().map_err(|error| {
+            if self.is_run_file() {
+                let problem = "this is a run file, not a machine's configuration; `starling init site`, \
+                               `starling init federation` and `starling peer init` write configurations";
+                return CommandError::usage(self.locate(
+                    &[],
+                    self.merged.find_metadata("data.name"),
+                    problem,
+                ));
+            }
             let parse = |file: &toml::Value| {
                 Some(Value::serialize(file).ok()?.deserialize::<File>().err()?.kind.to_string())
             };
@@ -429,6 +444,8 @@ mod tests {
             ("tell_scores = true", "did you mean `report_metrics`"),
             ("algorithms.own = 3", "`algorithms.own`: "),
             ("dashboard.listen = 'x'", "`dashboard`: unknown key"),
+            ("model.kind = 'mlp'\ndata.name = 'd'", "w.toml: this is a run file"),
+            ("model.kind = 'mlp'", "`model.kind`: invalid type"),
             ("data.d = { kind = 'table', path = 'p', exlude = [] }", "did you mean `exclude`"),
         ] {
             let error = site(text, &[]).unwrap_err().message;
