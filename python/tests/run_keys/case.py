@@ -21,7 +21,7 @@ class Case:
     when: str = ""
     """Names `given` if the key may be unused or unsupported under it. Other cases must have an effect somewhere."""
     shown_by: str = ""
-    """`FILE::TEST` that shows the effect with faults or timing. It excuses only the scenarios in `shown_in`."""
+    """Tests that show the effect with faults or timing, as `FILE::TEST` with spaces between. They excuse `shown_in`."""
     shown_in: tuple[str, ...] = ()
 
     @property

@@ -326,9 +326,10 @@ def cohort():
     yield Case(
         "cohort.deadline_s", 300, shown_by=MACHINE + late, shown_in=TRAINING + ANALYSES + EVALUATIONS + simulated
     )
-    yield Case("cohort.rejoin_s", 9, shown_by=MACHINE + lost, shown_in=TRAINING + ANALYSES + EVALUATIONS)
     restart = "tests/tests/network/peers/mod.rs::a_restart_within_the_rejoin_time_changes_no_model"
-    yield Case("cohort.rejoin_s", 8, shown_by=restart, shown_in=PEERS)
+    yield Case(
+        "cohort.rejoin_s", 9, shown_by=f"{MACHINE}{lost} {restart}", shown_in=TRAINING + ANALYSES + EVALUATIONS + PEERS
+    )
     every = "a_run_that_requires_all_sites_waits_for_the_last_approval"
     yield Case(
         "cohort.require_all",

@@ -101,8 +101,15 @@ def test_the_keys_of_a_sweep_select_trials_or_are_refused(bench):
             assert "only for `starling simulate`" in bench.check(target, run_file("training", {key: value}))[0]
 
 
+def test_cases_name_their_tests_once():
+    """A second case with the same files would try the scenarios that the first one excuses."""
+    files = Counter(repr((case.key, case.given, case.also)) for case in CASES if case.shown_in)
+    assert [case for case, count in files.items() if count > 1] == []
+    assert [str(case) for case in CASES if bool(case.shown_in) != bool(case.shown_by)] == []
+
+
 def test_the_tests_that_cases_refer_to_exist():
-    for file, name in {tuple(case.shown_by.split("::")) for case in CASES if case.shown_in}:
+    for file, name in {tuple(test.split("::")) for case in CASES for test in case.shown_by.split()}:
         source = (ROOT / file).read_text()
         assert re.search(rf"(test.*\]\s*(#\[.*\s*)*(async )?fn|def) {name}\(", source), f"{file} has no test {name}"
 
