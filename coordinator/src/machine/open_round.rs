@@ -20,7 +20,7 @@ pub(super) const MAX_ATTEMPTS: u32 = 3;
 /// reason.
 const MAX_VOID_ROUNDS: u32 = 3;
 /// The state of a member whose masks do not match those of the others.
-pub(super) const MISMATCHED_MASKS: MemberState = MemberState::Rejected(RejectReason::Masks);
+const MISMATCHED_MASKS: MemberState = MemberState::Rejected(RejectReason::Masks);
 
 /// A worker's assignment: the round to train, and its deadline.
 #[derive(Debug, Clone, Copy)]
@@ -467,8 +467,18 @@ impl OpenRound {
         (self.is_spent, self.gaps) = (false, 0);
         self.objections = MaskingObjections::default();
         for worker in std::mem::take(&mut self.left_out) {
-            self.exclusions.exclude(worker, roster);
+            if self.may_have_lost_masks() {
+                self.exclusions.readmitted.insert(worker);
+            } else {
+                self.exclusions.exclude(worker, roster);
+            }
         }
+    }
+
+    /// Returns whether a worker may have masked an update for this round before the data directory was restored. Its masks
+    /// then differ although it is configured correctly. This includes the round after the last one that workers completed.
+    pub(super) fn may_have_lost_masks(&self) -> bool {
+        self.lost > 0 && self.round <= self.lost
     }
 
     /// Returns the run's failure reason if too many consecutive rounds were void, or all of its `rounds`

@@ -8,7 +8,7 @@
 
 use super::{
     Action, MachineSettings, MachineTimer, MemberState, Millis, UpdateStats,
-    open_round::{MAX_ATTEMPTS, MISMATCHED_MASKS, OpenRound},
+    open_round::{MAX_ATTEMPTS, OpenRound},
     roster::WorkerRoster,
     schedule::RoundSchedule,
     states::{RunPhase, WorkerDecline},
@@ -21,6 +21,10 @@ use proto::{event::RunEvent, v1::DeclineReason};
 
 /// Placeholder metadata for a masked update. The real values are known only for the sum.
 pub(crate) const MASKED_METADATA: UpdateStats = UpdateStats { examples: 1, train_loss: None, seconds: 0.0 };
+
+/// Why a round is void after the data directory was restored from a backup.
+const LOST_ROUND: &str =
+    "workers have taken part in it, and this data directory is an older copy that lacks it";
 
 /// A helper's answer to an unmasking request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -119,13 +123,15 @@ impl Unmasking<'_> {
         *self.closing = None;
         self.open.voids += 1;
         self.open.exclude_mismatched_masks();
+        self.open.left_out.extend(without);
+        let has_lost_masks = self.open.may_have_lost_masks() && !self.open.left_out.is_empty();
+        let reason = if has_lost_masks { LOST_ROUND.to_owned() } else { reason };
         for member in self.open.cohort.values_mut().filter(|member| matches!(member, MemberState::Counted(_)))
         {
             *member = MemberState::Lost;
         }
         out.push(Action::Publish(RunEvent::RoundVoid { round: self.open.round, reason: reason.clone() }));
         self.open.void = Some(reason);
-        self.open.left_out.extend(without);
         self.open.commit(self.phase, self.pace, self.roster, out);
     }
 
@@ -197,13 +203,8 @@ impl Unmasking<'_> {
             );
             return Err(reason);
         }
-        // A worker that sent its update from the lost round had different masks, but is not misconfigured.
-        for member in self.open.cohort.values_mut().filter(|member| **member == MISMATCHED_MASKS) {
-            *member = MemberState::Lost;
-        }
         let voids = self.open.voids;
-        let reason = "workers have taken part in it, and this data directory is an older copy that lacks it";
-        self.void(reason.to_owned(), None, out);
+        self.void(LOST_ROUND.to_owned(), None, out);
         // A skipped round says nothing about the next one, so it does not count as a failure.
         self.open.voids = voids;
         Ok(())

@@ -355,6 +355,40 @@ fn an_update_for_a_lost_round_does_not_exclude_its_worker() {
 }
 
 #[test]
+fn masks_from_before_a_restore_exclude_no_worker_in_the_first_round_after_the_lost_ones() {
+    let reject = |scenario: &mut Scenario| {
+        let (round, reason, detail) =
+            (scenario.machine.round(), RejectReason::Masks, "other masks".to_owned());
+        scenario.at(Event::Rejected { worker: "w3".to_owned(), round, reason, detail });
+        scenario.upload(&["w0", "w1", "w2"]);
+    };
+    let spoil = |scenario: &mut Scenario| {
+        let (round, reason) = (scenario.machine.round(), "other masks".to_owned());
+        scenario.silent = NAMES.to_vec();
+        scenario.upload(&NAMES);
+        scenario.at(Event::Spoilt { round, reason, worker: Some("w3".to_owned()) });
+        scenario.silent.clear();
+    };
+    for mismatch in [reject, spoil] {
+        let mut scenario = Scenario::new();
+        for worker in ["w0", "w1"] {
+            scenario.at(Event::Ahead { worker: worker.to_owned(), last: 1 });
+        }
+        mismatch(&mut scenario);
+        assert_eq!((scenario.machine.round(), scenario.machine.cohort().len()), (3, 4));
+        assert!(scenario.machine.take_readmitted().contains("w3"));
+        let blames_masks = |action: &Action| matches!(action, Action::Publish(RunEvent::RoundVoid { reason, .. }) if reason == "other masks");
+        assert_eq!(scenario.count(blames_masks), 0);
+        mismatch(&mut scenario);
+        assert_eq!(
+            (scenario.machine.round(), scenario.machine.cohort().len()),
+            (4, 3),
+            "the next mismatch counts"
+        );
+    }
+}
+
+#[test]
 fn a_run_fails_if_workers_already_completed_all_its_rounds() {
     let mut scenario = Scenario::new();
     for worker in ["w0", "w1"] {
