@@ -224,6 +224,22 @@ fn exports_from_different_tools_give_the_same_table() {
 }
 
 #[test]
+fn commas_in_most_cells_are_punctuation_if_another_separator_splits_every_row() {
+    for stages in [["severe, late", "mild, early"], ["severe, late, left", "mild, early, right"]] {
+        let table = |separator: &str, quote: &str| {
+            let row = |i: usize| {
+                format!("{quote}{}{quote}{separator}{}\n", stages[i % 2], ["ill", "well"][i % 3 % 2])
+            };
+            format!("stage{separator}diagnosis\n{}", (0..60).map(row).collect::<String>())
+        };
+        let expected = of_text(table(",", "\"")).unwrap();
+        for separator in ["\t", ";", "|"] {
+            assert!(of_text(table(separator, "")).unwrap() == expected, "{separator:?} with {stages:?}");
+        }
+    }
+}
+
+#[test]
 fn ambiguous_input_is_refused_with_the_setting_that_resolves_it() {
     let cases = [
         (

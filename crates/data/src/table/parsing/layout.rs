@@ -86,6 +86,8 @@ struct SeparatorCandidate {
     /// The fraction of rows with an unusual width, plus the fraction of cells that contain another separator
     /// or a stray quote.
     badness: f64,
+    /// The badness without the cells that contain another separator. It is `None` unless all rows have the same width.
+    regular_badness: Option<f64>,
     width: usize,
     rows: Vec<Vec<String>>,
 }
@@ -159,6 +161,12 @@ pub(in crate::table) fn find(
         partings.truncate(1);
     } else {
         partings.retain(|parting| parting.width > 1);
+    }
+    // If only one separator splits all rows evenly, the others are punctuation, such as commas in tab-separated text.
+    let mut regular =
+        partings.iter_mut().filter(|parting| parting.regular_badness.is_some() && parting.separator != b' ');
+    if let (Some(only), None) = (regular.next(), regular.next()) {
+        only.badness = only.regular_badness.unwrap_or(only.badness);
     }
     partings.sort_by(|a, b| a.badness.total_cmp(&b.badness).then(b.width.cmp(&a.width)));
     let Some(best) = partings.first() else {
@@ -273,17 +281,19 @@ fn try_separator(
     let rows: Vec<Vec<String>> = rows.filter(|row| filled(row) > 0).take(ROWS).collect();
     let (width, times) = most_common(rows.iter().map(Vec::len));
     let mut all = 0;
-    let mut odd = 0;
+    let (mut odd, mut with_quotes) = (0, 0);
     for cell in rows.iter().flatten().filter(|cell| !cell.is_empty()) {
         all += 1;
         let other =
             SEPARATORS[..4].iter().any(|&(other, _)| other != separator && cell.as_bytes().contains(&other));
         let is_cut = other && !is_number(cell) && !quoted.contains(cell.as_str());
-        odd += usize::from(cell.contains('"') || is_cut);
+        odd += u32::from(cell.contains('"') || is_cut);
+        with_quotes += u32::from(cell.contains('"'));
     }
-    let badness =
-        (rows.len() - times) as f64 / rows.len() as f64 + f64::from(odd as u32) / f64::from(all.max(1));
-    SeparatorCandidate { separator, name, badness, width, rows }
+    let fraction = |cells: u32| f64::from(cells) / f64::from(all.max(1));
+    let badness = (rows.len() - times) as f64 / rows.len() as f64 + fraction(odd);
+    let regular_badness = (times == rows.len()).then(|| fraction(with_quotes));
+    SeparatorCandidate { separator, name, badness, regular_badness, width, rows }
 }
 
 impl SampleRows<'_> {
