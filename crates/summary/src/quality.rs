@@ -42,12 +42,13 @@ pub(crate) fn check_quality(
 ) -> bool {
     let Some(known) = scores.known().filter(|scores| !scores.main_scores().is_empty()) else {
         let reason = scores.reason().unwrap_or(Reason::NotEvaluated);
-        let advice = evaluation_advice(spec);
+        let (advice, is_enabled) = (evaluation_advice(spec), spec.evaluation.every > 0);
         let text = if reason == Reason::Private {
             "peers share no scores of a private run, so only each site's own show whether the model is any good".to_owned()
         } else if spec.pipeline().is_masked()
             && !spec.pipeline().is_private()
             && spec.evaluation.federated
+            && is_enabled
             && is_complete
         {
             format!(
@@ -59,7 +60,7 @@ pub(crate) fn check_quality(
         };
         let is_requested =
             spec.evaluation.federated || spec.evaluation.details || spec.pipeline().is_evaluation();
-        summary.report(is_requested && is_complete, Code::NotEvaluated, text);
+        summary.report(is_requested && is_enabled && is_complete, Code::NotEvaluated, text);
         SCORE_CHECKS[..3].iter().for_each(|check| summary.skip(*check, reason.text()));
         return false;
     };
@@ -130,6 +131,9 @@ pub(crate) fn check_scores(
 fn evaluation_advice(spec: &RunSpec) -> &'static str {
     match (is_custom(spec), spec.evaluation.federated) {
         (false, _) => "use `starling evaluate`",
+        (true, _) if spec.evaluation.every == 0 => {
+            "set `evaluation.every` above 0 and `evaluation.federated = true`, or score the export yourself"
+        }
         (true, true) => {
             "check that the model's code or its trainer has held-out data, or score the export yourself"
         }

@@ -66,6 +66,15 @@ fn a_skipped_check_is_a_warning_only_if_the_run_file_asked_for_its_evaluation() 
 }
 
 #[test]
+fn a_run_that_disables_evaluation_blames_no_site() {
+    let spec = spec("evaluation = { federated = true, every = 0 }\nsecure = {}\ncohort.min_workers = 3");
+    let summary = summarise(&spec, facts(&Participation::default(), model(&[], None)));
+    assert!(summary.warnings.is_empty(), "{:?}", summary.warnings);
+    let note = summary.notes.iter().find(|note| note.cause.is(Code::NotEvaluated)).unwrap();
+    assert!(!note.text.contains("site"), "{}", note.text);
+}
+
+#[test]
 fn a_peer_reads_no_name_or_figure_from_the_data_of_another_site() {
     let difference = Note::warning(Code::SiteDifference, "`wait` is about 30.4 at alder, but 3.1 at birch")
         .in_columns(["wait"])
