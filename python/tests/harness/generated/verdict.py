@@ -38,6 +38,16 @@ def _exceeds_masks(case: Case) -> bool:
     return case.task == "mean" and case.masks == "default" and max(map(abs, site_means(case))) > 128
 
 
+def _withheld_scores(case: Case) -> set[str]:
+    """Returns the warnings that are true because a preset withholds the scores of a site with few held-out rows."""
+    if not case.preset or case.task != "training":
+        return set()
+    rows = [sample(case, site, is_held_out=True).complete().repeats.sum() for site in case.present]
+    scoring = sum(count >= MIN_RECORDS for count in rows)
+    codes = {"scores_incomplete"} if scoring < len(rows) else set()
+    return codes | {"not_evaluated"} if scoring < (3 if case.masks else 1) else codes
+
+
 def _mixes_formats(case: Case) -> bool:
     """In a folder, the simulator reads JSON and ZIP files only if there is no other table."""
     kinds = {site.file_format if site.file_format in ("jsonl", "zip") else "text" for site in case.sites}
@@ -113,6 +123,7 @@ def _check_outcome(case: Case, outcome: Outcome, processes: Processes) -> str:
         allowed |= {"site_difference", "analysis_suspect"}
     if _exceeds_masks(case):
         allowed |= {"rounds_missed"}  # A site's update can exceed the range in the first round and fit in the second.
+    allowed |= _withheld_scores(case)
     if case.weighting == "uniform":
         allowed |= POOR_MODEL  # The answer suits the average site, but the scores are those of all rows.
     _require(required <= set(warnings) <= required | allowed, f"the answer is right, with the warnings {warnings}")
