@@ -197,6 +197,8 @@ fn runs_survive_restarts_of_both_stores_and_a_failed_cache_disk() {
         cluster.proxy.release(leader, Stage::Standby);
 
         assert_watched_models_are_committed(fleet, &run, watch);
+        // A leader hands over only to a standby whose disk works.
+        fs::create_dir_all(fleet.path(NAMES[leader])).unwrap();
         if is_private {
             assert_charged_once(fleet, &run, ROUNDS);
         } else {
