@@ -72,6 +72,8 @@ fn complete_run(file: &mut Table, path: &[String]) {
 #[ignore = "slow: parses over 3,000 files"]
 fn run_file() {
     check_every_key(FileKind::Run, complete_run, "", |file| {
+        // The model file of an `evaluate` analysis is read before any key is checked.
+        std::fs::write(file.with_file_name("x"), "{}").unwrap();
         let text = std::fs::read_to_string(file).unwrap();
         if text.lines().any(|line| line.starts_with("simulation") || line.starts_with("sweep")) {
             Sweep::read(&text, &[], None, None, &mut CustomAlgorithmLoader::for_run_file(file)).err()
