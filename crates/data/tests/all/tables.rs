@@ -240,6 +240,18 @@ fn commas_in_most_cells_are_punctuation_if_another_separator_splits_every_row() 
 }
 
 #[test]
+fn one_comma_in_every_line_does_not_replace_tabs_in_a_table_with_short_rows() {
+    let table = |short: &str| {
+        let row = |i: usize| {
+            let remark = if i.is_multiple_of(20) { short } else { ["\tleft", "\tright"][i % 3 % 2] };
+            format!("{}\t{},{}\t{}{remark}\n", 20 + i % 50, 60 + i % 30, i % 10, ["ill", "well"][i % 2])
+        };
+        format!("age\tweight, kg\tlabel\tremark\n{}", (0..200).map(row).collect::<String>())
+    };
+    assert!(of_text(table("")).unwrap() == of_text(table("\t")).unwrap());
+}
+
+#[test]
 fn ambiguous_input_is_refused_with_the_setting_that_resolves_it() {
     let cases = [
         (

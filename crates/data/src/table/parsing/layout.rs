@@ -162,10 +162,11 @@ pub(in crate::table) fn find(
     } else {
         partings.retain(|parting| parting.width > 1);
     }
-    // If only one separator splits all rows evenly, the others are punctuation, such as commas in tab-separated text.
-    let mut regular =
-        partings.iter_mut().filter(|parting| parting.regular_badness.is_some() && parting.separator != b' ');
-    if let (Some(only), None) = (regular.next(), regular.next()) {
+    // If one separator splits all rows evenly and no other fits the first row, the others are punctuation.
+    let mut fitting = partings.iter_mut().filter(|parting| {
+        parting.separator != b' ' && parting.rows.first().is_some_and(|row| row.len() == parting.width)
+    });
+    if let (Some(only), None) = (fitting.next(), fitting.next()) {
         only.badness = only.regular_badness.unwrap_or(only.badness);
     }
     partings.sort_by(|a, b| a.badness.total_cmp(&b.badness).then(b.width.cmp(&a.width)));
