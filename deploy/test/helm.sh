@@ -67,6 +67,10 @@ start_cluster() {
   read -r etcd_port peer_port api_port < <(python3 -c '
 import socket
 sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
+for each in sockets:
+    # This leaves the port in the state TIME_WAIT, in which the system assigns it to no other socket.
+    with socket.create_connection(each.getsockname()):
+        each.accept()[0].close()
 print(*(each.getsockname()[1] for each in sockets))')
   local etcd=http://127.0.0.1:$etcd_port peer=http://127.0.0.1:$peer_port
   token=$(openssl rand -hex 16)

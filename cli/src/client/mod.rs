@@ -531,7 +531,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_invalid_address_and_an_unreachable_coordinator_give_different_errors() {
-        let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let free = crate::loopback::free_addresses(1).unwrap()[0];
         for (url, code, want) in [
             ("https://127.0.0.1:1", FailureCode::Usage, "--identity"),
             ("127.0.0.1:7077", FailureCode::Usage, "https://HOST:PORT"),

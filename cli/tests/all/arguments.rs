@@ -84,7 +84,7 @@ fn exit_codes_identify_the_kind_of_error() {
     let folder = tempfile::tempdir().unwrap();
     let run = folder.path().join("run.toml");
     std::fs::write(&run, "name = \"a\"\n").unwrap();
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let free = starling::loopback::free_addresses(1).unwrap()[0];
     let unreachable_url = format!("http://{free}");
     let out = folder.path().to_str().unwrap();
     for (args, code, wants) in [

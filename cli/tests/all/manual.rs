@@ -3,7 +3,6 @@
 
 use std::{
     fs,
-    net::TcpListener,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -83,7 +82,7 @@ fn a_newcomer_can_copy_the_manual_setup() {
     blocks.retain(|block| !block.starts_with("cargo install"));
     let script = blocks.concat();
     // Run the tutorial's commands on a free port, with fewer rounds.
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = starling::loopback::free_addresses(1).unwrap()[0].port();
     let url = format!("https://127.0.0.1:{port}");
     let script = script
         .replace("starling coordinator", "starling coordinator --page 127.0.0.1:0 --listen \"$LISTEN\"")

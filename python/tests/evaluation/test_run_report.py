@@ -3,7 +3,6 @@
 import html
 import json
 import re
-import socket
 import urllib.request
 
 import numpy as np
@@ -15,6 +14,7 @@ import starling
 from evaluation.test_pooled_evaluation import Counter
 from harness import targets
 from harness.marks import NEEDS_RELEASE
+from harness.processes import free_addresses
 from harness.settings import merged, privacy, write_toml
 from harness.sites import BUDGETED, SUMMARY, TRAINING, Sites
 from starling.client import run_binary
@@ -53,8 +53,7 @@ def many_metrics(index):
 
 @pytest.mark.usefixtures("on_path")
 def test_every_display_labels_and_limits_hundreds_of_metrics(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    (address,) = free_addresses(1)
 
     def fetch(path):
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/{path}") as reply:

@@ -4,7 +4,6 @@ import fcntl
 import json
 import re
 import shutil
-import socket
 import ssl
 import subprocess
 import urllib.parse
@@ -15,6 +14,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from harness.processes import free_addresses
 
 SOURCE = Path(__file__).with_name("oidc")
 INSTALLED = Path(__file__).parents[3] / "target" / "oidc-provider"
@@ -46,8 +47,7 @@ class OidcProvider:
     def __init__(self, folder: Path, accounts: dict[str, list[str]], redirect_urls: Sequence[str], tls: bool) -> None:
         self.folder, self.accounts, self.redirect_urls = folder, accounts, list(redirect_urls)
         self.ca_file = self._create_certificates() if tls else None
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.issuer = f"{'https' if tls else 'http'}://127.0.0.1:{probe.getsockname()[1]}"
+        self.issuer = f"{'https' if tls else 'http'}://{free_addresses(1)[0]}"
         #: How the provider differs from the standard after its next start; see `provider.js`.
         self.behaviour: dict[str, Any] = {}
         self._process: subprocess.Popen[str] | None = None

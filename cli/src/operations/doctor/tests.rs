@@ -374,7 +374,7 @@ async fn connectivity_checks_handle_plaintext_and_failed_connections() {
     let (_, made) = authority(&folder, 100 * DAY_S, DAY_S);
     let findings = client(&format!("https://{address}"), Some(&made.operator)).await;
     assert_bad(&findings, "client handshake", CheckOutcome::Fail, "", "http://");
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let free = crate::loopback::free_addresses(1).unwrap()[0];
     let findings = client(&format!("http://{free}"), None).await;
     assert_bad(&findings, "client port", CheckOutcome::Fail, "refused", "start the coordinator");
     assert!(

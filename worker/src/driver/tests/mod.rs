@@ -385,8 +385,13 @@ async fn refusals_are_retried_or_stop_the_worker() {
     assert!(matches!(&error, WorkerError::Refused { detail, .. } if detail.contains("not you")), "{error}");
 }
 
+/// Returns an address in the state `TIME_WAIT`: a server can ask for it, but the system assigns it to no other socket.
 fn free_address() -> SocketAddr {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let _client = std::net::TcpStream::connect(address).unwrap();
+    drop(listener.accept().unwrap());
+    address
 }
 
 /// Waits for the next change of a service's status.
