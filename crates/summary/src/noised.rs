@@ -2,7 +2,7 @@
 
 use crate::{
     FinalScores, ResultSummary,
-    quality::{TOLERATED_BIAS, USEFUL_SKILL, bias_advice},
+    quality::{TOLERATED_BIAS, USEFUL_SKILL},
     scores::Z,
 };
 use algorithms::{
@@ -32,7 +32,13 @@ impl FinalScores {
 }
 
 /// Warns unless the figure `name` or a more precise one shows that the model beats a constant, and warns about a bias.
-pub(crate) fn check(summary: &mut ResultSummary, spec: &RunSpec, scores: &FinalScores, name: &str) {
+pub(crate) fn check(
+    summary: &mut ResultSummary,
+    spec: &RunSpec,
+    scores: &FinalScores,
+    name: &str,
+    bias_advice: &str,
+) {
     let root = |value: f64| value.abs().clamp(0.01, 1.0).sqrt();
     let Some((skill, error)) = scores.estimate(name, |skill| 2.0 * root(skill) * (1.0 - skill).min(2.0))
     else {
@@ -75,11 +81,11 @@ pub(crate) fn check(summary: &mut ResultSummary, spec: &RunSpec, scores: &FinalS
         summary.skip(Code::ClassNeverPredicted, "the scores have privacy noise");
     }
     if spec.data.class_weights.is_empty() {
-        check_bias(summary, spec, scores, skill);
+        check_bias(summary, spec, scores, skill, bias_advice);
     }
 }
 
-fn check_bias(summary: &mut ResultSummary, spec: &RunSpec, scores: &FinalScores, skill: f64) {
+fn check_bias(summary: &mut ResultSummary, spec: &RunSpec, scores: &FinalScores, skill: f64, advice: &str) {
     let rmse = scores.figure("rmse");
     let Some(deviation) = rmse.or(scores.figure("brier").map(f64::sqrt)) else { return };
     let Some(((bias, error), outcome)) =
@@ -106,5 +112,5 @@ fn check_bias(summary: &mut ResultSummary, spec: &RunSpec, scores: &FinalScores,
             scores.class_name(1)
         )
     };
-    summary.warn(Code::BiasedPredictions, format!("{text}; {}", bias_advice(spec)));
+    summary.warn(Code::BiasedPredictions, format!("{text}; {advice}"));
 }

@@ -64,7 +64,7 @@ pub(crate) fn check_quality(
         SCORE_CHECKS[..3].iter().for_each(|check| summary.skip(*check, reason.text()));
         return false;
     };
-    let scores = check_scores(summary, spec, known.clone());
+    let scores = check_scores(summary, spec, known.clone(), &bias_advice(spec));
     if scores.noised_skill().is_some() {
         return false;
     }
@@ -86,11 +86,12 @@ pub(crate) fn check_quality(
 }
 
 /// Makes the checks that warn only on clear evidence, and so also suit the few rows of one site. Returns the scores with
-/// the names of their classes.
+/// the names of their classes. `bias_advice` ends a warning about biased predictions.
 pub(crate) fn check_scores(
     summary: &mut ResultSummary,
     spec: &RunSpec,
     mut scores: FinalScores,
+    bias_advice: &str,
 ) -> FinalScores {
     // Without a confusion matrix, a pretrained model may predict several of its classes for each record.
     let has_one_label = scores.confusion.is_some() || !is_pretrained(spec);
@@ -104,7 +105,7 @@ pub(crate) fn check_scores(
     }
     summary.scores = scores.main_scores();
     match scores.noised_skill() {
-        Some(name) => crate::noised::check(summary, spec, &scores, name),
+        Some(name) => crate::noised::check(summary, spec, &scores, name, bias_advice),
         None => check_skill(summary, spec, &scores),
     }
     if !spec.data.class_weights.is_empty() {
@@ -121,7 +122,7 @@ pub(crate) fn check_scores(
                 "only some sites sent results by class, and they have few cases",
             );
         } else if spec.data.class_weights.is_empty() && !scores.has_one_class() {
-            check_bias(summary, spec, &scores);
+            check_bias(summary, &scores, bias_advice);
         }
     }
     scores
@@ -316,7 +317,7 @@ fn check_classes(summary: &mut ResultSummary, spec: &RunSpec, scores: &FinalScor
 }
 
 /// Returns the likeliest remedy for biased predictions.
-pub(crate) fn bias_advice(spec: &RunSpec) -> String {
+fn bias_advice(spec: &RunSpec) -> String {
     if let Some(advice) = advice_without_training(spec) {
         return advice.to_owned();
     }
@@ -335,8 +336,16 @@ pub(crate) fn bias_advice(spec: &RunSpec) -> String {
     format!("try a lower `local.lr`; sites that differ may need fewer local steps or {remedy}")
 }
 
-fn check_bias(summary: &mut ResultSummary, spec: &RunSpec, scores: &FinalScores) {
-    let advice = bias_advice(spec);
+/// Returns the remedy for a bias at one site, where even a model of the pooled rows can have one.
+pub(crate) fn site_bias_advice(spec: &RunSpec) -> String {
+    format!(
+        "this site's outcomes may differ from the others' for reasons that no input shows, so recalibrate the predictions \
+         before using them here; if all sites together have this bias, {}",
+        bias_advice(spec)
+    )
+}
+
+fn check_bias(summary: &mut ResultSummary, scores: &FinalScores, advice: &str) {
     let margin = |deviation: f64| Z * deviation * scores.unit_error();
     if let (Some(bias), Some(rmse), Some(r2)) =
         (scores.figure("mean_error"), scores.figure("rmse"), scores.figure("r2"))

@@ -108,7 +108,7 @@ pub(crate) fn add_own_facts(summary: &mut ResultSummary, mut own: OwnFacts) {
     peer_models::check_own_overfitting(summary, &own.losses, &own.held_out_losses);
     summary.own_evaluation = own.scores.map(|(spec, scores)| {
         let mut checked = ResultSummary::default();
-        let rows = quality::check_scores(&mut checked, &spec, scores).rows;
+        let rows = quality::check_scores(&mut checked, &spec, scores, &quality::site_bias_advice(&spec)).rows;
         crate::OwnEvaluation {
             rows,
             round: own.scored_round,

@@ -302,6 +302,28 @@ fn a_bias_is_measured_against_the_deviation_of_the_outcome() {
 }
 
 #[test]
+fn a_bias_at_one_site_is_not_blamed_on_training_alone() {
+    let figures = [("r2", 0.75), ("rmse", 5.0), ("mean_error", -4.0)];
+    let scores = FinalScores {
+        figures: figures.iter().map(|&(name, value)| (name.to_owned(), value)).collect(),
+        rows: Some(10_000),
+        ..FinalScores::default()
+    };
+    let own = crate::OwnFacts {
+        rows: None,
+        notes: Vec::new(),
+        scores: Some((spec(""), scores)),
+        scored_round: None,
+        losses: Default::default(),
+        held_out_losses: Default::default(),
+    };
+    let pooled = assessed(&figures, 10_000, None, None);
+    assert!(pooled.warnings[0].text.contains("on average; try a lower `local.lr`"));
+    let at_site = pooled.for_owner(own).own_evaluation.unwrap();
+    assert!(at_site.warnings[0].text.contains("on average; this site's outcomes may differ"));
+}
+
+#[test]
 fn divergence_and_overfitting_are_told_from_noise() {
     for (train, held_out, expected) in [
         ([1.0, 9.0, 80.0], [1.0, 9.0, 80.0], vec!["diverged"]),
