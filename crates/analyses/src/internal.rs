@@ -15,6 +15,7 @@ pub use crate::{
     model_structure::{Factor, ModelStructure, PredictionNode, ProductTerm},
     report::evaluation::ModelEvaluation,
     report::excluded_site_rows,
+    rounding::significant,
     site_comparison::{
         association::is_sampled,
         comparison::{Comparison, Finding, Outcome},

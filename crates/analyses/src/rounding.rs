@@ -25,7 +25,7 @@ pub(crate) fn multiples(step: f64, low: f64, high: f64, limit: usize) -> Vec<f64
 }
 
 /// Formats a number with four significant digits, or with all digits before the decimal point.
-pub(crate) fn significant(number: f64) -> String {
+pub fn significant(number: f64) -> String {
     if number == 0.0 {
         return "0".to_owned();
     }

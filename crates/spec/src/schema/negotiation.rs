@@ -454,7 +454,7 @@ mod tests {
         };
         let agreed =
             negotiate_table_schema(vec![table("a", &[3.0, 3.2]), table("b", &[3_000.0, 3_200.0])]).unwrap();
-        let expected = "warning: column crp is about 3.1000 at a, but about 3100.0000 at b;";
+        let expected = "warning: column crp is about 3.100 at a, but about 3100 at b;";
         assert!(matches!(&agreed.notes[..], [note] if note.starts_with(expected)), "{:?}", agreed.notes);
     }
 }

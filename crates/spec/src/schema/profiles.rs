@@ -152,8 +152,9 @@ fn warning(
         Some((usual?, (site, odd)))
     });
     if let (Difference::Scale, Some(((first, usual), (site, odd)))) = (finding.difference, means) {
+        let [usual, odd] = [usual, odd].map(analyses::internal::significant);
         let text = format!(
-            "column {name} is about {usual:.4} at {first}, but about {odd:.4} at {site}; unless their populations differ \
+            "column {name} is about {usual} at {first}, but about {odd} at {site}; unless their populations differ \
              this much, check that they use the same unit"
         );
         return note(text).about_sites([first, site]);
