@@ -34,16 +34,16 @@ def generated(processes, model):
     return merged(tomllib.loads(file.read_text()), shorter)
 
 
-def start_federation(processes, east="pooled"):
+def start_federation(processes, east="pooled", is_masked=True):
     processes.run("starling", "init", "site", "d/north.csv", "--target=ill", "--preset=consortium", "--out=preset.toml")
     policy = tomllib.loads((processes.folder / "preset.toml").read_text())["policy"] | {"runs": "all"}
     assert policy["score_histograms"] == "pooled"
-    secret = processes.new_secret()
+    secure = {"secure": {"secret": processes.new_secret()}} if is_masked else {}
     sites = {
         site: {
             "data": {"d": {"kind": "table", "path": f"d/{site}.csv", "label": "ill"}},
             "policy": policy | ({"score_histograms": east} if site == "east" else {}),
-            "secure": {"secret": secret},
+            **secure,
         }
         for site in SITES
     }
@@ -108,6 +108,15 @@ def test_a_masked_fit_is_evaluated_only_by_its_own_sites(processes, analysis, he
     check = merged(run, {"name": "check", "evaluation.only": True})
     assert "with the same sites" in coordinator.run(merged(check, {"cohort.min_workers": 4}), "--from=fit").error
     assert processes.wait_for_state(coordinator.submit(merged(check, three), "--from=fit"), "finished")
+
+
+def test_the_report_of_an_unmasked_run_says_how_to_get_its_roc_plot(processes):
+    write_tables(processes.folder / "d", is_ill)
+    coordinator, run = start_federation(processes, is_masked=False), generated(processes, "network")
+    del run["secure"]
+    assert "auroc" not in scores(coordinator.run(run | {"name": "plain", "rounds": 10}).summary["summary"])
+    processes.run("starling", "run", "report", "plain", "--to=report.html")
+    assert "starling init run --secure" in (processes.folder / "report.html").read_text()
 
 
 @pytest.mark.parametrize("east", ["pooled", False])

@@ -81,7 +81,8 @@ fn reason_without_plots(summary: Option<&EvaluationSummary>, names: &[String]) -
     };
     format!(
         "There is no ROC or calibration plot. These need rows of two classes, and score histograms, which \
-         `policy.score_histograms` or `policy.min_records` can withhold.{mean}"
+         `policy.score_histograms` or `policy.min_records` can withhold. Under the preset `consortium`, add \
+         `[secure]` to the run file, as `starling init run --secure` does.{mean}"
     )
 }
 
