@@ -3,7 +3,7 @@
 use super::follow::{RunNotice, follow, run_outcome};
 use crate::terminal::summary::{self as result, StrictArgs};
 use crate::{
-    client::{CoordinatorTarget, OperatorConnection, RemoteArgs},
+    client::{OperatorConnection, RemoteArgs},
     terminal::{
         event::{LoggedEvent, names_next_command, recognise_reason},
         exit::{CommandError, FailureCode},
@@ -12,7 +12,7 @@ use crate::{
     },
 };
 use causes::{Cause, Code};
-use proto::{event::RunEvent, spec::RunSpec};
+use proto::{event::RunEvent, spec::RunSpec, v1::RunState};
 use std::{convert::Infallible, time::Duration};
 use tokio::{sync::Notify, time::timeout};
 
@@ -75,7 +75,7 @@ pub(super) async fn watch(
     let ended = tokio::select! {
         biased;
         ended = follow(&remote.target, &id, from, observe) => ended,
-        never = report_store_failures(&remote.target, &id, &activity, warn) => match never {},
+        never = explain_silence(remote, &id, &activity, warn) => match never {},
         _ = tokio::signal::ctrl_c() => {
             let text = format!("no longer watching; run {id} continues (`starling run watch {id}`)");
             Err(CommandError::new(FailureCode::Interrupted, text))
@@ -123,36 +123,44 @@ fn next_command(run: &str, spec: &RunSpec, has_best: bool) -> String {
     }
 }
 
-/// Warns if a run is quiet because the coordinator cannot write. No event reports that, since events are stored first.
-async fn report_store_failures(
-    target: &CoordinatorTarget,
+/// Prints why a run is quiet. No event reports a store failure, since events are stored first, or the sites that a run
+/// waits for.
+async fn explain_silence(
+    remote: &RemoteArgs,
     run: &str,
     activity: &Notify,
-    warn: impl Fn(&str),
+    print: impl Fn(&str),
 ) -> Infallible {
-    let (mut interval, mut has_warned) = (FIRST_STATUS_CHECK, false);
+    let (mut interval, mut printed) = (FIRST_STATUS_CHECK, None);
     loop {
         if timeout(interval, activity.notified()).await.is_ok() {
-            (interval, has_warned) = (FIRST_STATUS_CHECK, false);
-        } else if !has_warned {
-            interval = (interval * 2).min(MAX_STATUS_INTERVAL);
-            if let Some(reason) = store_failure(target, run).await {
-                warn(&format!("warning: {reason}"));
-                has_warned = true;
-            }
+            (interval, printed) = (FIRST_STATUS_CHECK, None);
+            continue;
+        }
+        interval = (interval * 2).min(MAX_STATUS_INTERVAL);
+        if let Some(text) =
+            reason_for_silence(remote, run).await.filter(|text| printed.as_ref() != Some(text))
+        {
+            print(&text);
+            printed = Some(text);
         }
     }
 }
 
-/// Returns the store failure that holds up a run. Connection errors are left to the event stream.
-async fn store_failure(target: &CoordinatorTarget, run: &str) -> Option<String> {
-    let detail = OperatorConnection::connect(target).await.ok()?.show_with_metadata(run).await.ok()?;
-    let reason = detail.summary?.reason;
-    let code = match detail.causes {
-        Some(causes) => causes.reason?.parse()?.code(),
-        None => recognise_reason(&reason)?.code(),
+/// Returns a message about what holds up a run. Connection errors are left to the event stream.
+async fn reason_for_silence(remote: &RemoteArgs, run: &str) -> Option<String> {
+    let detail =
+        OperatorConnection::connect(&remote.target).await.ok()?.show_with_metadata(run).await.ok()?;
+    let summary = detail.summary?;
+    let cause = match detail.causes {
+        Some(causes) => causes.reason.and_then(|reason| reason.parse()).and_then(|cause| cause.code()),
+        None => recognise_reason(&summary.reason).and_then(|cause| cause.code()),
     };
-    matches!(code, Some(Code::CoordinatorDiskFull | Code::StoreFailed)).then_some(reason)
+    if matches!(cause, Some(Code::CoordinatorDiskFull | Code::StoreFailed)) {
+        return Some(format!("warning: {}", summary.reason));
+    }
+    let is_waiting = summary.state() == RunState::Waiting && !summary.reason.is_empty();
+    (is_waiting && !remote.json).then(|| format!("note: the run is waiting: {}", summary.reason))
 }
 
 /// Like [`run_outcome`], for an analysis or a run without a committed round. Neither leaves a model from which

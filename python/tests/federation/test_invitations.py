@@ -311,7 +311,7 @@ def test_a_revoked_analysts_waiting_run_is_listed_and_marked(federation):
     federation.run("analyst", "login", "../operator/successor.invite")
 
 
-def test_a_check_names_an_absent_invitee_and_a_different_secret(federation):
+def test_a_check_names_an_absent_invitee_a_different_secret_and_a_revoked_site(federation):
     """Comes last, because it adds a site."""
     federation.run("operator", "init", "federation", "--sites", "west")
     text = REGRESSION.format(name="late", shares="false", columns=["a"])
@@ -324,6 +324,10 @@ def test_a_check_names_an_absent_invitee_and_a_different_secret(federation):
 
     wait_until(lambda: "waits for west (invited, but not joined yet);" in show(run)["reason"], "the reason")
     assert show(run)["committed"] == 0
+    folder = shlex.quote(str(federation.folder / "analyst"))
+    federation.processes.start("watch", "sh", "-c", f"cd {folder} && exec starling run watch {run} 2> watch.txt")
+    watched = federation.folder / "analyst/watch.txt"
+    wait_until(lambda: watched.exists() and "waits for west (invited" in watched.read_text(), "the watcher's note")
     without = federation.submit(REGRESSION.format(name="without", shares="false", columns=["a"]))
     federation.approve(without)
     federation.notice("operator", without, "finished")
@@ -347,3 +351,9 @@ def test_a_check_names_an_absent_invitee_and_a_different_secret(federation):
         lambda: "differs between east, north, south and west" in federation.attempt("analyst", *check).stdout, "west"
     )
     assert "not joined" not in federation.attempt("analyst", *check).stdout
+
+    federation.run("operator", "identity", "revoke", "worker", "west")
+    assert "west" not in federation.run("analyst", *check)
+    named = text.replace("min_workers = 3", f"min_workers = 3, workers = {[*SITES, 'west']}")
+    (federation.folder / "analyst/submitted.toml").write_text(named)
+    assert "worker `west` was revoked" in federation.attempt("analyst", *check).stdout

@@ -86,7 +86,7 @@ async fn collect(
     request: SiteCheckRequest,
     code: Option<Vec<u8>>,
 ) -> Result<SiteCheckReport, Status> {
-    let (mut replies, mut findings) = select_sites(service.fleet(), plan);
+    let (mut replies, mut findings) = select_sites(service, plan);
     if let Some(archive) = code {
         let message = CoordinatorMessage { body: Some(Body::Code(CodeArchive { archive })) };
         for (site, _) in replies.iter().filter(|(_, reply)| reply.findings.is_empty()) {
@@ -164,11 +164,19 @@ async fn ask(
 }
 
 /// Returns the sites of a run, with a finding for each one that cannot be asked, and the findings about the cohort.
-fn select_sites(fleet: &Fleet, plan: &RunPlan) -> (Replies, Vec<CheckFinding>) {
-    let spec = plan.spec();
+fn select_sites(service: &CoordinatorService, plan: &RunPlan) -> (Replies, Vec<CheckFinding>) {
+    let (fleet, spec) = (service.fleet(), plan.spec());
     let quarantined = fleet.quarantined();
     let (mut replies, mut findings, mut connected) = (Replies::new(), Vec::new(), 0);
     for (site, offers, is_connected) in fleet.known_offers(spec) {
+        if !is_connected && service.parts.access.was_revoked(&site) {
+            // A run expects a revoked site only if it names it.
+            if spec.cohort.workers.iter().flatten().any(|entry| *entry == site) {
+                let message = format!("worker `{site}` was revoked; remove it from `cohort.workers`");
+                findings.push(CheckFinding::problem("cohort", &message));
+            }
+            continue;
+        }
         let eligibility = check_offers(plan, spec.packs_uploads(), &offers);
         if !is_connected && offers.capabilities.is_empty() && spec.cohort.workers.is_none() {
             let message = format!(
