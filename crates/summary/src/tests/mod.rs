@@ -314,8 +314,8 @@ fn a_bias_at_one_site_is_not_blamed_on_training_alone() {
         notes: Vec::new(),
         scores: Some((spec(""), scores)),
         scored_round: None,
-        losses: Default::default(),
-        held_out_losses: Default::default(),
+        losses: Vec::new(),
+        held_out_losses: Vec::new(),
     };
     let pooled = assessed(&figures, 10_000, None, None);
     assert!(pooled.warnings[0].text.contains("on average; try a lower `local.lr`"));
