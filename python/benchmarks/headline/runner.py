@@ -10,6 +10,8 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -40,6 +42,28 @@ def write_json(file: Path, value: object) -> None:
     partial = file.with_suffix(".partial")
     partial.write_text(json.dumps(value, indent=1) + "\n")
     partial.replace(file)
+
+
+@contextmanager
+def _deferred_interrupts() -> Iterator[None]:
+    """Delays `KeyboardInterrupt` until the block ends. Inside `Popen`, it would lose the process that has started."""
+    received: list[int] = []
+    numbers = [number for number in signal.Signals if signal.getsignal(number) is signal.default_int_handler]
+    for number in numbers:
+        signal.signal(number, lambda caught, _: received.append(caught))
+    try:
+        yield
+    finally:
+        for number in numbers:
+            signal.signal(number, signal.default_int_handler)
+    if received:
+        raise KeyboardInterrupt
+
+
+def _end(process: subprocess.Popen[str]) -> None:
+    if process.returncode is None:
+        os.killpg(process.pid, signal.SIGTERM)
+        process.wait()
 
 
 class Runner:
@@ -75,22 +99,21 @@ class Runner:
             environment["TMPDIR"] = folder
             for name, first in (("PATH", folder), ("PYTHONPATH", str(ROOT / "python"))):
                 environment[name] = os.pathsep.join(filter(None, [first, environment.get(name)]))
-            # In a session of its own, the benchmark gets exactly one signal, which cannot interrupt its clean-up.
-            with subprocess.Popen(
-                words,
-                cwd=folder,
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                text=True,
-                start_new_session=True,
-            ) as process:
-                try:
-                    output, _ = process.communicate()
-                finally:
-                    if process.returncode is None:
-                        os.killpg(process.pid, signal.SIGTERM)
-                        process.wait()
+            with ExitStack() as stack:
+                with _deferred_interrupts():
+                    # In its own session, the benchmark gets exactly one signal, which cannot interrupt its clean-up.
+                    process = subprocess.Popen(
+                        words,
+                        cwd=folder,
+                        env=environment,
+                        stdin=subprocess.DEVNULL,
+                        stdout=subprocess.PIPE,
+                        text=True,
+                        start_new_session=True,
+                    )
+                    stack.enter_context(process)
+                    stack.callback(_end, process)
+                output, _ = process.communicate()
         if process.returncode:
             raise BenchmarkError(f"`{shlex.join(words)}` exited with {process.returncode}")
         return [json.loads(line) for line in output.splitlines()]

@@ -20,6 +20,16 @@ n=$(wc -l < calls)
 [ -e $n ] && . ./$n
 echo '{{"parameters": 1e5, "ratio": 2, "coordinator_peak_bytes": 5e7, "federated_seconds": 1, "seconds_median":' $n }}
 """
+# Runs the command, but `Popen` returns only after the child has had time to send a signal.
+SLOW_START = """
+import runpy, subprocess, time
+class Slow(subprocess.Popen):
+    def __init__(self, *arguments, **keys):
+        super().__init__(*arguments, **keys)
+        time.sleep(0.3)
+subprocess.Popen = Slow
+runpy.run_module("benchmarks.headline", run_name="__main__")
+"""
 
 
 def scripted_binary(folder, build="0123456789"):
@@ -29,8 +39,8 @@ def scripted_binary(folder, build="0123456789"):
     return binary
 
 
-def headline(binary, folder, *arguments):
-    command = [*COMMAND, binary, "--out", folder / "out", *arguments]
+def headline(binary, folder, *arguments, program=COMMAND):
+    command = [*program, binary, "--out", folder / "out", *arguments]
     return subprocess.run(command, cwd=ROOT / "python", capture_output=True, text=True)
 
 
@@ -73,10 +83,11 @@ def test_missing_inputs_are_listed_before_anything_is_measured(tmp_path):
         assert problem in done.stderr
 
 
-def test_an_interrupted_measurement_ends_its_benchmark_and_resumes(tmp_path):
+@pytest.mark.parametrize("program", [COMMAND, [sys.executable, "-c", SLOW_START]], ids=["running", "starting"])
+def test_an_interrupted_measurement_ends_its_benchmark_and_resumes(tmp_path, program):
     binary = scripted_binary(tmp_path)
     (tmp_path / "2").write_text("echo $$ > pid; kill $PPID; exec sleep 600")
-    assert "repeat the command to resume" in headline(binary, tmp_path, "--only", "round").stderr
+    assert "repeat the command to resume" in headline(binary, tmp_path, "--only", "round", program=program).stderr
     with pytest.raises(ProcessLookupError):
         os.kill(int((tmp_path / "pid").read_text()), 0)
 
