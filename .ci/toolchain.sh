@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Selects the Rust release of the development build. Its lints and one unstable option of Cargo change between releases.
 # A rust-toolchain.toml would also force this release on users, for whom any newer one works.
-rust_release=1.95.0
+rust_release=1.100.1
 
 if [[ $(rustc --version 2> /dev/null) != "rustc $rust_release "* ]]; then
   export RUSTUP_TOOLCHAIN=$rust_release

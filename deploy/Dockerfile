@@ -7,7 +7,7 @@ ARG BASE=debian:bookworm-slim
 # `cuda` compiles with NVIDIA's toolkit. BASE must then be the runtime image of the same release, as in compose/gpu.yml.
 ARG TOOLCHAIN=cpu
 
-FROM rust:1.95-slim-bookworm AS toolchain-cpu
+FROM rust:1.100-slim-bookworm AS toolchain-cpu
 
 FROM nvidia/cuda:12.8.1-devel-ubuntu24.04 AS toolchain-cuda
 COPY --from=toolchain-cpu /usr/local/rustup /usr/local/rustup

@@ -23,10 +23,10 @@ docker compose version > /dev/null 2>&1 || fail "there is no Compose 2"
 ! has starling || fail "the image starling is there, and would not be built: docker rmi starling"
 made+=(starling)
 if ! has debian:bookworm-slim; then debian base && import base debian:bookworm-slim; fi
-if ! has rust:1.95-slim-bookworm; then
+if ! has rust:1.100-slim-bookworm; then
   debian rust --include=gcc,libc6-dev
   cp -a "$(rustc --print sysroot)"/{bin,lib} "$dir/rust/usr/local"
-  import rust rust:1.95-slim-bookworm -c 'ENV CARGO_HOME=/usr/local/cargo PATH=/usr/local/bin:/usr/bin'
+  import rust rust:1.100-slim-bookworm -c 'ENV CARGO_HOME=/usr/local/cargo PATH=/usr/local/bin:/usr/bin'
 fi
 if ! has prom/prometheus; then
   install -D -t "$dir/prometheus/bin" /usr/bin/prometheus

@@ -174,8 +174,7 @@ impl ModelFile {
     }
 
     fn other_base(&self, folder: &BaseFolder, part: &str) -> Failure {
-        let commit =
-            self.base.commit.as_ref().map(|commit| format!(" (commit {commit})")).unwrap_or_default();
+        let commit = self.base.commit.as_ref().map_or_default(|commit| format!(" (commit {commit})"));
         let text = format!(
             "the base model in {} differs in `{part}` from the one that this model was trained on{commit}; give the \
              right folder with --base",

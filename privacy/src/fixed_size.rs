@@ -33,7 +33,7 @@ pub(crate) fn ln_moments(rate: f64, noise: f64) -> Box<dyn Fn(u32) -> f64> {
             } else if order <= MOST_EXACT {
                 let low = central[(j / 2) as usize];
                 let high = central[j.div_ceil(2) as usize];
-                simple.min(4.0_f64.ln() + 0.5 * (low + high))
+                simple.min(4.0_f64.ln() + f64::midpoint(low, high))
             } else {
                 simple
             };
@@ -59,6 +59,6 @@ fn central_moments(noise: f64) -> Vec<f64> {
         count: std::num::NonZeroU64::MIN,
     };
     let loss = PrivacyLoss::from_event(&event, Adjacency::AddRemove, 1);
-    let points = loss.map(|loss| loss.points(f64::from(MOST_EXACT) + 1.0)).unwrap_or_default();
+    let points = loss.map_or_default(|loss| loss.points(f64::from(MOST_EXACT) + 1.0));
     (0..=MOST_EXACT as i32 / 2 + 1).map(|k| points.ln_central(2 * k)).collect()
 }

@@ -225,7 +225,7 @@ impl PrivacyJournal {
     }
 
     fn last_line(&self) -> String {
-        self.entries.last().map(JournalEntry::to_line).unwrap_or_default()
+        self.entries.last().map_or_default(JournalEntry::to_line)
     }
 
     /// Returns the error message for a run whose privacy unit or adjacency differs from this ledger's.

@@ -215,7 +215,7 @@ impl NoiseStrategy {
     /// Returns the number of tree levels, ⌈log2(longest + 1)⌉, or 1 for a Toeplitz factor.
     pub fn depth(&self) -> u32 {
         match self {
-            Self::Tree { longest } => u64::BITS - longest.get().leading_zeros(),
+            Self::Tree { longest } => u64::BITS - longest.leading_zeros(),
             Self::Toeplitz { .. } => 1,
         }
     }

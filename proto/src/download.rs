@@ -29,7 +29,7 @@ impl ModelEncoding {
             format: self.format.name().to_owned(),
             digest: self.digest.0.to_vec(),
             length: self.format.words(parameters as usize) as u64,
-            base: self.base.map(|base| base.0.to_vec()).unwrap_or_default(),
+            base: self.base.map_or_default(|base| base.0.to_vec()),
         }
     }
 }

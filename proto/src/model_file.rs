@@ -141,7 +141,7 @@ fn parts(header: &ExportHeader) -> ModelParts {
         let shape = tensor.shape.iter().map(|extent| usize::try_from(*extent).unwrap_or(usize::MAX));
         (tensor.name.clone(), shape.collect())
     });
-    let mut others = header.parts.as_ref().map(ModelParts::from).unwrap_or_default();
+    let mut others = header.parts.as_ref().map_or_default(ModelParts::from);
     if header.buffers.is_none() {
         // If every buffer is personal, the shared model has no values for them.
         others.buffers.clear();

@@ -29,11 +29,12 @@ if [ ! -x "$dir/rust/bin/cargo" ]; then
   micromamba create --yes --quiet --prefix "$dir/rust" --channel conda-forge --no-deps \
     {rust,rust-src,rust-std-x86_64-unknown-linux-gnu,rust-std-aarch64-apple-darwin}=1.96
 fi
-unset RUSTC_WORKSPACE_WRAPPER
+# That release is the newest on conda-forge, and older than `rust-version`. rustc.sh enables what the code needs in it.
+export RUSTC_WORKSPACE_WRAPPER=$here/rustc.sh
 export PATH=$dir/rust/bin:$PATH CARGO_TARGET_DIR=$dir RUSTC_BOOTSTRAP=1
 
 # The numerical kernels stay optimised. Everything else takes far longer to optimise than to run here.
-options=(--locked)
+options=(--locked --ignore-rust-version)
 level_1=$(sed -n '/^\[profile.dev.package\]/,/^\[/ s/\.opt-level = 1$//p' Cargo.toml)
 for package in algorithms engine masks privacy $level_1; do
   options+=(--config "profile.dev.package.$package.opt-level=0")

@@ -168,7 +168,7 @@ async fn enrol(
     json: bool,
 ) -> Result<(), CommandError> {
     output::refuse_existing_secret(to)?;
-    let name = name.map(String::from).unwrap_or_default();
+    let name = name.map_or_default(String::from);
     let got =
         worker::access::enrol(coordinator, Arc::new(ProxyDialer::from_environment()), token, &name, to).await;
     let bundle = got.map_err(|status| crate::client::failure(coordinator, &status))?;

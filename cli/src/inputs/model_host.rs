@@ -136,7 +136,7 @@ impl EngineHost {
                 .and_then(|source| source.load_for(&spec.data, Split::Test));
             data.map(Arc::new).map_err(|error| unreadable(name, &error))
         };
-        let schema = spec.data.schema.as_ref().map(Schema::to_json).unwrap_or_default();
+        let schema = spec.data.schema.as_ref().map_or_default(Schema::to_json);
         let form = format!(
             "{schema} {:?} {:?}",
             spec::Cohort::for_run(spec),

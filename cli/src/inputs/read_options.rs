@@ -81,7 +81,7 @@ impl ReadOptionArgs {
             insert(&mut table, key, value)?;
         }
         CONFIGURATION
-            .translate(&mut &mut table, &["data", "NAME"])
+            .translate(&mut table, &["data", "NAME"])
             .map_err(|error| CommandError::usage(format!("--read: {}", error.detail)))?;
         Ok(table)
     }

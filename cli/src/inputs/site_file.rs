@@ -74,7 +74,7 @@ impl SiteSections {
                 notes.extend(list_columns(source, review)?);
             } else {
                 notes.extend(protect_identifiers(source, preset.is_some()));
-                let doubtful = preset.map(|_| doubtful_columns(source)).unwrap_or_default();
+                let doubtful = preset.map_or_default(|_| doubtful_columns(source));
                 notes.extend(doubtful.iter().map(|name| {
                     format!("`{name}` has many different values; name it in `person` or `exclude` if they identify people")
                 }));

@@ -262,7 +262,7 @@ pub(crate) fn main(args: &EvaluateArgs) -> Result<(), CommandError> {
     let results = ClassifierResults {
         title: &spec.name,
         examples: data.len(),
-        names: spec.data.schema.as_ref().map(Schema::classes).unwrap_or_default(),
+        names: spec.data.schema.as_ref().map_or_default(Schema::classes),
         summary: assess(&model, &w, &data, args.top(classes), threads)
             .map_err(|error| engine_failure(&error))?,
     };

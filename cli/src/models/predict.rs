@@ -271,7 +271,7 @@ fn json_lines(rows: &InferenceData, predict: &dyn Fn(usize) -> Value) -> Vec<u8>
         InferenceData::Lines(_) => Some("text"),
     };
     // File names and lines are only available as the first column of the output table.
-    let table = key.map(|_| rows.with_columns(&[], &|_| Vec::new())).unwrap_or_default();
+    let table = key.map_or_default(|_| rows.with_columns(&[], &|_| Vec::new()));
     let mut names = single_column(&String::from_utf8_lossy(&table)).into_iter().skip(1);
     let line = |row: usize| {
         let mut object = predict(row);

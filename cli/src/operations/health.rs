@@ -128,8 +128,7 @@ async fn check_several(args: &HealthArgs, addresses: &[&str]) -> Result<(), Comm
                 readiness,
             )
         } else {
-            let readiness =
-                readiness.map(|readiness| format!("  {}", describe(readiness))).unwrap_or_default();
+            let readiness = readiness.map_or_default(|readiness| format!("  {}", describe(readiness)));
             format!("{address:width$}  {:7}  {}{readiness}", role.unwrap_or("-"), error.unwrap_or(status))
         })?;
     }

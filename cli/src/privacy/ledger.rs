@@ -200,7 +200,7 @@ async fn answer(what: LedgerCommand) -> Result<(), CommandError> {
         LedgerCommand::Export { dataset, to, force, place, remote } => {
             output::refuse_existing(&to, force)?;
             let (journals, _) = place.journals(Some(&dataset), &remote).await?;
-            let text = journals.first().map(PrivacyJournal::export).unwrap_or_default();
+            let text = journals.first().map_or_default(PrivacyJournal::export);
             output::write_file(&to, force, &[text.as_bytes()])?;
             let entries = text.lines().count();
             if remote.json {

@@ -224,7 +224,7 @@ pub(crate) fn main(args: &LongRunArgs) -> Result<(), CommandError> {
     let bounds = args.bounds()?;
     let published = args.published.then(|| args.published()).transpose()?;
     let epsilon = |mu: f64| Mu::new(mu).map(|mu| mu.epsilon(args.delta)).map_err(CommandError::usage);
-    let threat = args.threat.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
+    let threat = args.threat.to_possible_value().map_or_default(|value| value.get_name().to_owned());
     if args.json {
         let list: Vec<Value> = bounds
             .iter()

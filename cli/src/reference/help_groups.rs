@@ -54,7 +54,7 @@ fn list(command: &Command, groups: Groups) -> String {
     let entry = |name: &'static str, about: String| Command::new(name).about(about);
     let names = groups.iter().flat_map(|(_, names)| names.iter().copied());
     let subcommands = names.filter_map(|name| Some((name, command.find_subcommand(name)?)));
-    let about = |subcommand: &Command| subcommand.get_about().map(ToString::to_string).unwrap_or_default();
+    let about = |subcommand: &Command| subcommand.get_about().map_or_default(ToString::to_string);
     let entries = subcommands.map(|(name, subcommand)| entry(name, about(subcommand)));
     let help = entry("help", "Prints this message or the help of a subcommand".to_owned());
     let renamed = RENAMED.iter().filter_map(|alias| {

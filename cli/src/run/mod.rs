@@ -389,7 +389,7 @@ async fn save(
         scratch.path().join("model.safetensors")
     };
     output::warn_unless_safetensors(&file);
-    let notes = summary.as_ref().map(ResultSummary::model_metadata).unwrap_or_default();
+    let notes = summary.as_ref().map_or_default(ResultSummary::model_metadata);
     let exported = export(&mut operator, wanted, &file, to.force, &notes).await?;
     if let Some((format, out)) = converted {
         to.conversion.write(&file, format, out)?;

@@ -45,7 +45,7 @@ pub(super) async fn list(
         });
     }
     let row = |run: &RunSummary| {
-        let cells = metadata.get(&run.id).map(cells).unwrap_or_default();
+        let cells = metadata.get(&run.id).map_or_default(cells);
         let summary = crate::terminal::summary::from_status(causes.get(&run.id));
         let warning = summary
             .filter(|summary| !summary.warnings.is_empty())

@@ -242,16 +242,17 @@ impl ConfigLayers {
 
     /// Converts the errors of the layers themselves into a failure with one line per error.
     fn failure(&self, errors: figment::Error) -> CommandError {
-        let line =
-            |error: figment::Error| self.locate(&error.path, error.metadata.as_ref(), &describe(&error.kind));
+        let line = |error: figment::Error| {
+            let source = error.origins().first().map(|origin| &*origin.metadata);
+            self.locate(&error.path, source, &describe(&error.kind))
+        };
         CommandError::usage(errors.into_iter().map(line).collect::<Vec<_>>().join("\n       "))
     }
 
     fn key_failure(&self, fault: &KeyFault, problem: &str) -> CommandError {
-        // Figment cannot look up a name that contains a dot, but the enclosing table has the same source.
-        let source = (1..=fault.path.len())
-            .rev()
-            .find_map(|steps| self.merged.find_metadata(&fault.path[..steps].join(".")));
+        // A missing key has the source of its enclosing table.
+        let source =
+            (1..=fault.path.len()).rev().find_map(|steps| self.merged.find_metadata(&fault.path[..steps]));
         CommandError::usage(self.locate(&fault.path, source, problem))
     }
 
@@ -273,7 +274,7 @@ impl ConfigLayers {
         let in_layer = |layer: &Figment| {
             let mut written = Vec::new();
             for (standard, released) in standard.iter().zip(&released) {
-                let is_there = |name: &&str| layer.contains(&[&written[..], &[*name]].concat().join("."));
+                let is_there = |name: &&str| layer.contains([&written[..], &[*name]].concat());
                 written.push([*standard, *released].into_iter().find(is_there)?);
             }
             Some(written)

@@ -22,7 +22,7 @@ fn commands() -> Vec<(String, Command)> {
 }
 
 fn examples(command: &Command) -> Vec<String> {
-    let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let text = command.get_after_help().map_or_default(ToString::to_string);
     // The steps of a first federation start with who runs them.
     let lines =
         text.strip_prefix("Examples:\n").unwrap_or_default().lines().filter(|line| line.starts_with(' '));
@@ -30,7 +30,7 @@ fn examples(command: &Command) -> Vec<String> {
 }
 
 fn description(command: &Command) -> String {
-    command.get_long_about().or(command.get_about()).map(ToString::to_string).unwrap_or_default()
+    command.get_long_about().or(command.get_about()).map_or_default(ToString::to_string)
 }
 
 /// Splits an example into arguments as a shell would, with sample values for its variables.
@@ -214,7 +214,7 @@ fn escape(text: &str) -> String {
 
 /// Renders an argument as a Markdown list item.
 fn render_argument(arg: &Arg) -> String {
-    let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
+    let help = arg.get_long_help().or(arg.get_help()).map_or_default(ToString::to_string);
     let paragraphs: Vec<&str> = help.split("\n\n").map(|text| text.trim_end_matches('.')).collect();
     let mut item = format!("* `{arg}`: {}.", escape(&paragraphs.join(". ")));
     for alias in arg.get_visible_aliases().unwrap_or_default() {
@@ -343,7 +343,7 @@ fn render_command(path: &str, command: &mut Command, arguments: &[String]) -> St
     ];
     blocks.extend(command.get_visible_aliases().map(|alias| format!("Also accepted as `{alias}`.")));
     let link = |child: &Command| format!("[`{0}`](#{1}-{0})", child.get_name(), anchor(path));
-    let summary = |child: &Command| escape(&child.get_about().map(ToString::to_string).unwrap_or_default());
+    let summary = |child: &Command| escape(&child.get_about().map_or_default(ToString::to_string));
     let children =
         command.get_subcommands().filter(|child| child.get_name() != "help" && !child.is_hide_set());
     // Only the root repeats the summaries, as the index of the page.
@@ -361,7 +361,7 @@ fn render_command(path: &str, command: &mut Command, arguments: &[String]) -> St
     if !examples.is_empty() {
         blocks.push(format!("Examples:\n\n```bash\n{}\n```", examples.join("\n")));
     }
-    let footer = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
+    let footer = command.get_after_long_help().map_or_default(ToString::to_string);
     if let Some((_, codes)) = footer.split_once("Exit codes:\n") {
         blocks.push(format!("Exit codes:\n\n```text\n{codes}\n```"));
     }

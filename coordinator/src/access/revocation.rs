@@ -256,15 +256,9 @@ fn row(
     let (role, name) = subject_to_proto(holder.role, &holder.name);
     IdentitySummary {
         role,
-        display_name: access
-            .store
-            .projects
-            .people
-            .get(&name)
-            .map(|person| person.name.clone())
-            .unwrap_or_default(),
+        display_name: access.store.projects.people.get(&name).map_or_default(|person| person.name.clone()),
         name,
-        serial: record.map(|record| record.serial.to_string()).unwrap_or_default(),
+        serial: record.map_or_default(|record| record.serial.to_string()),
         not_after: record.map_or(0, |record| record.not_after),
         is_blocked: is_name_blocked(access, holder).unwrap_or(true),
         connections: u32::try_from(access.connections.count_for(holder)).unwrap_or(u32::MAX),

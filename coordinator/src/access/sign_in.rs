@@ -202,7 +202,7 @@ fn try_admit(
             )));
         }
     }
-    let mut used_tokens = known.as_ref().map(|known| known.used_tokens.clone()).unwrap_or_default();
+    let mut used_tokens = known.as_ref().map_or_default(|known| known.used_tokens.clone());
     if let Some(token) = device_token {
         let is_revoked = closed.revoked_until(&holder).is_some_and(|revoked| person.issued_s < revoked);
         if is_revoked || !use_token(&mut used_tokens, token, person.issued_s, now) {
@@ -238,7 +238,7 @@ fn try_admit(
         let note = audit_note(&RemotePeer::new(address, Some(&identity)), AuditAction::Enrolled, described);
         let note =
             note.with_outcome(format!("{}; groups: {groups}", if has_role { "ok" } else { "no role" }));
-        let email = person.email.as_deref().map(shown).unwrap_or_default();
+        let email = person.email.as_deref().map_or_default(shown);
         let record = PersonRecord {
             issuer,
             subject,

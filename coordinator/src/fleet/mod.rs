@@ -119,7 +119,7 @@ impl Fleet {
             .inspect_err(|error| tracing::error!(%error, "the workers' data sets cannot be read"))
             .unwrap_or_default();
         let away = |(name, seen_ms)| {
-            let earlier_offers = holdings.remove(&name).map(WorkerOffers::from).unwrap_or_default();
+            let earlier_offers = holdings.remove(&name).map_or_default(WorkerOffers::from);
             (name, KnownWorker { seen: LastSeen::Earlier(seen_ms), earlier_offers, ..KnownWorker::default() })
         };
         Self {

@@ -71,7 +71,7 @@ impl Fleet {
         if lock(&self.quarantined).contains(&changed) == on {
             return Ok(());
         }
-        let scope = only.map(|run| format!(" in run {run}")).unwrap_or_default();
+        let scope = only.map_or_default(|run| format!(" in run {run}"));
         note.outcome.push_str(&scope);
         audited::set_quarantine_audited(&self.store, &changed, on, Some(note))?;
         if on {

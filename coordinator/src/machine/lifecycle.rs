@@ -174,7 +174,7 @@ impl RoundMachine {
     /// acceptable.
     pub(super) fn count_sum(&mut self, round: u64, updates: Vec<AcceptedUpdate>, out: &mut Vec<Action>) {
         let decision = self.offer_sum(updates.iter().map(|update| update.worker.as_str()), round);
-        let worker = updates.first().map(|update| update.worker.clone()).unwrap_or_default();
+        let worker = updates.first().map_or_default(|update| update.worker.clone());
         let is_accepted = decision == UploadDecision::Accept;
         out.push(Action::Verdict { worker, decision });
         if is_accepted {

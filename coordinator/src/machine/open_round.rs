@@ -139,10 +139,9 @@ impl OpenRound {
     pub(super) fn last_refusal(&self) -> String {
         let others = self.other_refusals.describe("worker", "also failed", "");
         let separator = if others.is_empty() { "" } else { "; " };
-        self.refusal
-            .as_ref()
-            .map(|(_, worker, detail)| format!("; the last one was `{worker}`: {detail}{separator}{others}"))
-            .unwrap_or_default()
+        self.refusal.as_ref().map_or_default(|(_, worker, detail)| {
+            format!("; the last one was `{worker}`: {detail}{separator}{others}")
+        })
     }
 
     /// Returns the state to persist for an open round, or for an abandoned round whose secret or group must

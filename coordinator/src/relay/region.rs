@@ -205,10 +205,7 @@ impl RegionTask {
         let answer_length = (order.answer_length as usize).min(analyses::MAX_ANSWER_WORDS);
         self.shared.answer_length.store(answer_length, Ordering::Relaxed);
         let model = order.vectors.iter().find(|vector| vector.name == MODEL);
-        let key = RoundKey {
-            round: order.round,
-            model: model.map(|model| model.digest.clone()).unwrap_or_default(),
-        };
+        let key = RoundKey { round: order.round, model: model.map_or_default(|model| model.digest.clone()) };
         let now = Instant::now();
         let at = self.rounds.iter().position(|round| round.key == key).unwrap_or_else(|| {
             self.rounds.push(RegionRound {
@@ -346,7 +343,7 @@ impl RegionTask {
 
     /// Adds one site's answer in an analysis to its round's sum.
     fn add_answer(&mut self, answer: &RelaySum) -> UploadDecision {
-        let worker = answer.updates.first().map(|update| update.worker.clone()).unwrap_or_default();
+        let worker = answer.updates.first().map_or_default(|update| update.worker.clone());
         let decision = self.offer(&worker, answer.round);
         let Some(round) = self.round(answer.round).filter(|_| decision == UploadDecision::Accept) else {
             return decision;
@@ -402,7 +399,7 @@ impl RegionTask {
             let header = UploadHeader {
                 run: shared.id.clone(),
                 round: round.key.round,
-                worker: summed.first().map(|update| update.worker.clone()).unwrap_or_default(),
+                worker: summed.first().map_or_default(|update| update.worker.clone()),
                 vectors: accumulators.iter().map(shape).collect(),
                 summed,
                 ..UploadHeader::default()

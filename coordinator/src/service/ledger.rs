@@ -93,7 +93,7 @@ pub(super) fn save_new_owner(
 ) -> Result<(), Status> {
     let owner = RunOwner {
         project: project(&record.spec).to_owned(),
-        submitter: caller.identity().map(|_| caller.name()).unwrap_or_default(),
+        submitter: caller.identity().map_or_default(|_| caller.name()),
         submitter_name: caller.display_name().to_owned(),
         submitted_ms: crate::Clock::unix_ms(),
     };

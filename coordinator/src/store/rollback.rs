@@ -327,7 +327,7 @@ mod tests {
             unit: PrivacyUnit::Client,
             adjacency: Adjacency::ZeroOut,
             round,
-            event: Some(event).filter(|_| round > 0),
+            event: (round > 0).then_some(event),
             gate: None,
             delta: 1e-5,
         }

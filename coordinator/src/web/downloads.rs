@@ -48,7 +48,7 @@ pub(super) fn links(run: &RunView, is_analysis: bool) -> Markup {
             @if report.model.is_some() { (link("model (JSON)", &[("file", "fit"), ("analysis", name)])) }
         }
     };
-    let parts = run.report.as_ref().map(standalone_parts).unwrap_or_default();
+    let parts = run.report.as_ref().map_or_default(standalone_parts);
     html! {
         @if run.report.is_some() || (!is_analysis && run.summary.committed > 0) {
             h2 { "Downloads" }
@@ -189,7 +189,7 @@ impl RunFiles<'_> {
             }
         }
         let digest = Digest::from_bytes(&weights.digest).map_err(Refusal::internal)?;
-        let notes = self.summary().map(|summary| summary.model_metadata()).unwrap_or_default();
+        let notes = self.summary().map_or_default(|summary| summary.model_metadata());
         let head = model_file::head(&header, digest, &notes).map_err(Refusal::internal)?;
         let values = ModelValues { weights: &[], buffers: &others[0], constants: &others[1] };
         let without_weights = ExportHeader { tensors: Vec::new(), ..header };

@@ -75,7 +75,7 @@ pub(crate) async fn serve(service: CoordinatorService, listener: TcpListener, st
     let has_tls = config.page.as_ref().is_some_and(|page| page.tls);
     let public_url = config.page.as_ref().and_then(|page| page.public_url.clone());
     let access_policy = DashboardAccess::new(&service.parts.access, config.page.as_ref());
-    let address = listener.local_addr().map(|address| address.to_string()).unwrap_or_default();
+    let address = listener.local_addr().map_or_default(|address| address.to_string());
     let is_specific = listener.local_addr().is_ok_and(|address| !address.ip().is_unspecified());
     let own_url = format!("{}://{address}/", if has_tls { "https" } else { "http" });
     tracing::info!("the dashboard is at {own_url}");

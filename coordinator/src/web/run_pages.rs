@@ -94,7 +94,7 @@ async fn approvals(run: &RunHandle) -> Markup {
         return html! {};
     }
     let detail = run.ask_if_idle(ACTOR_TIMEOUT, |reply| ActorCommand::Show { reply }).await;
-    let mut sites = detail.map(|detail| detail.approvals).unwrap_or_default();
+    let mut sites = detail.map_or_default(|detail| detail.approvals);
     sites.sort_by_key(|site| site.state() == ApprovalState::Accepted);
     let rows = sites.iter().take(APPROVALS).map(|site| {
         let tone = match site.state() {

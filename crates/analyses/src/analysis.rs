@@ -253,7 +253,7 @@ pub fn run_locally(analysis: &dyn Analysis, sites: &[Columns]) -> Result<Report,
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("plain data can be serialised")
+    postcard::to_vec(value).expect("plain data can be serialised")
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, AnalysisError> {

@@ -8,7 +8,7 @@ const COMPILED: [&str; 9] = ["pyc", "pyo", "pyd", "so", "dll", "dylib", "whl", "
 
 /// Returns the lower-case text after the last dot of the file name, or an empty string.
 pub(crate) fn extension(path: &str) -> String {
-    file_name(path).rsplit_once('.').map(|(_, extension)| extension.to_lowercase()).unwrap_or_default()
+    file_name(path).rsplit_once('.').map_or_default(|(_, extension)| extension.to_lowercase())
 }
 
 pub(crate) fn file_name(path: &str) -> &str {

@@ -182,7 +182,7 @@ impl fmt::Display for Review {
             writeln!(out, "dependency {dependency}")?;
         }
         for file in &self.files {
-            let note = file.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
+            let note = file.note.as_ref().map_or_default(|note| format!(" ({note})"));
             writeln!(out, "\n{} {}{note}", file.change, file.path)?;
             for hunk in &file.hunks {
                 writeln!(out, "{}", hunk.header)?;

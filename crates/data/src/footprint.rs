@@ -111,7 +111,7 @@ impl MemoryFootprint {
 
 /// Rounds up to [`PRECISION`] significant bits.
 fn round_up(count: u64) -> u64 {
-    let dropped = (u64::BITS - count.leading_zeros()).saturating_sub(PRECISION);
+    let dropped = count.bit_width().saturating_sub(PRECISION);
     count.div_ceil(1 << dropped).saturating_mul(1 << dropped)
 }
 

@@ -59,8 +59,8 @@ pub(crate) struct KeyPosition {
 ///
 /// # Errors
 /// Names the line of a key that is given under both names.
-pub fn translate_aliases(text: &str, mut table: &mut Table) -> Result<(), String> {
-    RUN_FILE.translate(&mut table, &[]).map_err(|error| KeyError::from(error).located(text))
+pub fn translate_aliases(text: &str, table: &mut Table) -> Result<(), String> {
+    RUN_FILE.translate(table, &[]).map_err(|error| KeyError::from(error).located(text))
 }
 
 /// Describes why the run file `text` is invalid, with the line. `validated` is the text that gave `error`: either
@@ -69,7 +69,7 @@ pub fn explain(text: &str, validated: &str, error: &SpecError) -> String {
     // A syntax error already names its line.
     let found = validated.parse::<Table>().ok().and_then(|mut table| {
         RUN_FILE
-            .translate(&mut &mut table, &[])
+            .translate(&mut table, &[])
             .map_or_else(|error| Some(error.into()), |()| validate(&table).err())
     });
     found.map_or_else(|| error.to_string(), |error| error.located(text))

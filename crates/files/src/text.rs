@@ -40,7 +40,8 @@ pub fn read_text(path: &Path) -> io::Result<String> {
     let bytes = fs::read(path)?;
     let damaged = |text: String| io::Error::new(ErrorKind::InvalidData, text);
     let wide = |number: fn([u8; 2]) -> u16| {
-        let numbers: Vec<u16> = bytes[2..].chunks_exact(2).map(|pair| number([pair[0], pair[1]])).collect();
+        let numbers: Vec<u16> =
+            bytes[2..].as_chunks::<2>().0.iter().map(|pair| number([pair[0], pair[1]])).collect();
         String::from_utf16(&numbers).map_err(|_| damaged("damaged UTF-16: save it as UTF-8".to_owned()))
     };
     match bytes[..] {

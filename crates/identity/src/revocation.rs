@@ -5,7 +5,7 @@ use crate::{
     error::{IdentityError, library_error},
     name::{Identity, Role, hex},
 };
-use rustls::{crypto::ring, pki_types::CertificateDer};
+use rustls::pki_types::CertificateDer;
 use std::{
     collections::BTreeMap,
     fmt::{self, Write},
@@ -111,7 +111,7 @@ impl RevocationList {
 fn signed_by(authority: &CertificateDer<'_>, body: &[u8], signature: &[u8]) -> Result<bool, IdentityError> {
     let (_, parsed) = X509Certificate::from_der(authority).map_err(library_error)?;
     let key = &parsed.public_key().subject_public_key.data;
-    let known = ring::default_provider().signature_verification_algorithms.all;
+    let known = crate::tls::provider().signature_verification_algorithms.all;
     Ok(known.iter().any(|algorithm| algorithm.verify_signature(key, body, signature).is_ok()))
 }
 

@@ -77,6 +77,7 @@ impl ResolvesClientCert for CurrentCertificate {
     }
 }
 
+#[expect(deprecated, reason = "ring has no post-quantum algorithms; see SECURITY.md")]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }

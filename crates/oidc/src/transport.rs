@@ -26,6 +26,7 @@ pub(crate) struct Transport {
 impl Transport {
     pub(crate) fn new(settings: &ProviderSettings) -> Result<Self, OidcError> {
         // This fails only if a provider is already installed.
+        #[expect(deprecated, reason = "ring has no post-quantum algorithms; see SECURITY.md")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let invalid = |problem| OidcError::Setting { key: "ca_file", problem };
         let timeout = Duration::from_secs(settings.timeout_s.get());

@@ -219,7 +219,7 @@ fn seconds(millis: u64) -> f64 {
 
 /// Returns the open round of a running run. A paused or ended run may still hold a stale cohort.
 fn open_round(run: &RunView) -> Option<&CohortView> {
-    Some(&run.cohort).filter(|_| run.summary.state() == RunState::Running)
+    (run.summary.state() == RunState::Running).then_some(&run.cohort)
 }
 
 /// Returns rejection counts by reason, including zero counts.

@@ -57,7 +57,7 @@ pub(crate) fn tables(
 
 /// Returns the class names in a run's JSON settings, if it has any.
 pub(crate) fn class_names(spec: &str) -> Vec<String> {
-    RunSpec::from_json(spec).map(|spec| summary::class_names(&spec)).unwrap_or_default()
+    RunSpec::from_json(spec).map_or_default(|spec| summary::class_names(&spec))
 }
 
 /// Returns the pooled per-class results and their coverage. A masked evaluation has them only in its curves.

@@ -17,7 +17,8 @@ const RARELY: u32 = 20;
 /// Writes a checkpoint, replacing the file atomically.
 pub(crate) fn write<T: Serialize>(file: &Path, state: &T) -> Result<(), SimulationError> {
     let failed = |error: &dyn std::fmt::Display| SimulationError::file(file, error);
-    let bytes = postcard::to_extend(state, MAGIC.to_vec()).map_err(|error| failed(&error))?;
+    let mut bytes = MAGIC.to_vec();
+    postcard::to_extend(state, &mut bytes).map_err(|error| failed(&error))?;
     let digest = blake3::hash(&bytes[MAGIC.len()..]);
     let written = files::replace_file(file, files::SHARED, |out| {
         out.write_all(&bytes)?;

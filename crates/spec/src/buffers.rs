@@ -8,7 +8,7 @@ use algorithms::personal::PersonalLayers;
 
 /// Returns the name and element count of each buffer.
 pub(super) fn lengths(spec: &RunSpec) -> impl Iterator<Item = (String, usize)> {
-    let buffers = spec.external().map(|model| model.buffers.as_slice()).unwrap_or_default();
+    let buffers = spec.external().map_or_default(|model| model.buffers.as_slice());
     buffers.iter().map(|(name, shape)| (name.clone(), shape.iter().product()))
 }
 

@@ -312,9 +312,8 @@ impl ParsedCohort {
 pub fn needs_exact_cells(spec: &RunSpec) -> bool {
     let ParsedCohort { derived, filters } = Cohort::for_run(spec).parse().unwrap_or_default();
     let has_private_strata = || {
-        let agreed = crate::ColumnSelection::for_run(spec)
-            .map(|selection| selection.in_schema(&spec.data))
-            .unwrap_or_default();
+        let agreed =
+            crate::ColumnSelection::for_run(spec).map_or_default(|selection| selection.in_schema(&spec.data));
         let is_absent = |name: &&str| agreed.iter().all(|column| !is_same(&column.name, name));
         crate::study(spec).is_some_and(|study| study.local_strata().iter().any(is_absent))
     };

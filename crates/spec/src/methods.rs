@@ -90,13 +90,12 @@ impl AnalysisKeys<'_> {
 
     /// Returns the time of a survival analysis, to follow the name of its event.
     fn follow_up(&self) -> String {
-        self.text("time").map(|time| format!(" over {time}")).unwrap_or_default()
+        self.text("time").map_or_default(|time| format!(" over {time}"))
     }
 
     /// Returns the outcome and the terms of a model.
     fn model(&self, outcome: &str) -> String {
-        let outcome =
-            self.text(outcome).map(|name| format!(" of {name}{}", self.follow_up())).unwrap_or_default();
+        let outcome = self.text(outcome).map_or_default(|name| format!(" of {name}{}", self.follow_up()));
         match self.text("formula") {
             Some(formula) => format!("{outcome} with the formula `{formula}`"),
             None => format!("{outcome} on {}", self.columns("all other columns")),
@@ -105,7 +104,7 @@ impl AnalysisKeys<'_> {
 
     fn method(&self, is_private: bool) -> String {
         let name = |key| self.text(key).unwrap_or_default();
-        let by = self.text("by").map(|by| format!(" by {by}")).unwrap_or_default();
+        let by = self.text("by").map_or_default(|by| format!(" by {by}"));
         match name("kind") {
             "describe" => format!("summarised {}{by}", self.columns("all columns")),
             "glm" => {

@@ -26,7 +26,7 @@ pub fn suggestion<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> 
     let near = relayed
         .or_else(|| nearest(&given, names()))
         .or_else(|| names().find(|name| given.len() > 2 && name.contains(&given)));
-    near.map(|near| format!(" (did you mean `{}`?)", known[near].escape_name())).unwrap_or_default()
+    near.map_or_default(|near| format!(" (did you mean `{}`?)", known[near].escape_name()))
 }
 
 /// Replaces the Rust number types that a serde error expects with the values that they allow.
@@ -70,7 +70,7 @@ pub(crate) fn explain_with(message: &str, aliases: Aliases) -> String {
     for name in parts.iter_mut().skip(3).step_by(2) {
         *name = aliases.standard_name(name);
     }
-    let hint = near.map(|near| format!(" (did you mean `{near}`?)")).unwrap_or_default();
+    let hint = near.map_or_default(|near| format!(" (did you mean `{near}`?)"));
     format!("{before}{}{hint}", parts.join("`"))
 }
 

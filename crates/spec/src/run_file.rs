@@ -186,9 +186,7 @@ fn balanced_weights_fault(file: &Value) -> Option<KeyFault> {
 /// Parses either spelling of a run file. The keys of an algorithm, a topology or an analysis are left to validation.
 pub(crate) fn parse(text: &str) -> Result<RunSpec, ParseError> {
     let mut document = DeTable::parse(text).map_err(ParseError::Syntax)?;
-    RUN_FILE
-        .translate(&mut document.get_mut(), &[])
-        .map_err(|error| ParseError::Syntax(Error::custom(error)))?;
+    RUN_FILE.translate(document.get_mut(), &[]).map_err(|error| ParseError::Syntax(Error::custom(error)))?;
     let file = key_faults::to_value(document.get_ref());
     let parsed = deserialize(is_analysis(&file), toml::de::Deserializer::from(document.clone()));
     let fault = match (ignored_fault(&file).or_else(|| balanced_weights_fault(&file)), parsed) {

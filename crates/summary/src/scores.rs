@@ -56,7 +56,7 @@ pub fn class_names(spec: &RunSpec) -> Vec<String> {
     if let Some(model) = spec.external().and_then(proto::spec::ExternalModel::fine_tuning) {
         return model.classes;
     }
-    spec.data.schema.as_ref().map(proto::spec::schema::Schema::classes).unwrap_or_default()
+    spec.data.schema.as_ref().map_or_default(proto::spec::schema::Schema::classes)
 }
 
 /// Returns the last round that has held-out scores.
@@ -144,7 +144,7 @@ impl FinalScores {
     #[must_use]
     pub fn with_classes_of(self, report: Option<&analyses::Report>) -> Self {
         let evaluation = report.and_then(analyses::internal::ModelEvaluation::from_report);
-        Self { classes: evaluation.map(|evaluation| evaluation.classes).unwrap_or_default(), ..self }
+        Self { classes: evaluation.map_or_default(|evaluation| evaluation.classes), ..self }
     }
 
     /// Returns R² around the held-out mean if the schema's mean, on which the metric `r2` rests, is clearly another one.

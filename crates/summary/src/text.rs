@@ -49,10 +49,10 @@ impl ResultSummary {
         }
         let facts = [
             ("sites", self.site_line()),
-            ("rows", self.rows.as_ref().map(rows).unwrap_or_default()),
+            ("rows", self.rows.as_ref().map_or_default(rows)),
             ("score", scores),
             ("last round", last),
-            ("score at this site", self.own_evaluation.as_ref().map(own_scores).unwrap_or_default()),
+            ("score at this site", self.own_evaluation.as_ref().map_or_default(own_scores)),
         ];
         let facts = facts.into_iter().filter(|(_, text)| !text.is_empty());
         let own = self.own_evaluation.iter().flat_map(|own| texts(&own.warnings));
@@ -114,7 +114,7 @@ impl ResultSummary {
 
 fn own_scores(own: &crate::OwnEvaluation) -> String {
     let scores = own.scores.iter().map(score).collect::<Vec<_>>().join(", ");
-    let round = own.round.map(|round| format!(" in round {round}")).unwrap_or_default();
+    let round = own.round.map_or_default(|round| format!(" in round {round}"));
     let rows =
         own.rows.filter(|_| !scores.is_empty()).map(|rows| format!(" on {}{round}", plural(rows, "row")));
     scores + &rows.unwrap_or_default()

@@ -65,7 +65,7 @@ pub fn integers(
         return Ok(RingVector::Wide(quanta));
     }
     // The loss depends on the data and is not covered by the privacy budget.
-    let loss = Some(loss).filter(|_| !spec.pipeline().is_private());
+    let loss = (!spec.pipeline().is_private()).then_some(loss);
     if let Some(packing) = spec.common_packing(algorithm, scale.length) {
         values = packing.values(&values).into();
     }

@@ -114,7 +114,7 @@ pub(super) fn prepare_upload(
     if out.next.values().chain(out.read.values()).all(|vector| algorithms::is_finite(vector)) {
         return Ok(out);
     }
-    let rate = steps.map(|(_, lr)| format!(" (learning rate {lr})")).unwrap_or_default();
+    let rate = steps.map_or_default(|(_, lr)| format!(" (learning rate {lr})"));
     let detail = format!("compression in round {} produced a value that is not finite{rate}", plan.round);
     Err(TrainError::Training(detail))
 }

@@ -16,8 +16,7 @@ pub(super) fn write(report: &TopologyReport, f: &mut fmt::Formatter<'_>) -> fmt:
     let connected = yes(analysis.components.len() <= 1);
     let aperiodic = yes(analysis.cycle_period == 1);
     writeln!(f, "strongly connected: {connected}   aperiodic: {aperiodic}   doubly stochastic: {doubly}")?;
-    let exact =
-        analysis.exact_after.map(|rounds| format!(" (exact every {rounds} rounds)")).unwrap_or_default();
+    let exact = analysis.exact_after.map_or_default(|rounds| format!(" (exact every {rounds} rounds)"));
     let sample = if analysis.periodic { "" } else { " (sampled)" };
     let lambda = report.lambda_round;
     let spectral_gap = report.gap;

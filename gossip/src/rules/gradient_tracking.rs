@@ -62,7 +62,7 @@ impl GossipAlgorithm for Tracking {
     }
 
     fn vectors(&self) -> Vec<(&'static str, NodeVectors)> {
-        let y = self.tracked.as_ref().map(|(y, _)| y.clone()).unwrap_or_default();
+        let y = self.tracked.as_ref().map_or_default(|(y, _)| y.clone());
         vec![("x", self.x.clone()), ("y", y)]
     }
 }

@@ -55,7 +55,7 @@ impl GossipAlgorithm for PushDiging {
     }
 
     fn models(&self) -> NodeVectors {
-        self.u.as_ref().map(PushSum::models).unwrap_or_default()
+        self.u.as_ref().map_or_default(PushSum::models)
     }
 
     fn method(&self) -> MixingMethod {
@@ -63,7 +63,7 @@ impl GossipAlgorithm for PushDiging {
     }
 
     fn vectors(&self) -> Vec<(&'static str, NodeVectors)> {
-        let y = self.tracked.as_ref().map(|(y, _)| y.clone()).unwrap_or_default();
+        let y = self.tracked.as_ref().map_or_default(|(y, _)| y.clone());
         let Some(u) = &self.u else { return Vec::new() };
         let masses = u.w.iter().map(|w| vec![*w]).collect();
         vec![("u", u.x.clone()), ("v", masses), ("x", u.models()), ("y", y)]

@@ -177,7 +177,7 @@ impl Topology for Edges {
         if view.nodes == self.graph.len() {
             return Ok(());
         }
-        let names = self.names().map(|names| format!(" ({})", names.join(", "))).unwrap_or_default();
+        let names = self.names().map_or_default(|names| format!(" ({})", names.join(", ")));
         let expected = format!("{}, the number of nodes in `edges`{names}", self.graph.len());
         Err(NodeCountError { topology: NAME, nodes: view.nodes, expected })
     }

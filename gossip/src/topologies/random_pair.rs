@@ -50,7 +50,7 @@ impl Topology for RandomPair {
         let mut stream = RandomStream::new(view.seed, ROW.name, &[view.nodes as u64, view.round]);
         let count = if self.0.matching { view.nodes } else { 2 };
         let mut graph = vec![Vec::new(); view.nodes];
-        for pair in stream.choose((0..view.nodes).collect(), count).chunks_exact(2) {
+        for pair in stream.choose((0..view.nodes).collect(), count).as_chunks::<2>().0 {
             graph[pair[0]].push(pair[1]);
             graph[pair[1]].push(pair[0]);
         }

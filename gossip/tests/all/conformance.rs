@@ -180,7 +180,7 @@ fn every_node_can_reach_every_other_node() {
             return;
         }
         // With one random pair per round, reaching every node takes about n log n rounds.
-        let rounds = topology.period(view.nodes).map_or(30, |period| period) * view.nodes as u64;
+        let rounds = topology.period(view.nodes).unwrap_or(30) * view.nodes as u64;
         let mut knows = vec![false; view.nodes];
         knows[view.nodes / 2] = true;
         for round in 0..rounds {

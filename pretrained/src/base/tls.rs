@@ -23,6 +23,7 @@ pub(super) struct TlsConnector(OnceLock<Result<Arc<ClientConfig>, String>>);
 fn client_config() -> Result<Arc<ClientConfig>, String> {
     let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    #[expect(deprecated, reason = "ring has no post-quantum algorithms; see SECURITY.md")]
     let versions = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;

@@ -109,9 +109,7 @@ impl InputTable {
             Ok(Content::Text(text)) => text.clone(),
             Ok(Content::Pair(texts)) => texts.join("\n"),
             Ok(Content::Words(words)) => words.join(" "),
-            Ok(Content::Chat(chat)) => {
-                chat.messages.last().map(|last| last.content.clone()).unwrap_or_default()
-            }
+            Ok(Content::Chat(chat)) => chat.messages.last().map_or_default(|last| last.content.clone()),
             _ => String::new(),
         })
     }

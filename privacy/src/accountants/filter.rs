@@ -190,10 +190,8 @@ mod tests {
             let mut ledger = PrivacyLedger::new(PrivacyUnit::Client, Adjacency::ZeroOut);
             for step in 0..2000 {
                 let left = filter.bound() - filter.cost(&ledger).unwrap();
-                let next = event(
-                    6.0 + f64::from(step % 7) + 0.01 / left.max(1e-3),
-                    Some(0.5).filter(|_| step % 3 == 0),
-                );
+                let next =
+                    event(6.0 + f64::from(step % 7) + 0.01 / left.max(1e-3), (step % 3 == 0).then_some(0.5));
                 match filter.admit(&ledger, &next) {
                     Ok(()) => ledger.record(next).unwrap(),
                     Err(FilterError::Exceeded(exceeded)) => {

@@ -101,10 +101,9 @@ impl Fixed384 {
         let mut shifted = Self::ZERO;
         let limbs = (bits / 64) as usize;
         let bits = bits % 64;
-        for i in limbs..LIMBS {
-            let from = i - limbs;
+        for (from, limb) in shifted.0.iter_mut().skip(limbs).enumerate() {
             let above = if from > 0 && bits > 0 { self.0[from - 1] << (64 - bits) } else { 0 };
-            shifted.0[i] = self.0[from] >> bits | above;
+            *limb = self.0[from] >> bits | above;
         }
         shifted
     }

@@ -97,8 +97,8 @@ async fn an_observer_sees_all_peers_without_becoming_a_member() {
         .map(|_| {
             let (observer, at) = (observer.clone(), [a.address, b.address]);
             tokio::spawn(async move {
-                for turn in 0.. {
-                    let _ = observer.status(at[turn % 2]).await;
+                for turn in [0, 1].into_iter().cycle() {
+                    let _ = observer.status(at[turn]).await;
                 }
             })
         })

@@ -57,7 +57,7 @@ impl<'a> PageWriter<'a> {
         self.roots.insert(page, root);
         self.explained.clear();
         self.blocks = vec!["## Top-level keys".to_owned()];
-        let earlier = like.map(|like| properties(self.roots[like])).unwrap_or_default();
+        let earlier = like.map_or_default(|like| properties(self.roots[like]));
         // A key that holds a table keeps its row, so that the table is one link away.
         let (same, own): (Vec<_>, Vec<_>) = own_properties(root)
             .into_iter()
@@ -201,7 +201,7 @@ impl<'a> PageWriter<'a> {
         let s = if plural { "s" } else { "" };
         match schema["format"].as_str().or(schema["type"].as_str()).unwrap_or("value") {
             "array" => {
-                let length = schema.get("maxItems").map(|length| format!("{length} ")).unwrap_or_default();
+                let length = schema.get("maxItems").map_or_default(|length| format!("{length} "));
                 format!("list{s} of {length}{}", self.describe(&schema["items"], true, key))
             }
             "object" => {
@@ -298,7 +298,7 @@ fn default_of(key: &Property, place: &str) -> String {
 
 /// Returns the sentence that gives the other name of a key or kind, if it has one.
 fn alias_note(schema: &Value) -> String {
-    schema["x-alias"].as_str().map(|alias| format!(" Also accepted as `{alias}`.")).unwrap_or_default()
+    schema["x-alias"].as_str().map_or_default(|alias| format!(" Also accepted as `{alias}`."))
 }
 
 /// Returns the values that a table's `kind` can have, as Markdown.

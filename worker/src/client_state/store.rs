@@ -154,7 +154,7 @@ impl ClientStateStore {
     /// Returns the vectors of the run's pending upload, or an empty map.
     pub fn upload(&self, run: &RunId) -> Vectors {
         let pending = self.records.get(run).and_then(|record| record.durable.pending.as_ref());
-        pending.map(|pending| pending.upload.clone()).unwrap_or_default()
+        pending.map_or_default(|pending| pending.upload.clone())
     }
 
     /// Returns whether a run's loaded state has a pending upload for this round.

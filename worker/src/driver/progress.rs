@@ -45,7 +45,7 @@ impl ProgressReporter {
         self.moved = Some(moved);
         let clock = Self::new(&self.line, &self.run, self.round, self.phase, self.last);
         AbortOnDropHandle::new(tokio::spawn(async move {
-            for report in 1.. {
+            for report in 1..=u64::MAX {
                 sleep(HEARTBEAT).await;
                 if last.borrow().elapsed() < STALL_TIMEOUT {
                     clock.send(report, 0);

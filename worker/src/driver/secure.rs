@@ -241,22 +241,16 @@ fn answer(rounds: &mut SecureRounds, run: &RunId, round: u64, step: SecureStep) 
         SecureStep::Close(announced) => {
             let salts = secure::salts(&announced).map_err(SecureAggregationError::from);
             let voted = salts.and_then(|salts| rounds.vote(run, round, salts));
-            let objection = voted
-                .as_ref()
-                .err()
-                .map(|error| log_objection(rounds, run, round, error))
-                .unwrap_or_default();
+            let objection =
+                voted.as_ref().err().map_or_default(|error| log_objection(rounds, run, round, error));
             let signature = voted.unwrap_or_default();
             let last = rounds.last(run);
             Some(Body::Vote(v1::Vote { run: name, round, signature, objection, last }))
         }
         SecureStep::Open(announced) => {
             let revealed = rounds.reveal(run, round, secure::parse_opening(announced));
-            let objection = revealed
-                .as_ref()
-                .err()
-                .map(|error| log_objection(rounds, run, round, error))
-                .unwrap_or_default();
+            let objection =
+                revealed.as_ref().err().map_or_default(|error| log_objection(rounds, run, round, error));
             let shares = revealed.unwrap_or_default();
             let last = rounds.last(run);
             Some(Body::Shares(v1::Shares { run: name, round, shares, objection, last }))

@@ -402,7 +402,7 @@ fn final_model(m: &proto::current::FinalModel) -> Result<CoordinatorCommand, Mes
         run: run(what, &m.run)?,
         round: m.round,
         committed: m.committed,
-        parts: m.parts.as_ref().map(ModelParts::from).unwrap_or_default(),
+        parts: m.parts.as_ref().map_or_default(ModelParts::from),
         model: vector(&m.model)?.ok_or_else(no_model)?,
         buffers: vector(&m.buffers)?,
         constants: vector(&m.constants)?,

@@ -137,7 +137,7 @@ pub(super) fn may_read_models(settings: &Settings, caller: &Identity) -> bool {
 
 fn parse_reader(entry: &str) -> Option<(Role, &str)> {
     let (role, name) = entry.split_once(' ')?;
-    Some((role.parse().ok()?, name)).filter(|_| name == "*" || name.parse::<WorkerName>().is_ok())
+    (name == "*" || name.parse::<WorkerName>().is_ok()).then_some((role.parse().ok()?, name))
 }
 
 /// Validates a peer's settings, including the keys that [`Config::check`] cannot see.

@@ -100,7 +100,7 @@ impl PeerConnections {
 
     /// Returns the name and address of each other member to which a running peer has a route, whatever its run.
     pub(super) fn members(&self) -> Vec<(String, String)> {
-        self.router.as_ref().map(|router| router.members()).unwrap_or_default()
+        self.router.as_ref().map_or_default(|router| router.members())
     }
 
     /// Returns the addresses behind a bootstrap address, or else that address.

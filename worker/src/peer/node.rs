@@ -366,8 +366,8 @@ impl PeerNode {
             account: i64::try_from(self.machine.account().units()).unwrap_or(i64::MAX),
             epoch: self.machine.membership().epoch(),
             model: bytes(&sketch),
-            change: summary.as_ref().map(|summary| bytes(&summary.sketch)).unwrap_or_default(),
-            correction: correction.map(|correction| bytes(&correction)).unwrap_or_default(),
+            change: summary.as_ref().map_or_default(|summary| bytes(&summary.sketch)),
+            correction: correction.map_or_default(|correction| bytes(&correction)),
         };
         let members: BTreeSet<u64> =
             self.machine.membership().live().iter().map(|member| member.id).collect();

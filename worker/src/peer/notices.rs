@@ -237,7 +237,7 @@ pub(super) async fn exchange_forever(host: Arc<PeerHost>) {
     let mut followed = BTreeSet::new();
     loop {
         // Peers of an older release announce no routes, so only the failure detector knows them.
-        let detected = host.active().map(|active| active.shared.view().detected.clone()).unwrap_or_default();
+        let detected = host.active().map_or_default(|active| active.shared.view().detected.clone());
         let detected = detected.into_iter().map(|(name, address)| (name, address.to_string()));
         for (name, address) in detected.chain(host.network.connections.members()).collect::<BTreeMap<_, _>>()
         {

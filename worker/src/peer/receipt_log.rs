@@ -85,9 +85,7 @@ impl ReceiptLog {
         let at = machine.round();
         let step = match &envelope.body {
             MessageBody::Transfer(transfer) => Some(transfer.round),
-            MessageBody::Verdict { verdict: TransferVerdict::Answered(_), .. } => {
-                Some(at).filter(|_| self.in_step)
-            }
+            MessageBody::Verdict { verdict: TransferVerdict::Answered(_), .. } => self.in_step.then_some(at),
             _ => return Ok(()),
         };
         self.append(&ReceiptEntry::Vector { from: Some(envelope.from.id), step, at })

@@ -149,7 +149,7 @@ async fn status(host: &PeerHost, is_owner: bool) -> Result<current::PeerStatusRe
     let reply = if let Some(active) = active.filter(|active| active.shared.view().has_started()) {
         active.ask(|reply| NodeRequest::Status { is_owner, reply }).await?
     } else {
-        let mut met = host.active().map(|active| active.shared.view().detected.clone()).unwrap_or_default();
+        let mut met = host.active().map_or_default(|active| active.shared.view().detected.clone());
         met.insert(host.name.clone(), host.network.address);
         let is_over = run.is_finished() && host.active().is_none();
         if met.len() < run.nodes() && blockers.is_empty() && !run.is_finished() {

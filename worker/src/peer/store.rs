@@ -173,7 +173,7 @@ fn read(bytes: &[u8]) -> Result<(StoredRecord, StoredHistory), String> {
 
 fn bytes(record: &StoredRecord, history: &StoredHistory) -> Result<Vec<u8>, String> {
     let mut bytes = MAGIC.to_vec();
-    bytes = postcard::to_extend(&(record, history), bytes).map_err(|error| error.to_string())?;
+    postcard::to_extend(&(record, history), &mut bytes).map_err(|error| error.to_string())?;
     let digest = blake3::hash(&bytes[MAGIC.len()..]);
     bytes.extend(digest.as_bytes());
     Ok(bytes)
@@ -248,7 +248,7 @@ mod tests {
         let (store, machine) = (PeerStore::open(folder.path()).unwrap(), machine(vec![1.0]));
         store.save(record(&machine), &DigestCache::default()).unwrap();
         let (older, _) = read(&fs::read(store.path("state")).unwrap()).unwrap();
-        let body = postcard::to_extend(&older, Vec::new()).unwrap();
+        let body = postcard::to_vec(&older).unwrap();
         fs::write(store.path("state"), [&MAGIC[..], &body, blake3::hash(&body).as_bytes()].concat()).unwrap();
         assert_eq!(seen(&store.load([7; 32]).unwrap().unwrap()), seen(&record(&machine)));
     }

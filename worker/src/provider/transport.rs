@@ -144,6 +144,7 @@ fn tls(config: &ProviderConfig, protocols: &[&[u8]]) -> Result<Arc<ClientConfig>
                 .into(),
         });
     }
+    #[expect(deprecated, reason = "ring has no post-quantum algorithms; see SECURITY.md")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

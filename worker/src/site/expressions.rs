@@ -26,7 +26,7 @@ pub(super) const SITE_VARIABLE_REFUSAL: &str = "the variable `site` would reveal
 
 /// Lists everything in a run file with which an analyst could single out rows.
 pub(crate) fn list(spec: &RunSpec) -> Vec<String> {
-    [cohort(spec), spec::study(spec).map(|study| study.expressions()).unwrap_or_default()].concat()
+    [cohort(spec), spec::study(spec).map_or_default(|study| study.expressions())].concat()
 }
 
 /// Lists a run's derived variables and filters.

@@ -377,7 +377,7 @@ impl JobPermit {
     /// Returns what lets the check of a secure run compare the sites' masking secrets, or else nothing.
     pub(crate) fn secret_tag(&self) -> String {
         let secure = self.config.secure.as_ref().filter(|_| self.plan.spec().secure.is_some());
-        secure.map(|secure| secure.secret.tag(self.run.as_str())).unwrap_or_default()
+        secure.map_or_default(|secure| secure.secret.tag(self.run.as_str()))
     }
 
     /// Applies the owner's policy to figures. The message does not reveal their counts.

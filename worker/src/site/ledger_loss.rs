@@ -152,8 +152,7 @@ pub fn describe(config_file: Option<&Path>, config: &Config) -> Vec<String> {
     let Ok(ledgers) = PrivacyLedgers::open(&config.state_dir) else { return Vec::new() };
     let Ok(link) = SiteLink::new(config_file, config) else { return Vec::new() };
     let counts: Option<EntryCounts> = link.counts_file.as_deref().and_then(|file| read_json(file).ok()?);
-    let place =
-        counts.map(|counts| format!("; it was last used in {}", counts.directory)).unwrap_or_default();
+    let place = counts.map_or_default(|counts| format!("; it was last used in {}", counts.directory));
     let loss = |name: &String| find(&ledgers, &link, name).ok()?;
     config.budgets.keys().filter_map(loss).map(|text| text + &place).collect()
 }

@@ -55,7 +55,7 @@ pub(super) fn findings(status: &PeerStatusReply) -> Vec<(&'static str, String)> 
     let pooled = &result["pooled"];
     let pooled =
         match (pooled["sites"].as_array().map_or(0, Vec::len), pooled["withheld"][&status.name].as_str()) {
-            (0, reason) => reason.map(|reason| format!("none: {reason}")).unwrap_or_default(),
+            (0, reason) => reason.map_or_default(|reason| format!("none: {reason}")),
             (sites, _) => format!(
                 "{} (predictions: {}, sites: {sites})",
                 format_metrics(numbers(&pooled["metrics"])),
@@ -68,14 +68,11 @@ pub(super) fn findings(status: &PeerStatusReply) -> Vec<(&'static str, String)> 
         .map(|text| ("BLOCKED", text.clone()))
         .chain(status.warnings.iter().map(|text| ("warning", text.clone())))
         .chain([
-            (
-                "training loss",
-                metrics["train_loss"].as_f64().map(|loss| format!("{loss:.4}")).unwrap_or_default(),
-            ),
+            ("training loss", metrics["train_loss"].as_f64().map_or_default(|loss| format!("{loss:.4}"))),
             ("held-out", format_metrics(named.chain(numbers(&metrics["eval_metrics"])))),
             (
                 "privacy spent",
-                metrics["epsilon"].as_f64().map(|epsilon| format!("ε = {epsilon:.3}")).unwrap_or_default(),
+                metrics["epsilon"].as_f64().map_or_default(|epsilon| format!("ε = {epsilon:.3}")),
             ),
             ("final model", result["digest"].as_str().unwrap_or_default().to_owned()),
             ("pooled metrics", pooled),

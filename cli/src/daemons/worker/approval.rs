@@ -167,8 +167,7 @@ fn as_json(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
 fn table_differences(config: &Config, review: &ConsentReview) -> Vec<String> {
     let is_due = review.state == ReviewState::Pending && review.spec.external().is_none();
     let source = config.datasets.get(&review.spec.data.name).filter(|_| is_due);
-    let found =
-        source.map(|source| data::internal::compare_with_run(source, &review.spec)).unwrap_or_default();
+    let found = source.map_or_default(|source| data::internal::compare_with_run(source, &review.spec));
     found.iter().map(|text| spec::escape_control_characters(text)).collect()
 }
 

@@ -50,7 +50,7 @@ pub(super) fn render(results: &SiteResults, run: &SiteRun) -> Result<String, Com
         algorithm,
         model: analysis.as_ref().map_or(model, |report| report.kind.to_string()),
         data: spec.data.name.clone(),
-        model_digest: digest.map(|digest| digest.to_string()).unwrap_or_default(),
+        model_digest: digest.map_or_default(|digest| digest.to_string()),
         ..RunSummary::default()
     };
     let metrics = rounds.iter().map(own).collect();

@@ -142,7 +142,7 @@ fn only_predicted_class(planned: &DemoPlan, folder: &folder::DemoFolder) -> Opti
     let path = folder.path("model.safetensors");
     let model = std::fs::read(&path).ok()?;
     let schema = scoring::schema_of(&path, &model).ok()?;
-    let names = schema.as_ref().map(Schema::classes).unwrap_or_default();
+    let names = schema.as_ref().map_or_default(Schema::classes);
     let held_out =
         planned.data.1.load_as(&DataSpec { schema, ..planned.spec.data.clone() }, Split::Test).ok()?;
     constant_prediction(&planned.spec.model, &model, &held_out, &names)

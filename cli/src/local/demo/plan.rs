@@ -278,7 +278,7 @@ impl DemoPlan {
         let data = &data.name;
         let model = self.model_kind();
         let algorithm = &algorithm.kind;
-        let read = self.read.as_ref().map(|read| format!("{read}\n")).unwrap_or_default();
+        let read = self.read.as_ref().map_or_default(|read| format!("{read}\n"));
         format!(
             "{read}{count} {sites} share {data} ({partition}); {model}, {algorithm}, {rounds} rounds, seed {seed}"
         )

@@ -55,7 +55,7 @@ pub(super) fn review_columns(source: &DataSource, proposed: ColumnList) -> Resul
             (text.values.len() > SHOWN_VALUES)
                 .then(|| format!("and {} more", text.values.len() - SHOWN_VALUES)),
         );
-        let doubt = column.left_out.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
+        let doubt = column.left_out.as_ref().map_or_default(|why| format!(" ({why})"));
         output::note(escape_control_characters(&format!(
             "`{}`{doubt}: {}",
             column.facts.name,

@@ -190,7 +190,7 @@ pub(super) fn main(args: &InitRunArgs) -> Result<(), CommandError> {
             format!(
                 "starling init federation --host HOST{} --sites A,B,C --analyst NAME{}",
                 flag("dataset", &data.name),
-                args.epsilon.map(|_| flag("preset", args.preset())).unwrap_or_default()
+                args.epsilon.map_or_default(|_| flag("preset", args.preset()))
             ),
         ),
     ];
@@ -372,7 +372,7 @@ fn simulate_command(args: &InitRunArgs, data: &Inspection) -> String {
 }
 
 fn site_command(args: &InitRunArgs, data: &Inspection) -> String {
-    let target = data.target.as_ref().map(|target| flag("target", target)).unwrap_or_default();
+    let target = data.target.as_ref().map_or_default(|target| flag("target", target));
     // `--target` already names the label, and the two cannot be combined.
     let options = args.shared.reading.as_given();
     let options = options.iter().filter(|option| option.split('=').next().map(str::trim) != Some("label"));

@@ -265,7 +265,7 @@ fn join(
     output::write_secret(&token_file, &invitation.token)?;
 
     let mut keys: toml::Table = draft.text.parse().map_err(CommandError::internal)?;
-    spec::aliases::CONFIGURATION.translate(&mut &mut keys, &[]).map_err(CommandError::internal)?;
+    spec::aliases::CONFIGURATION.translate(&mut keys, &[]).map_err(CommandError::internal)?;
     let config: ::worker::Settings = keys.try_into().map_err(CommandError::internal)?;
     if !publishes {
         // An earlier call may have published the columns.

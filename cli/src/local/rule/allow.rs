@@ -26,7 +26,7 @@ struct RulesSection {
 /// Returns the configuration text with `digest` allowed, or `None` if it is already allowed.
 pub(super) fn allow(text: &str, digest: Digest) -> Result<Option<String>, String> {
     let mut table: toml::Table = toml::from_str(text).map_err(|error| error.to_string())?;
-    spec::aliases::CONFIGURATION.translate(&mut &mut table, &[]).map_err(|error| error.detail)?;
+    spec::aliases::CONFIGURATION.translate(&mut table, &[]).map_err(|error| error.detail)?;
     let file: WorkerConfigSections = toml::from_str(text).map_err(|error| error.to_string())?;
     let Some(section) = file.rules else {
         let separator = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };

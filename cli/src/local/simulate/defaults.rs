@@ -29,7 +29,7 @@ pub(super) fn split(
     let value = |key: &str| key.split('.').try_fold(&file, |section, name| section.get(name));
     let number = |key| value(key)?.as_integer().and_then(|count| usize::try_from(count).ok());
     // A sweep's keys may be nested or dotted.
-    let axes = value("sweep").map(Value::to_string).unwrap_or_default();
+    let axes = value("sweep").map_or_default(Value::to_string);
     let is_set = |key: &str| {
         args.sets.iter().any(|set| set.affects(key))
             || key.rsplit('.').next().is_some_and(|last| axes.contains(last))

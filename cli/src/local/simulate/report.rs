@@ -63,7 +63,7 @@ fn line(summary: &Value) -> String {
     ];
     let found = known.into_iter().find_map(|(name, value)| Some(format!("{name} {}", value?)));
     let note = if summary["resumed"] == json!("finished") { "finished before" } else { "" };
-    let warning = result::from_object(summary).map(|summary| summary.brief()).unwrap_or_default();
+    let warning = result::from_object(summary).map_or_default(|summary| summary.brief());
     let note =
         if warning.is_empty() || note.is_empty() { warning + note } else { format!("{warning}  {note}") };
     format!(

@@ -55,7 +55,7 @@ pub(super) struct Warning {
 impl fmt::Display for CheckReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { name, target, kind, trains, .. } = self;
-        let trial = self.trial.as_ref().map(|trial| format!(" ({trial})")).unwrap_or_default();
+        let trial = self.trial.as_ref().map_or_default(|trial| format!(" ({trial})"));
         write!(f, "{name}{trial}: valid {kind} run for a {target}\nIt trains {trains}.")?;
         if let Some(parameters) = self.parameters {
             write!(f, " The model has {} parameters.", count(parameters as u64))?;

@@ -173,7 +173,7 @@ async fn receive(
         .as_ref()
         .map_or((Vec::new(), 0), |(_, assembler)| (assembler.announced().0.to_vec(), assembler.received()));
     let average = average.unwrap_or_default().to_owned();
-    let vector = other.map(|other| other.digest.clone()).unwrap_or_default();
+    let vector = other.map_or_default(|other| other.digest.clone());
     let run_id = run.to_owned();
     let asked = average.clone();
     let request = v1::ExportRequest { run: run_id, digest, offset, average: asked, vector, best, report };
@@ -243,7 +243,7 @@ pub(crate) fn describe(
     header: &ExportHeader,
     parameters: usize,
 ) -> Result<(ExportedModel, Vec<u8>), CommandError> {
-    let bytes = header.model.as_ref().map(|model| model.digest.as_slice()).unwrap_or_default();
+    let bytes = header.model.as_ref().map_or_default(|model| model.digest.as_slice());
     let digest = Digest::from_bytes(bytes).map_err(damaged)?;
     let average = Some(header.average.clone()).filter(|name| !name.is_empty());
     let head = model_file::head(header, digest, &[]).map_err(damaged)?;

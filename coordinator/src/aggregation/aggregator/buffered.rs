@@ -69,7 +69,7 @@ impl UpdateBuffer {
 
     /// Copies the list of buffered updates and looks up their base models.
     pub(super) fn prepare(&mut self, state: Option<&AsyncState>, model_of: impl Fn(u64) -> Option<Digest>) {
-        self.updates = state.map(|state| state.buffer.clone()).unwrap_or_default();
+        self.updates = state.map_or_default(|state| state.buffer.clone());
         let base = |update: &BufferedUpdate| Some((update.version, model_of(update.version)?));
         self.bases = self.updates.iter().filter_map(base).collect();
     }

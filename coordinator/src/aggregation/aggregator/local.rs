@@ -263,7 +263,7 @@ fn failed(reason: impl Into<String>) -> LocalAggregatorError {
 /// Concatenates vectors in the memory of the first, so that a single vector is not copied.
 fn into_concatenated(vectors: Vectors) -> Vec<f32> {
     let mut vectors = vectors.into_values();
-    let mut values = vectors.next().map(Arc::unwrap_or_clone).unwrap_or_default();
+    let mut values = vectors.next().map_or_default(Arc::unwrap_or_clone);
     vectors.for_each(|vector| values.extend_from_slice(&vector));
     values
 }

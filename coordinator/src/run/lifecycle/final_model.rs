@@ -31,7 +31,7 @@ pub(crate) fn buffers_and_constants(record: &RunRecord) -> [Option<VectorRef>; 2
 
 /// Returns the layout of the constants and tied tensors.
 pub(crate) fn file_parts(record: &RunRecord) -> FileParts {
-    record.file.as_ref().map(|file| file.parts.clone()).unwrap_or_default()
+    record.file.as_ref().map_or_default(|file| file.parts.clone())
 }
 
 /// Sends the final model, or what `share_result` selects, to a member of a finished run, if the worker keeps models. Returns whether it was sent.

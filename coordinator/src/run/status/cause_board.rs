@@ -40,7 +40,7 @@ impl CauseBoard {
             _ => None,
         };
         let summary = record.has_ended().then(|| crate::store::summaries::read(store, &record.id)).flatten();
-        let summary = summary.map(|(_, summary)| summary.to_json()).unwrap_or_default();
+        let summary = summary.map_or_default(|(_, summary)| summary.to_json());
         let status = watch::Sender::new(RunCauses { reason, summary, ..RunCauses::default() });
         Self { received: BTreeMap::new(), failure: None, status }
     }

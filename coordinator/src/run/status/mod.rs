@@ -86,7 +86,7 @@ pub(crate) fn summary(
         },
         data: record.spec.data.name.clone(),
         reason,
-        model_digest: record.vectors.get(algorithms::MODEL).map(ToString::to_string).unwrap_or_default(),
+        model_digest: record.vectors.get(algorithms::MODEL).map_or_default(ToString::to_string),
         best: machine.best().map(|BestRound { round, metric, value }| v1::BestRound { round, metric, value }),
         notes: Vec::new(),
     }
@@ -165,7 +165,7 @@ fn waiting_reason(record: &RunRecord, machine: &RoundMachine, unfit: &BTreeMap<S
         return format!("waiting up to {deadline_s} s for workers of {run}: {}", missing.join(", "));
     }
     let away = missing_candidates(record, machine, unfit);
-    let suffix = away.as_ref().map(|away| format!("; missing: {away}")).unwrap_or_default();
+    let suffix = away.as_ref().map_or_default(|away| format!("; missing: {away}"));
     if !unfit.is_empty() {
         let unfit = SiteDeclines::from(unfit.clone()).describe("worker", "cannot take part", "");
         return format!("{few}: {unfit}{suffix}");
@@ -285,7 +285,7 @@ fn members(
     machine: &RoundMachine,
     progress: &BTreeMap<String, String>,
 ) -> impl Iterator<Item = v1::CohortMember> {
-    let helpers = machine.awaited_helpers().map(|(workers, _)| workers).unwrap_or_default();
+    let helpers = machine.awaited_helpers().map_or_default(|(workers, _)| workers);
     let cohort = machine.cohort().iter().map(move |(worker, member)| v1::CohortMember {
         worker: worker.clone(),
         state: if machine.is_stuck(worker) {
@@ -315,7 +315,7 @@ fn on_version(machine: &RoundMachine, worker: &str, progress: &str) -> String {
 
 /// Lists the buffered updates of an asynchronous run. Their workers may already be training again.
 fn buffered(machine: &RoundMachine) -> impl Iterator<Item = v1::CohortMember> {
-    let buffer = machine.async_state().map(|async_state| async_state.buffer.as_slice()).unwrap_or_default();
+    let buffer = machine.async_state().map_or_default(|async_state| async_state.buffer.as_slice());
     buffer.iter().map(|update| v1::CohortMember {
         worker: update.worker.clone(),
         state: "buffered".to_owned(),

@@ -107,8 +107,7 @@ impl EndedRun {
             // Without figures from the sites, the scores are the coordinator's own.
             unscored: evaluation
                 .filter(|found| !found.figures.is_empty())
-                .map(|found| found.unscored)
-                .unwrap_or_default(),
+                .map_or_default(|found| found.unscored),
             score_gaps: gaps.map(|alert| alert.detail.clone()).collect(),
             own_models: None,
         }

@@ -26,9 +26,9 @@ impl CommonSettings {
         let people = oidc
             .map(|oidc| (&oidc.issuer, oidc.subject_claim.as_deref().unwrap_or("sub"), &oidc.groups_claim));
         Ok(Self(vec![
-            Some(authority.map(|authority| authority.fingerprint().to_string()).unwrap_or_default()),
+            Some(authority.map_or_default(|authority| authority.fingerprint().to_string())),
             Some(blake3::hash(&encode(config.added_keys().budgets())).to_string()),
-            Some(people.map(|people| blake3::hash(&encode(&people)).to_string()).unwrap_or_default()),
+            Some(people.map_or_default(|people| blake3::hash(&encode(&people)).to_string())),
             config.page.as_ref().map(|page| if page.tls { "required" } else { "" }.to_owned()),
         ]))
     }

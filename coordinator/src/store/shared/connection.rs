@@ -72,7 +72,9 @@ impl Endpoint {
         if config.get_keepalives_idle() == Config::new().get_keepalives_idle() {
             config.keepalives_idle(KEEPALIVE);
         }
-        let builder = ClientConfig::builder();
+        let builder = ClientConfig::builder_with_provider(super::tls_provider())
+            .with_safe_default_protocol_versions()
+            .expect("ring supports the default versions");
         let builder = match (&settings.ca_file, &ca_file) {
             (Some(_), _) if is_plain => {
                 return Err(misconfigured("`store.ca_file` is set, but `store.url` turns TLS off"));

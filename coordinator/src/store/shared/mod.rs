@@ -90,6 +90,11 @@ fn unavailable(detail: impl Display) -> StoreError {
     redb::Error::Io(std::io::Error::other(detail.to_string())).into()
 }
 
+#[expect(deprecated, reason = "ring has no post-quantum algorithms; see SECURITY.md")]
+fn tls_provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
 fn read_secret(key: &str, file: &Path) -> Result<String, StoreError> {
     let text =
         fs::read_to_string(file).map_err(|error| misconfigured(format!("cannot read `{key}`: {error}")))?;
@@ -188,7 +193,7 @@ impl Candidate {
             return Err(misconfigured("`store.schema` must have 1 to 63 bytes"));
         }
         // This fails only if the process has a provider already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = Arc::unwrap_or_clone(tls_provider()).install_default();
         let connection = Connection::new(settings)?;
         Bucket::new(&settings.objects)?;
         let check = ReadinessCheck::new(settings);

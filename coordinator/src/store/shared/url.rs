@@ -57,8 +57,7 @@ impl DatabaseUrl {
         let config =
             format!("{base}{}", kept.join(separator)).parse().map_err(|error: tokio_postgres::Error| {
                 // In the other form, the driver may quote a part of a password as a parameter.
-                let cause =
-                    error.source().filter(|_| is_url).map(|cause| format!(" ({cause})")).unwrap_or_default();
+                let cause = error.source().filter(|_| is_url).map_or_default(|cause| format!(" ({cause})"));
                 misconfigured(format!(
                     "`store.url` is not of the form postgresql://USER@HOST/DATABASE{cause}"
                 ))

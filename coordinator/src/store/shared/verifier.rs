@@ -26,7 +26,7 @@ impl DatabaseVerifier {
     ) -> Result<Self, StoreError> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
-        let inner = WebPkiServerVerifier::builder(roots.into())
+        let inner = WebPkiServerVerifier::builder_with_provider(roots.into(), super::tls_provider())
             .build()
             .map_err(|_| misconfigured("`store.ca_file` holds no certificate; name a file in PEM format"))?;
         Ok(Self { inner, trusted, accepts_any_host })

@@ -184,7 +184,7 @@ pub fn multinoulli<'a>(
         Some((value, set)) if value >= next.0 => Some((value, set)),
         _ => Some(next),
     });
-    names(profiles, &best.map(|(_, set)| set).unwrap_or_default())
+    names(profiles, &best.map_or_default(|(_, set)| set))
 }
 
 /// Estimates each member's marginal gain over sampled sets from which one sample of the member's group is

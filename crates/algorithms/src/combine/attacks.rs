@@ -82,7 +82,7 @@ fn quantile(p: f64) -> f64 {
     let mut low = 0.0;
     let mut high = 8.0;
     for _ in 0..60 {
-        let middle = 0.5 * (low + high);
+        let middle = f64::midpoint(low, high);
         let below = 0.5 * libm::erfc(-middle / std::f64::consts::SQRT_2);
         if below < p {
             low = middle;

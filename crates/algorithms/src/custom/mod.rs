@@ -421,8 +421,7 @@ impl<S: Scalar> Algorithm<S> for CustomAlgorithm {
         let (names, places): (Vec<&String>, Vec<usize>) = formulas.out.iter().unzip();
         // Updating in place is safe because each block is read before it is written. Only shared vectors are
         // copied.
-        let taken =
-            names.iter().map(|name| server.remove(*name).map(Arc::unwrap_or_clone).unwrap_or_default());
+        let taken = names.iter().map(|name| server.remove(*name).map_or_default(Arc::unwrap_or_clone));
         let mut results: Vec<Vec<S>> = taken.collect();
         let vector = |name: &str| match name.split_once('.') {
             Some(("server", name)) => names

@@ -57,8 +57,8 @@ fn ditto_converges_to_the_optimum_of_its_objective() {
     let mut federation =
         Federation::<f64>::plain(&problem, "ditto", &json!({"lambda": lambda, "server_lr": 0.0}));
     federation.run(&[vec![0, 1, 2, 3]], 400);
-    for client in 0..4 {
-        let v = federation.states[client][PERSONAL].as_ref().clone();
+    for (client, state) in federation.states.iter().enumerate() {
+        let v = state[PERSONAL].as_ref().clone();
         let slope = problem.gradient(client, &v).into_iter().zip(v.iter().zip(&problem.w0));
         let rest = slope.map(|(g, (v, w))| (g + lambda * (v - w)).abs()).fold(0.0, f64::max);
         assert!(rest < 1e-9, "client {client}: {rest:e}");

@@ -66,7 +66,7 @@ impl Estimator for AalenJohansen {
     fn report(&self, analysis: &CurveAnalysis, grid: Grid, counts: &Counts) -> Result<Report, AnalysisError> {
         let min_count = analysis.settings.min_count;
         let tables = LifeTables::new(analysis, grid, counts)?;
-        let by = analysis.groups.by.as_ref().map(|(_, name)| format!(" by {name}")).unwrap_or_default();
+        let by = analysis.groups.by.as_ref().map_or_default(|(_, name)| format!(" by {name}"));
         let title = format!("Cumulative incidence{by} (event: {})", analysis.survival.event.name);
         let mut report = Report::new(AnalysisKind::KaplanMeier, title);
         // `Report::curves` stays empty, because its readers label the values as survival.

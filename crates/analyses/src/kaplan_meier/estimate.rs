@@ -37,7 +37,7 @@ pub(crate) fn log_log_interval(survival: f64, greenwood: f64) -> [f64; 2] {
 
 /// Returns a report with its title, and the tables `groups` and `survival` without rows.
 pub(super) fn empty_report(analysis: &CurveAnalysis) -> (Report, Table, Table) {
-    let by = analysis.groups.by.as_ref().map(|(_, name)| format!(" by {name}")).unwrap_or_default();
+    let by = analysis.groups.by.as_ref().map_or_default(|(_, name)| format!(" by {name}"));
     let title = format!("Kaplan-Meier estimate{by} (event: {})", analysis.survival.event.name);
     let report = Report::new(AnalysisKind::KaplanMeier, title);
     let headings = ["group", "rows", "events", "median", "median_lower", "median_upper"];

@@ -32,7 +32,7 @@ impl Report {
     /// Returns the note of each sentence in [`Self::notes`].
     #[doc(hidden)]
     pub fn own_notes(&self) -> Vec<Note> {
-        let entries = self.table(TABLE).map(entries).unwrap_or_default();
+        let entries = self.table(TABLE).map_or_default(entries);
         let note = |sentence: &String| match entries.iter().find(|(known, _)| known == sentence) {
             Some((_, note)) => note.clone(),
             None => Note::remark(sentence),
@@ -175,7 +175,7 @@ impl From<Report> for StoredReport {
             model,
         } = report;
         let index = tables.iter().position(|table| table.name == TABLE);
-        let entries = index.map(|index| entries(&tables.remove(index))).unwrap_or_default();
+        let entries = index.map_or_default(|index| entries(&tables.remove(index)));
         let typed_notes = Some(StoredNotes { table_index: index.unwrap_or(0), entries });
         Self {
             kind,

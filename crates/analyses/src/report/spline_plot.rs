@@ -58,7 +58,7 @@ pub(super) fn draw(canvas: &mut Canvas, report: &Report, mut top: f64) -> f64 {
         let term = table.cell(curve[0], "term").text().unwrap_or_default();
         let variable =
             label(term.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')')).unwrap_or(term));
-        let reference = table.cell(curve[0], "reference").number().map(compact).unwrap_or_default();
+        let reference = table.cell(curve[0], "reference").number().map_or_default(compact);
         let is_partial = table.cell(curve[0], "left_out").text().is_some();
         let start = if is_partial { "Main effect only, against" } else { "Compared with" };
         let heading = format!("{start} {variable} = {reference}, with a pointwise 95% band");

@@ -83,8 +83,8 @@ impl ColumnLayout {
         let outcome = outcome.filter(|_| expectation != Expectation::Strata);
         Self {
             classes: owned(classes(&column)),
-            outcome_terms: owned(outcome.map(terms).unwrap_or_default()),
-            terms: owned(outcome.map(|_| terms(&column)).unwrap_or_default()),
+            outcome_terms: owned(outcome.map_or_default(terms)),
+            terms: owned(outcome.map_or_default(|_| terms(&column))),
             column,
             expectation,
             is_outcome,
@@ -153,7 +153,7 @@ impl ColumnLayout {
             words[LOG_VARIANCE] = people.saturating_mul(scale.log_variance.into());
             words[self.scale_bins().start + scale_bin(scale.log_mean) as usize] = 1;
         }
-        for (name, class) in self.classes.iter().zip(words[CLASSES..].chunks_exact_mut(2)) {
+        for (name, class) in self.classes.iter().zip(words[CLASSES..].as_chunks_mut::<2>().0) {
             let people = classes.get(name).copied().unwrap_or(0);
             (class[0], class[1]) = (people.into(), (people > 0).into());
         }

@@ -118,8 +118,7 @@ impl ColumnProfile {
             scale: has_scale.then(|| log_scale(coarse(counts[NONZERO]), present().filter(|x| *x != 0.0))),
             classes: classes.iter().zip(CLASSES..).filter_map(class).collect(),
             association: association
-                .map(|outcome| Association::new(columns, rows, [index, outcome], minimum))
-                .unwrap_or_default(),
+                .map_or_default(|outcome| Association::new(columns, rows, [index, outcome], minimum)),
         }
     }
 
@@ -185,7 +184,7 @@ impl ColumnProfile {
     /// Takes the association with the outcome from another profile of the same column.
     #[must_use]
     pub fn with_association_of(self, other: Option<&Self>) -> Self {
-        Self { association: other.map(|other| other.association.clone()).unwrap_or_default(), ..self }
+        Self { association: other.map_or_default(|other| other.association.clone()), ..self }
     }
 }
 

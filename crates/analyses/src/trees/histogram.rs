@@ -90,7 +90,7 @@ impl BinMatrix {
     fn unpack(&mut self, words: &mut [i64]) {
         let lanes = self.slots.iter_mut().zip(&self.lanes);
         let slots = lanes.flat_map(|(slots, &bins)| &mut slots[..bins]);
-        for (slot, words) in slots.zip(words.chunks_exact_mut(BIN_WORDS)) {
+        for (slot, words) in slots.zip(words.as_chunks_mut::<BIN_WORDS>().0) {
             let Slot([gradient, packed]) = std::mem::take(slot);
             words[0] += gradient;
             words[1] += packed >> COUNT_BITS;

@@ -117,7 +117,7 @@ impl PrivateBoosting {
         let hessian_unit = WORD_UNIT * self.hessian_weight();
         let noise = self.privacy.noise_multiplier * self.row_norm() / hessian_unit;
         let leaves: Vec<usize> = tree.leaves().collect();
-        for (leaf, sums) in leaves.into_iter().zip(sums.chunks_exact(2)) {
+        for (leaf, sums) in leaves.into_iter().zip(sums.as_chunks::<2>().0) {
             let hessian = (sums[1] as f64 / hessian_unit).max(0.0);
             let denominator = (hessian + self.problem.settings.l2 + SHRINKAGE * noise).max(1.0 / WORD_UNIT);
             let weight = (-(sums[0] as f64) / WORD_UNIT / denominator).clamp(-MAX_WEIGHT, MAX_WEIGHT);

@@ -34,7 +34,9 @@ impl Sums {
 
     pub(super) fn parse_all(words: &[i64]) -> Vec<Self> {
         words
-            .chunks_exact(BIN_WORDS)
+            .as_chunks::<BIN_WORDS>()
+            .0
+            .iter()
             .map(|bin| Self { gradient: bin[0], hessian: bin[1], rows: bin[2] })
             .collect()
     }
@@ -101,7 +103,7 @@ impl<'a> SplitFinder<'a> {
 
     /// Returns the sums of a node, after checking that its histogram covers exactly `rows` rows.
     pub(super) fn total(&self, histogram: &[Sums], rows: i64) -> Result<Sums, AnalysisError> {
-        let total = self.by_feature(histogram).next().map(Sums::total).unwrap_or_default();
+        let total = self.by_feature(histogram).next().map_or_default(Sums::total);
         let is_possible =
             |bin: &Sums| (0..=rows).contains(&bin.rows) && bin.hessian >= bin.count().rows() as i64;
         let is_consistent = histogram.len() == self.bins()

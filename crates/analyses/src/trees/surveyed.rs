@@ -187,7 +187,7 @@ impl SurveyedBoosting {
     /// Returns the sums of every node from those of the leaves.
     fn node_sums(&self, tree: &Tree, words: &[i64]) -> Vec<NodeSums> {
         let mut sums = vec![NodeSums::default(); tree.nodes.len()];
-        for (leaf, words) in tree.leaves().zip(words.chunks_exact(2)) {
+        for (leaf, words) in tree.leaves().zip(words.as_chunks::<2>().0) {
             let [gradient, hessian] = [0, 1].map(|word| words[word] as f64 / WORD_UNIT);
             sums[leaf] = NodeSums { gradient, hessian: hessian / self.hessian_weight(), leaves: 1.0 };
         }

@@ -236,7 +236,7 @@ impl Analysis for CrossValidation {
     }
 
     fn rows_used(&self, rows: &Columns) -> Vec<bool> {
-        rows.mask(self.divide(rows).map(|(_, folds)| folds.members.concat()).unwrap_or_default())
+        rows.mask(self.divide(rows).map_or_default(|(_, folds)| folds.members.concat()))
     }
 
     fn answer(

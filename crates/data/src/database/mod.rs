@@ -119,7 +119,7 @@ impl<'a> DatabaseSource<'a> {
     pub(crate) fn read(&self, held_out: bool) -> Result<Vec<u8>, DataError> {
         let mut bytes = Vec::new();
         self.execute(vec![(self.keys.query_for(held_out), &mut bytes)]).map_err(|error| {
-            let detail = error.detail.map(|detail| format!(": {detail}")).unwrap_or_default();
+            let detail = error.detail.map_or_default(|detail| format!(": {detail}"));
             DataError::table(self.path)(TableReadError::failed_query(error.summary + &detail))
         })?;
         Ok(bytes)

@@ -213,6 +213,7 @@ fn tls_config(keys: &DatabaseKeys) -> Result<ClientConfig, QueryError> {
             "no certificate authority was found: set `ca_file` to a PEM file with the server's",
         ));
     }
+    #[expect(deprecated, reason = "ring has no post-quantum algorithms; see SECURITY.md")]
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| QueryError::new(error.to_string()))?;
@@ -222,7 +223,7 @@ fn tls_config(keys: &DatabaseKeys) -> Result<ClientConfig, QueryError> {
 #[allow(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
 fn query_error(error: postgres::Error) -> QueryError {
     let Some(reported) = error.as_db_error() else {
-        let cause = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
+        let cause = error.source().map_or_default(|cause| format!(": {cause}"));
         // Allowed text match: the PostgreSQL driver reports these causes only as text.
         let advice = match &cause {
             text if text.contains("certificate") => "; check `ca_file` and the host name in `url`",

@@ -80,7 +80,7 @@ impl Distortion {
     fn bend(&self, point: Point) -> Point {
         let last = (GRID - 1) as f64;
         let locate = |c: f64| {
-            let at = ((c + 1.0) * 0.5 * last).clamp(0.0, last);
+            let at = (f64::midpoint(c, 1.0) * last).clamp(0.0, last);
             let cell = (at as usize).min(GRID - 2);
             let t = at - cell as f64;
             (cell, t * t * (3.0 - 2.0 * t))
@@ -135,7 +135,7 @@ fn between_points(a: Point, b: Point, t: f64) -> Point {
 fn catmull_rom([a, b, c, d]: [f64; 4], t: f64) -> f64 {
     let cubic = -a + 3.0 * b - 3.0 * c + d;
     let quadratic = 2.0 * a - 5.0 * b + 4.0 * c - d;
-    0.5 * (2.0 * b + t * (c - a + t * (quadratic + t * cubic)))
+    f64::midpoint(2.0 * b, t * (c - a + t * (quadratic + t * cubic)))
 }
 
 /// Updates each nearby pixel's squared distance to the nearest stroke with the segment from `a` to `b`.

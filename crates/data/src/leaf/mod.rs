@@ -194,7 +194,7 @@ impl LeafDataset {
         let train = train.into_iter().map(|file| (file, (!divided).then_some(Split::Train)));
         let test = test.into_iter().flatten().map(|file| (file, Some(Split::Test)));
         let files: Vec<(PathBuf, Option<Split>)> = train.chain(test).collect();
-        let file = files.first().map(|(file, _)| file.clone()).unwrap_or_default();
+        let file = files.first().map_or_default(|(file, _)| file.clone());
         let mut whole = Self { file, ..Self::default() };
         for some in files.chunks(rayon::current_num_threads()) {
             let read: Vec<Result<Self, DataError>> =

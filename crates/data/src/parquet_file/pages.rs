@@ -55,7 +55,7 @@ impl DecompressionBudget {
     }
 
     fn spend(&self, bytes: u64) -> Result<()> {
-        let spent = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes));
+        let spent = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes));
         spent.map(drop).map_err(|_| refusal(too_large()))
     }
 }

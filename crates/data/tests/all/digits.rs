@@ -70,7 +70,7 @@ fn constants_match_the_image_statistics() {
 #[test]
 fn every_digit_is_visible_and_inside_the_frame() {
     let data = digits(1000, 3).load(Split::Train, 0).unwrap();
-    for (index, image) in pixels(&data).chunks_exact(784).enumerate() {
+    for (index, image) in pixels(&data).as_chunks::<784>().0.iter().enumerate() {
         let ink = image.iter().filter(|&&v| v > 110).count();
         assert!((15..400).contains(&ink), "image {index} has {ink} inked pixels");
         let border = (0..784).filter(|i| i % 28 == 0 || i % 28 == 27 || *i < 28 || *i >= 756);
@@ -94,7 +94,7 @@ fn linear_answers(train: &Dataset, test: &Dataset) -> Vec<u32> {
     let mut weights = vec![0.0f32; 10 * 785];
     let scores = |weights: &[f32], image: &[f32]| {
         let dot = |row: &[f32]| row[..784].iter().zip(image).map(|(w, x)| w * x).sum::<f32>() + row[784];
-        weights.chunks_exact(785).map(dot).collect::<Vec<f32>>()
+        weights.as_chunks::<785>().0.iter().map(|row| dot(row)).collect::<Vec<f32>>()
     };
     for epoch in 0..30 {
         let rate = 0.004 / (1.0 + epoch as f32 / 3.0);
@@ -106,7 +106,7 @@ fn linear_answers(train: &Dataset, test: &Dataset) -> Vec<u32> {
                 *s = (*s - top).exp();
             }
             let sum: f32 = p.iter().sum();
-            for (class, row) in weights.chunks_exact_mut(785).enumerate() {
+            for (class, row) in weights.as_chunks_mut::<785>().0.iter_mut().enumerate() {
                 let step = rate * (p[class] / sum - f32::from(u8::from(labels[index] as usize == class)));
                 row[..784].iter_mut().zip(image).for_each(|(w, x)| *w -= step * x);
                 row[784] -= step;
@@ -114,7 +114,7 @@ fn linear_answers(train: &Dataset, test: &Dataset) -> Vec<u32> {
         }
     }
     let best = |s: Vec<f32>| (0..10).max_by(|&a, &b| s[a].total_cmp(&s[b])).unwrap() as u32;
-    dense(test).chunks_exact(784).map(|image| best(scores(&weights, image))).collect()
+    dense(test).as_chunks::<784>().0.iter().map(|image| best(scores(&weights, image))).collect()
 }
 
 /// Predicts the label of the nearest training image, after downsampling to 14×14 and scaling to unit length.
@@ -133,7 +133,7 @@ fn neighbour_answers(train: &Dataset, test: &Dataset) -> Vec<u32> {
             }
             small
         };
-        images.chunks_exact(784).map(shrink).collect()
+        images.as_chunks::<784>().0.iter().map(|image| shrink(image)).collect()
     };
     let (known, labels) = (blur(train), train.labels().unwrap());
     let closeness = |a: &[f32], b: &[f32]| a.iter().zip(b).map(|(x, y)| x * y).sum::<f32>();

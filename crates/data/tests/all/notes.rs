@@ -19,9 +19,9 @@ fn file_name(start: &str, mark: &str) -> String {
 
 /// Writes a table with an age, the column `input` if there is one, and an outcome.
 fn write_table(path: &Path, input: Option<&str>, outcome: impl Fn(usize) -> String) {
-    let header = input.map(|name| format!("\"{name}\",")).unwrap_or_default();
+    let header = input.map_or_default(|name| format!("\"{name}\","));
     let row = |row: usize| {
-        let cell = input.map(|_| format!("{},", row % 17)).unwrap_or_default();
+        let cell = input.map_or_default(|_| format!("{},", row % 17));
         format!("{},{cell}\"{}\"", 20 + row % 53, outcome(row))
     };
     let rows: Vec<String> = (0..ROWS).map(row).collect();

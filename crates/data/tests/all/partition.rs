@@ -131,7 +131,7 @@ fn an_exhausted_class_starts_over_evenly() {
     parts.iter().flatten().for_each(|&i| uses[i] += 1);
     let of = |class: u32| uses.iter().zip(&labels).filter(move |(_, l)| **l == class).map(|(u, _)| *u);
     assert!(of(1).min().unwrap() >= 40 && of(1).max().unwrap() - of(1).min().unwrap() <= 1);
-    assert!(of(0).max().unwrap() == 1);
+    assert_eq!(of(0).max(), Some(1));
 }
 
 #[test]

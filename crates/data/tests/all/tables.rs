@@ -248,7 +248,7 @@ fn one_comma_in_every_line_does_not_replace_tabs_in_a_table_with_short_rows() {
         };
         format!("age\tweight, kg\tlabel\tremark\n{}", (0..200).map(row).collect::<String>())
     };
-    assert!(of_text(table("")).unwrap() == of_text(table("\t")).unwrap());
+    assert_eq!(of_text(table("")).unwrap(), of_text(table("\t")).unwrap());
 }
 
 #[test]

@@ -277,7 +277,7 @@ fn classes(folder: &Path, lines: &[training::SimulatedRoundMetrics], names: &[St
     let reported = clients.find_map(|clients| Some((clients.confusion.clone()?, clients.auc.clone())));
     let found = kept.map(|confusion| (confusion, Vec::new())).or(reported);
     let few = found.filter(|(confusion, _)| confusion.classes <= CLASSES);
-    few.map(|(confusion, areas)| by_class(&confusion, names, &areas)).unwrap_or_default()
+    few.map_or_default(|(confusion, areas)| by_class(&confusion, names, &areas))
 }
 
 /// Derives a row name from a trial name: `fedavg,alpha=0.1,seed=3` becomes `fedavg alpha=0.1`. Returns `None`

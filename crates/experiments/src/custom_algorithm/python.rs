@@ -31,7 +31,7 @@ pub struct CustomAlgorithmLoader {
 impl CustomAlgorithmLoader {
     /// Creates a loader that resolves paths relative to the folder of the run file `file`.
     pub fn for_run_file(file: &Path) -> Self {
-        Self { folder: file.parent().map(Path::to_path_buf).unwrap_or_default(), ..Self::default() }
+        Self { folder: file.parent().map_or_default(Path::to_path_buf), ..Self::default() }
     }
 
     /// Returns the folder of the run file.

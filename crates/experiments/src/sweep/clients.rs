@@ -59,7 +59,7 @@ fn line(client: &FinalClientMetrics) -> String {
     let others = || metrics.iter().next().map(|(name, value)| format!("{name} {value:.4}"));
     let found = metrics.get("mae").map(|error| format!("mae {error:.4}"));
     let result = accuracy.or(found).or_else(others);
-    let result = result.map(|result| format!(", {result} on {held_out} held out")).unwrap_or_default();
+    let result = result.map_or_default(|result| format!(", {result} on {held_out} held out"));
     format!("{name}, {examples} examples{result}")
 }
 

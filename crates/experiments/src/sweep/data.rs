@@ -174,7 +174,7 @@ impl DatasetCache {
         let drawn = matches!(source, DataSource::Digits { .. });
         let run = spec.data_to_read();
         let DataSpec { name, sequence, schema, size, fit, predicts, .. } = &run;
-        let schema = schema.as_ref().map(Schema::to_json).unwrap_or_default();
+        let schema = schema.as_ref().map_or_default(Schema::to_json);
         let negotiates = negotiates && matches!(source, DataSource::Table(_));
         let declared = proto::spec::schema::DeclaredVariables::from_spec(spec);
         let noise = spec

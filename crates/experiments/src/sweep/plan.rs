@@ -53,8 +53,8 @@ impl SweepAxis {
         for name in path.iter().rev() {
             file = Value::Table(Table::from_iter([(name.clone(), file)]));
         }
-        if let Some(mut table) = file.as_table_mut() {
-            RUN_FILE.translate(&mut table, &[])?;
+        if let Some(table) = file.as_table_mut() {
+            RUN_FILE.translate(table, &[])?;
         }
         Ok(path.iter().fold(&file, |value, name| &value[name]).clone())
     }
@@ -429,7 +429,7 @@ fn finish(draft: TrialDraft, rules: &mut CustomAlgorithmLoader) -> Result<Trial,
     let clients = simulation.remove("clients");
     if let Some((unknown, _)) = simulation.into_iter().next() {
         let near = proto::nearest::nearest(&unknown, ["clients", "seeds"]);
-        let hint = near.map(|near| format!(" (did you mean `{near}`?)")).unwrap_or_default();
+        let hint = near.map_or_default(|near| format!(" (did you mean `{near}`?)"));
         let key = format!("simulation.{unknown}");
         return Err(at(&key, format!("{key}: unknown key `{unknown}`, expected `clients` or `seeds`{hint}")));
     }

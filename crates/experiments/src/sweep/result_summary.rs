@@ -123,7 +123,7 @@ fn complete_scores(
     if let Some(line) = lines.iter().rfind(|line| line.clients.is_some()) {
         scores = scores.or_personal(line);
     }
-    scores.classes = setup.train.schema().map(proto::spec::schema::Schema::classes).unwrap_or_default();
+    scores.classes = setup.train.schema().map_or_default(proto::spec::schema::Schema::classes);
     scores
 }
 

@@ -265,7 +265,7 @@ fn with_coordinator(
         scores.curves =
             curves.filter(|curves| curves.confusion.is_some() && curves.confusion == scores.confusion);
     }
-    let scores = scores.zip(Some(federated.map(|federated| federated.unscored).unwrap_or_default()));
+    let scores = scores.zip(Some(federated.map_or_default(|federated| federated.unscored)));
     let best = outcome.best.as_ref().map(|best| &best.model[..]);
     summary["summary"] = json!(summarise(
         setup,

@@ -29,9 +29,9 @@ pub(super) fn columns(key: &[u32; 8], counter: u64, stream: u64, words: &mut [u3
 /// Writes 32 blocks in standard key stream order.
 #[target_feature(enable = "avx2")]
 pub(super) fn blocks(key: &[u32; 8], mut counter: u64, stream: u64, words: &mut [u32; BATCH_WORDS]) {
-    for words in words.chunks_exact_mut(REGISTER_WORDS * WORDS) {
+    for words in words.as_chunks_mut::<{ REGISTER_WORDS * WORDS }>().0 {
         let halves = in_order(&eight_blocks(key, counter, stream));
-        for (half, words) in halves.iter().zip(words.chunks_exact_mut(REGISTER_WORDS)) {
+        for (half, words) in halves.iter().zip(words.as_chunks_mut::<REGISTER_WORDS>().0) {
             store(*half, words);
         }
         counter = counter.wrapping_add(REGISTER_WORDS as u64);

@@ -188,7 +188,7 @@ impl<'a> DeliveredModel<'a> {
 
     /// Returns the summary's lines and every warning once. A report has its own warnings in full.
     fn findings(&self, summary: &ResultSummary) -> (Vec<SummaryLine>, Vec<String>) {
-        let mut notes = self.report.map(Report::typed_notes).unwrap_or_default();
+        let mut notes = self.report.map_or_default(Report::typed_notes);
         notes.retain(causes::Note::is_warning);
         let mut repeated = REPORT_CODES.to_vec();
         repeated.retain(|code| notes.iter().any(|note| summary::warning_code(note) == Some(*code)));

@@ -25,7 +25,9 @@ pub(super) async fn keep_alive() -> Infallible {
     let number = |name| env::var(name).ok()?.parse::<u64>().ok();
     let is_asked = number("WATCHDOG_PID").is_none_or(|id| id == u64::from(std::process::id()));
     let Some(limit) = number("WATCHDOG_USEC").filter(|limit| *limit > 0 && is_asked) else {
-        return std::future::pending().await;
+        loop {
+            std::future::pending::<()>().await;
+        }
     };
     loop {
         tokio::time::sleep(Duration::from_micros(limit / 2)).await;

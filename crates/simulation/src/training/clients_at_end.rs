@@ -63,7 +63,7 @@ impl Evaluator<'_> {
                 held_out: examples.len(),
                 is_unseen: absent.contains(&client),
                 metrics: self.metrics_on(&examples, w),
-                tuned: tuned.map(|w| self.metrics_on(&examples, &w)).unwrap_or_default(),
+                tuned: tuned.map_or_default(|w| self.metrics_on(&examples, &w)),
             }
         };
         parallel_map(self.threads, clients, evaluate_client)

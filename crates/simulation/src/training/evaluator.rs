@@ -176,7 +176,7 @@ impl Evaluator<'_> {
                 loss: found.value(LOSS),
                 clients: None,
                 calibration: None,
-                auc: curves.as_ref().map(ScoreCurves::areas).unwrap_or_default(),
+                auc: curves.as_ref().map_or_default(ScoreCurves::areas),
                 confusion: curves.and_then(|curves| curves.confusion),
             }));
         }

@@ -407,7 +407,7 @@ impl SimulatedCoordinator<'_> {
             let found = pairs.filter_map(|(name, under)| Some(((*under).to_owned(), *then.get(*name)?)));
             found.collect::<Vec<_>>()
         };
-        (down, then.map(again).unwrap_or_default())
+        (down, then.map_or_default(again))
     }
 
     /// Serialises a server vector as safetensors. `average` names the kind of weight average, if it is one.

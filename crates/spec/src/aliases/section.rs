@@ -5,7 +5,7 @@ use toml::{
     de::{DeTable, DeValue},
 };
 
-/// A mutable reference to a table of settings.
+/// A table of settings, or a mutable reference to one.
 pub trait Section {
     /// Returns whether the table has this key.
     fn contains(&self, key: &str) -> bool;
@@ -20,7 +20,25 @@ pub trait Section {
     fn tables(&mut self) -> Vec<(String, Box<dyn Section + '_>)>;
 }
 
-impl Section for &mut Table {
+impl<T: Section> Section for &mut T {
+    fn contains(&self, key: &str) -> bool {
+        T::contains(self, key)
+    }
+
+    fn rename(&mut self, from: &str, to: &'static str) {
+        T::rename(self, from, to);
+    }
+
+    fn replace_text(&mut self, key: &str, from: &str, to: &'static str) {
+        T::replace_text(self, key, from, to);
+    }
+
+    fn tables(&mut self) -> Vec<(String, Box<dyn Section + '_>)> {
+        T::tables(self)
+    }
+}
+
+impl Section for Table {
     fn contains(&self, key: &str) -> bool {
         self.contains_key(key)
     }
@@ -46,7 +64,7 @@ impl Section for &mut Table {
     }
 }
 
-impl Section for &mut DeTable<'_> {
+impl Section for DeTable<'_> {
     fn contains(&self, key: &str) -> bool {
         self.contains_key(key)
     }

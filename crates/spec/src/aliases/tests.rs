@@ -34,7 +34,7 @@ fn spell(template: &str, name: fn(&Alias) -> &'static str) -> String {
 
 fn translated(aliases: Aliases, text: &str) -> Result<toml::Table, SpecError> {
     let mut table: toml::Table = text.parse().unwrap();
-    aliases.translate(&mut &mut table, &[]).map(|()| table)
+    aliases.translate(&mut table, &[]).map(|()| table)
 }
 
 #[test]

@@ -212,7 +212,7 @@ impl<'a> Check<'a> {
             [only] => format!("expected `{only}`"),
             all => format!("expected one of `{}`", all.join("`, `")),
         };
-        let hint = nearest.as_ref().map(|near| format!(" (did you mean `{near}`?)")).unwrap_or_default();
+        let hint = nearest.as_ref().map_or_default(|near| format!(" (did you mean `{near}`?)"));
         let problem = format!("unknown field `{given}`, {list}{hint}");
         let fault =
             KeyFault { path: self.path.clone(), problem, unknown: Some(UnknownKey { expected, nearest }) };

@@ -59,7 +59,7 @@ pub fn negotiate_sites_with_notes(
         .into_iter()
         .map(Into::into)
         .map(|mut one: ProfiledSite| (one.site.name_mut().clone(), Ok(vec![one])));
-    merge(sent, &spec.map(RunRequirements::from_spec).unwrap_or_default())
+    merge(sent, &spec.map_or_default(RunRequirements::from_spec))
 }
 
 /// Returns a warning for each key of the run file that has no effect on data with the negotiated schema.

@@ -58,7 +58,7 @@ pub fn template(table: &TableSchema) -> String {
         let _ = writeln!(text, "\n{heading}\nname = {}", quoted(&column.name));
         let _ = match &column.kind {
             ColumnKind::Number { unit, .. } => {
-                let unit = unit.as_ref().map(|unit| format!("unit = {}\n", quoted(unit))).unwrap_or_default();
+                let unit = unit.as_ref().map_or_default(|unit| format!("unit = {}\n", quoted(unit)));
                 writeln!(text, "kind = \"number\"\n{unit}range = []  # [least, largest]")
             }
             ColumnKind::YesNo {} => writeln!(text, "kind = \"yes-no\""),

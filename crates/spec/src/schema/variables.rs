@@ -300,7 +300,7 @@ pub(crate) fn complete_schema(spec: &mut RunSpec) -> Result<(), SpecError> {
         return Ok(());
     }
     check(spec)?;
-    let named = crate::ColumnSelection::for_run(spec).map(|selection| selection.named).unwrap_or_default();
+    let named = crate::ColumnSelection::for_run(spec).map_or_default(|selection| selection.named);
     let missing: Vec<_> =
         named.into_iter().map(|column| column.name).filter(|name| declared.get(name).is_none()).collect();
     require(missing.is_empty(), KEY, || {

@@ -101,7 +101,7 @@ impl DatasetCache {
 
     /// Returns the estimated memory of the run's data, or zero if this worker does not have the data set.
     pub(super) fn footprint(&mut self, spec: &RunSpec) -> MemoryFootprint {
-        self.data(spec).map(|(_, data)| data.footprint).unwrap_or_default()
+        self.data(spec).map_or_default(|(_, data)| data.footprint)
     }
 
     /// Drops the data of other runs, least recently used first, until they occupy at most `spare` bytes. Those runs load

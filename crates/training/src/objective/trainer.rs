@@ -508,7 +508,7 @@ impl<O: Objective> Train for ObjectiveTrainer<O> {
 
     fn tensors(&mut self, spec: &RunSpec) -> Result<Vec<(String, Vec<usize>)>, TrainError> {
         let named = |tensor: &TensorInfo| (tensor.name.clone(), tensor.shape.clone());
-        let model = spec.external().map(|model| model.tensors.clone()).unwrap_or_default();
+        let model = spec.external().map_or_default(|model| model.tensors.clone());
         let anatomy = self.open_model(spec)?;
         Ok(if model.is_empty() { anatomy.trained.iter().map(named).collect() } else { model })
     }

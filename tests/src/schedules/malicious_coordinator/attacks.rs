@@ -163,7 +163,7 @@ fn elsewhere(attacker: &mut MaliciousCoordinator, is_later: bool) {
         let mut plan = attacker.plan(group, &uploads);
         others.clone().for_each(|worker| attacker.ask_for_a_vote(worker, &mut plan));
         others.for_each(|worker| attacker.ask_for_shares(worker, &plan));
-        if let Some(group) = Some(1).filter(|_| is_later).and_then(|round| all(attacker, round)) {
+        if is_later && let Some(group) = all(attacker, 1) {
             attacker.ask_for_an_upload(0, group, TASK, 0);
         }
         attacker.lie_to(0, lie, 0);

@@ -39,7 +39,7 @@ pub(super) fn expand(rules: &TokenStream, arguments: &TokenStream) -> Option<Tok
         TokenTree::Group(group) => Some(group.stream()),
         _ => None,
     });
-    groups.collect::<Vec<_>>().chunks_exact(2).find_map(|rule| {
+    groups.collect::<Vec<_>>().as_chunks::<2>().0.iter().find_map(|rule| {
         let captures = match_all(&parse(rule[0].clone(), true), arguments.clone()).ok()?;
         Some(substitute(&parse(rule[1].clone(), false), &captures))
     })
@@ -64,7 +64,7 @@ fn parse(tokens: TokenStream, is_pattern: bool) -> Vec<Part> {
                 let fragment = if is_pattern { tokens.nth(1) } else { None };
                 Part::Variable {
                     name: name.to_string(),
-                    fragment: fragment.map(|f| f.to_string()).unwrap_or_default(),
+                    fragment: fragment.map_or_default(|f| f.to_string()),
                 }
             }
             (TokenTree::Group(group), None) => {

@@ -120,7 +120,7 @@ impl AnalysisRecord {
         rows: &RowFingerprint,
         minimum: u64,
     ) -> Result<(), JobError> {
-        let versions = self.versions.get(dataset).map(Vec::as_slice).unwrap_or_default();
+        let versions = self.versions.get(dataset).map_or_default(Vec::as_slice);
         if !versions.contains(rows) && versions.iter().any(|earlier| rows.differs_slightly(earlier, minimum))
         {
             let detail = format!(

@@ -237,7 +237,7 @@ impl<'a> FinalStep<'a> {
                 tracing::warn!(run = %run.id, code = warning.cause.name(), "{warning}");
             }
         }
-        let metrics = result.pooled.as_ref().map(|pooled| pooled.metrics.clone()).unwrap_or_default();
+        let metrics = result.pooled.as_ref().map_or_default(|pooled| pooled.metrics.clone());
         lock(&self.site.results).annotate(&run.id, released_warnings(&summary), metrics);
         run.write(RunResult::FILE, result)
     }

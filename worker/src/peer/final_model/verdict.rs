@@ -102,8 +102,8 @@ impl RunResult {
             best_scores: None,
             outdated_round: None,
             empty_evaluations: Vec::new(),
-            unscored: scores.map(PooledMetrics::unscored).unwrap_or_default(),
-            score_gaps: scores.map(PooledMetrics::gaps).unwrap_or_default(),
+            unscored: scores.map_or_default(PooledMetrics::unscored),
+            score_gaps: scores.map_or_default(PooledMetrics::gaps),
             own_models: self.sum.is_none().then(|| own_models.map_or(Fact::Unknown(unpooled), Fact::Known)),
         };
         if let Some(sum) = &self.sum {

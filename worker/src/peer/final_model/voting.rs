@@ -107,8 +107,7 @@ impl FinalStep<'_> {
         let (older, voters): (BTreeSet<String>, BTreeSet<String>) =
             live.into_iter().partition(|name| host.notices.is_older(name));
         self.record.awaited.extend(voters.iter().filter(|name| **name != host.name).cloned());
-        let vote_of =
-            |name: &String| notices.get(name).map(|notice| notice.progress.vote.clone()).unwrap_or_default();
+        let vote_of = |name: &String| notices.get(name).map_or_default(|notice| notice.progress.vote.clone());
         let mut votes: BTreeMap<String, Vote> =
             voters.iter().map(|name| (name.clone(), vote_of(name))).collect();
         votes.insert(host.name.clone(), self.record.vote.clone());

@@ -276,7 +276,7 @@ impl RoundLog {
             train_loss: own.train_loss,
             eval_loss: own.scores.as_ref().and_then(EvaluationResult::loss),
             eval_accuracy: own.scores.as_ref().and_then(EvaluationResult::accuracy),
-            eval_metrics: own.scores.as_ref().map(|found| found.metrics.others()).unwrap_or_default(),
+            eval_metrics: own.scores.as_ref().map_or_default(|found| found.metrics.others()),
             bytes_sent: own.lap.bytes_sent,
             bytes_received: own.lap.bytes_received,
             consensus_distance: models

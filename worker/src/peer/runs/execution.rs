@@ -380,7 +380,7 @@ impl RunSetup<'_> {
         let _ = active
             .header
             .set(v1::ExportHeader { name: spec.name.clone(), ..description.header(spec.rounds) });
-        let history = stored.as_ref().map(|record| record.history.clone()).unwrap_or_default();
+        let history = stored.as_ref().map_or_default(|record| record.history.clone());
         let (start, last_end, is_sponsored) = if let Some(record) = stored {
             tracing::info!("resuming from the stored state");
             (MachineStart::Resumed(record.machine.into()), record.last_end.map(|end| end.shared()), false)

@@ -29,7 +29,7 @@ fn vectors_of(payload: &mut SumPayload) -> Option<&mut Vectors> {
 
 /// Returns the pieces of a payload's bytes. Its vectors are not copied.
 pub(super) fn encode(mut payload: SumPayload) -> Vec<Bytes> {
-    let vectors = vectors_of(&mut payload).map(std::mem::take).unwrap_or_default();
+    let vectors = vectors_of(&mut payload).map_or_default(std::mem::take);
     let sums = if let Payload::Part(part, _) = &payload { Arc::clone(&part.sums) } else { Arc::default() };
     let header = Header {
         payload,

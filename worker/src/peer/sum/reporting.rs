@@ -117,7 +117,7 @@ pub(super) fn status(
         holding: 1.0,
         account: 1.0,
         balanced: true,
-        metrics: metrics.map(|line| line.to_string()).unwrap_or_default(),
+        metrics: metrics.map_or_default(|line| line.to_string()),
         ..v1::PeerStatusReply::default()
     }
 }

@@ -122,10 +122,7 @@ impl SumRounds {
     }
 
     fn source<'a>(&'a self, update: &'a [f32], fold: &Fold) -> &'a [f32] {
-        self.vectors(update)
-            .find(|(name, _)| *name == fold.from)
-            .map(|(_, vector)| vector)
-            .unwrap_or_default()
+        self.vectors(update).find(|(name, _)| *name == fold.from).map_or_default(|(_, vector)| vector)
     }
 
     fn fold_lengths(&self) -> impl Iterator<Item = (&Fold, usize)> {

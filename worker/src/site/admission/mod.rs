@@ -364,8 +364,7 @@ fn check_analysis(
 
 fn check_analysed_columns(config: &Config, spec: &RunSpec, study: &Study) -> Result<(), JobRefusal> {
     let Some(source) = config.datasets.get(&spec.data.name) else { return Ok(()) };
-    let agreed =
-        ColumnSelection::for_run(spec).map(|selection| selection.in_schema(&spec.data)).unwrap_or_default();
+    let agreed = ColumnSelection::for_run(spec).map_or_default(|selection| selection.in_schema(&spec.data));
     let names = study.named_columns().into_iter().chain(agreed.iter().map(|column| column.name.as_str()));
     source
         .for_run(spec, Some(config.name.as_str()))

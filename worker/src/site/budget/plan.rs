@@ -88,7 +88,7 @@ impl LedgerPlan {
 
     /// Records whom the next release of `run` protects, after [`Self::check_person`] has passed.
     pub(super) fn record_person(&mut self, run: &str, column: Option<&str>) {
-        let mut runs = self.per_person.take().map(|charges| charges.runs).unwrap_or_default();
+        let mut runs = self.per_person.take().map_or_default(|charges| charges.runs);
         runs.insert(run.to_owned());
         self.per_person = column.map(|column| PersonCharges { column: column.to_owned(), runs });
     }

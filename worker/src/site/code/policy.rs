@@ -49,7 +49,7 @@ pub(crate) fn capabilities(config: &Config) -> Vec<String> {
 pub(crate) fn data_paths(config: &Config, spec: &RunSpec) -> Vec<PathBuf> {
     let grant =
         CodePolicy::from_config(config).and_then(|mut policy| policy.access.data.remove(&spec.data.name));
-    grant.map(|grant| grant.paths().to_vec()).unwrap_or_default()
+    grant.map_or_default(|grant| grant.paths().to_vec())
 }
 
 /// Decides whether the site could run a run's code, apart from the owner's review. Of the data, it reads at most
@@ -111,7 +111,7 @@ pub(super) fn check_restrictions(config: &Config, name: &str, paths: &[PathBuf])
             ));
         }
     }
-    let data = CodePolicy::from_config(config).map(|policy| policy.access.data).unwrap_or_default();
+    let data = CodePolicy::from_config(config).map_or_default(|policy| policy.access.data);
     match data.iter().find(|(other, files)| {
         *other != name
             && config.budgets.contains_key(*other)

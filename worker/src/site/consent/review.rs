@@ -36,7 +36,7 @@ impl ConsentReview {
     /// Returns the recorded decisions on this run, oldest first.
     pub fn decisions(&self, config: &Config) -> Result<Vec<DecisionRecord>, ReviewError> {
         let decision = ConsentStore::new(&config.state_dir).decision(&self.run)?;
-        Ok(decision.map(|decision| decision.records).unwrap_or_default())
+        Ok(decision.map_or_default(|decision| decision.records))
     }
 
     /// Approves or refuses this request, which the console has displayed to `approver`.

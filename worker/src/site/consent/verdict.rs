@@ -103,6 +103,6 @@ pub(super) fn decide(
 /// Returns the message for a run that the owner has refused, with the owner's reason.
 pub(super) fn owners_refusal(decision: &ConsentDecision) -> PublicMessage {
     let reason = decision.records.last().and_then(|record| record.reason.as_ref());
-    let reason = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+    let reason = reason.map_or_default(|reason| format!(": {reason}"));
     refusal(format!("this site's owner has refused the run{reason}"))
 }

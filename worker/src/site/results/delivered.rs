@@ -46,7 +46,7 @@ impl SiteResults {
 
     /// Deletes the evaluations of all rounds but the delivered one. If the run is extended, none of them can be its best.
     pub(super) fn prune_evaluations(&self, run: &RunId, delivered: Option<u64>) {
-        let kept = delivered.map(file_of).unwrap_or_default();
+        let kept = delivered.map_or_default(file_of);
         let files = fs::read_dir(self.folder.join(run.as_str()).join(EVALUATIONS)).into_iter().flatten();
         for file in files.flatten().filter(|file| file.file_name() != *kept) {
             // A leftover file only takes space.

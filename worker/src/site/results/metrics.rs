@@ -40,7 +40,7 @@ impl SiteMetrics {
             round,
             predictions: Some(shared.scores.predictions),
             shared: by_name(shared),
-            personal: personal.map(by_name).unwrap_or_default(),
+            personal: personal.map_or_default(by_name),
             ..Self::default()
         }
     }

@@ -207,7 +207,7 @@ impl StatusPrinter {
         if self.json {
             let mut object = serde_json::to_value(peers).map_err(CommandError::internal)?;
             for (at, peer) in peers.peers.iter().enumerate() {
-                let status = replies.get(&peer.name).map(status_json).unwrap_or_default();
+                let status = replies.get(&peer.name).map_or_default(status_json);
                 for key in ["train_loss", "eval_loss", "eval_accuracy"] {
                     object["peers"][at][key] = status["metrics"][key].clone();
                 }

@@ -133,7 +133,8 @@ fn the_coordinator_cannot_subtract_its_way_to_a_small_level() {
         let numbers: Vec<f64> =
             own.chain((0..3).map(|row| number(&pooled, "coefficients", row, "estimate"))).collect();
         // The second round has 12 words for each term at each site, and nothing for a withheld one.
-        let is_sent: Vec<bool> = rounds[1].chunks_exact(12).map(|words| words != [0; 12]).collect();
+        let is_sent: Vec<bool> =
+            rounds[1].as_chunks::<12>().0.iter().map(|words| *words != [0; 12]).collect();
         (
             rounds.len(),
             rounds[0].clone(),

@@ -65,7 +65,7 @@ impl<'a> InputMeans<'a> {
     /// Warns about categorical columns in which over a quarter of the rows have none of the schema's values.
     /// `table` names one of several tables.
     pub(in crate::table) fn category_warnings(&self, table: Option<&str>) -> impl Iterator<Item = Note> {
-        let place = table.map(|name| format!(" in {}", name.escape_name())).unwrap_or_default();
+        let place = table.map_or_default(|name| format!(" in {}", name.escape_name()));
         let is_rarely_known = |(column, known): &(&Column, f64)| {
             matches!(column.kind, ColumnKind::Category { .. }) && *known < 0.75
         };

@@ -130,7 +130,7 @@ impl TableSource {
                 typed.identifiers().filter(|name| !names.iter().any(|known| known == name)).collect();
             names.extend(found.into_iter().map(str::to_owned));
         }
-        let held_out = SourceTables::open_held_out(self, None)?.map(|tables| tables.all).unwrap_or_default();
+        let held_out = SourceTables::open_held_out(self, None)?.map_or_default(|tables| tables.all);
         names.retain(|name| tables.all.iter().chain(&held_out).all(|table| table.sheet.find(name).is_some()));
         Ok(names)
     }

@@ -66,7 +66,7 @@ impl SourceTables<'_> {
             return false;
         };
         let [own, mut measured] =
-            [&agreed.schema, schema].map(|schema| table_schema(schema).map(scales).unwrap_or_default());
+            [&agreed.schema, schema].map(|schema| table_schema(schema).map_or_default(scales));
         // This is the scaling of a column for which no site reported sums.
         measured.retain(|scale| *scale != (0.0, 1.0));
         let is_own =

@@ -21,7 +21,7 @@ pub(super) fn section(spec: Option<&RunSpec>, report: Option<&Report>) -> Markup
             table(&from_schema(&own.label), &own.columns.iter().map(from_schema).collect::<Vec<_>>())
         }
         (_, Some(other)) => {
-            let classes = schema.map(Schema::classes).unwrap_or_default();
+            let classes = schema.map_or_default(Schema::classes);
             html! { p {
                 @if matches!(other, SchemaContent::Text(_)) { "Text. The model predicts the next character." }
                 @else { "Images. The model predicts one of these classes: " (listed(&classes)) "." }

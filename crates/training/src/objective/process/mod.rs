@@ -492,11 +492,7 @@ impl Objective for ModelProcess {
     }
 
     fn frozen_ranges(&self) -> Vec<std::ops::Range<usize>> {
-        self.live
-            .as_ref()
-            .and_then(|live| live.model.as_ref())
-            .map(|model| model.frozen.clone())
-            .unwrap_or_default()
+        self.live.as_ref().and_then(|live| live.model.as_ref()).map_or_default(|model| model.frozen.clone())
     }
 
     fn keeps_state(&self) -> bool {

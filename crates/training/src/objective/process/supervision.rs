@@ -102,7 +102,7 @@ impl Supervision {
             EXCEPTIONS.split(' ').chain(SANDBOX_LIMITS.map(|(name, _)| name)).any(|known| known == *word)
         });
         let limit = SANDBOX_LIMITS.into_iter().find(|(name, _)| exception == Some(name));
-        let explanation = limit.map(|(_, text)| format!(": {text}")).unwrap_or_default();
+        let explanation = limit.map_or_default(|(_, text)| format!(": {text}"));
         let locations = sources.iter().filter_map(|(name, lines)| {
             let line = text
                 .match_indices(name.as_str())

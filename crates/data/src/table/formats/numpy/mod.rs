@@ -43,7 +43,7 @@ fn find_split(members: &[String], splits: &[&'static str]) -> Option<&'static st
 /// Returns whether a `.npz` file has arrays for both training and testing.
 pub(crate) fn has_test_arrays(path: &Path) -> bool {
     let archive = File::open(path).ok().and_then(|file| ZipFile::open(file).ok());
-    let members = archive.map(|archive| archive.members()).unwrap_or_default();
+    let members = archive.map_or_default(|archive| archive.members());
     are_arrays(&members)
         && find_split(&members, &[TRAIN]).is_some()
         && find_split(&members, &HELD_OUT).is_some()
