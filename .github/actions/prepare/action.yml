@@ -53,6 +53,9 @@ runs:
           /var/cache/starling-ci/entries/cargo-semver-checks-*
         key: tools-${{ inputs.job }}-${{ steps.setup.outputs.day }}
         restore-keys: tools-${{ inputs.job }}-
+    - uses: actions/setup-node@v6
+      with:
+        node-version: 26
     - uses: mamba-org/setup-micromamba@v2
       with:
         init-shell: none

@@ -27,7 +27,7 @@ def install() -> Path:
     """Installs the pinned packages once, and returns the provider's script. Skips the test without Node.js."""
     for program in ["node", "npm"]:
         if not shutil.which(program):
-            pytest.skip(f"needs {program}, to run an OpenID Connect provider")
+            pytest.skip(f"needs {program} from Node.js 26, to run an OpenID Connect provider")
     INSTALLED.mkdir(parents=True, exist_ok=True)
     with (INSTALLED / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
