@@ -292,6 +292,11 @@ impl RoundMachine {
         std::mem::take(&mut self.open.exclusions.readmitted)
     }
 
+    /// Returns what to report about masks that differ in the open round: `reason`, unless a restored backup explains them.
+    pub(crate) fn explain_mask_mismatch(&self, reason: String) -> String {
+        if self.open.may_have_lost_masks() { secure::LOST_MASKS.to_owned() } else { reason }
+    }
+
     /// Returns whether the driver must provide a secret before the next event.
     pub fn needs_secret(&self) -> bool {
         self.rules.noised && self.open.secrets.fresh.is_none()

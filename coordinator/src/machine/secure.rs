@@ -25,6 +25,9 @@ pub(crate) const MASKED_METADATA: UpdateStats = UpdateStats { examples: 1, train
 /// Why a round is void after the data directory was restored from a backup.
 const LOST_ROUND: &str =
     "workers have taken part in it, and this data directory is an older copy that lacks it";
+/// Why masks differ in such a round.
+pub(super) const LOST_MASKS: &str = "masks differ, most likely because an update was masked before the coordinator \
+    was restored from a backup; no worker is excluded";
 
 /// A helper's answer to an unmasking request.
 #[derive(Debug, Clone, PartialEq, Eq)]

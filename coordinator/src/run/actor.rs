@@ -452,15 +452,7 @@ impl RunActor {
     pub(super) fn secure_round(&mut self) -> SecureRound<'_> {
         let Self { machine, parts, shared, record, aggregator, display, groups_sent: descriptions, .. } =
             self;
-        SecureRound {
-            round: machine.round(),
-            parts,
-            shared,
-            record,
-            aggregator,
-            display,
-            groups_sent: descriptions,
-        }
+        SecureRound { machine, parts, shared, record, aggregator, display, groups_sent: descriptions }
     }
 
     /// Restores the set that was being unmasked when the coordinator stopped. Call before the machine starts.

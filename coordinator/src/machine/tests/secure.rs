@@ -389,6 +389,20 @@ fn masks_from_before_a_restore_exclude_no_worker_in_the_first_round_after_the_lo
 }
 
 #[test]
+fn a_restore_explains_different_masks_only_in_the_first_round_after_the_lost_ones() {
+    let explain = |scenario: &Scenario| scenario.machine.explain_mask_mismatch("another secret".to_owned());
+    let mut scenario = Scenario::new();
+    assert_eq!(explain(&scenario), "another secret");
+    for worker in ["w0", "w1"] {
+        scenario.at(Event::Ahead { worker: worker.to_owned(), last: 1 });
+    }
+    let text = explain(&scenario);
+    assert!(text.contains("restored from a backup") && !text.contains("secret"), "{text}");
+    scenario.upload(&NAMES);
+    assert_eq!((scenario.machine.round(), explain(&scenario).as_str()), (3, "another secret"));
+}
+
+#[test]
 fn a_run_fails_if_workers_already_completed_all_its_rounds() {
     let mut scenario = Scenario::new();
     for worker in ["w0", "w1"] {

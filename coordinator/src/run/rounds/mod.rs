@@ -70,10 +70,11 @@ impl RunActor {
                 kept.digest = digest;
             }
             (
-                Ok(Some(AddOutcome::Rejected(UpdateRejection { reason, detail }))),
+                Ok(Some(AddOutcome::Rejected(UpdateRejection { reason, mut detail }))),
                 Event::Update { worker, round, .. } | Event::Stored { worker, round, .. },
             ) => {
                 if reason == RejectReason::Masks {
+                    detail = self.machine.explain_mask_mismatch(detail);
                     self.display.note_ineligible(worker, Some(detail.clone()));
                 }
                 event = Event::Rejected { worker: worker.clone(), round: *round, reason, detail };
@@ -132,7 +133,7 @@ impl RunActor {
             Ok(Some(set)) => set,
             // The coordinator is stopping. After the restart, it collects the updates again.
             Ok(None) => return Vec::new(),
-            Err(event) => return self.decide(event),
+            Err(event) => return self.decide(*event),
         };
         self.record.secure.get_or_insert_default().closing = Some(state);
         self.persist().await;

@@ -9,7 +9,7 @@ use crate::{
         masked::{self, MaskedUploads, words_per_integer},
         shared_run::SharedRun,
     },
-    machine::Event,
+    machine::{Event, RoundMachine},
     run::{RunContext, context::BlockingContext, messages, status::display::RunDisplay},
     store::{RunRecord, StoreError, StoredMaskedSet},
 };
@@ -35,7 +35,7 @@ pub(crate) struct SealedSet {
 
 /// A view of the parts of the actor that a secure round needs.
 pub(crate) struct SecureRound<'a> {
-    pub(crate) round: u64,
+    pub(crate) machine: &'a RoundMachine,
     pub(crate) parts: &'a RunContext,
     pub(crate) shared: &'a Arc<SharedRun>,
     pub(crate) record: &'a RunRecord,
@@ -58,7 +58,7 @@ impl SecureRound<'_> {
     /// assignment.
     pub(crate) fn masking_group(&self) -> Option<Arc<MaskingGroup>> {
         let members = &self.record.secure.as_ref()?.members;
-        let round = self.round;
+        let round = self.machine.round();
         if members.is_empty() {
             return None;
         }
@@ -105,12 +105,13 @@ impl SecureRound<'_> {
     ///
     /// # Errors
     /// Returns the event that tells the machine why the set cannot be sealed.
-    pub(crate) async fn seal(&mut self, round: u64) -> Result<Option<SealedSet>, Event> {
-        let spoilt = |reason: String, worker| Event::Spoilt { round, reason, worker };
+    pub(crate) async fn seal(&mut self, round: u64) -> Result<Option<SealedSet>, Box<Event>> {
+        let spoilt = |reason: String, worker| Box::new(Event::Spoilt { round, reason, worker });
         let Some(group) = self.masking_group() else {
             return Err(spoilt("the round has no masking group".to_owned(), None));
         };
-        if let Some(misfit) = self.uploads().find_mask_mismatch(&group) {
+        if let Some(mut misfit) = self.uploads().find_mask_mismatch(&group) {
+            misfit.reason = self.machine.explain_mask_mismatch(misfit.reason);
             if let Some(worker) = &misfit.worker {
                 self.display.note_ineligible(worker, Some(misfit.reason.clone()));
             }
@@ -128,7 +129,7 @@ impl SecureRound<'_> {
             Ok(closing) => closing,
             Err(objection @ ProtocolRefusal::CutOff { .. }) => {
                 tracing::info!(run = self.shared.id, round, "waiting for more updates: {objection}");
-                return Err(Event::Short { round });
+                return Err(Box::new(Event::Short { round }));
             }
             Err(objection) => return Err(spoilt(objection.to_string(), None)),
         };
@@ -172,7 +173,7 @@ impl SecureRound<'_> {
         state: StoredMaskedSet,
     ) -> Result<(UnmaskingPhase, Vec<String>), String> {
         let StoredMaskedSet { sum, sealed, receipts } = state;
-        let round = self.round;
+        let round = self.machine.round();
         let group = self
             .masking_group()
             .ok_or_else(|| format!("the masked sum of round {round} has no masking group"))?;
