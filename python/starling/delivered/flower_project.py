@@ -56,7 +56,7 @@ class _NodeConfig(dict[str, Any]):
         return super().__getitem__(key)
 
     def get(self, key: str, default: Any = None) -> Any:
-        return self[key] if key in self else default  # noqa: SIM401
+        return self[key] if key in self else default
 
 
 class PrivacyWrapperNeedsPrivacySection(Unsupported):

@@ -48,7 +48,7 @@ class _Settings(dict[str, Any]):
         return super().__getitem__(key)
 
     def get(self, key: str, default: Any = None) -> Any:
-        return self[key] if key in self else default  # noqa: SIM401
+        return self[key] if key in self else default
 
     def __iter__(self) -> Iterator[str]:  # Makes `**settings` and `dict(settings)` use `__getitem__`.
         return super().__iter__()
