@@ -20,7 +20,7 @@ client = ClientApp()
 
 
 class PollingGrid:
-    """Replaces `Grid.send_and_receive`, which sleeps for 3 s between polls, with the public calls that it combines."""
+    """Polls for replies more often than Flower, which sleeps for 1 to 3 s, depending on its version."""
 
     def __init__(self, grid: Grid, poll_seconds: float) -> None:
         self._grid = grid
@@ -30,8 +30,11 @@ class PollingGrid:
         return getattr(self._grid, name)
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
+        return self.pull_messages(self._grid.push_messages(messages))
+
+    def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
         """Waits for every reply. The benchmark has its own timeout."""
-        sent = list(self._grid.push_messages(messages))
+        sent = list(message_ids)
         replies: dict[str, Message] = {}
         while missing := [message_id for message_id in sent if message_id not in replies]:
             time.sleep(self._poll_seconds)

@@ -84,6 +84,16 @@ class LocalGrid:
     def send_and_receive(self, messages, timeout=None):
         return [app(copy.deepcopy(message), self.contexts[message.metadata.dst_node_id]) for message in messages]
 
+    # Recent versions of Flower call these two instead.
+    def push_messages(self, messages):
+        for message in messages:
+            message.metadata.__dict__["_message_id"] = f"to-{message.metadata.dst_node_id}"
+        self.replies = self.send_and_receive(messages)
+        return [message.metadata.message_id for message in messages]
+
+    def pull_messages(self, message_ids):
+        return self.replies
+
 
 def federate(models):
     with starling.LocalFederation() as federation:
