@@ -253,11 +253,11 @@ pub fn run_locally(analysis: &dyn Analysis, sites: &[Columns]) -> Result<Report,
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_vec(value).expect("plain data can be serialised")
+    postcard_2::to_vec(value).expect("plain data can be serialised")
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, AnalysisError> {
-    match postcard::take_from_bytes(bytes) {
+    match postcard_2::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),
         Ok((_, rest)) => Err(AnalysisError::Message(format!("{} bytes follow its end", rest.len()))),
         Err(error) => Err(AnalysisError::Message(error.to_string())),
