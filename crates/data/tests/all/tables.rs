@@ -252,6 +252,23 @@ fn one_comma_in_every_line_does_not_replace_tabs_in_a_table_with_short_rows() {
 }
 
 #[test]
+fn one_comma_in_every_line_does_not_replace_the_separator_below_a_title_or_with_row_names() {
+    for separator in ["\t", ";", "|"] {
+        let table = |title: &str, corner: &str| {
+            let row = |i: usize| {
+                let (sex, label) = (["m", "f"][i % 3 % 2], ["ill", "well"][i % 2]);
+                format!("p{i}\t{}\t{},{}\t{sex}\t{label}\n", 20 + i % 50, 60 + i % 30, i % 10)
+            };
+            let rows: String = (0..80).map(row).collect();
+            let text = format!("{title}{corner}age\tweight, kg\tsex\tlabel\n{rows}");
+            of_text(text.replace('\t', separator)).unwrap()
+        };
+        assert_eq!(table("Ward A, 2026\n", "\t"), table("", "\t"), "{separator:?}");
+        assert_eq!(table("", ""), table("", "\t"), "{separator:?}");
+    }
+}
+
+#[test]
 fn ambiguous_input_is_refused_with_the_setting_that_resolves_it() {
     let cases = [
         (

@@ -16,6 +16,8 @@ const HEAD: usize = 256 << 10;
 const LONG_HEAD: usize = 4 << 20;
 /// Maximum number of rows inspected.
 const ROWS: usize = 400;
+/// The highest badness with which a separator is accepted.
+const BADNESS_MAX: f64 = 0.35;
 
 /// What a row of units may say about a column without a unit.
 const TYPE_NAMES: [&str; 14] = [
@@ -162,13 +164,7 @@ pub(in crate::table) fn find(
     } else {
         partings.retain(|parting| parting.width > 1);
     }
-    // If one separator splits all rows evenly and no other fits the first row, the others are punctuation.
-    let mut fitting = partings.iter_mut().filter(|parting| {
-        parting.separator != b' ' && parting.rows.first().is_some_and(|row| row.len() == parting.width)
-    });
-    if let (Some(only), None) = (fitting.next(), fitting.next()) {
-        only.badness = only.regular_badness.unwrap_or(only.badness);
-    }
+    discount_punctuation(&mut partings, head);
     partings.sort_by(|a, b| a.badness.total_cmp(&b.badness).then(b.width.cmp(&a.width)));
     let Some(best) = partings.first() else {
         return Err(TableReadError::new(
@@ -187,7 +183,7 @@ pub(in crate::table) fn find(
             format!("can be read as separated by {} or by {}: set `separator`", best.name, next.name);
         return Err(TableReadError::new("separator", message));
     }
-    if best.badness > 0.35 && origin != TextOrigin::Records {
+    if best.badness > BADNESS_MAX && origin != TextOrigin::Records {
         return Err(irregular_rows(head, best));
     }
     let (typical, _) = most_common(best.rows.iter().map(|row| filled(row)));
@@ -223,6 +219,22 @@ pub(in crate::table) fn find(
         unit_of,
         origin,
     })
+}
+
+/// If one separator splits all rows evenly and no other fits the first row, treats the others as punctuation.
+fn discount_punctuation(candidates: &mut [SeparatorCandidate], head: &str) {
+    let is_readable = candidates.iter().any(|other| other.separator != b' ' && other.badness <= BADNESS_MAX);
+    let mut fitting = candidates.iter_mut().filter(|other| {
+        other.separator != b' ' && other.rows.first().is_some_and(|row| row.len() == other.width)
+    });
+    let (Some(only), None) = (fitting.next(), fitting.next()) else { return };
+    // The real separator does not fit a title, or a header without a cell for row names. A comma in `Ward A, 2026` may.
+    let first_line = head.trim_start().lines().next().unwrap_or_default();
+    let is_prose =
+        only.separator != b'\t' && first_line.contains(&format!("{} ", char::from(only.separator)));
+    if !(is_readable && is_prose) {
+        only.badness = only.regular_badness.unwrap_or(only.badness);
+    }
 }
 
 /// Returns whether an analysis reads a table as one column, which the first candidate gives.
