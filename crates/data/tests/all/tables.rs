@@ -269,6 +269,19 @@ fn one_comma_in_every_line_does_not_replace_the_separator_below_a_title_or_with_
 }
 
 #[test]
+fn a_title_or_a_footnote_does_not_hide_a_table_with_commas_in_most_cells() {
+    let row =
+        |i: usize| format!("{}\t{}\n", ["severe, late", "mild, early"][i % 2], ["ill", "well"][i % 3 % 2]);
+    let table = format!("stage\tdiagnosis\n{}", (0..60).map(row).collect::<String>());
+    let expected = of_text(&table).unwrap();
+    for text in [format!("Ward A\n{table}"), format!("{table}\n(60 rows)\n")] {
+        assert_eq!(of_text(&text).unwrap(), expected);
+        let keys = TableOptions { separator: Some(';'), ..TableOptions::default() };
+        assert_eq!(read("ward.csv", text.replace('\t', ";").as_bytes(), &keys).unwrap(), expected);
+    }
+}
+
+#[test]
 fn ambiguous_input_is_refused_with_the_setting_that_resolves_it() {
     let cases = [
         (

@@ -88,8 +88,10 @@ struct SeparatorCandidate {
     /// The fraction of rows with an unusual width, plus the fraction of cells that contain another separator
     /// or a stray quote.
     badness: f64,
-    /// The badness without the cells that contain another separator. It is `None` unless all rows have the same width.
-    regular_badness: Option<f64>,
+    /// The badness without the cells that contain another separator.
+    shape_badness: f64,
+    /// Whether all rows have the same width.
+    is_regular: bool,
     width: usize,
     rows: Vec<Vec<String>>,
 }
@@ -183,7 +185,10 @@ pub(in crate::table) fn find(
             format!("can be read as separated by {} or by {}: set `separator`", best.name, next.name);
         return Err(TableReadError::new("separator", message));
     }
-    if best.badness > BADNESS_MAX && origin != TextOrigin::Records {
+    // Punctuation does not put tabs or a configured separator in doubt, unless that separator is common in text itself.
+    let is_certain = best.separator == b'\t' || matches!(separator, Some(b';' | b'|'));
+    let badness = if is_certain { best.shape_badness } else { best.badness };
+    if badness > BADNESS_MAX && origin != TextOrigin::Records {
         return Err(irregular_rows(head, best));
     }
     let (typical, _) = most_common(best.rows.iter().map(|row| filled(row)));
@@ -232,8 +237,8 @@ fn discount_punctuation(candidates: &mut [SeparatorCandidate], head: &str) {
     let first_line = head.trim_start().lines().next().unwrap_or_default();
     let is_prose =
         only.separator != b'\t' && first_line.contains(&format!("{} ", char::from(only.separator)));
-    if !(is_readable && is_prose) {
-        only.badness = only.regular_badness.unwrap_or(only.badness);
+    if only.is_regular && !(is_readable && is_prose) {
+        only.badness = only.shape_badness;
     }
 }
 
@@ -304,9 +309,17 @@ fn try_separator(
         with_quotes += u32::from(cell.contains('"'));
     }
     let fraction = |cells: u32| f64::from(cells) / f64::from(all.max(1));
-    let badness = (rows.len() - times) as f64 / rows.len() as f64 + fraction(odd);
-    let regular_badness = (times == rows.len()).then(|| fraction(with_quotes));
-    SeparatorCandidate { separator, name, badness, regular_badness, width, rows }
+    let irregular = (rows.len() - times) as f64 / rows.len() as f64;
+    let (badness, shape_badness) = (irregular + fraction(odd), irregular + fraction(with_quotes));
+    SeparatorCandidate {
+        separator,
+        name,
+        badness,
+        shape_badness,
+        is_regular: times == rows.len(),
+        width,
+        rows,
+    }
 }
 
 impl SampleRows<'_> {
