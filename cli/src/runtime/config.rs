@@ -253,7 +253,10 @@ impl ConfigLayers {
         // A missing key has the source of its enclosing table.
         let source =
             (1..=fault.path.len()).rev().find_map(|steps| self.merged.find_metadata(&fault.path[..steps]));
-        CommandError::usage(self.locate(&fault.path, source, problem))
+        let value =
+            self.merged.find_value(&fault.path[..]).ok().filter(|_| source.is_some_and(is_environment));
+        let advice = value.map_or_default(|value| variable_advice(&value, problem));
+        CommandError::usage(self.locate(&fault.path, source, &format!("{problem}{advice}")))
     }
 
     /// Puts the source, the line and the key in front of a problem.
@@ -313,6 +316,28 @@ fn suggest(name: &UnknownKey) -> String {
     }
 }
 
+fn is_environment(metadata: &Metadata) -> bool {
+    metadata.name.contains("environment")
+}
+
+/// Explains how to write a variable whose type figment guessed wrongly from its text.
+fn variable_advice(value: &Value, problem: &str) -> &'static str {
+    let has_bare_exponent =
+        |text: &str| text.contains(['e', 'E']) && !text.contains('.') && text.parse::<f64>().is_ok();
+    // Allowed text match: serde's wording for a wrong type, which the schema check shares.
+    let wants_text = problem.ends_with("expected a string");
+
+    match value {
+        Value::String(_, text) if has_bare_exponent(text) => {
+            "; in a variable, a number with an exponent needs a decimal point, as in 1.0e-5"
+        }
+        Value::Num(..) | Value::Bool(..) | Value::Array(..) if wants_text => {
+            "; make double quotes part of the variable's value, as in '\"101\"' in a shell"
+        }
+        _ => "",
+    }
+}
+
 /// Describes the source of a value: a line of the file with this text, an environment variable or the command line.
 fn origin(metadata: &Metadata, path: &[&str], text: &str) -> String {
     if let Some(file) = metadata.source.as_ref().and_then(|source| source.file_path()) {
@@ -320,7 +345,7 @@ fn origin(metadata: &Metadata, path: &[&str], text: &str) -> String {
         return line
             .map_or_else(|| file.display().to_string(), |line| format!("{}: line {line}", file.display()));
     }
-    if metadata.name.contains("environment") {
+    if is_environment(metadata) {
         return format!("environment variable {ENV_PREFIX}{}", path.join("__").to_uppercase());
     }
     "command line".to_owned()

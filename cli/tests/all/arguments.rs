@@ -50,6 +50,19 @@ fn misspelt_keys_are_named_wherever_they_come_from() {
 }
 
 #[test]
+fn a_variable_that_is_read_as_another_type_is_refused_with_the_way_to_write_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = config(&folder, "[budgets.ward]\nepsilon = 3\ndelta = 0\n");
+    let args = ["coordinator", "--config", &file];
+    for (name, value, advice) in [
+        ("STARLING__BUDGETS__WARD__DELTA", "1e-5", "1.0e-5"),
+        ("STARLING__DATA_DIR", "2026", "double quotes"),
+    ] {
+        assert_fails(&starling(&args, &[(name, value)]), 64, &[name, value, advice]);
+    }
+}
+
+#[test]
 fn an_invalid_dashboard_configuration_is_refused_at_start_up() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
