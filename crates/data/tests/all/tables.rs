@@ -269,6 +269,24 @@ fn one_comma_in_every_line_does_not_replace_the_separator_below_a_title_or_with_
 }
 
 #[test]
+fn a_title_with_a_comma_is_not_the_header_of_a_narrow_table() {
+    let table = |header: &str, row: fn(usize) -> String| {
+        format!("{header}\n{}", (0..60).map(row).collect::<String>())
+    };
+    let tables = [
+        table("stage,label", |i| format!("{},{}\n", ["late", "early"][i % 2], ["ill", "well"][i % 3 % 2])),
+        table("dose,label", |i| format!("{},{}\n", i * 7 % 31, i % 2)),
+        table("dose,stage,label", |i| format!("{},{},{}\n", i * 7 % 31, ["late", "early"][i % 3 % 2], i % 2)),
+    ];
+    for table in tables {
+        let expected = of_text(&table).unwrap();
+        assert_eq!(of_text(format!("Export, ward A\n\n{table}")).unwrap(), expected);
+        // A header with the same spaces stays the header.
+        assert_eq!(of_text(table.replacen(',', ", ", 1)).unwrap(), expected);
+    }
+}
+
+#[test]
 fn a_title_or_a_footnote_does_not_hide_a_table_with_commas_in_most_cells() {
     let row =
         |i: usize| format!("{}\t{}\n", ["severe, late", "mild, early"][i % 2], ["ill", "well"][i % 3 % 2]);

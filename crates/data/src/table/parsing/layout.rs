@@ -197,6 +197,8 @@ pub(in crate::table) fn find(
         .iter()
         .position(|row| origin == TextOrigin::Records || 2 * filled(row) > typical)
         .unwrap_or(0);
+    let may_have_title = origin == TextOrigin::Delimited && keys.header != Some(false);
+    let above = above + usize::from(may_have_title && is_split_title(head, best, above));
     let rows = &best.rows[above..];
     if rows.len() < 2 {
         return Err(TableReadError::new("header", "has no row below the header"));
@@ -224,6 +226,38 @@ pub(in crate::table) fn find(
         unit_of,
         origin,
     })
+}
+
+/// Returns whether the row `at` is a title such as `Ward A, 2026`, which the separator splits like a header. A title has a
+/// space after the separator, and the line below it has none and consists of names.
+fn is_split_title(head: &str, best: &SeparatorCandidate, at: usize) -> bool {
+    let Some([_, names, records @ ..]) = best.rows.get(at..) else { return false };
+    let punctuation = format!("{} ", char::from(best.separator));
+    let is_filled =
+        |line: &&str| line.bytes().any(|byte| byte != best.separator && !byte.is_ascii_whitespace());
+    let is_prose = head.lines().filter(is_filled).skip(at).take(2).map(|line| line.contains(&punctuation));
+    if !is_prose.eq([true, false]) || names.len() != best.width {
+        return false;
+    }
+    let body = SampleRows {
+        rows: &best.rows[at + 1..],
+        quoted: &BTreeSet::new(),
+        width: best.width,
+        origin: TextOrigin::Delimited,
+    };
+    let is_name = |(column, name): (usize, &String)| {
+        let is_value =
+            cell::is_missing(name) || is_number(name) || cell::is_date(name) || is_plain_unit(name);
+        !is_value && body.column(column).all(|cell| cell != name)
+    };
+    // A record would hardly have an unusual value in two such columns.
+    let is_uniform = |column: &usize| {
+        let is_numeric = body.column(*column).count() > 0 && body.column(*column).all(|cell| is_number(cell));
+        is_numeric || body.has_only_common_values(*column)
+    };
+    records.len() >= 10
+        && names.iter().enumerate().all(is_name)
+        && (0..best.width).filter(is_uniform).count() >= 2
 }
 
 /// If one separator splits all rows evenly and no other fits the first row, treats the others as punctuation.
