@@ -24,6 +24,14 @@ use std::{collections::BTreeMap, path::Path};
 /// Prefix of environment variables; `__` also separates the parts of a key.
 pub(crate) const ENV_PREFIX: &str = "STARLING__";
 
+fn environment() -> Env {
+    Env::prefixed(ENV_PREFIX).map(|name| {
+        let key = name.as_str().replace("__", ".");
+        // Figment ignores a key with an empty part. Left whole, the name is refused as an unknown key.
+        if key.split('.').any(str::is_empty) { name.into() } else { key.into() }
+    })
+}
+
 /// A figment provider for already decoded file contents, because figment itself only reads UTF-8.
 struct FileText<'a> {
     file: &'a Path,
@@ -121,12 +129,12 @@ pub(crate) struct ConfigLayers {
 impl ConfigLayers {
     /// Reads the file, which must exist, and overlays the environment.
     pub(crate) fn read(file: &Path) -> Result<Self, CommandError> {
-        Self::with_environment(file, Env::prefixed(ENV_PREFIX).split("__"))
+        Self::with_environment(file, environment())
     }
 
     /// Reads the configuration from environment variables only.
     pub(crate) fn without_file() -> Self {
-        Self::new(Figment::new(), Env::prefixed(ENV_PREFIX).split("__"))
+        Self::new(Figment::new(), environment())
     }
 
     fn new(file: impl Provider, environment: impl Provider) -> Self {

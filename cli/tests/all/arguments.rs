@@ -50,6 +50,19 @@ fn misspelt_keys_are_named_wherever_they_come_from() {
 }
 
 #[test]
+fn a_variable_with_too_many_underscores_is_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = config(&folder, "");
+    for name in ["STARLING__BUDGETS____WARD", "STARLING__DATA_DIR__"] {
+        assert_fails(
+            &starling(&["coordinator", "--config", &file], &[(name, "1")]),
+            64,
+            &[name, "unknown key"],
+        );
+    }
+}
+
+#[test]
 fn a_variable_that_is_read_as_another_type_is_refused_with_the_way_to_write_it() {
     let folder = tempfile::tempdir().unwrap();
     let file = config(&folder, "[budgets.ward]\nepsilon = 3\ndelta = 0\n");
