@@ -1,14 +1,22 @@
-//! Reports missing data sets at startup, so that the owner does not first find out when a run fails.
+//! Reports missing data sets and variables at startup, so that the owner does not first find out when a run fails.
 //!
 //! The process keeps running, because the disk may be mounted later and other data sets may be available.
 
 use data::DataSource;
 use std::{collections::BTreeMap, fs};
 
-/// Logs each file and folder that cannot be found.
+/// The next step for a mapped variable that `use` hides.
+pub(crate) const LIST_VARIABLE: &str = "list each variable in `use`, in place of the column that it replaces";
+
+/// Logs each file and folder that cannot be found, and each mapped variable that runs cannot read.
 pub(crate) fn warn(sources: &BTreeMap<String, DataSource>) {
     for line in missing(sources) {
         tracing::error!("{line}");
+    }
+    for (name, source) in sources {
+        if let Some(warning) = data::internal::hidden_variables_warning(source) {
+            tracing::warn!("data set `{name}`: {warning}; {LIST_VARIABLE}");
+        }
     }
 }
 

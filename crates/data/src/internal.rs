@@ -9,7 +9,7 @@ pub use crate::table::{
         record_numbers::{MANY_VALUES, likely_person},
         survey::{TableSurvey, survey},
     },
-    doubtful_columns, find_identifiers, has_several_sites,
+    doubtful_columns, find_identifiers, has_several_sites, hidden_variables_warning,
     loading::{
         folds::{FOLD_COUNT, load_folds, with_content_split},
         raw::{is_missing_label, label_key},

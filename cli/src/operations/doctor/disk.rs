@@ -69,5 +69,12 @@ pub(super) fn data_sets(report: &mut DoctorReport, sources: &BTreeMap<String, Da
                 report.fail(&what, error, &advice);
             }
         }
+        if let Some(warning) = ::data::internal::hidden_variables_warning(source) {
+            report.warn(
+                &format!("variables of data `{name}`"),
+                warning,
+                crate::inputs::missing_data::LIST_VARIABLE,
+            );
+        }
     }
 }

@@ -292,6 +292,32 @@ fn a_table_with_an_ambiguous_prediction_target_is_only_a_warning() {
     assert_bad(&report.findings, "worker data `ward`", CheckOutcome::Warn, "column days", "run files");
 }
 
+#[test]
+fn a_mapped_variable_that_use_hides_gets_a_warning() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("ward.csv");
+    let rows = (0..20).map(|i| format!("{},{}\n", 85 - i, i % 2)).collect::<Vec<_>>();
+    std::fs::write(&path, format!("Alter,Tod\n{}", rows.concat())).unwrap();
+    let findings = |used: &str| {
+        let variables = serde_json::json!({"age": {"from": "Alter"}, "died": {"from": "Tod"}});
+        let source = serde_json::json!({
+            "kind": "table", "path": path, "label": "died", "use": [used], "variables": variables,
+        });
+        let sources = BTreeMap::from([("ward".to_owned(), serde_json::from_value(source).unwrap())]);
+        let mut report = DoctorReport::new("worker");
+        disk::data_sets(&mut report, &sources);
+        report.findings
+    };
+    assert_bad(
+        &findings("Alter"),
+        "worker variables of data `ward`",
+        CheckOutcome::Warn,
+        "maps `age`, which",
+        "`use`",
+    );
+    assert_eq!(findings("age").len(), 1);
+}
+
 /// Starts a coordinator, in plaintext if `tls` is `None`.
 async fn serve(data: &Path, tls: Option<TlsConfig>, stop: CancellationToken) -> SocketAddr {
     let config = ::coordinator::Config { data_dir: data.to_owned(), tls, ..::coordinator::Config::default() };

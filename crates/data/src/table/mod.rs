@@ -33,7 +33,7 @@ mod typing;
 
 pub use analysis::columns::{AnalysisTables, TableColumns};
 pub use analysis::row_selection::{SelectedData, uses_built_in_site};
-pub use computed::{CohortRows, with_cohort};
+pub use computed::{CohortRows, hidden_variables_warning, with_cohort};
 pub use diagnostics::declarations::with_declarations;
 pub use diagnostics::header_check::header_problems;
 pub use diagnostics::owner_comparison::compare_with_run;
