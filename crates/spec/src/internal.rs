@@ -13,6 +13,7 @@ pub use crate::{
         normalise::{NO_WORDS, YES_WORDS, to_nfd},
         profiles::{ProfiledSite, TableProfile, profile_column, profile_level},
         public_scale::is_handwritten,
+        remark::described_column,
         spellings::Spellings,
     },
     secure::sum_format,

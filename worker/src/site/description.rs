@@ -105,7 +105,10 @@ impl Description {
         let (mut names, mut seen) = (Vec::new(), BTreeSet::from([placeholder_label().name]));
         for site in sites {
             let SiteDescription::Table(table) = site else { return Self::default() };
-            names.extend(table.columns.iter().chain([&table.label]).map(|column| column.name.clone()));
+            let label = table.label.name.as_str();
+            let inputs =
+                table.columns.iter().map(spec::internal::described_column).filter(|name| *name != label);
+            names.extend(inputs.chain([label]).map(str::to_owned));
         }
         names.retain(|name| seen.insert(name.clone()));
         Self { columns: Some(names), ..Self::default() }
@@ -128,5 +131,27 @@ impl Description {
     /// Returns what the numbers count.
     pub fn unit(&self) -> &'static str {
         if self.person_column.is_some() { "people" } else { "records" }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::spec::schema::{ColumnRemark, ColumnSummary, ReportedColumn, TableDescription};
+
+    #[test]
+    fn a_remark_is_listed_as_its_column() {
+        let column = |name: &str| ReportedColumn { name: name.to_owned(), told: ColumnSummary::Empty {} };
+        let columns = vec![
+            column("income"),
+            ColumnRemark::MergedSpellings.to_column("status"),
+            ColumnRemark::MissingCode.to_column("income"),
+            ColumnRemark::FreeText.to_column("comment"),
+            column("income (remark: expressions read it in EUR)"),
+        ];
+        let table =
+            TableDescription { site: "west".to_owned(), label: column("status"), columns, is_ordered: false };
+        let listed = Description::from_statistics(&[SiteDescription::Table(table)]).columns;
+        assert_eq!(listed.unwrap(), ["income", "comment", "status"]);
     }
 }

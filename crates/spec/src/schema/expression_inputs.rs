@@ -66,6 +66,13 @@ pub fn rare_constants_report(column: &str, constants: &[&str]) -> ReportedColumn
     }
 }
 
+/// Returns the column that an entry of a table description reports on, if the entry is one of these reports.
+pub(super) fn reported_column(entry: &ReportedColumn) -> Option<&str> {
+    // Allowed text match: reserved names in the wire format.
+    let listed = [RARE, UNIT].into_iter().find_map(|marker| entry.name.split_once(marker));
+    listed.map(|(name, _)| name).or_else(|| InputReport::parse(entry).map(|(name, _)| name))
+}
+
 /// Warns about the texts that expressions compare a column with, but that no site reports.
 fn unreported_constants(column: &str, sites: &[SiteCodes<'_>], cohort: &crate::ParsedCohort) -> Option<Note> {
     let values: Vec<String> = sites

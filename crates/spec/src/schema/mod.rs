@@ -16,7 +16,7 @@ pub(crate) mod negotiation;
 pub(crate) mod normalise;
 pub(crate) mod profiles;
 pub(crate) mod public_scale;
-mod remark;
+pub(crate) mod remark;
 mod requirements;
 mod site;
 mod site_differences;

@@ -98,3 +98,9 @@ impl ColumnRemark {
         }
     }
 }
+
+/// Returns the name of the column that an entry of a table description summarises or makes a remark about.
+pub fn described_column(entry: &ReportedColumn) -> &str {
+    let remarked = ColumnRemark::parse(entry).map(|(name, _)| name);
+    remarked.or_else(|| super::expression_inputs::reported_column(entry)).unwrap_or(&entry.name)
+}
