@@ -44,7 +44,7 @@ export CARGO_TARGET_DIR
 tools=$CARGO_TARGET_DIR/release-tools
 [ -x "$tools/bin/pip" ] || python3 -m venv "$tools"
 export PIP_DISABLE_PIP_VERSION_CHECK=1
-"$tools/bin/pip" install --quiet auditwheel==6.8.2 build==1.6.1 maturin==1.17.1 ziglang==0.17.1
+"$tools/bin/pip" install --quiet auditwheel==6.8.2 build==1.6.1 maturin==1.17.3 ziglang==0.17.1
 export PATH=$tools/bin:$PATH
 unset PYTHONPATH
 
