@@ -86,7 +86,7 @@ impl CertificateAuthority {
     /// # Errors
     /// Fails if key generation or signing fails.
     pub fn create(name: &str, validity: ValidityPeriod) -> Result<Self, AuthorityError> {
-        let key = KeyPair::generate().map_err(creation_error)?;
+        let key = generate_key().map_err(creation_error)?;
         let mut params = params(name, validity, None);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -318,6 +318,11 @@ pub fn request_key(request: &[u8]) -> Result<Vec<u8>, AuthorityError> {
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "passed to map_err")]
+/// Generates the key of an authority or a participant. The curve is named, because rcgen's default changes between releases.
+pub(crate) fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 fn creation_error(error: rcgen::Error) -> AuthorityError {
     AuthorityError::Make(error.to_string())
 }

@@ -83,7 +83,8 @@ impl IdentityBundle {
         hosts: &[String],
         validity: ValidityPeriod,
     ) -> Result<Self, AuthorityError> {
-        let key = KeyPair::generate().map_err(|error| AuthorityError::Make(error.to_string()))?;
+        let key =
+            crate::authority::generate_key().map_err(|error| AuthorityError::Make(error.to_string()))?;
         let certificate = authority.issue(&key, role, name, hosts, validity)?;
         Self::new(key.serialize_pem(), certificate, authority.certificate().clone())
             .map_err(|error| AuthorityError::Make(error.to_string()))
@@ -192,7 +193,7 @@ impl SigningRequest {
             let text = fs::read_to_string(&pending).map_err(|error| file_error(&pending, &error))?;
             KeyPair::from_pem(&text).map_err(wrong)?
         } else {
-            let key = KeyPair::generate().map_err(wrong)?;
+            let key = crate::authority::generate_key().map_err(wrong)?;
             replace(&pending, &key.serialize_pem())?;
             key
         };
