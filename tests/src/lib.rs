@@ -5,6 +5,8 @@
 //! Each test owns its resources, which are released when it ends. Helpers panic on anything unexpected, which
 //! fails the test.
 
+// Cargo.toml explains why this is a dependency.
+use proptest as _;
 use std::path::Path;
 use tempfile::TempDir;
 
