@@ -317,12 +317,12 @@ pub fn request_key(request: &[u8]) -> Result<Vec<u8>, AuthorityError> {
     Ok(parse_request(request)?.public_key.der_bytes().to_vec())
 }
 
-#[allow(clippy::needless_pass_by_value, reason = "passed to map_err")]
 /// Generates the key of an authority or a participant. The curve is named, because rcgen's default changes between releases.
 pub(crate) fn generate_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
+#[allow(clippy::needless_pass_by_value, reason = "passed to map_err")]
 fn creation_error(error: rcgen::Error) -> AuthorityError {
     AuthorityError::Make(error.to_string())
 }
