@@ -14,10 +14,16 @@ pub(crate) fn warn(sources: &BTreeMap<String, DataSource>) {
         tracing::error!("{line}");
     }
     for (name, source) in sources {
-        if let Some(warning) = data::internal::hidden_variables_warning(source) {
-            tracing::warn!("data set `{name}`: {warning}; {LIST_VARIABLE}");
+        if let Some(warning) = hidden_variables(name, source) {
+            tracing::warn!("{warning}");
         }
     }
+}
+
+/// Describes the mapped variables of a data set that runs cannot read, with the next step.
+pub(crate) fn hidden_variables(name: &str, source: &DataSource) -> Option<String> {
+    let warning = data::internal::hidden_variables_warning(source)?;
+    Some(format!("data set `{name}`: {warning}; {LIST_VARIABLE}"))
 }
 
 fn missing(sources: &BTreeMap<String, DataSource>) -> Vec<String> {

@@ -237,3 +237,13 @@ def test_small_counts_are_hidden_and_an_emptied_site_is_reported(processes):
 def test_a_mistake_is_refused_with_its_cause(processes, keys, read, message):
     options = write_toml(processes.folder / "read.toml", read)
     assert message in simulate(processes, merged(RUN, MEANS, keys), "--data=raw/east.csv", f"--read=@{options}").error
+
+
+@pytest.mark.parametrize("run", [merged(RUN, MEANS), TRAINING], ids=["analysis", "training"])
+@pytest.mark.parametrize(("listed", "is_hidden"), [("Geschlecht", True), ("sex", False)])
+def test_the_simulator_warns_of_a_mapping_that_use_hides(processes, run, listed, is_hidden):
+    read = {"label": "stage", "use": ["age", listed], "variables": {"sex": WEST["sex"]}}
+    options = write_toml(processes.folder / "read.toml", read)
+    outcome = simulate(processes, run, "--data=d=raw/west.csv", "--clients=3", f"--read=@{options}")
+    assert outcome.error is None
+    assert ("warning: data set `d`: `variables` maps `sex`, which `use` does not list" in outcome.messages) == is_hidden

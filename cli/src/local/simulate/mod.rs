@@ -14,7 +14,7 @@ mod report;
 
 use crate::terminal::summary as result;
 use crate::{
-    inputs::read_options::ReadOptionArgs,
+    inputs::{missing_data, read_options::ReadOptionArgs},
     models::provider::ProviderSourceArgs,
     privacy::warn_if_run_delta_too_large,
     terminal::{
@@ -220,6 +220,25 @@ fn report_plans(sweep: &Sweep) -> Result<(), CommandError> {
     Ok(())
 }
 
+/// Gives the warning that a worker with the same reading options would log.
+fn warn_about_hidden_variables(args: &SimulateArgs) -> Result<(), CommandError> {
+    let keys = args.reading.keys()?;
+    // Only `use` hides variables, and detecting a large folder takes time.
+    if keys.only.is_empty() {
+        return Ok(());
+    }
+    for given in &args.data {
+        // Loading reports data that cannot be detected.
+        if let Ok((name, source)) = data::detect(given.path())
+            && let Some(warning) =
+                missing_data::hidden_variables(given.name().unwrap_or(&name), &source.with_keys(&keys))
+        {
+            output::note(format!("warning: {warning}"));
+        }
+    }
+    Ok(())
+}
+
 /// Runs `starling simulate`.
 pub(crate) fn main(args: &SimulateArgs) -> Result<(), CommandError> {
     simulate(args).map_err(|mut error| {
@@ -258,6 +277,7 @@ fn simulate(args: &SimulateArgs) -> Result<(), CommandError> {
     let mut sweep = Sweep::read(&text, &sets, args.seeds.as_ref(), clients, &mut rules)
         .map_err(|problem| CommandError::usage(format!("{}: {problem}", args.file.display())))?;
     report_plans(&sweep)?;
+    warn_about_hidden_variables(args)?;
     if let Some((folder, sites)) = args.code.as_ref().zip(sites).filter(|_| !args.list) {
         let _ = args.packed.set(Box::new(code::SimulatedCode::new(folder, sites, args, &sweep)?));
     }
