@@ -157,6 +157,15 @@ def test_a_centre_of_three_patients_removes_no_column(processes):
     assert found["rows_used"] == 273 and "Schema:" not in str(found["notes"])
 
 
+@pytest.mark.parametrize("values", [0, 6])
+def test_training_tells_an_empty_column_from_a_withheld_count(processes, values):
+    small = table("d", 13)
+    small.assign(cd4=small.cd4.where(small.index < values)).to_csv(processes.folder / "sites/d.csv", index=False)
+    outcome = train(processes)
+    assert not outcome.error
+    assert ("column cd4 has no usable value at d" in outcome.messages) == (values == 0)
+
+
 def test_training_warns_about_differences_and_follows_declarations(federation):
     for run in lambda keys: train(federation.processes, keys), lambda keys: federation.run(merged(TRAINING, keys)):
         warned = set(re.findall(r"warning: column (\S+)", run({}).messages))

@@ -14,6 +14,7 @@ pub(super) const MIN_PEOPLE: u64 = 8;
 pub(super) const MAX_LEVELS: usize = 50;
 /// The classes of numbers. The first three have the names of the levels that stand for the same codes at another site.
 pub(super) const NUMBER_CLASSES: [&str; 5] = ["0", "1", "2", "negative numbers", "whole numbers above 2"];
+pub(super) const NEGATIVE_CLASS: usize = 3;
 /// Logarithms are in units of 1/16 of a doubling.
 pub(super) const STEPS: f64 = 16.0;
 /// The coefficient of variation of a column that is centred on zero.
@@ -53,7 +54,11 @@ pub(super) fn classes(column: &Column) -> Vec<&str> {
 }
 
 fn number_class(x: f64) -> Option<usize> {
-    if x < 0.0 { Some(3) } else { (x.fract() == 0.0).then_some(if x > 2.0 { 4 } else { x as usize }) }
+    if x < 0.0 {
+        Some(NEGATIVE_CLASS)
+    } else {
+        (x.fract() == 0.0).then_some(if x > 2.0 { 4 } else { x as usize })
+    }
 }
 
 impl ColumnProfile {
@@ -157,7 +162,13 @@ impl ColumnProfile {
 
     /// Returns the profile of a column without any value.
     pub fn empty(people: u64) -> Self {
-        Self { present: Some(0), ..Self::from_moments(people, None) }
+        Self::from_moments(people, None).without_values()
+    }
+
+    /// Replaces the withheld count of a column that is known to have no value.
+    #[must_use]
+    pub fn without_values(self) -> Self {
+        Self { present: Some(0), ..self }
     }
 
     /// Counts the classes exactly, if the variance shows that a column has only two consecutive whole numbers.

@@ -9,15 +9,17 @@ use super::{
         CLASSES, ColumnLayout, Difference, EVERYONE, LOG_MEAN, LOG_VARIANCE, NONZERO, PRESENT, SCALE_BINS,
         VARIED, Word, scale_bin,
     },
-    profile::{ColumnProfile, STEPS},
+    profile::{ColumnProfile, NEGATIVE_CLASS, STEPS},
 };
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::Range};
 
 /// The probability below which an absence is not put down to chance. A replaced code has further evidence.
 const SIGNIFICANCE: f64 = 1e-6;
 const CODE_SIGNIFICANCE: f64 = 1e-4;
 /// The same for a withheld count, whose bound assumes the most people that the minimum can hide.
 const WITHHELD_SIGNIFICANCE: f64 = 1e-2;
+/// A withheld count is negligible only if it cannot exceed this share of the site's people.
+const NEGLIGIBLE_SHARE: f64 = 1.0 / 3.0;
 /// Something is common if this share of the people have it. An outcome matters even if it is rarer.
 const COMMON_SHARE: f64 = 0.1;
 const COMMON_OUTCOME_SHARE: f64 = 0.02;
@@ -28,6 +30,10 @@ const USUAL_OUTCOME_ODDS: f64 = 3.0;
 const MIN_SHIFT: f64 = 0.8;
 /// A difference in scale, in doublings, that few populations explain.
 const GROSS_SHIFT: f64 = 5.0;
+/// A column reaches below zero if this share of its values is negative.
+const MIN_NEGATIVE_SHARE: f64 = 0.02;
+/// The rounded shares of negative values in a column that is centred near zero.
+const CENTRED_SHARES: Range<f64> = 0.2..0.66;
 /// The standard errors by which a flagged scale differs.
 const STANDARD_ERRORS: f64 = 5.0;
 
@@ -76,6 +82,7 @@ impl<'a> Contrast<'a> {
         match difference {
             Difference::Empty => {
                 self.is_usual(self.others(Word::SitesWithValues))
+                    && self.is_negligible(self.own.present, EVERYONE)
                     && self.lacks(self.own.present, PRESENT, EVERYONE, COMMON_SHARE) < SIGNIFICANCE
             }
             Difference::Constant => {
@@ -106,6 +113,13 @@ impl<'a> Contrast<'a> {
     /// Returns whether this many of the other sites are two thirds of them. The basic form does not count them.
     fn is_usual(&self, sites: f64) -> bool {
         3.0 * sites >= 2.0 * self.others(Word::Sites)
+    }
+
+    /// Returns whether hardly any of the site's people in `whole` are counted. Rounding can raise the other sites' share
+    /// from two thirds to all, and any withheld count is then significant.
+    fn is_negligible(&self, count: Option<u32>, whole: usize) -> bool {
+        f64::from(count.unwrap_or(self.own.minimum.saturating_sub(1)))
+            <= NEGLIGIBLE_SHARE * self.words[whole] as f64
     }
 
     /// Bounds the probability that the site has at most `count` of its people in `whole` in `part`. Returns 1 unless the
@@ -153,6 +167,7 @@ impl<'a> Contrast<'a> {
         2.0 * others().map(|other| self.words[other] as f64).sum::<f64>() >= self.words[PRESENT] as f64
             && self.rest[at] >= USUAL_OUTCOME_ODDS * others().map(|other| self.rest[other]).sum::<f64>()
             && self.is_usual(self.rest[at + 1])
+            && self.is_negligible(count, PRESENT)
             && self.lacks(count, at, PRESENT, 0.5) < SIGNIFICANCE
     }
 
@@ -177,13 +192,22 @@ impl<'a> Contrast<'a> {
         let Some(Shift { distance, narrower, wider, standard_error }) = self.shift() else { return false };
         let Some(distance) = self.distance_between_groups(distance) else { return false };
         let spreads = if wider < 1.5 * narrower {
-            0.6
+            if self.is_sensitive_to_mean() { 1.0 } else { 0.6 }
         } else if distance > GROSS_SHIFT {
             2.0
         } else {
             3.0
         };
         distance > MIN_SHIFT.max(STANDARD_ERRORS * standard_error).max(spreads * wider)
+    }
+
+    /// Next to zero, a mean that moves by one standard deviation doubles the magnitudes. This does not happen while the
+    /// values are centred near zero both here and elsewhere.
+    fn is_sensitive_to_mean(&self) -> bool {
+        let at = CLASSES + 2 * NEGATIVE_CLASS;
+        let shares = [self.words[at] as f64 / self.words[PRESENT] as f64, self.rest[at] / self.rest[PRESENT]];
+        shares.iter().any(|share| *share >= MIN_NEGATIVE_SHARE)
+            && !shares.iter().all(|share| CENTRED_SHARES.contains(share))
     }
 
     /// Two units divide the sites into two tight groups. Returns their distance, unless this site is in the larger one.

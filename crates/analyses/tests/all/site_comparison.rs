@@ -104,6 +104,44 @@ fn random_splits_and_columns_that_name_the_centre_raise_no_flag() {
     assert_eq!(warnings(&category(), &[(90, |_| 0.0), (90, |_| 1.0), (90, |_| 2.0)], 0), "");
 }
 
+/// Has a mean of 0 and a standard deviation of 1.
+const CENTRED: Distribution = |u| 0.55 * (u / (1.0 - u)).ln();
+
+#[test]
+fn a_shift_of_a_column_with_both_signs_is_not_taken_for_another_unit() {
+    let shifted: [[Distribution; 2]; 4] = [
+        [|u| CENTRED(u) - 1.3, |u| CENTRED(u) - 0.3],
+        [|u| CENTRED(u) + 0.5, |u| CENTRED(u) + 1.5],
+        [|u| CENTRED(u) + 1.8, |u| CENTRED(u) + 0.8],
+        [|u| CENTRED(u) - 0.8, |u| CENTRED(u) - 1.8],
+    ];
+    for (seed, [usual, other]) in (0..80).zip(shifted.into_iter().cycle()) {
+        assert_eq!(warnings(&number(), &[(3_000, usual), (300, usual), (250, other)], seed), "", "{seed}");
+    }
+    let scaled: [[Distribution; 2]; 2] =
+        [[CENTRED, |u| CENTRED(u) * 2.54], [|u| CENTRED(u) - 1.3, |u| (CENTRED(u) - 1.3) * 12.0]];
+    for [usual, other] in scaled {
+        let found = warnings(&number(), &[(1_200, usual), (1_200, usual), (1_200, other)], 0);
+        assert!(found.contains("differs in scale"), "{found}");
+    }
+}
+
+#[test]
+fn a_withheld_count_is_not_called_small_unless_it_must_be() {
+    // The rounded counts of a site with 80 % of 1,400 values are equal.
+    let usual: Distribution = |u| if u < 0.2 { f64::NAN } else { KILOGRAMS(u) };
+    let with_small_site = |rows: u32, present: u32| {
+        let mut sites = sample(&number(), &[(1_400, usual), (1_400, usual)], 0);
+        let values = (0..rows).map(|row| if row < present { 80.0 + f64::from(row) } else { f64::NAN });
+        sites.push(Columns::from_numbers(&[number()], vec![values.collect()]).unwrap());
+        warning_texts(&run_locally(&*analysis(&number(), Expectation::Any), &sites).unwrap()).concat()
+    };
+    for (rows, present, is_flagged) in [(13, 6, false), (16, 7, false), (13, 0, true), (24, 2, true)] {
+        let found = with_small_site(rows, present);
+        assert_eq!(found.contains("no usable value"), is_flagged, "{present} of {rows}: {found}");
+    }
+}
+
 #[test]
 fn a_profile_counts_people_and_is_empty_at_a_small_site() {
     let analysis = analysis(&number(), Expectation::Any);

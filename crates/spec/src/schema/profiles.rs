@@ -99,9 +99,11 @@ pub(super) fn compare<'a>(
         let is_sent_by_all = sent.iter().all(Option::is_some);
         for (((site, report), sent), rows) in sites.iter_mut().zip(&column.reports).zip(sent).zip(&sizes) {
             let moments = moments(&report.told);
+            let is_empty = report.told == ColumnSummary::Empty {};
             site.push(match sent {
+                Some(profile) if is_sent_by_all && is_empty => profile.clone().without_values(),
                 Some(profile) if is_sent_by_all => profile.clone().with_exact_codes(moments),
-                _ if report.told == ColumnSummary::Empty {} => ColumnProfile::empty(*rows),
+                _ if is_empty => ColumnProfile::empty(*rows),
                 // The values of a categorical column have no counts.
                 _ if moments.is_none() && report.told.values().len() > 1 => {
                     ColumnProfile::default().with_association_of(sent)
