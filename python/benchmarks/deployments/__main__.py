@@ -45,7 +45,8 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--only", nargs="+", choices=CASES, default=CASES, help="cases to run (default: all)")
     parser.add_argument("--rounds", type=int, default=3, help="measured rounds for each delay (default: 3)")
     parser.add_argument("--delays", type=int, nargs="+", default=[0, 100], help="round trips in ms (default: 0 100)")
-    parser.add_argument("--port", type=int, default=41000, help="first of 500 free ports (default: 41000)")
+    # Linux gives ports from 32768 to outgoing connections, which could take one before its server starts.
+    parser.add_argument("--port", type=int, default=21000, help="first of 500 free ports (default: 21000)")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="new folder that keeps the logs and the state")
     parser.add_argument("--json", action="store_true", help="print one JSON object per case, then one for the weights")
     args = parser.parse_args()
