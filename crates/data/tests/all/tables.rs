@@ -240,6 +240,23 @@ fn commas_in_most_cells_are_punctuation_if_another_separator_splits_every_row() 
 }
 
 #[test]
+fn doubled_quotes_in_quoted_cells_do_not_put_the_separator_in_doubt() {
+    let table = |separator: &str, cell: fn(usize) -> String| {
+        let row = |i: usize| format!("{}{separator}{}\n", cell(i % 2), ["ill", "well"][i % 3 % 2]);
+        format!("device{separator}diagnosis\n{}", (0..60).map(row).collect::<String>())
+    };
+    let expected = of_text(table(",", |kind| format!("kind {kind}"))).unwrap();
+    for separator in [",", ";", "\t"] {
+        let found = of_text(table(separator, |kind| format!(r#""{{""kind"": {kind}, ""on"": ""yes""}}""#)));
+        let found = found.unwrap();
+        assert_eq!((&found.inputs, &found.labels), (&expected.inputs, &expected.labels), "{separator:?}");
+        assert!(found.schema.contains(r#"{\"kind\": 1, \"on\": \"yes\"}"#), "{}", found.schema);
+    }
+    let error = of_text(table(",", |kind| format!("{kind}\"x"))).unwrap_err();
+    assert!(error.contains("many cells contain a quote"), "{error}");
+}
+
+#[test]
 fn one_comma_in_every_line_does_not_replace_tabs_in_a_table_with_short_rows() {
     let table = |short: &str| {
         let row = |i: usize| {

@@ -18,6 +18,8 @@ const LONG_HEAD: usize = 4 << 20;
 const ROWS: usize = 400;
 /// The highest badness with which a separator is accepted.
 const BADNESS_MAX: f64 = 0.35;
+/// Stands for a doubled quote in the set of quoted texts.
+const ESCAPED_QUOTE: &str = "\0";
 
 /// What a row of units may say about a column without a unit.
 const TYPE_NAMES: [&str; 14] = [
@@ -154,7 +156,8 @@ pub(in crate::table) fn find(
     keys: &ResolvedOptions,
 ) -> Result<TableLayout, TableReadError> {
     let head = head(text);
-    let quoted: BTreeSet<&str> = head.split('"').collect();
+    let escaped = head.replace("\"\"", ESCAPED_QUOTE);
+    let quoted: BTreeSet<&str> = head.split('"').chain(escaped.split('"')).collect();
     let specified = head.strip_prefix("sep=").and_then(|rest| rest.bytes().next());
     let separator = separator.or(specified);
     let candidates =
@@ -189,7 +192,7 @@ pub(in crate::table) fn find(
     let is_certain = best.separator == b'\t' || matches!(separator, Some(b';' | b'|'));
     let badness = if is_certain { best.shape_badness } else { best.badness };
     if badness > BADNESS_MAX && origin != TextOrigin::Records {
-        return Err(irregular_rows(head, best));
+        return Err(if best.is_regular { doubtful_cells(best) } else { irregular_rows(head, best) });
     }
     let (typical, _) = most_common(best.rows.iter().map(|row| filled(row)));
     let above = best
@@ -293,6 +296,16 @@ fn is_single_column(candidates: &[SeparatorCandidate], origin: TextOrigin, keys:
             .all(|other| other.width < 2 || other.separator == b' ' && is_named() && !has_row_names(other))
 }
 
+/// Builds the error for regular rows whose cells put the separator in doubt.
+fn doubtful_cells(best: &SeparatorCandidate) -> TableReadError {
+    let message = format!(
+        "many cells contain a quote or another separator, read as separated by {}: put double quotes around such cells \
+         and double the quotes inside them, or set `separator`",
+        best.name
+    );
+    TableReadError::new("separator", message)
+}
+
 /// Builds the error for a text that no separator splits into regular rows. It names two lines that differ.
 fn irregular_rows(head: &str, best: &SeparatorCandidate) -> TableReadError {
     let mut records = RecordReader::new(head.as_bytes(), best.separator, 1);
@@ -336,6 +349,9 @@ fn try_separator(
     let (mut odd, mut with_quotes) = (0, 0);
     for cell in rows.iter().flatten().filter(|cell| !cell.is_empty()) {
         all += 1;
+        if cell.contains('"') && quoted.contains(cell.replace('"', ESCAPED_QUOTE).as_str()) {
+            continue;
+        }
         let other =
             SEPARATORS[..4].iter().any(|&(other, _)| other != separator && cell.as_bytes().contains(&other));
         let is_cut = other && !is_number(cell) && !quoted.contains(cell.as_str());
