@@ -6,11 +6,14 @@ import tempfile
 from collections.abc import Collection
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from harness.marks import RELEASED
 from harness.processes import PATIENCE, Processes, free_addresses, wait_until
 from harness.settings import Settings, is_analysis, merged, write_toml
+
+ROUNDS_PER_WAIT = 50
 
 
 @dataclass
@@ -207,8 +210,14 @@ class Peers:
                 return len(summaries()) == len(addresses)
             return all(rounds and rounds[-1]["round"] == run["rounds"] - 1 for rounds in metrics())
 
+        def has_reached(count: int) -> bool:
+            return bool(errors()) or are_done() or any(len(rounds) >= count for rounds in metrics())
+
         try:
             with during or nullcontext():
+                # A long run may take longer than one wait, as long as it makes progress.
+                for count in range(ROUNDS_PER_WAIT, run.get("rounds", 0), ROUNDS_PER_WAIT):
+                    wait_until(partial(has_reached, count), f"{count} rounds of the peers")
                 wait_until(lambda: errors() or are_done(), "the peers' last round")
             if errors():
                 return Outcome(error="\n".join(errors()))

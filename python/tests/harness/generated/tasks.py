@@ -115,9 +115,21 @@ def pooled_answer(case: Case) -> tuple[Array, float]:
         mean = np.average(rows.outcomes, weights=rows.weights)
         variance = rows.weights @ (rows.outcomes - mean) ** 2 / (rows.weights.sum() - 1)
         return np.array([mean, np.sqrt(variance)]), 1e-6 * case.scale
+    return _predict(rows, PROBES), (1e-6 if case.is_analysis else 0.02) * case.scale
+
+
+def _predict(rows: PooledRows, inputs: Array) -> Array:
+    """Returns the predictions of the least-squares fit to `rows`."""
     root = np.sqrt(rows.weights)
     coefficients = np.linalg.lstsq(_with_intercept(rows.inputs) * root[:, None], rows.outcomes * root, rcond=None)[0]
-    return _with_intercept(PROBES) @ coefficients, (1e-6 if case.is_analysis else 0.02) * case.scale
+    return np.asarray(_with_intercept(inputs) @ coefficients)
+
+
+def held_out_bias(case: Case) -> float:
+    """Returns the pooled model's mean error on the held-out rows, in standard deviations of their outcome."""
+    values = np.concatenate([sample(case, site, is_held_out=True).complete().values for site in case.present])
+    errors = _predict(_pool(case), values[:, :-1]) - values[:, -1]
+    return float(abs(errors.mean()) / values[:, -1].std()) if len(values) > 1 else 0.0
 
 
 def read_answer(case: Case, result: Path, processes: Processes) -> Array:

@@ -10,7 +10,7 @@ from harness.generated.case import Case, Site
 from harness.generated.presets import MIN_RECORDS, with_small_sites_absent
 from harness.generated.renaming import renaming_fault
 from harness.generated.tables import sample
-from harness.generated.tasks import pooled_answer, read_answer, site_means
+from harness.generated.tasks import held_out_bias, pooled_answer, read_answer, site_means
 from harness.processes import Processes
 from harness.settings import Settings
 from harness.targets import Outcome
@@ -45,7 +45,9 @@ def _withheld_scores(case: Case) -> set[str]:
     rows = [sample(case, site, is_held_out=True).complete().repeats.sum() for site in case.present]
     scoring = sum(count >= MIN_RECORDS for count in rows)
     codes = {"scores_incomplete"} if scoring < len(rows) else set()
-    return codes | {"not_evaluated"} if scoring < (3 if case.masks else 1) else codes
+    # A total from one of several sites would be that site's own score.
+    needed = 3 if case.masks else min(len(case.sites), 2)
+    return codes | {"not_evaluated"} if scoring < needed else codes
 
 
 def _mixes_formats(case: Case) -> bool:
@@ -124,6 +126,8 @@ def _check_outcome(case: Case, outcome: Outcome, processes: Processes) -> str:
     if _exceeds_masks(case):
         allowed |= {"rounds_missed"}  # A site's update can exceed the range in the first round and fit in the second.
     allowed |= _withheld_scores(case)
+    if case.task == "training" and held_out_bias(case) > 0.1:
+        allowed |= {"biased_predictions"}  # A large site has a smaller share of the held-out rows.
     if case.weighting == "uniform":
         allowed |= POOR_MODEL  # The answer suits the average site, but the scores are those of all rows.
     _require(required <= set(warnings) <= required | allowed, f"the answer is right, with the warnings {warnings}")
