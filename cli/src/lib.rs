@@ -32,7 +32,6 @@ use runtime::lifecycle;
 use std::process::ExitCode;
 use terminal::exit::{self, CommandError, FailureCode};
 
-#[doc(hidden)]
 pub use access::loopback;
 
 #[global_allocator]
@@ -99,14 +98,13 @@ enum Command {
 }
 
 /// Returns the definition of the command line, including examples and aliases.
-#[doc(hidden)]
 pub fn command() -> clap::Command {
     help::extend(Cli::command(), "")
 }
 
 /// Parses the command line, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
-    ::worker::code::run_launcher_if_requested();
+    ::worker::site::code::run_launcher_if_requested();
     allocator::tune(Workload::Daemon);
     proto::build_info::set_version(VERSION);
     platform::process::with_main_stack(run_command_line)

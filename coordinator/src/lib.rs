@@ -41,27 +41,20 @@ pub use aggregation::{
     traffic,
     validation::{validate_local_upload, validate_upload},
 };
-#[doc(hidden)]
 pub use config::check_provider;
 pub use config::{AddedKeys, Config, DashboardConfig, DashboardConfigError, Settings, TlsConfig};
 pub use identity::Listen;
 pub use relay::Upstream;
 pub use run::joining::schema_negotiation::{adopt_schema, merge_descriptions};
+pub use serve::invitations::create_tokens_offline;
 pub use serve::{ServeError, bind_page, run_coordinator, run_relay};
 pub use store::StoreError;
+pub use store::analysis::complete_report_with_notes;
+pub use system::disk::check_writable;
 pub use system::{
     disk::is_full as is_disk_full,
     host::{EvaluationTotals, HostError, HostedModel, ModelEvaluation, ModelHost},
 };
-
-/// Items for Starling's own crates. They are outside the compatibility promise, and can change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::{
-        serve::invitations::create_tokens_offline, store::analysis::complete_report_with_notes,
-        system::disk::check_writable,
-    };
-}
 
 /// JSON encoding of a run's state machine and record, for crates that embed them in their own files.
 pub mod json {

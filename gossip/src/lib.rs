@@ -25,7 +25,6 @@ pub mod rules;
 pub mod schedule;
 pub mod seed;
 pub mod sketch;
-#[doc(hidden)]
 pub mod sum;
 pub mod topologies;
 pub mod topology;

@@ -78,7 +78,6 @@ impl RobustMean {
     }
 
     /// Like [`Self::add`], with the model's `share` in the final mean. Outliers are still found by a count of members.
-    #[doc(hidden)]
     pub fn add_weighted<T: Scalar>(&mut self, model: &[T], share: f64) -> bool {
         self.is_weighted |= share != 1.0;
         assert_eq!(model.len(), self.sum.len(), "robust mean: lengths differ");

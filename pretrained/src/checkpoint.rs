@@ -1,8 +1,8 @@
 //! Opens a base model for a task: its adapter layout, its preprocessing, and the digests that identify it.
 
-use crate::conventions::{self, Conventions};
 use crate::{
     base::{BaseFolder, CONFIG},
+    conventions::{self, Conventions},
     error::{Failure, Result},
     images::{self, ImagePreprocessor},
     output,
@@ -230,7 +230,7 @@ impl Checkpoint {
     /// Refuses a model whose weights exceed this machine's memory, unless they may go to a GPU.
     pub(crate) fn check_inference_memory(&self) -> Result<()> {
         let needed = self.plan.clone().with_checkpointing(true).memory_estimate(1, 1);
-        match page::process::memory_limit() {
+        match platform::system::memory_limit() {
             Some(limit) if needed > limit && !cfg!(feature = "cuda") => {
                 Err(self.too_large(needed, limit, "use a machine with more memory, or a smaller model"))
             }

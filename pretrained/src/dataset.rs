@@ -344,7 +344,7 @@ impl DatasetBuilder<'_> {
         };
         let (warnings, mut remarks): (Vec<_>, Vec<_>) = summary.notes.into_iter().partition(Note::is_warning);
         remarks.insert(0, Note::remark(counts));
-        data.report.push(Note::remark(data::internal::summary_line(&remarks)));
+        data.report.push(Note::remark(data::notes::summary_line(&remarks)));
         data.report.extend(warnings);
         let outcome =
             if mode == ReadMode::Private { "kept as blanks without a gradient" } else { "left out" };

@@ -67,7 +67,7 @@ fn probe(binary: &Path, library_path: Option<&OsStr>) -> std::result::Result<Com
 
 /// Returns the current search path followed by the folders of NVIDIA's wheels, or `None` if there are no wheels.
 fn library_path_with_wheels() -> Option<OsString> {
-    let wheels = Some(platform::internal::cuda_wheel_folders()).filter(|folders| !folders.is_empty())?;
+    let wheels = Some(platform::cuda_wheels::cuda_wheel_folders()).filter(|folders| !folders.is_empty())?;
     // The loader would read an empty entry as the working directory.
     let current = env::var_os(LIBRARY_PATH).filter(|path| !path.is_empty());
     env::join_paths(current.iter().flat_map(env::split_paths).chain(wheels)).ok()

@@ -5,7 +5,7 @@ use crate::{
     error::{Failure, Result},
     records::{Content, Record},
 };
-use data::{DataError, internal::decode_with_bits, raw::ResizeFilter};
+use data::{DataError, image_decoding::raw::decode_with_bits, raw::ResizeFilter};
 use rayon::prelude::*;
 use serde_json::{Value, json};
 use spec::pretrained::FineTuning;
@@ -114,7 +114,7 @@ pub(crate) fn output_size(folder: &BaseFolder) -> Result<[usize; 2]> {
 /// Returns the bit depth of a data set's images, unless all have 8 bits.
 pub(crate) fn used_bits(records: &[Record]) -> Option<u8> {
     let images = records.par_iter().filter(|record| matches!(record.content, Ok(Content::Image)));
-    images.filter_map(|record| data::internal::used_bits(&record.file)).max()
+    images.filter_map(|record| data::image_decoding::raw::used_bits(&record.file)).max()
 }
 
 /// Describes images that use more bits than `model.bits`, or fewer than a model without that key assumes.

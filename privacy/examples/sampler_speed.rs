@@ -14,9 +14,9 @@ use opendp::{
 use privacy::sampler::{
     GaussianKind, GaussianSampler, GaussianSampler32, NoiseKey, SHARD, shards, short::DRAWS,
 };
-use rand_chacha_09::{
+use rand_chacha::{
     ChaCha20Rng,
-    rand_core::{RngCore, SeedableRng},
+    rand_core::{Rng, SeedableRng},
 };
 use rand_distr::{Distribution, StandardNormal};
 

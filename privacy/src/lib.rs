@@ -26,8 +26,6 @@ pub mod distributed;
 mod fixed_size;
 pub mod gate;
 pub mod grid;
-#[doc(hidden)]
-pub mod internal;
 pub mod journal;
 pub mod ledger;
 pub mod long_run;
@@ -41,10 +39,10 @@ pub mod per_example;
 pub mod rotation;
 pub mod sampler;
 pub mod shares;
-mod site_scales;
+pub mod site_scales;
 pub mod spec;
 pub mod strategy;
-mod survey;
+pub mod survey;
 pub mod trade_off;
 
 pub use accountants::{

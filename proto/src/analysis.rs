@@ -62,7 +62,7 @@ pub fn unpack(vector: &[f32]) -> Result<&[u8], MalformedVector> {
 /// Returns whether the sites receive the stored vector with this name, in addition to a question's body.
 pub fn accompanies_question(name: &str) -> bool {
     name.starts_with(BLOCK_PREFIX)
-        || [COUNTS_PEOPLE, SIZE_REQUEST, crate::internal::DIFFERENCE_REQUEST, POOLED_COUNTS].contains(&name)
+        || [COUNTS_PEOPLE, SIZE_REQUEST, crate::DIFFERENCE_REQUEST, POOLED_COUNTS].contains(&name)
 }
 
 /// Returns the vectors of a question. The names of its blocks sort in their order.

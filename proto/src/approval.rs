@@ -2,7 +2,7 @@
 //! share this logic.
 
 use crate::v1::ApprovalState;
-use spec::{ModelSpec, RunSpec, internal::survey};
+use spec::{ModelSpec, RunSpec, survey};
 
 /// Returns the specification that a submitter signs, which is the run file as workers first receive it. The
 /// coordinator drops `[history]` and `[download]`, and ignores any tensors that the run file lists for a custom

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 static VERSION: OnceLock<&str> = OnceLock::new();
 
-/// Sets the version text of this process, such as `0.1.0 (976e8f9f01)`. Only the first call has an effect.
+/// Sets the version text of this process, such as `0.2.0 (976e8f9f01)`. Only the first call has an effect.
 pub fn set_version(version: &'static str) {
     VERSION.get_or_init(|| version);
 }

@@ -1,6 +1,6 @@
 //! The limits of a catalogue entry, which a site checks before it publishes and the coordinator before it stores.
 
-use crate::current::CatalogueEntry;
+use crate::v1::CatalogueEntry;
 
 /// The most entries of one site.
 pub const ENTRIES_MAX: usize = 64;

@@ -2,26 +2,26 @@
 
 use crate::{
     confirmation::WITHHELD,
-    current::{self, DeclineReason},
+    v1::{self, DeclineReason},
 };
 use causes::{Cause, Code, Message, PublicMessage, STATUS_HEADER, legacy};
 use std::ops::RangeInclusive;
 use tonic::{Status, metadata::MetadataValue};
 
-impl From<&Cause> for current::Cause {
+impl From<&Cause> for v1::Cause {
     fn from(cause: &Cause) -> Self {
         Self { code: cause.name().to_owned(), arguments: cause.arguments().clone() }
     }
 }
 
-impl current::Cause {
+impl v1::Cause {
     /// Validates a received cause. Returns `None` if its code is malformed.
     pub fn parse(&self) -> Option<Cause> {
         Cause::parse(&self.code, &self.arguments)
     }
 }
 
-impl current::Decline {
+impl v1::Decline {
     /// Creates a decline with both the sentence and the cause of `message`.
     pub fn new(run: &str, round: u64, reason: DeclineReason, message: PublicMessage) -> Self {
         let (run, reason, cause) = (run.to_owned(), reason.into(), Some((&message.cause).into()));
@@ -29,7 +29,7 @@ impl current::Decline {
     }
 }
 
-impl current::CheckFinding {
+impl v1::CheckFinding {
     /// Creates the finding for a failure with which the real job would end.
     pub fn failure(topic: &str, message: &PublicMessage) -> Self {
         Self { cause: Some((&message.cause).into()), ..Self::problem(topic, &message.text) }
@@ -105,19 +105,15 @@ mod tests {
     use super::*;
     use crate::v1;
 
-    fn received(decline: &current::Decline) -> Cause {
-        decline_cause(
-            decline.reason(),
-            &decline.detail,
-            decline.cause.as_ref().and_then(current::Cause::parse),
-        )
+    fn received(decline: &v1::Decline) -> Cause {
+        decline_cause(decline.reason(), &decline.detail, decline.cause.as_ref().and_then(v1::Cause::parse))
     }
 
     #[test]
     fn a_confirmation_survives_a_relay_that_drops_the_cause() {
         let message = limited_confirmation_message(&(2..=9), "40 queries are left");
-        let sent = current::Decline::new("a-1", 0, DeclineReason::Transfer, message);
-        let relayed = current::Decline::from(v1::Decline::from(sent.clone()));
+        let sent = v1::Decline::new("a-1", 0, DeclineReason::Transfer, message);
+        let relayed = v1::Decline::from(v1::Decline::from(sent.clone()));
         assert_eq!(relayed.cause, None);
         for cause in [received(&sent), received(&relayed)] {
             assert!(is_confirmation(DeclineReason::Transfer, &cause));
@@ -128,18 +124,16 @@ mod tests {
     #[test]
     fn a_specific_code_takes_precedence_over_the_sentence() {
         let message = PublicMessage::new(Code::RowsChanged, "client state is lost.");
-        assert!(
-            received(&current::Decline::new("a-1", 0, DeclineReason::State, message)).is(Code::RowsChanged)
-        );
+        assert!(received(&v1::Decline::new("a-1", 0, DeclineReason::State, message)).is(Code::RowsChanged));
     }
 
     #[test]
     fn an_unknown_code_changes_no_decision() {
-        let decline = |code: &str, detail: &str| current::Decline {
+        let decline = |code: &str, detail: &str| v1::Decline {
             reason: DeclineReason::State.into(),
             detail: detail.to_owned(),
-            cause: Some(current::Cause { code: code.to_owned(), ..current::Cause::default() }),
-            ..current::Decline::default()
+            cause: Some(v1::Cause { code: code.to_owned(), ..v1::Cause::default() }),
+            ..v1::Decline::default()
         };
         assert!(received(&decline("newer", "client state is lost.")).is(Code::ClientStateLost));
         assert_eq!(received(&decline("newer", "another problem")).name(), "newer");

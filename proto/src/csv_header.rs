@@ -2,7 +2,7 @@
 //!
 //! A worker announces the digest of each header among its capabilities, which relays of all releases forward.
 
-use crate::spec::{ModelSpec, RunSpec};
+use spec::{ModelSpec, RunSpec};
 
 /// Returns the start of the capability that ends with the digest of a data set's header.
 pub fn capability_prefix(dataset: &str) -> String {

@@ -14,10 +14,8 @@ use tonic_health::pb::{
 };
 
 /// The health service that is SERVING on a leader, and on a standby that could take over.
-#[doc(hidden)]
 pub const READY: &str = "ready";
 /// The metadata key of a reply that says why a standby could not take over.
-#[doc(hidden)]
 pub const OBSTACLE: &str = "starling-not-ready";
 
 /// Reports one state for a list of services. The empty name stands for the whole process.
@@ -64,7 +62,6 @@ pub fn coordinator_server(
 }
 
 /// Like [`coordinator_server`], for a standby. `obstacle` is why it could not take over, or an empty text.
-#[doc(hidden)]
 pub fn standby_server(
     services: &'static [&'static str],
     obstacle: watch::Receiver<&'static str>,

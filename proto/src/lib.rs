@@ -9,11 +9,8 @@ pub mod alert;
 pub mod analysis;
 pub mod approval;
 pub mod build_info;
-#[cfg(not(doc))]
-#[doc(hidden)]
 pub mod catalogue;
-#[cfg(not(doc))]
-mod cause;
+pub mod cause;
 pub mod chunk;
 pub mod code;
 pub mod confirmation;
@@ -22,24 +19,16 @@ pub mod digest;
 pub mod download;
 pub mod event;
 pub mod health;
-#[doc(hidden)]
 pub mod hook;
-#[cfg(not(doc))]
-#[doc(hidden)]
-pub mod internal;
 pub mod leader;
 pub mod limits;
-#[cfg(not(doc))]
-mod link;
+pub mod link;
 pub mod messages;
 pub mod metrics;
 pub mod model;
 pub mod model_file;
-#[doc(hidden)]
 pub mod onnx;
 pub mod pacing;
-#[cfg(not(doc))]
-#[doc(hidden)]
 pub mod paging;
 pub mod peers;
 pub mod reason;
@@ -49,22 +38,10 @@ pub mod secure;
 pub mod signature;
 pub mod site_check;
 
-pub use spec::{self, names, nearest};
-
-/// Generated code of package `starling.v1`, as released. These types never gain fields, variants or methods.
+/// Generated code of package `starling.v1`.
 #[allow(missing_docs, clippy::pedantic, clippy::large_enum_variant, clippy::too_many_lines, unreachable_pub)]
 pub mod v1 {
     tonic::include_proto!("starling.v1");
-}
-
-/// Generated code of package `starling.v1`, as this build speaks it. A type that has not changed is the one in [`v1`],
-/// and a message that has changed converts to and from it with `From`.
-///
-/// This module is for Starling's own crates, and can change in any release.
-#[doc(hidden)]
-#[allow(missing_docs, clippy::pedantic, clippy::large_enum_variant, clippy::too_many_lines, unreachable_pub)]
-pub mod current {
-    include!(concat!(env!("OUT_DIR"), "/current/starling.v1.rs"));
 }
 
 /// Descriptors of the current package, for gRPC reflection.
@@ -140,11 +117,6 @@ pub const RELAYED_RELEASE_REPORTS: &str = "relayed-release-reports";
 pub const RUN_EPSILON: &str = "run_epsilon";
 /// Capability of a worker that knows the run file key `project`.
 pub const PROJECTS: &str = "projects";
-const WIDE_BOUNDS: &str = "wide-bounds";
-const PRIVATE_WEIGHTS: &str = "weighted-dp-sgd";
-const CHECKED_ANSWERS: &str = "checked-private-answers";
-const EXTENDED_STUDIES: &str = "extended-studies";
-const FULL_COMPARISON: &str = "full-site-comparison";
 /// The capabilities that every worker of this build has in addition to [`CAPABILITIES`].
 pub const ADDED_CAPABILITIES: &[&str] = &[
     EVALUATION_ONLY,
@@ -177,3 +149,55 @@ pub const CAPABILITIES: [&str; 9] = [
     NARROW_SUMS,
     COMMON_PLACES,
 ];
+
+/// Worker capability required by runs that set `secure.range` or `secure.weight` for 64-bit sums.
+pub const WIDE_BOUNDS: &str = "wide-bounds";
+
+/// The metadata key of a reply whose call found nothing to change.
+pub const UNCHANGED: &str = "starling-unchanged";
+
+/// The prefix of a key of `Welcome.charged_runs` that names an installed model.
+pub const MODEL_KEY: &str = "model ";
+
+/// Capability of a worker that knows the full form of the questions that compare the sites of an analysis.
+pub const FULL_COMPARISON: &str = "full-site-comparison";
+/// Capability of a worker that fits the model of a meta-analysis itself, reads a column both as codes and as numbers, and
+/// answers a [`DIFFERENCE_REQUEST`].
+pub const EXTENDED_STUDIES: &str = "extended-studies";
+/// Capability of a worker whose owner has set `policy.counts = "pooled-across-runs"`.
+pub const POOLS_DIFFERENCES: &str = "pools-differences";
+/// Name of an empty vector that adds the differences from earlier runs to the counts of a size round.
+pub const DIFFERENCE_REQUEST: &str = "difference-request";
+/// Capability of a worker whose owner has set `policy.send_profiles`.
+pub const SENDS_PROFILES: &str = "sends-profiles";
+/// Worker capability required by DP-SGD with `algorithm.weighting = "examples"`.
+pub const PRIVATE_WEIGHTS: &str = "weighted-dp-sgd";
+/// Capability of a worker whose private answers can count the values outside their declarations.
+pub const CHECKED_ANSWERS: &str = "checked-private-answers";
+
+/// Returns the capability by which a worker announces that a data set has a privacy budget.
+pub fn budget_capability(dataset: &str) -> String {
+    format!("budget:{dataset}")
+}
+
+/// The next step after a site with a privacy budget has refused a run.
+pub const WRITE_PRIVATE_RUN: &str = "`starling init run DATA --epsilon E` writes a private run for a table";
+
+/// The most sites that an offer names.
+pub const CLAIMED_SITES: usize = 100;
+
+/// Capability of a worker that keeps the text of codes, has functions on text and filters of single analyses, and accepts
+/// a run's `purpose`.
+pub const EXACT_CELLS: &str = "exact-cells";
+
+/// Capability of a worker that knows `data.held_out`.
+pub const HELD_OUT_ROWS: &str = "held-out-rows";
+
+/// Capability of a worker that knows `privacy.survey`.
+pub const SCALE_SURVEY: &str = "scale-survey";
+
+/// Capability of a worker that uses `JobHints`.
+pub const JOB_HINTS: &str = "job-hints";
+
+/// The HTTP/2 stream window for downloads. It bounds the bytes per round trip, and costs memory only while the receiver lags.
+pub const DOWNLOAD_WINDOW_BYTES: u32 = 64 << 20;

@@ -11,8 +11,10 @@ use crate::{
 };
 use algorithms::personal::PersonalLayers;
 use serde_json::json;
-use spec::RunSpec;
-use spec::pretrained::{is_base_record, without_base_record};
+use spec::{
+    RunSpec,
+    pretrained::{is_base_record, without_base_record},
+};
 use std::{borrow::Cow, collections::BTreeMap};
 
 /// Metadata key: a JSON list of the personal tensors that still have their initial values.
@@ -218,31 +220,26 @@ fn constants<'a>(header: &ExportHeader, values: &'a [f32]) -> Result<[&'a [u8]; 
 }
 
 /// Returns the schema in a model file, if it has a readable one. This reads only the header.
-#[doc(hidden)]
-pub fn stored_schema(file: &std::path::Path) -> Option<crate::spec::schema::Schema> {
-    crate::spec::schema::Schema::from_json(&schema_entry(file)?).ok()
+pub fn stored_schema(file: &std::path::Path) -> Option<spec::schema::Schema> {
+    spec::schema::Schema::from_json(&schema_entry(file)?).ok()
 }
 
 /// Returns the filters and derived variables that a model file stores with its schema.
-#[doc(hidden)]
-pub fn stored_cohort(file: &std::path::Path) -> Option<crate::spec::Cohort> {
-    crate::spec::Cohort::from_model(&schema_entry(file)?).ok()
+pub fn stored_cohort(file: &std::path::Path) -> Option<spec::Cohort> {
+    spec::Cohort::from_model(&schema_entry(file)?).ok()
 }
 
 /// Returns the rule for held-out rows that a model file stores with its schema.
-#[doc(hidden)]
-pub fn stored_split(file: &std::path::Path) -> Option<crate::spec::internal::ContentSplit> {
-    crate::spec::internal::ContentSplit::from_model(&schema_entry(file)?)
+pub fn stored_split(file: &std::path::Path) -> Option<spec::held_out::ContentSplit> {
+    spec::held_out::ContentSplit::from_model(&schema_entry(file)?)
 }
 
 /// Encodes a model's header as a protobuf message.
-#[doc(hidden)]
 pub fn encode_header(header: &crate::v1::ExportHeader) -> Vec<u8> {
     prost::Message::encode_to_vec(header)
 }
 
 /// Decodes the result of [`encode_header`].
-#[doc(hidden)]
 pub fn decode_header(bytes: &[u8]) -> Option<crate::v1::ExportHeader> {
     prost::Message::decode(bytes).ok()
 }

@@ -1,6 +1,6 @@
 //! Selects one page of a listing. Clients apply the same selection again, because older coordinators return everything.
 
-use crate::current::{IdentityList, IdentitySummary, Page};
+use crate::v1::{IdentityList, IdentitySummary, Page};
 use std::{
     collections::BTreeMap,
     ops::Bound::{Excluded, Unbounded},

@@ -27,13 +27,11 @@ pub struct ScoreOffer {
     /// A random value that the site uses for only this result.
     pub nonce: Digest,
     /// What the site can contribute after a sum of counts. Earlier releases neither send nor read it.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pooled: Option<Box<PooledOffer>>,
 }
 
 /// What a site contributes if minimums apply to the total.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PooledOffer {
@@ -44,7 +42,6 @@ pub struct PooledOffer {
 }
 
 /// The terms of a sum whose minimums apply to the total.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Pooling {
@@ -55,7 +52,6 @@ pub struct Pooling {
 }
 
 /// A site's result for a sum whose minimums apply to the total.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct PooledSums {
@@ -99,14 +95,12 @@ pub struct SumPlan {
     /// The nonce of each site, by name.
     pub nonces: BTreeMap<String, Digest>,
     /// Set only if every site has made a [`PooledOffer`].
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pooling: Option<Pooling>,
 }
 
 impl SumPlan {
     /// Returns the metrics in the vectors, or `None` if the plan asks for counts or the totals allow nothing.
-    #[doc(hidden)]
     pub fn summed_layout(&self) -> Option<SumLayout> {
         match &self.pooling {
             None => Some(self.layout.clone()),

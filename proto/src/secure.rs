@@ -3,10 +3,10 @@
 
 use crate::{
     limits::{MESSAGE_BYTES, OPENING_BYTES},
-    spec::RunSpec,
     v1::{self, Assignment, ElementType},
 };
 use masks::{Digest, KeyAnnouncement, MaskingGroup, RoundParameters, Salt, ShareRequest, WordWidth};
+use spec::RunSpec;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Name of the vector with the masked integers in an upload.

@@ -24,10 +24,9 @@ pub fn is_check_id(id: &str) -> bool {
     id.starts_with("check.") && !id.contains('-')
 }
 
-#[cfg(not(doc))]
-impl crate::current::CheckFinding {
+impl crate::v1::CheckFinding {
     /// Creates a finding whose message is short and safe to print.
-    pub fn new(severity: crate::current::CheckSeverity, topic: &str, message: &str) -> Self {
+    pub fn new(severity: crate::v1::CheckSeverity, topic: &str, message: &str) -> Self {
         let printable = |text: &str, length| {
             text.chars().take(length).map(|c| if c.is_control() { ' ' } else { c }).collect()
         };
@@ -41,48 +40,46 @@ impl crate::current::CheckFinding {
 
     /// Creates a finding that would stop the site or the run.
     pub fn problem(topic: &str, message: &str) -> Self {
-        Self::new(crate::current::CheckSeverity::Problem, topic, message)
+        Self::new(crate::v1::CheckSeverity::Problem, topic, message)
     }
 
     /// Creates a finding that would not stop the run.
     pub fn warning(topic: &str, message: &str) -> Self {
-        Self::new(crate::current::CheckSeverity::Warning, topic, message)
+        Self::new(crate::v1::CheckSeverity::Warning, topic, message)
     }
 
     /// Creates a finding that explains what was not checked.
     pub fn unchecked(topic: &str, message: &str) -> Self {
-        Self::new(crate::current::CheckSeverity::Unchecked, topic, message)
+        Self::new(crate::v1::CheckSeverity::Unchecked, topic, message)
     }
 
     /// Returns whether the finding would stop the site or the run. An unknown severity counts as a problem.
     pub fn is_problem(&self) -> bool {
-        use crate::current::CheckSeverity::{Problem, Unspecified};
+        use crate::v1::CheckSeverity::{Problem, Unspecified};
         matches!(self.severity(), Problem | Unspecified)
     }
 }
 
-#[cfg(not(doc))]
-impl crate::current::CheckFinding {
+impl crate::v1::CheckFinding {
     /// Returns whether the run cannot start at a site as long as this finding holds.
     pub fn is_blocking(&self) -> bool {
-        self.is_problem() || self.severity() == crate::current::CheckSeverity::Unanswered
+        self.is_problem() || self.severity() == crate::v1::CheckSeverity::Unanswered
     }
 }
 
-#[cfg(not(doc))]
-impl crate::current::SiteCheckReport {
+impl crate::v1::SiteCheckReport {
     /// Returns whether nothing is known to stop the run.
     pub fn is_ready(&self) -> bool {
         !self
             .findings
             .iter()
             .chain(self.sites.iter().flat_map(|site| &site.findings))
-            .any(crate::current::CheckFinding::is_blocking)
+            .any(crate::v1::CheckFinding::is_blocking)
     }
 
     /// States at how many sites nothing stops the run, and how many of those could be checked only in part.
     pub fn headline(&self) -> String {
-        use crate::current::{CheckFinding, CheckSeverity::Unchecked};
+        use crate::v1::{CheckFinding, CheckSeverity::Unchecked};
         let ready: Vec<_> =
             self.sites.iter().filter(|site| !site.findings.iter().any(CheckFinding::is_blocking)).collect();
         let partly = ready

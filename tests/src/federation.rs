@@ -19,7 +19,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use worker::custom_algorithms::{AllowedCustomAlgorithms, BlanketDecision};
+use worker::config::custom_algorithms::{AllowedCustomAlgorithms, BlanketDecision};
 
 /// A running coordinator; aborted when dropped.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use crate::stub_trainers::QuadraticTrainer;
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
-use proto::spec::RunSpec;
+use spec::RunSpec;
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -11,7 +11,7 @@ use std::{
 use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use worker::{
-    custom_algorithms::AlgorithmPolicy,
+    config::custom_algorithms::AlgorithmPolicy,
     peer::{Config, PeerExit},
 };
 

@@ -3,7 +3,7 @@
 use coordinator::{EvaluationTotals, HostError, HostedModel, ModelHost};
 use data::{DataSource, Split};
 use engine::Model;
-use proto::spec::{ModelSpec, RunSpec};
+use spec::{ModelSpec, RunSpec};
 
 /// Name of the one data set.
 pub const DATA: &str = "digits";

@@ -41,7 +41,7 @@ impl TestOperator {
 
     /// Whether the coordinator answers.
     pub async fn is_up(&mut self) -> bool {
-        self.client.list_runs(v1::ListRunsRequest {}).await.is_ok()
+        self.client.list_runs(v1::ListRunsRequest::default()).await.is_ok()
     }
 
     /// Submits a run file and returns the run's id.
@@ -172,7 +172,7 @@ impl TestOperator {
 
     /// Every worker that the coordinator knows.
     pub async fn workers(&mut self) -> Vec<v1::WorkerSummary> {
-        let workers = self.client.list_workers(v1::ListWorkersRequest {}).await;
+        let workers = self.client.list_workers(v1::ListWorkersRequest::default()).await;
         workers.expect("the list is given").into_inner().workers
     }
 

@@ -2,8 +2,8 @@
 
 use identity::{IdentityBundle, TcpDialer};
 use proto::{
-    current::{PeerStatusReply, PeerStatusRequest, peers_client::PeersClient},
     pacing::PacedChannel,
+    v1::{PeerStatusReply, PeerStatusRequest, peers_client::PeersClient},
 };
 use std::{
     net::SocketAddr,

@@ -8,7 +8,7 @@ use algorithms::{
     local::{LocalSteps, StepSettings},
     model_buffers::BUFFERS,
 };
-use proto::spec::{ModelSpec, RunSpec};
+use spec::{ModelSpec, RunSpec};
 use std::{convert::Infallible, sync::Arc, thread, time::Duration};
 use training::{
     EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalResult, OfferedModel,

@@ -10,9 +10,9 @@ use identity::{
     SigningRequest, Token,
 };
 use proto::{
-    current::access_client::AccessClient,
     leader::{LeaderChannel, is_leader},
-    limits, v1,
+    limits,
+    v1::{self, access_client::AccessClient},
 };
 use std::{
     path::{Path, PathBuf},

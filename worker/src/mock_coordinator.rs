@@ -5,16 +5,14 @@ use algorithms::Vector;
 use proto::{
     PROTOCOL_VERSION,
     chunk::{bytes_of, chunks},
-    current::{
-        CoordinatorMessage, WorkerMessage,
-        coordinator_message::Body as CoordinatorBody,
-        fleet_server::{Fleet, FleetServer},
-        worker_message::Body,
-    },
     digest::Digest,
     v1::{
-        self, Chunk, FetchRequest, UploadReply, UploadRequest, upload_reply::Body as Reply,
+        self, Chunk, CoordinatorMessage, FetchRequest, UploadReply, UploadRequest, WorkerMessage,
+        coordinator_message::Body as CoordinatorBody,
+        fleet_server::{Fleet, FleetServer},
+        upload_reply::Body as Reply,
         upload_request::Body as Part,
+        worker_message::Body,
     },
 };
 use std::{
@@ -301,12 +299,12 @@ async fn say(reply: &mpsc::Sender<RpcResult<UploadReply>>, body: Reply) {
 }
 
 fn welcome(epoch: u64) -> CoordinatorBody {
-    CoordinatorBody::Welcome(proto::current::Welcome {
+    CoordinatorBody::Welcome(proto::v1::Welcome {
         protocol_version: PROTOCOL_VERSION,
         capabilities: Vec::new(),
         heartbeat_ms: 200,
         silence_ms: 15_000,
         epoch,
-        ..proto::current::Welcome::default()
+        ..proto::v1::Welcome::default()
     })
 }

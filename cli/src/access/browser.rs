@@ -15,7 +15,7 @@ use page::{
     console::Form,
     http::{self, OpenAccess},
 };
-use proto::current::AuthorisationCode;
+use proto::v1::AuthorisationCode;
 use std::{net::Ipv4Addr, time::Duration};
 use tokio::{net::TcpListener, sync::mpsc};
 use tokio_util::sync::CancellationToken;

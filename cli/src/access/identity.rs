@@ -12,11 +12,9 @@ use crate::{
 };
 use ::identity::{Identity, IdentityBundle, ProxyDialer, Token};
 use clap::Subcommand;
-use proto::{
-    current::{self, Page, Role},
-    names::WorkerName,
-};
+use proto::v1::{self, Page, Role};
 use serde_json::{Value, json};
+use spec::names::WorkerName;
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -124,7 +122,7 @@ pub(crate) fn main(args: IdentityArgs) -> Result<(), CommandError> {
 }
 
 async fn revoke(HolderArgs { role: kind, name, remote }: HolderArgs) -> Result<(), CommandError> {
-    let request = current::RevokeIdentityRequest { role: kind.into(), name };
+    let request = v1::RevokeIdentityRequest { role: kind.into(), name };
     let ended = OperatorConnection::connect(&remote.target).await?.revoke(request).await?;
     ended.warnings.iter().for_each(|warning| output::note(format!("warning: {warning}")));
     if remote.json {
@@ -141,7 +139,7 @@ async fn revoke(HolderArgs { role: kind, name, remote }: HolderArgs) -> Result<(
 }
 
 async fn restore(HolderArgs { role: kind, name, remote }: HolderArgs) -> Result<(), CommandError> {
-    let request = current::RevokeIdentityRequest { role: kind.into(), name };
+    let request = v1::RevokeIdentityRequest { role: kind.into(), name };
     let holder = OperatorConnection::connect(&remote.target).await?.restore(request).await?;
     if remote.json {
         return output::line(holder_json(&holder));
@@ -153,7 +151,7 @@ async fn restore(HolderArgs { role: kind, name, remote }: HolderArgs) -> Result<
     ))
 }
 
-fn readable_name(holder: &current::IdentitySummary) -> String {
+fn readable_name(holder: &v1::IdentitySummary) -> String {
     match holder.display_name.as_str() {
         "" => holder.name.clone(),
         shown => format!("{shown} ({})", holder.name),
@@ -246,21 +244,21 @@ async fn list(page: &Page, remote: &RemoteArgs) -> Result<(), CommandError> {
     output::line(table::table(&["role", "name", "state", "until", "connections", "serial"], &rows))
 }
 
-fn holder_json(holder: &current::IdentitySummary) -> Value {
+fn holder_json(holder: &v1::IdentitySummary) -> Value {
     json!({
         "role": role(holder.role()), "name": holder.name, "display_name": holder.display_name, "serial": holder.serial,
         "not_after": holder.not_after, "revoked": holder.revoked, "connections": holder.connections,
     })
 }
 
-fn token_json(token: &current::TokenSummary) -> Value {
+fn token_json(token: &v1::TokenSummary) -> Value {
     json!({
         "token": token.id, "role": role(token.role()), "name": token.name, "expires": token.expires,
         "creator": token.creator, "uses": token.uses.max(1),
     })
 }
 
-fn holder_row(holder: &current::IdentitySummary) -> Vec<String> {
+fn holder_row(holder: &v1::IdentitySummary) -> Vec<String> {
     let has_expired = holder.not_after <= std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let state = match holder.revoked {
         0 if has_expired && !holder.display_name.is_empty() => "may sign in".to_owned(),
@@ -278,7 +276,7 @@ fn holder_row(holder: &current::IdentitySummary) -> Vec<String> {
     ]
 }
 
-fn token_row(token: &current::TokenSummary) -> Vec<String> {
+fn token_row(token: &v1::TokenSummary) -> Vec<String> {
     let name = if token.name.is_empty() { "(any)".to_owned() } else { token.name.clone() };
     let uses = if token.uses > 1 { format!(" for {}", token.uses) } else { String::new() };
     let state = format!("token {}{uses} by {}", token.id, token.creator);

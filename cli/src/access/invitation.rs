@@ -8,8 +8,8 @@ use crate::{
     },
 };
 use identity::Token;
-use proto::names::{RunId, WorkerName};
 use serde::{Deserialize, Serialize};
+use spec::names::{RunId, WorkerName};
 use std::{path::Path, time::UNIX_EPOCH};
 
 /// Whom an invitation is for.
@@ -63,7 +63,9 @@ impl Invitation {
                 Invitee::Analyst => format!("{shown} invites an analyst; use `starling login {shown}`"),
             }));
         }
-        if !worker::addresses::split(&invitation.terms.coordinator).all(|url| url.starts_with("https://")) {
+        if !worker::config::addresses::split(&invitation.terms.coordinator)
+            .all(|url| url.starts_with("https://"))
+        {
             return Err(invalid("its address does not start with https://"));
         }
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();

@@ -3,13 +3,14 @@
 //!
 //! The certificate is stored under the coordinator's address, so it is never presented to another coordinator.
 
-use super::identity::identity_file_json;
-use super::invitation::{Invitation, Invitee};
-use crate::client::sign_in;
+use super::{
+    identity::identity_file_json,
+    invitation::{Invitation, Invitee},
+};
 use crate::{
     client::{
         OperatorConnection, RemoteArgs, project_failure, request_with_deadline,
-        sign_in::{certificate_file, is_from_sign_in},
+        sign_in::{self, certificate_file, is_from_sign_in},
     },
     runtime::lifecycle,
     table,
@@ -21,11 +22,11 @@ use crate::{
 use ::identity::{Fingerprint, IdentityBundle, ProxyDialer, SigningRequest};
 use oidc::{OidcError, Provider, ProviderSettings};
 use proto::{
-    current::{
+    leader::LeaderChannel,
+    v1::{
         CreateSignInLinkRequest, ReadSignInSettingsRequest, SignInRequest, SignInSettings,
         access_client::AccessClient,
     },
-    leader::LeaderChannel,
 };
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::json;
@@ -33,7 +34,7 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
-use worker::{access::CoordinatorRoute, addresses};
+use worker::{access::CoordinatorRoute, config::addresses};
 
 /// Signs in with an invitation or through an identity provider, or creates a link for a browser.
 ///

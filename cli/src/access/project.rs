@@ -8,7 +8,7 @@ use crate::{
 };
 use clap::Subcommand;
 use privacy::budget::round_up;
-use proto::current::{
+use proto::v1::{
     ChangeProjectRequest, DeleteProjectRequest, ListProjectsRequest, PrivacyAllowance, Project,
     ProjectMember, SetProjectMemberRequest,
 };

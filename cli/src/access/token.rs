@@ -11,8 +11,8 @@ use crate::{
 };
 use clap::Subcommand;
 use proto::{
-    current::{CreateTokenRequest, IdentityList, Page, Role},
     limits,
+    v1::{CreateTokenRequest, IdentityList, Page, Role},
 };
 use serde_json::json;
 use std::io::{IsTerminal, stdin};

@@ -13,24 +13,25 @@ use causes::{
 };
 use identity::{Connector, IdentityBundle, ProxyDialer};
 use proto::{
-    current::{self, Page, access_client::AccessClient, operator_client::OperatorClient},
-    internal::status_code,
+    cause::status_code,
     leader::LeaderChannel,
     limits,
-    nearest::nearest,
     paging::RunKey,
-    v1,
-    v1::submit_run_from_request::First,
+    v1::{
+        self, Page, access_client::AccessClient, operator_client::OperatorClient,
+        submit_run_from_request::First,
+    },
 };
 use renewal::ClientIdentity;
 pub(crate) use renewal::time_if_dropped;
+use spec::nearest::nearest;
 use std::{
     path::PathBuf,
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 use tonic::{Request, Status};
-use worker::{access::CoordinatorRoute, addresses};
+use worker::{access::CoordinatorRoute, config::addresses};
 
 /// Timeout for calls in which the coordinator may write a model of many gigabytes.
 pub(crate) const MODEL_WRITE_TIMEOUT: Duration = Duration::from_mins(10);
@@ -230,10 +231,10 @@ impl OperatorConnection {
     pub(crate) async fn run_list(
         &mut self,
         page: &Page,
-        filter: Option<current::RunFilter>,
-    ) -> Result<current::RunList, CommandError> {
+        filter: Option<v1::RunFilter>,
+    ) -> Result<v1::RunList, CommandError> {
         page.check_run_id().map_err(CommandError::usage)?;
-        let request = request_with_deadline(current::ListRunsRequest { page: Some(page.clone()), filter });
+        let request = request_with_deadline(v1::ListRunsRequest { page: Some(page.clone()), filter });
         let mut list =
             self.client.list_runs(request).await.map_err(|status| self.failure(&status))?.into_inner();
         page.apply(&mut list.runs, &mut list.next, |run| RunKey::from(run.id.as_str()));
@@ -244,7 +245,7 @@ impl OperatorConnection {
         self.show_with_metadata(run).await.map(Into::into)
     }
 
-    pub(crate) async fn show_with_metadata(&mut self, run: &str) -> Result<current::RunDetail, CommandError> {
+    pub(crate) async fn show_with_metadata(&mut self, run: &str) -> Result<v1::RunDetail, CommandError> {
         let reply = self.client.show_run(request_with_deadline(v1::RunRequest { run: run.to_owned() })).await;
         match reply {
             Ok(reply) => Ok(reply.into_inner()),
@@ -299,8 +300,8 @@ impl OperatorConnection {
         Ok(self.worker_list(&Page::default()).await?.workers)
     }
 
-    pub(crate) async fn worker_list(&mut self, page: &Page) -> Result<current::WorkerList, CommandError> {
-        let request = request_with_deadline(current::ListWorkersRequest { page: Some(page.clone()) });
+    pub(crate) async fn worker_list(&mut self, page: &Page) -> Result<v1::WorkerList, CommandError> {
+        let request = request_with_deadline(v1::ListWorkersRequest { page: Some(page.clone()) });
         let mut list =
             self.client.list_workers(request).await.map_err(|status| self.failure(&status))?.into_inner();
         page.apply(&mut list.workers, &mut list.next, |worker| worker.name.clone());
@@ -315,7 +316,7 @@ impl OperatorConnection {
             .await;
         let status = match reply {
             Ok(reply) => {
-                let was_quarantined = !reply.metadata().contains_key(proto::internal::UNCHANGED);
+                let was_quarantined = !reply.metadata().contains_key(proto::UNCHANGED);
                 return Ok((reply.into_inner(), was_quarantined));
             }
             Err(status) => status,
@@ -333,10 +334,7 @@ impl OperatorConnection {
         Err(CommandError::new(FailureCode::NotFound, format!("no worker `{worker}`; {known}{near}")))
     }
 
-    pub(crate) async fn ledgers(
-        &mut self,
-        dataset: &str,
-    ) -> Result<proto::current::LedgerList, CommandError> {
+    pub(crate) async fn ledgers(&mut self, dataset: &str) -> Result<proto::v1::LedgerList, CommandError> {
         let request = v1::ReadLedgersRequest { dataset: dataset.to_owned() };
         let reply = self.client.read_ledgers(request_with_deadline(request)).await;
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
@@ -354,14 +352,14 @@ impl OperatorConnection {
 
     pub(crate) async fn create_token(
         &mut self,
-        request: current::CreateTokenRequest,
-    ) -> Result<current::JoinToken, CommandError> {
+        request: v1::CreateTokenRequest,
+    ) -> Result<v1::JoinToken, CommandError> {
         let reply = self.access.create_token(request_with_deadline(request)).await;
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
 
-    pub(crate) async fn identities(&mut self, page: &Page) -> Result<current::IdentityList, CommandError> {
-        let request = request_with_deadline(current::ListIdentitiesRequest { page: Some(page.clone()) });
+    pub(crate) async fn identities(&mut self, page: &Page) -> Result<v1::IdentityList, CommandError> {
+        let request = request_with_deadline(v1::ListIdentitiesRequest { page: Some(page.clone()) });
         let mut list =
             self.access.list_identities(request).await.map_err(|status| self.failure(&status))?.into_inner();
         page.apply_to_identities(&mut list);
@@ -370,16 +368,16 @@ impl OperatorConnection {
 
     pub(crate) async fn revoke(
         &mut self,
-        request: current::RevokeIdentityRequest,
-    ) -> Result<current::IdentitySummary, CommandError> {
+        request: v1::RevokeIdentityRequest,
+    ) -> Result<v1::IdentitySummary, CommandError> {
         let reply = self.access.revoke_identity(request_with_deadline(request)).await;
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
 
     pub(crate) async fn restore(
         &mut self,
-        request: current::RevokeIdentityRequest,
-    ) -> Result<current::IdentitySummary, CommandError> {
+        request: v1::RevokeIdentityRequest,
+    ) -> Result<v1::IdentitySummary, CommandError> {
         let reply = self.access.restore_identity(request_with_deadline(request)).await;
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
@@ -514,7 +512,7 @@ fn unreachable(url: &str, why: &str) -> CommandError {
 pub(crate) fn is_unknown_call(status: &Status) -> bool {
     status.code() == tonic::Code::Unimplemented
         || (status.code() == tonic::Code::PermissionDenied
-            && proto::internal::status_code(status) == Some(causes::Code::UnknownCall))
+            && proto::cause::status_code(status) == Some(causes::Code::UnknownCall))
 }
 
 #[cfg(test)]

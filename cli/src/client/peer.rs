@@ -4,11 +4,12 @@ use super::model_stream;
 use crate::terminal::exit::{CommandError, FailureCode, error_chain};
 use identity::{IdentityBundle, ProxyDialer};
 use proto::{
-    current::{ModelRequest, PeerStatusReply, peers_client::PeersClient},
     digest::Digest,
     limits::{CALL, STALL},
     pacing::PacedChannel,
-    v1::{self, ExportHeader, export_message::Body},
+    v1::{
+        self, ExportHeader, ModelRequest, PeerStatusReply, export_message::Body, peers_client::PeersClient,
+    },
 };
 use std::{path::PathBuf, sync::Arc};
 use tokio::time::timeout;

@@ -8,7 +8,7 @@ use crate::{
     },
 };
 use causes::Code;
-use identity::{Identity, IdentityBundle, ProxyDialer, Role, internal::was_search_dropped};
+use identity::{Identity, IdentityBundle, ProxyDialer, Role, was_search_dropped};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -16,7 +16,7 @@ use std::{
 };
 use worker::{
     access::{CoordinatorRoute, renew},
-    internal::coordinator_time,
+    coordinator_clock::coordinator_time,
 };
 
 /// Renewal starts at most this many seconds before expiry, because the new certificate may have a shorter

@@ -2,7 +2,7 @@
 
 use identity::Identity;
 use std::path::PathBuf;
-use worker::addresses;
+use worker::config::addresses;
 
 /// Returns where the sign-in to a coordinator is stored, unless the user has no home directory.
 pub(crate) fn certificate_file(coordinator: &str) -> Option<PathBuf> {
@@ -36,7 +36,7 @@ pub(crate) fn dataset_file() -> Option<PathBuf> {
 }
 
 /// Returns the name that the sites gave their data set, according to the last invitation that this user accepted.
-pub(crate) fn invited_dataset() -> Option<proto::names::RunId> {
+pub(crate) fn invited_dataset() -> Option<spec::names::RunId> {
     files::read_settings(&dataset_file()?).ok()?.trim().parse().ok()
 }
 

@@ -18,9 +18,9 @@ use crate::{
 use ::coordinator::Upstream;
 use ::worker::{access::CoordinatorRoute, driver::maintain_relay_identity};
 use identity::{ProxyDialer, Token};
-use proto::names::WorkerName;
 use schemars::JsonSchema;
 use serde::Deserialize;
+use spec::names::WorkerName;
 use std::{
     collections::BTreeMap,
     error::Error,
@@ -64,8 +64,8 @@ pub(crate) struct RelaySettings {
     /// The relay's name at the coordinator. Its workers' names are prefixed with this name and a dot.
     name: WorkerName,
     /// URL of the upstream coordinator. With standby coordinators, list all URLs in an array or separate them with commas.
-    #[serde(deserialize_with = "::worker::addresses::deserialize")]
-    #[schemars(with = "::worker::addresses::AddressList")]
+    #[serde(deserialize_with = "::worker::config::addresses::deserialize")]
+    #[schemars(with = "::worker::config::addresses::AddressList")]
     coordinator: String,
     /// File with the relay's key and certificate for the upstream coordinator.
     #[serde(default)]

@@ -6,11 +6,9 @@ use crate::{
     table,
     terminal::{exit::CommandError, output},
 };
-use proto::{
-    current::{CatalogueEntry, ReadCatalogueRequest, SiteCatalogueEntry},
-    spec::escape_control_characters,
-};
+use proto::v1::{CatalogueEntry, ReadCatalogueRequest, SiteCatalogueEntry};
 use serde_json::{Value, json};
+use spec::escape_control_characters;
 use std::collections::BTreeSet;
 
 /// Shows the data sets of your projects that site owners have published, with their columns by site.

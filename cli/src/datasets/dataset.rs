@@ -9,8 +9,8 @@ use crate::{
     },
 };
 use data::{ClientKeys, Dataset, TrainTestSplit};
-use proto::spec::{DataSpec, schema::ImageSize};
 use serde_json::{Map, json};
+use spec::{DataSpec, schema::ImageSize};
 use std::{path::PathBuf, time::Instant};
 
 /// Maximum number of clients listed by name.
@@ -65,11 +65,8 @@ pub(crate) fn main(args: &DataArgs) -> Result<(), CommandError> {
             "clients": clients, "seconds": seconds, "digest": digest,
         }));
     }
-    let line = if train.notes().is_empty() {
-        "read".to_owned()
-    } else {
-        data::internal::format_notes(train.notes())
-    };
+    let line =
+        if train.notes().is_empty() { "read".to_owned() } else { data::notes::format_notes(train.notes()) };
     let mut pairs = vec![("training", train.len().to_string()), ("held out", test.len().to_string())];
     if let Some(mut all) = clients {
         all.sort_by_key(|(_, examples)| std::cmp::Reverse(*examples));

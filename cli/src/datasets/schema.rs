@@ -8,11 +8,11 @@ use crate::{
     },
 };
 use data::{DataSource, TableDescriptions};
-use proto::spec::{
+use serde_json::json;
+use spec::{
     DataSpec, ImageSize,
     schema::{NegotiatedSchema, SchemaContent, SiteDescription, negotiate_schema, template},
 };
-use serde_json::json;
 use std::path::{Path, PathBuf};
 
 /// Builds the data schema that all sites of a run share.
@@ -123,6 +123,6 @@ fn describe(args: &SchemaArgs, file: &Path) -> Result<(Vec<SiteDescription>, Vec
     let TableDescriptions { sites, mut notes } = descriptions.ok_or_else(|| {
         CommandError::usage(format!("{}: expected a table, a folder of images or a text", file.display()))
     })?;
-    notes.extend(causes::Note::render_all(&data::internal::skipped_files(&source)));
+    notes.extend(causes::Note::render_all(&data::table::skipped_files(&source)));
     Ok((sites.into_iter().map(SiteDescription::Table).collect(), notes))
 }

@@ -4,7 +4,10 @@
 
 use data::{
     ColumnType, DataError, DataSource,
-    internal::{ColumnContent, ColumnFacts, MANY_VALUES, TextFacts, column_facts, likely_person},
+    table::diagnostics::{
+        column_facts::{ColumnContent, ColumnFacts, TextFacts, column_facts},
+        record_numbers::{MANY_VALUES, likely_person},
+    },
 };
 
 /// The value of `policy.min_records` in every preset.

@@ -1,8 +1,8 @@
 //! Checks that a data set can be read, for `doctor` and for a coordinator's readiness.
 
 use data::{DataInfo, DataSource, Split};
-use platform::internal::lock;
-use proto::spec::{DataSpec, PredictionTarget};
+use platform::sync::lock;
+use spec::{DataSpec, PredictionTarget};
 use std::{
     collections::BTreeMap,
     fs,

@@ -22,7 +22,7 @@ pub(crate) fn warn(sources: &BTreeMap<String, DataSource>) {
 
 /// Describes the mapped variables of a data set that runs cannot read, with the next step.
 pub(crate) fn hidden_variables(name: &str, source: &DataSource) -> Option<String> {
-    let warning = data::internal::hidden_variables_warning(source)?;
+    let warning = data::table::hidden_variables_warning(source)?;
     Some(format!("data set `{name}`: {warning}; {LIST_VARIABLE}"))
 }
 

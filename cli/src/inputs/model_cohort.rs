@@ -6,7 +6,7 @@ use crate::terminal::{
 };
 use analyses::Predictor;
 use data::TableOptions;
-use spec::{Cohort, internal::ContentSplit};
+use spec::{Cohort, held_out::ContentSplit};
 
 fn data_error(error: impl std::fmt::Display) -> CommandError {
     CommandError::new(FailureCode::Data, error)
@@ -24,7 +24,7 @@ pub(crate) fn stored_split(model: &[u8]) -> Result<Option<ContentSplit>, Command
 
 /// Returns options that compare a table with the declarations in a model file.
 pub(crate) fn with_declarations(model: &[u8], keys: TableOptions) -> Result<TableOptions, CommandError> {
-    data::internal::with_declarations(keys, &description(model)?).map_err(data_error)
+    data::table::with_declarations(keys, &description(model)?).map_err(data_error)
 }
 
 fn description(model: &[u8]) -> Result<String, CommandError> {

@@ -10,8 +10,8 @@ use algorithms::custom::ServerStep;
 use data::{DataInfo, DataSource, Dataset, Split};
 use engine::{Model, ModelFootprint};
 use experiments::memory::check_model;
-use platform::internal::lock;
-use proto::spec::{ModelSpec, RunSpec, schema::Schema};
+use platform::sync::lock;
+use spec::{ModelSpec, RunSpec, schema::Schema};
 use std::{
     collections::BTreeMap,
     ops::ControlFlow,
@@ -140,7 +140,7 @@ impl EngineHost {
         let form = format!(
             "{schema} {:?} {:?}",
             spec::Cohort::for_run(spec),
-            spec::internal::ContentSplit::for_run(spec)
+            spec::held_out::ContentSplit::for_run(spec)
         );
         cached(&self.held_out, (name.clone(), spec.data.sequence, form), load).map(Some)
     }

@@ -7,8 +7,11 @@ use experiments::{
     fine_tuning::{self, AppliedDefaults},
     run_file::{explain, line_of_dotted_key, line_of_message, translate_aliases},
 };
-use proto::spec::{RunSpec, SpecError};
-use spec::internal::{Diagnosis, configuration_keys, line_of_key};
+use spec::{
+    RunSpec, SpecError,
+    json_schema::configuration_keys,
+    key_faults::{Diagnosis, line_of_key},
+};
 use std::path::Path;
 
 /// Reads and validates a run file locally, so that errors are reported before it is submitted.

@@ -6,10 +6,8 @@ use crate::terminal::{
 };
 use data::Dataset;
 use engine::{EngineError, Model, read_safetensors_metadata};
-use proto::{
-    model_file::{RUN_FILE, UNTRAINED, untrained_warning},
-    spec::{ModelSpec, RunSpec, schema::Schema},
-};
+use proto::model_file::{RUN_FILE, UNTRAINED, untrained_warning};
+use spec::{ModelSpec, RunSpec, schema::Schema};
 use std::path::Path;
 
 /// Examples per forward pass. This affects memory use but not results.

@@ -4,7 +4,7 @@ use super::column_list::ColumnList;
 use crate::terminal::exit::{CommandError, FailureCode};
 use data::{
     ColumnType, DataSource,
-    internal::{ColumnContent, doubtful_columns, find_identifiers},
+    table::{diagnostics::column_facts::ColumnContent, doubtful_columns, find_identifiers},
 };
 use spec::aliases::CONFIGURATION;
 use std::collections::BTreeMap;
@@ -192,7 +192,7 @@ fn protect_identifiers(source: &mut DataSource, may_change: bool) -> Vec<String>
         Ok(found) => found,
         Err(error) => return vec![format!("warning: the data were not checked for identifiers: {error}")],
     };
-    let listed = |columns: &[data::internal::IdentifierColumn]| {
+    let listed = |columns: &[data::table::IdentifierColumn]| {
         columns.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     };
     let (has_person, mut notes) = (source.person_column().is_some(), Vec::new());

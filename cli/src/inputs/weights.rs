@@ -4,11 +4,9 @@
 
 use crate::terminal::exit::{CommandError, FailureCode};
 use platform::fs::FileExt;
-use proto::{
-    model::{ConstantTensor, FileParts, InitialModelData, Tensors, element_bytes},
-    spec::{pretrained::BASE_RECORD, schema::Schema},
-};
+use proto::model::{ConstantTensor, FileParts, InitialModelData, Tensors, element_bytes};
 use serde::{Deserialize, de::DeserializeOwned};
+use spec::{pretrained::BASE_RECORD, schema::Schema};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,

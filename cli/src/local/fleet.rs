@@ -108,7 +108,7 @@ impl FleetPlan {
         let name = loopback::name(index);
         let token = match operator {
             Some(operator) => {
-                let request = proto::current::CreateTokenRequest {
+                let request = proto::v1::CreateTokenRequest {
                     uses: 1,
                     role: v1::Role::Worker.into(),
                     name: name.clone(),

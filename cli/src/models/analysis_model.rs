@@ -16,9 +16,8 @@ use analyses::{Columns, Predictor, RegressionErrors};
 use causes::EscapeName;
 use data::{PredictionCell, RawTable, TableOptions};
 use serde_json::{Map, Value, json};
-use simulation::{evaluation::assess_logits, internal::schema_column};
-use spec::internal::Spellings;
-use spec::schema;
+use simulation::{analysis::comparison::schema_column, evaluation::assess_logits};
+use spec::schema::{self, spellings::Spellings};
 use std::path::Path;
 
 /// Parses a model file if it is JSON. Returns `None` for the safetensors file of a network.

@@ -28,14 +28,14 @@ use page::{
     confusion,
     single_class::{class_name, only_predicted_class, single_class_warning},
 };
-use proto::spec::{
+use serde_json::json;
+use simulation::evaluation::{CalibrationEstimate, PredictionSummary, assess, auc, bins_for, classes};
+use spec::{
     ModelSpec, RunSpec,
-    internal::ContentSplit,
+    held_out::ContentSplit,
     pretrained::{EvaluatedRows, is_pretrained, protocol::Action},
     schema::{Schema, TextSchema},
 };
-use serde_json::json;
-use simulation::evaluation::{CalibrationEstimate, PredictionSummary, assess, auc, bins_for, classes};
 use std::{
     ops::ControlFlow,
     path::{Path, PathBuf},
@@ -176,7 +176,7 @@ impl EvaluateArgs {
             )),
             ([data], None) => Ok((data.path(), self.reading.keys()?)),
             ([data], Some(split)) => {
-                let keys = data::internal::with_content_split(self.reading.keys()?, split);
+                let keys = data::table::loading::folds::with_content_split(self.reading.keys()?, split);
                 Ok((data.path(), keys.map_err(CommandError::usage)?))
             }
             _ => Err(CommandError::usage("give --data once, with the table to evaluate the model on")),

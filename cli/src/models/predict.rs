@@ -20,12 +20,13 @@ use crate::{
 };
 use data::{Dataset, InferenceData, InferenceTable, PredictionCell, RawTable, TableOptions};
 use engine::{Model, load_safetensors, read_safetensors_metadata};
-use proto::spec::{
+use serde_json::{Map, Value, json};
+use spec::{
     DataSpec, ModelSpec,
+    limits::SEQUENCE_MAX,
+    pretrained::protocol::Action,
     schema::{SchemaContent, TableSchema, TextSchema},
 };
-use serde_json::{Map, Value, json};
-use spec::{limits::SEQUENCE_MAX, pretrained::protocol::Action};
 use std::{
     io::Read,
     path::{Path, PathBuf},
@@ -173,7 +174,7 @@ pub(crate) fn main(args: &PredictArgs) -> Result<(), CommandError> {
         InferenceData::read(&args.data, &keys, &schema, sequence)
     };
     let rows = rows.map_err(data_error)?;
-    output::note(data::internal::format_notes(rows.inputs().notes()));
+    output::note(data::notes::format_notes(rows.inputs().notes()));
     let mut model = Model::new(&network, rows.inputs().info()).map_err(|error| damaged(&error))?;
     let hint = if let InferenceData::Lines(_) = rows {
         "; --sequence must be `data.sequence` of its run"

@@ -11,8 +11,7 @@ use engine::{Model, load_safetensors, read_safetensors_metadata};
 use serde_json::{Value, json};
 use spec::{
     Cohort, ModelSpec,
-    internal::Spellings,
-    schema::{Schema, SchemaContent, TableSchema, is_same_name},
+    schema::{Schema, SchemaContent, TableSchema, is_same_name, spellings::Spellings},
 };
 use std::{collections::BTreeMap, path::PathBuf};
 

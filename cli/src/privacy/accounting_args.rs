@@ -7,9 +7,9 @@ use privacy::{
     Accountant, Adjacency, Mechanism, NoiseMultiplier, ParameterError, PrivacyBudget, PrivacyEvent,
     PrivacyLedger, PrivacyUnit, Probability, Sampling, accountants::report,
 };
-use proto::spec::RunSpec;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use spec::RunSpec;
 use std::num::NonZeroU64;
 
 /// Parses a value by the name that it has in run files and ledgers.

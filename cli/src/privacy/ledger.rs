@@ -23,7 +23,7 @@ use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
 };
-use worker::{budget::LedgerStatus, ledger::PrivacyLedgers};
+use worker::site::{budget::LedgerStatus, ledger::PrivacyLedgers};
 
 /// Shows, exports or resets the privacy ledgers of a coordinator or worker.
 ///

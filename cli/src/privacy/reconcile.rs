@@ -7,7 +7,7 @@ use crate::{
         output,
     },
 };
-use proto::current::{OverrideReconciliationRequest, ReadReconciliationRequest, Reconciliation};
+use proto::v1::{OverrideReconciliationRequest, ReadReconciliationRequest, Reconciliation};
 use serde_json::json;
 use tonic::{Code, Response, Status};
 

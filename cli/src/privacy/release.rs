@@ -196,8 +196,10 @@ pub(crate) fn main(args: &ReleaseArgs) -> Result<(), CommandError> {
         return Err(CommandError::new(FailureCode::Failed, text));
     }
     let report = release::run(&args.options(), &args.asked.read()?)?;
-    let (name, budgets) =
-        (&report.drawn.dataset, ::worker::internal::budget_names(&args.state_dir).unwrap_or_default());
+    let (name, budgets) = (
+        &report.drawn.dataset,
+        ::worker::site::budget::owner_release::budget_names(&args.state_dir).unwrap_or_default(),
+    );
     if report.paid && args.budget.is_none() && !budgets.contains(name) {
         output::note(format!(
             "warning: no worker with a budget for `{name}` has started with this state folder, so none applies; if the site's \
@@ -233,7 +235,7 @@ fn print_report(args: &ReleaseArgs, report: &ReleaseReport) -> Result<(), Comman
 mod tests {
     use super::*;
     use engine::{Model, save_safetensors};
-    use proto::spec::{
+    use spec::{
         RunSpec,
         schema::{Schema, TextSchema},
     };

@@ -95,7 +95,7 @@ fn annotated_samples_have_every_key() {
     let secure = ::worker::secure::SecureConfig::new(masks::FederationSecret([0; 32]));
     config.secure = Some(::worker::secure::SecureConfig { known: Some("known.toml".into()), ..secure });
     let round_seconds = std::num::NonZeroU64::new(1);
-    config.policy = Some(::worker::policy::SitePolicy { round_seconds, ..Default::default() });
+    config.policy = Some(::worker::config::policy::SitePolicy { round_seconds, ..Default::default() });
     assert_explains("samples/worker.toml", &serde_json::to_value(config).unwrap(), &[]);
     let peer: ::worker::peer::Settings =
         ConfigLayers::read(&deploy("samples/peer.toml")).unwrap().extract().unwrap();

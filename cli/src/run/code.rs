@@ -11,7 +11,7 @@ use crate::{
 use bundle::Bundle;
 use proto::{
     code::printable_lines,
-    current::{CodeArchive, RunCode, RunCodeRequest},
+    v1::{CodeArchive, RunCode, RunCodeRequest},
 };
 use serde_json::json;
 use spec::RunSpec;

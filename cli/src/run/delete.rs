@@ -26,7 +26,7 @@ pub(super) async fn delete(run: &str, remote: &RemoteArgs) -> Result<(), Command
         // With TLS, an older coordinator denies calls that it does not know.
         Err(status)
             if status.code() == Code::Unimplemented
-                || proto::internal::status_code(&status) == Some(causes::Code::UnknownCall) =>
+                || proto::cause::status_code(&status) == Some(causes::Code::UnknownCall) =>
         {
             let text = format!("{} cannot delete runs; upgrade the coordinator", remote.target.coordinator);
             return Err(CommandError::new(FailureCode::Unavailable, text));

@@ -11,10 +11,7 @@ use crate::{
     },
 };
 use page::html::RunReport;
-use proto::{
-    current::LedgerList,
-    v1::{RunState, WatchRunRequest},
-};
+use proto::v1::{LedgerList, RunState, WatchRunRequest};
 use std::{
     path::PathBuf,
     time::{Duration, UNIX_EPOCH},

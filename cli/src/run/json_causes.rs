@@ -2,7 +2,7 @@
 
 use proto::{
     alert::AlertKind,
-    current::{Cause, RunCauses},
+    v1::{Cause, RunCauses},
 };
 use serde_json::{Value, json};
 

@@ -1,17 +1,14 @@
 //! The project, submitter, description and tags of runs: the flags that set them and filter by them, and `run copy`.
 
 use super::{OutputFileArgs, RunSelector, watch};
-use crate::terminal::summary as result;
 use crate::{
     client::{OperatorConnection, request_with_deadline},
     describe, table,
-    terminal::{exit::CommandError, output},
+    terminal::{exit::CommandError, output, summary as result},
 };
-use proto::{
-    current::{CopyRunRequest, RunFilter, RunMetadata},
-    spec::{RunSpec, project::relabel},
-};
+use proto::v1::{CopyRunRequest, RunFilter, RunMetadata};
 use serde_json::{Value, json};
+use spec::{RunSpec, project::relabel};
 use std::{
     path::PathBuf,
     time::{Duration, SystemTime, UNIX_EPOCH},

@@ -24,17 +24,21 @@ pub(crate) use follow::{RunNotice, follow, run_outcome};
 
 pub(crate) use code::pack_unlocked;
 
-use crate::terminal::summary::{self as result, StrictArgs};
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     describe,
     models::pretrained::{ConversionArgs, Format},
     plot,
     runtime::lifecycle,
-    terminal::{exit::CommandError, output},
+    terminal::{
+        exit::CommandError,
+        output,
+        summary::{self as result, StrictArgs},
+    },
 };
 use clap::Subcommand;
-use proto::{analysis::ALGORITHM, spec::RunSpec, v1::RunCommand};
+use proto::{analysis::ALGORITHM, v1::RunCommand};
+use spec::RunSpec;
 use std::path::PathBuf;
 use summary::ResultSummary;
 
@@ -286,13 +290,13 @@ fn adopt_schema_of_weights(
         }
     };
     let cohort = proto::model_file::stored_cohort(file);
-    warn(cohort.and_then(|cohort| spec::internal::derivation_warning(&cohort, &trained, spec)));
-    warn(spec::internal::ContentSplit::continuation_warning(
+    warn(cohort.and_then(|cohort| spec::schema::continuation::derivation_warning(&cohort, &trained, spec)));
+    warn(spec::held_out::ContentSplit::continuation_warning(
         proto::model_file::stored_split(file).as_ref(),
         spec,
     ));
-    if let Some(own) = spec::internal::survey::final_schema(spec) {
-        warn(spec::internal::check_continuation(&trained, own).map_err(CommandError::usage)?);
+    if let Some(own) = spec::survey::final_schema(spec) {
+        warn(spec::schema::continuation::check_continuation(&trained, own).map_err(CommandError::usage)?);
     } else {
         spec.data.schema = Some(trained);
         *text = toml::to_string(spec).map_err(CommandError::internal)?;

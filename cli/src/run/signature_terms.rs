@@ -7,9 +7,9 @@ use proto::{
     digest::Digest,
     model::InitialModelData,
     signature::{SignatureTerms, SignedWeights, weights_digest},
-    spec::RunSpec,
     v1::RunSignature,
 };
+use spec::RunSpec;
 use std::{path::Path, time::UNIX_EPOCH};
 
 #[derive(Debug, clap::Args)]

@@ -17,10 +17,10 @@ use identity::SigningKey;
 use proto::{
     approval::{completed, covers, signed_form},
     limits,
-    spec::RunSpec,
     v1::{self, submit_run_from_request::First},
 };
 use serde_json::{Value, json};
+use spec::RunSpec;
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
@@ -182,7 +182,7 @@ pub(super) async fn sign(run: &str, args: &SignArgs, remote: &RemoteArgs) -> Res
 
 fn failure(operator: &OperatorConnection, status: &Status) -> CommandError {
     // The signature was just made with that key, so the coordinator cannot read its terms.
-    if proto::internal::status_code(status) == Some(causes::Code::SignatureMismatch) {
+    if proto::cause::status_code(status) == Some(causes::Code::SignatureMismatch) {
         return CommandError::new(
             FailureCode::Unavailable,
             "the coordinator is too old for --valid, --single-use and --sign-weights; upgrade it, or sign without them",

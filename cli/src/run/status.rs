@@ -4,13 +4,10 @@ use super::metadata::{HEADINGS, cells, with_metadata};
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     describe, table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::{exit::CommandError, output},
 };
 use page::alerts::{run_list_json, run_list_with};
-use proto::current::{Page, RunFilter, RunList, RunSummary};
+use proto::v1::{Page, RunFilter, RunList, RunSummary};
 
 /// Maximum number of characters of a purpose in the short list.
 const PURPOSE_LENGTH: usize = 40;
@@ -25,12 +22,8 @@ pub(super) async fn list(
     let is_filtered = filter.is_some();
     let RunList { runs, alerts, next, metadata, mut causes } =
         OperatorConnection::connect(&remote.target).await?.run_list(page, filter).await?;
-    if (is_filtered || long) && metadata.len() < runs.len() {
-        let text = "the coordinator is too old for filters and --long; upgrade it, or leave these flags out";
-        return Err(CommandError::new(FailureCode::Unavailable, text));
-    }
     crate::terminal::listing::note_next_page(&next);
-    let mut list = proto::v1::RunList { runs, alerts };
+    let mut list = RunList { runs, alerts, ..RunList::default() };
     for run in list.runs.iter_mut().filter(|_| !remote.json) {
         let warning =
             crate::terminal::summary::from_status(causes.get(&run.id)).map(|summary| summary.brief());

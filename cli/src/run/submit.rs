@@ -14,7 +14,8 @@ use crate::{
     privacy::warn_if_run_delta_too_large,
     terminal::{exit::CommandError, output},
 };
-use proto::{spec::RunSpec, v1::submit_run_from_request::First};
+use proto::v1::submit_run_from_request::First;
+use spec::RunSpec;
 use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]

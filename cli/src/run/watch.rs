@@ -1,7 +1,6 @@
 //! `starling run watch`: streams a run's events. The exit code reports how the run ended.
 
 use super::follow::{RunNotice, follow, run_outcome};
-use crate::terminal::summary::{self as result, StrictArgs};
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     terminal::{
@@ -9,10 +8,12 @@ use crate::{
         exit::{CommandError, FailureCode},
         output,
         progress::ProgressDisplay,
+        summary::{self as result, StrictArgs},
     },
 };
 use causes::{Cause, Code};
-use proto::{event::RunEvent, spec::RunSpec, v1::RunState};
+use proto::{event::RunEvent, v1::RunState};
+use spec::RunSpec;
 use std::{convert::Infallible, time::Duration};
 use tokio::{sync::Notify, time::timeout};
 

@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use spec::{
     added_keys::ExtendedConfig,
     aliases::{CONFIGURATION, Section},
-    internal::{
-        AllKeys, Diagnosis, KeyFault, UnknownKey, configuration_keys, line_of_key, non_finite_number,
-    },
+    all_keys::AllKeys,
+    json_schema::configuration_keys,
+    key_faults::{Diagnosis, KeyFault, UnknownKey, line_of_key, non_finite_number},
 };
 use std::{collections::BTreeMap, path::Path};
 
@@ -306,7 +306,7 @@ fn describe(error: &Kind) -> String {
         }
         Kind::MissingField(field) => format!("the key `{field}` is missing"),
         Kind::InvalidType(found, wanted) | Kind::InvalidValue(found, wanted) => {
-            proto::nearest::explain(&format!("found {found}, expected {wanted}"))
+            spec::nearest::explain(&format!("found {found}, expected {wanted}"))
         }
         Kind::Message(message) => CONFIGURATION.explain(message),
         other => other.to_string(),

@@ -76,7 +76,7 @@ impl Drop for HookGuard {
 /// help.
 fn code(error: &(dyn Error + 'static)) -> FailureCode {
     use coordinator::{ServeError, StoreError};
-    use worker::{ledger::LedgerError, secure::SecureAggregationError};
+    use worker::{secure::SecureAggregationError, site::ledger::LedgerError};
     match error.downcast_ref::<ServeError>() {
         Some(ServeError::Store(StoreError::InUse { .. }) | ServeError::Relay(_)) => {
             return FailureCode::Usage;

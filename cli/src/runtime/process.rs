@@ -1,6 +1,6 @@
 //! A named child process with a log file, which never outlives its parent.
 
-pub(crate) use page::process::{available_memory, cpu_seconds, peak_memory};
+pub(crate) use platform::system::{available_memory, cpu_seconds, peak_memory};
 
 use crate::terminal::exit::{CommandError, FailureCode};
 use std::{

@@ -16,6 +16,6 @@ pub(crate) fn link_ledgers(
     file: Option<&std::path::Path>,
     site: &::worker::Config,
 ) -> Result<(), CommandError> {
-    ::worker::internal::link_ledgers(file, site)
+    ::worker::site::ledger_loss::link(file, site)
         .map_err(|error| CommandError::new(FailureCode::Create, error))
 }

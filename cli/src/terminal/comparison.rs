@@ -1,12 +1,12 @@
 //! Shows how the federated model compares with one that a site trains alone, as text and as HTML.
 
 use algorithms::evaluation::{ACCURACY, MetricGoal};
-use maud::{Markup, html};
+use maud::{Html, html};
 use page::{
     html::widgets::{Tone, notice, records},
     table::{count, or_dash, percent, table},
 };
-use training::internal::{ComparedScore, SiteComparison};
+use training::comparison::{ComparedScore, SiteComparison};
 
 /// The relative difference below which two scores count as equal.
 const ROUNDING: f64 = 1e-5;
@@ -88,7 +88,7 @@ fn answer(site: &SiteComparison) -> (Tone, String) {
 }
 
 /// Renders the heading, and an answer and a table for each site.
-pub(crate) fn comparison_html(sites: &[SiteComparison]) -> Markup {
+pub(crate) fn comparison_html(sites: &[SiteComparison]) -> Html {
     fn without_pooled<T>(mut cells: Vec<T>, has_pooled: bool) -> Vec<T> {
         if !has_pooled {
             cells.remove(POOLED);

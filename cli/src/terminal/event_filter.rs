@@ -1,7 +1,7 @@
 //! Selects the events of a long run that `run watch` prints, so that its output fits a screen or two.
 
 use super::event::LoggedEvent;
-use page::internal::is_evaluated;
+use page::round_selection::is_evaluated;
 use proto::event::RunEvent;
 use std::collections::BTreeMap;
 

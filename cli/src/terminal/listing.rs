@@ -1,7 +1,7 @@
 //! The flags with which `run list`, `worker list` and `identity list` select one page.
 
 use super::output;
-use proto::current::Page;
+use proto::v1::Page;
 
 /// Selects a part of a listing. By default, everything is listed.
 #[derive(Debug, clap::Args)]

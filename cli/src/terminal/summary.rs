@@ -5,7 +5,7 @@ use super::{
     output,
 };
 use causes::Code;
-use proto::current::RunCauses;
+use proto::v1::RunCauses;
 use serde_json::Value;
 use summary::{ResultSummary, SummaryLine};
 

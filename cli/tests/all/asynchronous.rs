@@ -9,12 +9,10 @@ use algorithms::{
 };
 use data::{DataSource, Split};
 use engine::Model;
-use proto::{
-    digest::Digest,
-    spec::{AsyncSpec, RunSpec},
-};
+use proto::digest::Digest;
 use serde_json::Value;
 use simulation::training::{ClientShards, LocalWork, train_locally};
+use spec::{AsyncSpec, RunSpec};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,

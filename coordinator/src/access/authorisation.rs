@@ -6,7 +6,8 @@ use crate::{
     store::audit::{AuditAction, AuditNote},
 };
 use identity::{Identity, Role};
-use proto::{spec::project::DEFAULT, v1::ErrorCode};
+use proto::v1::ErrorCode;
+use spec::project::DEFAULT;
 use std::{fmt, sync::Arc};
 use tonic::Status;
 

@@ -3,7 +3,7 @@
 //! HTTP/2 buffers up to a whole window, which must be large for distant sites. With many sites on a fast network, those
 //! buffers would hold what the files are meant to keep out of memory. Unread data is left to TCP's flow control instead.
 
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::limits::CHUNK_BYTES;
 use std::{
     future::poll_fn,

@@ -2,7 +2,7 @@
 
 use crate::store::CertificateSubject;
 use identity::Identity;
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::limits;
 use std::{
     collections::BTreeMap,

@@ -11,17 +11,14 @@ use crate::{
     projects::PERSON,
     store::{AccessTables, CertificateSubject, StoreError, SubjectRecord, TokenRecord, audit::AuditAction},
 };
-use identity::{
-    Identity, Role, Token, ValidityPeriod,
-    internal::{CertificateOrigin, sign_for_store},
-};
+use identity::{CertificateOrigin, Identity, Role, Token, ValidityPeriod, sign_for_store};
 use page::view::CertificateExpiry;
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
-    current, limits,
-    names::WorkerName,
+    limits,
     v1::{self, ErrorCode},
 };
+use spec::names::WorkerName;
 use std::{collections::BTreeMap, sync::atomic::Ordering};
 use tonic::Status;
 
@@ -60,22 +57,22 @@ impl EnrolmentLimiter {
 /// Returns the protobuf role of a certificate subject, and the name by which people know it.
 pub(super) fn subject_to_proto(role: Role, name: &str) -> (i32, String) {
     let (label, name) = Identity::describe_subject(role, name);
-    let role = current::Role::from_str_name(&format!("ROLE_{}", label.to_uppercase()));
+    let role = v1::Role::from_str_name(&format!("ROLE_{}", label.to_uppercase()));
     (role.unwrap_or_default().into(), name.to_owned())
 }
 
 /// Returns the subject that a request names. The name is not validated.
-pub(super) fn subject_from(role: current::Role, name: &str) -> Result<CertificateSubject, Status> {
+pub(super) fn subject_from(role: v1::Role, name: &str) -> Result<CertificateSubject, Status> {
     let role = match role {
-        current::Role::Worker => Role::Worker,
-        current::Role::Operator => Role::Operator,
-        current::Role::Observer => Role::Observer,
-        current::Role::Relay => Role::Relay,
-        current::Role::Member => {
+        v1::Role::Worker => Role::Worker,
+        v1::Role::Operator => Role::Operator,
+        v1::Role::Observer => Role::Observer,
+        v1::Role::Relay => Role::Relay,
+        v1::Role::Member => {
             let (role, name) = Identity::member_subject(name);
             return Ok(CertificateSubject { role, name });
         }
-        current::Role::Unspecified => {
+        v1::Role::Unspecified => {
             return Err(
                 ErrorCode::Malformed.status("role: expected worker, operator, observer, relay or member")
             );
@@ -93,7 +90,7 @@ pub(super) fn describe(role: Role, name: &str) -> String {
 pub(super) fn name_from(name: &str) -> Result<String, Status> {
     let name: WorkerName = name
         .parse()
-        .map_err(|error: proto::names::NameError| ErrorCode::Malformed.status(error.to_string()))?;
+        .map_err(|error: spec::names::NameError| ErrorCode::Malformed.status(error.to_string()))?;
     Ok(name.into())
 }
 
@@ -130,13 +127,13 @@ impl AccessControl {
     pub(crate) fn create_token(
         &self,
         peer: &RemotePeer,
-        request: &current::CreateTokenRequest,
-    ) -> Result<current::JoinToken, Status> {
+        request: &v1::CreateTokenRequest,
+    ) -> Result<v1::JoinToken, Status> {
         let closed = self.closed()?;
         let CertificateSubject { role, name } = subject_from(request.role(), &request.name)?;
         let name = match request.name.strip_suffix('*') {
             // A holder who could choose the name could take another member's roles.
-            _ if request.role() == current::Role::Member => {
+            _ if request.role() == v1::Role::Member => {
                 let text = "a member's token needs --name with the exact name that projects list";
                 name_from(&request.name).map(|_| Some(name)).map_err(|_| ErrorCode::Malformed.status(text))?
             }
@@ -199,7 +196,7 @@ impl AccessControl {
             }
             Ok(tables.note(note, Clock::unix_ms())?)
         })?;
-        Ok(current::JoinToken { token: token.text(), id: token.id(), expires: record.expires, warnings })
+        Ok(v1::JoinToken { token: token.text(), id: token.id(), expires: record.expires, warnings })
     }
 
     /// Returns the sites that an unexpired token names. A used token counts too, because its site may not have connected yet.

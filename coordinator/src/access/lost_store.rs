@@ -3,8 +3,8 @@
 use super::enrol::MAX_CLOCK_SKEW_S;
 use crate::store::loss::StoreLineage;
 use causes::Code;
-use identity::{Identity, Role, internal::CertificateOrigin};
-use proto::{internal::with_code, v1::ErrorCode};
+use identity::{CertificateOrigin, Identity, Role};
+use proto::{cause::with_code, v1::ErrorCode};
 use tonic::Status;
 
 /// Returns whether another store enrolled a certificate, and no operator has confirmed its loss since. `certificate_s` is

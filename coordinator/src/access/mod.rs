@@ -37,8 +37,8 @@ use identity::{
     CertificateAuthority, CurrentCertificate, Identity, IdentityBundle, IdentityError, Role, ValidityPeriod,
 };
 use permissions::AllowedCallers;
-use platform::internal::lock;
-use proto::{internal::with_code, v1::ErrorCode};
+use platform::sync::lock;
+use proto::{cause::with_code, v1::ErrorCode};
 use std::{
     collections::BTreeMap,
     net::SocketAddr,

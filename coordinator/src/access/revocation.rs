@@ -14,11 +14,8 @@ use crate::{
     store::{CertificateSubject, StoreError, SubjectRecord, audit::AuditAction},
 };
 use identity::{Identity, Role};
-use proto::{
-    current::{self, IdentityList, IdentitySummary, RevokeIdentityRequest},
-    spec::nearest::suggestion,
-    v1::ErrorCode,
-};
+use proto::v1::{self, ErrorCode, IdentityList, IdentitySummary, RevokeIdentityRequest};
+use spec::nearest::suggestion;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::PoisonError,
@@ -130,7 +127,7 @@ fn resolve(
     known: &BTreeSet<CertificateSubject>,
 ) -> Result<CertificateSubject, Status> {
     let name = &request.name;
-    if request.role() != current::Role::Member || name.starts_with(GROUP) {
+    if request.role() != v1::Role::Member || name.starts_with(GROUP) {
         return subject_from(request.role(), &name_from(name)?);
     }
     let exact = member_key(name, access.sign_in.issuer()).map(|(key, _)| member(&key));
@@ -191,7 +188,7 @@ pub(crate) fn revoke(
     let mut namesakes =
         people_called(access, if revoked.display_name.is_empty() { name } else { &revoked.display_name });
     namesakes.retain(|id| id != name && !is_name_blocked(access, &member(id)).unwrap_or(false));
-    if !namesakes.is_empty() && request.role() == current::Role::Member {
+    if !namesakes.is_empty() && request.role() == v1::Role::Member {
         revoked.warnings.push(format!(
             "these people have the same name, and keep their access: {}",
             namesakes.join(", ")
@@ -310,7 +307,7 @@ pub(crate) fn identities(access: &AccessControl) -> Result<IdentityList, Status>
     let tokens = access.store.access().tokens()?.into_iter();
     let tokens = tokens.filter(|(_, token)| token.left() > 0 && token.expires >= now).map(|(id, token)| {
         let (role, name) = subject_to_proto(token.role, token.name.as_deref().unwrap_or_default());
-        current::TokenSummary {
+        v1::TokenSummary {
             id,
             role,
             uses: token.left(),
@@ -347,7 +344,7 @@ mod tests {
         store.access().change::<_, StoreError>(|tables| tables.put_holder(&holder, &record)).unwrap();
 
         let peer = RemotePeer::new(([127, 0, 0, 1], 1).into(), None);
-        let request = current::RevokeIdentityRequest { role: current::Role::Worker.into(), name: "w".into() };
+        let request = v1::RevokeIdentityRequest { role: v1::Role::Worker.into(), name: "w".into() };
         revoke(&access, &peer, &request, &[]).unwrap();
         let closed = access.closed().unwrap();
         let is_revoked = |issued| closed.is_revoked(&holder, issued, now + 1_100);

@@ -12,12 +12,9 @@ use crate::{
 use identity::{Identity, SerialNumberHex};
 use oidc::{Person, Provider, ProviderSettings};
 use page::console::{LINK_LIFETIME, OneTimeLinks, link_url};
-use platform::internal::lock;
-use proto::{
-    current::{SignInLink, SignInReply, SignInRequest, SignInSettings},
-    spec::escape_control_characters,
-    v1::ErrorCode,
-};
+use platform::sync::lock;
+use proto::v1::{ErrorCode, SignInLink, SignInReply, SignInRequest, SignInSettings};
+use spec::escape_control_characters;
 use std::{
     collections::BTreeMap,
     net::SocketAddr,

@@ -4,7 +4,7 @@
 use super::AccessControl;
 use crate::{Clock, store::StoreError};
 use identity::{Identity, SerialNumberHex};
-use platform::internal::lock;
+use platform::sync::lock;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The certificates that callers have presented since the start.

@@ -3,7 +3,7 @@
 //!
 //! Payloads, the loaded model and the mean share the pool. It is freed when no round is open.
 
-use platform::internal::lock;
+use platform::sync::lock;
 use std::sync::{Mutex, MutexGuard};
 
 /// Spare buffers, at most as many as the number of concurrent uploads.

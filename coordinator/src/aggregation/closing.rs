@@ -9,9 +9,10 @@ use crate::{
     machine::AcceptedUpdate,
     store::{RunRecord, record::vector_lengths},
 };
-use algorithms::{Algorithm, MODEL, RoundMetadata, Vectors, internal::server_step};
+use algorithms::{Algorithm, MODEL, RoundMetadata, Vectors, server_step};
 use privacy::metrics::NoisyMetrics;
-use proto::{digest::Digest, event::RoundMetrics, spec::RunSpec};
+use proto::{digest::Digest, event::RoundMetrics};
+use spec::RunSpec;
 use std::collections::BTreeMap;
 
 /// The inputs for closing a round, apart from its aggregate.
@@ -52,7 +53,6 @@ pub fn close_round<E>(
 ///
 /// # Errors
 /// Fails if the model is not finite.
-#[doc(hidden)]
 pub fn check_custom_step(is_custom: bool, round: u64, server: &Vectors) -> Result<(), String> {
     if !is_custom || server.get(MODEL).is_none_or(|model| algorithms::is_finite(model)) {
         return Ok(());
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
     use crate::machine::UpdateStats;
     use algorithms::MODEL;
-    use proto::spec::RunSpec;
+    use spec::RunSpec;
     use std::{convert::Infallible, sync::Arc};
 
     fn counted(worker: &str, examples: u64, train_loss: Option<f64>) -> AcceptedUpdate {

@@ -12,7 +12,7 @@ use super::{
     upload::{InterruptedUpload, PartialUpload},
 };
 use crate::Config;
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{chunk::ChunkAssembler, digest::Digest, limits::CHUNK_BYTES};
 use std::{
     collections::BTreeMap,

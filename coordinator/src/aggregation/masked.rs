@@ -8,7 +8,7 @@ use masks::{
     MaskingGroup, Masks, ProtocolRefusal, Salt, Sign, UploadReceipt, UploadTrailer, Word, WordWidth,
     mismatched_neighbours, outlier,
 };
-use platform::internal::lock;
+use platform::sync::lock;
 use rayon::prelude::*;
 use std::{
     collections::{BTreeMap, BTreeSet},

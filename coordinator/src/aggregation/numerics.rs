@@ -7,15 +7,13 @@ use crate::machine::UpdateRejection;
 use algorithms::{
     combine::Combiner,
     fold::{Accumulator, ELEMENT_MAX, Fold, UploadMetadata, fold_into},
-    internal::{EXAMPLES_MAX, VALUE_MAX, largest_factor},
     model_buffers::BUFFERS,
     squares_and_largest,
+    update_range::{EXAMPLES_MAX, VALUE_MAX, largest_factor},
 };
-use proto::{
-    spec::limits::RANGE_ADVICE,
-    v1::{ElementType, RejectReason, UploadHeader},
-};
+use proto::v1::{ElementType, RejectReason, UploadHeader};
 use rayon::prelude::*;
+use spec::limits::RANGE_ADVICE;
 use std::ops::Range;
 
 /// The number of elements per parallel work item. Their sums and values fit in a 256 KiB cache.

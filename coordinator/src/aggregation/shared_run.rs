@@ -7,7 +7,7 @@ use super::{
 use crate::{Config, store::RunRecord};
 use algorithms::{Vector, compress::UploadCodec, fold::Fold};
 use page::view::BrokenTransfers;
-use proto::spec::{
+use spec::{
     RunSpec, SpecError,
     plan::{RunPlan, Target},
 };

@@ -77,7 +77,7 @@ mod tests {
         initial_server_state,
         rules::RULES,
     };
-    use proto::spec::RunSpec;
+    use spec::RunSpec;
     use std::{convert::Infallible, fs};
 
     const LENGTH: usize = 2 * SLICE + 301;

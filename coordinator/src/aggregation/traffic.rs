@@ -11,10 +11,10 @@ use proto::{
     analysis::PACKING_BYTES,
     digest::Digest,
     secure::{RING, width_of},
-    spec::{
-        PlannedAnalysis, SpecError,
-        plan::{RunKind, RunPlan},
-    },
+};
+use spec::{
+    PlannedAnalysis, SpecError,
+    plan::{RunKind, RunPlan},
 };
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -59,7 +59,7 @@ impl RoundTraffic {
                 Ok(Self { upload, first_download: download, download, is_upper_bound: true })
             }
             RunKind::Evaluation => {
-                let buffers = spec.external().map_or(0, proto::spec::ExternalModel::buffer_scalars);
+                let buffers = spec.external().map_or(0, spec::ExternalModel::buffer_scalars);
                 let download = (length + buffers) as u64 * WORD_BYTES;
                 Ok(Self { upload: 0, first_download: download, download, is_upper_bound: false })
             }

@@ -7,7 +7,7 @@ use super::{
     payload::{PayloadSink, ReceivedPayload},
 };
 use crate::machine::UpdateStats;
-use algorithms::{fold::UploadMetadata, internal::fits_fixed_point};
+use algorithms::{fold::UploadMetadata, update_range::fits_fixed_point};
 use proto::{
     chunk::{ChunkError, TransferChecks},
     v1::{Chunk, UploadReply},

@@ -1,16 +1,19 @@
 //! Validates a whole upload in one call. The simulator uses this to apply the same checks as the upload
 //! service, without a network.
 
-use super::numerics::check_magnitude;
-use super::numerics::{PayloadStats, UploadRequirements, find_non_finite, validate_header, validate_values};
+use super::numerics::{
+    PayloadStats, UploadRequirements, check_magnitude, find_non_finite, validate_header, validate_values,
+};
 use crate::machine::UpdateRejection;
-use algorithms::fold::{ELEMENT_MAX, WEIGHT_MAX};
-use algorithms::{Algorithm, Vectors, fold::UploadMetadata};
+use algorithms::{
+    Algorithm, Vectors,
+    fold::{ELEMENT_MAX, UploadMetadata, WEIGHT_MAX},
+};
 use proto::{
     digest::Digest,
-    spec::RunSpec,
     v1::{ElementType, RejectReason, UploadHeader},
 };
+use spec::RunSpec;
 
 /// Checks an upload's header, length, digest and values, in the same order as the upload service. `values`
 /// holds its concatenated vectors, for a model with `length` parameters.

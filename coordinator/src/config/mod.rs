@@ -3,13 +3,13 @@
 pub(crate) mod store;
 
 use privacy::PrivacyBudget;
-use proto::spec::{RunSpec, SpecError};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use spec::{RunSpec, SpecError};
 use std::{collections::BTreeMap, net::SocketAddr, num::NonZeroU64, path::PathBuf};
 
 /// All settings of a coordinator, or of the part of a relay that serves workers. Deserialise them, or convert a [`Config`].
-pub type Settings = proto::spec::added_keys::ExtendedConfig<Config, AddedKeys>;
+pub type Settings = spec::added_keys::ExtendedConfig<Config, AddedKeys>;
 
 /// The keys that are newer than [`Config`]. The file is parsed as `AllKeys<Config, AddedKeys>`.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
@@ -37,7 +37,6 @@ impl AddedKeys {
     }
 
     /// Returns whether a `hook` command is set.
-    #[doc(hidden)]
     pub fn has_hook(&self) -> bool {
         !self.hook.is_empty()
     }
@@ -249,7 +248,6 @@ pub(crate) fn open_provider(config: &Settings) -> Result<Option<oidc::Provider>,
 }
 
 /// Checks the files of `[oidc]`, and asks the provider for its metadata. Returns the issuer, if there is one.
-#[doc(hidden)]
 pub async fn check_provider(config: &Settings) -> Result<Option<String>, String> {
     let Some(provider) = open_provider(config)? else { return Ok(None) };
     provider.check_secret().and(provider.check_discovery().await).map_err(|error| error.to_string())?;

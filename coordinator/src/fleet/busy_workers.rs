@@ -5,8 +5,8 @@
 //! pending jobs with those of the other runs once a second, and not at all while it has none.
 
 use crate::machine::Millis;
-use platform::internal::lock;
-use proto::current::coordinator_message::Body;
+use platform::sync::lock;
+use proto::v1::coordinator_message::Body;
 use std::{cmp::Reverse, collections::BTreeMap, sync::Mutex};
 
 /// The interval between two comparisons.

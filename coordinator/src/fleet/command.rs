@@ -11,9 +11,9 @@ use page::view::CohortView;
 use proto::{
     event::RoundMetrics,
     model::InitialModelData,
-    spec::RunSpec,
     v1::{Introduction, OfferAnswer, Progress, RunDetail, RunSignature, RunSummary},
 };
+use spec::RunSpec;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
@@ -203,7 +203,7 @@ pub(crate) enum ActorCommand {
     /// A worker reports on its data and its model.
     Facts { worker: String, facts: Box<summary::SiteFacts> },
     /// A site has reported the digest of the code that it installed.
-    InstalledCode(proto::current::SiteText),
+    InstalledCode(proto::v1::SiteText),
     /// The central evaluation of a round is done.
     Central { round: u64, result: Result<Option<CentralEvaluation>, String> },
     /// A commit gave up waiting for the store, because the run is being cancelled. It has not written these events.

@@ -1,7 +1,7 @@
 //! Decides which workers can take part in a run, by comparing its requirements with what each worker offers.
 
 use crate::{aggregation::shared_run::SharedRun, fleet::WorkerOffers};
-use proto::spec::{
+use spec::{
     ExternalModel, ModelSpec, RunSpec, SpecError, code,
     plan::{RunPlan, Target},
     pretrained::is_pretrained,
@@ -66,7 +66,7 @@ pub(crate) fn check_offers(
         (pipeline.is_analysis(), proto::analysis::CAPABILITY),
         (
             spec.data.schema.as_ref().is_some_and(|schema| !schema.also_numeric().is_empty()),
-            proto::internal::EXTENDED_STUDIES,
+            proto::EXTENDED_STUDIES,
         ),
         (is_pretrained(spec), proto::PRETRAINED),
         (
@@ -82,16 +82,13 @@ pub(crate) fn check_offers(
             spec.secure.is_some_and(|secure| {
                 secure.bits == 64 && (secure.range.is_some() || secure.weight.is_some())
             }),
-            proto::internal::WIDE_BOUNDS,
+            proto::WIDE_BOUNDS,
         ),
         (pipeline.is_masked() && pipeline.compression().is_some(), proto::COMMON_PLACES),
-        (proto::spec::internal::weights_private_sites(spec), proto::internal::PRIVATE_WEIGHTS),
-        (
-            !project::purpose(spec).is_empty() || proto::spec::internal::needs_exact_cells(spec),
-            proto::internal::EXACT_CELLS,
-        ),
-        (proto::spec::internal::has_held_out_key(spec), proto::internal::HELD_OUT_ROWS),
-        (proto::spec::internal::survey::has_survey(spec), proto::internal::SCALE_SURVEY),
+        (spec::private::weights_private_sites(spec), proto::PRIVATE_WEIGHTS),
+        (!project::purpose(spec).is_empty() || spec::cohort::needs_exact_cells(spec), proto::EXACT_CELLS),
+        (spec::held_out::has_held_out_key(spec), proto::HELD_OUT_ROWS),
+        (spec::survey::has_survey(spec), proto::SCALE_SURVEY),
         (is_packed, proto::COMPRESSION),
         (is_packed && spec.has_personal_tensors(), proto::PERSONAL_PARTS),
     ];
@@ -119,10 +116,10 @@ fn refuse_older_worker(spec: &RunSpec, feature: &str) -> Result<(), Ineligibilit
             };
             Err(Ineligibility::Lacks(format!("its version of starling cannot use {feature}; upgrade it")))
         }
-        proto::internal::HELD_OUT_ROWS => Err(Ineligibility::Lacks(
+        proto::HELD_OUT_ROWS => Err(Ineligibility::Lacks(
             "its version of starling cannot use `data.held_out`; upgrade it, or remove that key".into(),
         )),
-        proto::internal::SCALE_SURVEY => Err(Ineligibility::Lacks(
+        proto::SCALE_SURVEY => Err(Ineligibility::Lacks(
             "its version of starling cannot use `privacy.survey`; upgrade it, or remove that key".into(),
         )),
         proto::PROJECTS => Err(Ineligibility::Lacks(
@@ -131,11 +128,11 @@ fn refuse_older_worker(spec: &RunSpec, feature: &str) -> Result<(), Ineligibilit
         proto::analysis::STUDIES => Err(Ineligibility::Lacks(
             "its version of starling cannot use this run's filters, variables or analyses; upgrade it".into(),
         )),
-        proto::internal::EXTENDED_STUDIES => Err(Ineligibility::Lacks(
+        proto::EXTENDED_STUDIES => Err(Ineligibility::Lacks(
             "its version of starling cannot read a column as categories in one analysis and as numbers in another; \
              upgrade it, or list the column's `values` in [data.variables] and use `as.numeric()`".into(),
         )),
-        proto::internal::EXACT_CELLS => Err(Ineligibility::Lacks(
+        proto::EXACT_CELLS => Err(Ineligibility::Lacks(
             "its version of starling cannot use `purpose`, an analysis's own `where`, small strata, functions on text, or codes \
              such as '250.10'; upgrade it".into(),
         )),
@@ -252,7 +249,7 @@ pub(crate) fn check_model_offer(
 mod tests {
     use super::*;
     use crate::{Config, fleet::RunHandle};
-    use proto::current::{Assignment, VectorRef};
+    use proto::v1::{Assignment, VectorRef};
 
     /// Returns why a worker with the basic capabilities and these cannot take part in a run with these sections.
     fn refusal(sections: &str, capabilities: &[&str]) -> Option<String> {
@@ -274,7 +271,7 @@ mod tests {
     fn an_older_worker_is_shut_out_of_a_run_that_splits_by_content() {
         let key = "data.held_out = 'content'";
         assert!(refusal(key, proto::ADDED_CAPABILITIES).unwrap().contains("`data.held_out`; upgrade it"));
-        assert_eq!(refusal(key, &[proto::internal::HELD_OUT_ROWS]), None);
+        assert_eq!(refusal(key, &[proto::HELD_OUT_ROWS]), None);
     }
 
     #[test]

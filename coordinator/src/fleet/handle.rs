@@ -8,14 +8,10 @@ use crate::{
     store::RunRecord,
 };
 use algorithms::MODEL;
-use proto::{
-    current::Assignment,
-    current::RunCauses,
-    spec::{
-        RunSpec, SpecError,
-        plan::{RunPlan, Target},
-    },
-    v1::{RunAlert, RunState, RunSummary},
+use proto::v1::{Assignment, RunAlert, RunCauses, RunState, RunSummary};
+use spec::{
+    RunSpec, SpecError,
+    plan::{RunPlan, Target},
 };
 use std::{
     sync::{

@@ -9,7 +9,7 @@ use crate::{
         set_last_seen,
     },
 };
-use platform::internal::lock;
+use platform::sync::lock;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

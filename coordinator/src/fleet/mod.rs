@@ -21,16 +21,15 @@ use crate::{
 use busy_workers::WorkerQueues;
 use eligibility::{Ineligibility, check_model_offer, check_relay};
 pub(crate) use handle::RunHandle;
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
-    current::{CoordinatorMessage, Page, WorkerList},
     digest::Digest,
     event::RunEvent,
     limits,
-    spec::{RunSpec, SpecError},
-    v1,
+    v1::{self, CoordinatorMessage, Page, WorkerList},
 };
 use registry::RunRegistry;
+use spec::{RunSpec, SpecError};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{

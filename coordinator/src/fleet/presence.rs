@@ -5,14 +5,14 @@
 
 use super::{Fleet, Session, command::ActorCommand, eligibility::Ineligibility};
 use crate::machine::Event;
-use platform::internal::lock;
+use platform::sync::lock;
 use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 
 impl Fleet {
     /// Returns whether a worker's session has most of its queue free.
     pub(crate) fn is_queue_short(&self, worker: &str) -> bool {
-        let workers = platform::internal::lock(&self.workers);
+        let workers = platform::sync::lock(&self.workers);
         let session = workers.get(worker).and_then(|known| known.session.as_ref());
         session.is_some_and(|session| session.outbox.capacity() > session.outbox.max_capacity() * 7 / 8)
     }
@@ -75,7 +75,8 @@ mod tests {
         store::Store,
     };
     use futures::FutureExt;
-    use proto::{spec::RunSpec, v1::Assignment};
+    use proto::v1::Assignment;
+    use spec::RunSpec;
     use std::{
         collections::{BTreeMap, BTreeSet},
         pin::pin,

@@ -14,11 +14,9 @@ use crate::{
         audited,
     },
 };
-use platform::internal::lock;
-use proto::{
-    current::{CoordinatorMessage, Notice, coordinator_message::Body},
-    spec::{UpdateValidationSpec, project::DEFAULT},
-};
+use platform::sync::lock;
+use proto::v1::{CoordinatorMessage, Notice, coordinator_message::Body};
+use spec::{UpdateValidationSpec, project::DEFAULT};
 
 fn key(run: Option<&str>, worker: &str) -> String {
     run.map_or_else(|| worker.to_owned(), |run| format!("{run}/{worker}"))

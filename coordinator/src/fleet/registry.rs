@@ -1,7 +1,7 @@
 //! The runs that a coordinator holds, indexed so that routine work does not visit those that have ended.
 
 use super::RunHandle;
-use proto::{current::Page, paging::RunKey};
+use proto::{paging::RunKey, v1::Page};
 use std::collections::BTreeMap;
 
 /// The handles of all runs, in order of submission.

@@ -1,23 +1,20 @@
 //! The steps after a commit: notifying the cohort, federated evaluation, early stopping, the choice of the
 //! next phase, and the end of the run.
 
-use super::UpdateRejection;
 use super::{
-    Action, MachineTimer, MemberState, Millis, RoundMachine, RunOutcome, RunPhase, WorkerReport,
-    score_sums::ScoreSums,
+    Action, MachineTimer, MemberState, Millis, RoundMachine, RunOutcome, RunPhase, UpdateRejection,
+    WorkerReport, score_sums::ScoreSums,
 };
 use algorithms::evaluation::{EvaluationSummary, SitePanel, TRAIN_LOSS};
 use privacy::NoisePlan;
 use proto::{
     alert::AlertKind,
     digest::Digest,
-    event::RoundMetrics,
-    event::RunEvent,
+    event::{RoundMetrics, RunEvent},
     score_sums::{SumPlan, SumReport},
-    spec::{EvaluationSpec, RunSpec, SpecError},
-    v1::AbandonReason,
-    v1::RunAlert,
+    v1::{AbandonReason, RunAlert},
 };
+use spec::{EvaluationSpec, RunSpec, SpecError};
 
 impl RoundMachine {
     /// Changes the number of rounds, for an analysis that turns out to be complete. Call before
@@ -364,7 +361,6 @@ impl RoundMachine {
 
     /// Makes each round wait for at least this many workers, and need as many updates. Evaluations then wait for every
     /// member. A later call replaces the number.
-    #[doc(hidden)]
     pub fn require_sites(&mut self, sites: usize) {
         let (workers, updates) =
             *self.own_minimums.get_or_insert((self.rules.min_workers, self.rules.min_updates));

@@ -182,7 +182,7 @@ pub enum SingleSiteTotals {
 
 impl SingleSiteTotals {
     /// Returns the rule of a real run. Selecting one site by name must not reveal its scores.
-    pub(crate) fn for_run(spec: &proto::spec::RunSpec) -> Self {
+    pub(crate) fn for_run(spec: &spec::RunSpec) -> Self {
         if spec.cohort.workers.is_some() { Self::Withheld } else { Self::ShownIfAlone }
     }
 }

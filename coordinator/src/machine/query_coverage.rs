@@ -205,7 +205,8 @@ mod tests {
         QueryCoverage::{Insufficient, Sufficient, Uncertain},
         *,
     };
-    use proto::{digest::Digest, spec::RunSpec, v1::DeclineReason};
+    use proto::{digest::Digest, v1::DeclineReason};
+    use spec::RunSpec;
     use std::collections::VecDeque;
 
     const POISSON: &str = "{ sampler = { kind = 'poisson', probability = 0.4 } }";

@@ -16,8 +16,9 @@ use super::{
     AcceptedUpdate, Millis, RunPhase, StoredUpdate, UpdateStats, UploadDecision,
     open_round::{OpenRound, TrainingTask},
 };
-use proto::{spec::AsyncSpec, v1::RejectReason};
+use proto::v1::RejectReason;
 use serde::{Deserialize, Serialize};
+use spec::AsyncSpec;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// An update that is in the buffer or being committed. It is persisted with the run.

@@ -10,13 +10,11 @@ use super::{
 };
 use algorithms::evaluation::{EvaluationSummary, Metrics, Omission, SitePanel, SumLayout};
 use privacy::NoisePlan;
-use proto::{
-    score_sums::{Pooling, ScoreOffer, SumPlan, SumReport},
-    spec::{
-        RunSpec, SpecError,
-        internal::{NoisedTotals, summarise_totals},
-        private_evaluation,
-    },
+use proto::score_sums::{Pooling, ScoreOffer, SumPlan, SumReport};
+use spec::{
+    RunSpec, SpecError,
+    noised_totals::{NoisedTotals, summarise_totals},
+    private_evaluation,
 };
 use std::collections::{BTreeMap, BTreeSet};
 

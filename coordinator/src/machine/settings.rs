@@ -2,8 +2,8 @@
 
 use super::Millis;
 use algorithms::{cohort::sampler::CohortSampler, evaluation::SelectionCriteria};
-use proto::spec::{AsyncSpec, RunSpec};
 use serde::{Deserialize, Serialize};
+use spec::{AsyncSpec, RunSpec};
 
 /// The time without progress after which a worker counts as stalled, capped at half the deadline. Workers
 /// report between steps, and a step of the largest built-in model takes seconds.

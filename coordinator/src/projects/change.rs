@@ -2,8 +2,8 @@
 
 use super::{GROUP, PERSON, Project, person_name};
 use privacy::PrivacyBudget;
-use proto::spec::nearest::suggestion;
-use proto::{current::ChangeProjectRequest, names::WorkerName};
+use proto::v1::ChangeProjectRequest;
+use spec::{names::WorkerName, nearest::suggestion};
 use std::{collections::BTreeSet, num::NonZeroU32};
 
 /// The most sites, data sets or allowances of one project.

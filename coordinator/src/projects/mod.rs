@@ -8,14 +8,12 @@ mod change;
 pub(crate) use change::{apply_change, describe_change, member_key};
 
 use privacy::PrivacyBudget;
-use proto::{
-    current::CatalogueEntry,
-    spec::{
-        RunSpec, SpecError,
-        project::{DEFAULT, data_names, matches_any},
-    },
-};
+use proto::v1::CatalogueEntry;
 use serde::{Deserialize, Serialize};
+use spec::{
+    RunSpec, SpecError,
+    project::{DEFAULT, data_names, matches_any},
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     num::NonZeroU32,
@@ -225,7 +223,7 @@ impl ProjectRegistry {
 
     /// Returns a run's project. One that does not exist has no sites and no data sets.
     pub(crate) fn project_of(&self, spec: &RunSpec) -> Arc<Project> {
-        let name = proto::spec::project::project(spec);
+        let name = spec::project::project(spec);
         self.projects
             .get(name)
             .unwrap_or_else(|| Project { name: name.to_owned(), ..Project::default() }.into())
@@ -251,7 +249,7 @@ mod tests {
     fn a_person_is_identified_by_issuer_and_subject_together() {
         let names = [("https://a", "bc"), ("https://ab", "c"), ("https://b", "bc")];
         assert_eq!(BTreeSet::from(names.map(|(issuer, subject)| person_name(issuer, subject))).len(), 3);
-        assert!(person_name("https://a", "bc").parse::<proto::names::WorkerName>().is_err());
+        assert!(person_name("https://a", "bc").parse::<spec::names::WorkerName>().is_err());
     }
 
     #[test]

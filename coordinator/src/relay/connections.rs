@@ -2,13 +2,13 @@
 //! a separate one, so that a full flow-control window never delays a heartbeat.
 
 use super::Upstream;
-use platform::internal::lock;
-use proto::internal::DOWNLOAD_WINDOW_BYTES;
+use platform::sync::lock;
 use proto::{
-    current::fleet_client::FleetClient,
+    DOWNLOAD_WINDOW_BYTES,
     health::{HealthCheckRequest, HealthCheckResponse, HealthClient},
     leader::{LeaderChannel, is_leader},
     limits::{CONNECTIONS_PER_IDENTITY, FRAME_BYTES, MESSAGE_BYTES, SILENCE, STREAMS_PER_CONNECTION},
+    v1::fleet_client::FleetClient,
 };
 use std::sync::{Arc, Mutex, MutexGuard};
 use tonic::{Response, Status, Streaming, transport::Endpoint};

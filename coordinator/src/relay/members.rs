@@ -6,7 +6,7 @@
 //! its disk would train a different update and keep the client state of that one.
 
 use crate::machine::UploadDecision;
-use proto::current::{RejectReason, SummedUpdate};
+use proto::v1::{RejectReason, SummedUpdate};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Clone, PartialEq)]

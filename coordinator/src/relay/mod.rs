@@ -33,20 +33,19 @@ use crate::{
 };
 use futures::stream;
 use identity::{Connector, EpochFence};
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
     chunk::{TransferChecks, chunk},
-    current::{
+    messages::MessageStream,
+    v1::{
         AbandonReason, Assignment, CoordinatorMessage, Outcome, UploadHeader, UploadRequest, WorkerMessage,
         coordinator_message::Body, upload_reply::Body as Reply, upload_request::Body as UploadBody,
         worker_message::Body as WorkerBody,
     },
-    messages::MessageStream,
-    names::WorkerName,
-    spec::RunSpec,
 };
 use region::{RegionMessage, RegionTask};
 use session::Uplink;
+use spec::{RunSpec, names::WorkerName};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{

@@ -18,13 +18,13 @@ use algorithms::{
 };
 use proto::{
     analysis::ANSWER,
-    current::{
+    v1::{
         AbandonReason, Assignment, CoordinatorMessage, Decline, DeclineReason, ElementType, Outcome, Phase,
         Progress, RejectReason, SummedUpdate, UploadHeader, UploadVerdict, VectorShape,
         coordinator_message::Body, worker_message::Body as WorkerBody,
     },
-    spec::RunSpec,
 };
+use spec::RunSpec;
 use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,

@@ -6,14 +6,13 @@ use super::{
     connections::{SessionSlot, UpstreamConnections},
 };
 use crate::{access::check_behind_relay, fleet::Session};
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
-    RELAYED, RELAYED_MASKS, RELAYED_OFFERS, RELAYED_RELEASE_REPORTS, SUMS,
-    current::{
+    RELAYED, RELAYED_MASKS, RELAYED_OFFERS, RELAYED_RELEASE_REPORTS, SUMS, limits,
+    v1::{
         CoordinatorMessage, ErrorCode, Heartbeat, Hello, Welcome, WorkerMessage, coordinator_message::Body,
         worker_message::Body as WorkerBody,
     },
-    limits,
 };
 use std::{
     sync::{Arc, atomic::Ordering},

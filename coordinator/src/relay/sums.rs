@@ -6,11 +6,11 @@ use bytes::Bytes;
 use futures::{StreamExt, future, stream};
 use proto::{
     chunk::chunks,
-    current::{
+    digest::Digest,
+    v1::{
         UploadHeader, UploadRequest, UploadVerdict, upload_reply::Body as Reply,
         upload_request::Body as UploadBody,
     },
-    digest::Digest,
 };
 use std::time::Duration;
 use tokio::{sync::oneshot, time::sleep};

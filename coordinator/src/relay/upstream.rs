@@ -4,7 +4,7 @@
 use super::{Upstream, connections::UpstreamConnections};
 use crate::system::health::{Health, HealthComponent};
 use futures::future::BoxFuture;
-use proto::{current::fleet_client::FleetClient, health::is_serving, leader::LeaderChannel, limits::CALL};
+use proto::{health::is_serving, leader::LeaderChannel, limits::CALL, v1::fleet_client::FleetClient};
 use std::{
     sync::{Arc, OnceLock},
     time::Duration,

@@ -7,13 +7,13 @@ use crate::{
     store::StoreError,
     system::{disk, health::HealthComponent},
 };
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
     chunk::ChunkAssembler,
-    current::{Assignment, Chunk, ErrorCode, FetchRequest, VectorRef},
     digest::Digest,
-    internal::unless_stalled,
     limits::STALL,
+    link::unless_stalled,
+    v1::{Assignment, Chunk, ErrorCode, FetchRequest, VectorRef},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},

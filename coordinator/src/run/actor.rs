@@ -9,11 +9,6 @@
 //! [`ShardRegistry`], [`PendingJobs`] and [`AlertBoard`].
 //! [`SecureRound`] borrows some of them. The methods here, in `joining` and in `rounds` coordinate them.
 
-use super::rounds::{
-    head_start::{self, HeadStarts},
-    hints::{self, InlineVectors},
-};
-use super::site_facts;
 use super::{
     RunContext,
     background::BackgroundJobs,
@@ -25,9 +20,14 @@ use super::{
     lifecycle::{control, ending, persistence::charge_open_round, replacement, reset::PendingReset},
     messages,
     rounds::{
-        assignment_counts::AssignmentCounts, commit_lock::CommitLock, metrics::PendingMetrics,
+        assignment_counts::AssignmentCounts,
+        commit_lock::CommitLock,
+        head_start::{self, HeadStarts},
+        hints::{self, InlineVectors},
+        metrics::PendingMetrics,
         secure::SecureRound,
     },
+    site_facts,
     status::{
         self, alerts::AlertBoard, cause_board::CauseBoard, display::RunDisplay, event_log::EventLog,
         missing_metrics,
@@ -46,12 +46,11 @@ use crate::{
 use algorithms::MODEL;
 use futures::FutureExt;
 use proto::{
-    current::{CoordinatorMessage, coordinator_message::Body},
     event::RunEvent,
     model::InitialModelData,
-    spec::SpecError,
-    v1::{self, RejectReason},
+    v1::{self, CoordinatorMessage, RejectReason, coordinator_message::Body},
 };
+use spec::SpecError;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     ops::ControlFlow,

@@ -8,16 +8,14 @@ use crate::{
     run::RunContext,
 };
 use algorithms::{Algorithm, compress::Compressor};
-use page::{process::memory_limit, table};
+use page::table;
+use platform::system::memory_limit;
 use privacy::{
     spec::MechanismKind,
     strategy::{NoiseStrategy, ToeplitzFactor},
 };
-use proto::{
-    secure::width_of,
-    spec::{RunSpec, plan::Aggregation},
-    v1::ErrorCode,
-};
+use proto::{secure::width_of, v1::ErrorCode};
+use spec::{RunSpec, plan::Aggregation};
 
 /// The memory of an idle process.
 const IDLE_BYTES: f64 = 32e6;

@@ -32,7 +32,7 @@ pub(super) fn assignment(
         begins_anew: record.resets_client_state(committed),
         together: Vec::new(),
         answer_length: record.analysis.as_ref().map_or(0, |progress| progress.answer_length as u64),
-        buffer_hashes: proto::spec::buffer_hashes(&shared.spec).map(Into::into).collect(),
+        buffer_hashes: spec::buffer_hashes(&shared.spec).map(Into::into).collect(),
     }
 }
 
@@ -54,7 +54,7 @@ pub(super) fn evaluation_request(shared: &SharedRun, record: &RunRecord, round: 
         model: Some(vector_ref(record, MODEL, record.vectors[MODEL])),
         packed,
         buffers: buffers.map(|digest| vector_ref(record, BUFFERS, *digest)),
-        buffer_hashes: proto::spec::buffer_hashes(&shared.spec).map(Into::into).collect(),
+        buffer_hashes: spec::buffer_hashes(&shared.spec).map(Into::into).collect(),
     }
 }
 

@@ -8,7 +8,10 @@ use crate::{
         summaries,
     },
 };
-use proto::{alert::AlertKind, current::SiteText, v1::RunAlert};
+use proto::{
+    alert::AlertKind,
+    v1::{RunAlert, SiteText},
+};
 use std::sync::Arc;
 use summary::{Fact, SetupDifference, SiteFacts, compare_setups};
 use tokio::task::spawn_blocking;

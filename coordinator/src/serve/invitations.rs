@@ -8,7 +8,8 @@ use crate::{
     system::clock::Clock,
 };
 use identity::Identity;
-use proto::{current, spec::project::DEFAULT};
+use proto::v1;
+use spec::project::DEFAULT;
 use std::sync::Arc;
 
 /// Creates a token for each request, and makes each new member an analyst of the project `default`. Returns `None` if
@@ -19,9 +20,9 @@ use std::sync::Arc;
 pub fn create_tokens_offline(
     config: &Settings,
     operator: &Identity,
-    requests: &[current::CreateTokenRequest],
-    check: impl FnOnce(&current::IdentityList) -> Result<(), String>,
-) -> Result<Option<Vec<current::JoinToken>>, String> {
+    requests: &[v1::CreateTokenRequest],
+    check: impl FnOnce(&v1::IdentityList) -> Result<(), String>,
+) -> Result<Option<Vec<v1::JoinToken>>, String> {
     if config.added_keys().store.is_some() {
         return Ok(None);
     }
@@ -32,11 +33,11 @@ pub fn create_tokens_offline(
     let access = AccessControl::open(config, Arc::clone(&store), Clock::new())?;
     check(&identities(&access).map_err(|status| status.message().to_owned())?)?;
     let peer = RemotePeer::new(([127, 0, 0, 1], 0).into(), Some(operator));
-    let create = |request: &current::CreateTokenRequest| {
+    let create = |request: &v1::CreateTokenRequest| {
         let token = access.create_token(&peer, request).map_err(|status| status.message().to_owned())?;
         let mut project =
             store.projects.projects.get(DEFAULT).as_deref().cloned().unwrap_or_else(Project::default);
-        if request.role() == current::Role::Member && !project.members.contains_key(&request.name) {
+        if request.role() == v1::Role::Member && !project.members.contains_key(&request.name) {
             let membership = Membership { role: ProjectRole::Analyst, subject: String::new() };
             project.members.insert(request.name.clone(), membership);
             let note = audit_note(&peer, AuditAction::Submitted, DEFAULT)

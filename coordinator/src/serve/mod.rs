@@ -27,12 +27,10 @@ use crate::{
 use futures::{TryFutureExt, future::BoxFuture};
 use identity::{AnyListener, Listen};
 use proto::{
-    current::{
-        access_server::AccessServer, link_test_server::LinkTestServer, operator_server::OperatorServer,
-    },
     limits,
-    names::WorkerName,
+    v1::{access_server::AccessServer, link_test_server::LinkTestServer, operator_server::OperatorServer},
 };
+use spec::names::WorkerName;
 use std::{future::Future, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 use tokio::{net::TcpListener, sync::watch};
 use tokio_stream::wrappers::TcpListenerStream;
@@ -383,7 +381,7 @@ fn router(
         .max_encoding_message_size(limits::OPERATOR_REPLY_BYTES);
     // The limit leaves room for the message's other bytes.
     let link_test = LinkTestServer::new(LinkTester::default())
-        .max_decoding_message_size(proto::internal::LINK_TEST_BYTES + 64);
+        .max_decoding_message_size(proto::link::LINK_TEST_BYTES + 64);
     let window = service.parts.config.upload_window(service.relay.is_some());
     Ok(Server::builder()
         .initial_stream_window_size(window)

@@ -11,10 +11,7 @@ use crate::{
     store::audit,
 };
 use futures::Stream;
-use proto::{
-    current::{self, access_server::Access as AccessService},
-    v1::{self, ErrorCode},
-};
+use proto::v1::{self, ErrorCode, access_server::Access as AccessService};
 use std::{pin::Pin, sync::Arc};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -50,15 +47,15 @@ impl AccessService for CoordinatorService {
 
     async fn create_token(
         &self,
-        request: Request<current::CreateTokenRequest>,
-    ) -> Result<Response<current::JoinToken>, Status> {
+        request: Request<v1::CreateTokenRequest>,
+    ) -> Result<Response<v1::JoinToken>, Status> {
         decide(&self.parts.access, request, AccessControl::create_token).await
     }
 
     async fn list_identities(
         &self,
-        request: Request<current::ListIdentitiesRequest>,
-    ) -> Result<Response<current::IdentityList>, Status> {
+        request: Request<v1::ListIdentitiesRequest>,
+    ) -> Result<Response<v1::IdentityList>, Status> {
         decide(&self.parts.access, request, |access, _, request| {
             let mut list = revocation::identities(access)?;
             request.page.clone().unwrap_or_default().apply_to_identities(&mut list);
@@ -69,12 +66,12 @@ impl AccessService for CoordinatorService {
 
     async fn revoke_identity(
         &self,
-        request: Request<current::RevokeIdentityRequest>,
-    ) -> Result<Response<current::IdentitySummary>, Status> {
+        request: Request<v1::RevokeIdentityRequest>,
+    ) -> Result<Response<v1::IdentitySummary>, Status> {
         let (fleet, store) = (Arc::clone(&self.parts.fleet), Arc::clone(&self.parts.store));
         decide(&self.parts.access, request, move |access, peer, request| {
             let mut revoked = revocation::revoke(access, peer, request, &known_workers(&fleet))?;
-            if request.role() == current::Role::Worker {
+            if request.role() == v1::Role::Worker {
                 // A site behind a relay has a session, but no connection of its own.
                 let was_relayed =
                     fleet.is_relayed(&request.name) && fleet.session_number(&request.name).is_some();
@@ -95,8 +92,8 @@ impl AccessService for CoordinatorService {
 
     async fn restore_identity(
         &self,
-        request: Request<current::RevokeIdentityRequest>,
-    ) -> Result<Response<current::IdentitySummary>, Status> {
+        request: Request<v1::RevokeIdentityRequest>,
+    ) -> Result<Response<v1::IdentitySummary>, Status> {
         let fleet = Arc::clone(&self.parts.fleet);
         decide(&self.parts.access, request, move |access, peer, request| {
             let restored = revocation::restore(access, peer, request)?;
@@ -108,23 +105,23 @@ impl AccessService for CoordinatorService {
 
     async fn read_sign_in_settings(
         &self,
-        _: Request<current::ReadSignInSettingsRequest>,
-    ) -> Result<Response<current::SignInSettings>, Status> {
+        _: Request<v1::ReadSignInSettingsRequest>,
+    ) -> Result<Response<v1::SignInSettings>, Status> {
         self.parts.access.sign_in.settings().map(Response::new)
     }
 
     async fn sign_in(
         &self,
-        request: Request<current::SignInRequest>,
-    ) -> Result<Response<current::SignInReply>, Status> {
+        request: Request<v1::SignInRequest>,
+    ) -> Result<Response<v1::SignInReply>, Status> {
         let address = peer_of(&request)?.address;
         exchange_token(&self.parts.access, address, request.into_inner()).await.map(Response::new)
     }
 
     async fn create_sign_in_link(
         &self,
-        request: Request<current::CreateSignInLinkRequest>,
-    ) -> Result<Response<current::SignInLink>, Status> {
+        request: Request<v1::CreateSignInLinkRequest>,
+    ) -> Result<Response<v1::SignInLink>, Status> {
         create_link(&self.parts.access, &peer_of(&request)?).await.map(Response::new)
     }
 

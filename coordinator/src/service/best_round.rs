@@ -5,9 +5,9 @@ use crate::{
 };
 use proto::{
     event::BestRound,
-    spec::{RunSpec, pretrained::is_pretrained},
     v1::{self, ErrorCode},
 };
+use spec::{RunSpec, pretrained::is_pretrained};
 use tonic::Status;
 
 /// Rejects a run whose best round depends on a held-out set that the coordinator does not have.
@@ -70,8 +70,9 @@ pub(super) fn record_at_best_round(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::status::missing_metrics::no_evaluation_warning;
-    use crate::{EvaluationTotals, HostError, HostedModel};
+    use crate::{
+        EvaluationTotals, HostError, HostedModel, run::status::missing_metrics::no_evaluation_warning,
+    };
 
     /// A host that has the held-out sets of either all datasets or none.
     struct Data(bool);

@@ -9,10 +9,8 @@ use crate::{
         projects::save_catalogue,
     },
 };
-use proto::{
-    current::{Catalogue, CatalogueEntry, ReadCatalogueRequest, SiteCatalogueEntry},
-    spec::escape_control_characters,
-};
+use proto::v1::{Catalogue, CatalogueEntry, ReadCatalogueRequest, SiteCatalogueEntry};
+use spec::escape_control_characters;
 use tonic::Status;
 
 /// Replaces a site's entries. If the store fails, the session ends, so that the site sends them again.

@@ -11,14 +11,12 @@ use crate::{
     },
 };
 use bundle::Bundle;
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
     code::LOG_BYTES,
-    current::{
-        CodeArchive, ErrorCode, ReleasedLog, RunCode, RunCodeRequest, RunFilter, SiteText, UploadedCode,
-    },
-    spec::{self, RunSpec},
+    v1::{CodeArchive, ErrorCode, ReleasedLog, RunCode, RunCodeRequest, RunFilter, SiteText, UploadedCode},
 };
+use spec::RunSpec;
 use std::{
     collections::VecDeque,
     sync::{Mutex, MutexGuard},

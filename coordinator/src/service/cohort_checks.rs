@@ -5,12 +5,8 @@ use crate::{
     fleet::Fleet,
     run::{shard_conflicts, uses_shards},
 };
-use proto::{
-    internal::{WRITE_PRIVATE_RUN, budget_capability},
-    nearest::nearest,
-    spec::{RunSpec, SpecError},
-    v1::RunAlert,
-};
+use proto::{WRITE_PRIVATE_RUN, budget_capability, v1::RunAlert};
+use spec::{RunSpec, SpecError, nearest::nearest};
 
 /// The most notes of each kind in the reply to a submission.
 const NOTES_MAX: usize = 10;
@@ -93,7 +89,7 @@ pub(super) fn reasons_for_no_schema(fleet: &Fleet, spec: &RunSpec) -> Option<Str
 pub(super) fn unoffered_dataset(fleet: &Fleet, spec: &RunSpec) -> Option<String> {
     let (name, offered) = (&spec.data.name, Vec::from_iter(fleet.datasets(spec)));
     (!offered.is_empty() && !offered.contains(name)).then(|| {
-        let near = proto::spec::nearest::suggestion(name, offered.iter().map(String::as_str));
+        let near = spec::nearest::suggestion(name, offered.iter().map(String::as_str));
         format!(
             "no connected site has the data set `{name}`; the sites offer `{}`{near}. Correct `data.name` in the run file",
             offered.join("`, `")

@@ -11,10 +11,8 @@ use crate::{
     access::{Action, Caller},
     store::{projects::run_file, read_run},
 };
-use proto::{
-    current::{CopyRunRequest, ErrorCode, RunCopy},
-    spec::project::{relabel, to_run_file},
-};
+use proto::v1::{CopyRunRequest, ErrorCode, RunCopy};
+use spec::project::{relabel, to_run_file};
 use tonic::Status;
 
 pub(super) async fn copy(

@@ -6,7 +6,7 @@ use crate::{
     run::RunContext,
     store::{Store, Tombstone, tombstone, tombstones},
 };
-use proto::current::{CoordinatorMessage, DeletedRuns, StoredRuns, coordinator_message::Body};
+use proto::v1::{CoordinatorMessage, DeletedRuns, StoredRuns, coordinator_message::Body};
 
 /// The most runs of one request that are looked up. Workers split longer lists.
 const RUNS_MAX: usize = 1_024;
@@ -31,7 +31,7 @@ pub(super) async fn report(parts: &RunContext, worker: String, stored: StoredRun
 /// Returns the error for a deleted run, after which clients suggest no other run. Released clients recognise the words
 /// "was deleted".
 pub(crate) fn status(explanation: String) -> tonic::Status {
-    proto::internal::with_code(proto::v1::ErrorCode::NotFound.status(explanation), causes::Code::RunDeleted)
+    proto::cause::with_code(proto::v1::ErrorCode::NotFound.status(explanation), causes::Code::RunDeleted)
 }
 
 /// Explains that the run with this id, or else the newest run with this name, was deleted.

@@ -6,9 +6,8 @@ use crate::{
 };
 use algorithms::evaluation::{ConfidenceBin, ConfusionCell, EvaluationDetails, ScoreBin};
 use proto::{
-    current::EvaluationReport,
     score_sums::SumReport,
-    v1::{self, CalibrationPart, PersonalScores},
+    v1::{self, CalibrationPart, EvaluationReport, PersonalScores},
 };
 
 /// Converts a report to the command for its run.

@@ -11,9 +11,9 @@ use crate::{
 use proto::{
     digest::Digest,
     model::{InitialModelData, ModelParts, Tensors},
-    spec::{ModelSpec, RunSpec, pretrained::FineTunedNetwork},
     v1::{ErrorCode, submit_run_from_request as wire},
 };
+use spec::{ModelSpec, RunSpec, pretrained::FineTunedNetwork};
 use std::{collections::BTreeMap, ops::Range};
 use tonic::Status;
 
@@ -62,7 +62,7 @@ pub(super) fn initial_model(
     if let ModelSpec::External(model) = &spec.model {
         // The initial adapters of a pretrained model follow from the seed, and never from a worker's data.
         let refused =
-            spec.pipeline().is_private() && given.is_none() && !proto::spec::pretrained::is_pretrained(spec);
+            spec.pipeline().is_private() && given.is_none() && !spec::pretrained::is_pretrained(spec);
         return if refused { Err(unpaid(&model.name)) } else { Ok(given) };
     }
     memory::check_hosted_model(&service.parts, spec)?;
@@ -113,18 +113,18 @@ pub(super) fn check_schema_of_source(
     spec: &RunSpec,
     first: &InitialWeights,
 ) -> Result<Vec<String>, Status> {
-    use proto::spec::{Cohort, internal, internal::ContentSplit};
+    use spec::{Cohort, held_out::ContentSplit};
     let (InitialWeights::Run(run), None) = (first, spec.external()) else { return Ok(Vec::new()) };
     let source = run_by_id(fleet, run)?.shared;
     let Some(trained) = source.spec.data.schema.as_ref().filter(|_| !spec.pipeline().is_analysis()) else {
         return Ok(Vec::new());
     };
-    let compared =
-        internal::survey::final_schema(spec).map(|schema| internal::check_continuation(trained, schema));
+    let compared = spec::survey::final_schema(spec)
+        .map(|schema| spec::schema::continuation::check_continuation(trained, schema));
     let difference = compared.transpose().map_err(|why| ErrorCode::Spec.status(why))?.flatten();
     Ok(difference
         .into_iter()
-        .chain(internal::derivation_warning(&Cohort::for_run(&source.spec), trained, spec))
+        .chain(spec::schema::continuation::derivation_warning(&Cohort::for_run(&source.spec), trained, spec))
         .chain(ContentSplit::continuation_warning(ContentSplit::for_run(&source.spec).as_ref(), spec))
         .collect())
 }

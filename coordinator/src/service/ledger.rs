@@ -16,11 +16,8 @@ use crate::{
     },
 };
 use privacy::{JournalEntry, PrivacyJournal};
-use proto::{
-    current::LedgerList,
-    spec::{RunSpec, project::project},
-    v1::{self, ErrorCode},
-};
+use proto::v1::{self, ErrorCode, LedgerList};
+use spec::{RunSpec, project::project};
 use std::{collections::BTreeMap, sync::Arc};
 use tonic::Status;
 

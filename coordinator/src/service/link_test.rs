@@ -1,10 +1,10 @@
 //! The `starling.v1.LinkTest` service, with which `starling doctor` measures a site's link.
 
 use super::peer_of;
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
-    current::{LinkTestReply, LinkTestRequest, link_test_server::LinkTest},
-    internal::{LINK_TEST_BYTES, link_test_padding},
+    link::{LINK_TEST_BYTES, link_test_padding},
+    v1::{LinkTestReply, LinkTestRequest, link_test_server::LinkTest},
 };
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 use tokio::time::Instant;

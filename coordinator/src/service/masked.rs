@@ -13,9 +13,9 @@ use crate::{
 };
 use masks::{MaskingGroup, UploadTrailer};
 use proto::{
-    current::{ElementType, RejectReason, UploadHeader},
     digest::Digest,
     secure::{RING, SEALED, element},
+    v1::{ElementType, RejectReason, UploadHeader},
 };
 
 /// Receives a masked update that the run expects. Returns the decision, or `None` if the stream broke first.
@@ -78,7 +78,7 @@ fn validate_header(header: &UploadHeader, group: &MaskingGroup, lr: f32) -> Resu
 mod tests {
     use super::*;
     use masks::{KeyAnnouncement, MaskKey, RoundParameters, WordWidth, WorkerSigningKey};
-    use proto::current::VectorShape;
+    use proto::v1::VectorShape;
 
     fn circle() -> MaskingGroup {
         let member = |name: &str, seed: u8| {

@@ -45,7 +45,7 @@ use crate::{
     relay::Relay,
     run::RunContext,
 };
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::v1::ErrorCode;
 use std::{
     collections::BTreeMap,

@@ -27,10 +27,7 @@ use crate::{
     store::audit::AuditAction,
 };
 use futures::Stream;
-use proto::{
-    current::{self, operator_server::Operator},
-    v1::{self, ErrorCode, Event, ExportMessage, RunState, RunSummary},
-};
+use proto::v1::{self, ErrorCode, Event, ExportMessage, RunState, RunSummary, operator_server::Operator};
 use std::{pin::Pin, sync::Arc};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -81,24 +78,24 @@ impl Operator for CoordinatorService {
 
     async fn check_sites(
         &self,
-        mut request: Request<current::CheckSitesRequest>,
-    ) -> Result<Response<current::SiteCheckReport>, Status> {
+        mut request: Request<v1::CheckSitesRequest>,
+    ) -> Result<Response<v1::SiteCheckReport>, Status> {
         let caller = self.caller(&mut request, Action::Submit).await?;
         check_sites(self, &caller, request.into_inner()).await.map(Response::new)
     }
 
     async fn upload_code(
         &self,
-        mut request: Request<current::CodeArchive>,
-    ) -> Result<Response<current::UploadedCode>, Status> {
+        mut request: Request<v1::CodeArchive>,
+    ) -> Result<Response<v1::UploadedCode>, Status> {
         let caller = self.caller(&mut request, Action::Submit).await?;
         super::code::upload(self, &caller, request.into_inner()).await.map(Response::new)
     }
 
     async fn read_run_code(
         &self,
-        mut request: Request<current::RunCodeRequest>,
-    ) -> Result<Response<current::RunCode>, Status> {
+        mut request: Request<v1::RunCodeRequest>,
+    ) -> Result<Response<v1::RunCode>, Status> {
         let caller = self.caller(&mut request, Action::Export).await?;
         super::code::read(self, &caller, request.into_inner()).await.map(Response::new)
     }
@@ -132,8 +129,8 @@ impl Operator for CoordinatorService {
 
     async fn list_runs(
         &self,
-        mut request: Request<current::ListRunsRequest>,
-    ) -> Result<Response<current::RunList>, Status> {
+        mut request: Request<v1::ListRunsRequest>,
+    ) -> Result<Response<v1::RunList>, Status> {
         let caller = self.caller(&mut request, Action::Read).await?;
         self.run_list(&caller, request.into_inner()).map(Response::new)
     }
@@ -141,13 +138,13 @@ impl Operator for CoordinatorService {
     async fn show_run(
         &self,
         mut request: Request<v1::RunRequest>,
-    ) -> Result<Response<current::RunDetail>, Status> {
+    ) -> Result<Response<v1::RunDetail>, Status> {
         let caller = self.caller(&mut request, Action::Read).await?;
         let run = self.run_for(&caller, Action::Read, &request.into_inner().run).await?;
         let metadata = Some(self.run_metadata(&run));
         let detail = show_run(&self.parts.store, run.clone()).await?;
         let causes = detail.summary.as_ref().map(|summary| run.causes(summary));
-        Ok(Response::new(current::RunDetail { metadata, causes, ..detail.into() }))
+        Ok(Response::new(v1::RunDetail { metadata, causes, ..detail.into() }))
     }
 
     async fn watch_run(
@@ -255,8 +252,8 @@ impl Operator for CoordinatorService {
 
     async fn list_workers(
         &self,
-        mut request: Request<current::ListWorkersRequest>,
-    ) -> Result<Response<current::WorkerList>, Status> {
+        mut request: Request<v1::ListWorkersRequest>,
+    ) -> Result<Response<v1::WorkerList>, Status> {
         let caller = self.caller(&mut request, Action::Read).await?;
         Ok(Response::new(self.worker_list(&caller, &request.into_inner().page.unwrap_or_default())))
     }
@@ -264,7 +261,7 @@ impl Operator for CoordinatorService {
     async fn read_ledgers(
         &self,
         mut request: Request<v1::ReadLedgersRequest>,
-    ) -> Result<Response<proto::current::LedgerList>, Status> {
+    ) -> Result<Response<proto::v1::LedgerList>, Status> {
         let caller = self.caller(&mut request, Action::Read).await?;
         ledgers(&self.parts, caller, request.into_inner().dataset).await.map(Response::new)
     }
@@ -279,8 +276,8 @@ impl Operator for CoordinatorService {
 
     async fn read_reconciliation(
         &self,
-        mut request: Request<current::ReadReconciliationRequest>,
-    ) -> Result<Response<current::Reconciliation>, Status> {
+        mut request: Request<v1::ReadReconciliationRequest>,
+    ) -> Result<Response<v1::Reconciliation>, Status> {
         let caller = self.caller(&mut request, Action::Read).await?;
         self.parts.access.require(&caller, Action::Read, Resource::Federation).await?;
         Ok(Response::new(self.parts.reconciler.status()))
@@ -288,8 +285,8 @@ impl Operator for CoordinatorService {
 
     async fn override_reconciliation(
         &self,
-        mut request: Request<current::OverrideReconciliationRequest>,
-    ) -> Result<Response<current::Reconciliation>, Status> {
+        mut request: Request<v1::OverrideReconciliationRequest>,
+    ) -> Result<Response<v1::Reconciliation>, Status> {
         let caller = self.caller(&mut request, Action::Administer).await?;
         override_reconciliation(self, caller.peer(), &request.into_inner().reason).await.map(Response::new)
     }
@@ -303,31 +300,31 @@ impl Operator for CoordinatorService {
         let (summary, was_quarantined) = release(self, caller, worker).await?;
         let mut reply = Response::new(summary);
         if !was_quarantined {
-            reply.metadata_mut().insert(proto::internal::UNCHANGED, 1.into());
+            reply.metadata_mut().insert(proto::UNCHANGED, 1.into());
         }
         Ok(reply)
     }
 
     async fn copy_run(
         &self,
-        mut request: Request<current::CopyRunRequest>,
-    ) -> Result<Response<current::RunCopy>, Status> {
+        mut request: Request<v1::CopyRunRequest>,
+    ) -> Result<Response<v1::RunCopy>, Status> {
         let caller = self.caller(&mut request, Action::Read).await?;
         copy(self, &caller, request.into_inner()).await.map(Response::new)
     }
 
     async fn list_projects(
         &self,
-        mut request: Request<current::ListProjectsRequest>,
-    ) -> Result<Response<current::ProjectList>, Status> {
+        mut request: Request<v1::ListProjectsRequest>,
+    ) -> Result<Response<v1::ProjectList>, Status> {
         let caller = self.caller(&mut request, Action::ReadMetrics).await?;
         projects::list(&self.parts, caller, &request.into_inner().project).await.map(Response::new)
     }
 
     async fn change_project(
         &self,
-        mut request: Request<current::ChangeProjectRequest>,
-    ) -> Result<Response<current::Project>, Status> {
+        mut request: Request<v1::ChangeProjectRequest>,
+    ) -> Result<Response<v1::Project>, Status> {
         let caller = self.caller(&mut request, Action::Administer).await?;
         exclusively(self, |parts| projects::change(parts, caller, request.into_inner()))
             .await
@@ -336,8 +333,8 @@ impl Operator for CoordinatorService {
 
     async fn set_project_member(
         &self,
-        mut request: Request<current::SetProjectMemberRequest>,
-    ) -> Result<Response<current::Project>, Status> {
+        mut request: Request<v1::SetProjectMemberRequest>,
+    ) -> Result<Response<v1::Project>, Status> {
         let caller = self.caller(&mut request, Action::ManageMembers).await?;
         exclusively(self, |parts| projects::set_member(parts, caller, request.into_inner()))
             .await
@@ -346,8 +343,8 @@ impl Operator for CoordinatorService {
 
     async fn delete_project(
         &self,
-        mut request: Request<current::DeleteProjectRequest>,
-    ) -> Result<Response<current::Project>, Status> {
+        mut request: Request<v1::DeleteProjectRequest>,
+    ) -> Result<Response<v1::Project>, Status> {
         let caller = self.caller(&mut request, Action::Administer).await?;
         exclusively(self, |parts| projects::delete(parts, caller, request.into_inner().project))
             .await
@@ -356,8 +353,8 @@ impl Operator for CoordinatorService {
 
     async fn read_catalogue(
         &self,
-        mut request: Request<current::ReadCatalogueRequest>,
-    ) -> Result<Response<current::Catalogue>, Status> {
+        mut request: Request<v1::ReadCatalogueRequest>,
+    ) -> Result<Response<v1::Catalogue>, Status> {
         let caller = self.caller(&mut request, Action::Read).await?;
         catalogue::read(&self.parts, &caller, request.get_ref()).await.map(Response::new)
     }

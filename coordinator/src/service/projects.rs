@@ -13,13 +13,11 @@ use crate::{
         projects::{ExactNote, save_project},
     },
 };
-use proto::spec::nearest::suggestion;
-use proto::{
-    current::{self, ChangeProjectRequest, ErrorCode, PrivacyAllowance, ProjectList, ProjectMember},
-    spec::{
-        RunSpec,
-        project::{DEFAULT, check_name, project},
-    },
+use proto::v1::{self, ChangeProjectRequest, ErrorCode, PrivacyAllowance, ProjectList, ProjectMember};
+use spec::{
+    RunSpec,
+    nearest::suggestion,
+    project::{DEFAULT, check_name, project},
 };
 use std::sync::Arc;
 use tonic::Status;
@@ -82,11 +80,11 @@ pub(super) fn check_run_limit(parts: &RunContext, spec: &RunSpec) -> Result<(), 
 }
 
 /// Converts a project for a caller. The metrics role sees only its name.
-fn describe(parts: &RunContext, caller: &Caller, project: &Project) -> Result<current::Project, Status> {
+fn describe(parts: &RunContext, caller: &Caller, project: &Project) -> Result<v1::Project, Status> {
     let name = project.name.clone();
     let role = caller.role_in(&name).unwrap_or_default().to_owned();
     if !caller.may(Action::Read, Resource::Project(&name)) {
-        return Ok(current::Project { name, role, ..current::Project::default() });
+        return Ok(v1::Project { name, role, ..v1::Project::default() });
     }
     let member = |(name, Membership { role, subject }): (&String, &Membership)| ProjectMember {
         name: name.clone(),
@@ -110,7 +108,7 @@ fn describe(parts: &RunContext, caller: &Caller, project: &Project) -> Result<cu
             }
         }));
     }
-    Ok(current::Project {
+    Ok(v1::Project {
         name,
         role,
         description: project.description.clone(),
@@ -139,7 +137,7 @@ async fn save(
     caller: Caller,
     project: Project,
     note: ExactNote,
-) -> Result<current::Project, Status> {
+) -> Result<v1::Project, Status> {
     blocking(parts, move |parts| {
         save_project(&parts.store, &project.name, Some(project.clone()), note)?;
         describe(parts, &caller, &project)
@@ -148,10 +146,10 @@ async fn save(
 }
 
 /// Runs a change under the submission lock. A separate task finishes it even if the caller disconnects.
-pub(super) async fn exclusively<F: Future<Output = Result<current::Project, Status>> + Send + 'static>(
+pub(super) async fn exclusively<F: Future<Output = Result<v1::Project, Status>> + Send + 'static>(
     service: &CoordinatorService,
     change: impl FnOnce(RunContext) -> F,
-) -> Result<current::Project, Status> {
+) -> Result<v1::Project, Status> {
     let (lock, change) = (Arc::clone(&service.submission), change(service.parts.clone()));
     let task = service.tasks.spawn(async move {
         let _one_at_a_time = lock.lock().await;
@@ -164,7 +162,7 @@ pub(super) async fn change(
     parts: RunContext,
     caller: Caller,
     request: ChangeProjectRequest,
-) -> Result<current::Project, Status> {
+) -> Result<v1::Project, Status> {
     let name = &request.project;
     let before = if request.create {
         check_name(name).map_err(malformed)?;
@@ -219,8 +217,8 @@ async fn apply_sites(parts: &RunContext, run: &RunHandle, before: &Project, afte
 pub(super) async fn set_member(
     parts: RunContext,
     caller: Caller,
-    request: current::SetProjectMemberRequest,
-) -> Result<current::Project, Status> {
+    request: v1::SetProjectMemberRequest,
+) -> Result<v1::Project, Status> {
     let name = &request.project;
     let mut project = Project::clone(&*project_for(&parts, &caller, Action::ManageMembers, name).await?);
     let ProjectMember { name: member, role, .. } = request.member.unwrap_or_default();
@@ -253,11 +251,7 @@ pub(super) async fn set_member(
     save(&parts, caller, project, (note, "project_changed")).await
 }
 
-pub(super) async fn delete(
-    parts: RunContext,
-    caller: Caller,
-    name: String,
-) -> Result<current::Project, Status> {
+pub(super) async fn delete(parts: RunContext, caller: Caller, name: String) -> Result<v1::Project, Status> {
     let project = project_for(&parts, &caller, Action::Administer, &name).await?;
     if name == DEFAULT {
         return Err(

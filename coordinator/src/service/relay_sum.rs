@@ -14,8 +14,8 @@ use crate::{
 };
 use algorithms::fold::{UPLOADS_MAX, UploadMetadata, WEIGHT_MAX};
 use proto::{
-    current::{ElementType, RejectReason, SummedUpdate, UploadHeader},
     digest::Digest,
+    v1::{ElementType, RejectReason, SummedUpdate, UploadHeader},
 };
 
 /// Receives a sum for a known run. Returns the decision, or `None` if the stream broke first.

@@ -16,12 +16,11 @@ use crate::{
     },
 };
 use proto::{
-    current::{ErrorCode, HeardRun, Hello, ObservedRounds, Reconciliation, ReleaseReport},
     digest::Digest,
     limits::RECENT_RUNS,
-    names::RunId,
-    spec::RunSpec,
+    v1::{ErrorCode, HeardRun, Hello, ObservedRounds, Reconciliation, ReleaseReport},
 };
+use spec::{RunSpec, names::RunId};
 use tonic::Status;
 
 /// The maximum number of claims whose comparison is cached.
@@ -187,7 +186,7 @@ fn compare(service: &CoordinatorService, worker: &str, observed: ObservedRounds)
             Some(AuditNote::by_coordinator(AuditAction::Restored, claim.run.as_str()).with_outcome(outcome))
         };
         if let Ok(spec) = RunSpec::from_json(&spec) {
-            crate::store::projects::save_lost_owner(store, &claim.run, proto::spec::project::project(&spec))?;
+            crate::store::projects::save_lost_owner(store, &claim.run, spec::project::project(&spec))?;
         }
         if let Some(lost) = record_claim(store, &claim, context, note)? {
             handle_loss(service, worker, claim, lost)?;

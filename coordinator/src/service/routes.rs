@@ -9,10 +9,9 @@ use http_body_util::{BodyExt, StreamBody};
 use identity::Role;
 use proto::{
     chunk::TransferChecks,
-    current::{CoordinatorMessage, WorkerMessage},
     limits::MESSAGE_BYTES,
     messages::{MessageStream, data},
-    v1::{Chunk, FetchRequest, UploadRequest, fleet_server},
+    v1::{Chunk, CoordinatorMessage, FetchRequest, UploadRequest, WorkerMessage, fleet_server},
 };
 use std::{
     convert::Infallible,

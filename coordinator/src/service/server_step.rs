@@ -2,7 +2,8 @@
 
 use crate::{ModelHost, system::host::missing_server_step};
 use algorithms::custom::AlgorithmProgram;
-use proto::{spec::RunSpec, v1::ErrorCode};
+use proto::v1::ErrorCode;
+use spec::RunSpec;
 use tonic::Status;
 
 /// Rejects a run whose external server step is not configured on this coordinator.

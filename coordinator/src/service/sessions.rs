@@ -17,14 +17,14 @@ use crate::{
 use futures::Stream;
 use proto::{
     CAPABILITIES, PROTOCOL_OLDEST, PROTOCOL_VERSION,
-    current::{
+    digest::Digest,
+    limits,
+    v1::{
         self, AbandonReason, Chunk, CoordinatorMessage, DeclineReason, ErrorCode, HeardRun, RejectReason,
         RunState, WorkerMessage, coordinator_message::Body, worker_message::Body as WorkerBody,
     },
-    digest::Digest,
-    limits,
-    names::WorkerName,
 };
+use spec::names::WorkerName;
 use std::{
     sync::{
         Arc,
@@ -56,7 +56,7 @@ pub(super) fn session(
 /// Streams the chunks of a vector, starting at the requested offset.
 pub(super) fn fetch(
     parts: &RunContext,
-    request: &current::FetchRequest,
+    request: &v1::FetchRequest,
 ) -> Result<impl Stream<Item = Result<Chunk, Status>> + Send + 'static, Status> {
     let digest = Digest::from_bytes(&request.digest)
         .map_err(|error| ErrorCode::Malformed.status(error.to_string()))?;
@@ -101,14 +101,14 @@ async fn serve_session(
         Ok(greeted) => greeted,
         Err((code, detail)) => {
             tracing::warn!(worker = hello.worker, code = code.label(), detail, "a worker was refused");
-            let refusal = current::Refusal { code: code.into(), detail };
+            let refusal = v1::Refusal { code: code.into(), detail };
             let _ = outbox.send(Ok(to_message(Body::Refusal(refusal)))).await;
             return;
         }
     };
     // A relay reports the history id of its upstream coordinator, which owns the runs.
     let history = joined.as_ref().map_or_else(|| service.parts.store.history(), |above| above.history);
-    let welcome = current::Welcome {
+    let welcome = v1::Welcome {
         protocol_version: hello.protocol_version.min(PROTOCOL_VERSION),
         capabilities: CAPABILITIES
             .iter()
@@ -152,7 +152,7 @@ async fn serve_session(
 /// Registers a worker's session. A relay also opens the worker's upstream session.
 async fn admit(
     service: &CoordinatorService,
-    hello: &current::Hello,
+    hello: &v1::Hello,
     peer: &RemotePeer,
     outbox: &crate::fleet::Outbox,
     last_seen: Arc<AtomicU64>,
@@ -170,7 +170,7 @@ async fn admit(
 
 fn register_worker(
     parts: &RunContext,
-    hello: &current::Hello,
+    hello: &v1::Hello,
     peer: &RemotePeer,
     outbox: &crate::fleet::Outbox,
     last_seen: Arc<AtomicU64>,
@@ -183,7 +183,7 @@ fn register_worker(
         return Err((ErrorCode::Incompatible, detail));
     }
     let worker: WorkerName =
-        hello.worker.parse().map_err(|e: proto::names::NameError| (ErrorCode::Name, e.to_string()))?;
+        hello.worker.parse().map_err(|e: spec::names::NameError| (ErrorCode::Name, e.to_string()))?;
     check_acts_for(peer, worker.as_str()).map_err(|why| (ErrorCode::Forbidden, why))?;
     check_not_revoked(&parts.access, peer, worker.as_str())?;
     if hello.datasets.len() > limits::DATASETS_MAX {
@@ -221,7 +221,7 @@ fn notify_ended_runs(parts: &RunContext, worker: &str, observed: &[HeardRun]) {
     for observed in observed.iter().filter(has_keys).take(limits::SESSION_QUEUE / 2) {
         let Some((reason, round)) = how_run_ended(parts, &observed.run) else { continue };
         let run = observed.run.clone();
-        let abandon = Body::Abandon(current::Abandon { run, round, reason: reason.into() });
+        let abandon = Body::Abandon(v1::Abandon { run, round, reason: reason.into() });
         parts.fleet.send(worker, CoordinatorMessage { body: Some(abandon) });
     }
 }
@@ -258,7 +258,7 @@ async fn request_final_models(parts: &RunContext, worker: &str, observed: &[Hear
             parts.fleet.run_by_id(&observed.run).filter(crate::fleet::RunHandle::has_ended)
         })
         .filter(|run| {
-            !run.shared.spec.pipeline().is_analysis() || proto::spec::project::shares_result(&run.shared.spec)
+            !run.shared.spec.pipeline().is_analysis() || spec::project::shares_result(&run.shared.spec)
         })
         .take(limits::SESSION_QUEUE / 8)
         .collect();
@@ -290,7 +290,7 @@ async fn listen(
                 let seen = session.last_seen.load(Ordering::Relaxed);
                 if std::mem::replace(&mut observed, seen) != seen {
                     // The worker's heartbeats are queued behind an upload or a large message, but it expects their echo.
-                    let beat = Body::Heartbeat(current::Heartbeat::default());
+                    let beat = Body::Heartbeat(v1::Heartbeat::default());
                     let _ = session.outbox.try_send(Ok(CoordinatorMessage { body: Some(beat) }));
                 }
                 continue;
@@ -334,8 +334,8 @@ async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBod
         WorkerBody::Decline(decline) => {
             let round = decline.round;
             let detail: String = decline.detail.chars().take(512).collect();
-            let sent = decline.cause.as_ref().and_then(current::Cause::parse);
-            let cause = proto::internal::decline_cause(decline.reason(), &detail, sent);
+            let sent = decline.cause.as_ref().and_then(v1::Cause::parse);
+            let cause = proto::cause::decline_cause(decline.reason(), &detail, sent);
             let event = match decline.rejected() {
                 RejectReason::Unspecified if decline.can_settle => Event::Objects { worker, round, detail },
                 RejectReason::Unspecified => {
@@ -354,11 +354,11 @@ async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBod
         WorkerBody::Introduction(incoming) => {
             (incoming.run.clone(), ActorCommand::Introduced { worker, introduction: Box::new(incoming) })
         }
-        WorkerBody::Vote(current::Vote { run, round, signature, objection, .. }) => {
+        WorkerBody::Vote(v1::Vote { run, round, signature, objection, .. }) => {
             let answer = HelperAnswer::Vote(signature);
             (run, helper_command(worker, round, answer, &objection))
         }
-        WorkerBody::Shares(current::Shares { run, round, shares, objection, .. }) => {
+        WorkerBody::Shares(v1::Shares { run, round, shares, objection, .. }) => {
             let answer = HelperAnswer::Shares(shares);
             (run, helper_command(worker, round, answer, &objection))
         }
@@ -366,9 +366,9 @@ async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBod
             report.run.clone(),
             ActorCommand::Facts { worker, facts: Box::new(summary::SiteFacts::from_message(report)) },
         ),
-        WorkerBody::InstalledCode(code) if !proto::spec::code::is_digest(&code.digest) => return,
+        WorkerBody::InstalledCode(code) if !spec::code::is_digest(&code.digest) => return,
         WorkerBody::InstalledCode(code) => {
-            (code.run, ActorCommand::InstalledCode(current::SiteText { site: worker, text: code.digest }))
+            (code.run, ActorCommand::InstalledCode(v1::SiteText { site: worker, text: code.digest }))
         }
         WorkerBody::Log(log) => return super::code::receive_log(service, worker, log).await,
         WorkerBody::Stored(runs) => return super::deleted_runs::report(&service.parts, worker, runs).await,
@@ -395,8 +395,8 @@ fn last_round_ahead(incoming: &WorkerBody) -> Option<u64> {
             (incoming.last, incoming.round)
         }
         // A helper has legitimately taken part in the round that it answers for.
-        WorkerBody::Vote(current::Vote { round, last, .. })
-        | WorkerBody::Shares(current::Shares { round, last, .. }) => (*last, round.saturating_add(1)),
+        WorkerBody::Vote(v1::Vote { round, last, .. })
+        | WorkerBody::Shares(v1::Shares { round, last, .. }) => (*last, round.saturating_add(1)),
         _ => return None,
     };
     last.filter(|last| *last >= first)

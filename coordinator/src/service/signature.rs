@@ -13,9 +13,9 @@ use proto::{
     approval::signed_form,
     limits::SIGNED_SPEC_BYTES,
     signature::SignatureTerms,
-    spec::RunSpec,
     v1::{ErrorCode, RunSignature, RunSummary, SignRunRequest},
 };
+use spec::RunSpec;
 use tonic::Status;
 
 /// Rejects a signature that does not belong to this run file.
@@ -62,7 +62,7 @@ fn signed_spec(signature: &RunSignature) -> Result<RunSpec, Status> {
     let terms =
         SignatureTerms::verify(signature, |text, bytes| key.verifies(text, bytes)).ok_or_else(|| {
             let message = Message::new(Code::SignatureMismatch).public("key", key).into_public();
-            proto::internal::with_code(ErrorCode::Malformed.status(message.text), Code::SignatureMismatch)
+            proto::cause::with_code(ErrorCode::Malformed.status(message.text), Code::SignatureMismatch)
         })?;
     if let Some(expired) = terms.expired(crate::Clock::unix_ms() / 1000) {
         return Err(ErrorCode::Spec.status(format!(

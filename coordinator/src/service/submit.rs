@@ -25,14 +25,14 @@ use crate::{
     },
     system::{disk, health::HealthComponent},
 };
-use proto::spec::internal::survey;
 use proto::{
     event::RunEvent,
-    spec::{
-        RunSpec, SpecError,
-        plan::{RunPlan, Target, unused_with_schema},
-    },
     v1::{self, ErrorCode, RunSummary},
+};
+use spec::{
+    RunSpec, SpecError,
+    plan::{RunPlan, Target, unused_with_schema},
+    survey,
 };
 use std::sync::Arc;
 use tonic::Status;
@@ -57,7 +57,7 @@ pub(super) async fn authorised_plan(
     file: &str,
 ) -> Result<RunPlan, Status> {
     let spec = RunSpec::from_toml(file).map_err(invalid_spec)?;
-    let project = project_for(parts, caller, Action::Submit, proto::spec::project::project(&spec)).await?;
+    let project = project_for(parts, caller, Action::Submit, spec::project::project(&spec)).await?;
     project.check_run(&spec).map_err(invalid_spec)?;
     let limits_ledger = serde_json::json!(spec.privacy)["epsilon"].is_number();
     if limits_ledger && !caller.may(Action::Administer, crate::access::Resource::Federation) {

@@ -27,9 +27,9 @@ use crate::{
 use privacy::{PrivacyJournal, PrivacyUnit};
 use proto::{
     event::RunEvent,
-    spec::RunSpec,
     v1::{self, ErrorCode, RunState, RunSummary},
 };
+use spec::RunSpec;
 use std::time::Duration;
 use tonic::Status;
 

@@ -18,15 +18,15 @@ use identity::Role;
 use proto::{
     chunk::TransferChecks,
     digest::Digest,
-    internal::unless_stalled,
     limits,
+    link::unless_stalled,
     messages::MessageStream,
-    spec::plan::Target,
     v1::{
         ErrorCode, Outcome, RejectReason, UploadHeader, UploadReady, UploadReply, UploadRequest,
         UploadVerdict, upload_reply::Body as Reply, upload_request::Body as UploadBody,
     },
 };
+use spec::plan::Target;
 use std::{
     sync::{
         Arc,

@@ -8,9 +8,11 @@ use crate::{
     projects::{ProjectRegistry, RunOwner},
 };
 use proto::{
-    current::{ListRunsRequest, Page, RunCauses, RunFilter, RunList, RunMetadata, WorkerList},
     paging::RunKey,
-    v1::{ErrorCode, RunAlerts, WorkerSummary},
+    v1::{
+        ErrorCode, ListRunsRequest, Page, RunAlerts, RunCauses, RunFilter, RunList, RunMetadata, WorkerList,
+        WorkerSummary,
+    },
 };
 use std::collections::BTreeMap;
 use tonic::{Request, Status};
@@ -90,7 +92,7 @@ impl CoordinatorService {
             RunOwner::clone(&self.fleet().projects.owner(&run.shared.id));
         let description = run.shared.plan.description().to_owned();
         let tags = run.shared.plan.tags().to_vec();
-        let purpose = proto::spec::project::purpose(&run.shared.spec).to_owned();
+        let purpose = spec::project::purpose(&run.shared.spec).to_owned();
         RunMetadata { project, submitter, submitter_name, submitted_ms, description, tags, purpose }
     }
 

@@ -8,7 +8,7 @@ use crate::{
     run::memory,
 };
 use futures::{Stream, StreamExt, stream};
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
     chunk::ChunkAssembler,
     digest::Digest,

@@ -73,7 +73,6 @@ pub fn check_shared_store(config: &Settings) -> Result<Option<&'static str>, Sto
 
 /// Like [`check_shared_store`], but lists the problems that would not keep a coordinator from leading. Given the names
 /// of the coordinator's data sets, it also lists what the leader offers and this coordinator lacks.
-#[doc(hidden)]
 #[cfg_attr(not(feature = "connectors"), allow(unused_variables, reason = "there is no shared store"))]
 pub fn inspect_shared_store(
     config: &Settings,
@@ -92,7 +91,6 @@ pub fn inspect_shared_store(
 }
 
 /// Confirms that the configured database replaces the one that it was copied from. Returns false if it is no copy.
-#[doc(hidden)]
 #[cfg_attr(not(feature = "connectors"), allow(unused_variables, reason = "there is no shared store"))]
 pub fn confirm_copy(config: &Settings, is_forced: bool) -> Result<bool, StoreError> {
     match &config.added_keys().store {
@@ -105,7 +103,6 @@ pub fn confirm_copy(config: &Settings, is_forced: bool) -> Result<bool, StoreErr
 }
 
 /// Confirms that the configured store replaces a lost one, whose certificates it then accepts.
-#[doc(hidden)]
 pub fn confirm_loss(config: &Settings) -> Result<(), StoreError> {
     match &config.added_keys().store {
         None if !config.data_dir.join(DATABASE).exists() => Err(misconfigured(format!(
@@ -121,7 +118,6 @@ pub fn confirm_loss(config: &Settings) -> Result<(), StoreError> {
 }
 
 /// Lets the next leader require less sign-in than the last one. Returns false if that one required none.
-#[doc(hidden)]
 pub fn forget_sign_in(config: &Settings) -> Result<bool, StoreError> {
     match &config.added_keys().store {
         None => Err(misconfigured(NO_STORE)),

@@ -15,7 +15,7 @@ use privacy::{
     Adjacency, JournalEntry, PrivacyJournal, PrivacyUnit,
     budget::{BudgetAccount, BudgetState, BudgetStatus},
 };
-use proto::spec::project::DEFAULT;
+use spec::project::DEFAULT;
 
 /// One project's part of a ledger, under its allowance.
 pub(crate) struct ProjectLedger {
@@ -89,7 +89,7 @@ pub(super) fn save(
     record: &RunRecord,
     state: Option<&BudgetState>,
 ) -> Result<(), StoreError> {
-    let key = state_key(proto::spec::project::project(&record.spec), whole);
+    let key = state_key(spec::project::project(&record.spec), whole);
     state.map_or(Ok(()), |state| {
         transaction.insert(ALLOWANCE_STATES, (key.as_str(), whole.resets()), encode(state))
     })
@@ -109,7 +109,7 @@ mod tests {
         },
     };
     use privacy::{Mechanism, NoiseMultiplier, PrivacyBudget, PrivacyEvent, Sampling};
-    use proto::spec::RunSpec;
+    use spec::RunSpec;
 
     fn note() -> AuditNote {
         AuditNote::by_coordinator(AuditAction::Submitted, "test")

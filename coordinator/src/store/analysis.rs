@@ -15,9 +15,9 @@ use proto::{
         unpack,
     },
     digest::Digest,
-    spec::{PlannedAnalysis, SpecError},
 };
 use serde::{Deserialize, Serialize};
+use spec::{PlannedAnalysis, SpecError};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// Name of the vector with the state that only the coordinator sees.
@@ -180,7 +180,7 @@ impl AnalysisCheckpoint {
                     .iter()
                     .map(|entry| read_note(entry))
                     .partition(|note| note.is(Code::NotScreened));
-                let report = proto::spec::with_labels(&record.spec, *report);
+                let report = spec::with_labels(&record.spec, *report);
                 let mut report = complete_report_with_notes(report, sites, notes, privacy);
                 for note in skipped {
                     report.add_note(note);
@@ -198,10 +198,10 @@ impl AnalysisCheckpoint {
                     ..AnalysisProgress::default()
                 };
                 let mut vectors = Vectors::from([(MODEL.to_owned(), pack(&report.to_bytes()))]);
-                if proto::spec::project::shares_result(&record.spec) {
+                if spec::project::shares_result(&record.spec) {
                     vectors.insert(SHARED_REPORT.to_owned(), shared_vector(&report));
                 }
-                let evaluation = analyses::internal::ModelEvaluation::from_report(&report);
+                let evaluation = analyses::report::evaluation::ModelEvaluation::from_report(&report);
                 let evaluation = evaluation.filter(|it| it.failure.is_none()).map(|it| it.summary);
                 Ok(Self { vectors, progress, evaluation })
             }

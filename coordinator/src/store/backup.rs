@@ -75,7 +75,7 @@ impl StoreSnapshot {
     pub(crate) fn write_to(&self, file: File, now_ms: u64) -> Result<(), StoreError> {
         let target = redb::Database::builder()
             .set_cache_size(CACHE_BYTES)
-            .create_with_backend(redb::backends::FileBackend::new(file).map_err(redb::Error::from)?)
+            .create_with_backend(redb::backends::FileBackend::new(file))
             .map_err(redb::Error::from)?;
         let transaction = target.begin_write()?;
         for table in ALL_TABLES {

@@ -13,7 +13,7 @@ use algorithms::Vectors;
 use bytes::Bytes;
 use platform::{
     fs::{FileExt, read_cached},
-    internal::lock,
+    sync::lock,
 };
 use proto::{
     chunk::{bytes_of, chunk},
@@ -143,7 +143,6 @@ impl BlobStore {
     }
 
     /// Returns whether a vector that a run refers to is gone.
-    #[doc(hidden)]
     pub fn is_missing(&self, digest: Digest) -> bool {
         self.origin.as_ref().is_none_or(|origin| origin.is_lost(digest))
             && self.path(digest).try_exists().is_ok_and(|exists| !exists)

@@ -3,7 +3,7 @@
 //! The rows are a series in the table of events. They become durable with the next commit, and outlive their runs.
 
 use super::{Store, StoreError, backend::Query, decode, encode, tables::EVENTS};
-use proto::spec::{RunSpec, code, pretrained::is_pretrained};
+use spec::{RunSpec, code, pretrained::is_pretrained};
 use std::{collections::BTreeMap, sync::Mutex};
 
 /// No run has this ID.
@@ -25,11 +25,9 @@ pub(crate) fn save(store: &Store, worker: &str, run: &str, spec: &RunSpec) -> Re
     /// Concurrent runs change the same row.
     static WRITING: Mutex<()> = Mutex::new(());
     let installed = spec.external().filter(|_| !is_pretrained(spec) && code::digest(spec).is_none());
-    let key = installed.map_or_else(
-        || spec.data.name.clone(),
-        |model| format!("{}{}", proto::internal::MODEL_KEY, model.name),
-    );
-    let _one_at_a_time = platform::internal::lock(&WRITING);
+    let key = installed
+        .map_or_else(|| spec.data.name.clone(), |model| format!("{}{}", proto::MODEL_KEY, model.name));
+    let _one_at_a_time = platform::sync::lock(&WRITING);
     let mut runs = read(store, worker)?;
     if runs.insert(key, run.to_owned()).is_some_and(|known| known == run) {
         return Ok(());

@@ -5,13 +5,13 @@ use causes::Code;
 use proto::{
     analysis::{BLOCK_PREFIX, pack},
     digest::Digest,
-    spec::PlannedAnalysis,
 };
+use spec::PlannedAnalysis;
 
 /// Removes the marker that asks for counts of undeclared values, if the `outdated` members cannot add them. Call this
 /// when the members are fixed, or on a copy of the record for one worker.
 pub(crate) fn allow_outdated_members(record: &mut RunRecord, outdated: &[String]) {
-    if !outdated.is_empty() && remove_marker(record, analyses::internal::FIRST_MARKER).is_some() {
+    if !outdated.is_empty() && remove_marker(record, analyses::study::checked::FIRST_MARKER).is_some() {
         record.analysis.get_or_insert_default().note_outdated(Code::NotChecked, outdated);
     }
 }
@@ -20,7 +20,7 @@ pub(crate) fn allow_outdated_members(record: &mut RunRecord, outdated: &[String]
 /// members are fixed.
 pub(crate) fn allow_summed_fits(record: &mut RunRecord, outdated: &[String]) {
     if !outdated.is_empty() {
-        remove_marker(record, analyses::internal::LOCAL_FITS_MARKER);
+        remove_marker(record, analyses::study::combined::LOCAL_FITS_MARKER);
     }
 }
 

@@ -5,7 +5,7 @@ use super::{
     backend::{Query, Writer},
     tables::CODE,
 };
-use proto::current::SiteText;
+use proto::v1::SiteText;
 
 /// What a site has reported about a run.
 #[derive(Debug, Clone, Copy)]

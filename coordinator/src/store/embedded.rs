@@ -218,8 +218,7 @@ impl Selection<'_> {
         table: &impl ReadableTable<K, V>,
     ) -> Result<Vec<Row>, StoreError> {
         let (start, end) = self.range;
-        let rows = table
-            .range::<K::SelfType<'_>>((start.as_ref().map(K::from_row), end.as_ref().map(K::from_row)))?;
+        let rows = table.range((start.as_ref().map(K::from_row), end.as_ref().map(K::from_row)))?;
         let owned = |row: redb::Result<(AccessGuard<'_, K>, AccessGuard<'_, V>)>| {
             let (key, value) = row?;
             Ok((K::to_row(key.value()), V::as_bytes(&value.value()).as_ref().to_vec()))

@@ -12,7 +12,7 @@ use super::{
     reserve::{FileFaults, ReservedFile, SpaceReserve},
     tables::TableId,
 };
-use platform::internal::lock;
+use platform::sync::lock;
 use redb::{
     Database, DatabaseError, ReadTransaction, ReadableDatabase, StorageError, TransactionError,
     WriteTransaction,
@@ -85,7 +85,7 @@ impl DatabaseHandle {
         if !may_create && file.metadata()?.len() == 0 {
             return Err(damaged("it is empty"));
         }
-        let file = ReservedFile::new(file, Arc::clone(&self.reserve), Arc::clone(&self.faults))?;
+        let file = ReservedFile::new(file, Arc::clone(&self.reserve), Arc::clone(&self.faults));
         open_checked(|| Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(file))
     }
 

@@ -2,10 +2,8 @@
 
 use super::{BlobStore, ModelFile, RunRecord, StoreError};
 use algorithms::MODEL;
-use proto::{
-    model::{BUFFERS, InitialModelData, ModelParts},
-    spec::{ModelSpec, SpecError},
-};
+use proto::model::{BUFFERS, InitialModelData, ModelParts};
+use spec::{ModelSpec, SpecError};
 use std::sync::Arc;
 
 /// An error from giving a run its initial model.

@@ -10,7 +10,7 @@ use super::{
     tables::{LEDGER, METRICS},
 };
 use crate::{Clock, private::BUDGET_SOURCE};
-use platform::internal::lock;
+use platform::sync::lock;
 use privacy::{Adjacency, BudgetGate, PrivacyEvent, PrivacyJournal, PrivacyUnit};
 use proto::event::RoundMetrics;
 use std::{

@@ -56,7 +56,6 @@ pub use crate::config::store::StoreSettings;
 pub use access::{AccessStore, AccessTables, CertificateSubject, SubjectRecord, TokenRecord};
 pub(crate) use administration::SharedStoreStatus;
 pub use administration::{MigrationReport, check_shared_store, migrate_store};
-#[doc(hidden)]
 pub use administration::{confirm_copy, confirm_loss, forget_sign_in, inspect_shared_store};
 pub(crate) use analysis::{
     AnalysisCheckpoint, SHARED_REPORT, begin_analysis, note_excluded_sites, read_report, store_shared_report,
@@ -164,7 +163,6 @@ pub enum StoreError {
 
 impl StoreError {
     /// Describes the error for a sentence that has already named the store.
-    #[doc(hidden)]
     pub fn problem(&self) -> String {
         match self {
             Self::Database(error) => describe_database_error(error),

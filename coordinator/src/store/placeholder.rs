@@ -5,7 +5,8 @@
 
 use crate::store::{RunRecord, StoredRunState, event_causes::recognise_failure, run_number};
 use causes::{Code, Message};
-use proto::{digest::Digest, spec::RunSpec};
+use proto::digest::Digest;
+use spec::RunSpec;
 
 /// The name of a placeholder's data set, model and algorithm.
 pub(crate) const UNKNOWN: &str = "unknown";

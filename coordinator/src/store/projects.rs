@@ -13,7 +13,7 @@ use crate::{
     Clock,
     projects::{CachedTable, PersonRecord, Project, ProjectRegistry, RunOwner},
 };
-use proto::current::CatalogueEntry;
+use proto::v1::CatalogueEntry;
 use serde::{Serialize, de::DeserializeOwned};
 use std::sync::Arc;
 

@@ -7,8 +7,8 @@ use super::audit::{AuditAction, AuditNote};
 use crate::store::{
     Store, StoreError, begin_incarnation, last_seen, read_origin, run_number, save_reconciliation,
 };
-use platform::internal::lock;
-use proto::{current::Reconciliation, limits::RECENT_RUNS};
+use platform::sync::lock;
+use proto::{limits::RECENT_RUNS, v1::Reconciliation};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -14,10 +14,10 @@ use proto::{
     download::ModelEncoding,
     event::RunEvent,
     model::{BUFFERS, FileParts},
-    spec::{ModelSpec, RunSpec, SpecError},
     v1::{DataShard, RunAlert, RunSignature},
 };
 use serde::{Deserialize, Serialize};
+use spec::{ModelSpec, RunSpec, SpecError};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -420,7 +420,7 @@ impl RunRecord {
             paused: self.state == StoredRunState::Paused {},
             needs_model: !self.has_model() && self.spec.external().is_some(),
             needs_schema: !self.has_model() && self.spec.external().is_none()
-                || !self.is_given && proto::spec::internal::survey::is_pending(&self.spec),
+                || !self.is_given && spec::survey::is_pending(&self.spec),
             async_state: self.async_state.clone().unwrap_or_default(),
             selection: self.selected.selection.clone(),
             awaited: self.history.awaited.clone(),

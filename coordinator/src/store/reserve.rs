@@ -6,9 +6,9 @@
 use crate::system::disk::free_bytes;
 use platform::{
     fs::{allocate, disk_full_error, disk_space},
-    internal::lock,
+    sync::lock,
 };
-use redb::{BackendError, DatabaseError, StorageBackend, backends::FileBackend};
+use redb::{BackendError, StorageBackend, backends::FileBackend};
 use std::{
     fs::{self, File},
     io::{self, ErrorKind, Read},
@@ -133,12 +133,8 @@ pub(super) struct ReservedFile {
 }
 
 impl ReservedFile {
-    pub(super) fn new(
-        file: File,
-        reserve: Arc<SpaceReserve>,
-        faults: Arc<FileFaults>,
-    ) -> Result<Self, DatabaseError> {
-        Ok(Self { file: FileBackend::new(file)?, reserve, faults })
+    pub(super) fn new(file: File, reserve: Arc<SpaceReserve>, faults: Arc<FileFaults>) -> Self {
+        Self { file: FileBackend::new(file), reserve, faults }
     }
 
     fn record_fault(&self, may_lose_pages: bool) {
@@ -146,8 +142,9 @@ impl ReservedFile {
         self.faults.has_failed.store(true, Ordering::SeqCst);
     }
 
-    fn change(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
-        self.reserve.supply(write).inspect_err(|error| self.record_fault(!is_out_of_space(error)))
+    fn change(&self, write: impl Fn() -> Result<(), BackendError>) -> Result<(), BackendError> {
+        let written = self.reserve.supply(|| Ok(write()?));
+        Ok(written.inspect_err(|error| self.record_fault(!is_out_of_space(error)))?)
     }
 }
 
@@ -160,27 +157,27 @@ macro_rules! delegate_locks {
 }
 
 impl StorageBackend for ReservedFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.file.read(offset, out).inspect_err(|_| self.record_fault(true))
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.change(|| self.file.set_len(len))
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.file.sync_data().inspect_err(|_| self.record_fault(true))
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.change(|| self.file.write(offset, data))
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.file.close()
     }
 

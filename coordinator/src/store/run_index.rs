@@ -7,7 +7,7 @@ use super::{
     tombstones,
     unloadable::decode_run,
 };
-use platform::internal::lock;
+use platform::sync::lock;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::MutexGuard,

@@ -5,10 +5,10 @@
 
 use super::RunRecord;
 use proto::{
+    DIFFERENCE_REQUEST, EXTENDED_STUDIES, POOLS_DIFFERENCES,
     analysis::{COUNTS_PEOPLE, POOLED_LIMITS, SIZE_REQUEST, STUDIES},
-    internal::{DIFFERENCE_REQUEST, EXTENDED_STUDIES, POOLS_DIFFERENCES},
-    spec::PlannedAnalysis,
 };
+use spec::PlannedAnalysis;
 
 /// Makes the first round a size round if one member wants it and all can answer it. Call this once, when the members
 /// are fixed. Without the round, each site applies its limits to its own rows.
@@ -35,8 +35,8 @@ pub(crate) fn request_sizes(record: &mut RunRecord, has_capability: &dyn Fn(&str
         );
     }
     let has_differences = is_wanted && outdated.is_none();
-    record.analysis.get_or_insert_default().answer_length =
-        layout.words() + if has_differences { analyses::internal::DIFFERENCE_WORDS } else { 0 };
+    record.analysis.get_or_insert_default().answer_length = layout.words()
+        + if has_differences { analyses::disclosure::earlier_runs::DIFFERENCE_WORDS } else { 0 };
     for marker in [SIZE_REQUEST].into_iter().chain(has_differences.then_some(DIFFERENCE_REQUEST)) {
         record.lengths.insert(marker.to_owned(), record.length_of(COUNTS_PEOPLE));
         record.vectors.insert(marker.to_owned(), empty);

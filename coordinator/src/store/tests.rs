@@ -5,8 +5,8 @@ use crate::machine::RoundOpening;
 use proto::{
     event::RunEvent,
     model::{ConstantTensor, FileParts, InitialModelData, ModelParts},
-    spec::RunSpec,
 };
+use spec::RunSpec;
 use std::{fs, sync::Arc};
 
 pub(super) fn record(id: &str, number: u64) -> RunRecord {

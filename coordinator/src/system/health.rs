@@ -1,6 +1,6 @@
 //! The coordinator's health, as reported by `grpc.health.v1`: whether it is serving, and if not, why.
 
-use platform::internal::lock;
+use platform::sync::lock;
 use std::{
     collections::BTreeMap,
     sync::{

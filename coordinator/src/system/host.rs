@@ -5,7 +5,8 @@ use algorithms::{
     custom::ServerStep,
     evaluation::{ACCURACY, LOSS, Metrics},
 };
-use proto::{event::AverageMetrics, spec::RunSpec};
+use proto::event::AverageMetrics;
+use spec::RunSpec;
 use std::sync::Arc;
 
 /// A model's tensor layout and initial weights.
@@ -97,13 +98,11 @@ pub trait ModelHost: Send + Sync + 'static {
     }
 
     /// Returns the names of the data sets that this host has.
-    #[doc(hidden)]
     fn data_sets(&self) -> Vec<String> {
         Vec::new()
     }
 
     /// Checks that one of [`Self::data_sets`] can be read. A coordinator with a shared store calls this every few seconds.
-    #[doc(hidden)]
     fn check_data_set(&self, _name: &str) -> Result<(), HostError> {
         Ok(())
     }

@@ -15,7 +15,7 @@ use axum::{
     http::{StatusCode, Uri},
     response::IntoResponse,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use page::{
     console::{Form, Refusal},
     html::{
@@ -135,7 +135,7 @@ impl AnalysisForm {
         Ok(Self { kind, sites, fields })
     }
 
-    fn page(&self, token: &str, messages: &Markup) -> Page {
+    fn page(&self, token: &str, messages: &Html) -> Page {
         let (form, columns) = (&self.fields, catalogue::columns(&self.sites));
         let summaries: Vec<String> = columns.iter().map(|column| column.summary(self.sites.len())).collect();
         let labels: Vec<String> = columns
@@ -331,7 +331,7 @@ pub(super) async fn receive(
         editor.set("text", form.run_file());
         return Ok(editor_page(token, &editor, &html! {}).into_response());
     }
-    let page = |messages: &Markup| form.page(token, messages);
+    let page = |messages: &Html| form.page(token, messages);
     match form.check() {
         Ok(()) => process(&console, &visitor, &form.fields, form.run_file(), page).await,
         Err(reason) => Ok(rejected(&invalid(reason), page)),

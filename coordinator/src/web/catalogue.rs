@@ -3,7 +3,7 @@
 use super::{Answer, ConsoleState, Visitor, WebConsole, refusal};
 use crate::access::{Action, Caller, Resource};
 use axum::{Extension, extract::State, response::IntoResponse};
-use maud::{Markup, html};
+use maud::{Html, html};
 use page::{
     console::{Form, Refusal},
     html::{
@@ -12,7 +12,7 @@ use page::{
     },
     table::{count, or_dash},
 };
-use proto::current::{CatalogueEntry, ReadCatalogueRequest, operator_server::Operator};
+use proto::v1::{CatalogueEntry, ReadCatalogueRequest, operator_server::Operator};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// With more sites than this, a column lists its types and the sites that lack it, instead of one cell per site.
@@ -74,7 +74,7 @@ pub(super) fn columns(sites: &[SiteEntry]) -> Vec<Column<'_>> {
     for SiteEntry { site, entry, .. } in sites {
         for column in &entry.columns {
             let position =
-                *positions.entry(proto::spec::schema::normalise_name(&column.name)).or_insert_with(|| {
+                *positions.entry(spec::schema::normalise_name(&column.name)).or_insert_with(|| {
                     columns.push(Column { name: &column.name, kinds: BTreeMap::new() });
                     columns.len() - 1
                 });
@@ -107,7 +107,7 @@ pub(super) async fn page(State(console): ConsoleState, Extension(visitor): Exten
     Ok(Page::new("Catalogue", body).in_section("catalogue").into_response())
 }
 
-fn site_table(id: &str, sites: &[SiteEntry]) -> Markup {
+fn site_table(id: &str, sites: &[SiteEntry]) -> Html {
     let rows = sites.iter().map(|SiteEntry { site, is_connected, entry }| {
         let budget = entry.budget.as_ref().map(|budget| format!("ε = {} left of {}", budget.remaining, budget.epsilon));
         vec![
@@ -121,7 +121,7 @@ fn site_table(id: &str, sites: &[SiteEntry]) -> Markup {
     records(id, &["site", "description", "rows", "allowed analyses", "privacy budget"], rows)
 }
 
-fn column_table(id: &str, sites: &[SiteEntry]) -> Markup {
+fn column_table(id: &str, sites: &[SiteEntry]) -> Html {
     let (columns, is_matrix) = (columns(sites), sites.len() <= MATRIX_SITES);
     html! {
         @if !columns.is_empty() {

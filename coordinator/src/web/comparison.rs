@@ -13,7 +13,7 @@ use page::{
     html::{self, MAX_COMPARED_RUNS},
     http, json,
 };
-use proto::current::RunFilter;
+use proto::v1::RunFilter;
 
 /// The number of newest runs that are compared if the request has no query.
 const DEFAULT_RUNS: usize = 4;

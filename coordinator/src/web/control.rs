@@ -11,21 +11,18 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse, Redirect},
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use page::{
     console::{Form, Refusal},
     html::{Page, csrf_field},
 };
-use proto::{
-    current::operator_server::Operator,
-    v1::{ControlRunRequest, RunCommand, RunState, RunSummary},
-};
+use proto::v1::{ControlRunRequest, RunCommand, RunState, RunSummary, operator_server::Operator};
 
 /// Maximum size of the form, in bytes.
 const FORM_BYTES: usize = 1024;
 
 /// Renders the actions that the visitor may perform, for the run's own page.
-pub(super) fn buttons(visitor: &Visitor, run: &RunSummary, owner: &RunOwner) -> Markup {
+pub(super) fn buttons(visitor: &Visitor, run: &RunSummary, owner: &RunOwner) -> Html {
     let (id, state) = (&run.id, run.state());
     let is_progressing = matches!(state, RunState::Waiting | RunState::Running);
     html! {

@@ -10,21 +10,19 @@ use crate::{
     system::disk,
 };
 use futures::{StreamExt, stream};
-use page::metrics::{MetricKind, MetricSeries};
 use page::{
     RunEvaluations,
     events::EventFormatter,
-    process::ResourceUsage,
+    metrics::{MetricKind, MetricSeries},
     view::{
         CertificateExpiry, CoordinatorView, ListPage, LogEntry, OperationalMetrics, RunDetailView, RunView,
         WorkerCounts, WorkerListView,
     },
 };
-use platform::internal::lock;
+use platform::{sync::lock, system::ResourceUsage};
 use proto::{
-    current::RunFilter,
     event::RoundMetrics,
-    v1::{RunState, RunSummary, WorkerSummary},
+    v1::{RunFilter, RunState, RunSummary, WorkerSummary},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -261,12 +259,12 @@ impl DashboardData {
             Ok((lines, best.and_then(|mut lines| lines.pop())))
         })
         .await?;
-        evaluated.retain(page::internal::is_evaluated);
+        evaluated.retain(page::round_selection::is_evaluated);
         if !evaluated.is_empty() {
             detail.metrics = evaluated.split_off(evaluated.len().saturating_sub(LINES));
         }
         let evaluations = self.detail_evaluations(&detail).await;
-        if let Some(best) = best.as_ref().filter(|best| page::internal::is_evaluated(best)) {
+        if let Some(best) = best.as_ref().filter(|best| page::round_selection::is_evaluated(best)) {
             detail.run.evaluation = detail.run.evaluation.map(|_| Arc::new(best.clone()));
         }
         Ok((detail, evaluations, best))

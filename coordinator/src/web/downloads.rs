@@ -13,7 +13,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, future::ready, stream};
-use maud::{Markup, html};
+use maud::{Html, html};
 use page::{
     console::{self, Form, Refusal},
     html::RunReport,
@@ -21,12 +21,11 @@ use page::{
 };
 use proto::{
     chunk::ChunkAssembler,
-    current::{LedgerList, operator_server::Operator},
     digest::Digest,
     model_file::{self, ModelValues},
     v1::{
-        Chunk, ExportHeader, ExportRequest, ReadLedgersRequest, RunDetail, RunRequest, RunState, VectorRef,
-        export_message,
+        Chunk, ExportHeader, ExportRequest, LedgerList, ReadLedgersRequest, RunDetail, RunRequest, RunState,
+        VectorRef, export_message, operator_server::Operator,
     },
 };
 use std::sync::Arc;
@@ -37,7 +36,7 @@ const EVENTS: usize = 1024;
 const EVENT_BYTES: usize = 4 << 20;
 
 /// Renders the links to a run's files, for the run's own page.
-pub(super) fn links(run: &RunView, is_analysis: bool) -> Markup {
+pub(super) fn links(run: &RunView, is_analysis: bool) -> Html {
     let link = |label: &str, fields: &[(&str, &str)]| {
         html! { a class="button" href=(Form::url(&format!("./{}/download", run.summary.id), fields)) { (label) } }
     };

@@ -8,14 +8,14 @@ use axum::{
     http::{StatusCode, Uri},
     response::IntoResponse,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use page::{
     console::{Form, Refusal},
     html::{OverviewAdditions, overview_page, widgets::Field},
     http, json,
     table::instant,
 };
-use proto::current::{RunFilter, RunMetadata};
+use proto::v1::{RunFilter, RunMetadata};
 
 /// The query fields that filter the list.
 const FILTERS: [&str; 6] = ["q", "project", "state", "submitter", "tag", "dataset"];
@@ -105,7 +105,7 @@ pub(super) async fn html_page(
     Ok(overview_page(&data.site(caller, Action::Read), &runs, &evaluations, &additions).into_response())
 }
 
-fn search_form(query: &Form, projects: &[String]) -> Markup {
+fn search_form(query: &Form, projects: &[String]) -> Html {
     let field = |name, label| Field::new(query, name, label);
     let projects = projects.iter().map(|name| (name.as_str(), name.as_str()));
     html! {
@@ -122,7 +122,7 @@ fn search_form(query: &Form, projects: &[String]) -> Markup {
 }
 
 /// Renders who submitted a run and why. `root` is the relative URL of the overview, and `limit` shortens the texts.
-pub(super) fn caption(metadata: &RunMetadata, root: &str, limit: Option<usize>) -> Markup {
+pub(super) fn caption(metadata: &RunMetadata, root: &str, limit: Option<usize>) -> Html {
     let RunMetadata { project, submitter_name, submitted_ms, description, tags, purpose, .. } = metadata;
     html! {
         @for (label, text) in [("Purpose: ", purpose), ("", description)] {

@@ -14,17 +14,17 @@ use axum::{
     http::{StatusCode, Uri},
     response::IntoResponse,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use page::{
     console::Refusal,
     html::{
-        RunAdditions, log_page, run_page, site_page,
+        RunAdditions,
+        delivered::DeliveredModel,
+        log_page, run_page, site_page,
         widgets::{Tone, badge, records},
         with_code,
     },
-    http,
-    internal::DeliveredModel,
-    json,
+    http, json,
 };
 use proto::v1::ApprovalState;
 
@@ -89,7 +89,7 @@ pub(super) async fn run(
 }
 
 /// Renders the sites' answers to a run that has not started. Later, the actor's reply would include all metrics.
-async fn approvals(run: &RunHandle) -> Markup {
+async fn approvals(run: &RunHandle) -> Html {
     if run.has_ended() || run.summary.borrow().committed > 0 {
         return html! {};
     }

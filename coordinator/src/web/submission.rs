@@ -12,7 +12,7 @@ use axum::{
     http::Uri,
     response::{IntoResponse, Redirect, Response},
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use page::{
     console::{Form, Refusal},
     html::{
@@ -20,11 +20,12 @@ use page::{
         widgets::{Field, Tone, introduction, notice},
     },
 };
-use proto::current::{CheckSitesRequest, SiteCheckReport};
 use proto::{
-    current::{CopyRunRequest, ListProjectsRequest, Project, operator_server::Operator},
     limits::SPEC_BYTES,
-    v1::{SubmitRunFromRequest, SubmitRunRequest, submit_run_from_request::First},
+    v1::{
+        CheckSitesRequest, CopyRunRequest, ListProjectsRequest, Project, SiteCheckReport,
+        SubmitRunFromRequest, SubmitRunRequest, operator_server::Operator, submit_run_from_request::First,
+    },
 };
 use std::collections::BTreeMap;
 
@@ -111,7 +112,7 @@ pub(super) async fn editor(
     Ok(editor_page(token, &form, &messages).into_response())
 }
 
-pub(super) fn editor_page(token: &str, form: &Form, messages: &Markup) -> Page {
+pub(super) fn editor_page(token: &str, form: &Form, messages: &Html) -> Page {
     let body = html! {
         (introduction("Run file", "The same TOML as for `starling run submit`. Check asks the sites about it and starts nothing."))
         (messages)
@@ -129,7 +130,7 @@ pub(super) fn editor_page(token: &str, form: &Form, messages: &Markup) -> Page {
 }
 
 /// Renders the buttons whose `action` [`process`] reads. Enter presses the first, which changes nothing.
-pub(super) fn buttons() -> Markup {
+pub(super) fn buttons() -> Html {
     html! {
         button name="action" value="check" { "Check" }
         button class="primary" name="action" value="submit" { "Submit" }
@@ -155,7 +156,7 @@ pub(super) async fn process(
     visitor: &Visitor,
     form: &Form,
     spec: String,
-    page: impl FnOnce(&Markup) -> Page,
+    page: impl FnOnce(&Html) -> Page,
 ) -> Answer {
     let (service, caller) = (console.service.clone(), visitor.caller.clone());
     if form.get("action") != "submit" {
@@ -196,7 +197,7 @@ pub(super) async fn process(
 }
 
 /// Renders the findings of `starling run check --sites`, and the `notes` that they do not repeat.
-fn check_result(notes: &[String], report: &SiteCheckReport) -> Markup {
+fn check_result(notes: &[String], report: &SiteCheckReport) -> Html {
     let of_sites = report
         .sites
         .iter()
@@ -226,12 +227,12 @@ fn check_result(notes: &[String], report: &SiteCheckReport) -> Markup {
 }
 
 /// Shows a form again with the reason why it was not accepted.
-pub(super) fn rejected(refusal: &Refusal, page: impl FnOnce(&Markup) -> Page) -> Response {
+pub(super) fn rejected(refusal: &Refusal, page: impl FnOnce(&Html) -> Page) -> Response {
     (refusal.status(), page(&notice(Tone::Bad, &format!("Not accepted: {}", refusal.reason()))))
         .into_response()
 }
 
-fn warnings(notes: &[String]) -> Markup {
+fn warnings(notes: &[String]) -> Html {
     html! { @for note in notes { (notice(Tone::Open, &format!("Note: {note}"))) } }
 }
 

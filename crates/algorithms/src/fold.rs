@@ -92,7 +92,6 @@ impl Fold {
     }
 
     /// Returns the weight of one upload, which is at least 1.
-    #[doc(hidden)]
     pub fn uncapped_weight(&self, metadata: &UploadMetadata) -> u64 {
         match self.weighting {
             Weighting::Examples => metadata.examples.max(1),
@@ -181,7 +180,6 @@ impl Accumulator {
     }
 
     /// Returns the sum of the uploads' weights.
-    #[doc(hidden)]
     pub fn total_weight(&self) -> u64 {
         self.weight
     }

@@ -9,7 +9,7 @@
 //! (aggregation) and [`cohort`] (client sampling).
 
 pub mod average;
-mod bounded_gram;
+pub mod bounded_gram;
 pub mod cohort;
 pub mod combine;
 pub mod compress;
@@ -17,8 +17,6 @@ pub mod custom;
 pub mod estimate;
 pub mod evaluation;
 pub mod fold;
-#[doc(hidden)]
-pub mod internal;
 pub mod local;
 pub mod model_buffers;
 mod parts;
@@ -29,9 +27,11 @@ pub mod rules;
 pub mod scalar;
 pub mod schedule;
 pub mod seed;
+mod server_step;
 pub mod staleness;
 pub mod subspace;
-mod sum_format;
+pub mod sum_format;
+pub mod update_range;
 mod vectors;
 
 pub use rule::{
@@ -39,4 +39,5 @@ pub use rule::{
     make_as, params_of,
 };
 pub use scalar::Scalar;
+pub use server_step::server_step;
 pub use vectors::{MODEL, Vector, Vectors, axpy, concatenate, is_finite, scale, squares_and_largest, zeros};

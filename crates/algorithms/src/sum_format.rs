@@ -38,7 +38,6 @@ enum Width {
 
 /// The width and the bounds of the integers in a masked update.
 #[derive(Debug, Clone, Copy, PartialEq)]
-#[doc(hidden)]
 pub struct SumFormat {
     width: Width,
     bounds: NarrowBounds,

@@ -72,7 +72,6 @@ pub trait Analysis: Debug + Send + Sync {
     }
 
     /// Returns the fingerprint of each regression or tree model whose exact loss the answer to a question includes.
-    #[doc(hidden)]
     fn fitted_models(&self, _question: &Question) -> Vec<u64> {
         Vec::new()
     }
@@ -253,11 +252,11 @@ pub fn run_locally(analysis: &dyn Analysis, sites: &[Columns]) -> Result<Report,
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard_2::to_vec(value).expect("plain data can be serialised")
+    postcard::to_vec(value).expect("plain data can be serialised")
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, AnalysisError> {
-    match postcard_2::take_from_bytes(bytes) {
+    match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),
         Ok((_, rest)) => Err(AnalysisError::Message(format!("{} bytes follow its end", rest.len()))),
         Err(error) => Err(AnalysisError::Message(error.to_string())),

@@ -59,7 +59,6 @@ pub fn with_definition(json: &str, definition: &Value) -> String {
 }
 
 /// Adds an entry to the JSON of a model or a schema.
-#[doc(hidden)]
 pub fn with_entry(json: &str, key: &str, definition: &Value) -> String {
     let mut file: Value = serde_json::from_str(json).expect("models and schemas are JSON");
     match file.pointer_mut(ATTRIBUTES) {
@@ -75,7 +74,6 @@ pub fn stored_definition(json: &str) -> Option<Value> {
 }
 
 /// Returns what [`with_entry`] added.
-#[doc(hidden)]
 pub fn stored_entry(json: &str, key: &str) -> Option<Value> {
     let file: Value = serde_json::from_str(json.trim_start_matches('\u{feff}')).ok()?;
     let stored = file.pointer(ATTRIBUTES).unwrap_or(&file).get(key)?;

@@ -213,14 +213,12 @@ impl Columns {
     }
 
     /// Records what the site's owner lets an evaluation on these rows send.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_score_policy(self, score_policy: ScorePolicy) -> Self {
         Self { score_policy, ..self }
     }
 
     /// Sets whether the comparison of sites gets the full profile of these rows, or only the basic one.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_full_profile(self, is_allowed: bool) -> Self {
         Self { withholds_profile: !is_allowed, ..self }
@@ -244,7 +242,6 @@ impl Columns {
     }
 
     /// Returns whether each row is held out, or `None` if the run has no `data.held_out`.
-    #[doc(hidden)]
     pub fn held_out(&self) -> Option<&[bool]> {
         self.held_out.as_deref()
     }

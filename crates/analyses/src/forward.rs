@@ -4,7 +4,6 @@
 
 /// Implements the named methods of `Analysis` by calling the same methods of another analysis:
 /// `forward_analysis!(self => self.inner; limits, start);`.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! forward_analysis {
     ($this:ident => $inner:expr; $($method:ident),+ $(,)?) => {

@@ -10,7 +10,7 @@
 mod analysis;
 mod cholesky;
 pub mod cohort;
-mod columns;
+pub mod columns;
 mod count;
 pub mod cox;
 mod cumulative_incidence;
@@ -19,18 +19,16 @@ pub mod disclosure;
 mod distributions;
 mod eigen;
 mod error;
-mod evaluation;
+pub mod evaluation;
 mod exact_sum;
-mod fingerprint;
-mod formula;
+pub mod fingerprint;
+pub mod formula;
 mod forward;
 pub mod glm;
-#[doc(hidden)]
-pub mod internal;
 pub mod kaplan_meier;
 mod meta_analysis;
 mod model_schema;
-mod model_structure;
+pub mod model_structure;
 mod nearly_constant;
 mod noised;
 mod people;
@@ -40,19 +38,18 @@ mod propensity;
 mod refit;
 mod regression;
 pub mod report;
-mod rounding;
+pub mod rounding;
 mod section;
 mod settings;
 pub mod site_comparison;
 pub mod study;
 mod surveyed;
-#[doc(hidden)]
 pub mod svg;
 pub mod thresholds;
 mod time_grid;
 pub mod trees;
 mod validation;
-mod variables;
+pub mod variables;
 
 pub use analysis::{
     Analysis, Cache, Context, Limits, MAX_ANSWER_WORDS, MAX_ROWS, Question, ROW_BOUND, RecordPrivacy, State,

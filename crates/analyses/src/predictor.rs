@@ -96,7 +96,6 @@ impl Predictor {
     }
 
     /// Returns [`Self::inputs`] with the scales that the model file records.
-    #[doc(hidden)]
     pub fn scaled_inputs(&self) -> Vec<Column> {
         let schema = match &self.model {
             FittedModel::Trees(model) => model.schema.as_ref(),
@@ -107,7 +106,6 @@ impl Predictor {
     }
 
     /// Returns how the model computes its outputs.
-    #[doc(hidden)]
     pub fn structure(&self) -> ModelStructure<'_> {
         match &self.model {
             FittedModel::Trees(model) => ModelStructure::Trees { base: &model.base, trees: &model.trees },

@@ -53,7 +53,7 @@ pub async fn measure(
          [topology]\nkind = \"{}\"\nnodes = {peers}\nretry_ms = {retry}\n",
         options.algorithm, options.topology
     );
-    let spec = proto::spec::RunSpec::from_toml(&run).map_err(BenchmarkError::usage)?;
+    let spec = spec::RunSpec::from_toml(&run).map_err(BenchmarkError::usage)?;
     let report = spec.mixing().map_err(BenchmarkError::usage)?.report(rounds);
     let PeerMeasurements { cpu_seconds: spent, peak_bytes: peak, metrics: lines } =
         run_peers(folder.path(), run).await?;

@@ -9,8 +9,8 @@ use gossip::{
     kernel::Slices,
     machine::{Envelope, Member, Membership, PeerAction, PeerEvent, PeerMachine},
 };
-use proto::spec::{MixingSpec, RunSpec};
 use serde_json::{Value, json};
+use spec::{MixingSpec, RunSpec};
 use std::{collections::VecDeque, hint::black_box, time::Instant};
 
 /// Number of warm-up rounds, which are not measured.

@@ -9,9 +9,9 @@ use privacy::{
     ClipNorm, NoiseMultiplier, QuantisationGrid,
     sampler::{GaussianKind, GaussianSampler, GaussianSampler32, NoiseKey, ReleaseKey, SHARD, short::DRAWS},
 };
-use proto::spec::RunSpec;
 use rand_chacha::rand_core::Rng;
 use rayon::prelude::*;
+use spec::RunSpec;
 use std::{hint::black_box, num::NonZeroU64, sync::Arc, time::Instant};
 use training::{LocalNoise, NoisySteps, PrivacyPlan, generate_key};
 

@@ -193,7 +193,6 @@ fn mean_per_round(so_far: &[(f64, f64)]) -> (f64, f64) {
 
 impl RoundReport {
     /// Returns the median seconds of a round.
-    #[doc(hidden)]
     pub fn median(&self) -> f64 {
         let middle = self.seconds.len() / 2;
         match self.seconds.len() {
@@ -204,7 +203,6 @@ impl RoundReport {
     }
 
     /// Compares this measurement, which had an added round-trip time, with one that had none.
-    #[doc(hidden)]
     pub fn count_round_trips(&mut self, delay: std::time::Duration, undelayed: &Self) -> f64 {
         self.delay.insert((delay, (self.median() - undelayed.median()) / delay.as_secs_f64())).1
     }
@@ -276,7 +274,7 @@ pub fn format_table(all: &[RoundReport]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::spec::RunSpec;
+    use spec::RunSpec;
 
     #[test]
     fn the_measured_run_is_valid() {

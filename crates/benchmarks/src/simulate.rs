@@ -6,12 +6,12 @@
 use crate::{BenchmarkError, FailureKind, process};
 use data::Dataset;
 use engine::Model;
-use proto::spec::RunSpec;
 use serde_json::{Value, json};
 use simulation::{
     parallel::parallel_map,
     training::{self, ClientShards, LocalWork, SimulationEvent, SimulationSetup, StopSignal, train_locally},
 };
+use spec::RunSpec;
 use std::{
     path::PathBuf,
     process::Command,
@@ -155,7 +155,7 @@ fn time_baseline(
     cohorts: &[Vec<String>],
     threads: usize,
 ) -> Result<WallAndCpuSeconds, BenchmarkError> {
-    let division = spec.data.partition.clone().unwrap_or(proto::spec::PartitionSpec::Iid {});
+    let division = spec.data.partition.clone().unwrap_or(spec::PartitionSpec::Iid {});
     let shares = ClientShards::divide(train, &division, options.clients as usize, spec.seed)
         .map_err(BenchmarkError::internal)?;
     let model = Model::new(&spec.model, train.info()).map_err(BenchmarkError::internal)?;

@@ -221,32 +221,27 @@ impl Dataset {
     }
 
     /// Returns what became of the rows of the table from which this training split was read.
-    #[doc(hidden)]
     pub fn row_tally(&self) -> Option<&RowTally> {
         self.tally.as_deref()
     }
 
     /// Replaces the notes on the schema and the split, which the summary omits.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_schema_notes(self, notes: Vec<Note>) -> Self {
         Self { notes: self.summary_notes().iter().cloned().chain(notes).collect(), ..self }
     }
 
     /// Returns all notes for the data owner: [`Self::summary_notes`], followed by [`Self::schema_notes`].
-    #[doc(hidden)]
     pub fn notes(&self) -> &[Note] {
         &self.notes
     }
 
     /// Returns the notes from which [`Self::summary`] is rendered.
-    #[doc(hidden)]
     pub fn summary_notes(&self) -> &[Note] {
         &self.notes[..self.summarised]
     }
 
     /// Returns the notes from which [`TrainTestSplit::notes`](crate::TrainTestSplit::notes) is rendered.
-    #[doc(hidden)]
     pub fn schema_notes(&self) -> &[Note] {
         &self.notes[self.summarised..]
     }
@@ -344,7 +339,6 @@ impl Dataset {
     }
 
     /// Like [`Self::from_labels`], for examples that each belong to one of the named clients.
-    #[doc(hidden)]
     pub fn from_clients(names: Vec<String>, of: Vec<u32>) -> Self {
         Self::new(DatasetParts {
             info: DataInfo::Features { dimension: 0, classes: 1 },

@@ -124,7 +124,6 @@ impl DataError {
     }
 
     /// Returns the typed form of the error, if it has one.
-    #[doc(hidden)]
     pub fn message(&self) -> Option<&causes::Message> {
         match self {
             Self::Table { refusal, .. } | Self::Excluded(refusal) => refusal.message.as_deref(),

@@ -4,8 +4,6 @@
 //! `Batch`es. `partition` distributes a data set among the clients of a simulation.
 
 pub mod formats;
-#[doc(hidden)]
-pub mod internal;
 pub mod raw;
 
 mod alphabet;
@@ -13,28 +11,28 @@ mod augment;
 mod blank;
 mod database;
 mod dataset;
-mod detect;
+pub mod detect;
 mod digits;
 mod disclosure;
 mod error;
-mod folder;
+pub mod folder;
 mod footprint;
 mod foreign_formats;
 mod gzip;
-mod image_decoding;
+pub mod image_decoding;
 mod images;
 mod inference;
 mod inventory;
 mod leaf;
 mod noise;
-mod notes;
+pub mod notes;
 mod parquet_file;
 mod partition;
-mod people;
+pub mod people;
 mod random;
 mod size_limits;
 mod source;
-mod table;
+pub mod table;
 mod text;
 mod tolerant;
 

@@ -5,7 +5,7 @@
 
 use super::{EngineError, Model, load_safetensors};
 use data::{Batch, BatchInputs, DataInfo};
-use platform::internal::lock;
+use platform::sync::lock;
 use spec::{ModelSpec, RunSpec};
 use std::{
     fmt,

@@ -4,9 +4,9 @@
 use data::{DataInfo, Dataset};
 use engine::{Model, load_safetensors};
 use page::single_class::{class_name, only_predicted_class};
-use proto::spec::ModelSpec;
 use serde::{Deserialize, Serialize};
 use simulation::evaluation::{ClassMetrics, ConfusionMatrix};
+use spec::ModelSpec;
 
 /// The field of a trial's summary that names the class which the model predicts for all held-out examples, if any.
 pub const ONLY_PREDICTED_CLASS: &str = "only_predicted_class";

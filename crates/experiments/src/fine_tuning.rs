@@ -4,7 +4,7 @@
 //! runs keep their meaning, and machines of every release read a completed file alike.
 
 use crate::run_file::validate;
-use proto::spec::{
+use spec::{
     ExternalModel, Optimizer, RunSpec, SpecError,
     plan::Noise,
     pretrained::{FineTuning, FineTuningTask},
@@ -34,7 +34,6 @@ impl AppliedDefaults {
     }
 
     /// Iterates over the forms in which earlier releases, which had fewer defaults, stored the run.
-    #[doc(hidden)]
     pub fn earlier_runs(&self) -> impl Iterator<Item = &RunSpec> {
         self.unstandardised.as_deref().into_iter().chain(self.earlier_run())
     }

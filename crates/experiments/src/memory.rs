@@ -2,8 +2,9 @@
 
 use data::DataInfo;
 use engine::{ModelFootprint, WorkloadShape};
-use page::{process::memory_limit, table::bytes};
-use proto::spec::ModelSpec;
+use page::table::bytes;
+use platform::system::memory_limit;
+use spec::ModelSpec;
 
 /// The most examples that are evaluated at once.
 const EVALUATION_BATCH: usize = 128;

@@ -3,11 +3,7 @@
 //! What gets validated is often not the user's text, because sweeps, overrides and custom algorithms change the
 //! table first. An error is therefore reduced to the path of a key, and that path is looked up in the original text.
 
-use proto::spec::{
-    RunSpec, SpecError,
-    aliases::RUN_FILE,
-    internal::{find_run_file_fault, value_at},
-};
+use spec::{RunSpec, SpecError, aliases::RUN_FILE, key_faults::value_at, run_file::find_run_file_fault};
 use toml::{
     Spanned, Table, Value,
     de::{DeTable, DeValue},
@@ -82,7 +78,6 @@ pub fn line_of_message(text: &str, message: &str) -> Option<usize> {
 }
 
 /// Returns the line of a key such as `cohort.size`, or else of the nearest table that would contain it.
-#[doc(hidden)]
 pub fn line_of_dotted_key(text: &str, key: &str) -> Option<usize> {
     find(text, &KeyError::new(key, "").path).map(|found| found.line)
 }

@@ -8,7 +8,6 @@ use crate::{
 
 impl Expression {
     /// Returns the indices of the columns that could send a row to an `ELSE`, and that are not tested for `NULL`.
-    #[doc(hidden)]
     pub fn unguarded_columns(&self) -> Vec<usize> {
         let is_tested = |column: usize| {
             self.operations().any(|(operator, operands)| {
@@ -29,7 +28,6 @@ impl Expression {
 
     /// Returns whether a row gets a value from an `ELSE`, after a condition was unknown because of this column. The column
     /// need not be missing itself, as in `nullif(bmi, 999) < 25`.
-    #[doc(hidden)]
     pub fn falls_through<'a>(&'a self, row: &[Value<'a>], column: usize) -> bool {
         self.reaches_default(&self.root, row, column) && self.evaluate(row) != Value::Null
     }

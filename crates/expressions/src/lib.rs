@@ -14,24 +14,10 @@ mod tree;
 mod types;
 mod value;
 
+pub use text::CastType;
+pub use tree::{Math, Node, Operator};
 pub use types::Type;
 pub use value::Value;
-
-use tree::{Node, Operator};
-
-/// Items for Starling's own crates. They are outside the compatibility promise, and can change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::{
-        text::CastType,
-        tree::{Math, Node, Operator},
-    };
-
-    /// Returns the syntax tree of an expression.
-    pub fn syntax_tree(expression: &crate::Expression) -> &Node {
-        &expression.root
-    }
-}
 
 /// The most characters in an expression.
 pub const MAX_LENGTH: usize = 2_000;
@@ -53,6 +39,11 @@ pub struct Expression {
 }
 
 impl Expression {
+    /// Returns the syntax tree.
+    pub fn syntax_tree(&self) -> &Node {
+        &self.root
+    }
+
     /// Parses an expression, and checks it as far as that is possible without the types of its columns.
     pub fn parse(text: &str) -> Result<Self, ExpressionError> {
         let (root, columns) = parse::parse(text)?;
@@ -108,7 +99,6 @@ impl Expression {
     }
 
     /// Returns the texts and numbers that a column itself is tested to equal, which leaves out those of `coalesce` or `CASE`.
-    #[doc(hidden)]
     pub fn compared_constants(&self, column: usize) -> Vec<Value<'_>> {
         let constants =
             self.compared_with(column, |node| vec![node.without_case()]).filter_map(|node| match node {
@@ -120,7 +110,6 @@ impl Expression {
     }
 
     /// Returns the patterns that a column is matched with by `LIKE`.
-    #[doc(hidden)]
     pub fn patterns(&self, column: usize) -> Vec<&str> {
         let likes = self.operations().filter(|(operator, operands)| {
             matches!(operator, Operator::Like { .. }) && operands[0] == Node::Column(column)
@@ -129,7 +118,6 @@ impl Expression {
     }
 
     /// Returns whether the result depends on how a column's cells are written, and not only on their numeric value.
-    #[doc(hidden)]
     pub fn reads_as_text(&self, column: usize) -> bool {
         let fits = |kind| self.check(&[vec![Type::Unknown; column], vec![kind]].concat()).is_ok();
         let is_cast = |(operator, operands): (Operator, &[Node])| {
@@ -139,7 +127,6 @@ impl Expression {
     }
 
     /// Returns whether a column is ordered alphabetically, as in `icd < '460'`.
-    #[doc(hidden)]
     pub fn orders_as_text(&self, column: usize) -> bool {
         self.operations().any(|(operator, operands)| {
             matches!(operator, Operator::Less | Operator::Greater | Operator::Between)
@@ -149,7 +136,6 @@ impl Expression {
     }
 
     /// Returns whether earlier releases refuse the expression, or read its codes or long integers by their rounded value.
-    #[doc(hidden)]
     pub fn needs_exact_cells(&self) -> bool {
         use Operator::{Cast, Lower, Replace, Substring, Trim, Upper};
         let is_exact =
@@ -161,7 +147,6 @@ impl Expression {
     }
 
     /// Returns the labels of the intervals in their order, if the expression is a call of `cut`.
-    #[doc(hidden)]
     pub fn cut_labels(&self) -> Option<Vec<&str>> {
         let (name, _) =
             self.text.trim_start_matches(|c: char| c == '(' || c.is_whitespace()).split_once('(')?;
@@ -206,7 +191,6 @@ impl std::fmt::Display for Expression {
 }
 
 /// Returns whether a text is a number that a float would print otherwise, such as `250.10`. A leading zero makes it no number.
-#[doc(hidden)]
 pub fn is_respelled(text: &str) -> bool {
     let is_padded = text.starts_with('0') && text[1..].starts_with(|next: char| next.is_ascii_digit());
     !is_padded

@@ -60,8 +60,8 @@ pub(crate) fn replace<'a>(text: &'a str, from: &str, to: &str) -> Option<Cow<'a,
 }
 
 /// The type to which `CAST` converts.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the variants are named after their SQL")]
 pub enum CastType {
     Integer,
     Real,

@@ -2,20 +2,24 @@
 
 use crate::Value;
 
-#[doc(hidden)]
+/// A node of the syntax tree.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Node {
+    /// A number, a date, a truth value or `NULL`.
     Constant(Value<'static>),
+    /// A quoted text.
     Text(String),
     /// An integer with more digits than a float holds.
     LongInteger(f64, String),
     /// An index into the expression's columns.
     Column(usize),
+    /// An operator with its operands.
     Apply(Operator, Vec<Node>),
 }
 
-#[doc(hidden)]
+/// An operator or a function.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the variants are named after their SQL")]
 pub enum Operator {
     Add,
     Subtract,
@@ -54,8 +58,8 @@ pub enum Operator {
 }
 
 /// A function of one or two numbers.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the variants are named after their SQL")]
 pub enum Math {
     Multiply,
     Divide,

@@ -68,7 +68,6 @@ impl<'a> Value<'a> {
     }
 
     /// Returns the exact value of an integer that a float may have rounded.
-    #[doc(hidden)]
     #[inline]
     pub fn long_integer(self) -> Option<i128> {
         match self {

@@ -22,16 +22,20 @@ mod submitter;
 mod tls;
 mod token;
 
+pub use authority::sign_for_store;
 pub use authority::{AuthorityError, CertificateAuthority, PEER_HOST, ValidityPeriod, request_key};
 pub use bundle::{BundleError, IdentityBundle, SigningRequest};
+pub use dial::leader_search::was_search_dropped;
 pub use dial::{Connector, Dial, Socket, TcpDialer};
 pub use epoch::{EpochError, EpochFence};
 pub use error::IdentityError;
+pub use listen::accept_with_reasons;
 pub use listen::{AnyListener, HandshakeLimits, Listen, accept, accept_tls};
 pub use name::{Identity, Role, SerialNumberHex};
 pub use pinned::PinnedCertificates;
 pub use proxy::ProxyDialer;
 pub use revocation::{RevocableStream, RevocationList, SharedRevocations};
+pub use serial::CertificateOrigin;
 pub use submitter::{SigningKey, SigningKeyError, SubmitterKey, SubmitterKeyError};
 pub use tls::{CurrentCertificate, client, enrolment_client, probe_client, server};
 pub use token::{Fingerprint, Token, TokenError};
@@ -44,13 +48,4 @@ pub fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).expect("the operating system provides random bytes");
     bytes
-}
-
-/// Items for Starling's own crates. They are outside the compatibility promise, and can change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::{
-        authority::sign_for_store, dial::leader_search::was_search_dropped, listen::accept_with_reasons,
-        serial::CertificateOrigin,
-    };
 }

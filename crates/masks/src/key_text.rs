@@ -74,7 +74,6 @@ impl FederationSecret {
     }
 
     /// Returns a tag by which a coordinator can compare secrets within one check, and nowhere else.
-    #[doc(hidden)]
     pub fn tag(&self, check: &str) -> String {
         write(&keyed::<10>(&self.0, "site check", check.as_bytes()))
     }

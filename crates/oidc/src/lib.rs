@@ -34,7 +34,6 @@ pub struct Person {
     /// The values of the groups claim.
     pub groups: Vec<String>,
     /// Whether the provider says that it left the groups out, because there are too many.
-    #[doc(hidden)]
     pub has_omitted_groups: bool,
     /// When the token was issued, in seconds since the Unix epoch.
     pub issued_s: u64,
@@ -58,7 +57,6 @@ impl BrowserSignIn {
     }
 
     /// Returns whether a redirect with this `state` belongs to this sign-in.
-    #[doc(hidden)]
     pub fn has_state(&self, state: &str) -> bool {
         self.state == state
     }
@@ -110,7 +108,6 @@ pub enum OidcError {
     #[error(
         "the provider refused the device flow ({0}). Use `starling login --browser`, or ask the provider's administrator"
     )]
-    #[doc(hidden)]
     NoDeviceFlow(String),
     /// The provider's answer did not pass verification.
     #[error("the sign-in is not valid: {0}. Sign in again")]
@@ -119,7 +116,6 @@ pub enum OidcError {
 
 impl OidcError {
     /// Describes the provider's error response.
-    #[doc(hidden)]
     pub fn from_refusal(code: &str, text: String) -> Self {
         if code != "invalid_scope" {
             return Self::Refused(text);

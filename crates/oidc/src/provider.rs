@@ -119,7 +119,6 @@ impl Provider {
     }
 
     /// Like [`Self::new`], without reading the client secret.
-    #[doc(hidden)]
     pub fn open(settings: &ProviderSettings) -> Result<Self, OidcError> {
         settings.check()?;
         let issuer = IssuerUrl::new(settings.issuer.clone()).map_err(|error| OidcError::Setting {
@@ -145,13 +144,11 @@ impl Provider {
     }
 
     /// Checks that the client secret can be read.
-    #[doc(hidden)]
     pub fn check_secret(&self) -> Result<(), OidcError> {
         self.secret().map(drop)
     }
 
     /// Checks that the provider answers with its metadata and keys.
-    #[doc(hidden)]
     pub async fn check_discovery(&self) -> Result<(), OidcError> {
         self.metadata(METADATA_LIFETIME).await.map(drop)
     }
@@ -251,7 +248,6 @@ impl Provider {
     }
 
     /// Completes a sign-in that a command has started. `secrets` is the result of [`BrowserSignIn::encode`].
-    #[doc(hidden)]
     pub async fn redeem_loopback_code(
         &self,
         redirect_url: &str,

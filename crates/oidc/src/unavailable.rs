@@ -29,22 +29,18 @@ impl Provider {
         Err(OidcError::NotBuilt)
     }
 
-    #[doc(hidden)]
     pub fn open(_: &ProviderSettings) -> Result<Self, OidcError> {
         Err(OidcError::NotBuilt)
     }
 
-    #[doc(hidden)]
     pub fn check_secret(&self) -> Result<(), OidcError> {
         match *self {}
     }
 
-    #[doc(hidden)]
     pub async fn check_discovery(&self) -> Result<(), OidcError> {
         match *self {}
     }
 
-    #[doc(hidden)]
     pub async fn redeem_loopback_code(&self, _: &str, _: &str, _: &str) -> Result<Person, OidcError> {
         match *self {}
     }

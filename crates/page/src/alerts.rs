@@ -25,7 +25,6 @@ pub fn run_list_text(list: &RunList) -> String {
 }
 
 /// Like [`run_list_text`], with further columns. Each is a heading and a cell for each run.
-#[doc(hidden)]
 pub fn run_list_with(list: &RunList, columns: &[(&str, Vec<String>)]) -> String {
     let lines =
         list.runs.iter().filter(|run| is_active(run)).flat_map(|run| {

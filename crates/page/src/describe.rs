@@ -11,10 +11,10 @@ use crate::{
 use algorithms::evaluation::{ACCURACY, LOSS};
 use proto::{
     event::RoundMetrics,
-    spec::RunSpec,
     v1::{BestRound, ModelOffer, RunAlert, RunDetail, RunState, RunSummary, WorkerSummary},
 };
 use serde_json::{Value, json};
+use spec::RunSpec;
 
 /// Maximum number of custom metrics shown as table columns. `--json` includes all of them.
 const NAMED: usize = 6;
@@ -111,7 +111,7 @@ pub fn detail_json(detail: &RunDetail) -> Value {
 
 /// Removes the training keys from the stored run file of an analysis, in which they are only placeholders.
 pub(crate) fn shown_spec(mut spec: Value) -> Value {
-    proto::spec::remove_training_keys(&mut spec);
+    spec::remove_training_keys(&mut spec);
     spec
 }
 
@@ -230,7 +230,7 @@ pub fn detail_text(detail: &RunDetail) -> String {
         ]);
     }
     let spec = RunSpec::from_json(&detail.spec).ok();
-    let commit = spec.and_then(|spec| proto::spec::pretrained::recorded_commit(&spec.external()?.frozen));
+    let commit = spec.and_then(|spec| spec::pretrained::recorded_commit(&spec.external()?.frozen));
     fields.extend(commit.map(|commit| ("base commit", commit)));
     fields.extend(queries(&detail.spec, &metrics).map(|text| ("queries", text)));
     fields.extend(secure(&detail.spec).map(|text| ("secure", text)));
@@ -309,10 +309,10 @@ pub(crate) fn void(spec: &str, metrics: &[RoundMetrics]) -> String {
 /// Returns a short explanation of secure aggregation, if the run uses it.
 pub(crate) fn secure(spec: &str) -> Option<String> {
     let spec = RunSpec::from_json(spec).ok().filter(|spec| spec.pipeline().is_masked())?;
-    if proto::spec::study(&spec).is_some_and(|study| study.has_meta_analysis()) {
+    if spec::study(&spec).is_some_and(|study| study.has_meta_analysis()) {
         return Some("yes, but masks do not hide the estimates for each site in a meta-analysis".to_owned());
     }
-    if spec.pipeline().is_analysis() && proto::spec::names_site(&spec) {
+    if spec.pipeline().is_analysis() && spec::names_site(&spec) {
         return Some("yes, but masks do not hide results by `site`".to_owned());
     }
     if spec.pipeline().is_analysis() || spec.pipeline().is_evaluation() {

@@ -192,7 +192,7 @@ fn round_line(event: &RunEvent) -> String {
                 columns => format!("{} as {}", count(*columns, "column"), count(*inputs, "input")),
             };
             let message = format!("{} agree on their data: {inputs}{target}", names(sites));
-            proto::spec::escape_control_characters(&[vec![message], notes.clone()].concat().join("; "))
+            spec::escape_control_characters(&[vec![message], notes.clone()].concat().join("; "))
         }
         RunEvent::MetricMissing { round, metric, measured } => format!(
             "round {round}: `evaluation.best` asks for `{metric}`, which was not measured; available metrics: {}",
@@ -259,7 +259,7 @@ fn names(workers: &[String]) -> String {
 
 /// Describes what an agreed schema predicts, as the end of a list. The schema of an analysis predicts nothing.
 fn prediction_target(predicts: &str, classes: &[String]) -> String {
-    if predicts == proto::spec::schema::placeholder_label().name {
+    if predicts == spec::schema::placeholder_label().name {
         return String::new();
     }
     let what = if predicts.is_empty() { "classes" } else { predicts };
@@ -273,8 +273,8 @@ pub(crate) mod tests {
     use proto::{
         digest::Digest,
         event::{AverageMetrics, ClientSpread},
-        spec::EvaluationSpec,
     };
+    use spec::EvaluationSpec;
     use std::collections::BTreeMap;
 
     /// Returns the metrics of a typical successful round.

@@ -14,16 +14,13 @@ mod figures;
 mod history;
 pub mod html;
 pub mod http;
-#[doc(hidden)]
-pub mod internal;
 pub mod json;
 mod metric_names;
 pub mod metrics;
 mod metrics_line;
 pub mod peers;
 pub mod plot;
-pub mod process;
-mod round_selection;
+pub mod round_selection;
 mod rounds_csv;
 mod scores;
 mod series;

@@ -6,9 +6,9 @@
 
 use crate::{
     describe,
-    process::ResourceUsage,
     view::{CertificateExpiry, CohortView, CoordinatorView, OperationalMetrics, RunView, WorkerView},
 };
+use platform::system::ResourceUsage;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric, text::encode},
@@ -120,7 +120,6 @@ pub fn encode_coordinator(
 }
 
 /// Like [`encode_coordinator`], with further series.
-#[doc(hidden)]
 pub fn encode_coordinator_with(
     site: &CoordinatorView,
     operation: &OperationalMetrics,

@@ -3,9 +3,9 @@
 
 use crate::{
     metrics::{MetricKind, MetricSeries, text},
-    process::ResourceUsage,
     table::{bytes, or_dash, table},
 };
+use platform::system::ResourceUsage;
 use serde::Serialize;
 
 /// Liveness of a peer.

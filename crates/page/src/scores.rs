@@ -9,10 +9,8 @@ use crate::{
     table::{or_dash, percent, table},
 };
 use algorithms::evaluation::EvaluationSummary;
-use proto::{
-    event::{RoundMetrics, WorkerScores},
-    spec::RunSpec,
-};
+use proto::event::{RoundMetrics, WorkerScores};
+use spec::RunSpec;
 use std::collections::BTreeMap;
 
 /// Maximum number of custom metrics in the table of figures.

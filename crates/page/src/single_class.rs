@@ -1,7 +1,7 @@
 //! Detects and reports a classifier that gives every example the same class. Its accuracy can look good, because it
 //! equals the share of that class.
 
-use proto::spec::escape_control_characters;
+use spec::escape_control_characters;
 
 /// Returns the class that is predicted for all examples, provided that some of them have another label. `counts` is a
 /// confusion matrix in row-major order, with one row per label.

@@ -1,7 +1,7 @@
 //! Plain-text tables and human-readable formatting of numbers, sizes and times. Control characters in
 //! cells are escaped, because cells hold names from data files.
 
-use proto::spec::escape_control_characters as escape;
+use spec::escape_control_characters as escape;
 
 /// Formats rows under a heading. Columns that contain only numbers are right-aligned.
 pub fn table(heading: &[&str], rows: &[Vec<String>]) -> String {

@@ -1,8 +1,9 @@
 //! Plain data types that the HTML pages, JSON and metrics are rendered from. The serving process fills them
 //! in.
 
-use crate::{MetricsHistory, history::RunTotals, plot::PlotPoint, process::ResourceUsage};
+use crate::{MetricsHistory, history::RunTotals, plot::PlotPoint};
 use identity::Identity;
+use platform::system::ResourceUsage;
 use privacy::{Adjacency, PrivacyUnit};
 use proto::{
     event::RoundMetrics,

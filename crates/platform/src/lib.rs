@@ -7,15 +7,14 @@ pub mod access;
 pub mod allocator;
 pub mod channel;
 pub mod confinement;
-mod cuda_wheels;
+pub mod cuda_wheels;
 pub mod fs;
-#[doc(hidden)]
-pub mod internal;
 pub mod process;
 #[cfg(feature = "daemon")]
 pub mod service;
 #[cfg(feature = "daemon")]
 pub mod shutdown;
+pub mod sync;
 pub mod system;
 #[cfg(windows)]
 mod win32;

@@ -38,7 +38,6 @@ impl Sandbox {
     }
 
     /// Initialises CUDA in a confined process.
-    #[doc(hidden)]
     pub fn check_cuda(&self, environment: &Environment) -> Result<(), SandboxError> {
         let root = &self.secrets.folder;
         let scratch = tempfile::tempdir_in(root).map_err(SandboxError::io(root))?;

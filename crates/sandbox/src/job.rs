@@ -59,7 +59,6 @@ impl Job {
     }
 
     /// Also grants these paths, to which links in the data sets may lead.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_linked_data(self, linked_data: Vec<PathBuf>) -> Self {
         Self { linked_data, ..self }

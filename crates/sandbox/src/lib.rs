@@ -24,7 +24,6 @@ pub use job::{Job, remove_scratch};
 pub use locking::{lock_project, pack_project};
 pub use platform::confinement::{Confinement, launch};
 pub use settings::{CodeSettings, ConfinementChoice};
-#[doc(hidden)]
 pub use {cache::prune_environments, outputs::keep_outputs, simulation::LocalRunner};
 
 use bundle::Bundle;
@@ -72,7 +71,6 @@ impl Sandbox {
     }
 
     /// Names the confinement in use, and the reason for it.
-    #[doc(hidden)]
     pub fn describe_choice(&self) -> String {
         let reason = match self.settings.confinement {
             _ if !self.rejected.is_empty() => bundle::escape(&self.rejected.join("; ").replace('\n', " ")),

@@ -2,11 +2,11 @@
 //!
 //! The held-out tenth of a small table has too few rows to tell models apart, so such a table is cross-validated.
 
-use analyses::internal::HELD_OUT_FOLD;
-use data::internal::FOLD_COUNT;
+use analyses::columns::HELD_OUT_FOLD;
+use data::table::loading::folds::FOLD_COUNT;
 use training::{
     EvaluationResult,
-    internal::{SiteComparison, add_groups},
+    comparison::{SiteComparison, add_groups},
 };
 
 /// The largest simulation that is cross-validated, which trains every model five times.

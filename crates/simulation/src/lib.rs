@@ -7,13 +7,11 @@
 //! are covered by the fault schedules in `starling-tests` instead.
 
 pub mod analysis;
-mod cross_validation;
+pub mod cross_validation;
 pub mod evaluation;
-#[doc(hidden)]
-pub mod internal;
 pub mod parallel;
 pub mod peers;
-mod private_subspace;
+pub mod private_subspace;
 mod replicas;
 mod secure;
 mod snapshot;

@@ -8,7 +8,7 @@ use crate::{
     unlearning::{AscentStop, Projection, UnlearningTask, protected_layers},
 };
 use algorithms::{
-    internal::bounded_gram,
+    bounded_gram,
     subspace::{DenseLayer, GradientAscent, GramMatrix},
 };
 use privacy::{
@@ -16,7 +16,7 @@ use privacy::{
     accountants::gaussian,
     sampler::{GaussianKind, GaussianSampler, NoiseKey},
 };
-use proto::spec::RunSpec;
+use spec::RunSpec;
 use std::num::NonZeroU64;
 
 /// The noise that each remaining client adds to its matrices.
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
     use data::{DataSource, Split};
     use privacy::Mu;
-    use proto::spec::ModelSpec;
+    use spec::ModelSpec;
 
     fn model() -> engine::Model {
         let data = DataSource::Digits { train: 10, test: 10, seed: 0 }.load(Split::Train, 0).unwrap();

@@ -1,6 +1,6 @@
 //! The minimum size of a simulation with secure aggregation.
 
-use proto::spec::{SpecError, plan::RunPlan};
+use spec::{SpecError, plan::RunPlan};
 
 /// Rejects a secure run that a real federation of `clients` workers could not start.
 pub(crate) fn check_members(plan: &RunPlan, clients: usize) -> Result<(), SpecError> {

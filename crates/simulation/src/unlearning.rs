@@ -381,7 +381,7 @@ impl Hits {
 mod tests {
     use super::*;
     use data::{DataSource, Split};
-    use proto::spec::{ModelSpec, PartitionSpec};
+    use spec::{ModelSpec, PartitionSpec};
 
     fn digits(train: usize) -> (Dataset, Dataset) {
         let source = DataSource::Digits { train, test: 100, seed: 0 };

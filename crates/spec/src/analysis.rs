@@ -14,8 +14,10 @@ use super::{
         Column, ColumnKind, DeclaredVariables, SchemaContent, is_same_name, normalise_name, placeholder_label,
     },
 };
-use analyses::site_comparison::Expectation;
-use analyses::{Analysis, AnalysisError, AnalysisSettings, Context, RecordPrivacy, study::Study};
+use analyses::{
+    Analysis, AnalysisError, AnalysisSettings, Context, RecordPrivacy, site_comparison::Expectation,
+    study::Study,
+};
 use privacy::{Adjacency, NoiseMultiplier, PrivacySpec, Sampling, spec::MechanismKind};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, de::Error};
@@ -464,7 +466,10 @@ fn with_site_comparison(
     let columns: Vec<_> = context.columns.iter().map(expected).collect();
     let outcome = crate::study(spec).and_then(|study| {
         let (name, is_predicted) = study.compared_outcome()?;
-        Some(analyses::internal::Outcome { index: context.find("outcome", name).ok()?, is_predicted })
+        Some(analyses::site_comparison::comparison::Outcome {
+            index: context.find("outcome", name).ok()?,
+            is_predicted,
+        })
     });
     analyses::site_comparison::with_outcome_comparison(analysis, &columns, outcome, min_count, sites)
 }

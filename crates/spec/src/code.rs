@@ -42,14 +42,12 @@ pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
 }
 
 /// The name under which a model reports a hash of its data's class numbers, among its fixed buffers.
-#[doc(hidden)]
 pub const CLASS_NUMBERS: &str = "dataset.class_to_idx";
 
 /// The hexadecimal digits of that hash.
 const CLASS_DIGITS: usize = 8;
 
 /// Returns the hash of the class numbers in a list of frozen tensors.
-#[doc(hidden)]
 pub fn class_hash(frozen: &[(String, String)]) -> Option<&str> {
     let is_classes = |name: &str| name.strip_prefix(crate::FIXED_BUFFER_PREFIX) == Some(CLASS_NUMBERS);
     frozen

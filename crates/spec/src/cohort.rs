@@ -147,7 +147,6 @@ impl Cohort {
     }
 
     /// Takes the derived variables of `earlier` if there are none.
-    #[doc(hidden)]
     #[must_use]
     pub fn or_derived_from(self, earlier: Self) -> Self {
         if self.derived.is_empty() { Self { derived: earlier.derived, ..self } } else { self }
@@ -317,10 +316,9 @@ pub fn needs_exact_cells(spec: &RunSpec) -> bool {
         let is_absent = |name: &&str| agreed.iter().all(|column| !is_same(&column.name, name));
         crate::study(spec).is_some_and(|study| study.local_strata().iter().any(is_absent))
     };
-    derived
-        .iter()
-        .any(|(name, expression)| analyses::internal::is_row_filter(name) || expression.needs_exact_cells())
-        || filters.iter().any(Expression::needs_exact_cells)
+    derived.iter().any(|(name, expression)| {
+        analyses::study::row_filter::is_row_filter(name) || expression.needs_exact_cells()
+    }) || filters.iter().any(Expression::needs_exact_cells)
         || DeclaredVariables::from_spec(spec)
             .iter()
             .flat_map(|(_, variable)| variable.values())
@@ -440,7 +438,7 @@ pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     for (outcome, named) in analyses::cohort::outcomes_with_default_columns(&study) {
         let mut candidates = parsed.sources(outcome).into_iter().chain(cohort.derived.keys().cloned());
         let leaks = |column: &String| {
-            !analyses::internal::is_row_filter(column)
+            !analyses::study::row_filter::is_row_filter(column)
                 && !named.iter().any(|name| is_same(name, column))
                 && parsed.share_a_source(outcome, column)
         };

@@ -3,9 +3,9 @@
 use crate::{LocalSpec, RunSpec};
 use algorithms::{
     LocalRun, MODEL, Vectors,
+    custom::client_numbers::{LOSS, LR, reads},
     fold::Scale,
     initial_server_state,
-    internal::client_numbers::{LOSS, LR, reads},
 };
 use causes::{Code, Note, Severity};
 use std::sync::Arc;
@@ -48,7 +48,7 @@ fn uses_steps(spec: &RunSpec) -> [bool; 2] {
     };
     // The formulas are inspected, because a term may be 0 or undefined at the probed values.
     let in_client = if spec.algorithm.is_custom() {
-        rule_reads(spec, algorithms::internal::client_numbers::STEPS)
+        rule_reads(spec, algorithms::custom::client_numbers::STEPS)
     } else {
         finish(1) != finish(2)
     };

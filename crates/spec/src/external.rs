@@ -196,6 +196,12 @@ fn plan_requirement(plan: &LocalPlan, can_correct: bool) -> Option<&'static str>
     (*grad_scale != 1.0 || !is_supported).then_some(CORRECTS)
 }
 
+/// Returns whether a run computes Python sums, whatever its model is called.
+pub fn computes_sums(spec: &crate::RunSpec) -> bool {
+    spec.external()
+        .is_some_and(|model| ["computation", "about"].iter().all(|key| model.options.contains_key(*key)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,7 +14,6 @@ pub fn nearest<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> Opt
 }
 
 /// Returns ` (did you mean `NAME`?)` for the nearest candidate, or an empty text.
-#[doc(hidden)]
 pub fn suggestion<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> String {
     // A request may be long, and the distance takes quadratic time.
     let given: String = given.to_lowercase().chars().take(256).collect();

@@ -48,7 +48,7 @@ pub(super) fn check(
         format!("`{name}` tracks the mean gradient of the peers, expected \"peers\"")
     })?;
     require(
-        !weighted || spec.privacy.is_none() || crate::internal::has_public_sizes(spec),
+        !weighted || spec.privacy.is_none() || crate::private::has_public_sizes(spec),
         "topology.weighting",
         || {
             "peers would reveal their number of training examples, which only `dp_sgd` treats as public; expected \"peers\""

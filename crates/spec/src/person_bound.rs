@@ -6,9 +6,8 @@
 
 use crate::{AddedKeys, RunSpec, SpecError, check::require};
 use analyses::{
-    Analysis, AnalysisError, Context, Question, State, Step,
-    internal::{build_checked, forward_analysis},
-    study::{Study, StudyError},
+    Analysis, AnalysisError, Context, Question, State, Step, forward_analysis,
+    study::{Study, StudyError, checked::build_checked},
 };
 
 const KEY: &str = "privacy.rows_per_person";

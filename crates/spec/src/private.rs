@@ -89,6 +89,21 @@ fn check_algorithm(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spec
     Ok(())
 }
 
+/// Returns whether a private run's guarantee treats the sites' sizes as public. DP-SGD does, unless it hides whether a record
+/// exists.
+pub(crate) fn has_public_sizes(spec: &crate::RunSpec) -> bool {
+    spec.privacy.as_ref().is_some_and(|privacy| {
+        privacy.mechanism() == privacy::spec::MechanismKind::DpSgd
+            && privacy.adjacency() != privacy::Adjacency::AddRemove
+    })
+}
+
+/// Returns whether the sites of a DP-SGD run send their sizes as weights.
+pub fn weights_private_sites(spec: &crate::RunSpec) -> bool {
+    has_public_sizes(spec)
+        && spec.algorithm.params.get("weighting").is_some_and(|weighting| weighting == "examples")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

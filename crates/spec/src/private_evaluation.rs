@@ -3,8 +3,8 @@
 use crate::{AddedKeys, RunSpec, SpecError, check::require, plan::Noise};
 use algorithms::evaluation::{
     ACCURACY, BoundedLayout, LOSS, MAIN_SCORES, ScoreMetric, TRAIN_LOSS, is_metric_name,
+    skill_sums::SkillSums,
 };
-use algorithms::internal::SkillSums;
 use privacy::{NoisePlan, PrivacySpec, RunDimensions, spec::EvaluationNoise};
 use std::num::NonZeroU64;
 

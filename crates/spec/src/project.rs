@@ -27,19 +27,16 @@ pub fn description(spec: &RunSpec) -> &str {
 }
 
 /// Returns the purpose of a run, which may be empty.
-#[doc(hidden)]
 pub fn purpose(spec: &RunSpec) -> &str {
     added(spec, "purpose").and_then(Value::as_str).unwrap_or_default()
 }
 
 /// Returns `share_result`.
-#[doc(hidden)]
 pub fn shares_result(spec: &RunSpec) -> bool {
     added(spec, "share_result") == Some(&Value::Bool(true))
 }
 
 /// Returns `start_from`.
-#[doc(hidden)]
 pub fn start_from(spec: &RunSpec) -> Option<RunId> {
     added(spec, "start_from")?.as_str()?.parse().ok()
 }
@@ -48,7 +45,6 @@ pub fn start_from(spec: &RunSpec) -> Option<RunId> {
 ///
 /// # Errors
 /// Fails if the run cannot start from another one.
-#[doc(hidden)]
 pub fn starting_from(spec: RunSpec, earlier: &RunId) -> Result<RunSpec, SpecError> {
     let mut added = AddedKeys::from_spec(&spec)?;
     added.start_from = Some(earlier.to_string());

@@ -8,8 +8,9 @@ use super::{RunSpec, SpecError, check::require, masked_noise};
 use algorithms::{
     Algorithm,
     fold::{self, ELEMENT_MAX, Weighting},
-    internal::{EXAMPLES_MAX, SumFormat, VALUE_MAX},
     ring::NARROW_WEIGHT_MAX,
+    sum_format::SumFormat,
+    update_range::{EXAMPLES_MAX, VALUE_MAX},
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -98,7 +99,6 @@ fn check_bits(spec: &RunSpec, secure: SecureSpec, algorithm: &dyn Algorithm) -> 
 }
 
 /// Returns the format of the masked updates in a round with `members` workers.
-#[doc(hidden)]
 pub fn sum_format(spec: &RunSpec, members: usize) -> SumFormat {
     match spec.secure {
         Some(SecureSpec { bits: 64, range, weight }) => SumFormat::wide(members, range, weight),

@@ -7,12 +7,14 @@
 use crate::{
     AddedKeys, RunSpec, SpecError,
     check::require,
-    internal::Negotiation,
     plan::Noise,
-    schema::{Column, ColumnKind, DeclaredVariables, Schema, SchemaContent, TableSchema, uniform_scale},
+    schema::{
+        Column, ColumnKind, DeclaredVariables, Schema, SchemaContent, TableSchema, negotiation::Negotiation,
+        uniform_scale,
+    },
 };
 use causes::{Code, Note};
-use privacy::internal::survey::{SiteScales, pool};
+use privacy::site_scales::{SiteScales, pool};
 use std::collections::BTreeMap;
 
 const KEY: &str = "privacy.survey";

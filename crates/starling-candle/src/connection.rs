@@ -87,7 +87,7 @@ impl Connection {
 
     /// Returns whether the worker has cancelled the current request. It sends nothing else before the response.
     pub(crate) fn is_cancelled(&self) -> bool {
-        platform::internal::has_input(&self.0)
+        platform::channel::has_input(&self.0)
     }
 }
 

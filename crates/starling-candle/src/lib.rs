@@ -16,9 +16,8 @@ pub use metrics::Metrics;
 pub use model::{Batch, Model, Setup, Split};
 pub use server::serve;
 
-/// The parts that `starling-pretrained` shares. They are outside the compatibility promise.
-#[doc(hidden)]
-pub mod internal {
+/// The parts that `starling-pretrained` shares. They can change in any release.
+pub mod unstable {
     pub use crate::clipping::{NORM_MARGIN, add_clipped, layer_lengths};
     pub use crate::connection::{Connection, SharedVectors, VectorLayout, error_response};
 }

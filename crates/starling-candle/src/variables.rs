@@ -7,7 +7,7 @@ use crate::model::uniform;
 use algorithms::seed;
 use candle_core::{DType, Device, Result, Shape, Tensor, Var, bail};
 use candle_nn::{Init, VarBuilder, init::NormalOrUniform, var_builder::SimpleBackend};
-use platform::internal::lock;
+use platform::sync::lock;
 use serde_json::{Value, json};
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,9 +1,12 @@
 //! Checks the rows of an analysis, and the quality of trees.
 
 use crate::{Fact, FinalScores, Reason, ResultSummary, Score, quality::check_quality, skipped::SCORE_CHECKS};
-use analyses::{AnalysisKind, Report, internal::ModelEvaluation, report::Cell};
+use analyses::{
+    AnalysisKind, Report,
+    report::{Cell, evaluation::ModelEvaluation},
+};
 use causes::{Code, RowTally};
-use proto::spec::{RunSpec, internal::has_held_out_key};
+use spec::{RunSpec, held_out::has_held_out_key};
 
 /// The codes of the warnings that the text of a report shows too.
 pub const REPORT_CODES: [Code; 4] =
@@ -25,7 +28,7 @@ pub fn has_held_out_rows(report: &Report) -> bool {
     let parts = analyses::report::standalone_parts(report);
     let is_validated = |report: &Report| {
         report.kind == AnalysisKind::Trees && validation(report).is_some()
-            || analyses::internal::unfitted_rows(report).is_some()
+            || analyses::study::held_out::unfitted_rows(report).is_some()
     };
     is_validated(report) || parts.iter().any(|(_, part)| is_validated(part))
 }
@@ -70,7 +73,7 @@ pub(crate) fn check_report(summary: &mut ResultSummary, spec: &RunSpec, report: 
             }
             None if report.table(CROSS_VALIDATION).is_some() => check_cross_validation(summary, report),
             None if report.kind == AnalysisKind::Trees => check_validation(summary, report),
-            None if analyses::internal::unfitted_rows(report).is_some() => {
+            None if analyses::study::held_out::unfitted_rows(report).is_some() => {
                 let text = "rows were held out, but this regression cannot be evaluated at the sites; use `starling evaluate`";
                 summary.warn(Code::NotEvaluated, text);
             }
@@ -102,7 +105,7 @@ fn check_rows(summary: &mut ResultSummary, report: &Report) {
         .collect();
     let Some((report, held_out)) = with_held_out.into_iter().max_by_key(|(report, _)| {
         let (used, left_out) = (count(&report.rows_used), count(&report.rows_left_out));
-        let is_whole = !analyses::internal::is_filtered(report);
+        let is_whole = !analyses::study::row_filter::is_filtered(report);
         let drops_many = used
             .zip(left_out)
             .is_some_and(|(used, left_out)| 100 * left_out > crate::rows::MANY_DROPPED * (used + left_out));
@@ -118,16 +121,17 @@ fn check_rows(summary: &mut ResultSummary, report: &Report) {
     }
     let Some(used) = count(&report.rows_used) else { return };
     let mut rows = RowTally { used: used.saturating_sub(held_out), held_out, ..RowTally::default() };
-    let unfitted = analyses::internal::unfitted_rows(report).map_or(Some(0), count);
+    let unfitted = analyses::study::held_out::unfitted_rows(report).map_or(Some(0), count);
     rows.held_out += unfitted.unwrap_or(0);
     let mut add = |code, cell: &Cell| count(cell).map(|count| rows.leave_out(code, "", count)).is_some();
-    let at_excluded_sites = analyses::internal::excluded_site_rows(report);
+    let at_excluded_sites = analyses::report::excluded_site_rows(report);
     let incomplete = count(&report.rows_left_out)
         .map_or(Cell::Hidden, |rows| Cell::Count(rows.saturating_sub(at_excluded_sites)));
     if at_excluded_sites > 0 {
         add(Code::SitesMissing, &Cell::Count(at_excluded_sites));
     }
-    let mut is_complete = add(Code::MissingValue, &incomplete) && !analyses::internal::is_filtered(report);
+    let mut is_complete =
+        add(Code::MissingValue, &incomplete) && !analyses::study::row_filter::is_filtered(report);
     for cell in report.table("filters").iter().flat_map(|table| &table.rows).filter_map(|row| row.get(1)) {
         is_complete &= add(Code::Filtered, cell);
     }

@@ -6,8 +6,8 @@ use crate::{
     FinalScores, ModelFacts, ResultSummary, Score, SkippedCheck, quality::check_quality, text::format_score,
 };
 use causes::{Code, PublicMessage};
-use proto::spec::RunSpec;
 use serde::{Deserialize, Serialize};
+use spec::RunSpec;
 
 /// The findings that concern one round's model.
 const MODEL_CODES: [Code; 6] = [

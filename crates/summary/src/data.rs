@@ -6,7 +6,7 @@ use crate::{
     text::plural,
 };
 use causes::{Code, Note, RowTally};
-use proto::spec::{RunSpec, internal::computes_sums, pretrained::is_pretrained, schema::SchemaContent};
+use spec::{RunSpec, external::computes_sums, pretrained::is_pretrained, schema::SchemaContent};
 use std::collections::BTreeMap;
 
 /// Returns the code of the warning that a note causes in a summary, if it causes one.
@@ -94,7 +94,7 @@ impl<'a> Contributors<'a> {
         let mut notes: Vec<Note> =
             compare_setups(&self.sites).iter().map(crate::SetupDifference::to_note).collect();
         let keys: Vec<&String> = self.sites.iter().flat_map(|(_, facts)| &facts.unreceived_keys).collect();
-        notes.extend(proto::spec::internal::custom_loop::unreceived_keys_note(&keys));
+        notes.extend(spec::custom_loop::unreceived_keys_note(&keys));
         let reported = self.sites.iter().filter_map(|(_, facts)| facts.notes.known()).flatten();
         let shares_partition = reported.filter(|note| note.code == Code::SharedPartition.name()).count() > 1;
         for (site, facts) in &self.sites {
@@ -225,7 +225,7 @@ pub(crate) fn skip_comparison(
     sites: Option<&Contributors<'_>>,
     is_schema_negotiated: bool,
 ) {
-    let study = proto::spec::study(spec);
+    let study = spec::study(spec);
     let is_predicted = match &study {
         Some(study) => study.compared_outcome().map(|(_, is_predicted)| is_predicted),
         None if reads_table(spec) && spec.data.schema.is_some() => Some(true),

@@ -199,7 +199,7 @@ pub struct OwnFacts {
     /// The round of `scores`.
     pub scored_round: Option<u64>,
     /// The run, and the scores of its model on this site's held-out rows.
-    pub scores: Option<(proto::spec::RunSpec, FinalScores)>,
+    pub scores: Option<(spec::RunSpec, FinalScores)>,
     /// Its training loss by round.
     pub losses: Vec<(u64, f64)>,
     /// Its held-out loss by round, with the number of predictions.

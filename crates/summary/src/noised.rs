@@ -5,12 +5,12 @@ use crate::{
     quality::{TOLERATED_BIAS, USEFUL_SKILL},
     scores::Z,
 };
-use algorithms::{
-    evaluation::ACCURACY,
-    internal::{BRIER_SKILL, DISCRIMINATION},
+use algorithms::evaluation::{
+    ACCURACY,
+    skill_sums::{BRIER_SKILL, DISCRIMINATION},
 };
 use causes::Code;
-use proto::spec::{RunSpec, schema::DeclaredVariables};
+use spec::{RunSpec, schema::DeclaredVariables};
 
 /// A model counts as better than a constant this many standard errors above it. Noise alone gets there once in 160 runs.
 const CLEAR: f64 = 2.5;

@@ -3,10 +3,8 @@
 use crate::{Fact, OwnModelScores, Reason, ResultSummary, text::format_score};
 use algorithms::evaluation::LOSS;
 use causes::Code;
-use proto::{
-    event::RoundMetrics,
-    spec::{BarrierSpec, RunSpec},
-};
+use proto::event::RoundMetrics;
+use spec::{BarrierSpec, RunSpec};
 
 /// The fraction of the final model's loss by which the peers' own models may be better, apart from sampling error.
 const TOLERATED_GAP: f64 = 0.1;

@@ -3,10 +3,8 @@
 use crate::{Fact, FinalScores, Reason, ResultSummary, peer_models, text::format_score};
 use algorithms::evaluation::{ACCURACY, LOSS};
 use causes::Code;
-use proto::{
-    event::{PersonalScores, RoundMetrics},
-    spec::RunSpec,
-};
+use proto::event::{PersonalScores, RoundMetrics};
+use spec::RunSpec;
 
 /// Training has diverged if its last loss is this many times its first.
 const DIVERGED_RATIO: f64 = 3.0;
@@ -54,7 +52,7 @@ pub(crate) fn check_progress(
     rounds: &Fact<&[RoundMetrics]>,
     scores: &Fact<FinalScores>,
 ) {
-    let has_progress = spec.rounds > 1 && !proto::spec::internal::computes_sums(spec);
+    let has_progress = spec.rounds > 1 && !spec::external::computes_sums(spec);
     let lines = match rounds {
         Fact::Known(lines) => *lines,
         Fact::Unknown(reason) => {

@@ -3,7 +3,7 @@
 use crate::{Fact, FinalScores, Reason, ResultSummary, scores::Z, skipped::SCORE_CHECKS, text::shorten};
 use algorithms::evaluation::{ACCURACY, ScoreTask};
 use causes::Code;
-use proto::spec::{RunSpec, plan::Noise, pretrained::is_pretrained};
+use spec::{RunSpec, plan::Noise, pretrained::is_pretrained};
 
 /// A model is no better than a constant if it may have no skill, and cannot have this much. A perfect model has 1.
 pub(crate) const USEFUL_SKILL: f64 = 0.3;
@@ -149,7 +149,7 @@ fn evaluation_advice(spec: &RunSpec) -> &'static str {
 fn advice_without_training(spec: &RunSpec) -> Option<&'static str> {
     let is_given =
         |study: analyses::study::Study| study.analyses().iter().any(|it| it.kind_name() == "evaluate");
-    if spec.pipeline().is_evaluation() || proto::spec::study(spec).is_some_and(is_given) {
+    if spec.pipeline().is_evaluation() || spec::study(spec).is_some_and(is_given) {
         return Some("check that every site has the units and codes that the model was trained on");
     }
     spec.pipeline().is_analysis().then_some("check the inputs and the outcome")

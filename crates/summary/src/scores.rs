@@ -1,9 +1,11 @@
 //! The scores of a final model, and the skill that they show within sampling error and privacy noise.
 
-use algorithms::evaluation::{ACCURACY, ConfusionMatrix, EvaluationSummary, LOSS, ScoreCurves, ScoreTask};
-use algorithms::internal::BRIER_SKILL;
-use proto::{event::RoundMetrics, spec::RunSpec};
+use algorithms::evaluation::{
+    ACCURACY, ConfusionMatrix, EvaluationSummary, LOSS, ScoreCurves, ScoreTask, skill_sums::BRIER_SKILL,
+};
+use proto::event::RoundMetrics;
 use serde::{Deserialize, Serialize};
+use spec::RunSpec;
 use std::collections::BTreeMap;
 
 /// The half-width of an interval, in standard errors.
@@ -53,10 +55,10 @@ pub struct FinalScores {
 
 /// Returns the names of a run's classes: those of its pretrained model, or else those of its schema.
 pub fn class_names(spec: &RunSpec) -> Vec<String> {
-    if let Some(model) = spec.external().and_then(proto::spec::ExternalModel::fine_tuning) {
+    if let Some(model) = spec.external().and_then(spec::ExternalModel::fine_tuning) {
         return model.classes;
     }
-    spec.data.schema.as_ref().map_or_default(proto::spec::schema::Schema::classes)
+    spec.data.schema.as_ref().map_or_default(spec::schema::Schema::classes)
 }
 
 /// Returns the last round that has held-out scores.
@@ -143,7 +145,7 @@ impl FinalScores {
     /// Takes the names of the classes from the report of an analysis.
     #[must_use]
     pub fn with_classes_of(self, report: Option<&analyses::Report>) -> Self {
-        let evaluation = report.and_then(analyses::internal::ModelEvaluation::from_report);
+        let evaluation = report.and_then(analyses::report::evaluation::ModelEvaluation::from_report);
         Self { classes: evaluation.map_or_default(|evaluation| evaluation.classes), ..self }
     }
 

@@ -7,8 +7,9 @@ use crate::{
 };
 use algorithms::{cohort::cohort_size, combine::Combiner, evaluation::UnscoredSites};
 use causes::{Code, PublicMessage};
-use proto::{event::RoundMetrics, spec::RunSpec};
+use proto::event::RoundMetrics;
 use serde::{Deserialize, Serialize};
+use spec::RunSpec;
 use std::collections::BTreeMap;
 
 /// The most absent sites that a summary lists.

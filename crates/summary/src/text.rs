@@ -2,7 +2,7 @@
 
 use crate::{ResultSummary, Score};
 use causes::{Code, LeftOutRows, PublicMessage, RowTally};
-use proto::spec::escape_control_characters;
+use spec::escape_control_characters;
 use std::fmt;
 
 /// One line of a summary.

@@ -6,13 +6,13 @@ use crate::{
     peer_models, progress, quality, rows, sites,
 };
 use causes::Code;
-use proto::spec::{ModelSpec, RunSpec, internal::computes_sums};
+use spec::{ModelSpec, RunSpec, external::computes_sums};
 
 /// Summarises a run, whether a coordinator, peers or the simulator have executed it.
 pub fn summarise(spec: &RunSpec, facts: RunFacts<'_>) -> ResultSummary {
     let RunFacts { reader, participation, data, mut notes, is_schema_negotiated, outcome } = facts;
     let mut summary = sites::check_sites(spec, &participation);
-    summary.privacy = proto::spec::internal::model_guarantee(spec);
+    summary.privacy = spec::guarantee::model_guarantee(spec);
     // A benchmark's model reads no data, and has no quality.
     let is_benchmark = matches!(spec.model, ModelSpec::Flat { .. }) && !spec.pipeline().is_analysis();
     let outcome = if is_benchmark { Outcome::Nothing } else { outcome };

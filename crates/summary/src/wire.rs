@@ -2,14 +2,14 @@
 
 use crate::{Fact, RecordLosses, SiteFacts};
 use causes::{LeftOutRows, RowTally};
-use proto::current::{self, RecordReport};
+use proto::v1::{self, RecordReport};
 
 impl SiteFacts {
     /// Returns the message for the run with this id.
     pub fn to_message(&self, run: &str) -> RecordReport {
         let RecordLosses { used, dropped, truncated } = self.records.unwrap_or_default();
         let rows = self.rows.known().and_then(Option::clone).unwrap_or_default();
-        let part = |LeftOutRows { code, column, rows }| current::LeftOutRows { code, column, rows };
+        let part = |LeftOutRows { code, column, rows }| v1::LeftOutRows { code, column, rows };
         RecordReport {
             run: run.to_owned(),
             used: used.max(rows.used),
@@ -26,7 +26,7 @@ impl SiteFacts {
     pub fn from_message(message: RecordReport) -> Self {
         let RecordReport { used, dropped, truncated, read, held_out, left_out, facts, .. } = message;
         serde_json::from_str(&facts).unwrap_or_else(|_| {
-            let part = |current::LeftOutRows { code, column, rows }| LeftOutRows { code, column, rows };
+            let part = |v1::LeftOutRows { code, column, rows }| LeftOutRows { code, column, rows };
             let rows = RowTally {
                 read: Some(read),
                 used,

@@ -3,10 +3,7 @@
 
 use super::{EvaluationResult, ProgressCallback, StepProgress, TrainError, measure, measure_in_detail};
 use crate::scale_survey::usable_rows_by_person;
-use algorithms::{
-    evaluation::{BoundedLayout, Metrics},
-    internal::SkillSums,
-};
+use algorithms::evaluation::{BoundedLayout, Metrics, skill_sums::SkillSums};
 use data::{Dataset, decode_target};
 use engine::Model;
 use std::ops::ControlFlow;

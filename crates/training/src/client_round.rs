@@ -13,12 +13,12 @@ use super::{
 use algorithms::{
     Algorithm, Vectors,
     compress::UploadCodec,
-    custom::RoundContext,
+    custom::{RoundContext, client_numbers},
     fold::UploadMetadata,
-    internal::{SumFormat, client_numbers},
     model_buffers::BUFFERS,
     personal::PersonalLayers,
     ring::IntegerEncoding,
+    sum_format::SumFormat,
 };
 use privacy::{ClipNorm, sampler::ReleaseKey};
 use spec::RunSpec;
@@ -178,7 +178,7 @@ impl ClientRound<'_> {
             Some(LocalResult { run, examples, loss }) if self.privacy.is_non_private() => {
                 ReportedMetadata { examples: *examples, steps: run.steps, train_loss: *loss }
             }
-            Some(LocalResult { examples, .. }) if spec::internal::weights_private_sites(self.spec) => {
+            Some(LocalResult { examples, .. }) if spec::private::weights_private_sites(self.spec) => {
                 ReportedMetadata { examples: *examples, ..public }
             }
             Some(LocalResult { loss, .. }) if pays => ReportedMetadata { train_loss: *loss, ..public },

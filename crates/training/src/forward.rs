@@ -6,7 +6,6 @@
 /// `forward_train!(self => self.inner; prepare, tensors);`.
 ///
 /// The calling crate must depend on `algorithms`, `causes`, `data` and `spec`.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! forward_train {
     ($this:ident => $inner:expr; $($method:ident),+ $(,)?) => {

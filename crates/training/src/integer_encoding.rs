@@ -3,12 +3,13 @@
 //! The coordinator cannot validate a masked update, so its usual checks are made here instead.
 
 use super::{TrainError, noise_shares::join_integers, upload_privacy::privacy_error};
-use algorithms::internal::{SumFormat, VALUE_MAX};
 use algorithms::{
     Algorithm, Vectors, concatenate,
     fold::UploadMetadata,
     model_buffers::BUFFERS,
     ring::{RingError, RingVector},
+    sum_format::SumFormat,
+    update_range::VALUE_MAX,
 };
 use privacy::{ClipNorm, QuantisationGrid};
 use spec::{RunSpec, SHARES, limits::RANGE_ADVICE};
@@ -70,7 +71,7 @@ pub fn integers(
         values = packing.values(&values).into();
     }
     let shapes = spec.summed_vectors(algorithm, scale.length);
-    let format = spec::internal::sum_format(spec, scale.members);
+    let format = spec::secure::sum_format(spec, scale.members);
     if metadata.examples > format.weight_max() {
         check_weight(spec, metadata.examples)?;
     }

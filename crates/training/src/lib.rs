@@ -3,13 +3,13 @@
 //! The `Train` trait separates jobs from the engine, so the simulator and the tests can train toy objectives
 //! with the real sessions, client state and transfers.
 
-mod alone;
+pub mod alone;
 mod black_box;
 mod bounded_evaluation;
 mod client_round;
-mod comparison;
+pub mod comparison;
 mod dataset_cache;
-mod device;
+pub mod device;
 mod dp_sgd;
 mod engine_trainer;
 mod evaluation_details;
@@ -17,8 +17,6 @@ mod evaluation_result;
 mod finish_update;
 mod forward;
 mod integer_encoding;
-#[doc(hidden)]
-pub mod internal;
 mod loaded_data;
 mod local_runs;
 pub mod memory;
@@ -27,7 +25,7 @@ pub mod objective;
 mod overlap;
 mod prepare_upload;
 mod regression_metrics;
-mod scale_survey;
+pub mod scale_survey;
 mod site_analysis;
 mod thread_limit;
 mod update_warnings;
@@ -230,13 +228,11 @@ pub trait Train: Send {
     fn release_run(&mut self, _run: &str) {}
 
     /// Takes the typed form of the latest [`TrainError::Source`], which itself holds only text.
-    #[doc(hidden)]
     fn take_data_failure(&mut self) -> Option<causes::Message> {
         None
     }
 
     /// Returns all notes on the run's training split, once it is loaded. Their sentences are for the site's owner.
-    #[doc(hidden)]
     fn data_notes(&mut self, _spec: &RunSpec) -> Vec<causes::Note> {
         Vec::new()
     }
@@ -260,7 +256,6 @@ pub trait Train: Send {
     }
 
     /// Returns the training examples of a built-in model.
-    #[doc(hidden)]
     fn training_examples(&mut self, _spec: &RunSpec) -> Result<data::Dataset, TrainError> {
         Err(TrainError::Model("this trainer cannot survey its data; remove `privacy.survey`".to_owned()))
     }
@@ -319,19 +314,16 @@ pub trait Train: Send {
     }
 
     /// Returns how many training records a pretrained model uses, leaves out and truncates, if that is known.
-    #[doc(hidden)]
     fn record_counts(&mut self, _spec: &RunSpec) -> Option<spec::pretrained::protocol::RecordCounts> {
         None
     }
 
     /// Returns what became of the rows of this worker's table, if that is known.
-    #[doc(hidden)]
     fn row_tally(&mut self, _spec: &RunSpec) -> Option<causes::RowTally> {
         None
     }
 
     /// Evaluates a model separately on up to `groups` groups of the held-out examples.
-    #[doc(hidden)]
     fn measure_groups(
         &mut self,
         _job: &EvaluateJob,
@@ -351,13 +343,11 @@ pub trait Train: Send {
     }
 
     /// Returns the names and hashes of the frozen tensors and fixed buffers of the run's custom model.
-    #[doc(hidden)]
     fn frozen_hashes(&mut self, _spec: &RunSpec) -> Vec<(String, String)> {
         Vec::new()
     }
 
     /// Returns the kind of device that the run's open model computes on, such as `cuda`, if that is known.
-    #[doc(hidden)]
     fn device(&mut self, _spec: &RunSpec) -> Option<&'static str> {
         None
     }

@@ -23,7 +23,7 @@ pub(super) struct LoadedData {
     /// The `[data]` section of the first run that asked for it.
     reading: DataSpec,
     cohort: Cohort,
-    split: Option<spec::internal::ContentSplit>,
+    split: Option<spec::held_out::ContentSplit>,
     /// Whether unreadable records become blank placeholders instead of errors.
     is_tolerant: bool,
     /// The declarations that the rows were checked against.
@@ -53,7 +53,7 @@ impl LoadedData {
         Self {
             reading: spec.data.clone(),
             cohort: Cohort::for_run(spec),
-            split: spec::internal::ContentSplit::for_run(spec),
+            split: spec::held_out::ContentSplit::for_run(spec),
             declared: spec::schema::DeclaredVariables::from_spec(spec),
             is_tolerant: spec.charges_workers(),
             footprint: if is_limited {
@@ -94,7 +94,7 @@ impl LoadedData {
                 == (&data.name, &data.sequence, &data.size, &data.fit, &data.predicts)
             && *schema == data.schema
             && self.cohort == Cohort::for_run(spec)
-            && self.split == spec::internal::ContentSplit::for_run(spec)
+            && self.split == spec::held_out::ContentSplit::for_run(spec)
     }
 
     /// Returns whether the files differ from the stored fingerprint. A source with many files is only checked

@@ -2,15 +2,11 @@
 
 use crate::{TrainError, upload_privacy::privacy_error};
 use data::{BatchInputs, Dataset, decode_target, group_by_person};
-use privacy::{
-    NoisePlan,
-    internal::survey::{SiteScales, Variable},
-    sampler::NoiseKey,
-};
+use privacy::{NoisePlan, sampler::NoiseKey, site_scales::SiteScales, survey::Variable};
 use spec::{
     RunSpec,
-    internal::survey,
     schema::{ColumnKind, POOLED_VALUE, Schema, SchemaContent},
+    survey,
 };
 
 /// Rows that are decoded at a time.

@@ -173,7 +173,6 @@ impl SiteAnalysis {
     }
 
     /// Returns whether the last question selected rows of its own, which the audit now includes.
-    #[doc(hidden)]
     pub fn has_asked_sets(&self) -> bool {
         self.has_asked_sets
     }
@@ -187,7 +186,6 @@ impl SiteAnalysis {
     ///
     /// # Errors
     /// Those of [`Self::answer`].
-    #[doc(hidden)]
     pub fn question_figures(&mut self, question: &Question) -> Result<Vec<Figure>, TrainError> {
         self.plan.analysis.question_figures(question, &self.rows, &mut self.cache).map_err(failure)
     }

@@ -4,7 +4,7 @@
 
 use crate::{TrainError, integer_encoding::CoarseScalar};
 use algorithms::{LocalRun, Vector, fold::ELEMENT_MAX};
-use platform::internal::lock;
+use platform::sync::lock;
 use spec::RunSpec;
 use std::sync::Mutex;
 

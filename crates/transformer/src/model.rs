@@ -59,7 +59,6 @@ impl Model {
 
     /// Replaces the input of each sample with its pooled embedding, scaled to a root mean square of 1. A model with
     /// [`freeze_base`](crate::PlanOptions::freeze_base) gives the same results for both, so the base must run only once.
-    #[doc(hidden)]
     pub fn embed(&self, batch: &[Sample]) -> Result<Vec<Sample>> {
         if !self.plan.options.freeze_base {
             return Err(Error::Settings("only a frozen base has constant embeddings".into()));

@@ -54,7 +54,6 @@ impl Sample {
     }
 
     /// Returns the embedding of a sample from [`Model::embed`](crate::Model::embed).
-    #[doc(hidden)]
     pub fn embedding(&self) -> Option<&[f32]> {
         self.embedding.as_deref()
     }

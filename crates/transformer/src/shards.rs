@@ -7,7 +7,7 @@
 //! shard. That holds for the fused CPU kernels. A GPU uses one thread.
 
 use crate::Result;
-use platform::internal::lock;
+use platform::sync::lock;
 use std::{
     collections::BTreeMap,
     ops::Range,

@@ -107,14 +107,12 @@ impl<T> CatchUp<T> {
 
 impl<T: Scalar> PeerMachine<T> {
     /// Returns what a driver stores in addition to [`Self::state`].
-    #[doc(hidden)]
     pub fn history(&self) -> PeerHistory<T> {
         let estimate = self.catch_up.as_ref().and_then(|pace| pace.estimate.clone());
         PeerHistory { estimate, recent: self.recent.clone() }
     }
 
     /// Continues with a stored history. Call it after [`Self::with_recovery`], and before the first event.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_history(mut self, history: PeerHistory<T>) -> Self {
         if let Some(pace) = &mut self.catch_up {
@@ -309,7 +307,6 @@ impl<T: Scalar> PeerMachine<T> {
     }
 
     /// Returns whether another node has sent in a round for which this node is still training.
-    #[doc(hidden)]
     pub fn is_overtaken(&self) -> bool {
         self.catch_up
             .as_ref()
@@ -318,7 +315,6 @@ impl<T: Scalar> PeerMachine<T> {
 
     /// Makes the node skip its training in every round that another node reaches, including the last. It takes effect
     /// with the next event.
-    #[doc(hidden)]
     pub fn set_stuck(&mut self, is_stuck: bool) {
         if let Some(pace) = &mut self.catch_up {
             pace.is_stuck = is_stuck;
@@ -327,7 +323,6 @@ impl<T: Scalar> PeerMachine<T> {
 
     /// Returns the sender's step if a message shows that the others have trained on while this node stood still. Its model
     /// is then outdated. Call it before handling the message.
-    #[doc(hidden)]
     pub fn left_behind_at(&self, message: &Envelope<T>) -> Option<u64> {
         let pace = self.catch_up.as_ref()?;
         let end = pace.last_training + pace.repeats;

@@ -49,7 +49,6 @@ mod vector;
 mod weights;
 
 use crate::{Mass, MixingError, kernel::Scalar, report::MixingMode};
-#[doc(hidden)]
 pub use catch_up::CURRENT_ROUNDS;
 use catch_up::CatchUp;
 pub use custom::CustomRequest;
@@ -59,7 +58,6 @@ use events::Outbox;
 pub use events::{MachineError, PeerAction, PeerEvent, PeerMachineConfig, RoundBarrier};
 use exchange::ExchangeContext;
 use graph::EpochGraph;
-#[doc(hidden)]
 pub use history::PeerHistory;
 pub use membership::{Member, Membership};
 pub use message::{Envelope, MessageBody, Payload, RefusalReason, Transfer, TransferKind, TransferVerdict};
@@ -74,7 +72,6 @@ use std::{
 use transfer::TransferHandler;
 use vector::BufferPool;
 pub use vector::CowVector;
-#[doc(hidden)]
 pub use weights::{NEGLIGIBLE, WeightingRule};
 
 /// The state machine of one peer.

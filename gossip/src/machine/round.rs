@@ -21,7 +21,6 @@ use std::sync::Arc;
 impl<T: Scalar> PeerMachine<T> {
     /// Makes the node put its weight into the mixing, and keep old values out of its model. Call it before the first
     /// event, also after resuming, and whenever `rule` changes.
-    #[doc(hidden)]
     pub fn set_weighting(&mut self, rule: WeightingRule) {
         if self.weighting.as_ref() != Some(&rule) {
             self.weighting = Some(rule);
@@ -40,7 +39,6 @@ impl<T: Scalar> PeerMachine<T> {
     ///
     /// If all nodes have equally curved losses, the mean with these weights is the pooled optimum however far apart the
     /// nodes are.
-    #[doc(hidden)]
     pub fn final_weight(&self) -> Option<f64> {
         let rule = self.weighting.as_ref().filter(|rule| self.config.weighted && !rule.scales_steps)?;
         let (membership, me) = (&self.state.membership, self.state.me);
@@ -50,7 +48,6 @@ impl<T: Scalar> PeerMachine<T> {
 
     /// Makes the node prepare [`Self::final_model`] for a run of `rounds` rounds with `repeats` mixing steps each. Call it
     /// before the first event, also after resuming.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_final_mean(mut self, rounds: u64, repeats: u64) -> Self {
         self.length = Some(RunLength { rounds, repeats: repeats.max(1) });
@@ -58,7 +55,6 @@ impl<T: Scalar> PeerMachine<T> {
     }
 
     /// Returns this node's part of the final mean after the last round, or `None` if it has no mass.
-    #[doc(hidden)]
     pub fn final_model(&self) -> Option<Arc<Vec<T>>> {
         let model = self.model()?;
         Some(self.recent.as_ref().map(|recent| Arc::new(recent.mean_with(&model))).unwrap_or(model))
@@ -153,7 +149,6 @@ impl<T: Scalar> PeerMachine<T> {
     }
 
     /// Returns the ids of the reachable peers for which the round is waiting.
-    #[doc(hidden)]
     pub fn awaited(&self) -> impl Iterator<Item = u64> {
         let is_waiting = matches!(self.state.phase, RoundPhase::Waiting { .. });
         let is_awaited = move |link: &&LinkLedger<T>| {

@@ -7,7 +7,7 @@ use super::{
 use crate::error::{Failure, Result};
 use data::{
     TableOptions,
-    internal::{is_missing_label, label_key},
+    table::loading::raw::{is_missing_label, label_key},
 };
 use std::collections::BTreeMap;
 

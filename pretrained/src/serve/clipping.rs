@@ -5,7 +5,7 @@
 
 use crate::error::Result;
 use rand_chacha::rand_core::Rng;
-use starling_candle::internal::{NORM_MARGIN, add_clipped, layer_lengths};
+use starling_candle::unstable::{NORM_MARGIN, add_clipped, layer_lengths};
 use transformer::{Model, Sample};
 
 #[derive(Debug, Clone, Copy)]

@@ -5,9 +5,9 @@
 
 mod clipping;
 
-use crate::conventions::{self, Conventions};
 use crate::{
     checkpoint::Checkpoint,
+    conventions::{self, Conventions},
     dataset::{self, Dataset, Item},
     error::{Failure, Result},
     evaluate,
@@ -21,7 +21,7 @@ use data::{DataSource, Split};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use spec::pretrained::FineTuning;
-use starling_candle::internal::{Connection, SharedVectors, VectorLayout, error_response};
+use starling_candle::unstable::{Connection, SharedVectors, VectorLayout, error_response};
 use std::fs::File;
 use transformer::{Device, Model, Sample};
 

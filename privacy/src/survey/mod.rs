@@ -299,7 +299,7 @@ impl Survey {
 
 #[cfg(test)]
 mod tests {
-    use rand_chacha_09::{ChaCha8Rng, rand_core::SeedableRng};
+    use rand_chacha::{ChaCha8Rng, rand_core::SeedableRng};
     use rand_distr::{Distribution as _, StandardNormal};
 
     use super::*;

@@ -8,12 +8,10 @@ use data::{
     formats::{cifar_binary::CifarBinary, idx::IdxSource, parquet::ParquetSource},
 };
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
-use proto::{
-    digest::Digest,
-    names::{RunId, WorkerName},
-};
+use proto::digest::Digest;
 use spec::{
     DataSpec, PartitionSpec,
+    names::{RunId, WorkerName},
     schema::{Schema, SiteDescription, negotiate_schema},
 };
 use std::{

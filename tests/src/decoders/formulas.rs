@@ -1,7 +1,7 @@
 //! Fuzzes the formulas of regressions and the expressions of filters and derived columns. Sites parse both.
 
 use expressions::{Expression, Type, Value};
-use proto::spec::RunSpec;
+use spec::RunSpec;
 
 pub(super) const SAMPLES: [&str; 6] = [
     "ill ~ age * sex + log(crp) + I(age^2) + factor(ward) - 1",

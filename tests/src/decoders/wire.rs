@@ -12,9 +12,11 @@ use proto::{
     digest::Digest,
     event::{RoundMetrics, RunEvent},
     messages::{FramedMessage as _, MessageStream},
-    names::{RunId, WorkerName},
-    spec::{RunSpec, SpecError},
     v1::{self, coordinator_message::Body},
+};
+use spec::{
+    RunSpec, SpecError,
+    names::{RunId, WorkerName},
 };
 use std::sync::Arc;
 use tonic::Status;

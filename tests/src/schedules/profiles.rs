@@ -3,7 +3,7 @@
 
 use crate::schedules::{ByzantineBehaviour, FaultRates, Millis, NoiseSetting, Schedule};
 use algorithms::{compress::DownloadFormat, seed, staleness::StalenessWeight};
-use proto::spec::AsyncSpec;
+use spec::AsyncSpec;
 
 /// A named family of fault schedules.
 #[derive(Debug, Clone, Copy)]

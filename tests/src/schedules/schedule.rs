@@ -2,7 +2,7 @@
 
 use crate::schedules::{ByzantineBehaviour, FaultRates, Millis, Mutation, NoiseSetting};
 use algorithms::{Params, compress::DownloadFormat};
-use proto::spec::{AsyncSpec, RunSpec, SpecError};
+use spec::{AsyncSpec, RunSpec, SpecError};
 
 /// Reason why a schedule cannot be run.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

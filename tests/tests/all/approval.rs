@@ -16,9 +16,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use worker::{
     Config,
-    consent::{self, ReviewState},
-    policy::{AllowedRuns, SitePolicy},
+    config::policy::{AllowedRuns, SitePolicy},
     secure::SecureConfig,
+    site::consent::{self, ReviewState},
 };
 
 fn require_approval(config: &mut Config) {

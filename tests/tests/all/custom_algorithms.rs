@@ -5,10 +5,10 @@ use algorithms::custom::AlgorithmProgram;
 use data::Split;
 use proto::{
     digest::Digest,
-    spec::RunSpec,
     v1::{Hello, RunState, worker_message::Body as WorkerBody},
 };
 use simulation::training::{self, SimulationSetup, StopSignal};
+use spec::RunSpec;
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
     model_host::digits,
@@ -17,7 +17,7 @@ use starling_tests::{
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use worker::custom_algorithms::{AlgorithmPolicy, AllowedCustomAlgorithms};
+use worker::config::custom_algorithms::{AlgorithmPolicy, AllowedCustomAlgorithms};
 
 const CLIENTS: usize = 3;
 
@@ -98,8 +98,9 @@ async fn a_federation_matches_the_simulation_exactly() {
 #[ignore = "slow: runs a federation"]
 async fn a_worker_runs_what_its_owner_has_allowed() {
     let text = spec("Leash", "").replace("\nsize = 2\n", "\n").replace("min_workers = 3", "min_workers = 1");
-    let allowed =
-        worker::custom_algorithms::digest(&AlgorithmProgram::read(&program("Leash")).expect("a program"));
+    let allowed = worker::config::custom_algorithms::digest(
+        &AlgorithmProgram::read(&program("Leash")).expect("a program"),
+    );
     for (own, state) in [
         (AllowedCustomAlgorithms::default(), RunState::Failed),
         (AllowedCustomAlgorithms::Listed(vec![Digest::hash(b"another")]), RunState::Failed),

@@ -5,13 +5,13 @@ use proto::{
     chunk::{bytes_of, chunks},
     event::RunEvent,
     model::{ConstantTensor, FileParts, InitialModelData, ModelParts},
-    spec::RunSpec,
     v1::{
         ExportRequest, Hello, ModelOffer, RejectReason, RunState, UploadHeader, UploadRequest,
         coordinator_message::Body, submit_run_from_request::First, upload_request::Body as UploadBody,
         worker_message::Body as WorkerBody,
     },
 };
+use spec::RunSpec;
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
     model_host::DATA,

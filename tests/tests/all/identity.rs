@@ -126,7 +126,7 @@ impl Client {
     }
 
     async fn runs(&mut self) -> Result<Vec<v1::RunSummary>, Status> {
-        self.operator.list_runs(v1::ListRunsRequest {}).await.map(|reply| reply.into_inner().runs)
+        self.operator.list_runs(v1::ListRunsRequest::default()).await.map(|reply| reply.into_inner().runs)
     }
 
     async fn submit(&mut self, rounds: u32) -> Result<v1::RunSummary, Status> {
@@ -293,7 +293,8 @@ async fn a_token_lets_one_machine_join_once() {
     let bundle = join(&lost, "", "o.pem").await.unwrap();
     assert_eq!(Client::new(site.channel(&bundle).await).runs().await.unwrap().len(), 0);
 
-    let listed = admin.access.list_identities(v1::ListIdentitiesRequest {}).await.unwrap().into_inner();
+    let listed =
+        admin.access.list_identities(v1::ListIdentitiesRequest::default()).await.unwrap().into_inner();
     let names: Vec<&str> = listed.identities.iter().map(|holder| holder.name.as_str()).collect();
     assert_eq!(names, ["w1", "w4", "o", "admin"]);
     assert_eq!(listed.tokens.len(), 0, "used and expired ones are not shown");

@@ -2,7 +2,8 @@
 //! about third parties must not redirect them, and the run must continue.
 
 use identity::{CertificateAuthority, ValidityPeriod};
-use proto::{current, peers, spec::RunSpec, v1};
+use proto::{peers, v1};
+use spec::RunSpec;
 use starling_tests::{
     honest_peer::{HonestPeer, bundle},
     peer_client::PeerStatusClient,
@@ -107,7 +108,7 @@ async fn a_peer_cannot_impersonate_another() {
     let status_client = PeerStatusClient::new(&bundle(&authority, "mallory"));
     let spec = RunSpec::from_toml(RUN).unwrap();
     let impostor = Impostor { asker: status_client, run: blake3_of(&spec) };
-    let begun = |status: &current::PeerStatusReply| status.round >= 2;
+    let begun = |status: &v1::PeerStatusReply| status.round >= 2;
     let (at_a, at_b) = (
         impostor.asker.wait_for_status(a.address, begun).await,
         impostor.asker.wait_for_status(b.address, begun).await,

@@ -21,7 +21,7 @@ use training::{
     ClientRound, LocalNoise, LocalResult, NoiseShareEncoder, PrivacyPlan, RoundScale, TrainError, TrainJob,
     UploadPrivacy, integers,
 };
-use worker::{ledger::PrivacyLedgers, secure::SecureConfig};
+use worker::{secure::SecureConfig, site::ledger::PrivacyLedgers};
 
 const D: usize = 70;
 const ROUND: u64 = 2;

@@ -2,7 +2,8 @@
 //! delay the run.
 
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
-use proto::{current, peers, spec::RunSpec, v1};
+use proto::{peers, v1};
+use spec::RunSpec;
 use starling_tests::{
     honest_peer::HonestPeer,
     peer_client::{PeerStatusClient, STATUS_TIMEOUT},
@@ -72,7 +73,7 @@ async fn try_everything(
         refused(client.hand(futures::stream::iter([header])).await, "a share");
     }
     refused(client.leave_run(v1::LeaveRunRequest {}).await, "an order");
-    refused(client.model(current::ModelRequest::default()).await, "a wish for the model");
+    refused(client.model(v1::ModelRequest::default()).await, "a wish for the model");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -109,9 +110,8 @@ async fn an_observer_sees_all_peers_without_becoming_a_member() {
     }
     // The run must not wait for observers or count them as members, and its mass must be unchanged.
     let operator = PeerStatusClient::new(&bundle(&authority, Role::Operator, "anna"));
-    let sum = |ends: &[current::PeerStatusReply], of: fn(&current::PeerStatusReply) -> f64| {
-        ends.iter().map(of).sum::<f64>()
-    };
+    let sum =
+        |ends: &[v1::PeerStatusReply], of: fn(&v1::PeerStatusReply) -> f64| ends.iter().map(of).sum::<f64>();
     let started = Instant::now();
     let ends = loop {
         let mut ends = Vec::new();

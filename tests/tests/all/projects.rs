@@ -3,7 +3,7 @@
 use crate::identity::TlsCoordinator;
 use futures::{StreamExt, TryStreamExt, stream};
 use identity::{Identity, Role, SigningRequest};
-use proto::current::{
+use proto::v1::{
     self, access_client::AccessClient, coordinator_message::Body, fleet_client::FleetClient,
     operator_client::OperatorClient, submit_run_from_request::First, worker_message::Body as WorkerBody,
 };
@@ -23,9 +23,9 @@ fn run_file(project: &str, name: &str) -> String {
     )
 }
 
-fn membership(project: &str, name: &str, role: &str) -> current::SetProjectMemberRequest {
-    let member = current::ProjectMember { name: name.into(), role: role.into(), label: String::new() };
-    current::SetProjectMemberRequest { project: project.into(), member: Some(member) }
+fn membership(project: &str, name: &str, role: &str) -> v1::SetProjectMemberRequest {
+    let member = v1::ProjectMember { name: name.into(), role: role.into(), label: String::new() };
+    v1::SetProjectMemberRequest { project: project.into(), member: Some(member) }
 }
 
 /// The projects `own` and `secret`, each with a site, a catalogue entry, a ledger, an active run and a deleted one.
@@ -53,7 +53,7 @@ impl TwoProjects {
 
     async fn add_project(&mut self, project: &str) {
         let (site, dataset) = (format!("{project}-site"), format!("{project}-data"));
-        let created = current::ChangeProjectRequest {
+        let created = v1::ChangeProjectRequest {
             project: project.into(),
             create: true,
             add_sites: vec![site.clone()],
@@ -63,10 +63,9 @@ impl TwoProjects {
         self.operator.change_project(created).await.unwrap();
         // Each site also holds the other project's data set.
         let datasets = vec!["own-data".to_owned(), "secret-data".to_owned()];
-        let entry =
-            |dataset: &String| current::CatalogueEntry { dataset: dataset.clone(), ..Default::default() };
-        let catalogue = current::CatalogueUpdate { entries: datasets.iter().map(entry).collect() };
-        let hello = current::Hello {
+        let entry = |dataset: &String| v1::CatalogueEntry { dataset: dataset.clone(), ..Default::default() };
+        let catalogue = v1::CatalogueUpdate { entries: datasets.iter().map(entry).collect() };
+        let hello = v1::Hello {
             protocol_version: proto::PROTOCOL_VERSION,
             worker: site.clone(),
             capabilities: vec![proto::PROJECTS.to_owned()],
@@ -75,28 +74,24 @@ impl TwoProjects {
         };
         let heartbeats = stream::repeat(()).then(async |()| {
             tokio::time::sleep(Duration::from_millis(20)).await;
-            WorkerBody::Heartbeat(current::Heartbeat::default())
+            WorkerBody::Heartbeat(v1::Heartbeat::default())
         });
         let messages =
             stream::iter([WorkerBody::Hello(hello), WorkerBody::Catalogue(catalogue)]).chain(heartbeats);
         let mut fleet =
             FleetClient::new(self.coordinator.channel(&self.coordinator.issue(Role::Worker, &site)).await);
-        let session = fleet.session(messages.map(|body| current::WorkerMessage { body: Some(body) })).await;
+        let session = fleet.session(messages.map(|body| v1::WorkerMessage { body: Some(body) })).await;
         let mut session = session.unwrap().into_inner();
         // The echo of a heartbeat follows the stored catalogue.
         while !matches!(session.message().await.unwrap().unwrap().body, Some(Body::Heartbeat(_))) {}
         tokio::spawn(session.count());
         for name in ["run", "deleted"] {
-            self.operator
-                .submit_run(current::SubmitRunRequest { spec: run_file(project, name) })
-                .await
-                .unwrap();
+            self.operator.submit_run(v1::SubmitRunRequest { spec: run_file(project, name) }).await.unwrap();
         }
         let run = format!("{project}-deleted");
-        let cancel =
-            current::ControlRunRequest { run: run.clone(), command: current::RunCommand::Cancel.into() };
+        let cancel = v1::ControlRunRequest { run: run.clone(), command: v1::RunCommand::Cancel.into() };
         self.operator.control_run(cancel).await.unwrap();
-        self.operator.delete_run(current::RunRequest { run }).await.unwrap();
+        self.operator.delete_run(v1::RunRequest { run }).await.unwrap();
     }
 
     async fn member(&self, name: &str) -> Channel {
@@ -106,20 +101,14 @@ impl TwoProjects {
 
     /// Returns what an operator sees of the project `secret`.
     async fn secret_state(&mut self) -> String {
-        let filter = Some(current::RunFilter { project: "secret".into(), ..Default::default() });
-        let runs = self
-            .operator
-            .list_runs(current::ListRunsRequest { page: None, filter })
-            .await
-            .unwrap()
-            .into_inner();
+        let filter = Some(v1::RunFilter { project: "secret".into(), ..Default::default() });
+        let runs =
+            self.operator.list_runs(v1::ListRunsRequest { page: None, filter }).await.unwrap().into_inner();
         let runs: Vec<_> = runs.runs.iter().map(|run| (&run.id, run.state, run.rounds)).collect();
-        let project = text(
-            self.operator.list_projects(current::ListProjectsRequest { project: "secret".into() }).await,
-        );
-        let ledger = text(
-            self.operator.read_ledgers(current::ReadLedgersRequest { dataset: "secret-data".into() }).await,
-        );
+        let project =
+            text(self.operator.list_projects(v1::ListProjectsRequest { project: "secret".into() }).await);
+        let ledger =
+            text(self.operator.read_ledgers(v1::ReadLedgersRequest { dataset: "secret-data".into() }).await);
         format!("{runs:?} {:?} {:?}", project.unwrap(), ledger.unwrap())
     }
 }
@@ -156,39 +145,37 @@ async fn call_about_run(
     run: &str,
 ) -> Option<Result<String, Status>> {
     let (mut operator, run, spec) = (OperatorClient::new(channel), run.to_owned(), run_file(project, "new"));
-    let signature = Some(current::RunSignature::default());
+    let signature = Some(v1::RunSignature::default());
     let from =
-        current::SubmitRunFromRequest { spec: run_file("own", "from"), first: Some(First::Run(run.clone())) };
+        v1::SubmitRunFromRequest { spec: run_file("own", "from"), first: Some(First::Run(run.clone())) };
     Some(match call {
-        "SubmitRun" => text(operator.submit_run(current::SubmitRunRequest { spec }).await),
+        "SubmitRun" => text(operator.submit_run(v1::SubmitRunRequest { spec }).await),
         "SubmitRunFrom" => text(operator.submit_run_from(from).await),
         "SubmitSignedRun" => {
-            let run = Some(current::SubmitRunFromRequest { spec, first: None });
-            text(operator.submit_signed_run(current::SubmitSignedRunRequest { run, signature }).await)
+            let run = Some(v1::SubmitRunFromRequest { spec, first: None });
+            text(operator.submit_signed_run(v1::SubmitSignedRunRequest { run, signature }).await)
         }
         "CheckSites" => {
-            text(operator.check_sites(current::CheckSitesRequest { spec, ..Default::default() }).await)
+            text(operator.check_sites(v1::CheckSitesRequest { spec, ..Default::default() }).await)
         }
-        "SignRun" => text(operator.sign_run(current::SignRunRequest { run, signature }).await),
-        "CopyRun" => text(operator.copy_run(current::CopyRunRequest { run, ..Default::default() }).await),
-        "ReadRunCode" => {
-            text(operator.read_run_code(current::RunCodeRequest { run, wants_archive: true }).await)
-        }
-        "ShowRun" => text(operator.show_run(current::RunRequest { run }).await),
-        "WatchRun" => first(operator.watch_run(current::WatchRunRequest { run, from: 0 }).await).await,
+        "SignRun" => text(operator.sign_run(v1::SignRunRequest { run, signature }).await),
+        "CopyRun" => text(operator.copy_run(v1::CopyRunRequest { run, ..Default::default() }).await),
+        "ReadRunCode" => text(operator.read_run_code(v1::RunCodeRequest { run, wants_archive: true }).await),
+        "ShowRun" => text(operator.show_run(v1::RunRequest { run }).await),
+        "WatchRun" => first(operator.watch_run(v1::WatchRunRequest { run, from: 0 }).await).await,
         "ControlRun" => {
-            let command = current::RunCommand::Pause.into();
-            text(operator.control_run(current::ControlRunRequest { run, command }).await)
+            let command = v1::RunCommand::Pause.into();
+            text(operator.control_run(v1::ControlRunRequest { run, command }).await)
         }
-        "DeleteRun" => text(operator.delete_run(current::RunRequest { run }).await),
-        "ExtendRun" => text(operator.extend_run(current::ExtendRunRequest { run, rounds: 1 }).await),
+        "DeleteRun" => text(operator.delete_run(v1::RunRequest { run }).await),
+        "ExtendRun" => text(operator.extend_run(v1::ExtendRunRequest { run, rounds: 1 }).await),
         "ForgetWorker" => {
             let request =
-                current::ForgetWorkerRequest { run, worker: format!("{project}-site"), ..Default::default() };
+                v1::ForgetWorkerRequest { run, worker: format!("{project}-site"), ..Default::default() };
             text(operator.forget_worker(request).await)
         }
         "ExportRun" => {
-            first(operator.export_run(current::ExportRequest { run, ..Default::default() }).await).await
+            first(operator.export_run(v1::ExportRequest { run, ..Default::default() }).await).await
         }
         _ => return None,
     })
@@ -201,40 +188,38 @@ async fn call_about_project(channel: Channel, call: &str, project: &str) -> Opti
         (OperatorClient::new(channel), project.to_owned(), named("data"), "a test".to_owned());
     Some(match call {
         "ListRuns" => {
-            let filter = Some(current::RunFilter { project, ..Default::default() });
-            text(operator.list_runs(current::ListRunsRequest { page: None, filter }).await)
+            let filter = Some(v1::RunFilter { project, ..Default::default() });
+            text(operator.list_runs(v1::ListRunsRequest { page: None, filter }).await)
         }
-        "ListWorkers" => operator.list_workers(current::ListWorkersRequest::default()).await.map(|list| {
+        "ListWorkers" => operator.list_workers(v1::ListWorkersRequest::default()).await.map(|list| {
             let workers = list.into_inner().workers.into_iter();
             format!(
                 "{:?}",
-                workers.map(|worker| current::WorkerSummary { silent_ms: 0, ..worker }).collect::<Vec<_>>()
+                workers.map(|worker| v1::WorkerSummary { silent_ms: 0, ..worker }).collect::<Vec<_>>()
             )
         }),
         "ReleaseWorker" => {
-            text(operator.release_worker(current::ReleaseWorkerRequest { worker: named("site") }).await)
+            text(operator.release_worker(v1::ReleaseWorkerRequest { worker: named("site") }).await)
         }
-        "ReadLedgers" => text(operator.read_ledgers(current::ReadLedgersRequest { dataset }).await),
-        "ResetLedger" => text(operator.reset_ledger(current::ResetLedgerRequest { dataset, reason }).await),
-        "ReadCatalogue" => text(
-            operator.read_catalogue(current::ReadCatalogueRequest { dataset, ..Default::default() }).await,
-        ),
-        "ListProjects" => text(operator.list_projects(current::ListProjectsRequest { project }).await),
+        "ReadLedgers" => text(operator.read_ledgers(v1::ReadLedgersRequest { dataset }).await),
+        "ResetLedger" => text(operator.reset_ledger(v1::ResetLedgerRequest { dataset, reason }).await),
+        "ReadCatalogue" => {
+            text(operator.read_catalogue(v1::ReadCatalogueRequest { dataset, ..Default::default() }).await)
+        }
+        "ListProjects" => text(operator.list_projects(v1::ListProjectsRequest { project }).await),
         "ChangeProject" => {
             let request =
-                current::ChangeProjectRequest { project, add_sites: vec!["*".into()], ..Default::default() };
+                v1::ChangeProjectRequest { project, add_sites: vec!["*".into()], ..Default::default() };
             text(operator.change_project(request).await)
         }
         "SetProjectMember" => text(operator.set_project_member(membership(&project, "guest", "lead")).await),
-        "DeleteProject" => text(operator.delete_project(current::DeleteProjectRequest { project }).await),
+        "DeleteProject" => text(operator.delete_project(v1::DeleteProjectRequest { project }).await),
         "OfferWeights" => first(operator.offer_weights(stream::empty()).await).await,
-        "UploadCode" => text(operator.upload_code(current::CodeArchive::default()).await),
-        "Backup" => first(operator.backup(current::BackupRequest::default()).await).await,
-        "ReadReconciliation" => {
-            text(operator.read_reconciliation(current::ReadReconciliationRequest {}).await)
-        }
+        "UploadCode" => text(operator.upload_code(v1::CodeArchive::default()).await),
+        "Backup" => first(operator.backup(v1::BackupRequest::default()).await).await,
+        "ReadReconciliation" => text(operator.read_reconciliation(v1::ReadReconciliationRequest {}).await),
         "OverrideReconciliation" => {
-            text(operator.override_reconciliation(current::OverrideReconciliationRequest { reason }).await)
+            text(operator.override_reconciliation(v1::OverrideReconciliationRequest { reason }).await)
         }
         _ => return None,
     })
@@ -248,36 +233,32 @@ async fn make_call(channel: &Channel, call: &str, project: &str, run: &str) -> R
         return reply;
     }
     let (mut access, mut fleet) = (AccessClient::new(channel.clone()), FleetClient::new(channel.clone()));
-    let (role, name) = (current::Role::Worker.into(), format!("{project}-site"));
+    let (role, name) = (v1::Role::Worker.into(), format!("{project}-site"));
     match call {
-        "Enrol" => text(access.enrol(current::EnrolRequest::default()).await),
+        "Enrol" => text(access.enrol(v1::EnrolRequest::default()).await),
         "Renew" => {
             let folder = tempfile::tempdir().unwrap();
             let request = SigningRequest::open(&folder.path().join("key.pem")).unwrap().der().unwrap();
-            let renewed = access.renew(current::RenewRequest { request }).await?.into_inner().certificate;
+            let renewed = access.renew(v1::RenewRequest { request }).await?.into_inner().certificate;
             let holder = Identity::from_certificate(&renewed.into()).unwrap();
             Ok(holder.member().expect("a renewal keeps the role").to_owned())
         }
-        "ReadSignInSettings" => {
-            text(access.read_sign_in_settings(current::ReadSignInSettingsRequest {}).await)
-        }
-        "SignIn" => text(access.sign_in(current::SignInRequest::default()).await),
-        "CreateSignInLink" => text(access.create_sign_in_link(current::CreateSignInLinkRequest {}).await),
+        "ReadSignInSettings" => text(access.read_sign_in_settings(v1::ReadSignInSettingsRequest {}).await),
+        "SignIn" => text(access.sign_in(v1::SignInRequest::default()).await),
+        "CreateSignInLink" => text(access.create_sign_in_link(v1::CreateSignInLinkRequest {}).await),
         "CreateToken" => {
-            text(access.create_token(current::CreateTokenRequest { role, name, valid_s: 9, uses: 1 }).await)
+            text(access.create_token(v1::CreateTokenRequest { role, name, valid_s: 9, uses: 1 }).await)
         }
-        "ListIdentities" => text(access.list_identities(current::ListIdentitiesRequest::default()).await),
-        "RevokeIdentity" => text(access.revoke_identity(current::RevokeIdentityRequest { role, name }).await),
-        "RestoreIdentity" => {
-            text(access.restore_identity(current::RevokeIdentityRequest { role, name }).await)
-        }
-        "ReadAudit" => first(access.read_audit(current::ReadAuditRequest::default()).await).await,
+        "ListIdentities" => text(access.list_identities(v1::ListIdentitiesRequest::default()).await),
+        "RevokeIdentity" => text(access.revoke_identity(v1::RevokeIdentityRequest { role, name }).await),
+        "RestoreIdentity" => text(access.restore_identity(v1::RevokeIdentityRequest { role, name }).await),
+        "ReadAudit" => first(access.read_audit(v1::ReadAuditRequest::default()).await).await,
         "Session" => first(fleet.session(stream::empty()).await).await,
-        "Fetch" => first(fleet.fetch(current::FetchRequest::default()).await).await,
+        "Fetch" => first(fleet.fetch(v1::FetchRequest::default()).await).await,
         "Upload" => first(fleet.upload(stream::empty()).await).await,
         "Exchange" => {
-            let mut link = current::link_test_client::LinkTestClient::new(channel.clone());
-            text(link.exchange(current::LinkTestRequest::default()).await)
+            let mut link = v1::link_test_client::LinkTestClient::new(channel.clone());
+            text(link.exchange(v1::LinkTestRequest::default()).await)
         }
         _ => panic!("add the new call {call} to this test"),
     }
@@ -346,8 +327,8 @@ async fn runs_record_their_project_submitter_description_and_tags() {
     let mut federation = TwoProjects::start().await;
     let mut analyst = OperatorClient::new(federation.member("analyst").await);
     let spec = format!("description='A pilot'\ntags=['a','b']\n{}", run_file("own", "mine"));
-    let run = analyst.submit_run(current::SubmitRunRequest { spec }).await.unwrap().into_inner().id;
-    let detail = analyst.show_run(current::RunRequest { run: run.clone() }).await.unwrap().into_inner();
+    let run = analyst.submit_run(v1::SubmitRunRequest { spec }).await.unwrap().into_inner().id;
+    let detail = analyst.show_run(v1::RunRequest { run: run.clone() }).await.unwrap().into_inner();
     let metadata = detail.metadata.unwrap();
     assert_eq!(
         [metadata.project, metadata.submitter, metadata.description],
@@ -358,10 +339,10 @@ async fn runs_record_their_project_submitter_description_and_tags() {
     // A watcher who leaves the project receives no further event.
     let mut viewer = OperatorClient::new(federation.member("viewer").await);
     let mut events =
-        viewer.watch_run(current::WatchRunRequest { run: run.clone(), from: 0 }).await.unwrap().into_inner();
+        viewer.watch_run(v1::WatchRunRequest { run: run.clone(), from: 0 }).await.unwrap().into_inner();
     events.message().await.unwrap();
     federation.operator.set_project_member(membership("own", "viewer", "")).await.unwrap();
-    let cancel = current::ControlRunRequest { run, command: current::RunCommand::Cancel.into() };
+    let cancel = v1::ControlRunRequest { run, command: v1::RunCommand::Cancel.into() };
     analyst.control_run(cancel).await.expect("an analyst controls its own runs");
     assert_eq!(events.try_collect::<Vec<_>>().await.unwrap_err().code(), Code::PermissionDenied);
 }

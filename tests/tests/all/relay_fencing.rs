@@ -4,13 +4,10 @@ use futures::{
     StreamExt,
     stream::{self, BoxStream},
 };
-use proto::{
-    current::{
-        Chunk, CoordinatorMessage, FetchRequest, UploadReply, UploadRequest, Welcome, WorkerMessage,
-        coordinator_message::Body,
-        fleet_server::{Fleet, FleetServer},
-    },
-    v1::coordinator_message::Body as Received,
+use proto::v1::{
+    Chunk, CoordinatorMessage, FetchRequest, UploadReply, UploadRequest, Welcome, WorkerMessage,
+    coordinator_message::{Body, Body as Received},
+    fleet_server::{Fleet, FleetServer},
 };
 use starling_tests::{
     operator::channel,

@@ -2,7 +2,7 @@
 //! crashed, and the other peers continue without losing mass.
 
 use identity::{CertificateAuthority, IdentityBundle, RevocationList, Role, ValidityPeriod};
-use proto::{current, v1};
+use proto::v1;
 use starling_tests::{
     honest_peer::HonestPeer,
     peer_client::{PeerStatusClient, STATUS_TIMEOUT},
@@ -33,12 +33,12 @@ async fn revoke(
     operator.client(at).revoke(request).await.map(|reply| reply.into_inner().number)
 }
 
-fn live(status: &current::PeerStatusReply) -> Vec<&str> {
+fn live(status: &v1::PeerStatusReply) -> Vec<&str> {
     let live = status.members.iter().filter(|member| member.live);
     live.map(|member| member.name.as_str()).collect()
 }
 
-fn at_work(status: &current::PeerStatusReply) -> bool {
+fn at_work(status: &v1::PeerStatusReply) -> bool {
     status.round >= 3 && live(status).len() == 3
 }
 
@@ -91,8 +91,7 @@ async fn a_peer_revoked_mid_run_is_fenced_and_the_others_continue() {
     let refusal = revoke(&scene.operator, a.address, &after_loss).await.unwrap_err();
     assert!(refusal.message().contains("omits the earlier revocation of c"), "{refusal}");
     for peer in [&a, &b] {
-        let without =
-            |status: &current::PeerStatusReply| live(status) == ["a", "b"] || live(status) == ["b", "a"];
+        let without = |status: &v1::PeerStatusReply| live(status) == ["a", "b"] || live(status) == ["b", "a"];
         let start_round = scene.operator.wait_for_status(peer.address, without).await.round;
         scene.operator.wait_for_status(peer.address, |status| status.round > start_round + 5).await;
         let start_round = Instant::now();

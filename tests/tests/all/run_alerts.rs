@@ -13,7 +13,7 @@ use starling_tests::{
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use worker::policy::SitePolicy;
+use worker::config::policy::SitePolicy;
 
 const FLAT: &str = "model={kind='flat',parameters=8}\ndata={name='digits'}\n";
 const PARTITIONED: &str = "name='r'\nrounds=2\nmodel={kind='linear'}\ndata={name='digits',partition={kind='iid'}}\nlocal={steps=1}\n";

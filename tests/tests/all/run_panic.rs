@@ -1,10 +1,8 @@
 //! Tests that operators learn of a panic in a run's task, and that a restart continues the run.
 
 use coordinator::{EvaluationTotals, HostError, HostedModel, ModelHost};
-use proto::{
-    spec::RunSpec,
-    v1::{self, operator_client::OperatorClient},
-};
+use proto::v1::{self, operator_client::OperatorClient};
+use spec::RunSpec;
 use starling_tests::{
     federation::{TestCoordinator, TestWorker, TrainerKind},
     model_host::TestModelHost,

@@ -4,10 +4,10 @@ use data::Split;
 use proto::{
     event::{BestRound, RunEvent},
     model::{InitialModelData, ModelParts},
-    spec::RunSpec,
     v1::{ExportRequest, RunState},
 };
 use simulation::training::{self, SimulationOutcome, SimulationSetup, StopSignal};
+use spec::RunSpec;
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
     model_host::digits,

@@ -3,8 +3,9 @@
 
 use data::{Dataset, Split};
 use masks::FederationSecret;
-use proto::{digest::Digest, event::RoundMetrics, spec::RunSpec};
+use proto::{digest::Digest, event::RoundMetrics};
 use simulation::training::{self, SimulationOutcome, SimulationSetup, StopSignal};
+use spec::RunSpec;
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
     model_host::digits,

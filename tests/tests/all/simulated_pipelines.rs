@@ -16,8 +16,7 @@ use starling_tests::{federation::TestFederation, model_host::digits, relay::Test
 use std::{collections::BTreeSet, net::SocketAddr, path::Path, sync::Arc};
 use tokio::task::JoinSet;
 use training::{
-    LocalNoise, LocalResult, PrivacyPlan, ProgressCallback, Train, TrainError, TrainJob,
-    internal::forward_train,
+    LocalNoise, LocalResult, PrivacyPlan, ProgressCallback, Train, TrainError, TrainJob, forward_train,
 };
 use worker::{Trainers, secure::SecureConfig};
 

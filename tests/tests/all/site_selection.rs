@@ -15,8 +15,8 @@ use starling_tests::{
     stub_trainers::ShrinkTrainer,
 };
 use worker::{
-    disclosures::{DisclosureKind, DisclosureLog},
-    policy::SitePolicy,
+    config::policy::SitePolicy,
+    site::disclosures::{DisclosureKind, DisclosureLog},
 };
 
 const LINEAR: &str = "name='r'\nrounds=1\nmodel={kind='linear'}\ndata={name='digits'}\nlocal={steps=1}\n";

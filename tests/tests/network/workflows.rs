@@ -19,9 +19,11 @@ use std::{fmt::Write as _, future::pending, path::Path, sync::Arc, time::Duratio
 use tokio::time::sleep;
 use turmoil::Sim;
 use worker::{
-    consent::{self, ReviewState},
-    ledger::PrivacyLedgers,
     secure::SecureConfig,
+    site::{
+        consent::{self, ReviewState},
+        ledger::PrivacyLedgers,
+    },
 };
 
 const COHORT: &str = "cohort.min_workers = 3\ncohort.deadline_s = 600\ncohort.rejoin_s = 600\n";

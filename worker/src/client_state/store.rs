@@ -3,13 +3,16 @@
 //! Files are replaced atomically. An unreadable file is left in place for the site owner to inspect.
 
 use super::{DurableClientState, StateFileError, StateOwner, StoredRunIndex, file};
-use crate::site::model_states::{self, ARCHIVE_RETENTION, ignore_not_found};
-use crate::{WorkerError, results::SiteResults};
-use algorithms::Vectors;
-use proto::{
-    names::{RunId, WorkerName},
-    v1::HeardRun,
+use crate::{
+    WorkerError,
+    site::{
+        model_states::{self, ARCHIVE_RETENTION, ignore_not_found},
+        results::SiteResults,
+    },
 };
+use algorithms::Vectors;
+use proto::v1::HeardRun;
+use spec::names::{RunId, WorkerName};
 use std::{
     collections::BTreeMap,
     fs::{self, File, TryLockError},
@@ -305,8 +308,10 @@ pub fn lock(dir: &Path) -> Result<File, WorkerError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{AssignmentAction, tests::*};
-    use super::*;
+    use super::{
+        super::{AssignmentAction, tests::*},
+        *,
+    };
     use proto::digest::Digest;
 
     fn run() -> RunId {

@@ -3,7 +3,7 @@
 //! Each run has a small file with its coordinator's history id. Run ids are unique only within a history, so no other
 //! coordinator learns of the run or can report it as deleted.
 
-use proto::names::RunId;
+use spec::names::RunId;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,

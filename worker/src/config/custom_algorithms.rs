@@ -4,9 +4,10 @@
 //! it.
 
 use algorithms::custom::{AlgorithmProgram, PeerProgram};
-use proto::{digest::Digest, names::RunId, spec::RunSpec};
+use proto::digest::Digest;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use spec::{RunSpec, names::RunId};
 
 /// The custom algorithms that a worker or peer is allowed to run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -154,7 +155,7 @@ impl AlgorithmPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::spec::SecureSpec;
+    use spec::SecureSpec;
 
     fn rules(own: &str) -> Result<AlgorithmPolicy, serde_json::Error> {
         serde_json::from_str(&format!("{{\"own\":{own}}}"))

@@ -21,7 +21,7 @@ const UNITS: [(&str, f64); 9] = [
 /// # Errors
 /// If the setting is neither a percentage nor a size.
 pub fn limit_bytes(setting: &str) -> Result<u64, String> {
-    let bytes = resolve(setting, page::process::memory_limit())?;
+    let bytes = resolve(setting, platform::system::memory_limit())?;
     if bytes == u64::MAX {
         static WARNING: std::sync::Once = std::sync::Once::new();
         WARNING.call_once(|| {
@@ -87,7 +87,7 @@ mod tests {
     #[test]
     fn the_limit_is_within_the_memory_of_this_process() {
         let whole = limit_bytes("100%").unwrap();
-        assert!((1 << 20..=page::process::memory_limit().unwrap()).contains(&whole));
+        assert!((1 << 20..=platform::system::memory_limit().unwrap()).contains(&whole));
         assert_eq!(limit_bytes("50%").unwrap(), whole / 2);
     }
 }

@@ -3,10 +3,10 @@
 //! A run names a data set, never a path. This configuration maps names to local paths, and the mapping never
 //! leaves the machine. The command-line crate reads the file and the environment.
 
-pub(crate) mod addresses;
-pub(crate) mod custom_algorithms;
-pub(crate) mod memory;
-pub(crate) mod policy;
+pub mod addresses;
+pub mod custom_algorithms;
+pub mod memory;
+pub mod policy;
 pub(crate) mod pretrained;
 pub(crate) mod provider;
 pub(crate) mod secure;
@@ -19,11 +19,12 @@ use identity::Token;
 use policy::SitePolicy;
 use pretrained::PretrainedConfig;
 use privacy::PrivacyBudget;
-use proto::{limits::DATASETS_MAX, names::WorkerName};
+use proto::limits::DATASETS_MAX;
 use provider::ProviderConfig;
 use schemars::JsonSchema;
 use secure::SecureConfig;
 use serde::{Deserialize, Deserializer, Serialize, de::Error};
+use spec::names::WorkerName;
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
@@ -33,7 +34,7 @@ pub use training::DataShard;
 use training::objective;
 
 /// All settings of a worker. Deserialise them, or convert a [`Config`].
-pub type Settings = proto::spec::added_keys::ExtendedConfig<Config, AddedKeys>;
+pub type Settings = spec::added_keys::ExtendedConfig<Config, AddedKeys>;
 
 /// The keys that are newer than [`Config`]. The file is parsed as `AllKeys<Config, AddedKeys>`.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
@@ -45,7 +46,6 @@ pub struct AddedKeys {
     pub(crate) hook: Vec<String>,
     /// Also serves the owner's web console on loopback, and prints its link, as `starling worker console` does. Defaults to
     /// false.
-    #[doc(hidden)]
     pub console: bool,
 }
 
@@ -260,7 +260,7 @@ impl Config {
             return wrong("policy.exact_analysis_data", format!("`{name}`"), "names of `[data]` sections");
         }
         for (name, budget) in &self.budgets {
-            if name.parse::<proto::names::RunId>().is_err() {
+            if name.parse::<spec::names::RunId>().is_err() {
                 return wrong(
                     "budgets",
                     format!("for `{name}`"),
@@ -272,7 +272,7 @@ impl Config {
             }
         }
         for (name, model) in &self.models {
-            if name.parse::<proto::names::RunId>().is_err() {
+            if name.parse::<spec::names::RunId>().is_err() {
                 return wrong("model", format!("`{name}`"), "letters, digits, `-`, `_` and `.`, at most 64");
             }
             if model.command.is_empty() {

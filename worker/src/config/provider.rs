@@ -62,7 +62,7 @@ impl ProviderConfig {
             let value = format!("{value} for `{name}`");
             Err(ConfigError { key: "provider", value, expected: expected.to_owned() })
         };
-        if name.parse::<proto::names::RunId>().is_err() {
+        if name.parse::<spec::names::RunId>().is_err() {
             return wrong("a name".into(), "letters, digits, `-`, `_` and `.`, at most 64");
         }
         let uri = self.url.parse::<Uri>().ok();

@@ -7,8 +7,8 @@ use crate::{
     session::{JobSpec, SessionAction},
 };
 use identity::CurrentCertificate;
-use page::{metrics, process::ResourceUsage, view};
-use platform::internal::lock;
+use page::{metrics, view};
+use platform::{sync::lock, system::ResourceUsage};
 use std::{
     path::PathBuf,
     sync::{

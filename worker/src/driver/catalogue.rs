@@ -2,12 +2,11 @@
 
 use crate::{
     Config,
-    disclosures::DisclosureLog,
-    site::{catalogue, gateway::DisclosureGateway},
+    site::{catalogue, disclosures::DisclosureLog, gateway::DisclosureGateway},
     transfer::SessionWatch,
 };
-use platform::internal::lock;
-use proto::current::{CatalogueEntry, CatalogueUpdate, WorkerMessage, worker_message::Body};
+use platform::sync::lock;
+use proto::v1::{CatalogueEntry, CatalogueUpdate, WorkerMessage, worker_message::Body};
 use std::{
     fs,
     path::PathBuf,

@@ -11,21 +11,18 @@ use super::{
     private_runs::PrivateRunLog,
     rollback_detection::RoundHistory,
 };
-use crate::site::data_description::DescribableDatasets;
 use crate::{
     Config,
     access::CoordinatorRoute,
-    consent,
     message::{self, CoordinatorCommand, OutgoingMessage},
-    results::SiteResults,
     secure::has_keys,
     session::SessionEvent,
-    site::disk,
+    site::{consent, data_description::DescribableDatasets, disk, results::SiteResults},
     transfer::{channel, hints::SessionHints},
 };
 use proto::{
     CAPABILITIES, FINAL_MODELS, MASKS, OFFERS, PROTOCOL_VERSION,
-    current::{self, WorkerMessage, worker_message::Body},
+    v1::{self, WorkerMessage, worker_message::Body},
 };
 use std::sync::{
     Arc,
@@ -103,8 +100,8 @@ impl Drop for HandshakeGuard<'_> {
 }
 
 /// Returns the runs that a message ends. A failed run is not among them, because it can be resumed.
-fn ended_runs(message: &current::CoordinatorMessage) -> Option<Vec<String>> {
-    use current::{AbandonReason, coordinator_message::Body};
+fn ended_runs(message: &v1::CoordinatorMessage) -> Option<Vec<String>> {
+    use v1::{AbandonReason, coordinator_message::Body};
     match message.body.as_ref()? {
         Body::Abandon(end) if matches!(end.reason(), AbandonReason::Finished | AbandonReason::Cancelled) => {
             Some(vec![end.run.clone()])
@@ -148,7 +145,7 @@ async fn read_session(
             handshake.is_complete = fence.admit(&message).await?;
         }
         headers.admit(&message).await?;
-        if let Some(current::coordinator_message::Body::Welcome(welcome)) = &message.body
+        if let Some(v1::coordinator_message::Body::Welcome(welcome)) = &message.body
             && publishing.is_empty()
         {
             let is_supported = welcome.capabilities.iter().any(|name| name == proto::PROJECTS);
@@ -167,7 +164,7 @@ async fn read_session(
                     .into(),
             );
         }
-        if let Some(proto::current::coordinator_message::Body::Welcome(welcome)) = &message.body
+        if let Some(proto::v1::coordinator_message::Body::Welcome(welcome)) = &message.body
             && !welcome.charged_runs.is_empty()
         {
             let (config, runs) = (config.clone(), welcome.charged_runs.clone());
@@ -192,16 +189,16 @@ async fn read_session(
                 .await
                 .map_err(|error| error.to_string())?;
         }
-        if let (Some(current::coordinator_message::Body::SumScores(request)), Some(masker)) =
+        if let (Some(v1::coordinator_message::Body::SumScores(request)), Some(masker)) =
             (&message.body, &mut score_masker)
         {
             masker.answer(request).await;
         }
-        if let Some(current::coordinator_message::Body::Hints(sent)) = &message.body {
+        if let Some(v1::coordinator_message::Body::Hints(sent)) = &message.body {
             hints.add(sent.clone());
         }
         keep_additions(&config, &message).await?;
-        if let Some(current::coordinator_message::Body::Check(request)) = &message.body
+        if let Some(v1::coordinator_message::Body::Check(request)) = &message.body
             && checks.try_send(QueuedCheck::new(request.clone(), out.clone())).is_err()
         {
             tracing::warn!("ignoring a check of a run file, because too many are waiting");
@@ -227,12 +224,12 @@ async fn read_session(
 
 /// Stores the parts of a message for which the session's released types have no field. They must be on disk before the
 /// message, or the offer that follows it, is answered.
-async fn keep_additions(config: &Arc<Config>, message: &current::CoordinatorMessage) -> Result<(), String> {
-    use current::coordinator_message::Body::{Code, FinalModel, Offer};
+async fn keep_additions(config: &Arc<Config>, message: &v1::CoordinatorMessage) -> Result<(), String> {
+    use v1::coordinator_message::Body::{Code, FinalModel, Offer};
     let Some(body @ (Code(_) | FinalModel(_) | Offer(_))) = &message.body else { return Ok(()) };
     let (config, body) = (Arc::clone(config), body.clone());
     let keep = move || match body {
-        Code(code) => crate::code::receive(&config, &code.archive),
+        Code(code) => crate::site::code::receive(&config, &code.archive),
         FinalModel(model) => {
             if let (Ok(run), Some(summary)) =
                 (model.run.parse(), summary::ResultSummary::from_json(&model.summary))
@@ -254,13 +251,13 @@ async fn keep_additions(config: &Arc<Config>, message: &current::CoordinatorMess
 pub(super) fn to_worker_message(
     outgoing: &OutgoingMessage,
     config: &Config,
-    models: &[current::ModelOffer],
+    models: &[v1::ModelOffer],
     described: &DescribableDatasets,
     headers: &AnnouncedHeaders,
     round_history: &RoundHistory,
 ) -> WorkerMessage {
     let body = match outgoing {
-        OutgoingMessage::Hello => Body::Hello(current::Hello {
+        OutgoingMessage::Hello => Body::Hello(v1::Hello {
             protocol_version: PROTOCOL_VERSION,
             capabilities: capabilities(config, headers),
             worker: config.name.to_string(),
@@ -270,18 +267,16 @@ pub(super) fn to_worker_message(
             described: described.needy.clone(),
             describable: described.others.clone(),
             heard: observed_runs(config, round_history),
-            share: Some(config.share.map_or_else(current::DataShard::default, |share| current::DataShard {
+            share: Some(config.share.map_or_else(v1::DataShard::default, |share| v1::DataShard {
                 index: share.index as u64,
                 of: share.of as u64,
             })),
         }),
-        OutgoingMessage::Heartbeat { sequence } => {
-            Body::Heartbeat(current::Heartbeat { sequence: *sequence })
-        }
+        OutgoingMessage::Heartbeat { sequence } => Body::Heartbeat(v1::Heartbeat { sequence: *sequence }),
         OutgoingMessage::Answer(answer) => Body::Answer(answer.clone()),
         OutgoingMessage::Decline { run, round, reason, detail } => {
-            let message = causes::PublicMessage::new(proto::internal::general_code(*reason), detail);
-            Body::Decline(current::Decline::new(run.as_str(), *round, *reason, message))
+            let message = causes::PublicMessage::new(proto::cause::general_code(*reason), detail);
+            Body::Decline(v1::Decline::new(run.as_str(), *round, *reason, message))
         }
     };
     WorkerMessage { body: Some(body) }
@@ -289,7 +284,7 @@ pub(super) fn to_worker_message(
 
 /// Lists the rounds seen in each run, whether this worker holds keys that it deletes when the run ends,
 /// and whether it lacks the final model.
-fn observed_runs(config: &Config, round_history: &RoundHistory) -> Vec<current::HeardRun> {
+fn observed_runs(config: &Config, round_history: &RoundHistory) -> Vec<v1::HeardRun> {
     let mut observed = round_history.observed_runs();
     if config.secure.is_some() {
         for observed in &mut observed {
@@ -314,17 +309,17 @@ fn capabilities(config: &Config, headers: &AnnouncedHeaders) -> Vec<String> {
         .into_iter()
         .chain(proto::ADDED_CAPABILITIES.iter().copied())
         .chain([proto::RELEASE_REPORTS, proto::site_check::CAPABILITY, proto::confirmation::QUERY_BUDGETS])
-        .chain([proto::internal::EXACT_CELLS, proto::internal::JOB_HINTS])
-        .chain([proto::internal::HELD_OUT_ROWS, proto::internal::SCALE_SURVEY])
+        .chain([proto::EXACT_CELLS, proto::JOB_HINTS])
+        .chain([proto::HELD_OUT_ROWS, proto::SCALE_SURVEY])
         .chain(masks)
         .chain(config.effective_policy().pools_counts().then_some(proto::analysis::POOLED_LIMITS))
-        .chain(config.effective_policy().pools_differences().then_some(proto::internal::POOLS_DIFFERENCES))
-        .chain(crate::site::facts::sends_profiles(config).then_some(proto::internal::SENDS_PROFILES))
+        .chain(config.effective_policy().pools_differences().then_some(proto::POOLS_DIFFERENCES))
+        .chain(crate::site::facts::sends_profiles(config).then_some(proto::SENDS_PROFILES))
         .chain(offers)
         .chain(models)
         .map(ToOwned::to_owned)
-        .chain(crate::code::capabilities(config))
+        .chain(crate::site::code::capabilities(config))
         .chain(headers.capabilities.iter().cloned())
-        .chain(config.budgets.keys().map(|name| proto::internal::budget_capability(name)))
+        .chain(config.budgets.keys().map(|name| proto::budget_capability(name)))
         .collect()
 }

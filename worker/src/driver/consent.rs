@@ -4,8 +4,8 @@
 use super::TaggedEvent;
 use crate::{
     Config,
-    consent::{self, RunOffers},
     session::ConsentWork,
+    site::consent::{self, RunOffers},
 };
 use std::{sync::Arc, time::Duration};
 use tokio::{

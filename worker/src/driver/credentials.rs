@@ -44,7 +44,7 @@ impl ConnectionLoss {
     /// Describes a call that has failed.
     #[allow(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
     pub(super) fn from_call(status: Status) -> Self {
-        let cause = proto::internal::status_code(&status);
+        let cause = proto::cause::status_code(&status);
         let rejection = if cause == Some(causes::Code::CertificateFromLostStore) {
             Some(IdentityRejection::LostStore(status.message().to_owned()))
         } else if status.code() != tonic::Code::Unauthenticated {

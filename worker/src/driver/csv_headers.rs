@@ -2,7 +2,7 @@
 
 use crate::Config;
 use data::DataSource;
-use proto::current::{CoordinatorMessage, coordinator_message::Body};
+use proto::v1::{CoordinatorMessage, coordinator_message::Body};
 use std::{
     path::PathBuf,
     sync::Arc,

@@ -6,13 +6,11 @@
 
 use super::TaggedEvent;
 use crate::{client_state::StoredRunIndex, message::CoordinatorCommand, session::SessionEvent};
-use proto::{
-    current::{
-        AbandonReason, Assignment, EvaluationRequest, FirstWeightsRequest, Introduce, StoredRuns,
-        WorkerMessage, coordinator_message::Body, worker_message::Body as WorkerBody,
-    },
-    names::RunId,
+use proto::v1::{
+    AbandonReason, Assignment, EvaluationRequest, FirstWeightsRequest, Introduce, StoredRuns, WorkerMessage,
+    coordinator_message::Body, worker_message::Body as WorkerBody,
 };
+use spec::names::RunId;
 use tokio::{sync::mpsc, task::JoinSet};
 
 /// The most run ids in one message.
@@ -83,7 +81,7 @@ async fn free(runs: Vec<RunId>, index: StoredRunIndex, events: mpsc::Sender<Tagg
 mod tests {
     use super::*;
     use crate::client_state::ClientStateStore;
-    use proto::current::{DeletedRuns, Welcome};
+    use proto::v1::{DeletedRuns, Welcome};
 
     #[tokio::test]
     async fn any_number_of_runs_is_freed_after_a_restart_but_only_by_their_coordinator() {

@@ -1,7 +1,7 @@
 //! Ends a session with a former leader before any of its messages, such as a request to unmask, has an effect.
 
 use identity::EpochFence;
-use proto::current::{CoordinatorMessage, Welcome, coordinator_message::Body};
+use proto::v1::{CoordinatorMessage, Welcome, coordinator_message::Body};
 use std::{
     path::Path,
     sync::{

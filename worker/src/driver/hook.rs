@@ -1,9 +1,9 @@
 //! Reports to the owner's `hook` command that a run waits for approval or has ended.
 
 use crate::Settings;
-use platform::internal::lock;
-use proto::names::RunId;
+use platform::sync::lock;
 use serde_json::json;
+use spec::names::RunId;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
@@ -36,9 +36,9 @@ impl RunHook {
 
     /// Reports a request, unless a reconnection has only repeated it. Reads the state directory.
     pub(super) fn approval_pending(&self, config: &crate::Config, run: &str) {
-        let reviews = if self.command.is_empty() { None } else { crate::consent::list(config).ok() };
-        let is_it = |review: &crate::consent::ConsentReview| {
-            review.run.as_str() == run && review.state == crate::consent::ReviewState::Pending
+        let reviews = if self.command.is_empty() { None } else { crate::site::consent::list(config).ok() };
+        let is_it = |review: &crate::site::consent::ConsentReview| {
+            review.run.as_str() == run && review.state == crate::site::consent::ReviewState::Pending
         };
         let Some(review) = reviews.into_iter().flatten().find(is_it) else { return };
         if lock(&self.active).insert(review.run.clone(), review.id.clone()).as_ref() != Some(&review.id) {

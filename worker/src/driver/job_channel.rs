@@ -15,11 +15,10 @@ use crate::{
 use bytes::Bytes;
 use causes::PublicMessage;
 use proto::{
-    current::{WorkerMessage, worker_message::Body},
-    internal::{affordable_updates, is_confirmation},
-    names::RunId,
-    v1::{self, DeclineReason, Phase},
+    cause::{affordable_updates, is_confirmation},
+    v1::{self, DeclineReason, Phase, WorkerMessage, worker_message::Body},
 };
+use spec::names::RunId;
 use std::time::Duration;
 use summary::SiteFacts;
 use tokio::time::{Instant, timeout};
@@ -68,7 +67,7 @@ impl JobChannel {
             let (detail, code) = (&message.text, message.cause.name());
             tracing::warn!(%run, round, reason = reason.label(), detail, code, "declined");
         }
-        let decline = proto::current::Decline::new(run.as_str(), round, reason, message);
+        let decline = proto::v1::Decline::new(run.as_str(), round, reason, message);
         self.send_unchecked(Body::Decline(decline), cancel).await;
     }
 
@@ -98,7 +97,7 @@ impl JobChannel {
         self.send_unchecked(Body::Records(facts.to_message(run)), cancel).await;
         let installed = facts.code.known().and_then(|digests| digests.last());
         if let Some(digest) = installed.filter(|_| permit.plan.code_digest().is_none()) {
-            let code = proto::current::InstalledCode { run: run.to_owned(), digest: digest.clone() };
+            let code = proto::v1::InstalledCode { run: run.to_owned(), digest: digest.clone() };
             self.send_unchecked(Body::InstalledCode(code), cancel).await;
         }
         facts

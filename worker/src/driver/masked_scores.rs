@@ -11,13 +11,12 @@ use crate::site::{
     privacy_account::PrivacySpent,
 };
 use proto::{
-    current::{EvaluationReport, SumRequest, worker_message::Body},
     digest::Digest,
-    names::{RunId, WorkerName},
     score_sums::{PooledSums, SiteSums, SumPlan},
     secure::parse_introduction,
-    v1::DeclineReason,
+    v1::{DeclineReason, EvaluationReport, SumRequest, worker_message::Body},
 };
+use spec::names::{RunId, WorkerName};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 

@@ -14,7 +14,7 @@ mod fencing;
 mod health;
 mod hook;
 mod job_channel;
-pub(crate) mod jobs;
+pub mod jobs;
 mod masked_scores;
 mod private_runs;
 mod progress;
@@ -25,26 +25,28 @@ mod secure;
 #[cfg(test)]
 mod tests;
 
-use crate::transfer::hints::SessionHints;
-
 use crate::{
     Config, Settings, Trainers, WorkerError,
     client_state::{ClientStateStore, StoredRunIndex},
     message::CoordinatorCommand,
-    results::ResultRecorder,
     session::{ConsentWork, JobId, LogLevel, Session, SessionAction, SessionEvent, Time, TimerToken},
     site::{
         data_description::{DataDescriber, DescribableDatasets},
         privacy_account::PrivacyAccount,
+        results::ResultRecorder,
     },
-    transfer::{LiveSession, SessionWatch, channel},
+    transfer::{LiveSession, SessionWatch, channel, hints::SessionHints},
 };
+
 use activity::ActivityCounters;
 use credentials::Credentials;
 use futures::future::BoxFuture;
 use identity::Dial;
 use jobs::{BlockingTrainer, JobRequest, JobRunner};
-use proto::{current::WorkerMessage, limits::SESSION_QUEUE, v1};
+use proto::{
+    limits::SESSION_QUEUE,
+    v1::{self, WorkerMessage},
+};
 pub use relay_identity::maintain_relay_identity;
 use rollback_detection::RoundHistory;
 use secure::SecureWorkSender;

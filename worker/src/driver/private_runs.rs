@@ -4,12 +4,12 @@
 //! so reporting it reveals nothing about the site's records or about other coordinators.
 
 use proto::{
-    current::{Assignment, HeardRun, ObservedRounds, ReleaseReport, Welcome, coordinator_message::Body},
     digest::Digest,
     limits::{MESSAGE_BYTES, RECENT_RUNS},
-    spec::RunSpec,
+    v1::{Assignment, HeardRun, ObservedRounds, ReleaseReport, Welcome, coordinator_message::Body},
 };
 use serde::{Deserialize, Serialize};
+use spec::RunSpec;
 use std::{
     collections::BTreeMap,
     fs,

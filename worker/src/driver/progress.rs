@@ -2,11 +2,10 @@
 
 use crate::transfer::SessionWatch;
 use proto::{
-    current::{WorkerMessage, worker_message::Body},
     limits::{HEARTBEAT, SESSION_QUEUE},
-    names::RunId,
-    v1::{self, Phase},
+    v1::{self, Phase, WorkerMessage, worker_message::Body},
 };
+use spec::names::RunId;
 use std::time::Duration;
 use tokio::{
     sync::watch,

@@ -6,7 +6,7 @@
 use super::credentials::{ConnectionLoss, Credentials};
 use crate::{Config, WorkerError, access::CoordinatorRoute, session::SessionEvent, transfer::channel};
 use identity::{Dial, IdentityBundle, Role};
-use proto::{current::FetchRequest, limits::CALL};
+use proto::{limits::CALL, v1::FetchRequest};
 use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 

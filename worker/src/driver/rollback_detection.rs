@@ -7,11 +7,10 @@
 //! `private_runs` keeps the private ones permanently.
 
 use super::private_runs::{PrivateRunLog, is_private};
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
-    current::{CoordinatorMessage, coordinator_message::Body},
     limits,
-    v1::HeardRun,
+    v1::{CoordinatorMessage, HeardRun, coordinator_message::Body},
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -211,7 +210,7 @@ impl HistoryState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::current::{RoundClosed, Welcome};
+    use proto::v1::{RoundClosed, Welcome};
 
     fn said(body: Body) -> CoordinatorMessage {
         CoordinatorMessage { body: Some(body) }

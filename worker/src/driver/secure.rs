@@ -13,13 +13,12 @@ use crate::{
     site::JobError,
     transfer::SessionWatch,
 };
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
-    current::{WorkerMessage, worker_message::Body},
-    names::RunId,
     secure::{self, OpenAssembler},
-    v1::{self, DeclineReason},
+    v1::{self, DeclineReason, WorkerMessage, worker_message::Body},
 };
+use spec::names::RunId;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard},
@@ -231,7 +230,7 @@ fn answer(rounds: &mut SecureRounds, run: &RunId, round: u64, step: SecureStep) 
             met.err().map(|error| {
                 let last = rounds.last(run);
                 let can_settle = error.can_settle();
-                Body::Decline(proto::current::Decline {
+                Body::Decline(proto::v1::Decline {
                     last,
                     can_settle,
                     ..decline(run, round, log_objection(rounds, run, round, &error))
@@ -272,7 +271,7 @@ fn log_objection(
     detail
 }
 
-fn decline(run: &RunId, round: u64, text: String) -> proto::current::Decline {
+fn decline(run: &RunId, round: u64, text: String) -> proto::v1::Decline {
     let message = causes::PublicMessage { text, cause: causes::Code::MaskingRefused.into() };
-    proto::current::Decline::new(run.as_str(), round, DeclineReason::Secure, message)
+    proto::v1::Decline::new(run.as_str(), round, DeclineReason::Secure, message)
 }

@@ -11,14 +11,15 @@ use algorithms::{
 };
 use privacy::ClipNorm;
 use proto::{
-    current::{CoordinatorMessage, coordinator_message::Body},
     digest::Digest,
     download::ModelEncoding,
     model::ModelParts,
-    names::{RunId, WorkerName},
     secure,
-    spec::RunSpec,
-    v1::{self, DeclineReason, ErrorCode},
+    v1::{self, CoordinatorMessage, DeclineReason, ErrorCode, coordinator_message::Body},
+};
+use spec::{
+    RunSpec,
+    names::{RunId, WorkerName},
 };
 use std::{sync::Arc, time::Duration};
 use training::{EvaluationResult, EvaluationScores, TrainError, WorkerEvaluation};
@@ -331,7 +332,7 @@ fn parse_vector_ref(vector: &v1::VectorRef) -> Result<RemoteVector, String> {
 
 fn job_spec(json: &str, buffer_hashes: &[v1::FrozenTensor]) -> Result<RunSpec, String> {
     let spec = RunSpec::from_json(json).map_err(|error| error.to_string())?;
-    Ok(proto::spec::with_buffer_hashes(spec, buffer_hashes.iter().map(Into::into)))
+    Ok(spec::with_buffer_hashes(spec, buffer_hashes.iter().map(Into::into)))
 }
 
 fn assignment(m: &v1::Assignment) -> Result<CoordinatorCommand, MessageError> {
@@ -391,7 +392,7 @@ fn evaluation(m: &v1::EvaluationRequest) -> Result<CoordinatorCommand, MessageEr
         .map_err(|problem| MessageError { what: "evaluation request", problem })
 }
 
-fn final_model(m: &proto::current::FinalModel) -> Result<CoordinatorCommand, MessageError> {
+fn final_model(m: &proto::v1::FinalModel) -> Result<CoordinatorCommand, MessageError> {
     let what = "final model";
     let vector = |vector: &Option<v1::VectorRef>| {
         vector.as_ref().map(parse_vector_ref).transpose().map_err(|problem| MessageError { what, problem })
@@ -449,19 +450,9 @@ pub fn report(run: &RunId, round: u64, evaluated: WorkerEvaluation, by_name: boo
         metrics: proto::metrics::write(&metrics),
         scores: ranked.into_iter().map(score).collect(),
         by_name,
-        withheld: String::new(),
+        metric_extras: proto::metrics::write_extras(&metrics),
+        ..v1::EvaluationReport::default()
     }
-}
-
-/// Like [`report`], with the fields that the released message lacks.
-pub(crate) fn current_report(
-    run: &RunId,
-    round: u64,
-    evaluated: WorkerEvaluation,
-    by_name: bool,
-) -> proto::current::EvaluationReport {
-    let metric_extras = proto::metrics::write_extras(&evaluated.shared.metrics);
-    proto::current::EvaluationReport { metric_extras, ..report(run, round, evaluated, by_name).into() }
 }
 
 /// Builds the upload header for a pending update.

@@ -14,7 +14,11 @@ use super::{
 };
 use crate::WorkerError;
 use gossip::machine::{Envelope, Member, Membership, MessageBody, check_member, may_send};
-use proto::{current::ModelRequest, limits::CALL, peers, v1};
+use proto::{
+    limits::CALL,
+    peers,
+    v1::{self, ModelRequest},
+};
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc,

@@ -8,7 +8,7 @@ use spec::{MixingSpec, RunSpec};
 use std::sync::Arc;
 use training::{
     EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalResult, ProgressCallback, Train,
-    TrainError, TrainJob, internal::forward_train,
+    TrainError, TrainJob, forward_train,
 };
 
 /// A trainer whose model vector ends with the buffers. Optimiser steps update the weights, the forward pass

@@ -2,7 +2,7 @@
 
 use super::log_limiter::LogLimiter;
 use identity::{Identity, IdentityError, RevocationList, Role, SharedRevocations};
-use platform::internal::lock;
+use platform::sync::lock;
 use rustls::pki_types::CertificateDer;
 use std::{collections::BTreeMap, sync::Mutex};
 

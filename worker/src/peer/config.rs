@@ -12,15 +12,14 @@ use data::DataSource;
 use engine::cuda::{DeviceSelection, Precision};
 use identity::{Identity, Role};
 use privacy::PrivacyBudget;
-use proto::names::WorkerName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use spec::RunSpec;
+use spec::{RunSpec, names::WorkerName};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 use training::objective::ProcessCommand;
 
 /// All settings of a peer. Deserialise them, or convert a [`Config`].
-pub type Settings = proto::spec::added_keys::ExtendedConfig<Config, AddedKeys>;
+pub type Settings = spec::added_keys::ExtendedConfig<Config, AddedKeys>;
 
 /// The keys that are newer than [`Config`]. The file is parsed as `AllKeys<Config, AddedKeys>`.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
@@ -85,7 +84,7 @@ pub fn review_config(settings: &Settings) -> crate::Config {
 
 /// Requires the owner's approval, unless the policy already limits runs to those of listed submitters.
 pub(super) fn requiring_consent(mut site: crate::Config) -> crate::Config {
-    if !crate::consent::is_required(&site) {
+    if !crate::site::consent::is_required(&site) {
         site.policy = Some(SitePolicy { runs: AllowedRuns::Approved, ..site.effective_policy() });
     }
     site

@@ -3,7 +3,7 @@
 use super::{net::PeerConnections, serve::SharedPeerState};
 use crate::WorkerError;
 use gossip::machine::PeerMachine;
-use proto::spec::{MachineStart, MixingSpec, RunSpec};
+use spec::{MachineStart, MixingSpec, RunSpec};
 use std::sync::Arc;
 
 /// A peer's name, run and connections.

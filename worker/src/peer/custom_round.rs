@@ -8,7 +8,7 @@ use algorithms::{
     custom::{PeerProgram, PeerVectors},
 };
 use gossip::machine::{CustomRequest, TrainResult};
-use proto::spec::RunSpec;
+use spec::RunSpec;
 use std::sync::Arc;
 
 /// Inputs of one round of a custom algorithm.

@@ -7,10 +7,10 @@ use super::{
     notices::{ContactState, Notice, Verdict},
     runs::{KnownRun, RunFile},
 };
-use platform::internal::lock;
-use proto::{current::PeerDocumentKind, names::RunId, spec::escape_control_characters};
+use platform::sync::lock;
+use proto::v1::PeerDocumentKind;
 use serde_json::Value;
-use spec::project::start_from;
+use spec::{escape_control_characters, names::RunId, project::start_from};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -162,12 +162,12 @@ fn diagnose(host: &PeerHost, run_files: &BTreeMap<RunId, Value>) -> Diagnosis {
 fn outdated_peers(host: &PeerHost, run: &KnownRun) -> Vec<String> {
     let feature = if run.spec.pipeline().is_peer_sum() {
         format!("sum the updates of `{}`", run.spec.algorithm.label())
-    } else if spec::internal::shares_scores(&run.spec) {
+    } else if spec::peer_sum::shares_scores(&run.spec) {
         "follow `evaluation.share_scores`".to_owned()
     } else if run.spec.pipeline().is_private() && run.spec.mixing().is_ok_and(|mixing| mixing.config.weighted)
     {
         "weight a private run by examples".to_owned()
-    } else if spec::internal::has_held_out_key(&run.spec) {
+    } else if spec::held_out::has_held_out_key(&run.spec) {
         "follow `data.held_out`".to_owned()
     } else {
         return Vec::new();

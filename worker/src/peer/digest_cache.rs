@@ -1,7 +1,7 @@
 //! Caches the digests of live vectors, so that a vector that is stored, sent and reported is hashed only
 //! once.
 
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::digest::Digest;
 use std::sync::{Arc, Mutex, Weak};
 

@@ -1,16 +1,13 @@
 //! Serves and fetches the documents that are too large or too sensitive for a notice.
 
 use super::{final_model::RunResult, host::PeerHost, net::ConnectionKind, runs::KnownRun};
-use crate::{
-    admission::JobKind,
-    site::{JobError, gateway::PendingDisclosure},
-};
+use crate::site::{JobError, admission::JobKind, gateway::PendingDisclosure};
 use proto::{
-    current::{PeerDocumentKind, PeerDocumentRequest},
     limits::CALL,
-    names::RunId,
+    v1::{PeerDocumentKind, PeerDocumentRequest},
 };
 use serde::de::DeserializeOwned;
+use spec::names::RunId;
 use std::sync::Arc;
 use tokio::time::timeout;
 use tonic::Status;

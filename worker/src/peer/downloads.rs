@@ -9,9 +9,9 @@ use super::{
     runs::KnownRun,
     serve::NodeRequest,
 };
-use crate::{
-    disclosures::DisclosureKind,
-    site::{data_description::with_own_spellings, description::Contents, gateway::PendingDisclosure},
+use crate::site::{
+    data_description::with_own_spellings, description::Contents, disclosures::DisclosureKind,
+    gateway::PendingDisclosure,
 };
 use futures::{
     StreamExt,
@@ -20,12 +20,13 @@ use futures::{
 use identity::{Identity, Role};
 use proto::{
     chunk::{ChunkAssembler, bytes_of, chunks},
-    current::{ModelRequest, peers_client::PeersClient},
     digest::Digest,
     limits::STALL,
     pacing::PacedChannel,
     peers::peer_id,
-    v1::{ExportHeader, ExportMessage, VectorRef, export_message::Body},
+    v1::{
+        ExportHeader, ExportMessage, ModelRequest, VectorRef, export_message::Body, peers_client::PeersClient,
+    },
 };
 use std::sync::Arc;
 use tokio::time::timeout;

@@ -18,7 +18,7 @@ use chitchat::{
     Serializable, spawn_chitchat,
     transport::{Socket, Transport},
 };
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{digest::Digest, v1};
 use std::{
     collections::BTreeMap,

@@ -14,8 +14,11 @@ use super::{
 };
 use crate::WorkerError;
 use gossip::machine::PeerMachine;
-use platform::internal::lock;
-use proto::{current::peers_client::PeersClient, pacing::PacedChannel, v1};
+use platform::sync::lock;
+use proto::{
+    pacing::PacedChannel,
+    v1::{self, peers_client::PeersClient},
+};
 use std::sync::{Arc, Mutex, OnceLock};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;

@@ -80,13 +80,8 @@ pub(super) fn incoming(
             tracing::warn!(more, "{event}: {reason}");
         }
     };
-    let accepting = identity::internal::accept_with_reasons(
-        MergedListener { direct, tunnels },
-        handshakes,
-        open,
-        complain,
-        sender,
-    );
+    let accepting =
+        identity::accept_with_reasons(MergedListener { direct, tunnels }, handshakes, open, complain, sender);
     (ReceiverStream::new(ready), Box::pin(accepting))
 }
 

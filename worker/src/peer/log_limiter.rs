@@ -2,7 +2,7 @@
 //!
 //! Each caller gets one line per interval, with a count of the suppressed lines.
 
-use platform::internal::lock;
+use platform::sync::lock;
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 use tokio::time::Instant;
 

@@ -69,25 +69,21 @@ pub use network::{dialer::split_address, member_list::MemberList};
 pub use node::PeerExit;
 pub use peer_round::{PeerRound, answer, difference_seed};
 pub use receipt_log::{ReceiptEntry, SEEN};
-#[doc(hidden)]
 pub use runs::{continuing, unused_weights_note};
 pub use runs::{is_stored, propose, run_folder, run_id};
 pub use wire_format::WireFormat;
 
-use crate::{Trainers, WorkerError, admission};
+use crate::{Trainers, WorkerError, site::admission};
 use certificates::PeerCertificates;
 use futures::future::BoxFuture;
 use host::PeerHost;
 use identity::{AnyListener, Dial, Listen};
 use network::{PeerNetwork, dialer::ProxyFallback};
 use notices::NoticeBoard;
-use proto::{
-    current::peers_server::PeersServer,
-    limits,
-    spec::{RunSpec, plan::Target},
-};
+use proto::{limits, v1::peers_server::PeersServer};
 use runs::{RunCatalogue, RunResources};
 use serve::PeerService;
+use spec::{RunSpec, plan::Target};
 use std::{
     io,
     net::SocketAddr,
@@ -208,7 +204,7 @@ async fn run_until(
     let store = Arc::new(PeerStore::open(&config.state_dir)?);
     if spec.pipeline().is_private() {
         // Stop on a damaged ledger before contacting any other peer.
-        crate::ledger::PrivacyLedgers::open(config.ledger_dir.as_ref().unwrap_or(&config.state_dir))?;
+        crate::site::ledger::PrivacyLedgers::open(config.ledger_dir.as_ref().unwrap_or(&config.state_dir))?;
     }
     let (network, incoming) = PeerNetwork::start(&config, listener, address, dial).await?;
     let host = Arc::new(PeerHost {

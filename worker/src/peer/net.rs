@@ -18,8 +18,8 @@ use super::{
 use crate::WorkerError;
 use futures::FutureExt;
 use identity::{CurrentCertificate, Dial, IdentityBundle, IdentityError, SharedRevocations};
-use platform::internal::lock;
-use proto::{current::peers_client::PeersClient, limits, pacing::PacedChannel};
+use platform::sync::lock;
+use proto::{limits, pacing::PacedChannel, v1::peers_client::PeersClient};
 use std::{
     collections::BTreeMap,
     path::Path,
@@ -126,7 +126,6 @@ impl PeerConnections {
     ///
     /// # Errors
     /// Fails if the address is invalid.
-    #[doc(hidden)]
     pub fn connect(
         &self,
         name: Option<&str>,

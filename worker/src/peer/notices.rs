@@ -13,12 +13,10 @@ use super::{
     sum::SumNotice,
     trainer_states::TrainerState,
 };
-use platform::internal::lock;
-use proto::{
-    current::PeerNotice,
-    names::{RunId, WorkerName},
-};
+use platform::sync::lock;
+use proto::v1::PeerNotice;
 use serde::{Deserialize, Serialize};
+use spec::names::{RunId, WorkerName};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},

@@ -13,7 +13,7 @@ use super::{
 use bytes::Bytes;
 use futures::{StreamExt, future, stream};
 use gossip::machine::{Envelope, MessageBody, Payload};
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
     chunk::chunks,
     digest::Digest,

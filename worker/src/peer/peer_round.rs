@@ -11,9 +11,8 @@ use gossip::{
     machine::{Payload, TrainRequest, TrainResult},
     rule::LocalStepConfig,
 };
-use proto::spec::RunSpec;
-use std::fmt::Display;
-use std::sync::Arc;
+use spec::RunSpec;
+use std::{fmt::Display, sync::Arc};
 use training::{TrainError, TrainJob};
 
 /// Inputs of a peer's local run.

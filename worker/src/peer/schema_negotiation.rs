@@ -13,21 +13,20 @@ use super::{
 };
 use crate::{
     WorkerError,
-    admission::JobKind,
-    site::{data_description::DataDescriber, gateway::PendingDisclosure},
+    site::{admission::JobKind, data_description::DataDescriber, gateway::PendingDisclosure},
 };
 use causes::{Note, legacy};
-use proto::{
-    current::PeerDocumentKind,
-    digest::Digest,
-    limits::MESSAGE_BYTES,
-    spec::{
-        RunSpec, escape_control_characters,
-        internal::{Negotiation, negotiate_with_notes, survey, unused_key_notes},
-        schema::Schema,
-    },
-};
+use proto::{digest::Digest, limits::MESSAGE_BYTES, v1::PeerDocumentKind};
 use serde::{Deserialize, Serialize};
+use spec::{
+    RunSpec, escape_control_characters,
+    schema::{
+        Schema,
+        merge::{negotiate_with_notes, unused_key_notes},
+        negotiation::Negotiation,
+    },
+    survey,
+};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{task::spawn_blocking, time::sleep};
 use tonic::Status;
@@ -313,7 +312,7 @@ async fn merge(
 mod tests {
     use super::*;
     use causes::Code;
-    use proto::spec::schema::TextSchema;
+    use spec::schema::TextSchema;
 
     #[test]
     fn notes_reach_older_peers_as_sentences_and_survive_them() {

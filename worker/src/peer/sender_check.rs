@@ -4,7 +4,7 @@
 //! That first-hand address takes precedence over what other peers report.
 
 use chitchat::{ChitchatId, ChitchatMessage, Deserializable};
-use platform::internal::lock;
+use platform::sync::lock;
 use std::{
     collections::BTreeMap,
     net::SocketAddr,

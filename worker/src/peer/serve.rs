@@ -18,14 +18,16 @@ use super::{
 };
 use gossip::machine::{Envelope, Member, PeerMachine};
 use identity::{Identity, Role};
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
     chunk::ChunkAssembler,
-    current::{self, peers_server::Peers},
     digest::Digest,
     limits::STALL,
     peers,
-    v1::{self, hand_reply::Body as Reply, hand_request::Body as Hand, peer_message::Body as Wire},
+    v1::{
+        self, hand_reply::Body as Reply, hand_request::Body as Hand, peer_message::Body as Wire,
+        peers_server::Peers,
+    },
 };
 use std::{
     sync::{Arc, MutexGuard, Weak},
@@ -69,7 +71,7 @@ pub(super) struct PeerService {
 }
 
 /// The last status sent to an observer, and when it was computed.
-pub(super) type StatusCache = Arc<tokio::sync::Mutex<Option<(Instant, current::PeerStatusReply)>>>;
+pub(super) type StatusCache = Arc<tokio::sync::Mutex<Option<(Instant, v1::PeerStatusReply)>>>;
 
 /// Time for which the cached status is reused.
 const STATUS_CACHE_TTL: Duration = Duration::from_millis(200);
@@ -129,7 +131,7 @@ fn apply_revocations(host: &PeerHost, text: &str) -> Result<u64, Status> {
     Ok(host.certificates.revoked.list().number())
 }
 
-async fn status(host: &PeerHost, is_owner: bool) -> Result<current::PeerStatusReply, Status> {
+async fn status(host: &PeerHost, is_owner: bool) -> Result<v1::PeerStatusReply, Status> {
     let run = host.runs.get(&host.notices.own().current).ok_or_else(|| stopping(()))?;
     let Diagnosis { blockers, mut warnings } = lock(&host.diagnosis).clone();
     let active = host.active();
@@ -180,7 +182,7 @@ async fn status(host: &PeerHost, is_owner: bool) -> Result<current::PeerStatusRe
     let result = run.read::<RunResult>(RunResult::FILE).ok().flatten();
     let result = result.map(|result| result.for_status(is_owner));
     let result = result.and_then(|result| serde_json::to_string(&result).ok()).unwrap_or_default();
-    Ok(current::PeerStatusReply { run_id: run.id.to_string(), blockers, warnings, result, ..reply.into() })
+    Ok(v1::PeerStatusReply { run_id: run.id.to_string(), blockers, warnings, result, ..reply.into() })
 }
 
 impl ActiveRun {
@@ -379,17 +381,14 @@ impl Peers for PeerService {
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
-    async fn model(
-        &self,
-        request: Request<current::ModelRequest>,
-    ) -> Result<Response<Self::ModelStream>, Status> {
+    async fn model(&self, request: Request<v1::ModelRequest>) -> Result<Response<Self::ModelStream>, Status> {
         let (host, who) = self.admit(&request, ALL_ROLES)?;
         downloads::serve(&host, &who, request.into_inner()).await
     }
 
     async fn fetch_sum(
         &self,
-        request: Request<current::PeerSumRequest>,
+        request: Request<v1::PeerSumRequest>,
     ) -> Result<Response<Self::FetchSumStream>, Status> {
         let (host, who) = self.admit(&request, PEERS)?;
         let active = same_run(&host, &who, &request.get_ref().run)?;
@@ -401,7 +400,7 @@ impl Peers for PeerService {
     async fn peer_status(
         &self,
         request: Request<v1::PeerStatusRequest>,
-    ) -> Result<Response<current::PeerStatusReply>, Status> {
+    ) -> Result<Response<v1::PeerStatusReply>, Status> {
         let (host, who) = self.admit(&request, ALL_ROLES)?;
         if who.role != Role::Observer {
             return status(&host, is_owner(&host.settings, &who)).await.map(Response::new);
@@ -444,8 +443,8 @@ impl Peers for PeerService {
 
     async fn exchange_notices(
         &self,
-        request: Request<current::PeerNotice>,
-    ) -> Result<Response<current::PeerNotice>, Status> {
+        request: Request<v1::PeerNotice>,
+    ) -> Result<Response<v1::PeerNotice>, Status> {
         let (host, who) = self.admit(&request, PEERS)?;
         host.notices.receive(&who.name, request.get_ref())?;
         Ok(Response::new(notice_for(&host, &who.name)))
@@ -453,10 +452,10 @@ impl Peers for PeerService {
 
     async fn fetch_document(
         &self,
-        request: Request<current::PeerDocumentRequest>,
-    ) -> Result<Response<current::PeerDocument>, Status> {
+        request: Request<v1::PeerDocumentRequest>,
+    ) -> Result<Response<v1::PeerDocument>, Status> {
         let (host, who) = self.admit(&request, PEERS)?;
-        Ok(Response::new(current::PeerDocument {
+        Ok(Response::new(v1::PeerDocument {
             json: documents::serve(&host, &who.name, request.get_ref()).await?,
         }))
     }

@@ -7,12 +7,11 @@ use super::{
 };
 use crate::WorkerError;
 use gossip::machine::Member;
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{chunk::ChunkAssembler, digest::Digest};
-use std::sync::atomic::AtomicBool;
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, OnceLock},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, atomic::AtomicBool},
 };
 
 /// Partially received vectors, keyed by sender id and whether the vector is an answer. Each value holds the

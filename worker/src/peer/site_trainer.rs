@@ -10,20 +10,20 @@ use super::{
     serve::SharedPeerState,
 };
 use crate::{
-    Config, WorkerError,
-    admission::JobKind,
-    client_state, consent,
-    disclosures::DisclosureKind,
-    results::{ResultRecorder, SiteMetrics},
+    Config, WorkerError, client_state,
     site::{
         JobError,
+        admission::JobKind,
+        consent,
         description::Contents,
+        disclosures::DisclosureKind,
         disk,
         facts::{FactSource, release_facts},
         gateway::{JobPermit, PendingDisclosure},
         jobs, limits,
         noised_scores::{ChargedSums, NoisedEvaluation},
         privacy_account::PrivacyAccount,
+        results::{ResultRecorder, SiteMetrics},
         scores,
     },
     trainers::initial_weights::first_model,
@@ -33,16 +33,16 @@ use algorithms::{
     evaluation::{BoundedLayout, EvaluationDetails, Metrics},
 };
 use data::Split;
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
     digest::Digest,
     signature::{SignedWeights, weights_digest},
-    spec::{
-        RunSpec,
-        internal::NoisedTotals,
-        plan::{RunPlan, Target},
-        private_evaluation::{PrivateEvaluation, noise_plan},
-    },
+};
+use spec::{
+    RunSpec,
+    noised_totals::NoisedTotals,
+    plan::{RunPlan, Target},
+    private_evaluation::{PrivateEvaluation, noise_plan},
 };
 use std::{
     fs::File,
@@ -57,7 +57,7 @@ use std::{
 use training::{
     ClientRound, ClientUpdate, EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalNoise,
     LocalResult, ProgressCallback, Train, TrainError, TrainJob, UploadPrivacy, WorkerEvaluation,
-    clips_layers, generate_key, internal::forward_train,
+    clips_layers, forward_train, generate_key,
 };
 
 /// After this many failed local runs in a row, a peer loses its weight in the mixing until it trains again.

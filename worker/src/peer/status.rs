@@ -63,6 +63,7 @@ impl RunDescription {
             metrics: last.unwrap_or_default(),
             topology: topology.clone(),
             member: Some(peers::member(machine.me())),
+            ..v1::PeerStatusReply::default()
         }
     }
 

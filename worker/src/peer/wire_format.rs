@@ -2,7 +2,7 @@
 
 use algorithms::compress::{CompressError, UploadCodec};
 use gossip::machine::Payload;
-use proto::spec::MixingSpec;
+use spec::MixingSpec;
 
 /// The valid payload lengths of a run, and its compression codec.
 #[derive(Debug)]
@@ -87,7 +87,7 @@ pub(super) fn wire_words(payload: &Payload<f32>) -> &[f32] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::spec::RunSpec;
+    use spec::RunSpec;
 
     #[test]
     fn compressed_differences_round_trip() {

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{Config, config::provider::ProviderConfig};
 use engine::{QueryError, ScoreProvider, ScoreQuery};
-use platform::internal::lock;
+use platform::sync::lock;
 use spec::RunSpec;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -6,8 +6,8 @@ use super::transport::{
 };
 use crate::{access::format_error_chain, config::provider::ProviderConfig};
 use identity::Connector;
-use platform::internal::lock;
-use proto::{current::provider_client::ProviderClient, v1::ScoreRequest};
+use platform::sync::lock;
+use proto::v1::{ScoreRequest, provider_client::ProviderClient};
 use std::{
     fmt,
     future::poll_fn,

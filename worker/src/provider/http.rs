@@ -20,7 +20,7 @@ use hyper::{
     header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER},
 };
 use identity::Connector;
-use platform::internal::lock;
+use platform::sync::lock;
 use std::{
     fmt,
     sync::{Mutex, MutexGuard},

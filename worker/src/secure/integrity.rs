@@ -74,7 +74,8 @@ mod tests {
         config::secure::SecureConfig,
         secure::{SecureRounds, key_folder::KeyFolder},
     };
-    use proto::{digest::Digest, names::RunId};
+    use proto::digest::Digest;
+    use spec::names::RunId;
 
     #[test]
     fn an_empty_or_truncated_file_stops_the_start() {

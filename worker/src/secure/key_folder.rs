@@ -22,8 +22,8 @@
 //! key but erases no commitments, which apply again if their history returns.
 
 use masks::{Digest, MaskKey, WorkerSigningKey, participant::ParticipantRecord};
-use proto::names::RunId;
 use serde::{Deserialize, Serialize};
+use spec::names::RunId;
 use std::{
     collections::BTreeMap,
     fs,

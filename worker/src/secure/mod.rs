@@ -21,7 +21,7 @@ pub use known_workers::{KnownWorker, KnownWorkers, TrustError};
 pub use rounds::{SecureAggregationError, SecureRounds};
 
 use masks::{Fingerprint, WorkerSigningKey};
-use proto::names::RunId;
+use spec::names::RunId;
 use std::path::Path;
 
 /// Returns whether this state directory holds a mask key for the run.

@@ -16,7 +16,7 @@ use masks::{
     Signature, UploadMasking, UploadSecret, WorkerKeys,
     participant::{GroupPolicy, ParticipantAction, ParticipantEvent},
 };
-use proto::names::{RunId, WorkerName};
+use spec::names::{RunId, WorkerName};
 use std::{collections::BTreeMap, path::Path};
 
 /// Reason why a worker declines a step of a secure round.
@@ -31,7 +31,7 @@ pub enum SecureAggregationError {
     /// A member's name is invalid. It is rejected because names appear in logs and in commands suggested to
     /// the owner.
     #[error("the members' list has an invalid worker name: {0}")]
-    Name(#[from] proto::names::NameError),
+    Name(#[from] spec::names::NameError),
     /// A worker presented a key that differs from the remembered one.
     #[error("{0}")]
     OtherKey(String),
@@ -297,7 +297,7 @@ impl SecureRounds {
         &self,
         run: &RunId,
         round: u64,
-        spec: &proto::spec::RunSpec,
+        spec: &spec::RunSpec,
     ) -> Result<bool, SecureAggregationError> {
         let (keys, dataset) = (serde_json::json!(spec), &spec.data.name);
         let analyses = keys["analyses"].as_object().into_iter().flat_map(serde_json::Map::values);
@@ -306,7 +306,7 @@ impl SecureRounds {
         {
             // Earlier releases stored only the digest of the file.
             let file = proto::digest::Digest::hash(format!("{dataset} {model}").as_bytes());
-            let fingerprint = analyses::internal::model_fingerprint(model.as_str().unwrap_or_default());
+            let fingerprint = analyses::fingerprint::model_fingerprint(model.as_str().unwrap_or_default());
             let (subjects, sites) =
                 ([file.to_string(), fitted_subject(dataset, fingerprint)], self.member_names(run, round)?);
             if !self.evaluated.commit(&subjects.map(|subject| [subject, sites.join(" ")]))? {
@@ -339,7 +339,7 @@ impl SecureRounds {
         &self,
         run: &RunId,
         round: u64,
-        spec: &proto::spec::RunSpec,
+        spec: &spec::RunSpec,
         model: &proto::digest::Digest,
     ) -> Result<(), SecureAggregationError> {
         let Some(settings) = &spec.analysis else { return self.note_model(run, round, model) };

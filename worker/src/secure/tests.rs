@@ -6,7 +6,7 @@ use masks::{
     Digest, FederationSecret, MaskingGroup, ProtocolRefusal, RoundParameters, Salt, ShareRequest, Signature,
     UploadMasking, UploadReceipt, UploadTrailer, WordWidth, bundle, unmask,
 };
-use proto::names::RunId;
+use spec::names::RunId;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,

@@ -5,7 +5,8 @@
 //! not prevent it, so the worker warns its owner. The record outlives the runs.
 
 use super::key_folder::{KeyFileError, folder};
-use proto::{digest::Digest, names::RunId};
+use proto::digest::Digest;
+use spec::names::RunId;
 use std::{
     fs,
     io::{ErrorKind, Write},

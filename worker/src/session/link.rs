@@ -8,7 +8,8 @@
 use super::{Incompatible, LogLevel, SessionAction, Time, backoff};
 use crate::message::{CoordinatorCommand, OutgoingMessage};
 use algorithms::seed;
-use proto::{PROTOCOL_OLDEST, PROTOCOL_VERSION, limits, names::WorkerName, v1::ErrorCode};
+use proto::{PROTOCOL_OLDEST, PROTOCOL_VERSION, limits, v1::ErrorCode};
+use spec::names::WorkerName;
 use std::time::Duration;
 
 /// Timeout for opening a connection.

@@ -19,13 +19,13 @@ use crate::{
 use link::CoordinatorLink;
 pub use link::{TimerKind, TimerToken};
 use planned_jobs::unplanned_job;
-use proto::{
-    names::{RunId, WorkerName},
-    spec::RunSpec,
-    v1::{AbandonReason, DeclineReason, OfferAnswer},
-};
+use proto::v1::{AbandonReason, DeclineReason, OfferAnswer};
 use scheduler::JobScheduler;
 pub use scheduler::{JobId, JobSpec};
+use spec::{
+    RunSpec,
+    names::{RunId, WorkerName},
+};
 use std::time::Duration;
 
 /// Monotonic time since the process started.

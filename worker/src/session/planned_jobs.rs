@@ -1,7 +1,7 @@
 //! Which jobs a run file calls for. The owner's consent to a run covers only those.
 
 use crate::message::CoordinatorCommand;
-use proto::spec::RunSpec;
+use spec::RunSpec;
 
 /// Returns whether the run file allows the coordinator to request scores from workers.
 pub(crate) fn asks_for_scores(spec: &RunSpec) -> bool {
@@ -14,7 +14,7 @@ pub(crate) fn asks_for_weights(spec: &RunSpec) -> bool {
 }
 
 fn asks_for_statistics(spec: &RunSpec) -> bool {
-    spec.asks_for_schema() || spec::internal::survey::is_pending(spec)
+    spec.asks_for_schema() || spec::survey::is_pending(spec)
 }
 
 /// Returns a refusal if the job's own run file does not call for the job. Such a job would release something

@@ -7,7 +7,8 @@
 
 use super::{LogLevel, SessionAction};
 use crate::message::{Assignment, EvaluationAssignment, FinalModel, RunSetupRequest};
-use proto::{names::RunId, v1::AbandonReason};
+use proto::v1::AbandonReason;
+use spec::names::RunId;
 use std::collections::{BTreeSet, VecDeque};
 
 /// Number of finished runs to remember, in case an evaluation follows.

@@ -5,10 +5,9 @@ use crate::message::{Assignment, EvaluationAssignment, RemoteVector};
 use proto::{
     PROTOCOL_VERSION,
     digest::Digest,
-    names::RunId,
-    spec::RunSpec,
     v1::{AbandonReason, ErrorCode},
 };
+use spec::{RunSpec, names::RunId};
 use std::{collections::BTreeSet, sync::Arc};
 
 const HEARTBEAT: Duration = Duration::from_secs(1);

@@ -9,22 +9,23 @@ use super::{
     data_description::{HISTORY_FILE, read, write},
     expressions,
 };
-use crate::Config;
-use crate::config::policy::ResolvedPolicy;
+use crate::{Config, config::policy::ResolvedPolicy};
 use algorithms::seed::hash_name;
 use analyses::{
     AnalysisKind, Column, ColumnKind, Columns, Values,
-    disclosure::SiteLimits,
-    internal::{ComparedRows, Releases, RunComparison, SmallDifference, pooled_difference_refusal},
+    disclosure::{
+        SiteLimits,
+        earlier_runs::{ComparedRows, Releases, RunComparison, SmallDifference, pooled_difference_refusal},
+    },
 };
 use data::{DescriptionHistory, RowFingerprint};
-use proto::{
-    names::RunId,
-    spec::schema::{normalise_name, normalise_value},
-    v1::DeclineReason,
-};
+use proto::v1::DeclineReason;
 use serde::{Deserialize, Serialize};
-use spec::RunSpec;
+use spec::{
+    RunSpec,
+    names::RunId,
+    schema::{normalise_name, normalise_value},
+};
 use std::collections::BTreeMap;
 use training::SiteAnalysis;
 

@@ -12,13 +12,11 @@ use super::{
 };
 use crate::{Config, config::policy::projects};
 use data::{AnalysisTables, DataSource};
-use proto::{
-    current::{CatalogueBudget, CatalogueColumn, CatalogueEntry},
-    names::RunId,
-};
+use proto::v1::{CatalogueBudget, CatalogueColumn, CatalogueEntry};
 use serde::{Deserialize, Serialize};
 use spec::{
     RunSpec,
+    names::RunId,
     schema::{ColumnRemark, ColumnSummary, ReportedColumn, SiteDescription},
 };
 use std::{

@@ -5,12 +5,13 @@
 
 use super::{JobError, budget};
 use crate::{
-    Config, admission::JobRefusal, config::policy::AllowedChecks, config::policy::ResolvedPolicy,
-    consent::ConsentVerdict,
+    Config,
+    config::policy::{AllowedChecks, ResolvedPolicy},
+    site::{admission::JobRefusal, consent::ConsentVerdict},
 };
 use causes::{Code, PublicMessage};
-use proto::{current::CheckFinding, names::RunId};
-use spec::{RunSpec, plan::RunPlan};
+use proto::v1::CheckFinding;
+use spec::{RunSpec, names::RunId, plan::RunPlan};
 use training::TrainError;
 
 /// What one check examines.
@@ -34,7 +35,7 @@ pub(crate) fn check_settings(
 ) -> (Vec<CheckFinding>, CheckDepth) {
     let mut findings: Vec<_> =
         refusals.iter().map(|refusal| CheckFinding::problem("policy", &refusal.detail)).collect();
-    let withheld = crate::admission::withheld_parts(config, policy, plan);
+    let withheld = crate::site::admission::withheld_parts(config, policy, plan);
     findings.extend(withheld.iter().map(|text| CheckFinding::warning("policy", text)));
     match consent {
         ConsentVerdict::Refused(why) => {

@@ -9,15 +9,12 @@ use super::description::{Contents, Description};
 use crate::Config;
 use analyses::disclosure::Figure;
 use data::{AnalysisTables, DataDescription, DataSource, DescriptionHistory};
-use proto::{
-    names::WorkerName,
-    spec::{
-        ColumnSelection, RunSpec,
-        internal::ProfiledSite,
-        schema::{ColumnRemark, ColumnSummary, DeclaredVariables, SiteDescription},
-    },
-};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use spec::{
+    ColumnSelection, RunSpec,
+    names::WorkerName,
+    schema::{ColumnRemark, ColumnSummary, DeclaredVariables, SiteDescription, profiles::ProfiledSite},
+};
 use std::{
     collections::BTreeMap,
     fs,
@@ -224,7 +221,7 @@ fn log_withheld_identifiers(source: &DataSource, description: &DataDescription) 
     if left_out.is_empty() {
         return;
     }
-    for column in data::internal::find_identifiers(source).unwrap_or_default() {
+    for column in data::table::find_identifiers(source).unwrap_or_default() {
         if left_out.contains(&spec::schema::normalise_name(&column.name).as_str()) {
             tracing::warn!(
                 "{column} seems to hold repeated identifiers or names, and is not sent; name it in `person` or `exclude`, or \
@@ -305,7 +302,7 @@ pub(crate) fn with_own_spellings(config: &Config, spec: &RunSpec) -> RunSpec {
     });
     let mut spec = spec.clone();
     spec.data.schema = spec.data.schema.take().map(|schema| {
-        let spellings = spec::internal::Spellings::from_tables(&schema, tables);
+        let spellings = spec::schema::spellings::Spellings::from_tables(&schema, tables);
         schema.with_spellings(spellings)
     });
     spec

@@ -8,11 +8,11 @@ use analyses::{
     disclosure::Figure,
     study::{NamedAnalysis, Study},
 };
-use proto::spec::{
+use serde::{Deserialize, Serialize};
+use spec::{
     ColumnSelection, RunSpec,
     schema::{SchemaContent, SiteDescription, placeholder_label},
 };
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a job has computed for one disclosure.
@@ -63,7 +63,6 @@ pub struct Description {
     pub code: Option<String>,
     /// The full cause of a failure, if the message that was sent has less. It never leaves the site.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[doc(hidden)]
     pub local_cause: Option<String>,
 }
 
@@ -88,8 +87,7 @@ impl Description {
 
     /// Describes the columns of a run's schema.
     pub fn from_run_file(spec: &RunSpec) -> Self {
-        let Some(SchemaContent::Table(table)) =
-            spec.data.schema.as_ref().map(proto::spec::schema::Schema::content)
+        let Some(SchemaContent::Table(table)) = spec.data.schema.as_ref().map(spec::schema::Schema::content)
         else {
             return Self::default();
         };
@@ -106,8 +104,11 @@ impl Description {
         for site in sites {
             let SiteDescription::Table(table) = site else { return Self::default() };
             let label = table.label.name.as_str();
-            let inputs =
-                table.columns.iter().map(spec::internal::described_column).filter(|name| *name != label);
+            let inputs = table
+                .columns
+                .iter()
+                .map(spec::schema::remark::described_column)
+                .filter(|name| *name != label);
             names.extend(inputs.chain([label]).map(str::to_owned));
         }
         names.retain(|name| seen.insert(name.clone()));
@@ -137,7 +138,7 @@ impl Description {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::spec::schema::{ColumnRemark, ColumnSummary, ReportedColumn, TableDescription};
+    use spec::schema::{ColumnRemark, ColumnSummary, ReportedColumn, TableDescription};
 
     #[test]
     fn a_remark_is_listed_as_its_column() {

@@ -6,8 +6,9 @@
 
 pub use super::description::Description;
 use platform::fs::{FileExt, FileId, FileVersion, truncate_appended};
-use proto::{digest::Digest, spec::RunSpec};
+use proto::digest::Digest;
 use serde::{Deserialize, Serialize};
+use spec::RunSpec;
 use std::{
     fs::{self, File},
     io::{self, BufRead, BufReader, Write},

@@ -2,7 +2,7 @@
 
 use super::JobError;
 use causes::Code;
-use proto::current::{Cause, Decline};
+use proto::v1::{Cause, Decline};
 use std::{path::Path, time::Duration};
 use tokio::time::{Instant, sleep};
 

@@ -5,16 +5,14 @@ use super::{
     JobError,
     data_description::{read, write},
 };
-use crate::Config;
-use crate::config::policy::ResolvedPolicy;
+use crate::{Config, config::policy::ResolvedPolicy};
 use analyses::{
     AnalysisError,
-    disclosure::{Audit, CohortHistory, CountScope},
-    internal::RunComparison,
+    disclosure::{Audit, CohortHistory, CountScope, earlier_runs::RunComparison},
 };
 use data::SelectedData;
-use proto::{names::RunId, v1::DeclineReason};
-use spec::{Cohort, RunSpec};
+use proto::v1::DeclineReason;
+use spec::{Cohort, RunSpec, names::RunId};
 use std::collections::BTreeMap;
 use training::TrainError;
 

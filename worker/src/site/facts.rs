@@ -9,7 +9,11 @@ use super::{
     gateway::{Checked, JobPermit, PendingDisclosure},
     results::ResultRecorder,
 };
-use crate::{Config, admission::JobKind, config::policy::AllowedChecks, disclosures::DisclosureKind};
+use crate::{
+    Config,
+    config::policy::AllowedChecks,
+    site::{admission::JobKind, disclosures::DisclosureKind},
+};
 use analyses::disclosure::Figure;
 use causes::{Code, Note, RowTally};
 use proto::digest::Digest;
@@ -20,7 +24,7 @@ use spec::{
     schema::{SchemaContent, is_same_name},
 };
 use summary::{Fact, Reason, RecordLosses, SiteFacts, SiteNote};
-use training::{Train, internal::CPU};
+use training::{Train, device::CPU};
 
 /// How an approval describes the warnings that a site sends.
 pub(crate) const NOTES_SENT: &str =
@@ -90,7 +94,7 @@ impl AllowedFacts {
 
     /// Returns whether the site reports its kind of device. Code can choose it by the records, so the rule for notes applies.
     pub(crate) fn has_device(&self, spec: &RunSpec) -> bool {
-        self.hidden_notes.is_none() && !spec.pipeline().is_analysis() && !spec::internal::computes_sums(spec)
+        self.hidden_notes.is_none() && !spec.pipeline().is_analysis() && !spec::external::computes_sums(spec)
     }
 
     /// Returns whether the site reports the kinds of mistake in a custom model's code.
@@ -101,7 +105,7 @@ impl AllowedFacts {
 
 /// Returns whether a run's model is code that Starling checks while it runs.
 pub(crate) fn has_own_code(spec: &RunSpec) -> bool {
-    spec.external().is_some() && !is_pretrained(spec) && !spec::internal::computes_sums(spec)
+    spec.external().is_some() && !is_pretrained(spec) && !spec::external::computes_sums(spec)
 }
 
 /// What has loaded a job's data.
@@ -169,7 +173,7 @@ fn training_facts(
             // Which keys an installed adapter passes on does not depend on the records. What a loop reads might.
             let is_installed = spec::code::digest(spec).is_none();
             let is_allowed = |key: &&String| {
-                allowed.has_findings(spec) || (is_installed && *key != spec::internal::custom_loop::OPTIONS)
+                allowed.has_findings(spec) || (is_installed && *key != spec::custom_loop::OPTIONS)
             };
             facts.unreceived_keys =
                 keys.iter().flat_map(|note| note.argument("keys")).filter(is_allowed).cloned().collect();

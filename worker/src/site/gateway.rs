@@ -13,11 +13,12 @@ use super::{
 };
 use crate::{
     Config,
-    admission::{AdmittedJob, JobKind, admit_on, all_refusals},
-    config::policy::AllowedChecks,
-    config::policy::{DamagedPolicy, ResolvedPolicy},
-    consent::{self, ConsentVerdict},
-    disclosures::{Disclosure, DisclosureKind, DisclosureLog},
+    config::policy::{AllowedChecks, DamagedPolicy, ResolvedPolicy},
+    site::{
+        admission::{AdmittedJob, JobKind, admit_on, all_refusals},
+        consent::{self, ConsentVerdict},
+        disclosures::{Disclosure, DisclosureKind, DisclosureLog},
+    },
 };
 use algorithms::evaluation::ScorePolicy;
 use analyses::{
@@ -25,17 +26,16 @@ use analyses::{
     disclosure::{Figure, SiteLimits, Violation},
 };
 use causes::{Code, Message, PublicMessage};
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
-    current::{CheckFinding, SiteCheckRequest, worker_message::Body},
     digest::Digest,
+    v1::{CheckFinding, DeclineReason, SiteCheckRequest, worker_message::Body},
+};
+use spec::{
+    ModelSpec, RunSpec,
     names::RunId,
-    spec::{
-        ModelSpec, RunSpec,
-        plan::{RunPlan, Target},
-        schema::MIN_REPORTED_ROWS,
-    },
-    v1::DeclineReason,
+    plan::{RunPlan, Target},
+    schema::MIN_REPORTED_ROWS,
 };
 use std::{
     collections::BTreeSet,
@@ -109,8 +109,8 @@ impl PendingDisclosure {
     }
 
     /// Describes the release of an evaluation report.
-    pub(crate) fn scores(report: &proto::current::EvaluationReport) -> Self {
-        let proto::current::EvaluationReport { predictions, correct, loss_sum, .. } = report;
+    pub(crate) fn scores(report: &proto::v1::EvaluationReport) -> Self {
+        let proto::v1::EvaluationReport { predictions, correct, loss_sum, .. } = report;
         let mut parts = vec![format!("{predictions} predictions, {correct} correct, summed loss {loss_sum}")];
         parts.extend(report.metrics.iter().map(|metric| metric.name.clone()));
         let others = [
@@ -127,7 +127,7 @@ impl PendingDisclosure {
     }
 
     /// Describes the release of a report with an offer, or with masked or noised sums.
-    pub(crate) fn score_sums(report: &proto::current::EvaluationReport, spent: Option<PrivacySpent>) -> Self {
+    pub(crate) fn score_sums(report: &proto::v1::EvaluationReport, spent: Option<PrivacySpent>) -> Self {
         let encoded = proto::metrics::encode_current(report);
         Self::vectors(DisclosureKind::Scores, encoded.len() as u64, Digest::hash(&encoded), spent)
     }
@@ -225,10 +225,7 @@ impl DisclosureGateway {
     }
 
     /// Writes an admitted catalogue entry to the disclosure record. Call on a blocking thread.
-    pub(crate) fn record_catalogue_entry(
-        &self,
-        entry: &proto::current::CatalogueEntry,
-    ) -> std::io::Result<()> {
+    pub(crate) fn record_catalogue_entry(&self, entry: &proto::v1::CatalogueEntry) -> std::io::Result<()> {
         let json = serde_json::to_string(entry)?;
         let digest = Digest::hash(json.as_bytes());
         let disclosure = Disclosure {
@@ -265,7 +262,7 @@ impl DisclosureGateway {
                 JobPermit { round: None, ..self.permit(&run, 0, &Arc::new(spec), JobKind::Training).ok()? };
             let disclosure = PendingDisclosure::text(DisclosureKind::Failure, &text);
             let contents = Contents::without_figures("the log of delivered code, which the owner released");
-            let log = Body::Log(proto::current::ReleasedLog { run: run.to_string(), text });
+            let log = Body::Log(proto::v1::ReleasedLog { run: run.to_string(), text });
             let checked = permit.release_blocking(log, disclosure, contents).ok()?;
             super::code::unqueue_log(&self.config, &run).ok().map(|()| checked)
         };

@@ -4,7 +4,8 @@ use super::{JobError, description::Contents, gateway::JobPermit, scores};
 use analyses::disclosure::Figure;
 use data::Split;
 use privacy::Sampling;
-use proto::{names::RunId, spec::RunSpec, v1::DeclineReason};
+use proto::v1::DeclineReason;
+use spec::{RunSpec, names::RunId};
 use training::{Train, TrainError};
 
 const TRAINING_RECORDS: &str = "training records";

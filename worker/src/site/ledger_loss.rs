@@ -165,9 +165,8 @@ pub(crate) fn record_charged_runs(
     let (policy, before) = (config.effective_policy(), charged_runs(&config.state_dir)?);
     let mut known = before.clone();
     for (key, run) in runs {
-        let ledger = key
-            .strip_prefix(proto::internal::MODEL_KEY)
-            .map_or(key.as_str(), |model| policy.ledger_of_model(model));
+        let ledger =
+            key.strip_prefix(proto::MODEL_KEY).map_or(key.as_str(), |model| policy.ledger_of_model(model));
         if config.budgets.contains_key(ledger) && known.get(ledger).is_none_or(|known| known.run != *run) {
             let run = run.chars().take(100).collect();
             known.insert(ledger.to_owned(), ChargedRun { run, is_loss_accepted: false });

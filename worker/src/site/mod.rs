@@ -7,7 +7,6 @@
 pub mod admission;
 pub(crate) mod analysed_rows;
 pub mod budget;
-#[doc(hidden)]
 pub mod catalogue;
 pub(crate) mod check;
 pub mod code;
@@ -22,17 +21,17 @@ pub(crate) mod gateway;
 pub(crate) mod jobs;
 pub(crate) mod json_lines;
 pub mod ledger;
-pub(crate) mod ledger_loss;
+pub mod ledger_loss;
 pub(crate) mod limits;
 pub(crate) mod model_states;
 pub(crate) mod noised_scales;
 pub(crate) mod noised_scores;
 pub(crate) mod one_stage_fits;
 pub(crate) mod owner_warnings;
-pub(crate) mod people;
+pub mod people;
 pub mod pretrained;
 pub(crate) mod privacy_account;
-pub(crate) mod record_counting;
+pub mod record_counting;
 pub mod results;
 pub(crate) mod scores;
 mod settings;
@@ -40,7 +39,8 @@ pub(crate) mod snapshots;
 
 use crate::message::decline_reason;
 use causes::{Code, Message, PublicMessage};
-use proto::{internal::general_code, spec::SpecError, spec::schema::MIN_REPORTED_ROWS, v1::DeclineReason};
+use proto::{cause::general_code, v1::DeclineReason};
+use spec::{SpecError, schema::MIN_REPORTED_ROWS};
 use std::time::SystemTime;
 use training::TrainError;
 

@@ -10,7 +10,7 @@ use super::{
 };
 use data::Split;
 use proto::digest::Digest;
-use training::{Train, generate_key, internal::survey_scales};
+use training::{Train, generate_key, scale_survey::survey_scales};
 
 /// The scales as JSON, what they were computed from, and the ledger's total after them.
 pub(crate) type NoisedScales = (String, Contents, Option<PrivacySpent>);
@@ -28,7 +28,7 @@ pub(crate) fn survey(
     let (plan, cost) = account.evaluation_cost(&permit.run, spec.rounds, &permit.plan, length)?;
     let task = Digest::hash(spec.to_job_json().as_bytes());
     let scales = release_once(account, &format!("{}.survey", permit.run), task, &cost, || {
-        let examples = trainer.training_examples(&spec::internal::survey::for_reading(spec))?;
+        let examples = trainer.training_examples(&spec::survey::for_reading(spec))?;
         Ok(serde_json::json!(survey_scales(spec, &examples, plan.numbers(), &generate_key()?)?).to_string())
     })?;
     Ok((

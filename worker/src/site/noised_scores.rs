@@ -14,8 +14,9 @@ use super::{
 };
 use algorithms::evaluation::Metrics;
 use data::Split;
-use proto::{digest::Digest, spec::private_evaluation::PrivateEvaluation, v1::DeclineReason};
+use proto::{digest::Digest, v1::DeclineReason};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use spec::private_evaluation::PrivateEvaluation;
 use std::{
     fs,
     io::{self, Write},

@@ -10,8 +10,8 @@ use analyses::{
     Question,
     study::{AskedFits, FitHistory},
 };
-use proto::{names::RunId, v1::DeclineReason};
-use spec::RunSpec;
+use proto::v1::DeclineReason;
+use spec::{RunSpec, names::RunId};
 use std::collections::BTreeMap;
 use training::SiteAnalysis;
 

@@ -5,9 +5,8 @@ use super::{
     data_description::{read, write},
 };
 use crate::{Config, config::policy::ResolvedPolicy};
-use analyses::internal::{AnalysedRun, LevelHistory};
-use proto::names::RunId;
-use spec::{Cohort, RunSpec};
+use analyses::disclosure::levels::{AnalysedRun, LevelHistory};
+use spec::{Cohort, RunSpec, names::RunId};
 use std::collections::BTreeMap;
 use training::SiteAnalysis;
 

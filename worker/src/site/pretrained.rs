@@ -125,7 +125,7 @@ mod tests {
     fn a_data_set_with_a_person_column_is_declined() {
         let text = "name='w'\n[pretrained]\n[data.notes]\nkind='table'\npath='notes.csv'\nperson='patient'";
         let (config, spec) = (toml::from_str::<Config>(text).unwrap(), run("org/model"));
-        let refusal = crate::admission::check_run(&config, &spec).unwrap_err();
+        let refusal = crate::site::admission::check_run(&config, &spec).unwrap_err();
         assert!(refusal.detail.contains("`person` column"), "{refusal}");
         let simulated = serve_action(&spec, &config.datasets["notes"], u64::MAX).unwrap_err();
         assert_eq!(simulated.to_string(), refusal.detail);

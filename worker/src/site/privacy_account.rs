@@ -12,15 +12,13 @@
 use super::JobError;
 use crate::{
     Config,
-    budget::{PrivacyBudgets, RunCost},
-    ledger::LedgerError,
+    site::{
+        budget::{PrivacyBudgets, RunCost},
+        ledger::LedgerError,
+    },
 };
-use proto::{
-    digest::Digest,
-    names::RunId,
-    spec::{RunSpec, plan::RunPlan},
-    v1::DeclineReason,
-};
+use proto::{digest::Digest, v1::DeclineReason};
+use spec::{RunSpec, names::RunId, plan::RunPlan};
 use std::sync::Arc;
 use training::{LocalNoise, PrivacyPlan, generate_key};
 

@@ -2,8 +2,7 @@
 //!
 //! `worker pending` and `doctor` cannot tell which adapter a script will use, so the text covers all of them.
 
-use crate::Config;
-use crate::config::policy::ResolvedPolicy;
+use crate::{Config, config::policy::ResolvedPolicy};
 use privacy::spec::MechanismKind;
 use spec::{RunSpec, pretrained::is_pretrained};
 
@@ -37,7 +36,7 @@ pub(crate) fn may_run_own_loop(spec: &RunSpec) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::consent::RunSummary;
+    use crate::site::consent::RunSummary;
 
     fn site(keys: &str) -> Config {
         toml::from_str(&format!("name = 'w'\n{keys}")).unwrap()

@@ -11,13 +11,10 @@ use crate::{
     site::data_description::{read, write},
 };
 use data::{DataSource, DatabaseSource};
-use platform::internal::lock;
-use proto::{
-    digest::Digest,
-    names::RunId,
-    spec::{RunSpec, pretrained::is_pretrained},
-};
+use platform::sync::lock;
+use proto::digest::Digest;
 use serde::{Deserialize, Serialize};
+use spec::{RunSpec, names::RunId, pretrained::is_pretrained};
 use std::{
     collections::BTreeMap,
     fs::{self, File},

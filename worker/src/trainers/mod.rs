@@ -4,14 +4,16 @@
 //! so a background thread releases runs that have been idle for a long time.
 
 use crate::{
-    Config, DataShard, WorkerError, code::CodeRunner, config::memory::limit_bytes, provider, results,
-    site::pretrained::PretrainedSite,
+    Config, DataShard, WorkerError,
+    config::memory::limit_bytes,
+    provider,
+    site::{code::CodeRunner, pretrained::PretrainedSite, results},
 };
 use algorithms::evaluation::EvaluationDetails;
 use data::Split;
 use engine::cuda::{DeviceError, DeviceSelection, gpus};
 use initial_weights::{check_same_base, load_initial_weights};
-use platform::{channel::Socket, internal::lock};
+use platform::{channel::Socket, sync::lock};
 use proto::model::InitialModelData;
 use spec::{
     RunSpec,
@@ -29,7 +31,7 @@ use std::{
 use training::{
     EngineTrainer, EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalResult, OfferedModel,
     ProgressCallback, Train, TrainError, TrainJob,
-    internal::CPU,
+    device::CPU,
     memory,
     objective::{ModelProcess, Objective, ObjectiveTrainer, RecordLimits},
 };
@@ -279,7 +281,6 @@ impl Trainers {
     }
 
     /// Neither reads nor changes the stored state of custom models, for training outside a run.
-    #[doc(hidden)]
     #[must_use]
     pub fn without_stored_states(self) -> Self {
         lock(&self.pool).model_states = None;

@@ -1,7 +1,8 @@
 //! Caches downloaded vectors by digest, so that a vector that a run still needs is not downloaded again.
 
 use algorithms::Vector;
-use proto::{digest::Digest, names::RunId};
+use proto::digest::Digest;
+use spec::names::RunId;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,

@@ -4,15 +4,14 @@ use super::hints::SessionHints;
 use crate::{ConfigError, access::CoordinatorRoute};
 use futures::{Stream, StreamExt, future::BoxFuture, stream};
 use http_body_util::{BodyExt, StreamBody};
-use proto::internal::DOWNLOAD_WINDOW_BYTES;
 use proto::{
+    DOWNLOAD_WINDOW_BYTES,
     chunk::TransferChecks,
-    current::fleet_client::FleetClient,
     leader::{LeaderChannel, is_leader},
     limits::{self, MESSAGE_BYTES},
     messages::{FramedMessage, MessageStream, data},
     pacing::PacedChannel,
-    v1::{Chunk, FetchRequest, UploadReply, UploadRequest},
+    v1::{Chunk, FetchRequest, UploadReply, UploadRequest, fleet_client::FleetClient},
 };
 use std::{
     future::poll_fn,

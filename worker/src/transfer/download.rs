@@ -13,8 +13,8 @@ use proto::{
     chunk::{TransferChecks, check_chunk_with},
     digest::Digest,
     download::ModelEncoding,
-    names::RunId,
 };
+use spec::names::RunId;
 
 /// Downloads a vector whose length has been validated. Calls `report` with the bytes received and expected.
 ///

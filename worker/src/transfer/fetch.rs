@@ -8,8 +8,8 @@ use algorithms::seed;
 use proto::{
     chunk::{ChunkAssembler, ChunkError, TransferChecks},
     digest::Digest,
-    internal::unless_stalled,
     limits::STALL,
+    link::unless_stalled,
     v1::{Chunk, FetchRequest},
 };
 use tokio::time::sleep;

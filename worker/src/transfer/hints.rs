@@ -1,8 +1,8 @@
 //! Keeps the hints that precede a session's jobs, until a transfer uses them. A missing hint costs only a round trip.
 
 use bytes::Bytes;
-use platform::internal::lock;
-use proto::current::{InlineVector, JobHints};
+use platform::sync::lock;
+use proto::v1::{InlineVector, JobHints};
 use std::{
     collections::VecDeque,
     sync::{Arc, Mutex},

@@ -19,7 +19,7 @@ pub use upload::{UploadOutcome, VectorUpload, upload};
 
 use crate::session::backoff;
 use channel::VectorClient;
-use proto::{current::WorkerMessage, digest::Digest};
+use proto::{digest::Digest, v1::WorkerMessage};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tonic::{Code, Status};

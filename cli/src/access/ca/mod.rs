@@ -13,8 +13,8 @@ use crate::{
 };
 use clap::Subcommand;
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
-use proto::names::WorkerName;
 use serde_json::json;
+use spec::names::WorkerName;
 use std::{
     fs,
     path::{Path, PathBuf},

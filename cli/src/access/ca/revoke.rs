@@ -9,8 +9,8 @@ use crate::{
     },
 };
 use identity::{CertificateAuthority, RevocationList, Role};
-use proto::names::WorkerName;
 use serde_json::json;
+use spec::names::WorkerName;
 use std::{
     fs, io,
     path::{Path, PathBuf},

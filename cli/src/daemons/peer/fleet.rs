@@ -13,8 +13,9 @@ use crate::{
         output,
     },
 };
-use ::worker::{DataShard, custom_algorithms::AlgorithmPolicy, data::DataSource, peer::Config};
-use proto::current::PeerStatusReply;
+use ::worker::{DataShard, config::custom_algorithms::AlgorithmPolicy, peer::Config};
+use data::DataSource;
+use proto::v1::PeerStatusReply;
 use serde_json::Value;
 use std::{
     collections::BTreeMap,

@@ -19,9 +19,9 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use data::DataSource;
 use experiments::sweep::DataArg;
 use identity::{IdentityBundle, Role};
-use proto::names::WorkerName;
 use serde::Serialize;
 use serde_json::json;
+use spec::names::WorkerName;
 use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},

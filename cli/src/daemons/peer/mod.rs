@@ -22,7 +22,7 @@ use crate::{
 use ::worker::{Trainers, peer as node};
 use clap::Subcommand;
 use client::PeerAccess;
-use proto::current::ModelRequest;
+use proto::v1::ModelRequest;
 use serde_json::json;
 use spec::plan::{RunPlan, Target};
 use status::{status_json, status_text};

@@ -1,7 +1,7 @@
 //! Formats a peer's status.
 
 use crate::table;
-use proto::current::PeerStatusReply;
+use proto::v1::PeerStatusReply;
 use serde_json::{Value, json};
 use spec::escape_control_characters;
 

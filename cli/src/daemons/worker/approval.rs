@@ -1,8 +1,7 @@
 //! `starling worker pending`, `approve` and `refuse`: the site owner's decisions on runs.
 
-use crate::runtime::daemon::WORKER_FILE;
 use crate::{
-    runtime::config::ConfigLayers,
+    runtime::{config::ConfigLayers, daemon::WORKER_FILE},
     table,
     terminal::{
         exit::{CommandError, FailureCode},
@@ -11,7 +10,7 @@ use crate::{
 };
 use ::worker::{
     Config,
-    consent::{self, ConsentReview, ReviewError, ReviewState, RunSummary, Submitter},
+    site::consent::{self, ConsentReview, ReviewError, ReviewState, RunSummary, Submitter},
 };
 use serde_json::{Value, json};
 use std::path::PathBuf;
@@ -137,7 +136,8 @@ pub(super) fn run_summary(
 ) -> Result<RunSummary, CommandError> {
     let mut summary = RunSummary::for_review(&site.at_ledgers(config)?, review);
     if review.state == ReviewState::Pending {
-        let warnings = ::worker::internal::disclosure_warnings(config, &review.run, &review.spec);
+        let warnings =
+            ::worker::driver::jobs::dry_run::disclosure_warnings(config, &review.run, &review.spec);
         let line = |text: &String| {
             format!("Warning (only you see this): {}.", spec::escape_control_characters(text))
         };
@@ -157,7 +157,7 @@ fn as_json(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
         "purpose": spec::project::purpose(&review.spec),
         "project": spec::project::project(&review.spec),
         "claims": review.claims(config),
-        "code": ::worker::code::review(config, &review.spec).as_ref().map(super::code::review_json),
+        "code": ::worker::site::code::review(config, &review.spec).as_ref().map(super::code::review_json),
         // Convert through text, so that 32-bit floats keep their written form.
         "spec": serde_json::from_str::<Value>(&review.spec.to_json()).unwrap_or_default(),
     }))
@@ -167,7 +167,7 @@ fn as_json(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
 fn table_differences(config: &Config, review: &ConsentReview) -> Vec<String> {
     let is_due = review.state == ReviewState::Pending && review.spec.external().is_none();
     let source = config.datasets.get(&review.spec.data.name).filter(|_| is_due);
-    let found = source.map_or_default(|source| data::internal::compare_with_run(source, &review.spec));
+    let found = source.map_or_default(|source| data::table::compare_with_run(source, &review.spec));
     found.iter().map(|text| spec::escape_control_characters(text)).collect()
 }
 
@@ -176,7 +176,7 @@ fn reasons_to_decline(config: &Config, review: &ConsentReview) -> Vec<String> {
     if review.state != ReviewState::Pending {
         return Vec::new();
     }
-    let found = ::worker::internal::reasons_to_decline(config, &review.run, &review.spec);
+    let found = ::worker::driver::jobs::dry_run::reasons_to_decline(config, &review.run, &review.spec);
     found.iter().map(|text| spec::escape_control_characters(text)).collect()
 }
 
@@ -230,7 +230,7 @@ fn as_text(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
             bullets(differences)
         ));
     }
-    lines.extend(::worker::code::review(config, &review.spec).as_ref().map(super::code::review_text));
+    lines.extend(::worker::site::code::review(config, &review.spec).as_ref().map(super::code::review_text));
     for record in review.decisions(config).map_err(|error| failure(&error, FailureCode::Data))? {
         let verb = if record.is_approved { "Approved" } else { "Refused" };
         let (time, digest) = (table::instant(record.time), &record.digest);

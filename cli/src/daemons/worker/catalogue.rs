@@ -9,8 +9,8 @@ use crate::{
         output,
     },
 };
-use ::worker::{Config, Settings, catalogue};
-use proto::current::{CatalogueColumn, CatalogueEntry};
+use ::worker::{Config, Settings, site::catalogue};
+use proto::v1::{CatalogueColumn, CatalogueEntry};
 use serde_json::json;
 use std::path::PathBuf;
 

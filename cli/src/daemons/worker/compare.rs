@@ -14,19 +14,20 @@ use crate::{
     },
 };
 use ::worker::{
-    Config, Train, Trainers,
-    results::{ModelKind, SiteRun},
+    Config, Trainers,
+    site::results::{ModelKind, SiteRun},
 };
 use analyses::Predictor;
 use data::DataSource;
 use proto::digest::Digest;
-use simulation::{
-    analysis::{AnalysisOptions, simulate},
-    internal::{score_groups, score_held_out},
+use simulation::analysis::{
+    AnalysisOptions,
+    comparison::{score_groups, score_held_out},
+    simulate,
 };
 use spec::{
     DataSpec, RunSpec,
-    internal::ContentSplit,
+    held_out::ContentSplit,
     schema::{Schema, SchemaContent, is_same_name},
 };
 use std::{
@@ -35,8 +36,9 @@ use std::{
     sync::Arc,
 };
 use training::{
-    EvaluateJob, EvaluationResult, LocalResult, TrainError, TrainJob,
-    internal::{GROUPS, LoneRun, LoneSite, SiteComparison, has_lone_algorithm},
+    EvaluateJob, EvaluationResult, LocalResult, Train, TrainError, TrainJob,
+    alone::{LoneRun, LoneSite, has_lone_algorithm},
+    comparison::{GROUPS, SiteComparison},
 };
 
 const ONE_MODEL: &str = "expected one analysis of the kind `trees`, or `glm` with a plain outcome";

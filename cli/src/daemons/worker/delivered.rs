@@ -1,10 +1,10 @@
 //! Reads what a site knows about the model that it has received, for its console and its report.
 
 use crate::terminal::exit::CommandError;
-use ::worker::results::{SiteMetrics, SiteResults, SiteRun, SiteRunState};
+use ::worker::site::results::{SiteMetrics, SiteResults, SiteRun, SiteRunState};
 use algorithms::evaluation::EvaluationSummary;
 use analyses::Report;
-use page::internal::DeliveredModel;
+use page::html::delivered::DeliveredModel;
 use spec::RunSpec;
 use summary::{FinalScores, OwnEvaluation, ResultSummary};
 

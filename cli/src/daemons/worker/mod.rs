@@ -13,23 +13,26 @@ mod report;
 mod results;
 mod secure;
 
-use crate::runtime::daemon::WORKER_FILE;
-use crate::runtime::worker_config::link_ledgers;
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     describe,
     inputs::missing_data,
-    runtime::{daemon::DaemonArgs, lifecycle, parent, worker_config::configure},
+    runtime::{
+        daemon::{DaemonArgs, WORKER_FILE},
+        lifecycle, parent,
+        worker_config::{configure, link_ledgers},
+    },
     table,
     terminal::{
         exit::{CommandError, FailureCode},
         output,
     },
 };
-use ::worker::{Train, Trainers};
+use ::worker::Trainers;
 use clap::Subcommand;
 use proto::v1::WorkerSummary;
 use tokio_util::sync::CancellationToken;
+use training::Train;
 
 /// Runs a worker, or manages workers.
 ///
@@ -217,7 +220,7 @@ fn serve(args: &WorkerDaemonArgs) -> Result<(), CommandError> {
     let mut config = configure(&layers.flag("until_done", args.until_done.then_some(true)))?;
     final_model_link::apply(args.final_model_link.as_deref(), &mut config.final_model)?;
     if let Some(file) = &args.daemon.config {
-        ::worker::code::hide_from_code(&mut config, file);
+        ::worker::site::code::hide_from_code(&mut config, file);
     }
     tracing::info!(name = %config.name, coordinator = config.coordinator, "starting");
     missing_data::warn(&config.datasets);
@@ -245,8 +248,8 @@ fn serve(args: &WorkerDaemonArgs) -> Result<(), CommandError> {
     })
 }
 
-async fn list(page: &proto::current::Page, remote: &RemoteArgs) -> Result<(), CommandError> {
-    let proto::current::WorkerList { workers, next } =
+async fn list(page: &proto::v1::Page, remote: &RemoteArgs) -> Result<(), CommandError> {
+    let proto::v1::WorkerList { workers, next } =
         OperatorConnection::connect(&remote.target).await?.worker_list(page).await?;
     crate::terminal::listing::note_next_page(&next);
     if remote.json {

@@ -1,16 +1,15 @@
 //! `starling worker results` and `starling worker export`: a site's own metrics and final models.
 
 use super::secure::LocalWorker;
-use crate::run::analysis_report::ReportFile;
-use crate::terminal::summary as result;
 use crate::{
+    run::analysis_report::ReportFile,
     table,
     terminal::{
         exit::{CommandError, FailureCode},
-        output,
+        output, summary as result,
     },
 };
-use ::worker::results::{ModelKind, ResultsError, SiteMetrics, SiteResults, SiteRun, SiteRunState};
+use ::worker::site::results::{ModelKind, ResultsError, SiteMetrics, SiteResults, SiteRun, SiteRunState};
 use proto::model_file::untrained_warning;
 use serde_json::json;
 use std::{
@@ -234,7 +233,7 @@ pub(super) fn run_row(run: &SiteRun) -> Vec<String> {
 fn metrics_table(rounds: &[SiteMetrics], delivered: Option<u64>) -> String {
     let is_delivered = |line: &SiteMetrics| Some(line.round) == delivered;
     let listed =
-        page::internal::spread_evenly(rounds, ROUNDS, |line| line.predictions.is_some(), is_delivered);
+        page::round_selection::spread_evenly(rounds, ROUNDS, |line| line.predictions.is_some(), is_delivered);
     let (heading, rows) = metrics_rows(&listed.into_iter().cloned().collect::<Vec<_>>());
     let text = table::table(&heading.iter().map(String::as_str).collect::<Vec<_>>(), &rows);
     match rounds.len() - rows.len() {

@@ -23,11 +23,9 @@ use experiments::by_class::constant_prediction;
 use page::single_class::single_class_warning;
 pub(crate) use plan::{DemoDefaults, defaults};
 use plan::{DemoPlan, PartitionArg};
-use proto::{
-    event::{RoundMetrics, RunEvent},
-    spec::{DataSpec, schema::Schema},
-};
+use proto::event::{RoundMetrics, RunEvent};
 use serde_json::json;
+use spec::{DataSpec, schema::Schema};
 use std::{path::PathBuf, time::Instant};
 
 /// Maximum number of rounds in the final table.

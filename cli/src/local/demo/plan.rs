@@ -3,7 +3,7 @@
 use super::{DemoArgs, ModeArg};
 use crate::terminal::exit::{CommandError, FailureCode};
 use data::{self, DataInfo, DataSource, TextKey, TrainTestSplit};
-use proto::spec::{
+use spec::{
     AlgorithmSpec, CohortSpec, DataSpec, EvaluationSpec, LocalSpec, ModelSpec, PartitionSpec, RunMode,
     RunSpec, TopologySpec, UpdateValidationSpec,
 };
@@ -126,7 +126,7 @@ pub(super) fn plan(args: &DemoArgs) -> Result<DemoPlan, CommandError> {
     let (info, schema) = if let DataSource::Table(_) | DataSource::Text { .. } = &data.1 {
         let run = DataSpec { sequence: SEQUENCE, ..DataSpec::default() };
         let TrainTestSplit { train, .. } = data.1.load_both(&run).map_err(unreadable)?;
-        read = Some(data::internal::format_notes(train.notes()));
+        read = Some(data::notes::format_notes(train.notes()));
         table_rows = matches!(data.1, DataSource::Table(_)).then_some(train.len());
         (train.info().clone(), train.schema().cloned())
     } else {
@@ -241,7 +241,7 @@ fn topology(args: &DemoArgs, algorithm: &str) -> TopologySpec {
 /// Returns the model of the given kind with its default settings.
 fn parse_model_kind(kind: &str) -> Result<ModelSpec, CommandError> {
     serde_json::from_value(serde_json::json!({ "kind": kind })).map_err(|error| {
-        CommandError::usage(format!("--model: {}", proto::nearest::explain(&error.to_string())))
+        CommandError::usage(format!("--model: {}", spec::nearest::explain(&error.to_string())))
     })
 }
 

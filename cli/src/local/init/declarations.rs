@@ -6,7 +6,7 @@
 use super::inspect::{Inspection, unreadable};
 use crate::{inputs::column_list::ColumnList, terminal::exit::CommandError};
 use data::{BatchInputs, ColumnType, DataSource, Dataset, decode_target, group_by_person};
-use proto::spec::{
+use spec::{
     DataSpec,
     schema::{Column, ColumnKind, POOLED_VALUE, Schema, SchemaContent, TableSchema, parse_bool},
 };

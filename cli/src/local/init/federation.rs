@@ -18,15 +18,15 @@ use crate::{
         output,
     },
 };
-use proto::{
-    current::{
-        CreateTokenRequest, IdentityList, JoinToken, ListProjectsRequest, Page, ProjectMember, Role,
-        SetProjectMemberRequest,
-    },
-    names::{RunId, WorkerName},
-    spec::project::DEFAULT,
+use proto::v1::{
+    CreateTokenRequest, IdentityList, JoinToken, ListProjectsRequest, Page, ProjectMember, Role,
+    SetProjectMemberRequest,
 };
 use serde_json::json;
+use spec::{
+    names::{RunId, WorkerName},
+    project::DEFAULT,
+};
 use std::{collections::BTreeSet, path::Path};
 
 const YEAR_S: u64 = 365 * 24 * 3600;
@@ -246,7 +246,7 @@ fn create_tokens(requests: &[CreateTokenRequest]) -> Result<Vec<JoinToken>, Comm
     })?;
     let check = |known: &IdentityList| check_not_revoked(requests, known);
     let refused = |error| CommandError::new(FailureCode::Create, error);
-    let offline = coordinator::internal::create_tokens_offline(&config, operator.identity(), requests, check);
+    let offline = coordinator::create_tokens_offline(&config, operator.identity(), requests, check);
     if let Some(tokens) = offline.map_err(refused)? {
         return Ok(tokens);
     }

@@ -10,11 +10,11 @@ use crate::{
 };
 use causes::{Code, Note};
 use data::{ColumnType, DataError, DataInfo, DataSource, Dataset, TrainTestSplit};
-use proto::spec::{
+use spec::{
     DataSpec, PredictionTarget,
+    aliases::CONFIGURATION,
     schema::{ImageSize, Schema, SchemaContent},
 };
-use spec::aliases::CONFIGURATION;
 
 /// The side in pixels to which large or unequal images are scaled. The first dense layer grows with its square.
 const IMAGE_SIDE: u16 = 64;
@@ -145,8 +145,8 @@ impl Inspection {
         if table.keys.label.is_some() {
             return Self::new(args, None);
         }
-        let data::internal::TableSurvey { rows, columns, identifiers, notes, .. } =
-            data::internal::survey(table).map_err(|error| unreadable(&error))?;
+        let data::table::diagnostics::survey::TableSurvey { rows, columns, identifiers, notes, .. } =
+            data::table::diagnostics::survey::survey(table).map_err(|error| unreadable(&error))?;
         Ok(Self {
             name: dataset_name(&name),
             info: DataInfo::Quantity { dimension: columns },
@@ -201,7 +201,7 @@ impl Inspection {
             }
             _ => (Vec::new(), 8),
         };
-        let has_sites = table.is_some() || data::internal::has_several_sites(&source);
+        let has_sites = table.is_some() || data::table::has_several_sites(&source);
         Ok(Self {
             name: args.dataset.as_ref().map_or_else(|| dataset_name(&name), ToString::to_string),
             texts: None,

@@ -19,11 +19,11 @@ use crate::{
         shell::{flag, path_argument},
     },
 };
-use data::internal::{format_notes, summary_line};
+use data::notes::{format_notes, summary_line};
 use inspect::Inspection;
-use proto::names::RunId;
 pub(crate) use run::generated_run;
 use serde_json::json;
+use spec::names::RunId;
 use std::path::{Path, PathBuf};
 
 /// Writes a run file, a federation with invitations, or a site configuration.

@@ -60,8 +60,9 @@ pub(super) fn classes(given: &[String], data: &Inspection) -> Result<Vec<String>
         spec::escape_control_characters(&shown.collect::<Vec<_>>().join(", "))
     };
     if !given.is_empty() {
-        let keys: Vec<String> = given.iter().map(|name| data::internal::label_key(name)).collect();
-        let is_absent = |(name, _): &&(String, usize)| !keys.contains(&data::internal::label_key(name));
+        let keys: Vec<String> = given.iter().map(|name| data::table::loading::raw::label_key(name)).collect();
+        let is_absent =
+            |(name, _): &&(String, usize)| !keys.contains(&data::table::loading::raw::label_key(name));
         let absent = names(data.classes.iter().filter(is_absent).collect());
         if !absent.is_empty() {
             return Err(CommandError::usage(format!(

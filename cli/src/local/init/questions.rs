@@ -4,7 +4,7 @@ use crate::{
     inputs::column_list::ColumnList,
     terminal::{exit::CommandError, output},
 };
-use data::{DataError, DataSource, internal::ColumnContent};
+use data::{DataError, DataSource, table::diagnostics::column_facts::ColumnContent};
 use masks::FederationSecret;
 use spec::{escape_control_characters, schema::find_name};
 
@@ -46,7 +46,9 @@ pub(super) fn review_columns(source: &DataSource, proposed: ColumnList) -> Resul
         if source.person_column().is_some() { proposed.person.clone() } else { ask_for_person(&proposed) };
     let mut list =
         if person == proposed.person { proposed } else { ColumnList::with_person(source, person)? };
-    let is_open = |facts: &data::internal::ColumnFacts| facts.is_allowed.is_none() && facts.is_in_every_table;
+    let is_open = |facts: &data::table::diagnostics::column_facts::ColumnFacts| {
+        facts.is_allowed.is_none() && facts.is_in_every_table
+    };
     for column in list.columns.iter_mut().filter(|column| is_open(&column.facts)) {
         let ColumnContent::Text(text) = &column.facts.content else { continue };
         let shorten = |(value, _): &(String, usize)| value.chars().take(SHOWN_CHARS).collect::<String>();

@@ -17,8 +17,8 @@ use crate::{
     },
     terminal::exit::CommandError,
 };
-use data::{DataInfo, internal::unnamed_person};
-use proto::spec::{ModelSpec, RunSpec};
+use data::{DataInfo, table::unnamed_person};
+use spec::{ModelSpec, RunSpec};
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 

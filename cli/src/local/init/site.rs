@@ -14,7 +14,7 @@ use crate::{
     },
 };
 use data::DataSource;
-use proto::names::WorkerName;
+use spec::names::WorkerName;
 use std::{
     io::IsTerminal,
     path::{Path, PathBuf},
@@ -60,7 +60,7 @@ fn earlier_state_dir(file: &Path, name: &WorkerName) -> Option<PathBuf> {
     let keys: toml::Table = std::fs::read_to_string(file).ok()?.parse().ok()?;
     let dir = PathBuf::from(keys.get("state_dir")?.as_str()?);
     let is_same_site = keys.get("name").and_then(toml::Value::as_str) == Some(name.as_str()) && dir.is_dir();
-    (is_same_site || ::worker::ledger::PrivacyLedgers::open(&dir).ok()?.journals().next().is_some())
+    (is_same_site || ::worker::site::ledger::PrivacyLedgers::open(&dir).ok()?.journals().next().is_some())
         .then_some(dir)
 }
 
@@ -270,12 +270,12 @@ fn join(
     if !publishes {
         // An earlier call may have published the columns.
         if asks {
-            ::worker::catalogue::withdraw(&config, dataset)
+            ::worker::site::catalogue::withdraw(&config, dataset)
                 .map_err(|error| CommandError::new(FailureCode::Create, error))?;
         }
         return Ok(false);
     }
-    let publishing = ::worker::catalogue::publish(&config, dataset, String::new(), Vec::new(), None);
+    let publishing = ::worker::site::catalogue::publish(&config, dataset, String::new(), Vec::new(), None);
     match lifecycle::runtime()?.block_on(publishing) {
         Ok(entry) if !entry.columns.is_empty() => return Ok(true),
         Ok(_) => draft.notes.push(

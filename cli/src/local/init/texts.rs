@@ -7,8 +7,8 @@ use crate::terminal::exit::{CommandError, FailureCode};
 use causes::{Code, Note};
 use data::{
     TableOptions, TableSource,
-    internal::{is_missing_label, label_key},
     raw::{ColumnAccess, LABEL_COLUMNS, RecordFile, TEXT_COLUMNS},
+    table::loading::raw::{is_missing_label, label_key},
 };
 use serde_json::Value;
 use spec::{

@@ -1,6 +1,6 @@
 //! Adds an algorithm's digest to a worker's configuration file, preserving all other lines and comments.
 
-use ::worker::custom_algorithms::{AllowedCustomAlgorithms, BlanketDecision};
+use ::worker::config::custom_algorithms::{AllowedCustomAlgorithms, BlanketDecision};
 use proto::digest::Digest;
 use serde::{Deserialize, de::IgnoredAny};
 use std::{

@@ -13,12 +13,13 @@ use crate::{
         output,
     },
 };
-use ::worker::custom_algorithms::{digest, peer_digest};
+use ::worker::config::custom_algorithms::{digest, peer_digest};
 use algorithms::custom::{self, AlgorithmProgram, PeerProgram};
 use clap::Subcommand;
 use experiments::custom_algorithm::{CustomAlgorithmLoader, rust, toy_problem};
-use proto::{digest::Digest, spec::RunSpec};
+use proto::digest::Digest;
 use serde_json::json;
+use spec::RunSpec;
 use std::path::{Path, PathBuf};
 
 /// Lists built-in algorithms, and shows, checks or allows custom ones.

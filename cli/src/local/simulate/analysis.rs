@@ -1,13 +1,12 @@
 //! Simulates a run file with `[analysis]`, prints its result and writes it to the output folder.
 
 use super::{SimulateArgs, other_model::OtherModel};
-use crate::terminal::summary as result;
 use crate::{
     inputs::run_file::invalid,
     run::analysis_report::ReportFile,
     terminal::{
         exit::{CommandError, FailureCode},
-        output,
+        output, summary as result,
     },
 };
 use analyses::Report;
@@ -16,9 +15,9 @@ use data::DataSource;
 use experiments::sweep::{DataArg, Sweep, Trial, trial_folder};
 use serde_json::json;
 use simulation::analysis::{
-    AnalysisFailure, AnalysisOptions, SimulatedAnalysis, SimulatedPolicy, simulate_with_policy,
+    AnalysisFailure, AnalysisOptions, SimulatedAnalysis, SimulatedPolicy, comparison::compare_sites,
+    simulate_with_policy,
 };
-use simulation::internal::compare_sites;
 use std::{fs, io::ErrorKind, path::Path, time::Instant};
 use summary::{DataFacts, Outcome, Participation, Reader, ResultSummary, RunFacts, summarise};
 
@@ -95,7 +94,7 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<Result
     let validates =
         spec::study(spec).is_some_and(|study| study.analyses().iter().any(|it| it.kind_name() == "validate"));
     let holds_out = args.compare || validates || summary::has_held_out_rows(&report);
-    let shared_people = holds_out.then(|| data::internal::split_people_warning(&source)).flatten();
+    let shared_people = holds_out.then(|| data::table::split_people_warning(&source)).flatten();
     shared_people.iter().for_each(output::note);
     let facts = RunFacts {
         reader: Reader::Operator,
@@ -160,7 +159,7 @@ fn policy(args: &SimulateArgs) -> Result<SimulatedPolicy, CommandError> {
         (key, serde_json::from_str(value).unwrap_or_else(|_| json!(value)))
     });
     serde_json::from_value(keys.collect()).map_err(|error| {
-        CommandError::usage(format!("--policy: {}", proto::nearest::explain(&error.to_string())))
+        CommandError::usage(format!("--policy: {}", spec::nearest::explain(&error.to_string())))
     })
 }
 

@@ -52,7 +52,7 @@ pub(super) fn split(
     let is_counted = ["simulation.clients", "topology.nodes"].into_iter().any(is_set);
     let is_analysis = value("analysis").or(value("analyses")).is_some();
     let has_sites = match args.data.first().map(|data| detect(data.path())) {
-        Some(Ok(source)) => data::internal::has_several_sites(&source.with_keys(&args.reading.keys()?)),
+        Some(Ok(source)) => data::table::has_several_sites(&source.with_keys(&args.reading.keys()?)),
         // Only the digits are generated without --data.
         None if value("data.name").and_then(Value::as_str) == Some("digits") && !is_set("data.name") => false,
         _ if clients.is_some() || is_counted || is_analysis || is_set("data.name") => return given,

@@ -10,7 +10,8 @@ use experiments::{
     sweep::{BlackBoxModel, SweepHost, TrialProgress},
 };
 use platform::channel::Socket;
-use proto::{event::RunEvent, spec::RunSpec};
+use proto::event::RunEvent;
+use spec::RunSpec;
 use tokio_util::sync::CancellationToken;
 
 impl SweepHost for SimulateArgs {
@@ -21,7 +22,7 @@ impl SweepHost for SimulateArgs {
     fn compare_other_model(
         &self,
         setup: &simulation::training::SimulationSetup,
-        comparison: &simulation::internal::Comparison,
+        comparison: &simulation::cross_validation::Comparison,
     ) -> Option<serde_json::Value> {
         Some(serde_json::json!(super::other_model::OtherModel::trees(self, setup, comparison)?))
     }

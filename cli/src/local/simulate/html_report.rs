@@ -2,18 +2,16 @@
 
 use crate::terminal::{comparison::comparison_html, exit::CommandError, output, summary::from_object};
 use page::html::RunReport;
-use proto::{
-    spec::RunSpec,
-    v1::{BestRound, RunDetail, RunState, RunSummary},
-};
+use proto::v1::{BestRound, RunDetail, RunState, RunSummary};
 use serde_json::Value;
+use spec::RunSpec;
 use std::{
     fs,
     path::{Path, PathBuf},
     time::UNIX_EPOCH,
 };
 use summary::ResultSummary;
-use training::internal::SiteComparison;
+use training::comparison::SiteComparison;
 
 pub(super) const FILE: &str = "report.html";
 

@@ -12,14 +12,13 @@ mod other_model;
 mod peers;
 mod report;
 
-use crate::terminal::summary as result;
 use crate::{
     inputs::{missing_data, read_options::ReadOptionArgs},
     models::provider::ProviderSourceArgs,
     privacy::warn_if_run_delta_too_large,
     terminal::{
         exit::{CommandError, FailureCode},
-        output,
+        output, summary as result,
     },
 };
 use engine::cuda::{Placement, Precision};
@@ -28,8 +27,8 @@ use experiments::{
     custom_algorithm::CustomAlgorithmLoader,
     sweep::{self, DataArg, DeviceArg, Seeds, SelectedDevices, Sweep, SweepAxis, SweepOptions, Trial},
 };
-use proto::spec::plan::{RunPlan, Target};
 use report::report;
+use spec::plan::{RunPlan, Target};
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 /// The output folder without `--out`.
@@ -276,7 +275,7 @@ pub(crate) fn main(args: &SimulateArgs) -> Result<(), CommandError> {
         ) && args.code.is_none()
         {
             let sources = args.data.iter().filter_map(|given| data::detect(given.path()).ok());
-            for note in sources.flat_map(|(_, source)| data::internal::skipped_files(&source)) {
+            for note in sources.flat_map(|(_, source)| data::table::skipped_files(&source)) {
                 error.message.extend(["\nnote: ", &spec::escape_control_characters(note.text())]);
             }
         }

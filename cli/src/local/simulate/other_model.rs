@@ -13,12 +13,13 @@ use analyses::{AnalysisKind, Predictor, Report};
 use experiments::sweep::DatasetCache;
 use serde::{Deserialize, Serialize};
 use simulation::{
-    internal::{Comparison, score_analysis, score_training},
-    training::{SimulationSetup, StopSignal},
+    analysis::comparison::score_analysis,
+    cross_validation::Comparison,
+    training::{SimulationSetup, StopSignal, comparison::score_training},
 };
 use spec::{Cohort, CohortSpec, PartitionSpec, RunSpec};
 use std::{ffi::OsString, path::Path, time::Duration};
-use training::{EvaluationResult, internal::SiteComparison};
+use training::{EvaluationResult, comparison::SiteComparison};
 
 /// The run's model and the other one, on the scored rows of all sites.
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -15,8 +15,8 @@ use gossip::{
     report::{MixingMode, MixingSetup, Severity, TopologyReport},
     topologies::TOPOLOGIES,
 };
-use proto::nearest::{explain, nearest};
 use serde_json::{Value, json};
+use spec::nearest::{explain, nearest};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,

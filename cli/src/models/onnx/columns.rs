@@ -1,7 +1,7 @@
 //! The inputs of the graph, and their conversion to numbers.
 
 use super::graph::{self, Graph, Tensor};
-use data::internal::{CellMeaning, TextPatterns, WHITESPACE_PATTERN};
+use data::table::loading::text_patterns::{CellMeaning, TextPatterns, WHITESPACE_PATTERN};
 use proto::onnx::DataType;
 use spec::schema::{Column, ColumnKind};
 

@@ -13,7 +13,7 @@ use super::{
     predict::PREDICTION,
     table_model::{Parameters, TableModel},
 };
-use analyses::internal::ModelStructure;
+use analyses::model_structure::ModelStructure;
 use causes::EscapeName;
 use graph::{Graph, Tensor};
 use proto::onnx::DataType;
@@ -51,7 +51,7 @@ pub(super) fn encode(model: &TableModel) -> Result<Vec<u8>, String> {
 
 fn check_columns(model: &TableModel) -> Result<(), String> {
     for column in &model.schema.columns {
-        let is_date = matches!(&column.kind, ColumnKind::Number { unit: Some(unit), .. } if unit == data::internal::DATE_UNIT);
+        let is_date = matches!(&column.kind, ColumnKind::Number { unit: Some(unit), .. } if unit == data::table::DATE_UNIT);
         let problem = match column.name.as_str() {
             name if model.is_derived(name) => "is computed by `data.derive`",
             _ if is_date => "holds dates",

@@ -4,10 +4,12 @@
 
 use super::graph::{Graph, Tensor};
 use analyses::{
+    formula::{Shape, Spline},
     glm::Family,
-    internal::{Factor, ProductTerm, Reading, Shape, Spline},
+    model_structure::{Factor, ProductTerm},
+    variables::Reading,
 };
-use expressions::internal::{Math, Node, Operator, syntax_tree};
+use expressions::{Math, Node, Operator};
 
 /// Returns one column, with the logit of a logistic model or the mean of any other.
 pub(super) fn scores(
@@ -38,7 +40,7 @@ fn evaluate_factor(graph: &Graph, factor: &Factor, values: &[Tensor]) -> Result<
         Factor::Computed { expression, inputs, shape } => {
             let inputs: Vec<Tensor> =
                 inputs.iter().map(|input| evaluate_factor(graph, input, values)).collect::<Result<_, _>>()?;
-            let value = evaluate(graph, syntax_tree(expression), &inputs)?;
+            let value = evaluate(graph, expression.syntax_tree(), &inputs)?;
             match shape {
                 Shape::Power(degree) => {
                     (1..*degree).fold(value, |power, _| graph.apply("Mul", [power, value]))

@@ -1,7 +1,7 @@
 //! Boosted trees as one `TreeEnsembleRegressor`, which more runtimes support than its successor `TreeEnsemble`.
 
 use super::graph::{Graph, Tensor, floats, int, ints, texts};
-use analyses::internal::PredictionNode;
+use analyses::model_structure::PredictionNode;
 use proto::onnx::DataType;
 
 const LEAF: &str = "LEAF";

@@ -24,7 +24,7 @@ use spec::pretrained::{
 };
 use std::{path::PathBuf, process::Command};
 use training::objective::{find_pretrained_binary, request_command};
-use worker::pretrained::PretrainedConfig;
+use worker::site::pretrained::PretrainedConfig;
 
 /// Flags of the commands that load a base model.
 #[derive(Debug, Default, clap::Args)]

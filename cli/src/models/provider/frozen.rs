@@ -5,7 +5,7 @@ use crate::{
     terminal::exit::{CommandError, FailureCode},
 };
 use engine::{FrozenModel, read_safetensors_metadata};
-use proto::spec::ModelSpec;
+use spec::ModelSpec;
 use std::{
     path::{Path, PathBuf},
     sync::Arc,

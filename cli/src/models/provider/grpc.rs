@@ -1,9 +1,9 @@
 //! Serves a model over gRPC as `starling.v1.Provider`.
 
 use super::{QUESTION_BYTES, ScoringQuery, ServedModel, scores};
-use proto::{
-    current::provider_server::{Provider, ProviderServer},
-    v1::{ScoreReply, ScoreRequest},
+use proto::v1::{
+    ScoreReply, ScoreRequest,
+    provider_server::{Provider, ProviderServer},
 };
 use std::sync::Arc;
 use tokio::{net::TcpListener, task::spawn_blocking};

@@ -185,7 +185,7 @@ mod tests {
     use super::*;
     use data::DataInfo;
     use engine::{Model, save_safetensors};
-    use proto::spec::ModelSpec;
+    use spec::ModelSpec;
     use std::collections::BTreeMap;
 
     #[test]

@@ -2,7 +2,7 @@
 
 use crate::terminal::output;
 use page::table::count;
-use proto::spec::{QueryCounts, RunSpec};
+use spec::{QueryCounts, RunSpec};
 
 /// Prints the cost and privacy note if the run uses a provider.
 pub(crate) fn print_provider_cost(spec: &RunSpec) {

@@ -13,7 +13,7 @@ use ::worker::provider::InteractiveProvider;
 use engine::ScoreProvider;
 use experiments::sweep::BlackBoxModel;
 use page::table::count;
-use proto::spec::{ModelSpec, QueryCounts, RunSpec};
+use spec::{ModelSpec, QueryCounts, RunSpec};
 use std::{path::PathBuf, sync::Arc};
 
 /// Flags that select the provider for a black-box prompt model.

@@ -6,12 +6,15 @@ use super::{
     clock::{self, ClockReading},
 };
 use crate::terminal::exit::error_chain;
-use ::worker::{access::CoordinatorRoute, addresses, config::is_loopback};
+use ::worker::{
+    access::CoordinatorRoute,
+    config::{addresses, is_loopback},
+};
 use identity::{Connector, Dial, ProxyDialer, Role};
 use proto::{
-    current::{ListRunsRequest, Page, fleet_client::FleetClient, operator_client::OperatorClient},
     leader::is_leader,
-    limits, v1,
+    limits,
+    v1::{self, ListRunsRequest, Page, fleet_client::FleetClient, operator_client::OperatorClient},
 };
 use std::{io, time::Duration};
 use tokio::{net::lookup_host, time::timeout};
@@ -280,7 +283,7 @@ async fn call(report: &mut DoctorReport, channel: Channel, role: Option<Role>) {
         return report.ok("identity", "protocol and identity are accepted");
     };
     let advice = match status.code() {
-        _ if proto::internal::status_code(&status) == Some(causes::Code::CertificateFromLostStore) => {
+        _ if proto::cause::status_code(&status) == Some(causes::Code::CertificateFromLostStore) => {
             "ask the operator to do that, or enrol again with a new token"
         }
         Code::Unauthenticated => "enrol again with a token from an operator",

@@ -2,7 +2,7 @@
 
 use super::DoctorReport;
 use crate::{inputs::data_check::DataCheck, table};
-use ::coordinator::internal::check_writable;
+use ::coordinator::check_writable;
 use ::data::DataSource;
 use std::{collections::BTreeMap, path::Path};
 
@@ -69,7 +69,7 @@ pub(super) fn data_sets(report: &mut DoctorReport, sources: &BTreeMap<String, Da
                 report.fail(&what, error, &advice);
             }
         }
-        if let Some(warning) = ::data::internal::hidden_variables_warning(source) {
+        if let Some(warning) = ::data::table::hidden_variables_warning(source) {
             report.warn(
                 &format!("variables of data `{name}`"),
                 warning,

@@ -7,8 +7,8 @@ use crate::terminal::exit::error_chain;
 use ::worker::access::CoordinatorRoute;
 use page::table;
 use proto::{
-    current::{LinkTestRequest, link_test_client::LinkTestClient},
-    internal::{LINK_TEST_BYTES, link_test_padding},
+    link::{LINK_TEST_BYTES, link_test_padding},
+    v1::{LinkTestRequest, link_test_client::LinkTestClient},
 };
 use std::time::Duration;
 use tokio::time::{Instant, timeout};

@@ -288,14 +288,14 @@ async fn sign_in(file: &Path) -> Vec<CheckResult> {
 fn site(report: &mut DoctorReport, file: &Path, config: &::worker::Config) {
     disk::data_sets(report, &config.datasets);
     people::check(report, &config.datasets);
-    if let Err(error) = ::worker::ledger::PrivacyLedgers::open(&config.state_dir) {
+    if let Err(error) = ::worker::site::ledger::PrivacyLedgers::open(&config.state_dir) {
         report.fail(
             "privacy ledger",
             error,
             &format!("the {} does not start until this is fixed", report.subject),
         );
     }
-    for loss in ::worker::internal::describe_lost_ledgers(Some(file), config) {
+    for loss in ::worker::site::ledger_loss::describe(Some(file), config) {
         report.fail("privacy ledger", loss, "private runs are declined until this is fixed");
     }
 }
@@ -344,7 +344,7 @@ async fn worker(file: &Path, beside_coordinator: bool) -> Vec<CheckResult> {
         }
         secure::check(&mut report, settings, beside_coordinator || secure::has_local_coordinator(&config));
     }
-    let confinement = ::worker::code::explain_confinement(&config);
+    let confinement = ::worker::site::code::explain_confinement(&config);
     match &confinement {
         Some(Ok(name)) => report.ok("delivered code", format!("a test process ran confined by {name}")),
         Some(Err(why)) => {

@@ -2,7 +2,7 @@
 
 use super::DoctorReport;
 use ::data::{DataSource, TableSource};
-use proto::spec::{DataSpec, PredictionTarget};
+use spec::{DataSpec, PredictionTarget};
 use std::collections::BTreeMap;
 
 /// Checks each table. Another check reports those that cannot be read.

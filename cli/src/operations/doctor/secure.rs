@@ -5,7 +5,7 @@ use ::worker::{config::is_loopback, secure::SecureConfig};
 
 /// Returns true if one of the worker's coordinator addresses is a loopback address.
 pub(super) fn has_local_coordinator(config: &::worker::Config) -> bool {
-    let urls = ::worker::addresses::parse(&config.coordinator).unwrap_or_default();
+    let urls = ::worker::config::addresses::parse(&config.coordinator).unwrap_or_default();
     urls.iter().any(|url| url.host().is_some_and(is_loopback))
 }
 

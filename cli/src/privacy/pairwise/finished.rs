@@ -17,19 +17,16 @@ use privacy::{
     journal::JournalEntry,
     pairwise::{GossipTrace, ReceivedVector},
 };
-use proto::{
-    peers::peer_id,
-    spec::{MixingSpec, RunSpec},
-};
+use proto::peers::peer_id;
 use serde_json::{Value, json};
+use spec::{MixingSpec, RunSpec};
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
 };
 use worker::{
-    disclosures::DisclosureLog,
-    ledger::PrivacyLedgers,
     peer::{ReceiptEntry, SEEN, run_folder, run_id},
+    site::{disclosures::DisclosureLog, ledger::PrivacyLedgers},
 };
 
 /// The records in one peer's state folder.

@@ -17,8 +17,8 @@ use privacy::{
     accountants::report,
     pairwise::{GossipStep, GossipView},
 };
-use proto::spec::{MixingSpec, RunSpec};
 use serde_json::{Value, json};
+use spec::{MixingSpec, RunSpec};
 use std::{
     collections::BTreeMap,
     num::NonZeroU64,
@@ -141,7 +141,7 @@ pub(crate) fn main(args: &PairwiseArgs) -> Result<(), CommandError> {
         || mixing.has_bf16_transfers()
         || spec.vetting.max_norm.is_some();
     let privacy = spec.privacy.as_ref().ok_or_else(|| wrong(&"it has no [privacy] section"))?;
-    if !spec::internal::survey::ranges(&spec).is_empty() {
+    if !spec::survey::ranges(&spec).is_empty() {
         return Err(wrong(
             &"`privacy.survey` reaches every peer, which these bounds do not cover; remove the key",
         ));

@@ -11,7 +11,10 @@ use crate::{
     terminal::{exit::CommandError, output},
 };
 use serde_json::Value;
-use spec::internal::{AllKeys, configuration_schema, run_file_schema};
+use spec::{
+    all_keys::AllKeys,
+    json_schema::{configuration_schema, run_file_schema},
+};
 
 /// Prints the JSON Schema of a run file or a configuration file, for editors.
 ///

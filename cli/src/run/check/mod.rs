@@ -12,7 +12,7 @@ use crate::{
     privacy::run_delta_warning,
     terminal::{exit::CommandError, output},
 };
-use ::worker::consent::RunSummary;
+use ::worker::site::consent::RunSummary;
 use experiments::{
     custom_algorithm::CustomAlgorithmLoader,
     run_file::line_of_dotted_key,

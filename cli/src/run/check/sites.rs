@@ -11,9 +11,9 @@ use crate::{
     terminal::exit::{CommandError, FailureCode},
 };
 use proto::{
-    current::{CheckFinding, CheckSeverity, CheckSitesRequest, SiteCheckReport},
     limits,
     site_check::{DEFAULT_TIMEOUT_S, MAX_TIMEOUT_S},
+    v1::{CheckFinding, CheckSeverity, CheckSitesRequest, SiteCheckReport},
 };
 use serde::Serialize;
 use std::{

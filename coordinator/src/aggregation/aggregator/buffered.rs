@@ -15,12 +15,12 @@ use crate::{
     store::RunRecord,
 };
 use algorithms::{
-    MODEL, Vectors,
-    internal::{fits_fixed_point, largest_factor},
-    squares_and_largest,
+    MODEL, Vectors, squares_and_largest,
     staleness::fedasync_change,
+    update_range::{fits_fixed_point, largest_factor},
 };
-use proto::{digest::Digest, spec::AsyncSpec};
+use proto::digest::Digest;
+use spec::AsyncSpec;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The stored updates from which a commit computes the next model version.

@@ -7,23 +7,18 @@ use crate::{
     Config,
     aggregation::{
         buffer_pool::BufferPool, privacy_policy::PrivacyPolicy, shared_run::SharedRun, traffic,
-        upload::ValidatedUpdate,
+        upload::ValidatedUpdate, validation::measure_local_upload,
     },
     machine::{
-        AcceptedUpdate, BufferedUpdate, Event, MASKED_METADATA, MemberState, RoundMachine, UpdateRejection,
-        UpdateStats, UploadDecision,
+        AcceptedUpdate, Action, BufferedUpdate, Event, MASKED_METADATA, MemberState, RoundMachine,
+        UpdateRejection, UpdateStats, UploadDecision,
     },
     private::PrivateAggregator,
     store::RunRecord,
 };
-use crate::{aggregation::validation::measure_local_upload, machine::Action};
 use algorithms::{RoundMetadata, Vector, Vectors, ring::RingVector};
-use proto::{
-    digest::Digest,
-    event::RoundMetrics,
-    spec::{SpecError, plan::RunPlan},
-    v1::UploadHeader,
-};
+use proto::{digest::Digest, event::RoundMetrics, v1::UploadHeader};
+use spec::{SpecError, plan::RunPlan};
 use std::{
     cell::RefCell,
     collections::BTreeMap,
@@ -190,7 +185,6 @@ impl LocalAggregator {
     }
 
     /// Rejects the updates that are far larger than the others. If there are any, the returned actions replace the commit.
-    #[doc(hidden)]
     pub fn reject_outliers(&mut self, machine: &mut RoundMachine, model: &Vector) -> Option<Vec<Action>> {
         machine.retract(self.aggregator.take_outliers(&self.context.run, || Some(Arc::clone(model))))
     }

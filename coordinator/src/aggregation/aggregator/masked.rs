@@ -112,7 +112,7 @@ fn decode(
     let spec = &run.spec;
     let algorithm = run.plan.algorithm().ok_or("only training aggregates updates")?.as_ref();
     let summed = spec.summed_vectors(algorithm, run.length);
-    let format = proto::spec::internal::sum_format(spec, members);
+    let format = spec::secure::sum_format(spec, members);
     let (mut means, totals) =
         format.decode(&run.folds, &summed, integers, updates).map_err(|error| error.to_string())?;
     // Later updates may be small because the model has converged.

@@ -13,8 +13,8 @@ use crate::aggregation::{
 use algorithms::{
     Vectors,
     fold::{Accumulator, UploadMetadata, accumulators_of, drain_into},
-    internal::mean_unit,
     model_buffers::BUFFERS,
+    update_range::mean_unit,
 };
 use rayon::prelude::*;
 use std::sync::Arc;

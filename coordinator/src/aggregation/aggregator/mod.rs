@@ -32,8 +32,9 @@ pub use local::{LocalAggregator, LocalAggregatorError};
 pub(crate) use masked::MaskedSum;
 use mean::RunningMean;
 use private::PrivateSum;
-use proto::{digest::Digest, event::RoundMetrics, spec::plan::Aggregation};
+use proto::{digest::Digest, event::RoundMetrics};
 use robust::SpooledUpdates;
+use spec::plan::Aggregation;
 use std::{io, path::Path};
 
 /// The settings and the storage that an [`Aggregator`] works with.

@@ -1,7 +1,7 @@
 //! Finds updates that are far larger than those of the other sites.
 
 use crate::machine::UpdateRejection;
-use algorithms::internal::{outlier_reason, typical_magnitude};
+use algorithms::update_range::{outlier_reason, typical_magnitude};
 use proto::v1::RejectReason;
 use std::{cell::LazyCell, collections::BTreeMap};
 

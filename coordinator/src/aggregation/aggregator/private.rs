@@ -8,7 +8,8 @@ use crate::{
     store::RunRecord,
 };
 use algorithms::Vectors;
-use proto::{event::RoundMetrics, spec::RunSpec};
+use proto::event::RoundMetrics;
+use spec::RunSpec;
 
 /// The error for a damaged record of a private run.
 pub(super) const NO_STATE: &str = "the record of a private run lacks its privacy state";

@@ -15,7 +15,8 @@ use algorithms::{
     fold::{UploadMetadata, accumulators_of},
     ring::RingVector,
 };
-use proto::{spec::RunSpec, v1::RejectReason};
+use proto::v1::RejectReason;
+use spec::RunSpec;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 

@@ -7,9 +7,9 @@ use crate::machine::{
 use algorithms::staleness::StalenessWeight;
 use proto::{
     digest::Digest,
-    spec::AsyncSpec,
     v1::{DeclineReason, RejectReason},
 };
+use spec::AsyncSpec;
 
 const STALE: u64 = 3;
 

@@ -5,7 +5,8 @@ use crate::machine::{
     *,
 };
 use algorithms::staleness::StalenessWeight;
-use proto::{spec::AsyncSpec, v1::DeclineReason};
+use proto::v1::DeclineReason;
+use spec::AsyncSpec;
 
 fn open(settings: MachineSettings) -> Scenario {
     let mut run = Scenario::new(settings);

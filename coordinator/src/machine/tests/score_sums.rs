@@ -2,10 +2,8 @@
 
 use super::*;
 use algorithms::evaluation::{HeldOutPeople, Metrics};
-use proto::{
-    score_sums::{PooledSums, SiteSums, SumReport},
-    spec::RunSpec,
-};
+use proto::score_sums::{PooledSums, SiteSums, SumReport};
+use spec::RunSpec;
 
 const DEADLINE: Event = Event::Timer(MachineTimer::Evaluation { round: 0 });
 

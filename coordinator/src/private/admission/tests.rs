@@ -1,7 +1,7 @@
 //! Tests of admission with an empty ledger, a used ledger, and other active runs.
 
 use super::*;
-use proto::spec::RunSpec;
+use spec::RunSpec;
 
 const LENGTH: usize = 4;
 

@@ -4,7 +4,7 @@
 use super::RandomnessError;
 use crate::machine::{UpdateRejection, secret::RoundSecret};
 use algorithms::{Algorithm, RoundMetadata, Vectors, fold::Fold};
-use platform::internal::lock;
+use platform::sync::lock;
 use privacy::{
     Adjacency, ClipNorm, NoisePlan, OffGridError, ParameterError, PrivacyEvent, PrivacyJournal, PrivacySpec,
     QuantisationGrid, RunDimensions,
@@ -17,12 +17,10 @@ use privacy::{
     shares::{InvalidShareError, NoiseShares},
     spec::MechanismKind,
 };
-use proto::{
-    spec::{RunSpec, SpecError, plan::RunPlan},
-    v1::RejectReason,
-};
+use proto::v1::RejectReason;
 use rayon::prelude::*;
 use serde::{Deserialize, Serialize};
+use spec::{RunSpec, SpecError, plan::RunPlan};
 use std::{
     collections::{BTreeMap, VecDeque},
     num::NonZeroU64,
@@ -203,7 +201,7 @@ impl PrivateAggregator {
     ) -> Result<Option<Self>, SpecError> {
         let Some(privacy) = &spec.privacy else { return Ok(None) };
         let shapes = algorithm.map_or_else(Vec::new, |algorithm| algorithm.upload(length));
-        let plan = proto::spec::private_evaluation::noise_plan(spec, privacy, dimensions)?;
+        let plan = spec::private_evaluation::noise_plan(spec, privacy, dimensions)?;
         Ok(Some(Self {
             spec: privacy.clone(),
             plan,

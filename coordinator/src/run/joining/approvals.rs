@@ -10,9 +10,9 @@ use crate::{
 use proto::{
     approval::covers,
     event::RunEvent,
-    spec::RunSpec,
     v1::{ApprovalState, OfferAnswer, RunOffer, WorkerApproval},
 };
+use spec::RunSpec;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The timeout for a worker's first answer, which does not need its owner's decision.
@@ -92,7 +92,13 @@ impl RunApprovals {
             *until = (*until).max(now + ANSWER_MS);
         }
         let spec = record.spec.for_workers().to_json();
-        RunOffer { run: record.id.clone(), spec, signature: record.signature.clone(), version: self.version }
+        RunOffer {
+            run: record.id.clone(),
+            spec,
+            signature: record.signature.clone(),
+            version: self.version,
+            claims: None,
+        }
     }
 
     /// Returns the connected workers that were offered the run.

@@ -1,10 +1,8 @@
 //! Sends a run's code to the workers that are offered it.
 
 use crate::{run::RunContext, store::code};
-use proto::{
-    current::{CodeArchive, CoordinatorMessage, coordinator_message::Body},
-    spec::plan::RunPlan,
-};
+use proto::v1::{CodeArchive, CoordinatorMessage, coordinator_message::Body};
+use spec::plan::RunPlan;
 use std::sync::Arc;
 use tokio::task::spawn_blocking;
 

@@ -108,7 +108,7 @@ impl SiteConfirmations {
         let Some(Some(reply @ SiteReply::Pending)) = self.replies.get_mut(site) else { return false };
         // A worker starts a transfer only after all of its checks.
         let has_passed = reason == DeclineReason::Transfer;
-        *reply = match proto::internal::affordable_updates(cause) {
+        *reply = match proto::cause::affordable_updates(cause) {
             _ if !has_passed => SiteReply::Declined(detail.to_owned()),
             Some((updates, cause)) => SiteReply::Limited(updates, cause.to_owned()),
             None => SiteReply::Confirmed,
@@ -125,7 +125,7 @@ impl SiteConfirmations {
     pub(crate) fn decide(
         &self,
         sites: &[String],
-        spec: &proto::spec::RunSpec,
+        spec: &spec::RunSpec,
         rules: &MachineSettings,
         now: Millis,
     ) -> StartDecision {
@@ -196,7 +196,7 @@ fn needed_confirmations(sites: usize, rules: &MachineSettings) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::spec::RunSpec;
+    use spec::RunSpec;
 
     /// Decides for sites that have confirmed (`+`), declined (`-`) or not replied (`?`). The deadline is at 10.
     fn decide(keys: &str, replies: &str, now: Millis) -> StartDecision {

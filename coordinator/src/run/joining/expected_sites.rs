@@ -6,7 +6,7 @@ use crate::{
     run::{RunActor, RunContext, status::list_workers},
 };
 use causes::{Code, PublicMessage, legacy};
-use proto::spec::{RunSpec, internal::requires_all_sites};
+use spec::{RunSpec, worker_selection::requires_all_sites};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The interval at which a run that has not started reads the invitations, which can expire or be revoked.

@@ -10,7 +10,7 @@ use crate::{
     store::RunRecord,
 };
 use masks::KeyAnnouncement;
-use proto::current;
+use proto::v1;
 use std::collections::BTreeSet;
 
 /// The timeout for a worker to send its keys. Capped at half the round's deadline.
@@ -81,7 +81,7 @@ impl KeyExchange {
     pub(crate) fn accept(
         &mut self,
         worker: &str,
-        said: &current::Introduction,
+        said: &v1::Introduction,
         record: &mut RunRecord,
         machine: &RoundMachine,
     ) -> Result<(), String> {
@@ -94,7 +94,7 @@ impl KeyExchange {
     fn check(
         &self,
         worker: &str,
-        said: &current::Introduction,
+        said: &v1::Introduction,
         record: &RunRecord,
         machine: &RoundMachine,
     ) -> Result<KeyAnnouncement, String> {

@@ -19,15 +19,16 @@ use super::{
     messages,
     status::alerts::{AlertSources, track_pause},
 };
-use crate::machine::{Event, MachineTimer, RunPhase, query_coverage::RemainingRounds};
-use crate::store::{ReleaseOutcome, checked_answers::allow_outdated_members};
+use crate::{
+    machine::{Event, MachineTimer, RunPhase, query_coverage::RemainingRounds},
+    store::{ReleaseOutcome, checked_answers::allow_outdated_members},
+};
 use confirmation::StartDecision;
 use csv_headers::HeaderConflict;
 use key_exchange::key_exchange_timeout_ms;
 use proto::{
-    current::{CoordinatorMessage, coordinator_message::Body},
     event::RunEvent,
-    v1::{self, DeclineReason},
+    v1::{self, CoordinatorMessage, DeclineReason, coordinator_message::Body},
 };
 use std::borrow::Cow;
 
@@ -105,17 +106,16 @@ impl RunActor {
         let mut sites = expected_sites::expected_sites(self);
         sites.remove(worker);
         let owner = self.parts.fleet.projects.owner(&self.shared.id);
-        // The mark is part of the name, so that workers of earlier releases show it too.
         let is_revoked =
             crate::access::revocation::is_submitter_blocked(&self.parts.access, &owner.submitter);
-        let claims = proto::current::RunClaims {
+        let claims = proto::v1::RunClaims {
             submitter: owner.submitter_name.clone()
                 + if is_revoked { ", whose access was revoked" } else { "" },
             site_count: sites.len() as u32,
-            sites: sites.into_iter().take(proto::internal::CLAIMED_SITES).collect(),
-            shares_result: proto::spec::project::shares_result(&self.record.spec),
+            sites: sites.into_iter().take(proto::CLAIMED_SITES).collect(),
+            shares_result: spec::project::shares_result(&self.record.spec),
         };
-        self.send(worker, Body::Offer(proto::current::RunOffer { claims: Some(claims), ..offer.into() }));
+        self.send(worker, Body::Offer(proto::v1::RunOffer { claims: Some(claims), ..offer }));
     }
 
     /// Sends the current claims to the connected workers that were offered the run.
@@ -243,7 +243,7 @@ impl RunActor {
                 continue;
             }
             let mut record = Cow::Borrowed(&*record);
-            if parts.fleet.lacks_capability(site, proto::internal::CHECKED_ANSWERS) {
+            if parts.fleet.lacks_capability(site, proto::CHECKED_ANSWERS) {
                 allow_outdated_members(record.to_mut(), std::slice::from_ref(site));
             }
             let assignment =
@@ -302,7 +302,7 @@ impl RunActor {
             self.publish(RunEvent::WorkerDeclined { round: *round, worker, reason, detail });
         }
         // A late or repeated confirmation must not count as declining the round.
-        was_pending || proto::internal::is_confirmation(*reason, &cause)
+        was_pending || proto::cause::is_confirmation(*reason, &cause)
     }
 
     /// Reports a worker to the machine. In a secure run, this waits until all pending key exchanges are

@@ -10,12 +10,17 @@ use proto::{
     alert::AlertKind,
     event::RunEvent,
     model::{InitialModelData, ModelParts},
-    spec::{
-        RunSpec, SpecError,
-        internal::{Negotiation, negotiate_with_notes, unused_key_notes},
-        schema::{NegotiatedSchema, Schema, SiteDescription, merge_valid_descriptions, placeholder_label},
-    },
     v1::RunAlert,
+};
+use spec::{
+    RunSpec, SpecError,
+    schema::{
+        NegotiatedSchema, Schema, SiteDescription,
+        merge::{negotiate_with_notes, unused_key_notes},
+        merge_valid_descriptions,
+        negotiation::Negotiation,
+        placeholder_label,
+    },
 };
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -80,7 +85,7 @@ pub(crate) async fn negotiate(
     })?;
     let mut record = record.clone();
     record.history.founders = founders;
-    let outdated = parts.fleet.lacking(&record.history.founders, proto::internal::EXTENDED_STUDIES);
+    let outdated = parts.fleet.lacking(&record.history.founders, proto::EXTENDED_STUDIES);
     if !outdated.is_empty() {
         notes.extend(schema.take_also_numeric().iter().map(|name| {
             let text = format!(

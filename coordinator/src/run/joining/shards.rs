@@ -8,9 +8,9 @@
 use crate::store::RunRecord;
 use proto::{
     alert::AlertKind,
-    spec::{ModelSpec, RunSpec},
     v1::{DataShard, RunAlert},
 };
+use spec::{ModelSpec, RunSpec};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::OnceLock,

@@ -9,9 +9,9 @@ use crate::{
 };
 use proto::{
     event::RunEvent,
-    spec::RunSpec,
     v1::{self, RunSummary},
 };
+use spec::RunSpec;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 

@@ -7,7 +7,7 @@ use crate::{
     run::actor::RunActor,
     store::delete_run_rows,
 };
-use proto::current::{DeletedRuns, coordinator_message::Body};
+use proto::v1::{DeletedRuns, coordinator_message::Body};
 use std::{ops::ControlFlow, sync::Arc};
 
 /// Deletes the run's rows and replies. Breaks if the actor must exit without writing anything more.

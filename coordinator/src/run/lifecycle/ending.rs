@@ -12,9 +12,8 @@ use crate::{
 };
 use algorithms::MODEL;
 use proto::{
-    current::coordinator_message::Body,
     event::{BestRound, RunEvent},
-    v1::{Abandon, AbandonReason},
+    v1::{Abandon, AbandonReason, coordinator_message::Body},
 };
 use std::sync::Arc;
 
@@ -55,7 +54,7 @@ pub(in crate::run) async fn announce_again(actor: &mut RunActor, worker: &str) {
 /// Adds the sites' copy of a shared report, if the analysis ended under a release that stored none.
 async fn add_shared_report(actor: &mut RunActor) {
     let record = &actor.record;
-    let lacks_copy = proto::spec::project::shares_result(&record.spec)
+    let lacks_copy = spec::project::shares_result(&record.spec)
         && record.analysis.as_ref().is_some_and(|progress| progress.is_complete)
         && !record.vectors.contains_key(SHARED_REPORT);
     let Some(&report) = record.vectors.get(MODEL).filter(|_| lacks_copy) else { return };

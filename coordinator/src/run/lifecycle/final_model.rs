@@ -7,10 +7,9 @@ use crate::{
 };
 use algorithms::MODEL;
 use proto::{
-    current::{CoordinatorMessage, coordinator_message::Body},
     digest::Digest,
     model::{BUFFERS, CONSTANTS, FileParts, ModelParts},
-    v1::VectorRef,
+    v1::{CoordinatorMessage, VectorRef, coordinator_message::Body},
 };
 use summary::ResultSummary;
 
@@ -45,7 +44,7 @@ pub(crate) fn announce(
     let is_finished =
         matches!(record.state, StoredRunState::Finished { .. } | StoredRunState::Exhausted { .. });
     let took_part = record.members.contains(worker) || record.committed.contains_key(worker);
-    let is_shared = proto::spec::project::shares_result(&record.spec);
+    let is_shared = spec::project::shares_result(&record.spec);
     // The other vectors of an analysis derive from raw sums, or describe single sites.
     let is_analysis = record.spec.pipeline().is_analysis();
     let has_model = if is_analysis {
@@ -70,7 +69,7 @@ pub(crate) fn announce(
     } else {
         vector_ref(record, MODEL, record.vectors[MODEL])
     };
-    let model = proto::current::FinalModel {
+    let model = proto::v1::FinalModel {
         summary,
         run: record.id.clone(),
         round: record.round.checked_sub(1),

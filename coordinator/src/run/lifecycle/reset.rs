@@ -132,7 +132,7 @@ pub(crate) fn is_idle(machine: &RoundMachine) -> bool {
 mod tests {
     use super::*;
     use crate::machine::{Event, MachineSettings, RestoredState, RoundOpening};
-    use proto::spec::RunSpec;
+    use spec::RunSpec;
 
     #[test]
     fn a_paused_secure_round_finishes_before_client_states_are_reset() {

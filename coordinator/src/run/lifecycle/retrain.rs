@@ -10,10 +10,8 @@ use crate::store::{
     BestRoundModels, ReplacedRun, RunHistory, RunRecord, StoreError, StoredRunState, Tombstone,
 };
 use algorithms::{Vectors, evaluation::ModelSelection};
-use proto::{
-    digest::Digest,
-    spec::{RunSpec, SpecError},
-};
+use proto::digest::Digest;
+use spec::{RunSpec, SpecError};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum length of a run's name.
@@ -173,7 +171,7 @@ impl<'a> RetrainingPlan<'a> {
         // The first round must not wait for the removed worker.
         spec.cohort.min_workers = spec.cohort.min_workers.min(self.others()).max(1);
         if self.is_founder() && spec.external().is_none() {
-            spec.data.schema = proto::spec::internal::survey::declared_schema(&spec);
+            spec.data.schema = spec::survey::declared_schema(&spec);
         }
         spec
     }

@@ -5,7 +5,7 @@ use crate::{
     machine::UploadDecision,
     store::{RunRecord, StoredRunState},
 };
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::v1::RunSignature;
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::oneshot;

@@ -2,8 +2,8 @@
 
 use crate::run::{actor::RunActor, messages};
 use proto::{
-    current::{SumRequest, coordinator_message::Body},
     secure::introduction_message,
+    v1::{SumRequest, coordinator_message::Body},
 };
 
 /// Asks a worker to evaluate the newest model or, in the second step of a masked evaluation, for its vector.

@@ -9,7 +9,7 @@ use crate::{
     machine::{RunPhase, UploadDecision},
     run::{actor::RunActor, messages},
 };
-use proto::current::{Abandon, AbandonReason, coordinator_message::Body};
+use proto::v1::{Abandon, AbandonReason, coordinator_message::Body};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::oneshot;
 

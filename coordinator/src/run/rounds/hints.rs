@@ -6,10 +6,10 @@
 use crate::run::actor::RunActor;
 use bytes::Bytes;
 use proto::{
-    current::{CoordinatorMessage, InlineVector, JobHints, VectorRef, coordinator_message::Body},
+    JOB_HINTS,
     digest::Digest,
-    internal::JOB_HINTS,
     limits::WINDOW_BYTES,
+    v1::{CoordinatorMessage, InlineVector, JobHints, VectorRef, coordinator_message::Body},
 };
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -204,8 +204,7 @@ impl RunActor {
             needs_basic_comparison: {
                 let lacks = |feature| !self.parts.fleet.lacking(&record.members, feature).is_empty();
                 // The other sites would add zeros, so a masked sum could be one site's profile.
-                lacks(proto::internal::FULL_COMPARISON)
-                    || spec.pipeline().is_masked() && lacks(proto::internal::SENDS_PROFILES)
+                lacks(proto::FULL_COMPARISON) || spec.pipeline().is_masked() && lacks(proto::SENDS_PROFILES)
             },
             record,
             events: self.log.take_unwritten(),
@@ -493,9 +492,9 @@ impl RunActor {
         let had_members = !self.record.members.is_empty();
         self.record.sync_from_machine(&self.machine, false);
         if !had_members {
-            let outdated = self.parts.fleet.lacking(&self.record.members, proto::internal::CHECKED_ANSWERS);
+            let outdated = self.parts.fleet.lacking(&self.record.members, proto::CHECKED_ANSWERS);
             crate::store::checked_answers::allow_outdated_members(&mut self.record, &outdated);
-            let outdated = self.parts.fleet.lacking(&self.record.members, proto::internal::EXTENDED_STUDIES);
+            let outdated = self.parts.fleet.lacking(&self.record.members, proto::EXTENDED_STUDIES);
             crate::store::checked_answers::allow_summed_fits(&mut self.record, &outdated);
             crate::store::request_sizes(&mut self.record, &|worker, name| {
                 self.parts.fleet.has_capability(worker, name)

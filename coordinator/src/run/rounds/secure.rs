@@ -17,10 +17,9 @@ use masks::{
     MaskingGroup, Masks, ProtocolRefusal, RoundParameters, ShareRequest, Signature, UnmaskingPhase, bundle,
 };
 use proto::{
-    current::{CoordinatorMessage, coordinator_message::Body},
     digest::Digest,
     secure::width_of,
-    v1,
+    v1::{self, CoordinatorMessage, coordinator_message::Body},
 };
 use std::{collections::BTreeMap, sync::Arc};
 

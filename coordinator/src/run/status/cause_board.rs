@@ -10,9 +10,9 @@ use crate::{
 };
 use causes::{Cause, Note, PublicMessage};
 use proto::{
-    current::{DeclineReason, RunCauses, RunNote, SiteDecline},
+    cause::decline_cause,
     event::RunEvent,
-    internal::decline_cause,
+    v1::{DeclineReason, RunCauses, RunNote, SiteDecline},
 };
 use std::collections::BTreeMap;
 use summary::ResultSummary;

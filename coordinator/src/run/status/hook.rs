@@ -1,8 +1,9 @@
 //! Reports to the operator's `hook` command that a run waits or has ended.
 
 use crate::run::actor::RunActor;
-use proto::{event::RunEvent, spec::project};
+use proto::event::RunEvent;
 use serde_json::json;
+use spec::project;
 
 /// Reports an event that needs a person's attention, and ignores all others.
 pub(in crate::run) fn notify(actor: &RunActor, event: &RunEvent) {

@@ -10,11 +10,8 @@ use crate::{
     store::{RunRecord, Store},
 };
 use algorithms::evaluation::EvaluationSummary;
-use proto::{
-    alert::AlertKind,
-    spec::{EvaluationSpec, ModelSpec, RunMode, RunSpec, pretrained::is_pretrained},
-    v1::RunAlert,
-};
+use proto::{alert::AlertKind, v1::RunAlert};
+use spec::{EvaluationSpec, ModelSpec, RunMode, RunSpec, pretrained::is_pretrained};
 
 fn alert(worker: &str, detail: impl Into<String>, remedy: impl Into<String>) -> RunAlert {
     RunAlert::new(AlertKind::MetricMissing, worker, detail, remedy)

@@ -211,7 +211,7 @@ pub(crate) fn list_workers(mut workers: impl Iterator<Item = impl ToString>) -> 
 }
 
 fn model_name(record: &RunRecord) -> String {
-    if let Some(study) = proto::spec::study(&record.spec) {
+    if let Some(study) = spec::study(&record.spec) {
         return study.kind_names();
     }
     if let Some(model) = record.spec.external() {
@@ -254,8 +254,7 @@ pub(crate) fn detail(
         metrics: metrics.iter().filter_map(|line| serde_json::to_string(line).ok()).collect(),
         cohort: members(machine, progress).collect(),
         rejections: counts.collect(),
-        approvals: Vec::new(),
-        alerts: Vec::new(),
+        ..v1::RunDetail::default()
     }
 }
 

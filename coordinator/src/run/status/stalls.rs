@@ -75,7 +75,8 @@ pub(super) fn missing_alerts(machine: &RoundMachine, hides_cohort: bool, limit: 
 mod tests {
     use super::*;
     use crate::machine::{Action, Event, MachineSettings, MachineTimer, RestoredState};
-    use proto::{spec::RunSpec, v1::DeclineReason};
+    use proto::v1::DeclineReason;
+    use spec::RunSpec;
 
     /// Opens the first round with `a`, `b` and `c`, and handles the events a minute later.
     fn after(cohort: &str, events: Vec<Event>) -> (RoundMachine, StallTracker) {

@@ -27,13 +27,13 @@ use crate::{
 use futures::future::join_all;
 use proto::{
     csv_header,
-    current::{
+    site_check::{CAPABILITY, DEFAULT_TIMEOUT_S, MAX_TIMEOUT_S, RELAYED, check_id},
+    v1::{
         CheckFinding, CheckSeverity, CheckSitesRequest, CodeArchive, CoordinatorMessage, ErrorCode,
         SiteCheckReply, SiteCheckReport, SiteCheckRequest, SiteFindings, coordinator_message::Body,
     },
-    site_check::{CAPABILITY, DEFAULT_TIMEOUT_S, MAX_TIMEOUT_S, RELAYED, check_id},
-    spec::{RunSpec, internal::negotiate_with_notes, plan::RunPlan},
 };
+use spec::{RunSpec, plan::RunPlan, schema::merge::negotiate_with_notes};
 use std::collections::BTreeMap;
 use tokio::task::spawn_blocking;
 use tonic::Status;

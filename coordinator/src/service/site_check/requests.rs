@@ -1,13 +1,13 @@
 //! Sends check requests to workers, and passes each reply to the call that waits for it.
 
 use crate::fleet::Fleet;
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
-    current::{
+    site_check::MAX_FINDINGS,
+    v1::{
         CheckFinding, CheckSeverity, CoordinatorMessage, SiteCheckReply, SiteCheckRequest,
         coordinator_message::Body,
     },
-    site_check::MAX_FINDINGS,
 };
 use std::{
     collections::BTreeMap,

@@ -3,7 +3,7 @@
 use super::bucket::Bucket;
 use futures::future::join_all;
 use object_store::path::Path;
-use platform::internal::lock;
+use platform::sync::lock;
 use std::{collections::VecDeque, sync::Mutex, time::Duration};
 use tokio::{sync::Notify, time::sleep};
 

@@ -81,7 +81,7 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.try_lock().unwrap_or_else(|error| {
         drop(error);
-        tokio::task::block_in_place(|| platform::internal::lock(mutex))
+        tokio::task::block_in_place(|| platform::sync::lock(mutex))
     })
 }
 

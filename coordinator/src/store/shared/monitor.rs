@@ -2,7 +2,7 @@
 
 use super::{copies::COPY_WARNING, lease::Lease, offers::LocalState, readiness::ReadinessCheck};
 use crate::store::SharedStoreStatus;
-use platform::internal::lock;
+use platform::sync::lock;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::Client;

@@ -10,7 +10,7 @@
 //!
 //! Custom algorithms have no defaults, so they are not in the registry.
 
-pub(crate) mod client_numbers;
+pub mod client_numbers;
 mod display;
 mod error;
 mod external_step;

@@ -39,13 +39,11 @@ impl BoundedLayout {
     }
 
     /// Creates the layout that has only these sums. [`Self::add_person`] does not apply to it.
-    #[doc(hidden)]
     pub fn from_skill_sums(sums: SkillSums) -> Self {
         Self { ranges: BTreeMap::new(), scores: None, skill: Some(sums) }
     }
 
     /// Returns the sums of [`Self::from_skill_sums`].
-    #[doc(hidden)]
     pub fn skill_sums(&self) -> Option<SkillSums> {
         self.skill
     }

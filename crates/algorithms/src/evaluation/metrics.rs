@@ -129,7 +129,6 @@ impl Metrics {
     }
 
     /// Returns whether the total of a metric is its value on the pooled records.
-    #[doc(hidden)]
     pub fn is_pooled_exactly(&self, name: &str) -> bool {
         !self.is_site_mean(name) || self.extras.formulas.contains_key(name)
     }
@@ -145,13 +144,11 @@ impl Metrics {
     }
 
     /// Returns the number of evaluated records, if the weights count something else.
-    #[doc(hidden)]
     pub fn records(&self) -> Option<u64> {
         self.extras.records
     }
 
     /// Records the number of evaluated records.
-    #[doc(hidden)]
     pub fn set_records(&mut self, records: Option<u64>) {
         self.extras.records = records.filter(|records| *records > 0);
     }

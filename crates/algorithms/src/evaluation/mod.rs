@@ -24,7 +24,7 @@ mod score_metric;
 mod score_policy;
 mod selection;
 mod site_panel;
-pub(crate) mod skill_sums;
+pub mod skill_sums;
 mod sum_layout;
 mod summary;
 mod totals;
@@ -51,9 +51,7 @@ pub use site_panel::SitePanel;
 pub use sum_layout::SumLayout;
 pub use summary::{Coverage, EvaluationSummary, FigureKind, PooledFigure};
 pub use totals::{CLASSES, ConfidenceBin, ConfusionCell, EvaluationDetails, PARTS, PooledEvaluation};
-#[doc(hidden)]
 pub use unscored::{UnscoredSite, UnscoredSites};
-#[doc(hidden)]
 pub use {
     class_sums::{CLASS_SUMS, PROBABILITY_SUMS, class_sums},
     pooled_counts::HeldOutPeople,

@@ -88,7 +88,6 @@ fn group_bins(rows: &[u64], people: u64, minimum: u64) -> Vec<usize> {
 
 impl SumLayout {
     /// Like [`Self::from_metrics`], with the resolution at which bins are counted.
-    #[doc(hidden)]
     pub fn for_pooled_counts(metrics: &Metrics) -> Self {
         let mut layout = Self::from_metrics(metrics);
         layout.resolution = layout.resolution.min(RESOLUTION_MIN);
@@ -96,7 +95,6 @@ impl SumLayout {
     }
 
     /// Returns the number of integers in a vector of counts.
-    #[doc(hidden)]
     pub fn count_length(&self) -> usize {
         let length = |shape: &Shape| {
             shape.empty_scores().map_or(1, |counts| {
@@ -108,7 +106,6 @@ impl SumLayout {
     }
 
     /// Encodes a site's counts. Returns `None` unless the site has every metric of the layout.
-    #[doc(hidden)]
     pub fn encode_counts(&self, metrics: &Metrics, people: &HeldOutPeople) -> Option<Vec<i64>> {
         if !self.is_part_of(&Self::for_pooled_counts(metrics)) {
             return None;
@@ -134,7 +131,6 @@ impl SumLayout {
     }
 
     /// Returns the part of the layout whose `totals` reach `minimum`, with merged bins. Returns `None` if nothing does.
-    #[doc(hidden)]
     pub fn restrict(&self, totals: &[i64], minimum: u64) -> Option<Self> {
         let totals: Vec<u64> =
             totals.iter().map(|total| u64::try_from(*total).ok()).collect::<Option<_>>()?;

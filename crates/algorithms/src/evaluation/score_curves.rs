@@ -25,7 +25,6 @@ pub struct ScoreCurves {
     pub confusion: Option<ConfusionMatrix>,
     /// Without histograms, the AUROC that the two classes' mean probabilities would give if both were normally
     /// distributed. It serves only to tell a model from a constant.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub implied_auroc: Option<f64>,
 }

@@ -144,7 +144,6 @@ impl SumLayout {
     }
 
     /// Returns whether `totals` have histograms with fewer bins than a masked sum normally has.
-    #[doc(hidden)]
     pub fn is_coarsened(totals: &Metrics) -> bool {
         totals
             .scores()
@@ -152,7 +151,6 @@ impl SumLayout {
     }
 
     /// Returns the layout of a built-in model with this many classes. A regression has 0.
-    #[doc(hidden)]
     pub fn for_classes(classes: usize) -> Option<Self> {
         let mut offer = Self::from_metrics(&Metrics::default().with_totals(1, 1, 1.0));
         // `Metrics` drops scores without rows, so the shape is added directly.

@@ -62,7 +62,6 @@ pub struct EvaluationSummary {
     /// The names of the sites that answered, if there are at most 100.
     pub sites: Vec<String>,
     /// The sites of the run whose scores are missing.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "UnscoredSites::is_empty")]
     pub unscored: UnscoredSites,
     /// Whether the coordinator saw only sums over the sites.

@@ -7,7 +7,7 @@ mod concordance;
 mod follow_up;
 mod intervals;
 mod likelihood;
-pub(crate) mod local_strata;
+pub mod local_strata;
 mod method;
 mod model;
 mod pooled_risk_sets;

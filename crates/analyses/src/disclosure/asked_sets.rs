@@ -32,7 +32,6 @@ impl AskedSets {
 impl Audit {
     /// Adds the subsets that a question selects, unless one differs slightly from other selected rows. Returns whether
     /// `figures` has any, so that the site must also compare them with earlier runs.
-    #[doc(hidden)]
     pub fn add_asked_sets(&mut self, figures: &[Figure], limits: &SiteLimits) -> Result<bool, AnalysisError> {
         let (mut positions, mut has_any) = (Vec::new(), false);
         for figure in figures {
@@ -67,7 +66,6 @@ impl Audit {
 
     /// Returns an audit of only the subsets that questions have selected. The run's other rows were compared with earlier
     /// runs before its first answer, perhaps by pooled counts.
-    #[doc(hidden)]
     #[must_use]
     pub fn asked_only(&self) -> Self {
         let mut audit = Self::default();

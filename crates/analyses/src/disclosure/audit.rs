@@ -171,13 +171,11 @@ impl Audit {
     }
 
     /// Returns whether the result shows any figure for this site alone.
-    #[doc(hidden)]
     pub fn exposes_site(&self) -> bool {
         self.groups.iter().flat_map(|(_, figures)| figures).any(|figure| figure.is_exposed)
     }
 
     /// Returns whether the run has groups of `by`, which a site compares with earlier runs even without expressions.
-    #[doc(hidden)]
     pub fn has_groups(&self) -> bool {
         self.sets.iter().chain(&self.implicit_sets).any(|set| set.group.is_some())
     }

@@ -27,13 +27,11 @@ pub enum CountScope {
 
 impl CountScope {
     /// Returns whether the size limits of a masked analysis apply to all sites together.
-    #[doc(hidden)]
     pub fn is_pooled(self) -> bool {
         self != Self::Site
     }
 
     /// Returns the end of a refusal for a small difference from an earlier run, which the site has counted alone.
-    #[doc(hidden)]
     pub fn local_difference_hint(self) -> &'static str {
         if self == Self::PooledAcrossRuns {
             "; the other sites' people do not count for groups from quantiles, or if either run shows this site's own sums, \
@@ -85,10 +83,8 @@ pub struct SiteLimits {
     /// The small differences between sets of rows that are refused.
     pub comparison: Comparison,
     /// What the evaluation of a classifier may send.
-    #[doc(hidden)]
     pub scores: ScorePolicy,
     /// Whether the comparison of sites gets the full profile of the rows.
-    #[doc(hidden)]
     pub sends_profiles: bool,
 }
 

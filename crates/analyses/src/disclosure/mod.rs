@@ -6,9 +6,9 @@
 mod asked_sets;
 mod audit;
 mod cells;
-pub(crate) mod earlier_runs;
+pub mod earlier_runs;
 mod figure;
-pub(crate) mod levels;
+pub mod levels;
 mod limits;
 mod pooled;
 mod row_set;

@@ -174,7 +174,6 @@ impl CohortHistory {
     }
 
     /// Like [`Self::add`], but `comparison` decides whether the other sites' people count towards a difference.
-    #[doc(hidden)]
     pub fn add_compared(
         &mut self,
         run: &str,

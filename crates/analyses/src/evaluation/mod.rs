@@ -83,7 +83,7 @@ pub(crate) fn with_evaluation(
 
 /// Evaluates the model of a report on one site's held-out rows, for its owner. No minimum applies.
 pub fn evaluate_at_site(report: &Report, context: &Context, rows: &Columns) -> Option<EvaluationSummary> {
-    rows.held_out().filter(|_| !crate::internal::is_filtered(report))?;
+    rows.held_out().filter(|_| !crate::study::row_filter::is_filtered(report))?;
     let predictor = Predictor::from_json(report.model.as_ref()?.json()).ok()?;
     let model = MappedModel::new(predictor, context).ok()?;
     let scored = model.predict(rows);

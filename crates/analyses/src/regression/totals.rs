@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(crate) use privacy::internal::survey::Scale;
+pub(crate) use privacy::survey::Scale;
 use serde::{Deserialize, Serialize};
 
 use super::{

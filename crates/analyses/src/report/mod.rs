@@ -4,7 +4,7 @@
 
 mod calibration_plot;
 mod curve_plot;
-pub(crate) mod evaluation;
+pub mod evaluation;
 mod export;
 mod labels;
 mod meta_forest;
@@ -19,7 +19,6 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use labels::Presentation;
 pub(crate) use notes::EXCLUDED_SITES;
-#[doc(hidden)]
 pub use notes::excluded_site_rows;
 pub(crate) use parts::combine;
 pub use parts::{parts, standalone_parts, update_parts};

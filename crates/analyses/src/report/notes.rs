@@ -22,7 +22,6 @@ pub fn excluded_site_rows(report: &Report) -> u64 {
 
 impl Report {
     /// Returns all notes, followed by those of each named analysis.
-    #[doc(hidden)]
     pub fn typed_notes(&self) -> Vec<Note> {
         let mut notes = self.own_notes();
         notes.extend(parts(self).iter().flat_map(|(_, part)| part.own_notes()));
@@ -30,7 +29,6 @@ impl Report {
     }
 
     /// Returns the note of each sentence in [`Self::notes`].
-    #[doc(hidden)]
     pub fn own_notes(&self) -> Vec<Note> {
         let entries = self.table(TABLE).map_or_default(entries);
         let note = |sentence: &String| match entries.iter().find(|(known, _)| known == sentence) {
@@ -41,13 +39,11 @@ impl Report {
     }
 
     /// Appends a note. Set [`Self::tables`] first.
-    #[doc(hidden)]
     pub fn add_note(&mut self, note: Note) {
         self.insert_note(self.notes.len(), note);
     }
 
     /// Like [`Self::add_note`], at an index of [`Self::notes`].
-    #[doc(hidden)]
     pub fn insert_note(&mut self, index: usize, note: Note) {
         let sentence = sentence(&note);
         self.keep_note(&sentence, note);
@@ -55,7 +51,6 @@ impl Report {
     }
 
     /// Like [`Self::add_note`], for a note that readers see as `sentence`.
-    #[doc(hidden)]
     pub fn add_note_as(&mut self, sentence: String, note: Note) {
         self.keep_note(&sentence, note);
         self.notes.push(sentence);
@@ -68,7 +63,6 @@ impl Report {
 
     /// Returns the report without the notes and reasons that describe single sites. Estimates by site stay, because
     /// the run file asks for them and each site's policy has allowed them.
-    #[doc(hidden)]
     #[must_use]
     pub fn for_sites(&self) -> Self {
         let mut shared = Self { notes: Vec::new(), ..self.clone() };

@@ -4,10 +4,10 @@
 //! profiles of their columns. In the second, each site compares its profile with the total and answers with flags. The report
 //! gets a warning for each finding. Schema negotiation applies the same rules to training runs.
 
-pub(crate) mod association;
-pub(crate) mod comparison;
-pub(crate) mod layout;
-pub(crate) mod profile;
+pub mod association;
+pub mod comparison;
+pub mod layout;
+pub mod profile;
 mod rules;
 
 use crate::{
@@ -58,7 +58,6 @@ pub fn with_site_comparison(
 }
 
 /// Like [`with_site_comparison`], and also compares the associations with an outcome.
-#[doc(hidden)]
 pub fn with_outcome_comparison(
     inner: Box<dyn Analysis>,
     columns: &[(Column, Expectation)],
@@ -76,7 +75,6 @@ pub fn is_comparison(question: &Question) -> bool {
 
 /// Changes the first question of the comparison to the basic form, which workers of earlier releases can answer. The second
 /// question then has that form too.
-#[doc(hidden)]
 pub fn use_basic_form(question: &mut Question) {
     if *question == self::question(true, None) {
         *question = self::question(false, None);
@@ -84,7 +82,6 @@ pub fn use_basic_form(question: &mut Question) {
 }
 
 /// Returns whether a question belongs to the full form of the comparison.
-#[doc(hidden)]
 pub fn is_full(question: &Question) -> bool {
     question.body.starts_with(FULL_PREFIX)
 }

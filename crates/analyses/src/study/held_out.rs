@@ -39,13 +39,11 @@ fn is_given(method: &dyn Method) -> bool {
 
 impl Study {
     /// Returns whether the sites score a model on their rows.
-    #[doc(hidden)]
     pub fn is_evaluated(&self) -> bool {
         self.analyses.iter().any(|analysis| analysis.evaluation.holds_out || is_given(&*analysis.method))
     }
 
     /// Sets whether the sites mark held-out rows, and whether they mask their answers.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_held_out_rows(mut self, holds_out: bool, is_masked: bool) -> Self {
         for NamedAnalysis { method, skips_held_out, evaluation, .. } in &mut self.analyses {
@@ -58,7 +56,6 @@ impl Study {
     }
 
     /// Explains why the study cannot have `data.held_out`, or returns `None` if it can.
-    #[doc(hidden)]
     pub fn held_out_refusal(&self) -> Option<String> {
         self.analyses.iter().find_map(|NamedAnalysis { name, kind_name, method, .. }| {
             let problem = match trees(&**method) {
@@ -79,7 +76,6 @@ impl Study {
     }
 
     /// Returns the column that each model predicts. A formula names the column of a transformed outcome first.
-    #[doc(hidden)]
     pub fn predicted_columns(&self) -> Vec<&str> {
         let outcomes = self
             .methods()

@@ -1,8 +1,8 @@
 //! The analyses of one run. They share one approval, one schema and one snapshot of each site's rows.
 
-pub(crate) mod checked;
-pub(crate) mod combined;
-pub(crate) mod held_out;
+pub mod checked;
+pub mod combined;
+pub mod held_out;
 mod keys;
 mod kinds;
 mod method;
@@ -12,7 +12,7 @@ mod parse;
 mod projection;
 mod quantile_groups;
 mod repeated;
-pub(crate) mod row_filter;
+pub mod row_filter;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -20,7 +20,6 @@ pub(crate) use combined::locate;
 pub(crate) use keys::Keys;
 pub(crate) use kinds::Parser;
 pub(crate) use method::{Method, no_local_model};
-#[doc(hidden)]
 pub use one_stage::{AskedFits, FitHistory};
 pub(crate) use one_stage::{uncovered_figure, withheld_sums_figure};
 pub(crate) use parallel::{Parallel, Progress};
@@ -111,13 +110,11 @@ impl NamedAnalysis {
     }
 
     /// Returns the analysis's own `where`.
-    #[doc(hidden)]
     pub fn filters(&self) -> &[String] {
         &self.filters
     }
 
     /// Returns the path of the analysis's `where` in the run file.
-    #[doc(hidden)]
     pub fn filter_key(&self) -> String {
         row_filter::key(&self.name)
     }
@@ -213,7 +210,6 @@ impl Study {
     }
 
     /// Returns whether one analysis reads a column's integers as codes, and another reads them as numbers.
-    #[doc(hidden)]
     pub fn needs_both_forms(&self, column: &str) -> bool {
         let is_same = |name: &str| crate::columns::same_column(name, column);
         let reads = |analysis: &NamedAnalysis| {
@@ -239,7 +235,6 @@ impl Study {
     }
 
     /// Returns whether a result shows estimates for each site or centre.
-    #[doc(hidden)]
     pub fn has_meta_analysis(&self) -> bool {
         self.analyses.iter().any(NamedAnalysis::is_meta_analysis)
     }
@@ -255,7 +250,6 @@ impl Study {
     }
 
     /// Returns the outcome whose associations the sites compare, and whether the run does nothing but predict it.
-    #[doc(hidden)]
     pub fn compared_outcome(&self) -> Option<(&str, bool)> {
         let outcome = self.methods().find_map(|method| method.outcome())?;
         Some((outcome, self.analyses.len() == 1 && !self.targets().is_empty()))
@@ -267,13 +261,11 @@ impl Study {
     }
 
     /// Returns the columns that form strata within each site.
-    #[doc(hidden)]
     pub fn local_strata(&self) -> Vec<&str> {
         distinct(self.methods().flat_map(Method::local_strata))
     }
 
     /// Returns those of [`Self::local_strata`] that no analysis names for another purpose.
-    #[doc(hidden)]
     pub fn private_strata(&self) -> Vec<&str> {
         let is_private = |name: &&str| {
             self.methods().all(|method| {
@@ -285,7 +277,6 @@ impl Study {
     }
 
     /// Returns the keys of the filters behind which a column is read, unless an analysis without one reads it.
-    #[doc(hidden)]
     pub fn filters_of(&self, column: &str) -> Option<Vec<String>> {
         let reads = |analysis: &&NamedAnalysis| {
             analysis.method.uses_all_columns()
@@ -299,7 +290,6 @@ impl Study {
     }
 
     /// Returns the name and the expression of a derived variable for each analysis with its own `where`.
-    #[doc(hidden)]
     pub fn row_filters(&self) -> Vec<(String, String)> {
         let filtered = self.analyses.iter().filter(|analysis| !analysis.filters.is_empty());
         filtered
@@ -334,7 +324,6 @@ impl Study {
 
     /// Makes each private summary, regression and tree model start with a survey of its columns. With `holds_out`, each
     /// model also ends with a noised evaluation.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_survey(mut self, holds_out: bool) -> Self {
         for analysis in &mut self.analyses {
@@ -344,13 +333,11 @@ impl Study {
     }
 
     /// Returns whether any analysis starts with a survey.
-    #[doc(hidden)]
     pub fn has_survey(&self) -> bool {
         self.analyses.iter().any(|analysis| analysis.schedule.is_some())
     }
 
     /// Returns whether any private model ends with a noised evaluation.
-    #[doc(hidden)]
     pub fn has_noised_evaluation(&self) -> bool {
         self.analyses.iter().any(|analysis| analysis.schedule.is_some_and(Schedule::is_evaluated))
     }

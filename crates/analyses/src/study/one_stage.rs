@@ -110,7 +110,6 @@ impl Fit {
 }
 
 /// The regressions that one site has answered on one data set. It must stay at the site.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FitHistory {
     one_stage: Vec<Fit>,
@@ -119,7 +118,6 @@ pub struct FitHistory {
 }
 
 /// One question of a run, at one site.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct AskedFits {
     one_stage: Vec<Fit>,

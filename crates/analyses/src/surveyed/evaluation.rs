@@ -10,11 +10,11 @@
 
 use std::collections::BTreeMap;
 
-use algorithms::{
-    evaluation::{ACCURACY, Coverage, EvaluationSummary, Metric, Metrics, SitePanel},
-    internal::{BRIER_SKILL, DISCRIMINATION, SkillSums},
+use algorithms::evaluation::{
+    ACCURACY, Coverage, EvaluationSummary, Metric, Metrics, SitePanel,
+    skill_sums::{BRIER_SKILL, DISCRIMINATION, SkillSums},
 };
-use privacy::internal::survey::Scale;
+use privacy::survey::Scale;
 
 use super::{Findings, split::PARTS};
 use crate::{

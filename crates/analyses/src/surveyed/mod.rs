@@ -6,7 +6,7 @@
 mod evaluation;
 mod split;
 
-use privacy::internal::survey::{self, Scale, Survey, Variable};
+use privacy::survey::{self, Scale, Survey, Variable};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use evaluation::{Predictions, Scorer};

@@ -92,7 +92,7 @@ impl History {
             let mut bytes = &block[..];
             for index in end - size..end {
                 let (trees, rest): (Vec<Tree>, _) =
-                    postcard_2::take_from_bytes(bytes).map_err(|error| invalid(&error.to_string()))?;
+                    postcard::take_from_bytes(bytes).map_err(|error| invalid(&error.to_string()))?;
                 if index >= from.iterations {
                     validate_iteration(&trees, problem, &self.setup)?;
                     head = head.then(&bytes[..bytes.len() - rest.len()]);

@@ -1,6 +1,6 @@
 //! A site recognises an exported model from the questions of its fit.
 
-use analyses::{Cache, Step, internal::model_fingerprint, study::Study};
+use analyses::{Cache, Step, fingerprint::model_fingerprint, study::Study};
 use serde_json::json;
 
 use crate::synthetic::{Sample, model_text};

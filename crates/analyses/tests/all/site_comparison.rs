@@ -1,11 +1,13 @@
 //! The comparison of sites flags other units, codes and outcomes, but not random splits or other populations.
 
 use analyses::{
-    Analysis, AnalysisSettings, Cache, Column, ColumnKind, Columns, Context, SiteRules, Step,
-    internal::{ColumnProfile, Comparison, Outcome},
-    run_locally,
+    Analysis, AnalysisSettings, Cache, Column, ColumnKind, Columns, Context, SiteRules, Step, run_locally,
     site_comparison::{
-        Expectation, is_comparison, use_basic_form, with_outcome_comparison, with_site_comparison,
+        Expectation,
+        comparison::{Comparison, Outcome},
+        is_comparison,
+        profile::ColumnProfile,
+        use_basic_form, with_outcome_comparison, with_site_comparison,
     },
 };
 
@@ -248,7 +250,7 @@ fn compare(sites: &[Columns], has_classes: bool) -> (String, Vec<usize>) {
     };
     let comparison = Comparison::new(&expected_columns(has_classes), OUTCOME);
     let found = comparison.compare(&sites.iter().map(profiles).collect::<Vec<_>>());
-    let explain = |finding: analyses::internal::Finding| {
+    let explain = |finding: analyses::site_comparison::comparison::Finding| {
         comparison.explain(finding, &format!("`{}`", columns[finding.column].name), None) + "."
     };
     assert_eq!(found.iter().map(|(finding, _)| explain(*finding)).collect::<Vec<_>>(), texts);

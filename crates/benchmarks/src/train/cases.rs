@@ -3,8 +3,8 @@
 use crate::BenchmarkError;
 use algorithms::seed;
 use data::{Batch, BatchInputs, DataInfo};
-use proto::spec::{ModelSpec, ResnetStem};
 use serde::{Deserialize, Serialize};
+use spec::{ModelSpec, ResnetStem};
 
 /// Short model names, in table order.
 pub const NAMES: [&str; 7] = ["mlp", "lenet", "cnn-28", "cnn-32", "char-lstm", "char-gpt", "resnet18-gn"];

@@ -3,14 +3,13 @@
 
 use super::{Disclosure, Histogram, ReportBasis, ReportRule, disclose};
 use crate::{AnalysisTables, DataError, DataSource, table::ProfiledColumn};
-use analyses::internal::ColumnProfile;
+use analyses::site_comparison::profile::ColumnProfile;
 use serde::{Deserialize, Serialize};
 use spec::{
     ColumnSelection, DataSpec,
-    internal::TableProfile,
     schema::{
         ColumnSummary, ImageDescription, ImageSchema, MIN_REPORTED_ROWS, Moments, SiteDescription,
-        normalise_name,
+        normalise_name, profiles::TableProfile,
     },
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,7 +59,6 @@ pub struct DataDescription {
     /// and type are reported.
     pub columns: Vec<(String, Option<u64>)>,
     /// The profile of each of `sites`, which may leave the site too. It is empty unless it was asked for.
-    #[doc(hidden)]
     pub profiles: Vec<TableProfile>,
 }
 
@@ -119,7 +117,6 @@ impl DescriptionHistory {
     ///
     /// # Errors
     /// Those of [`DataSource::describe_for_schema`].
-    #[doc(hidden)]
     pub fn describe_for_training(
         &mut self,
         source: &DataSource,

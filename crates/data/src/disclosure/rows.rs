@@ -23,7 +23,6 @@ impl RowFingerprint {
 
     /// Hashes all cells of a column in their order, and summarises the row numbers and the values that each person has
     /// in the `used` rows. Those are sorted by person. `levels` has the hash of each code.
-    #[doc(hidden)]
     pub fn from_column(
         values: &analyses::Values,
         levels: &[u64],

@@ -6,7 +6,7 @@
 mod labels;
 mod layout;
 mod listing;
-pub(crate) mod raw;
+pub mod raw;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,7 +7,7 @@
 
 mod bit_depth;
 mod jpeg;
-pub(crate) mod raw;
+pub mod raw;
 mod resampling;
 #[cfg(test)]
 mod tests;

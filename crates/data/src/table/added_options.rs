@@ -11,7 +11,7 @@ use super::{
 use crate::database::DatabaseKeys;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
-use spec::internal::AllKeys;
+use spec::all_keys::AllKeys;
 use std::{borrow::Cow, collections::BTreeMap, ops::Deref};
 
 const ENTRY: &str = "\0added";
@@ -58,7 +58,7 @@ pub(crate) struct AddedOptions {
     pub(crate) is_for_older_model: bool,
     /// How the run chooses its held-out rows, if it has `data.held_out`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) split: Option<spec::internal::ContentSplit>,
+    pub(crate) split: Option<spec::held_out::ContentSplit>,
     /// Whether every row gets a prediction, so that a row without values must keep its place.
     #[serde(skip)]
     pub(crate) keeps_blank_rows: bool,

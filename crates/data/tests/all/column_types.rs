@@ -1,6 +1,6 @@
 //! Tests how the type of a column is inferred or configured, and what the summary says about it.
 
-use data::{BatchInputs, DataSource, Dataset, Split, TrainTestSplit, internal::format_notes};
+use data::{BatchInputs, DataSource, Dataset, Split, TrainTestSplit, notes::format_notes};
 use serde_json::{Value, json};
 use spec::{DataSpec, schema::negotiate_schema};
 use std::fs;

@@ -1,7 +1,7 @@
 //! Tests the rows that `data.held_out` chooses.
 
 use crate::people::table;
-use data::{AnalysisTables, DataSource, internal::load_negotiated};
+use data::{AnalysisTables, DataSource, table::loading::splits::load_negotiated};
 use spec::RunSpec;
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! Repeated identifiers, names and first records stay at the site.
 
 use crate::people::{describe_once, mentions, table};
-use data::internal::find_identifiers;
+use data::table::find_identifiers;
 
 /// Returns eight visits of each of 60 people, with one more column.
 fn visits(name: &str, cell: impl Fn(usize) -> String) -> String {

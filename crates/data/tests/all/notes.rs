@@ -3,7 +3,8 @@
 use causes::{Code, Note};
 use data::{
     DataSource, TrainTestSplit,
-    internal::{format_notes, load_negotiated, summary_line},
+    notes::{format_notes, summary_line},
+    table::loading::splits::load_negotiated,
 };
 use spec::DataSpec;
 use std::{fs, path::Path};

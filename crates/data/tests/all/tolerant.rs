@@ -209,7 +209,7 @@ fn the_owner_compares_a_surveyed_column_with_its_declared_range() {
         [privacy]\nunit='record'\nadjacency='zero_out'\nmechanism='dp_sgd'\nclip_norm=1.0\nrun_epsilon=2.0\ndelta=1e-5\n\
         sampling.kind='everyone'\nsurvey=true\n";
     let run = spec::RunSpec::from_toml(run).unwrap();
-    let found = data::internal::compare_with_run(&source("table", &path, ""), &run);
+    let found = data::table::compare_with_run(&source("table", &path, ""), &run);
     assert_eq!(found, ["`age`: 1 of 3 values are outside 0 to 100; yours span 20 to 150"]);
 }
 

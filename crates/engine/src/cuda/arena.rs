@@ -9,7 +9,7 @@ use super::{
 };
 use crate::EngineError;
 use cudarc::driver::CudaContext;
-use platform::internal::lock;
+use platform::sync::lock;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},

@@ -5,7 +5,7 @@ use cudarc::{
     driver::{CudaContext, CudaModule, DriverError, result, sys},
     nvrtc::Ptx,
 };
-use platform::internal::lock;
+use platform::sync::lock;
 use std::{
     collections::BTreeMap,
     path::PathBuf,

@@ -43,7 +43,7 @@ impl CudaLibrary {
         let mut names = platform::system::cuda_library_names(self.stem);
         // Allowed text match: the version in a library's name.
         names.retain(|name| newest >= 13 || !name.contains("13"));
-        let folders = FOLDERS.iter().map(PathBuf::from).chain(platform::internal::cuda_wheel_folders());
+        let folders = FOLDERS.iter().map(PathBuf::from).chain(platform::cuda_wheels::cuda_wheel_folders());
         let in_folders = folders.flat_map(|folder| names.iter().map(move |name| folder.join(name)));
         for path in names.iter().map(PathBuf::from).chain(in_folders) {
             if let Ok(library) = load(&path) {

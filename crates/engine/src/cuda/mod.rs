@@ -38,7 +38,6 @@ pub use blas::cublas;
 pub use cache::default_folder;
 pub use check::{CheckResult, check};
 pub use descent::DeviceOptimiser;
-#[doc(hidden)]
 pub use device::check_sticky_error;
 pub use device::{CudaDevice, DeviceError};
 pub use nvrtc::{KernelCompiler, KernelSource};

@@ -8,7 +8,7 @@ use super::{
     stream_lane::StreamLane,
 };
 use data::resident::DatasetParts;
-use platform::internal::lock;
+use platform::sync::lock;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::{
@@ -155,20 +155,17 @@ impl Placement {
     ///
     /// # Errors
     /// If the GPU cannot be used.
-    #[doc(hidden)]
     pub fn open_optional(ordinal: usize, precision: Precision) -> Result<Self, DeviceError> {
         Ok(Self::on(&try_gpu(|| open(ordinal))?, precision))
     }
 
     /// Returns the first of these placements, which lists the others for a simulation. No placement means the CPU.
-    #[doc(hidden)]
     pub fn from_each(placements: impl IntoIterator<Item = Self>) -> Self {
         let mut placements = placements.into_iter();
         placements.next().map_or_default(|first| Self { others: placements.collect(), ..first })
     }
 
     /// Returns a placement for each GPU of a simulation, starting with this one.
-    #[doc(hidden)]
     pub fn each(&self) -> Vec<Self> {
         let first = Self { others: Vec::new(), ..self.clone() };
         [first].into_iter().chain(self.others.iter().cloned()).collect()

@@ -14,7 +14,7 @@ use algorithms::{
     local::{LocalPlan, StepSettings},
 };
 use data::{Batch, Dataset, Rng};
-use platform::internal::lock;
+use platform::sync::lock;
 use std::{
     ops::ControlFlow,
     sync::{Arc, Mutex, PoisonError},

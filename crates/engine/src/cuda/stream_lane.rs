@@ -21,7 +21,7 @@ use bytemuck::Pod;
 use cudarc::driver::{
     CudaFunction, CudaGraph, CudaModule, CudaStream, LaunchConfig, PushKernelArg, result, sys,
 };
-use platform::internal::lock;
+use platform::sync::lock;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},

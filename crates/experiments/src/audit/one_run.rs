@@ -16,9 +16,9 @@ use coordinator::private::PrivateAggregator;
 use data::Dataset;
 use engine::{Model, cuda::Placement, load_safetensors};
 use privacy::{PrivacyEvent, PrivacyJournal, PrivacyLedger, audit::CanaryGuesses, sampler::ReleaseKey};
-use proto::spec::RunSpec;
 use rand_chacha::rand_core::Rng;
 use simulation::training::{SimulationEvent, SimulationSetup, StopSignal, run};
+use spec::RunSpec;
 use std::{num::NonZeroU64, path::Path, time::Duration};
 
 /// Number of ordinary (non-canary) clients or records. Each has its own feature.

@@ -11,7 +11,7 @@ use privacy::{
     Adjacency, PrivacyEvent, PrivacyLedger, PrivacyUnit,
     shares::{NoiseShares, ShareSampler},
 };
-use proto::spec::RunSpec;
+use spec::RunSpec;
 use std::{num::NonZeroU64, sync::Arc};
 use training::{LocalNoise, NoisySteps, PrivacyPlan};
 
@@ -110,8 +110,7 @@ impl DpSgdTarget {
     pub(super) fn new(options: &AuditOptions) -> Result<Self, ExperimentError> {
         let source = DataSource::Digits { train: 10, test: 10, seed: options.seed };
         let all = source.load(Split::Train, 80).map_err(ExperimentError::internal)?;
-        let model =
-            Model::new(&proto::spec::ModelSpec::Linear {}, all.info()).map_err(ExperimentError::internal)?;
+        let model = Model::new(&spec::ModelSpec::Linear {}, all.info()).map_err(ExperimentError::internal)?;
         let weights = model.initial_weights(0);
         let mut gradient = vec![0.0; model.parameters()];
         let batch = |record: usize| all.batch(&[record], None);

@@ -7,19 +7,17 @@ use crate::{
     storage,
     trial_files::{TUNED, UNSEEN, UNSEEN_TUNED, is_unfinished},
 };
-use ::worker::custom_algorithms::{digest, peer_digest};
 use page::single_class::single_class_warning;
-use proto::{
-    digest::Digest,
-    spec::{RunMode, RunSpec},
-};
+use proto::digest::Digest;
 use serde::Deserialize;
 use serde_json::Value;
 use simulation::{evaluation::ConfusionMatrix, training};
+use spec::{RunMode, RunSpec};
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
 };
+use worker::config::custom_algorithms::{digest, peer_digest};
 
 /// Maximum depth of the folder search.
 const DEPTH: usize = 4;

@@ -9,8 +9,8 @@
 
 use super::{group::ComparisonRow, read::RoundRecord};
 use gossip::report::{MixingMode, TopologyReport};
-use proto::spec::RunSpec;
 use serde_json::{Value, json};
+use spec::RunSpec;
 
 /// Theoretical quantities of a decentralised run.
 #[derive(Debug, Clone)]

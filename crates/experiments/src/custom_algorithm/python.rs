@@ -6,7 +6,7 @@
 use crate::{ExperimentError, FailureKind};
 use algorithms::custom::AlgorithmProgram;
 use platform::system::{PYTHON, program_file};
-use proto::spec::RunSpec;
+use spec::RunSpec;
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},

@@ -5,9 +5,9 @@
 //! vectors in a single loop.
 
 use algorithms::{
+    custom::client_numbers::{EXAMPLES, LOSS, START_LOSS, reads, uploaded},
     custom::{AlgorithmProgram, ElementwiseOp, FormulaNode, Formulas, MeanDivisor, ProbeKind},
     fold::Weighting,
-    internal::client_numbers::{EXAMPLES, LOSS, START_LOSS, reads, uploaded},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -5,10 +5,9 @@
 
 use algorithms::{
     Algorithm, MODEL, Params, RoundMetadata, Vectors,
-    custom::{AlgorithmProgram, NAME, RoundContext},
+    custom::{AlgorithmProgram, NAME, RoundContext, client_numbers},
     fold::{Fold, Weighting},
     initial_server_state,
-    internal::client_numbers,
     local::{LocalSteps, StepSettings},
     make_as,
 };

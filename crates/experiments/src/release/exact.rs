@@ -9,8 +9,8 @@ use algorithms::evaluation::assess_logits;
 use data::{DataSource, Dataset, Split};
 use engine::{Model, load_safetensors};
 use privacy::Positive;
-use proto::spec::DataSpec;
 use simulation::evaluation::classes;
+use spec::DataSpec;
 use std::path::PathBuf;
 
 /// Batch size for evaluating the model.

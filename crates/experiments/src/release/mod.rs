@@ -26,8 +26,10 @@ use privacy::{
 };
 use serde_json::json;
 use std::{fs, num::NonZeroU64, path::PathBuf};
-use worker::internal::{admit_release, budget_names, budget_of_files};
-use worker::ledger::{LedgerError, PrivacyCharge, PrivacyLedgers};
+use worker::site::{
+    budget::owner_release::{admit, budget_names, budget_of_files},
+    ledger::{LedgerError, PrivacyCharge, PrivacyLedgers},
+};
 
 /// Adjacency relation used if the data set has no ledger yet.
 const ADJACENCY: Adjacency = Adjacency::ZeroOut;
@@ -79,7 +81,9 @@ pub fn run(options: &ReleaseOptions, asked: &ReleaseRequest) -> Result<ReleaseRe
     let drawn = if let Some(kept) = noise::load(&file, &asked.question, options.deviation)? {
         kept
     } else {
-        if worker::had_person_column(&options.state_dir, &dataset, &source).map_err(|error| failed(&error))? {
+        if worker::site::people::had_person_column(&options.state_dir, &dataset, &source)
+            .map_err(|error| failed(&error))?
+        {
             return Err(ExperimentError::usage(format!(
                 "the worker has a `person` column for `{dataset}`, but a release protects one row: run a private \
                  analysis instead"
@@ -87,10 +91,7 @@ pub fn run(options: &ReleaseOptions, asked: &ReleaseRequest) -> Result<ReleaseRe
         }
         let exact = exact::exact_values(asked, &source)?;
         let payment = payment(options, &dataset, &ledgers, &asked.question, exact.len())?;
-        ledgers
-            .admit(&payment)
-            .and_then(|()| admit_release(&options.state_dir, &payment))
-            .map_err(refused)?;
+        ledgers.admit(&payment).and_then(|()| admit(&options.state_dir, &payment)).map_err(refused)?;
         let values = noise::add_noise(&exact, &asked.question, options.deviation)?;
         let name = options.name.clone();
         let question = asked.question.clone();
@@ -102,7 +103,7 @@ pub fn run(options: &ReleaseOptions, asked: &ReleaseRequest) -> Result<ReleaseRe
     let payment = payment(options, &dataset, &ledgers, &drawn.question, drawn.values.len())?;
     if !journal(&ledgers, &dataset).is_some_and(|journal| journal.is_charged(&payment.run, payment.round)) {
         // Runs may have used the budget since a stored result was sampled.
-        admit_release(&options.state_dir, &payment).map_err(refused)?;
+        admit(&options.state_dir, &payment).map_err(refused)?;
     }
     let before = lines(&ledgers, &dataset);
     let digest = blake3::hash(drawn.text()?.as_bytes());

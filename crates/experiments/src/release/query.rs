@@ -3,8 +3,8 @@
 
 use crate::ExperimentError;
 use privacy::{Mechanism, Positive, Probability};
-use proto::spec::RunSpec;
 use serde::{Deserialize, Serialize};
+use spec::RunSpec;
 use std::{num::NonZeroU64, path::PathBuf};
 
 /// Fixed-point units per record, for sums of real values.

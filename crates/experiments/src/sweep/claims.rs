@@ -12,7 +12,7 @@
 use crate::Notify;
 use platform::{
     fs::{FileExt, rename_without_replacing},
-    internal::lock,
+    sync::lock,
     system,
 };
 use serde::{Deserialize, Serialize};

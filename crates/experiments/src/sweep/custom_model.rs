@@ -3,16 +3,16 @@
 
 use super::{DatasetCache, SelectedDevices, SweepHost, SweepOptions, plan::Trial, trial::TrialData};
 use crate::{ExperimentError, FailureKind};
-use proto::spec::{
+use simulation::{parallel::parallel_map, training::CustomModelPool};
+use spec::{
     RunSpec,
     plan::{RunPlan, Target},
     pretrained::{BaseModelSources, is_pretrained, protocol::Request},
 };
-use simulation::{parallel::parallel_map, training::CustomModelPool};
 use std::{collections::BTreeMap, fs::File, sync::Arc};
 use training::{
     TrainError,
-    internal::CUDA,
+    device::CUDA,
     objective::{
         ModelProcess, ObjectiveError, ObjectiveTrainer, ProcessCommand, compute_precision, request_command,
         serve_action,
@@ -200,7 +200,7 @@ fn open_with_weights(
     first: &proto::model::InitialModelData,
 ) -> Result<simulation::training::CustomModelInfo, TrainError> {
     let (mut spec, parts) = (spec.clone(), &first.parts);
-    if let proto::spec::ModelSpec::External(model) = &mut spec.model {
+    if let spec::ModelSpec::External(model) = &mut spec.model {
         (model.tensors, model.buffers, model.frozen) =
             (parts.tensors.clone(), parts.buffers.clone(), parts.frozen.clone());
     }

@@ -4,10 +4,13 @@
 use crate::{ExperimentError, FailureKind, Notify};
 use data::{
     self, DataSource, Dataset, Split, TableOptions, TableSource, TrainTestSplit,
-    internal::{format_notes, load_negotiated, negotiate_declared, split_people_warning},
+    notes::format_notes,
+    table::{
+        diagnostics::problems::negotiate_declared, loading::splits::load_negotiated, split_people_warning,
+    },
 };
 use privacy::spec::MechanismKind;
-use proto::spec::{
+use spec::{
     DataSpec, PartitionSpec, RunSpec,
     pretrained::{FineTuningTask, is_pretrained},
     schema::{Schema, SchemaContent},
@@ -65,7 +68,7 @@ pub fn pretrained_source(
     path: PathBuf,
     keys: &TableOptions,
 ) -> Result<DataSource, ExperimentError> {
-    let model = spec.external().and_then(proto::spec::ExternalModel::fine_tuning);
+    let model = spec.external().and_then(spec::ExternalModel::fine_tuning);
     let reads_images = model.is_some_and(|model| model.task == FineTuningTask::ClassifyImages);
     let name = path.to_string_lossy().to_ascii_lowercase();
     let ending = name.trim_end_matches(".gz").rsplit('.').next();
@@ -176,7 +179,7 @@ impl DatasetCache {
         let DataSpec { name, sequence, schema, size, fit, predicts, .. } = &run;
         let schema = schema.as_ref().map_or_default(Schema::to_json);
         let negotiates = negotiates && matches!(source, DataSource::Table(_));
-        let declared = proto::spec::schema::DeclaredVariables::from_spec(spec);
+        let declared = spec::schema::DeclaredVariables::from_spec(spec);
         let noise = spec
             .privacy
             .as_ref()
@@ -207,7 +210,7 @@ impl DatasetCache {
         // A real site keeps each excluded row as a blank record, and holds out rows before it filters them.
         let split = split.map(|split| {
             let run = DataSpec { schema: split.train.schema().cloned(), ..run.clone() };
-            let noise = noise.filter(|_| !proto::spec::Cohort::for_run(spec).is_empty());
+            let noise = noise.filter(|_| !spec::Cohort::for_run(spec).is_empty());
             noise.and_then(|noise| load_tolerant(&source, &run, noise)).unwrap_or(split)
         });
         let TrainTestSplit { train, test, .. } = split.map_err(|error| unreadable(spec, &error))?;

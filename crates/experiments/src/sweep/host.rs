@@ -3,29 +3,27 @@
 use crate::ExperimentError;
 use engine::ScoreProvider;
 use platform::channel::Socket;
-use proto::{event::RunEvent, spec::RunSpec};
+use proto::event::RunEvent;
+use spec::RunSpec;
 use std::sync::Arc;
 
 /// The program that runs a sweep.
 pub trait SweepHost: Sync {
     /// Returns whether each trial is compared with training alone.
-    #[doc(hidden)]
     fn compares(&self) -> bool {
         false
     }
 
     /// Compares a trial's model with another kind of model, and returns the result for the trial's summary.
-    #[doc(hidden)]
     fn compare_other_model(
         &self,
         _setup: &simulation::training::SimulationSetup,
-        _comparison: &simulation::internal::Comparison,
+        _comparison: &simulation::cross_validation::Comparison,
     ) -> Option<serde_json::Value> {
         None
     }
 
     /// Returns one process for each site if the sweep simulates a code bundle. They may write below `folder`.
-    #[doc(hidden)]
     fn site_code(
         &self,
         _run: &RunSpec,
@@ -35,7 +33,6 @@ pub trait SweepHost: Sync {
     }
 
     /// Returns the devices of custom and pretrained models.
-    #[doc(hidden)]
     fn devices(&self) -> super::SelectedDevices {
         super::SelectedDevices::default()
     }
@@ -92,7 +89,6 @@ pub struct BlackBoxModel {
 }
 
 /// The processes that run a code bundle on each site's data.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct SiteCode {
     /// Each site's name, its command, and the folder for its model's state.

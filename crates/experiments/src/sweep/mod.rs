@@ -21,9 +21,7 @@ mod trial;
 pub mod unlearning;
 
 pub use data::{DataArg, DatasetCache, LoadedDataset, pretrained_source};
-#[doc(hidden)]
 pub use devices::{DeviceArg, SelectedDevices};
-#[doc(hidden)]
 pub use host::SiteCode;
 pub use host::{BlackBoxModel, ProgressFactory, SweepHost, TrialProgress};
 pub use plan::{Seeds, Sweep, SweepAxis, Trial};

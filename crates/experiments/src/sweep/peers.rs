@@ -1,18 +1,19 @@
 //! Runs a decentralised trial with simulated peers and writes its result files.
 
-use super::result_summary::{consensus_scores, summarise};
 use super::{
     plan::Trial,
+    result_summary::{consensus_scores, summarise},
     trial::{TrialOptions, failure},
 };
 use crate::{ExperimentError, storage};
-use page::{plot, process};
+use page::plot;
 use proto::event::{RoundMetrics, RunEvent};
 use serde_json::{Value, json};
 use simulation::{
-    internal::{read_participation, run_peers_with_scores},
-    peers::{PeerRoundMetrics, PeerSimulationEvent, PeerSimulationOutcome},
-    training::SimulationSetup,
+    peers::{
+        PeerRoundMetrics, PeerSimulationEvent, PeerSimulationOutcome, event_loop::run_peers_with_scores,
+    },
+    training::{SimulationSetup, participation::read_participation},
 };
 use std::time::Instant;
 use summary::{Fact, OwnModelScores, Reason};
@@ -93,7 +94,7 @@ fn results(
         "mass": last.map(|line| line.mass), "peers": outcome.peers,
         "bytes_down": 0, "bytes_up": metrics.iter().map(|line| line.bytes_up).sum::<u64>(),
         "parameters": outcome.parameters, "model_digest": outcome.digest, "seconds": seconds, "resumed": resumed,
-        "peak_bytes": process::peak_memory(std::process::id()), "model_file": path("model.safetensors"),
+        "peak_bytes": platform::system::peak_memory(std::process::id()), "model_file": path("model.safetensors"),
         "metrics_file": path("metrics.jsonl"), "plot_file": plot.map(|_| path("plot.svg")),
     }))
 }

@@ -12,7 +12,7 @@ use crate::{
     run_file::{KeyError, translate_aliases, validate},
 };
 use data::Dataset;
-use proto::spec::{
+use spec::{
     PartitionSpec, RunSpec, SpecError,
     aliases::{self, RUN_FILE},
     plan::{RunPlan, Target},
@@ -36,7 +36,6 @@ pub struct SweepAxis {
 
 impl SweepAxis {
     /// Returns whether this axis sets `key`, a part of it or a table that holds it.
-    #[doc(hidden)]
     pub fn affects(&self, key: &str) -> bool {
         self.path == [SETTINGS]
             || self.released_path().iter().zip(key.split('.')).all(|(own, other)| own == other)
@@ -241,7 +240,7 @@ impl Sweep {
         rules: &mut CustomAlgorithmLoader,
     ) -> Result<Self, String> {
         let mut base: Table =
-            text.parse().map_err(|error: toml::de::Error| proto::nearest::explain(&error.to_string()))?;
+            text.parse().map_err(|error: toml::de::Error| spec::nearest::explain(&error.to_string()))?;
         let at = |key: &str, problem: &str| KeyError::new(key, problem).located(text);
         let mut origins = Origins::default();
         let mut varied = Vec::new();
@@ -428,7 +427,7 @@ fn finish(draft: TrialDraft, rules: &mut CustomAlgorithmLoader) -> Result<Trial,
     };
     let clients = simulation.remove("clients");
     if let Some((unknown, _)) = simulation.into_iter().next() {
-        let near = proto::nearest::nearest(&unknown, ["clients", "seeds"]);
+        let near = spec::nearest::nearest(&unknown, ["clients", "seeds"]);
         let hint = near.map_or_default(|near| format!(" (did you mean `{near}`?)"));
         let key = format!("simulation.{unknown}");
         return Err(at(&key, format!("{key}: unknown key `{unknown}`, expected `clients` or `seeds`{hint}")));
@@ -508,7 +507,7 @@ mod tests {
         let points = read("", &["local.lr=0.5", "model.hidden=[8, 4]", "cohort.size=3"], None).unwrap();
         assert_eq!((points.len(), points[0].name.as_str(), points[0].clients), (1, "", Some(20)));
         assert_eq!((points[0].spec.local.lr, points[0].spec.cohort.size), (0.5, Some(3)));
-        assert_eq!(points[0].spec.model, proto::spec::ModelSpec::Mlp { hidden: vec![8, 4] });
+        assert_eq!(points[0].spec.model, spec::ModelSpec::Mlp { hidden: vec![8, 4] });
     }
 
     #[test]

@@ -5,21 +5,20 @@ use algorithms::evaluation::{ACCURACY, Coverage, EvaluationSummary, LOSS, Unscor
 use causes::{Code, RowTally};
 use data::{DataInfo, Dataset};
 use engine::{Model, load_safetensors};
-use proto::{
-    event::RoundMetrics,
-    spec::{ExternalModel, ModelSpec, PartitionSpec, RunSpec},
-};
+use proto::event::RoundMetrics;
 use simulation::{
-    internal::{Comparison, compare_clients},
-    training::{ClientShards, SimulationSetup, client_name},
+    cross_validation::Comparison,
+    training::{ClientShards, SimulationSetup, client_name, comparison::compare_clients},
 };
+use spec::{ExternalModel, ModelSpec, PartitionSpec, RunSpec};
 use std::{ops::ControlFlow, sync::Arc};
 use summary::{
     DataFacts, DeviceUse, Fact, FinalScores, ModelFacts, Outcome, Participation, Reader, Reason,
     ResultSummary, RunFacts,
 };
 use training::{
-    internal::{CPU, built_in_device, has_lone_algorithm},
+    alone::has_lone_algorithm,
+    device::{CPU, built_in_device},
     measure_in_detail, model_for,
 };
 
@@ -90,7 +89,7 @@ pub(super) fn summarise(
         outcome: Outcome::Model(Box::new(model)),
     };
     // The checks need the schema, which a real run stores in its run file.
-    let mut spec = proto::spec::RunSpec::clone(spec);
+    let mut spec = spec::RunSpec::clone(spec);
     spec.data.schema = spec.data.schema.or_else(|| train.schema().cloned());
     summary::summarise(&spec, facts)
 }
@@ -144,7 +143,7 @@ fn complete_scores(
     if let Some(line) = lines.iter().rfind(|line| line.clients.is_some()) {
         scores = scores.or_personal(line);
     }
-    scores.classes = setup.train.schema().map_or_default(proto::spec::schema::Schema::classes);
+    scores.classes = setup.train.schema().map_or_default(spec::schema::Schema::classes);
     scores
 }
 

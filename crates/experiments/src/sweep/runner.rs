@@ -17,10 +17,10 @@ use crate::{
     trial_files::{SUMMARY, is_unfinished},
 };
 use engine::cuda::Placement;
-use platform::internal::lock;
-use proto::spec::plan::unused_with_schema;
+use platform::sync::lock;
 use serde_json::Value;
 use simulation::training::StopSignal;
+use spec::plan::unused_with_schema;
 use std::{
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
@@ -269,8 +269,7 @@ impl SweepRunner<'_> {
             trial::TrialData { train, test, clients, digest, own: None, answers }
         };
         point.cohort_warnings(data.clients).for_each(options.notify);
-        let has_folds =
-            self.host.compares() && proto::spec::internal::ContentSplit::for_run(&point.spec).is_some();
+        let has_folds = self.host.compares() && spec::held_out::ContentSplit::for_run(&point.spec).is_some();
         let table = has_folds.then(|| lock(&self.library).source(&point.spec)).transpose()?;
         let how = trial::TrialOptions {
             threads: (options.threads / self.concurrency()).max(1),

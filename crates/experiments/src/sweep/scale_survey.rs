@@ -2,16 +2,17 @@
 
 use super::{DatasetCache, LoadedDataset, trial::failure};
 use crate::{ExperimentError, storage};
-use platform::internal::lock;
+use platform::sync::lock;
 use privacy::sampler::NoiseKey;
-use proto::spec::{
-    RunSpec,
-    internal::{Negotiation, negotiate_with_notes, survey},
-    plan::{RunPlan, Target},
-};
 use simulation::training::{ClientShards, SimulationSetup, client_name, reproducible_noise_key};
+use spec::{
+    RunSpec,
+    plan::{RunPlan, Target},
+    schema::{merge::negotiate_with_notes, negotiation::Negotiation},
+    survey,
+};
 use std::{collections::BTreeMap, sync::Mutex};
-use training::{PrivacyPlan, generate_key, internal::survey_scales, model_for};
+use training::{PrivacyPlan, generate_key, model_for, scale_survey::survey_scales};
 
 /// The file with the clients' answers, so that a resumed trial keeps its scales.
 pub(super) const FILE: &str = "survey.json";

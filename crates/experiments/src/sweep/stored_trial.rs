@@ -5,8 +5,8 @@
 
 use super::{DatasetCache, LoadedDataset, Trial};
 use crate::{ExperimentError, Notify, trial_files::POINT};
-use proto::spec::RunSpec;
 use serde_json::{Value, json};
+use spec::RunSpec;
 use std::path::Path;
 
 /// The identity that a trial's folder records.

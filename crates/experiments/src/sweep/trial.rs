@@ -1,8 +1,11 @@
 //! Runs one trial: prepares its folder, simulates it and writes its results.
 
-use super::result_summary::{check_comparable, compare, summarise};
 use super::{
-    BlackBoxModel, ProgressFactory, claims::is_claim, clients, peers, plan::Trial,
+    BlackBoxModel, ProgressFactory,
+    claims::is_claim,
+    clients, peers,
+    plan::Trial,
+    result_summary::{check_comparable, compare, summarise},
     scale_survey::FILE as SURVEY,
 };
 use crate::{
@@ -15,19 +18,17 @@ use ::training::objective::ServerProcess;
 use algorithms::custom::ServerStep;
 use data::Dataset;
 use engine::cuda::Placement;
-use page::{events, plot, process};
-use proto::{
-    event::{RoundMetrics, RunEvent},
-    spec::{
-        pretrained::{recorded_commit, without_base_record},
-        schema::{Schema, SchemaContent},
-    },
-};
+use page::{events, plot};
+use proto::event::{RoundMetrics, RunEvent};
 use serde_json::{Value, json};
-use simulation::internal::read_participation;
 use simulation::training::{
     self, BestModel, CustomModelInfo, CustomModelPool, FinalEvaluation, SimulatedRoundMetrics,
     SimulationError, SimulationEvent, SimulationOutcome, SimulationSetup, StartOverrides, StopSignal,
+    participation::read_participation,
+};
+use spec::{
+    pretrained::{recorded_commit, without_base_record},
+    schema::{Schema, SchemaContent},
 };
 use std::{
     ffi::OsString,
@@ -145,7 +146,7 @@ pub(super) fn run(
         own: own.clone(),
         answers: answers.map(|respondent| respondent.answers),
     };
-    if proto::spec::internal::survey::is_pending(&setup.spec) && point.weights.is_none() {
+    if spec::survey::is_pending(&setup.spec) && point.weights.is_none() {
         super::scale_survey::apply(&mut setup, library)
             .map_err(|failure| clean_up(failure, folder, is_new))?;
     }
@@ -189,7 +190,8 @@ fn finish(
         with_coordinator(point, setup, names, how)?
     };
     if let Some((own, peak)) = setup.own.as_ref().zip(summary["peak_bytes"].as_u64()) {
-        let models: u64 = own.0.idle_process_ids().into_iter().filter_map(process::peak_memory).sum();
+        let models: u64 =
+            own.0.idle_process_ids().into_iter().filter_map(platform::system::peak_memory).sum();
         summary["peak_bytes"] = json!(peak + models);
     }
     if let Some(test) = &setup.test
@@ -488,7 +490,7 @@ fn results(
         "best": best, "stopped": outcome.stopped, "averages": averages, "evaluation": outcome.evaluation, "bytes_down": sum(|line| line.bytes_down),
         "bytes_up": sum(|line| line.bytes_up), "parameters": outcome.parameters,
         "model_digest": outcome.digest, "seconds": seconds, "resumed": resumed,
-        "peak_bytes": process::peak_memory(std::process::id()), "model_file": path("model.safetensors"),
+        "peak_bytes": platform::system::peak_memory(std::process::id()), "model_file": path("model.safetensors"),
         "metrics_file": path("metrics.jsonl"), "plot_file": plot.map(|_| path("plot.svg")),
     });
     if let Some(mut last) = last_pooled(folder) {

@@ -2,7 +2,7 @@
 //!
 //! Tokens are stored and compared as hashes, so the time of a lookup reveals nothing about them.
 
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::digest::Digest;
 use std::{
     collections::BTreeMap,

@@ -2,22 +2,22 @@
 
 use super::{alerts::with_code, inline_svg};
 use analyses::{Report, report::DisplayTable};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Maximum number of rows in a table. The run's JSON has all of them.
 const ROWS: usize = 500;
 
 /// Renders the warnings, the plot and the tables of an analysis.
-pub(super) fn report_section(report: &Report) -> Markup {
+pub(super) fn report_section(report: &Report) -> Html {
     sections(report, true)
 }
 
 /// Renders an analysis below a [`DeliveredModel`](super::delivered::DeliveredModel), which has shown its warnings.
-pub fn report_below_result(report: &Report) -> Markup {
+pub fn report_below_result(report: &Report) -> Html {
     sections(report, false)
 }
 
-fn sections(report: &Report, with_warnings: bool) -> Markup {
+fn sections(report: &Report, with_warnings: bool) -> Html {
     html! {
         (section("report", &report.title, report, with_warnings))
         // A warning about one of several analyses must stay beside its tables.
@@ -27,7 +27,7 @@ fn sections(report: &Report, with_warnings: bool) -> Markup {
     }
 }
 
-fn section(id: &str, title: &str, report: &Report, with_warnings: bool) -> Markup {
+fn section(id: &str, title: &str, report: &Report, with_warnings: bool) -> Html {
     // The legend follows the sentences, and has no note.
     let is_warning = report.own_notes().into_iter().map(|note| note.is_warning()).chain([false]);
     let (warnings, notes): (Vec<_>, Vec<_>) =
@@ -47,7 +47,7 @@ fn section(id: &str, title: &str, report: &Report, with_warnings: bool) -> Marku
     }
 }
 
-fn result_table(table: &DisplayTable) -> Markup {
+fn result_table(table: &DisplayTable) -> Html {
     let class = |column: usize| if table.is_numeric[column] { "n" } else { "w" };
     html! {
         div class="scroll" { table class="narrow" {

@@ -8,11 +8,11 @@ use crate::{
     series::{self, Metric, Unit},
     view::RunView,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use plotters::style::RGBColor;
 
 /// Plots one run: its accuracies together, its losses together, and every other metric alone.
-pub(super) fn run_charts(run: &RunView, evaluations: &RunEvaluations) -> Markup {
+pub(super) fn run_charts(run: &RunView, evaluations: &RunEvaluations) -> Html {
     let runs = std::slice::from_ref(run);
     let mut metrics = series::run_metrics(runs);
     // In a simulation, the coordinator and the workers often evaluate the same rows. One curve would hide the other.
@@ -55,7 +55,7 @@ fn group_title<'a>(group: &'a [Metric<'_>]) -> &'a str {
 }
 
 /// Plots each metric with one curve per run. A run has the same colour in every plot.
-pub(super) fn overlay_charts(metrics: &[Metric<'_>], runs: &[RunView]) -> Markup {
+pub(super) fn overlay_charts(metrics: &[Metric<'_>], runs: &[RunView]) -> Html {
     html! {
         div class="charts" {
             @for metric in metrics {
@@ -72,7 +72,7 @@ pub(super) fn overlay_charts(metrics: &[Metric<'_>], runs: &[RunView]) -> Markup
     }
 }
 
-fn figure(title: &str, curves: &[Curve<'_>], coverage: &[Option<String>]) -> Markup {
+fn figure(title: &str, curves: &[Curve<'_>], coverage: &[Option<String>]) -> Html {
     html! {
         figure {
             figcaption { (title) }
@@ -90,7 +90,7 @@ fn figure(title: &str, curves: &[Curve<'_>], coverage: &[Option<String>]) -> Mar
 }
 
 /// Renders a sample of a curve's colour.
-pub(super) fn swatch(colour: RGBColor) -> Markup {
+pub(super) fn swatch(colour: RGBColor) -> Html {
     let RGBColor(red, green, blue) = colour;
     html! { i class="swatch" style=(format!("background:rgb({red},{green},{blue})")) {} }
 }

@@ -10,7 +10,7 @@ use super::{
     widgets::introduction,
 };
 use crate::{RunEvaluations, metric_names::SHOWN, plot::PALETTE, series, table::or_dash, view::RunView};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 
 /// Maximum number of runs in one comparison. Each needs a distinct colour.
@@ -86,7 +86,7 @@ fn auroc_interval(evaluations: Option<&RunEvaluations>) -> Option<String> {
     Some(format!("; 95 % interval of auroc: {low:.3} to {high:.3}"))
 }
 
-fn selection_form(runs: &[RunView], candidates: &[String]) -> Markup {
+fn selection_form(runs: &[RunView], candidates: &[String]) -> Html {
     let selected: Vec<&String> = runs.iter().map(|run| &run.summary.id).collect();
     let others = candidates.iter().filter(|id| !selected.contains(id));
     html! {

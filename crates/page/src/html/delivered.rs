@@ -14,14 +14,10 @@ use crate::{
     view::RunView,
 };
 use algorithms::evaluation::{ACCURACY, EvaluationSummary};
-use analyses::{AnalysisKind, Predictor, Report, internal::ModelEvaluation};
-use maud::{Markup, html};
-use proto::{
-    digest::Digest,
-    event::RoundMetrics,
-    spec::{RunSpec, schema::SchemaContent},
-    v1::RunState,
-};
+use analyses::{AnalysisKind, Predictor, Report, report::evaluation::ModelEvaluation};
+use maud::{Html, html};
+use proto::{digest::Digest, event::RoundMetrics, v1::RunState};
+use spec::{RunSpec, schema::SchemaContent};
 use summary::{FinalScores, REPORT_CODES, ResultSummary, Score, SummaryLine};
 
 /// What a reader knows about the result of a run that has ended.
@@ -77,7 +73,7 @@ impl<'a> DeliveredModel<'a> {
     }
 
     /// Renders the card. An analysis without a model has only its warnings, sites, rows and notes.
-    pub fn render(&self) -> Markup {
+    pub fn render(&self) -> Html {
         let summary = self.summary.delivered();
         let of_report = self.report.and_then(ModelEvaluation::from_report);
         let pooled = of_report.as_ref().map(|evaluation| &evaluation.summary).or(self.pooled);
@@ -143,7 +139,7 @@ impl<'a> DeliveredModel<'a> {
         }
     }
 
-    fn title(&self, has_scores: bool) -> Markup {
+    fn title(&self, has_scores: bool) -> Html {
         let only_evaluates = self.spec.is_some_and(|spec| spec.pipeline().is_evaluation());
         let title = match self.report {
             Some(report) if report.model.is_none() => "Evaluated model",
@@ -198,7 +194,7 @@ impl<'a> DeliveredModel<'a> {
         };
         let mut warnings: Vec<String> = lines.iter().filter_map(text).collect();
         for note in &notes {
-            let text = proto::spec::escape_control_characters(note.text());
+            let text = spec::escape_control_characters(note.text());
             // Allowed text match: finds a repeated value, whatever its wording.
             if !warnings.iter().any(|known| known.contains(text.trim_end_matches('.'))) {
                 warnings.push(text);
@@ -209,7 +205,7 @@ impl<'a> DeliveredModel<'a> {
 }
 
 /// Renders each score beside that of a constant prediction, and the rows that they cover.
-fn tiles(scores: &[Score], evaluation: Option<&EvaluationSummary>, is_pooled: bool) -> Markup {
+fn tiles(scores: &[Score], evaluation: Option<&EvaluationSummary>, is_pooled: bool) -> Html {
     let figure = |score: &Score| evaluation?.figures.get(&score.metric);
     let coverage = |score: &Score| {
         let (evaluation, figure) = evaluation.zip(figure(score))?;
@@ -240,7 +236,7 @@ fn tiles(scores: &[Score], evaluation: Option<&EvaluationSummary>, is_pooled: bo
 }
 
 /// Renders the plots that the sums allow, or says why there are none.
-fn plots(scores: &[Score], evaluation: Option<&EvaluationSummary>, classes: &[String]) -> Markup {
+fn plots(scores: &[Score], evaluation: Option<&EvaluationSummary>, classes: &[String]) -> Html {
     let score = |name: &str| scores.iter().find(|score| score.metric == name);
     let figure = |name: &str| Some(score("rmse")?.format(evaluation?.figures.get(name)?.value));
     let has_curves = evaluation.is_some_and(|evaluation| evaluation.curves.is_some());

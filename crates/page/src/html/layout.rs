@@ -4,9 +4,9 @@ use super::{styled_document, with_code};
 use crate::console::CSRF_FIELD;
 use axum::{
     http::Uri,
-    response::{Html, IntoResponse, Response},
+    response::{IntoResponse, Response},
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Page refresh interval, in seconds.
 const REFRESH_S: u32 = 5;
@@ -19,18 +19,18 @@ pub struct Page {
     title: String,
     section: Option<&'static str>,
     refreshes: bool,
-    body: Markup,
-    footer: Markup,
+    body: Html,
+    footer: Html,
 }
 
 impl Page {
     /// Creates a page that belongs to no section.
-    pub fn new(title: impl Into<String>, body: Markup) -> Self {
+    pub fn new(title: impl Into<String>, body: Html) -> Self {
         Self { title: title.into(), section: None, refreshes: false, body, footer: html! {} }
     }
 
     /// Creates a page with one centred card, for a question or a message.
-    pub fn dialog(title: &str, body: &Markup) -> Self {
+    pub fn dialog(title: &str, body: &Html) -> Self {
         Self::new(title, html! { div class="card dialog" { h1 { (title) } (body) } })
     }
 
@@ -68,14 +68,14 @@ impl Page {
         Self { refreshes, ..self }
     }
 
-    pub(super) fn with_footer(self, footer: Markup) -> Self {
+    pub(super) fn with_footer(self, footer: Html) -> Self {
         Self { footer, ..self }
     }
 }
 
 impl IntoResponse for Page {
     fn into_response(self) -> Response {
-        let mut response = Html("").into_response();
+        let mut response = axum::response::Html("").into_response();
         response.extensions_mut().insert(self);
         response
     }
@@ -113,7 +113,6 @@ impl Frame {
     }
 
     /// Replaces the name of the console.
-    #[doc(hidden)]
     #[must_use]
     pub fn named(self, console: String) -> Self {
         Self { console, ..self }
@@ -168,7 +167,7 @@ impl Frame {
         styled_document(&page.title, &head, "", &body)
     }
 
-    fn account(&self, root: &str) -> Markup {
+    fn account(&self, root: &str) -> Html {
         html! {
             @match &self.account {
                 Account::Hidden => {}
@@ -193,6 +192,6 @@ fn root_of(path: &str) -> String {
 }
 
 /// Renders the hidden field that every form with `method="post"` needs.
-pub fn csrf_field(token: &str) -> Markup {
+pub fn csrf_field(token: &str) -> Html {
     html! { input type="hidden" name=(CSRF_FIELD) value=(token); }
 }

@@ -4,10 +4,10 @@
 //! refresh every few seconds. Every link is relative, so the pages work under any path prefix.
 
 mod alerts;
-pub(crate) mod analysis;
+pub mod analysis;
 mod charts;
 mod compare;
-pub(crate) mod delivered;
+pub mod delivered;
 mod layout;
 mod peers;
 mod report;
@@ -31,7 +31,7 @@ pub use settings::settings_table;
 pub use workers::{workers, workers_page};
 
 use axum::http::Uri;
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 const STYLE: &str = include_str!("style.css");
 
@@ -41,7 +41,7 @@ fn document(path: &'static str, page: &Page) -> String {
 }
 
 /// Wraps a `body` element in a complete HTML document, with additional `head` elements and style rules.
-fn styled_document(title: &str, head: &Markup, style: &'static str, body: &Markup) -> String {
+fn styled_document(title: &str, head: &Html, style: &'static str, body: &Html) -> String {
     let page = html! {
         (DOCTYPE)
         html lang="en" {
@@ -50,7 +50,7 @@ fn styled_document(title: &str, head: &Markup, style: &'static str, body: &Marku
                 meta name="viewport" content="width=device-width,initial-scale=1";
                 (head)
                 title { (title) " · Starling" }
-                style { (PreEscaped(STYLE)) (PreEscaped(style)) }
+                style { (Html::from_already_escaped([STYLE, style].concat())) }
             }
             (body)
         }
@@ -64,18 +64,18 @@ pub fn error_page(title: &str, why: &str) -> String {
 }
 
 /// Renders the heading of a metric's column, which may wrap between the words of its name.
-fn metric_heading(name: &str) -> Markup {
+fn metric_heading(name: &str) -> Html {
     html! { th class="n" { @for (index, word) in name.split_inclusive(['_', '/']).enumerate() { @if index > 0 { wbr; } (word) } } }
 }
 
 /// Renders a progress bar for `done` out of `total`.
-pub fn progress_bar(done: u64, total: u64) -> Markup {
+pub fn progress_bar(done: u64, total: u64) -> Html {
     let percent = (done as f64 / total.max(1) as f64 * 100.0).clamp(0.0, 100.0);
     html! { div class="bar" title=(format!("{done} of {total}")) { i style=(format!("width:{percent:.0}%")) {} } }
 }
 
 /// Renders pagination links for the list at `url`, which may have a query.
-pub fn pagination(url: &str, page: usize, pages: usize) -> Markup {
+pub fn pagination(url: &str, page: usize, pages: usize) -> Html {
     let link = |page: usize| format!("{url}{}page={page}", if url.contains('?') { '&' } else { '?' });
     html! {
         @if pages > 1 {
@@ -90,6 +90,11 @@ pub fn pagination(url: &str, page: usize, pages: usize) -> Markup {
 
 /// Embeds SVG without escaping. The SVG must come from this crate or from `analyses`, which
 /// escape all text.
-pub(crate) fn inline_svg(svg: &str) -> PreEscaped<&str> {
-    PreEscaped(svg)
+pub(crate) fn inline_svg(svg: &str) -> Html {
+    Html::from_already_escaped(svg.to_owned())
+}
+
+/// Returns whether a part of a page has no content.
+fn is_blank(part: &Html) -> bool {
+    part.clone().into_string().is_empty()
 }

@@ -18,7 +18,7 @@ use crate::{
     view::RunDetailView,
 };
 use algorithms::evaluation::EvaluationSummary;
-use maud::{Markup, html};
+use maud::{Html, html};
 use proto::event::{RoundMetrics, WorkerScores};
 
 /// Maximum number of rows in a table. The run's JSON has all of them.
@@ -31,10 +31,11 @@ const MATRIX_CLASSES: usize = 20;
 pub(super) const UNKNOWN_COVERAGE: &str = "not recorded";
 
 /// Renders the results sections of a run's page.
-pub(super) fn result_sections(detail: &RunDetailView, evaluations: &RunEvaluations) -> Markup {
+pub(super) fn result_sections(detail: &RunDetailView, evaluations: &RunEvaluations) -> Html {
     let Some(record) = detail.run.evaluation.as_deref() else { return html! {} };
     let summary = evaluations.get(record.round);
-    let of_analysis = detail.run.report.as_ref().and_then(analyses::internal::ModelEvaluation::from_report);
+    let of_analysis =
+        detail.run.report.as_ref().and_then(analyses::report::evaluation::ModelEvaluation::from_report);
     let names =
         of_analysis.map_or_else(|| class_names(&detail.spec.to_string()), |evaluation| evaluation.classes);
     html! {
@@ -59,7 +60,7 @@ pub(super) fn figure_table(
     summary: Option<&EvaluationSummary>,
     source: Option<&str>,
     limit: usize,
-) -> Markup {
+) -> Html {
     const CENTRAL: &str = "the coordinator's held-out set";
     let source = source.unwrap_or(CENTRAL);
     let figures = displayed_figures(record, summary, limit);
@@ -97,7 +98,7 @@ pub(super) fn site_section(
     summary: Option<&EvaluationSummary>,
     linked_run: Option<&str>,
     id_prefix: &str,
-) -> Markup {
+) -> Html {
     let note = unnamed_note(record, summary);
     html! {
         @if note.is_some() || !record.by_worker.is_empty() { h2 { "Results by site, round " (record.round) } }
@@ -130,7 +131,7 @@ pub fn site_page(detail: &RunDetailView, worker: &str) -> Option<Page> {
     Some(Page::new(title, body).in_section(""))
 }
 
-fn site_table(record: &RoundMetrics, linked_run: Option<&str>, id_prefix: &str) -> Markup {
+fn site_table(record: &RoundMetrics, linked_run: Option<&str>, id_prefix: &str) -> Html {
     let columns = site_metrics(record);
     html! {
         div class="scroll" { table id=(format!("{id_prefix}sites")) class="narrow" {
@@ -150,7 +151,7 @@ fn site_table(record: &RoundMetrics, linked_run: Option<&str>, id_prefix: &str) 
 }
 
 /// Says how many items are left out, if any are.
-pub(super) fn omitted(total: usize, shown: usize, plural: &str) -> Markup {
+pub(super) fn omitted(total: usize, shown: usize, plural: &str) -> Html {
     html! { @if let Some(note) = omitted_note(total, shown, plural) { p class="dim" { (with_code(&note)) "." } } }
 }
 
@@ -161,7 +162,7 @@ pub(super) fn class_sections(
     round: Option<u64>,
     names: &[String],
     id_prefix: &str,
-) -> Markup {
+) -> Html {
     let Some(confusion) = &scores.confusion else { return html! {} };
     let name = |class: usize| class_name(names, class);
     html! {
@@ -195,7 +196,7 @@ pub(super) fn class_sections(
 }
 
 /// Renders the predictions for one label, shaded by their fraction of the row.
-fn matrix_row(counts: &[u64], label: usize) -> Markup {
+fn matrix_row(counts: &[u64], label: usize) -> Html {
     let total = counts.iter().sum::<u64>().max(1) as f64;
     html! {
         @for (class, predictions) in counts.iter().enumerate() {

@@ -20,7 +20,7 @@ use crate::{
     table::{bytes, instant, or_dash},
     view::{LogEntry, PrivacyView, RunDetailView, RunView},
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use proto::{event::RoundMetrics, v1::RunState};
 
 /// Number of events on a run's page. The log page has the others.
@@ -31,18 +31,16 @@ const NEWEST_EVENTS: usize = 10;
 #[non_exhaustive]
 pub struct RunAdditions {
     /// Text below the title.
-    pub caption: Markup,
+    pub caption: Html,
     /// Buttons beside the title.
-    pub actions: Markup,
+    pub actions: Html,
     /// What the run is waiting for. It precedes the results.
-    pub notices: Markup,
+    pub notices: Html,
     /// Links to files. They follow the summary.
-    pub downloads: Markup,
+    pub downloads: Html,
     /// The summary of a run that has ended. It precedes everything else.
-    #[doc(hidden)]
-    pub summary: Markup,
+    pub summary: Html,
     /// Whether the visitor has asked for the rounds without an evaluation too.
-    #[doc(hidden)]
     pub shows_all_rounds: bool,
 }
 
@@ -72,7 +70,7 @@ pub fn run_page(detail: &RunDetailView, evaluations: &RunEvaluations, additions:
     let has_curves = run.summary.rounds != 1
         && run.report.is_none()
         && !series::run_metrics(std::slice::from_ref(run)).is_empty();
-    let has_result = !additions.summary.0.is_empty();
+    let has_result = !super::is_blank(&additions.summary);
     let mut alerts = run.alerts.clone();
     alerts.retain(|alert| !is_shown_in(&additions.summary, &alert.message()));
     let has_gaps = detail.metrics.windows(2).any(|two| two[0].round + 1 < two[1].round);
@@ -122,8 +120,8 @@ pub fn run_page(detail: &RunDetailView, evaluations: &RunEvaluations, additions:
 }
 
 /// Puts `content` in a card, unless it is empty.
-fn card(content: &Markup) -> Markup {
-    html! { @if !content.0.is_empty() { div class="card" { (content) } } }
+fn card(content: &Html) -> Html {
+    html! { @if !super::is_blank(content) { div class="card" { (content) } } }
 }
 
 /// Renders one page of a run's event log, starting at sequence number `from`.
@@ -155,7 +153,7 @@ fn summary_section(
     spec: &serde_json::Value,
     evaluations: &RunEvaluations,
     has_result: bool,
-) -> Markup {
+) -> Html {
     let summary = &run.summary;
     html! {
         dl {
@@ -189,7 +187,7 @@ fn summary_section(
     }
 }
 
-fn privacy_section(privacy: &PrivacyView, section: &serde_json::Value) -> Markup {
+fn privacy_section(privacy: &PrivacyView, section: &serde_json::Value) -> Html {
     let own = section["run_epsilon"].as_f64().or(section["epsilon"].as_f64()).zip(section["delta"].as_f64());
     html! {
         h2 { "Privacy" }
@@ -229,7 +227,7 @@ pub(super) fn plain(value: impl serde::Serialize) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-fn members(run: &RunView) -> Markup {
+fn members(run: &RunView) -> Html {
     let cohort = &run.cohort;
     html! {
         @if !cohort.members.is_empty() {
@@ -248,7 +246,7 @@ fn members(run: &RunView) -> Markup {
 }
 
 /// Renders a table of rounds, with the first `traffic` of the [`TRAFFIC_COLUMNS`].
-pub(super) fn rounds(records: &[RoundMetrics], evaluations: &RunEvaluations, traffic: usize) -> Markup {
+pub(super) fn rounds(records: &[RoundMetrics], evaluations: &RunEvaluations, traffic: usize) -> Html {
     let points: Vec<PlotPoint> = records.iter().map(PlotPoint::from).collect();
     let custom = ranked(
         records.iter().flat_map(|record| record.eval_metrics.keys()),
@@ -279,7 +277,7 @@ pub(super) fn rounds(records: &[RoundMetrics], evaluations: &RunEvaluations, tra
     }
 }
 
-fn lines(events: &[LogEntry]) -> Markup {
+fn lines(events: &[LogEntry]) -> Html {
     html! {
         div class="scroll" { table class="stack" {
             tr { th class="n" { "event" } th { "time" } th { "description" } }

@@ -17,7 +17,7 @@ use crate::{
 };
 use algorithms::evaluation::{ACCURACY, LOSS, TRAIN_LOSS};
 use analyses::svg::{self, Axis};
-use maud::{Markup, html};
+use maud::{Html, html};
 use proto::v1::RunSummary;
 use summary::ResultSummary;
 
@@ -29,18 +29,16 @@ const ALERTS: usize = 3;
 #[non_exhaustive]
 pub struct OverviewAdditions {
     /// Buttons beside the title.
-    pub actions: Markup,
+    pub actions: Html,
     /// A search form. A page with one does not refresh itself.
-    pub search: Option<Markup>,
+    pub search: Option<Html>,
     /// The URL of the list with its filters, if any are set.
     pub filtered_url: Option<String>,
     /// Text below each run's name, in the order of the runs.
-    pub captions: Vec<Markup>,
+    pub captions: Vec<Html>,
     /// Whether the visitor could see more runs after signing in.
-    #[doc(hidden)]
     pub may_sign_in: bool,
     /// The summary of each ended run's delivered model, in the order of the runs.
-    #[doc(hidden)]
     pub summaries: Vec<Option<ResultSummary>>,
 }
 
@@ -86,7 +84,7 @@ pub fn overview_page(
     Page::new("Runs", body).in_section("").refreshing(additions.search.is_none()).with_footer(footer)
 }
 
-fn health(site: &CoordinatorView) -> Markup {
+fn health(site: &CoordinatorView) -> Html {
     html! {
         p class="dim" {
             "The coordinator is "
@@ -97,7 +95,7 @@ fn health(site: &CoordinatorView) -> Markup {
     }
 }
 
-fn table(runs: &[RunView], evaluations: &[RunEvaluations], additions: &OverviewAdditions) -> Markup {
+fn table(runs: &[RunView], evaluations: &[RunEvaluations], additions: &OverviewAdditions) -> Html {
     html! {
         table id="runs" {
             tr {
@@ -116,9 +114,9 @@ fn table(runs: &[RunView], evaluations: &[RunEvaluations], additions: &OverviewA
 fn row(
     run: &RunView,
     evaluations: Option<&RunEvaluations>,
-    caption: Option<&Markup>,
+    caption: Option<&Html>,
     result: Option<&ResultSummary>,
-) -> Markup {
+) -> Html {
     let summary = &run.summary;
     let last = run.last.as_ref();
     let shown = |value: Option<String>| value.unwrap_or_else(|| "–".to_owned());
@@ -196,7 +194,7 @@ fn row(
 }
 
 /// Renders a run state as a coloured label.
-pub(super) fn state_label(code: i32) -> Markup {
+pub(super) fn state_label(code: i32) -> Html {
     let word = state(code);
     let tone = match word {
         "failed" | "exhausted" => Tone::Bad,
@@ -209,7 +207,7 @@ pub(super) fn state_label(code: i32) -> Markup {
 
 /// Renders the committed rounds and `suffix`. An analysis has no bar, because its number of rounds is not known.
 /// A finished run has none either, because it may have stopped early.
-pub(super) fn round_progress(summary: &RunSummary, suffix: &str) -> Markup {
+pub(super) fn round_progress(summary: &RunSummary, suffix: &str) -> Html {
     html! {
         (committed_rounds(summary, " of ")) (suffix)
         @if !is_analysis(summary) && summary.state() != proto::v1::RunState::Finished { (progress_bar(summary.committed, summary.rounds)) }
@@ -217,7 +215,7 @@ pub(super) fn round_progress(summary: &RunSummary, suffix: &str) -> Markup {
 }
 
 /// Renders the number of cohort members in each state for the current round.
-pub(super) fn cohort_summary(run: &RunView) -> Markup {
+pub(super) fn cohort_summary(run: &RunView) -> Html {
     let cohort = &run.cohort;
     html! {
         @if cohort.hidden {
@@ -232,7 +230,7 @@ pub(super) fn cohort_summary(run: &RunView) -> Markup {
 
 /// Renders a sparkline. The y-axis runs from 0 to 1 for accuracy, and from 0 to the maximum for other
 /// metrics. A run without scores has none.
-fn spark(points: &[PlotPoint], best: Option<&str>) -> Markup {
+fn spark(points: &[PlotPoint], best: Option<&str>) -> Html {
     let newest = points.iter().rev().find_map(|point| point.main_score(best));
     let scores = points.iter().filter_map(|point| Some((point.round as f64, point.main_score(best)?)));
     let same = scores.filter(|(_, (name, _))| newest.is_some_and(|(of, _)| of == *name));

@@ -3,7 +3,7 @@
 use crate::{figures::label, html::alerts::with_code, single_class::class_name, table::percent};
 use algorithms::evaluation::{EvaluationSummary, RANKED, RocCurve, ScoreCurves, ScoreTask};
 use analyses::svg::{self, Anchor, Axis, Canvas, INK};
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 
 /// The axes of the unit square, in the units of the view box.
 const X: Axis = Axis::new([0.0, 1.0], [46.0, 286.0]);
@@ -19,7 +19,7 @@ const WITHOUT_CURVES: &str = "There is no ROC or calibration plot. These need sc
     `evaluation.federated`, and either set `evaluation.details` or return `starling.Scores` from a Python model.";
 
 /// Renders the plots of a classifier, or the reason why there are none.
-pub(super) fn section(summary: Option<&EvaluationSummary>, names: &[String]) -> Markup {
+pub(super) fn section(summary: Option<&EvaluationSummary>, names: &[String]) -> Html {
     let curves = summary.and_then(|summary| summary.curves.as_ref());
     let Some((summary, curves)) = summary.zip(curves.filter(|curves| !curves.roc.is_empty())) else {
         return html! { p class="dim" { (with_code(&reason_without_plots(summary, names))) } };
@@ -54,7 +54,7 @@ pub(super) fn section(summary: Option<&EvaluationSummary>, names: &[String]) -> 
 }
 
 /// Names the class that the figures of a binary classifier refer to.
-pub(super) fn positive_class(summary: Option<&EvaluationSummary>, names: &[String]) -> Markup {
+pub(super) fn positive_class(summary: Option<&EvaluationSummary>, names: &[String]) -> Html {
     let curves = summary.and_then(|summary| summary.curves.as_ref());
     html! {
         @if curves.is_some_and(|curves| curves.task == ScoreTask::Binary) {
@@ -86,7 +86,7 @@ fn reason_without_plots(summary: Option<&EvaluationSummary>, names: &[String]) -
     )
 }
 
-fn roc(curve: &RocCurve, class: &str) -> Markup {
+fn roc(curve: &RocCurve, class: &str) -> Html {
     let edge = |column: usize| curve.points.iter().map(move |point| (point[0], point[column]));
     let marks = html! {
         polygon class="interval" points=(points(edge(3).chain(edge(2).rev()))) fill=(COLOUR) fill-opacity="0.2" {}
@@ -110,7 +110,7 @@ fn roc(curve: &RocCurve, class: &str) -> Markup {
     }
 }
 
-fn calibration(curves: &ScoreCurves, names: &[String]) -> Markup {
+fn calibration(curves: &ScoreCurves, names: &[String]) -> Html {
     let bins = &curves.calibration;
     let subject = match curves.task {
         ScoreTask::Binary => format!("Probability of class {}", class_name(names, 1)),
@@ -135,7 +135,7 @@ fn calibration(curves: &ScoreCurves, names: &[String]) -> Markup {
 }
 
 /// Draws `marks` over axes from 0 to 1 and the diagonal.
-fn unit_square(x_label: &str, y_label: &str, marks: &Markup) -> Markup {
+fn unit_square(x_label: &str, y_label: &str, marks: &Html) -> Html {
     let ([left, right], [bottom, top]) = ([X.at(0.0), X.at(1.0)], [Y.at(0.0), Y.at(1.0)]);
     let mut axes = Canvas::default();
     for value in X.ticks(5) {
@@ -146,7 +146,7 @@ fn unit_square(x_label: &str, y_label: &str, marks: &Markup) -> Markup {
     axes.vertical_text([11.0, Y.at(0.5)], y_label);
     html! {
         svg viewBox="0 0 300 290" role="img" aria-label=(format!("{y_label} against {x_label}")) font-size="12" {
-            (PreEscaped(axes.into_shapes()))
+            (Html::from_already_escaped(axes.into_shapes()))
             rect x=(left) y=(top) width=(right - left) height=(bottom - top) fill="none" stroke=(FRAME) {}
             polyline points=(points([(0.0, 0.0), (1.0, 1.0)])) stroke=(FRAME) stroke-dasharray="4" {}
             (marks)

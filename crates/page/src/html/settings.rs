@@ -1,7 +1,7 @@
 //! The settings of runs as tables, with the dotted keys of a run file.
 
 use crate::describe::shown_spec;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const VALUE_LENGTH: usize = 300;
 
 /// Renders every setting of a run. A long value is shortened, and can be expanded.
-pub fn settings_table(spec: &Value) -> Markup {
+pub fn settings_table(spec: &Value) -> Html {
     let mut rows: Vec<_> = rows(spec).into_iter().collect();
     rows.sort_by_key(|(key, _)| key.contains('.'));
     html! {
@@ -21,7 +21,7 @@ pub fn settings_table(spec: &Value) -> Markup {
 }
 
 /// Renders the settings in which runs differ. Each run is its id and its settings.
-pub(super) fn differences(runs: &[(&str, &Value)]) -> Markup {
+pub(super) fn differences(runs: &[(&str, &Value)]) -> Html {
     let settings: Vec<_> = runs.iter().map(|(_, spec)| rows(spec)).collect();
     let keys: BTreeSet<&String> =
         settings.iter().flat_map(BTreeMap::keys).filter(|key| *key != "name").collect();
@@ -52,7 +52,7 @@ pub(super) fn differences(runs: &[(&str, &Value)]) -> Markup {
     }
 }
 
-fn expandable(value: &str) -> Markup {
+fn expandable(value: &str) -> Html {
     let length = value.chars().count();
     html! { @if length > VALUE_LENGTH { details { summary { (length) " characters" } (value) } } @else { (value) } }
 }

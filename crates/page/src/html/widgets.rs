@@ -2,7 +2,7 @@
 
 use super::with_code;
 use crate::console::Form;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// The meaning of a notice or a badge, which selects its colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,33 +30,33 @@ impl Tone {
 }
 
 /// Renders a page's title, with `details` below it and `actions` beside it.
-pub fn heading(title: &str, details: &Markup, actions: &Markup) -> Markup {
+pub fn heading(title: &str, details: &Html, actions: &Html) -> Html {
     html! { div class="heading" { div { h1 { (title) } (details) } div class="actions" { (actions) } } }
 }
 
 /// Renders a page's title and one sentence about the page.
-pub fn introduction(title: &str, text: &str) -> Markup {
+pub fn introduction(title: &str, text: &str) -> Html {
     heading(title, &html! { p class="dim" { (with_code(text)) } }, &html! {})
 }
 
 /// Renders a state.
-pub fn badge(tone: Tone, text: &str) -> Markup {
+pub fn badge(tone: Tone, text: &str) -> Html {
     html! { span class={ "badge " (tone.class()) } { (text) } }
 }
 
 /// Renders a message that stands out.
-pub fn notice(tone: Tone, text: &str) -> Markup {
+pub fn notice(tone: Tone, text: &str) -> Html {
     let role = if tone == Tone::Bad { "alert" } else { "status" };
     html! { p.notice.sentence.(tone.class()).quoting[text.starts_with('`')] role=(role) { (with_code(text)) } }
 }
 
 /// Renders the message that replaces an empty list.
-pub fn empty(text: &str) -> Markup {
+pub fn empty(text: &str) -> Html {
     html! { p class="card empty" { (with_code(text)) } }
 }
 
 /// Renders a table whose rows become labelled blocks on a narrow screen.
-pub fn records(id: &str, headings: &[&str], rows: impl IntoIterator<Item = Vec<Markup>>) -> Markup {
+pub fn records(id: &str, headings: &[&str], rows: impl IntoIterator<Item = Vec<Html>>) -> Html {
     html! {
         div class="scroll" { table id=(id) class="stack" {
             tr { @for heading in headings { th scope="col" { (heading) } } }
@@ -96,7 +96,7 @@ impl<'a> Field<'a> {
     }
 
     /// Renders an `input` of this type.
-    pub fn input(self, kind: &str) -> Markup {
+    pub fn input(self, kind: &str) -> Html {
         self.labelled(&html! {
             input type=(kind) id=(self.id()) name=(self.name) value=(self.form.get(self.name))
                 required[self.is_required] aria-describedby=[self.hint_id()];
@@ -104,7 +104,7 @@ impl<'a> Field<'a> {
     }
 
     /// Renders an editor for source text.
-    pub fn editor(self, rows: usize) -> Markup {
+    pub fn editor(self, rows: usize) -> Html {
         self.labelled(&html! {
             // Browsers drop the first line break.
             textarea class="code" id=(self.id()) name=(self.name) rows=(rows) spellcheck="false"
@@ -113,7 +113,7 @@ impl<'a> Field<'a> {
     }
 
     /// Renders a choice of one option. Each is a value and its label.
-    pub fn select<'o>(self, options: impl IntoIterator<Item = (&'o str, &'o str)>) -> Markup {
+    pub fn select<'o>(self, options: impl IntoIterator<Item = (&'o str, &'o str)>) -> Html {
         self.labelled(&html! {
             select id=(self.id()) name=(self.name) required[self.is_required] aria-describedby=[self.hint_id()] {
                 @for (value, label) in options {
@@ -124,7 +124,7 @@ impl<'a> Field<'a> {
     }
 
     /// Renders a choice of several options. Each is a value and its label.
-    pub fn checkboxes<'o>(self, options: impl IntoIterator<Item = (&'o str, Markup)>) -> Markup {
+    pub fn checkboxes<'o>(self, options: impl IntoIterator<Item = (&'o str, Html)>) -> Html {
         html! {
             fieldset {
                 legend { (self.label) }
@@ -150,7 +150,7 @@ impl<'a> Field<'a> {
         self.hint.map(|_| format!("hint-{}", self.name))
     }
 
-    fn labelled(self, control: &Markup) -> Markup {
+    fn labelled(self, control: &Html) -> Html {
         html! {
             div class="field" {
                 label for=(self.id()) { (self.label) }

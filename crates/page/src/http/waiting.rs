@@ -1,7 +1,7 @@
 //! Bounds the connections that are not being answered yet. The oldest one makes room for a new one, so that idle
 //! clients cannot delay a health check.
 
-use platform::internal::lock;
+use platform::sync::lock;
 use std::{
     collections::VecDeque,
     sync::{Arc, Mutex, Weak},

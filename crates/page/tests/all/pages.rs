@@ -5,12 +5,12 @@ use page::{
     html::{detail, error_page, log, overview, workers},
     metrics,
     peers::{PeerLiveness, PeerReport, PeerStatus, PeersView},
-    process::ResourceUsage,
     view::{
         BrokenTransfers, CertificateExpiry, CohortView, CoordinatorView, ListPage, LogEntry,
         OperationalMetrics, PrivacyView, RunDetailView, RunView, WorkerListView, WorkerView,
     },
 };
+use platform::system::ResourceUsage;
 use proto::{
     digest::Digest,
     event::RoundMetrics,

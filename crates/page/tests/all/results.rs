@@ -87,7 +87,7 @@ fn the_result_of_an_analysis_has_its_tables_its_plot_and_its_json() {
 #[test]
 fn a_warning_of_an_analysis_is_shown_once() {
     let spec = "name = 't'\ndata.name = 'd'\nanalysis = { kind = 'trees', outcome = 'y' }";
-    let spec = proto::spec::RunSpec::from_toml(spec).unwrap();
+    let spec = spec::RunSpec::from_toml(spec).unwrap();
     let mut report = Report::new(AnalysisKind::Trees, "Trees");
     let texts = [(Code::SiteDifference, "`age` has another unit"), (Code::DataSuspect, "`crp` has a code")];
     for (code, text) in texts {

@@ -192,6 +192,12 @@ fn peek_until_closed(socket: &Socket) {
     }
 }
 
+/// Returns whether a read from the socket would not block.
+pub fn has_input(socket: &Socket) -> bool {
+    let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
+    poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&at_once)).is_ok_and(|ready| ready > 0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,13 +7,13 @@ use algorithms::evaluation::{
 };
 use analyses::{
     Column, ColumnKind, Columns, Predictor,
-    internal::{FOLDS, HELD_OUT_FOLD},
+    columns::{FOLDS, HELD_OUT_FOLD},
 };
 use data::{AnalysisTables, DataSource};
-use proto::spec::{RunSpec, internal::ContentSplit, schema};
+use spec::{RunSpec, held_out::ContentSplit, schema};
 use training::{
     EvaluationResult, EvaluationScores,
-    internal::{GROUPS, add_groups, row_groups},
+    comparison::{GROUPS, add_groups, row_groups},
 };
 
 /// Without `data.held_out`, one in this many rows or people is scored.

@@ -1,24 +1,24 @@
 //! Simulates an analysis in one process. Schema negotiation, the sites' answers and the coordinator's steps are those of a
 //! real federation, so the report is the same, apart from the noise of a private run.
 
-pub(crate) mod comparison;
+pub mod comparison;
 
 use crate::secure::check_members;
-use analyses::{AnalysisKind, report::Cell};
 use analyses::{
-    Report, SiteRules, State, Step,
+    AnalysisKind, Report, SiteRules, State, Step,
     disclosure::{CountScope, ROWS_PER_PARAMETER, RowSelection, SiteLimits, SizeLayout},
+    report::Cell,
 };
 use causes::{Code, EscapeName, Note};
-use coordinator::{AnswerSum, adopt_schema, internal::complete_report_with_notes};
+use coordinator::{AnswerSum, adopt_schema, complete_report_with_notes};
 use data::{AnalysisTables, DataError, DataSource, TableColumns, resident::KeyColumn};
 use privacy::sampler::NoiseKey;
-use proto::spec::{
-    ColumnSelection, PlannedAnalysis, RunSpec, SpecError,
-    internal::{Negotiation, negotiate_sites_with_notes},
-    plan::{RunPlan, Target},
-};
 use rayon::prelude::*;
+use spec::{
+    ColumnSelection, PlannedAnalysis, RunSpec, SpecError,
+    plan::{RunPlan, Target},
+    schema::{merge::negotiate_sites_with_notes, negotiation::Negotiation},
+};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError},
@@ -74,14 +74,14 @@ impl SimulatedPolicy {
                 format!("is {}, expected at least 1", self.rows_per_parameter),
             ));
         }
-        let min_count = proto::spec::study(spec).map_or(1, |study| study.min_count());
+        let min_count = spec::study(spec).map_or(1, |study| study.min_count());
         let mut limits = SiteLimits::new(SiteRules { min_count, allows_small_counts: true });
         (limits.counts, limits.rows_per_parameter) = (self.counts, self.rows_per_parameter);
         limits.sends_profiles = true;
         if spec.pipeline().is_masked() {
             limits.scores = algorithms::evaluation::ScorePolicy::Pooled;
         }
-        limits.reveals_site = proto::spec::analyses_site(spec);
+        limits.reveals_site = spec::analyses_site(spec);
         Ok(limits)
     }
 }
@@ -163,7 +163,7 @@ fn simulate_rows(
             None => random_sites(sites.of.len(), count, spec.seed)?,
         };
     }
-    notes.extend(data::internal::several_clients_note(
+    notes.extend(data::people::several_clients_note(
         people.iter().flatten().copied().zip(sites.of.iter().copied()),
     ));
     let people = split(Vec::from_iter(people), &sites).into_iter().map(|mut column| column.pop());
@@ -226,7 +226,7 @@ fn simulate_rows(
                 names.sort();
                 let privacy = privacy.as_ref().map(|privacy| (privacy.spec(), privacy.numbers()));
                 let epsilon = privacy.map(|(_, noise)| noise.whole.epsilon);
-                let report = proto::spec::with_labels(spec, *report);
+                let report = spec::with_labels(spec, *report);
                 let report = complete_report_with_notes(report, names, notes, privacy);
                 return Ok(SimulatedAnalysis { report, rounds: round + 1, epsilon });
             }
@@ -279,17 +279,17 @@ impl PooledRows {
 }
 
 fn is_cluster(key: &str) -> bool {
-    use analyses::internal::{FOLDS, is_row_filter, stratum_column};
+    use analyses::{columns::FOLDS, cox::local_strata::stratum_column, study::row_filter::is_row_filter};
     stratum_column(key).is_none() && !is_row_filter(key) && key != FOLDS
 }
 
 /// Returns the groups of rows that a random split must keep together: matched sets, or else clusters.
 fn units<'a>(spec: &RunSpec, identifiers: &'a analyses::Identifiers) -> Option<&'a Vec<u64>> {
     let agreed = ColumnSelection::for_run(spec)?.in_schema(&spec.data);
-    let is_local =
-        |name: &str| agreed.iter().all(|column| !proto::spec::schema::is_same_name(&column.name, name));
-    let sets =
-        identifiers.iter().find(|(key, _)| analyses::internal::stratum_column(key).is_some_and(is_local));
+    let is_local = |name: &str| agreed.iter().all(|column| !spec::schema::is_same_name(&column.name, name));
+    let sets = identifiers
+        .iter()
+        .find(|(key, _)| analyses::cox::local_strata::stratum_column(key).is_some_and(is_local));
     sets.or_else(|| identifiers.iter().find(|(key, _)| is_cluster(key))).map(|(_, hashes)| hashes)
 }
 
@@ -328,7 +328,7 @@ fn open_site(
     exclusions: Vec<analyses::cohort::Exclusion>,
 ) -> Result<SiteAnalysis, TrainError> {
     if let Some(people) = people.take_if(|_| spec.pipeline().is_private()) {
-        data::bound_contributions(&mut values, &people, proto::spec::rows_per_person(spec));
+        data::bound_contributions(&mut values, &people, spec::rows_per_person(spec));
     }
     let rows = SiteAnalysis::columns(plan, values, people, identifiers)?.with_exclusions(exclusions);
     SiteAnalysis::open(spec, Arc::clone(plan), rows, RowSelection::default(), limits)
@@ -423,11 +423,15 @@ fn note_unexplained_rows(report: &mut Report, spec: &RunSpec, selected: u64) {
     else {
         return;
     };
-    let Cell::Count(held_out) = analyses::internal::unfitted_rows(report).unwrap_or(&Cell::Count(0)) else {
+    let Cell::Count(held_out) = analyses::study::held_out::unfitted_rows(report).unwrap_or(&Cell::Count(0))
+    else {
         return;
     };
     let explained = used + left_out + held_out;
-    if explained != selected && !spec.pipeline().is_private() && !analyses::internal::is_filtered(report) {
+    if explained != selected
+        && !spec.pipeline().is_private()
+        && !analyses::study::row_filter::is_filtered(report)
+    {
         let text = format!("{selected} rows were read, but {explained} are used or left out for a reason.");
         report.add_note(Note::warning(Code::AnalysisSuspect, text));
     }

@@ -19,14 +19,12 @@ use gossip::{
     },
     sketch::sketch,
 };
-use proto::{
-    peers::peer_id,
-    spec::{
-        MachineStart, MixingSpec, RunSpec,
-        plan::{RunKind, RunPlan, Target},
-    },
-};
+use proto::peers::peer_id;
 use serde::{Deserialize, Serialize};
+use spec::{
+    MachineStart, MixingSpec, RunSpec,
+    plan::{RunKind, RunPlan, Target},
+};
 use std::{
     collections::BTreeMap,
     ops::ControlFlow,

@@ -13,7 +13,7 @@
 //! message is lost. The models match those of real peers named `worker-1`, `worker-2`, … with the same
 //! topology, seed and shards and with `barrier = "synchronous"`.
 
-pub(crate) mod event_loop;
+pub mod event_loop;
 mod fleet;
 mod own_models;
 mod round_log;

@@ -5,7 +5,7 @@ use crate::{
     parallel::parallel_map,
     training::{ClientShards, SimulationError, SimulationSetup},
 };
-use proto::spec::{ModelSpec, PartitionSpec};
+use spec::{ModelSpec, PartitionSpec};
 use summary::OwnModelScores;
 use training::TrainError;
 

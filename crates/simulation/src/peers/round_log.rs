@@ -7,8 +7,9 @@ use gossip::{
     predict::{ConsensusForecast, KEPT},
     sketch::mean_squared_spread,
 };
-use proto::{digest::Digest, event::RoundMetrics, spec::ModelSpec};
+use proto::{digest::Digest, event::RoundMetrics};
 use serde::{Deserialize, Serialize};
+use spec::ModelSpec;
 use std::{collections::BTreeMap, sync::Arc, thread};
 use summary::{Participation, PeerRecord};
 use training::{EvaluationResult, EvaluationScores, UPDATE_WARNINGS};

@@ -2,7 +2,7 @@
 //! clients.
 
 use algorithms::seed;
-use proto::spec::RunSpec;
+use spec::RunSpec;
 use std::collections::BTreeSet;
 
 /// Zero-based indices of the excluded clients.

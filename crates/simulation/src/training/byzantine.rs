@@ -9,7 +9,7 @@ use algorithms::{
     LocalRun, Vectors, axpy, cohort, combine::attacks::ByzantineAttack, model_buffers::BUFFERS, seed,
 };
 use data::Dataset;
-use proto::spec::{AttackKind, RunSpec};
+use spec::{AttackKind, RunSpec};
 use std::{collections::BTreeSet, sync::Arc};
 use training::{LocalResult, TrainError, TrainJob};
 

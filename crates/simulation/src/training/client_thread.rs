@@ -16,7 +16,8 @@ use coordinator::store::BlobStore;
 use data::Dataset;
 use engine::Model;
 use privacy::ClipNorm;
-use proto::{digest::Digest, spec::RunSpec};
+use proto::digest::Digest;
+use spec::RunSpec;
 use std::{
     ops::ControlFlow,
     panic::{AssertUnwindSafe, catch_unwind},

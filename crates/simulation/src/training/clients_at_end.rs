@@ -10,8 +10,8 @@ use algorithms::{
     personal::PersonalTraining,
 };
 use data::{Dataset, sample_matching_labels};
-use proto::spec::{ModelSpec, PartitionSpec};
 use serde::{Deserialize, Serialize};
+use spec::{ModelSpec, PartitionSpec};
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
 use training::{TrainJob, local_run, measure};
 

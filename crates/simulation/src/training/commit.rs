@@ -13,7 +13,7 @@ use coordinator::{
     closing::{ClosingRound, RoundStats, check_custom_step, close_round, close_void, digests, round_metrics},
     machine::{Action, Millis, RoundMachine},
 };
-use proto::spec::EvaluationSpec;
+use spec::EvaluationSpec;
 
 impl SimulatedCoordinator<'_> {
     /// Handles the state machine's [`Action::Commit`] and returns the round's metrics record.

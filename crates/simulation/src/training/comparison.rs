@@ -10,13 +10,14 @@ use crate::{
 };
 use algorithms::Vector;
 use causes::{Code, Note};
-use data::{DataSource, Dataset, internal::load_folds};
+use data::{DataSource, Dataset, table::loading::folds::load_folds};
 use engine::{Model, load_safetensors};
-use proto::spec::{PartitionSpec, RunMode, internal::ContentSplit};
+use spec::{PartitionSpec, RunMode, held_out::ContentSplit};
 use std::{ops::ControlFlow, sync::Arc};
 use training::{
     EvaluateJob, EvaluationResult, LocalResult, TrainError, TrainJob,
-    internal::{GROUPS, LoneRun, LoneSite, add_groups, measure_groups, row_groups},
+    alone::{LoneRun, LoneSite},
+    comparison::{GROUPS, add_groups, measure_groups, row_groups},
     local_run, model_for,
 };
 

@@ -7,7 +7,7 @@ use super::site_processes::SiteProcesses;
 use algorithms::{Vector, evaluation::Metrics};
 use data::{DataInfo, Dataset, Split};
 use engine::{EngineError, Model, save_safetensors};
-use proto::spec::{ExternalModel, ModelSpec, PartitionSpec, RunSpec, pretrained::is_pretrained};
+use spec::{ExternalModel, ModelSpec, PartitionSpec, RunSpec, pretrained::is_pretrained};
 use std::{
     collections::BTreeMap,
     ops::ControlFlow,
@@ -86,7 +86,6 @@ impl CustomModelPool {
     }
 
     /// Creates a pool with one named process for each site.
-    #[doc(hidden)]
     pub fn for_sites(sites: Vec<(String, ObjectiveTrainer<ModelProcess>)>) -> Self {
         Self {
             processes: sites.len(),
@@ -108,7 +107,6 @@ impl CustomModelPool {
     }
 
     /// Returns what the processes have found out about the model's code.
-    #[doc(hidden)]
     pub fn notes(&self, spec: &RunSpec) -> Vec<causes::Note> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let pooled = idle.iter_mut().flat_map(|process| process.objective().notes(spec));
@@ -116,21 +114,18 @@ impl CustomModelPool {
     }
 
     /// Returns the kind of device of the pool's processes, if they report one.
-    #[doc(hidden)]
     pub fn device(&self) -> Option<&'static str> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         idle.iter_mut().find_map(|process| process.objective().device())
     }
 
     /// Returns the name and the kind of device of each site that has its own process and reports one.
-    #[doc(hidden)]
     pub fn site_devices(&self) -> Vec<(&str, &'static str)> {
         self.sites.as_ref().map_or_default(SiteProcesses::devices)
     }
 
     /// Returns whether any process of the open model can train any client with the same result. A custom loop may keep
     /// state that it does not declare.
-    #[doc(hidden)]
     pub fn is_stateless(&self) -> bool {
         self.sites.is_none()
             && self.lend(|process| {
@@ -139,7 +134,6 @@ impl CustomModelPool {
     }
 
     /// Adds a running process to the pool.
-    #[doc(hidden)]
     pub fn add(&mut self, process: ObjectiveTrainer<ModelProcess>) {
         self.processes += 1;
         self.idle.get_mut().unwrap_or_else(PoisonError::into_inner).insert(0, process);

@@ -1,7 +1,7 @@
 //! The error type of the simulator.
 
 use coordinator::LocalAggregatorError;
-use proto::spec::SpecError;
+use spec::SpecError;
 use std::path::PathBuf;
 
 /// Reason why a simulation cannot start or continue.

@@ -21,10 +21,8 @@ use algorithms::{
 use coordinator::machine::{FederatedEvaluation, MissingScores, PredictionTotals, WorkerReport};
 use data::{DataInfo, Dataset};
 use engine::Model;
-use proto::{
-    event::AverageMetrics,
-    spec::{ModelSpec, PartitionSpec, RunSpec},
-};
+use proto::event::AverageMetrics;
+use spec::{ModelSpec, PartitionSpec, RunSpec};
 use std::{
     ops::ControlFlow,
     sync::{Arc, Mutex, PoisonError},

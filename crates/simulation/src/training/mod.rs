@@ -21,13 +21,13 @@ mod byzantine;
 mod client_thread;
 mod clients_at_end;
 mod commit;
-pub(crate) mod comparison;
+pub mod comparison;
 mod custom_model;
 mod error;
 mod evaluator;
 mod job_queue;
 mod metrics_file;
-pub(crate) mod participation;
+pub mod participation;
 mod private;
 mod query_cost;
 mod round;
@@ -60,8 +60,9 @@ pub(crate) use server::STATE;
 use crate::evaluation::{CalibrationEstimate, ClientSpread, ConfusionMatrix};
 use data::Dataset;
 use engine::{ScoreProvider, cuda::Placement};
-use proto::{digest::Digest, event::RunEvent, spec::RunSpec};
+use proto::{digest::Digest, event::RunEvent};
 use serde::{Deserialize, Serialize};
+use spec::RunSpec;
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 /// Milliseconds of virtual time that a local step takes.

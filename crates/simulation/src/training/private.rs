@@ -10,7 +10,7 @@ use coordinator::{
     store::RunRecord,
 };
 use privacy::PrivacyJournal;
-use proto::spec::{RunSpec, plan::RunPlan};
+use spec::{RunSpec, plan::RunPlan};
 use std::{fs::File, io::Write, path::Path, path::PathBuf};
 
 /// The ledger's file name.

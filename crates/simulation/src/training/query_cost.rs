@@ -3,7 +3,7 @@
 use super::{ClientShards, SimulationError, SimulationSetup, absent::ExcludedClients};
 use algorithms::cohort::{self, sampler::CohortSampler};
 use data::Dataset;
-use proto::spec::{EvaluationSpec, RunSpec};
+use spec::{EvaluationSpec, RunSpec};
 use training::evaluations_from;
 
 /// Fails if the budget does not cover the rounds from `first` on.

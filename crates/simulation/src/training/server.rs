@@ -1,7 +1,6 @@
 //! The coordinator side of a simulation: the server's vectors, the open round's updates and the run record.
 //! It uses the real coordinator's store.
 
-use super::participation::{self, read_participation};
 use super::{
     STEP_MS, SimulatedRoundMetrics, SimulationError, SimulationSetup, StopSignal,
     absent::ExcludedClients,
@@ -10,6 +9,7 @@ use super::{
     client_index, client_name,
     evaluator::Evaluator,
     metrics_file::MetricsFile,
+    participation::{self, read_participation},
     private::{self, SimulatedLedger},
     query_cost::check_query_budget,
     round::AsyncCheckpoint,
@@ -32,10 +32,8 @@ use coordinator::{
 use data::Dataset;
 use engine::{Model, save_safetensors};
 use privacy::ClipNorm;
-use proto::{
-    digest::Digest,
-    spec::{ModelSpec, RunSpec, plan::RunPlan},
-};
+use proto::digest::Digest;
+use spec::{ModelSpec, RunSpec, plan::RunPlan};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,

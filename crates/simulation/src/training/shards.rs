@@ -6,7 +6,7 @@
 use super::{SimulationError, SimulationSetup, client_name};
 use algorithms::cohort::sampler::CohortSampler;
 use data::{ClientPartition, DataInfo, Dataset, FeatureNoise, partition_held_out, partition_with_names};
-use proto::spec::{PartitionSpec, RunSpec};
+use spec::{PartitionSpec, RunSpec};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A data set partitioned into client shards.
@@ -146,7 +146,6 @@ impl ClientShards {
     }
 
     /// Returns how many of these clients' examples repeat one that is already among them.
-    #[doc(hidden)]
     pub fn repeats(&self, clients: impl Iterator<Item = usize>) -> usize {
         let mut is_seen = vec![false; self.data.len()];
         let examples = clients.flat_map(|client| self.range(client));

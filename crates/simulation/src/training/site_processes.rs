@@ -2,12 +2,14 @@
 
 use algorithms::evaluation::Metrics;
 use data::Split;
-use proto::spec::RunSpec;
-use std::collections::BTreeSet;
-use std::ops::ControlFlow;
-use std::sync::{
-    Mutex, OnceLock, PoisonError,
-    atomic::{AtomicU64, Ordering},
+use spec::RunSpec;
+use std::{
+    collections::BTreeSet,
+    ops::ControlFlow,
+    sync::{
+        Mutex, OnceLock, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 use training::{
     LocalResult, StepProgress, Train, TrainError, TrainJob,

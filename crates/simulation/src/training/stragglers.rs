@@ -2,7 +2,7 @@
 
 use super::{client_index, client_name};
 use algorithms::{cohort, seed};
-use proto::spec::{RunSpec, StragglerSpec};
+use spec::{RunSpec, StragglerSpec};
 
 /// Returns each client's step time as a multiple of the standard step time.
 pub(super) fn slowness(spec: &RunSpec, clients: usize) -> Vec<f64> {

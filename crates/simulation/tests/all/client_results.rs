@@ -2,10 +2,10 @@
 //! set.
 
 use data::{DataSource, Dataset, Split};
-use proto::spec::RunSpec;
 use simulation::training::{
     FinalClientMetrics, SimulationError, SimulationOutcome, SimulationSetup, StopSignal, run,
 };
+use spec::RunSpec;
 use std::time::Duration;
 
 const CLIENTS: usize = 10;

@@ -2,11 +2,11 @@
 //! averaging on suitable graphs.
 
 use data::{DataSource, Dataset, Split};
-use proto::spec::RunSpec;
 use simulation::{
     peers::{PeerRoundMetrics, PeerSimulationEvent, PeerSimulationOutcome, run},
     training::{SimulationError, SimulationSetup, StopSignal},
 };
+use spec::RunSpec;
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,

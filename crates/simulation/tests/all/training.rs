@@ -3,11 +3,12 @@
 
 use algorithms::rules::RULES;
 use data::{DataSource, Dataset, Split, TextKey, TrainTestSplit, epoch_order};
-use proto::{digest::Digest, event::RunEvent, spec::RunSpec};
+use proto::{digest::Digest, event::RunEvent};
 use simulation::training::{
     SimulatedRoundMetrics, SimulationError, SimulationEvent, SimulationOutcome, SimulationSetup, StopSignal,
     run,
 };
+use spec::RunSpec;
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
@@ -268,7 +269,7 @@ fn a_round_is_evaluated_in_every_way() {
     let skewed = spec("fedavg", "epochs=5\n[evaluation]\nfederated=true\n").data;
     let mut spec = spec("fedavg", "epochs=5\n[evaluation]\nfederated=true\nevery=3\ndetails=true\n");
     spec.data = skewed;
-    spec.data.partition = Some(proto::spec::PartitionSpec::Pathological { classes: 2 });
+    spec.data.partition = Some(spec::PartitionSpec::Pathological { classes: 2 });
     let outcome = go(|setup| setup.threads = 2, spec);
     let due: Vec<bool> = outcome.lines.iter().map(|line| line.metrics.eval_accuracy.is_some()).collect();
     assert_eq!(due, [false, false, true, true], "every third round and the last");
@@ -319,7 +320,7 @@ fn the_deadline_uses_virtual_time() {
     // Shard sizes are skewed. The first client has over 100 examples, and each takes one 10 ms step.
     let mut spec = spec("fedavg", "[cohort]\ndeadline_s=1\n");
     spec.local.batch = 1;
-    spec.data.partition = Some(proto::spec::PartitionSpec::Size { exponent: 2.0 });
+    spec.data.partition = Some(spec::PartitionSpec::Size { exponent: 2.0 });
     let folder = tempfile::tempdir().unwrap();
     let mut late = Vec::new();
     let outcome = run(&setup(spec, folder.path()), &mut |notice| {

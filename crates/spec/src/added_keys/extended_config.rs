@@ -13,7 +13,6 @@ pub struct ExtendedConfig<Released, Added> {
 
 impl<Released, Added> ExtendedConfig<Released, Added> {
     /// Converts a parsed configuration file.
-    #[doc(hidden)]
     pub fn from_file(file: AllKeys<Released, Added>) -> Self {
         Self { released: file.released, added: file.added }
     }

@@ -40,7 +40,6 @@ impl RunPlan {
     }
 
     /// Like [`Self::cohort_warnings`], with each key apart from its problem.
-    #[doc(hidden)]
     pub fn cohort_warnings_by_key(&self, workers: usize) -> Vec<(&'static str, String)> {
         let (spec, size) = (self.spec(), self.cohort_size(workers));
         let mut warnings = Vec::new();

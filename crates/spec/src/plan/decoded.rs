@@ -31,49 +31,41 @@ impl DecodedKeys {
 
 impl RunPlan {
     /// Returns the project that the run belongs to.
-    #[doc(hidden)]
     pub fn project(&self) -> &str {
         self.added_keys().project.as_deref().unwrap_or(crate::project::DEFAULT)
     }
 
     /// Returns the description, which may be empty.
-    #[doc(hidden)]
     pub fn description(&self) -> &str {
         &self.added_keys().description
     }
 
     /// Returns the tags.
-    #[doc(hidden)]
     pub fn tags(&self) -> &[String] {
         &self.added_keys().tags
     }
 
     /// Returns the digest of the code that the run delivers.
-    #[doc(hidden)]
     pub fn code_digest(&self) -> Option<&str> {
         self.added_keys().code.as_deref()
     }
 
     /// Returns the filters and derived variables.
-    #[doc(hidden)]
     pub fn selection(&self) -> &Cohort {
         &self.keys.selection
     }
 
     /// Returns the declared variables.
-    #[doc(hidden)]
     pub fn variables(&self) -> &DeclaredVariables {
         &self.keys.variables
     }
 
     /// Returns the analyses, or `None` for another kind of run.
-    #[doc(hidden)]
     pub fn study(&self) -> Option<&Study> {
         self.keys.study.as_ref()
     }
 
     /// Returns the settings of noised evaluation, or `None` if the sites send no noised metrics.
-    #[doc(hidden)]
     pub fn private_evaluation(&self) -> Option<&PrivateEvaluation> {
         self.keys.private_evaluation.as_ref()
     }

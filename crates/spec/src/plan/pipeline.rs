@@ -136,13 +136,11 @@ impl Pipeline {
     }
 
     /// Returns whether the run has peers instead of a coordinator.
-    #[doc(hidden)]
     pub fn has_peers(self) -> bool {
         self.has_peers
     }
 
     /// Returns whether peers follow a coordinator's algorithm, with one exact sum in every round.
-    #[doc(hidden)]
     pub fn is_peer_sum(self) -> bool {
         self.has_peers && !self.is_gossip()
     }

@@ -5,7 +5,6 @@
 
 mod alternation;
 mod base;
-#[doc(hidden)]
 pub mod protocol;
 mod request;
 mod settings;

@@ -7,23 +7,23 @@
 
 mod column_merge;
 mod conflict;
-pub(crate) mod continuation;
+pub mod continuation;
 mod exact_sums;
-pub(crate) mod expression_inputs;
+pub mod expression_inputs;
 mod images;
-pub(crate) mod merge;
-pub(crate) mod negotiation;
-pub(crate) mod normalise;
-pub(crate) mod profiles;
-pub(crate) mod public_scale;
-pub(crate) mod remark;
+pub mod merge;
+pub mod negotiation;
+pub mod normalise;
+pub mod profiles;
+pub mod public_scale;
+pub mod remark;
 mod requirements;
 mod site;
 mod site_differences;
-pub(crate) mod spellings;
+pub mod spellings;
 mod table_description;
 mod text;
-pub(crate) mod variables;
+pub mod variables;
 
 pub use conflict::{SchemaConflict, SchemaConflicts};
 pub use exact_sums::Moments;
@@ -275,13 +275,11 @@ impl Schema {
     }
 
     /// Returns the categorical columns that some analyses of the run read as numbers.
-    #[doc(hidden)]
     pub fn also_numeric(&self) -> &[String] {
         &self.also_numeric
     }
 
     /// Makes those columns categorical in every analysis, as earlier releases read them, and returns their names.
-    #[doc(hidden)]
     pub fn take_also_numeric(&mut self) -> Vec<String> {
         std::mem::take(&mut self.also_numeric)
     }

@@ -7,9 +7,11 @@ use super::{
     Column, ColumnKind, ColumnSummary, ReportedColumn, SiteDescription, TableDescription, binary_code,
     normalise_value, requirements::RunRequirements, site_differences::shorten,
 };
-use analyses::{
-    internal::{ColumnProfile, Comparison, Difference, Finding, Outcome},
-    site_comparison::Expectation,
+use analyses::site_comparison::{
+    Expectation,
+    comparison::{Comparison, Finding, Outcome},
+    layout::Difference,
+    profile::ColumnProfile,
 };
 use causes::{Code, Note};
 use serde::{Deserialize, Serialize};
@@ -154,7 +156,7 @@ fn warning(
         Some((usual?, (site, odd)))
     });
     if let (Difference::Scale, Some(((first, usual), (site, odd)))) = (finding.difference, means) {
-        let [usual, odd] = [usual, odd].map(analyses::internal::significant);
+        let [usual, odd] = [usual, odd].map(analyses::rounding::significant);
         let text = format!(
             "column {name} is about {usual} at {first}, but about {odd} at {site}; unless their populations differ \
              this much, check that they use the same unit"

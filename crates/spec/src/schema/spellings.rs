@@ -72,21 +72,18 @@ impl Spellings {
 
 impl Schema {
     /// Returns the schema with these spellings.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_spellings(self, spellings: Spellings) -> Self {
         Self { spellings, ..self }
     }
 
     /// Returns the schema as older releases write it, whose digests must stay the same.
-    #[doc(hidden)]
     #[must_use]
     pub fn without_spellings(self) -> Self {
         self.with_spellings(Spellings::default())
     }
 
     /// Returns how the data spell yes and no.
-    #[doc(hidden)]
     pub fn spellings(&self) -> &Spellings {
         &self.spellings
     }

@@ -188,7 +188,6 @@ impl DeclaredVariables {
     }
 
     /// Reads the declarations in the JSON of a model or of its schema.
-    #[doc(hidden)]
     pub fn from_model(json: &str) -> Self {
         let stored = analyses::cohort::stored_entry(json, MODEL_KEY);
         Self(stored.and_then(|entry| serde_json::from_value(entry).ok()).unwrap_or_default())
@@ -225,7 +224,6 @@ impl DeclaredVariables {
     }
 
     /// Returns the column that training predicts, if the run names it.
-    #[doc(hidden)]
     pub fn target(&self) -> Option<&str> {
         self.iter().find(|(_, variable)| variable.target).map(|(name, _)| name)
     }

@@ -13,9 +13,9 @@ use causes::{Code, RowTally};
 use proto::{
     digest::Digest,
     event::{RoundMetrics, RunEvent},
-    spec::RunSpec,
     v1::RejectReason,
 };
+use spec::RunSpec;
 
 pub(crate) fn spec(more: &str) -> RunSpec {
     RunSpec::from_toml(&format!("name = 'r'\nrounds = 9\nmodel.kind = 'linear'\ndata.name = 'd'\n{more}"))

@@ -20,7 +20,7 @@ use algorithms::{
     seed,
 };
 use data::Split;
-use spec::internal::custom_loop::{LoopReport, missing_report};
+use spec::custom_loop::{LoopReport, missing_report};
 use std::sync::Arc;
 
 /// Maximum number of example indices sent in one request.

@@ -19,7 +19,6 @@ mod used_records;
 
 pub use planned_steps::{PlannedSteps, PlannedStepsResult};
 pub use pretrained::{check_pretrained_data, find_pretrained_binary, pretrained_command, serve_pretrained};
-#[doc(hidden)]
 pub use pretrained::{compute_precision, request_command, serve_action};
 pub use process::{
     ModelProcess, ProcessCommand, ServerProcess, SharedVector, Supervision, metrics::parse_evaluation,
@@ -329,7 +328,6 @@ pub trait Objective: Send {
     }
 
     /// Returns whether a custom loop needs the example indices that [`Self::begin`] announces.
-    #[doc(hidden)]
     fn reads_indices(&mut self) -> bool {
         true
     }
@@ -385,7 +383,6 @@ pub trait Objective: Send {
     }
 
     /// Returns the parts of the run's weights that the model receives but does not train.
-    #[doc(hidden)]
     fn frozen_ranges(&self) -> Vec<std::ops::Range<usize>> {
         Vec::new()
     }

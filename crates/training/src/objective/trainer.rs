@@ -104,7 +104,6 @@ impl<O: Objective> ObjectiveTrainer<O> {
     }
 
     /// Stores the model's state after each round in this folder, and resumes from there.
-    #[doc(hidden)]
     pub fn set_state_folder(&mut self, folder: Option<PathBuf>) {
         self.state_folder = folder;
     }

@@ -5,7 +5,7 @@
 
 use super::{NoiseShareEncoder, TrainError, dp_sgd::StepNoise};
 use algorithms::{Algorithm, Vectors};
-use platform::internal::lock;
+use platform::sync::lock;
 use privacy::{
     ClipNorm, NoisePlan, PrivacyEvent, PrivacySpec, QuantisationGrid, RunDimensions,
     sampler::{GaussianKind, GaussianSampler, GaussianSampler32, NoiseKey, ReleaseKey, SHARD},

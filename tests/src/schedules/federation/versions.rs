@@ -9,7 +9,8 @@ use algorithms::{
     staleness::fedasync_change,
 };
 use coordinator::{machine::BufferedUpdate, store::RunRecord};
-use proto::{digest::Digest, spec::AsyncSpec};
+use proto::digest::Digest;
+use spec::AsyncSpec;
 use std::sync::Arc;
 
 /// The updates of an asynchronous run, tracked across coordinator restarts.

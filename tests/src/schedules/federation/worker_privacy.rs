@@ -116,7 +116,7 @@ impl WorkerPrivacy {
         if pays { JobStep::Pay } else { JobStep::Offer }
     }
 
-    /// Charges the upload to the ledger, as `worker::ledger` does. Writes are not atomic, so a worker may
+    /// Charges the upload to the ledger, as `worker::site::ledger` does. Writes are not atomic, so a worker may
     /// crash halfway through an entry. Returns `None` if the run has no local noise or the ledger is
     /// unreadable.
     pub(super) fn charge(

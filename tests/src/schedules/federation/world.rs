@@ -8,7 +8,7 @@ use crate::schedules::{
     rng::SeededRng,
 };
 use algorithms::Algorithm;
-use proto::{names::RunId, spec::RunSpec};
+use spec::{RunSpec, names::RunId};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// The environment shared by all simulated processes.

@@ -13,7 +13,7 @@ use masks::{
     Digest, FederationSecret, Fingerprint, GroupSizes, KeyAnnouncement, MaskSeedId, MaskingGroup,
     RoundParameters, Salt, ShareRequest, Signature, UploadMasking, UploadTrailer, WordWidth, bundle,
 };
-use proto::names::RunId;
+use spec::names::RunId;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,

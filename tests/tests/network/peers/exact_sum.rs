@@ -7,7 +7,8 @@ use crate::{
     scenario::{COORDINATOR, OPERATOR, Shared, plain, plain_url, submit_and_follow, worker_config},
 };
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
-use proto::{digest::Digest, spec::RunSpec};
+use proto::digest::Digest;
+use spec::RunSpec;
 use starling_tests::{memory_dir, model_host::TestModelHost, stub_trainers::QuadraticTrainer};
 use std::{
     collections::BTreeMap,

@@ -5,7 +5,7 @@ use super::scenario::{LATENCY, PACE, PORT, TICK, WALL_MS, name, peer_config};
 use crate::network::{SimDialer, SimListener};
 use algorithms::seed;
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
-use proto::spec::RunSpec;
+use spec::RunSpec;
 use starling_tests::{memory_dir, stub_trainers::QuadraticTrainer};
 use std::{
     fs,
@@ -22,8 +22,8 @@ use training::{
 };
 use turmoil::Sim;
 use worker::{
-    consent,
     peer::{self, Config, PeerEnvironment, Settings},
+    site::consent,
 };
 
 const SITES: usize = 4;

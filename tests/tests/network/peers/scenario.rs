@@ -6,7 +6,8 @@ use super::{
 };
 use crate::network::{SimDialer, SimListener};
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
-use proto::{peers, spec::RunSpec, v1};
+use proto::{peers, v1};
+use spec::RunSpec;
 use starling_tests::{memory_dir, stub_trainers::QuadraticTrainer};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -85,7 +86,7 @@ pub(super) fn peer_config(sim: &Sim<'_>, root: &Path, peer: usize, identity: Pat
         datasets: [].into(),
         models: [].into(),
         pretrained: None,
-        rules: worker::custom_algorithms::AlgorithmPolicy::default(),
+        rules: worker::config::custom_algorithms::AlgorithmPolicy::default(),
         weights: None,
         share: None,
         until_done: false,

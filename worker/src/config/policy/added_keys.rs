@@ -12,7 +12,7 @@ use algorithms::evaluation::ScorePolicy;
 use analyses::disclosure::{CountScope, ROWS_PER_PARAMETER};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
-use spec::internal::AllKeys;
+use spec::all_keys::AllKeys;
 
 /// The entry of [`SitePolicy::models`] whose `data` holds the added keys as JSON.
 const ENTRY: &str = "$added";
@@ -225,7 +225,7 @@ mod tests {
         config.policy.as_mut().unwrap().models.get_mut(ENTRY).unwrap().data = Some("{".to_owned());
         assert_eq!(config.check().unwrap_err().key, "policy");
         let run = spec::RunSpec::from_toml("name='r'\nrounds=1\nmodel.kind='linear'\ndata.name='d'").unwrap();
-        let refusal = crate::admission::check_run(&config, &run).unwrap_err();
+        let refusal = crate::site::admission::check_run(&config, &run).unwrap_err();
         assert_eq!(refusal.detail, DamagedPolicy.to_string());
         assert!(!config.effective_policy().allows_expressions());
         assert!(serde_json::to_string(&config).is_err());

@@ -2,11 +2,10 @@
 
 use super::ResolvedPolicy;
 use crate::{Config, ConfigError};
-use proto::names::RunId;
 use sandbox::CodeSettings;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
-use spec::{code::is_digest, internal::AllKeys};
+use spec::{all_keys::AllKeys, code::is_digest, names::RunId};
 use std::{collections::BTreeMap, path::PathBuf};
 
 /// The most data sets that delivered code can be granted. Each is one of the worker's capabilities.

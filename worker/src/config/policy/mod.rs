@@ -12,9 +12,9 @@ pub(crate) use resolved::ResolvedPolicy;
 use super::submitters::invalid_submitter;
 use crate::ConfigError;
 use analyses::{AnalysisKind, SiteRules};
-use proto::{names::RunId, spec::RunSpec};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use spec::{RunSpec, names::RunId};
 use std::{collections::BTreeMap, num::NonZeroU64};
 
 /// Name under which a script's unnamed model is offered. It matches every model name in a run.
@@ -25,7 +25,7 @@ const UNNAMED_LEDGER: &str = "model";
 /// The site owner's limits on runs. Unknown keys are errors.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default, remote = "Self")]
-#[schemars(!remote, transform = spec::internal::with_keys_of::<added_keys::AddedPolicyKeys>)]
+#[schemars(!remote, transform = spec::all_keys::with_keys_of::<added_keys::AddedPolicyKeys>)]
 pub struct SitePolicy {
     /// Runs that the worker takes part in: `all` (the default), or `approved` to require the owner's
     /// approval.

@@ -6,7 +6,7 @@ use privacy::{
     accountants::{gaussian, rdp},
     spec::{MechanismKind, NoiseLevel},
 };
-use proto::spec::RunSpec;
+use spec::RunSpec;
 
 /// The δ at which `policy.max_exempt_epsilon` is meant. The run's own δ would let its submitter weaken the limit.
 const DELTA: f64 = 1e-5;

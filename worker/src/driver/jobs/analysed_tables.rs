@@ -24,19 +24,20 @@ use crate::{
 use algorithms::Vectors;
 use analyses::{
     Limits, Question,
-    disclosure::{CountScope, Figure, RowSelection},
-    internal::{Audience, DIFFERENCE_WORDS, RunComparison},
+    disclosure::{
+        CountScope, Figure, RowSelection,
+        earlier_runs::{Audience, DIFFERENCE_WORDS, RunComparison},
+    },
 };
 use causes::Note;
 use data::{DataSource, FileInventory, MemoryFootprint, RowFingerprint, SelectedData};
 use proto::{
+    DIFFERENCE_REQUEST,
     analysis::{ANSWER, COUNTS_PEOPLE, POOLED_COUNTS, SIZE_REQUEST},
     digest::Digest,
-    internal::DIFFERENCE_REQUEST,
-    names::RunId,
-    spec::{PlannedAnalysis, RunSpec},
     v1::DeclineReason,
 };
+use spec::{PlannedAnalysis, RunSpec, names::RunId};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
@@ -170,13 +171,13 @@ impl AnalysedTables {
         report
             .model
             .as_ref()
-            .filter(|_| spec::internal::has_held_out_key(spec) && !spec.pipeline().is_private())?;
+            .filter(|_| spec::held_out::has_held_out_key(spec) && !spec.pipeline().is_private())?;
         let OpenRows { site, .. } = (self.read_rows(run, spec))
             .inspect_err(
                 |error| tracing::warn!(%run, %error, "the model cannot be evaluated on this site's rows"),
             )
             .ok()?;
-        analyses::internal::evaluate_at_site(report, &site.plan().context, site.rows())
+        analyses::evaluation::evaluate_at_site(report, &site.plan().context, site.rows())
     }
 
     /// Checks that an analysis fits in `policy.memory`, and unloads others to make room. Returns its estimate.

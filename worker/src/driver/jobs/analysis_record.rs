@@ -10,8 +10,9 @@ use super::JobError;
 use crate::message::Assignment;
 use causes::{Code, Message};
 use data::RowFingerprint;
-use proto::{digest::Digest, names::RunId, v1::DeclineReason};
+use proto::{digest::Digest, v1::DeclineReason};
 use serde::{Deserialize, Serialize};
+use spec::names::RunId;
 use std::collections::BTreeMap;
 
 /// File in the state directory that holds the [`AnalysisRecord`].

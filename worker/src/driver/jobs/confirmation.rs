@@ -5,14 +5,14 @@
 
 use super::{BlockingTrainer, Contents, JobError, JobPermit, PendingDisclosure, find_vector};
 use crate::{
-    disclosures::DisclosureKind,
     message::{Assignment, RemoteVector},
+    site::disclosures::DisclosureKind,
 };
 use algorithms::MODEL;
 use data::Split;
 use proto::{
+    cause::{confirmation_message, limited_confirmation_message},
     confirmation,
-    internal::{confirmation_message, limited_confirmation_message},
     v1::DeclineReason,
 };
 use std::ops::RangeInclusive;

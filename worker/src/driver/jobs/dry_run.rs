@@ -8,9 +8,9 @@ use crate::{
     site::{check, expressions},
 };
 use data::{AnalysisTables, DataSource};
-use proto::names::RunId;
 use spec::{
     ColumnSelection, RunSpec,
+    names::RunId,
     schema::{DeclaredVariables, negotiate_sites_for_run},
 };
 
@@ -81,7 +81,7 @@ fn check_rows(config: &Config, run: &RunId, spec: &RunSpec, source: &DataSource)
                 let mut alone = spec.clone();
                 alone.data.schema = Some(agreed.schema);
                 // Other sites' values can resolve any other conflict.
-                spec::internal::check_prediction_target(&alone)
+                spec::prediction_target::check(&alone)
                     .map_err(|error| JobError::failed(proto::v1::DeclineReason::Data, error.to_string()))?;
             }
         }

@@ -6,11 +6,12 @@
 use super::{BlockingTrainer, JobChannel, JobError, unless_cancelled};
 use crate::{
     message::{FinalModel, RemoteVector},
-    results::ModelVectors,
+    site::results::ModelVectors,
     transfer::{TransferError, VectorCache},
 };
 use algorithms::Vector;
-use proto::{names::RunId, v1::DeclineReason};
+use proto::v1::DeclineReason;
+use spec::names::RunId;
 use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 

@@ -9,7 +9,7 @@
 
 use crate::{Config, config::memory::limit_bytes, site::privacy_account::PrivacyAccount};
 use data::{FileInventory, MemoryFootprint};
-use platform::internal::lock;
+use platform::sync::lock;
 use spec::RunSpec;
 use std::sync::{Arc, MutexGuard};
 use tokio::sync::{Mutex, OwnedMutexGuard};

@@ -4,11 +4,11 @@ use super::{JobError, lookahead::TimedResult};
 use crate::{
     client_state::{PendingUpload, UpdateMetadata},
     message::Assignment,
-    results::SiteMetrics,
-    site::{jobs::is_covered_by_noise, spec_error},
+    site::{jobs::is_covered_by_noise, results::SiteMetrics, spec_error},
 };
 use algorithms::{Algorithm, MODEL, Vectors, compress::UploadCodec, personal::PersonalLayers};
-use proto::{digest::Digest, names::WorkerName, spec::RunSpec};
+use proto::digest::Digest;
+use spec::{RunSpec, names::WorkerName};
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 use tokio::time::Instant;
 use training::{

@@ -8,8 +8,8 @@ use super::{
     JobError,
     limits::{TRAINING_ADVICE, time_limit_error},
 };
-use platform::internal::lock;
-use proto::names::RunId;
+use platform::sync::lock;
+use spec::names::RunId;
 use std::{
     num::NonZeroU64,
     ops::ControlFlow,

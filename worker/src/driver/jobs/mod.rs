@@ -9,7 +9,7 @@ mod analysis;
 mod analysis_record;
 mod blocking_trainer;
 mod confirmation;
-pub(crate) mod dry_run;
+pub mod dry_run;
 mod final_model;
 mod interrupt;
 mod lanes;
@@ -27,16 +27,16 @@ mod vector_checks;
 use super::{TaggedEvent, job_channel::JobChannel, progress::ProgressReporter, secure::MaskingHandle};
 use crate::{
     Config,
-    admission::JobKind,
     client_state::PendingUpload,
     config::policy::SitePolicy,
-    disclosures::DisclosureKind,
     message::{self, Assignment, EvaluationAssignment, RemoteVector, RunSetupRequest},
     session::{JobId, JobSpec, SessionEvent},
     site::{
         JobError,
+        admission::JobKind,
         data_description::{self, DataDescriber},
         description::Contents,
+        disclosures::DisclosureKind,
         gateway::{Checked, DisclosureGateway, JobPermit, PendingDisclosure},
         limits,
         privacy_account::PrivacySpent,
@@ -51,13 +51,15 @@ use bytes::Bytes;
 use data::Split;
 pub(super) use lanes::{NoModel, SharedAccount};
 use proto::{
-    current::worker_message::Body,
     digest::Digest,
-    names::{RunId, WorkerName},
-    spec::{ExternalModel, RunSpec, plan::Target},
-    v1::{self, DeclineReason, Phase},
+    v1::{self, DeclineReason, Phase, worker_message::Body},
 };
 pub(super) use site_check::QueuedCheck;
+use spec::{
+    ExternalModel, RunSpec,
+    names::{RunId, WorkerName},
+    plan::Target,
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -466,7 +468,7 @@ impl JobRunner {
                 Ok(scores) => scores,
                 Err(error) => return Err(permit.disclose(error).await),
             };
-        let report = message::current_report(run, *round, scores, self.tells_scores);
+        let report = message::report(run, *round, scores, self.tells_scores);
         tracing::info!(%run, round, predictions = report.predictions, correct = report.correct, "evaluated");
         let disclosure = PendingDisclosure::scores(&report);
         permit.release(Body::Evaluation(report), disclosure, contents).await

@@ -4,8 +4,8 @@
 //! that it derives from the federation's secret. Only the sites can remove the pads from the sum.
 
 use crate::Config;
-use analyses::internal::{DIFFERENCE_MODULUS, DIFFERENCE_WORDS};
-use proto::{names::RunId, spec::RunSpec};
+use analyses::disclosure::earlier_runs::{DIFFERENCE_MODULUS, DIFFERENCE_WORDS};
+use spec::{RunSpec, names::RunId};
 
 /// The key of one run's pads.
 pub(super) struct Blinding([u8; 32]);

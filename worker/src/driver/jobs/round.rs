@@ -6,16 +6,16 @@ use super::{
 };
 use crate::{
     client_state::PendingUpload,
-    disclosures::DisclosureKind,
     message::{self, Assignment},
+    site::disclosures::DisclosureKind,
 };
 use algorithms::Algorithm;
 use data::Split;
 use proto::{
     chunk::bytes_of,
-    spec::plan::RunKind,
     v1::{DeclineReason, ElementType},
 };
+use spec::plan::RunKind;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 

@@ -8,18 +8,17 @@ use super::{
     digest_of, unless_cancelled,
 };
 use crate::{
-    disclosures::DisclosureKind, message::RunSetupRequest, trainers::initial_weights::first_model,
+    message::RunSetupRequest, site::disclosures::DisclosureKind, trainers::initial_weights::first_model,
     transfer::UploadOutcome,
 };
 use algorithms::Vector;
 use proto::{
-    current::worker_message::Body,
     limits::MESSAGE_BYTES,
     model::{InitialModelData, ModelParts},
-    names::WorkerName,
     signature::{SignedWeights, weights_digest},
-    v1::{self, DeclineReason, Phase},
+    v1::{self, DeclineReason, Phase, worker_message::Body},
 };
+use spec::names::WorkerName;
 use std::sync::Arc;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;

@@ -10,9 +10,9 @@ use crate::{
     },
 };
 use proto::{
-    current::{EvaluationReport, worker_message::Body},
     digest::Digest,
     score_sums::{PooledSums, SiteSums, SumPlan, task_digest},
+    v1::{EvaluationReport, worker_message::Body},
 };
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;

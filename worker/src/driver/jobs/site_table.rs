@@ -3,7 +3,7 @@
 use analyses::disclosure::Figure;
 use causes::Note;
 use data::{AnalysisTables, DataSource, RowFingerprint, TableColumns};
-use proto::spec::{PlannedAnalysis, RunSpec};
+use spec::{PlannedAnalysis, RunSpec};
 use training::TrainError;
 
 pub(super) struct SiteTable {

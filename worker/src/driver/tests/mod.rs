@@ -11,12 +11,13 @@ use crate::mock_coordinator::{MockCoordinator, MockSession, MockState};
 use algorithms::{LocalRun, Vector};
 use proto::{
     chunk::bytes_of,
-    current::{coordinator_message::Body as CoordinatorBody, worker_message::Body},
     digest::Digest,
     limits::CHUNK_BYTES,
-    spec::{ModelSpec, RunSpec},
-    v1::{self, DeclineReason, ErrorCode},
+    v1::{
+        self, DeclineReason, ErrorCode, coordinator_message::Body as CoordinatorBody, worker_message::Body,
+    },
 };
+use spec::{ModelSpec, RunSpec};
 use std::{
     net::SocketAddr,
     path::Path,

@@ -1,7 +1,7 @@
 //! Tests a site's policy against a mock coordinator: limits, hidden failures and the disclosure record.
 
 use super::*;
-use crate::disclosures::{Disclosure, DisclosureKind, DisclosureLog};
+use crate::site::disclosures::{Disclosure, DisclosureKind, DisclosureLog};
 
 const LOCAL_NOISE: &str = "[privacy]\nunit='client'\nadjacency='replace_one'\nmechanism='local_gaussian'\n\
     clip_norm=1.0\ndelta=1e-5\nsampling={kind='everyone'}\n";
@@ -22,7 +22,7 @@ fn noised(multiplier: f64) -> String {
     RunSpec::from_toml(&format!("{run}{LOCAL_NOISE}noise_multiplier={multiplier:?}")).unwrap().to_json()
 }
 
-async fn declined(session: &mut MockSession, assignment: v1::Assignment) -> proto::current::Decline {
+async fn declined(session: &mut MockSession, assignment: v1::Assignment) -> proto::v1::Decline {
     session.send(CoordinatorBody::Assignment(assignment)).await;
     let Body::Decline(decline) = session.next_message().await else { panic!("not declined") };
     decline
@@ -43,7 +43,7 @@ async fn every_failure_leaves_a_guarded_site_as_the_same_sentence() {
         let panicked = declined(&mut session, assignment(BUG, &held)).await;
         let other_length = declined(&mut session, assignment(0, &v1::VectorRef { length: 5, ..held })).await;
         assert_eq!((panicked.reason, &panicked.detail), (other_length.reason, &other_length.detail));
-        let hidden = Some(proto::current::Cause { code: "hidden".into(), ..Default::default() });
+        let hidden = Some(proto::v1::Cause { code: "hidden".into(), ..Default::default() });
         assert_eq!((&panicked.cause, &other_length.cause), (&hidden, &hidden));
         assert!(!panicked.detail.contains(|c: char| c.is_ascii_digit()), "{}", panicked.detail);
         assert_eq!(record(&dir).pop().unwrap().message, Some(panicked.detail));

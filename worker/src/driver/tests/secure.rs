@@ -5,7 +5,8 @@ use crate::config::secure::SecureConfig;
 use masks::{
     FederationSecret, KeyAnnouncement, MaskKey, MaskingGroup, RoundParameters, WordWidth, WorkerSigningKey,
 };
-use proto::{secure, spec::SecureSpec};
+use proto::secure;
+use spec::SecureSpec;
 
 /// Starts a worker that has the federation secret.
 fn masking(coordinator: &MockCoordinator, dir: &Path) -> Worker {
@@ -188,7 +189,7 @@ async fn a_noised_update_with_a_residual_is_charged_even_if_it_is_never_uploaded
 #[tokio::test]
 async fn a_restarted_worker_answers_no_request_of_a_former_leader() {
     let (mut former, mut leader) = (MockCoordinator::start().await, MockCoordinator::start().await);
-    let unmask = CoordinatorBody::Open(proto::current::Open { run: "r-1".into(), ..Default::default() });
+    let unmask = CoordinatorBody::Open(proto::v1::Open { run: "r-1".into(), ..Default::default() });
     let introduce = CoordinatorBody::Introduce(v1::Introduce { run: "r-2".into() });
     *former.state() = MockState { epoch: 7, after_welcome: vec![introduce, unmask], ..MockState::default() };
     leader.state().epoch = 8;

@@ -8,10 +8,8 @@
 
 use super::*;
 use algorithms::seed;
-use proto::{
-    analysis::question_vectors,
-    spec::{PlannedAnalysis, schema::SchemaContent},
-};
+use proto::analysis::question_vectors;
+use spec::{PlannedAnalysis, schema::SchemaContent};
 use tokio_util::task::AbortOnDropHandle;
 use training::EngineTrainer;
 
@@ -155,7 +153,7 @@ fn analysis_file(choices: &mut Choices) -> RunSpec {
 /// Returns the first question of an analysis. After a survey, `pick` can also choose the analysis's own first question, or
 /// the last one, which evaluates a model.
 fn question(spec: &RunSpec, plan: &PlannedAnalysis, pick: usize) -> analyses::Question {
-    let steps = if spec::internal::survey::has_survey(spec) { [0, 4, spec.rounds][pick % 3] } else { 0 };
+    let steps = if spec::survey::has_survey(spec) { [0, 4, spec.rounds][pick % 3] } else { 0 };
     let mut state = plan.analysis.start();
     for _ in 0..steps {
         let sum = vec![1 << 26; plan.analysis.answer_length(&state.question).unwrap()];
@@ -202,8 +200,7 @@ fn run_file(choices: &mut Choices, mechanism: &str) -> RunSpec {
 
 /// Returns the model's length, from the schema if there is one and otherwise from the first table.
 fn model_length(spec: &RunSpec, first_table: &mut EngineTrainer) -> usize {
-    let Some(SchemaContent::Table(table)) =
-        spec.data.schema.as_ref().map(proto::spec::schema::Schema::content)
+    let Some(SchemaContent::Table(table)) = spec.data.schema.as_ref().map(spec::schema::Schema::content)
     else {
         return first_table.prepare(&RunSpec { privacy: None, ..spec.clone() }).unwrap_or(6);
     };

@@ -80,7 +80,7 @@ pub(super) async fn evaluate(
         (Ok(permit), Err(failure)) => Err(permit.disclose(failure).await),
         (Ok(permit), Ok((scores, contents))) => {
             let sums = SiteScores::from(&scores.shared);
-            let report = message::current_report(&active.run.id, round, scores, false);
+            let report = message::report(&active.run.id, round, scores, false);
             permit.release(sums, PendingDisclosure::scores(&report), contents).await.map(Checked::into_inner)
         }
     };
@@ -134,7 +134,7 @@ fn exact_scores(
     // JSON has no NaN, and another member could not read the sums.
     let sums = serde_json::from_value(serde_json::json!(SiteScores::from(&scores.shared)));
     let sums = sums.map_err(|_| failed("its metrics are not finite"))?;
-    let report = message::current_report(&permit.run, round, scores, false);
+    let report = message::report(&permit.run, round, scores, false);
     permit.release_blocking(sums, PendingDisclosure::scores(&report), contents).map(Checked::into_inner)
 }
 

@@ -30,9 +30,9 @@ use super::{
     schema_negotiation::AgreedSchema,
     site_trainer::SiteJobs,
 };
-use crate::{WorkerError, results::SiteResults};
+use crate::{WorkerError, site::results::SiteResults};
 use causes::{Code, Note};
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::model_file::ModelValues;
 use serde::{Deserialize, Serialize};
 use std::{

@@ -4,7 +4,7 @@ use super::{RunResult, storage};
 use crate::{
     WorkerError,
     peer::{host::PeerHost, runs::KnownRun},
-    results::write_model,
+    site::results::write_model,
 };
 use proto::model_file::{self, ModelValues, RUN_FILE};
 use spec::RunSpec;
@@ -18,7 +18,7 @@ pub(super) fn notes(spec: &RunSpec, result: &RunResult) -> Vec<(&'static str, St
         ("missing_members", serde_json::json!(result.model.missing).to_string()),
     ];
     notes.extend(spec.external().is_none().then(|| (RUN_FILE, spec.to_json())));
-    notes.extend(spec::internal::model_guarantee(spec).map(|guarantee| ("privacy", guarantee.to_string())));
+    notes.extend(spec::guarantee::model_guarantee(spec).map(|guarantee| ("privacy", guarantee.to_string())));
     notes
 }
 

@@ -11,9 +11,8 @@ use crate::peer::{
 };
 use gossip::{machine::NEGLIGIBLE, sum::ReductionTree};
 use proto::{
-    current::{ModelRequest, PeerStatusReply},
     limits::CALL,
-    v1::PeerStatusRequest,
+    v1::{ModelRequest, PeerStatusReply, PeerStatusRequest},
 };
 use std::collections::BTreeSet;
 use tokio::time::timeout;

@@ -7,7 +7,7 @@ use algorithms::evaluation::{
 };
 use proto::digest::Digest;
 use serde::{Deserialize, Deserializer, Serialize};
-use spec::{RunSpec, internal::NoisedTotals};
+use spec::{RunSpec, noised_totals::NoisedTotals};
 use std::collections::{BTreeMap, BTreeSet};
 use training::{EvaluationResult, EvaluationScores};
 

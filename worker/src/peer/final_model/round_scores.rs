@@ -69,7 +69,7 @@ impl ScoreSharing {
         site: &Arc<SiteJobs>,
         name: &str,
     ) -> Result<Option<Self>, WorkerError> {
-        if !spec::internal::shares_scores(&site.spec) || site.spec.pipeline().is_private() {
+        if !spec::peer_sum::shares_scores(&site.spec) || site.spec.pipeline().is_private() {
             return Ok(None);
         }
         let (name, run, shared) = (name.to_owned(), Arc::clone(&active.run), Arc::clone(&active.shared));
@@ -117,7 +117,7 @@ impl ScoreSharing {
         }
         let (allowed, contents) = self.site.disclosable_scores(EvaluationResult { scores, metrics })?;
         let sums = SiteScores::from(&allowed.shared);
-        let report = message::current_report(&self.run.id, round, allowed, false);
+        let report = message::report(&self.run.id, round, allowed, false);
         Ok(permit.release_blocking(sums, PendingDisclosure::scores(&report), contents)?.into_inner())
     }
 }

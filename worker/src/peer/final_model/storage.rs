@@ -5,7 +5,7 @@ use crate::{
     WorkerError,
     peer::runs::{KnownRun, unusable},
 };
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{digest::Digest, model_file, v1::ExportHeader};
 use std::{fs, io::Write, sync::Arc};
 

@@ -6,8 +6,7 @@ use super::{
 };
 use crate::peer::host::listed;
 use causes::{Code, Note};
-use proto::spec::escape_control_characters;
-use spec::RunSpec;
+use spec::{RunSpec, escape_control_characters};
 use std::collections::{BTreeMap, BTreeSet};
 use summary::{
     DataFacts, Fact, FinalScores, ModelFacts, Outcome, Participation, PeerRecord, Reader, Reason,
@@ -87,7 +86,7 @@ impl RunResult {
         let lines: Vec<_> = rounds.iter().map(PooledRound::line).collect();
         let unpooled = if spec.pipeline().is_private() {
             Reason::Private
-        } else if spec::internal::shares_scores(spec) {
+        } else if spec::peer_sum::shares_scores(spec) {
             Reason::RoundsNotScored
         } else {
             Reason::FinalScoresOnly
@@ -107,7 +106,7 @@ impl RunResult {
             own_models: self.sum.is_none().then(|| own_models.map_or(Fact::Unknown(unpooled), Fact::Known)),
         };
         if let Some(sum) = &self.sum {
-            if spec::internal::shares_scores(spec) {
+            if spec::peer_sum::shares_scores(spec) {
                 model.rounds = Fact::Known(&sum.lines);
             }
             model.ended_after = sum.ended_after;

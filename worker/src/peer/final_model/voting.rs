@@ -17,9 +17,9 @@ use crate::{
     },
 };
 use proto::{
-    current::{ModelRequest, PeerDocumentKind},
     digest::Digest,
     peers::peer_id,
+    v1::{ModelRequest, PeerDocumentKind},
 };
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::{Instant, sleep};

@@ -5,8 +5,8 @@ use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered}
 use identity::{
     Connector, Dial, Identity, PEER_HOST, PinnedCertificates, ProxyDialer, Role, Socket, TcpDialer,
 };
-use platform::internal::lock;
-use proto::{current::peer_routing_client::PeerRoutingClient, limits};
+use platform::sync::lock;
+use proto::{limits, v1::peer_routing_client::PeerRoutingClient};
 use std::{
     fmt, io,
     net::IpAddr,

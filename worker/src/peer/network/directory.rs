@@ -1,7 +1,7 @@
 //! Decides which addresses a peer dials, and explains which members it cannot reach. It does no I/O.
 
 use super::{dialer::is_unspecified, routes::MAX_MEMBERS};
-use proto::current::PeerRoute;
+use proto::v1::PeerRoute;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,

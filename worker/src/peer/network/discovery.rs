@@ -6,7 +6,7 @@ use super::{
     dialer::{CONNECT_TIMEOUT, within},
     router::Router,
 };
-use platform::internal::lock;
+use platform::sync::lock;
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{net::lookup_host, time::sleep};
 

@@ -6,10 +6,10 @@ use super::{
 };
 use futures::FutureExt;
 use identity::Socket;
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
-    current::{TunnelRequest, tunnel_frame::Body},
     limits,
+    v1::{TunnelRequest, tunnel_frame::Body},
 };
 use std::{io, sync::Mutex};
 

@@ -8,8 +8,8 @@ use super::{
     tunnel,
 };
 use crate::peer::net::ConnectionKind;
-use platform::internal::lock;
-use proto::current::{LinkMessage, TunnelCallback, tunnel_frame::Body};
+use platform::sync::lock;
+use proto::v1::{LinkMessage, TunnelCallback, tunnel_frame::Body};
 use std::{io, sync::Arc, time::Duration};
 use tokio::{
     sync::{Semaphore, mpsc},

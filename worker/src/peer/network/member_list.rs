@@ -2,9 +2,9 @@
 
 use super::dialer::split_address;
 use identity::{Fingerprint, IdentityBundle, Role};
-use proto::names::WorkerName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use spec::names::WorkerName;
 use std::path::Path;
 
 /// The entries of a members file.

@@ -25,8 +25,8 @@ use super::{
 use crate::WorkerError;
 use credentials::{Credentials, unusable};
 use identity::{AnyListener, Dial, IdentityBundle, Role, SharedRevocations};
-use platform::internal::lock;
-use proto::current::{PeerRoute, peer_routing_server::PeerRoutingServer};
+use platform::sync::lock;
+use proto::v1::{PeerRoute, peer_routing_server::PeerRoutingServer};
 use router::Router;
 use service::RoutingService;
 use std::{

@@ -8,8 +8,8 @@ use super::{
 };
 use futures::FutureExt;
 use identity::{RevocableStream, Socket};
-use platform::internal::lock;
-use proto::current::{LinkMessage, PeerRoute, TunnelCallback, TunnelRequest, tunnel_frame::Body};
+use platform::sync::lock;
+use proto::v1::{LinkMessage, PeerRoute, TunnelCallback, TunnelRequest, tunnel_frame::Body};
 use std::{
     collections::BTreeMap,
     fmt, io,

@@ -3,7 +3,8 @@
 //! Each neighbour announces its shortest path to every member. A path lists all members on it, so loops are easy to
 //! reject. A neighbour's path to itself is the shortest possible, so no third member can redirect its traffic.
 
-use proto::{current::PeerRoute, names::WorkerName};
+use proto::v1::PeerRoute;
+use spec::names::WorkerName;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Limits the routes of a table and the length of a path, because both come from other peers.

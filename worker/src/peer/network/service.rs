@@ -8,10 +8,10 @@ use super::{
 use crate::peer::listen::caller;
 use futures::{StreamExt, stream::BoxStream};
 use identity::{Identity, Role, SharedRevocations};
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
-    current::{LinkMessage, TunnelFrame, peer_routing_server::PeerRouting, tunnel_frame::Body},
     limits,
+    v1::{LinkMessage, TunnelFrame, peer_routing_server::PeerRouting, tunnel_frame::Body},
 };
 use std::{
     collections::BTreeMap,

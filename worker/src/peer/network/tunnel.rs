@@ -11,8 +11,8 @@ use futures::{
 };
 use identity::Socket;
 use proto::{
-    current::{TunnelFrame, tunnel_frame::Body},
     limits,
+    v1::{TunnelFrame, tunnel_frame::Body},
 };
 use std::io;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};

@@ -13,12 +13,9 @@ use gossip::{
     sketch::{BUCKETS, mean_squared_spread, relative_sum_norm},
 };
 use metrics_file::{MetricsFile, PendingMetrics};
-use proto::{
-    digest::Digest,
-    spec::{MixingSpec, RunSpec},
-    v1,
-};
+use proto::{digest::Digest, v1};
 use serde::Serialize;
+use spec::{MixingSpec, RunSpec};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,

@@ -5,21 +5,22 @@
 
 use crate::{
     Config, WorkerError,
-    consent::{self, ConsentVerdict},
     peer::{
         SEEN, Settings, config::requiring_consent, final_model::RunResult, review_config,
         schema_negotiation::AgreedSchema, store::stored_run,
     },
-    site::{admission::JobKind, budget, gateway::DisclosureGateway, unix_time},
+    site::{
+        admission::JobKind,
+        budget,
+        consent::{self, ConsentVerdict},
+        gateway::DisclosureGateway,
+        unix_time,
+    },
 };
-use platform::internal::lock;
-use proto::{
-    digest::Digest,
-    names::RunId,
-    spec::{RunSpec, plan::Target},
-    v1::RunSignature,
-};
+use platform::sync::lock;
+use proto::{digest::Digest, v1::RunSignature};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use spec::{RunSpec, names::RunId, plan::Target};
 use std::{
     collections::BTreeMap,
     fs,

@@ -3,7 +3,6 @@
 use super::{KnownRun, RunStart, unusable, unused_weights_note};
 use crate::{
     WorkerError,
-    admission::JobKind,
     peer::{
         PeerExit, ReceiptEntry, SEEN, WireFormat,
         base_commit::{self, BaseState},
@@ -33,11 +32,11 @@ use crate::{
         sum::SumNode,
         trainer_states,
     },
-    site::snapshots::SnapshotStore,
+    site::{admission::JobKind, snapshots::SnapshotStore},
 };
 use causes::{Code, Note};
 use gossip::machine::{Member, PeerMachine};
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{peers::peer_id, v1};
 use spec::{
     MachineStart, MixingSpec, RunSpec,
@@ -452,7 +451,7 @@ impl RunSetup<'_> {
         let schema: Option<AgreedSchema> = match self
             .source
             .schema(&run.spec)?
-            .filter(|_| needs_schema && spec::internal::survey::final_schema(&run.spec).is_none())
+            .filter(|_| needs_schema && spec::survey::final_schema(&run.spec).is_none())
         {
             _ if !self.is_new => run.read(AgreedSchema::FILE)?.flatten(),
             Some(schema) if schema_negotiation::is_negotiated(&run.spec) => {

@@ -5,17 +5,21 @@ use super::{
 };
 use crate::{
     WorkerError,
-    consent::{self, ConsentVerdict},
     peer::{
         PeerExit, documents, final_model,
         host::PeerHost,
         notices::{RunProgress, RunStanding, Verdict},
     },
-    site::{JobError, disk},
+    site::{
+        JobError,
+        consent::{self, ConsentVerdict},
+        disk,
+    },
     trainers::check_gpu,
 };
-use platform::internal::lock;
-use proto::{current::PeerDocumentKind, names::RunId, spec::RunSpec, v1::DeclineReason};
+use platform::sync::lock;
+use proto::v1::{DeclineReason, PeerDocumentKind};
+use spec::{RunSpec, names::RunId};
 use std::{
     collections::BTreeMap,
     pin::pin,

@@ -8,10 +8,12 @@ use crate::{
 };
 use spec::{
     Cohort, RunSpec,
-    internal::{check_continuation, derivation_warning},
     pretrained::is_pretrained,
     project::start_from,
-    schema::Schema,
+    schema::{
+        Schema,
+        continuation::{check_continuation, derivation_warning},
+    },
 };
 use std::{path::PathBuf, sync::Arc};
 use training::InitialModel;
@@ -145,12 +147,12 @@ impl RunStart {
         let split = match self {
             Self::Seed => None,
             Self::File(file) => proto::model_file::stored_split(file),
-            Self::Run(earlier) => spec::internal::ContentSplit::for_run(&earlier.spec),
+            Self::Run(earlier) => spec::held_out::ContentSplit::for_run(&earlier.spec),
         };
         let derivation = cohort.and_then(|cohort| derivation_warning(&cohort, &trained, spec));
-        let rows = spec::internal::ContentSplit::continuation_warning(split.as_ref(), spec);
+        let rows = spec::held_out::ContentSplit::continuation_warning(split.as_ref(), spec);
         let derivation = derivation.into_iter().chain(rows).reduce(|all, next| format!("{all}; {next}"));
-        if let Some(schema) = spec::internal::survey::final_schema(spec) {
+        if let Some(schema) = spec::survey::final_schema(spec) {
             let difference = check_continuation(&trained, schema).map_err(WorkerError::Run)?;
             return Ok(difference
                 .into_iter()

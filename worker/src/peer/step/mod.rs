@@ -9,7 +9,6 @@ mod validation;
 
 pub use super::buffers::{check_buffer_names, train_with_buffers};
 pub(super) use state::release_from_quarantine;
-#[doc(hidden)]
 pub use validation::UpdateSize;
 pub use validation::UpdateStatus;
 
@@ -62,7 +61,6 @@ pub struct PeerStep<'a> {
 }
 
 /// A step whose local run has ended, and whose update has not been validated.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct TrainedStep {
     round: u64,
@@ -118,7 +116,6 @@ impl<'a> PeerStep<'a> {
     }
 
     /// Performs the first part of [`Self::run`]: trains, unless the peer is quarantined.
-    #[doc(hidden)]
     pub fn train(
         &self,
         round: u64,
@@ -150,7 +147,6 @@ impl<'a> PeerStep<'a> {
 
     /// Performs the rest of [`Self::run`]: validates the update, and builds the result. Without a `typical` size, the
     /// update is not compared with those of the other peers.
-    #[doc(hidden)]
     pub fn complete(
         &self,
         trained: TrainedStep,

@@ -1,7 +1,7 @@
 //! Applies `[update_validation]` at the sender. A receiver gets only mixed models, in which it cannot measure an update.
 
 use super::state::StepState;
-use algorithms::internal::{self, VALUE_MAX};
+use algorithms::update_range::VALUE_MAX;
 use serde::{Deserialize, Serialize};
 use spec::UpdateValidationSpec;
 
@@ -42,7 +42,7 @@ impl UpdateSize {
 
     /// Returns the typical one of the peers' sizes.
     pub fn typical(sizes: impl IntoIterator<Item = Self>) -> Option<Self> {
-        internal::typical_magnitude(sizes.into_iter().map(|size| size.0.into()))
+        algorithms::update_range::typical_magnitude(sizes.into_iter().map(|size| size.0.into()))
             .map(|exponent| Self(exponent as u8))
     }
 }
@@ -59,7 +59,7 @@ fn largest(values: impl Iterator<Item = f32>) -> f64 {
 }
 
 pub(super) fn outlier_reason(magnitude: f64, typical: UpdateSize, model: &[f32]) -> Option<String> {
-    let reason = internal::outlier_reason(magnitude, 2.0_f64.powi(typical.0.into()), || {
+    let reason = algorithms::update_range::outlier_reason(magnitude, 2.0_f64.powi(typical.0.into()), || {
         largest(model.iter().copied())
     })?;
     Some(format!("the update was rejected, because {reason}"))

@@ -118,7 +118,7 @@ impl<'a> SumNode<'a> {
         let replica = if let Some(Payload::Replica(replica)) = stored { Some(replica) } else { None };
         let progress = replica.as_ref().map(|replica| replica.state.progress.as_ref());
         let metrics = MetricsLog::new(resources.store.path("metrics.jsonl"), progress);
-        let config = spec::internal::sum_config(&spec, rounds.update_length())
+        let config = spec::peer_sum::sum_config(&spec, rounds.update_length())
             .map_err(|error| WorkerError::Run(error.to_string()))?;
         if config.graph.topology.names().is_some_and(|names| !names.contains(&host.name)) {
             return Err(WorkerError::Run(format!(

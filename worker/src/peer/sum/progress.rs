@@ -8,7 +8,7 @@ use causes::{Code, PublicMessage};
 use gossip::sum::Names;
 use proto::{digest::Digest, event::RoundMetrics};
 use serde::{Deserialize, Serialize};
-use spec::{RunSpec, internal::shares_scores};
+use spec::{RunSpec, peer_sum::shares_scores};
 use std::collections::{BTreeMap, BTreeSet};
 use summary::Participation;
 

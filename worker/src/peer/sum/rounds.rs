@@ -8,17 +8,16 @@ use crate::peer::final_model::{PooledMetrics, SiteScores};
 use algorithms::{
     Algorithm, MODEL, RoundMetadata, Vector, Vectors,
     fold::{Accumulator, ELEMENT_MAX, Fold, UPLOADS_MAX, UploadMetadata, accumulators_of},
-    internal::{
-        EXAMPLES_MAX, VALUE_MAX, fits_fixed_point, largest_factor, outlier_reason, server_step,
-        typical_magnitude,
-    },
     model_buffers::BUFFERS,
-    squares_and_largest,
+    server_step, squares_and_largest,
+    update_range::{
+        EXAMPLES_MAX, VALUE_MAX, fits_fixed_point, largest_factor, outlier_reason, typical_magnitude,
+    },
 };
 use gossip::sum::{Names, Rounds};
 use proto::digest::Digest;
 use serde::{Deserialize, Serialize};
-use spec::{RunSpec, internal::NoisedTotals};
+use spec::{RunSpec, noised_totals::NoisedTotals};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The name under which the state keeps the best round's weights and buffers.

@@ -243,7 +243,7 @@ impl SiteWork {
 
 /// Returns the round whose model a site evaluates only for itself, before it trains `round`.
 fn unshared_evaluation(spec: &RunSpec, round: u64) -> Option<u64> {
-    let is_unshared = !spec::internal::shares_scores(spec) && !spec.pipeline().is_private();
+    let is_unshared = !spec::peer_sum::shares_scores(spec) && !spec.pipeline().is_private();
     round.checked_sub(1).filter(|last| is_unshared && is_due(spec.evaluation.every, *last, spec.rounds))
 }
 
@@ -304,7 +304,7 @@ impl SiteContext {
             else {
                 return Ok(self.absent(Absence::OutOfBudget));
             };
-            let shares_loss = spec::internal::shares_scores(&site.spec) && !is_private;
+            let shares_loss = spec::peer_sum::shares_scores(&site.spec) && !is_private;
             let train_loss = Some(update.told.train_loss).filter(|loss| loss.is_finite() && shares_loss);
             let (examples, steps) = (update.told.examples.max(1), update.told.steps.max(1));
             let facts = UpdateFacts { examples, steps, train_loss, magnitude: 0.0 };

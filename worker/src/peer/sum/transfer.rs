@@ -7,13 +7,12 @@ use super::{
     rounds::SumRounds,
 };
 use crate::{
-    disclosures::DisclosureKind,
     peer::{
         documents::withheld,
         host::ActiveRun,
         serve::{SharedPeerState, stopping},
     },
-    site::{description::Contents, gateway::PendingDisclosure},
+    site::{description::Contents, disclosures::DisclosureKind, gateway::PendingDisclosure},
 };
 use futures::{
     StreamExt,
@@ -22,11 +21,10 @@ use futures::{
 use gossip::sum::{Fetch, Offer, Payload};
 use proto::{
     chunk::{check_chunk, chunks},
-    current::{PeerSumRequest, peers_client::PeersClient},
     digest::Digest,
     limits::STALL,
     pacing::PacedChannel,
-    v1::Chunk,
+    v1::{Chunk, PeerSumRequest, peers_client::PeersClient},
 };
 use std::{
     sync::{

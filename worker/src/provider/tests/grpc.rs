@@ -10,9 +10,9 @@ use crate::{
     },
 };
 use engine::{QueryError, ScoreProvider, ScoreQuery};
-use proto::{
-    current::provider_server::{Provider, ProviderServer},
-    v1::{ScoreReply, ScoreRequest},
+use proto::v1::{
+    ScoreReply, ScoreRequest,
+    provider_server::{Provider, ProviderServer},
 };
 use serde_json::json;
 use std::{

@@ -2,7 +2,7 @@
 //!
 //! The decision depends only on the run file, the worker's configuration, the site owner's approvals and, for
 //! custom code, the names of a table's columns. A refusal therefore reveals nothing about the site's records and can be
-//! sent in full. [`crate::budget`] checks afterwards whether enough privacy budget remains.
+//! sent in full. [`crate::site::budget`] checks afterwards whether enough privacy budget remains.
 
 mod scores;
 mod sums;
@@ -17,18 +17,19 @@ use crate::{
         policy::{DamagedPolicy, ResolvedPolicy, SitePolicy, projects},
         secure,
     },
-    consent,
     session::planned_jobs::asks_for_scores,
+    site::consent,
 };
 use analyses::study::{NamedAnalysis, Study};
 use causes::PublicMessage;
 use privacy::spec::MechanismKind;
-use proto::{internal::WRITE_PRIVATE_RUN, names::RunId, v1::DeclineReason};
+use proto::{WRITE_PRIVATE_RUN, v1::DeclineReason};
 use spec::{
     ColumnSelection, ExternalModel, PartitionSpec, RunSpec,
-    internal::survey,
+    names::RunId,
     plan::{RunPlan, Target},
     pretrained::is_pretrained,
+    survey,
 };
 use std::collections::BTreeSet;
 
@@ -61,7 +62,7 @@ impl JobKind {
         let pipeline = spec.pipeline();
         let is_evaluated = asks_for_scores(spec)
             && !pipeline.is_analysis()
-            && (!pipeline.has_peers() || spec::internal::shares_scores(spec));
+            && (!pipeline.has_peers() || spec::peer_sum::shares_scores(spec));
         let kinds = [(Self::Training, !pipeline.is_evaluation()), (Self::Evaluation, is_evaluated)];
         kinds.into_iter().filter_map(|(kind, is_needed)| is_needed.then_some(kind))
     }
@@ -83,7 +84,7 @@ impl JobRefusal {
     }
 
     pub(crate) fn message(&self) -> PublicMessage {
-        PublicMessage::new(proto::internal::general_code(self.reason), &self.detail)
+        PublicMessage::new(proto::cause::general_code(self.reason), &self.detail)
     }
 }
 
@@ -251,7 +252,7 @@ fn check_inputs(config: &Config, policy: &ResolvedPolicy, plan: &RunPlan) -> Res
             .map_err(|why| JobRefusal::new(DeclineReason::Model, why))?;
     } else if let Some(model) = plan.external() {
         check_options(policy, model)?;
-        if spec::internal::computes_sums(plan) && plan.code_digest().is_none() {
+        if spec::external::computes_sums(plan) && plan.code_digest().is_none() {
             sums::check(config, plan, model).map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))?;
         }
     } else if let Some(source) = config.datasets.get(&plan.data.name) {

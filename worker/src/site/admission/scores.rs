@@ -8,7 +8,7 @@ use training::PrivacyPlan;
 
 /// Checks an evaluation job. In a private run, only noised sums may leave.
 pub(super) fn check_evaluation(policy: &ResolvedPolicy, plan: &RunPlan) -> Result<(), JobRefusal> {
-    if plan.pipeline().has_peers() && !spec::internal::shares_scores(plan) {
+    if plan.pipeline().has_peers() && !spec::peer_sum::shares_scores(plan) {
         return require(plan.evaluation.every > 0 && !plan.pipeline().is_private(), || {
             "the run is private or has no evaluation, so scores stay at each site".to_owned()
         });

@@ -6,7 +6,7 @@ use spec::{ExternalModel, RunSpec};
 
 /// Returns whether the owner limits a table's columns.
 fn limits_columns(source: &DataSource) -> bool {
-    matches!(source, DataSource::Table(table) if !table.keys.leave_out.is_empty() || data::internal::use_hides_columns(table))
+    matches!(source, DataSource::Table(table) if !table.keys.leave_out.is_empty() || data::table::diagnostics::header_check::use_hides_columns(table))
 }
 
 /// Checks the sums against the table that `policy.model.NAME.data` names. A budget on it is checked like any other.

@@ -4,7 +4,7 @@
 //! stored in `ledger/plans.json`. The ledgers record only actual releases.
 //! [`privacy::budget`] has the rules.
 
-pub(crate) mod owner_release;
+pub mod owner_release;
 mod plan;
 pub(crate) mod preview;
 
@@ -13,7 +13,7 @@ pub(crate) use preview::{BudgetPreview, preview};
 
 use crate::{
     Config,
-    ledger::{LedgerError, PrivacyCharge, PrivacyLedgers, read_json},
+    site::ledger::{LedgerError, PrivacyCharge, PrivacyLedgers, read_json},
 };
 use plan::{LedgerPlan, Reservation};
 use privacy::{PrivacyBudget, PrivacyJournal, PrivacyUnit, accountants::report, budget::BudgetAccount};

@@ -1,9 +1,10 @@
 //! Applies the budgets with which a site last ran to `starling privacy release`, which has only the state directory.
 
 use super::{BudgetPlans, FILE, PrivacyBudgets};
-use crate::{
+use crate::site::{
     ledger::{LedgerError, PrivacyCharge, PrivacyLedgers, read_json},
-    site::{ledger_loss::SiteLink, people::absolute_paths},
+    ledger_loss::SiteLink,
+    people::absolute_paths,
 };
 use data::DataSource;
 use std::{collections::BTreeMap, path::Path};

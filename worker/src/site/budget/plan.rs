@@ -1,6 +1,6 @@
 //! What a worker stores next to one ledger, and the decision whether a run fits that ledger.
 
-use crate::ledger::{PrivacyCharge, since_reset};
+use crate::site::ledger::{PrivacyCharge, since_reset};
 use privacy::{
     BudgetGate, JournalEntry, PrivacyBudget, PrivacyEvent, PrivacyJournal,
     accountants::report,

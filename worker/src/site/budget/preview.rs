@@ -4,8 +4,11 @@ use super::{BudgetPlans, FILE, PrivacyBudgets, RunCost, total};
 use crate::{
     Config,
     config::policy::ANY_MODEL,
-    ledger::{LedgerError, PrivacyLedgers, read_json},
-    site::{privacy_account::check_noise, unix_time},
+    site::{
+        ledger::{LedgerError, PrivacyLedgers, read_json},
+        privacy_account::check_noise,
+        unix_time,
+    },
 };
 use privacy::{PrivacyBudget, PrivacyJournal, PrivacyLedger, accountants::report, budget::BudgetStatus};
 use spec::{

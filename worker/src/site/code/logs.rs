@@ -7,10 +7,9 @@ use crate::Config;
 use proto::{
     code::{LOG_BYTES, printable_lines, tail},
     digest::Digest,
-    names::RunId,
 };
 use serde::Serialize;
-use spec::RunSpec;
+use spec::{RunSpec, names::RunId};
 use std::{
     fs,
     io::{self, Read, Seek, SeekFrom, Write},

@@ -18,13 +18,12 @@ pub(crate) use policy::{capabilities, check_run, data_paths};
 pub use policy::{describe_exposure, hide_from_code};
 pub(crate) use process::CodeRunner;
 pub use process::{check_confinement, run_launcher_if_requested};
-#[doc(hidden)]
 pub use process::{explain_confinement, prune_environments};
 pub use review::{ApprovedCode, CodeReview, approved, review, revoke};
 pub(crate) use review::{describe_access, describe_risk, needs_review};
 pub(crate) use store::receive;
 
-use crate::{Config, consent::StoreError};
+use crate::{Config, site::consent::StoreError};
 use std::path::PathBuf;
 
 /// Error in one of the owner's commands.

@@ -2,9 +2,11 @@
 
 use crate::{
     Config,
-    admission::JobRefusal,
-    config::policy::ResolvedPolicy,
-    config::policy::code::{AcceptanceRule, AcceptedCode, CodeAccess, CodePolicy},
+    config::policy::{
+        ResolvedPolicy,
+        code::{AcceptanceRule, AcceptedCode, CodeAccess, CodePolicy},
+    },
+    site::admission::JobRefusal,
 };
 use data::{DataSource, DatabaseSource};
 use proto::v1::DeclineReason;
@@ -132,7 +134,7 @@ fn column_restriction(source: &DataSource) -> Option<&'static str> {
             let keys = &table.keys;
             let restrictions = [
                 ("exclude", !keys.leave_out.is_empty()),
-                ("use", data::internal::use_hides_columns(table)),
+                ("use", data::table::diagnostics::header_check::use_hides_columns(table)),
                 ("key", keys.key.is_some()),
                 ("sheet", keys.sheet.is_some()),
             ];

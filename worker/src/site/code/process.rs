@@ -5,7 +5,7 @@ use crate::{Config, config::policy::code::CodePolicy};
 use algorithms::local::LocalPlan;
 use bundle::Bundle;
 use engine::cuda::DeviceSelection;
-use proto::{code::TRACEBACK, current::CheckFinding};
+use proto::{code::TRACEBACK, v1::CheckFinding};
 use sandbox::{Job, Sandbox, SandboxError};
 use spec::RunSpec;
 use std::{
@@ -48,7 +48,7 @@ pub fn run_launcher_if_requested() {
 
 fn launcher() -> Result<&'static [String; 2], String> {
     LAUNCHER.get().ok_or_else(|| {
-        "this worker's binary cannot confine code; it must call `worker::code::run_launcher_if_requested`"
+        "this worker's binary cannot confine code; it must call `crate::site::code::run_launcher_if_requested`"
             .to_owned()
     })
 }

@@ -7,7 +7,7 @@ use super::{CodeError, data_paths, store};
 use crate::{
     Config,
     config::policy::code::{AcceptanceRule, AcceptedCode, CodePolicy},
-    consent,
+    site::consent,
 };
 use serde::Serialize;
 use spec::RunSpec;

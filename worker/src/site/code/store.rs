@@ -1,7 +1,7 @@
 //! Keeps received code as `code/archives/DIGEST.txt` in the state directory. Nothing here unpacks or executes it.
 
 use super::{folder, newest_first};
-use crate::{Config, config::policy::code::CodePolicy, consent};
+use crate::{Config, config::policy::code::CodePolicy, site::consent};
 use bundle::Bundle;
 use std::{error::Error, fs, io::Write, path::PathBuf};
 

@@ -2,9 +2,9 @@
 
 use super::{ConsentReview, ReviewState, store::ConsentStore};
 use crate::Config;
-use proto::{current, internal::CLAIMED_SITES, names::RunId};
+use proto::{CLAIMED_SITES, v1};
 use serde::{Deserialize, Serialize};
-use spec::{escape_control_characters, project};
+use spec::{escape_control_characters, names::RunId, project};
 
 /// The most characters that are kept of a name.
 const NAME_CHARS: usize = 200;
@@ -25,7 +25,7 @@ pub struct RunClaims {
 }
 
 /// Stores the claims of an offer, or removes earlier ones if it has none.
-pub(crate) fn record_claims(config: &Config, run: &RunId, claims: Option<current::RunClaims>) {
+pub(crate) fn record_claims(config: &Config, run: &RunId, claims: Option<v1::RunClaims>) {
     let shorten = |name: &String| name.chars().take(NAME_CHARS).collect();
     let claims = claims.map(|claims| RunClaims {
         submitter: shorten(&claims.submitter),
@@ -40,7 +40,6 @@ pub(crate) fn record_claims(config: &Config, run: &RunId, claims: Option<current
 
 impl ConsentReview {
     /// Returns the coordinator's claims: the current ones, or else those that the owner decided on.
-    #[doc(hidden)]
     pub fn claims(&self, config: &Config) -> Option<RunClaims> {
         let store = ConsentStore::new(&config.state_dir);
         let decided = || store.decision(&self.run).ok()??.claims;
@@ -48,7 +47,6 @@ impl ConsentReview {
     }
 
     /// Returns the purpose, the project, the submitter, the other sites and the result, each with a label and its source.
-    #[doc(hidden)]
     pub fn background(&self, config: &Config) -> Vec<(&'static str, String)> {
         let claimed = if self.spec.pipeline().has_peers() { "the proposing peer" } else { "the coordinator" };
         let claimed = format!("according to {claimed}");

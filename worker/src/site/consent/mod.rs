@@ -26,7 +26,6 @@ mod verdict;
 pub use crate::config::submitters::check_submitters;
 pub(crate) use claims::record_claims;
 pub(crate) use offers::RunOffers;
-#[doc(hidden)]
 pub use review::refuse_with_reason;
 pub use review::{ConsentReview, ReviewError, ReviewState, Submitter, approve, list, refuse};
 pub use store::{DecisionRecord, StoreError};
@@ -35,11 +34,13 @@ pub(crate) use terms::{other_weights, record_end, record_job, record_weight_mism
 pub(crate) use verdict::ConsentVerdict;
 
 use crate::{
-    Config, code,
+    Config,
     config::policy::{AllowedRuns, code::CodePolicy},
+    site::code,
 };
 use causes::{Code, Message, PublicMessage};
-use proto::{approval::covers, names::RunId, spec::RunSpec, v1::RunSignature};
+use proto::{approval::covers, v1::RunSignature};
+use spec::{RunSpec, names::RunId};
 use store::{ConsentRequest, ConsentStore};
 use verdict::decide;
 
@@ -111,7 +112,7 @@ pub(crate) fn offer_to_peer(
     spec: &RunSpec,
     signature: Option<RunSignature>,
 ) -> ConsentVerdict {
-    if let Err(refusal) = crate::admission::check_run_on(spec::plan::Target::Peer, config, spec) {
+    if let Err(refusal) = crate::site::admission::check_run_on(spec::plan::Target::Peer, config, spec) {
         return ConsentVerdict::Refused(refusal.message());
     }
     if is_required(config) {

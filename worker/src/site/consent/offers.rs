@@ -7,14 +7,13 @@ use super::{
     verdict::{ConsentVerdict, check_signature},
 };
 use crate::{
-    Config, admission,
+    Config,
     message::RunOffer,
     session::{ConsentWork, SessionEvent},
+    site::admission,
 };
-use proto::{
-    names::RunId,
-    v1::{ApprovalState, OfferAnswer},
-};
+use proto::v1::{ApprovalState, OfferAnswer};
+use spec::names::RunId;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -63,7 +62,7 @@ impl RunOffers {
             // The owner is not asked about a run that exceeds the budget. A known run is checked at each job instead.
             if matches!(self.store.decision(&run), Ok(None))
                 && self.store.request(&run).is_none()
-                && let Ok(Some(cost)) = crate::budget::preview(&self.config, run.as_str(), &spec)
+                && let Ok(Some(cost)) = crate::site::budget::preview(&self.config, run.as_str(), &spec)
                 && let Some(refusal) = cost.refusal
             {
                 return Err(refusal);

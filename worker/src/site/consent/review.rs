@@ -11,8 +11,9 @@ use crate::{
     config::policy::{ResolvedPolicy, SitePolicy},
 };
 use platform::access::account;
-use proto::{approval::covers, names::RunId, spec::RunSpec};
+use proto::approval::covers;
 use serde::Serialize;
+use spec::{RunSpec, names::RunId};
 use std::path::PathBuf;
 
 /// A request to join a run, as shown to the site owner.
@@ -58,7 +59,6 @@ impl ConsentReview {
     }
 
     /// Refuses this request in the console, with a reason that may be empty.
-    #[doc(hidden)]
     pub fn refuse_in_console(
         &self,
         config: &Config,

@@ -3,16 +3,15 @@
 use super::summary::quote;
 use crate::{
     Config,
-    budget::{BudgetPreview, preview},
-    custom_algorithms::{digest, peer_digest},
-    disclosures::Description,
+    config::custom_algorithms::{digest, peer_digest},
+    site::{
+        budget::{BudgetPreview, preview},
+        disclosures::Description,
+    },
 };
-use algorithms::internal::client_numbers::{EXAMPLES, LOSS, START_LOSS, reads, uploaded};
+use algorithms::custom::client_numbers::{EXAMPLES, LOSS, START_LOSS, reads, uploaded};
 use data::{AnalysisTables, DataSource};
-use proto::{
-    names::RunId,
-    spec::{ColumnSelection, RunSpec, pretrained::is_pretrained},
-};
+use spec::{ColumnSelection, RunSpec, names::RunId, pretrained::is_pretrained};
 
 /// Names the columns that the run file leaves open, and the person column.
 pub(super) fn columns(config: &Config, spec: &RunSpec) -> Vec<String> {

@@ -5,11 +5,9 @@
 
 use super::claims::RunClaims;
 use platform::access::{give_file_to_owner, give_path_to_owner};
-use proto::{
-    digest::Digest, limits::MESSAGE_BYTES, names::RunId, signature::SignedWeights, spec::RunSpec,
-    v1::RunSignature,
-};
+use proto::{digest::Digest, limits::MESSAGE_BYTES, signature::SignedWeights, v1::RunSignature};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use spec::{RunSpec, names::RunId};
 use std::{
     collections::BTreeMap,
     fmt::Display,
@@ -97,7 +95,6 @@ pub struct DecisionRecord {
     pub in_console: bool,
     /// The reason for a refusal, which is sent to the coordinator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[doc(hidden)]
     pub reason: Option<String>,
 }
 

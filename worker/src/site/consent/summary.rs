@@ -6,11 +6,13 @@
 use super::{review_details, study};
 use crate::{
     Config,
-    admission::{JobKind, allows_kind},
     config::policy::ResolvedPolicy,
-    disclosures::Description,
     session::planned_jobs::{asks_for_scores, asks_for_weights},
-    site::record_counting,
+    site::{
+        admission::{JobKind, allows_kind},
+        disclosures::Description,
+        record_counting,
+    },
 };
 use algorithms::evaluation::ScorePolicy;
 use data::{DataSource, TableOptions};
@@ -18,7 +20,7 @@ use privacy::{
     PrivacySpec, PrivacyUnit,
     spec::{MechanismKind, NoiseLevel},
 };
-use proto::spec::{
+use spec::{
     ColumnSelection, ModelSpec, RunSpec,
     pretrained::{FineTuning, is_commit, is_pretrained},
     private_evaluation::PrivateEvaluation,
@@ -46,7 +48,8 @@ impl RunSummary {
         Self {
             trains: trains(spec, Wording::OWNER),
             reads: [reads(config, spec), study::definitions(spec)].concat(),
-            sends: [sends(config, spec, None, Wording::OWNER), crate::code::describe_risk(spec)].concat(),
+            sends: [sends(config, spec, None, Wording::OWNER), crate::site::code::describe_risk(spec)]
+                .concat(),
         }
     }
 
@@ -61,7 +64,7 @@ impl RunSummary {
             sends: [
                 sends(config, spec, review_details::cost(config, review.run.as_str(), spec), Wording::OWNER),
                 review_details::custom_algorithm(config, &review.run, spec),
-                crate::code::describe_risk(spec),
+                crate::site::code::describe_risk(spec),
             ]
             .concat(),
         }
@@ -73,7 +76,7 @@ impl RunSummary {
         let mut config = Config::new("site".parse().expect("a valid name"));
         config.datasets.insert(spec.data.name.clone(), DataSource::Table(data::TableSource::default()));
         let sends =
-            [sends(&config, spec, None, Wording::SUBMITTER), crate::code::describe_risk(spec)].concat();
+            [sends(&config, spec, None, Wording::SUBMITTER), crate::site::code::describe_risk(spec)].concat();
         Self { trains: trains(spec, Wording::SUBMITTER), reads: Vec::new(), sends }
     }
 }
@@ -151,7 +154,7 @@ fn fine_tuning_settings(mut model: FineTuning) -> Vec<String> {
 fn reads(config: &Config, spec: &RunSpec) -> Vec<String> {
     if let Some(model) = spec.external().filter(|_| !is_pretrained(spec)) {
         let mut lines = vec![match spec::code::digest(spec) {
-            Some(_) => crate::code::describe_access(config, spec),
+            Some(_) => crate::site::code::describe_access(config, spec),
             None => format!("Whatever your program for the model {} loads.", quote(&model.name)),
         }];
         if !model.options.is_empty() {
@@ -188,7 +191,7 @@ fn reads(config: &Config, spec: &RunSpec) -> Vec<String> {
         lines.extend(fine_tuning_settings(model));
         return lines;
     }
-    match (spec.data.schema.as_ref().map(proto::spec::schema::Schema::content), source) {
+    match (spec.data.schema.as_ref().map(spec::schema::Schema::content), source) {
         (Some(SchemaContent::Table(table)), _) => {
             let keys = if let DataSource::Table(table) = source { Some(&table.keys) } else { None };
             let columns: Vec<String> =
@@ -211,7 +214,7 @@ fn analysed_columns(selection: &ColumnSelection, spec: &RunSpec, source: &DataSo
     let keys = if let DataSource::Table(table) = source { Some(&table.keys) } else { None };
     let rows =
         if spec::Cohort::for_run(spec).filters().is_empty() { "All rows" } else { "The filtered rows" };
-    let reads_test = spec::internal::ContentSplit::for_run(spec).is_some()
+    let reads_test = spec::held_out::ContentSplit::for_run(spec).is_some()
         && matches!(source, DataSource::Table(data::TableSource { test: Some(_), .. }));
     let rows = if reads_test { format!("{rows}, also in your `test` table,") } else { rows.to_owned() };
     let names: Vec<String> = if let Some(columns) = Description::from_run_file(spec).columns {
@@ -318,7 +321,7 @@ fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>, wording: Wo
                 .to_owned(),
         );
     }
-    if !spec::internal::survey::ranges(spec).is_empty() {
+    if !spec::survey::ranges(spec).is_empty() {
         lines.push("Statistics, with noise: each column's number of values, and each number's mean and spread. The run's ε includes them.".to_owned());
     }
     let is_compared =
@@ -391,7 +394,7 @@ fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>, wording: Wo
 fn peer_messages(config: &Config, spec: &RunSpec, wording: Wording) -> Vec<String> {
     let mut lines =
         if spec.pipeline().is_gossip() { mixed_models(config, spec) } else { summed_updates(spec, wording) };
-    if spec::internal::shares_scores(spec) {
+    if spec::peer_sum::shares_scores(spec) {
         lines.push(format!(
             "{} The other members receive them (`evaluation.share_scores`).",
             scores(config, spec, wording)
@@ -425,7 +428,7 @@ fn summed_updates(spec: &RunSpec, wording: Wording) -> Vec<String> {
         .to_owned(),
         "Sums of the members' updates, and the model and its optimiser's state to a member that joins or returns. Every member receives each round's model.".to_owned(),
     ];
-    if !is_private || spec::internal::weights_private_sites(spec) {
+    if !is_private || spec::private::weights_private_sites(spec) {
         lines.push("The number of training records, to the members that add up the updates.".to_owned());
     }
     lines
@@ -493,7 +496,7 @@ fn protection(spec: &RunSpec, wording: Wording) -> String {
     };
     let masks = if spec.pipeline().is_masked() {
         format!("Updates are masked: the coordinator sees only sums of at least {}.", spec.required_updates())
-    } else if spec::internal::weights_private_sites(spec) {
+    } else if spec::private::weights_private_sites(spec) {
         "Updates are not masked, and state the number of training records or people.".to_owned()
     } else if spec.has_local_noise() {
         "Updates are not masked.".to_owned()
@@ -517,7 +520,7 @@ fn guarantee(config: &Config, spec: &RunSpec, privacy: &PrivacySpec, wording: Wo
     let unit = protected_unit(config, spec, wording);
     let amount = match privacy.noise() {
         NoiseLevel::Epsilon(epsilon) => format!("ε = {epsilon}"),
-        NoiseLevel::Multiplier(multiplier) => match spec::internal::run_epsilon(spec) {
+        NoiseLevel::Multiplier(multiplier) => match spec::guarantee::run_epsilon(spec) {
             Some(epsilon) => format!("ε = {:.2}", (epsilon * 100.0).ceil() / 100.0),
             None => format!("noise multiplier {} (the run file sets no limit on ε)", multiplier.get()),
         },

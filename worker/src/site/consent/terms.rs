@@ -8,18 +8,16 @@ use super::{
 };
 use crate::{
     Config,
-    admission::JobKind,
     config::policy::{RequiredTerm, ResolvedPolicy},
-    site::unix_time,
+    site::{admission::JobKind, unix_time},
 };
 use causes::PublicMessage;
-use platform::internal::lock;
+use platform::sync::lock;
 use proto::{
     digest::Digest,
-    names::RunId,
     signature::{SignatureTerms, SignedWeights},
-    spec::RunSpec,
 };
+use spec::{RunSpec, names::RunId};
 use std::sync::Mutex;
 
 /// Offers and jobs are handled on different threads, which must not both find an id unused.

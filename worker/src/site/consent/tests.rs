@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::{
-    admission::JobKind,
     config::policy::SitePolicy,
     message::RunOffer,
     session::{ConsentWork, SessionEvent},
+    site::admission::JobKind,
 };
 use identity::SigningKey;
 use proto::v1::ApprovalState;

@@ -4,9 +4,8 @@ use super::store::ConsentDecision;
 use crate::config::policy::{ResolvedPolicy, SitePolicy};
 use causes::{Code, PublicMessage};
 use identity::SubmitterKey;
-use proto::{
-    approval::covers, limits::SIGNED_SPEC_BYTES, signature::SignatureTerms, spec::RunSpec, v1::RunSignature,
-};
+use proto::{approval::covers, limits::SIGNED_SPEC_BYTES, signature::SignatureTerms, v1::RunSignature};
+use spec::RunSpec;
 use std::fmt::Display;
 
 /// Whether the site takes part in a run.

@@ -8,7 +8,7 @@ use proto::digest::Digest;
 use serde::{Serialize, de::DeserializeOwned};
 use spec::{RunSpec, names::RunId};
 use std::{fs, path::Path};
-use training::internal::SiteComparison;
+use training::comparison::SiteComparison;
 
 const EVALUATIONS: &str = "evaluations";
 const COMPARISON: &str = "comparison.json";
@@ -56,7 +56,6 @@ impl SiteResults {
 
     /// Returns the evaluation of the site's model on its own held-out rows, and its round. Until a model has arrived, it is
     /// the latest one. `rounds` holds the run's metrics.
-    #[doc(hidden)]
     pub fn evaluation_at_site(
         &self,
         run: &SiteRun,
@@ -72,14 +71,12 @@ impl SiteResults {
     }
 
     /// Returns the stored comparison, unless another model has arrived since it was made.
-    #[doc(hidden)]
     pub fn comparison(&self, run: &SiteRun) -> Option<SiteComparison> {
         let (model, comparison): (Option<Digest>, _) = read(&self.folder.join(&run.id).join(COMPARISON))?;
         (model == run.shared.as_ref().map(|model| model.digest)).then_some(comparison)
     }
 
     /// Stores the comparison of a run's model.
-    #[doc(hidden)]
     pub fn keep_comparison(&self, run: &SiteRun, comparison: &SiteComparison) -> Result<(), ResultsError> {
         let path = self.folder.join(&run.id).join(COMPARISON);
         write(&path, &(run.shared.as_ref().map(|model| model.digest), comparison))

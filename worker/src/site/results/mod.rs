@@ -216,7 +216,6 @@ impl SiteResults {
     }
 
     /// Reads the result of an analysis. Returns `None` for any other run.
-    #[doc(hidden)]
     pub fn report(&self, run: &SiteRun) -> Result<Option<analyses::Report>, ResultsError> {
         let path = self.folder.join(&run.id).join(REPORT);
         match fs::read(&path) {
@@ -240,7 +239,6 @@ impl SiteResults {
     }
 
     /// Returns the summary of a run's result, with this site's own rows and warnings.
-    #[doc(hidden)]
     pub fn summary(&self, run: &SiteRun) -> ResultSummary {
         let read = |name| fs::read_to_string(self.folder.join(&run.id).join(name)).unwrap_or_default();
         // Peers of older releases stored only sentences.
@@ -280,13 +278,11 @@ impl SiteResults {
     }
 
     /// Returns the pooled evaluation of a decentralised run's final model.
-    #[doc(hidden)]
     pub fn evaluation(&self, run: &SiteRun) -> Option<EvaluationSummary> {
         serde_json::from_slice(&fs::read(self.folder.join(&run.id).join(EVALUATION)).ok()?).ok()
     }
 
     /// Returns the digest of the model that a run started from, if the site trained in its first round.
-    #[doc(hidden)]
     pub fn first_model(&self, run: &SiteRun) -> Option<Digest> {
         serde_json::from_slice(&fs::read(self.folder.join(&run.id).join(FIRST_MODEL)).ok()?).ok()
     }
@@ -302,7 +298,6 @@ impl SiteResults {
     }
 
     /// Returns the run file of the last job that this site admitted.
-    #[doc(hidden)]
     pub fn run_file(&self, run: &SiteRun) -> Result<spec::RunSpec, ResultsError> {
         spec::RunSpec::from_json(&run.spec)
             .map_err(|error| ResultsError::damaged(&self.folder.join(&run.id).join(RECORD), error))

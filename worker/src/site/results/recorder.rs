@@ -16,10 +16,9 @@ use proto::{
     digest::Digest,
     model::ModelError,
     model_file::{self, ModelValues, PERSONALISED_FOR, RUN_FILE},
-    names::RunId,
-    spec::{ExternalModel, ModelSpec, RunSpec},
     v1::{ExportHeader, VectorRef},
 };
+use spec::{ExternalModel, ModelSpec, RunSpec, names::RunId};
 use std::{
     collections::BTreeMap,
     fs::{self, File},
@@ -96,7 +95,7 @@ impl ResultRecorder {
         let is_same = |known: &SiteRun| {
             let trains_alike = |mut old: RunSpec| {
                 // A survey of scales replaces the schema within one run.
-                if spec::internal::survey::is_pending(&old) {
+                if spec::survey::is_pending(&old) {
                     old.data.schema.clone_from(&spec.data.schema);
                 }
                 (&old.model, &old.data, &old.algorithm, &old.analysis, old.seed)
@@ -350,7 +349,7 @@ impl ResultRecorder {
             ..model_file::describe(run.as_str(), spec, &parts.tensors, parts.file.clone())
         };
         let mut notes =
-            Vec::from_iter(spec::internal::model_guarantee(spec).map(|it| ("privacy", it.to_string())));
+            Vec::from_iter(spec::guarantee::model_guarantee(spec).map(|it| ("privacy", it.to_string())));
         if spec.external().is_none() {
             notes.push((RUN_FILE, spec.to_json()));
         }

@@ -6,11 +6,8 @@ use crate::{
     client_state::ClientStateStore,
     message::{FinalModel, RemoteVector},
 };
-use proto::{
-    model::{ConstantTensor, ModelParts},
-    names::RunId,
-    spec::RunSpec,
-};
+use proto::model::{ConstantTensor, ModelParts};
+use spec::{RunSpec, names::RunId};
 use std::sync::Arc;
 
 fn run() -> RunId {

@@ -22,7 +22,7 @@ use crate::{
 use futures::{StreamExt, stream};
 use page::peers::PeersView;
 use peer_view::{PeerAddress, PeerView};
-use proto::current::PeerStatusReply;
+use proto::v1::PeerStatusReply;
 use std::{
     collections::BTreeMap,
     io::{IsTerminal, Write},

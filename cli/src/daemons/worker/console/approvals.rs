@@ -1,11 +1,13 @@
 //! The pages on which the owner reviews runs and decides on them.
 
 use super::{Answer, ConsoleState, CsrfToken, FORM_BYTES, SiteConsole, code};
-use crate::daemons::worker::approval::{REASON_CHARS, local_findings, parse_reason, run_summary};
-use crate::{daemons::worker::approval::signature_text, table};
+use crate::{
+    daemons::worker::approval::{REASON_CHARS, local_findings, parse_reason, run_summary, signature_text},
+    table,
+};
 use ::worker::{
     Config,
-    consent::{self, ConsentReview, ReviewError, ReviewState, RunSummary},
+    site::consent::{self, ConsentReview, ReviewError, ReviewState, RunSummary},
 };
 use axum::{
     Extension,
@@ -13,7 +15,7 @@ use axum::{
     http::{StatusCode, Uri},
     response::Redirect,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use page::{
     console::{Form, Refusal},
     html::{
@@ -39,7 +41,7 @@ fn refusal(error: &ReviewError) -> Refusal {
     }
 }
 
-fn state_badge(state: ReviewState) -> Markup {
+fn state_badge(state: ReviewState) -> Html {
     let tone = match state {
         ReviewState::Pending => Tone::Open,
         ReviewState::Approved => Tone::Good,
@@ -68,7 +70,7 @@ pub(super) async fn overview(State(console): ConsoleState, uri: Uri) -> Answer {
         .await
 }
 
-fn lists(config: &Config, reviews: &[ConsentReview], query: &Form) -> Result<Markup, Refusal> {
+fn lists(config: &Config, reviews: &[ConsentReview], query: &Form) -> Result<Html, Refusal> {
     let link = |review: &ConsentReview| format!("./requests/{}", review.id);
     let (pending, decided): (Vec<_>, Vec<_>) =
         reviews.iter().partition(|review| review.state == ReviewState::Pending);
@@ -164,7 +166,7 @@ fn review_page(
     let RunSummary { trains, reads, sends } = run_summary(&console.site, config, review)?;
     let list = |lines: &[String]| html! { ul { @for line in lines { li { (with_code(line)) } } } };
     let settings = serde_json::from_str(&review.spec.to_json()).unwrap_or_default();
-    let delivered = ::worker::code::review(config, &review.spec);
+    let delivered = ::worker::site::code::review(config, &review.spec);
     let can_be_read = delivered.as_ref().is_none_or(|code| code.changes.is_ok());
     let [obstacles, differences] = local_findings(config, review);
     let title = format!("Run {}", review.run);

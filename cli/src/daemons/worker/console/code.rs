@@ -4,8 +4,10 @@ use super::{Answer, ConsoleState, CsrfToken, FORM_BYTES};
 use crate::table;
 use ::worker::{
     Config,
-    code::{self, CodeReview, RunLog},
-    consent::{self, ReviewState},
+    site::{
+        code::{self, CodeReview, RunLog},
+        consent::{self, ReviewState},
+    },
 };
 use axum::{
     Extension,
@@ -14,7 +16,7 @@ use axum::{
     response::Redirect,
 };
 use bundle::{Change, FileChange, LineKind, Review};
-use maud::{Markup, html};
+use maud::{Html, html};
 use page::{
     console::{Form, Refusal},
     html::{
@@ -24,7 +26,7 @@ use page::{
 };
 
 /// Renders the code of a run for its review.
-pub(super) fn review_section(review: &CodeReview) -> Markup {
+pub(super) fn review_section(review: &CodeReview) -> Html {
     html! {
         section class="card" id="code" {
             h2 { "Delivered code" }
@@ -38,7 +40,7 @@ pub(super) fn review_section(review: &CodeReview) -> Markup {
     }
 }
 
-fn differences(review: &Review) -> Markup {
+fn differences(review: &Review) -> Html {
     html! {
         dl {
             dt { "compared with" }
@@ -55,7 +57,7 @@ fn differences(review: &Review) -> Markup {
     }
 }
 
-fn file_diff(file: &FileChange) -> Markup {
+fn file_diff(file: &FileChange) -> Html {
     let tone = match file.change {
         Change::Added => Tone::Good,
         Change::Removed => Tone::Bad,
@@ -118,7 +120,7 @@ pub(super) async fn overview(State(console): ConsoleState, Extension(csrf): Exte
     .await
 }
 
-fn log_state(log: &RunLog) -> Markup {
+fn log_state(log: &RunLog) -> Html {
     if log.is_queued { badge(Tone::Open, "queued for release") } else { badge(Tone::Neutral, "at this site") }
 }
 

@@ -7,25 +7,25 @@ use crate::{
 };
 use ::worker::{
     Config,
-    results::{SiteResults, SiteRun, SiteRunState},
+    site::results::{SiteResults, SiteRun, SiteRunState},
 };
 use axum::{
     extract::{Path, Request, State},
     response::Redirect,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use page::html::{
     csrf_field,
     widgets::{Tone, notice},
 };
-use platform::internal::lock;
+use platform::sync::lock;
 use spec::schema::SchemaContent;
 use std::{
     collections::BTreeMap,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, Mutex},
 };
-use training::internal::SiteComparison;
+use training::comparison::SiteComparison;
 
 #[derive(Debug, Clone)]
 enum Attempt {
@@ -72,10 +72,11 @@ impl Comparisons {
         results: &SiteResults,
         result: &SiteResult<'_>,
         csrf_token: &str,
-    ) -> (Markup, bool) {
+    ) -> (Html, bool) {
         let SiteResult { run, spec, report, .. } = result;
         let has_model = report.as_ref().map_or(run.shared.is_some(), |report| {
-            report.model.is_some() && analyses::internal::ModelEvaluation::from_report(report).is_some()
+            report.model.is_some()
+                && analyses::report::evaluation::ModelEvaluation::from_report(report).is_some()
         });
         if !has_model || run.state != SiteRunState::Finished || spec.pipeline().is_evaluation() {
             return (html! {}, false);

@@ -148,7 +148,7 @@ pub(super) fn main(ConsoleArgs { listen, approver, site, life }: ConsoleArgs) ->
     if !state_dir.is_dir() {
         return Err(CommandError::new(
             FailureCode::NotFound,
-            ::worker::consent::ReviewError::NoStateDir(state_dir),
+            ::worker::site::consent::ReviewError::NoStateDir(state_dir),
         ));
     }
     lifecycle::runtime()?.block_on(async {

@@ -5,10 +5,15 @@ use crate::{
     daemons::worker::history::{HEADINGS, is_of_run, row},
     table,
 };
-use ::worker::disclosures::{DisclosureEntry, DisclosureKind};
-use ::worker::{Config, disclosures::DisclosureLog, ledger::PrivacyLedgers};
+use ::worker::{
+    Config,
+    site::{
+        disclosures::{DisclosureEntry, DisclosureKind, DisclosureLog},
+        ledger::PrivacyLedgers,
+    },
+};
 use axum::{extract::State, http::Uri};
-use maud::{Markup, html};
+use maud::{Html, html};
 use page::{
     console::{Form, Refusal},
     html::{
@@ -18,8 +23,7 @@ use page::{
     view::ListPage,
 };
 use privacy::accountants::report;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of disclosures per page.
 const DISCLOSURES: usize = 100;
@@ -46,7 +50,7 @@ fn history_page(config: &Config, query: &Form) -> Result<Page, Refusal> {
     let part = ListPage::new(groups, query.get("page").parse().unwrap_or(1), DISCLOSURES);
     let shown = &part.items;
     let rows = shown.iter().map(|(entry, count)| {
-        let mut cells: Vec<Markup> = row(entry, &log.describe(entry).unwrap_or_default())
+        let mut cells: Vec<Html> = row(entry, &log.describe(entry).unwrap_or_default())
             .iter()
             .map(|cell| html! { (cell) })
             .collect();
@@ -120,7 +124,7 @@ pub(super) async fn budgets(State(console): ConsoleState) -> Answer {
         let ledgers = PrivacyLedgers::open(&config.state_dir).map_err(Refusal::internal)?;
         let charged = ledgers.journals().map(privacy::PrivacyJournal::dataset);
         let names: BTreeSet<&str> = config.budgets.keys().map(String::as_str).chain(charged).collect();
-        let cards: Vec<Markup> = names.iter().map(|name| budget_card(&config, &ledgers, name)).collect::<Result<_, _>>()?;
+        let cards: Vec<Html> = names.iter().map(|name| budget_card(&config, &ledgers, name)).collect::<Result<_, _>>()?;
         let body = html! {
             (introduction("Privacy budgets", "The differential privacy cost of all runs, for each data set."))
             @if cards.is_empty() { (empty("This site has no privacy budget, and no private run has used its data. Set budgets under `[budgets]` in the worker's configuration.")) }
@@ -131,7 +135,7 @@ pub(super) async fn budgets(State(console): ConsoleState) -> Answer {
     .await
 }
 
-fn budget_card(config: &Config, ledgers: &PrivacyLedgers, name: &str) -> Result<Markup, Refusal> {
+fn budget_card(config: &Config, ledgers: &PrivacyLedgers, name: &str) -> Result<Html, Refusal> {
     let journal = ledgers.journal(name);
     let status = journal
         .map(|journal| ledgers.status(journal))

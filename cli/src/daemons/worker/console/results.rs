@@ -1,23 +1,23 @@
 //! The pages with the site's own metrics and final models.
 
 use super::{Answer, ConsoleState, CsrfToken};
-use crate::run::analysis_report::ReportFile;
 use crate::{
     daemons::worker::{
         delivered::SiteResult,
         results::{LocalRuns, RUN_HEADINGS, metrics_rows, run_row, why_no_model},
     },
+    run::analysis_report::ReportFile,
     table,
     terminal::exit::CommandError,
 };
-use ::worker::results::{ModelKind, SiteMetrics, SiteRunState};
+use ::worker::site::results::{ModelKind, SiteMetrics, SiteRunState};
 use analyses::report::{Cell, Table};
 use axum::{
     Extension,
     extract::{Path, State},
     http::{StatusCode, Uri},
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use page::{
     console::{Form, Refusal, csv_download, download},
     html::{
@@ -89,7 +89,7 @@ pub(super) async fn run(
                 (result.model().render())
                 (comparison)
                 @match &result.report {
-                    Some(report) => { div class="card" { (page::internal::report_below_result(report)) } }
+                    Some(report) => { div class="card" { (page::html::analysis::report_below_result(report)) } }
                     None => { (rounds_table(&result, &uri)) }
                 }
             };
@@ -98,7 +98,7 @@ pub(super) async fn run(
         .await
 }
 
-fn title(SiteResult { run, spec, report, .. }: &SiteResult<'_>) -> Markup {
+fn title(SiteResult { run, spec, report, .. }: &SiteResult<'_>) -> Html {
     let link = |file: &str, label: &str, is_primary: bool| {
         html! { a.button.primary[is_primary] href={ "./" (run.id) "/" (file) } { (label) } }
     };
@@ -127,7 +127,7 @@ fn title(SiteResult { run, spec, report, .. }: &SiteResult<'_>) -> Markup {
     heading(&run.id, &details, &downloads)
 }
 
-fn model_notices(SiteResult { run, .. }: &SiteResult<'_>) -> Markup {
+fn model_notices(SiteResult { run, .. }: &SiteResult<'_>) -> Html {
     let untrained =
         run.personal.as_ref().or(run.shared.as_ref()).and_then(|model| untrained_warning(&model.untrained));
     html! {
@@ -138,7 +138,7 @@ fn model_notices(SiteResult { run, .. }: &SiteResult<'_>) -> Markup {
 }
 
 /// Renders the evaluated rounds, or all of them if the query asks for that.
-fn rounds_table(SiteResult { run, rounds, .. }: &SiteResult<'_>, uri: &Uri) -> Markup {
+fn rounds_table(SiteResult { run, rounds, .. }: &SiteResult<'_>, uri: &Uri) -> Html {
     let query = Form::from_query(uri);
     let evaluated: Vec<SiteMetrics> =
         rounds.iter().filter(|line| line.predictions.is_some()).cloned().collect();

@@ -8,8 +8,8 @@ use crate::{
     terminal::exit::{CommandError, FailureCode},
 };
 use proto::{
-    current::{Page, RunState},
     health::{HealthCheckRequest, HealthClient, is_serving},
+    v1::{Page, RunState},
 };
 use std::{net::SocketAddr, path::PathBuf, time::Instant};
 use tempfile::TempDir;
@@ -108,7 +108,7 @@ impl MeasuredCoordinator {
             step,
             seconds: start.0.elapsed().as_secs_f64() / f64::from(count),
             cpu_seconds: (self.now().1 - start.1) / f64::from(count),
-            resident_bytes: self.id().and_then(page::process::resident_memory),
+            resident_bytes: self.id().and_then(platform::system::resident_memory),
         });
     }
 

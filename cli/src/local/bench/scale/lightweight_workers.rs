@@ -7,13 +7,13 @@ use crate::terminal::exit::CommandError;
 use futures::{StreamExt, channel::mpsc, stream};
 use proto::{
     chunk::{bytes_of, chunks},
-    current::{
+    digest::Digest,
+    limits::{HEARTBEAT, STREAMS_PER_CONNECTION},
+    v1::{
         Assignment, ElementType, FetchRequest, Heartbeat, Hello, Outcome, UploadHeader, UploadRequest,
         VectorShape, WorkerMessage, coordinator_message, fleet_client::FleetClient, upload_reply,
         upload_request, worker_message::Body,
     },
-    digest::Digest,
-    limits::{HEARTBEAT, STREAMS_PER_CONNECTION},
 };
 use std::sync::{
     Arc,

@@ -5,7 +5,7 @@ use super::{
 };
 use crate::{client::CoordinatorTarget, run, runtime::lifecycle, terminal::exit::CommandError};
 use coordinator::store::Store;
-use proto::current::{Page, RunCommand};
+use proto::v1::{Page, RunCommand};
 use std::{path::Path, sync::Arc};
 
 /// The number of workers and of rounds in each stored run.

@@ -7,7 +7,7 @@ use super::{
     run_file,
 };
 use crate::{local::bench::cluster::start_relay, runtime::lifecycle, terminal::exit::CommandError};
-use proto::current::{Page, RunCommand};
+use proto::v1::{Page, RunCommand};
 use std::time::Duration;
 
 /// Measures how the coordinator's costs grow with the number of workers behind relays.

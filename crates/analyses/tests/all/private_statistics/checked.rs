@@ -2,7 +2,8 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use analyses::{
-    Analysis, Cache, Columns, RecordPrivacy, Report, State, Step, internal::build_checked, study::Study,
+    Analysis, Cache, Columns, RecordPrivacy, Report, State, Step,
+    study::{Study, checked::build_checked},
 };
 use serde_json::{Value, json};
 

@@ -68,7 +68,7 @@ fn alter(question: &Question, is_regression: bool, random: &mut Random) -> Quest
                 *value = random.pick(&choices);
             }
         }
-        body = postcard::to_stdvec(&decoded).expect("plain data can be serialised");
+        body = postcard::to_vec(&decoded).expect("plain data can be serialised");
     } else if share > 0.0 {
         let at = (random.uniform() * body.len() as f64) as usize;
         body[at] = (random.uniform() * 256.0) as u8;

@@ -3,8 +3,8 @@
 
 use analyses::{
     Analysis, Cache, Column, Columns, Question, RecordPrivacy, Report, State, Step,
-    internal::{ModelEvaluation, build_checked},
-    study::Study,
+    report::evaluation::ModelEvaluation,
+    study::{Study, checked::build_checked},
 };
 use serde_json::{Value, json};
 

@@ -177,7 +177,7 @@ impl TableColumns {
                     .filter(|value| !is_shifted && (value.is_some() || categories.is_none() || is_missing()));
                 *unmatched += usize::from(value.is_none());
                 let number = |value: Option<f64>| value.filter(|x| x.is_finite()).unwrap_or(f64::NAN);
-                values.push(value.map_or(analyses::internal::UNREADABLE, number));
+                values.push(value.map_or(analyses::columns::UNREADABLE, number));
             }
         }
         for (column, _, _, unmatched) in bound {
@@ -224,7 +224,6 @@ impl AnalysisTables {
     ///
     /// # Errors
     /// Those of [`Self::open`].
-    #[doc(hidden)]
     pub fn read_and_retain<T>(source: &DataSource, read: impl FnOnce(&Self) -> T) -> Result<T, DataError> {
         super::retained::read_and_retain(source, read)
     }
@@ -268,7 +267,6 @@ impl AnalysisTables {
     }
 
     /// Describes the columns with all their values, however rare. The result must stay at the site.
-    #[doc(hidden)]
     pub fn describe_all_values(
         &self,
         selection: &ColumnSelection,

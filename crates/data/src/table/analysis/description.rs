@@ -57,7 +57,7 @@ pub(super) fn disclose_table(
             let name = &header.0[index];
             let is_allowed = refuse_excluded(keys, name, label == Some(index), name).is_ok();
             if name.is_empty()
-                || analyses::internal::is_row_filter(name)
+                || analyses::study::row_filter::is_row_filter(name)
                 || !is_allowed
                 || wanted.contains_key(&index)
             {

@@ -9,7 +9,10 @@ use crate::{
         parsing::{exact_text::unpadded, packed::word_id},
     },
 };
-use analyses::internal::{FOLDS, NO_STRATUM, stratum_key};
+use analyses::{
+    columns::FOLDS,
+    cox::local_strata::{NO_STRATUM, stratum_key},
+};
 use spec::schema::{Column, ColumnKind};
 use std::collections::BTreeMap;
 
@@ -22,7 +25,6 @@ impl AnalysisTables {
     ///
     /// # Errors
     /// Fails if that table cannot be read.
-    #[doc(hidden)]
     pub fn with_test_rows(mut self, source: &DataSource) -> Result<Self, DataError> {
         let DataSource::Table(source) = source else { return Ok(self) };
         if !source.keys.splits_by_content() {
@@ -40,7 +42,6 @@ impl AnalysisTables {
     }
 
     /// Returns each row's fold, in the row order of [`Self::into_columns`], if the run has `data.held_out`.
-    #[doc(hidden)]
     pub fn folds(&self) -> Option<Vec<u8>> {
         let each = self.tables.iter().map(|(_, _, sheet)| sheet.computed.folds.as_deref());
         Some(each.collect::<Option<Vec<_>>>()?.concat())
@@ -61,7 +62,7 @@ impl AnalysisTables {
         let declared = spec::schema::DeclaredVariables::from_spec(run);
         let is_declared =
             |name: &str| declared.get(name).is_some_and(|variable| !variable.values().is_empty());
-        all.retain(|key, _| !analyses::internal::stratum_column(key).is_some_and(is_declared));
+        all.retain(|key, _| !analyses::cox::local_strata::stratum_column(key).is_some_and(is_declared));
         all.extend(self.folds().map(|folds| (FOLDS.to_owned(), folds.into_iter().map(u64::from).collect())));
         Ok(all)
     }

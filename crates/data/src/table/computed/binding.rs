@@ -57,7 +57,6 @@ impl DataSource {
     }
 
     /// Returns a source whose categories keep the spelling of numbers, as they do in every run.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_exact_codes(mut self) -> Self {
         // Reading the table reports options that cannot be decoded.
@@ -74,9 +73,8 @@ impl DataSource {
     ///
     /// # Errors
     /// Fails if the options cannot be decoded, or if the run needs a table and the source is none.
-    #[doc(hidden)]
     pub fn with_nominal_columns(&self, spec: &RunSpec) -> Result<Self, DataError> {
-        let split = spec::internal::ContentSplit::for_run(spec);
+        let split = spec::held_out::ContentSplit::for_run(spec);
         let mut source = if split.is_some() { self.as_table() } else { self.clone() };
         if split.is_some() && !matches!(source, Self::Table(_)) {
             let expected = "`table`, because `data.held_out` needs rows and columns".to_owned();

@@ -4,14 +4,14 @@ use super::{
     inputs::TypedInput,
     plan::{Stage, TablePlan},
 };
-use crate::table::{
-    diagnostics::{declarations, missing_codes},
-    parsing::packed::word_id,
-    typing::units::is_plain_unit,
-};
 use crate::{
     disclosure::{Histogram, ReportBasis, ReportRule, hash_bytes},
-    table::{ParsedTable, TableOptions, parsing::cell},
+    table::{
+        ParsedTable, TableOptions,
+        diagnostics::{declarations, missing_codes},
+        parsing::{cell, packed::word_id},
+        typing::units::is_plain_unit,
+    },
 };
 use expressions::{Type, Value};
 use spec::schema::{ColumnRemark, InputReport, ReportedColumn, is_same_name, normalise_value};
@@ -110,10 +110,9 @@ pub(super) fn record(
                 let is_ignored = |code: &f64| uses().any(|(step, index)| !handles(step, index, *code));
                 if let Some(code) = missing_codes::candidate(sheet, slot).filter(is_ignored) {
                     let passes = |row: usize, step: &super::plan::Computation| {
-                        let own = sheet
-                            .names()
-                            .iter()
-                            .rposition(|name| *name == step.name && analyses::internal::is_row_filter(name));
+                        let own = sheet.names().iter().rposition(|name| {
+                            *name == step.name && analyses::study::row_filter::is_row_filter(name)
+                        });
                         own.is_none_or(|filter| {
                             sheet.cell_text(filter, row).is_some_and(|answer| answer == "yes")
                         })
@@ -289,9 +288,11 @@ pub(in crate::table) fn disclose_inputs(
             Report::Constants => {
                 let rare: Vec<&str> =
                     values.iter().filter(|value| !common.contains(value)).map(String::as_str).collect();
-                Some(spec::internal::rare_constants_report(name, &rare))
+                Some(spec::schema::expression_inputs::rare_constants_report(name, &rare))
             }
-            Report::Unit => common.first().map(|unit| spec::internal::unit_report(name, unit)),
+            Report::Unit => {
+                common.first().map(|unit| spec::schema::expression_inputs::unit_report(name, unit))
+            }
         };
         if let Some(column) = column {
             columns.push(column);

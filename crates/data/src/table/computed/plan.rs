@@ -100,7 +100,7 @@ impl Computation {
     pub(super) fn error(&self, problem: &str) -> TableReadError {
         match self.stage {
             Stage::Mapping => mapping_error(&self.name, problem),
-            Stage::Derived if analyses::internal::is_row_filter(&self.name) => {
+            Stage::Derived if analyses::study::row_filter::is_row_filter(&self.name) => {
                 public_error("expression", &format!("`{}`: {problem}", self.name))
             }
             Stage::Derived => public_error("expression", &format!("`data.derive.{}`: {problem}", self.name)),

@@ -31,7 +31,7 @@ pub(super) fn find(
     let is_needed = |step: &&Computation| {
         let mut inputs = steps().flat_map(|other| other.expression.columns());
         step.stage == Stage::Filter
-            || analyses::internal::is_row_filter(&step.name)
+            || analyses::study::row_filter::is_row_filter(&step.name)
             || keys.added.nominal.may_use(&step.name)
             || inputs.any(|input| normalise_name(input) == normalise_name(&step.name))
     };

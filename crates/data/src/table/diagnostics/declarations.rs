@@ -89,7 +89,7 @@ pub(in crate::table) fn warnings(sheet: &ParsedTable, keys: &ResolvedOptions) ->
 pub fn with_declarations(mut keys: TableOptions, model: &str) -> Result<TableOptions, DataError> {
     let mut added = ResolvedOptions::new(&keys).map_err(DataError::Excluded)?.added;
     added.keeps_codes = true;
-    added.is_for_older_model = spec::internal::reads_cells_by_value(model);
+    added.is_for_older_model = spec::schema::variables::reads_cells_by_value(model);
     for (name, variable) in DeclaredVariables::from_model(model).iter() {
         added.nominal.declared.extend((!variable.values().is_empty()).then(|| name.to_owned()));
         added.declarations.insert(name.to_owned(), variable.clone());

@@ -43,7 +43,7 @@ pub fn compare_with_run(source: &DataSource, spec: &RunSpec) -> Vec<String> {
     };
     let label = is_training.then_some(&table.label);
     let (own, others): (Vec<_>, Vec<_>) = columns.into_iter().partition(is_own);
-    let ranges = spec::internal::survey::ranges(spec);
+    let ranges = spec::survey::ranges(spec);
     let before = unfiltered.iter().flat_map(|all| compare_columns(all, &own, label, &ranges));
     before
         .map(|text| text + ", before the run's filters")

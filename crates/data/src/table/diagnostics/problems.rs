@@ -18,10 +18,10 @@ use crate::{
 use causes::{Code, EscapeName, Note};
 use spec::{
     ColumnRequest, ColumnRole, ColumnSelection, RunSpec,
-    internal::{Negotiation, negotiate_sites_with_notes},
     schema::{
         Column, ColumnKind, ColumnRemark, ColumnSummary, DeclaredVariable, DeclaredVariables,
-        MIN_REPORTED_ROWS, NegotiatedSchema, normalise_name,
+        MIN_REPORTED_ROWS, NegotiatedSchema, merge::negotiate_sites_with_notes, negotiation::Negotiation,
+        normalise_name,
     },
 };
 
@@ -114,7 +114,6 @@ impl AnalysisTables {
     }
 
     /// Returns the notes that concern a run with these columns. Spellings do not matter in a column with declared values.
-    #[doc(hidden)]
     pub fn run_notes(&self, spec: &RunSpec, columns: &[Column]) -> Vec<Note> {
         let declared = DeclaredVariables::from_spec(spec);
         let is_undeclared =
@@ -123,7 +122,6 @@ impl AnalysisTables {
     }
 
     /// Like [`Self::local_warnings`], as typed notes.
-    #[doc(hidden)]
     pub fn local_notes(&self, columns: &[Column]) -> Vec<Note> {
         let mut notes = Vec::new();
         for (_, name, sheet) in &self.tables {

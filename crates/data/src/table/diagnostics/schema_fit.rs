@@ -50,8 +50,8 @@ impl<'a> InputMeans<'a> {
     pub(in crate::table) fn scale_warnings(&self, place: &str) -> Vec<Note> {
         let warning = |(column, distance): (&Column, f64)| {
             let note = scale_warning(column, distance, place)?;
-            let is_declared =
-                scale(column).is_some_and(|(mean, std)| spec::internal::is_handwritten(mean, std));
+            let is_declared = scale(column)
+                .is_some_and(|(mean, std)| spec::schema::public_scale::is_handwritten(mean, std));
             Some(if is_declared || distance.abs() > POPULATION_DISTANCE {
                 note
             } else {

@@ -14,10 +14,10 @@ use crate::{
     },
 };
 use algorithms::seed::mix;
-use analyses::internal::HELD_OUT_FOLD;
+use analyses::columns::HELD_OUT_FOLD;
 use causes::{Code, Note};
 use spec::{
-    internal::ContentSplit,
+    held_out::ContentSplit,
     schema::{Schema, normalise_name, normalise_value},
 };
 use std::collections::BTreeMap;

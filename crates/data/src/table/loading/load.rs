@@ -18,13 +18,16 @@ use crate::{
         request::ReadRequest,
     },
 };
-use analyses::internal::HELD_OUT_FOLD;
+use analyses::columns::HELD_OUT_FOLD;
 use causes::{Code, EscapeName, Note, RowTally};
-use spec::escape_control_characters;
-use spec::internal::{Negotiation, ProfiledSite, TableProfile, negotiate_tables_with_notes};
-use spec::schema::{
-    ColumnSummary, MIN_REPORTED_ROWS, Schema, SchemaContent, SiteDescription, TableDescription, TableSchema,
-    negotiate_table_schema,
+use spec::{
+    escape_control_characters,
+    schema::{
+        ColumnSummary, MIN_REPORTED_ROWS, Schema, SchemaContent, SiteDescription, TableDescription,
+        TableSchema, negotiate_table_schema,
+        negotiation::{Negotiation, negotiate_tables_with_notes},
+        profiles::{ProfiledSite, TableProfile},
+    },
 };
 use std::{
     collections::BTreeMap,

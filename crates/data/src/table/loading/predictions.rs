@@ -76,7 +76,6 @@ impl InferenceTable {
     ///
     /// # Errors
     /// If the table lacks one of the model's columns.
-    #[doc(hidden)]
     pub fn from_table(rows: RawTable, schema: &Schema) -> Result<Self, DataError> {
         let RawTable { path, keys, schema: table, sheet, .. } = &rows;
         let all: Vec<u32> = (0..sheet.len() as u32).collect();
@@ -111,20 +110,14 @@ impl InferenceTable {
 
 impl RawTable {
     /// Returns whether a row is held out by the rule in the table's options.
-    #[doc(hidden)]
     pub fn is_held_out(&self, row: usize) -> bool {
-        self.sheet
-            .computed
-            .folds
-            .as_ref()
-            .is_some_and(|folds| folds[row] == analyses::internal::HELD_OUT_FOLD)
+        self.sheet.computed.folds.as_ref().is_some_and(|folds| folds[row] == analyses::columns::HELD_OUT_FOLD)
     }
 
     /// Returns the notes on how the table was read, and warns about `inputs` that do not fit the model.
     ///
     /// # Errors
     /// The same as for [`Self::inputs`].
-    #[doc(hidden)]
     pub fn check_inputs(&self, inputs: &TableColumns) -> Result<Vec<Note>, DataError> {
         let Self { path, keys, schema, sheet, .. } = self;
         let cells = map_to_schema(sheet, schema, keys, false).map_err(DataError::table(path))?.counts;
@@ -148,7 +141,6 @@ impl RawTable {
     ///
     /// # Errors
     /// If the contents are not a table.
-    #[doc(hidden)]
     pub fn from_source(
         path: &Path,
         contents: Option<Vec<u8>>,

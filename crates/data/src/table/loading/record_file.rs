@@ -186,7 +186,6 @@ impl RecordFile {
     }
 
     /// Like [`Self::notes`], as typed notes.
-    #[doc(hidden)]
     pub fn typed_notes(&self) -> &[Note] {
         &self.notes
     }

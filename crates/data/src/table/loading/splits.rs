@@ -7,8 +7,10 @@ use crate::{
 use causes::{Code, Note};
 use spec::{
     DataSpec,
-    internal::{Negotiation, ProfiledSite, negotiate_sites_with_notes},
-    schema::{NegotiatedSchema, SiteDescription},
+    schema::{
+        NegotiatedSchema, SiteDescription, merge::negotiate_sites_with_notes, negotiation::Negotiation,
+        profiles::ProfiledSite,
+    },
 };
 
 /// Loads both splits. `derive` makes the schema unless the run has one.

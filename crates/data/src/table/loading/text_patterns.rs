@@ -5,9 +5,10 @@ use crate::table::parsing::{
     cell::MISSING_VALUES,
     exact_text::{is_respelled, unpadded},
 };
-use spec::{
-    internal::{NO_WORDS, YES_WORDS, to_nfd},
-    schema::{POOLED_VALUE, binary_code, is_zero_and_one, normalise_value},
+use spec::schema::{
+    POOLED_VALUE, binary_code, is_zero_and_one,
+    normalise::{NO_WORDS, YES_WORDS, to_nfd},
+    normalise_value,
 };
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -8,12 +8,12 @@ use crate::{
 use algorithms::seed::mix;
 use analyses::{
     Column, Columns,
-    internal::{ColumnProfile, is_sampled},
+    site_comparison::{association::is_sampled, profile::ColumnProfile},
 };
 use rayon::prelude::*;
-use spec::{
-    internal::{profile_column, profile_level},
-    schema::{ColumnKind, VALUES_MAX, normalise_value},
+use spec::schema::{
+    ColumnKind, VALUES_MAX, normalise_value,
+    profiles::{profile_column, profile_level},
 };
 use std::collections::BTreeMap;
 

@@ -18,16 +18,14 @@ use crate::{ExperimentError, FailureKind, storage};
 use algorithms::subspace::GradientAscent;
 use data::Dataset;
 use engine::{Model, load_safetensors, read_safetensors_metadata, save_safetensors};
-use proto::{
-    digest::Digest,
-    spec::{LocalSpec, RunMode, RunSpec},
-};
+use proto::digest::Digest;
 use report::{NoiseGuarantee, SeedOutcome};
 use simulation::{
-    internal::SubspaceNoise,
+    private_subspace::SubspaceNoise,
     training::{ClientShards, client_name, reproducible_noise_key},
     unlearning::{AscentStop, UnlearningMetrics, UnlearningTask, protected_layers},
 };
+use spec::{LocalSpec, RunMode, RunSpec};
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
@@ -109,7 +107,6 @@ pub fn compare_with_retraining(
 }
 
 /// Like [`compare_with_retraining`]. With `epsilon`, the other clients add noise to their inputs to the subspace method.
-#[doc(hidden)]
 pub fn compare_with_noise(
     client: &str,
     unlearning: &UnlearningOptions,

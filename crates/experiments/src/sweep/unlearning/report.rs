@@ -7,7 +7,7 @@ use crate::compare::SeedStatistics;
 use page::table::{self, percent};
 use serde_json::{Value, json};
 use simulation::{
-    internal::SubspaceNoise,
+    private_subspace::SubspaceNoise,
     unlearning::{AscentStop, StopReason, UnlearningMetrics},
 };
 use std::path::PathBuf;

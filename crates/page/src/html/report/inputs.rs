@@ -1,8 +1,8 @@
 //! The inputs and the outcome of a model, from the schema that the run has already shared.
 
 use analyses::{Column, ColumnKind, Predictor, Report};
-use maud::{Markup, html};
-use proto::spec::{
+use maud::{Html, html};
+use spec::{
     RunSpec,
     schema::{self, Schema, SchemaContent},
 };
@@ -11,7 +11,7 @@ use proto::spec::{
 const COLUMNS: usize = 200;
 const CATEGORIES: usize = 30;
 
-pub(super) fn section(spec: Option<&RunSpec>, report: Option<&Report>) -> Markup {
+pub(super) fn section(spec: Option<&RunSpec>, report: Option<&Report>) -> Html {
     let schema =
         spec.filter(|spec| !spec.pipeline().is_analysis()).and_then(|spec| spec.data.schema.as_ref());
     let fitted = report.and_then(|report| Predictor::from_json(report.model.as_ref()?.json()).ok());
@@ -58,7 +58,7 @@ fn values(column: &Column) -> String {
     }
 }
 
-fn table(outcome: &Column, inputs: &[Column]) -> Markup {
+fn table(outcome: &Column, inputs: &[Column]) -> Html {
     html! {
         p { "The model predicts " code { (outcome.name) } ", which is " (values(outcome)) "." }
         div class="scroll" { table class="narrow" {

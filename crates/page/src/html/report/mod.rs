@@ -25,15 +25,14 @@ use crate::{
     view::RunView,
 };
 use algorithms::evaluation::EvaluationSummary;
-use maud::{Markup, html};
+use maud::{Html, html};
 use proto::{
-    current::LedgerList,
     event::{RoundMetrics, RunEvent},
-    spec::{RunSpec, project},
-    v1::{RunAlert, RunDetail, RunState},
+    v1::{LedgerList, RunAlert, RunDetail, RunState},
 };
 use serde_json::Value;
 use sites::SiteActivity;
+use spec::{RunSpec, project};
 use summary::ResultSummary;
 
 /// The approximate number of rounds in the table of rounds.
@@ -68,7 +67,7 @@ pub struct RunReport {
     result: Option<ResultSummary>,
     /// The evaluation of the delivered model, if the records lack its curves.
     delivered_evaluation: Option<EvaluationSummary>,
-    comparison: Markup,
+    comparison: Html,
     is_simulated: bool,
     /// The cost of a simulated run, which has no ledger.
     simulated_epsilon: Option<f64>,
@@ -80,7 +79,7 @@ pub struct RunReport {
 #[derive(Debug)]
 struct SiteView {
     /// The card that the site's console shows too.
-    card: Markup,
+    card: Html,
     round: Option<u64>,
     /// Its metrics over all sites, as far as the site knows them.
     pooled: Option<RoundMetrics>,
@@ -107,7 +106,7 @@ impl RunReport {
             ledgers: None,
             result: None,
             delivered_evaluation: None,
-            comparison: Markup::default(),
+            comparison: Html::default(),
             is_simulated: false,
             simulated_epsilon: None,
             site_view: None,
@@ -128,31 +127,26 @@ impl RunReport {
     }
 
     /// Sets the summary of a run that has ended.
-    #[doc(hidden)]
     pub fn set_summary(&mut self, summary: &ResultSummary) {
         self.result = Some(summary.clone());
     }
 
     /// Sets the evaluation of the delivered model, for a run whose records lack its curves.
-    #[doc(hidden)]
     pub fn set_delivered_evaluation(&mut self, evaluation: EvaluationSummary) {
         self.delivered_evaluation = Some(evaluation);
     }
 
     /// Sets the comparison of the model with those that sites have trained alone.
-    #[doc(hidden)]
-    pub fn set_comparison(&mut self, comparison: Markup) {
+    pub fn set_comparison(&mut self, comparison: Html) {
         self.comparison = comparison;
     }
 
     /// Marks the run as simulated, with its privacy cost. It then has neither an event log nor a ledger.
-    #[doc(hidden)]
     pub fn set_simulated(&mut self, epsilon: Option<f64>) {
         (self.is_simulated, self.simulated_epsilon) = (true, epsilon);
     }
 
     /// Marks the report as a site's own, with the model that the site has received and its pooled metrics, if it has them.
-    #[doc(hidden)]
     pub fn set_site_view(&mut self, model: &DeliveredModel<'_>, pooled: Option<RoundMetrics>) {
         let (card, round, evaluation) = (model.render(), model.round, model.pooled.cloned());
         self.site_view = Some(SiteView { card, round, pooled, evaluation });
@@ -193,7 +187,7 @@ impl RunReport {
             @if let Some(caution) = self.caution() { p class="alerts" { (caution) } }
             (card)
             (notices(&warnings))
-            @if !self.comparison.0.is_empty() { section id="comparison" { (self.comparison) } }
+            @if !super::is_blank(&self.comparison) { section id="comparison" { (self.comparison) } }
             section { h2 { "Run" } (self.summary()) }
             (inputs::section(spec.as_ref(), self.run.report.as_ref()))
             (self.results())
@@ -234,7 +228,7 @@ impl RunReport {
         self.records.iter().find(|record| record.round == best.round)
     }
 
-    fn delivered_model(&self, spec: Option<&RunSpec>) -> Markup {
+    fn delivered_model(&self, spec: Option<&RunSpec>) -> Html {
         if let Some(view) = &self.site_view {
             return view.card.clone();
         }
@@ -255,7 +249,7 @@ impl RunReport {
         }
     }
 
-    fn summary(&self) -> Markup {
+    fn summary(&self) -> Html {
         let RunView { summary, totals, .. } = &self.run;
         html! {
             dl id="summary" {
@@ -278,9 +272,9 @@ impl RunReport {
     }
 
     /// Renders the result of an analysis, or else those of the best and the last evaluated round.
-    fn results(&self) -> Markup {
+    fn results(&self) -> Html {
         if let Some(result) = &self.run.report {
-            let evaluation = analyses::internal::ModelEvaluation::from_report(result);
+            let evaluation = analyses::report::evaluation::ModelEvaluation::from_report(result);
             let by_class = evaluation.and_then(|found| {
                 let blank = RoundMetrics::new(0, proto::digest::Digest([0; 32]));
                 let (totals, coverage) = class_totals(&blank, Some(&found.summary))?;
@@ -333,7 +327,7 @@ impl RunReport {
         }
     }
 
-    fn round_results(&self, record: &RoundMetrics, is_best: bool) -> Markup {
+    fn round_results(&self, record: &RoundMetrics, is_best: bool) -> Html {
         let pooled =
             self.site_view.as_ref().map(|view| view.pooled.as_ref().map(|_| view.evaluation.as_ref()));
         let summary = pooled.flatten().flatten().or_else(|| self.evaluations.get(record.round));
@@ -379,7 +373,7 @@ impl RunReport {
     }
 }
 
-fn purpose(spec: &RunSpec) -> Markup {
+fn purpose(spec: &RunSpec) -> Html {
     let (purpose, description) = (project::purpose(spec), project::description(spec));
     html! {
         dl id="purpose" {
@@ -390,6 +384,6 @@ fn purpose(spec: &RunSpec) -> Markup {
     }
 }
 
-fn notices(texts: &[String]) -> Markup {
+fn notices(texts: &[String]) -> Html {
     html! { @if !texts.is_empty() { ul class="alerts" { @for text in texts { li { (with_code(text)) } } } } }
 }

@@ -5,13 +5,14 @@ use crate::{
     describe::{is_analysis, secure},
     html::{alerts::with_code, run::plain},
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use privacy::{
     PrivacyJournal, PrivacyLedger, PrivacySpec, accountants, budget::BudgetStatus, journal::JournalEntry,
 };
-use proto::{current::LedgerList, spec::RunSpec};
+use proto::v1::LedgerList;
+use spec::RunSpec;
 
-pub(super) fn section(report: &RunReport) -> Markup {
+pub(super) fn section(report: &RunReport) -> Html {
     let spec = RunSpec::from_json(&report.detail.spec);
     html! {
         section id="privacy" {
@@ -36,7 +37,7 @@ pub(super) fn section(report: &RunReport) -> Markup {
     }
 }
 
-fn guarantee(report: &RunReport, privacy: &PrivacySpec) -> Markup {
+fn guarantee(report: &RunReport, privacy: &PrivacySpec) -> Html {
     let run = &report.run.summary;
     let ledgers = report.ledgers.as_ref();
     let unknown = if report.site_view.is_some() {
@@ -64,8 +65,8 @@ fn guarantee(report: &RunReport, privacy: &PrivacySpec) -> Markup {
 }
 
 /// Renders the guarantee that the model file states, which needs no ledger.
-fn planned(spec: &RunSpec, privacy: &PrivacySpec) -> Markup {
-    let stated = proto::spec::internal::model_guarantee(spec).unwrap_or_default();
+fn planned(spec: &RunSpec, privacy: &PrivacySpec) -> Html {
+    let stated = spec::guarantee::model_guarantee(spec).unwrap_or_default();
     html! {
         @if let Some(epsilon) = stated["epsilon"].as_f64() {
             dt { "planned ε" } dd id="planned-epsilon" { (format!("at most {epsilon:.4} at δ = {:e}", privacy.delta())) }

@@ -1,15 +1,15 @@
 //! The run file of a report.
 
 use crate::describe::shown_spec;
-use maud::{Markup, html};
-use proto::spec::{RunSpec, project::to_run_file};
+use maud::{Html, html};
 use serde_json::Value;
+use spec::{RunSpec, project::to_run_file};
 
 /// A longer file, such as one with the tensors of a large model, is folded away.
 const LINES: usize = 250;
 
 /// Renders the run file, or the stored JSON if this release cannot read it.
-pub(super) fn section(spec: Option<&RunSpec>, json: &Value) -> Markup {
+pub(super) fn section(spec: Option<&RunSpec>, json: &Value) -> Html {
     let text = spec.and_then(|spec| to_run_file(spec).ok()).map(|text| shorten_floats(&text));
     let text = text.unwrap_or_else(|| format!("{:#}", shown_spec(json.clone())));
     let lines = text.lines().count();

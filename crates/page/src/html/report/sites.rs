@@ -2,7 +2,7 @@
 
 use super::RunReport;
 use crate::{figures::hides_participation, html::alerts::with_code};
-use maud::{Markup, html};
+use maud::{Html, html};
 use proto::event::RunEvent;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,7 +65,7 @@ impl SiteActivity {
     }
 }
 
-pub(super) fn section(report: &RunReport) -> Markup {
+pub(super) fn section(report: &RunReport) -> Html {
     let evaluation = report.evaluations.latest().filter(|(_, summary)| !summary.sites.is_empty());
     let mut activity = report.sites.clone();
     activity.include(evaluation.map_or(&[], |(_, summary)| &summary.sites));

@@ -25,12 +25,9 @@ use coordinator::{
     },
     traffic::download_bytes,
 };
-use proto::{
-    event::RunEvent,
-    spec::plan::{RunPlan, Target},
-    v1::Phase as Doing,
-};
+use proto::{event::RunEvent, v1::Phase as Doing};
 use schedule::{EventSchedule, PendingUpdate};
+use spec::plan::{RunPlan, Target};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
@@ -169,7 +166,7 @@ impl<'a, 'w> EventLoop<'a, 'w> {
         }
         let mut machine = RoundMachine::new(rules, restored)
             .with_single_site_totals(coordinator::machine::SingleSiteTotals::Shown);
-        if proto::spec::internal::requires_all_sites(&server.spec) {
+        if spec::worker_selection::requires_all_sites(&server.spec) {
             machine.require_sites(present);
         }
         machine.set_label_histograms(server.shares.label_shares(server.spec.as_ref()));

@@ -6,8 +6,8 @@ use coordinator::machine::{Event, PredictionTotals, WorkerReport};
 use proto::{
     digest::Digest,
     score_sums::{SiteSums, SumPlan, SumReport},
-    spec::{SpecError, private_evaluation::PrivateEvaluation},
 };
+use spec::{SpecError, private_evaluation::PrivateEvaluation};
 
 impl EventLoop<'_, '_> {
     /// Answers the requests of either step.

@@ -21,7 +21,7 @@ pub(super) fn declare(spec: &RunSpec, steps: &mut Steps) {
             .removes(Property::Coordinator, "has only peers")
             .remedy("remove the setting, or use a coordinator");
     }
-    let has_equal_weights = pipeline.is_private() && !crate::internal::weights_private_sites(spec);
+    let has_equal_weights = pipeline.is_private() && !crate::private::weights_private_sites(spec);
     let description = match pipeline.aggregation() {
         Aggregation::Mean if spec.combiner.is_none() && has_equal_weights => {
             "mean of the updates, with equal weights"

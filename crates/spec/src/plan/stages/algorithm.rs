@@ -2,7 +2,7 @@
 
 use super::{Property, Stage, Step, Steps};
 use crate::{RunSpec, derived::first_plan, optimizer};
-use algorithms::{Algorithm, fold::Scale, internal::client_numbers, local::Probe, rules::diloco};
+use algorithms::{Algorithm, custom::client_numbers, fold::Scale, local::Probe, rules::diloco};
 
 const KEY: &str = "algorithm.kind";
 /// Algorithms that upload second moments, which probing cannot detect.
@@ -27,7 +27,7 @@ pub(super) fn declare(spec: &RunSpec, steps: &mut Steps) {
     server(spec, algorithm.as_ref(), steps.add(Stage::Aggregate, KEY, &name));
     let asks_for_sizes =
         spec.algorithm.params.get("weighting").is_some_and(|weighting| weighting == "examples");
-    if asks_for_sizes && !crate::internal::weights_private_sites(spec) {
+    if asks_for_sizes && !crate::private::weights_private_sites(spec) {
         steps
             .add(Stage::Aggregate, "algorithm.weighting", "`examples`")
             .needs(Property::ExampleWeights, "weights updates by their number of examples")
@@ -53,7 +53,7 @@ fn private_numbers(spec: &RunSpec, name: &str, steps: &mut Steps) {
             .at(KEY)
             .remedy("use an algorithm that does not read the loss");
     }
-    if reads(&client_numbers::EXAMPLES) && !crate::internal::weights_private_sites(spec) {
+    if reads(&client_numbers::EXAMPLES) && !crate::private::weights_private_sites(spec) {
         steps.add(Stage::Aggregate, KEY, name).needs(Property::ExampleWeights, "reads `run.examples`").at(KEY).remedy(
             "only `dp_sgd` with `algorithm.weighting = \"examples\"` and a `privacy.adjacency` other than `add_remove` \
              releases the sites' sizes",

@@ -6,7 +6,7 @@ use causes::{Code, Note, Severity};
 use serde_json::Value;
 use spec::{
     RunSpec,
-    internal::custom_loop::{OPTIONS, unreceived_keys, unreceived_keys_note},
+    custom_loop::{OPTIONS, unreceived_keys, unreceived_keys_note},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +31,7 @@ impl Findings {
     pub(super) fn notes(&self, run: Option<&str>, spec: &RunSpec, chooses_batches: bool) -> Vec<Note> {
         let has = |name| self.0.get(run.unwrap_or_default()).is_some_and(|found| found.contains(name));
         let trains =
-            chooses_batches && !spec.pipeline().is_evaluation() && !spec::internal::computes_sums(spec);
+            chooses_batches && !spec.pipeline().is_evaluation() && !spec::external::computes_sums(spec);
         let mut keys = if trains { unreceived_keys(spec, has(IGNORES_LR)) } else { Vec::new() };
         keys.extend(has(IGNORES_OPTIONS).then_some(OPTIONS));
         let note = |code| {

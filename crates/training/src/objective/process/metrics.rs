@@ -3,7 +3,7 @@
 use super::responses::field;
 use crate::objective::ObjectiveError;
 use algorithms::evaluation::{ACCURACY, LOSS, Metric, MetricExtras, MetricTransform, Metrics, Omission};
-use platform::internal::lock;
+use platform::sync::lock;
 use serde::Deserialize;
 use serde_json::Value;
 use std::{

@@ -31,14 +31,12 @@ impl ModelProcess {
     }
 
     /// Asks the model to compute on this device, unless its code chooses one.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_device(self, device: DeviceSelection, precision: Precision) -> Self {
         Self { requested: (device, precision), ..self }
     }
 
     /// Returns the kind of device that the open model computes on, if it reports one.
-    #[doc(hidden)]
     pub fn device(&self) -> Option<&'static str> {
         self.device
     }
@@ -161,7 +159,6 @@ impl ModelProcess {
     }
 
     /// Returns the notes about the model's code in the run that it last served.
-    #[doc(hidden)]
     pub fn notes(&self, spec: &spec::RunSpec) -> Vec<causes::Note> {
         let model = self.live.as_ref().and_then(|live| live.model.as_ref());
         let has_loop = self.abilities.fit && !self.abilities.gradient;
@@ -196,7 +193,6 @@ impl ModelProcess {
     ///
     /// # Errors
     /// Fails if the data cannot be read.
-    #[doc(hidden)]
     pub fn natural_clients(
         &mut self,
     ) -> Result<Option<spec::pretrained::protocol::NaturalClients>, ObjectiveError> {
@@ -204,7 +200,6 @@ impl ModelProcess {
     }
 
     /// Returns the counts of the open model's training records. A private run has none.
-    #[doc(hidden)]
     pub fn record_counts(&mut self) -> Option<RecordCounts> {
         self.ask_pretrained("record_counts", "counts").ok()?
     }

@@ -10,7 +10,7 @@ use algorithms::{
     MODEL, Vectors,
     custom::{ServerStep, ServerStepError, ServerStepInput, intern_names},
 };
-use platform::internal::lock;
+use platform::sync::lock;
 use serde_json::{Map, Value, json};
 use std::{
     io,

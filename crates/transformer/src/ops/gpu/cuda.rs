@@ -1,18 +1,30 @@
 //! Compiles the kernels with NVRTC, and runs them and cuBLAS through cudarc on the stream of candle's CUDA device.
 
 use super::{BLOCK_THREADS, GpuKernels, Launch, Launcher, source};
-use crate::Precision;
-use crate::ops::{Backend, Composed, GpuProperties};
-use candle_core::cuda::cudarc::cublas::{self, sys as blas};
-use candle_core::cuda::cudarc::driver::result::{device::get_mem_pool, mem_pool};
-use candle_core::cuda::cudarc::driver::{
-    CudaModule, CudaStream, DevicePtr, LaunchConfig, PushKernelArg, sys::CUmemPool_attribute,
+use crate::{
+    Precision,
+    ops::{Backend, Composed, GpuProperties},
 };
-use candle_core::cuda::{self, CudaStorageSlice, WrapErr, cudarc::nvrtc};
-use candle_core::{CudaDevice, DType, Device, Error, Result, Shape, Storage, Tensor};
-use platform::internal::lock;
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use candle_core::{
+    CudaDevice, DType, Device, Error, Result, Shape, Storage, Tensor,
+    cuda::{
+        self, CudaStorageSlice, WrapErr,
+        cudarc::{
+            cublas::{self, sys as blas},
+            driver::{
+                CudaModule, CudaStream, DevicePtr, LaunchConfig, PushKernelArg,
+                result::{device::get_mem_pool, mem_pool},
+                sys::CUmemPool_attribute,
+            },
+            nvrtc,
+        },
+    },
+};
+use platform::sync::lock;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
 
 /// Returns the process's one handle of GPU `index`. Creating its context is slow, and each check of memory needs it.
 pub(super) fn open_device(index: usize) -> crate::Result<Device> {

@@ -9,7 +9,7 @@ use crate::{
         privacy_account::PrivacySpent,
     },
 };
-use proto::{names::RunId, spec::plan::RunPlan};
+use spec::{names::RunId, plan::RunPlan};
 
 impl BlockingTrainer {
     /// Checks that the run fits the privacy budget.

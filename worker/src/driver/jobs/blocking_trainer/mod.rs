@@ -15,12 +15,12 @@ use crate::{
         AssignmentAction, ClientStateStore, DurableClientState, PendingUpload, StateError, UpdateMetadata,
     },
     message::{Assignment, FinalModel},
-    results::{ModelVectors, ResultRecorder},
     site::{
         facts::{FactSource, release_facts},
         gateway::Checked,
         jobs::{self, begin_job},
         noised_scores::{ChargedSums, NoisedEvaluation},
+        results::{ModelVectors, ResultRecorder},
         scores, spec_error,
     },
 };
@@ -31,12 +31,8 @@ use algorithms::{
 use analyses::Question;
 use causes::{Code, Message, PublicMessage};
 use data::Split;
-use proto::{
-    digest::Digest,
-    names::RunId,
-    spec::{RunSpec, plan::RunPlan},
-    v1::DeclineReason,
-};
+use proto::{digest::Digest, v1::DeclineReason};
+use spec::{RunSpec, names::RunId, plan::RunPlan};
 use std::{
     collections::BTreeMap,
     num::NonZeroU64,

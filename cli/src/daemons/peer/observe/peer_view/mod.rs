@@ -5,11 +5,9 @@
 //! otherwise shown as that peer's claims.
 
 use page::peers::{PeerLiveness, PeerReport, PeerStatus, PeersView};
-use proto::{
-    names::WorkerName,
-    v1::{PeerStatusReply, PeerSummary},
-};
+use proto::v1::{PeerStatusReply, PeerSummary};
 use serde_json::Value;
+use spec::names::WorkerName;
 use std::{
     cmp::Ordering,
     collections::{BTreeMap, BTreeSet},

@@ -1,28 +1,10 @@
-//! Items for Starling's own crates. They are outside the compatibility promise, and can change in any release.
+//! The range of an update's values: what a fixed-point sum can hold, and what is rejected as an outlier.
 
-pub use crate::evaluation::skill_sums::{BRIER_SKILL, DISCRIMINATION, SkillSums};
-pub use crate::sum_format::SumFormat;
-
-/// Gram matrices of layer inputs with a bounded sensitivity, for private subspace unlearning.
-pub mod bounded_gram {
-    pub use crate::bounded_gram::{accumulate, add_noise, sensitivity};
-}
-
-/// The numbers that a custom algorithm reads about a client, and those that it uploads.
-pub mod client_numbers {
-    pub use crate::custom::client_numbers::{
-        EXAMPLES, LOSS, LR, START_LOSS, STEPS, provide, reads, uploaded,
-    };
-}
-
-use crate::{
-    Algorithm, RoundMetadata, Vectors,
-    custom::RoundContext,
-    fold::{ELEMENT_MAX, Fold, UploadMetadata, WEIGHT_MAX, unit},
-};
+use crate::fold::{ELEMENT_MAX, Fold, UploadMetadata, WEIGHT_MAX, unit};
 
 /// The largest element of an update after scaling.
 pub const VALUE_MAX: f64 = 1e15;
+
 /// The largest number of examples at one site.
 pub const EXAMPLES_MAX: u64 = 1 << 40;
 
@@ -39,19 +21,6 @@ pub fn fits_fixed_point(metadata: &UploadMetadata, magnitude: f64) -> bool {
 /// Returns the largest factor by which a mean scales the vector `name`.
 pub fn largest_factor(folds: &[Fold], name: &str, metadata: &UploadMetadata) -> f64 {
     folds.iter().filter(|fold| fold.from == name).map(|fold| fold.factor(metadata)).fold(0.0, f64::max)
-}
-
-/// Applies the means of `round` to the server vectors, at a coordinator or at a peer. `seed` is that of the run.
-pub fn server_step(
-    algorithm: &dyn Algorithm,
-    seed: u64,
-    round: u64,
-    server: &mut Vectors,
-    means: &Vectors,
-    metadata: &RoundMetadata,
-) {
-    let bound = algorithm.for_round(RoundContext::server(seed, round));
-    bound.as_deref().unwrap_or(algorithm).apply(server, means, metadata);
 }
 
 /// How many times larger than the typical update and the model an outlier is.

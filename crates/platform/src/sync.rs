@@ -1,16 +1,6 @@
-//! Items for Starling's own crates. They are outside the compatibility promise, and can change in any release.
+//! Locking that survives a panic.
 
-pub use crate::cuda_wheels::cuda_wheel_folders;
-
-use crate::channel::Socket;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-
-/// Returns whether a read from the socket would not block.
-pub fn has_input(socket: &Socket) -> bool {
-    let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
-    poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&at_once)).is_ok_and(|ready| ready > 0)
-}
 
 /// Locks a mutex, also if a thread has panicked while holding it. A panic in one run must not stop all others.
 pub fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
