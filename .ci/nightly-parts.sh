@@ -12,7 +12,7 @@ parts=(rust-{1..4} run-keys-{1..4} examples-{1..2} python-{1..4} generated-{1..2
 # paths_of PART: prints Git pathspecs, in which `*` also matches `/`.
 paths_of() {
   local manifests=('*Cargo.toml' Cargo.lock)
-  local protocol=({coordinator,worker,proto}/src proto/{starling,codegen} crates/{identity,masks}/src)
+  local protocol=({coordinator,peer,site,worker,proto}/src proto/starling crates/{identity,masks}/src)
   local product=({cli,gossip,privacy,pretrained}/src 'crates/*/src/*' "${protocol[@]}" Cargo.lock)
   local harness=(python/pyproject.toml python/tests/{conftest.py,nightly_tests.txt,harness,support})
   local numerics=(crates/{kernels,keystream,simd})
@@ -21,12 +21,12 @@ paths_of() {
   local paths
   case ${1%-[0-9]*} in
     rust) paths=('*.rs' '*/tests/fixtures/*' "${manifests[@]}" proto python/starling .config tests/{slow,requirements}.sh tests/cuda-emulator/device.h) ;;
-    run-keys) paths=({cli,coordinator,worker,gossip}/src crates/{spec,simulation,training}/src python/tests/run_keys "${harness[@]}") ;;
-    examples) paths=(python/{examples,starling,tests/examples} crates/{bundle,experiments,simulation}/src "${harness[@]}") ;;
+    run-keys) paths=({cli,coordinator,peer,site,worker,gossip}/src crates/{spec,training}/src simulation/src python/tests/run_keys "${harness[@]}") ;;
+    examples) paths=(python/{examples,starling,tests/examples} crates/bundle/src simulation/src "${harness[@]}") ;;
     python) paths=("${product[@]}" python ':!python/examples/research' ':!python/tests/examples' README.md docs/{examples,guides,tutorials} deploy/samples tests/cuda-emulator) ;;
-    generated) paths=({cli,coordinator,worker,gossip}/src crates/{algorithms,analyses,causes,data,experiments,masks,simulation,spec,summary,training}/src python/tests/harness) ;;
-    parity) paths=({cli,coordinator,worker,gossip}/src crates/{analyses,causes,data,experiments,simulation,spec,summary,training}/src proto/{src,starling} python/starling python/tests/{harness,evaluation/test_parity.py}) ;;
-    defects) paths=(crates/{algorithms,analyses,data,experiments,simulation,summary,training}/src 'python/tests/*/test_planted_defects.py' python/tests/harness/generated) ;;
+    generated) paths=({cli,coordinator,peer,site,worker,gossip}/src crates/{algorithms,analyses,causes,data,masks,spec,summary,training}/src simulation/src python/tests/harness) ;;
+    parity) paths=({cli,coordinator,peer,site,worker,gossip}/src crates/{analyses,causes,data,spec,summary,training}/src simulation/src proto/{src,starling} python/starling python/tests/{harness,evaluation/test_parity.py}) ;;
+    defects) paths=(crates/{algorithms,analyses,data,summary,training}/src simulation/src 'python/tests/*/test_planted_defects.py' python/tests/harness/generated) ;;
     failover) paths=(coordinator/src worker/src/session crates/test-stores tests/soak{.py,_lib}) ;;
     containers) paths=(deploy/{Dockerfile,docker-compose.yml,apparmor,compose,helm,high-availability,peers,samples,test} .dockerignore cli/src/daemons coordinator/src/serve) ;;
     helm) paths=(deploy/helm deploy/test/{helm.sh,all-values.yaml} cli/src/daemons) ;;

@@ -102,14 +102,14 @@ mutant "a lost worker is called stuck" $machine/open_round.rs 's/&& roster.is_co
     'invariant: "stragglers"'
 mutant "a lost worker is never given up" $machine/roster.rs \
     's/ConnectionState::Gone\);\n/ConnectionState::LostAt(0));\n/' 'invariant: "armed"'
-mutant "client state follows any closure" worker/src/client_state/mod.rs \
+mutant "client state follows any closure" site/src/client_state/mod.rs \
     's/if included \{/if included || round > 0 {/' 'invariant: "(confirmed|balance|nothing is lost)"'
-mutant "an assignment does not confirm" worker/src/client_state/mod.rs \
+mutant "an assignment does not confirm" site/src/client_state/mod.rs \
     's/Some\(pending.round\) == committed => self.promote\(pending\)/false => self.promote(pending)/' \
     'invariant: "nothing is lost"'
 mutant "silence is not looked for" worker/src/session/link.rs \
     's/        self.arm\(TimerKind::Silence, now \+ silence, out\);\n//' 'invariant: "(bounded|answered)"'
-mutant "what the disk did not take is believed" worker/src/client_state/store.rs \
+mutant "what the disk did not take is believed" site/src/client_state/store.rs \
     's/self.records.remove\(run\);\n        \}\n        written/}\n        written/' \
     'a_failed_write_leaves_the_previous_state_in_effect' tests client_state
 mutant "refusals end a run although somebody can be asked" $machine/lifecycle.rs \
@@ -136,15 +136,15 @@ mutant "secure: an earlier round after a later one" crates/masks/src/participant
 mutant "secure: a round that is said to be closed binds nobody" crates/masks/src/participant.rs \
     's/let is_last = self.record.uploaded.is_some_and/let is_last = self.record.uploaded.take().is_some_and/' \
     'under elsewhere, .*"hidden"' liar
-mutant "secure: a run that is said to be over binds nobody" worker/src/secure/key_folder.rs \
+mutant "secure: a run that is said to be over binds nobody" site/src/secure/key_folder.rs \
     's/if before.history == history \{/if false {/' 'under (again|elsewhere), .*"hidden"' liar
-mutant "secure: another history erases commitments" worker/src/secure/key_folder.rs \
+mutant "secure: another history erases commitments" site/src/secure/key_folder.rs \
     's/other_histories.insert\(before.history, before.record\);//' 'under history, .*"hidden"' liar
 mutant "secure: two uploads of one worker in a group of three" crates/masks/src/participant.rs \
     's/circle.members\(\).len\(\) == 3/false/' 'under three, .*"hidden"' liar
-mutant "secure: what binds a worker is not written down" worker/src/secure/rounds.rs \
+mutant "secure: what binds a worker is not written down" site/src/secure/rounds.rs \
     's/self.folder.store\(run, &stored\)\?;//' 'an_update_has_the_same_bytes_after_a_restart' tests secure
-mutant "secure: two updates with the same masks" worker/src/secure/rounds.rs \
+mutant "secure: two updates with the same masks" site/src/secure/rounds.rs \
     's/update == Some\(update\)/update.is_some()/' 'under twice, .*"hidden"' liar
 mutant "secure: an update of another model" crates/masks/src/participant.rs \
     's/if seat.group.terms\(\).task != \*task \{/if false {/' 'under model, .*"hidden"' liar
@@ -181,13 +181,13 @@ mutant "secure: mask keys that nobody signed" crates/masks/src/masking_group.rs 
 # to send different messages.
 two_tables() { tests one_cell_changes_nothing; }
 differs='left == right. failed: row'
-admission=worker/src/site/admission/mod.rs
+admission=site/src/admission/mod.rs
 jobs=worker/src/driver/jobs
 mutant "leak: training without noise" $admission 's/require\(spec.charges_workers\(\),/require(true,/' "$differs" two_tables
 mutant "leak: scores" $admission \
     's/(-> Result<AdmittedJob, JobRefusal> \{)/$1 if kind == JobKind::Evaluation { return Ok(AdmittedJob::default()); }/' \
     "$differs" two_tables
-mutant "leak: statistics" "$admission worker/src/site/data_description.rs" \
+mutant "leak: statistics" "$admission site/src/data_description.rs" \
     's/(-> Result<AdmittedJob, JobRefusal> \{)/$1 if kind == JobKind::Schema { return Ok(AdmittedJob::default()); }/; s/!config.budgets.contains_key\(name\)/!name.is_empty()/' \
     "$differs" two_tables
 mutant "leak: the table is read before admission" $jobs/mod.rs \
@@ -205,14 +205,14 @@ mutant "leak: a record without a finite gradient fails the job" crates/training/
 mutant "leak: diverged training fails the job" crates/training/src/upload_privacy/mod.rs \
     's/matches!\(self, Self::Noised\(..\) \| /matches!(self, /' "$differs" two_tables
 # These two leaks have separate tests, because they depend on a single cell only through timing, or not at all.
-mutant "leak: the text of a failure" worker/src/site/gateway.rs 's/if self.hides_failures/if false/' \
+mutant "leak: the text of a failure" site/src/gateway.rs 's/if self.hides_failures/if false/' \
     'the_same_sentence' tests every_failure_leaves
 mutant "leak: step counts in progress reports" $jobs/mod.rs 's/hides_site_metrics\(\);/is_masked();/' \
     'counts_no_steps' tests progress_of_a_private_run
 
 # The result of peers, on a simulated network.
 lifecycle() { processes network "peers::lifecycle::$1"; }
-peer=worker/src/peer
+peer=peer/src
 mutant "peers: steps are scaled by examples" $peer/trainer_states.rs \
     's/scales_steps: self.older_members\(\).next\(\).is_some\(\)/scales_steps: true/' 'far from the answer' lifecycle successive
 mutant "peers: updates are not compared" $peer/step/mod.rs 's/let is_compared = /let is_compared = false \&\& /' \

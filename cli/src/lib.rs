@@ -104,7 +104,7 @@ pub fn command() -> clap::Command {
 
 /// Parses the command line, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
-    ::worker::site::code::run_launcher_if_requested();
+    ::site::code::run_launcher_if_requested();
     allocator::tune(Workload::Daemon);
     proto::build_info::set_version(VERSION);
     platform::process::with_main_stack(run_command_line)

@@ -1,6 +1,5 @@
 //! Samples text from a language model, with or without a fine-tuned adapter.
 
-use crate::stopping::end_tokens;
 use crate::{
     checkpoint::Checkpoint,
     error::{Failure, FailureCode, Result},
@@ -8,6 +7,7 @@ use crate::{
     output,
     runtime::Runtime,
     sampling::{Sampler, log_sum_exp},
+    stopping::end_tokens,
     tokenizer::Conversation,
 };
 use serde_json::json;

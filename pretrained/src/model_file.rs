@@ -1,10 +1,10 @@
 //! Reads the file of a fine-tuned model, and opens the base model that it was trained on.
 
-use crate::conventions::Conventions;
 use crate::{
     adapter::{self, A_SUFFIX, B_SUFFIX, Tensors},
     base::BaseFolder,
     checkpoint::{self, Checkpoint},
+    conventions::Conventions,
     error::{Failure, Result},
     output,
 };

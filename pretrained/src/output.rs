@@ -2,7 +2,7 @@
 
 use crate::error::{Failure, FailureCode, Result};
 use indicatif::{ProgressBar, ProgressStyle};
-use platform::sync::lock;
+use platform::{files, sync::lock};
 use std::{
     collections::BTreeSet,
     fmt::Display,

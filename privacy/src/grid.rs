@@ -10,7 +10,7 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 
 use crate::{ClipNorm, NoiseMultiplier, NotFinite, ParameterError, parameters::require};
-use simd::vectorised;
+use kernels::simd::vectorised;
 
 /// The clipping norm spans at least 2^16 quanta.
 const LEAST_BITS: i32 = 16;

@@ -6,6 +6,7 @@ use crate::{
     stub_trainers::{CustomModelTrainer, QuadraticTrainer, ShrinkTrainer},
 };
 use identity::ProxyDialer;
+use site::config::custom_algorithms::{AllowedCustomAlgorithms, BlanketDecision};
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -19,7 +20,6 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use worker::config::custom_algorithms::{AllowedCustomAlgorithms, BlanketDecision};
 
 /// A running coordinator; aborted when dropped.
 #[derive(Debug)]
@@ -144,9 +144,9 @@ impl TestWorker {
         dir: &Path,
         name: &str,
         trainer: TrainerKind,
-        change: impl FnOnce(&mut worker::Config),
+        change: impl FnOnce(&mut site::Config),
     ) -> Self {
-        let mut config = worker::Config::new(name.parse().expect("a worker's name"));
+        let mut config = site::Config::new(name.parse().expect("a worker's name"));
         config.coordinator = format!("http://{address}");
         config.state_dir = dir.join(name);
         config.rules.own = AllowedCustomAlgorithms::Any(BlanketDecision::Allowed);
@@ -154,7 +154,7 @@ impl TestWorker {
             config.datasets.insert(DATA.to_owned(), digits());
         }
         if let TrainerKind::Engine { share: (index, of), threads } = trainer {
-            config.share = Some(worker::DataShard { index, of });
+            config.share = Some(site::DataShard { index, of });
             config.threads = threads;
         }
         change(&mut config);
@@ -247,7 +247,7 @@ impl TestFederation {
     }
 
     /// Adds a worker whose configuration the test changes.
-    pub fn add_with(&mut self, name: &str, trainer: TrainerKind, change: impl FnOnce(&mut worker::Config)) {
+    pub fn add_with(&mut self, name: &str, trainer: TrainerKind, change: impl FnOnce(&mut site::Config)) {
         let address = self.coordinator.address;
         let dir = self.workers_dir();
         self.workers.push(TestWorker::start_with(address, &dir, name, trainer, change));

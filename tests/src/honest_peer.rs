@@ -2,6 +2,8 @@
 
 use crate::stub_trainers::QuadraticTrainer;
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
+use peer::{Config, PeerExit};
+use site::config::custom_algorithms::AlgorithmPolicy;
 use spec::RunSpec;
 use std::{
     net::SocketAddr,
@@ -10,10 +12,6 @@ use std::{
 };
 use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
-use worker::{
-    config::custom_algorithms::AlgorithmPolicy,
-    peer::{Config, PeerExit},
-};
 
 /// Issues a peer certificate that is valid for an hour.
 pub fn bundle(authority: &CertificateAuthority, name: &str) -> IdentityBundle {
@@ -30,7 +28,7 @@ pub struct HonestPeer {
     /// Cancel this token to stop the peer.
     pub stop: CancellationToken,
     /// The peer's task, which yields its outcome.
-    pub task: JoinHandle<Result<PeerExit, worker::WorkerError>>,
+    pub task: JoinHandle<Result<PeerExit, site::WorkerError>>,
 }
 
 impl HonestPeer {
@@ -83,8 +81,7 @@ impl HonestPeer {
         let stop = CancellationToken::new();
         let bowl = QuadraticTrainer { centre: 1.0, pause: Duration::from_millis(40) };
         let spec = RunSpec::from_toml(run).expect("a run file");
-        let task =
-            tokio::spawn(worker::peer::run_peer(config.into(), spec, listener, Box::new(bowl), stop.clone()));
+        let task = tokio::spawn(peer::run_peer(config.into(), spec, listener, Box::new(bowl), stop.clone()));
         Self { address, stop, task }
     }
 }

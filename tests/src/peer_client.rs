@@ -1,6 +1,7 @@
 //! An authenticated test client for querying the peers of a decentralised run.
 
 use identity::{IdentityBundle, TcpDialer};
+use peer::{ConnectionKind, PeerConnections};
 use proto::{
     pacing::PacedChannel,
     v1::{PeerStatusReply, PeerStatusRequest, peers_client::PeersClient},
@@ -11,7 +12,6 @@ use std::{
     time::{Duration, Instant},
 };
 use tonic::{Response, Status};
-use worker::peer::{ConnectionKind, PeerConnections};
 
 /// Timeout for a peer to reach an expected status.
 pub const STATUS_TIMEOUT: Duration = Duration::from_mins(1);

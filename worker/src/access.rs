@@ -3,7 +3,7 @@
 //! The worker enrols once with a join token and renews its certificate before it expires. The private key is
 //! generated locally and never sent.
 
-use crate::{Config, ConfigError, WorkerError, config::addresses, session::backoff};
+use crate::session::backoff;
 use algorithms::seed;
 use identity::{
     Connector, CurrentCertificate, Dial, Fingerprint, Identity, IdentityBundle, IdentityError, Role,
@@ -14,6 +14,7 @@ use proto::{
     limits,
     v1::{self, access_client::AccessClient},
 };
+use site::{Config, ConfigError, WorkerError, config::addresses};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -369,27 +370,10 @@ pub(crate) fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-/// Formats an error with its causes, because the outermost message is often just "transport error".
-pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |error| error.source());
-    let append =
-        |text: String, cause: String| if text.contains(&cause) { text } else { format!("{text}: {cause}") };
-    causes.map(ToString::to_string).fold(error.to_string(), append)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use identity::{Role, SerialNumberHex};
-
-    #[test]
-    fn a_cause_that_the_message_already_contains_is_not_repeated() {
-        #[derive(Debug, thiserror::Error)]
-        #[error("cannot connect: {0}")]
-        struct Outer(#[source] std::io::Error);
-
-        assert_eq!(format_error_chain(&Outer(std::io::Error::other("refused"))), "cannot connect: refused");
-    }
 
     #[test]
     fn a_certificate_from_the_future_is_renewed_once_and_not_for_ever() {

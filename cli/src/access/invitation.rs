@@ -63,7 +63,7 @@ impl Invitation {
                 Invitee::Analyst => format!("{shown} invites an analyst; use `starling login {shown}`"),
             }));
         }
-        if !worker::config::addresses::split(&invitation.terms.coordinator)
+        if !site::config::addresses::split(&invitation.terms.coordinator)
             .all(|url| url.starts_with("https://"))
         {
             return Err(invalid("its address does not start with https://"));

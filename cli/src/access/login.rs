@@ -30,11 +30,12 @@ use proto::{
 };
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::json;
+use site::config::addresses;
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
-use worker::{access::CoordinatorRoute, config::addresses};
+use worker::access::CoordinatorRoute;
 
 /// Signs in with an invitation or through an identity provider, or creates a link for a browser.
 ///

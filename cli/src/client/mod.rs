@@ -24,6 +24,7 @@ use proto::{
 };
 use renewal::ClientIdentity;
 pub(crate) use renewal::time_if_dropped;
+use site::config::addresses;
 use spec::nearest::nearest;
 use std::{
     path::PathBuf,
@@ -31,7 +32,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 use tonic::{Request, Status};
-use worker::{access::CoordinatorRoute, config::addresses};
+use worker::access::CoordinatorRoute;
 
 /// Timeout for calls in which the coordinator may write a model of many gigabytes.
 pub(crate) const MODEL_WRITE_TIMEOUT: Duration = Duration::from_mins(10);

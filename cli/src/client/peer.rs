@@ -3,6 +3,7 @@
 use super::model_stream;
 use crate::terminal::exit::{CommandError, FailureCode, error_chain};
 use identity::{IdentityBundle, ProxyDialer};
+use peer::{ConnectionKind, PeerConnections};
 use proto::{
     digest::Digest,
     limits::{CALL, STALL},
@@ -14,7 +15,6 @@ use proto::{
 use std::{path::PathBuf, sync::Arc};
 use tokio::time::timeout;
 use tonic::Status;
-use worker::peer::{ConnectionKind, PeerConnections};
 
 /// The identity with which to call peers, and the file that pins their certificates.
 #[derive(Debug, Clone)]

@@ -1,8 +1,9 @@
 //! Finds and recognises the certificates that `starling login` has stored.
 
 use identity::Identity;
+use platform::files;
+use site::config::addresses;
 use std::path::PathBuf;
-use worker::config::addresses;
 
 /// Returns where the sign-in to a coordinator is stored, unless the user has no home directory.
 pub(crate) fn certificate_file(coordinator: &str) -> Option<PathBuf> {

@@ -1,10 +1,11 @@
 //! `starling coordinator`: configures the coordinator process, runs it and shuts it down cleanly.
 
-use crate::{client::sign_in::COORDINATOR_FILE, runtime::daemon::usual_file};
 use crate::{
+    client::sign_in::COORDINATOR_FILE,
     inputs::{missing_data, model_host::EngineHost},
     runtime::{
         config::ConfigLayers,
+        daemon::usual_file,
         lifecycle::{self, ShutdownArgs},
         log::{self, LogArgs},
         permissions,

@@ -64,8 +64,8 @@ pub(crate) struct RelaySettings {
     /// The relay's name at the coordinator. Its workers' names are prefixed with this name and a dot.
     name: WorkerName,
     /// URL of the upstream coordinator. With standby coordinators, list all URLs in an array or separate them with commas.
-    #[serde(deserialize_with = "::worker::config::addresses::deserialize")]
-    #[schemars(with = "::worker::config::addresses::AddressList")]
+    #[serde(deserialize_with = "::site::config::addresses::deserialize")]
+    #[schemars(with = "::site::config::addresses::AddressList")]
     coordinator: String,
     /// File with the relay's key and certificate for the upstream coordinator.
     #[serde(default)]
@@ -107,7 +107,7 @@ fn folder() -> PathBuf {
 /// settings for serving workers.
 pub(crate) fn configure(
     layers: &ConfigLayers,
-) -> Result<(SocketAddr, ::worker::Config, ::coordinator::Settings), CommandError> {
+) -> Result<(SocketAddr, ::site::Config, ::coordinator::Settings), CommandError> {
     let (settings, mut config): (RelaySettings, ::coordinator::Settings) = layers.extract_server()?;
     if config.page.is_some() {
         return Err(CommandError::usage(
@@ -131,14 +131,14 @@ pub(crate) fn configure(
         ..coordinator::CoordinatorSettings::default()
     };
     serving.check(config.tls.is_some())?;
-    let mut above = ::worker::Config {
+    let mut above = ::site::Config {
         coordinator: settings.coordinator,
         insecure,
         identity,
         token,
         token_file,
         state_dir: data_dir.clone(),
-        ..::worker::Config::new(name)
+        ..::site::Config::new(name)
     };
     above.read_token().map_err(CommandError::usage)?;
     above.check().map_err(CommandError::usage)?;
@@ -190,7 +190,7 @@ pub(crate) fn main(args: &RelayArgs) -> Result<(), CommandError> {
 
 /// Serves the region until `stop` is cancelled, and joins the upstream coordinator once all ports are open.
 async fn serve(
-    above: ::worker::Config,
+    above: ::site::Config,
     config: ::coordinator::Settings,
     listener: NotifyingListener,
     stop: CancellationToken,
@@ -219,7 +219,7 @@ async fn serve(
 /// Joins the upstream coordinator and renews the certificate while this future is polled. Returns only if
 /// joining fails or the certificate is rejected.
 async fn join(
-    above: ::worker::Config,
+    above: ::site::Config,
     is_open: oneshot::Receiver<()>,
     joined: oneshot::Sender<Upstream>,
 ) -> Box<dyn Error> {

@@ -1,8 +1,8 @@
 //! Detects a server that other machines can reach, but whose certificate they must reject.
 
 use ::coordinator::TlsConfig;
+use site::config::is_loopback;
 use std::net::{IpAddr, SocketAddr};
-use worker::config::is_loopback;
 
 /// The next step for the problem that [`unreachable_by_name`] describes.
 pub(crate) const ADVICE: &str =

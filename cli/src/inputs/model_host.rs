@@ -9,8 +9,8 @@ use ::coordinator::{EvaluationTotals, HostError, HostedModel, ModelEvaluation, M
 use algorithms::custom::ServerStep;
 use data::{DataInfo, DataSource, Dataset, Split};
 use engine::{Model, ModelFootprint};
-use experiments::memory::check_model;
 use platform::sync::lock;
+use simulation::experiments::memory::check_model;
 use spec::{ModelSpec, RunSpec, schema::Schema};
 use std::{
     collections::BTreeMap,

@@ -82,7 +82,7 @@ pub(crate) fn second_budget_warning(
     let configured = near.iter().flat_map(|other| protected_data(other)).find(is_second);
     // The configuration may have been deleted since a site last ran.
     let in_state = |dir: &PathBuf| {
-        Some((::worker::site::budget::owner_release::budget_of_files(dir, source).ok()??, dir.clone()))
+        Some((::site::budget::owner_release::budget_of_files(dir, source).ok()??, dir.clone()))
     };
     let (other, place) = configured
         .map(|other| (other.name, other.file))
@@ -97,13 +97,13 @@ pub(crate) fn second_budget_warning(
 /// Returns the evidence that `state_dir` lacks what a site has stored about the records in `data`.
 pub(crate) fn lost_state(state_dir: &Path, data: &Path) -> Option<String> {
     let own_dir = resolve(state_dir);
-    let budgets = ::worker::site::budget::owner_release::budget_names(state_dir).unwrap_or_default();
+    let budgets = ::site::budget::owner_release::budget_names(state_dir).unwrap_or_default();
     let is_known = |site: &ProtectedData| {
         if site.has_budget {
             budgets.contains(&site.name)
         } else {
             let unread = DataSource::Table(data::TableSource::default());
-            ::worker::site::people::had_person_column(state_dir, &site.name, &unread).unwrap_or(false)
+            ::site::people::had_person_column(state_dir, &site.name, &unread).unwrap_or(false)
         }
     };
     let sites = neighbours(&[state_dir, data]).into_iter().flat_map(|file| protected_data(&file));

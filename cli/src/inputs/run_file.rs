@@ -1,8 +1,8 @@
 //! Reads and validates a run file, for every command that takes one.
 
 use crate::terminal::{exit::CommandError, output};
-use ::worker::peer::MemberList;
-use experiments::{
+use ::peer::MemberList;
+use simulation::experiments::{
     custom_algorithm::CustomAlgorithmLoader,
     fine_tuning::{self, AppliedDefaults},
     run_file::{explain, line_of_dotted_key, line_of_message, translate_aliases},

@@ -85,16 +85,16 @@ impl FleetPlan {
     }
 
     /// Returns the configuration of worker `index`.
-    fn worker_file(&self, index: usize, url: &str) -> Result<worker::Config, CommandError> {
+    fn worker_file(&self, index: usize, url: &str) -> Result<site::Config, CommandError> {
         let name = loopback::name(index).parse().map_err(CommandError::internal)?;
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        Ok(worker::Config {
+        Ok(site::Config {
             coordinator: url.to_owned(),
             state_dir: self.path(&loopback::name(index)),
             threads: (cores / self.workers).max(1),
             datasets: BTreeMap::from([self.data.clone()]),
-            share: Some(worker::DataShard { index, of: self.workers }),
-            ..worker::Config::new(name)
+            share: Some(site::DataShard { index, of: self.workers }),
+            ..site::Config::new(name)
         })
     }
 
@@ -285,7 +285,7 @@ mod tests {
         std::fs::write(&file, toml::to_string(&config).unwrap()).unwrap();
         let config = crate::runtime::worker_config::configure(&ConfigLayers::read(&file).unwrap()).unwrap();
         assert_eq!(config.name.as_str(), "worker-3");
-        assert_eq!(config.share, Some(worker::DataShard { index: 2, of: 3 }));
+        assert_eq!(config.share, Some(site::DataShard { index: 2, of: 3 }));
         assert_eq!(config.datasets["digits"], plan.data.1);
     }
 }

@@ -1,7 +1,7 @@
 //! `starling compare`: compares runs in a table, aggregating over seeds.
 
 use crate::terminal::{exit::CommandError, output};
-use experiments::compare::{AccuracyCurve, Comparison, ComparisonOptions, csv, svg};
+use simulation::experiments::compare::{AccuracyCurve, Comparison, ComparisonOptions, csv, svg};
 use std::path::PathBuf;
 
 /// Compares the results of simulations, sweeps and demos.

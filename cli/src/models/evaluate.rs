@@ -20,16 +20,18 @@ use crate::{
 };
 use data::{Dataset, TableOptions};
 use engine::{Model, load_safetensors};
-use experiments::{
-    by_class::{ClassReport, by_class},
-    sweep::{DataArg, DatasetCache},
-};
 use page::{
     confusion,
     single_class::{class_name, only_predicted_class, single_class_warning},
 };
 use serde_json::json;
-use simulation::evaluation::{CalibrationEstimate, PredictionSummary, assess, auc, bins_for, classes};
+use simulation::{
+    evaluation::{CalibrationEstimate, PredictionSummary, assess, auc, bins_for, classes},
+    experiments::{
+        by_class::{ClassReport, by_class},
+        sweep::{DataArg, DatasetCache},
+    },
+};
 use spec::{
     ModelSpec, RunSpec,
     held_out::ContentSplit,

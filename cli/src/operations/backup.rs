@@ -11,6 +11,7 @@ use crate::{
         output,
     },
 };
+use platform::files;
 use proto::{
     digest::Digest,
     v1::{BackupFile, BackupPart, BackupRequest, backup_part::Body},

@@ -62,7 +62,7 @@ pub(crate) struct HealthArgs {
 pub(crate) async fn main(args: &HealthArgs) -> Result<(), CommandError> {
     let given = args.coordinator.clone().or_else(|| args.address.clone());
     let list = given.map_or_else(|| default_address(args.identity.is_some()), Ok)?;
-    let addresses: Vec<&str> = worker::config::addresses::split(&list).collect();
+    let addresses: Vec<&str> = site::config::addresses::split(&list).collect();
     let [address] = addresses[..] else { return check_several(args, &addresses).await };
     let channel = connect(args, address).await?;
     let (status, _) = check(channel.clone(), address, &args.service).await?;

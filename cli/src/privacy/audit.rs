@@ -6,10 +6,10 @@ use crate::terminal::{
     output,
 };
 use clap::ValueEnum;
-use experiments::audit::{self, AuditOptions, AuditReport, AuditedMechanism, InjectedFault};
 use indicatif::ProgressBar;
 use privacy::{NoiseMultiplier, Probability};
 use serde_json::json;
+use simulation::experiments::audit::{self, AuditOptions, AuditReport, AuditedMechanism, InjectedFault};
 
 /// Audits a mechanism empirically, comparing a lower bound on ε with the claimed ε.
 ///

@@ -19,11 +19,11 @@ use privacy::{
 };
 use proto::v1;
 use serde_json::{Value, json};
+use site::{budget::LedgerStatus, ledger::PrivacyLedgers};
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
 };
-use worker::site::{budget::LedgerStatus, ledger::PrivacyLedgers};
 
 /// Shows, exports or resets the privacy ledgers of a coordinator or worker.
 ///
@@ -163,7 +163,7 @@ impl LedgerSource {
             ));
         }
         // A running worker would keep counting from its in-memory ledger.
-        let _lock = worker::client_state::lock(dir)
+        let _lock = site::client_state::lock(dir)
             .map_err(|error| failed(&format!("{error}; stop the worker first")))?;
         let mut ledgers = PrivacyLedgers::open(dir).map_err(|error| failed(&error))?;
         let journal = ledgers.reset(dataset, reason.trim()).map_err(|error| failed(&error))?.cloned();

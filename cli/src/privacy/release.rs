@@ -9,11 +9,11 @@ use crate::{
     },
 };
 use clap::ValueEnum;
-use experiments::release::{
-    self, QueryModel, RecordStatistic, ReleaseOptions, ReleaseQuery, ReleaseReport, ReleaseRequest, answer,
-};
 use privacy::{Positive, Probability};
 use serde_json::json;
+use simulation::experiments::release::{
+    self, QueryModel, RecordStatistic, ReleaseOptions, ReleaseQuery, ReleaseReport, ReleaseRequest, answer,
+};
 use std::path::{Path, PathBuf};
 
 /// Releases a differentially private statistic of a worker's data set.
@@ -198,7 +198,7 @@ pub(crate) fn main(args: &ReleaseArgs) -> Result<(), CommandError> {
     let report = release::run(&args.options(), &args.asked.read()?)?;
     let (name, budgets) = (
         &report.drawn.dataset,
-        ::worker::site::budget::owner_release::budget_names(&args.state_dir).unwrap_or_default(),
+        ::site::budget::owner_release::budget_names(&args.state_dir).unwrap_or_default(),
     );
     if report.paid && args.budget.is_none() && !budgets.contains(name) {
         output::note(format!(

@@ -89,16 +89,15 @@ fn annotated_samples_have_every_key() {
         schema["properties"].as_object().unwrap().keys().map(|key| (key.clone(), Value::Null)).collect();
     // The sample omits `token`, which is better passed in the environment.
     assert_explains("samples/relay.toml", &own.into(), &["token"]);
-    let mut config = ::worker::Config::new("w".parse().unwrap());
-    config.share = Some(::worker::DataShard { index: 0, of: 1 });
+    let mut config = ::site::Config::new("w".parse().unwrap());
+    config.share = Some(::site::DataShard { index: 0, of: 1 });
     config.health = Some(std::net::SocketAddr::from(([127, 0, 0, 1], 7081)));
-    let secure = ::worker::secure::SecureConfig::new(masks::FederationSecret([0; 32]));
-    config.secure = Some(::worker::secure::SecureConfig { known: Some("known.toml".into()), ..secure });
+    let secure = ::site::secure::SecureConfig::new(masks::FederationSecret([0; 32]));
+    config.secure = Some(::site::secure::SecureConfig { known: Some("known.toml".into()), ..secure });
     let round_seconds = std::num::NonZeroU64::new(1);
-    config.policy = Some(::worker::config::policy::SitePolicy { round_seconds, ..Default::default() });
+    config.policy = Some(::site::config::policy::SitePolicy { round_seconds, ..Default::default() });
     assert_explains("samples/worker.toml", &serde_json::to_value(config).unwrap(), &[]);
-    let peer: ::worker::peer::Settings =
-        ConfigLayers::read(&deploy("samples/peer.toml")).unwrap().extract().unwrap();
+    let peer: ::peer::Settings = ConfigLayers::read(&deploy("samples/peer.toml")).unwrap().extract().unwrap();
     assert_explains("samples/peer.toml", &serde_json::to_value(&*peer).unwrap(), &["digits"]);
     let (_, spec) = read_spec(&deploy("samples/run-decentralised.toml")).unwrap();
     let topology = serde_json::to_value(spec.topology.unwrap()).unwrap();

@@ -1,7 +1,6 @@
 //! Converts the report of an analysis to the files that `simulate` and `run export` write.
 
-use crate::terminal::exit::CommandError;
-use crate::terminal::output;
+use crate::terminal::{exit::CommandError, output};
 use analyses::Report;
 use std::path::Path;
 

@@ -190,12 +190,12 @@ impl ConfigLayers {
     }
 
     /// Reads a site's settings from the configuration of a worker or of a peer.
-    pub(crate) fn extract_site(self) -> Result<::worker::Config, CommandError> {
+    pub(crate) fn extract_site(self) -> Result<::site::Config, CommandError> {
         if self.is_peer() {
             // The peer may get its run from a flag, and nothing here depends on it.
-            return Ok(::worker::peer::review_config(&self.flag("run", Some("")).extract()?));
+            return Ok(::peer::review_config(&self.flag("run", Some("")).extract()?));
         }
-        self.extract().map(::worker::Settings::into_released)
+        self.extract().map(::site::Settings::into_released)
     }
 
     /// Returns the data sets of a worker, peer or coordinator.
@@ -426,7 +426,7 @@ mod tests {
         }
     }
 
-    fn site(text: &str, environment: &[(&str, u32)]) -> Result<::worker::Config, CommandError> {
+    fn site(text: &str, environment: &[(&str, u32)]) -> Result<::site::Config, CommandError> {
         let file = FileText { file: Path::new("w.toml"), text: format!("name = 'w'\n{text}") };
         let given = environment
             .iter()
@@ -438,7 +438,7 @@ mod tests {
     fn standard_and_released_names_give_the_same_configuration() {
         let file = |[scores, statistics, own, share, least, known, gaps, leave_out]: [&str; 8]| {
             let secret = masks::FederationSecret([7; 32]);
-            let secret = serde_json::json!(::worker::secure::SecureConfig::new(secret))["secret"].clone();
+            let secret = serde_json::json!(::site::secure::SecureConfig::new(secret))["secret"].clone();
             format!(
                 "{scores} = true\n{statistics} = false\n{own} = 'allowed'\n{share} = {{ index = 1, of = 2 }}\n\
                  [secure]\nsecret = {secret}\n{least} = 5\n{known} = 'k'\n\
@@ -464,7 +464,7 @@ mod tests {
     fn a_later_layer_overrides_a_key_in_the_other_spelling() {
         for (file, variable) in [("shard", "share.index"), ("share", "shard.index")] {
             let config = site(&format!("{file} = {{ index = 0, of = 4 }}"), &[(variable, 3)]).unwrap();
-            assert_eq!(config.share, Some(::worker::DataShard { index: 3, of: 4 }));
+            assert_eq!(config.share, Some(::site::DataShard { index: 3, of: 4 }));
         }
     }
 

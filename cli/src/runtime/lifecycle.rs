@@ -76,7 +76,7 @@ impl Drop for HookGuard {
 /// help.
 fn code(error: &(dyn Error + 'static)) -> FailureCode {
     use coordinator::{ServeError, StoreError};
-    use worker::{secure::SecureAggregationError, site::ledger::LedgerError};
+    use site::{ledger::LedgerError, secure::SecureAggregationError};
     match error.downcast_ref::<ServeError>() {
         Some(ServeError::Store(StoreError::InUse { .. }) | ServeError::Relay(_)) => {
             return FailureCode::Usage;
@@ -85,15 +85,15 @@ fn code(error: &(dyn Error + 'static)) -> FailureCode {
         Some(ServeError::Store(StoreError::DatabaseLost { .. })) => return FailureCode::Data,
         _ => {}
     }
-    match error.downcast_ref::<worker::WorkerError>() {
-        Some(worker::WorkerError::StateDirInUse { .. } | worker::WorkerError::Identity { .. }) => {
+    match error.downcast_ref::<site::WorkerError>() {
+        Some(site::WorkerError::StateDirInUse { .. } | site::WorkerError::Identity { .. }) => {
             FailureCode::Usage
         }
-        Some(worker::WorkerError::Denied { .. }) => FailureCode::Denied,
-        Some(worker::WorkerError::Ledger(LedgerError::Incomplete { .. } | LedgerError::Damaged { .. })) => {
+        Some(site::WorkerError::Denied { .. }) => FailureCode::Denied,
+        Some(site::WorkerError::Ledger(LedgerError::Incomplete { .. } | LedgerError::Damaged { .. })) => {
             FailureCode::Data
         }
-        Some(worker::WorkerError::Secure(SecureAggregationError::Disk(error))) if error.is_damage() => {
+        Some(site::WorkerError::Secure(SecureAggregationError::Disk(error))) if error.is_damage() => {
             FailureCode::Data
         }
         _ => FailureCode::Internal,

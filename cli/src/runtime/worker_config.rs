@@ -4,8 +4,8 @@ use super::config::ConfigLayers;
 use crate::terminal::exit::{CommandError, FailureCode};
 
 /// Extracts and validates a worker's configuration.
-pub(crate) fn configure(layers: &ConfigLayers) -> Result<::worker::Settings, CommandError> {
-    let mut config: ::worker::Settings = layers.extract()?;
+pub(crate) fn configure(layers: &ConfigLayers) -> Result<::site::Settings, CommandError> {
+    let mut config: ::site::Settings = layers.extract()?;
     config.read_token().map_err(CommandError::usage)?;
     config.check().map_err(CommandError::usage)?;
     Ok(config)
@@ -14,8 +14,7 @@ pub(crate) fn configure(layers: &ConfigLayers) -> Result<::worker::Settings, Com
 /// Lets a site notice if the directory with its privacy ledgers is lost later.
 pub(crate) fn link_ledgers(
     file: Option<&std::path::Path>,
-    site: &::worker::Config,
+    site: &::site::Config,
 ) -> Result<(), CommandError> {
-    ::worker::site::ledger_loss::link(file, site)
-        .map_err(|error| CommandError::new(FailureCode::Create, error))
+    ::site::ledger_loss::link(file, site).map_err(|error| CommandError::new(FailureCode::Create, error))
 }

@@ -3,7 +3,7 @@
 
 use benchmarks::BenchmarkError;
 use causes::Cause;
-use experiments::ExperimentError;
+use simulation::experiments::ExperimentError;
 use std::{fmt, process::ExitCode};
 
 /// The list of exit codes in `starling --help`.
@@ -127,7 +127,7 @@ impl From<page::plot::PlotError> for CommandError {
 
 impl From<ExperimentError> for CommandError {
     fn from(error: ExperimentError) -> Self {
-        use experiments::FailureKind;
+        use simulation::experiments::FailureKind;
 
         let code = match error.kind {
             FailureKind::Failed => FailureCode::Failed,
@@ -147,7 +147,7 @@ impl From<ExperimentError> for CommandError {
 /// Carries the failure of a callback through the `experiments` crate. No callback fails with a code that the crate lacks.
 impl From<CommandError> for ExperimentError {
     fn from(failure: CommandError) -> Self {
-        use experiments::FailureKind;
+        use simulation::experiments::FailureKind;
 
         let kind = match failure.code {
             FailureCode::Failed

@@ -2,6 +2,7 @@
 //! replaced atomically.
 
 use super::exit::{CommandError, FailureCode};
+use platform::files;
 use std::{
     fmt::Display,
     fs::File,

@@ -12,6 +12,7 @@ use super::{
 use algorithms::Vectors;
 use bytes::Bytes;
 use platform::{
+    files,
     fs::{FileExt, read_cached},
     sync::lock,
 };

@@ -12,7 +12,7 @@ use super::{
     reserve::{FileFaults, ReservedFile, SpaceReserve},
     tables::TableId,
 };
-use platform::sync::lock;
+use platform::{files, sync::lock};
 use redb::{
     Database, DatabaseError, ReadTransaction, ReadableDatabase, StorageError, TransactionError,
     WriteTransaction,

@@ -8,7 +8,7 @@
 //! contribution stays below 2^50 and 4,096 contributions stay below 2^62.
 
 use crate::Algorithm;
-use simd::vectorised;
+use kernels::simd::vectorised;
 
 /// Largest magnitude of an element after scaling. The coordinator averages larger uploads in floating point.
 pub const ELEMENT_MAX: f64 = 128.0;

@@ -26,7 +26,6 @@ pub mod rule;
 pub mod rules;
 pub mod scalar;
 pub mod schedule;
-pub mod seed;
 mod server_step;
 pub mod staleness;
 pub mod subspace;
@@ -34,10 +33,14 @@ pub mod sum_format;
 pub mod update_range;
 mod vectors;
 
+pub use kernels::{
+    seed,
+    vector::{axpy, is_finite, scale},
+};
 pub use rule::{
     Algorithm, Finished, LocalRun, ParamError, Params, RoundMetadata, Rule, initial_server_state, make,
     make_as, params_of,
 };
 pub use scalar::Scalar;
 pub use server_step::server_step;
-pub use vectors::{MODEL, Vector, Vectors, axpy, concatenate, is_finite, scale, squares_and_largest, zeros};
+pub use vectors::{MODEL, Vector, Vectors, concatenate, squares_and_largest, zeros};

@@ -6,7 +6,7 @@
 //! persisted together.
 
 use crate::scalar::Scalar;
-use simd::vectorised;
+use kernels::simd::vectorised;
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 /// A flat vector that can be shared without copying.
@@ -24,31 +24,6 @@ pub fn concatenate(vectors: &Vectors) -> Cow<'_, [f32]> {
     match (all.next(), all.next()) {
         (Some(only), None) => Cow::Borrowed(only),
         _ => vectors.values().flat_map(|vector| vector.iter().copied()).collect(),
-    }
-}
-
-/// Computes `y += a · x`.
-///
-/// # Panics
-/// If the lengths differ.
-#[inline(never)]
-pub fn axpy<S: Scalar>(y: &mut [S], a: S, x: &[S]) {
-    assert_eq!(y.len(), x.len(), "axpy: lengths differ");
-    vectorised(
-        #[inline(always)]
-        || {
-            for (y, x) in y.iter_mut().zip(x) {
-                *y += a * *x;
-            }
-        },
-    );
-}
-
-/// Computes `y *= a`.
-#[inline(never)]
-pub fn scale<S: Scalar>(y: &mut [S], a: S) {
-    for y in y {
-        *y *= a;
     }
 }
 
@@ -84,42 +59,7 @@ fn larger(largest: f32, value: f32) -> f32 {
     if value.abs() > largest { value.abs() } else { largest }
 }
 
-/// Returns whether every element is finite. It always scans the whole slice, because an early exit would cost
-/// more than it saves.
-pub fn is_finite(values: &[f32]) -> bool {
-    let magnitude = |value: &f32| value.to_bits() & (u32::MAX >> 1);
-    let largest = vectorised(
-        #[inline(always)]
-        || {
-            let mut largest = 0;
-            for value in values {
-                largest = magnitude(value).max(largest);
-            }
-            largest
-        },
-    );
-    largest < f32::INFINITY.to_bits()
-}
-
 /// Returns the vector called `name`, or `d` zeros if it is absent. Missing client state counts as zero.
 pub fn zeros<S: Scalar>(vectors: &Vectors<S>, name: &str, d: usize) -> Vector<S> {
     vectors.get(name).cloned().unwrap_or_else(|| Arc::new(vec![S::ZERO; d]))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_element_that_is_not_finite_is_found_anywhere() {
-        let mut values = [f32::MAX, f32::MIN, -0.0, 1e-44].repeat(19);
-        assert!(is_finite(&values) && is_finite(&[]));
-        for at in 0..values.len() {
-            for bad in [f32::INFINITY, f32::NEG_INFINITY, f32::NAN, -f32::NAN] {
-                let good = std::mem::replace(&mut values[at], bad);
-                assert!(!is_finite(&values), "{bad} at {at}");
-                values[at] = good;
-            }
-        }
-    }
 }

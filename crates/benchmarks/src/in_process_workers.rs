@@ -5,6 +5,7 @@
 
 use crate::{BenchmarkError, ClusterPlan, FailureKind};
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
+use site::WorkerError;
 use std::{
     collections::BTreeMap,
     path::PathBuf,
@@ -12,7 +13,6 @@ use std::{
 };
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
-use worker::WorkerError;
 
 /// Lifetime of a worker certificate, in seconds.
 const CERTIFICATE_S: u64 = 24 * 3600;
@@ -52,11 +52,11 @@ impl InProcessWorkers {
     /// Starts a worker that connects to the coordinator or relay at `url`.
     pub(crate) fn add_to(&mut self, name: &str, url: &str) -> Result<(), BenchmarkError> {
         let parsed = name.parse().map_err(BenchmarkError::internal)?;
-        let config = worker::Config {
+        let config = site::Config {
             coordinator: url.to_owned(),
             state_dir: self.folder.join(name),
             threads: 1,
-            ..worker::Config::new(parsed)
+            ..site::Config::new(parsed)
         };
         if let Some(authority) = &self.authority {
             let file = config.identity_file();

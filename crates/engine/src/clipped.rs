@@ -6,14 +6,16 @@
 //! An example's norm also shows whether its gradient is finite, because a finite sum of squares has only
 //! finite terms.
 
-use super::buffer::PooledBuffer;
-use super::layout::{ParameterLayout, Params};
-use super::models::Network;
-use super::ops::loss::{Loss, LossTotals};
-use super::shards::BatchShard;
-use super::tape::{Gradients, Tape, clip_factor};
-use super::tensor::Tensor;
-use super::{BatchMetrics, EngineError, add};
+use super::{
+    BatchMetrics, EngineError, add,
+    buffer::PooledBuffer,
+    layout::{ParameterLayout, Params},
+    models::Network,
+    ops::loss::{Loss, LossTotals},
+    shards::BatchShard,
+    tape::{Gradients, Tape, clip_factor},
+    tensor::Tensor,
+};
 
 /// Bound on the norm of one example's gradient.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -5,10 +5,12 @@
 //! product once, instead of writing, summing and copying one gradient per shard. Each element is summed over
 //! the examples in order.
 
-use super::buffer::PooledBuffer;
-use super::ops::gemm::{MatrixView, OutputMatrix, SparseProduct, product};
-use super::shards::ShardRunner;
-use super::tensor::Tensor;
+use super::{
+    buffer::PooledBuffer,
+    ops::gemm::{MatrixView, OutputMatrix, SparseProduct, product},
+    shards::ShardRunner,
+    tensor::Tensor,
+};
 use std::sync::OnceLock;
 
 /// A matrix stored as a sum of products that have not been computed yet.

@@ -1,9 +1,10 @@
 //! Layers with PyTorch's parameter names. Each registers its tensors in the layout and applies its operation.
 
-use super::layout::{Initialiser, ParameterLayout, Params, TensorId};
-use super::ops::patches::SlidingWindow;
-use super::ops::{conv, linear, norm};
-use super::tensor::{Result, Tensor};
+use super::{
+    layout::{Initialiser, ParameterLayout, Params, TensorId},
+    ops::{conv, linear, norm, patches::SlidingWindow},
+    tensor::{Result, Tensor},
+};
 
 /// `nn.Linear`.
 #[derive(Debug)]

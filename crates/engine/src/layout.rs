@@ -1,12 +1,16 @@
 //! The position of each tensor in the flat parameter vector, and its initialisation.
 
-use super::buffer::{PooledBuffer, SliceLender};
-use super::cuda::DeviceArray;
-use super::shards::ShardRunner;
-use super::tape::Gradients;
-use super::tensor::{self, Tensor};
-use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{Rng, SeedableRng};
+use super::{
+    buffer::{PooledBuffer, SliceLender},
+    cuda::DeviceArray,
+    shards::ShardRunner,
+    tape::Gradients,
+    tensor::{self, Tensor},
+};
+use rand_chacha::{
+    ChaCha8Rng,
+    rand_core::{Rng, SeedableRng},
+};
 use std::collections::BTreeMap;
 
 /// Name and shape of one tensor, as in PyTorch.

@@ -4,16 +4,22 @@
 //! kernels, and the results are accumulated in shard order. The number of threads therefore affects speed but
 //! never the result.
 
-use super::EngineError;
-use super::buffer::PooledBuffer;
-use super::cuda::{DeviceArray, DeviceBatch};
-use super::tensor::Tensor;
+use super::{
+    EngineError,
+    buffer::PooledBuffer,
+    cuda::{DeviceArray, DeviceBatch},
+    tensor::Tensor,
+};
 use algorithms::local::{OneThread, StepExecutor, StepTask};
 use rayon::{ThreadPool, ThreadPoolBuilder};
-use std::collections::BTreeMap;
-use std::ops::Range;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
 
 /// Minimum number of elements for which parallel work pays off. Below it, waking the threads takes longer
 /// than the work.

@@ -3,12 +3,12 @@
 //! Operations are recorded in a thread-local, so networks can be written as plain expressions and a tape
 //! stays on one thread. Gradients are moved where possible instead of being added to zeros.
 
-use super::clipped::GradientClip;
-use super::cuda;
-use super::ops;
-use super::tensor::{Result, Tensor, bail};
-use std::cell::RefCell;
-use std::fmt::Debug;
+use super::{
+    clipped::GradientClip,
+    cuda, ops,
+    tensor::{Result, Tensor, bail},
+};
+use std::{cell::RefCell, fmt::Debug};
 
 thread_local! {
     static RECORDING: RefCell<Option<Vec<TapeEntry>>> = const { RefCell::new(None) };

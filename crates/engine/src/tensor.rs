@@ -1,9 +1,6 @@
 //! Tensors: shared, immutable `f32` values with a shape, in host or GPU memory.
 
-use super::EngineError;
-use super::buffer::PooledBuffer;
-use super::cuda::DeviceArray;
-use super::deferred_gradient::DeferredGradient;
+use super::{EngineError, buffer::PooledBuffer, cuda::DeviceArray, deferred_gradient::DeferredGradient};
 use std::sync::Arc;
 
 pub(super) type Result<T> = std::result::Result<T, EngineError>;

@@ -8,6 +8,7 @@ use crate::{
     private_key,
     token::Fingerprint,
 };
+use platform::files;
 use rcgen::{CertificateParams, KeyPair};
 use rustls::{
     crypto::ring,

@@ -3,7 +3,7 @@
 //! Each takeover raises the epoch of the coordinators' lease. A worker or a relay stores the highest epoch of each
 //! history before it acts on any message of that leader.
 
-use platform::sync::lock;
+use platform::{files, sync::lock};
 use std::{
     fs,
     io::{self, Write},

@@ -8,6 +8,7 @@ pub mod allocator;
 pub mod channel;
 pub mod confinement;
 pub mod cuda_wheels;
+pub mod files;
 pub mod fs;
 pub mod process;
 #[cfg(feature = "daemon")]

@@ -5,8 +5,10 @@ use super::{
     engine_trainer::{TrainingLoop, step_size, training_error},
 };
 use data::Dataset;
-use engine::Model;
-use engine::cuda::{BatchSchedule, DeviceError, DeviceJob, DeviceSelection, Placement, Precision};
+use engine::{
+    Model,
+    cuda::{BatchSchedule, DeviceError, DeviceJob, DeviceSelection, Placement, Precision},
+};
 use spec::{RunSpec, plan::Noise};
 use std::ops::ControlFlow;
 

@@ -2,16 +2,16 @@
 //!
 //! Tensors are read in small pieces instead of being mapped, so loading needs no more memory than the result.
 
-use crate::modules::saved_name;
-use crate::{Error, NamedTensor, Result, TensorInfo};
-use safetensors::Dtype;
-use safetensors::tensor::Metadata;
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{Read, Seek, SeekFrom};
-use std::ops::Range;
-use std::path::{Path, PathBuf};
-use transformer_kernels::decode::FloatFormat;
+use crate::{Error, NamedTensor, Result, TensorInfo, modules::saved_name};
+use kernels::transformer::decode::FloatFormat;
+use safetensors::{Dtype, tensor::Metadata};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, File},
+    io::{Read, Seek, SeekFrom},
+    ops::Range,
+    path::{Path, PathBuf},
+};
 
 const SINGLE_FILE: &str = "model.safetensors";
 const INDEX_FILE: &str = "model.safetensors.index.json";

@@ -63,6 +63,7 @@ pub use checkpoint::{read_tensors, weight_files};
 pub use decoder::Decoder;
 pub use error::{Error, Result};
 pub use example::{Example, InputKind, Totals};
+pub use kernels::transformer::format::WeightFormat;
 pub use merged::{Dimensions, MergedModel};
 pub use model::Model;
 pub use plan::{ModelPlan, check_config};
@@ -70,6 +71,5 @@ pub use sample::Sample;
 pub use settings::{
     Device, DeviceOptions, LabelKind, LoadOptions, LoraSettings, PlanOptions, Precision, Task,
 };
-pub use transformer_kernels::format::WeightFormat;
 
-use transformer_kernels::random;
+use kernels::transformer::random;

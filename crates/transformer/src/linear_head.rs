@@ -3,7 +3,7 @@
 //! The head is small, so it is computed on the host. Each example's row is independent of the rest of its batch.
 
 use crate::{Model, Result, Sample, Totals};
-use transformer_kernels::{Matrix, linear};
+use kernels::transformer::{Matrix, linear};
 
 /// The name of the layer. It differs from a checkpoint's own classifier, whose inputs are not scaled.
 pub(crate) const LINEAR_HEAD: &str = "linear_head";

@@ -1,13 +1,14 @@
 //! A base model with its adapter merged in, read a few rows at a time for export.
 
-use crate::adapter::{base_name, peft_name};
-use crate::config::{Config, Family};
-use crate::modules::saved_name;
-use crate::{Error, LabelKind, ModelPlan, Result, Task, TensorInfo, WeightFormat};
+use crate::{
+    Error, LabelKind, ModelPlan, Result, Task, TensorInfo, WeightFormat,
+    adapter::{base_name, peft_name},
+    config::{Config, Family},
+    modules::saved_name,
+};
+use kernels::transformer::{Matrix, decode::transpose, linear};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
-use std::ops::Range;
-use transformer_kernels::{Matrix, decode::transpose, linear};
+use std::{collections::BTreeMap, ops::Range};
 
 /// The sizes that another runtime needs to rebuild a model.
 #[derive(Debug, Clone, PartialEq)]
@@ -187,7 +188,7 @@ impl MergedModel<'_> {
             let b: Vec<f32> = b.map(|value| value * self.plan.lora.scale()).collect();
             let b = Matrix { values: &b, rows: outputs.len(), columns: rank };
             let update = linear::input_gradient(b, Matrix { values: a, rows: rank, columns: a.len() / rank });
-            values = transformer_kernels::add(&values, &update);
+            values = kernels::transformer::add(&values, &update);
         }
         values
     }

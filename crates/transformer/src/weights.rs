@@ -2,14 +2,15 @@
 //!
 //! A matrix is quantised a few rows at a time while it is read, so the model never exists in `f32`.
 
-use crate::config::NormKind;
-use crate::modules::{Embeddings, LM_HEAD, Norm};
-use crate::ops::{Backend, Operation};
-use crate::{Error, ModelPlan, Result, TensorInfo, WeightFormat};
+use crate::{
+    Error, ModelPlan, Result, TensorInfo, WeightFormat,
+    config::NormKind,
+    modules::{Embeddings, LM_HEAD, Norm},
+    ops::{Backend, Operation},
+};
 use candle_core::{DType, Device, Tensor};
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use transformer_kernels::{Matrix, decode::transpose, quantised::QuantisedMatrix, resample};
+use kernels::transformer::{Matrix, decode::transpose, quantised::QuantisedMatrix, resample};
+use std::{collections::BTreeMap, sync::Arc};
 
 /// The number of weights that are read and quantised at a time, rounded up to whole rows.
 const CONVERTED_AT_ONCE: usize = 1 << 16;

@@ -13,6 +13,7 @@ use crate::{
     output,
 };
 use cache::{Snapshot, is_commit};
+use platform::files;
 use serde_json::Value;
 use spec::pretrained::{BaseModelSources, FineTuning, FineTuningTask};
 use std::{

@@ -1,10 +1,9 @@
 //! Writes a transformers checkpoint in which the adapters are merged into the base model's weights.
 
 use super::{create_folder, is_same_file, replace_or_remove, row_ranges};
-use crate::base::GENERATION;
 use crate::{
     adapter::ADAPTER_CONFIG,
-    base::{CONFIG, TEMPLATE, TEMPLATES, WEIGHT_INDEX, WEIGHTS, preprocessing_files},
+    base::{CONFIG, GENERATION, TEMPLATE, TEMPLATES, WEIGHT_INDEX, WEIGHTS, preprocessing_files},
     checkpoint::Checkpoint,
     error::{Failure, Result},
     model_file::ModelFile,

@@ -5,10 +5,10 @@
 
 mod peft;
 
-use crate::conventions::Conventions;
 use crate::{
     adapter::{self, A_SUFFIX, ADAPTER_WEIGHTS, B_SUFFIX, LABELS, Tensors},
     checkpoint::Checkpoint,
+    conventions::Conventions,
     error::{Failure, Result},
     model_file::{BaseMetadata, ModelFile},
     output,

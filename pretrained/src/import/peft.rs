@@ -7,6 +7,7 @@ use crate::{
     error::{Failure, FailureCode, Result},
     output,
 };
+use platform::files;
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use spec::pretrained::{BasePrecision, FineTuning};

@@ -1,9 +1,11 @@
 //! Downloads from a hub on the loopback interface, and the Hugging Face cache.
 
-use crate::commands::{run, save};
-use crate::support::{
-    Sandbox, Server, assert_contains, classifier, error_text, fixture, language_model, read_json,
-    serve_action, with,
+use crate::{
+    commands::{run, save},
+    support::{
+        Sandbox, Server, assert_contains, classifier, error_text, fixture, language_model, read_json,
+        serve_action, with,
+    },
 };
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use safetensors::SafeTensors;

@@ -13,7 +13,7 @@ use super::{
     GaussianKind,
     table::{AliasSlot, AliasTable, CUT_BITS, NARROW_BITS, OFFSET_BITS, SLOT_BITS, SURE_BITS, TRIAL_BITS},
 };
-use simd::vectorised;
+use kernels::simd::vectorised;
 
 /// Number of attempts per batch.
 const BATCH: usize = 512;

@@ -22,7 +22,7 @@ def top_level():
     yield Case("seed", 5)
     labels = "tests/tests/all/projects.rs::runs_record_their_project_submitter_description_and_tags"
     served = *TRAINING, *ANALYSES, *EVALUATIONS
-    policy = "worker/src/config/policy/projects.rs::a_site_serves_only_the_listed_projects_with_their_data_sets"
+    policy = "site/src/config/policy/projects.rs::a_site_serves_only_the_listed_projects_with_their_data_sets"
     yield Case("project", "other", shown_by=policy, shown_in=(*served, *PEERS))
     yield Case("description", "A pilot", shown_by=labels, shown_in=served)
     first_hour = "python/tests/federation/test_invitations.py::test_owners_see_the_purpose_and_receive_the_analysis"

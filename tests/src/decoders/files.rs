@@ -9,6 +9,7 @@ use data::{
 };
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
 use proto::digest::Digest;
+use site::client_state::{ClientStateStore, PendingUpload, UpdateMetadata};
 use spec::{
     DataSpec, PartitionSpec,
     names::{RunId, WorkerName},
@@ -20,7 +21,6 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
-use worker::client_state::{ClientStateStore, PendingUpload, UpdateMetadata};
 
 fn put(path: &Path, bytes: &[u8]) {
     fs::create_dir_all(path.parent().expect("a file lies in a folder")).expect("the folder is ours");

@@ -14,13 +14,13 @@ use proto::{
     messages::{FramedMessage as _, MessageStream},
     v1::{self, coordinator_message::Body},
 };
+use site::message::CoordinatorCommand;
 use spec::{
     RunSpec, SpecError,
     names::{RunId, WorkerName},
 };
 use std::sync::Arc;
 use tonic::Status;
-use worker::message::CoordinatorCommand;
 
 const SPEC: &str = "name='fuzz'\nrounds=3\n[model]\nkind='flat'\nparameters=40\n[data]\nname='digits'\n";
 /// Number of elements in the test vectors.
@@ -213,7 +213,7 @@ pub(super) fn assignment(data: &[u8]) -> bool {
         })
     };
     matches!(
-        worker::message::parse(v1::CoordinatorMessage { body: Some(body) }.into()),
+        site::message::parse(v1::CoordinatorMessage { body: Some(body) }.into()),
         Ok(Some(CoordinatorCommand::Assign(_) | CoordinatorCommand::Evaluate(_)))
     )
 }

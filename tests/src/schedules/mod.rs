@@ -4,7 +4,7 @@
 //! All decisions are made by production code: the coordinator's [`coordinator::machine::Machine`], its update
 //! validation ([`coordinator::vet`]) and round closing ([`coordinator::closing`]), the worker's
 //! [`worker::session::Session`] with its backoff, heartbeats and scheduler, the client state
-//! ([`worker::client_state::DurableClientState`]) and the [`algorithms`]. One event queue, ordered by time and sequence,
+//! ([`site::client_state::DurableClientState`]) and the [`algorithms`]. One event queue, ordered by time and sequence,
 //! replaces sockets, disks and threads. A few steps on a quadratic replace training, so hundreds of runs take
 //! seconds. The same schedule always gives the same result.
 //!

@@ -6,6 +6,12 @@ use proto::{
     event::RunEvent,
     v1::{RunCommand, RunState},
 };
+use site::{
+    Config,
+    config::policy::{AllowedRuns, SitePolicy},
+    consent::{self, ReviewState},
+    secure::SecureConfig,
+};
 use starling_tests::{
     federation::{TestFederation, TestWorker, TrainerKind},
     operator::TEST_TIMEOUT,
@@ -14,12 +20,6 @@ use starling_tests::{
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use worker::{
-    Config,
-    config::policy::{AllowedRuns, SitePolicy},
-    secure::SecureConfig,
-    site::consent::{self, ReviewState},
-};
 
 fn require_approval(config: &mut Config) {
     config.policy = Some(SitePolicy { runs: AllowedRuns::Approved, min_records: 1, ..SitePolicy::default() });

@@ -8,6 +8,7 @@ use proto::{
     v1::{Hello, RunState, worker_message::Body as WorkerBody},
 };
 use simulation::training::{self, SimulationSetup, StopSignal};
+use site::config::custom_algorithms::{AlgorithmPolicy, AllowedCustomAlgorithms};
 use spec::RunSpec;
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
@@ -17,7 +18,6 @@ use starling_tests::{
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use worker::config::custom_algorithms::{AlgorithmPolicy, AllowedCustomAlgorithms};
 
 const CLIENTS: usize = 3;
 
@@ -98,7 +98,7 @@ async fn a_federation_matches_the_simulation_exactly() {
 #[ignore = "slow: runs a federation"]
 async fn a_worker_runs_what_its_owner_has_allowed() {
     let text = spec("Leash", "").replace("\nsize = 2\n", "\n").replace("min_workers = 3", "min_workers = 1");
-    let allowed = worker::config::custom_algorithms::digest(
+    let allowed = site::config::custom_algorithms::digest(
         &AlgorithmProgram::read(&program("Leash")).expect("a program"),
     );
     for (own, state) in [
@@ -108,12 +108,12 @@ async fn a_worker_runs_what_its_owner_has_allowed() {
     ] {
         let mut federation = TestFederation::start().await;
         let run = federation.operator.submit(&text).await;
-        let mut config = worker::Config::new("site".parse().expect("a name"));
+        let mut config = site::Config::new("site".parse().expect("a name"));
         config.coordinator = format!("http://{}", federation.coordinator.address);
         config.state_dir = federation.workers_dir().join("site");
         config.datasets.insert("digits".to_owned(), digits());
         config.rules = AlgorithmPolicy { own };
-        config.share = Some(worker::DataShard { index: 0, of: 1 });
+        config.share = Some(site::DataShard { index: 0, of: 1 });
         let worker = tokio::spawn(worker::run_with_engine(config, std::future::pending()));
         let ended = |state| matches!(state, RunState::Failed | RunState::Finished);
         while !ended(federation.operator.state(&run).await) {

@@ -381,7 +381,7 @@ fn chain(error: &dyn std::error::Error) -> String {
 async fn certificates_are_renewed_before_they_expire() {
     let site = TlsCoordinator::start(DAY, |tls| tls.certificate_s = 3).await;
     let mut admin = site.admin().await;
-    let mut config = worker::Config::new("w".parse().unwrap());
+    let mut config = site::Config::new("w".parse().unwrap());
     config.coordinator = site.url();
     config.state_dir = site.file("w");
     config.datasets.insert("digits".into(), starling_tests::model_host::digits());

@@ -2,6 +2,7 @@
 //! about third parties must not redirect them, and the run must continue.
 
 use identity::{CertificateAuthority, ValidityPeriod};
+use peer::{ConnectionKind, PeerExit};
 use proto::{peers, v1};
 use spec::RunSpec;
 use starling_tests::{
@@ -14,7 +15,6 @@ use std::{
 };
 use tokio::{net::TcpListener, time::sleep};
 use tonic::{Code, Status};
-use worker::peer::{ConnectionKind, PeerExit};
 
 const RUN: &str = "name='impostors'\nmode='decentralised'\nrounds=60\nseed=5\n[model]\nkind='flat'\n\
     parameters=500\n[data]\nname='none'\n[algorithm]\nkind='sgp'\n[evaluation]\nevery=0\n\

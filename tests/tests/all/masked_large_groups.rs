@@ -7,6 +7,7 @@ use proto::{
     secure,
     v1::{self, DeclineReason, coordinator_message::Body, worker_message::Body as WorkerBody},
 };
+use site::secure::SecureConfig;
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
     scripted_worker::ScriptedWorker,
@@ -14,7 +15,6 @@ use starling_tests::{
 };
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use worker::secure::SecureConfig;
 
 const WORKERS: usize = 70;
 const IDLER: &str = "idler";

@@ -11,6 +11,7 @@ use coordinator::private::{PrivateAggregator, QuantisedSum, RoundSecret};
 use masks::FederationSecret;
 use privacy::{PrivacyJournal, sampler::NoiseKey};
 use proto::event::RunEvent;
+use site::{ledger::PrivacyLedgers, secure::SecureConfig};
 use spec::RunSpec;
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
@@ -21,7 +22,6 @@ use training::{
     ClientRound, LocalNoise, LocalResult, NoiseShareEncoder, PrivacyPlan, RoundScale, TrainError, TrainJob,
     UploadPrivacy, integers,
 };
-use worker::{secure::SecureConfig, site::ledger::PrivacyLedgers};
 
 const D: usize = 70;
 const ROUND: u64 = 2;
@@ -147,7 +147,7 @@ fn every_mechanism_gives_the_same_means_with_and_without_masks() {
 }
 
 /// Configures a worker to support secure aggregation without requiring it.
-fn mask(config: &mut worker::Config) {
+fn mask(config: &mut site::Config) {
     config.secure = Some(SecureConfig { required: false, ..SecureConfig::new(FederationSecret([7; 32])) });
 }
 

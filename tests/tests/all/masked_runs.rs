@@ -15,6 +15,7 @@ use proto::{
     secure::{self, RING, SEALED},
     v1::{self, ElementType, RunCommand, coordinator_message::Body, worker_message::Body as WorkerBody},
 };
+use site::secure::{KnownWorkers, SecureConfig};
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
     operator::TEST_TIMEOUT,
@@ -29,14 +30,13 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::time::sleep;
-use worker::secure::{KnownWorkers, SecureConfig};
 
 const NAMES: [&str; 3] = ["w0", "w1", "w2"];
 const SECRET: FederationSecret = FederationSecret([7; 32]);
 const PARAMETERS: usize = 20;
 
 /// Configures a worker to support secure aggregation without requiring it.
-fn mask(config: &mut worker::Config) {
+fn mask(config: &mut site::Config) {
     config.secure = Some(SecureConfig { required: false, ..SecureConfig::new(SECRET) });
 }
 

@@ -2,6 +2,7 @@
 //! delay the run.
 
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
+use peer::PeerExit;
 use proto::{peers, v1};
 use spec::RunSpec;
 use starling_tests::{
@@ -14,7 +15,6 @@ use std::{
 };
 use tokio::{task::JoinHandle, time::sleep};
 use tonic::{Code, Status};
-use worker::peer::PeerExit;
 
 const RUN: &str = "name='observed'\nmode='decentralised'\nrounds=40\nseed=5\n[model]\nkind='flat'\n\
     parameters=500\n[data]\nname='none'\n[algorithm]\nkind='sgp'\n[evaluation]\nevery=0\n\

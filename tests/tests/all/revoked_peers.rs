@@ -2,6 +2,7 @@
 //! crashed, and the other peers continue without losing mass.
 
 use identity::{CertificateAuthority, IdentityBundle, RevocationList, Role, ValidityPeriod};
+use peer::PeerExit;
 use proto::v1;
 use starling_tests::{
     honest_peer::HonestPeer,
@@ -14,7 +15,6 @@ use std::{
 };
 use tokio::time::sleep;
 use tonic::Code;
-use worker::peer::PeerExit;
 
 const RUN: &str = "name='revoked'\nmode='decentralised'\nrounds=120\nseed=5\n[model]\nkind='flat'\n\
     parameters=500\n[data]\nname='none'\n[algorithm]\nkind='sgp'\n[evaluation]\nevery=0\n\

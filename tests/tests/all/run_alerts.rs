@@ -5,6 +5,7 @@ use proto::{
     event::RunEvent,
     v1::{Decline, DeclineReason, RunAlert, RunCommand, RunState, worker_message::Body},
 };
+use site::config::policy::SitePolicy;
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
     operator::TEST_TIMEOUT,
@@ -13,7 +14,6 @@ use starling_tests::{
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use worker::config::policy::SitePolicy;
 
 const FLAT: &str = "model={kind='flat',parameters=8}\ndata={name='digits'}\n";
 const PARTITIONED: &str = "name='r'\nrounds=2\nmodel={kind='linear'}\ndata={name='digits',partition={kind='iid'}}\nlocal={steps=1}\n";

@@ -5,13 +5,13 @@ use data::{Dataset, Split};
 use masks::FederationSecret;
 use proto::{digest::Digest, event::RoundMetrics};
 use simulation::training::{self, SimulationOutcome, SimulationSetup, StopSignal};
+use site::secure::SecureConfig;
 use spec::RunSpec;
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
     model_host::digits,
 };
 use std::{path::Path, time::Duration};
-use worker::secure::SecureConfig;
 
 pub(crate) const CLIENTS: usize = 4;
 

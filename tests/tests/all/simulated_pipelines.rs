@@ -8,6 +8,7 @@ use identity::ProxyDialer;
 use masks::FederationSecret;
 use proto::event::RoundMetrics;
 use simulation::training::{SimulationSetup, client_name, reproducible_noise_key};
+use site::{Trainers, secure::SecureConfig};
 use spec::{
     RunSpec,
     plan::{RunPlan, Target},
@@ -18,7 +19,6 @@ use tokio::task::JoinSet;
 use training::{
     LocalNoise, LocalResult, PrivacyPlan, ProgressCallback, Train, TrainError, TrainJob, forward_train,
 };
-use worker::{Trainers, secure::SecureConfig};
 
 use crate::simulate::{CLIENTS, setup};
 
@@ -73,11 +73,11 @@ impl Train for SeededNoiseTrainer {
 /// Starts the workers, which run until the result is dropped.
 fn start_workers(address: SocketAddr, folder: &Path, prefix: &str) -> JoinSet<()> {
     let start = |index| {
-        let mut config = worker::Config::new(format!("{prefix}{}", client_name(index)).parse().unwrap());
+        let mut config = site::Config::new(format!("{prefix}{}", client_name(index)).parse().unwrap());
         config.coordinator = format!("http://{address}");
         config.state_dir = folder.join(client_name(index));
         config.datasets.insert("digits".to_owned(), digits());
-        config.share = Some(worker::DataShard { index, of: CLIENTS });
+        config.share = Some(site::DataShard { index, of: CLIENTS });
         config.threads = 1;
         config.secure =
             Some(SecureConfig { required: false, ..SecureConfig::new(FederationSecret([7; 32])) });

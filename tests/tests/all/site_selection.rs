@@ -9,14 +9,14 @@ use proto::{
         self, coordinator_message::Body, submit_run_from_request::First, worker_message::Body as WorkerBody,
     },
 };
+use site::{
+    config::policy::SitePolicy,
+    disclosures::{DisclosureKind, DisclosureLog},
+};
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
     scripted_worker::ScriptedWorker,
     stub_trainers::ShrinkTrainer,
-};
-use worker::{
-    config::policy::SitePolicy,
-    site::disclosures::{DisclosureKind, DisclosureLog},
 };
 
 const LINEAR: &str = "name='r'\nrounds=1\nmodel={kind='linear'}\ndata={name='digits'}\nlocal={steps=1}\n";

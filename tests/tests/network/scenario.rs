@@ -211,8 +211,8 @@ pub(crate) fn start_coordinator(sim: &mut Sim<'_>, config: coordinator::Config) 
 }
 
 /// Returns the configuration of a worker with a stub trainer.
-pub(crate) fn worker_config(root: &Path, name: &str, url: &str) -> worker::Config {
-    let mut config = worker::Config::new(name.parse().expect("a worker's name"));
+pub(crate) fn worker_config(root: &Path, name: &str, url: &str) -> site::Config {
+    let mut config = site::Config::new(name.parse().expect("a worker's name"));
     url.clone_into(&mut config.coordinator);
     config.insecure = !config.is_encrypted();
     config.state_dir = root.join(name);
@@ -221,12 +221,12 @@ pub(crate) fn worker_config(root: &Path, name: &str, url: &str) -> worker::Confi
 }
 
 /// Starts a worker as a simulated host.
-pub(crate) fn start_worker(sim: &mut Sim<'_>, config: worker::Config) {
+pub(crate) fn start_worker(sim: &mut Sim<'_>, config: site::Config) {
     start_worker_on(sim, config, Arc::new(SimDialer));
 }
 
 /// Starts a worker whose connections use `link`.
-pub(crate) fn start_worker_on(sim: &mut Sim<'_>, config: worker::Config, link: Arc<dyn Dial>) {
+pub(crate) fn start_worker_on(sim: &mut Sim<'_>, config: site::Config, link: Arc<dyn Dial>) {
     sim.host(config.name.to_string(), move || {
         let (config, link) = (config.clone(), Arc::clone(&link));
         async move {

@@ -10,12 +10,12 @@ use crate::{
 };
 use masks::FederationSecret;
 use proto::event::{RoundMetrics, RunEvent};
+use site::secure::SecureConfig;
 use starling_tests::memory_dir;
 use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
-use worker::secure::SecureConfig;
 
 /// More than one chunk, so that uploads beyond the memory budget need files.
 const PARAMETERS: u64 = 200_000;

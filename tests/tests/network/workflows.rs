@@ -14,17 +14,15 @@ use crate::{
 use algorithms::seed;
 use masks::FederationSecret;
 use proto::event::RunEvent;
+use site::{
+    consent::{self, ReviewState},
+    ledger::PrivacyLedgers,
+    secure::SecureConfig,
+};
 use starling_tests::{memory_dir, model_host::TestModelHost};
 use std::{fmt::Write as _, future::pending, path::Path, sync::Arc, time::Duration};
 use tokio::time::sleep;
 use turmoil::Sim;
-use worker::{
-    secure::SecureConfig,
-    site::{
-        consent::{self, ReviewState},
-        ledger::PrivacyLedgers,
-    },
-};
 
 const COHORT: &str = "cohort.min_workers = 3\ncohort.deadline_s = 600\ncohort.rejoin_s = 600\n";
 const ANALYSES: &str = "analyses = ['glm', 'trees', 'describe']\n";
@@ -91,7 +89,7 @@ pub(crate) fn start_relay(sim: &mut Sim<'_>, config: coordinator::Config) {
 }
 
 /// Approves each request of a site, after a delay.
-async fn approve_requests(site: worker::Config, delay: Duration) -> turmoil::Result {
+async fn approve_requests(site: site::Config, delay: Duration) -> turmoil::Result {
     loop {
         sleep(delay).await;
         for review in consent::list(&site).unwrap_or_default() {
@@ -103,7 +101,7 @@ async fn approve_requests(site: worker::Config, delay: Duration) -> turmoil::Res
 }
 
 impl Workflow {
-    fn site(&self, root: &Path, schedule: &Schedule, index: usize) -> worker::Config {
+    fn site(&self, root: &Path, schedule: &Schedule, index: usize) -> site::Config {
         let url = format!("http://{}:{PORT}", schedule.upstream(index));
         let mut config = worker_config(root, &schedule.worker(index), &url);
         let file = root.join(format!("{index}.csv"));
@@ -164,7 +162,7 @@ impl Workflow {
             let Observations { events, metrics, .. } = std::mem::take(&mut *seen.lock().unwrap());
             runs.push(Outcome { events, metrics, ..Outcome::default() });
         }
-        let charges = |site: &worker::Config| {
+        let charges = |site: &site::Config| {
             let ledgers = PrivacyLedgers::open(&site.state_dir).unwrap();
             ledgers.journals().map(|journal| journal.ledger().events().len()).sum()
         };

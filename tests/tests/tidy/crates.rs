@@ -35,26 +35,27 @@ pub(crate) const CHECKS: &[Check] = &[
 ];
 
 pub(crate) const PURE: &[&str] =
-    &["simd", "keystream", "algorithms", "analyses", "gossip", "masks", "privacy"];
+    &["kernels", "keystream", "algorithms", "analyses", "gossip", "masks", "privacy"];
 
 /// Returns the workspace crates that `krate` may depend on.
 fn allowed(krate: &str) -> Option<Vec<&'static str>> {
     let layers: &[&[&str]] = &[
-        &["platform", "simd", "keystream", "causes", "test-stores"],
+        &["platform", "kernels", "keystream", "causes", "test-stores"],
         &["algorithms", "gossip", "masks", "privacy"],
         &["expressions"],
         &["analyses"],
-        &["bundle", "files", "kernels", "oidc", "spec"],
-        &["data", "sandbox", "transformer-kernels"],
+        &["bundle", "oidc", "spec"],
+        &["data", "sandbox"],
         &["engine", "transformer", "starling-candle"],
         &["training"],
         &["identity", "proto"],
         &["summary"],
         &["page"],
         &["pretrained"],
-        &["coordinator", "worker"],
+        &["site", "prediction"],
+        &["coordinator", "worker", "peer"],
         &["simulation"],
-        &["experiments", "benchmarks"],
+        &["benchmarks", "owner-console"],
         &["cli"],
         &["tests"],
         &["fuzz"],
@@ -100,7 +101,6 @@ fn dependency_direction(files: &[File]) -> Vec<String> {
         ["tokio", "tonic", "prost", "hyper", "tower", "rayon", "redb", "reqwest", "tempfile", "platform"];
     let ours = [
         "platform",
-        "simd",
         "keystream",
         "causes",
         "algorithms",
@@ -109,7 +109,6 @@ fn dependency_direction(files: &[File]) -> Vec<String> {
         "gossip",
         "masks",
         "privacy",
-        "files",
         "bundle",
         "sandbox",
         "oidc",
@@ -119,15 +118,17 @@ fn dependency_direction(files: &[File]) -> Vec<String> {
         "engine",
         "training",
         "transformer",
-        "transformer-kernels",
         "starling-candle",
         "identity",
         "proto",
         "page",
         "coordinator",
+        "site",
+        "prediction",
+        "owner-console",
         "worker",
+        "peer",
         "simulation",
-        "experiments",
         "benchmarks",
         "starling",
     ];

@@ -26,8 +26,8 @@ pub(crate) const CHECKS: &[Check] = &[
             ("crates/page/src/a.rs", "read(format!(\"/proc/{id}/status\"))"),
             ("crates/data/src/a.rs", "#[cfg(not(target_os = \"linux\"))]"),
             ("crates/data/src/a.rs", "if cfg!(windows) {"),
-            ("crates/files/Cargo.toml", "[dependencies]\nlibc.workspace = true"),
-            ("crates/files/Cargo.toml", "[target.'cfg(windows)'.dependencies]\nwinapi = \"0.3\""),
+            ("crates/bundle/Cargo.toml", "[dependencies]\nlibc.workspace = true"),
+            ("crates/bundle/Cargo.toml", "[target.'cfg(windows)'.dependencies]\nwinapi = \"0.3\""),
         ],
         good: &[
             ("crates/platform/src/a.rs", "#[cfg(unix)]\nuse std::os::unix::fs::FileExt;"),

@@ -11,11 +11,7 @@ const LAYERS: &[(&str, &str)] = &[
         "coordinator",
         "system config projects machine private store aggregation access fleet run relay service web serve",
     ),
-    (
-        "worker",
-        "config message session secure error site client_state access coordinator_clock transfer provider trainers \
-         driver peer",
-    ),
+    ("worker", "session access coordinator_clock transfer driver"),
     (
         "cli",
         "terminal runtime inputs client access datasets models privacy run daemons operations local reference service",
@@ -23,7 +19,7 @@ const LAYERS: &[(&str, &str)] = &[
 ];
 
 /// Modules that only re-export or wrap the others, and test support.
-const OUTSIDE_LAYERS: [&str; 4] = ["lib", "main", "internal", "mock_coordinator"];
+const OUTSIDE_LAYERS: [&str; 3] = ["lib", "main", "mock_coordinator"];
 
 pub(crate) const CHECKS: &[Check] = &[Check {
     find: modules_import_only_lower_layers,
@@ -44,11 +40,11 @@ pub(crate) const CHECKS: &[Check] = &[Check {
 #[test]
 fn an_import_through_the_crate_root_counts_for_the_module_that_defines_it() {
     let file = |path: &str, text: &str| File { path: path.into(), text: text.into() };
-    let root = || file("worker/src/lib.rs", "pub use {config::Config, site::{ledger, a::B as C}};");
+    let root = || file("worker/src/lib.rs", "pub use {session::Config, driver::{ledger, a::B as C}};");
     let problems = |text| modules_import_only_lower_layers(&[root(), file("worker/src/session/a.rs", text)]);
     assert_eq!(problems("use crate::Config;"), Vec::<String>::new());
     for text in ["use crate::ledger::Ledger;", "use crate::C;"] {
-        assert!(problems(text)[0].contains("`session` must not import `site`"), "{text}");
+        assert!(problems(text)[0].contains("`session` must not import `driver`"), "{text}");
     }
 }
 

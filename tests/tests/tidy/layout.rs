@@ -12,7 +12,7 @@ pub(crate) const CHECKS: &[Check] = &[
         bad: &[
             ("newcomer/src/lib.rs", ""),
             ("crates/data/tests/limits.rs", ""),
-            ("worker/src/provider/grpc_tests.rs", ""),
+            ("site/src/provider/grpc_tests.rs", ""),
             ("worker/src/tests_secure.rs", ""),
             ("gossip/build.rs", ""),
         ],
@@ -45,10 +45,13 @@ fn files_follow_the_layout(files: &[File]) -> Vec<String> {
         "deploy",
         "docs",
         "gossip",
+        "peer",
         "pretrained",
         "privacy",
         "proto",
         "python",
+        "simulation",
+        "site",
         "tests",
         "worker",
     ];

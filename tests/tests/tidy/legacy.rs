@@ -50,7 +50,7 @@ const ENTRY_POINTS: &[(&str, &str)] = &[
     ("coordinator/src/store/event_causes.rs", "stored events and failures that have no stored cause"),
     ("crates/analyses/src/report/notes.rs", "a report that an earlier release stored or sent"),
     (
-        "crates/experiments/src/run_file.rs",
+        "simulation/src/experiments/run_file.rs",
         "a coordinator's error about a key, in the released `line_of_message`",
     ),
     ("proto/src/cause.rs", "declines and gRPC errors that arrive without a code"),
@@ -58,8 +58,8 @@ const ENTRY_POINTS: &[(&str, &str)] = &[
         "proto/src/confirmation.rs",
         "a worker's confirmation, in released functions that take only its sentence",
     ),
-    ("worker/src/peer/schema_negotiation.rs", "the notes of a schema that an older peer has sent or stored"),
-    ("worker/src/site/gateway.rs", "the error of a custom trainer, or of a reader in another process"),
+    ("peer/src/schema_negotiation.rs", "the notes of a schema that an older peer has sent or stored"),
+    ("site/src/gateway.rs", "the error of a custom trainer, or of a reader in another process"),
 ];
 
 fn legacy_reads_only_foreign_text(files: &[File]) -> Vec<String> {

@@ -1,14 +1,10 @@
 //! Activity counters for the worker's own metrics endpoint.
 
-use crate::{
-    Config,
-    message::OutgoingMessage,
-    provider,
-    session::{JobSpec, SessionAction},
-};
+use crate::session::{JobSpec, SessionAction};
 use identity::CurrentCertificate;
 use page::{metrics, view};
 use platform::{sync::lock, system::ResourceUsage};
+use site::{Config, message::OutgoingMessage, provider};
 use std::{
     path::PathBuf,
     sync::{

@@ -1,12 +1,9 @@
 //! Sends the owner's catalogue entries at the start of each session, and again whenever they change.
 
-use crate::{
-    Config,
-    site::{catalogue, disclosures::DisclosureLog, gateway::DisclosureGateway},
-    transfer::SessionWatch,
-};
+use crate::transfer::SessionWatch;
 use platform::sync::lock;
 use proto::v1::{CatalogueEntry, CatalogueUpdate, WorkerMessage, worker_message::Body};
+use site::{Config, catalogue, disclosures::DisclosureLog, gateway::DisclosureGateway};
 use std::{
     fs,
     path::PathBuf,

@@ -12,17 +12,21 @@ use super::{
     rollback_detection::RoundHistory,
 };
 use crate::{
-    Config,
     access::CoordinatorRoute,
-    message::{self, CoordinatorCommand, OutgoingMessage},
-    secure::has_keys,
     session::SessionEvent,
-    site::{consent, data_description::DescribableDatasets, disk, results::SiteResults},
     transfer::{channel, hints::SessionHints},
 };
 use proto::{
     CAPABILITIES, FINAL_MODELS, MASKS, OFFERS, PROTOCOL_VERSION,
     v1::{self, WorkerMessage, worker_message::Body},
+};
+use site::{
+    Config, consent,
+    data_description::DescribableDatasets,
+    disk,
+    message::{self, CoordinatorCommand, OutgoingMessage},
+    results::SiteResults,
+    secure::has_keys,
 };
 use std::sync::{
     Arc,
@@ -169,7 +173,7 @@ async fn read_session(
         {
             let (config, runs) = (config.clone(), welcome.charged_runs.clone());
             let recorded =
-                spawn_blocking(move || crate::site::ledger_loss::record_charged_runs(&config, &runs)).await;
+                spawn_blocking(move || site::ledger_loss::record_charged_runs(&config, &runs)).await;
             recorded.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
         }
         if let Some(body) = message.body.as_ref().filter(|body| PrivateRunLog::is_relevant(body)).cloned() {
@@ -229,7 +233,7 @@ async fn keep_additions(config: &Arc<Config>, message: &v1::CoordinatorMessage) 
     let Some(body @ (Code(_) | FinalModel(_) | Offer(_))) = &message.body else { return Ok(()) };
     let (config, body) = (Arc::clone(config), body.clone());
     let keep = move || match body {
-        Code(code) => crate::site::code::receive(&config, &code.archive),
+        Code(code) => site::code::receive(&config, &code.archive),
         FinalModel(model) => {
             if let (Ok(run), Some(summary)) =
                 (model.run.parse(), summary::ResultSummary::from_json(&model.summary))
@@ -314,11 +318,11 @@ fn capabilities(config: &Config, headers: &AnnouncedHeaders) -> Vec<String> {
         .chain(masks)
         .chain(config.effective_policy().pools_counts().then_some(proto::analysis::POOLED_LIMITS))
         .chain(config.effective_policy().pools_differences().then_some(proto::POOLS_DIFFERENCES))
-        .chain(crate::site::facts::sends_profiles(config).then_some(proto::SENDS_PROFILES))
+        .chain(site::facts::sends_profiles(config).then_some(proto::SENDS_PROFILES))
         .chain(offers)
         .chain(models)
         .map(ToOwned::to_owned)
-        .chain(crate::site::code::capabilities(config))
+        .chain(site::code::capabilities(config))
         .chain(headers.capabilities.iter().cloned())
         .chain(config.budgets.keys().map(|name| proto::budget_capability(name)))
         .collect()

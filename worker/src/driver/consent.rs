@@ -2,10 +2,10 @@
 //! neither waits for the other.
 
 use super::TaggedEvent;
-use crate::{
+use crate::session::SessionEvent;
+use site::{
     Config,
-    session::ConsentWork,
-    site::consent::{self, RunOffers},
+    consent::{self, ConsentEvent, ConsentWork, RunOffers},
 };
 use std::{sync::Arc, time::Duration};
 use tokio::{
@@ -65,7 +65,7 @@ async fn serve(
                 None => offers.poll(),
             };
             for event in &due {
-                if let crate::session::SessionEvent::Answered(answer) = event
+                if let ConsentEvent::Answered(answer) = event
                     && answer.state() == proto::v1::ApprovalState::Pending
                 {
                     hook.approval_pending(&config, &answer.run);
@@ -74,7 +74,7 @@ async fn serve(
             if is_prune_due && let Err(error) = offers.prune() {
                 tracing::warn!(%error, "requests of ended runs cannot be removed");
             }
-            (offers, due)
+            (offers, due.into_iter().map(session_event).collect::<Vec<_>>())
         });
         let due;
         (offers, due) = match step.await {
@@ -85,5 +85,13 @@ async fn serve(
         for event in due {
             let _ = events.send((None, event)).await;
         }
+    }
+}
+
+fn session_event(event: ConsentEvent) -> SessionEvent {
+    match event {
+        ConsentEvent::Answered(answer) => SessionEvent::Answered(answer),
+        ConsentEvent::Withdrawn(run) => SessionEvent::Withdrawn(run),
+        ConsentEvent::Reconnect(why) => SessionEvent::Lost(why),
     }
 }

@@ -4,13 +4,13 @@
 //! otherwise exits. A wrong clock or a briefly misrouted connection must not have that effect.
 
 use crate::{
-    Config, WorkerError,
     access::{self, CoordinatorRoute, Membership, now_s},
     coordinator_clock::coordinator_time,
     session::SessionEvent,
 };
 use identity::{Connector, CurrentCertificate, Dial, IdentityBundle, Role, Token};
 use page::table::instant;
+use site::{Config, WorkerError};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;

@@ -1,8 +1,8 @@
 //! Ends a session when the header of a `csv` data set changes, so that the next one announces the new header.
 
-use crate::Config;
 use data::DataSource;
 use proto::v1::{CoordinatorMessage, coordinator_message::Body};
+use site::Config;
 use std::{
     path::PathBuf,
     sync::Arc,

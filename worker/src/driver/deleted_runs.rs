@@ -5,11 +5,12 @@
 //! a personalised model moves to the results.
 
 use super::TaggedEvent;
-use crate::{client_state::StoredRunIndex, message::CoordinatorCommand, session::SessionEvent};
+use crate::session::SessionEvent;
 use proto::v1::{
     AbandonReason, Assignment, EvaluationRequest, FirstWeightsRequest, Introduce, StoredRuns, WorkerMessage,
     coordinator_message::Body, worker_message::Body as WorkerBody,
 };
+use site::{client_state::StoredRunIndex, message::CoordinatorCommand};
 use spec::names::RunId;
 use tokio::{sync::mpsc, task::JoinSet};
 
@@ -80,8 +81,8 @@ async fn free(runs: Vec<RunId>, index: StoredRunIndex, events: mpsc::Sender<Tagg
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client_state::ClientStateStore;
     use proto::v1::{DeletedRuns, Welcome};
+    use site::client_state::ClientStateStore;
 
     #[tokio::test]
     async fn any_number_of_runs_is_freed_after_a_restart_but_only_by_their_coordinator() {

@@ -5,8 +5,9 @@
 //! behaviour.
 
 use super::activity::ActivityCounters;
-use crate::{ConfigError, transfer::LiveSession};
+use crate::transfer::LiveSession;
 use page::http::with_metrics;
+use site::ConfigError;
 use std::{net::SocketAddr, sync::Arc};
 use tokio::{net::TcpListener, sync::watch};
 use tokio_stream::wrappers::TcpListenerStream;

@@ -1,8 +1,8 @@
 //! Reports to the owner's `hook` command that a run waits for approval or has ended.
 
-use crate::Settings;
 use platform::sync::lock;
 use serde_json::json;
+use site::Settings;
 use spec::names::RunId;
 use std::{
     collections::BTreeMap,
@@ -35,10 +35,10 @@ impl RunHook {
     }
 
     /// Reports a request, unless a reconnection has only repeated it. Reads the state directory.
-    pub(super) fn approval_pending(&self, config: &crate::Config, run: &str) {
-        let reviews = if self.command.is_empty() { None } else { crate::site::consent::list(config).ok() };
-        let is_it = |review: &crate::site::consent::ConsentReview| {
-            review.run.as_str() == run && review.state == crate::site::consent::ReviewState::Pending
+    pub(super) fn approval_pending(&self, config: &site::Config, run: &str) {
+        let reviews = if self.command.is_empty() { None } else { site::consent::list(config).ok() };
+        let is_it = |review: &site::consent::ConsentReview| {
+            review.run.as_str() == run && review.state == site::consent::ReviewState::Pending
         };
         let Some(review) = reviews.into_iter().flatten().find(is_it) else { return };
         if lock(&self.active).insert(review.run.clone(), review.id.clone()).as_ref() != Some(&review.id) {

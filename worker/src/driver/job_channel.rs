@@ -4,19 +4,17 @@
 //! therefore cannot send a result without describing it.
 
 use super::progress::ProgressReporter;
-use crate::{
-    message::{self, RemoteVector},
-    site::{
-        JobError,
-        gateway::{Checked, JobPermit, hidden_failure},
-    },
-    transfer::{self, SessionWatch, TransferError, UploadOutcome, VectorCache},
-};
+use crate::transfer::{self, SessionWatch, TransferError, UploadOutcome, VectorCache};
 use bytes::Bytes;
 use causes::PublicMessage;
 use proto::{
     cause::{affordable_updates, is_confirmation},
     v1::{self, DeclineReason, Phase, WorkerMessage, worker_message::Body},
+};
+use site::{
+    JobError,
+    gateway::{Checked, JobPermit, hidden_failure},
+    message::{self, RemoteVector},
 };
 use spec::names::RunId;
 use std::time::Duration;

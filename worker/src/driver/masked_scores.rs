@@ -4,17 +4,17 @@
 //! A result and its nonce exist only in memory, so a result that is computed again never gets the same masks.
 
 use super::{job_channel::JobChannel, secure::MaskingHandle};
-use crate::site::{
-    JobError,
-    description::Contents,
-    gateway::{Checked, JobPermit, PendingDisclosure},
-    privacy_account::PrivacySpent,
-};
 use proto::{
     digest::Digest,
     score_sums::{PooledSums, SiteSums, SumPlan},
     secure::parse_introduction,
     v1::{DeclineReason, EvaluationReport, SumRequest, worker_message::Body},
+};
+use site::{
+    JobError,
+    description::Contents,
+    gateway::{Checked, JobPermit, PendingDisclosure},
+    privacy_account::PrivacySpent,
 };
 use spec::names::{RunId, WorkerName};
 use std::sync::Arc;

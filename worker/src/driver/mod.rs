@@ -26,16 +26,17 @@ mod secure;
 mod tests;
 
 use crate::{
+    session::{JobId, LogLevel, Session, SessionAction, SessionEvent, Time, TimerToken},
+    transfer::{LiveSession, SessionWatch, channel, hints::SessionHints},
+};
+use site::{
     Config, Settings, Trainers, WorkerError,
     client_state::{ClientStateStore, StoredRunIndex},
+    consent::ConsentWork,
+    data_description::{DataDescriber, DescribableDatasets},
     message::CoordinatorCommand,
-    session::{ConsentWork, JobId, LogLevel, Session, SessionAction, SessionEvent, Time, TimerToken},
-    site::{
-        data_description::{DataDescriber, DescribableDatasets},
-        privacy_account::PrivacyAccount,
-        results::ResultRecorder,
-    },
-    transfer::{LiveSession, SessionWatch, channel, hints::SessionHints},
+    privacy_account::PrivacyAccount,
+    results::ResultRecorder,
 };
 
 use activity::ActivityCounters;
@@ -135,7 +136,7 @@ async fn run_until(
     let config = Config::clone(&settings)
         .bind_models(&trainer.offers().into_iter().map(|offer| offer.name).collect::<Vec<_>>())?;
     let states = ClientStateStore::open(&config.state_dir, &config.name)?;
-    crate::site::people::record(&config.state_dir, &config.datasets)?;
+    site::people::record(&config.state_dir, &config.datasets)?;
     let account = jobs::SharedAccount::new(PrivacyAccount::open(&config)?);
     let (line, listening) = watch::channel(None);
     let secure = secure::open(&config, &SessionWatch(listening.clone()))?;
@@ -156,7 +157,7 @@ async fn run_until(
     let mut tasks = JoinSet::new();
     let offer = |offer: OfferedModel| v1::ModelOffer { name: offer.name, can: offer.can };
     let models = trainer.offers().into_iter().map(offer).collect();
-    let reading = crate::site::snapshots::redirected(&config);
+    let reading = site::snapshots::redirected(&config);
     let descriptions = DataDescriber::new(&reading);
     // Listing the data sets reads text files, so it runs on a blocking thread.
     let asked = descriptions.clone();
@@ -183,11 +184,11 @@ async fn run_until(
     let score_masker =
         masking.clone().map(|masking| masked_scores::ScoreMasker { masking, line: channel.clone() });
     let history = Arc::clone(&round_history);
-    let snapshots = crate::site::snapshots::SnapshotStore::new(&config, move || history.history());
+    let snapshots = site::snapshots::SnapshotStore::new(&config, move || history.history());
     let mut jobs = JobRunner::new(&config, channel, trainer, descriptions, masking, Arc::clone(&snapshots));
     jobs.hook = hook;
     let catalogue = catalogue::CataloguePublisher::new(Arc::clone(&config), jobs.gateway.clone());
-    if crate::config::policy::code::CodePolicy::from_config(&config).is_some() {
+    if site::config::policy::code::CodePolicy::from_config(&config).is_some() {
         tasks.spawn(released_logs::serve(jobs.gateway.clone(), SessionWatch(line.subscribe())));
     }
     let (checks, queued_checks) = mpsc::channel(CHECKS);
@@ -292,7 +293,7 @@ impl SessionDriver {
                     self.perform(action);
                 }
             }
-            crate::trainers::check_gpu()?;
+            site::trainers::check_gpu()?;
             let timer = self.timers.first().copied();
             let due = self.began + timer.map_or(Duration::ZERO, |(at, _)| at);
             // Handle messages before timers, so that a queued heartbeat prevents a timeout.

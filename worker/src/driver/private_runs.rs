@@ -3,6 +3,7 @@
 //! The record is keyed by the coordinator's history id and not by its address. It holds only what that coordinator sent,
 //! so reporting it reveals nothing about the site's records or about other coordinators.
 
+use platform::files;
 use proto::{
     digest::Digest,
     limits::{MESSAGE_BYTES, RECENT_RUNS},

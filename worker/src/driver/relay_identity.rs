@@ -4,9 +4,10 @@
 //! a periodic call.
 
 use super::credentials::{ConnectionLoss, Credentials};
-use crate::{Config, WorkerError, access::CoordinatorRoute, session::SessionEvent, transfer::channel};
+use crate::{access::CoordinatorRoute, session::SessionEvent, transfer::channel};
 use identity::{Dial, IdentityBundle, Role};
 use proto::{limits::CALL, v1::FetchRequest};
+use site::{Config, WorkerError};
 use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 
@@ -72,7 +73,7 @@ async fn test_certificate(
     };
     let (event, reported) = match timeout(CALL, call).await {
         Ok(Err(loss)) => (SessionEvent::Lost(loss.why), loss.rejection),
-        _ => (SessionEvent::Received(crate::message::CoordinatorCommand::Heartbeat), None),
+        _ => (SessionEvent::Received(site::message::CoordinatorCommand::Heartbeat), None),
     };
     if let Some(rejection) = credentials.detect_rejection(config, &event, reported).await {
         let why = credentials.recover(config, rejection, attempt).await?;

@@ -1,7 +1,8 @@
 //! Sends the logs of delivered code that the site's owner has released.
 
 use super::job_channel::JobChannel;
-use crate::{site::gateway::DisclosureGateway, transfer::SessionWatch};
+use crate::transfer::SessionWatch;
+use site::gateway::DisclosureGateway;
 use std::time::Duration;
 use tokio::{task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;

@@ -7,7 +7,7 @@
 //! `private_runs` keeps the private ones permanently.
 
 use super::private_runs::{PrivateRunLog, is_private};
-use platform::sync::lock;
+use platform::{files, sync::lock};
 use proto::{
     limits,
     v1::{CoordinatorMessage, HeardRun, coordinator_message::Body},

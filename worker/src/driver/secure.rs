@@ -5,18 +5,17 @@
 //! round's masking group before they send an update.
 
 use super::{masked_scores::PendingScores, rollback_detection::RoundHistory};
-use crate::{
-    config::Config,
-    message::{SecureRequest, SecureStep},
-    secure::{SecureAggregationError, SecureRounds},
-    session::SecureWork,
-    site::JobError,
-    transfer::SessionWatch,
-};
+use crate::{session::SecureWork, transfer::SessionWatch};
 use platform::sync::lock;
 use proto::{
     secure::{self, OpenAssembler},
     v1::{self, DeclineReason, WorkerMessage, worker_message::Body},
+};
+use site::{
+    JobError,
+    config::Config,
+    message::{SecureRequest, SecureStep},
+    secure::{SecureAggregationError, SecureRounds},
 };
 use spec::names::RunId;
 use std::{
@@ -137,12 +136,6 @@ impl MaskingHandle {
             }
         });
         (token, AbortOnDropHandle::new(watching))
-    }
-}
-
-impl From<SecureAggregationError> for JobError {
-    fn from(fault: SecureAggregationError) -> Self {
-        Self::declined(DeclineReason::Secure, fault.to_string())
     }
 }
 

@@ -6,9 +6,9 @@
 //! tight loop.
 
 use super::{Incompatible, LogLevel, SessionAction, Time, backoff};
-use crate::message::{CoordinatorCommand, OutgoingMessage};
 use algorithms::seed;
 use proto::{PROTOCOL_OLDEST, PROTOCOL_VERSION, limits, v1::ErrorCode};
+use site::message::{CoordinatorCommand, OutgoingMessage};
 use spec::names::WorkerName;
 use std::time::Duration;
 

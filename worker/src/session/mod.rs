@@ -7,21 +7,22 @@
 
 pub mod backoff;
 mod link;
-pub(crate) mod planned_jobs;
 mod scheduler;
 #[cfg(test)]
 mod tests;
 
-use crate::{
-    config::secure::NO_SECRET,
-    message::{CoordinatorCommand, OutgoingMessage, RunOffer, SecureRequest},
-};
 use link::CoordinatorLink;
 pub use link::{TimerKind, TimerToken};
 use planned_jobs::unplanned_job;
 use proto::v1::{AbandonReason, DeclineReason, OfferAnswer};
 use scheduler::JobScheduler;
 pub use scheduler::{JobId, JobSpec};
+use site::{
+    config::secure::NO_SECRET,
+    consent::ConsentWork,
+    message::{CoordinatorCommand, OutgoingMessage, SecureRequest},
+    planned_jobs,
+};
 use spec::{
     RunSpec,
     names::{RunId, WorkerName},
@@ -85,17 +86,6 @@ pub enum SessionAction {
     Log(LogLevel, String),
     /// Stop the worker. An error explains why reconnecting would not help.
     Exit(Result<(), Incompatible>),
-}
-
-/// Work for the owner's consent to runs, in order of arrival.
-#[derive(Debug, Clone, PartialEq)]
-pub enum ConsentWork {
-    /// A new session has started, in which the coordinator repeats its offers.
-    Connected,
-    /// Answer an offer, then report `Answered`.
-    Offered(Box<RunOffer>),
-    /// The run has ended, so its request is no longer shown to the owner.
-    Ended(RunId),
 }
 
 /// Work for secure aggregation, in order of arrival.

@@ -6,8 +6,8 @@
 //! the connection resumes by itself.
 
 use super::{LogLevel, SessionAction};
-use crate::message::{Assignment, EvaluationAssignment, FinalModel, RunSetupRequest};
 use proto::v1::AbandonReason;
+use site::message::{Assignment, EvaluationAssignment, FinalModel, RunSetupRequest};
 use spec::names::RunId;
 use std::collections::{BTreeSet, VecDeque};
 

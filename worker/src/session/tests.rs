@@ -1,12 +1,12 @@
 //! Tests the session state machine's events and actions in virtual time.
 
 use super::*;
-use crate::message::{Assignment, EvaluationAssignment, RemoteVector};
 use proto::{
     PROTOCOL_VERSION,
     digest::Digest,
     v1::{AbandonReason, ErrorCode},
 };
+use site::message::{Assignment, EvaluationAssignment, RemoteVector};
 use spec::{RunSpec, names::RunId};
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -464,7 +464,7 @@ fn the_owners_refusal_stops_training_for_that_run_only() {
 #[test]
 fn consent_does_not_cover_jobs_that_the_run_file_does_not_call_for() {
     let Assignment { run, spec, mut vectors, .. } = assignment("a", 0);
-    let opening = crate::message::RunSetupRequest { run: run.clone(), spec: Arc::clone(&spec) };
+    let opening = site::message::RunSetupRequest { run: run.clone(), spec: Arc::clone(&spec) };
     let beyond_last_round = assign("a", spec.rounds);
     let evaluation =
         EvaluationAssignment { run, round: 0, spec, model: vectors.remove(0), packed: None, buffers: None };

@@ -1,7 +1,7 @@
 //! gRPC clients for the coordinator, with their HTTP/2 settings and method paths.
 
 use super::hints::SessionHints;
-use crate::{ConfigError, access::CoordinatorRoute};
+use crate::access::CoordinatorRoute;
 use futures::{Stream, StreamExt, future::BoxFuture, stream};
 use http_body_util::{BodyExt, StreamBody};
 use proto::{
@@ -13,6 +13,7 @@ use proto::{
     pacing::PacedChannel,
     v1::{Chunk, FetchRequest, UploadReply, UploadRequest, fleet_client::FleetClient},
 };
+use site::ConfigError;
 use std::{
     future::poll_fn,
     sync::{

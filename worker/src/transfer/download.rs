@@ -7,13 +7,13 @@ use super::{
     SessionWatch, TransferError, VectorCache,
     fetch::{fetch, receive},
 };
-use crate::message::RemoteVector;
 use algorithms::compress::DownloadDecoder;
 use proto::{
     chunk::{TransferChecks, check_chunk_with},
     digest::Digest,
     download::ModelEncoding,
 };
+use site::message::RemoteVector;
 use spec::names::RunId;
 
 /// Downloads a vector whose length has been validated. Calls `report` with the bytes received and expected.

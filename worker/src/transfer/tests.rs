@@ -1,13 +1,13 @@
 //! Tests that transfers over interrupted sockets resume correctly and deliver the original bytes.
 
 use super::*;
-use crate::message::RemoteVector;
 use crate::mock_coordinator::MockCoordinator;
 use algorithms::{
     MODEL, Vector, Vectors,
     compress::{DOWNLOAD_ENCODING, DownloadFormat},
 };
 use proto::{chunk::bytes_of, digest::Digest, download::ModelEncoding, limits::CHUNK_BYTES, v1};
+use site::message::RemoteVector;
 use std::sync::Arc;
 
 const CHUNK: u64 = CHUNK_BYTES as u64;

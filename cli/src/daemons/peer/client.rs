@@ -5,7 +5,7 @@ use crate::{
     run::export::{self, ExportedModel},
     terminal::exit::CommandError,
 };
-use ::worker::peer::PeerConnections;
+use ::peer::PeerConnections;
 use proto::v1::ExportHeader;
 use std::{
     net::{Ipv4Addr, Ipv6Addr},

@@ -13,7 +13,8 @@ use crate::{
         output,
     },
 };
-use ::worker::{DataShard, config::custom_algorithms::AlgorithmPolicy, peer::Config};
+use ::peer::Config;
+use ::site::{DataShard, config::custom_algorithms::AlgorithmPolicy};
 use data::DataSource;
 use proto::v1::PeerStatusReply;
 use serde_json::Value;

@@ -14,13 +14,13 @@ use crate::{
         shell::flag,
     },
 };
-use ::worker::peer::{MemberList, split_address};
+use ::peer::{MemberList, split_address};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use data::DataSource;
-use experiments::sweep::DataArg;
 use identity::{IdentityBundle, Role};
 use serde::Serialize;
 use serde_json::json;
+use simulation::experiments::sweep::DataArg;
 use spec::names::WorkerName;
 use std::{
     collections::BTreeMap,

@@ -19,7 +19,8 @@ use crate::{
         output,
     },
 };
-use ::worker::{Trainers, peer as node};
+use ::peer as node;
+use ::site::Trainers;
 use clap::Subcommand;
 use client::PeerAccess;
 use proto::v1::ModelRequest;
@@ -210,7 +211,7 @@ fn serve(args: &PeerDaemonArgs) -> Result<(), CommandError> {
     RunPlan::compile(spec.clone(), Target::Peer).map_err(|error| invalid(&config.run, &error))?;
     missing_data::warn(&config.datasets);
     let state_dir = config.ledger_dir.clone().unwrap_or_else(|| config.state_dir.clone());
-    let site = ::worker::Config { state_dir, ..node::site_config(&config) };
+    let site = ::site::Config { state_dir, ..node::site_config(&config) };
     crate::runtime::worker_config::link_ledgers(args.daemon.config.as_deref(), &site)?;
     let stop = CancellationToken::new();
     let parent = parent::find(args.model.as_ref(), &stop)?;

@@ -8,9 +8,9 @@ use crate::{
         output,
     },
 };
-use ::worker::{
+use ::site::{
     Config,
-    site::consent::{self, ConsentReview, ReviewError, ReviewState, RunSummary, Submitter},
+    consent::{self, ConsentReview, ReviewError, ReviewState, RunSummary, Submitter},
 };
 use serde_json::{Value, json};
 use std::path::PathBuf;
@@ -157,7 +157,7 @@ fn as_json(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
         "purpose": spec::project::purpose(&review.spec),
         "project": spec::project::project(&review.spec),
         "claims": review.claims(config),
-        "code": ::worker::site::code::review(config, &review.spec).as_ref().map(super::code::review_json),
+        "code": ::site::code::review(config, &review.spec).as_ref().map(super::code::review_json),
         // Convert through text, so that 32-bit floats keep their written form.
         "spec": serde_json::from_str::<Value>(&review.spec.to_json()).unwrap_or_default(),
     }))
@@ -230,7 +230,7 @@ fn as_text(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
             bullets(differences)
         ));
     }
-    lines.extend(::worker::site::code::review(config, &review.spec).as_ref().map(super::code::review_text));
+    lines.extend(::site::code::review(config, &review.spec).as_ref().map(super::code::review_text));
     for record in review.decisions(config).map_err(|error| failure(&error, FailureCode::Data))? {
         let verb = if record.is_approved { "Approved" } else { "Refused" };
         let (time, digest) = (table::instant(record.time), &record.digest);

@@ -9,7 +9,7 @@ use crate::{
         output,
     },
 };
-use ::worker::{Config, Settings, site::catalogue};
+use ::site::{Config, Settings, catalogue};
 use proto::v1::{CatalogueColumn, CatalogueEntry};
 use serde_json::json;
 use std::path::PathBuf;

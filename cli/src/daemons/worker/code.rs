@@ -8,7 +8,7 @@ use crate::{
         output,
     },
 };
-use ::worker::site::code::{self, CodeError, RunLog};
+use ::site::code::{self, CodeError, RunLog};
 use serde_json::json;
 use std::path::PathBuf;
 

@@ -13,9 +13,9 @@ use crate::{
         output,
     },
 };
-use ::worker::{
+use ::site::{
     Config, Trainers,
-    site::results::{ModelKind, SiteRun},
+    results::{ModelKind, SiteRun},
 };
 use analyses::Predictor;
 use data::DataSource;

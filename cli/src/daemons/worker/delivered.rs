@@ -1,7 +1,7 @@
 //! Reads what a site knows about the model that it has received, for its console and its report.
 
 use crate::terminal::exit::CommandError;
-use ::worker::site::results::{SiteMetrics, SiteResults, SiteRun, SiteRunState};
+use ::site::results::{SiteMetrics, SiteResults, SiteRun, SiteRunState};
 use algorithms::evaluation::EvaluationSummary;
 use analyses::Report;
 use page::html::delivered::DeliveredModel;

@@ -8,7 +8,7 @@ use crate::{
         output,
     },
 };
-use ::worker::site::disclosures::{Description, Disclosure, DisclosureEntry, DisclosureKind, DisclosureLog};
+use ::site::disclosures::{Description, Disclosure, DisclosureEntry, DisclosureKind, DisclosureLog};
 use serde_json::json;
 
 /// Maximum number of column names per line of text. `--json` lists all of them.

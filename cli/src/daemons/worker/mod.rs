@@ -28,7 +28,7 @@ use crate::{
         output,
     },
 };
-use ::worker::Trainers;
+use ::site::Trainers;
 use clap::Subcommand;
 use proto::v1::WorkerSummary;
 use tokio_util::sync::CancellationToken;
@@ -220,7 +220,7 @@ fn serve(args: &WorkerDaemonArgs) -> Result<(), CommandError> {
     let mut config = configure(&layers.flag("until_done", args.until_done.then_some(true)))?;
     final_model_link::apply(args.final_model_link.as_deref(), &mut config.final_model)?;
     if let Some(file) = &args.daemon.config {
-        ::worker::site::code::hide_from_code(&mut config, file);
+        ::site::code::hide_from_code(&mut config, file);
     }
     tracing::info!(name = %config.name, coordinator = config.coordinator, "starting");
     missing_data::warn(&config.datasets);

@@ -2,7 +2,7 @@
 
 use super::delivered::SiteResult;
 use crate::terminal::{comparison::comparison_html, exit::CommandError};
-use ::worker::site::results::{SiteMetrics, SiteResults, SiteRun, SiteRunState};
+use ::site::results::{SiteMetrics, SiteResults, SiteRun, SiteRunState};
 use page::html::RunReport;
 use proto::{
     digest::Digest,

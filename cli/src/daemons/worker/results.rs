@@ -9,7 +9,7 @@ use crate::{
         output, summary as result,
     },
 };
-use ::worker::site::results::{ModelKind, ResultsError, SiteMetrics, SiteResults, SiteRun, SiteRunState};
+use ::site::results::{ModelKind, ResultsError, SiteMetrics, SiteResults, SiteRun, SiteRunState};
 use proto::model_file::untrained_warning;
 use serde_json::json;
 use std::{

@@ -7,7 +7,7 @@ use crate::{
         output,
     },
 };
-use ::worker::secure::{KnownWorkers, TrustError, fingerprint, has_key};
+use ::site::secure::{KnownWorkers, TrustError, fingerprint, has_key};
 use masks::FederationSecret;
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ pub(super) struct LocalWorker {
 }
 
 impl LocalWorker {
-    pub(super) fn worker(&self) -> Result<::worker::Config, CommandError> {
+    pub(super) fn worker(&self) -> Result<::site::Config, CommandError> {
         // Earlier releases used the default state folder, whatever files were beside it.
         let has_state = self.state_dir.is_some()
             || Path::new("starling-worker").is_dir()

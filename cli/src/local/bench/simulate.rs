@@ -5,8 +5,8 @@ use crate::{
     terminal::{exit::CommandError, output},
 };
 use benchmarks::simulate::{self, DIGITS, SimulationOptions};
-use experiments::sweep::{DataArg, DatasetCache};
 use serde_json::Value;
+use simulation::experiments::sweep::{DataArg, DatasetCache};
 
 /// Measures the simulator's throughput and its overhead over bare training steps.
 ///

@@ -19,12 +19,12 @@ use crate::{
     terminal::{exit::CommandError, output, progress::ProgressDisplay},
 };
 use data::Split;
-use experiments::by_class::constant_prediction;
 use page::single_class::single_class_warning;
 pub(crate) use plan::{DemoDefaults, defaults};
 use plan::{DemoPlan, PartitionArg};
 use proto::event::{RoundMetrics, RunEvent};
 use serde_json::json;
+use simulation::experiments::by_class::constant_prediction;
 use spec::{DataSpec, schema::Schema};
 use std::{path::PathBuf, time::Instant};
 

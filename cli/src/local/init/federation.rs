@@ -169,7 +169,7 @@ fn create(args: &InitFederationArgs) -> Result<FederationTerms, CommandError> {
     let absolute = |path: &str| {
         std::path::absolute(path).map(|path| path.to_string_lossy().into_owned()).map_err(CommandError::usage)
     };
-    let (is_local, bare) = (worker::config::is_loopback(host), host.trim_matches(['[', ']']));
+    let (is_local, bare) = (site::config::is_loopback(host), host.trim_matches(['[', ']']));
     let interface = match (is_local, host.as_str()) {
         (true, "localhost") => "127.0.0.1",
         (true, address) => address,

@@ -60,7 +60,7 @@ fn earlier_state_dir(file: &Path, name: &WorkerName) -> Option<PathBuf> {
     let keys: toml::Table = std::fs::read_to_string(file).ok()?.parse().ok()?;
     let dir = PathBuf::from(keys.get("state_dir")?.as_str()?);
     let is_same_site = keys.get("name").and_then(toml::Value::as_str) == Some(name.as_str()) && dir.is_dir();
-    (is_same_site || ::worker::site::ledger::PrivacyLedgers::open(&dir).ok()?.journals().next().is_some())
+    (is_same_site || ::site::ledger::PrivacyLedgers::open(&dir).ok()?.journals().next().is_some())
         .then_some(dir)
 }
 
@@ -71,7 +71,7 @@ pub(super) fn main(args: &InitSiteArgs) -> Result<(), CommandError> {
     let invitation = invitation.map(|(invitation, _)| invitation);
     let terms = invitation.as_ref().map(|invitation| &invitation.terms);
     let mut config =
-        ::worker::Config::new(invitation.as_ref().map_or(&args.name, |invitation| &invitation.name).clone());
+        ::site::Config::new(invitation.as_ref().map_or(&args.name, |invitation| &invitation.name).clone());
     config.coordinator.clone_from(terms.map_or(&args.coordinator, |terms| &terms.coordinator));
     config.check().map_err(CommandError::usage)?;
     let mut data = Inspection::with_texts(&args.shared, args.shared.base.is_some(), || {
@@ -266,16 +266,16 @@ fn join(
 
     let mut keys: toml::Table = draft.text.parse().map_err(CommandError::internal)?;
     spec::aliases::CONFIGURATION.translate(&mut keys, &[]).map_err(CommandError::internal)?;
-    let config: ::worker::Settings = keys.try_into().map_err(CommandError::internal)?;
+    let config: ::site::Settings = keys.try_into().map_err(CommandError::internal)?;
     if !publishes {
         // An earlier call may have published the columns.
         if asks {
-            ::worker::site::catalogue::withdraw(&config, dataset)
+            ::site::catalogue::withdraw(&config, dataset)
                 .map_err(|error| CommandError::new(FailureCode::Create, error))?;
         }
         return Ok(false);
     }
-    let publishing = ::worker::site::catalogue::publish(&config, dataset, String::new(), Vec::new(), None);
+    let publishing = ::site::catalogue::publish(&config, dataset, String::new(), Vec::new(), None);
     match lifecycle::runtime()?.block_on(publishing) {
         Ok(entry) if !entry.columns.is_empty() => return Ok(true),
         Ok(_) => draft.notes.push(

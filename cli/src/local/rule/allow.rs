@@ -1,6 +1,7 @@
 //! Adds an algorithm's digest to a worker's configuration file, preserving all other lines and comments.
 
-use ::worker::config::custom_algorithms::{AllowedCustomAlgorithms, BlanketDecision};
+use ::site::config::custom_algorithms::{AllowedCustomAlgorithms, BlanketDecision};
+use platform::files;
 use proto::digest::Digest;
 use serde::{Deserialize, de::IgnoredAny};
 use std::{

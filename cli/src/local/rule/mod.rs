@@ -13,12 +13,12 @@ use crate::{
         output,
     },
 };
-use ::worker::config::custom_algorithms::{digest, peer_digest};
+use ::site::config::custom_algorithms::{digest, peer_digest};
 use algorithms::custom::{self, AlgorithmProgram, PeerProgram};
 use clap::Subcommand;
-use experiments::custom_algorithm::{CustomAlgorithmLoader, rust, toy_problem};
 use proto::digest::Digest;
 use serde_json::json;
+use simulation::experiments::custom_algorithm::{CustomAlgorithmLoader, rust, toy_problem};
 use spec::RunSpec;
 use std::path::{Path, PathBuf};
 

@@ -12,11 +12,13 @@ use crate::{
 use analyses::Report;
 use causes::{Code, Note, RowTally};
 use data::DataSource;
-use experiments::sweep::{DataArg, Sweep, Trial, trial_folder};
 use serde_json::json;
-use simulation::analysis::{
-    AnalysisFailure, AnalysisOptions, SimulatedAnalysis, SimulatedPolicy, comparison::compare_sites,
-    simulate_with_policy,
+use simulation::{
+    analysis::{
+        AnalysisFailure, AnalysisOptions, SimulatedAnalysis, SimulatedPolicy, comparison::compare_sites,
+        simulate_with_policy,
+    },
+    experiments::sweep::{DataArg, Sweep, Trial, trial_folder},
 };
 use std::{fs, io::ErrorKind, path::Path, time::Instant};
 use summary::{DataFacts, Outcome, Participation, Reader, ResultSummary, RunFacts, summarise};

@@ -5,15 +5,15 @@ use crate::terminal::{
     exit::{CommandError, FailureCode},
     output,
 };
-use experiments::sweep::{SiteCode, Sweep};
 use sandbox::LocalRunner;
 use serde_json::{Value, json};
+use simulation::experiments::sweep::{SiteCode, Sweep};
 use spec::RunSpec;
-use std::sync::Arc;
 use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 use training::objective::ProcessCommand;
 

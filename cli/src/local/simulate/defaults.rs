@@ -2,7 +2,7 @@
 
 use super::SimulateArgs;
 use crate::terminal::{exit::CommandError, output};
-use experiments::sweep::SweepAxis;
+use simulation::experiments::sweep::SweepAxis;
 use toml::{Table, Value};
 
 /// The fewest sites among which secure aggregation works by default.

@@ -2,7 +2,7 @@
 
 use super::SimulateArgs;
 use crate::terminal::{exit::CommandError, output};
-use experiments::sweep::{
+use simulation::experiments::sweep::{
     Sweep, SweepOptions,
     unlearning::{self, DEFAULT_MAX_DROP, UnlearningMethod, UnlearningOptions},
 };

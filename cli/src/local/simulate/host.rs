@@ -5,12 +5,12 @@ use crate::{
     runtime::{lifecycle, parent},
     terminal::progress::ProgressDisplay,
 };
-use experiments::{
+use platform::channel::Socket;
+use proto::event::RunEvent;
+use simulation::experiments::{
     ExperimentError,
     sweep::{BlackBoxModel, SweepHost, TrialProgress},
 };
-use platform::channel::Socket;
-use proto::event::RunEvent;
 use spec::RunSpec;
 use tokio_util::sync::CancellationToken;
 
@@ -31,11 +31,11 @@ impl SweepHost for SimulateArgs {
         &self,
         run: &RunSpec,
         folder: &std::path::Path,
-    ) -> Result<Option<experiments::sweep::SiteCode>, ExperimentError> {
+    ) -> Result<Option<simulation::experiments::sweep::SiteCode>, ExperimentError> {
         Ok(self.packed.get().map(|code| code.processes(run, folder)).transpose()?)
     }
 
-    fn devices(&self) -> experiments::sweep::SelectedDevices {
+    fn devices(&self) -> simulation::experiments::sweep::SelectedDevices {
         self.selected.get().map_or_default(|selected| (**selected).clone())
     }
 

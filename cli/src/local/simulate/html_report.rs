@@ -2,6 +2,7 @@
 
 use crate::terminal::{comparison::comparison_html, exit::CommandError, output, summary::from_object};
 use page::html::RunReport;
+use platform::files;
 use proto::v1::{BestRound, RunDetail, RunState, RunSummary};
 use serde_json::Value;
 use spec::RunSpec;

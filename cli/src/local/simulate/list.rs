@@ -5,8 +5,8 @@ use crate::{
     table,
     terminal::{exit::CommandError, output},
 };
-use experiments::sweep::{Sweep, trial_folder, trial_status};
 use serde_json::{Value, json};
+use simulation::experiments::sweep::{Sweep, trial_folder, trial_status};
 
 /// Prints the selected trials.
 pub(super) fn main(args: &SimulateArgs, sweep: &Sweep) -> Result<(), CommandError> {

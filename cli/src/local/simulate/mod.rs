@@ -22,12 +22,12 @@ use crate::{
     },
 };
 use engine::cuda::{Placement, Precision};
-use experiments::{
+use report::report;
+use simulation::experiments::{
     compare,
     custom_algorithm::CustomAlgorithmLoader,
     sweep::{self, DataArg, DeviceArg, Seeds, SelectedDevices, Sweep, SweepAxis, SweepOptions, Trial},
 };
-use report::report;
 use spec::plan::{RunPlan, Target};
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 

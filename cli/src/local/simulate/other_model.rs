@@ -10,11 +10,11 @@ use crate::{
 };
 use algorithms::evaluation::LOSS;
 use analyses::{AnalysisKind, Predictor, Report};
-use experiments::sweep::DatasetCache;
 use serde::{Deserialize, Serialize};
 use simulation::{
     analysis::comparison::score_analysis,
     cross_validation::Comparison,
+    experiments::sweep::DatasetCache,
     training::{SimulationSetup, StopSignal, comparison::score_training},
 };
 use spec::{Cohort, CohortSpec, PartitionSpec, RunSpec};

@@ -1,17 +1,16 @@
 //! Formats the summary of a finished trial, omitting metrics that were not measured.
 
 use super::peers;
-use crate::terminal::summary as result;
 use crate::{
     table,
-    terminal::{exit::CommandError, output},
+    terminal::{exit::CommandError, output, summary as result},
 };
 use algorithms::evaluation::{ACCURACY, EvaluationSummary, LOSS};
-use experiments::{
+use serde_json::{Value, json};
+use simulation::experiments::{
     by_class::{ClassReport, macro_average},
     sweep::clients,
 };
-use serde_json::{Value, json};
 
 /// Maximum number of classes that get a line each.
 const SHOWN: usize = 3;

@@ -18,13 +18,13 @@ use crate::{
 };
 use engine::{cuda::DeviceSelection, read_safetensors_metadata};
 use serde_json::Value;
+use site::pretrained::PretrainedConfig;
 use spec::pretrained::{
     BaseModelSources, FineTunedNetwork,
     protocol::{Action, ComputePrecision, FAILURE_FILE, Request},
 };
 use std::{path::PathBuf, process::Command};
 use training::objective::{find_pretrained_binary, request_command};
-use worker::site::pretrained::PretrainedConfig;
 
 /// Flags of the commands that load a base model.
 #[derive(Debug, Default, clap::Args)]

@@ -6,7 +6,7 @@ use crate::{
     runtime::config::ConfigLayers,
     terminal::exit::CommandError,
 };
-use experiments::sweep::pretrained_source;
+use simulation::experiments::sweep::pretrained_source;
 use spec::{
     ExternalModel,
     pretrained::protocol::{Action, PreviewRequest},

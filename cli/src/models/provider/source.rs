@@ -9,10 +9,10 @@ use crate::{
         output,
     },
 };
-use ::worker::provider::InteractiveProvider;
+use ::site::provider::InteractiveProvider;
 use engine::ScoreProvider;
-use experiments::sweep::BlackBoxModel;
 use page::table::count;
+use simulation::experiments::sweep::BlackBoxModel;
 use spec::{ModelSpec, QueryCounts, RunSpec};
 use std::{path::PathBuf, sync::Arc};
 

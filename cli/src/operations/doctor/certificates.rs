@@ -37,11 +37,7 @@ pub(super) fn authority(report: &mut DoctorReport, tls: &TlsConfig, now: u64) {
 }
 
 /// Checks a worker's certificate. Returns `None` if there is no usable certificate.
-pub(super) fn worker(
-    report: &mut DoctorReport,
-    config: &::worker::Config,
-    now: u64,
-) -> Option<IdentityBundle> {
+pub(super) fn worker(report: &mut DoctorReport, config: &::site::Config, now: u64) -> Option<IdentityBundle> {
     let file = config.identity_file();
     if !file.exists() && config.token.is_some() {
         report.ok(

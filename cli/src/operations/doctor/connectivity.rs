@@ -6,10 +6,8 @@ use super::{
     clock::{self, ClockReading},
 };
 use crate::terminal::exit::error_chain;
-use ::worker::{
-    access::CoordinatorRoute,
-    config::{addresses, is_loopback},
-};
+use ::site::config::{addresses, is_loopback};
+use ::worker::access::CoordinatorRoute;
 use identity::{Connector, Dial, ProxyDialer, Role};
 use proto::{
     leader::is_leader,

@@ -4,7 +4,7 @@
 //! cover what it seems to.
 
 use super::DoctorReport;
-use ::worker::{
+use ::site::{
     Config,
     config::policy::{AllowedRuns, SitePolicy},
 };
@@ -48,7 +48,7 @@ pub(super) fn check(report: &mut DoctorReport, config: &Config) {
             report.warn(&what, detail, &advice);
         }
     }
-    if let Some(detail) = ::worker::site::record_counting::describe_record_counting(config, None) {
+    if let Some(detail) = ::site::record_counting::describe_record_counting(config, None) {
         report.ok("exposure through custom loops", detail);
     }
     let ledgers = config.ledger_names();
@@ -64,7 +64,7 @@ pub(super) fn check(report: &mut DoctorReport, config: &Config) {
          or [secure] replaces them with one fixed sentence"
     };
     report.ok("exposure through failures", failures);
-    if let Some(detail) = ::worker::site::code::describe_exposure(config) {
+    if let Some(detail) = ::site::code::describe_exposure(config) {
         report.ok("exposure through delivered code", detail);
     }
 }
@@ -118,7 +118,7 @@ fn check_shared_files(report: &mut DoctorReport, config: &Config) {
 
 /// Warns if a ledger's charges protect something other than the data set's `person` setting now does.
 fn check_person_ledgers(report: &mut DoctorReport, config: &Config) {
-    let Ok(ledgers) = ::worker::site::ledger::PrivacyLedgers::open(&config.state_dir) else { return };
+    let Ok(ledgers) = ::site::ledger::PrivacyLedgers::open(&config.state_dir) else { return };
     for (name, source) in &config.datasets {
         if let Some(journal) = ledgers.journal(name)
             && journal.ledger().unit() == ::privacy::PrivacyUnit::Record

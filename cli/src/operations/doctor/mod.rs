@@ -285,17 +285,17 @@ async fn sign_in(file: &Path) -> Vec<CheckResult> {
 }
 
 /// Checks what workers and peers have in common. `config.state_dir` is the directory with the ledgers.
-fn site(report: &mut DoctorReport, file: &Path, config: &::worker::Config) {
+fn site(report: &mut DoctorReport, file: &Path, config: &::site::Config) {
     disk::data_sets(report, &config.datasets);
     people::check(report, &config.datasets);
-    if let Err(error) = ::worker::site::ledger::PrivacyLedgers::open(&config.state_dir) {
+    if let Err(error) = ::site::ledger::PrivacyLedgers::open(&config.state_dir) {
         report.fail(
             "privacy ledger",
             error,
             &format!("the {} does not start until this is fixed", report.subject),
         );
     }
-    for loss in ::worker::site::ledger_loss::describe(Some(file), config) {
+    for loss in ::site::ledger_loss::describe(Some(file), config) {
         report.fail("privacy ledger", loss, "private runs are declined until this is fixed");
     }
 }
@@ -322,7 +322,7 @@ fn peer(file: &Path, layers: &ConfigLayers) -> Vec<CheckResult> {
     report.check_bind("address", config.listen);
     disk::folder(&mut report, "state directory", &config.state_dir);
     let state_dir = config.ledger_dir.clone().unwrap_or_else(|| config.state_dir.clone());
-    let as_site = ::worker::Config { state_dir, ..::worker::peer::review_config(&config) };
+    let as_site = ::site::Config { state_dir, ..::peer::review_config(&config) };
     site(&mut report, file, &as_site);
     exposure::check(&mut report, &as_site);
     report.findings
@@ -339,12 +339,12 @@ async fn worker(file: &Path, beside_coordinator: bool) -> Vec<CheckResult> {
     site(&mut report, file, &config);
     let advice = "the worker does not start until this is fixed";
     if let Some(settings) = &config.secure {
-        if let Err(error) = ::worker::secure::check_files(&config.state_dir) {
+        if let Err(error) = ::site::secure::check_files(&config.state_dir) {
             report.fail("secure aggregation state", error, advice);
         }
         secure::check(&mut report, settings, beside_coordinator || secure::has_local_coordinator(&config));
     }
-    let confinement = ::worker::site::code::explain_confinement(&config);
+    let confinement = ::site::code::explain_confinement(&config);
     match &confinement {
         Some(Ok(name)) => report.ok("delivered code", format!("a test process ran confined by {name}")),
         Some(Err(why)) => {

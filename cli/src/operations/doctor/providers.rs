@@ -1,7 +1,7 @@
 //! Checks a worker's model providers. No query is sent, because queries cost money.
 
 use super::DoctorReport;
-use ::worker::{Config, provider};
+use ::site::{Config, provider};
 use page::table::count;
 
 /// Checks each provider's API key and query budget.

@@ -1,11 +1,11 @@
 //! Checks who could read a worker's updates although they are masked.
 
 use super::DoctorReport;
-use ::worker::{config::is_loopback, secure::SecureConfig};
+use ::site::{config::is_loopback, secure::SecureConfig};
 
 /// Returns true if one of the worker's coordinator addresses is a loopback address.
-pub(super) fn has_local_coordinator(config: &::worker::Config) -> bool {
-    let urls = ::worker::config::addresses::parse(&config.coordinator).unwrap_or_default();
+pub(super) fn has_local_coordinator(config: &::site::Config) -> bool {
+    let urls = ::site::config::addresses::parse(&config.coordinator).unwrap_or_default();
     urls.iter().any(|url| url.host().is_some_and(is_loopback))
 }
 
@@ -59,9 +59,9 @@ mod tests {
 
     #[test]
     fn a_local_coordinator_is_detected_from_its_address() {
-        let config = |url: &str| ::worker::Config {
+        let config = |url: &str| ::site::Config {
             coordinator: url.into(),
-            ..::worker::Config::new("w1".parse().unwrap())
+            ..::site::Config::new("w1".parse().unwrap())
         };
         let is_colocated = ["https://localhost:7077", "https://127.0.0.1:1", "https://fl.example:7077"];
         assert_eq!(is_colocated.map(|url| has_local_coordinator(&config(url))), [true, true, false]);

@@ -180,7 +180,7 @@ fn a_certificate_is_checked_for_its_key_identity_and_validity_period() {
     let issue = |role, name: &str| {
         IdentityBundle::issue(&authority, role, name, &[], ValidityPeriod::lasting(now, 30 * DAY_S)).unwrap()
     };
-    let mut config = ::worker::Config::new("w1".parse().unwrap());
+    let mut config = ::site::Config::new("w1".parse().unwrap());
     config.identity = Some(file.clone());
     let at = |now: u64| {
         let mut report = DoctorReport::new("worker");

@@ -11,6 +11,7 @@ use crate::{
     },
 };
 use gossip::machine::RoundBarrier;
+use peer::{ReceiptEntry, SEEN, run_folder, run_id};
 use privacy::{
     PrivacyJournal, PrivacyLedger,
     accountants::report,
@@ -19,14 +20,11 @@ use privacy::{
 };
 use proto::peers::peer_id;
 use serde_json::{Value, json};
+use site::{disclosures::DisclosureLog, ledger::PrivacyLedgers};
 use spec::{MixingSpec, RunSpec};
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
-};
-use worker::{
-    peer::{ReceiptEntry, SEEN, run_folder, run_id},
-    site::{disclosures::DisclosureLog, ledger::PrivacyLedgers},
 };
 
 /// The records in one peer's state folder.

@@ -120,9 +120,9 @@ pub(crate) fn main(args: &PairwiseArgs) -> Result<(), CommandError> {
     };
     let text = output::read_text(&args.file)?;
     let spec = RunSpec::from_toml(&text)
-        .map_err(|error| wrong(&experiments::run_file::explain(&text, &text, &error)))?;
+        .map_err(|error| wrong(&simulation::experiments::run_file::explain(&text, &text, &error)))?;
     let mixing = spec.mixing().map_err(|error| {
-        let line = experiments::run_file::line_of_dotted_key(&text, &error.key);
+        let line = simulation::experiments::run_file::line_of_dotted_key(&text, &error.key);
         line.map_or_else(|| wrong(&error), |line| wrong(&format!("line {line}: {error}")))
     })?;
     if mixing.config.weighted {

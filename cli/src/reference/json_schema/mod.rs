@@ -42,10 +42,10 @@ pub(crate) fn main(args: &JsonSchemaArgs) -> Result<(), CommandError> {
 
 fn generate(kind: FileKind) -> Value {
     type Server<Process> = AllKeys<::coordinator::Config, ::coordinator::AddedKeys, Process>;
-    type Worker = AllKeys<::worker::Config, ::worker::config::AddedKeys>;
-    type Peer = AllKeys<::worker::peer::Config, ::worker::peer::AddedKeys>;
+    type Worker = AllKeys<::site::Config, ::site::config::AddedKeys>;
+    type Peer = AllKeys<::peer::Config, ::peer::AddedKeys>;
     match kind {
-        FileKind::Run => run_file_schema::<::worker::peer::MemberList>(),
+        FileKind::Run => run_file_schema::<::peer::MemberList>(),
         FileKind::Coordinator => {
             configuration_schema::<Server<CoordinatorSettings>>("coordinator configuration", &[])
         }

@@ -12,16 +12,18 @@ use crate::{
     privacy::run_delta_warning,
     terminal::{exit::CommandError, output},
 };
-use ::worker::site::consent::RunSummary;
-use experiments::{
-    custom_algorithm::CustomAlgorithmLoader,
-    run_file::line_of_dotted_key,
-    sweep::{DatasetCache, Sweep},
-};
+use ::site::consent::RunSummary;
 use model::{ModelArgs, ModelLayout};
 use privacy_cost::PrivacyCost;
 use report::{CheckReport, StageReport, Warning};
-use simulation::training::ClientShards;
+use simulation::{
+    experiments::{
+        custom_algorithm::CustomAlgorithmLoader,
+        run_file::line_of_dotted_key,
+        sweep::{DatasetCache, Sweep},
+    },
+    training::ClientShards,
+};
 use spec::{
     RunSpec,
     plan::{RunPlan, Target, unused_with_schema},

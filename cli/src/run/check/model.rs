@@ -5,7 +5,7 @@ use crate::{
     inputs::{model_host::EngineHost, read_options::ReadOptionArgs, weights},
     terminal::{exit::CommandError, output},
 };
-use experiments::sweep::{DataArg, DatasetCache};
+use simulation::experiments::sweep::{DataArg, DatasetCache};
 use spec::{ModelSpec, RunSpec};
 use std::{collections::BTreeMap, path::PathBuf};
 

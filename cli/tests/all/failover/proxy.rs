@@ -2,7 +2,6 @@
 //!
 //! Held bytes are delivered late, even if their sender has died, as a slow network would deliver them.
 
-use std::time::Instant;
 use std::{
     collections::VecDeque,
     io::{Read, Write},
@@ -12,6 +11,7 @@ use std::{
         atomic::{AtomicBool, Ordering::SeqCst},
     },
     thread,
+    time::Instant,
 };
 
 /// A request, recognised by the texts that it contains, or the reply to it.

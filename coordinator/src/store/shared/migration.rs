@@ -26,6 +26,7 @@ use crate::{
         verify_vectors,
     },
 };
+use platform::files;
 use redb::TableHandle;
 use std::{
     collections::BTreeSet,

@@ -10,9 +10,9 @@
 
 use super::half;
 use crate::{MODEL, Vectors, parts::mean::server_vector};
+use kernels::simd::vectorised;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use simd::vectorised;
 use std::sync::Arc;
 
 /// Name of the server vector that holds the model's encoding, as four-byte words.

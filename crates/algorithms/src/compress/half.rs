@@ -1,7 +1,7 @@
 //! Conversions between `f32` and the 16-bit formats binary16 and bfloat16, rounding to nearest with ties to
 //! even.
 
-use simd::vectorised;
+use kernels::simd::vectorised;
 
 /// The largest finite binary16 value.
 const HALF_MAX: f32 = 65_504.0;

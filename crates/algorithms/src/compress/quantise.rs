@@ -2,7 +2,7 @@
 //! the result is unbiased.
 
 use crate::{seed, squares_and_largest};
-use simd::vectorised;
+use kernels::simd::vectorised;
 
 /// Returns the largest magnitude of a symmetric signed integer of `BITS` bits.
 const fn levels<const BITS: u32>() -> f32 {

@@ -11,8 +11,8 @@ use super::{
     chunks::{StepExecutor, StepSlices},
 };
 use crate::{axpy, scalar::Scalar, scale};
+use kernels::simd::vectorised;
 use libm::pow;
-use simd::vectorised;
 
 /// Number of elements per vector that the optimiser's loops process at a time.
 const BLOCK: usize = 1_024;

@@ -1,12 +1,15 @@
 //! Keeps a data set in GPU memory and gathers each step's batch from it.
 
-use super::array::DeviceArray;
-use super::stream_lane::{StreamLane, args};
-use crate::EngineError;
-use crate::tensor::Tensor;
+use super::{
+    array::DeviceArray,
+    stream_lane::{StreamLane, args},
+};
+use crate::{EngineError, tensor::Tensor};
 use bytemuck::Pod;
-use data::resident::{DatasetParts, InputStore, normalisation_tables};
-use data::{Batch, BatchInputs, DataInfo, Dataset};
+use data::{
+    Batch, BatchInputs, DataInfo, Dataset,
+    resident::{DatasetParts, InputStore, normalisation_tables},
+};
 use std::sync::Arc;
 
 /// Number of integers per record. Must match `steps.cu`.

@@ -4,8 +4,11 @@
 //! unreadable or corrupt file is recompiled. A failure to write is only a warning.
 
 use super::device::DeviceError;
-use std::io::Write;
-use std::path::{Path, PathBuf};
+use platform::files;
+use std::{
+    io::Write,
+    path::{Path, PathBuf},
+};
 
 /// Bytes of a digest.
 const DIGEST: usize = blake3::OUT_LEN;

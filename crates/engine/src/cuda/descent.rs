@@ -3,12 +3,10 @@
 //! `starling bench kernels` uses it to time and check the kernels of `steps.cu` in isolation. Adam's bias
 //! correction treats every step as the first. Post-processing (thresholding and frozen ranges) is skipped.
 
-use super::array::DeviceArray;
-use super::device::CudaDevice;
-use super::placement::Precision;
-use super::session::GpuSession;
-use super::steps::StepKind;
-use super::stream_lane::StreamLane;
+use super::{
+    array::DeviceArray, device::CudaDevice, placement::Precision, session::GpuSession, steps::StepKind,
+    stream_lane::StreamLane,
+};
 use crate::EngineError;
 use algorithms::local::{LocalPlan, StepSettings};
 

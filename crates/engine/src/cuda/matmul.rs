@@ -1,9 +1,6 @@
 //! Matrix products with cuBLAS.
 
-use super::array::DeviceArray;
-use super::blas::BlasMatrix;
-use super::placement::Precision;
-use super::stream_lane::StreamLane;
+use super::{array::DeviceArray, blas::BlasMatrix, placement::Precision, stream_lane::StreamLane};
 use crate::EngineError;
 use cudarc::cublas::sys as blas_sys;
 
@@ -32,8 +29,10 @@ impl<'a> MatrixOperand<'a> {
 
     /// Returns the transpose, which is the same memory read as column-major.
     fn transposed_for_blas(&self, apart: usize) -> BlasMatrix {
-        use blas_sys::cublasOperation_t::{CUBLAS_OP_N, CUBLAS_OP_T};
-        use blas_sys::cudaDataType_t::{CUDA_R_16BF, CUDA_R_32F};
+        use blas_sys::{
+            cublasOperation_t::{CUBLAS_OP_N, CUBLAS_OP_T},
+            cudaDataType_t::{CUDA_R_16BF, CUDA_R_32F},
+        };
         BlasMatrix {
             pointer: self.array.pointer() + (self.offset * self.array.size()) as u64,
             kind: if self.array.size() == 2 { CUDA_R_16BF } else { CUDA_R_32F },

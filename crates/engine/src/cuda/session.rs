@@ -5,22 +5,22 @@
 //!
 //! A step's batch and activations are in the lane's arena, so a graph owns no arrays.
 
-use super::array::DeviceArray;
-use super::batch::{BatchRecords, DeviceBatch, DeviceDataset, records_memory, records_part};
-use super::ops::loss::{StepMetrics, cross_entropy};
-use super::placement::Precision;
-use super::session_pool::BatchSchedule;
-use super::steps::StepKind;
-use super::stream_lane::{StreamLane, args};
-use crate::layout::Params;
-use crate::shards::BatchShard;
-use crate::tape::Tape;
-use crate::tensor::Tensor;
-use crate::{EngineError, Model};
+use super::{
+    array::DeviceArray,
+    batch::{BatchRecords, DeviceBatch, DeviceDataset, records_memory, records_part},
+    ops::loss::{StepMetrics, cross_entropy},
+    placement::Precision,
+    session_pool::BatchSchedule,
+    steps::StepKind,
+    stream_lane::{StreamLane, args},
+};
+use crate::{EngineError, Model, layout::Params, shards::BatchShard, tape::Tape, tensor::Tensor};
 use cudarc::driver::CudaGraph;
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
+    sync::Arc,
+};
 
 /// Maximum number of steps enqueued between synchronisations, so that a cancelled run stops promptly.
 const STEPS_AHEAD: usize = 64;

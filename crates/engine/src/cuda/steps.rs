@@ -1,14 +1,16 @@
 //! Runs a plan's local training steps on a GPU. It mirrors `algorithms::local::LocalSteps` on the CPU.
 
-use super::array::DeviceArray;
-use super::batch::DeviceBatch;
-use super::session::{CapturedTask, GpuSession, NUMBERS, SQUARE_BLOCKS};
-use super::stream_lane::args;
-use crate::{EngineError, Model};
-use algorithms::local::{
-    ADAM_FIRST, ADAM_SECOND, DUAL, LocalPlan, LocalUpdateRule, Probe, SECOND, StepSettings,
+use super::{
+    array::DeviceArray,
+    batch::DeviceBatch,
+    session::{CapturedTask, GpuSession, NUMBERS, SQUARE_BLOCKS},
+    stream_lane::args,
 };
-use algorithms::{Vector, Vectors};
+use crate::{EngineError, Model};
+use algorithms::{
+    Vector, Vectors,
+    local::{ADAM_FIRST, ADAM_SECOND, DUAL, LocalPlan, LocalUpdateRule, Probe, SECOND, StepSettings},
+};
 use std::sync::Arc;
 
 /// The options that determine which kernels a step launches. Numeric hyperparameters are read from GPU memory

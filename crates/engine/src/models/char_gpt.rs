@@ -45,13 +45,17 @@
 //! ```
 
 use super::{BuildResult, Network, positive, text, unfit};
-use crate::layers::{Linear, Norm};
-use crate::layout::{Initialiser, ParameterLayout, Params, TensorId};
-use crate::ops::activation::{gelu, sum};
-use crate::ops::attention::causal_attention;
-use crate::ops::embedding::embedding;
-use crate::shards::BatchShard;
-use crate::tensor::{Result, Tensor};
+use crate::{
+    layers::{Linear, Norm},
+    layout::{Initialiser, ParameterLayout, Params, TensorId},
+    ops::{
+        activation::{gelu, sum},
+        attention::causal_attention,
+        embedding::embedding,
+    },
+    shards::BatchShard,
+    tensor::{Result, Tensor},
+};
 use data::DataInfo;
 
 /// Standard deviation of the initial embeddings, as in GPT-2.

@@ -12,12 +12,16 @@
 //! ```
 
 use super::{BuildResult, Network, positive, text};
-use crate::layers::Linear;
-use crate::layout::{Initialiser, ParameterLayout, Params, TensorId};
-use crate::ops::embedding::embedding;
-use crate::ops::lstm::{GateProjection, lstm};
-use crate::shards::BatchShard;
-use crate::tensor::{Result, Tensor};
+use crate::{
+    layers::Linear,
+    layout::{Initialiser, ParameterLayout, Params, TensorId},
+    ops::{
+        embedding::embedding,
+        lstm::{GateProjection, lstm},
+    },
+    shards::BatchShard,
+    tensor::{Result, Tensor},
+};
 use data::DataInfo;
 
 #[derive(Debug)]

@@ -22,12 +22,13 @@
 //! ```
 
 use super::{BuildResult, ImageInput, Network, prompted::VisualPrompt};
-use crate::layers::{Conv, Linear};
-use crate::layout::{ParameterLayout, Params};
-use crate::ops::patches::SlidingWindow;
-use crate::ops::pool::flatten;
-use crate::shards::BatchShard;
-use crate::tensor::{Result, Tensor};
+use crate::{
+    layers::{Conv, Linear},
+    layout::{ParameterLayout, Params},
+    ops::{patches::SlidingWindow, pool::flatten},
+    shards::BatchShard,
+    tensor::{Result, Tensor},
+};
 use data::DataInfo;
 
 const HALVE: SlidingWindow = SlidingWindow { side: 2, stride: 2, padding: 0 };

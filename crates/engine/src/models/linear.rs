@@ -10,10 +10,12 @@
 //! ```
 
 use super::{BuildResult, Network, flat};
-use crate::layers::Linear;
-use crate::layout::{ParameterLayout, Params};
-use crate::shards::BatchShard;
-use crate::tensor::{Result, Tensor};
+use crate::{
+    layers::Linear,
+    layout::{ParameterLayout, Params},
+    shards::BatchShard,
+    tensor::{Result, Tensor},
+};
 use data::DataInfo;
 
 #[derive(Debug)]

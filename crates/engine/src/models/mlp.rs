@@ -14,10 +14,12 @@
 //! ```
 
 use super::{BuildResult, Network, SHARD, flat, positive};
-use crate::layers::Linear;
-use crate::layout::{ParameterLayout, Params};
-use crate::shards::BatchShard;
-use crate::tensor::{Result, Tensor};
+use crate::{
+    layers::Linear,
+    layout::{ParameterLayout, Params},
+    shards::BatchShard,
+    tensor::{Result, Tensor},
+};
 use data::DataInfo;
 
 /// Maximum number of weights in a network that counts as small. For such a network, an extra shard costs

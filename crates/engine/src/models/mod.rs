@@ -11,12 +11,14 @@ mod mlp;
 mod prompted;
 mod resnet;
 
-use super::buffer::PooledBuffer;
-use super::layout::{Initialiser, ParameterLayout, Params};
-use super::ops::loss::Loss;
-use super::shards::{self, BatchShard};
-use super::tensor::{self, Tensor};
-use super::{EngineError, ScoreProvider};
+use super::{
+    EngineError, ScoreProvider,
+    buffer::PooledBuffer,
+    layout::{Initialiser, ParameterLayout, Params},
+    ops::loss::Loss,
+    shards::{self, BatchShard},
+    tensor::{self, Tensor},
+};
 use data::{Batch, BatchInputs, DataInfo};
 use prompted::VisualPrompt;
 use spec::ModelSpec;

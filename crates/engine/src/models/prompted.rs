@@ -18,11 +18,13 @@
 //! 2p·c·(H + W − 2p) scalars: 720 for p = 2 and 32×32 in colour. Inputs are as the data set normalises them.
 
 use super::{BuildResult, ImageInput, unfit};
-use crate::buffer::PooledBuffer;
-use crate::cuda;
-use crate::layout::{Initialiser, ParameterLayout, Params, TensorId};
-use crate::tape::{Operation, apply};
-use crate::tensor::{Result, Tensor};
+use crate::{
+    buffer::PooledBuffer,
+    cuda,
+    layout::{Initialiser, ParameterLayout, Params, TensorId},
+    tape::{Operation, apply},
+    tensor::{Result, Tensor},
+};
 use data::DataInfo;
 
 /// The tensors of a visual prompt's four sides, and their geometry.

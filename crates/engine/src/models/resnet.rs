@@ -12,13 +12,17 @@
 //! ```
 
 use super::{BuildResult, ImageInput, Network, prompted::VisualPrompt};
-use crate::layers::{Conv, FilterInit, Linear, Norm};
-use crate::layout::{ParameterLayout, Params};
-use crate::ops::activation::sum;
-use crate::ops::patches::SlidingWindow;
-use crate::ops::pool::{global_mean, max_pool};
-use crate::shards::BatchShard;
-use crate::tensor::{Result, Tensor};
+use crate::{
+    layers::{Conv, FilterInit, Linear, Norm},
+    layout::{ParameterLayout, Params},
+    ops::{
+        activation::sum,
+        patches::SlidingWindow,
+        pool::{global_mean, max_pool},
+    },
+    shards::BatchShard,
+    tensor::{Result, Tensor},
+};
 use data::DataInfo;
 use spec::ResnetStem;
 

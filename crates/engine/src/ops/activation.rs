@@ -1,11 +1,13 @@
 //! Fused element-wise operations: GELU and the residual sum.
 
 use super::{column_sums, math, rectify, rectify_gradient};
-use crate::buffer::PooledBuffer;
-use crate::cuda;
-use crate::tape::{Operation, apply};
-use crate::tensor::{Result, Tensor, bail};
-use simd::vectorised;
+use crate::{
+    buffer::PooledBuffer,
+    cuda,
+    tape::{Operation, apply},
+    tensor::{Result, Tensor, bail},
+};
+use kernels::simd::vectorised;
 
 /// Chunk length for GELU. Two short loops over data in the L1 cache are faster than one long loop.
 const PART: usize = 512;

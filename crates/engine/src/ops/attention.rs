@@ -7,15 +7,21 @@
 //! The next head's operands are prefetched while a head is computed. In the backward pass they are not
 //! cached, and loading them takes as long as multiplying them.
 
-use super::gemm::{MatrixView, OutputMatrix, PrefetchColumns, product};
-use super::math;
-use crate::buffer::{LINE, PooledBuffer};
-use crate::cuda;
-use crate::tape::{Operation, apply};
-use crate::tensor::{Result, Tensor, bail};
-use simd::vectorised;
-use std::hint::{black_box, select_unpredictable};
-use std::ops::Range;
+use super::{
+    gemm::{MatrixView, OutputMatrix, PrefetchColumns, product},
+    math,
+};
+use crate::{
+    buffer::{LINE, PooledBuffer},
+    cuda,
+    tape::{Operation, apply},
+    tensor::{Result, Tensor, bail},
+};
+use kernels::simd::vectorised;
+use std::{
+    hint::{black_box, select_unpredictable},
+    ops::Range,
+};
 
 /// Maximum number of blocks per sequence. It affects the result, so it must not depend on the CPU.
 const BLOCKS: usize = 8;

@@ -11,17 +11,21 @@
 //!
 //! 3×3 and 5×5 convolutions with many channels use `winograd` instead, which needs fewer multiplications.
 
-use super::gemm::{
-    MatrixView, OutputMatrix, PackedMatrix, RowOffsets, SegmentedMatrix, product, product_pieces,
+use super::{
+    add_rows, column_sums,
+    gemm::{MatrixView, OutputMatrix, PackedMatrix, RowOffsets, SegmentedMatrix, product, product_pieces},
+    patches::{ConvGeometry, SlidingWindow},
+    per_example::PerExampleGradients,
+    pool::{max_pool, transpose},
+    rectify_gradient, winograd,
 };
-use super::patches::{ConvGeometry, SlidingWindow};
-use super::pool::{max_pool, transpose};
-use super::{add_rows, column_sums, per_example::PerExampleGradients, rectify_gradient, winograd};
-use crate::buffer::PooledBuffer;
-use crate::cuda;
-use crate::tape::{Operation, PerExampleBackward, apply, apply_as};
-use crate::tensor::{Result, Tensor};
-use simd::vectorised;
+use crate::{
+    buffer::PooledBuffer,
+    cuda,
+    tape::{Operation, PerExampleBackward, apply, apply_as},
+    tensor::{Result, Tensor},
+};
+use kernels::simd::vectorised;
 
 /// Approximate limit on the inner dimension of one kernel pass.
 const DEPTH: usize = 1_024;

@@ -1,10 +1,12 @@
 //! Embedding lookup. The backward pass scatters the gradient into the table's rows.
 
-use crate::buffer::PooledBuffer;
-use crate::cuda;
-use crate::shards::TokenInput;
-use crate::tape::{Operation, apply};
-use crate::tensor::{Result, Tensor, bail};
+use crate::{
+    buffer::PooledBuffer,
+    cuda,
+    shards::TokenInput,
+    tape::{Operation, apply},
+    tensor::{Result, Tensor, bail},
+};
 
 /// An embedding lookup whose token ids are in host memory.
 #[derive(Debug)]

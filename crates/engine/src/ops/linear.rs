@@ -1,13 +1,18 @@
 //! Fully connected layer `y = x Wᵀ + b`, with an optional fused ReLU.
 
-use super::gemm::{MatrixView, OutputMatrix, product};
-use super::{column_sums, rectify, rectify_gradient, scale_examples, sum_of_squares};
-use crate::buffer::PooledBuffer;
-use crate::cuda;
-use crate::deferred_gradient::DeferredGradient;
-use crate::tape::{Operation, PerExampleBackward, apply};
-use crate::tensor::{Result, Tensor, bail};
-use simd::vectorised;
+use super::{
+    column_sums,
+    gemm::{MatrixView, OutputMatrix, product},
+    rectify, rectify_gradient, scale_examples, sum_of_squares,
+};
+use crate::{
+    buffer::PooledBuffer,
+    cuda,
+    deferred_gradient::DeferredGradient,
+    tape::{Operation, PerExampleBackward, apply},
+    tensor::{Result, Tensor, bail},
+};
+use kernels::simd::vectorised;
 
 #[derive(Debug, Clone, Copy)]
 struct Linear {

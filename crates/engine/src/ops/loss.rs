@@ -6,7 +6,7 @@
 
 use super::math;
 use data::decode_target;
-use simd::vectorised;
+use kernels::simd::vectorised;
 
 /// The loss function that training minimises.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

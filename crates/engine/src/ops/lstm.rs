@@ -8,15 +8,19 @@
 //! The operands are batch-major, so the rows of one time step are pages apart and compete for the same cache
 //! sets. The working buffers are therefore time-major, with each row padded by one cache line.
 
-use super::add;
-use super::gemm::{MatrixView, OutputMatrix, PackedMatrix, product, product_packed};
-use super::linear::linear;
-use super::math::{sigmoid, tanh};
-use crate::buffer::{LINE, PooledBuffer};
-use crate::cuda;
-use crate::tape::{Operation, apply, apply_as};
-use crate::tensor::{Result, Tensor, bail};
-use simd::vectorised;
+use super::{
+    add,
+    gemm::{MatrixView, OutputMatrix, PackedMatrix, product, product_packed},
+    linear::linear,
+    math::{sigmoid, tanh},
+};
+use crate::{
+    buffer::{LINE, PooledBuffer},
+    cuda,
+    tape::{Operation, apply, apply_as},
+    tensor::{Result, Tensor, bail},
+};
+use kernels::simd::vectorised;
 use std::cell::RefCell;
 
 /// The weight `[4h, _]` and bias `[4h]` of one projection onto the gates.

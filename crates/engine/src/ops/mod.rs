@@ -22,8 +22,8 @@ pub(super) mod testing;
 mod winograd;
 
 use super::buffer::PooledBuffer;
+use kernels::simd::vectorised;
 pub(crate) use kernels::{gemm, math};
-use simd::vectorised;
 
 /// Applies a ReLU in place.
 #[inline(always)]

@@ -4,11 +4,13 @@
 //! large.
 
 use super::{add_rows, math, rectify, rectify_gradient};
-use crate::buffer::PooledBuffer;
-use crate::cuda;
-use crate::tape::{Operation, apply};
-use crate::tensor::{Result, Tensor, bail};
-use simd::vectorised;
+use crate::{
+    buffer::PooledBuffer,
+    cuda,
+    tape::{Operation, apply},
+    tensor::{Result, Tensor, bail},
+};
+use kernels::simd::vectorised;
 
 /// Added to a variance before its root is taken, PyTorch's default.
 const EPSILON: f32 = 1e-5;

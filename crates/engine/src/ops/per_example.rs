@@ -7,7 +7,7 @@
 
 use super::sum_of_squares;
 use crate::buffer::PooledBuffer;
-use simd::vectorised;
+use kernels::simd::vectorised;
 
 /// Number of output elements accumulated at a time, chosen to stay in the L1 cache.
 const BLOCK: usize = 2_048;

@@ -4,13 +4,14 @@
 //! among ties.
 
 use super::patches::SlidingWindow;
-use crate::buffer::PooledBuffer;
-use crate::cuda;
-use crate::tape::{Operation, apply};
-use crate::tensor::{Result, Tensor, bail};
-use simd::vectorised;
-use std::hint::select_unpredictable;
-use std::ops::Range;
+use crate::{
+    buffer::PooledBuffer,
+    cuda,
+    tape::{Operation, apply},
+    tensor::{Result, Tensor, bail},
+};
+use kernels::simd::vectorised;
+use std::{hint::select_unpredictable, ops::Range};
 
 #[derive(Debug)]
 struct MaxPool {
@@ -245,8 +246,10 @@ pub(crate) fn transpose(from: &[f32], to: &mut [f32], width: usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ops::testing::{check_gradients, numbers, shapes, tensor};
-    use crate::tape::Tape;
+    use crate::{
+        ops::testing::{check_gradients, numbers, shapes, tensor},
+        tape::Tape,
+    };
     use proptest::strategy::Strategy;
 
     const HALVE: SlidingWindow = SlidingWindow { side: 2, stride: 2, padding: 0 };

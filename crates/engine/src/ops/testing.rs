@@ -1,11 +1,15 @@
 //! Test helpers for the operations: pseudo-random numbers and shapes, and gradient checks against f64
 //! reference implementations.
 
-use crate::tape::Tape;
-use crate::tensor::{Result, Tensor};
+use crate::{
+    tape::Tape,
+    tensor::{Result, Tensor},
+};
 pub(crate) use kernels::testing::{assert_close, numbers};
-use proptest::strategy::Strategy;
-use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
+use proptest::{
+    strategy::Strategy,
+    test_runner::{Config, RngAlgorithm, TestRng, TestRunner},
+};
 
 /// Calls `check` with `cases` deterministic random shapes. On failure, reports the smallest failing shape.
 pub(crate) fn shapes<S: Strategy>(cases: u32, of: &S, check: impl Fn(S::Value)) {

@@ -1,8 +1,7 @@
 //! Compares the batched sum of clipped gradients with a separate pass per example.
 
 use super::{batch, small, weights};
-use crate::ops::testing::assert_close;
-use crate::{EngineError, GradientClip, Model};
+use crate::{EngineError, GradientClip, Model, ops::testing::assert_close};
 use data::{Batch, BatchInputs};
 
 /// Splits a batch into batches of one example.

@@ -4,13 +4,14 @@
 //! with the rows of one time step or of a transposed activation. If many panels need such rows, they are
 //! first copied into a contiguous buffer. The order of summation does not change.
 
-use super::pack::panels;
-use super::tile::{MicroKernel, TileArgs, TileRowOffsets};
-use super::transpose::transpose;
-use super::vector::prefetch;
-use super::{BLOCK, MatrixView, OutputMatrix};
-use crate::buffer::PooledBuffer;
-use simd::vectorised;
+use super::{
+    BLOCK, MatrixView, OutputMatrix,
+    pack::panels,
+    tile::{MicroKernel, TileArgs, TileRowOffsets},
+    transpose::transpose,
+    vector::prefetch,
+};
+use crate::{buffer::PooledBuffer, simd::vectorised};
 use std::ops::Range;
 
 /// Minimum number of columns in the right operand for which packing is worthwhile.
@@ -125,10 +126,14 @@ fn copy<const N: usize>(from: &[f32], to: &mut [f32], count: usize) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::pack::{pack, packed_length};
-    use super::super::tile::available;
-    use super::super::{RowOffsets, SegmentedMatrix};
-    use super::*;
+    use super::{
+        super::{
+            RowOffsets, SegmentedMatrix,
+            pack::{pack, packed_length},
+            tile::available,
+        },
+        *,
+    };
     use crate::testing::numbers;
 
     #[test]

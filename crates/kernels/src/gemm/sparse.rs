@@ -7,11 +7,15 @@
 
 #![allow(unsafe_code, reason = "a matrix kernel; `new` and `multiply` check every bound")]
 
-use super::tile::{BEST, MicroKernel};
-use super::vector::{SimdVector, prefetch};
-use crate::buffer::{LINE, PooledBuffer};
-use algorithms::is_finite;
-use simd::vectorised;
+use super::{
+    tile::{BEST, MicroKernel},
+    vector::{SimdVector, prefetch},
+};
+use crate::vector::is_finite;
+use crate::{
+    buffer::{LINE, PooledBuffer},
+    simd::vectorised,
+};
 use std::ops::Range;
 
 /// Maximum width of a strip, in elements.
@@ -156,8 +160,10 @@ pub(super) unsafe fn compute<V: SimdVector, const N: usize>(strip: &mut SparseSt
 
 #[cfg(test)]
 mod tests {
-    use super::super::{MatrixView, OutputMatrix, product_with, tile::available};
-    use super::*;
+    use super::{
+        super::{MatrixView, OutputMatrix, product_with, tile::available},
+        *,
+    };
     use crate::testing::numbers;
 
     /// Returns pseudo-random numbers, about two thirds of which are zero.

@@ -1,7 +1,6 @@
 //! Tests of local runs on synthetic digits and the `flat` model: determinism, cancellation and errors.
 
-use super::super::*;
-use super::*;
+use super::{super::*, *};
 use crate::DataShard;
 use algorithms::{
     MODEL, Vectors,

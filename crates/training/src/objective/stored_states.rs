@@ -4,6 +4,7 @@
 //! is accepted must repeat that round from the state before it.
 
 use super::SavedModelState;
+use platform::files;
 use spec::RunSpec;
 use std::{
     fs::{self, File},

@@ -1,9 +1,9 @@
 //! Matches tensors by name, because a worker's model and the run may list them in different orders.
 
 use super::{ModelTensors, ObjectiveError, TensorInfo};
-use spec::code::CLASS_NUMBERS;
 use spec::{
     ExternalModel, FIXED_BUFFER_PREFIX,
+    code::CLASS_NUMBERS,
     pretrained::{PRETRAINED, without_base_record},
 };
 use std::{collections::BTreeMap, ops::Range};

@@ -1,11 +1,11 @@
 //! Serves the jobs of a custom model: opens it for a run, restores its state, and retries if its process exits.
 
-use super::stored_states::StoredStates;
 use super::{
     ClientData, ModelTensors, Objective, ObjectiveError, RecordLimits, RunContext, SavedModelState,
     TensorInfo, capability_names,
     local_run::{CountedRun, ObjectiveRun, thread_limit},
     private_steps::PrivateRecords,
+    stored_states::StoredStates,
 };
 use crate::{
     DataShard, EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalNoise, LocalResult,
@@ -18,9 +18,9 @@ use algorithms::{
 };
 use data::{Dataset, Split, partition};
 use spec::{ExternalModel, PartitionSpec, RunSpec};
-use std::path::PathBuf;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
     sync::Arc,
 };
 

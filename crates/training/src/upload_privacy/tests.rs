@@ -1,8 +1,7 @@
 //! Tests that worker-side noise meets its guarantee, that an audit detects broken mechanisms, and that
 //! nothing else about the data leaks.
 
-use super::super::*;
-use super::*;
+use super::{super::*, *};
 use crate::{
     finish_update::finish_update,
     prepare_upload::{UploadPlan, prepare_upload},

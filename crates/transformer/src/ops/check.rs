@@ -5,8 +5,8 @@ use super::{
 };
 use crate::{WeightFormat, random};
 use candle_core::{DType, Device, Error, Result, Tensor};
+use kernels::transformer::quantised::QuantisedMatrix;
 use std::sync::Arc;
-use transformer_kernels::quantised::QuantisedMatrix;
 
 /// The largest accepted difference, relative to the largest magnitude in the composed result.
 const TOLERANCE: f32 = 1e-4;
@@ -148,8 +148,10 @@ fn compare(found: &[Tensor], expected: &[Tensor], tolerance: f32) -> Result<()> 
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Gradients, cpu::CpuKernels};
-    use super::*;
+    use super::{
+        super::{Gradients, cpu::CpuKernels},
+        *,
+    };
     use crate::tests::assert_backend_matches_peft;
 
     /// The CPU kernels with a different defect in each of four operations.

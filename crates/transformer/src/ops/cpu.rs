@@ -4,7 +4,7 @@
 
 use super::{Composed, Gradients, Input, Kernels, Operation};
 use candle_core::{CpuStorage, Device, Error, Result, Storage, Tensor};
-use transformer_kernels::{Matrix, activation, add, attention, linear, multiply, rowwise};
+use kernels::transformer::{Matrix, activation, add, attention, linear, multiply, rowwise};
 
 /// Calls `f` with a view of each tensor. An absent tensor gives an empty matrix.
 fn with_matrices<R>(tensors: &[Option<&Tensor>], f: impl FnOnce(&[Matrix<'_>]) -> R) -> Result<R> {

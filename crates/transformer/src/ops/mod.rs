@@ -19,13 +19,11 @@ use candle_core::{DType, Device, Error, Result, Tensor};
 use composed::Composed;
 #[cfg(feature = "cuda")]
 pub(crate) use gpu::cuda::properties as gpu_properties;
+pub(crate) use kernels::transformer::activation::Activation;
+pub(crate) use kernels::transformer::attention::{Attention, ScoreOptions, Span};
+use kernels::transformer::quantised::QuantisedMatrix;
 pub(crate) use quantised::{DeviceMatrix, PIECE_ELEMENTS};
-use std::collections::BTreeSet;
-use std::ops::Range;
-use std::sync::Arc;
-pub(crate) use transformer_kernels::activation::Activation;
-pub(crate) use transformer_kernels::attention::{Attention, ScoreOptions, Span};
-use transformer_kernels::quantised::QuantisedMatrix;
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 /// The largest number of attention scores that a GPU holds at a time.
 pub(crate) const GPU_SCORE_ELEMENTS: usize = 1 << 25;

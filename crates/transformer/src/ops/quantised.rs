@@ -4,9 +4,11 @@
 //! pass.
 
 use crate::WeightFormat;
-use candle_core::quantized::{GgmlDType, QStorage, QTensor};
-use candle_core::{DType, Device, Error, Result, Tensor};
-use transformer_kernels::quantised::QuantisedMatrix;
+use candle_core::{
+    DType, Device, Error, Result, Tensor,
+    quantized::{GgmlDType, QStorage, QTensor},
+};
+use kernels::transformer::quantised::QuantisedMatrix;
 
 /// The largest number of weights that a device holds in `f32` at a time.
 pub(crate) const PIECE_ELEMENTS: usize = 1 << 24;

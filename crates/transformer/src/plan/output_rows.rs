@@ -24,7 +24,7 @@ pub(super) fn twins_of(plan: &ModelPlan, token: u32) -> Result<Vec<u32>> {
         let piece = plan.checkpoint.read_range(&weight, start..weight.elements().min(start + step))?;
         for row in piece.chunks_exact(width) {
             total_length += norm(row);
-            distances.push(norm(&transformer_kernels::add(row, &opposite)));
+            distances.push(norm(&kernels::transformer::add(row, &opposite)));
         }
     }
     let limit = MIN_RELATIVE_DISTANCE * total_length / output.outputs as f64;

@@ -1,11 +1,15 @@
 //! Tests of quantised weights, activation checkpointing, memory estimates and the check of a device.
 
 use super::*;
-use crate::ops::{DeviceMatrix, GpuProperties};
-use crate::{DeviceOptions, Precision};
-use candle_core::quantized::{GgmlDType, QTensor};
-use candle_core::{Device, Tensor};
-use transformer_kernels::{Matrix, linear, quantised::QuantisedMatrix};
+use crate::{
+    DeviceOptions, Precision,
+    ops::{DeviceMatrix, GpuProperties},
+};
+use candle_core::{
+    Device, Tensor,
+    quantized::{GgmlDType, QTensor},
+};
+use kernels::transformer::{Matrix, linear, quantised::QuantisedMatrix};
 
 const FORMATS: [(WeightFormat, GgmlDType); 3] = [
     (WeightFormat::Bf16, GgmlDType::BF16),

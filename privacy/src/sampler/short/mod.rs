@@ -31,8 +31,8 @@ use super::{
     fixed::Fixed384,
     table::{Ratio, aliases, density, probabilities},
 };
+use kernels::simd::vectorised;
 use keystream::{BATCH_WORDS, ColumnOrderStream};
-use simd::vectorised;
 
 const SLOT_BITS: u32 = 12;
 const SLOTS: usize = 1 << SLOT_BITS;

@@ -17,8 +17,8 @@ use coordinator::{
     store::{RunRecord, StoredRunState},
 };
 use proto::event::RunEvent;
+use site::message::CoordinatorCommand;
 use std::{convert::Infallible, sync::Arc};
-use worker::message::CoordinatorCommand;
 
 /// A commit on its way to the disk.
 #[derive(Debug)]

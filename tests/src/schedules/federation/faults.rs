@@ -9,7 +9,7 @@ use super::{
 };
 use crate::schedules::Millis;
 use coordinator::machine::{Event, OperatorCommand};
-use worker::client_state::DurableClientState;
+use site::client_state::DurableClientState;
 
 /// A fault, or a recovery from one.
 #[derive(Debug, Clone, Copy)]

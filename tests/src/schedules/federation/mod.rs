@@ -24,15 +24,12 @@ use commits::Commit;
 use coordinator::{machine, store::RunRecord};
 use faults::Fault;
 use network::SimMessage;
+use site::{client_state::DurableClientState, message::OutgoingMessage};
 use std::sync::Arc;
 use uploads::UploadCall;
 use virtual_coordinator::{Input, VirtualCoordinator};
 use virtual_worker::{JobStep, VirtualWorker};
-use worker::{
-    client_state::DurableClientState,
-    message::OutgoingMessage,
-    session::{JobId, SessionEvent, TimerToken},
-};
+use worker::session::{JobId, SessionEvent, TimerToken};
 use worker_privacy::SharedPrivacySettings;
 use world::World;
 

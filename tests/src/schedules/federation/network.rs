@@ -6,11 +6,9 @@ use super::{SimEvent, world::World};
 use crate::schedules::Millis;
 use coordinator::machine::{PredictionTotals, UploadDecision};
 use proto::v1::UploadHeader;
+use site::message::{CoordinatorCommand, OutgoingMessage};
 use std::collections::BTreeMap;
-use worker::{
-    message::{CoordinatorCommand, OutgoingMessage},
-    session::JobId,
-};
+use worker::session::JobId;
 
 /// A simulated upload, which is delivered whole or not at all.
 #[derive(Debug, Clone)]

@@ -5,8 +5,8 @@ use super::{SimEvent, network::SimMessage, world::World};
 use crate::schedules::Millis;
 use coordinator::machine::Event;
 use proto::{PROTOCOL_VERSION, limits, v1::ErrorCode};
+use site::message::{CoordinatorCommand, OutgoingMessage};
 use std::collections::BTreeMap;
-use worker::message::{CoordinatorCommand, OutgoingMessage};
 
 const SILENCE: Millis = limits::SILENCE.as_millis() as Millis;
 

@@ -6,11 +6,11 @@ use algorithms::{MODEL, Vector, Vectors, compress::DownloadDecoder};
 use coordinator::{closing::digests, store::RunRecord};
 use privacy::PrivacyJournal;
 use proto::{digest::Digest, event::RunEvent};
+use site::message::RemoteVector;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
-use worker::message::RemoteVector;
 
 /// The coordinator's disk.
 #[derive(Debug, Clone)]

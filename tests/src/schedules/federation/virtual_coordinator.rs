@@ -20,8 +20,8 @@ use coordinator::{
     store::{RunRecord, StoredRunState, missing},
 };
 use proto::event::RunEvent;
+use site::message::{Assignment, CoordinatorCommand, EvaluationAssignment};
 use std::{num::NonZeroU64, sync::Arc, time::Duration};
-use worker::message::{Assignment, CoordinatorCommand, EvaluationAssignment};
 
 /// An input that waits for the run's task.
 #[derive(Debug)]

@@ -16,13 +16,13 @@ use proto::{
     digest::Digest,
     v1::{DeclineReason, ElementType},
 };
-use std::{sync::Arc, time::Duration};
-use training::{LocalResult, PreparedUpload, TrainJob, lookahead_job};
-use worker::{
+use site::{
     client_state::{AssignmentAction, DurableClientState, PendingUpload, UpdateMetadata},
     message::{Assignment, CoordinatorCommand, OutgoingMessage, upload_header},
-    session::{JobId, JobSpec, Session, SessionAction, SessionEvent},
 };
+use std::{sync::Arc, time::Duration};
+use training::{LocalResult, PreparedUpload, TrainJob, lookahead_job};
+use worker::session::{JobId, JobSpec, Session, SessionAction, SessionEvent};
 
 /// Delay before retrying an upload that has no verdict.
 const RETRY: Millis = 900;
@@ -236,7 +236,7 @@ impl VirtualWorker {
         }
     }
 
-    /// Saves the client state as `worker::client_state` does, and returns whether that succeeded. A stateless
+    /// Saves the client state as `site::client_state` does, and returns whether that succeeded. A stateless
     /// algorithm writes nothing. If the write fails, the in-memory state is discarded.
     fn save(&mut self, world: &World) -> bool {
         let Some(memory) = self.memory.as_ref().filter(|_| persists_pending(world)) else { return true };

@@ -8,13 +8,13 @@ use crate::schedules::{Mutation, invariants};
 use algorithms::{Vectors, seed};
 use privacy::{PrivacyJournal, sampler::NoiseKey};
 use proto::digest::Digest;
+use site::{
+    client_state::{DurableClientState, PendingUpload},
+    message::Assignment,
+};
 use std::{collections::BTreeMap, sync::Arc};
 use training::{
     ClientRound, LocalNoise, LocalRunFn, NoiseShareEncoder, PreparedUpload, PrivacyPlan, UploadPrivacy,
-};
-use worker::{
-    client_state::{DurableClientState, PendingUpload},
-    message::Assignment,
 };
 
 /// The privacy settings that all workers of a run share.
@@ -116,7 +116,7 @@ impl WorkerPrivacy {
         if pays { JobStep::Pay } else { JobStep::Offer }
     }
 
-    /// Charges the upload to the ledger, as `worker::site::ledger` does. Writes are not atomic, so a worker may
+    /// Charges the upload to the ledger, as `site::ledger` does. Writes are not atomic, so a worker may
     /// crash halfway through an entry. Returns `None` if the run has no local noise or the ledger is
     /// unreadable.
     pub(super) fn charge(

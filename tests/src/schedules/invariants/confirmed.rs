@@ -2,7 +2,7 @@
 //! with the worker's update.
 
 use crate::schedules::CommittedRound;
-use worker::client_state::DurableClientState;
+use site::client_state::DurableClientState;
 
 /// Checks the state of `worker` against the committed rounds.
 ///

@@ -2,7 +2,7 @@
 //! `mean h_i = H`). An update applied on only one side would bias the run permanently.
 
 use algorithms::Vector;
-use worker::client_state::DurableClientState;
+use site::client_state::DurableClientState;
 
 /// Maximum difference per element, which allows for `f32` rounding.
 const TOLERANCE: f64 = 1e-4;

@@ -13,13 +13,13 @@ use masks::{
     Digest, FederationSecret, Fingerprint, GroupSizes, KeyAnnouncement, MaskSeedId, MaskingGroup,
     RoundParameters, Salt, ShareRequest, Signature, UploadMasking, UploadTrailer, WordWidth, bundle,
 };
+use site::secure::{SecureAggregationError, SecureConfig, SecureRounds, fingerprint};
 use spec::names::RunId;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
 };
 use tempfile::TempDir;
-use worker::secure::{SecureAggregationError, SecureConfig, SecureRounds, fingerprint};
 
 /// Integers in an update.
 const LENGTH: usize = 1;

@@ -1,6 +1,6 @@
 //! Tests whether a malicious coordinator can recover an individual update under secure aggregation.
 //!
-//! The workers are real ([`worker::secure::SecureRounds`] with on-disk state). The coordinator may deceive
+//! The workers are real ([`site::secure::SecureRounds`] with on-disk state). The coordinator may deceive
 //! any of them, may collude with some, and sends the requests that an [`Attack`] prescribes. Gaussian
 //! elimination then determines what it has learnt. Each upload is an update plus masks, identified by their
 //! tags. Masks that the coordinator knows or can reconstruct are removed. The invariant

@@ -7,6 +7,7 @@ use crate::{
     scenario::{COORDINATOR, OPERATOR, Shared, plain, plain_url, submit_and_follow, worker_config},
 };
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
+use peer::{PeerEnvironment, run_folder, run_id};
 use proto::digest::Digest;
 use spec::RunSpec;
 use starling_tests::{memory_dir, model_host::TestModelHost, stub_trainers::QuadraticTrainer};
@@ -22,7 +23,6 @@ use training::{
     EvaluateJob, EvaluationScores, InitialModel, LocalResult, ProgressCallback, Train, TrainError, TrainJob,
 };
 use turmoil::Sim;
-use worker::peer::{PeerEnvironment, run_folder, run_id};
 
 const LATENCY: Duration = Duration::from_millis(10);
 
@@ -163,7 +163,7 @@ impl Federation<'_> {
                     let wall = WALL_MS + turmoil::sim_elapsed().unwrap_or_default().as_millis() as u64;
                     let (listener, address) = (link.listen(PORT).await?, config.listen);
                     let place = PeerEnvironment { listener, address, dial: Arc::new(link), wall, pace };
-                    Box::pin(worker::peer::run_peer_in(
+                    Box::pin(peer::run_peer_in(
                         config.into(),
                         spec,
                         place,

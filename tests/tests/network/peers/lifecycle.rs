@@ -5,6 +5,8 @@ use super::scenario::{LATENCY, PACE, PORT, TICK, WALL_MS, name, peer_config};
 use crate::network::{SimDialer, SimListener};
 use algorithms::seed;
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
+use peer::{Config, PeerEnvironment, Settings};
+use site::consent;
 use spec::RunSpec;
 use starling_tests::{memory_dir, stub_trainers::QuadraticTrainer};
 use std::{
@@ -21,10 +23,6 @@ use training::{
     EvaluateJob, EvaluationScores, InitialModel, LocalResult, ProgressCallback, Train, TrainError, TrainJob,
 };
 use turmoil::Sim;
-use worker::{
-    peer::{self, Config, PeerEnvironment, Settings},
-    site::consent,
-};
 
 const SITES: usize = 4;
 const CENTRES: [f32; SITES] = [10.0, 20.0, 30.0, 40.0];

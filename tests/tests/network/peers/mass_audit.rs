@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 type Node = PeerMachine<f32>;
 
-/// The contents of the state file that `worker::peer` writes, without its 16-byte header and its digest.
+/// The contents of the state file that `peer` writes, without its 16-byte header and its digest.
 #[derive(Deserialize)]
 struct Record {
     _run: [u8; 32],

@@ -6,6 +6,7 @@ use super::{
 };
 use crate::network::{SimDialer, SimListener};
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
+use peer::{Config, ConnectionKind, PeerConnections, PeerEnvironment};
 use proto::{peers, v1};
 use spec::RunSpec;
 use starling_tests::{memory_dir, stub_trainers::QuadraticTrainer};
@@ -19,7 +20,6 @@ use std::{
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use turmoil::Sim;
-use worker::peer::{Config, ConnectionKind, PeerConnections, PeerEnvironment};
 
 pub(super) const PORT: u16 = 7079;
 /// Duration of one simulation step.
@@ -86,7 +86,7 @@ pub(super) fn peer_config(sim: &Sim<'_>, root: &Path, peer: usize, identity: Pat
         datasets: [].into(),
         models: [].into(),
         pretrained: None,
-        rules: worker::config::custom_algorithms::AlgorithmPolicy::default(),
+        rules: site::config::custom_algorithms::AlgorithmPolicy::default(),
         weights: None,
         share: None,
         until_done: false,
@@ -188,13 +188,8 @@ impl PeerScenario<'_> {
                     pace,
                 };
                 let bowl = QuadraticTrainer { centre: centre(peer), pause: Duration::ZERO };
-                let running = worker::peer::run_peer_in(
-                    config.into(),
-                    spec,
-                    place,
-                    Box::new(bowl),
-                    CancellationToken::new(),
-                );
+                let running =
+                    peer::run_peer_in(config.into(), spec, place, Box::new(bowl), CancellationToken::new());
                 Box::pin(running).await?;
                 Ok(())
             }

@@ -7,20 +7,6 @@ use super::{
     pooled_differences::Blinding,
     site_table::SiteTable,
 };
-use crate::{
-    Config,
-    client_state::{PendingUpload, UpdateMetadata},
-    config::memory::limit_bytes,
-    config::policy::{DamagedPolicy, ResolvedPolicy},
-    message::Assignment,
-    site::{
-        analysed_rows::compare_with_earlier,
-        expressions::{check_site_variable, compare_cohorts},
-        one_stage_fits,
-        owner_warnings::{compare_levels, exposes_site, uncompared_analyses},
-        spec_error,
-    },
-};
 use algorithms::Vectors;
 use analyses::{
     Limits, Question,
@@ -36,6 +22,20 @@ use proto::{
     analysis::{ANSWER, COUNTS_PEOPLE, POOLED_COUNTS, SIZE_REQUEST},
     digest::Digest,
     v1::DeclineReason,
+};
+use site::{
+    Config,
+    analysed_rows::compare_with_earlier,
+    client_state::{PendingUpload, UpdateMetadata},
+    config::{
+        memory::limit_bytes,
+        policy::{DamagedPolicy, ResolvedPolicy},
+    },
+    expressions::{check_site_variable, compare_cohorts},
+    message::Assignment,
+    one_stage_fits,
+    owner_warnings::{compare_levels, exposes_site, uncompared_analyses},
+    spec_error,
 };
 use spec::{PlannedAnalysis, RunSpec, names::RunId};
 use std::{

@@ -1,13 +1,13 @@
 //! The job that answers one question of an analysis: it loads the rows, downloads the question and computes the sums.
 
 use super::{BlockingTrainer, JobError, JobPermit, JobRunner, confirmation, limits, unless_cancelled};
-use crate::{Config, client_state::PendingUpload, config::memory::limit_bytes, message::Assignment};
 use algorithms::Vectors;
 use analyses::Question;
 use proto::{
     analysis::{PACKING_BYTES, POOLED_COUNTS, parse_question, unpack},
     v1::{DeclineReason, Phase},
 };
+use site::{Config, client_state::PendingUpload, config::memory::limit_bytes, message::Assignment};
 use spec::plan::RunPlan;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;

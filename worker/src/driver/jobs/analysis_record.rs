@@ -7,11 +7,11 @@
 //! one question would reveal the answers of the sites in which they differ.
 
 use super::JobError;
-use crate::message::Assignment;
 use causes::{Code, Message};
 use data::RowFingerprint;
 use proto::{digest::Digest, v1::DeclineReason};
 use serde::{Deserialize, Serialize};
+use site::message::Assignment;
 use spec::names::RunId;
 use std::collections::BTreeMap;
 

@@ -4,16 +4,16 @@
 //! run reads its data in a way that no single row can make fail, so the reply does not depend on one.
 
 use super::{BlockingTrainer, Contents, JobError, JobPermit, PendingDisclosure, find_vector};
-use crate::{
-    message::{Assignment, RemoteVector},
-    site::disclosures::DisclosureKind,
-};
 use algorithms::MODEL;
 use data::Split;
 use proto::{
     cause::{confirmation_message, limited_confirmation_message},
     confirmation,
     v1::DeclineReason,
+};
+use site::{
+    disclosures::DisclosureKind,
+    message::{Assignment, RemoteVector},
 };
 use std::ops::RangeInclusive;
 

@@ -3,11 +3,8 @@
 //! The other sites' categories are not known yet, so a run may still be declined for a larger model.
 
 use super::{AnalysedTables, JobError};
-use crate::{
-    Config,
-    site::{check, expressions},
-};
 use data::{AnalysisTables, DataSource};
+use site::{Config, check, expressions};
 use spec::{
     ColumnSelection, RunSpec,
     names::RunId,

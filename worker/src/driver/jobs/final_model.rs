@@ -4,13 +4,13 @@
 //! again in its next session.
 
 use super::{BlockingTrainer, JobChannel, JobError, unless_cancelled};
-use crate::{
-    message::{FinalModel, RemoteVector},
-    site::results::ModelVectors,
-    transfer::{TransferError, VectorCache},
-};
+use crate::transfer::{TransferError, VectorCache};
 use algorithms::Vector;
 use proto::v1::DeclineReason;
+use site::{
+    message::{FinalModel, RemoteVector},
+    results::ModelVectors,
+};
 use spec::names::RunId;
 use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;

@@ -7,9 +7,9 @@
 //! An analysis still waits if both jobs together exceed `policy.memory`, or if both read a database snapshot, because only
 //! one snapshot can be selected.
 
-use crate::{Config, config::memory::limit_bytes, site::privacy_account::PrivacyAccount};
 use data::{FileInventory, MemoryFootprint};
 use platform::sync::lock;
+use site::{Config, config::memory::limit_bytes, privacy_account::PrivacyAccount};
 use spec::RunSpec;
 use std::sync::{Arc, MutexGuard};
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -45,7 +45,7 @@ pub(super) struct Lane {
 impl Lane {
     pub(super) fn main(config: &Config) -> Self {
         let (config, main, turn) =
-            (crate::site::snapshots::redirected(config).into(), Arc::default(), Arc::default());
+            (site::snapshots::redirected(config).into(), Arc::default(), Arc::default());
         Self { is_main: true, config, main, turn, running: Arc::default(), held_main: None, held_turn: None }
     }
 

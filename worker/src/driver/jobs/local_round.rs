@@ -1,13 +1,15 @@
 //! Computes a worker's pending upload for one round, on a blocking thread.
 
 use super::{JobError, lookahead::TimedResult};
-use crate::{
-    client_state::{PendingUpload, UpdateMetadata},
-    message::Assignment,
-    site::{jobs::is_covered_by_noise, results::SiteMetrics, spec_error},
-};
 use algorithms::{Algorithm, MODEL, Vectors, compress::UploadCodec, personal::PersonalLayers};
 use proto::digest::Digest;
+use site::{
+    client_state::{PendingUpload, UpdateMetadata},
+    jobs::is_covered_by_noise,
+    message::Assignment,
+    results::SiteMetrics,
+    spec_error,
+};
 use spec::{RunSpec, names::WorkerName};
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 use tokio::time::Instant;

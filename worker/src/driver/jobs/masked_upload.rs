@@ -5,7 +5,6 @@
 
 use super::{EncodedUpload, JobError, JobPermit, JobRunner, round::RoundResult, unless_cancelled};
 use crate::driver::masked_scores::OTHER_SITES;
-use crate::{client_state::UpdateMetadata, message::Assignment};
 use algorithms::{MODEL, fold::UploadMetadata, ring::RingVector};
 use bytes::Bytes;
 use masks::{Masks, UploadMasking, Word};
@@ -14,6 +13,7 @@ use proto::{
     secure::{self, RING, SEALED},
     v1::{self, DeclineReason, ElementType},
 };
+use site::{client_state::UpdateMetadata, message::Assignment};
 use std::{sync::Arc, thread};
 use tokio::task::{JoinError, spawn_blocking};
 use tokio_util::sync::CancellationToken;

@@ -26,22 +26,7 @@ mod vector_checks;
 
 use super::{TaggedEvent, job_channel::JobChannel, progress::ProgressReporter, secure::MaskingHandle};
 use crate::{
-    Config,
-    client_state::PendingUpload,
-    config::policy::SitePolicy,
-    message::{self, Assignment, EvaluationAssignment, RemoteVector, RunSetupRequest},
     session::{JobId, JobSpec, SessionEvent},
-    site::{
-        JobError,
-        admission::JobKind,
-        data_description::{self, DataDescriber},
-        description::Contents,
-        disclosures::DisclosureKind,
-        gateway::{Checked, DisclosureGateway, JobPermit, PendingDisclosure},
-        limits,
-        privacy_account::PrivacySpent,
-        snapshots::SnapshotStore,
-    },
     transfer::{TransferError, UploadOutcome, VectorCache},
 };
 use algorithms::{Algorithm, MODEL, Vector, Vectors, model_buffers::BUFFERS};
@@ -53,6 +38,20 @@ pub(super) use lanes::{NoModel, SharedAccount};
 use proto::{
     digest::Digest,
     v1::{self, DeclineReason, Phase, worker_message::Body},
+};
+use site::{
+    Config, JobError,
+    admission::JobKind,
+    client_state::PendingUpload,
+    config::policy::SitePolicy,
+    data_description::{self, DataDescriber},
+    description::Contents,
+    disclosures::DisclosureKind,
+    gateway::{Checked, DisclosureGateway, JobPermit, PendingDisclosure},
+    limits,
+    message::{self, Assignment, EvaluationAssignment, RemoteVector, RunSetupRequest},
+    privacy_account::PrivacySpent,
+    snapshots::SnapshotStore,
 };
 pub(super) use site_check::QueuedCheck;
 use spec::{
@@ -463,11 +462,11 @@ impl JobRunner {
                 Err(error) => Err(permit.disclose(error).await),
             };
         }
-        let (scores, contents) =
-            match self.evaluate(order, &permit, cancel, crate::site::scores::disclosable).await {
-                Ok(scores) => scores,
-                Err(error) => return Err(permit.disclose(error).await),
-            };
+        let (scores, contents) = match self.evaluate(order, &permit, cancel, site::scores::disclosable).await
+        {
+            Ok(scores) => scores,
+            Err(error) => return Err(permit.disclose(error).await),
+        };
         let report = message::report(run, *round, scores, self.tells_scores);
         tracing::info!(%run, round, predictions = report.predictions, correct = report.correct, "evaluated");
         let disclosure = PendingDisclosure::scores(&report);
@@ -479,7 +478,7 @@ impl JobRunner {
         order: &EvaluationAssignment,
         permit: &JobPermit,
         cancel: &CancellationToken,
-        apply_policy: crate::site::scores::ApplyPolicy<T>,
+        apply_policy: site::scores::ApplyPolicy<T>,
     ) -> Result<T, JobError> {
         let job = self.evaluation_job(order, permit, cancel).await?;
         let scores = limits::with_time_limit(self.policy.round_seconds, cancel, |token| {
@@ -543,10 +542,4 @@ async fn unless_cancelled<T>(
 /// Returns the payload digest from a header that this worker built.
 fn digest_of(header: &v1::UploadHeader) -> Digest {
     Digest::from_bytes(&header.digest).expect("the header holds a valid digest")
-}
-
-impl From<crate::site::results::ResultsError> for JobError {
-    fn from(error: crate::site::results::ResultsError) -> Self {
-        Self::declined(DeclineReason::State, error.to_string())
-    }
 }

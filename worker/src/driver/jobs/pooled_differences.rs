@@ -3,8 +3,8 @@
 //! Masks hide only each site's counts, and a small total would itself describe a few people. Each site therefore adds a pad
 //! that it derives from the federation's secret. Only the sites can remove the pads from the sum.
 
-use crate::Config;
 use analyses::disclosure::earlier_runs::{DIFFERENCE_MODULUS, DIFFERENCE_WORDS};
+use site::Config;
 use spec::{RunSpec, names::RunId};
 
 /// The key of one run's pads.

@@ -4,16 +4,16 @@
 use super::{
     Contents, EncodedUpload, JobError, JobPermit, JobRunner, blocking_trainer::NextStep, confirmation,
 };
-use crate::{
-    client_state::PendingUpload,
-    message::{self, Assignment},
-    site::disclosures::DisclosureKind,
-};
 use algorithms::Algorithm;
 use data::Split;
 use proto::{
     chunk::bytes_of,
     v1::{DeclineReason, ElementType},
+};
+use site::{
+    client_state::PendingUpload,
+    disclosures::DisclosureKind,
+    message::{self, Assignment},
 };
 use spec::plan::RunKind;
 use std::sync::Arc;

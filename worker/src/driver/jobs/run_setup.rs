@@ -7,10 +7,7 @@ use super::{
     BlockingTrainer, Checked, Contents, DataDescriber, JobChannel, JobError, JobPermit, PendingDisclosure,
     digest_of, unless_cancelled,
 };
-use crate::{
-    message::RunSetupRequest, site::disclosures::DisclosureKind, trainers::initial_weights::first_model,
-    transfer::UploadOutcome,
-};
+use crate::transfer::UploadOutcome;
 use algorithms::Vector;
 use proto::{
     limits::MESSAGE_BYTES,
@@ -18,6 +15,7 @@ use proto::{
     signature::{SignedWeights, weights_digest},
     v1::{self, DeclineReason, Phase, worker_message::Body},
 };
+use site::{disclosures::DisclosureKind, message::RunSetupRequest, trainers::initial_weights::first_model};
 use spec::names::WorkerName;
 use std::sync::Arc;
 use tokio::task::spawn_blocking;
@@ -160,7 +158,7 @@ pub(super) async fn report_findings(
     permit: &JobPermit,
     cancel: &CancellationToken,
 ) -> Result<(), JobError> {
-    let has_checks = crate::site::facts::has_own_code(permit.plan.spec());
+    let has_checks = site::facts::has_own_code(permit.plan.spec());
     if has_checks && runner.sent_facts.contains_key(&permit.run) {
         report_facts(runner, permit, cancel).await?;
     }

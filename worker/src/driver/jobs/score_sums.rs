@@ -1,18 +1,16 @@
 //! The evaluation job of a run with `[secure]` or `[privacy]`. It sends an offer for a masked sum, or else noised sums.
 
 use super::{Checked, JobError, JobPermit, JobRunner, limits};
-use crate::{
-    driver::masked_scores::PendingScores,
-    message::EvaluationAssignment,
-    site::{
-        noised_scores::{ChargedSums, NoisedEvaluation},
-        scores,
-    },
-};
+use crate::driver::masked_scores::PendingScores;
 use proto::{
     digest::Digest,
     score_sums::{PooledSums, SiteSums, SumPlan, task_digest},
     v1::{EvaluationReport, worker_message::Body},
+};
+use site::{
+    message::EvaluationAssignment,
+    noised_scores::{ChargedSums, NoisedEvaluation},
+    scores,
 };
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;

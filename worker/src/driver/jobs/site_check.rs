@@ -2,19 +2,19 @@
 //! anything is computed, reserved or charged.
 
 use super::{Contents, JobError, JobPermit, JobRequest, JobRunner, PendingDisclosure, run_setup};
-use crate::site::{
+use proto::{
+    site_check::{MAX_FINDINGS, is_check_id},
+    v1::{
+        CheckFinding, DeclineReason, SiteCheckReply, SiteCheckRequest, WorkerMessage, worker_message::Body,
+    },
+};
+use site::{
     admission::JobKind,
     check::{self, CheckDepth},
     disclosures::DisclosureKind,
     expressions,
     gateway::Checked,
     spec_error,
-};
-use proto::{
-    site_check::{MAX_FINDINGS, is_check_id},
-    v1::{
-        CheckFinding, DeclineReason, SiteCheckReply, SiteCheckRequest, WorkerMessage, worker_message::Body,
-    },
 };
 use spec::{RunSpec, names::RunId};
 use std::{sync::Arc, time::Duration};
@@ -120,7 +120,7 @@ async fn answer(
         let until =
             (deadline - REPLY_TIME.min(deadline.saturating_duration_since(Instant::now()) / 2)).into_std();
         let step = permit.inspect(move |config, spec| {
-            crate::site::code::CodeRunner::new(config, interrupt).synthetic_step(id.as_str(), spec, until)
+            site::code::CodeRunner::new(config, interrupt).synthetic_step(id.as_str(), spec, until)
         });
         reply.findings.extend(step.await?);
     } else if depth != CheckDepth::Settings {

@@ -1,10 +1,10 @@
 //! Checks the vectors that an assignment names against the worker's model.
 
-use crate::{
-    message::{Assignment, RemoteVector},
-    site::JobError,
-};
 use proto::v1::DeclineReason;
+use site::{
+    JobError,
+    message::{Assignment, RemoteVector},
+};
 
 pub(super) fn find_vector<'a>(order: &'a Assignment, name: &str) -> Result<&'a RemoteVector, JobError> {
     let found = order.vectors.iter().find(|vector| vector.name == name);

@@ -1,7 +1,7 @@
 //! Tests a site's policy against a mock coordinator: limits, hidden failures and the disclosure record.
 
 use super::*;
-use crate::site::disclosures::{Disclosure, DisclosureKind, DisclosureLog};
+use site::disclosures::{Disclosure, DisclosureKind, DisclosureLog};
 
 const LOCAL_NOISE: &str = "[privacy]\nunit='client'\nadjacency='replace_one'\nmechanism='local_gaussian'\n\
     clip_norm=1.0\ndelta=1e-5\nsampling={kind='everyone'}\n";

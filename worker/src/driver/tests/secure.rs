@@ -1,11 +1,11 @@
 //! Tests what a worker sends under secure aggregation, and when, against a mock coordinator.
 
 use super::*;
-use crate::config::secure::SecureConfig;
 use masks::{
     FederationSecret, KeyAnnouncement, MaskKey, MaskingGroup, RoundParameters, WordWidth, WorkerSigningKey,
 };
 use proto::secure;
+use site::config::secure::SecureConfig;
 use spec::SecureSpec;
 
 /// Starts a worker that has the federation secret.
@@ -207,5 +207,5 @@ async fn a_restarted_worker_answers_no_request_of_a_former_leader() {
     let worker = masking(&leader, dir.path());
     introduction(&mut leader.session().await).await;
     worker.stop().await;
-    assert_eq!(["r-1", "r-2"].map(|run| crate::secure::has_keys(dir.path(), run)), [true, false]);
+    assert_eq!(["r-1", "r-2"].map(|run| site::secure::has_keys(dir.path(), run)), [true, false]);
 }

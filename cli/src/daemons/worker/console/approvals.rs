@@ -5,9 +5,9 @@ use crate::{
     daemons::worker::approval::{REASON_CHARS, local_findings, parse_reason, run_summary, signature_text},
     table,
 };
-use ::worker::{
+use ::site::{
     Config,
-    site::consent::{self, ConsentReview, ReviewError, ReviewState, RunSummary},
+    consent::{self, ConsentReview, ReviewError, ReviewState, RunSummary},
 };
 use axum::{
     Extension,
@@ -166,7 +166,7 @@ fn review_page(
     let RunSummary { trains, reads, sends } = run_summary(&console.site, config, review)?;
     let list = |lines: &[String]| html! { ul { @for line in lines { li { (with_code(line)) } } } };
     let settings = serde_json::from_str(&review.spec.to_json()).unwrap_or_default();
-    let delivered = ::worker::site::code::review(config, &review.spec);
+    let delivered = ::site::code::review(config, &review.spec);
     let can_be_read = delivered.as_ref().is_none_or(|code| code.changes.is_ok());
     let [obstacles, differences] = local_findings(config, review);
     let title = format!("Run {}", review.run);

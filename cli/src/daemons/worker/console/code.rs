@@ -2,12 +2,10 @@
 
 use super::{Answer, ConsoleState, CsrfToken, FORM_BYTES};
 use crate::table;
-use ::worker::{
+use ::site::{
     Config,
-    site::{
-        code::{self, CodeReview, RunLog},
-        consent::{self, ReviewState},
-    },
+    code::{self, CodeReview, RunLog},
+    consent::{self, ReviewState},
 };
 use axum::{
     Extension,

@@ -5,9 +5,9 @@ use crate::{
     daemons::worker::{compare::compare_run, delivered::SiteResult, results::LocalRuns},
     terminal::comparison::comparison_html,
 };
-use ::worker::{
+use ::site::{
     Config,
-    site::results::{SiteResults, SiteRun, SiteRunState},
+    results::{SiteResults, SiteRun, SiteRunState},
 };
 use axum::{
     extract::{Path, Request, State},

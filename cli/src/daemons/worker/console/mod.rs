@@ -17,7 +17,7 @@ use crate::{
         output,
     },
 };
-use ::worker::Config;
+use ::site::Config;
 use axum::{
     Router,
     extract::{Request, State},
@@ -148,7 +148,7 @@ pub(super) fn main(ConsoleArgs { listen, approver, site, life }: ConsoleArgs) ->
     if !state_dir.is_dir() {
         return Err(CommandError::new(
             FailureCode::NotFound,
-            ::worker::site::consent::ReviewError::NoStateDir(state_dir),
+            ::site::consent::ReviewError::NoStateDir(state_dir),
         ));
     }
     lifecycle::runtime()?.block_on(async {

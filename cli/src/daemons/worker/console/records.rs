@@ -5,12 +5,10 @@ use crate::{
     daemons::worker::history::{HEADINGS, is_of_run, row},
     table,
 };
-use ::worker::{
+use ::site::{
     Config,
-    site::{
-        disclosures::{DisclosureEntry, DisclosureKind, DisclosureLog},
-        ledger::PrivacyLedgers,
-    },
+    disclosures::{DisclosureEntry, DisclosureKind, DisclosureLog},
+    ledger::PrivacyLedgers,
 };
 use axum::{extract::State, http::Uri};
 use maud::{Html, html};

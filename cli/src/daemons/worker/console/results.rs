@@ -10,7 +10,7 @@ use crate::{
     table,
     terminal::exit::CommandError,
 };
-use ::worker::site::results::{ModelKind, SiteMetrics, SiteRunState};
+use ::site::results::{ModelKind, SiteMetrics, SiteRunState};
 use analyses::report::{Cell, Table};
 use axum::{
     Extension,

@@ -177,7 +177,7 @@ impl<'a> Walk<'a> {
                 "role" => "peer".into(),
                 "base" => "fedavg".into(),
                 "url" | "issuer" | "coordinator" => "https://localhost".into(),
-                "secret" => serde_json::json!(::worker::secure::SecureConfig::new(masks::FederationSecret(
+                "secret" => serde_json::json!(::site::secure::SecureConfig::new(masks::FederationSecret(
                     [7; 32]
                 )))["secret"]
                     .as_str()

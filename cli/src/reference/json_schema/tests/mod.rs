@@ -9,7 +9,7 @@ use crate::{
     runtime::config::ConfigLayers,
 };
 use cases::{Case, Completion};
-use experiments::{custom_algorithm::CustomAlgorithmLoader, sweep::Sweep};
+use simulation::experiments::{custom_algorithm::CustomAlgorithmLoader, sweep::Sweep};
 use spec::aliases::{CONFIGURATION, RUN_FILE};
 use std::path::Path;
 use toml::Table;
@@ -90,7 +90,7 @@ fn worker() {
         |_, _| {},
         "`",
         |file| {
-            let settings: Result<::worker::Settings, _> = ConfigLayers::read(file).unwrap().extract();
+            let settings: Result<::site::Settings, _> = ConfigLayers::read(file).unwrap().extract();
             settings.err().map(|error| error.message)
         },
     );
@@ -103,7 +103,7 @@ fn peer() {
         |_, _| {},
         "`",
         |file| {
-            let settings: Result<::worker::peer::Settings, _> = ConfigLayers::read(file).unwrap().extract();
+            let settings: Result<::peer::Settings, _> = ConfigLayers::read(file).unwrap().extract();
             settings.err().map(|error| error.message)
         },
     );

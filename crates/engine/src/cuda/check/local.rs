@@ -3,17 +3,23 @@
 //! Also checks that the GPU result is bit-identical when repeated, run without CUDA graphs, or run
 //! concurrently.
 
-use super::super::device::CudaDevice;
-use super::super::placement::{Placement, Precision};
-use super::super::session_pool::{BatchSchedule, DeviceJob, DeviceRun};
-use super::{CheckResult, error, finding, numbers};
+use super::{
+    super::{
+        device::CudaDevice,
+        placement::{Placement, Precision},
+        session_pool::{BatchSchedule, DeviceJob, DeviceRun},
+    },
+    CheckResult, error, finding, numbers,
+};
 use crate::{EngineError, Model};
-use algorithms::local::{AdamState, LocalPlan, LocalSteps, LocalUpdateRule, Probe, StepSettings};
-use algorithms::{Vector, personal::IndexRanges};
+use algorithms::{
+    Vector,
+    local::{AdamState, LocalPlan, LocalSteps, LocalUpdateRule, Probe, StepSettings},
+    personal::IndexRanges,
+};
 use data::{DataInfo, Dataset, stream};
 use spec::ModelSpec;
-use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::{ops::ControlFlow, sync::Arc};
 
 const SIZE: StepSettings = StepSettings { lr: 0.05, weight_decay: 0.01, clip: None, compat: false };
 /// The example indices of each batch. One is smaller, like the last batch of an epoch.

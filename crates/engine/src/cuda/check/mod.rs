@@ -9,8 +9,7 @@ mod local;
 mod models;
 mod ops;
 
-use super::device::CudaDevice;
-use super::placement::Precision;
+use super::{device::CudaDevice, placement::Precision};
 use crate::EngineError;
 use algorithms::seed;
 use std::sync::Arc;

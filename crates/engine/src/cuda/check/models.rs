@@ -1,8 +1,12 @@
 //! Compares whole models on GPU and CPU: the loss, gradient and logits of one batch.
 
-use super::super::device::CudaDevice;
-use super::super::placement::{Placement, Precision};
-use super::{CheckResult, error, finding, indices, limit, numbers};
+use super::{
+    super::{
+        device::CudaDevice,
+        placement::{Placement, Precision},
+    },
+    CheckResult, error, finding, indices, limit, numbers,
+};
 use crate::{EngineError, Model};
 use data::{Batch, BatchInputs, DataInfo};
 use spec::{ModelSpec, ResnetStem};

@@ -1,17 +1,17 @@
 //! Compares each operation on GPU and CPU, forward and backward, with shapes that are not multiples of any
 //! tile size.
 
-use super::super::array::DeviceArray;
-use super::super::device::CudaDevice;
-use super::super::placement::Precision;
-use super::super::stream_lane::StreamLane;
-use super::{CheckResult, error, finding, indices, limit, numbers};
-use crate::EngineError;
-use crate::ops::patches::SlidingWindow;
-use crate::ops::{activation, attention, conv, embedding, linear, lstm, norm, pool};
-use crate::shards::TokenInput;
-use crate::tape::Tape;
-use crate::tensor::{Result, Tensor};
+use super::{
+    super::{array::DeviceArray, device::CudaDevice, placement::Precision, stream_lane::StreamLane},
+    CheckResult, error, finding, indices, limit, numbers,
+};
+use crate::{
+    EngineError,
+    ops::{activation, attention, conv, embedding, linear, lstm, norm, patches::SlidingWindow, pool},
+    shards::TokenInput,
+    tape::Tape,
+    tensor::{Result, Tensor},
+};
 use std::sync::Arc;
 
 /// The layout of a tensor in GPU memory.

@@ -4,12 +4,16 @@
 //! produces PTX. A driver rejects PTX from a newer compiler, but accepts machine code from the same major
 //! version.
 
-use super::device::DeviceError;
-use super::library::{NVRTC, open_builtins};
+use super::{
+    device::DeviceError,
+    library::{NVRTC, open_builtins},
+};
 use libloading::Library;
-use std::ffi::{CString, c_char, c_int, c_void};
-use std::path::PathBuf;
-use std::ptr::{null, null_mut};
+use std::{
+    ffi::{CString, c_char, c_int, c_void},
+    path::PathBuf,
+    ptr::{null, null_mut},
+};
 
 /// A file of kernels, compiled as one module.
 #[derive(Debug, Clone, Copy)]

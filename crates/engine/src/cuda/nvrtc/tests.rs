@@ -3,8 +3,10 @@
 //! Install NVRTC with `pip install nvidia-cuda-nvrtc`, and set `STARLING_NVRTC` to the path of its
 //! `libnvrtc.so.*`.
 
-use crate::cuda::nvrtc::{KernelCompiler, KernelSource};
-use crate::cuda::stream_lane::KERNELS;
+use crate::cuda::{
+    nvrtc::{KernelCompiler, KernelSource},
+    stream_lane::KERNELS,
+};
 
 #[test]
 #[ignore = "needs NVRTC"]

@@ -1,10 +1,16 @@
 //! Causal self-attention on packed queries, keys and values.
 
-use super::super::array::DeviceArray;
-use super::super::stream_lane::{KernelArg, StreamLane, args};
-use super::{THREADS, gradient_of};
-use crate::tape::Operation;
-use crate::tensor::{Result, Tensor, bail};
+use super::{
+    super::{
+        array::DeviceArray,
+        stream_lane::{KernelArg, StreamLane, args},
+    },
+    THREADS, gradient_of,
+};
+use crate::{
+    tape::Operation,
+    tensor::{Result, Tensor, bail},
+};
 
 /// Tile size of the score product. Must match `sequence.cu`.
 const TILE: usize = 16;

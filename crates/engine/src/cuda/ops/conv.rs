@@ -1,13 +1,19 @@
 //! Convolution on the GPU, as one matrix product of the filters with the im2col matrix of the whole batch.
 
-use super::super::array::DeviceArray;
-use super::super::matmul::{MatrixOperand, StridedBatch};
-use super::super::placement::Precision;
-use super::super::stream_lane::{KernelArg, StreamLane, args};
-use super::{THREADS, finish, gradient_of, product_operand, relu_backward, sum_segments};
-use crate::ops::patches::{ConvGeometry, SlidingWindow};
-use crate::tape::Operation;
-use crate::tensor::{Result, Tensor, bail};
+use super::{
+    super::{
+        array::DeviceArray,
+        matmul::{MatrixOperand, StridedBatch},
+        placement::Precision,
+        stream_lane::{KernelArg, StreamLane, args},
+    },
+    THREADS, finish, gradient_of, product_operand, relu_backward, sum_segments,
+};
+use crate::{
+    ops::patches::{ConvGeometry, SlidingWindow},
+    tape::Operation,
+    tensor::{Result, Tensor, bail},
+};
 use std::sync::Arc;
 
 /// Row alignment that tensor cores need, in elements.

@@ -1,9 +1,10 @@
 //! GELU, residual sums, and the sum of two gradients.
 
-use super::super::stream_lane::args;
-use super::{gradient_of, relu_backward, sum_columns};
-use crate::tape::Operation;
-use crate::tensor::{Result, Tensor, bail};
+use super::{super::stream_lane::args, gradient_of, relu_backward, sum_columns};
+use crate::{
+    tape::Operation,
+    tensor::{Result, Tensor, bail},
+};
 
 #[derive(Debug)]
 pub(crate) struct Gelu;

@@ -1,10 +1,13 @@
 //! Embedding lookup on the GPU.
 
-use super::super::array::DeviceArray;
-use super::super::stream_lane::args;
-use super::{gradient_of, sum_columns};
-use crate::tape::Operation;
-use crate::tensor::{Result, Tensor};
+use super::{
+    super::{array::DeviceArray, stream_lane::args},
+    gradient_of, sum_columns,
+};
+use crate::{
+    tape::Operation,
+    tensor::{Result, Tensor},
+};
 
 #[derive(Debug, Clone)]
 pub(crate) struct Embedding {

@@ -1,10 +1,13 @@
 //! Fully connected layer.
 
-use super::super::array::DeviceArray;
-use super::super::matmul::MatrixOperand;
-use super::{bf16_scratch, finish, gradient_of, product_operand, relu_backward, sum_columns};
-use crate::tape::Operation;
-use crate::tensor::{Result, Tensor, bail};
+use super::{
+    super::{array::DeviceArray, matmul::MatrixOperand},
+    bf16_scratch, finish, gradient_of, product_operand, relu_backward, sum_columns,
+};
+use crate::{
+    tape::Operation,
+    tensor::{Result, Tensor, bail},
+};
 
 /// `y = x Wᵀ + b`.
 #[derive(Debug)]

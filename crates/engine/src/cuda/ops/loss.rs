@@ -1,8 +1,9 @@
 //! Softmax cross-entropy on the GPU. Its gradient starts the backward pass.
 
-use super::super::array::DeviceArray;
-use super::super::stream_lane::args;
-use super::THREADS;
+use super::{
+    super::{array::DeviceArray, stream_lane::args},
+    THREADS,
+};
 use crate::tensor::{Result, Tensor};
 
 /// GPU buffers that collect the loss and accuracy of each step.

@@ -1,11 +1,13 @@
 //! The recurrent part of an LSTM layer. Each time step is one matrix product and one kernel.
 
-use super::super::array::DeviceArray;
-use super::super::matmul::MatrixOperand;
-use super::super::stream_lane::args;
-use super::{gradient_of, product_operand, sum_columns};
-use crate::tape::Operation;
-use crate::tensor::{Result, Tensor, bail};
+use super::{
+    super::{array::DeviceArray, matmul::MatrixOperand, stream_lane::args},
+    gradient_of, product_operand, sum_columns,
+};
+use crate::{
+    tape::Operation,
+    tensor::{Result, Tensor, bail},
+};
 
 #[derive(Debug, Default)]
 pub(crate) struct Recurrence {

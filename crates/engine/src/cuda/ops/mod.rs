@@ -16,9 +16,11 @@ pub(crate) mod norm;
 pub(crate) mod pool;
 pub(crate) mod prompt_border;
 
-use super::array::DeviceArray;
-use super::placement::Precision;
-use super::stream_lane::{StreamLane, THREADS, args};
+use super::{
+    array::DeviceArray,
+    placement::Precision,
+    stream_lane::{StreamLane, THREADS, args},
+};
 use crate::tensor::{Result, Tensor};
 use std::sync::Arc;
 

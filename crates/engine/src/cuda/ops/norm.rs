@@ -1,10 +1,13 @@
 //! Group and layer normalisation.
 
-use super::super::array::DeviceArray;
-use super::super::stream_lane::args;
-use super::{THREADS, gradient_of, lanes, parts, sum_columns, sum_segments};
-use crate::tape::Operation;
-use crate::tensor::{Result, Tensor, bail};
+use super::{
+    super::{array::DeviceArray, stream_lane::args},
+    THREADS, gradient_of, lanes, parts, sum_columns, sum_segments,
+};
+use crate::{
+    tape::Operation,
+    tensor::{Result, Tensor, bail},
+};
 
 #[derive(Debug)]
 pub(crate) struct GroupNorm {

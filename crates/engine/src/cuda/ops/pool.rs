@@ -1,11 +1,14 @@
 //! Max pooling, global average pooling and flattening on the GPU.
 
-use super::super::array::DeviceArray;
-use super::super::stream_lane::args;
-use super::{bf16_scratch, gradient_of};
-use crate::ops::patches::SlidingWindow;
-use crate::tape::Operation;
-use crate::tensor::{Result, Tensor, bail};
+use super::{
+    super::{array::DeviceArray, stream_lane::args},
+    bf16_scratch, gradient_of,
+};
+use crate::{
+    ops::patches::SlidingWindow,
+    tape::Operation,
+    tensor::{Result, Tensor, bail},
+};
 
 #[derive(Debug)]
 pub(crate) struct MaxPool {

@@ -1,9 +1,10 @@
 //! Adds a visual prompt to the border of images on the GPU.
 
-use super::super::stream_lane::args;
-use super::gradient_of;
-use crate::tape::Operation;
-use crate::tensor::{Result, Tensor, bail};
+use super::{super::stream_lane::args, gradient_of};
+use crate::{
+    tape::Operation,
+    tensor::{Result, Tensor, bail},
+};
 
 /// The operands are the images `[b, h, w, c]` and the prompt's top, bottom, left and right parts.
 #[derive(Debug)]

@@ -17,8 +17,10 @@
 mod tiles;
 mod transform;
 
-use super::gemm::{OutputMatrix, RowOffsets, SegmentedMatrix, product_panel};
-use super::patches::ConvGeometry;
+use super::{
+    gemm::{OutputMatrix, RowOffsets, SegmentedMatrix, product_panel},
+    patches::ConvGeometry,
+};
 use std::ops::Range;
 use tiles::{ImageTiling, TransformedTiles};
 use transform::POINTS;

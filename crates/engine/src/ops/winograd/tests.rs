@@ -1,11 +1,15 @@
 //! Compares Winograd convolution with f64 reference loops and with direct convolution, over irregular shapes.
 
 use super::*;
-use crate::ops::conv::conv;
-use crate::ops::patches::SlidingWindow;
-use crate::ops::testing::{assert_close, numbers, shapes, tensor};
-use crate::tape::Tape;
-use crate::tensor::Tensor;
+use crate::{
+    ops::{
+        conv::conv,
+        patches::SlidingWindow,
+        testing::{assert_close, numbers, shapes, tensor},
+    },
+    tape::Tape,
+    tensor::Tensor,
+};
 use proptest::strategy::Strategy;
 
 /// Allowed error relative to the largest value. Direct convolution reaches 3e-7.

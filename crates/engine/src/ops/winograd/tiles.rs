@@ -4,10 +4,11 @@
 //! matrix per point, with one row per image tile or per filter channel.
 
 use super::transform::{self, LANES, Lanes, POINTS, SIDE, lanes, transform_2d};
-use crate::buffer::PooledBuffer;
-use crate::ops::gemm::panel_width;
-use crate::ops::patches::ConvGeometry;
-use simd::vectorised;
+use crate::{
+    buffer::PooledBuffer,
+    ops::{gemm::panel_width, patches::ConvGeometry},
+};
+use kernels::simd::vectorised;
 use std::ops::Range;
 
 /// Marker offset for a row or column outside the image. It stays out of bounds when other offsets are added

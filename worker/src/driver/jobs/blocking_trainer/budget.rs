@@ -1,13 +1,11 @@
 //! The trainer's jobs that reserve, charge and free a run's privacy budget.
 
 use super::{BlockingTrainer, JobContext, JobError, JobPermit, log_state_error};
-use crate::{
-    driver::jobs::round::RoundResult,
+use crate::driver::jobs::round::RoundResult;
+use site::{
     message::Assignment,
-    site::{
-        noised_scales::{self, NoisedScales},
-        privacy_account::PrivacySpent,
-    },
+    noised_scales::{self, NoisedScales},
+    privacy_account::PrivacySpent,
 };
 use spec::{names::RunId, plan::RunPlan};
 

@@ -10,20 +10,6 @@ use super::{
     local_round::{TrainingTask, local_run, personal_tensors},
     lookahead::{LookaheadTrainer, TimedResult},
 };
-use crate::{
-    client_state::{
-        AssignmentAction, ClientStateStore, DurableClientState, PendingUpload, StateError, UpdateMetadata,
-    },
-    message::{Assignment, FinalModel},
-    site::{
-        facts::{FactSource, release_facts},
-        gateway::Checked,
-        jobs::{self, begin_job},
-        noised_scores::{ChargedSums, NoisedEvaluation},
-        results::{ModelVectors, ResultRecorder},
-        scores, spec_error,
-    },
-};
 use algorithms::{
     MODEL, Vector, Vectors,
     personal::{OWN, PERSONAL},
@@ -32,6 +18,16 @@ use analyses::Question;
 use causes::{Code, Message, PublicMessage};
 use data::Split;
 use proto::{digest::Digest, v1::DeclineReason};
+use site::{
+    client_state::{AssignmentAction, ClientStateStore, DurableClientState, PendingUpload, UpdateMetadata},
+    facts::{FactSource, release_facts},
+    gateway::Checked,
+    jobs::{self, begin_job},
+    message::{Assignment, FinalModel},
+    noised_scores::{ChargedSums, NoisedEvaluation},
+    results::{ModelVectors, ResultRecorder},
+    scores, spec_error,
+};
 use spec::{RunSpec, names::RunId, plan::RunPlan};
 use std::{
     collections::BTreeMap,
@@ -121,12 +117,6 @@ pub(in crate::driver) struct BlockingTrainer {
     context: Option<JobContext>,
     /// The trainer's [`Train::interrupt_flag`], which is needed while the trainer is lent.
     pub(super) interrupt: Arc<std::sync::atomic::AtomicBool>,
-}
-
-impl From<StateError> for JobError {
-    fn from(error: StateError) -> Self {
-        Self::declined(DeclineReason::State, error.to_string())
-    }
 }
 
 impl BlockingTrainer {

@@ -1,0 +1,67 @@
+//! The private survey of scales in a simulation. Each client surveys its own rows, as a real site does.
+
+use super::{DatasetCache, LoadedDataset, trial::failure};
+use crate::{
+    experiments::{ExperimentError, storage},
+    training::{ClientShards, SimulationSetup, client_name, reproducible_noise_key},
+};
+use platform::sync::lock;
+use privacy::sampler::NoiseKey;
+use spec::{
+    RunSpec,
+    plan::{RunPlan, Target},
+    schema::{merge::negotiate_with_notes, negotiation::Negotiation},
+    survey,
+};
+use std::{collections::BTreeMap, sync::Mutex};
+use training::{PrivacyPlan, generate_key, model_for, scale_survey::survey_scales};
+
+/// The file with the clients' answers, so that a resumed trial keeps its scales.
+pub(super) const FILE: &str = "survey.json";
+
+/// Gives a trial its surveyed schema, and reads its data again with that.
+pub(super) fn apply(
+    setup: &mut SimulationSetup,
+    library: &Mutex<DatasetCache>,
+) -> Result<(), ExperimentError> {
+    let file = setup.folder.join(FILE);
+    let answers = if file.exists() {
+        serde_json::from_str(&storage::read_text(&file)?).map_err(ExperimentError::internal)?
+    } else {
+        let answers = ask_clients(setup, &lock(library).load_again(&survey::for_reading(&setup.spec))?)?;
+        storage::write_file(&file, serde_json::json!(answers).to_string().as_bytes())?;
+        answers
+    };
+    let Negotiation { schema, notes } =
+        negotiate_with_notes(&setup.spec, answers).map_err(|all| ExperimentError::usage(all.join("; ")))?;
+    setup.spec.data.schema = Some(schema);
+    let LoadedDataset { train, test, .. } = lock(library).load_again(&setup.spec)?;
+    let notes = [&notes, train.schema_notes()].concat();
+    (setup.train, setup.test) = (train.with_schema_notes(notes), Some(test));
+    Ok(())
+}
+
+fn ask_clients(
+    setup: &SimulationSetup,
+    data: &LoadedDataset,
+) -> Result<BTreeMap<String, String>, ExperimentError> {
+    let spec: &RunSpec = &setup.spec;
+    let shards =
+        ClientShards::from_spec(spec, &data.train, setup.clients).map_err(|error| failure(&error))?;
+    let length = model_for(spec, &data.train).map_err(ExperimentError::usage)?.parameters();
+    let plan = RunPlan::from_validated(spec.clone(), Target::Simulator)
+        .and_then(|plan| PrivacyPlan::from_plan(&plan, length))
+        .map_err(ExperimentError::usage)?
+        .ok_or_else(|| ExperimentError::internal("a run with a survey has no privacy plan"))?;
+    let ask = |client: usize| {
+        // No round has this number.
+        let key: NoiseKey = if setup.reproducible_noise {
+            reproducible_noise_key(spec.seed, client, spec.rounds)
+        } else {
+            generate_key().map_err(ExperimentError::internal)?
+        };
+        let scales = survey_scales(spec, &shards.shard(client), plan.numbers(), &key);
+        Ok((client_name(client), serde_json::json!(scales.map_err(ExperimentError::usage)?).to_string()))
+    };
+    (0..setup.clients).map(ask).collect()
+}
