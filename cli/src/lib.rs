@@ -19,18 +19,19 @@ mod service;
 mod terminal;
 
 use access::{audit, ca, identity, login, project, token};
+use causes::{CommandError, FailureCode};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use daemons::{coordinator, peer, relay, worker};
 use datasets::{catalogue, dataset, schema};
 use local::{bench, demo, init, rule, simulate, topology};
-use models::{compare, compute_metrics, convert, evaluate, predict, pretrained, provider, table_model};
+use models::{compare, compute_metrics, convert, evaluate, predict, pretrained, provider};
 use operations::{backup, doctor, health, store};
 use page::{describe, events, plot, table};
 use platform::allocator::{self, HugePages, Workload};
 use reference::{help, json_schema, manual};
 use runtime::lifecycle;
 use std::process::ExitCode;
-use terminal::exit::{self, CommandError, FailureCode};
+use terminal::exit;
 
 pub use access::loopback;
 
@@ -81,7 +82,7 @@ enum Command {
     #[command(hide = true)]
     ComputeMetrics,
     #[command(hide = true)]
-    DescribeModel(table_model::DescribeArgs),
+    DescribeModel(models::describe::DescribeArgs),
     Predict(predict::PredictArgs),
     Convert(convert::ConvertArgs),
     Generate(pretrained::GenerateArgs),
@@ -125,7 +126,7 @@ fn run_command_line() -> ExitCode {
             return code;
         }
     };
-    dispatch(cli.command).map_or_else(|error| error.report(json), |()| ExitCode::SUCCESS)
+    dispatch(cli.command).map_or_else(|error| terminal::exit::report(error, json), |()| ExitCode::SUCCESS)
 }
 
 /// Returns whether a command or one of its subcommands was given `--json`.
@@ -167,7 +168,7 @@ fn dispatch(command: Command) -> Result<(), CommandError> {
         Command::Compare(args) => compare::main(&args),
         Command::Evaluate(args) => evaluate::main(&args),
         Command::ComputeMetrics => compute_metrics::main(),
-        Command::DescribeModel(args) => table_model::describe(&args),
+        Command::DescribeModel(args) => models::describe::describe(&args),
         Command::Predict(args) => predict::main(&args),
         Command::Convert(args) => convert::main(&args),
         Command::Generate(args) => pretrained::generate(args),

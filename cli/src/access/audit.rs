@@ -5,11 +5,9 @@ use crate::{
     client::{OperatorConnection, RemoteArgs},
     runtime::lifecycle,
     table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
+use causes::{CommandError, FailureCode};
 use coordinator::access::audit::{AuditRecord, digest};
 use proto::v1::AuditEntry;
 use serde_json::{Value, json};

@@ -1,15 +1,13 @@
 //! The authorisation code flow with PKCE for `starling login`, in which the browser returns to loopback (RFC 8252).
 
-use crate::terminal::{
-    exit::{CommandError, FailureCode},
-    output,
-};
+use crate::terminal::output;
 use axum::{
     Router,
     http::{StatusCode, Uri},
     response::{IntoResponse, Response},
     routing::get,
 };
+use causes::{CommandError, FailureCode};
 use oidc::{OidcError, Provider};
 use page::{
     console::Form,

@@ -5,12 +5,10 @@ use crate::{
     client::{OperatorConnection, RemoteArgs},
     runtime::lifecycle,
     table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
 use ::identity::{Identity, IdentityBundle, ProxyDialer, Token};
+use causes::{CommandError, FailureCode};
 use clap::Subcommand;
 use proto::v1::{self, Page, Role};
 use serde_json::{Value, json};

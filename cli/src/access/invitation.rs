@@ -1,12 +1,7 @@
 //! The invitation file, with which a site or an analyst joins a federation.
 
-use crate::{
-    inputs::site_file::Preset,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
+use crate::{inputs::site_file::Preset, terminal::output};
+use causes::{CommandError, FailureCode};
 use identity::Token;
 use serde::{Deserialize, Serialize};
 use spec::names::{RunId, WorkerName};

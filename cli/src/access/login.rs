@@ -14,12 +14,10 @@ use crate::{
     },
     runtime::lifecycle,
     table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
 use ::identity::{Fingerprint, IdentityBundle, ProxyDialer, SigningRequest};
+use causes::{CommandError, FailureCode};
 use oidc::{OidcError, Provider, ProviderSettings};
 use proto::{
     leader::LeaderChannel,

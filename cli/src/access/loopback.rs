@@ -2,13 +2,8 @@
 //! configurations and logs are kept in one folder for inspection.
 
 use super::ca;
-use crate::{
-    runtime::process::ChildProcess,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
+use crate::{runtime::process::ChildProcess, terminal::output};
+use causes::{CommandError, FailureCode};
 use serde::Serialize;
 use std::{
     fs::File,

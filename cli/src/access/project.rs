@@ -4,8 +4,9 @@ use crate::{
     client::{OperatorConnection, RemoteArgs, request_with_deadline},
     runtime::lifecycle,
     table,
-    terminal::{exit::CommandError, output},
+    terminal::output,
 };
+use causes::CommandError;
 use clap::Subcommand;
 use privacy::budget::round_up;
 use proto::v1::{

@@ -4,11 +4,9 @@ use crate::{
     client::{OperatorConnection, RemoteArgs},
     runtime::lifecycle,
     table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
+use causes::{CommandError, FailureCode};
 use clap::Subcommand;
 use proto::{
     limits,

@@ -6,9 +6,9 @@ pub(crate) mod peer;
 mod renewal;
 pub(crate) mod sign_in;
 
-use crate::terminal::exit::{CommandError, FailureCode, error_chain};
+use crate::terminal::exit::error_chain;
 use causes::{
-    Code,
+    Code, CommandError, FailureCode,
     legacy::{self, Statement},
 };
 use identity::{Connector, IdentityBundle, ProxyDialer};

@@ -1,6 +1,6 @@
 //! Receives a model that a coordinator or a peer exports.
 
-use crate::terminal::exit::{CommandError, FailureCode};
+use causes::{CommandError, FailureCode};
 use proto::{chunk::ChunkAssembler, digest::Digest, limits, v1::ExportHeader};
 
 /// Validates that the header's tensors add up to the announced vector length, and starts assembling the

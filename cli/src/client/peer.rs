@@ -1,7 +1,8 @@
 //! A client that queries peers for their status and models.
 
 use super::model_stream;
-use crate::terminal::exit::{CommandError, FailureCode, error_chain};
+use crate::terminal::exit::error_chain;
+use causes::{CommandError, FailureCode};
 use identity::{IdentityBundle, ProxyDialer};
 use peer::{ConnectionKind, PeerConnections};
 use proto::{

@@ -1,13 +1,7 @@
 //! Renews operator and observer certificates automatically when they are used.
 
-use crate::{
-    table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
-use causes::Code;
+use crate::{table, terminal::output};
+use causes::{Code, CommandError, FailureCode};
 use identity::{Identity, IdentityBundle, ProxyDialer, Role, was_search_dropped};
 use std::{
     path::{Path, PathBuf},

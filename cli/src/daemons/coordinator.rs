@@ -10,11 +10,9 @@ use crate::{
         log::{self, LogArgs},
         permissions,
     },
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
+use causes::{CommandError, FailureCode};
 use data::{DataInfo, DataSource};
 use identity::Listen;
 use schemars::JsonSchema;

@@ -10,13 +10,11 @@ use crate::{
         log::{self, LogArgs},
         permissions,
     },
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
 use ::coordinator::Upstream;
 use ::worker::{access::CoordinatorRoute, driver::maintain_relay_identity};
+use causes::{CommandError, FailureCode};
 use identity::{ProxyDialer, Token};
 use schemars::JsonSchema;
 use serde::Deserialize;

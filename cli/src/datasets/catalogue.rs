@@ -4,8 +4,9 @@ use crate::{
     client::{OperatorConnection, RemoteArgs, request_with_deadline},
     runtime::lifecycle,
     table,
-    terminal::{exit::CommandError, output},
+    terminal::output,
 };
+use causes::CommandError;
 use proto::v1::{CatalogueEntry, ReadCatalogueRequest, SiteCatalogueEntry};
 use serde_json::{Value, json};
 use spec::escape_control_characters;

@@ -1,13 +1,7 @@
 //! `starling data`: loads a data set as a run would and prints a summary.
 
-use crate::{
-    inputs::read_options::ReadOptionArgs,
-    table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
+use crate::{inputs::read_options::ReadOptionArgs, table, terminal::output};
+use causes::{CommandError, FailureCode};
 use data::{ClientKeys, Dataset, TrainTestSplit};
 use serde_json::{Map, json};
 use spec::{DataSpec, schema::ImageSize};

@@ -1,12 +1,7 @@
 //! `starling schema`: builds a run's schema from the sites' data or from their summary files.
 
-use crate::{
-    inputs::read_options::ReadOptionArgs,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
+use crate::{inputs::read_options::ReadOptionArgs, terminal::output};
+use causes::{CommandError, FailureCode};
 use data::{DataSource, TableDescriptions};
 use serde_json::json;
 use spec::{

@@ -3,7 +3,6 @@
 pub(crate) mod column_list;
 pub(crate) mod data_check;
 pub(crate) mod missing_data;
-pub(crate) mod model_cohort;
 pub(crate) mod model_host;
 pub(crate) mod other_budgets;
 pub(crate) mod read_options;

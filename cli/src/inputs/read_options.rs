@@ -1,6 +1,6 @@
 //! Command-line options for reading a table or text, with the same keys as a worker's `[data.NAME]`.
 
-use crate::terminal::exit::CommandError;
+use causes::CommandError;
 use data::TableOptions;
 use spec::aliases::CONFIGURATION;
 

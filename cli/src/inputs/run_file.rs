@@ -1,7 +1,8 @@
 //! Reads and validates a run file, for every command that takes one.
 
-use crate::terminal::{exit::CommandError, output};
+use crate::terminal::output;
 use ::peer::MemberList;
+use causes::CommandError;
 use simulation::experiments::{
     custom_algorithm::CustomAlgorithmLoader,
     fine_tuning::{self, AppliedDefaults},
@@ -158,7 +159,7 @@ fn with_line(file: &Path, line: Option<usize>, error: CommandError) -> CommandEr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::terminal::exit::FailureCode;
+    use causes::FailureCode;
 
     #[test]
     fn the_text_that_is_submitted_has_only_released_names() {

@@ -1,7 +1,7 @@
 //! Writes the data, policy and budget sections of a site's configuration, for `init site` and `peer init`.
 
 use super::column_list::ColumnList;
-use crate::terminal::exit::{CommandError, FailureCode};
+use causes::{CommandError, FailureCode};
 use data::{
     ColumnType, DataSource,
     table::{diagnostics::column_facts::ColumnContent, doubtful_columns, find_identifiers},

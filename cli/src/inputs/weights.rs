@@ -2,7 +2,7 @@
 //! their metadata which tensors are trained. In other files, every `F32` tensor is trained, apart from
 //! the statistics of PyTorch's BatchNorm.
 
-use crate::terminal::exit::{CommandError, FailureCode};
+use causes::{CommandError, FailureCode};
 use platform::fs::FileExt;
 use proto::model::{ConstantTensor, FileParts, InitialModelData, Tensors, element_bytes};
 use serde::{Deserialize, de::DeserializeOwned};

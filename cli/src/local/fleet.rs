@@ -6,8 +6,8 @@ use crate::{
     client::{CoordinatorTarget, OperatorConnection},
     run::{RunNotice, follow},
     runtime::process::ChildProcess,
-    terminal::exit::{CommandError, FailureCode},
 };
+use causes::{CommandError, FailureCode};
 use data::DataSource;
 use futures::stream::{FuturesUnordered, StreamExt};
 use proto::{event::RunEvent, v1};

@@ -1,6 +1,7 @@
 //! `starling compare`: compares runs in a table, aggregating over seeds.
 
-use crate::terminal::{exit::CommandError, output};
+use crate::terminal::output;
+use causes::CommandError;
 use simulation::experiments::compare::{AccuracyCurve, Comparison, ComparisonOptions, csv, svg};
 use std::path::PathBuf;
 

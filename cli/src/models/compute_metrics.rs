@@ -1,6 +1,7 @@
 //! `starling compute-metrics`: computes figures for the Python package, so that each has only one definition.
 
-use crate::terminal::{exit::CommandError, output};
+use crate::terminal::output;
+use causes::CommandError;
 
 /// Reads a model's answer to an `evaluate` request from standard input, and prints its figures as JSON.
 pub(crate) fn main() -> Result<(), CommandError> {

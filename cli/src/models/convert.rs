@@ -1,10 +1,13 @@
 //! `starling convert`, and the choice of a model file's format by its extension in every export.
 
-use super::{analysis_model::data_error, onnx, table_model::TableModel};
 use crate::{
     inputs::{scoring::warn_if_untrained, weights::read_model_bytes},
-    terminal::{exit::CommandError, output},
+    terminal::output,
 };
+use analyses::Report;
+use causes::CommandError;
+use owner_console::report_file::ReportFile;
+use prediction::{onnx, table_model::TableModel};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
@@ -60,7 +63,21 @@ pub(crate) fn write_model(to: &Path, replace: bool, parts: &[&[u8]]) -> Result<(
         return output::write_file(to, replace, parts);
     }
     let converted = TableModel::parse(&parts.concat()).and_then(|model| onnx::encode(&model));
-    let converted =
-        converted.map_err(|problem| data_error(format!("cannot convert the model to ONNX: {problem}")))?;
+    let converted = converted
+        .map_err(|problem| CommandError::data(format!("cannot convert the model to ONNX: {problem}")))?;
     output::write_file(to, replace, &[&converted])
+}
+
+/// Writes one part of a report.
+pub(crate) fn write_report(
+    file: ReportFile<'_>,
+    report: &Report,
+    to: &Path,
+    replace: bool,
+) -> Result<(), CommandError> {
+    write_model(to, replace, &[file.render(report)?.as_bytes()])?;
+    if file == ReportFile::Model {
+        output::warn_on_extension_mismatch(to, "JSON", &["safetensors", "ubj", "pt", "pkl", "csv", "svg"]);
+    }
+    Ok(())
 }

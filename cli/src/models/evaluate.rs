@@ -2,28 +2,25 @@
 
 use super::{
     analysis_model,
-    pretrained::{BaseModelArgs, is_pretrained_file, read_options},
+    pretrained::{BaseModelArgs, read_options},
     provider::ProviderSourceArgs,
 };
 use crate::{
     inputs::{
-        read_options::ReadOptionArgs,
-        run_file::read_spec,
-        scoring::{embedded_spec, engine_failure, log_odds, outputs, schema_of, warn_if_untrained},
+        read_options::ReadOptionArgs, run_file::read_spec, scoring::warn_if_untrained,
         weights::read_model_bytes,
     },
     table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
+use causes::{CommandError, FailureCode};
 use data::{Dataset, TableOptions};
 use engine::{Model, load_safetensors};
 use page::{
     confusion,
     single_class::{class_name, only_predicted_class, single_class_warning},
 };
+use prediction::network::{embedded_spec, engine_failure, is_pretrained_file, log_odds, outputs, schema_of};
 use serde_json::json;
 use simulation::{
     evaluation::{CalibrationEstimate, PredictionSummary, assess, auc, bins_for, classes},
@@ -221,7 +218,7 @@ pub(crate) fn main(args: &EvaluateArgs) -> Result<(), CommandError> {
             "{text}; give the file of a run with `kind = \"pretrained\"`"
         )));
     }
-    if let Some(model) = analysis_model::parse(args.model(), &bytes)? {
+    if let Some(model) = prediction::analysis_model::parse(args.model(), &bytes)? {
         return analysis_model::evaluate(&model, &bytes, args);
     }
     let mut spec = given.map_or_else(|| embedded_spec(args.model(), &bytes), Ok)?;
@@ -236,14 +233,14 @@ pub(crate) fn main(args: &EvaluateArgs) -> Result<(), CommandError> {
         // Use the fixed vocabulary, regardless of the characters in this text.
         spec.data.schema = Some(TextSchema::plain().into());
     }
-    let cohort = crate::inputs::model_cohort::stored(&bytes)?;
+    let cohort = prediction::model_cohort::stored(&bytes)?;
     if !cohort.is_empty() {
         spec = cohort.attach_to(spec);
     }
-    if let Some(split) = crate::inputs::model_cohort::stored_split(&bytes)? {
+    if let Some(split) = prediction::model_cohort::stored_split(&bytes)? {
         spec = ContentSplit::attach_to(Some(&split), spec);
     }
-    let keys = crate::inputs::model_cohort::with_declarations(&bytes, args.reading.keys()?)?;
+    let keys = prediction::model_cohort::with_declarations(&bytes, args.reading.keys()?)?;
     let mut library = DatasetCache::new(&args.data, args.examples, keys, output::note);
     let data = if args.rows.training {
         library.load(&spec)?.train

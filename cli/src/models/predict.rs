@@ -1,26 +1,23 @@
 //! `starling predict`: runs inference on new data and appends the predictions to the input.
 
 use super::{
-    analysis_model::{self, data_error},
-    pretrained::{AnswerArgs, BaseModelArgs, is_pretrained_file, read_options},
+    pretrained::{AnswerArgs, BaseModelArgs, read_options},
     provider::ProviderSourceArgs,
-    threshold::{ClassChoice, Threshold},
 };
 use crate::{
-    inputs::{
-        model_cohort,
-        read_options::ReadOptionArgs,
-        scoring::{engine_failure, outputs, schema_of, softmax, warn_if_untrained},
-        weights::read_model_bytes,
-    },
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    inputs::{read_options::ReadOptionArgs, scoring::warn_if_untrained, weights::read_model_bytes},
+    terminal::output,
 };
-use data::{Dataset, InferenceData, InferenceTable, PredictionCell, RawTable, TableOptions};
+use causes::{CommandError, FailureCode};
+use data::{InferenceData, InferenceTable, PredictionCell, RawTable, TableOptions};
 use engine::{Model, load_safetensors, read_safetensors_metadata};
-use serde_json::{Map, Value, json};
+use prediction::{
+    model_cohort,
+    network::{is_pretrained_file, outputs, schema_of},
+    output_table::{PREDICTION, json_lines, next_characters, with_characters, with_classes},
+    threshold::{ClassChoice, Threshold},
+};
+use serde_json::json;
 use spec::{
     DataSpec, ModelSpec,
     limits::SEQUENCE_MAX,
@@ -32,8 +29,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Name of the output column.
-pub(crate) const PREDICTION: &str = "prediction";
 /// The value of `--data` that selects standard input, and of `--out` that selects standard output.
 const STANDARD_STREAM: &str = "-";
 
@@ -136,13 +131,20 @@ pub(crate) fn main(args: &PredictArgs) -> Result<(), CommandError> {
     }
     args.base.refuse()?;
     args.answers.refuse()?;
-    if let Some(model) = analysis_model::parse(path, &bytes)? {
+    if let Some(model) = prediction::analysis_model::parse(path, &bytes)? {
         let inputs: Vec<&str> = model.inputs().iter().map(|column| column.name.as_str()).collect();
-        let keys = model_cohort::for_prediction(&bytes, &inputs, args.reading.keys()?)?;
-        let table = read_table(&args.data, &keys, &analysis_model::schema(&model))?;
+        let keys = model_cohort::for_prediction(&bytes, &inputs, args.reading.keys()?, output::note)?;
+        let table = read_table(&args.data, &keys, &prediction::analysis_model::schema(&model))?;
         return write(
             args,
-            &analysis_model::predict(&model, &bytes, &table, args.threshold.as_ref(), args.json)?,
+            &prediction::analysis_model::predict(
+                &model,
+                &bytes,
+                &table,
+                args.threshold.as_ref(),
+                args.json,
+                output::note,
+            )?,
         );
     }
     let damaged =
@@ -165,7 +167,7 @@ pub(crate) fn main(args: &PredictArgs) -> Result<(), CommandError> {
         SchemaContent::Table(table) => table.columns.iter().map(|column| column.name.as_str()).collect(),
         SchemaContent::Images(_) | SchemaContent::Text(_) => Vec::new(),
     };
-    let keys = model_cohort::for_prediction(&bytes, &inputs, args.reading.keys()?)?;
+    let keys = model_cohort::for_prediction(&bytes, &inputs, args.reading.keys()?, output::note)?;
     let rows = if let SchemaContent::Table(table) = schema.content() {
         InferenceTable::from_table(read_table(&args.data, &keys, table)?, &schema)
             .map(|rows| InferenceData::Rows(Box::new(rows)))
@@ -173,7 +175,7 @@ pub(crate) fn main(args: &PredictArgs) -> Result<(), CommandError> {
         refuse_standard_input(args)?;
         InferenceData::read(&args.data, &keys, &schema, sequence)
     };
-    let rows = rows.map_err(data_error)?;
+    let rows = rows.map_err(CommandError::data)?;
     output::note(data::notes::format_notes(rows.inputs().notes()));
     let mut model = Model::new(&network, rows.inputs().info()).map_err(|error| damaged(&error))?;
     let hint = if let InferenceData::Lines(_) = rows {
@@ -210,12 +212,12 @@ pub(crate) fn main(args: &PredictArgs) -> Result<(), CommandError> {
 /// Reads the table in a file or on standard input.
 fn read_table(data: &Path, keys: &TableOptions, schema: &TableSchema) -> Result<RawTable, CommandError> {
     if data != Path::new(STANDARD_STREAM) {
-        return RawTable::read(data, keys, schema).map_err(data_error);
+        return RawTable::read(data, keys, schema).map_err(CommandError::data);
     }
     let mut contents = Vec::new();
     let read = std::io::stdin().lock().read_to_end(&mut contents);
-    read.map_err(|error| data_error(format!("cannot read standard input: {error}")))?;
-    RawTable::from_source(Path::new("the input"), Some(contents), keys, schema).map_err(data_error)
+    read.map_err(|error| CommandError::data(format!("cannot read standard input: {error}")))?;
+    RawTable::from_source(Path::new("the input"), Some(contents), keys, schema).map_err(CommandError::data)
 }
 
 fn refuse_standard_input(args: &PredictArgs) -> Result<(), CommandError> {
@@ -231,132 +233,5 @@ fn write(args: &PredictArgs, scored: &[u8]) -> Result<(), CommandError> {
     match args.output_file() {
         Some(out) => output::write_file(out, args.force, &[scored]),
         None => output::line(String::from_utf8_lossy(scored).trim_end_matches(['\r', '\n'])),
-    }
-}
-
-/// Adds the predicted class and the probability of each.
-fn with_classes(
-    rows: &InferenceData,
-    classes: &[String],
-    choice: ClassChoice,
-    logits: &[f32],
-    json: bool,
-) -> Vec<u8> {
-    let predict = |row: usize| {
-        let chances = softmax(&logits[row * classes.len()..][..classes.len()]);
-        (classes.get(choice.choose(&chances)).cloned().unwrap_or_default(), chances)
-    };
-    if json {
-        return json_lines(rows, &|row| {
-            let (class, chances) = predict(row);
-            let by_class: Map<_, _> =
-                classes.iter().cloned().zip(chances.into_iter().map(Value::from)).collect();
-            json!({ "prediction": class, "probabilities": by_class })
-        });
-    }
-    let names = classes.iter().map(|class| format!("p({class})"));
-    let names: Vec<String> = std::iter::once(PREDICTION.to_owned()).chain(names).collect();
-    rows.with_columns(&names, &|row| {
-        let (class, chances) = predict(row);
-        std::iter::once(PredictionCell::Class(class))
-            .chain(chances.into_iter().map(probability_cell))
-            .collect()
-    })
-}
-
-/// Returns one line of JSON per input: the object from `predict`, with the fields that identify the input.
-fn json_lines(rows: &InferenceData, predict: &dyn Fn(usize) -> Value) -> Vec<u8> {
-    let key = match rows {
-        InferenceData::Rows(_) => None,
-        InferenceData::Images(_) => Some("file"),
-        InferenceData::Lines(_) => Some("text"),
-    };
-    // File names and lines are only available as the first column of the output table.
-    let table = key.map_or_default(|_| rows.with_columns(&[], &|_| Vec::new()));
-    let mut names = single_column(&String::from_utf8_lossy(&table)).into_iter().skip(1);
-    let line = |row: usize| {
-        let mut object = predict(row);
-        object["row"] = row.into();
-        if let Some(key) = key {
-            object[key] = names.next().into();
-        }
-        format!("{object}\n").into_bytes()
-    };
-    (0..rows.inputs().len()).flat_map(line).collect()
-}
-
-/// Returns the cells of a CSV table with one column.
-fn single_column(table: &str) -> Vec<String> {
-    let mut is_quoted = false;
-    let records = table.split_inclusive(|character| {
-        is_quoted ^= character == '"';
-        character == '\n' && !is_quoted
-    });
-    let unquote = |record: &str| {
-        let cell = record.trim_end_matches(['\r', '\n']);
-        let inner = cell.strip_prefix('"').and_then(|cell| cell.strip_suffix('"'));
-        inner.unwrap_or(cell).replace("\"\"", "\"")
-    };
-    records.map(unquote).collect()
-}
-
-/// Returns the index of the highest probability. Ties go to the first, as in the accuracy metric.
-pub(crate) fn likeliest(chances: &[f64]) -> usize {
-    (0..chances.len()).fold(0, |best, at| if chances[at] > chances[best] { at } else { best })
-}
-
-/// Returns the index and probability of the most likely character after each window.
-fn next_characters(
-    model: &Model,
-    w: &[f32],
-    windows: &Dataset,
-    ends: &[usize],
-) -> Result<Vec<(usize, f64)>, CommandError> {
-    /// Windows per forward pass. The batch is small because most of its outputs are discarded.
-    const BATCH: usize = 64;
-    let all: Vec<usize> = (0..windows.len()).collect();
-    let mut next = Vec::new();
-    for part in all.chunks(BATCH) {
-        let batch = windows.batch(part, None);
-        let logits = model.logits(w, &batch).map_err(|error| engine_failure(&error))?;
-        let vocabulary = logits.len() / batch.labels.len();
-        for (window, logits) in part.iter().zip(logits.chunks_exact(logits.len() / part.len())) {
-            let chances = softmax(&logits[ends[*window] * vocabulary..][..vocabulary]);
-            let likely = likeliest(&chances);
-            next.push((likely, chances[likely]));
-        }
-    }
-    Ok(next)
-}
-
-/// Adds the likeliest next character, U+FFFD for one outside of the alphabet, and its probability.
-fn with_characters(rows: &InferenceData, schema: &TextSchema, next: &[(usize, f64)], json: bool) -> Vec<u8> {
-    let alphabet: Vec<char> = schema.alphabet.chars().collect();
-    let character =
-        |row: usize| alphabet.get(next[row].0).unwrap_or(&char::REPLACEMENT_CHARACTER).to_string();
-    if json {
-        return json_lines(
-            rows,
-            &|row| json!({ "prediction": character(row), "probabilities": { character(row): next[row].1 } }),
-        );
-    }
-    rows.with_columns(&[PREDICTION.to_owned(), format!("p({PREDICTION})")], &|row| {
-        vec![PredictionCell::Class(character(row)), probability_cell(next[row].1)]
-    })
-}
-
-/// A probability always has six decimals, whereas a tiny number is written in scientific notation.
-pub(super) fn probability_cell(probability: f64) -> PredictionCell {
-    PredictionCell::Number(if probability < 5e-7 { 0.0 } else { probability })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quoted_cells_are_read_back() {
-        let cells = single_column("file\na.png\n\"b,\"\"c\"\"\nd\"\n\"\"\n");
-        assert_eq!(cells, ["file", "a.png", "b,\"c\"\nd", ""]);
     }
 }

@@ -6,11 +6,9 @@
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
+use causes::{CommandError, FailureCode};
 use platform::files;
 use proto::{
     digest::Digest,

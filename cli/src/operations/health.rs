@@ -4,11 +4,9 @@ use crate::{
     client::{CoordinatorTarget, sign_in::COORDINATOR_FILE},
     daemons::coordinator::CoordinatorSettings,
     runtime::config::ConfigLayers,
-    terminal::{
-        exit::{CommandError, FailureCode, error_chain},
-        output,
-    },
+    terminal::{exit::error_chain, output},
 };
+use causes::{CommandError, FailureCode};
 use identity::{Connector, Dial, PEER_HOST, ProxyDialer, TcpDialer};
 use proto::{leader, limits};
 use serde_json::json;

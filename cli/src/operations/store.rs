@@ -1,13 +1,7 @@
 //! `starling store`: moves a coordinator's state to PostgreSQL and object storage, and confirms changes there.
 
-use crate::{
-    runtime::config::ConfigLayers,
-    table::pluralise,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
+use crate::{runtime::config::ConfigLayers, table::pluralise, terminal::output};
+use causes::{CommandError, FailureCode};
 use coordinator::store::{StoreError, migrate_store};
 use indicatif::ProgressBar;
 use std::{

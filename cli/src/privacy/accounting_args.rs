@@ -1,7 +1,8 @@
 //! Shared arguments of the privacy subcommands (unit, adjacency, sampling and accountant), and formatting of
 //! ε.
 
-use crate::terminal::{exit::CommandError, output};
+use crate::terminal::output;
+use causes::CommandError;
 use clap::ValueEnum;
 use privacy::{
     Accountant, Adjacency, Mechanism, NoiseMultiplier, ParameterError, PrivacyBudget, PrivacyEvent,

@@ -1,10 +1,8 @@
 //! `starling privacy audit`: arguments and output of the empirical privacy audit.
 
 use super::accounting_args::{delta, format_epsilon, parse_bounded};
-use crate::terminal::{
-    exit::{CommandError, FailureCode},
-    output,
-};
+use crate::terminal::output;
+use causes::{CommandError, FailureCode};
 use clap::ValueEnum;
 use indicatif::ProgressBar;
 use privacy::{NoiseMultiplier, Probability};

@@ -1,7 +1,8 @@
 //! `starling privacy curve`: plots a run's trade-off curve and its ε by round.
 
 use super::{curve_plot, shared_args::PlannedRunArgs};
-use crate::terminal::{exit::CommandError, output};
+use crate::terminal::output;
+use causes::CommandError;
 use indicatif::ProgressBar;
 use privacy::{
     PrivacyLedger,

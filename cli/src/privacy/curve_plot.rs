@@ -1,9 +1,7 @@
 //! Plots the trade-off curve and ε by round side by side.
 
-use crate::{
-    plot::{BLUE, GRID, INK},
-    terminal::exit::{CommandError, FailureCode},
-};
+use crate::plot::{BLUE, GRID, INK};
+use causes::{CommandError, FailureCode};
 use plotters::{coord::Shift, prelude::*};
 
 const SIZE: (u32, u32) = (1000, 480);

@@ -4,10 +4,8 @@ use super::{
     accounting_args::{AccountantChoice, AccountingArgs, accountants, parse_bounded},
     shared_args::merge_objects,
 };
-use crate::terminal::{
-    exit::{CommandError, FailureCode},
-    output,
-};
+use crate::terminal::output;
+use causes::{CommandError, FailureCode};
 use privacy::{Accountant, NoiseMultiplier, PrivacyBudget, accountants::report};
 use serde_json::json;
 use std::num::{NonZeroU32, NonZeroU64};

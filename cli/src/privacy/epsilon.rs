@@ -7,10 +7,8 @@ use super::{
     },
     shared_args::{PlannedRunArgs, merge_objects},
 };
-use crate::terminal::{
-    exit::{CommandError, FailureCode},
-    output,
-};
+use crate::terminal::output;
+use causes::{CommandError, FailureCode};
 use serde_json::json;
 use std::num::NonZeroU32;
 

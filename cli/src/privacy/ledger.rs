@@ -6,11 +6,9 @@ use crate::{
     client::{OperatorConnection, RemoteArgs},
     runtime::lifecycle,
     table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
+use causes::{CommandError, FailureCode};
 use clap::Subcommand;
 use privacy::{
     Accountant, PrivacyJournal,

@@ -2,7 +2,8 @@
 //! threat models.
 
 use super::accounting_args::{delta, format_epsilon, parse_bounded};
-use crate::terminal::{exit::CommandError, output};
+use crate::terminal::output;
+use causes::CommandError;
 use clap::ValueEnum;
 use privacy::{
     Mu, Positive,

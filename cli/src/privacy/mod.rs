@@ -19,7 +19,7 @@ mod verify;
 
 pub(crate) use accounting_args::{run_delta_warning, warn_if_run_delta_too_large};
 
-use crate::terminal::exit::CommandError;
+use causes::CommandError;
 use clap::Subcommand;
 
 /// Plans, inspects and audits differential privacy guarantees.

@@ -1,7 +1,7 @@
 //! `starling privacy noise`: calibrates the noise multiplier to a budget.
 
 use super::shared_args::{BudgetArgs, calibration_failure};
-use crate::terminal::exit::CommandError;
+use causes::CommandError;
 use privacy::accountants::calibrate;
 use std::num::NonZeroU64;
 

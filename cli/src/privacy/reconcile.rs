@@ -2,11 +2,9 @@
 
 use crate::{
     client::{OperatorConnection, RemoteArgs, request_with_deadline},
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
+use causes::{CommandError, FailureCode};
 use proto::v1::{OverrideReconciliationRequest, ReadReconciliationRequest, Reconciliation};
 use serde_json::json;
 use tonic::{Code, Response, Status};

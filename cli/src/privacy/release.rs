@@ -2,13 +2,12 @@
 
 use super::accounting_args::{delta, format_epsilon, parse_bounded};
 use crate::{
-    inputs::{other_budgets::lost_state, run_file::read_spec, scoring::schema_of, weights::read_model_bytes},
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    inputs::{other_budgets::lost_state, run_file::read_spec, weights::read_model_bytes},
+    terminal::output,
 };
+use causes::{CommandError, FailureCode};
 use clap::ValueEnum;
+use prediction::network::schema_of;
 use privacy::{Positive, Probability};
 use serde_json::json;
 use simulation::experiments::release::{

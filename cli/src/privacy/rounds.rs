@@ -4,7 +4,7 @@ use super::{
     accounting_args::parse_bounded,
     shared_args::{BudgetArgs, calibration_failure},
 };
-use crate::terminal::exit::CommandError;
+use causes::CommandError;
 use privacy::{NoiseMultiplier, accountants::calibrate};
 use std::num::NonZeroU64;
 

@@ -3,10 +3,8 @@
 use super::accounting_args::{
     AccountantChoice, AccountingArgs, accountants, compute_epsilon, delta, format_epsilon, parse_bounded,
 };
-use crate::terminal::{
-    exit::{CommandError, FailureCode},
-    output,
-};
+use crate::terminal::output;
+use causes::{CommandError, FailureCode};
 use privacy::{NoiseMultiplier, PrivacyBudget, PrivacyLedger, accountants::calibrate::CalibrationError};
 use serde_json::{Value, json};
 use std::num::NonZeroU64;

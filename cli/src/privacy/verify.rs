@@ -4,10 +4,8 @@ use super::accounting_args::{
     AccountantChoice, AccountantResult, answers_json, answers_text, compute_epsilon, delta, format_epsilon,
     serialised_name,
 };
-use crate::terminal::{
-    exit::{CommandError, FailureCode},
-    output,
-};
+use crate::terminal::output;
+use causes::{CommandError, FailureCode};
 use privacy::{JournalEntry, PrivacyJournal, PrivacyLedger};
 use serde_json::json;
 use std::{num::NonZeroU32, path::PathBuf};

@@ -1,10 +1,8 @@
 //! `starling completions` and `starling man`: generate shell completions and manual pages from the clap
 //! definitions.
 
-use crate::terminal::{
-    exit::{CommandError, FailureCode},
-    output,
-};
+use crate::terminal::output;
+use causes::{CommandError, FailureCode};
 use clap::Command;
 use clap_complete::Shell;
 use std::path::PathBuf;

@@ -4,8 +4,8 @@ use crate::{
     daemons::{coordinator, relay},
     inputs::run_file::read_spec,
     runtime::{config::ConfigLayers, worker_config},
-    terminal::exit::CommandError,
 };
+use causes::CommandError;
 use identity::{Fingerprint, Token};
 use serde_json::Value;
 use spec::aliases::{CONFIGURATION, RUN_FILE};

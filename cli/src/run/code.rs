@@ -3,12 +3,10 @@
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
 use bundle::Bundle;
+use causes::{CommandError, FailureCode};
 use proto::{
     code::printable_lines,
     v1::{CodeArchive, RunCode, RunCodeRequest},

@@ -3,11 +3,9 @@
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
+use causes::{CommandError, FailureCode};
 use proto::v1::{RunDeletion, RunRequest};
 use serde_json::json;
 use std::time::Duration;

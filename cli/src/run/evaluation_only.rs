@@ -2,8 +2,9 @@
 
 use crate::{
     client::{OperatorConnection, RemoteArgs},
-    terminal::{exit::CommandError, output},
+    terminal::output,
 };
+use causes::CommandError;
 use std::{io::Read, path::Path};
 use toml::{Table, Value};
 
@@ -30,7 +31,7 @@ pub(super) async fn rewrite(
                 return Ok(None);
             }
             let (_, report) = super::report::download(&mut operator, run).await?;
-            let part = super::analysis_report::ReportFile::Model;
+            let part = owner_console::report_file::ReportFile::Model;
             part.render(&part.select(report, None)?)?
         }
         _ => return Ok(None),

@@ -5,11 +5,9 @@ use super::watch;
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     describe,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
+use causes::{CommandError, FailureCode};
 use proto::v1::{ForgetWorkerRequest, Retraining};
 use serde_json::{Value, json};
 use std::io::{BufRead, IsTerminal, Write};

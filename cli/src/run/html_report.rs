@@ -4,12 +4,9 @@ use super::RunSelector;
 use crate::{
     client::OperatorConnection,
     describe,
-    terminal::{
-        event::LoggedEvent,
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::{event::LoggedEvent, output},
 };
+use causes::{CommandError, FailureCode};
 use page::html::RunReport;
 use proto::v1::{LedgerList, RunState, WatchRunRequest};
 use std::{

@@ -4,8 +4,9 @@ use super::{OutputFileArgs, RunSelector, watch};
 use crate::{
     client::{OperatorConnection, request_with_deadline},
     describe, table,
-    terminal::{exit::CommandError, output, summary as result},
+    terminal::{output, summary as result},
 };
+use causes::CommandError;
 use proto::v1::{CopyRunRequest, RunFilter, RunMetadata};
 use serde_json::{Value, json};
 use spec::{RunSpec, project::relabel};

@@ -1,6 +1,5 @@
 //! `starling run`: submits, watches and controls runs, and exports their results.
 
-pub(crate) mod analysis_report;
 mod check;
 mod code;
 mod delete;
@@ -31,11 +30,11 @@ use crate::{
     plot,
     runtime::lifecycle,
     terminal::{
-        exit::CommandError,
         output,
         summary::{self as result, StrictArgs},
     },
 };
+use causes::CommandError;
 use clap::Subcommand;
 use proto::{analysis::ALGORITHM, v1::RunCommand};
 use spec::RunSpec;

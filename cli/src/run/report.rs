@@ -2,14 +2,15 @@
 
 use super::{
     RunSelector,
-    analysis_report::ReportFile,
     export::{ExportSelection, fetch},
 };
 use crate::{
     client::{OperatorConnection, RemoteArgs, model_stream::damaged},
-    terminal::{exit::CommandError, output},
+    terminal::output,
 };
 use analyses::Report;
+use causes::CommandError;
+use owner_console::report_file::ReportFile;
 use serde_json::json;
 use std::path::Path;
 use summary::ResultSummary;
@@ -74,7 +75,7 @@ pub(super) async fn export(
     let part =
         if args.model { ReportFile::Model } else { ReportFile::from_extension(to, args.table.as_deref())? };
     let report = part.select(report, args.analysis.as_deref())?;
-    part.write(&report, to, replace)?;
+    crate::models::convert::write_report(part, &report, to, replace)?;
     if one.remote.json {
         return output::line(json!({ "run": run, "analysis": report.kind, "file": to, "summary": summary }));
     }

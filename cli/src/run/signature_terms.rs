@@ -1,6 +1,7 @@
 //! The flags that restrict a signature, and the signing of a run file under them.
 
-use crate::{models::pretrained::BaseModelArgs, terminal::exit::CommandError};
+use crate::models::pretrained::BaseModelArgs;
+use causes::CommandError;
 use identity::SigningKey;
 use proto::{
     approval::signed_form,

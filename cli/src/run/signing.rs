@@ -8,11 +8,9 @@ use crate::{
     describe,
     inputs::run_file::read_with_defaults,
     models::pretrained::BaseModelArgs,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
+use causes::{CommandError, FailureCode};
 use identity::SigningKey;
 use proto::{
     approval::{completed, covers, signed_form},

@@ -4,8 +4,9 @@ use super::metadata::{HEADINGS, cells, with_metadata};
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     describe, table,
-    terminal::{exit::CommandError, output},
+    terminal::output,
 };
+use causes::CommandError;
 use page::alerts::{run_list_json, run_list_with};
 use proto::v1::{Page, RunFilter, RunList, RunSummary};
 

@@ -12,8 +12,9 @@ use crate::{
     },
     models::{pretrained::BaseModelArgs, provider::print_provider_cost},
     privacy::warn_if_run_delta_too_large,
-    terminal::{exit::CommandError, output},
+    terminal::output,
 };
+use causes::CommandError;
 use proto::v1::submit_run_from_request::First;
 use spec::RunSpec;
 use std::path::PathBuf;

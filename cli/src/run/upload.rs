@@ -2,11 +2,9 @@
 //! resumes where it stopped.
 
 use super::export::{PAUSE, TRIES};
-use crate::{
-    client::OperatorConnection,
-    terminal::exit::{CommandError, FailureCode},
-};
+use crate::client::OperatorConnection;
 use algorithms::Vectors;
+use causes::{CommandError, FailureCode};
 use futures::{StreamExt, future, stream};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use proto::{

@@ -5,13 +5,12 @@ use crate::{
     client::{OperatorConnection, RemoteArgs},
     terminal::{
         event::{LoggedEvent, names_next_command, recognise_reason},
-        exit::{CommandError, FailureCode},
         output,
         progress::ProgressDisplay,
         summary::{self as result, StrictArgs},
     },
 };
-use causes::{Cause, Code};
+use causes::{Cause, Code, CommandError, FailureCode};
 use proto::{event::RunEvent, v1::RunState};
 use spec::RunSpec;
 use std::{convert::Infallible, time::Duration};

@@ -3,7 +3,7 @@
 //! An unknown key is an error in every layer, because a silently ignored typo can go unnoticed for weeks. The
 //! error names the key, its source and its line, and suggests the closest known key.
 
-use crate::terminal::exit::CommandError;
+use causes::CommandError;
 use figment::{
     Figment, Metadata, Profile, Provider,
     error::Kind,
@@ -362,7 +362,7 @@ fn origin(metadata: &Metadata, path: &[&str], text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::terminal::exit::FailureCode;
+    use causes::FailureCode;
 
     #[derive(Debug, Deserialize, JsonSchema, PartialEq)]
     struct Own {

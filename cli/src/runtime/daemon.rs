@@ -5,7 +5,7 @@ use super::{
     lifecycle::ShutdownArgs,
     log::{self, LogArgs},
 };
-use crate::terminal::exit::CommandError;
+use causes::CommandError;
 use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]

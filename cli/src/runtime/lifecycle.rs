@@ -1,6 +1,6 @@
 //! Process lifecycle: the async runtime, signal handling and graceful shutdown.
 
-use crate::terminal::exit::{CommandError, FailureCode};
+use causes::{CommandError, FailureCode};
 use platform::{service, shutdown::ShutdownRequests};
 use std::{
     error::Error,

@@ -3,7 +3,7 @@
 //! A run event has a message and a JSON object in the field [`METADATA_FIELD`]. The text format prints only the
 //! message. The JSON format merges the object's keys into the line.
 
-use crate::terminal::exit::CommandError;
+use causes::CommandError;
 use clap::ValueEnum;
 use serde_json::{Map, Value};
 use spec::escape_control_characters;

@@ -1,7 +1,7 @@
 //! Detects a parent training process that started this one, as `starling.work(model)` does in Python.
 
-use crate::terminal::exit::CommandError;
 use ::site::ParentProcess;
+use causes::CommandError;
 use platform::channel::{connect_to_parent, wait_until_closed};
 use std::thread;
 use tokio_util::sync::CancellationToken;

@@ -2,7 +2,7 @@
 //!
 //! The usual cause is a bind mount that the container engine created for root, or a first start with `sudo`.
 
-use crate::terminal::exit::{CommandError, FailureCode};
+use causes::{CommandError, FailureCode};
 use platform::access::{advice, mentions_denial};
 use std::path::Path;
 

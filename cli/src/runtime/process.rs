@@ -2,7 +2,7 @@
 
 pub(crate) use platform::system::{available_memory, cpu_seconds, peak_memory};
 
-use crate::terminal::exit::{CommandError, FailureCode};
+use causes::{CommandError, FailureCode};
 use std::{
     path::{Path, PathBuf},
     process::ExitStatus,

@@ -1,7 +1,7 @@
 //! Reads a worker's configuration, for the daemon and for commands that act on its behalf.
 
 use super::config::ConfigLayers;
-use crate::terminal::exit::{CommandError, FailureCode};
+use causes::{CommandError, FailureCode};
 
 /// Extracts and validates a worker's configuration.
 pub(crate) fn configure(layers: &ConfigLayers) -> Result<::site::Settings, CommandError> {

@@ -1,6 +1,5 @@
 //! Output, errors, exit codes and progress, which every command shares.
 
-pub(crate) mod comparison;
 pub(crate) mod event;
 mod event_filter;
 pub(crate) mod exit;

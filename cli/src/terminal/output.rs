@@ -1,7 +1,7 @@
 //! Prints output and writes files without panicking. A closed pipe ends the command quietly, and files are
 //! replaced atomically.
 
-use super::exit::{CommandError, FailureCode};
+use causes::{CommandError, FailureCode};
 use platform::files;
 use std::{
     fmt::Display,

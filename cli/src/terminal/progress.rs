@@ -1,8 +1,9 @@
 //! Live progress of a run: a bar for its rounds on a terminal, plain lines anywhere else.
 
-use super::{event::LoggedEvent, event_filter::EventFilter, exit::CommandError, output};
+use super::{event::LoggedEvent, event_filter::EventFilter, output};
 use crate::{events, table};
 use algorithms::evaluation::EvaluationSummary;
+use causes::CommandError;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use proto::{
     event::{RunEvent, read_summary},

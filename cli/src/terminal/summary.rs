@@ -1,10 +1,7 @@
 //! Prints the summary of a result, and applies `--strict`.
 
-use super::{
-    exit::{CommandError, FailureCode},
-    output,
-};
-use causes::Code;
+use super::output;
+use causes::{Code, CommandError, FailureCode};
 use proto::v1::RunCauses;
 use serde_json::Value;
 use summary::{ResultSummary, SummaryLine};

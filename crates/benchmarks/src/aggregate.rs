@@ -3,11 +3,12 @@
 //! The coordinator's fixed-point accumulation is timed against a baseline pass that moves the same bytes but
 //! only adds integers. The two run alternately in this process, on all cores.
 
-use crate::{BenchmarkError, FailureKind, ModelSize, process};
+use crate::{ModelSize, process};
 use algorithms::{
     fold::{Accumulator, Fold, Scale, UploadMetadata, Weighting},
     seed,
 };
+use causes::{CommandError, FailureCode};
 use page::table;
 use rayon::prelude::*;
 use std::{hint::black_box, time::Instant};
@@ -41,12 +42,12 @@ pub struct AggregateReport {
 }
 
 /// Times the accumulation and the plain pass alternately.
-pub fn measure(options: &AggregateOptions) -> Result<AggregateReport, BenchmarkError> {
+pub fn measure(options: &AggregateOptions) -> Result<AggregateReport, CommandError> {
     let size = options.parameters.get() as usize;
     let needed = size as u64 * (16 + 2 * 4);
     if process::available_memory().is_some_and(|available| needed > available / 10 * 9) {
         let message = format!("{size} parameters need about {}: choose fewer", table::bytes(needed));
-        return Err(BenchmarkError::new(FailureKind::Failed, message));
+        return Err(CommandError::new(FailureCode::Failed, message));
     }
     // Alternate between two updates, because a single small update could stay in the cache.
     let updates: Vec<Vec<f32>> = (0..2).map(|u| noise(size, u)).collect();

@@ -1,6 +1,6 @@
 //! The interface through which benchmarks control a coordinator and its workers, which run as child processes.
 
-use crate::BenchmarkError;
+use causes::CommandError;
 use data::DataSource;
 use proto::event::RoundMetrics;
 use std::path::PathBuf;
@@ -26,15 +26,14 @@ pub trait Cluster: Sized {
     fn raise_file_limit() -> u64;
 
     /// Runs `work` until it finishes or the user interrupts the program.
-    async fn interruptible<T>(
-        work: impl Future<Output = Result<T, BenchmarkError>>,
-    ) -> Result<T, BenchmarkError>;
+    async fn interruptible<T>(work: impl Future<Output = Result<T, CommandError>>)
+    -> Result<T, CommandError>;
 
     /// Starts the coordinator and the workers.
-    async fn start(plan: &ClusterPlan) -> Result<Self, BenchmarkError>;
+    async fn start(plan: &ClusterPlan) -> Result<Self, CommandError>;
 
     /// Starts a relay in front of the coordinator, and returns its URL.
-    async fn start_relay(&mut self, name: &str) -> Result<String, BenchmarkError>;
+    async fn start_relay(&mut self, name: &str) -> Result<String, CommandError>;
 
     /// Returns the URL of the coordinator.
     fn url(&self) -> &str;
@@ -46,18 +45,18 @@ pub trait Cluster: Sized {
     fn peak_memory(&self) -> (Option<u64>, Option<u64>);
 
     /// Returns the number of connected workers. The first call opens an operator connection, which stays open.
-    async fn connected_workers(&mut self) -> Result<usize, BenchmarkError>;
+    async fn connected_workers(&mut self) -> Result<usize, CommandError>;
 
     /// Submits the text of a run file, and returns the id of the run.
-    async fn submit(&self, spec: String) -> Result<String, BenchmarkError>;
+    async fn submit(&self, spec: String) -> Result<String, CommandError>;
 
     /// Passes the metrics of each round to `on_round` until the run ends. Fails if the run fails or a process exits.
     async fn follow(
         &mut self,
         run: &str,
-        on_round: impl FnMut(&RoundMetrics) -> Result<(), BenchmarkError>,
-    ) -> Result<(), BenchmarkError>;
+        on_round: impl FnMut(&RoundMetrics) -> Result<(), CommandError>,
+    ) -> Result<(), CommandError>;
 
     /// Stops all processes. Fails if a process does not exit cleanly.
-    async fn stop(self) -> Result<(), BenchmarkError>;
+    async fn stop(self) -> Result<(), CommandError>;
 }

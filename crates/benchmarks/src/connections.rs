@@ -5,7 +5,8 @@ use super::{
     in_process_workers::InProcessWorkers,
     round_measurements::{self, RoundMeasurements},
 };
-use crate::{BenchmarkError, Cluster, FailureKind, process};
+use crate::{Cluster, process};
+use causes::{CommandError, FailureCode};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
@@ -53,7 +54,7 @@ pub struct ConnectionReport {
 }
 
 /// Connects the workers, leaves them idle, and then trains with all of them.
-pub async fn measure<C: Cluster>(options: &ConnectionOptions) -> Result<ConnectionReport, BenchmarkError> {
+pub async fn measure<C: Cluster>(options: &ConnectionOptions) -> Result<ConnectionReport, CommandError> {
     round_measurements::check_file_limit::<C>(options.workers)?;
     let folder = round_measurements::temporary_folder()?;
     let plan = round_measurements::plan(&folder, options.tls);
@@ -72,11 +73,10 @@ async fn measure_cluster(
     options: &ConnectionOptions,
     fleet: &mut impl Cluster,
     worker_pool: &mut InProcessWorkers,
-) -> Result<ConnectionReport, BenchmarkError> {
-    let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator has exited"))?;
-    let resident =
-        || process::resident_memory(id).ok_or_else(|| BenchmarkError::internal("cannot read /proc"));
-    let cpu = || process::cpu_seconds(id).ok_or_else(|| BenchmarkError::internal("cannot read /proc"));
+) -> Result<ConnectionReport, CommandError> {
+    let id = fleet.ids().0.ok_or_else(|| CommandError::internal("the coordinator has exited"))?;
+    let resident = || process::resident_memory(id).ok_or_else(|| CommandError::internal("cannot read /proc"));
+    let cpu = || process::cpu_seconds(id).ok_or_else(|| CommandError::internal("cannot read /proc"));
     // The baseline includes the operator's connection.
     fleet.connected_workers().await?;
     sleep(SETTLE).await;
@@ -108,7 +108,7 @@ async fn measure_cluster(
     Ok(measured)
 }
 
-async fn all_connected(fleet: &mut impl Cluster, wanted: usize) -> Result<(), BenchmarkError> {
+async fn all_connected(fleet: &mut impl Cluster, wanted: usize) -> Result<(), CommandError> {
     let wait = async {
         loop {
             let connected = fleet.connected_workers().await?;
@@ -119,8 +119,8 @@ async fn all_connected(fleet: &mut impl Cluster, wanted: usize) -> Result<(), Be
         }
     };
     let late = |_| {
-        BenchmarkError::new(
-            FailureKind::Failed,
+        CommandError::new(
+            FailureCode::Failed,
             format!("not all workers connected within {} s", CONNECT.as_secs()),
         )
     };

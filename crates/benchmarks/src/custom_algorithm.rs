@@ -1,8 +1,9 @@
 //! Compares the server step of a formula-based custom algorithm with that of a built-in algorithm. The two
 //! are timed alternately on the same input.
 
-use crate::{BenchmarkError, FailureKind, process};
+use crate::process;
 use algorithms::{Algorithm, Params, RoundMetadata, Vectors, custom, initial_server_state};
+use causes::{CommandError, FailureCode};
 use page::table;
 use serde_json::json;
 use std::{sync::Arc, time::Instant};
@@ -11,11 +12,11 @@ use std::{sync::Arc, time::Instant};
 const VECTORS: u64 = 16;
 
 /// Fails if vectors of `size` parameters would not fit into the available memory.
-pub fn check_memory(size: u64) -> Result<(), BenchmarkError> {
+pub fn check_memory(size: u64) -> Result<(), CommandError> {
     let needed = size * 4 * VECTORS;
     if process::available_memory().is_some_and(|free| needed > free / 10 * 9) {
         let message = format!("{size} parameters need about {}: choose fewer", table::bytes(needed));
-        return Err(BenchmarkError::new(FailureKind::Failed, message));
+        return Err(CommandError::new(FailureCode::Failed, message));
     }
     Ok(())
 }
@@ -26,7 +27,7 @@ pub fn measure(
     against: &str,
     size: u64,
     repeats: u16,
-) -> Result<[f64; 2], BenchmarkError> {
+) -> Result<[f64; 2], CommandError> {
     let params: Params = [("program".to_owned(), json!(program))].into_iter().collect();
     let mut both =
         [TimedServer::new(custom::NAME, &params, size)?, TimedServer::new(against, &Params::new(), size)?];
@@ -46,8 +47,8 @@ struct TimedServer {
 }
 
 impl TimedServer {
-    fn new(kind: &str, params: &Params, size: u64) -> Result<Self, BenchmarkError> {
-        let algorithm = algorithms::make(kind, params).map_err(BenchmarkError::usage)?;
+    fn new(kind: &str, params: &Params, size: u64) -> Result<Self, CommandError> {
+        let algorithm = algorithms::make(kind, params).map_err(CommandError::usage)?;
         let size = size as usize;
         let vectors = initial_server_state(algorithm.as_ref(), Arc::new(vec![0.5; size]));
         let shapes = algorithm.upload(size);

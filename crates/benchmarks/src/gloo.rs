@@ -1,6 +1,7 @@
 //! Measures the simplest alternative to a round: a broadcast and a reduce with `torch.distributed` over gloo.
 
-use crate::{BenchmarkError, FailureKind, python::PythonEnvironment, round::RoundCase};
+use crate::{python::PythonEnvironment, round::RoundCase};
+use causes::{CommandError, FailureCode};
 use std::path::Path;
 
 /// A Python interpreter that can run the gloo baseline.
@@ -9,14 +10,14 @@ pub struct GlooBaseline(PythonEnvironment);
 
 impl GlooBaseline {
     /// Checks that the interpreter has PyTorch.
-    pub fn new(python: &Path) -> Result<Self, BenchmarkError> {
+    pub fn new(python: &Path) -> Result<Self, CommandError> {
         PythonEnvironment::new(python).map(Self)
     }
 
     /// Returns the median seconds of a round. The baseline uses neither compression nor TLS.
-    pub(crate) async fn measure(&self, case: &RoundCase) -> Result<f64, BenchmarkError> {
+    pub(crate) async fn measure(&self, case: &RoundCase) -> Result<f64, CommandError> {
         let failed =
-            |why: &str| BenchmarkError::new(FailureKind::Failed, format!("the gloo baseline failed: {why}"));
+            |why: &str| CommandError::new(FailureCode::Failed, format!("the gloo baseline failed: {why}"));
         let mut command = tokio::process::Command::from(self.0.command("gloo_round.py", 1));
         command.args([case.workers.into(), case.parameters, case.rounds].map(|number| number.to_string()));
         let output = command.kill_on_drop(true).output().await.map_err(|error| failed(&error.to_string()))?;

@@ -3,7 +3,7 @@
 //! Real peers connect over TLS and use the `flat` model. The first two rounds are excluded, because they open
 //! connections and touch memory for the first time.
 
-use crate::BenchmarkError;
+use causes::CommandError;
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -39,9 +39,9 @@ pub struct PeerMeasurements {
 pub async fn measure(
     options: &GossipOptions,
     parameters: u64,
-    run_peers: impl AsyncFnOnce(&Path, String) -> Result<PeerMeasurements, BenchmarkError>,
-) -> Result<Value, BenchmarkError> {
-    let folder = tempfile::tempdir().map_err(BenchmarkError::internal)?;
+    run_peers: impl AsyncFnOnce(&Path, String) -> Result<PeerMeasurements, CommandError>,
+) -> Result<Value, CommandError> {
+    let folder = tempfile::tempdir().map_err(CommandError::internal)?;
     let peers = usize::from(options.peers);
     let rounds = options.rounds + WARM_UP_ROUNDS;
     // Set the retry interval high enough that a share is not resent while it is in transit or being stored.
@@ -53,8 +53,8 @@ pub async fn measure(
          [topology]\nkind = \"{}\"\nnodes = {peers}\nretry_ms = {retry}\n",
         options.algorithm, options.topology
     );
-    let spec = spec::RunSpec::from_toml(&run).map_err(BenchmarkError::usage)?;
-    let report = spec.mixing().map_err(BenchmarkError::usage)?.report(rounds);
+    let spec = spec::RunSpec::from_toml(&run).map_err(CommandError::usage)?;
+    let report = spec.mixing().map_err(CommandError::usage)?.report(rounds);
     let PeerMeasurements { cpu_seconds: spent, peak_bytes: peak, metrics: lines } =
         run_peers(folder.path(), run).await?;
     let sorted = |key: &str| {

@@ -3,7 +3,8 @@
 //! Each worker has its own connections, session, client state and TLS certificate. With one process per
 //! worker, a large benchmark would measure the machine instead of the coordinator.
 
-use crate::{BenchmarkError, ClusterPlan, FailureKind};
+use crate::ClusterPlan;
+use causes::{CommandError, FailureCode};
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
 use site::WorkerError;
 use std::{
@@ -31,27 +32,27 @@ pub(crate) struct InProcessWorkers {
 
 impl InProcessWorkers {
     /// Creates an empty set of workers for the coordinator at `url`.
-    pub(crate) fn new(plan: &ClusterPlan, url: &str) -> Result<Self, BenchmarkError> {
+    pub(crate) fn new(plan: &ClusterPlan, url: &str) -> Result<Self, CommandError> {
         let authority =
             plan.tls.then(|| CertificateAuthority::load(&plan.folder.join("ca").join("authority.pem")));
         Ok(Self {
             url: url.to_owned(),
             folder: plan.folder.join("crowd"),
-            authority: authority.transpose().map_err(BenchmarkError::internal)?,
+            authority: authority.transpose().map_err(CommandError::internal)?,
             tasks: JoinSet::new(),
             members: BTreeMap::new(),
         })
     }
 
     /// Starts a worker. Reusing a name restarts that worker with its stored state.
-    pub(crate) fn add(&mut self, name: &str) -> Result<(), BenchmarkError> {
+    pub(crate) fn add(&mut self, name: &str) -> Result<(), CommandError> {
         let url = self.url.clone();
         self.add_to(name, &url)
     }
 
     /// Starts a worker that connects to the coordinator or relay at `url`.
-    pub(crate) fn add_to(&mut self, name: &str, url: &str) -> Result<(), BenchmarkError> {
-        let parsed = name.parse().map_err(BenchmarkError::internal)?;
+    pub(crate) fn add_to(&mut self, name: &str, url: &str) -> Result<(), CommandError> {
+        let parsed = name.parse().map_err(CommandError::internal)?;
         let config = site::Config {
             coordinator: url.to_owned(),
             state_dir: self.folder.join(name),
@@ -60,11 +61,11 @@ impl InProcessWorkers {
         };
         if let Some(authority) = &self.authority {
             let file = config.identity_file();
-            std::fs::create_dir_all(&config.state_dir).map_err(BenchmarkError::internal)?;
+            std::fs::create_dir_all(&config.state_dir).map_err(CommandError::internal)?;
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
             let validity = ValidityPeriod::lasting(now, CERTIFICATE_S);
             let bundle = IdentityBundle::issue(authority, Role::Worker, name, &[], validity);
-            bundle.map_err(BenchmarkError::internal)?.save(&file).map_err(BenchmarkError::internal)?;
+            bundle.map_err(CommandError::internal)?.save(&file).map_err(CommandError::internal)?;
         }
         let stop = CancellationToken::new();
         let who = name.to_owned();
@@ -89,18 +90,18 @@ impl InProcessWorkers {
     }
 
     /// Waits until a worker exits unexpectedly, and returns the error.
-    pub(crate) async fn wait_for_failure(&mut self) -> BenchmarkError {
+    pub(crate) async fn wait_for_failure(&mut self) -> CommandError {
         loop {
             match self.tasks.join_next().await {
                 Some(Ok((name, result))) if self.members.contains_key(&name) => {
                     let why =
                         result.err().map_or_else(|| "no error was reported".to_owned(), |e| e.to_string());
-                    return BenchmarkError::new(
-                        FailureKind::Failed,
+                    return CommandError::new(
+                        FailureCode::Failed,
                         format!("{name} exited unexpectedly: {why}"),
                     );
                 }
-                Some(Err(error)) if error.is_panic() => return BenchmarkError::internal(error),
+                Some(Err(error)) if error.is_panic() => return CommandError::internal(error),
                 Some(_) => {}
                 None => return std::future::pending().await,
             }
@@ -108,11 +109,11 @@ impl InProcessWorkers {
     }
 
     /// Shuts down all workers gracefully and waits for them to exit.
-    pub(crate) async fn shut_down(mut self) -> Result<(), BenchmarkError> {
+    pub(crate) async fn shut_down(mut self) -> Result<(), CommandError> {
         self.members.values().for_each(|(stop, _)| stop.cancel());
         let all = async { while self.tasks.join_next().await.is_some() {} };
         tokio::time::timeout(LEAVE, all).await.map_err(|_| {
-            BenchmarkError::internal(format!("not all workers shut down within {} s", LEAVE.as_secs()))
+            CommandError::internal(format!("not all workers shut down within {} s", LEAVE.as_secs()))
         })
     }
 }

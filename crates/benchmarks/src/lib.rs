@@ -3,11 +3,12 @@
 //! The crate neither parses arguments nor prints. Functions take option structs and return their measurements. Benchmarks
 //! that need a coordinator process start it through the [`Cluster`] trait, which the command line implements.
 
+use causes::CommandError;
+
 pub mod aggregate;
 mod cluster;
 pub mod connections;
 pub mod custom_algorithm;
-mod error;
 pub mod gloo;
 pub mod gossip;
 mod in_process_workers;
@@ -27,9 +28,8 @@ pub mod soak;
 pub mod train;
 
 pub use cluster::{Cluster, ClusterPlan};
-pub use error::{BenchmarkError, FailureKind};
 pub use round_measurements::RoundMeasurements;
 pub use size::{ModelSize, parse_small_size};
 
 /// Callback that receives each result as soon as it is available. An error stops the benchmark.
-pub type OnResult<'a, T> = &'a mut dyn FnMut(T) -> Result<(), BenchmarkError>;
+pub type OnResult<'a, T> = &'a mut dyn FnMut(T) -> Result<(), CommandError>;

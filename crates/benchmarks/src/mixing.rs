@@ -4,7 +4,8 @@
 //! compared with plain copies of the vectors that are sent. Mixing costs at least three such copies: each
 //! share is read and written twice, and its source and destination vectors are read and written too.
 
-use crate::{BenchmarkError, ModelSize};
+use crate::ModelSize;
+use causes::CommandError;
 use gossip::{
     kernel::Slices,
     machine::{Envelope, Member, Membership, PeerAction, PeerEvent, PeerMachine},
@@ -30,7 +31,7 @@ pub struct MixingOptions {
 }
 
 /// Measures one number of peers and returns the result as a JSON object.
-pub fn measure(options: &MixingOptions, peers: u16) -> Result<Value, BenchmarkError> {
+pub fn measure(options: &MixingOptions, peers: u16) -> Result<Value, CommandError> {
     let run = format!(
         "name='bench'\nmode='decentralised'\nrounds={}\n[model]\nkind='flat'\nparameters={}\n[data]\nname='none'\n\
          [algorithm]\nkind='{}'\n[topology]\nkind='{}'\nnodes={peers}\n",
@@ -39,9 +40,9 @@ pub fn measure(options: &MixingOptions, peers: u16) -> Result<Value, BenchmarkEr
         options.algorithm,
         options.topology
     );
-    let mixing = RunSpec::from_toml(&run).and_then(|spec| spec.mixing()).map_err(BenchmarkError::usage)?;
+    let mixing = RunSpec::from_toml(&run).and_then(|spec| spec.mixing()).map_err(CommandError::usage)?;
     if mixing.compressor.is_some() {
-        return Err(BenchmarkError::usage(format!(
+        return Err(CommandError::usage(format!(
             "--algorithm {}: this benchmark does not cover compression; use `bench gossip`",
             options.algorithm
         )));
@@ -78,18 +79,18 @@ struct Network {
 }
 
 impl Network {
-    fn new(mixing: &MixingSpec, length: usize) -> Result<Self, BenchmarkError> {
+    fn new(mixing: &MixingSpec, length: usize) -> Result<Self, CommandError> {
         let members = Membership::new((0..mixing.nodes as u64).map(|id| Member { id, incarnation: 0 }));
         let node = |member: Member| {
             let model: Vec<f32> = (0..length).map(|k| ((k as u64 + member.id) % 113) as f32 * 0.01).collect();
             PeerMachine::begin(mixing.config.clone(), member, members.clone(), 0, model)
         };
         let nodes: Result<Vec<_>, _> = members.live().into_iter().map(node).collect();
-        Ok(Self { nodes: nodes.map_err(BenchmarkError::internal)?, mail: VecDeque::new(), sent: 0 })
+        Ok(Self { nodes: nodes.map_err(CommandError::internal)?, mail: VecDeque::new(), sent: 0 })
     }
 
     /// Runs one round. Returns the seconds spent in the state machines and the number of vector bytes sent.
-    fn round(&mut self, round: u64) -> Result<(f64, u64), BenchmarkError> {
+    fn round(&mut self, round: u64) -> Result<(f64, u64), CommandError> {
         self.sent = 0;
         let mut spent = 0.0;
         for id in 0..self.nodes.len() {
@@ -104,7 +105,7 @@ impl Network {
         if self.nodes.iter().all(|node| node.round() == round + 1) {
             Ok((spent, self.sent))
         } else {
-            Err(BenchmarkError::internal("the round did not finish although no message was lost"))
+            Err(CommandError::internal("the round did not finish although no message was lost"))
         }
     }
 

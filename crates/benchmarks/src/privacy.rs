@@ -1,7 +1,8 @@
 //! Measures the time cost of differential privacy: a DP-SGD step compared with a plain step on the same
 //! records, and the noise that the coordinator adds to a sum.
 
-use crate::{BenchmarkError, FailureKind, ModelSize, process};
+use crate::{ModelSize, process};
+use causes::{CommandError, FailureCode};
 use data::{DataSource, Split};
 use engine::Model;
 use page::table;
@@ -67,44 +68,43 @@ pub fn measure_step(
     name: &str,
     batch: usize,
     options: &PrivacyOptions,
-) -> Result<PrivateStepReport, BenchmarkError> {
+) -> Result<PrivateStepReport, CommandError> {
     let text = format!(
         "name='bench'\nrounds=1\nmodel={{kind='{name}'}}\ndata={{name='digits'}}\nlocal={{steps=1}}\n[privacy]\n\
          unit='record'\nadjacency='zero_out'\nmechanism='dp_sgd'\nclip_norm=1.0\nnoise_multiplier=1.0\ndelta=1e-5\n\
          sampling={{kind='everyone'}}\n"
     );
-    let unknown = |_| BenchmarkError::usage(format!("--models {name}: expected linear, mlp, lenet or cnn"));
+    let unknown = |_| CommandError::usage(format!("--models {name}: expected linear, mlp, lenet or cnn"));
     let spec = RunSpec::from_toml(&text).map_err(unknown)?;
-    let algorithm = spec.make_algorithm().map_err(BenchmarkError::usage)?;
+    let algorithm = spec.make_algorithm().map_err(CommandError::usage)?;
     let data = DataSource::Digits { train: batch.max(10), test: 10, seed: 0 };
-    let data = data.load(Split::Train, 80).map_err(BenchmarkError::internal)?;
+    let data = data.load(Split::Train, 80).map_err(CommandError::internal)?;
     let data = data.subset(&(0..batch).collect::<Vec<_>>());
-    let model = Model::new(&spec.model, data.info()).map_err(BenchmarkError::usage)?;
+    let model = Model::new(&spec.model, data.info()).map_err(CommandError::usage)?;
     let model = model.with_threads(options.threads.into());
     let plan =
-        PrivacyPlan::for_run(&spec, algorithm.as_ref(), model.parameters()).map_err(BenchmarkError::usage)?;
+        PrivacyPlan::for_run(&spec, algorithm.as_ref(), model.parameters()).map_err(CommandError::usage)?;
     let plan =
-        plan.map(Arc::new).ok_or_else(|| BenchmarkError::internal("the run has no privacy guarantee"))?;
+        plan.map(Arc::new).ok_or_else(|| CommandError::internal("the run has no privacy guarantee"))?;
     let w = model.initial_weights(0);
     let mut grad = vec![0.0; model.parameters()];
     let mut plain_grad = grad.clone();
     let parameters = grad.len();
     let all: Vec<usize> = (0..batch).collect();
-    let secret = LocalNoise::new(Arc::clone(&plan), generate_key().map_err(BenchmarkError::internal)?);
-    let mut steps = NoisySteps::new(&secret, &model, &data).map_err(BenchmarkError::internal)?;
+    let secret = LocalNoise::new(Arc::clone(&plan), generate_key().map_err(CommandError::internal)?);
+    let mut steps = NoisySteps::new(&secret, &model, &data).map_err(CommandError::internal)?;
     let numbers = plan.numbers();
-    let variance = numbers.grid.variance(numbers.update_noise).map_err(BenchmarkError::internal)?;
-    let sampler = GaussianSampler32::new(variance).ok_or_else(|| {
-        BenchmarkError::internal("the noise variance is not supported by the DP-SGD sampler")
-    })?;
-    let key = generate_key().map_err(BenchmarkError::internal)?;
+    let variance = numbers.grid.variance(numbers.update_noise).map_err(CommandError::internal)?;
+    let sampler = GaussianSampler32::new(variance)
+        .ok_or_else(|| CommandError::internal("the noise variance is not supported by the DP-SGD sampler"))?;
+    let key = generate_key().map_err(CommandError::internal)?;
     let mut number = 0;
-    let mut kinds: [&mut dyn FnMut() -> Result<(), BenchmarkError>; 3] = [
+    let mut kinds: [&mut dyn FnMut() -> Result<(), CommandError>; 3] = [
         &mut || {
             let done = model.gradient(&w, &data.batch(&all, None), &mut plain_grad);
-            done.map(drop).map_err(BenchmarkError::internal)
+            done.map(drop).map_err(CommandError::internal)
         },
-        &mut || steps.gradient(&w, &mut grad).map_err(BenchmarkError::internal),
+        &mut || steps.gradient(&w, &mut grad).map_err(CommandError::internal),
         &mut || {
             number += 1;
             draw(&sampler, &key.release(number), parameters);
@@ -173,20 +173,20 @@ pub struct NoiseReport {
 }
 
 /// Times the noise that a coordinator adds to a sum.
-pub fn measure_noise(options: &PrivacyOptions) -> Result<NoiseReport, BenchmarkError> {
+pub fn measure_noise(options: &PrivacyOptions) -> Result<NoiseReport, CommandError> {
     let size = options.parameters.get() as usize;
     let needed = size as u64 * 8;
     if process::available_memory().is_some_and(|available| needed > available / 10 * 9) {
         let message = format!("{size} parameters need about {}: choose fewer", table::bytes(needed));
-        return Err(BenchmarkError::new(FailureKind::Failed, message));
+        return Err(CommandError::new(FailureCode::Failed, message));
     }
-    let length = NonZeroU64::new(size as u64).ok_or_else(|| BenchmarkError::usage("no parameters"))?;
-    let norm = ClipNorm::new(1.0).map_err(BenchmarkError::internal)?;
-    let grid = QuantisationGrid::new(norm, length).map_err(BenchmarkError::internal)?;
+    let length = NonZeroU64::new(size as u64).ok_or_else(|| CommandError::usage("no parameters"))?;
+    let norm = ClipNorm::new(1.0).map_err(CommandError::internal)?;
+    let grid = QuantisationGrid::new(norm, length).map_err(CommandError::internal)?;
     let variance =
-        NoiseMultiplier::new(1.0).and_then(|z| grid.variance(z)).map_err(BenchmarkError::internal)?;
-    let sampler = GaussianSampler::new(GaussianKind::Rounded, variance).map_err(BenchmarkError::internal)?;
-    let key: NoiseKey = generate_key().map_err(BenchmarkError::internal)?;
+        NoiseMultiplier::new(1.0).and_then(|z| grid.variance(z)).map_err(CommandError::internal)?;
+    let sampler = GaussianSampler::new(GaussianKind::Rounded, variance).map_err(CommandError::internal)?;
+    let key: NoiseKey = generate_key().map_err(CommandError::internal)?;
     let mut sum = vec![1_i64; size];
     let pass = timed(|| sum.par_chunks_mut(SHARD).for_each(|sum| sum.iter_mut().for_each(|x| *x += 1))).0;
     let seconds = timed(|| add(&sampler, &key.release(0), &mut sum)).0;

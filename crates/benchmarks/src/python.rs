@@ -1,6 +1,6 @@
 //! Runs the embedded PyTorch scripts with which benchmarks are compared.
 
-use crate::{BenchmarkError, FailureKind};
+use causes::{CommandError, FailureCode};
 use std::{
     path::{Path, PathBuf},
     process::Command,
@@ -22,19 +22,19 @@ pub(crate) struct PythonEnvironment {
 
 impl PythonEnvironment {
     /// Checks that PyTorch can be imported, so that the benchmark fails early, and writes the scripts.
-    pub(crate) fn new(program: &Path) -> Result<Self, BenchmarkError> {
+    pub(crate) fn new(program: &Path) -> Result<Self, CommandError> {
         let found = Command::new(program).args(["-c", "import torch"]).output().map_err(|error| {
-            BenchmarkError::new(FailureKind::NotFound, format!("cannot start {}: {error}", program.display()))
+            CommandError::new(FailureCode::NotFound, format!("cannot start {}: {error}", program.display()))
         })?;
         if !found.status.success() {
             let text = format!(
                 "{} cannot import torch; `pip install torch`, or name another one with --python",
                 program.display()
             );
-            return Err(BenchmarkError::new(FailureKind::NotFound, text));
+            return Err(CommandError::new(FailureCode::NotFound, text));
         }
         let cannot = |error: std::io::Error| {
-            BenchmarkError::new(FailureKind::Create, format!("cannot write the scripts: {error}"))
+            CommandError::new(FailureCode::Create, format!("cannot write the scripts: {error}"))
         };
         let scripts = tempfile::tempdir().map_err(cannot)?;
         for (name, text) in SCRIPTS {

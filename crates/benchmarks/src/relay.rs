@@ -7,7 +7,8 @@ use super::{
     in_process_workers::InProcessWorkers,
     round_measurements::{self, RoundMeasurements},
 };
-use crate::{BenchmarkError, Cluster};
+use crate::Cluster;
+use causes::CommandError;
 
 /// Size of the relay benchmark.
 #[derive(Debug, Clone)]
@@ -32,7 +33,7 @@ pub struct RelayReport {
 }
 
 /// Trains the same run with and without relays. Fails if the models differ.
-pub async fn measure<C: Cluster>(options: &RelayOptions) -> Result<RelayReport, BenchmarkError> {
+pub async fn measure<C: Cluster>(options: &RelayOptions) -> Result<RelayReport, CommandError> {
     round_measurements::check_file_limit::<C>(options.regions * options.workers)?;
     let flat = Box::pin(C::interruptible(federation::<C>(options, false))).await?;
     let relayed = Box::pin(C::interruptible(federation::<C>(options, true))).await?;
@@ -40,7 +41,7 @@ pub async fn measure<C: Cluster>(options: &RelayOptions) -> Result<RelayReport, 
         rounds.metrics.iter().map(|round| round.model_digest).collect()
     };
     if digests(&flat) != digests(&relayed) {
-        return Err(BenchmarkError::internal(
+        return Err(CommandError::internal(
             "the models with and without relays differ: please report this bug",
         ));
     }
@@ -51,7 +52,7 @@ pub async fn measure<C: Cluster>(options: &RelayOptions) -> Result<RelayReport, 
 async fn federation<C: Cluster>(
     options: &RelayOptions,
     is_relayed: bool,
-) -> Result<RoundMeasurements, BenchmarkError> {
+) -> Result<RoundMeasurements, CommandError> {
     let folder = round_measurements::temporary_folder()?;
     let plan = round_measurements::plan(&folder, false);
     let mut fleet = C::start(&plan).await?;

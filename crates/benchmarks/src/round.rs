@@ -5,8 +5,9 @@
 //! time. The machine's lower bound is measured before and after, while the processes are not running.
 
 use super::lower_bound::RoundLowerBound;
-use crate::{BenchmarkError, Cluster, ClusterPlan, FailureKind, gloo::GlooBaseline, process};
+use crate::{Cluster, ClusterPlan, gloo::GlooBaseline, process};
 use algorithms::compress::DownloadFormat;
+use causes::{CommandError, FailureCode};
 use data::DataSource;
 use page::table;
 use proto::event::RoundMetrics;
@@ -59,13 +60,13 @@ fn memory(workers: u16, parameters: u64) -> u64 {
 }
 
 /// Fails if the processes would need more than 90 % of the `available` bytes of memory.
-pub fn check_memory(workers: u16, parameters: u64, available: u64) -> Result<(), BenchmarkError> {
+pub fn check_memory(workers: u16, parameters: u64, available: u64) -> Result<(), CommandError> {
     let needed = memory(workers, parameters);
     if needed <= available / 10 * 9 {
         return Ok(());
     }
-    Err(BenchmarkError::new(
-        FailureKind::Failed,
+    Err(CommandError::new(
+        FailureCode::Failed,
         format!(
             "{workers} workers with {parameters} parameters need about {}, but only {} of memory are available: \
              choose fewer --workers or smaller --parameters",
@@ -93,17 +94,17 @@ pub async fn measure<C: Cluster>(
     case: &RoundCase,
     gloo: Option<&GlooBaseline>,
     on_round: &dyn Fn(),
-) -> Result<RoundReport, BenchmarkError> {
+) -> Result<RoundReport, CommandError> {
     measure_on(async |plan| C::start(plan).await, case, gloo, on_round).await
 }
 
 /// Measures like [`measure`], on the cluster that `start` returns.
 pub async fn measure_on<C: Cluster>(
-    start: impl AsyncFnOnce(&ClusterPlan) -> Result<C, BenchmarkError>,
+    start: impl AsyncFnOnce(&ClusterPlan) -> Result<C, CommandError>,
     case: &RoundCase,
     gloo: Option<&GlooBaseline>,
     on_round: &dyn Fn(),
-) -> Result<RoundReport, BenchmarkError> {
+) -> Result<RoundReport, CommandError> {
     let RoundCase { workers, parameters, format, tls, .. } = *case;
     let gloo = match gloo {
         Some(gloo) => Some(C::interruptible(gloo.measure(case)).await?),
@@ -142,7 +143,7 @@ pub async fn measure_on<C: Cluster>(
     let limit = before.component_min(measure_limit(workers, parameters, folder.path()).await?);
     let mut seconds: Vec<f64> = ends.windows(2).map(|pair| (pair[1] - pair[0]).as_secs_f64()).collect();
     seconds.sort_by(f64::total_cmp);
-    let last = metrics.last().ok_or_else(|| BenchmarkError::internal("the run ended without metrics"))?;
+    let last = metrics.last().ok_or_else(|| CommandError::internal("the run ended without metrics"))?;
     let bytes_down = last.bytes_down;
     let bytes_up = last.bytes_up;
     let cpu = mean_per_round(&cpu);
@@ -166,13 +167,13 @@ async fn measure_limit(
     workers: u16,
     parameters: u64,
     folder: &Path,
-) -> Result<RoundLowerBound, BenchmarkError> {
+) -> Result<RoundLowerBound, CommandError> {
     let folder = folder.to_owned();
     let measured =
         tokio::task::spawn_blocking(move || RoundLowerBound::measure(workers, parameters, &folder)).await;
-    measured.map_err(BenchmarkError::internal)?.map_err(|error| {
-        BenchmarkError::new(
-            FailureKind::Failed,
+    measured.map_err(CommandError::internal)?.map_err(|error| {
+        CommandError::new(
+            FailureCode::Failed,
             format!("cannot measure the lower bound for this machine: {error}"),
         )
     })

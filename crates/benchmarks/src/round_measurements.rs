@@ -2,7 +2,8 @@
 //! that runs as a separate process.
 
 use super::in_process_workers::InProcessWorkers;
-use crate::{BenchmarkError, Cluster, ClusterPlan, FailureKind, process};
+use crate::{Cluster, ClusterPlan, process};
+use causes::{CommandError, FailureCode};
 use data::DataSource;
 use proto::event::RoundMetrics;
 use std::time::Duration;
@@ -24,7 +25,7 @@ pub struct RoundMeasurements {
 }
 
 /// Fails if the limit on open files is too low for `workers` workers.
-pub(super) fn check_file_limit<C: Cluster>(workers: u32) -> Result<(), BenchmarkError> {
+pub(super) fn check_file_limit<C: Cluster>(workers: u32) -> Result<(), CommandError> {
     let needed = u64::from(workers) * FILES_PER_WORKER + FILES;
     let allowed = C::raise_file_limit();
     if allowed >= needed {
@@ -34,13 +35,13 @@ pub(super) fn check_file_limit<C: Cluster>(workers: u32) -> Result<(), Benchmark
         "{workers} workers need about {needed} open files, but a process may have {allowed}: raise the hard limit \
          (`ulimit -Hn`) or choose fewer --workers"
     );
-    Err(BenchmarkError::new(FailureKind::Failed, text))
+    Err(CommandError::new(FailureCode::Failed, text))
 }
 
 /// Creates a temporary folder that is deleted on drop.
-pub(super) fn temporary_folder() -> Result<TempDir, BenchmarkError> {
+pub(super) fn temporary_folder() -> Result<TempDir, CommandError> {
     let folder = tempfile::Builder::new().prefix("starling-bench-").tempdir();
-    folder.map_err(|error| BenchmarkError::new(FailureKind::Create, format!("temporary folder: {error}")))
+    folder.map_err(|error| CommandError::new(FailureCode::Create, format!("temporary folder: {error}")))
 }
 
 /// Returns a plan for a coordinator with no worker processes.
@@ -67,8 +68,8 @@ impl RoundMeasurements {
         fleet: &mut impl Cluster,
         worker_pool: &mut InProcessWorkers,
         spec: String,
-    ) -> Result<Self, BenchmarkError> {
-        let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator has exited"))?;
+    ) -> Result<Self, CommandError> {
+        let id = fleet.ids().0.ok_or_else(|| CommandError::internal("the coordinator has exited"))?;
         let submitted = fleet.submit(spec).await?;
         let mut rounds = Self::default();
         let each = |metrics: &RoundMetrics| {

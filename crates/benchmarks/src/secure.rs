@@ -3,12 +3,13 @@
 //! Simulated workers mask, vote and reveal shares using the production code. The workers and the coordinator
 //! all run on one thread of this process.
 
-use crate::{BenchmarkError, FailureKind, ModelSize, OnResult, process};
+use crate::{ModelSize, OnResult, process};
 use algorithms::{
     Vectors,
     fold::{Accumulator, Fold, Scale, UploadMetadata, Weighting, accumulators_of, drain_into},
     ring::{self, IntegerEncoding, NarrowBounds, RingVector},
 };
+use causes::{CommandError, FailureCode};
 use coordinator::MaskedUploads;
 use masks::{
     FederationSecret, KeyAnnouncement, MaskKey, MaskingGroup, Masks, Participant, RoundParameters,
@@ -52,19 +53,19 @@ pub enum IntegerWidth {
 }
 
 /// Measures one round for each dropout percentage, and passes each result to `on_result` as a JSON object.
-pub fn measure(options: &SecureOptions, on_result: OnResult<'_, Value>) -> Result<(), BenchmarkError> {
+pub fn measure(options: &SecureOptions, on_result: OnResult<'_, Value>) -> Result<(), CommandError> {
     let size = options.parameters.get();
     // Per parameter: the update, its integer encoding, and the sum from which the mean is computed.
     let needed = size * (4 + 8 + 8);
     if process::available_memory().is_some_and(|free| needed > free / 10 * 9) {
         let message = format!("{size} parameters need about {}: choose fewer", table::bytes(needed));
-        return Err(BenchmarkError::new(FailureKind::Failed, message));
+        return Err(CommandError::new(FailureCode::Failed, message));
     }
-    let pool = rayon::ThreadPoolBuilder::new().num_threads(1).build().map_err(BenchmarkError::internal)?;
+    let pool = rayon::ThreadPoolBuilder::new().num_threads(1).build().map_err(CommandError::internal)?;
     options.lost.iter().try_for_each(|lost| on_result(pool.install(|| measure_round(options, *lost))?))
 }
 
-fn measure_round(options: &SecureOptions, lost: u8) -> Result<Value, BenchmarkError> {
+fn measure_round(options: &SecureOptions, lost: u8) -> Result<Value, CommandError> {
     let workers = usize::from(options.workers);
     let lost = (workers * usize::from(lost)).div_ceil(100);
     let round = SimulatedRound::new(workers, lost, options.parameters.get() as usize, options.bits)?;
@@ -75,7 +76,7 @@ fn measure_round(options: &SecureOptions, lost: u8) -> Result<Value, BenchmarkEr
     };
     let (masked, found) = measured(|| round.masked())?;
     if found != expected {
-        return Err(BenchmarkError::internal(
+        return Err(CommandError::internal(
             "the mean of masked updates differs from the mean of the same updates without masks",
         ));
     }
@@ -105,8 +106,8 @@ struct RoundCost {
 type MeanDigest = blake3::Hash;
 
 fn measured(
-    round: impl FnOnce() -> Result<(RoundCost, MeanDigest), BenchmarkError>,
-) -> Result<(RoundCost, MeanDigest), BenchmarkError> {
+    round: impl FnOnce() -> Result<(RoundCost, MeanDigest), CommandError>,
+) -> Result<(RoundCost, MeanDigest), CommandError> {
     process::reset_peak_memory();
     let (cost, sum) = round()?;
     Ok((RoundCost { peak: process::peak_memory(std::process::id()), ..cost }, sum))
@@ -134,7 +135,7 @@ struct SimulatedRound {
 }
 
 impl SimulatedRound {
-    fn new(workers: usize, lost: usize, size: usize, bits: IntegerWidth) -> Result<Self, BenchmarkError> {
+    fn new(workers: usize, lost: usize, size: usize, bits: IntegerWidth) -> Result<Self, CommandError> {
         let weight = facts(workers).examples;
         let (width, ring) = match bits {
             IntegerWidth::Narrow => (
@@ -159,7 +160,7 @@ impl SimulatedRound {
         let members = (0..workers).map(introduce).collect();
         let mut checking = 0.0;
         let group =
-            timed(&mut checking, || MaskingGroup::new(terms, members)).map_err(BenchmarkError::internal)?;
+            timed(&mut checking, || MaskingGroup::new(terms, members)).map_err(CommandError::internal)?;
         let silent: BTreeSet<usize> = (0..lost).map(|at| at * workers / lost).collect();
         let present = (0..workers).filter(|index| !silent.contains(index)).collect();
         let update = (0..size).map(|at| (at % 1_013) as f32 * 1e-4 - 0.05).collect();
@@ -180,22 +181,22 @@ impl SimulatedRound {
     }
 
     /// Computes the unmasked mean with the coarser 32-bit encoding.
-    fn narrow_mean(&self) -> Result<MeanDigest, BenchmarkError> {
+    fn narrow_mean(&self) -> Result<MeanDigest, CommandError> {
         let mut sum = vec![0_i32; ring::encoded_length(&FOLDS, &self.shapes)];
         for index in &self.present {
             i32::combine(&mut sum, self.integers(*index)?.as_ref(), Sign::Plus);
         }
         let decoded = self.ring.decode(&FOLDS, &self.shapes, RingVector::Narrow(sum), self.present.len());
-        Ok(digest(&decoded.map_err(BenchmarkError::internal)?.0))
+        Ok(digest(&decoded.map_err(CommandError::internal)?.0))
     }
 
-    fn integers(&self, index: usize) -> Result<RingVector, BenchmarkError> {
+    fn integers(&self, index: usize) -> Result<RingVector, CommandError> {
         let words = self.ring.encode(&FOLDS, &self.shapes, &self.update, &facts(index), Some(0.5));
-        words.map_err(BenchmarkError::internal)
+        words.map_err(CommandError::internal)
     }
 
     /// Masks the updates, sums them and unmasks the sum.
-    fn masked(mut self) -> Result<(RoundCost, MeanDigest), BenchmarkError> {
+    fn masked(mut self) -> Result<(RoundCost, MeanDigest), CommandError> {
         let mut cost = RoundCost::default();
         let mut uploads = MaskedUploads::default();
         let mut records = BTreeMap::new();
@@ -209,7 +210,7 @@ impl SimulatedRound {
                 RingVector::Narrow(words) => uploads.add_parts(&self.group, name, words, &sealed),
                 RingVector::Wide(words) => uploads.add_parts(&self.group, name, words, &sealed),
             });
-            added.map_err(BenchmarkError::internal)?;
+            added.map_err(CommandError::internal)?;
         }
         cost.client = cost.client / self.present.len() as f64 + self.checking;
         // Free the update, because a real coordinator does not hold it.
@@ -220,12 +221,12 @@ impl SimulatedRound {
             coordinator::unmask(&mut sum, &masks);
             self.ring.decode(&FOLDS, &self.shapes, sum, self.present.len())
         });
-        Ok((cost, digest(&decoded.map_err(BenchmarkError::internal)?.0)))
+        Ok((cost, digest(&decoded.map_err(CommandError::internal)?.0)))
     }
 
     /// Builds a worker's upload. Returns the masked integers, the encrypted shares that follow them, and the
     /// worker's persistent record.
-    fn upload(&self, index: usize) -> Result<(RingVector, Vec<u8>, ParticipantRecord), BenchmarkError> {
+    fn upload(&self, index: usize) -> Result<(RingVector, Vec<u8>, ParticipantRecord), CommandError> {
         let mut words = self.integers(index)?;
         // A real worker computes this hash to recognise the update after a restart.
         black_box(blake3::hash(words.as_ref()));
@@ -235,7 +236,7 @@ impl SimulatedRound {
         {
             Some(ParticipantAction::Upload { masked, .. }) => *masked,
             other => {
-                return Err(BenchmarkError::internal(format!(
+                return Err(CommandError::internal(format!(
                     "expected an upload from the worker, got: {other:?}"
                 )));
             }
@@ -263,13 +264,13 @@ impl SimulatedRound {
         uploads: &MaskedUploads,
         mut records: BTreeMap<usize, ParticipantRecord>,
         cost: &mut RoundCost,
-    ) -> Result<Masks, BenchmarkError> {
+    ) -> Result<Masks, CommandError> {
         let salts = uploads.salts();
         let parts = uploads.parts(&self.group);
         let begin = || UnmaskingPhase::new(self.group.clone(), uploads.receipts().clone()).map_err(too_few);
         let closing = timed(&mut cost.coordinator, || {
             let misfit = uploads.find_mask_mismatch(&self.group);
-            misfit.map_or_else(begin, |misfit| Err(BenchmarkError::internal(misfit.reason)))
+            misfit.map_or_else(begin, |misfit| Err(CommandError::internal(misfit.reason)))
         });
         let mut closing = closing?;
         let helping = self.group.helper_indices();
@@ -295,7 +296,7 @@ impl SimulatedRound {
                     return Ok(masks);
                 }
                 other => {
-                    return Err(BenchmarkError::internal(format!("unmasking failed: {other:?}")));
+                    return Err(CommandError::internal(format!("unmasking failed: {other:?}")));
                 }
             };
             let record = records.entry(helping[helper]).or_default();
@@ -312,7 +313,7 @@ impl SimulatedRound {
                     News::Revealed { helper, shares }
                 }
                 other => {
-                    return Err(BenchmarkError::internal(format!(
+                    return Err(CommandError::internal(format!(
                         "expected a vote or shares from the helper, got: {other:?}"
                     )));
                 }
@@ -323,9 +324,9 @@ impl SimulatedRound {
     }
 }
 
-fn too_few(why: impl std::fmt::Display) -> BenchmarkError {
-    BenchmarkError::new(
-        FailureKind::Failed,
+fn too_few(why: impl std::fmt::Display) -> CommandError {
+    CommandError::new(
+        FailureCode::Failed,
         format!("too few workers are left, choose a smaller `--lost`: {why}"),
     )
 }

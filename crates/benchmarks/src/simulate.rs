@@ -3,7 +3,8 @@
 //! The same local training is timed with and without the simulator, alternately and on the same threads.
 //! Memory use is measured in a separate process for each number of clients.
 
-use crate::{BenchmarkError, FailureKind, process};
+use crate::process;
+use causes::{CommandError, FailureCode};
 use data::Dataset;
 use engine::Model;
 use serde_json::{Value, json};
@@ -50,7 +51,7 @@ type WallAndCpuSeconds = (f64, f64);
 
 impl SimulationOptions {
     /// Returns the run that is measured.
-    pub fn spec(&self) -> Result<RunSpec, BenchmarkError> {
+    pub fn spec(&self) -> Result<RunSpec, CommandError> {
         let name = if self.data.is_some() { "data" } else { "digits" };
         let Self { rounds, fraction, epochs, batch, algorithm, .. } = self;
         RunSpec::from_toml(&format!(
@@ -58,12 +59,12 @@ impl SimulationOptions {
              partition={{kind='iid'}}\n[algorithm]\nkind='{algorithm}'\n[local]\nbatch={batch}\nlr=0.05\n\
              epochs={epochs}\n[cohort]\nfraction={fraction:?}\n[evaluation]\nevery=0\n"
         ))
-        .map_err(BenchmarkError::usage)
+        .map_err(CommandError::usage)
     }
 }
 
 /// Measures the simulator on the examples in `train`, and returns the result as a JSON object.
-pub fn measure(options: &SimulationOptions, train: &Dataset) -> Result<Value, BenchmarkError> {
+pub fn measure(options: &SimulationOptions, train: &Dataset) -> Result<Value, CommandError> {
     let cores = || std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let threads = if options.threads == 0 { cores() } else { options.threads };
     let spec = options.spec()?;
@@ -102,8 +103,8 @@ fn simulated(
     spec: &RunSpec,
     train: &Dataset,
     threads: usize,
-) -> Result<(WallAndCpuSeconds, Vec<Vec<String>>), BenchmarkError> {
-    let folder = tempfile::tempdir().map_err(BenchmarkError::internal)?;
+) -> Result<(WallAndCpuSeconds, Vec<Vec<String>>), CommandError> {
+    let folder = tempfile::tempdir().map_err(CommandError::internal)?;
     let setup = SimulationSetup {
         spec: spec.clone(),
         clients: options.clients as usize,
@@ -131,10 +132,10 @@ fn simulated(
         SimulationEvent::Event(proto::event::RunEvent::RoundCommitted { .. }) => ended = Some(now()),
         _ => {}
     })
-    .map_err(BenchmarkError::internal)?;
+    .map_err(CommandError::internal)?;
     let cost =
         started.zip(ended).map(|(from, to)| (to.0.saturating_sub(from.0).as_secs_f64(), to.1 - from.1));
-    Ok((cost.ok_or_else(|| BenchmarkError::internal("no round was committed"))?, cohorts))
+    Ok((cost.ok_or_else(|| CommandError::internal("no round was committed"))?, cohorts))
 }
 
 /// Returns the time elapsed since the first call, and the CPU seconds used by this process.
@@ -154,11 +155,11 @@ fn time_baseline(
     train: &Dataset,
     cohorts: &[Vec<String>],
     threads: usize,
-) -> Result<WallAndCpuSeconds, BenchmarkError> {
+) -> Result<WallAndCpuSeconds, CommandError> {
     let division = spec.data.partition.clone().unwrap_or(spec::PartitionSpec::Iid {});
     let shares = ClientShards::divide(train, &division, options.clients as usize, spec.seed)
-        .map_err(BenchmarkError::internal)?;
-    let model = Model::new(&spec.model, train.info()).map_err(BenchmarkError::internal)?;
+        .map_err(CommandError::internal)?;
+    let model = Model::new(&spec.model, train.info()).map_err(CommandError::internal)?;
     let spec = Arc::new(spec.clone());
     let mut w = Arc::new(model.initial_weights(spec.seed));
     let number = |name: &String| name.strip_prefix(training::CLIENT)?.parse::<usize>().ok()?.checked_sub(1);
@@ -170,7 +171,7 @@ fn time_baseline(
             let work = LocalWork { spec: &spec, model: &model, examples: &examples, w: &w };
             train_locally(&work, clients[at], round as u64).map(|result| (at == 0).then_some(result.run.end))
         });
-        let ends: Vec<_> = runs.into_iter().collect::<Result<_, _>>().map_err(BenchmarkError::internal)?;
+        let ends: Vec<_> = runs.into_iter().collect::<Result<_, _>>().map_err(CommandError::internal)?;
         w = ends.into_iter().flatten().next().map_or(w, Arc::new);
     }
     let ended = now();
@@ -179,17 +180,17 @@ fn time_baseline(
 
 /// Measures the peak memory of a simulation with `clients` clients in a subprocess. The cohort size stays
 /// fixed.
-fn peak(options: &SimulationOptions, clients: u32) -> Result<Value, BenchmarkError> {
-    let folder = tempfile::tempdir().map_err(BenchmarkError::internal)?;
+fn peak(options: &SimulationOptions, clients: u32) -> Result<Value, CommandError> {
+    let folder = tempfile::tempdir().map_err(CommandError::internal)?;
     let file = folder.path().join("run.toml");
     let mut spec = options.spec()?;
     spec.cohort.fraction = None;
     spec.cohort.size = Some((f64::from(options.clients) * options.fraction).round().max(1.0) as usize);
-    let text = toml::to_string(&spec).map_err(BenchmarkError::internal)?;
+    let text = toml::to_string(&spec).map_err(CommandError::internal)?;
     std::fs::write(&file, text).map_err(|error| {
-        BenchmarkError::new(FailureKind::Create, format!("cannot write {}: {error}", file.display()))
+        CommandError::new(FailureCode::Create, format!("cannot write {}: {error}", file.display()))
     })?;
-    let program = std::env::current_exe().map_err(BenchmarkError::internal)?;
+    let program = std::env::current_exe().map_err(CommandError::internal)?;
     let mut command = Command::new(program);
     command.arg("simulate").arg(&file).args(["--json", "--clients", &clients.to_string()]);
     command.args(["--examples", &DIGITS.to_string(), "--threads", &options.threads.to_string()]);
@@ -197,11 +198,11 @@ fn peak(options: &SimulationOptions, clients: u32) -> Result<Value, BenchmarkErr
     if let Some(data) = &options.data {
         command.arg("--data").arg(data);
     }
-    let done = command.output().map_err(BenchmarkError::internal)?;
+    let done = command.output().map_err(CommandError::internal)?;
     if !done.status.success() {
         let text = String::from_utf8_lossy(&done.stderr).into_owned();
-        return Err(BenchmarkError::new(FailureKind::Failed, format!("{clients} clients: {text}")));
+        return Err(CommandError::new(FailureCode::Failed, format!("{clients} clients: {text}")));
     }
-    let summary: Value = serde_json::from_slice(&done.stdout).map_err(BenchmarkError::internal)?;
+    let summary: Value = serde_json::from_slice(&done.stdout).map_err(CommandError::internal)?;
     Ok(json!({"clients": clients, "peak_bytes": summary["peak_bytes"]}))
 }

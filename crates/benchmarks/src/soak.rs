@@ -2,7 +2,8 @@
 //! files and disk use must not grow beyond what the run needs.
 
 use super::in_process_workers::InProcessWorkers;
-use crate::{BenchmarkError, Cluster, ClusterPlan, FailureKind, process};
+use crate::{Cluster, ClusterPlan, process};
+use causes::{CommandError, FailureCode};
 use data::DataSource;
 use proto::event::RoundMetrics;
 use std::{
@@ -57,11 +58,11 @@ pub struct SoakReport {
 pub async fn measure<C: Cluster>(
     options: &SoakOptions,
     on_round: &dyn Fn(u64),
-) -> Result<SoakReport, BenchmarkError> {
+) -> Result<SoakReport, CommandError> {
     C::raise_file_limit();
     let folder = tempfile::Builder::new().prefix("starling-soak-").tempdir();
     let folder = folder
-        .map_err(|error| BenchmarkError::new(FailureKind::Create, format!("temporary folder: {error}")))?;
+        .map_err(|error| CommandError::new(FailureCode::Create, format!("temporary folder: {error}")))?;
     let data = ("bench".to_owned(), DataSource::Digits { train: 10, test: 10, seed: 0 });
     let plan = ClusterPlan { folder: folder.path().to_owned(), workers: 0, data, tls: options.tls };
     let mut fleet = C::interruptible(C::start(&plan)).await?;
@@ -91,7 +92,7 @@ impl WorkerRotation {
     }
 
     /// Replaces the longest-connected worker with the longest-disconnected worker.
-    fn turn(&mut self, worker_pool: &mut InProcessWorkers) -> Result<(), BenchmarkError> {
+    fn turn(&mut self, worker_pool: &mut InProcessWorkers) -> Result<(), CommandError> {
         let (Some(leaves), Some(comes)) = (self.here.pop_front(), self.away.pop_front()) else {
             return Ok(());
         };
@@ -114,8 +115,8 @@ async fn measure_cluster(
     worker_pool: &mut InProcessWorkers,
     store: &Path,
     on_round: &dyn Fn(u64),
-) -> Result<SoakReport, BenchmarkError> {
-    let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator has exited"))?;
+) -> Result<SoakReport, CommandError> {
+    let id = fleet.ids().0.ok_or_else(|| CommandError::internal("the coordinator has exited"))?;
     let mut shift = WorkerRotation::new(options.workers);
     shift.here.iter().try_for_each(|name| worker_pool.add(name))?;
     let submitted = fleet.submit(spec(options)).await?;

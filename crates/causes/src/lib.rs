@@ -15,6 +15,7 @@
 
 mod cause;
 mod code;
+mod command;
 mod escape;
 pub mod legacy;
 mod message;
@@ -23,6 +24,7 @@ mod rows;
 
 pub use cause::Cause;
 pub use code::Code;
+pub use command::{CommandError, FailureCode};
 pub use escape::EscapeName;
 pub use message::{Message, PublicMessage};
 pub use note::{Note, Severity};

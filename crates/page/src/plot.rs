@@ -3,6 +3,7 @@
 use crate::metric_names::{SHOWN, best_metric, display_name, find_best, ranked};
 use algorithms::evaluation::{ACCURACY, LOSS, TRAIN_LOSS};
 use analyses::svg;
+use causes::{CommandError, FailureCode};
 use plotters::{coord::Shift, prelude::*};
 use proto::event::RoundMetrics;
 use serde::Serialize;
@@ -279,6 +280,15 @@ fn range(values: impl Iterator<Item = f64>) -> (f64, f64) {
         .fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), value| (low.min(value), high.max(value)));
     let air = ((high - low) * 0.08).max(high.abs() * 0.01).max(1e-3);
     (low - air, high + air)
+}
+
+impl From<PlotError> for CommandError {
+    fn from(error: PlotError) -> Self {
+        match error {
+            PlotError::Nothing(_) => Self::new(FailureCode::Failed, error),
+            PlotError::Library(_) => Self::internal(error),
+        }
+    }
 }
 
 #[cfg(test)]

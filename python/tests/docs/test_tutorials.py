@@ -301,7 +301,8 @@ def test_source_paths_exist():
 
 def test_rust_names_in_the_developer_pages_exist():
     """Checks types and constants."""
-    folders = ("cli", "coordinator", "crates", "gossip", "privacy", "proto", "tests/src", "worker")
+    folders = ("cli", "coordinator", "crates", "gossip", "peer", "privacy", "proto", "simulation", "site")
+    folders += ("tests/src", "worker")
     sources = [file for folder in folders for file in (ROOT / folder).rglob("*.rs")]
     definition = re.compile(r"\b(?:struct|enum|trait|const|static) ([A-Z]\w+)")
     defined = {name for file in sources for name in definition.findall(file.read_text())} | {

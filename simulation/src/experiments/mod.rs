@@ -8,7 +8,6 @@ pub mod audit;
 pub mod by_class;
 pub mod compare;
 pub mod custom_algorithm;
-mod error;
 pub mod fine_tuning;
 pub mod memory;
 pub mod release;
@@ -16,8 +15,6 @@ pub mod run_file;
 mod storage;
 pub mod sweep;
 mod trial_files;
-
-pub use error::{ExperimentError, FailureKind};
 
 /// Callback that shows a warning or a status message to the user.
 pub type Notify = fn(String);

@@ -25,6 +25,7 @@ pub(crate) use review::{describe_access, describe_risk, needs_review};
 pub use store::receive;
 
 use crate::{Config, consent::StoreError};
+use causes::{CommandError, FailureCode};
 use std::path::PathBuf;
 
 /// Error in one of the owner's commands.
@@ -70,4 +71,15 @@ fn newest_first(folder: &std::path::Path) -> Vec<PathBuf> {
         std::cmp::Reverse(file.metadata().and_then(|metadata| metadata.modified()).ok())
     });
     files
+}
+
+impl From<CodeError> for CommandError {
+    fn from(error: CodeError) -> Self {
+        let code = match error {
+            CodeError::NotFound(_) => FailureCode::NotFound,
+            CodeError::Invalid(_) => FailureCode::Usage,
+            _ => FailureCode::Data,
+        };
+        Self::new(code, error)
+    }
 }

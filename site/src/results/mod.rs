@@ -27,6 +27,7 @@ mod recorder;
 mod tests;
 
 use algorithms::evaluation::EvaluationSummary;
+use causes::{CommandError, FailureCode};
 pub use metrics::SiteMetrics;
 use platform::files;
 pub(crate) use recorder::{FINAL_MODEL_VARIABLE, model_link};
@@ -356,5 +357,13 @@ impl SiteResults {
             ));
         }
         Ok(Some(bytes))
+    }
+}
+
+impl From<ResultsError> for CommandError {
+    fn from(error: ResultsError) -> Self {
+        let code =
+            if matches!(error, ResultsError::Io { .. }) { FailureCode::NotFound } else { FailureCode::Data };
+        Self::new(code, error)
     }
 }

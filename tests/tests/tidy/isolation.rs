@@ -173,7 +173,6 @@ fn unsafe_code_is_in_the_kernels(files: &[File]) -> Vec<String> {
             "crates/kernels/src/",
             "crates/keystream/src/",
             "crates/platform/src/",
-            "crates/simd/src/",
             "crates/starling-candle/examples/",
             "crates/transformer/src/ops/gpu/",
             "crates/training/src/objective/process/shared_memory.rs",

@@ -3,14 +3,8 @@
 mod request;
 mod revoke;
 
-use crate::{
-    runtime::lifecycle,
-    table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
+use crate::{runtime::lifecycle, table, terminal::output};
+use causes::{CommandError, FailureCode};
 use clap::Subcommand;
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
 use serde_json::json;

@@ -1,13 +1,8 @@
 //! Offline signing requests, with which a private key never leaves its site.
 
 use super::{IssueArgs, valid_for_days};
-use crate::{
-    table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
+use crate::{table, terminal::output};
+use causes::{CommandError, FailureCode};
 use identity::{CertificateAuthority, Fingerprint, Identity, IdentityBundle, Role, SigningRequest};
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, pem::PemObject};
 use serde_json::json;

@@ -3,11 +3,9 @@
 use crate::{
     client::peer::{CallerIdentity, PeerQueryClient},
     table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
+use causes::{CommandError, FailureCode};
 use identity::{CertificateAuthority, RevocationList, Role};
 use serde_json::json;
 use spec::names::WorkerName;

@@ -3,9 +3,9 @@
 use crate::{
     client::peer::{CallerIdentity, PeerQueryClient},
     run::export::{self, ExportedModel},
-    terminal::exit::CommandError,
 };
 use ::peer::PeerConnections;
+use causes::CommandError;
 use proto::v1::ExportHeader;
 use std::{
     net::{Ipv4Addr, Ipv6Addr},

@@ -8,13 +8,11 @@ use crate::{
     },
     client::peer::{CallerIdentity, PeerQueryClient},
     runtime::process::ChildProcess,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
 use ::peer::Config;
 use ::site::{DataShard, config::custom_algorithms::AlgorithmPolicy};
+use causes::{CommandError, FailureCode};
 use data::DataSource;
 use proto::v1::PeerStatusReply;
 use serde_json::Value;

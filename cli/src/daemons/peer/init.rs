@@ -8,13 +8,10 @@ use crate::{
         read_options::ReadOptionArgs,
         site_file::{Preset, SiteKind, SiteSections, pretrained_section},
     },
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-        shell::flag,
-    },
+    terminal::{output, shell::flag},
 };
 use ::peer::{MemberList, split_address};
+use causes::{CommandError, FailureCode};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use data::DataSource;
 use identity::{IdentityBundle, Role};

@@ -14,13 +14,11 @@ use crate::{
     models::pretrained::BaseModelArgs,
     run,
     runtime::{config::ConfigLayers, daemon::DaemonArgs, lifecycle, parent},
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
 use ::peer as node;
 use ::site::Trainers;
+use causes::{CommandError, FailureCode};
 use clap::Subcommand;
 use client::PeerAccess;
 use proto::v1::ModelRequest;

@@ -3,14 +3,16 @@
 use crate::{
     runtime::{config::ConfigLayers, daemon::WORKER_FILE},
     table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
 use ::site::{
     Config,
-    consent::{self, ConsentReview, ReviewError, ReviewState, RunSummary, Submitter},
+    consent::{self, ConsentReview, ReviewError, ReviewState, RunSummary},
+};
+use causes::{CommandError, FailureCode};
+use owner_console::{
+    LocalSite,
+    review::{local_findings, reasons_to_decline, run_summary, signature_text, table_differences},
 };
 use serde_json::{Value, json};
 use std::path::PathBuf;
@@ -29,34 +31,9 @@ pub(super) struct ApprovalArgs {
     pub(super) json: bool,
 }
 
-/// The most characters in the reason for a refusal. A coordinator keeps 512 of the whole message.
-pub(super) const REASON_CHARS: usize = 400;
-
-/// Validates the reason for a refusal.
-pub(super) fn parse_reason(text: &str) -> Result<String, String> {
-    match text.chars().count() {
-        length if length > REASON_CHARS => {
-            Err(format!("the reason has {length} characters; shorten it to {REASON_CHARS}"))
-        }
-        _ => Ok(text.to_owned()),
-    }
-}
-
 impl ApprovalArgs {
     pub(super) fn new(config: PathBuf, state_dir: PathBuf) -> Self {
         Self { config, state_dir: Some(state_dir), json: false }
-    }
-
-    /// Returns the site's name, unless only a flag of the worker gives it.
-    pub(super) fn site_name(&self) -> Option<String> {
-        Some(ConfigLayers::read(&self.config).ok()?.extract_site().ok()?.name.to_string())
-    }
-
-    pub(super) fn load(&self) -> Result<Config, CommandError> {
-        // The worker may get its name from a flag.
-        let layers = ConfigLayers::read(&self.config)?
-            .flag("name", Some(self.site_name().unwrap_or_else(|| "worker".to_owned())));
-        layers.flag("state_dir", self.state_dir.as_ref()).extract_site()
     }
 
     /// Returns these flags, for a suggested command.
@@ -64,9 +41,21 @@ impl ApprovalArgs {
         let state_dir = self.state_dir.as_ref().map(|folder| format!(" --state-dir {}", folder.display()));
         format!("--config {}{}", self.config.display(), state_dir.unwrap_or_default())
     }
+}
 
-    /// Returns the configuration with the folder of the ledgers as its state directory.
-    pub(super) fn at_ledgers(&self, config: &Config) -> Result<Config, CommandError> {
+impl LocalSite for ApprovalArgs {
+    fn site_name(&self) -> Option<String> {
+        Some(ConfigLayers::read(&self.config).ok()?.extract_site().ok()?.name.to_string())
+    }
+
+    fn load(&self) -> Result<Config, CommandError> {
+        // The worker may get its name from a flag.
+        let layers = ConfigLayers::read(&self.config)?
+            .flag("name", Some(self.site_name().unwrap_or_else(|| "worker".to_owned())));
+        layers.flag("state_dir", self.state_dir.as_ref()).extract_site()
+    }
+
+    fn at_ledgers(&self, config: &Config) -> Result<Config, CommandError> {
         let state_dir =
             ConfigLayers::read(&self.config)?.ledger_dir().unwrap_or_else(|| config.state_dir.clone());
         Ok(Config { state_dir, ..config.clone() })
@@ -128,24 +117,6 @@ fn failure(error: &ReviewError, of_store: FailureCode) -> CommandError {
     CommandError::new(code, error)
 }
 
-/// Describes a run to the owner. One that is not decided yet includes what it could reveal together with earlier runs.
-pub(super) fn run_summary(
-    site: &ApprovalArgs,
-    config: &Config,
-    review: &ConsentReview,
-) -> Result<RunSummary, CommandError> {
-    let mut summary = RunSummary::for_review(&site.at_ledgers(config)?, review);
-    if review.state == ReviewState::Pending {
-        let warnings =
-            ::worker::driver::jobs::dry_run::disclosure_warnings(config, &review.run, &review.spec);
-        let line = |text: &String| {
-            format!("Warning (only you see this): {}.", spec::escape_control_characters(text))
-        };
-        summary.sends.extend(warnings.iter().map(line));
-    }
-    Ok(summary)
-}
-
 fn as_json(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Result<Value, CommandError> {
     let RunSummary { trains, reads, sends } = run_summary(site, config, review)?;
     Ok(json!({
@@ -161,41 +132,6 @@ fn as_json(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
         // Convert through text, so that 32-bit floats keep their written form.
         "spec": serde_json::from_str::<Value>(&review.spec.to_json()).unwrap_or_default(),
     }))
-}
-
-/// Lists how this site's table contradicts the variables of a run that is not decided yet. Nothing of it leaves the site.
-fn table_differences(config: &Config, review: &ConsentReview) -> Vec<String> {
-    let is_due = review.state == ReviewState::Pending && review.spec.external().is_none();
-    let source = config.datasets.get(&review.spec.data.name).filter(|_| is_due);
-    let found = source.map_or_default(|source| data::table::compare_with_run(source, &review.spec));
-    found.iter().map(|text| spec::escape_control_characters(text)).collect()
-}
-
-/// Lists why this site would decline a run that is not decided yet. Nothing of it leaves the site.
-fn reasons_to_decline(config: &Config, review: &ConsentReview) -> Vec<String> {
-    if review.state != ReviewState::Pending {
-        return Vec::new();
-    }
-    let found = ::worker::driver::jobs::dry_run::reasons_to_decline(config, &review.run, &review.spec);
-    found.iter().map(|text| spec::escape_control_characters(text)).collect()
-}
-
-/// Returns the reasons to decline, and the table's differences that are not among them.
-pub(super) fn local_findings(config: &Config, review: &ConsentReview) -> [Vec<String>; 2] {
-    let (obstacles, mut differences) =
-        (reasons_to_decline(config, review), table_differences(config, review));
-    // Allowed text match: finds a repeated value, whatever its wording.
-    differences.retain(|text| !obstacles.iter().any(|reason| reason.contains(text) || text.contains(reason)));
-    [obstacles, differences]
-}
-
-/// States who has signed a run.
-pub(super) fn signature_text(review: &ConsentReview) -> String {
-    match &review.submitter {
-        Some(Submitter { key, listed: true }) => format!("Signed by {key}, one of your submitters."),
-        Some(Submitter { key, listed: false }) => format!("Signed by {key}, a key that you have not listed."),
-        None => "No valid signature: the submitter is not verified.".to_owned(),
-    }
 }
 
 fn as_text(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Result<String, CommandError> {

@@ -4,12 +4,10 @@ use crate::{
     datasets::catalogue::{entry_json, entry_summary},
     runtime::{config::ConfigLayers, lifecycle},
     table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
 use ::site::{Config, Settings, catalogue};
+use causes::{CommandError, FailureCode};
 use proto::v1::{CatalogueColumn, CatalogueEntry};
 use serde_json::json;
 use std::path::PathBuf;

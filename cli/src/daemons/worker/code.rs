@@ -1,14 +1,10 @@
 //! `starling worker code`: the site owner's view of delivered code and of its logs.
 
 use super::approval::ApprovalArgs;
-use crate::{
-    table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
-use ::site::code::{self, CodeError, RunLog};
+use crate::{table, terminal::output};
+use ::site::code::{self, RunLog};
+use causes::{CommandError, FailureCode};
+use owner_console::LocalSite;
 use serde_json::json;
 use std::path::PathBuf;
 
@@ -81,17 +77,6 @@ pub(super) fn main(command: CodeCommand) -> Result<(), CommandError> {
             }
             output::line(format!("released the log of {run}; the worker sends it when it is connected"))
         }
-    }
-}
-
-impl From<CodeError> for CommandError {
-    fn from(error: CodeError) -> Self {
-        let code = match error {
-            CodeError::NotFound(_) => FailureCode::NotFound,
-            CodeError::Invalid(_) => FailureCode::Usage,
-            _ => FailureCode::Data,
-        };
-        Self::new(code, error)
     }
 }
 

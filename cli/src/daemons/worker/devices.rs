@@ -1,9 +1,7 @@
 //! `starling worker devices`: reports this machine's compute devices and any missing GPU libraries.
 
-use crate::{
-    table,
-    terminal::{exit::CommandError, output},
-};
+use crate::{table, terminal::output};
+use causes::CommandError;
 use engine::cuda::{CudaProbe, DeviceError, DeviceSelection};
 use serde_json::json;
 

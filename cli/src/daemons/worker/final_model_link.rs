@@ -1,6 +1,6 @@
 //! Gives a parent training process the final model without overriding the site's `final_model`.
 
-use crate::terminal::exit::{CommandError, FailureCode};
+use causes::{CommandError, FailureCode};
 use std::path::{self, Path, PathBuf};
 
 /// Makes the final model readable at `link`. If the site names no file, the model is written there.

@@ -5,11 +5,9 @@ mod catalogue;
 mod code;
 mod compare;
 mod console;
-mod delivered;
 mod devices;
 pub(crate) mod final_model_link;
 mod history;
-mod report;
 mod results;
 mod secure;
 
@@ -23,12 +21,10 @@ use crate::{
         worker_config::{configure, link_ledgers},
     },
     table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
 use ::site::Trainers;
+use causes::{CommandError, FailureCode};
 use clap::Subcommand;
 use proto::v1::WorkerSummary;
 use tokio_util::sync::CancellationToken;
@@ -138,7 +134,7 @@ enum WorkerCommand {
         /// Request ID from `worker pending`, or the run's ID
         id: String,
         /// Why you refuse; the submitter and the operator can read it
-        #[arg(long, value_name = "TEXT", value_parser = approval::parse_reason)]
+        #[arg(long, value_name = "TEXT", value_parser = owner_console::review::parse_reason)]
         reason: Option<String>,
         #[command(flatten)]
         site: approval::ApprovalArgs,

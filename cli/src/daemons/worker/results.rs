@@ -2,27 +2,21 @@
 
 use super::secure::LocalWorker;
 use crate::{
-    run::analysis_report::ReportFile,
     table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output, summary as result,
-    },
+    terminal::{output, summary as result},
 };
-use ::site::results::{ModelKind, ResultsError, SiteMetrics, SiteResults, SiteRun, SiteRunState};
+use ::site::results::{ModelKind, SiteMetrics, SiteResults, SiteRun, SiteRunState};
+use causes::{CommandError, FailureCode};
+use owner_console::{
+    local_runs::{LocalRuns, RUN_HEADINGS, metrics_rows, round, run_row, why_no_model},
+    report_file::ReportFile,
+};
 use proto::model_file::untrained_warning;
 use serde_json::json;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::{Path, PathBuf},
-};
-
-pub(super) const RUN_HEADINGS: [&str; 5] = ["run", "started", "state", "model of round", "models"];
+use std::path::PathBuf;
 
 /// The approximate number of rounds in the text of a run.
 const ROUNDS: usize = 20;
-
-const UNSHARED: &str = "sites receive an analysis only if its run file sets `share_result`";
 
 /// Lists the runs that the local worker took part in, or shows its own metrics of one run.
 ///
@@ -83,69 +77,9 @@ pub(super) struct ExportArgs {
     place: LocalWorker,
 }
 
-impl From<ResultsError> for CommandError {
-    fn from(error: ResultsError) -> Self {
-        let code =
-            if matches!(error, ResultsError::Io { .. }) { FailureCode::NotFound } else { FailureCode::Data };
-        Self::new(code, error)
-    }
-}
-
-/// The readable records of a site's runs, and the error for the first other one.
-pub(super) struct LocalRuns {
-    pub(super) results: SiteResults,
-    pub(super) runs: Vec<SiteRun>,
-    pub(super) damage: Option<ResultsError>,
-}
-
-impl LocalRuns {
-    pub(super) fn read(place: &LocalWorker) -> Result<Self, CommandError> {
-        Self::in_folder(&place.existing_state_dir()?)
-    }
-
-    pub(super) fn in_folder(state_dir: &Path) -> Result<Self, CommandError> {
-        let results = SiteResults::new(state_dir);
-        let mut damage = None;
-        let mut runs = Vec::new();
-        for run in results.runs()? {
-            match run {
-                Ok(run) => runs.push(run),
-                Err(error) => damage = damage.or(Some(error)),
-            }
-        }
-        runs.sort_by_key(|run| run.started);
-        Ok(Self { results, runs, damage })
-    }
-
-    /// Finds a run by its id, or by its name if that is unique.
-    pub(super) fn find(&mut self, wanted: &str) -> Result<SiteRun, CommandError> {
-        if let Some(run) = self.runs.iter().find(|run| run.id == wanted) {
-            return Ok(run.clone());
-        }
-        // The unreadable record may be that of the wanted run.
-        if let Some(error) = self.damage.take() {
-            return Err(error.into());
-        }
-        let ids = |runs: &[&SiteRun]| runs.iter().map(|run| run.id.as_str()).collect::<Vec<_>>().join(", ");
-        let all: Vec<&SiteRun> = self.runs.iter().collect();
-        let named: Vec<&SiteRun> = all.iter().copied().filter(|run| run.name == wanted).collect();
-        let text = match named[..] {
-            [run] => return Ok(run.clone()),
-            [] if all.is_empty() => {
-                format!("this site has no results of `{wanted}` or of any other run; {UNSHARED}")
-            }
-            [] => {
-                format!("this site has no results of `{wanted}`; it has those of {}; {UNSHARED}", ids(&all))
-            }
-            _ => format!("{} runs are called `{wanted}`; name one by its id: {}", named.len(), ids(&named)),
-        };
-        Err(CommandError::new(FailureCode::NotFound, text))
-    }
-}
-
 /// Runs `starling worker results`.
 pub(super) fn show(args: &ResultsArgs) -> Result<(), CommandError> {
-    let mut local = LocalRuns::read(&args.place)?;
+    let mut local = LocalRuns::in_folder(&args.place.existing_state_dir()?)?;
     let Some(wanted) = &args.run else {
         list(&local, args.json)?;
         for run in &local.runs {
@@ -208,28 +142,6 @@ fn list(LocalRuns { results, runs, .. }: &LocalRuns, json: bool) -> Result<(), C
     output::line(table::table(&RUN_HEADINGS, &runs.iter().map(run_row).collect::<Vec<_>>()))
 }
 
-fn round(run: &SiteRun) -> Option<u64> {
-    run.shared.as_ref().and_then(|model| model.round)
-}
-
-/// Returns the cells under [`RUN_HEADINGS`].
-pub(super) fn run_row(run: &SiteRun) -> Vec<String> {
-    let state = match run.state {
-        SiteRunState::Unfinished => "unfinished",
-        SiteRunState::AwaitingModel => "awaiting model",
-        SiteRunState::Finished => "finished",
-        SiteRunState::Cancelled => "cancelled",
-    };
-    let models = match (&run.shared, &run.personal) {
-        (None, _) if run.parameters == 0 => "analysis",
-        (None, _) => "–",
-        (Some(_), None) => "shared",
-        (Some(_), Some(_)) => "shared, personalised",
-    };
-    let round = table::or_dash(round(run), |round| round.to_string());
-    vec![run.id.clone(), table::instant(run.started), state.to_owned(), round, models.to_owned()]
-}
-
 fn metrics_table(rounds: &[SiteMetrics], delivered: Option<u64>) -> String {
     let is_delivered = |line: &SiteMetrics| Some(line.round) == delivered;
     let listed =
@@ -242,32 +154,10 @@ fn metrics_table(rounds: &[SiteMetrics], delivered: Option<u64>) -> String {
     }
 }
 
-/// Returns the headings, with one column per metric, and one row per round.
-pub(super) fn metrics_rows(rounds: &[SiteMetrics]) -> (Vec<String>, Vec<Vec<String>>) {
-    let shared: BTreeSet<&String> = rounds.iter().flat_map(|round| round.shared.keys()).collect();
-    let personal: BTreeSet<&String> = rounds.iter().flat_map(|round| round.personal.keys()).collect();
-    let mut heading = ["round", "examples", "train loss"].map(str::to_owned).to_vec();
-    heading.extend(shared.iter().map(ToString::to_string));
-    heading.extend(personal.iter().map(|name| format!("personal {name}")));
-    let number = |value: f64| format!("{value:.4}");
-    let cell = |metrics: &BTreeMap<String, f64>, name: &str| {
-        let show = |value| if name == "accuracy" { table::percent(value) } else { number(value) };
-        table::or_dash(metrics.get(name).copied(), show)
-    };
-    let row = |round: &SiteMetrics| {
-        let examples = table::or_dash(round.examples, |examples| examples.to_string());
-        let mut row = vec![round.round.to_string(), examples, table::or_dash(round.train_loss, number)];
-        row.extend(shared.iter().map(|name| cell(&round.shared, name)));
-        row.extend(personal.iter().map(|name| cell(&round.personal, name)));
-        row
-    };
-    (heading, rounds.iter().map(row).collect())
-}
-
 /// Runs `starling worker export`.
 pub(super) fn export(args: &ExportArgs) -> Result<(), CommandError> {
     output::refuse_existing(&args.to, args.force)?;
-    let mut local = LocalRuns::read(&args.place)?;
+    let mut local = LocalRuns::in_folder(&args.place.existing_state_dir()?)?;
     let run = local.find(&args.run)?;
     if args
         .to
@@ -325,7 +215,7 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), CommandError> {
 
 fn export_page(args: &ExportArgs, results: &SiteResults, run: &SiteRun) -> Result<(), CommandError> {
     let summary = results.summary(run);
-    output::write_file(&args.to, args.force, &[super::report::render(results, run)?.as_bytes()])?;
+    output::write_file(&args.to, args.force, &[owner_console::report::render(results, run)?.as_bytes()])?;
     result::print_warnings(Some(&summary));
     let file = args.to.to_string_lossy();
     output::line(if args.json {
@@ -344,7 +234,7 @@ fn export_report(
 ) -> Result<(), CommandError> {
     let part = if args.model { ReportFile::Model } else { ReportFile::from_extension(&args.to, None)? };
     let report = part.select(report, args.analysis.as_deref())?;
-    part.write(&report, &args.to, args.force)?;
+    crate::models::convert::write_report(part, &report, &args.to, args.force)?;
     result::print_warnings(Some(summary));
     let (file, what) =
         (args.to.to_string_lossy(), if part == ReportFile::Model { "model" } else { "result" });
@@ -354,25 +244,4 @@ fn export_report(
         format!("{file}: {what} of the analysis {}", run.id)
     })?;
     args.strict.check(Some(summary))
-}
-
-pub(super) fn why_no_model(run: &SiteRun) -> String {
-    let id = &run.id;
-    match run.state {
-        _ if run.shared.is_some() => format!(
-            "this site has no personalised model of `{id}`, because none of its updates was accepted or its client \
-             state was lost; --shared writes the shared model"
-        ),
-        SiteRunState::Cancelled => {
-            format!("`{id}` was cancelled or deleted, so this site has no final model")
-        }
-        SiteRunState::Unfinished => format!(
-            "`{id}` has not finished, as far as this site knows; the worker receives the model when the run \
-             finishes, or when it next connects"
-        ),
-        SiteRunState::AwaitingModel | SiteRunState::Finished => format!(
-            "`{id}` has finished, but its model has not arrived; see the worker's log, and restart the worker to ask \
-             again. A coordinator or relay of an older version sends no final models"
-        ),
-    }
 }

@@ -1,13 +1,8 @@
 //! `starling worker secret`, `fingerprint` and `trust`: key management for secure aggregation.
 
-use crate::{
-    runtime::config::ConfigLayers,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
+use crate::{runtime::config::ConfigLayers, terminal::output};
 use ::site::secure::{KnownWorkers, TrustError, fingerprint, has_key};
+use causes::{CommandError, FailureCode};
 use masks::FederationSecret;
 use serde_json::json;
 use std::path::{Path, PathBuf};

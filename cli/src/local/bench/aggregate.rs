@@ -1,10 +1,11 @@
 //! `starling bench aggregate`: arguments and output of the aggregation benchmark.
 
-use crate::terminal::{exit::CommandError, output};
+use crate::terminal::output;
 use benchmarks::{
     ModelSize,
     aggregate::{self, AggregateOptions, AggregateReport},
 };
+use causes::CommandError;
 use serde_json::json;
 
 /// Measures aggregation against a plain pass over the same memory.

@@ -6,9 +6,10 @@ use crate::{
     local::fleet::{Fleet, FleetPlan, read_address},
     run::{self, RunNotice},
     runtime::{lifecycle, process::ChildProcess},
-    terminal::{event::LoggedEvent, exit::CommandError},
+    terminal::event::LoggedEvent,
 };
-use benchmarks::{BenchmarkError, Cluster, ClusterPlan};
+use benchmarks::{Cluster, ClusterPlan};
+use causes::CommandError;
 use proto::event::{RoundMetrics, RunEvent};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -27,7 +28,7 @@ impl LocalCluster {
         plan: &ClusterPlan,
         store: Option<&toml::Value>,
         delay: Option<std::time::Duration>,
-    ) -> Result<Self, BenchmarkError> {
+    ) -> Result<Self, CommandError> {
         let ClusterPlan { folder, workers, data, tls } = plan.clone();
         let plan = FleetPlan { folder, workers, data, tls };
         let fleet = Fleet::start_with(&plan, store, delay).await?;
@@ -41,16 +42,16 @@ impl Cluster for LocalCluster {
     }
 
     async fn interruptible<T>(
-        work: impl Future<Output = Result<T, BenchmarkError>>,
-    ) -> Result<T, BenchmarkError> {
+        work: impl Future<Output = Result<T, CommandError>>,
+    ) -> Result<T, CommandError> {
         Ok(lifecycle::interruptible(async { Ok(work.await?) }).await?)
     }
 
-    async fn start(plan: &ClusterPlan) -> Result<Self, BenchmarkError> {
+    async fn start(plan: &ClusterPlan) -> Result<Self, CommandError> {
         Self::start_with(plan, None, None).await
     }
 
-    async fn start_relay(&mut self, name: &str) -> Result<String, BenchmarkError> {
+    async fn start_relay(&mut self, name: &str) -> Result<String, CommandError> {
         let program = std::env::current_exe().map_err(CommandError::internal)?;
         let (relay, url) = start_relay(&program, &self.plan.folder, name, self.url()).await?;
         self.relays.push(relay);
@@ -69,7 +70,7 @@ impl Cluster for LocalCluster {
         self.fleet.peak_memory()
     }
 
-    async fn connected_workers(&mut self) -> Result<usize, BenchmarkError> {
+    async fn connected_workers(&mut self) -> Result<usize, CommandError> {
         let operator = match &mut self.operator {
             Some(operator) => operator,
             None => self.operator.insert(OperatorConnection::connect(self.fleet.target()).await?),
@@ -77,15 +78,15 @@ impl Cluster for LocalCluster {
         Ok(operator.workers().await?.iter().filter(|worker| worker.connected).count())
     }
 
-    async fn submit(&self, spec: String) -> Result<String, BenchmarkError> {
+    async fn submit(&self, spec: String) -> Result<String, CommandError> {
         Ok(OperatorConnection::connect(self.fleet.target()).await?.submit(spec).await?.id)
     }
 
     async fn follow(
         &mut self,
         run: &str,
-        mut on_round: impl FnMut(&RoundMetrics) -> Result<(), BenchmarkError>,
-    ) -> Result<(), BenchmarkError> {
+        mut on_round: impl FnMut(&RoundMetrics) -> Result<(), CommandError>,
+    ) -> Result<(), CommandError> {
         let each = |notice: RunNotice<'_>| match notice {
             RunNotice::Event(LoggedEvent { event: Some(RunEvent::RoundMetrics { metrics }), .. }) => {
                 Ok(on_round(metrics)?)
@@ -96,7 +97,7 @@ impl Cluster for LocalCluster {
         Ok(run::run_outcome(run, &ended)?)
     }
 
-    async fn stop(self) -> Result<(), BenchmarkError> {
+    async fn stop(self) -> Result<(), CommandError> {
         drop(self.operator);
         for mut relay in self.relays {
             relay.ask_to_stop();

@@ -1,15 +1,12 @@
 //! `starling bench connections`: arguments and output of the benchmark with many connected workers.
 
 use super::cluster::LocalCluster;
-use crate::{
-    runtime::process,
-    table,
-    terminal::{exit::CommandError, output},
-};
+use crate::{runtime::process, table, terminal::output};
 use benchmarks::{
     connections::{self, ConnectionOptions, ConnectionReport},
     parse_small_size,
 };
+use causes::CommandError;
 use proto::limits;
 use serde_json::json;
 

@@ -5,13 +5,14 @@ use crate::{
     daemons::peer::fleet::{PeersPlan, metrics, name},
     runtime::{lifecycle, process},
     table,
-    terminal::{exit::CommandError, output},
+    terminal::output,
 };
 use benchmarks::{
     ModelSize,
     gossip::{self, GossipOptions, PeerMeasurements},
     round::{self, RoundCase},
 };
+use causes::CommandError;
 use std::path::Path;
 
 /// Measures the time and traffic of a gossip round between real peers over TLS, without training.

@@ -1,9 +1,6 @@
 //! `starling bench kernels`: arguments and output of the kernel benchmark.
 
-use crate::{
-    table,
-    terminal::{exit::CommandError, output},
-};
+use crate::{table, terminal::output};
 use benchmarks::{
     ModelSize,
     kernels::{
@@ -11,6 +8,7 @@ use benchmarks::{
         noise::{self, NoiseMeasurement},
     },
 };
+use causes::CommandError;
 use serde_json::json;
 
 /// Verifies the local-step and summation kernels, then measures their throughput.

@@ -1,13 +1,11 @@
 //! `starling bench mixing`: arguments and output of the in-process gossip benchmark.
 
-use crate::{
-    table,
-    terminal::{exit::CommandError, output},
-};
+use crate::{table, terminal::output};
 use benchmarks::{
     ModelSize,
     mixing::{self, MixingOptions},
 };
+use causes::CommandError;
 
 /// Measures a gossip round between simulated peers in one process.
 ///

@@ -16,7 +16,8 @@ mod simulate;
 mod soak;
 mod train;
 
-use crate::{runtime::lifecycle, terminal::exit::CommandError};
+use crate::runtime::lifecycle;
+use causes::CommandError;
 use clap::Subcommand;
 
 /// Runs performance benchmarks on this machine.

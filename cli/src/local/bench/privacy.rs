@@ -1,13 +1,11 @@
 //! `starling bench privacy`: arguments and output of the differential privacy benchmark.
 
-use crate::{
-    table,
-    terminal::{exit::CommandError, output},
-};
+use crate::{table, terminal::output};
 use benchmarks::{
     ModelSize,
     privacy::{self, NoiseReport, PrivacyOptions},
 };
+use causes::CommandError;
 use serde_json::json;
 
 /// Measures the cost of DP-SGD steps and of central noise.

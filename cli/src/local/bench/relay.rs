@@ -1,14 +1,12 @@
 //! `starling bench relay`: arguments and output of the relay benchmark.
 
 use super::cluster::LocalCluster;
-use crate::{
-    table,
-    terminal::{exit::CommandError, output},
-};
+use crate::{table, terminal::output};
 use benchmarks::{
     RoundMeasurements, parse_small_size,
     relay::{self, RelayOptions, RelayReport},
 };
+use causes::CommandError;
 use proto::event::RoundMetrics;
 use serde_json::{Value, json};
 

@@ -1,16 +1,14 @@
 //! `starling bench round`: arguments and output of the round benchmark.
 
 use super::cluster::LocalCluster;
-use crate::{
-    runtime::process,
-    terminal::{exit::CommandError, output},
-};
+use crate::{runtime::process, terminal::output};
 use algorithms::compress::DownloadFormat;
 use benchmarks::{
     ClusterPlan, ModelSize,
     gloo::GlooBaseline,
     round::{RoundCase, check_memory, format_table, measure_on},
 };
+use causes::CommandError;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::{
     path::{Path, PathBuf},

@@ -1,10 +1,8 @@
 //! `starling bench rule`: arguments and output of the benchmark of a custom algorithm.
 
-use crate::{
-    local::rule,
-    terminal::{exit::CommandError, output},
-};
+use crate::{local::rule, terminal::output};
 use benchmarks::ModelSize;
+use causes::CommandError;
 use serde_json::json;
 
 /// Compares the server step of a custom algorithm with that of a built-in one.

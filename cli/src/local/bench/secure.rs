@@ -1,13 +1,11 @@
 //! `starling bench secure`: arguments and output of the secure aggregation benchmark.
 
-use crate::{
-    table,
-    terminal::{exit::CommandError, output},
-};
+use crate::{table, terminal::output};
 use benchmarks::{
     ModelSize,
     secure::{self, IntegerWidth, SecureOptions},
 };
+use causes::CommandError;
 use serde_json::Value;
 
 /// Measures a round of secure aggregation for workers, helpers and the coordinator.

@@ -1,10 +1,8 @@
 //! `starling bench simulate`: arguments and output of the simulator benchmark.
 
-use crate::{
-    table,
-    terminal::{exit::CommandError, output},
-};
+use crate::{table, terminal::output};
 use benchmarks::simulate::{self, DIGITS, SimulationOptions};
+use causes::CommandError;
 use serde_json::Value;
 use simulation::experiments::sweep::{DataArg, DatasetCache};
 

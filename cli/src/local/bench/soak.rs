@@ -1,17 +1,12 @@
 //! `starling bench soak`: arguments and output of the soak test.
 
 use super::cluster::LocalCluster;
-use crate::{
-    table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
+use crate::{table, terminal::output};
 use benchmarks::{
     parse_small_size,
     soak::{self, SoakOptions, SoakReport, resource_growth},
 };
+use causes::{CommandError, FailureCode};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 

@@ -9,12 +9,10 @@ use crate::{
     inputs::model_host::EngineHost,
     runtime::lifecycle,
     table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
 use ::coordinator::ModelHost;
+use causes::{CommandError, FailureCode};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, io::IsTerminal, time::Instant};

@@ -1,6 +1,6 @@
 //! The demo's output folder. Later demos reuse it, but a non-empty folder that no demo created is rejected.
 
-use crate::terminal::exit::{CommandError, FailureCode};
+use causes::{CommandError, FailureCode};
 use std::{
     fs::File,
     io::ErrorKind,

@@ -11,13 +11,14 @@ use super::fleet::{self, Fleet};
 use crate::{
     client::{CoordinatorTarget, OperatorConnection},
     describe, events,
-    inputs::{read_options::ReadOptionArgs, scoring},
+    inputs::read_options::ReadOptionArgs,
     plot,
     run::{self, RunNotice},
     runtime::lifecycle,
     table,
-    terminal::{exit::CommandError, output, progress::ProgressDisplay},
+    terminal::{output, progress::ProgressDisplay},
 };
+use causes::CommandError;
 use data::Split;
 use page::single_class::single_class_warning;
 pub(crate) use plan::{DemoDefaults, defaults};
@@ -139,7 +140,7 @@ pub(crate) fn main(args: &DemoArgs) -> Result<(), CommandError> {
 fn only_predicted_class(planned: &DemoPlan, folder: &folder::DemoFolder) -> Option<String> {
     let path = folder.path("model.safetensors");
     let model = std::fs::read(&path).ok()?;
-    let schema = scoring::schema_of(&path, &model).ok()?;
+    let schema = prediction::network::schema_of(&path, &model).ok()?;
     let names = schema.as_ref().map_or_default(Schema::classes);
     let held_out =
         planned.data.1.load_as(&DataSpec { schema, ..planned.spec.data.clone() }, Split::Test).ok()?;

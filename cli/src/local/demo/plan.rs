@@ -1,7 +1,7 @@
 //! Builds a demo's run file from defaults that suit the data and from the flags.
 
 use super::{DemoArgs, ModeArg};
-use crate::terminal::exit::{CommandError, FailureCode};
+use causes::{CommandError, FailureCode};
 use data::{self, DataInfo, DataSource, TextKey, TrainTestSplit};
 use spec::{
     AlgorithmSpec, CohortSpec, DataSpec, EvaluationSpec, LocalSpec, ModelSpec, PartitionSpec, RunMode,

@@ -4,7 +4,8 @@
 //! values that many people reach, and a category is declared only if many people have it.
 
 use super::inspect::{Inspection, unreadable};
-use crate::{inputs::column_list::ColumnList, terminal::exit::CommandError};
+use crate::inputs::column_list::ColumnList;
+use causes::CommandError;
 use data::{BatchInputs, ColumnType, DataSource, Dataset, decode_target, group_by_person};
 use spec::{
     DataSpec,

@@ -13,11 +13,9 @@ use crate::{
     },
     inputs::site_file::Preset,
     runtime::{config::ConfigLayers, lifecycle},
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
+use causes::{CommandError, FailureCode};
 use proto::v1::{
     CreateTokenRequest, IdentityList, JoinToken, ListProjectsRequest, Page, ProjectMember, Role,
     SetProjectMemberRequest,

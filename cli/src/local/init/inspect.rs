@@ -4,11 +4,8 @@ use super::{
     SharedArgs,
     texts::{TextSurvey, TextTask},
 };
-use crate::{
-    inputs::column_list::ColumnList,
-    terminal::exit::{CommandError, FailureCode},
-};
-use causes::{Code, Note};
+use crate::inputs::column_list::ColumnList;
+use causes::{Code, CommandError, FailureCode, Note};
 use data::{ColumnType, DataError, DataInfo, DataSource, Dataset, TrainTestSplit};
 use spec::{
     DataSpec, PredictionTarget,

@@ -14,11 +14,11 @@ mod texts;
 use crate::{
     inputs::{read_options::ReadOptionArgs, site_file::entry},
     terminal::{
-        exit::CommandError,
         output,
         shell::{flag, path_argument},
     },
 };
+use causes::CommandError;
 use data::notes::{format_notes, summary_line};
 use inspect::Inspection;
 pub(crate) use run::generated_run;

@@ -3,7 +3,7 @@
 //! Only the keys about who takes part change. The peers sum exactly, so the other defaults give the same model.
 
 use super::{SharedArgs, flag, inspect::Inspection, path_argument};
-use crate::terminal::exit::CommandError;
+use causes::CommandError;
 use std::path::Path;
 
 /// Where the sites' updates are combined.

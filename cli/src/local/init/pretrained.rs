@@ -3,7 +3,7 @@
 //! The run is logistic regression on the embeddings of a frozen base. `python/benchmarks/frozen_base.py` measures it.
 
 use super::{SharedArgs, entry, inspect::Inspection};
-use crate::terminal::exit::CommandError;
+use causes::CommandError;
 use data::{DataSource, raw::TEXT_COLUMNS};
 use spec::schema::{MIN_REPORTED_ROWS, is_same_name};
 

@@ -4,7 +4,7 @@
 //! any table because the run surveys its scales. `python/benchmarks/private_defaults.py` measures them.
 
 use super::{declarations::Declarations, entry, inspect::Inspection, run::ModelChoice};
-use crate::terminal::exit::CommandError;
+use causes::CommandError;
 use data::DataInfo;
 use toml::Value;
 

@@ -1,9 +1,7 @@
 //! The questions that `starling init site --invitation` asks a site's owner.
 
-use crate::{
-    inputs::column_list::ColumnList,
-    terminal::{exit::CommandError, output},
-};
+use crate::{inputs::column_list::ColumnList, terminal::output};
+use causes::CommandError;
 use data::{DataError, DataSource, table::diagnostics::column_facts::ColumnContent};
 use masks::FederationSecret;
 use spec::{escape_control_characters, schema::find_name};

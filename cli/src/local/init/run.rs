@@ -10,13 +10,11 @@ use super::{
     path_argument, peer_run, pretrained,
     private_run::{PrivateRun, parse_epsilon},
 };
-use crate::{
-    local::{
-        demo::{DemoDefaults, defaults},
-        simulate::DEFAULT_FOLDER,
-    },
-    terminal::exit::CommandError,
+use crate::local::{
+    demo::{DemoDefaults, defaults},
+    simulate::DEFAULT_FOLDER,
 };
+use causes::CommandError;
 use data::{DataInfo, table::unnamed_person};
 use spec::{ModelSpec, RunSpec};
 use std::path::{Path, PathBuf};

@@ -8,11 +8,9 @@ use crate::{
         site_file::{Preset, ReviewColumns, SiteKind, SiteSections, pretrained_section, unlistable},
     },
     runtime::{daemon::WORKER_FILE, lifecycle},
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
+use causes::{CommandError, FailureCode};
 use data::DataSource;
 use spec::names::WorkerName;
 use std::{

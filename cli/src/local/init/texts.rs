@@ -3,8 +3,7 @@
 //! The first line of such a table may be a record, so no column is named in a message until the header is confirmed.
 
 use super::inspect::unreadable;
-use crate::terminal::exit::{CommandError, FailureCode};
-use causes::{Code, Note};
+use causes::{Code, CommandError, FailureCode, Note};
 use data::{
     TableOptions, TableSource,
     raw::{ColumnAccess, LABEL_COLUMNS, RecordFile, TEXT_COLUMNS},

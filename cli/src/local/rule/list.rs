@@ -4,15 +4,13 @@
 //! The table is derived, not declared. Costs are measured by running one client round on a model with two
 //! weights. Incompatibilities are found by validating run files.
 
-use crate::{
-    table,
-    terminal::{exit::CommandError, output},
-};
+use crate::{table, terminal::output};
 use algorithms::{
     Algorithm, MODEL, Params, Rule, Vectors, initial_server_state,
     local::{LocalSteps, StepSettings},
     rules::RULES,
 };
+use causes::CommandError;
 use serde::Serialize;
 use spec::RunSpec;
 use std::{convert::Infallible, sync::Arc};

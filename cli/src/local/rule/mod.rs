@@ -8,13 +8,11 @@ use crate::{
     client::{OperatorConnection, RemoteArgs},
     inputs::run_file::read_spec,
     runtime::lifecycle,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
 use ::site::config::custom_algorithms::{digest, peer_digest};
 use algorithms::custom::{self, AlgorithmProgram, PeerProgram};
+use causes::{CommandError, FailureCode};
 use clap::Subcommand;
 use proto::digest::Digest;
 use serde_json::json;

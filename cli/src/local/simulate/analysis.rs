@@ -3,15 +3,12 @@
 use super::{SimulateArgs, other_model::OtherModel};
 use crate::{
     inputs::run_file::invalid,
-    run::analysis_report::ReportFile,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output, summary as result,
-    },
+    terminal::{output, summary as result},
 };
 use analyses::Report;
-use causes::{Code, Note, RowTally};
+use causes::{Code, CommandError, FailureCode, Note, RowTally};
 use data::DataSource;
+use owner_console::report_file::ReportFile;
 use serde_json::json;
 use simulation::{
     analysis::{
@@ -146,7 +143,7 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<Result
         written.join(", ")
     ))?;
     if let Some(sites) = comparison {
-        output::line(format!("\n{}\n", crate::terminal::comparison::comparison_text(&sites)))?;
+        output::line(format!("\n{}\n", owner_console::comparison_view::comparison_text(&sites)))?;
     }
     if let Some(other) = other {
         output::line(format!("{}\n", other.text()))?;

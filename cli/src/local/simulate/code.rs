@@ -1,10 +1,8 @@
 //! `starling simulate --code`: runs a code bundle on this machine, with one process for each site.
 
 use super::SimulateArgs;
-use crate::terminal::{
-    exit::{CommandError, FailureCode},
-    output,
-};
+use crate::terminal::output;
+use causes::{CommandError, FailureCode};
 use sandbox::LocalRunner;
 use serde_json::{Value, json};
 use simulation::experiments::sweep::{SiteCode, Sweep};

@@ -1,7 +1,8 @@
 //! Splits `--data` among simulated sites if neither the run file nor a flag says how.
 
 use super::SimulateArgs;
-use crate::terminal::{exit::CommandError, output};
+use crate::terminal::output;
+use causes::CommandError;
 use simulation::experiments::sweep::SweepAxis;
 use toml::{Table, Value};
 

@@ -1,7 +1,8 @@
 //! `starling simulate --unlearn`: arguments and output of the unlearning experiment.
 
 use super::SimulateArgs;
-use crate::terminal::{exit::CommandError, output};
+use crate::terminal::output;
+use causes::CommandError;
 use simulation::experiments::sweep::{
     Sweep, SweepOptions,
     unlearning::{self, DEFAULT_MAX_DROP, UnlearningMethod, UnlearningOptions},

@@ -5,12 +5,10 @@ use crate::{
     runtime::{lifecycle, parent},
     terminal::progress::ProgressDisplay,
 };
+use causes::CommandError;
 use platform::channel::Socket;
 use proto::event::RunEvent;
-use simulation::experiments::{
-    ExperimentError,
-    sweep::{BlackBoxModel, SweepHost, TrialProgress},
-};
+use simulation::experiments::sweep::{BlackBoxModel, SweepHost, TrialProgress};
 use spec::RunSpec;
 use tokio_util::sync::CancellationToken;
 
@@ -31,7 +29,7 @@ impl SweepHost for SimulateArgs {
         &self,
         run: &RunSpec,
         folder: &std::path::Path,
-    ) -> Result<Option<simulation::experiments::sweep::SiteCode>, ExperimentError> {
+    ) -> Result<Option<simulation::experiments::sweep::SiteCode>, CommandError> {
         Ok(self.packed.get().map(|code| code.processes(run, folder)).transpose()?)
     }
 
@@ -39,11 +37,11 @@ impl SweepHost for SimulateArgs {
         self.selected.get().map_or_default(|selected| (**selected).clone())
     }
 
-    fn on_signal(&self, handler: Box<dyn FnOnce(&'static str) + Send>) -> Result<(), ExperimentError> {
+    fn on_signal(&self, handler: Box<dyn FnOnce(&'static str) + Send>) -> Result<(), CommandError> {
         Ok(lifecycle::on_signal(handler)?)
     }
 
-    fn parent_socket(&self) -> Result<Option<Socket>, ExperimentError> {
+    fn parent_socket(&self) -> Result<Option<Socket>, CommandError> {
         Ok(parent::find(None, &CancellationToken::new())?.map(|parent| parent.line))
     }
 
@@ -60,7 +58,7 @@ impl SweepHost for SimulateArgs {
         run: &RunSpec,
         clients: usize,
         is_new: bool,
-    ) -> Result<Option<BlackBoxModel>, ExperimentError> {
+    ) -> Result<Option<BlackBoxModel>, CommandError> {
         Ok(self.asked.for_simulation(run, clients, is_new)?)
     }
 }

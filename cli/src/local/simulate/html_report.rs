@@ -1,6 +1,8 @@
 //! Writes the HTML report of a simulation, which has the same form as that of a real run.
 
-use crate::terminal::{comparison::comparison_html, exit::CommandError, output, summary::from_object};
+use crate::terminal::{output, summary::from_object};
+use causes::CommandError;
+use owner_console::comparison_view::comparison_html;
 use page::html::RunReport;
 use platform::files;
 use proto::v1::{BestRound, RunDetail, RunState, RunSummary};

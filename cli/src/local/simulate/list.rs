@@ -1,10 +1,8 @@
 //! `starling simulate --list`: lists the trials of a sweep and their progress.
 
 use super::SimulateArgs;
-use crate::{
-    table,
-    terminal::{exit::CommandError, output},
-};
+use crate::{table, terminal::output};
+use causes::CommandError;
 use serde_json::{Value, json};
 use simulation::experiments::sweep::{Sweep, trial_folder, trial_status};
 

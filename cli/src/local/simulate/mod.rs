@@ -16,11 +16,9 @@ use crate::{
     inputs::{missing_data, read_options::ReadOptionArgs},
     models::provider::ProviderSourceArgs,
     privacy::warn_if_run_delta_too_large,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output, summary as result,
-    },
+    terminal::{output, summary as result},
 };
+use causes::{CommandError, FailureCode};
 use engine::cuda::{Placement, Precision};
 use report::report;
 use simulation::experiments::{

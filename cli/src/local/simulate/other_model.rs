@@ -1,15 +1,11 @@
 //! For `--compare`, scores the other model of `starling init run` on the same rows: trees for a network, and the reverse.
 
 use super::{SimulateArgs, analysis};
-use crate::{
-    local::init::generated_run,
-    terminal::{
-        comparison::is_second_better,
-        exit::{CommandError, FailureCode},
-    },
-};
+use crate::local::init::generated_run;
 use algorithms::evaluation::LOSS;
 use analyses::{AnalysisKind, Predictor, Report};
+use causes::{CommandError, FailureCode};
+use owner_console::comparison_view::is_second_better;
 use serde::{Deserialize, Serialize};
 use simulation::{
     analysis::comparison::score_analysis,

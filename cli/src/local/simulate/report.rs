@@ -3,9 +3,10 @@
 use super::peers;
 use crate::{
     table,
-    terminal::{exit::CommandError, output, summary as result},
+    terminal::{output, summary as result},
 };
 use algorithms::evaluation::{ACCURACY, EvaluationSummary, LOSS};
+use causes::CommandError;
 use serde_json::{Value, json};
 use simulation::experiments::{
     by_class::{ClassReport, macro_average},
@@ -29,7 +30,7 @@ pub(super) fn report(summary: &Value, json: bool, many: bool) -> Result<(), Comm
         return Ok(());
     }
     if let Ok(sites) = serde_json::from_value::<Vec<_>>(summary["comparison"].clone()) {
-        output::line(format!("\n{}", crate::terminal::comparison::comparison_text(&sites)))?;
+        output::line(format!("\n{}", owner_console::comparison_view::comparison_text(&sites)))?;
     }
     if let Ok(other) =
         serde_json::from_value::<super::other_model::OtherModel>(summary["other_model"].clone())

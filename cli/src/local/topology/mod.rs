@@ -2,13 +2,8 @@
 
 mod draw;
 
-use crate::{
-    table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
+use crate::{table, terminal::output};
+use causes::{CommandError, FailureCode};
 use clap::Subcommand;
 use gossip::{
     MixingSchedule, Params, make,

@@ -1,10 +1,9 @@
 //! `starling adapter`, and the conversions of `run export`: PEFT adapters, merged weights and GGUF.
 
-use super::{BaseModelArgs, is_pretrained_file};
-use crate::{
-    inputs::weights::read_model_bytes,
-    terminal::{exit::CommandError, output},
-};
+use super::BaseModelArgs;
+use crate::{inputs::weights::read_model_bytes, terminal::output};
+use causes::CommandError;
+use prediction::network::is_pretrained_file;
 use serde_json::json;
 use spec::pretrained::protocol::{Action, ExportFormat};
 use std::path::{Path, PathBuf};

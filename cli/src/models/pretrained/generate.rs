@@ -1,7 +1,7 @@
 //! `starling generate`: samples text from a pretrained language model.
 
 use super::BaseModelArgs;
-use crate::terminal::exit::CommandError;
+use causes::CommandError;
 use spec::pretrained::{
     GenerateRequest,
     protocol::{Action, GenerationOptions},

@@ -1,10 +1,12 @@
 //! Reads a run's initial weights, and converts an adapter to the settings of a pretrained run.
 
-use super::{BaseModelArgs, network};
+use super::BaseModelArgs;
 use crate::{
     inputs::weights::{self, InitialWeightsFile, read_model_bytes},
-    terminal::{exit::CommandError, output},
+    terminal::output,
 };
+use causes::CommandError;
+use prediction::network::fine_tuned_network;
 use spec::{
     RunSpec,
     pretrained::{FineTunedNetwork, protocol::Action},
@@ -23,7 +25,7 @@ impl BaseModelArgs {
             return weights::read(path);
         };
         if !path.is_dir()
-            && let Some(source) = network(&read_model_bytes(path)?)
+            && let Some(source) = fine_tuned_network(&read_model_bytes(path)?)
             && source.pretrained.lora.targets == run.pretrained.lora.targets
         {
             let mut file = weights::read(path)?;

@@ -9,14 +9,9 @@ pub(crate) use export::{AdapterArgs, ConversionArgs, Format, adapter};
 pub(crate) use generate::{AnswerArgs, GenerateArgs, generate};
 pub(crate) use preview::{PreviewArgs, preview};
 
-use crate::{
-    inputs::read_options::ReadOptionArgs,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
-use engine::{cuda::DeviceSelection, read_safetensors_metadata};
+use crate::{inputs::read_options::ReadOptionArgs, terminal::output};
+use causes::{CommandError, FailureCode};
+use engine::cuda::DeviceSelection;
 use serde_json::Value;
 use site::pretrained::PretrainedConfig;
 use spec::pretrained::{
@@ -122,15 +117,6 @@ pub(crate) fn check_template(run: &spec::RunSpec) -> Result<(), CommandError> {
 
 fn cannot_start(error: &std::io::Error) -> CommandError {
     CommandError::new(FailureCode::Failed, format!("`starling-pretrained` cannot be started: {error}"))
-}
-
-/// Returns whether `bytes` are the file of a fine-tuned pretrained model.
-pub(crate) fn is_pretrained_file(bytes: &[u8]) -> bool {
-    network(bytes).is_some()
-}
-
-fn network(bytes: &[u8]) -> Option<FineTunedNetwork> {
-    serde_json::from_str(read_safetensors_metadata(bytes).ok()?.get("network")?).ok()
 }
 
 /// Returns the `--read` options in the form of a request.

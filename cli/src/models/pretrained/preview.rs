@@ -4,8 +4,8 @@ use super::BaseModelArgs;
 use crate::{
     inputs::{read_options::ReadOptionArgs, run_file::read_spec},
     runtime::config::ConfigLayers,
-    terminal::exit::CommandError,
 };
+use causes::CommandError;
 use simulation::experiments::sweep::pretrained_source;
 use spec::{
     ExternalModel,

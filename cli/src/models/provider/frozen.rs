@@ -1,9 +1,7 @@
 //! Loads a saved model for inference only.
 
-use crate::{
-    inputs::{run_file::read_spec, weights::read_model_bytes},
-    terminal::exit::{CommandError, FailureCode},
-};
+use crate::inputs::{run_file::read_spec, weights::read_model_bytes};
+use causes::{CommandError, FailureCode};
 use engine::{FrozenModel, read_safetensors_metadata};
 use spec::ModelSpec;
 use std::{

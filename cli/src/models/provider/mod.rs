@@ -14,10 +14,7 @@ use crate::{
         lifecycle::{self, ShutdownArgs},
         log::{self, LogArgs},
     },
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
 use axum::{
     Router,
@@ -27,6 +24,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::post,
 };
+use causes::{CommandError, FailureCode};
 use engine::{FrozenModel, ScoreProvider, ScoreQuery};
 use page::http::{self, OpenAccessWithTimeout};
 use serde::Deserialize;

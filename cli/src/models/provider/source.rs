@@ -2,14 +2,9 @@
 //! provider from a worker's configuration, within its query budget.
 
 use super::frozen::FrozenArgs;
-use crate::{
-    runtime::config::ConfigLayers,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
+use crate::{runtime::config::ConfigLayers, terminal::output};
 use ::site::provider::InteractiveProvider;
+use causes::{CommandError, FailureCode};
 use engine::ScoreProvider;
 use page::table::count;
 use simulation::experiments::sweep::BlackBoxModel;

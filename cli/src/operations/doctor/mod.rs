@@ -17,12 +17,10 @@ use crate::{
     client::DEFAULT_URL,
     daemons::tls_hosts,
     runtime::{config::ConfigLayers, lifecycle},
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
 use ::worker::access::CoordinatorRoute;
+use causes::{CommandError, FailureCode};
 use identity::{ProxyDialer, Role};
 use serde::Serialize;
 use std::{

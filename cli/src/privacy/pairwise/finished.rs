@@ -2,14 +2,8 @@
 //! ledger.
 
 use super::{EpsilonMatrix, PairwiseArgs, SHOWN, every_pair, heat_map};
-use crate::{
-    privacy::accounting_args::format_epsilon,
-    table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
+use crate::{privacy::accounting_args::format_epsilon, table, terminal::output};
+use causes::{CommandError, FailureCode};
 use gossip::machine::RoundBarrier;
 use peer::{ReceiptEntry, SEEN, run_folder, run_id};
 use privacy::{

@@ -4,13 +4,8 @@ mod finished;
 mod heat_map;
 
 use super::accounting_args::{delta, format_epsilon};
-use crate::{
-    table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
+use crate::{table, terminal::output};
+use causes::{CommandError, FailureCode};
 use gossip::machine::{MixingMethod, RoundBarrier};
 use privacy::{
     Mu, PrivacyEvent, PrivacyLedger,

@@ -8,8 +8,9 @@ mod tests;
 
 use crate::{
     daemons::{coordinator::CoordinatorSettings, relay::RelaySettings},
-    terminal::{exit::CommandError, output},
+    terminal::output,
 };
+use causes::CommandError;
 use serde_json::Value;
 use spec::{
     all_keys::AllKeys,

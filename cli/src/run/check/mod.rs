@@ -10,9 +10,10 @@ use crate::{
     inputs::run_file::{inline_analysis_model, locate, read_spec},
     models::provider::print_provider_cost,
     privacy::run_delta_warning,
-    terminal::{exit::CommandError, output},
+    terminal::output,
 };
 use ::site::consent::RunSummary;
+use causes::CommandError;
 use model::{ModelArgs, ModelLayout};
 use privacy_cost::PrivacyCost;
 use report::{CheckReport, StageReport, Warning};

@@ -3,8 +3,9 @@
 use super::Caveats;
 use crate::{
     inputs::{model_host::EngineHost, read_options::ReadOptionArgs, weights},
-    terminal::{exit::CommandError, output},
+    terminal::output,
 };
+use causes::CommandError;
 use simulation::experiments::sweep::{DataArg, DatasetCache};
 use spec::{ModelSpec, RunSpec};
 use std::{collections::BTreeMap, path::PathBuf};

@@ -1,12 +1,10 @@
 //! Predicts a run's privacy cost, by charging it to a copy of the ledger with the coordinator's accounting.
 
 use super::Caveats;
-use crate::terminal::{
-    exit::{CommandError, FailureCode},
-    output,
-};
+use crate::terminal::output;
 use ::coordinator::private::PrivateAggregator;
 use ::privacy::{PrivacyEvent, PrivacyJournal, PrivacySpec, PrivacyUnit, spec::MechanismKind};
+use causes::{CommandError, FailureCode};
 use serde::Serialize;
 use spec::plan::RunPlan;
 use std::{fmt::Display, path::Path};

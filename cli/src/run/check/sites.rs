@@ -8,8 +8,8 @@ use crate::{
     },
     run::{adopt_schema_of_weights, signing},
     table::pluralise,
-    terminal::exit::{CommandError, FailureCode},
 };
+use causes::{CommandError, FailureCode};
 use proto::{
     limits,
     site_check::{DEFAULT_TIMEOUT_S, MAX_TIMEOUT_S},

@@ -11,11 +11,9 @@ use crate::{
     describe::best_json,
     models::convert::write_model,
     table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
+    terminal::output,
 };
+use causes::{CommandError, FailureCode};
 use proto::{
     chunk::ChunkAssembler,
     digest::Digest,

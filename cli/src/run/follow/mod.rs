@@ -8,11 +8,9 @@ mod cursor;
 
 use crate::{
     client::{CoordinatorTarget, OperatorConnection},
-    terminal::{
-        event::{LoggedEvent, names_next_command},
-        exit::{CommandError, FailureCode},
-    },
+    terminal::event::{LoggedEvent, names_next_command},
 };
+use causes::{CommandError, FailureCode};
 use cursor::LogCursor;
 use proto::{
     event::{LOG_LENGTH_HEADER, RunEvent},

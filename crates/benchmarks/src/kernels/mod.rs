@@ -8,8 +8,9 @@ pub mod noise;
 
 pub use cases::KernelCase;
 
-use crate::{BenchmarkError, FailureKind, ModelSize, process};
+use crate::{ModelSize, process};
 use cases::{CpuKernel, MEMORY_BYTES, random_values, to_f64};
+use causes::{CommandError, FailureCode};
 use engine::cuda::{CudaDevice, default_folder};
 use page::table;
 use platform::system::own_cpu_seconds;
@@ -90,15 +91,15 @@ pub struct KernelReport {
     pub kernels: Vec<KernelMeasurement>,
 }
 
-fn thread_pool(options: &KernelOptions) -> Result<ThreadPool, BenchmarkError> {
+fn thread_pool(options: &KernelOptions) -> Result<ThreadPool, CommandError> {
     rayon::ThreadPoolBuilder::new()
         .num_threads(options.threads.into())
         .build()
-        .map_err(BenchmarkError::internal)
+        .map_err(CommandError::internal)
 }
 
 /// Checks the accuracy of each kernel and times it.
-pub fn measure(options: &KernelOptions) -> Result<KernelReport, BenchmarkError> {
+pub fn measure(options: &KernelOptions) -> Result<KernelReport, CommandError> {
     let needed = options.parameters.get() * MEMORY_BYTES;
     if process::available_memory().is_some_and(|free| needed > free / 10 * 9) {
         let message = format!(
@@ -106,7 +107,7 @@ pub fn measure(options: &KernelOptions) -> Result<KernelReport, BenchmarkError> 
             options.parameters.get(),
             table::bytes(needed)
         );
-        return Err(BenchmarkError::new(FailureKind::Failed, message));
+        return Err(CommandError::new(FailureCode::Failed, message));
     }
     let pool = thread_pool(options)?;
     match options.device {
@@ -125,16 +126,16 @@ pub fn measure(options: &KernelOptions) -> Result<KernelReport, BenchmarkError> 
     }
 }
 
-fn failed(error: impl Display) -> BenchmarkError {
+fn failed(error: impl Display) -> CommandError {
     let hint = "see `starling worker devices` for the available devices";
-    BenchmarkError::new(FailureKind::Failed, format!("{error}; {hint}"))
+    CommandError::new(FailureCode::Failed, format!("{error}; {hint}"))
 }
 
 fn on_cpu(
     options: &KernelOptions,
     pool: &ThreadPool,
     case: KernelCase,
-) -> Result<KernelMeasurement, BenchmarkError> {
+) -> Result<KernelMeasurement, CommandError> {
     let found = case.on_cpu(CHECKED).result();
     let length = options.parameters.get() as usize;
     let threads = usize::from(options.threads);
@@ -171,7 +172,7 @@ fn on_gpu(
     options: &KernelOptions,
     device: &CudaDevice,
     case: KernelCase,
-) -> Result<KernelMeasurement, BenchmarkError> {
+) -> Result<KernelMeasurement, CommandError> {
     let found = to_f64(&case.on_gpu(device, CHECKED).and_then(|descent| descent.weights()).map_err(failed)?);
     let descent = case.on_gpu(device, options.parameters.get() as usize).map_err(failed)?;
     let call =
@@ -205,16 +206,16 @@ fn difference(found: &[f64], expected: &[f64]) -> f64 {
 fn time_alternately(
     repeats: u16,
     calls: u32,
-    mut kernel: impl FnMut() -> Result<(), BenchmarkError>,
-    mut copy: impl FnMut() -> Result<(), BenchmarkError>,
-) -> Result<(CallTime, CallTime), BenchmarkError> {
-    let timed = |work: &mut dyn FnMut() -> Result<(), BenchmarkError>| {
+    mut kernel: impl FnMut() -> Result<(), CommandError>,
+    mut copy: impl FnMut() -> Result<(), CommandError>,
+) -> Result<(CallTime, CallTime), CommandError> {
+    let timed = |work: &mut dyn FnMut() -> Result<(), CommandError>| {
         let started = Instant::now();
         let used = own_cpu_seconds();
         work()?;
         let wall = started.elapsed().as_secs_f64();
         let processor = own_cpu_seconds() - used;
-        Ok::<_, BenchmarkError>(CallTime {
+        Ok::<_, CommandError>(CallTime {
             wall: wall / f64::from(calls),
             processor: processor / f64::from(calls),
         })
@@ -246,7 +247,7 @@ impl CallTime {
 }
 
 /// Fails if the error of any kernel exceeds the bound.
-pub fn check_accuracy(all: &[KernelMeasurement]) -> Result<(), BenchmarkError> {
+pub fn check_accuracy(all: &[KernelMeasurement]) -> Result<(), CommandError> {
     let bad: Vec<String> = all
         .iter()
         .filter(|found| found.error.max(found.from_cpu) > MAX_ERROR)
@@ -257,7 +258,7 @@ pub fn check_accuracy(all: &[KernelMeasurement]) -> Result<(), BenchmarkError> {
             )
         })
         .collect();
-    if bad.is_empty() { Ok(()) } else { Err(BenchmarkError::new(FailureKind::Failed, bad.join("; "))) }
+    if bad.is_empty() { Ok(()) } else { Err(CommandError::new(FailureCode::Failed, bad.join("; "))) }
 }
 
 fn median(seconds: &mut [f64]) -> f64 {

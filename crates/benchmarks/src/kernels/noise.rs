@@ -2,7 +2,8 @@
 //! a GPU.
 
 use super::{KernelOptions, median, thread_pool};
-use crate::{BenchmarkError, OnResult};
+use crate::OnResult;
+use causes::CommandError;
 use privacy::sampler::{GaussianKind, GaussianSampler, NoiseKey, ReleaseKey, SHARD, shards};
 use rayon::prelude::*;
 use std::{num::NonZeroU64, time::Instant};
@@ -35,7 +36,7 @@ pub struct NoiseMeasurement {
 pub fn measure(
     options: &KernelOptions,
     on_result: OnResult<'_, NoiseMeasurement>,
-) -> Result<(), BenchmarkError> {
+) -> Result<(), CommandError> {
     let pool = thread_pool(options)?;
     // A fixed key is safe here, because this noise protects no data.
     let key = NoiseKey::new([1; 32]).release(1);
@@ -43,7 +44,7 @@ pub fn measure(
     let mut sums = vec![0; parameters as usize];
     for (kind, exponent) in DISTRIBUTIONS {
         let variance = TWO.saturating_pow(exponent);
-        let sampler = GaussianSampler::new(kind, variance).map_err(BenchmarkError::internal)?;
+        let sampler = GaussianSampler::new(kind, variance).map_err(CommandError::internal)?;
         let name = format!("{kind:?}, variance 2^{exponent}").to_lowercase();
         let equal = pool.install(|| matches_single_thread(&sampler, &key));
         let timed = |_| {
@@ -55,7 +56,7 @@ pub fn measure(
         let rate = parameters as f64 / seconds;
         on_result(NoiseMeasurement { name: name.clone(), variance, seconds, rate, equal })?;
         if !equal {
-            return Err(BenchmarkError::internal(format!("noise depends on the number of threads: {name}")));
+            return Err(CommandError::internal(format!("noise depends on the number of threads: {name}")));
         }
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! The training benchmark cases. Each consists of a model, a data shape and one batch.
 
-use crate::BenchmarkError;
 use algorithms::seed;
+use causes::CommandError;
 use data::{Batch, BatchInputs, DataInfo};
 use serde::{Deserialize, Serialize};
 use spec::{ModelSpec, ResnetStem};
@@ -24,7 +24,7 @@ pub(super) struct TrainCase {
 }
 
 /// Returns the case for a short model name, with batch size 50 and one thread.
-pub(super) fn find(name: &str) -> Result<TrainCase, BenchmarkError> {
+pub(super) fn find(name: &str) -> Result<TrainCase, CommandError> {
     let digits = DataInfo::Images { channels: 1, height: 28, width: 28, classes: 10 };
     let colours = DataInfo::Images { channels: 3, height: 32, width: 32, classes: 10 };
     let text = DataInfo::Text { vocabulary: 90, sequence: 80 };
@@ -38,7 +38,7 @@ pub(super) fn find(name: &str) -> Result<TrainCase, BenchmarkError> {
         "resnet18-gn" => (ModelSpec::Resnet18Gn { stem: ResnetStem::Cifar }, colours),
         _ => {
             let text = format!("--models: `{name}` is not known; expected one of {}", NAMES.join(", "));
-            return Err(BenchmarkError::usage(text));
+            return Err(CommandError::usage(text));
         }
     };
     Ok(TrainCase {

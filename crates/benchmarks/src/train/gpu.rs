@@ -6,16 +6,14 @@ use super::{
     cases::{self, TrainCase},
     subprocess::{StepTimings, TrainingProcess},
 };
-use crate::{BenchmarkError, OnResult, python::PythonEnvironment};
+use crate::{OnResult, python::PythonEnvironment};
+use causes::CommandError;
 use page::table;
 use serde_json::{Value, json};
 
 /// Measures every combination of model, batch size, precision and client count on a GPU. PyTorch is measured
 /// both in eager mode and as a CUDA graph.
-pub fn measure(
-    options: &TrainOptions,
-    on_result: OnResult<'_, Value>,
-) -> Result<Vec<GpuRow>, BenchmarkError> {
+pub fn measure(options: &TrainOptions, on_result: OnResult<'_, Value>) -> Result<Vec<GpuRow>, CommandError> {
     let cases = options.models.iter().map(|model| cases::find(model)).collect::<Result<Vec<_>, _>>()?;
     let python = options.against_torch.then(|| PythonEnvironment::new(&options.python)).transpose()?;
     let mut torch: Option<TrainingProcess> = None;
@@ -54,14 +52,14 @@ impl GpuRow {
         case: TrainCase,
         seconds: f64,
         torch: Option<&mut TrainingProcess>,
-    ) -> Result<Self, BenchmarkError> {
+    ) -> Result<Self, CommandError> {
         let ours = block(&mut TrainingProcess::engine(&case)?, seconds)?;
         let theirs = |torch: &mut TrainingProcess| {
             let mut of = |graph| {
                 torch.switch(&TrainCase { graph, ..case.clone() })?;
                 block(torch, seconds)
             };
-            Ok::<_, BenchmarkError>([of(false)?, of(true)?])
+            Ok::<_, CommandError>([of(false)?, of(true)?])
         };
         let torch = torch.map(theirs).transpose()?;
         Ok(Self { case, ours, torch })
@@ -85,7 +83,7 @@ impl GpuRow {
 
 /// Runs steps for about `seconds` seconds. Each block of steps is timed as a whole, because GPU work is
 /// queued asynchronously.
-fn block(peer: &mut TrainingProcess, seconds: f64) -> Result<StepTimings, BenchmarkError> {
+fn block(peer: &mut TrainingProcess, seconds: f64) -> Result<StepTimings, CommandError> {
     // Warm up, which includes graph capture and kernel selection.
     peer.steps(20)?;
     let one = peer.steps(50)?.median();

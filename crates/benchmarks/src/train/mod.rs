@@ -12,8 +12,9 @@ mod subprocess;
 pub use cases::NAMES;
 pub use serve::serve;
 
-use crate::{BenchmarkError, OnResult, python::PythonEnvironment};
+use crate::{OnResult, python::PythonEnvironment};
 use cases::TrainCase;
+use causes::CommandError;
 use engine::cuda::{DeviceSelection, Precision};
 use page::table;
 use serde_json::{Value, json};
@@ -65,7 +66,7 @@ pub enum TrainProgress {
 pub fn measure(
     options: &TrainOptions,
     on_progress: OnResult<'_, TrainProgress>,
-) -> Result<Vec<CpuRow>, BenchmarkError> {
+) -> Result<Vec<CpuRow>, CommandError> {
     let cases = options.models.iter().map(|model| cases::find(model)).collect::<Result<Vec<_>, _>>()?;
     let python = options.against_torch.then(|| PythonEnvironment::new(&options.python)).transpose()?;
     let mut rows = Vec::new();
@@ -88,7 +89,7 @@ impl CpuRow {
         case: TrainCase,
         seconds: f64,
         python: Option<&PythonEnvironment>,
-    ) -> Result<Self, BenchmarkError> {
+    ) -> Result<Self, CommandError> {
         let mut ours = TrainingProcess::engine(&case)?;
         let mut torch = python.map(|python| TrainingProcess::torch(&case, python)).transpose()?;
         // The first steps warm up caches and allocators, and estimate how many steps fit in a block.

@@ -4,11 +4,12 @@
 //! itself. It then answers each step count on standard input with one line of JSON, until the input ends.
 
 use super::cases::TrainCase;
-use crate::{BenchmarkError, OnResult, process};
+use crate::{OnResult, process};
 use algorithms::{
     Vector,
     local::{LocalPlan, LocalSteps, StepSettings},
 };
+use causes::CommandError;
 use data::Dataset;
 use engine::{
     Model,
@@ -18,15 +19,15 @@ use serde_json::{Value, json};
 use std::{io::BufRead, ops::ControlFlow, sync::Arc, thread, time::Instant};
 
 /// Runs the protocol for the JSON-encoded case in `text`.
-pub fn serve(text: &str, reply: OnResult<'_, Value>) -> Result<(), BenchmarkError> {
+pub fn serve(text: &str, reply: OnResult<'_, Value>) -> Result<(), CommandError> {
     let case: TrainCase =
-        serde_json::from_str(text).map_err(|error| BenchmarkError::usage(format!("--serve: {error}")))?;
-    let wrong = |error: ParsePlacementError| BenchmarkError::usage(format!("--serve: {error}"));
+        serde_json::from_str(text).map_err(|error| CommandError::usage(format!("--serve: {error}")))?;
+    let wrong = |error: ParsePlacementError| CommandError::usage(format!("--serve: {error}"));
     let choice = case.device.parse().map_err(wrong)?;
     let precision = case.precision.parse().map_err(wrong)?;
-    let placement = Placement::open(choice, precision).map_err(BenchmarkError::internal)?;
+    let placement = Placement::open(choice, precision).map_err(CommandError::internal)?;
     let model = Model::new(&case.spec, &case.info)
-        .map_err(|error| BenchmarkError::usage(error.to_string()))?
+        .map_err(|error| CommandError::usage(error.to_string()))?
         .with_threads(case.threads.into())
         .with_placement(&placement);
     if model.device().is_some() {
@@ -51,7 +52,7 @@ pub fn serve(text: &str, reply: OnResult<'_, Value>) -> Result<(), BenchmarkErro
                 .step_on(&model, |w, gradient| {
                     model.gradient(w, &batch, gradient).map(|outcome| outcome.loss)
                 })
-                .map_err(|error| BenchmarkError::internal(error.to_string()))?;
+                .map_err(|error| CommandError::internal(error.to_string()))?;
             walls.push(started.elapsed().as_secs_f64() * 1e3);
         }
         reply(json!({
@@ -66,7 +67,7 @@ pub fn serve(text: &str, reply: OnResult<'_, Value>) -> Result<(), BenchmarkErro
 
 /// Runs blocks of GPU steps with `threads` concurrent clients. Each client uploads and downloads its weights
 /// once per block. The block's time is divided equally among its steps.
-fn serve_gpu(case: &TrainCase, model: &Model, reply: OnResult<'_, Value>) -> Result<(), BenchmarkError> {
+fn serve_gpu(case: &TrainCase, model: &Model, reply: OnResult<'_, Value>) -> Result<(), CommandError> {
     let batch = usize::from(case.batch);
     let clients = usize::from(case.threads);
     let examples = Dataset::random(&case.info, batch);
@@ -89,15 +90,15 @@ fn serve_gpu(case: &TrainCase, model: &Model, reply: OnResult<'_, Value>) -> Res
         let run = |w: &Vector, batches| {
             let job = DeviceJob { examples: &examples, model: w, plan: &plan, size, batches, eager: false };
             let run = model.run_on_device(&job, &mut |_| ControlFlow::Continue(()));
-            let run = run.ok_or_else(|| BenchmarkError::internal("the model is not on a GPU"))?;
-            run.map_err(BenchmarkError::internal)?
-                .ok_or_else(|| BenchmarkError::internal("training was cancelled unexpectedly"))
+            let run = run.ok_or_else(|| CommandError::internal("the model is not on a GPU"))?;
+            run.map_err(CommandError::internal)?
+                .ok_or_else(|| CommandError::internal("training was cancelled unexpectedly"))
         };
         let runs = thread::scope(|scope| {
             let started = weights.iter().zip(all).map(|(w, batches)| scope.spawn(|| run(w, batches)));
             let started: Vec<_> = started.collect();
             let ended = started.into_iter().map(|one| one.join().expect("a client does not panic"));
-            ended.collect::<Result<Vec<_>, BenchmarkError>>()
+            ended.collect::<Result<Vec<_>, CommandError>>()
         })?;
         let share = began.elapsed().as_secs_f64() * 1e3 / (steps * clients) as f64;
         reply(json!({
@@ -111,9 +112,9 @@ fn serve_gpu(case: &TrainCase, model: &Model, reply: OnResult<'_, Value>) -> Res
     Ok(())
 }
 
-fn number(line: std::io::Result<String>) -> Result<usize, BenchmarkError> {
-    let line = line.map_err(|error| BenchmarkError::internal(format!("cannot read stdin: {error}")))?;
-    line.trim().parse().map_err(|_| BenchmarkError::usage(format!("`{line}`: expected a number of steps")))
+fn number(line: std::io::Result<String>) -> Result<usize, CommandError> {
+    let line = line.map_err(|error| CommandError::internal(format!("cannot read stdin: {error}")))?;
+    line.trim().parse().map_err(|_| CommandError::usage(format!("`{line}`: expected a number of steps")))
 }
 
 /// Returns the CPU time that this process has used on all threads, in milliseconds.

@@ -1,7 +1,8 @@
 //! Controls a subprocess that runs training steps on request: either this binary or Python with PyTorch.
 
 use super::cases::TrainCase;
-use crate::{BenchmarkError, FailureKind, python::PythonEnvironment};
+use crate::python::PythonEnvironment;
+use causes::{CommandError, FailureCode};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::{
@@ -20,9 +21,9 @@ pub(super) struct TrainingProcess {
 
 impl TrainingProcess {
     /// Starts this binary as a subprocess for `case`.
-    pub(super) fn engine(case: &TrainCase) -> Result<Self, BenchmarkError> {
+    pub(super) fn engine(case: &TrainCase) -> Result<Self, CommandError> {
         let program = std::env::current_exe().map_err(|error| {
-            BenchmarkError::internal(format!("cannot find the path of this binary: {error}"))
+            CommandError::internal(format!("cannot find the path of this binary: {error}"))
         })?;
         let mut command = Command::new(program);
         command.args(["bench", "train", "--serve"]);
@@ -30,13 +31,13 @@ impl TrainingProcess {
     }
 
     /// Starts PyTorch on `case`.
-    pub(super) fn torch(case: &TrainCase, python: &PythonEnvironment) -> Result<Self, BenchmarkError> {
+    pub(super) fn torch(case: &TrainCase, python: &PythonEnvironment) -> Result<Self, CommandError> {
         Self::start("PyTorch", python.command("step.py", usize::from(case.threads)), case)
     }
 
-    fn start(name: &'static str, mut command: Command, case: &TrainCase) -> Result<Self, BenchmarkError> {
+    fn start(name: &'static str, mut command: Command, case: &TrainCase) -> Result<Self, CommandError> {
         let text = serde_json::to_string(case).expect("a case can be serialised");
-        let cannot = |error| BenchmarkError::internal(format!("cannot start {name}: {error}"));
+        let cannot = |error| CommandError::internal(format!("cannot start {name}: {error}"));
         let mut child =
             command.arg(text).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map_err(cannot)?;
         let input = child.stdin.take().expect("stdin is piped");
@@ -48,7 +49,7 @@ impl TrainingProcess {
 
     /// Switches the subprocess to another case. Only PyTorch supports this, because it takes seconds to
     /// start.
-    pub(super) fn switch(&mut self, case: &TrainCase) -> Result<(), BenchmarkError> {
+    pub(super) fn switch(&mut self, case: &TrainCase) -> Result<(), CommandError> {
         let text = serde_json::to_string(case).expect("a case can be serialised");
         writeln!(self.input, "{text}").map_err(|error| self.lost(&error.to_string()))?;
         self.hello = self.answer()?;
@@ -66,7 +67,7 @@ impl TrainingProcess {
     }
 
     /// Runs `steps` training steps and returns their timings.
-    pub(super) fn steps(&mut self, steps: usize) -> Result<StepTimings, BenchmarkError> {
+    pub(super) fn steps(&mut self, steps: usize) -> Result<StepTimings, CommandError> {
         writeln!(self.input, "{steps}").map_err(|error| self.lost(&error.to_string()))?;
         let measured: StepTimings =
             serde_json::from_value(self.answer()?).map_err(|error| self.lost(&error.to_string()))?;
@@ -77,7 +78,7 @@ impl TrainingProcess {
         }
     }
 
-    fn answer(&mut self) -> Result<Value, BenchmarkError> {
+    fn answer(&mut self) -> Result<Value, CommandError> {
         let mut line = String::new();
         match self.output.read_line(&mut line) {
             Ok(0) => Err(self.lost("the process exited; see its output above")),
@@ -86,8 +87,8 @@ impl TrainingProcess {
         }
     }
 
-    fn lost(&self, why: &str) -> BenchmarkError {
-        BenchmarkError::new(FailureKind::Failed, format!("{} failed: {why}", self.name))
+    fn lost(&self, why: &str) -> CommandError {
+        CommandError::new(FailureCode::Failed, format!("{} failed: {why}", self.name))
     }
 }
 

@@ -24,6 +24,7 @@ use axum::{
     },
     response::{IntoResponse, Redirect, Response},
 };
+use causes::{CommandError, FailureCode};
 use std::time::Duration;
 use tokens::{Sessions, now_s, random_token};
 
@@ -210,6 +211,16 @@ impl<T: Clone> Console<T> {
 
 fn header<'a>(headers: &'a HeaderMap, name: &axum::http::HeaderName) -> &'a str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+}
+
+impl From<CommandError> for Refusal {
+    fn from(error: CommandError) -> Self {
+        let is_missing = matches!(error.code, FailureCode::NotFound | FailureCode::Failed);
+        Self::new(
+            if is_missing { StatusCode::NOT_FOUND } else { StatusCode::INTERNAL_SERVER_ERROR },
+            error.message,
+        )
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Audit targets for central noise, which is either independent in each round or correlated across rounds.
 
 use super::{AuditOptions, AuditTarget, CANARY, InjectedFault, LENGTH};
-use crate::experiments::ExperimentError;
+use causes::CommandError;
 use privacy::{
     Adjacency, ClipNorm, Mechanism, PrivacyEvent, PrivacyLedger, PrivacyUnit, QuantisationGrid, Sampling,
     correlated::CorrelatedNoise,
@@ -19,14 +19,14 @@ struct QuantisedContributions {
 }
 
 impl QuantisedContributions {
-    fn new(options: &AuditOptions) -> Result<Self, ExperimentError> {
-        let norm = ClipNorm::new(1.0).map_err(ExperimentError::internal)?;
-        let grid = QuantisationGrid::new(norm, length()).map_err(ExperimentError::internal)?;
+    fn new(options: &AuditOptions) -> Result<Self, CommandError> {
+        let norm = ClipNorm::new(1.0).map_err(CommandError::internal)?;
+        let grid = QuantisationGrid::new(norm, length()).map_err(CommandError::internal)?;
         let contribution = |mut update: [f32; LENGTH], clips: bool| {
             if clips {
-                grid.clip(&mut [&mut update]).map_err(ExperimentError::internal)?;
+                grid.clip(&mut [&mut update]).map_err(CommandError::internal)?;
             }
-            grid.round_sum(&update).map_err(ExperimentError::internal)
+            grid.round_sum(&update).map_err(CommandError::internal)
         };
         let bystanders = contribution([0.0, 0.5, 0.2, -0.1], true)?;
         let canary = contribution([CANARY, 0.0, 0.0, 0.0], options.mutation != InjectedFault::NoClip)?;
@@ -47,9 +47,9 @@ fn count(number: u64) -> NonZeroU64 {
 }
 
 /// Returns the noise multiplier that is actually applied. The `NoClip` fault is injected in `QuantisedContributions` instead.
-fn noise(options: &AuditOptions) -> Result<privacy::NoiseMultiplier, ExperimentError> {
+fn noise(options: &AuditOptions) -> Result<privacy::NoiseMultiplier, CommandError> {
     let half = if options.mutation == InjectedFault::HalfNoise { 0.5 } else { 1.0 };
-    privacy::NoiseMultiplier::new(half * options.noise_multiplier.get()).map_err(ExperimentError::usage)
+    privacy::NoiseMultiplier::new(half * options.noise_multiplier.get()).map_err(CommandError::usage)
 }
 
 /// Audit target that adds independent noise in each round.
@@ -60,17 +60,16 @@ pub(super) struct IndependentNoiseTarget {
 }
 
 impl IndependentNoiseTarget {
-    pub(super) fn new(options: &AuditOptions) -> Result<Self, ExperimentError> {
+    pub(super) fn new(options: &AuditOptions) -> Result<Self, CommandError> {
         let sums = QuantisedContributions::new(options)?;
-        let variance = sums.grid.variance(noise(options)?).map_err(ExperimentError::usage)?;
-        let sampler =
-            GaussianSampler::new(GaussianKind::Rounded, variance).map_err(ExperimentError::usage)?;
+        let variance = sums.grid.variance(noise(options)?).map_err(CommandError::usage)?;
+        let sampler = GaussianSampler::new(GaussianKind::Rounded, variance).map_err(CommandError::usage)?;
         Ok(Self { options: options.clone(), sums, sampler })
     }
 }
 
 impl AuditTarget for IndependentNoiseTarget {
-    fn ledger(&self) -> Result<PrivacyLedger, ExperimentError> {
+    fn ledger(&self) -> Result<PrivacyLedger, CommandError> {
         let mut ledger = PrivacyLedger::new(PrivacyUnit::Client, Adjacency::AddRemove);
         let sampling = if self.options.sampling_rate.get() < 1.0 {
             Sampling::Poisson { rate: self.options.sampling_rate }
@@ -79,11 +78,11 @@ impl AuditTarget for IndependentNoiseTarget {
         };
         let mechanism = Mechanism::Gaussian { noise_multiplier: self.options.noise_multiplier };
         let event = PrivacyEvent { mechanism, sampling, count: count(u64::from(self.options.rounds)) };
-        ledger.record(event).map_err(ExperimentError::usage)?;
+        ledger.record(event).map_err(CommandError::usage)?;
         Ok(ledger)
     }
 
-    fn score(&mut self, canary: bool, number: u64) -> Result<f64, ExperimentError> {
+    fn score(&mut self, canary: bool, number: u64) -> Result<f64, CommandError> {
         let q = self.options.sampling_rate.get();
         let z = self.options.noise_multiplier.get();
         let unit = self.sums.grid.quantum() / self.sums.grid.norm();
@@ -119,7 +118,7 @@ pub(super) struct CorrelatedNoiseTarget {
 }
 
 impl CorrelatedNoiseTarget {
-    pub(super) fn new(options: &AuditOptions) -> Result<Self, ExperimentError> {
+    pub(super) fn new(options: &AuditOptions) -> Result<Self, CommandError> {
         let rounds = u64::from(options.rounds);
         let participation = Participation {
             rounds: count(rounds),
@@ -133,7 +132,7 @@ impl CorrelatedNoiseTarget {
         let takes_part = |round: usize| participating(participation, round);
         let at = |round: usize| (0..=round).filter(|t| takes_part(*t)).map(|t| factor[round - t]).sum();
         let pattern = (0..rounds as usize).map(at).collect();
-        let noise = made.map_err(ExperimentError::usage)?;
+        let noise = made.map_err(CommandError::usage)?;
         Ok(Self { options: options.clone(), sums, noise, strategy, participation, factor, pattern })
     }
 }
@@ -144,17 +143,17 @@ fn participating(participation: Participation, round: usize) -> bool {
 }
 
 impl AuditTarget for CorrelatedNoiseTarget {
-    fn ledger(&self) -> Result<PrivacyLedger, ExperimentError> {
+    fn ledger(&self) -> Result<PrivacyLedger, CommandError> {
         let mut ledger = PrivacyLedger::new(PrivacyUnit::Client, Adjacency::ZeroOut);
         let noise_multiplier = self.options.noise_multiplier;
         let strategy = self.strategy.clone();
         let mechanism = Mechanism::Correlated { noise_multiplier, strategy };
         let event = PrivacyEvent { mechanism, sampling: Sampling::Everyone, count: NonZeroU64::MIN };
-        ledger.record(event).map_err(ExperimentError::usage)?;
+        ledger.record(event).map_err(CommandError::usage)?;
         Ok(ledger)
     }
 
-    fn score(&mut self, canary: bool, number: u64) -> Result<f64, ExperimentError> {
+    fn score(&mut self, canary: bool, number: u64) -> Result<f64, CommandError> {
         let unit = self.sums.grid.quantum() / self.sums.grid.norm();
         let key = self.options.key(number);
         let mut state = self.noise.start(LENGTH);
@@ -165,7 +164,7 @@ impl AuditTarget for CorrelatedNoiseTarget {
             if canary && participating(self.participation, round) {
                 self.sums.add_canary(&mut sum);
             }
-            self.noise.advance(&key, (0, 0), &mut state, &mut sum).map_err(ExperimentError::internal)?;
+            self.noise.advance(&key, (0, 0), &mut state, &mut sum).map_err(CommandError::internal)?;
             seen.push(sum[0] as f64 * unit);
             // Multiplying by the factor decorrelates the noise.
             let whitened: f64 = seen.iter().rev().zip(&self.factor).map(|(x, c)| c * x).sum();

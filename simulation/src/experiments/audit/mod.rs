@@ -8,7 +8,7 @@ mod central;
 mod one_run;
 mod workers;
 
-use crate::experiments::ExperimentError;
+use causes::CommandError;
 use privacy::{
     NoiseMultiplier, PrivacyLedger, Probability,
     accountants::{gaussian, report},
@@ -86,16 +86,16 @@ pub enum InjectedFault {
 /// A mechanism under attack.
 trait AuditTarget: Send {
     /// Returns the privacy ledger that the mechanism claims for one run.
-    fn ledger(&self) -> Result<PrivacyLedger, ExperimentError>;
+    fn ledger(&self) -> Result<PrivacyLedger, CommandError>;
 
     /// Simulates one run and returns the attacker's score. `number` must be unique for each run.
-    fn score(&mut self, canary: bool, number: u64) -> Result<f64, ExperimentError>;
+    fn score(&mut self, canary: bool, number: u64) -> Result<f64, CommandError>;
 }
 
 impl AuditOptions {
     /// Returns the clipping norm and noise multiplier after fault injection. The claimed values are 1 and
     /// `noise_multiplier`.
-    fn actual(&self) -> Result<(f64, NoiseMultiplier), ExperimentError> {
+    fn actual(&self) -> Result<(f64, NoiseMultiplier), CommandError> {
         let claimed = self.noise_multiplier.get();
         let (norm, noise) = match self.mutation {
             InjectedFault::None => (1.0, claimed),
@@ -103,13 +103,13 @@ impl AuditOptions {
             // Raise the clipping norm to the canary's norm, and keep the absolute noise unchanged.
             InjectedFault::NoClip => (f64::from(CANARY), claimed / f64::from(CANARY)),
         };
-        Ok((norm, NoiseMultiplier::new(noise).map_err(ExperimentError::usage)?))
+        Ok((norm, NoiseMultiplier::new(noise).map_err(CommandError::usage)?))
     }
 
-    fn target(&self) -> Result<Box<dyn AuditTarget>, ExperimentError> {
+    fn target(&self) -> Result<Box<dyn AuditTarget>, CommandError> {
         let sampled = self.sampling_rate.get() < 1.0;
         if sampled && !matches!(self.mechanism, AuditedMechanism::Central | AuditedMechanism::DpSgd) {
-            return Err(ExperimentError::usage(
+            return Err(CommandError::usage(
                 "`--sampling-rate`: only `central` and `dp-sgd` support sampling",
             ));
         }
@@ -164,13 +164,13 @@ impl AuditReport {
 }
 
 /// Attacks the mechanism. `on_trial` is called for each of the `2 * trials` simulated runs, and never with `one_run`.
-pub fn run(options: &AuditOptions, on_trial: &(dyn Fn() + Sync)) -> Result<AuditReport, ExperimentError> {
+pub fn run(options: &AuditOptions, on_trial: &(dyn Fn() + Sync)) -> Result<AuditReport, CommandError> {
     if options.one_run {
         return audit_one_run(options);
     }
     let mut target = options.target()?;
     let claim = claim(options, &target.ledger()?)?;
-    let mut scores = |canary: bool| -> Result<Vec<f64>, ExperimentError> {
+    let mut scores = |canary: bool| -> Result<Vec<f64>, CommandError> {
         let score = |trial: u64| {
             on_trial();
             // Clamp infinite scores: certainty ranks the same as very high likelihood.
@@ -179,26 +179,26 @@ pub fn run(options: &AuditOptions, on_trial: &(dyn Fn() + Sync)) -> Result<Audit
         (0..u64::from(options.trials)).map(score).collect()
     };
     // Use a single thread, because the vectors are too short to benefit from parallelism.
-    let alone = rayon::ThreadPoolBuilder::new().num_threads(1).build().map_err(ExperimentError::internal)?;
-    let (with, without) = alone.install(|| Ok::<_, ExperimentError>((scores(true)?, scores(false)?)))?;
+    let alone = rayon::ThreadPoolBuilder::new().num_threads(1).build().map_err(CommandError::internal)?;
+    let (with, without) = alone.install(|| Ok::<_, CommandError>((scores(true)?, scores(false)?)))?;
     let found =
-        distinguish(&with, &without, options.delta, options.confidence).map_err(ExperimentError::usage)?;
+        distinguish(&with, &without, options.delta, options.confidence).map_err(CommandError::usage)?;
     let from = format!("{} runs of either kind", options.trials);
     let proved = LowerBounds { epsilon: found.epsilon, mu: found.mu };
     Ok(AuditReport { evidence: from, claim, proved, counts: json!({ "trials": options.trials }) })
 }
 
 /// Attacks a single training run with many canaries.
-fn audit_one_run(options: &AuditOptions) -> Result<AuditReport, ExperimentError> {
+fn audit_one_run(options: &AuditOptions) -> Result<AuditReport, CommandError> {
     let found = one_run::attack(options)?;
     let claim = claim(options, &found.ledger)?;
     // Split the failure probability between the ε and μ bounds (union bound).
     let bounds = if claim.mu.is_some() { 2.0 } else { 1.0 };
-    let sure = Probability::new(1.0 - (1.0 - options.confidence.get()) / bounds)
-        .map_err(ExperimentError::internal)?;
+    let sure =
+        Probability::new(1.0 - (1.0 - options.confidence.get()) / bounds).map_err(CommandError::internal)?;
     let CanaryGuesses { canaries, made, right } = found.guesses;
-    let epsilon = found.guesses.epsilon(options.delta, sure).map_err(ExperimentError::usage)?;
-    let mu = claim.mu.map_or(Ok(0.0), |_| found.guesses.mu(sure)).map_err(ExperimentError::usage)?;
+    let epsilon = found.guesses.epsilon(options.delta, sure).map_err(CommandError::usage)?;
+    let mu = claim.mu.map_or(Ok(0.0), |_| found.guesses.mu(sure)).map_err(CommandError::usage)?;
     let from = format!("{right} right of {made} guesses about {canaries} canaries");
     let details =
         json!({ "canaries": canaries, "included": found.included, "guesses": made, "right": right });
@@ -224,10 +224,10 @@ pub struct LowerBounds {
 }
 
 /// Returns the claim from `--claimed`, or else from the privacy accountant.
-fn claim(options: &AuditOptions, ledger: &PrivacyLedger) -> Result<PrivacyClaim, ExperimentError> {
+fn claim(options: &AuditOptions, ledger: &PrivacyLedger) -> Result<PrivacyClaim, CommandError> {
     match options.claimed {
         Some(epsilon) if epsilon.is_finite() && epsilon >= 0.0 => Ok(PrivacyClaim { epsilon, mu: None }),
-        Some(claimed) => Err(ExperimentError::usage(format!(
+        Some(claimed) => Err(CommandError::usage(format!(
             "`--claimed` is {claimed}, expected a finite number of at least 0"
         ))),
         None => {

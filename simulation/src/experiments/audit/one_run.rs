@@ -11,10 +11,8 @@
 //! is checked too, with the recursion of Mahloujifar, Melis and Chaudhuri (2024).
 
 use super::{AuditOptions, AuditedMechanism, CANARY};
-use crate::{
-    experiments::ExperimentError,
-    training::{SimulationEvent, SimulationSetup, StopSignal, run},
-};
+use crate::training::{SimulationEvent, SimulationSetup, StopSignal, run};
+use causes::CommandError;
 use coordinator::private::PrivateAggregator;
 use data::Dataset;
 use engine::{Model, cuda::Placement, load_safetensors};
@@ -94,17 +92,17 @@ impl Canaries {
 }
 
 /// Trains a model, guesses canary membership and reads the privacy ledger.
-pub(super) fn attack(options: &AuditOptions) -> Result<AttackResult, ExperimentError> {
+pub(super) fn attack(options: &AuditOptions) -> Result<AttackResult, CommandError> {
     let canaries = Canaries::sample(options, &options.key(COINS).release(0));
     let train = canaries.data();
     let (norm, noise) = options.actual()?;
     let claimed = spec(options, 1.0, options.noise_multiplier.get(), train.len())?;
     let actual = spec(options, norm, noise.get(), train.len())?;
-    let folder = tempfile::tempdir().map_err(ExperimentError::internal)?;
-    let model = Model::new(&actual.model, train.info()).map_err(ExperimentError::internal)?;
+    let folder = tempfile::tempdir().map_err(CommandError::internal)?;
+    let model = Model::new(&actual.model, train.info()).map_err(CommandError::internal)?;
     let first = model.initial_weights(actual.seed);
     let last = train_on(actual, train, folder.path(), options)?;
-    let last = load_safetensors(&model, &last).map_err(ExperimentError::internal)?;
+    let last = load_safetensors(&model, &last).map_err(CommandError::internal)?;
     let place = offset(&model, "fc.weight")?;
     let dimension = canaries.dimension();
     let scores = canaries.scores(|class, feature| {
@@ -112,8 +110,7 @@ pub(super) fn attack(options: &AuditOptions) -> Result<AttackResult, ExperimentE
         f64::from(last[at]) - f64::from(first[at])
     });
     let sure = options.guesses() as usize / 2;
-    let guesses =
-        CanaryGuesses::by_score(&scores, &canaries.included, sure).map_err(ExperimentError::usage)?;
+    let guesses = CanaryGuesses::by_score(&scores, &canaries.included, sure).map_err(CommandError::usage)?;
     let ledger = if options.mutation == super::InjectedFault::None {
         recorded_ledger(folder.path())?
     } else {
@@ -125,7 +122,7 @@ pub(super) fn attack(options: &AuditOptions) -> Result<AttackResult, ExperimentE
 }
 
 /// Builds the run specification for the given clipping norm and noise multiplier.
-fn spec(options: &AuditOptions, norm: f64, noise: f64, units: usize) -> Result<RunSpec, ExperimentError> {
+fn spec(options: &AuditOptions, norm: f64, noise: f64, units: usize) -> Result<RunSpec, CommandError> {
     let rounds = options.rounds;
     let rate = options.sampling_rate.get();
     let drawn = if rate < 1.0 { format!("kind='poisson',rate={rate:e}") } else { "kind='everyone'".into() };
@@ -154,7 +151,7 @@ fn spec(options: &AuditOptions, norm: f64, noise: f64, units: usize) -> Result<R
             format!("unit='record'\nadjacency='zero_out'\nmechanism='dp_sgd'\nsampling={{{drawn}}}\n"),
         ),
         AuditedMechanism::Local => {
-            return Err(ExperimentError::usage(
+            return Err(CommandError::usage(
                 "`--one-run` attacks the model, which contains the noise of all uploads, but `local` protects \
                  each upload: audit it without `--one-run`",
             ));
@@ -167,7 +164,7 @@ fn spec(options: &AuditOptions, norm: f64, noise: f64, units: usize) -> Result<R
          noise_multiplier={noise:e}\ndelta={:e}\n",
         options.seed, options.delta
     );
-    RunSpec::from_toml(&text).map_err(ExperimentError::usage)
+    RunSpec::from_toml(&text).map_err(CommandError::usage)
 }
 
 /// Runs the simulation to completion and returns the serialised model.
@@ -176,7 +173,7 @@ fn train_on(
     train: Dataset,
     folder: &Path,
     options: &AuditOptions,
-) -> Result<Vec<u8>, ExperimentError> {
+) -> Result<Vec<u8>, CommandError> {
     let clients = if options.mechanism == AuditedMechanism::DpSgd { 1 } else { train.len() };
     let setup = SimulationSetup {
         spec,
@@ -195,11 +192,11 @@ fn train_on(
         answers: None,
     };
     let mut watch = |_: SimulationEvent<'_>| {};
-    Ok(run(&setup, &mut watch).map_err(ExperimentError::internal)?.model)
+    Ok(run(&setup, &mut watch).map_err(CommandError::internal)?.model)
 }
 
 /// Returns the offset of a tensor in the flat parameter vector.
-fn offset(model: &Model, name: &str) -> Result<usize, ExperimentError> {
+fn offset(model: &Model, name: &str) -> Result<usize, CommandError> {
     let mut at = 0;
     for (tensor, length) in model.named_lengths() {
         if tensor == name {
@@ -207,13 +204,13 @@ fn offset(model: &Model, name: &str) -> Result<usize, ExperimentError> {
         }
         at += length;
     }
-    Err(ExperimentError::internal(format!("the model has no tensor `{name}`")))
+    Err(CommandError::internal(format!("the model has no tensor `{name}`")))
 }
 
 /// Reads the privacy ledger that the run wrote.
-fn recorded_ledger(folder: &Path) -> Result<PrivacyLedger, ExperimentError> {
-    let text = std::fs::read_to_string(folder.join("ledger.jsonl")).map_err(ExperimentError::internal)?;
-    Ok(PrivacyJournal::parse(&text).map_err(ExperimentError::internal)?.ledger().clone())
+fn recorded_ledger(folder: &Path) -> Result<PrivacyLedger, CommandError> {
+    let text = std::fs::read_to_string(folder.join("ledger.jsonl")).map_err(CommandError::internal)?;
+    Ok(PrivacyJournal::parse(&text).map_err(CommandError::internal)?.ledger().clone())
 }
 
 /// Computes the privacy ledger that `spec` implies, without running it.
@@ -221,19 +218,18 @@ fn expected_ledger(
     options: &AuditOptions,
     spec: &RunSpec,
     length: usize,
-) -> Result<PrivacyLedger, ExperimentError> {
-    let algorithm = spec.make_algorithm().map_err(ExperimentError::internal)?;
+) -> Result<PrivacyLedger, CommandError> {
+    let algorithm = spec.make_algorithm().map_err(CommandError::internal)?;
     let aggregator =
-        PrivateAggregator::from_spec(spec, algorithm.as_ref(), length).map_err(ExperimentError::usage)?;
-    let aggregator =
-        aggregator.ok_or_else(|| ExperimentError::internal("the run has no privacy guarantee"))?;
+        PrivateAggregator::from_spec(spec, algorithm.as_ref(), length).map_err(CommandError::usage)?;
+    let aggregator = aggregator.ok_or_else(|| CommandError::internal("the run has no privacy guarantee"))?;
     let mut ledger = PrivacyLedger::new(aggregator.spec().unit(), aggregator.spec().adjacency());
     let rounds = NonZeroU64::new(u64::from(options.rounds)).unwrap_or(NonZeroU64::MIN);
     let each = aggregator
         .cost(1)
         .map(|event| PrivacyEvent { count: event.count.saturating_mul(rounds), ..event.clone() });
     for event in aggregator.cost(0).cloned().into_iter().chain(each) {
-        ledger.record(event).map_err(ExperimentError::usage)?;
+        ledger.record(event).map_err(CommandError::usage)?;
     }
     Ok(ledger)
 }

@@ -7,7 +7,8 @@ use super::{
     read::{self, FinishedRun, RoundRecord},
     theory::{CommonBudget, TheoreticalBound, format_rankings},
 };
-use crate::experiments::{ExperimentError, Notify};
+use crate::experiments::Notify;
+use causes::CommandError;
 use page::table;
 use serde_json::{Value, json};
 use std::{
@@ -138,7 +139,7 @@ impl RunGroup {
 
 impl Comparison {
     /// Reads every run in the folders.
-    pub fn read(folders: &[PathBuf], notify: Notify) -> Result<Self, ExperimentError> {
+    pub fn read(folders: &[PathBuf], notify: Notify) -> Result<Self, CommandError> {
         Ok(Self::from_runs(read::read_runs(folders, notify)?))
     }
 

@@ -5,7 +5,7 @@ use super::{
     group::{Comparison, ComparisonRow, SeedStatistics},
     read::RoundRecord,
 };
-use crate::experiments::{ExperimentError, FailureKind};
+use causes::{CommandError, FailureCode};
 use page::plot::{GRID, INK};
 use plotters::prelude::*;
 use std::collections::BTreeSet;
@@ -95,11 +95,7 @@ impl PlotMetric<'_> {
 }
 
 /// Renders the plot as SVG. If no run has an accuracy, plots the first named metric instead.
-pub fn svg(
-    compared: &Comparison,
-    what: AccuracyCurve,
-    target: Option<f64>,
-) -> Result<String, ExperimentError> {
+pub fn svg(compared: &Comparison, what: AccuracyCurve, target: Option<f64>) -> Result<String, CommandError> {
     let lines = || compared.rows.iter().flat_map(|row| &row.runs).flat_map(|run| &run.lines);
     let names: BTreeSet<&String> = lines().flat_map(|line| line.named.keys()).collect();
     let is_evaluated = what != AccuracyCurve::HeldOut || lines().any(|line| line.eval_accuracy.is_some());
@@ -110,11 +106,11 @@ pub fn svg(
     let curves: Vec<(&str, Vec<CurvePoint>)> = all.filter(|(_, points)| !points.is_empty()).collect();
     if curves.is_empty() {
         let text = "no run was evaluated, so there is nothing to draw";
-        return Err(ExperimentError::new(FailureKind::Failed, text));
+        return Err(CommandError::new(FailureCode::Failed, text));
     }
     let mut text = String::new();
     draw(&mut text, &curves, axis, target)
-        .map_err(|error| ExperimentError::internal(format!("cannot draw: {error}")))?;
+        .map_err(|error| CommandError::internal(format!("cannot draw: {error}")))?;
     Ok(text)
 }
 

@@ -4,13 +4,14 @@ use super::theory::TheoreticalBound;
 use crate::{
     evaluation::ConfusionMatrix,
     experiments::{
-        ExperimentError, FailureKind, Notify,
+        Notify,
         by_class::{ClassReport, ONLY_PREDICTED_CLASS, by_class},
         storage,
         trial_files::{TUNED, UNSEEN, UNSEEN_TUNED, is_unfinished},
     },
     training,
 };
+use causes::{CommandError, FailureCode};
 use page::single_class::single_class_warning;
 use proto::digest::Digest;
 use serde::Deserialize;
@@ -126,7 +127,7 @@ struct SearchResults {
 
 /// Reads every finished run in `folders`, sorted by folder name. Reports skipped unfinished simulations
 /// through `notify`.
-pub(super) fn read_runs(folders: &[PathBuf], notify: Notify) -> Result<Vec<FinishedRun>, ExperimentError> {
+pub(super) fn read_runs(folders: &[PathBuf], notify: Notify) -> Result<Vec<FinishedRun>, CommandError> {
     let mut found = SearchResults::default();
     let searched = folders.iter().try_for_each(|folder| {
         let before = found.runs.len();
@@ -136,7 +137,7 @@ pub(super) fn read_runs(folders: &[PathBuf], notify: Notify) -> Result<Vec<Finis
             let expected =
                 if found.unfinished.len() == unfinished { " (metrics.jsonl and run.toml)" } else { "" };
             let text = format!("{}: no finished run in it{expected}", folder.display());
-            return Err(ExperimentError::new(FailureKind::NotFound, text));
+            return Err(CommandError::new(FailureCode::NotFound, text));
         }
         Ok(())
     });
@@ -163,9 +164,9 @@ fn left_out(unfinished: &[PathBuf]) -> String {
     )
 }
 
-fn search(folder: &Path, depth: usize, found: &mut SearchResults) -> Result<(), ExperimentError> {
+fn search(folder: &Path, depth: usize, found: &mut SearchResults) -> Result<(), CommandError> {
     let cannot = |error: std::io::Error| {
-        ExperimentError::new(FailureKind::NotFound, format!("{}: {error}", folder.display()))
+        CommandError::new(FailureCode::NotFound, format!("{}: {error}", folder.display()))
     };
     if is_unfinished(folder) {
         found.unfinished.push(folder.to_owned());
@@ -188,9 +189,9 @@ fn search(folder: &Path, depth: usize, found: &mut SearchResults) -> Result<(), 
     Ok(())
 }
 
-fn read(folder: &Path) -> Result<FinishedRun, ExperimentError> {
+fn read(folder: &Path) -> Result<FinishedRun, CommandError> {
     let damaged = |file: &str, error: &dyn std::fmt::Display| {
-        ExperimentError::new(FailureKind::Data, format!("{}: {error}", folder.join(file).display()))
+        CommandError::new(FailureCode::Data, format!("{}: {error}", folder.join(file).display()))
     };
     let spec = RunSpec::from_toml(&storage::read_text(&folder.join("run.toml"))?)
         .map_err(|error| damaged("run.toml", &error))?;
@@ -212,8 +213,8 @@ fn read(folder: &Path) -> Result<FinishedRun, ExperimentError> {
     let mut name = None;
     let mut data = BTreeMap::new();
     // Convert through text, so that an `f32` such as 0.1 keeps its short decimal form.
-    let text = serde_json::to_string(&spec).map_err(ExperimentError::internal)?;
-    let mut settings: Value = serde_json::from_str(&text).map_err(ExperimentError::internal)?;
+    let text = serde_json::to_string(&spec).map_err(CommandError::internal)?;
+    let mut settings: Value = serde_json::from_str(&text).map_err(CommandError::internal)?;
     if let Some(settings) = settings.as_object_mut() {
         settings.remove("name");
         settings.remove("seed");
@@ -294,18 +295,18 @@ fn named(point: &str, typed: Option<&str>) -> Option<String> {
     parts.first().filter(|first| !first.is_empty() && !first.contains('=')).map(|_| parts.join(" "))
 }
 
-fn metrics<T: serde::de::DeserializeOwned>(folder: &Path) -> Result<std::vec::IntoIter<T>, ExperimentError> {
+fn metrics<T: serde::de::DeserializeOwned>(folder: &Path) -> Result<std::vec::IntoIter<T>, CommandError> {
     let file = folder.join("metrics.jsonl");
     let lines: Result<Vec<T>, _> = storage::read_text(&file)?.lines().map(serde_json::from_str).collect();
     let lines = lines
-        .map_err(|error| ExperimentError::new(FailureKind::Data, format!("{}: {error}", file.display())))?;
+        .map_err(|error| CommandError::new(FailureCode::Data, format!("{}: {error}", file.display())))?;
     Ok(lines.into_iter())
 }
 
 /// Reads the rounds of a decentralised run from the folders of all its peers.
-fn peers(folder: &Path) -> Result<Vec<RoundRecord>, ExperimentError> {
+fn peers(folder: &Path) -> Result<Vec<RoundRecord>, CommandError> {
     let cannot = |error: std::io::Error| {
-        ExperimentError::new(FailureKind::NotFound, format!("{}: {error}", folder.display()))
+        CommandError::new(FailureCode::NotFound, format!("{}: {error}", folder.display()))
     };
     let mut rounds: BTreeMap<u64, PeerRoundTotals> = BTreeMap::new();
     for entry in std::fs::read_dir(folder).map_err(cannot)? {
@@ -325,7 +326,7 @@ fn peers(folder: &Path) -> Result<Vec<RoundRecord>, ExperimentError> {
     }
     if rounds.is_empty() {
         let text = format!("{}: no peer's folder with a metrics.jsonl in it", folder.display());
-        return Err(ExperimentError::new(FailureKind::NotFound, text));
+        return Err(CommandError::new(FailureCode::NotFound, text));
     }
     let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len() as f64;
     let line = |(round, PeerRoundTotals { accuracies, named, bytes, seconds }): (u64, PeerRoundTotals)| {

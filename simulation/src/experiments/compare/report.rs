@@ -7,7 +7,7 @@ use super::{
     significance::{PairedDifference, differences, min_p_value, min_pairs},
     theory::{CommonBudget, TheoreticalBound},
 };
-use crate::experiments::ExperimentError;
+use causes::CommandError;
 use page::table;
 use serde_json::{Map, Value, json};
 use std::{
@@ -64,7 +64,7 @@ impl Comparison {
     pub fn report<'a>(
         &'a self,
         question: &'a ComparisonOptions,
-    ) -> Result<ComparisonReport<'a>, ExperimentError> {
+    ) -> Result<ComparisonReport<'a>, CommandError> {
         let rows = &self.rows;
         let measured: Vec<RowValues> = rows.iter().map(|row| measured(row, question.last)).collect();
         let columns = columns(&measured, question)?;
@@ -72,7 +72,7 @@ impl Comparison {
             let base = find(rows, name)?;
             let values: Vec<BTreeMap<u64, f64>> =
                 measured.iter().map(|row| row.get(&columns[0]).cloned().unwrap_or_default()).collect();
-            Ok::<_, ExperimentError>(BaselineDifferences { base, differences: differences(&values, base) })
+            Ok::<_, CommandError>(BaselineDifferences { base, differences: differences(&values, base) })
         });
         Ok(ComparisonReport { rows, question, measured, columns, against: against.transpose()? })
     }
@@ -85,10 +85,7 @@ fn measured(row: &ComparisonRow, last: usize) -> RowValues {
     known.into_iter().map(|measure| (measure.clone(), values(&measure))).collect()
 }
 
-fn columns(
-    measured: &[RowValues],
-    question: &ComparisonOptions,
-) -> Result<Vec<FinalMetric>, ExperimentError> {
+fn columns(measured: &[RowValues], question: &ComparisonOptions) -> Result<Vec<FinalMetric>, CommandError> {
     let all: BTreeSet<&FinalMetric> = measured.iter().flat_map(BTreeMap::keys).collect();
     if !question.metrics.is_empty() {
         let find = |name: &String| {
@@ -96,7 +93,7 @@ fn columns(
             found.map(|measure| (*measure).clone()).ok_or_else(|| {
                 let known: Vec<String> = all.iter().map(|measure| measure.key()).collect();
                 let known = if known.is_empty() { "nothing".to_owned() } else { known.join(", ") };
-                ExperimentError::usage(format!(
+                CommandError::usage(format!(
                     "--metric {name}: not measured in these runs, which have {known}"
                 ))
             })
@@ -126,7 +123,7 @@ fn describes(word: &str, row: &ComparisonRow) -> bool {
 }
 
 /// Finds the row that `name` identifies by label, settings or folder.
-fn find(rows: &[ComparisonRow], name: &str) -> Result<usize, ExperimentError> {
+fn find(rows: &[ComparisonRow], name: &str) -> Result<usize, CommandError> {
     if let Some(at) = rows.iter().position(|row| row.label == name) {
         return Ok(at);
     }
@@ -143,14 +140,12 @@ fn find(rows: &[ComparisonRow], name: &str) -> Result<usize, ExperimentError> {
         [only] => Ok(only),
         [] => {
             let all: Vec<usize> = (0..rows.len()).collect();
-            Err(ExperimentError::usage(format!(
+            Err(CommandError::usage(format!(
                 "--against {name}: no such row, expected one of {}",
                 labels(&all)
             )))
         }
-        _ => {
-            Err(ExperimentError::usage(format!("--against {name}: expected one row, not {}", labels(&found))))
-        }
+        _ => Err(CommandError::usage(format!("--against {name}: expected one row, not {}", labels(&found)))),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Formats result tables as plain text, Markdown, LaTeX or CSV.
 
-use crate::experiments::ExperimentError;
+use causes::CommandError;
 use data::escape_formula;
 use page::table;
 
@@ -84,14 +84,14 @@ impl ResultsTable {
 }
 
 /// Formats records as CSV. Escapes cells that a spreadsheet would evaluate as formulas.
-pub fn csv(lines: &[Vec<String>]) -> Result<String, ExperimentError> {
+pub fn csv(lines: &[Vec<String>]) -> Result<String, CommandError> {
     let mut writer = csv::Writer::from_writer(Vec::new());
     for line in lines {
         writer
             .write_record(line.iter().map(|cell| escape_formula(cell).into_owned()))
-            .map_err(ExperimentError::internal)?;
+            .map_err(CommandError::internal)?;
     }
-    let bytes = writer.into_inner().map_err(ExperimentError::internal)?;
+    let bytes = writer.into_inner().map_err(CommandError::internal)?;
     Ok(String::from_utf8_lossy(&bytes).trim_end().to_owned())
 }
 

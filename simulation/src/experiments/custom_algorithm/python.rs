@@ -3,8 +3,8 @@
 //! The formulas become part of the run. Python therefore runs only once, on the machine that submits or
 //! simulates the run.
 
-use crate::experiments::{ExperimentError, FailureKind};
 use algorithms::custom::AlgorithmProgram;
+use causes::{CommandError, FailureCode};
 use platform::system::{PYTHON, program_file};
 use spec::RunSpec;
 use std::{
@@ -41,32 +41,32 @@ impl CustomAlgorithmLoader {
 
     /// Replaces `algorithm.rule` in a run file with the compiled formulas. Returns false if the run names no
     /// such class.
-    pub fn inline_formulas(&mut self, run: &mut Table) -> Result<bool, ExperimentError> {
+    pub fn inline_formulas(&mut self, run: &mut Table) -> Result<bool, CommandError> {
         let algorithm = run.get_mut("algorithm").and_then(Value::as_table_mut);
         let own =
             |table: &&mut Table| table.get("kind").and_then(Value::as_str) == Some(algorithms::custom::NAME);
         let Some(algorithm) = algorithm.filter(own) else { return Ok(false) };
         let Some(rule) = algorithm.get("rule").and_then(Value::as_str) else { return Ok(false) };
         let program = self.program(rule)?;
-        let program = Value::try_from(program).map_err(ExperimentError::internal)?;
+        let program = Value::try_from(program).map_err(CommandError::internal)?;
         algorithm.remove("rule");
         algorithm.insert("program".into(), program);
         Ok(true)
     }
 
     /// Returns the formulas for `rule`, which has the form `FILE.py:CLASS`.
-    pub fn program(&mut self, rule: &str) -> Result<serde_json::Value, ExperimentError> {
+    pub fn program(&mut self, rule: &str) -> Result<serde_json::Value, CommandError> {
         if let Some(known) = self.known.get(rule) {
             return Ok(known.clone());
         }
-        let wrong = |text: &str| ExperimentError::usage(format!("{rule}: {text}"));
+        let wrong = |text: &str| CommandError::usage(format!("{rule}: {text}"));
         let (file, class) = rule.rsplit_once(':').ok_or_else(|| {
             wrong("expected FILE.py:CLASS; `starling algorithm list` shows the built-in algorithms")
         })?;
         let path = self.folder.join(file);
         if !path.is_file() {
-            return Err(ExperimentError::new(
-                FailureKind::NotFound,
+            return Err(CommandError::new(
+                FailureCode::NotFound,
                 format!("{rule}: there is no file {}", path.display()),
             ));
         }
@@ -108,7 +108,7 @@ impl CustomAlgorithmLoader {
 
 /// Runs the first Python interpreter that has the `starling` package. Tries the one next to this binary, then
 /// the one on `PATH`.
-fn run_python(rule: &str) -> Result<(String, Output), ExperimentError> {
+fn run_python(rule: &str) -> Result<(String, Output), CommandError> {
     let sibling_python =
         std::env::current_exe().ok().and_then(|program| Some(program.parent()?.join(program_file(PYTHON))));
     let mut found = false;
@@ -130,5 +130,5 @@ fn run_python(rule: &str) -> Result<(String, Output), ExperimentError> {
     let text = format!(
         "{rule}: {what}, which is needed to compile the class: run `pip install ./python` in a clone of Starling"
     );
-    Err(ExperimentError::new(FailureKind::NotFound, text))
+    Err(CommandError::new(FailureCode::NotFound, text))
 }

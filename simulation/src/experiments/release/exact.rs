@@ -4,11 +4,9 @@
 //! analysis relies on this.
 
 use super::query::{QueryModel, RecordStatistic, ReleaseQuery, ReleaseRequest, SCALE};
-use crate::{
-    evaluation::classes,
-    experiments::{ExperimentError, FailureKind},
-};
+use crate::evaluation::classes;
 use algorithms::evaluation::assess_logits;
+use causes::{CommandError, FailureCode};
 use data::{DataSource, Dataset, Split};
 use engine::{Model, load_safetensors};
 use privacy::Positive;
@@ -21,9 +19,9 @@ const BATCH: usize = 64;
 const SEQUENCE: usize = 80;
 
 /// Computes the exact values for a query, in its fixed-point units.
-pub(super) fn exact_values(asked: &ReleaseRequest, source: &DataSource) -> Result<Vec<i64>, ExperimentError> {
+pub(super) fn exact_values(asked: &ReleaseRequest, source: &DataSource) -> Result<Vec<i64>, CommandError> {
     if asked.question != ReleaseQuery::Records && source.measures_normalisation() {
-        return Err(ExperimentError::usage(
+        return Err(CommandError::usage(
             "the classes and feature scaling of this data set are derived from its records, and \
              would leak information about them; expected a data set with fixed classes, or `--what records`",
         ));
@@ -38,12 +36,12 @@ pub(super) fn exact_values(asked: &ReleaseRequest, source: &DataSource) -> Resul
         .map_or_else(|| Ok(source.clone()), |about| source.for_central_evaluation(&about.spec));
     let data = source
         .and_then(|source| source.load_as(&run, Split::Train))
-        .map_err(|error| ExperimentError::new(FailureKind::Data, error))?;
+        .map_err(|error| CommandError::new(FailureCode::Data, error))?;
     match (&asked.question, &asked.about) {
         (ReleaseQuery::Classes, _) => {
             let histogram: Vec<i64> = data.class_histogram().iter().map(|count| *count as i64).collect();
             if histogram.is_empty() {
-                return Err(ExperimentError::usage(
+                return Err(CommandError::usage(
                     "`--what classes`: text has no classes; use `--what records`",
                 ));
             }
@@ -69,14 +67,14 @@ pub(super) fn exact_values(asked: &ReleaseRequest, source: &DataSource) -> Resul
 
 impl QueryModel {
     /// Builds the model and loads its weights.
-    fn model(&self, data: &Dataset) -> Result<(Model, Vec<f32>), ExperimentError> {
-        let model = Model::new(&self.spec.model, data.info()).map_err(ExperimentError::usage)?;
+    fn model(&self, data: &Dataset) -> Result<(Model, Vec<f32>), CommandError> {
+        let model = Model::new(&self.spec.model, data.info()).map_err(CommandError::usage)?;
         let Some((path, bytes)) = &self.file else {
             let first = model.initial_weights(self.spec.seed);
             return Ok((model, first));
         };
         let wrong = |path: &PathBuf, error| {
-            ExperimentError::new(FailureKind::Data, format!("{}: {error}", path.display()))
+            CommandError::new(FailureCode::Data, format!("{}: {error}", path.display()))
         };
         let w = load_safetensors(&model, bytes).map_err(|error| wrong(path, error))?;
         Ok((model, w))
@@ -90,23 +88,23 @@ fn batches(data: &Dataset) -> impl Iterator<Item = Vec<usize>> {
 }
 
 /// Returns the gradient norm of each record.
-fn norms(model: &Model, w: &[f32], data: &Dataset) -> Result<Vec<f64>, ExperimentError> {
+fn norms(model: &Model, w: &[f32], data: &Dataset) -> Result<Vec<f64>, CommandError> {
     let mut all = Vec::with_capacity(data.len());
     let mut sum = vec![0.0; w.len()];
     for records in batches(data) {
         let batch = data.batch(&records, None);
-        all.extend(model.clipped_gradient(w, &batch, 1.0, &mut sum).map_err(ExperimentError::usage)?.norms);
+        all.extend(model.clipped_gradient(w, &batch, 1.0, &mut sum).map_err(CommandError::usage)?.norms);
     }
     Ok(all)
 }
 
 /// Returns the accuracy and mean loss of each record.
-fn scores(model: &Model, w: &[f32], data: &Dataset) -> Result<Vec<(f64, f64)>, ExperimentError> {
+fn scores(model: &Model, w: &[f32], data: &Dataset) -> Result<Vec<(f64, f64)>, CommandError> {
     let classes = classes(data.info());
     let mut all = Vec::with_capacity(data.len());
     for records in batches(data) {
         let batch = data.batch(&records, None);
-        let logits = model.logits(w, &batch).map_err(ExperimentError::usage)?;
+        let logits = model.logits(w, &batch).map_err(CommandError::usage)?;
         let each = batch.labels.len() / batch.size.max(1);
         for (logits, labels) in logits.chunks(each * classes).zip(batch.labels.chunks(each)) {
             let seen = assess_logits(logits, labels, classes, 1);

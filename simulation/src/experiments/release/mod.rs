@@ -17,7 +17,7 @@ mod query;
 pub use noise::NoisyRelease;
 pub use query::{QueryModel, RecordStatistic, ReleaseQuery, ReleaseRequest};
 
-use crate::experiments::{ExperimentError, FailureKind};
+use causes::{CommandError, FailureCode};
 use data::detect;
 use privacy::{
     Adjacency, BudgetGate, CompositionRule, Positive, PrivacyBudget, PrivacyEvent, PrivacyJournal,
@@ -65,18 +65,18 @@ pub struct ReleaseReport {
 }
 
 /// Computes the statistic, adds noise, stores the result and charges it to the ledger, in that order.
-pub fn run(options: &ReleaseOptions, asked: &ReleaseRequest) -> Result<ReleaseReport, ExperimentError> {
-    let failed = |error: &dyn std::fmt::Display| ExperimentError::new(FailureKind::Failed, error.to_string());
+pub fn run(options: &ReleaseOptions, asked: &ReleaseRequest) -> Result<ReleaseReport, CommandError> {
+    let failed = |error: &dyn std::fmt::Display| CommandError::new(FailureCode::Failed, error.to_string());
     fs::create_dir_all(&options.state_dir)
         .map_err(|error| failed(&format!("{}: {error}", options.state_dir.display())))?;
     // Lock out the worker, because a running worker would keep charging its outdated in-memory ledger.
     let _lock = site::client_state::lock(&options.state_dir)
         .map_err(|error| failed(&format!("{error}; stop the worker first")))?;
     let (found, source) =
-        detect(&options.data).map_err(|error| ExperimentError::new(FailureKind::Data, error))?;
+        detect(&options.data).map_err(|error| CommandError::new(FailureCode::Data, error))?;
     let dataset = ledger_name(options, found, &source)?;
     let mut ledgers = PrivacyLedgers::open(&options.state_dir)
-        .map_err(|error| ExperimentError::new(FailureKind::Data, error))?;
+        .map_err(|error| CommandError::new(FailureCode::Data, error))?;
     let file = NoisyRelease::file(&options.state_dir, &dataset, &options.name);
     let drawn = if let Some(kept) = noise::load(&file, &asked.question, options.deviation)? {
         kept
@@ -84,7 +84,7 @@ pub fn run(options: &ReleaseOptions, asked: &ReleaseRequest) -> Result<ReleaseRe
         if site::people::had_person_column(&options.state_dir, &dataset, &source)
             .map_err(|error| failed(&error))?
         {
-            return Err(ExperimentError::usage(format!(
+            return Err(CommandError::usage(format!(
                 "the worker has a `person` column for `{dataset}`, but a release protects one row: run a private \
                  analysis instead"
             )));
@@ -119,23 +119,23 @@ fn ledger_name(
     options: &ReleaseOptions,
     detected: String,
     source: &data::DataSource,
-) -> Result<String, ExperimentError> {
+) -> Result<String, CommandError> {
     let budgets = budget_names(&options.state_dir).map_err(refused)?;
     match (options.dataset.clone(), budget_of_files(&options.state_dir, source).map_err(refused)?) {
-        (Some(given), Some(own)) if given != own => Err(ExperimentError::usage(format!(
+        (Some(given), Some(own)) if given != own => Err(CommandError::usage(format!(
             "the site's budget `{own}` covers these data, so they cannot be charged to `{given}`: leave out --dataset"
         ))),
         (Some(name), _) | (None, Some(name)) => Ok(name),
         (None, None) if budgets.is_empty() || budgets.contains(&detected) => Ok(detected),
-        (None, None) => Err(ExperimentError::usage(format!(
+        (None, None) => Err(CommandError::usage(format!(
             "the site has budgets for {}, and these files are not its own: name their ledger with --dataset",
             budgets.join(", ")
         ))),
     }
 }
 
-fn refused(error: LedgerError) -> ExperimentError {
-    ExperimentError::new(FailureKind::Failed, error)
+fn refused(error: LedgerError) -> CommandError {
+    CommandError::new(FailureCode::Failed, error)
 }
 
 fn lines(ledgers: &PrivacyLedgers, dataset: &str) -> usize {
@@ -152,10 +152,10 @@ fn payment(
     ledgers: &PrivacyLedgers,
     question: &ReleaseQuery,
     length: usize,
-) -> Result<PrivacyCharge, ExperimentError> {
+) -> Result<PrivacyCharge, CommandError> {
     let ledger = journal(ledgers, dataset).map(PrivacyJournal::ledger);
     if let Some(ledger) = ledger.filter(|ledger| ledger.unit() != PrivacyUnit::Record) {
-        return Err(ExperimentError::usage(format!(
+        return Err(CommandError::usage(format!(
             "the ledger of `{dataset}` counts by {}, but a release counts by record: give it a --dataset \
              of its own",
             json!(ledger.unit()).as_str().unwrap_or_default()
@@ -164,16 +164,16 @@ fn payment(
     if let Some(journal) = journal(ledgers, dataset)
         && ledgers.status(journal).map_err(refused)?.person.is_some()
     {
-        return Err(ExperimentError::usage(format!(
+        return Err(CommandError::usage(format!(
             "the ledger of `{dataset}` counts per person, but a release protects one row: run a private analysis instead"
         )));
     }
-    let gate = |epsilon: f64| -> Result<BudgetGate, ExperimentError> {
-        let budget = PrivacyBudget::new(epsilon, options.delta).map_err(ExperimentError::usage)?;
+    let gate = |epsilon: f64| -> Result<BudgetGate, CommandError> {
+        let budget = PrivacyBudget::new(epsilon, options.delta).map_err(CommandError::usage)?;
         Ok(BudgetGate {
             budget,
             rule: CompositionRule::Filter {
-                measure: CostMeasure::from_budget(budget).map_err(ExperimentError::usage)?,
+                measure: CostMeasure::from_budget(budget).map_err(CommandError::usage)?,
             },
         })
     };

@@ -1,7 +1,7 @@
 //! Adds noise with `opendp` and stores the noisy result.
 
 use super::query::ReleaseQuery;
-use crate::experiments::{ExperimentError, FailureKind};
+use causes::{CommandError, FailureCode};
 use opendp::{
     domains::{AtomDomain, VectorDomain},
     measurements::make_gaussian,
@@ -39,12 +39,12 @@ impl NoisyRelease {
         state_dir.join(FOLDER).join(format!("{dataset}.{name}.json"))
     }
 
-    pub(super) fn text(&self) -> Result<String, ExperimentError> {
-        serde_json::to_string(self).map_err(ExperimentError::internal)
+    pub(super) fn text(&self) -> Result<String, CommandError> {
+        serde_json::to_string(self).map_err(CommandError::internal)
     }
 
     /// Writes the result durably, readable only by its owner. Must complete before the result is shown.
-    pub(super) fn save(&self, file: &Path) -> Result<(), ExperimentError> {
+    pub(super) fn save(&self, file: &Path) -> Result<(), CommandError> {
         let text = self.text()?;
         let folder = file.parent().unwrap_or(Path::new("."));
         let write = || -> io::Result<()> {
@@ -52,9 +52,8 @@ impl NoisyRelease {
             files::replace_file(file, files::SECRET, |out| out.write_all(text.as_bytes()))?;
             folder.parent().map_or(Ok(()), files::sync_folder)
         };
-        write().map_err(|error| {
-            ExperimentError::new(FailureKind::Failed, format!("{}: {error}", file.display()))
-        })
+        write()
+            .map_err(|error| CommandError::new(FailureCode::Failed, format!("{}: {error}", file.display())))
     }
 }
 
@@ -63,17 +62,16 @@ pub(super) fn load(
     file: &Path,
     question: &ReleaseQuery,
     deviation: Positive,
-) -> Result<Option<NoisyRelease>, ExperimentError> {
+) -> Result<Option<NoisyRelease>, CommandError> {
     let text = match fs::read_to_string(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        read => read.map_err(|error| {
-            ExperimentError::new(FailureKind::Data, format!("{}: {error}", file.display()))
-        })?,
+        read => read
+            .map_err(|error| CommandError::new(FailureCode::Data, format!("{}: {error}", file.display())))?,
     };
     let drawn: NoisyRelease = serde_json::from_str(&text)
-        .map_err(|error| ExperimentError::new(FailureKind::Data, format!("{}: {error}", file.display())))?;
+        .map_err(|error| CommandError::new(FailureCode::Data, format!("{}: {error}", file.display())))?;
     if drawn.question != *question || drawn.deviation != deviation {
-        return Err(ExperimentError::usage(format!(
+        return Err(CommandError::usage(format!(
             "`{}` was already released as {} with deviation {}: repeat that query, or choose another --name",
             drawn.name,
             drawn.question.describe(),
@@ -88,7 +86,7 @@ pub(super) fn add_noise(
     exact: &[i64],
     question: &ReleaseQuery,
     deviation: Positive,
-) -> Result<Vec<i64>, ExperimentError> {
+) -> Result<Vec<i64>, CommandError> {
     let (scale, sensitivity) = question.grid();
     let deviation = deviation.get() * scale as f64;
     let domain = VectorDomain::new(AtomDomain::<i64>::default());
@@ -98,16 +96,16 @@ pub(super) fn add_noise(
         deviation,
         None,
     );
-    let noise = noise.map_err(|error| ExperimentError::usage(format!("--deviation: {error:?}")))?;
+    let noise = noise.map_err(|error| CommandError::usage(format!("--deviation: {error:?}")))?;
     let sensitivity = sensitivity.get() as f64;
-    let rho = noise.map(&sensitivity).map_err(|error| ExperimentError::internal(format!("{error:?}")))?;
+    let rho = noise.map(&sensitivity).map_err(|error| CommandError::internal(format!("{error:?}")))?;
     let ours = 0.5 * (sensitivity / deviation).powi(2);
     if rho > ours * (1.0 + 1e-9) {
-        return Err(ExperimentError::internal(format!(
+        return Err(CommandError::internal(format!(
             "opendp reports a cost of ρ = {rho}, but the ledger would record {ours}"
         )));
     }
-    noise.invoke(&exact.to_vec()).map_err(|error| ExperimentError::internal(format!("{error:?}")))
+    noise.invoke(&exact.to_vec()).map_err(|error| CommandError::internal(format!("{error:?}")))
 }
 
 #[cfg(test)]

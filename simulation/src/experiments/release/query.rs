@@ -1,7 +1,7 @@
 //! Queries about a data set. A query includes every input other than the records and the noise, so one
 //! release name cannot refer to two different queries.
 
-use crate::experiments::ExperimentError;
+use causes::CommandError;
 use privacy::{Mechanism, Positive, Probability};
 use serde::{Deserialize, Serialize};
 use spec::RunSpec;
@@ -88,9 +88,9 @@ impl ReleaseQuery {
         &self,
         deviation: Positive,
         dimensions: NonZeroU64,
-    ) -> Result<Mechanism, ExperimentError> {
+    ) -> Result<Mechanism, CommandError> {
         let (scale, sensitivity) = self.grid();
-        let deviation = Positive::new(deviation.get() * scale as f64).map_err(ExperimentError::usage)?;
+        let deviation = Positive::new(deviation.get() * scale as f64).map_err(CommandError::usage)?;
         Ok(Mechanism::DiscreteGaussian { deviation, sensitivity, dimensions })
     }
 

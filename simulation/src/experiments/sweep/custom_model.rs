@@ -2,11 +2,8 @@
 //! `starling-pretrained`.
 
 use super::{DatasetCache, SelectedDevices, SweepHost, SweepOptions, plan::Trial, trial::TrialData};
-use crate::{
-    experiments::{ExperimentError, FailureKind},
-    parallel::parallel_map,
-    training::CustomModelPool,
-};
+use crate::{parallel::parallel_map, training::CustomModelPool};
+use causes::{CommandError, FailureCode};
 use spec::{
     RunSpec,
     plan::{RunPlan, Target},
@@ -33,20 +30,18 @@ fn pretrained(
     spec: &RunSpec,
     options: &SweepOptions,
     devices: &SelectedDevices,
-) -> Result<(ProcessCommand, Option<String>), ExperimentError> {
+) -> Result<(ProcessCommand, Option<String>), CommandError> {
     if options.model.is_some() {
-        return Err(ExperimentError::usage(
-            "--model does not apply to a pretrained model; leave the flag out",
-        ));
+        return Err(CommandError::usage("--model does not apply to a pretrained model; leave the flag out"));
     }
     let datasets =
         DatasetCache::new(&options.data, options.examples, options.table_keys.clone(), options.notify);
     let source = datasets.source(spec)?;
-    let missing = |error: ObjectiveError| ExperimentError::new(FailureKind::NotFound, error.to_string());
+    let missing = |error: ObjectiveError| CommandError::new(FailureCode::NotFound, error.to_string());
     let (device, precision) = devices.request();
     let request = Request {
         action: serve_action(spec, &source, u64::MAX)
-            .map_err(|error| ExperimentError::usage(error.to_string()))?,
+            .map_err(|error| CommandError::usage(error.to_string()))?,
         sources: BaseModelSources::unrestricted(None),
         device: device.to_string(),
         threads: options.threads,
@@ -69,10 +64,10 @@ pub(super) fn open(
     host: &dyn SweepHost,
     base_commit: Option<&str>,
     devices: &SelectedDevices,
-) -> Result<TrialData, ExperimentError> {
+) -> Result<TrialData, CommandError> {
     let clients = point.clients.unwrap_or_default();
     let model = point.spec.external().map_or("", |model| model.name.as_str());
-    let failed = |error: TrainError| ExperimentError::new(FailureKind::Failed, error.to_string());
+    let failed = |error: TrainError| CommandError::new(FailureCode::Failed, error.to_string());
     let (device, precision) = devices.request();
     let trainer = |process: ModelProcess| {
         let mut trainer = ObjectiveTrainer::new(model, process.with_device(device, precision), "");
@@ -82,7 +77,7 @@ pub(super) fn open(
     let (command, digest) = if is_pretrained(&point.spec) {
         pretrained(&point.spec, options, devices).map(|(command, digest)| (Some(command), digest))?
     } else if options.table_keys.person_column().is_some() {
-        return Err(ExperimentError::usage(
+        return Err(CommandError::usage(
             "--read person does not apply to a custom model, which reads its own records; use a built-in model",
         ));
     } else {
@@ -107,7 +102,7 @@ pub(super) fn open(
         start(command, 0)?
     } else {
         let parent = host.parent_socket()?.ok_or_else(|| {
-            ExperimentError::usage(format!(
+            CommandError::usage(format!(
                 "`{model}` is a custom model: give its folder with --code DIR --data SITES, or the command that \
                  serves it, e.g. --model \"python client.py\""
             ))
@@ -152,10 +147,10 @@ pub(super) fn open_sites(
     options: &SweepOptions,
     mut code: super::SiteCode,
     devices: &SelectedDevices,
-) -> Result<TrialData, ExperimentError> {
+) -> Result<TrialData, CommandError> {
     let (spec, clients) = (&point.spec, code.sites.len());
     let model = spec.external().map_or("", |model| model.name.as_str());
-    let failed = |error: String| ExperimentError::new(FailureKind::Failed, error);
+    let failed = |error: String| CommandError::new(FailureCode::Failed, error);
     let (device, precision) = devices.request();
     for (index, (_, command, _)) in code.sites.iter_mut().enumerate() {
         devices.assign(index, command);
@@ -173,7 +168,7 @@ pub(super) fn open_sites(
         let join = |thread: std::thread::ScopedJoinHandle<'_, _>| {
             thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         };
-        threads.into_iter().map(join).collect::<Result<Vec<_>, ExperimentError>>()
+        threads.into_iter().map(join).collect::<Result<Vec<_>, CommandError>>()
     });
     let processes = CustomModelPool::for_sites(started?);
     let opened = match &code.weights {
@@ -183,7 +178,7 @@ pub(super) fn open_sites(
     let opened = opened.map_err(|error| failed(error.to_string()))?;
     // As at a coordinator, the model's buffers rule out some settings.
     RunPlan::compile(opened.spec.clone(), Target::Simulator)
-        .map_err(|error| ExperimentError::usage(error.to_string()))?;
+        .map_err(|error| CommandError::usage(error.to_string()))?;
     let (train, test) = (opened.train.clone(), opened.test.clone());
     Ok(TrialData {
         train,

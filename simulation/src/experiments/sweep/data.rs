@@ -1,7 +1,8 @@
 //! Finds and loads the data sets for simulations and evaluations. Each is loaded once and shared by all
 //! trials.
 
-use crate::experiments::{ExperimentError, FailureKind, Notify};
+use crate::experiments::Notify;
+use causes::{CommandError, FailureCode};
 use data::{
     self, DataSource, Dataset, Split, TableOptions, TableSource, TrainTestSplit,
     notes::format_notes,
@@ -67,7 +68,7 @@ pub fn pretrained_source(
     spec: &RunSpec,
     path: PathBuf,
     keys: &TableOptions,
-) -> Result<DataSource, ExperimentError> {
+) -> Result<DataSource, CommandError> {
     let model = spec.external().and_then(spec::ExternalModel::fine_tuning);
     let reads_images = model.is_some_and(|model| model.task == FineTuningTask::ClassifyImages);
     let name = path.to_string_lossy().to_ascii_lowercase();
@@ -82,7 +83,7 @@ pub fn pretrained_source(
     };
     match (!may_be_nested).then(detect) {
         Some(Ok(source)) => Ok(source.with_keys(keys)),
-        Some(Err(error)) if reads_images => Err(ExperimentError::usage(format!("--data: {error}"))),
+        Some(Err(error)) if reads_images => Err(CommandError::usage(format!("--data: {error}"))),
         // The detection of tables refuses nested records, such as conversations.
         _ => Ok(DataSource::Table(TableSource { path, test: None, keys: keys.clone() })),
     }
@@ -120,28 +121,25 @@ impl DatasetCache {
     ///
     /// # Errors
     /// Fails if the path does not exist.
-    pub fn path(&self, name: &str) -> Result<Option<PathBuf>, ExperimentError> {
+    pub fn path(&self, name: &str) -> Result<Option<PathBuf>, CommandError> {
         let own = self.places.iter().find(|place| place.name.as_deref() == Some(name));
         let place = own.or_else(|| self.places.iter().find(|place| place.name.is_none()));
         let absolute = |place: &DataArg| {
             place.path.canonicalize().map_err(|error| {
-                ExperimentError::new(
-                    FailureKind::NotFound,
-                    format!("--data {}: {error}", place.path.display()),
-                )
+                CommandError::new(FailureCode::NotFound, format!("--data {}: {error}", place.path.display()))
             })
         };
         place.map(absolute).transpose()
     }
 
-    pub(super) fn source(&self, spec: &RunSpec) -> Result<DataSource, ExperimentError> {
+    pub(super) fn source(&self, spec: &RunSpec) -> Result<DataSource, CommandError> {
         let name = &spec.data.name;
         if let Some(path) = self.path(name)? {
             if is_pretrained(spec) {
                 return pretrained_source(spec, path, &self.keys);
             }
             let (_, source) =
-                data::detect(&path).map_err(|error| ExperimentError::usage(format!("--data: {error}")))?;
+                data::detect(&path).map_err(|error| CommandError::usage(format!("--data: {error}")))?;
             return Ok(source.with_keys(&self.keys));
         }
         if name == "digits" {
@@ -151,19 +149,19 @@ impl DatasetCache {
             let test = (train / 5).clamp(10, 2_000);
             return Ok(DataSource::Digits { train, test, seed: spec.partition_seed() });
         }
-        Err(ExperimentError::usage(format!(
+        Err(CommandError::usage(format!(
             "where is the data set `{name}`? Give its folder or file with --data PATH"
         )))
     }
 
     /// Loads training and held-out examples. Clients with their own tables negotiate the schema as real workers do.
-    pub fn load(&mut self, spec: &RunSpec) -> Result<LoadedDataset, ExperimentError> {
+    pub fn load(&mut self, spec: &RunSpec) -> Result<LoadedDataset, CommandError> {
         let is_natural = spec.data.partition == Some(PartitionSpec::Natural {});
         self.load_with(spec, is_natural && spec.asks_for_schema())
     }
 
     /// Loads data again with another schema, without repeating its notes or keeping it.
-    pub(super) fn load_again(&self, spec: &RunSpec) -> Result<LoadedDataset, ExperimentError> {
+    pub(super) fn load_again(&self, spec: &RunSpec) -> Result<LoadedDataset, CommandError> {
         Self::new(&self.places, self.examples, self.keys.clone(), drop).load(spec)
     }
 
@@ -172,7 +170,7 @@ impl DatasetCache {
         &mut self,
         spec: &RunSpec,
         negotiates: bool,
-    ) -> Result<LoadedDataset, ExperimentError> {
+    ) -> Result<LoadedDataset, CommandError> {
         let source = self.source(spec)?.for_run(spec, None).map_err(|error| unreadable(spec, &error))?;
         let drawn = matches!(source, DataSource::Digits { .. });
         let run = spec.data_to_read();
@@ -245,7 +243,7 @@ impl DatasetCache {
     ///
     /// For a table that the model was not trained on, this is every row, unless `held_out` is true. In all
     /// other cases it is the held-out split.
-    pub fn load_for_evaluation(&self, spec: &RunSpec, held_out: bool) -> Result<Dataset, ExperimentError> {
+    pub fn load_for_evaluation(&self, spec: &RunSpec, held_out: bool) -> Result<Dataset, CommandError> {
         let source = self.source(spec)?.for_run(spec, None).map_err(|error| unreadable(spec, &error))?;
         let source = match (&source, &spec.data.schema) {
             (DataSource::Table(table), None) => {
@@ -279,8 +277,8 @@ fn load_tolerant(source: &DataSource, run: &DataSpec, noise: MechanismKind) -> O
     Some(TrainTestSplit { train, test, notes: Vec::new() })
 }
 
-fn unreadable(spec: &RunSpec, error: &data::DataError) -> ExperimentError {
-    ExperimentError::new(FailureKind::NotFound, format!("data set `{}`: {error}", spec.data.name))
+fn unreadable(spec: &RunSpec, error: &data::DataError) -> CommandError {
+    CommandError::new(FailureCode::NotFound, format!("data set `{}`: {error}", spec.data.name))
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Selects a simulation's GPUs, and divides them among its concurrent trials and their model processes.
 
-use crate::experiments::{ExperimentError, FailureKind, Notify};
+use crate::experiments::Notify;
+use causes::{CommandError, FailureCode};
 use engine::cuda::{DeviceError, DeviceSelection, GpuInfo, ParsePlacementError, Placement, Precision, gpus};
 use std::{fmt, str::FromStr};
 use training::objective::ProcessCommand;
@@ -52,7 +53,7 @@ impl SelectedDevices {
     ///
     /// # Errors
     /// Fails if a requested GPU does not exist.
-    pub fn new(arg: DeviceArg, precision: Precision, notify: Notify) -> Result<Self, ExperimentError> {
+    pub fn new(arg: DeviceArg, precision: Precision, notify: Notify) -> Result<Self, CommandError> {
         let (visible, first) = match arg.selection {
             DeviceSelection::Cpu => (Vec::new(), 0),
             DeviceSelection::Auto => (gpus().unwrap_or_default(), 0),
@@ -82,7 +83,7 @@ impl SelectedDevices {
     ///
     /// # Errors
     /// Fails if a requested GPU cannot be used.
-    pub fn open(&self, notify: Notify) -> Result<Placement, ExperimentError> {
+    pub fn open(&self, notify: Notify) -> Result<Placement, CommandError> {
         let mut opened = Vec::new();
         for ordinal in &self.ordinals {
             match Placement::open_optional(*ordinal, self.precision) {
@@ -128,8 +129,8 @@ impl SelectedDevices {
     }
 }
 
-fn unusable(arg: DeviceArg, reason: &dyn fmt::Display) -> ExperimentError {
-    ExperimentError::new(FailureKind::NotFound, format!("--device {arg}: {reason}"))
+fn unusable(arg: DeviceArg, reason: &dyn fmt::Display) -> CommandError {
+    CommandError::new(FailureCode::NotFound, format!("--device {arg}: {reason}"))
 }
 
 /// Returns a lane's part of the GPUs. Lanes share a GPU only if there are more lanes than GPUs.

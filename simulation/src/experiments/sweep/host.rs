@@ -1,6 +1,6 @@
 //! Services that a sweep needs from the program that runs it: signals, progress display and model providers.
 
-use crate::experiments::ExperimentError;
+use causes::CommandError;
 use engine::ScoreProvider;
 use platform::channel::Socket;
 use proto::event::RunEvent;
@@ -24,11 +24,7 @@ pub trait SweepHost: Sync {
     }
 
     /// Returns one process for each site if the sweep simulates a code bundle. They may write below `folder`.
-    fn site_code(
-        &self,
-        _run: &RunSpec,
-        _folder: &std::path::Path,
-    ) -> Result<Option<SiteCode>, ExperimentError> {
+    fn site_code(&self, _run: &RunSpec, _folder: &std::path::Path) -> Result<Option<SiteCode>, CommandError> {
         Ok(None)
     }
 
@@ -38,10 +34,10 @@ pub trait SweepHost: Sync {
     }
 
     /// Registers a handler for the first termination signal. The handler receives a description of the signal.
-    fn on_signal(&self, handler: Box<dyn FnOnce(&'static str) + Send>) -> Result<(), ExperimentError>;
+    fn on_signal(&self, handler: Box<dyn FnOnce(&'static str) + Send>) -> Result<(), CommandError>;
 
     /// Returns the socket to the parent process, if that process serves a custom model.
-    fn parent_socket(&self) -> Result<Option<Socket>, ExperimentError>;
+    fn parent_socket(&self) -> Result<Option<Socket>, CommandError>;
 
     /// Returns the number of threads that the user chose for the parent process. With 0, the process keeps its own.
     fn requested_threads(&self) -> usize {
@@ -58,7 +54,7 @@ pub trait SweepHost: Sync {
         run: &RunSpec,
         clients: usize,
         is_new: bool,
-    ) -> Result<Option<BlackBoxModel>, ExperimentError>;
+    ) -> Result<Option<BlackBoxModel>, CommandError>;
 }
 
 /// Progress display of one trial.

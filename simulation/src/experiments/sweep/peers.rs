@@ -6,12 +6,13 @@ use super::{
     trial::{TrialOptions, failure},
 };
 use crate::{
-    experiments::{ExperimentError, storage},
+    experiments::storage,
     peers::{
         PeerRoundMetrics, PeerSimulationEvent, PeerSimulationOutcome, event_loop::run_peers_with_scores,
     },
     training::{SimulationSetup, participation::read_participation},
 };
+use causes::CommandError;
 use page::plot;
 use proto::event::{RoundMetrics, RunEvent};
 use serde_json::{Value, json};
@@ -19,11 +20,7 @@ use std::time::Instant;
 use summary::{Fact, OwnModelScores, Reason};
 
 /// Runs a decentralised trial, writes its results and returns its summary.
-pub(super) fn run(
-    point: &Trial,
-    setup: &SimulationSetup,
-    how: &TrialOptions,
-) -> Result<Value, ExperimentError> {
+pub(super) fn run(point: &Trial, setup: &SimulationSetup, how: &TrialOptions) -> Result<Value, CommandError> {
     let started = Instant::now();
     let mut board = (how.progress)(setup.spec.rounds, how.quiet);
     let mut resumed = 0;
@@ -49,9 +46,9 @@ fn results(
     own_models: Option<OwnModelScores>,
     seconds: f64,
     resumed: u64,
-) -> Result<Value, ExperimentError> {
+) -> Result<Value, CommandError> {
     let path = |name: &str| setup.folder.join(name);
-    let spec = toml::to_string(&point.spec).map_err(ExperimentError::internal)?;
+    let spec = toml::to_string(&point.spec).map_err(CommandError::internal)?;
     storage::write_file(&path("run.toml"), spec.as_bytes())?;
     storage::write_file(&path("model.safetensors"), &outcome.model)?;
     let metrics: Vec<RoundMetrics> = outcome.lines.iter().map(|line| line.metrics.clone()).collect();

@@ -6,11 +6,11 @@ use super::{
     settings::{FolderNames, SETTINGS, apply_overrides},
 };
 use crate::experiments::{
-    ExperimentError,
     custom_algorithm::CustomAlgorithmLoader,
     fine_tuning::{self, AppliedDefaults},
     run_file::{KeyError, translate_aliases, validate},
 };
+use causes::CommandError;
 use data::Dataset;
 use spec::{
     PartitionSpec, RunSpec, SpecError,
@@ -103,13 +103,13 @@ pub struct Sweep {
 
 impl Trial {
     /// Returns the number of clients for this training set.
-    pub(super) fn client_count(&self, train: &Dataset) -> Result<usize, ExperimentError> {
+    pub(super) fn client_count(&self, train: &Dataset) -> Result<usize, CommandError> {
         if let Some(clients) = self.clients {
             return Ok(clients);
         }
         let named = self.spec.data.partition.as_ref().map(|division| data::named_clients(train, division));
-        let named = named.transpose().map_err(ExperimentError::usage)?.flatten();
-        named.ok_or_else(|| ExperimentError::usage(HOW_MANY))
+        let named = named.transpose().map_err(CommandError::usage)?.flatten();
+        named.ok_or_else(|| CommandError::usage(HOW_MANY))
     }
 
     /// Returns a warning line for each key that does not work as written with this many clients.
@@ -309,7 +309,7 @@ impl Sweep {
 
     /// Returns the zero-based positions, in execution order, of the trials that `only` selects by name or
     /// one-based number. An empty list selects all trials.
-    pub fn select(&self, only: &[String]) -> Result<Vec<usize>, ExperimentError> {
+    pub fn select(&self, only: &[String]) -> Result<Vec<usize>, CommandError> {
         let order = self.order();
         if only.is_empty() {
             return Ok((0..order.len()).collect());
@@ -322,10 +322,10 @@ impl Sweep {
                     "--only {wanted}: no such trial, expected 1 to {} or a name from `--list`",
                     order.len()
                 );
-                ExperimentError::usage(text)
+                CommandError::usage(text)
             })
         };
-        let places: Result<BTreeSet<usize>, ExperimentError> = only.iter().map(find).collect();
+        let places: Result<BTreeSet<usize>, CommandError> = only.iter().map(find).collect();
         Ok(places?.into_iter().collect())
     }
 

@@ -2,11 +2,11 @@
 
 use crate::{
     cross_validation::Comparison,
-    experiments::{ExperimentError, sweep::trial::failure},
+    experiments::sweep::trial::failure,
     training::{ClientShards, SimulationSetup, client_name, comparison::compare_clients},
 };
 use algorithms::evaluation::{ACCURACY, Coverage, EvaluationSummary, LOSS, UnscoredSites};
-use causes::{Code, RowTally};
+use causes::{Code, CommandError, RowTally};
 use data::{DataInfo, Dataset};
 use engine::{Model, load_safetensors};
 use proto::event::RoundMetrics;
@@ -226,14 +226,14 @@ pub(super) fn consensus_scores(line: &crate::peers::PeerRoundMetrics) -> FinalSc
 }
 
 /// Fails if the clients of a run cannot train its model alone.
-pub(super) fn check_comparable(spec: &RunSpec) -> Result<(), ExperimentError> {
+pub(super) fn check_comparable(spec: &RunSpec) -> Result<(), CommandError> {
     if spec.personal.is_some() || spec.provider().is_some() || matches!(spec.model, ModelSpec::Flat { .. }) {
-        return Err(ExperimentError::usage(
+        return Err(CommandError::usage(
             "--compare needs one shared model that can be trained alone; leave it out",
         ));
     }
     if !has_lone_algorithm(spec) {
-        return Err(ExperimentError::usage(
+        return Err(CommandError::usage(
             "--compare cannot run a server step in Python at each site; leave it out, or use a built-in algorithm",
         ));
     }
@@ -246,7 +246,7 @@ pub(super) fn compare(
     file: &[u8],
     rounds: u64,
     table: Option<&data::DataSource>,
-) -> Result<Comparison, ExperimentError> {
+) -> Result<Comparison, CommandError> {
     let spec = &setup.spec;
     let whole = spec.external().map_or_else(
         || spec.model.clone(),
@@ -257,8 +257,8 @@ pub(super) fn compare(
             })
         },
     );
-    let model = Model::new(&whole, setup.train.info()).map_err(ExperimentError::internal)?;
-    let mut weights = load_safetensors(&model, file).map_err(ExperimentError::internal)?;
+    let model = Model::new(&whole, setup.train.info()).map_err(CommandError::internal)?;
+    let mut weights = load_safetensors(&model, file).map_err(CommandError::internal)?;
     let buffers = weights.split_off(weights.len() - spec.external().map_or(0, ExternalModel::buffer_scalars));
     compare_clients(setup, Arc::new(weights), (!buffers.is_empty()).then(|| Arc::new(buffers)), rounds, table)
         .map_err(|error| failure(&error))

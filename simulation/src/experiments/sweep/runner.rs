@@ -13,12 +13,10 @@ use super::{
     trial,
 };
 use crate::{
-    experiments::{
-        ExperimentError, FailureKind,
-        trial_files::{SUMMARY, is_unfinished},
-    },
+    experiments::trial_files::{SUMMARY, is_unfinished},
     training::StopSignal,
 };
+use causes::{CommandError, FailureCode};
 use engine::cuda::Placement;
 use platform::sync::lock;
 use serde_json::Value;
@@ -41,7 +39,7 @@ pub struct SweepOutcome {
     pub elsewhere: usize,
     /// Names and errors of the trials that failed while this process ran, including failures in other
     /// processes.
-    pub(super) failed: Vec<(String, ExperimentError)>,
+    pub(super) failed: Vec<(String, CommandError)>,
     /// The signal that interrupted the sweep, if any.
     pub(super) interrupted: Option<&'static str>,
 }
@@ -61,10 +59,10 @@ struct SweepRunner<'a> {
 
 struct SweepResults<'a> {
     finished: Vec<usize>,
-    failed: Vec<(usize, ExperimentError)>,
+    failed: Vec<(usize, CommandError)>,
     /// An error that ends the whole sweep.
-    failure: Option<ExperimentError>,
-    report: &'a mut (dyn FnMut(&Value) -> Result<(), ExperimentError> + Send),
+    failure: Option<CommandError>,
+    report: &'a mut (dyn FnMut(&Value) -> Result<(), CommandError> + Send),
 }
 
 /// Result of an attempt to run a trial.
@@ -85,8 +83,8 @@ pub fn run(
     sweep: &Sweep,
     options: &SweepOptions,
     host: &dyn SweepHost,
-    report: &mut (dyn FnMut(&Value) -> Result<(), ExperimentError> + Send),
-) -> Result<SweepOutcome, ExperimentError> {
+    report: &mut (dyn FnMut(&Value) -> Result<(), CommandError> + Send),
+) -> Result<SweepOutcome, CommandError> {
     let deadline = options.time_limit.and_then(|limit| Instant::now().checked_add(limit));
     let chosen = sweep.select(&options.only)?;
     let total = chosen.len();
@@ -169,8 +167,8 @@ impl SweepRunner<'_> {
             let fatal = match attempt {
                 Ok(summary) => (done.report)(&summary).map(|()| done.finished.push(at)).err(),
                 // The trial is counted as unfinished.
-                Err(failure) if failure.kind == FailureKind::Unfinished => None,
-                Err(failure) if failure.kind == FailureKind::Create || !self.is_sweep() => Some(failure),
+                Err(failure) if failure.code == FailureCode::Unfinished => None,
+                Err(failure) if failure.code == FailureCode::Create || !self.is_sweep() => Some(failure),
                 // Every later trial would fail in the same way.
                 Err(failure) if engine::cuda::check_sticky_error().is_err() => Some(failure),
                 Err(failure) => {
@@ -196,7 +194,7 @@ impl SweepRunner<'_> {
     }
 
     /// Runs or resumes a trial, unless another process has claimed it.
-    fn attempt(&self, place: usize, lane: usize) -> Result<TrialAttempt, ExperimentError> {
+    fn attempt(&self, place: usize, lane: usize) -> Result<TrialAttempt, CommandError> {
         let folder = self.options.folder(self.points, self.order[place]);
         if folder.join(SUMMARY).exists() {
             return self.run_trial(place, lane).map(TrialAttempt::Finished);
@@ -205,32 +203,32 @@ impl SweepRunner<'_> {
             Ok(claim) => claim,
             Err(ClaimState::Silent(_)) => return Ok(TrialAttempt::Silent),
             Err(ClaimState::Failed { why, .. }) => {
-                return Err(ExperimentError::new(FailureKind::Failed, why));
+                return Err(CommandError::new(FailureCode::Failed, why));
             }
             Err(ClaimState::Taken(holder)) if !self.is_sweep() => {
                 let text = format!(
                     "{}: {holder} is using this folder; wait until it has finished, or choose another --out",
                     folder.display()
                 );
-                return Err(ExperimentError::new(FailureKind::Create, text));
+                return Err(CommandError::new(FailureCode::Create, text));
             }
             Err(_) => return Ok(TrialAttempt::Elsewhere),
         };
         let run = self.run_trial(place, lane);
-        let code = run.as_ref().err().map(|failure| failure.kind);
-        if code != Some(FailureKind::Unfinished) {
+        let code = run.as_ref().err().map(|failure| failure.code);
+        if code != Some(FailureCode::Unfinished) {
             self.turns().record_completion();
         }
         match &run {
             Ok(_) => claim.remove(),
             Err(failure) => {
                 // Keep the claim to report the failure to other processes, even if nothing else was written.
-                let is_news = self.is_sweep() && failure.kind != FailureKind::Unfinished;
-                let cannot_begin = failure.kind == FailureKind::Create && !is_unfinished(&folder);
+                let is_news = self.is_sweep() && failure.code != FailureCode::Unfinished;
+                let cannot_begin = failure.code == FailureCode::Create && !is_unfinished(&folder);
                 if cannot_begin || (!is_news && trial::is_unused(&folder)) {
                     claim.remove();
                     let _ = std::fs::remove_dir(&folder);
-                } else if matches!(failure.kind, FailureKind::Unfinished | FailureKind::Create) {
+                } else if matches!(failure.code, FailureCode::Unfinished | FailureCode::Create) {
                     claim.release("");
                 } else {
                     claim.release(&failure.message);
@@ -240,7 +238,7 @@ impl SweepRunner<'_> {
         run.map(TrialAttempt::Finished)
     }
 
-    fn run_trial(&self, place: usize, lane: usize) -> Result<Value, ExperimentError> {
+    fn run_trial(&self, place: usize, lane: usize) -> Result<Value, CommandError> {
         let at = self.order[place];
         let options = self.options;
         let folder = options.folder(self.points, at);
@@ -259,7 +257,7 @@ impl SweepRunner<'_> {
             let loaded = stored.load(&mut lock(&self.library), &point.spec)?;
             let LoadedDataset { train, test, digest } = loaded;
             crate::experiments::memory::check_model(&point.spec.model, train.info(), test.len(), 1)
-                .map_err(ExperimentError::usage)?;
+                .map_err(CommandError::usage)?;
             for unused in
                 train.schema().into_iter().flat_map(|schema| unused_with_schema(&point.spec, schema))
             {
@@ -292,7 +290,7 @@ impl SweepRunner<'_> {
 }
 
 /// Fails if any trial failed or is unfinished.
-pub fn check_complete(outcome: &SweepOutcome) -> Result<(), ExperimentError> {
+pub fn check_complete(outcome: &SweepOutcome) -> Result<(), CommandError> {
     let SweepOutcome { folders, left, elsewhere, failed, interrupted } = outcome;
     let total = folders.len() + left + elsewhere + failed.len();
     let sum = format!(
@@ -302,8 +300,8 @@ pub fn check_complete(outcome: &SweepOutcome) -> Result<(), ExperimentError> {
     );
     if *left > 0 {
         let (code, why) = match interrupted {
-            Some(signal) => (FailureKind::Interrupted, *signal),
-            None => (FailureKind::Unfinished, "time is up"),
+            Some(signal) => (FailureCode::Interrupted, *signal),
+            None => (FailureCode::Unfinished, "time is up"),
         };
         let done = folders.len();
         let state = match total {
@@ -311,20 +309,17 @@ pub fn check_complete(outcome: &SweepOutcome) -> Result<(), ExperimentError> {
             _ => format!("{done} of {total} trials are finished"),
         };
         let text = format!("{why}: {state}; run the same command to resume");
-        return Err(ExperimentError::new(
-            code,
-            if failed.is_empty() { text } else { format!("{text}\n{sum}") },
-        ));
+        return Err(CommandError::new(code, if failed.is_empty() { text } else { format!("{text}\n{sum}") }));
     }
-    let Some((_, ExperimentError { kind: first, .. })) = failed.first() else { return Ok(()) };
-    let is_one = failed.iter().all(|(_, failure)| failure.kind == *first);
-    Err(ExperimentError::new(if is_one { *first } else { FailureKind::Failed }, sum))
+    let Some((_, CommandError { code: first, .. })) = failed.first() else { return Ok(()) };
+    let is_one = failed.iter().all(|(_, failure)| failure.code == *first);
+    Err(CommandError::new(if is_one { *first } else { FailureCode::Failed }, sum))
 }
 
 /// Formats the failures, grouping trials that have the same error message.
-fn reasons(failed: &[(String, ExperimentError)]) -> String {
+fn reasons(failed: &[(String, CommandError)]) -> String {
     let mut reasons: Vec<(&str, String)> = Vec::new();
-    for (point, ExperimentError { message, .. }) in failed {
+    for (point, CommandError { message, .. }) in failed {
         let line = format!("\n    {point}");
         match reasons.iter_mut().find(|(known, _)| known == message) {
             Some((_, points)) => points.push_str(&line),
@@ -338,9 +333,9 @@ fn reasons(failed: &[(String, ExperimentError)]) -> String {
 mod tests {
     use super::*;
 
-    fn outcome(left: usize, failed: &[(&str, FailureKind, &str)]) -> SweepOutcome {
+    fn outcome(left: usize, failed: &[(&str, FailureCode, &str)]) -> SweepOutcome {
         let failed =
-            failed.iter().map(|(point, code, why)| ((*point).to_owned(), ExperimentError::new(*code, why)));
+            failed.iter().map(|(point, code, why)| ((*point).to_owned(), CommandError::new(*code, why)));
         SweepOutcome {
             folders: vec!["a".into()],
             left,
@@ -353,15 +348,15 @@ mod tests {
     #[test]
     fn the_sweep_result_reflects_failed_and_unfinished_trials() {
         let (one, other) =
-            (("lr=9", FailureKind::Failed, "it diverged"), ("lr=x", FailureKind::Usage, "no number"));
+            (("lr=9", FailureCode::Failed, "it diverged"), ("lr=x", FailureCode::Usage, "no number"));
         for (left, failed, code) in [
             (0, vec![], None),
-            (0, vec![other], Some(FailureKind::Usage)),
-            (0, vec![one, other], Some(FailureKind::Failed)),
-            (1, vec![other], Some(FailureKind::Unfinished)),
+            (0, vec![other], Some(FailureCode::Usage)),
+            (0, vec![one, other], Some(FailureCode::Failed)),
+            (1, vec![other], Some(FailureCode::Unfinished)),
         ] {
             assert_eq!(
-                check_complete(&outcome(left, &failed)).err().map(|failure| failure.kind),
+                check_complete(&outcome(left, &failed)).err().map(|failure| failure.code),
                 code,
                 "{failed:?}"
             );
@@ -371,9 +366,9 @@ mod tests {
     #[test]
     fn trials_with_the_same_failure_share_one_reason() {
         let failed = [
-            ("a", FailureKind::Failed, "why"),
-            ("b", FailureKind::Usage, "else"),
-            ("c", FailureKind::Failed, "why"),
+            ("a", FailureCode::Failed, "why"),
+            ("b", FailureCode::Usage, "else"),
+            ("c", FailureCode::Failed, "why"),
         ];
         let text = check_complete(&outcome(0, &failed)).unwrap_err().message;
         assert!(text.ends_with(":\n  why:\n    a\n    c\n  else:\n    b"), "{text}");

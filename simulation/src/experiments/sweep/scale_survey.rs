@@ -2,9 +2,10 @@
 
 use super::{DatasetCache, LoadedDataset, trial::failure};
 use crate::{
-    experiments::{ExperimentError, storage},
+    experiments::storage,
     training::{ClientShards, SimulationSetup, client_name, reproducible_noise_key},
 };
+use causes::CommandError;
 use platform::sync::lock;
 use privacy::sampler::NoiseKey;
 use spec::{
@@ -20,20 +21,17 @@ use training::{PrivacyPlan, generate_key, model_for, scale_survey::survey_scales
 pub(super) const FILE: &str = "survey.json";
 
 /// Gives a trial its surveyed schema, and reads its data again with that.
-pub(super) fn apply(
-    setup: &mut SimulationSetup,
-    library: &Mutex<DatasetCache>,
-) -> Result<(), ExperimentError> {
+pub(super) fn apply(setup: &mut SimulationSetup, library: &Mutex<DatasetCache>) -> Result<(), CommandError> {
     let file = setup.folder.join(FILE);
     let answers = if file.exists() {
-        serde_json::from_str(&storage::read_text(&file)?).map_err(ExperimentError::internal)?
+        serde_json::from_str(&storage::read_text(&file)?).map_err(CommandError::internal)?
     } else {
         let answers = ask_clients(setup, &lock(library).load_again(&survey::for_reading(&setup.spec))?)?;
         storage::write_file(&file, serde_json::json!(answers).to_string().as_bytes())?;
         answers
     };
     let Negotiation { schema, notes } =
-        negotiate_with_notes(&setup.spec, answers).map_err(|all| ExperimentError::usage(all.join("; ")))?;
+        negotiate_with_notes(&setup.spec, answers).map_err(|all| CommandError::usage(all.join("; ")))?;
     setup.spec.data.schema = Some(schema);
     let LoadedDataset { train, test, .. } = lock(library).load_again(&setup.spec)?;
     let notes = [&notes, train.schema_notes()].concat();
@@ -44,24 +42,24 @@ pub(super) fn apply(
 fn ask_clients(
     setup: &SimulationSetup,
     data: &LoadedDataset,
-) -> Result<BTreeMap<String, String>, ExperimentError> {
+) -> Result<BTreeMap<String, String>, CommandError> {
     let spec: &RunSpec = &setup.spec;
     let shards =
         ClientShards::from_spec(spec, &data.train, setup.clients).map_err(|error| failure(&error))?;
-    let length = model_for(spec, &data.train).map_err(ExperimentError::usage)?.parameters();
+    let length = model_for(spec, &data.train).map_err(CommandError::usage)?.parameters();
     let plan = RunPlan::from_validated(spec.clone(), Target::Simulator)
         .and_then(|plan| PrivacyPlan::from_plan(&plan, length))
-        .map_err(ExperimentError::usage)?
-        .ok_or_else(|| ExperimentError::internal("a run with a survey has no privacy plan"))?;
+        .map_err(CommandError::usage)?
+        .ok_or_else(|| CommandError::internal("a run with a survey has no privacy plan"))?;
     let ask = |client: usize| {
         // No round has this number.
         let key: NoiseKey = if setup.reproducible_noise {
             reproducible_noise_key(spec.seed, client, spec.rounds)
         } else {
-            generate_key().map_err(ExperimentError::internal)?
+            generate_key().map_err(CommandError::internal)?
         };
         let scales = survey_scales(spec, &shards.shard(client), plan.numbers(), &key);
-        Ok((client_name(client), serde_json::json!(scales.map_err(ExperimentError::usage)?).to_string()))
+        Ok((client_name(client), serde_json::json!(scales.map_err(CommandError::usage)?).to_string()))
     };
     (0..setup.clients).map(ask).collect()
 }

@@ -4,7 +4,8 @@
 //! Such a trial continues as it began, with a warning. Switching halfway would give a result of neither kind.
 
 use super::{DatasetCache, LoadedDataset, Trial};
-use crate::experiments::{ExperimentError, Notify, trial_files::POINT};
+use crate::experiments::{Notify, trial_files::POINT};
+use causes::CommandError;
 use serde_json::{Value, json};
 use spec::RunSpec;
 use std::path::Path;
@@ -56,7 +57,7 @@ impl<'a> StoredTrial<'a> {
         &self,
         cache: &mut DatasetCache,
         spec: &RunSpec,
-    ) -> Result<LoadedDataset, ExperimentError> {
+    ) -> Result<LoadedDataset, CommandError> {
         let loaded = cache.load(spec);
         let Some(stored) = self.identity["table"].as_str() else { return loaded };
         let is_stored = |data: &LoadedDataset| data.digest.as_deref() == Some(stored);

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     experiments::{
-        ExperimentError, FailureKind, Notify,
+        Notify,
         by_class::{ClassReport, ONLY_PREDICTED_CLASS, by_class, constant_prediction},
         storage,
         trial_files::{POINT, SUMMARY, is_unfinished},
@@ -23,6 +23,7 @@ use crate::{
 };
 use ::training::objective::ServerProcess;
 use algorithms::custom::ServerStep;
+use causes::{CommandError, FailureCode};
 use data::Dataset;
 use engine::cuda::Placement;
 use page::{events, plot};
@@ -87,7 +88,7 @@ pub(super) fn run(
     how: &TrialOptions,
     host: &dyn super::SweepHost,
     library: &std::sync::Mutex<super::DatasetCache>,
-) -> Result<Value, ExperimentError> {
+) -> Result<Value, CommandError> {
     let TrialData { train, test, clients, digest, own, answers } = examples;
     let mut identity = json!({
         "point": point.name, "spec": point.spec.with_explicit_lr(), "clients": clients, "examples": train.len(),
@@ -185,7 +186,7 @@ fn finish(
     setup: &SimulationSetup,
     names: &[String],
     how: &TrialOptions,
-) -> Result<Value, ExperimentError> {
+) -> Result<Value, CommandError> {
     let mut summary = if point.spec.pipeline().is_gossip() {
         peers::run(point, setup, how)?
     } else {
@@ -208,8 +209,8 @@ fn finish(
 }
 
 /// Frees the folder of a trial that failed before its first round. `is_new` is false if the trial was resumed.
-fn clean_up(failure: ExperimentError, folder: &Path, is_new: bool) -> ExperimentError {
-    if is_new && failure.kind == FailureKind::Usage && !folder.join("metrics.jsonl").exists() {
+fn clean_up(failure: CommandError, folder: &Path, is_new: bool) -> CommandError {
+    if is_new && failure.code == FailureCode::Usage && !folder.join("metrics.jsonl").exists() {
         // If this fails, the next command says to delete the folder.
         let _ = training::remove_state(folder);
     }
@@ -218,22 +219,22 @@ fn clean_up(failure: ExperimentError, folder: &Path, is_new: bool) -> Experiment
 }
 
 /// Extends a write error of an unfinished simulation with the advice to rerun the command.
-fn with_resume_advice(failure: ExperimentError, folder: &Path) -> ExperimentError {
-    if failure.kind != FailureKind::Create || !is_unfinished(folder) {
+fn with_resume_advice(failure: CommandError, folder: &Path) -> CommandError {
+    if failure.code != FailureCode::Create || !is_unfinished(folder) {
         return failure;
     }
     // Store errors name a vector only by its digest, so add the folder to show which disk is affected.
     // Allowed text match: a path.
     let names_a_file = failure.message.contains(&folder.join("").display().to_string());
     let named = if names_a_file { failure.message } else { format!("{}: {failure}", folder.display()) };
-    ExperimentError::new(FailureKind::Create, format!("{named}; {RESUME_ADVICE}"))
+    CommandError::new(FailureCode::Create, format!("{named}; {RESUME_ADVICE}"))
 }
 
 /// Returns the error for an unwritable trial folder. Suggests another folder only if that would not abandon a
 /// started simulation.
-pub(super) fn unwritable(folder: &Path, error: &std::io::Error) -> ExperimentError {
+pub(super) fn unwritable(folder: &Path, error: &std::io::Error) -> CommandError {
     let advice = if is_unfinished(folder) { RESUME_ADVICE } else { "choose another --out" };
-    ExperimentError::new(FailureKind::Create, format!("{}: {error}; {advice}", folder.display()))
+    CommandError::new(FailureCode::Create, format!("{}: {error}; {advice}", folder.display()))
 }
 
 /// Removes the state of a finished trial. A failure only produces a warning.
@@ -249,7 +250,7 @@ fn with_coordinator(
     setup: &SimulationSetup,
     names: &[String],
     how: &TrialOptions,
-) -> Result<Value, ExperimentError> {
+) -> Result<Value, CommandError> {
     let started = Instant::now();
     let (outcome, resumed) = train_with_progress(setup, point, how)?;
     let seconds = started.elapsed().as_secs_f64();
@@ -316,18 +317,15 @@ fn files_of(folder: &Path) -> std::io::Result<Vec<OsString>> {
 
 /// Assigns the folder to this simulation, or checks that it already belongs to it. Returns the summary if the
 /// simulation has finished.
-fn claim(folder: &Path, identity: &Value) -> Result<Option<Value>, ExperimentError> {
+fn claim(folder: &Path, identity: &Value) -> Result<Option<Value>, CommandError> {
     let refuse = |why: &str| {
-        ExperimentError::new(
-            FailureKind::Create,
-            format!("{}: {why}; choose another --out", folder.display()),
-        )
+        CommandError::new(FailureCode::Create, format!("{}: {why}; choose another --out", folder.display()))
     };
     let cannot = |error: std::io::Error| unwritable(folder, &error);
     std::fs::create_dir_all(folder).map_err(cannot)?;
     let file = folder.join(POINT);
     let damaged = |error: serde_json::Error| {
-        ExperimentError::new(FailureKind::Data, format!("{}: {error}", folder.display()))
+        CommandError::new(FailureCode::Data, format!("{}: {error}", folder.display()))
     };
     if !file.exists() {
         if files_of(folder).map_err(cannot)?.iter().any(|name| name != super::SiteCode::FOLDER) {
@@ -375,7 +373,7 @@ fn train_with_progress(
     setup: &SimulationSetup,
     point: &Trial,
     how: &TrialOptions,
-) -> Result<(SimulationOutcome, u64), ExperimentError> {
+) -> Result<(SimulationOutcome, u64), CommandError> {
     let mut board = (how.progress)(setup.spec.rounds, how.quiet);
     let mut resumed = 0;
     let mut alerts = std::collections::BTreeSet::new();
@@ -424,14 +422,14 @@ fn describe_event(event: &RunEvent) -> String {
     }
 }
 
-pub(super) fn failure(error: &SimulationError) -> ExperimentError {
+pub(super) fn failure(error: &SimulationError) -> CommandError {
     let code = match error {
-        SimulationError::Setup(_) => FailureKind::Usage,
-        SimulationError::File { .. } | SimulationError::Store(_) => FailureKind::Create,
-        SimulationError::Failed(_) => FailureKind::Failed,
-        SimulationError::Stopped { .. } => FailureKind::Unfinished,
+        SimulationError::Setup(_) => FailureCode::Usage,
+        SimulationError::File { .. } | SimulationError::Store(_) => FailureCode::Create,
+        SimulationError::Failed(_) => FailureCode::Failed,
+        SimulationError::Stopped { .. } => FailureCode::Unfinished,
     };
-    ExperimentError::new(code, error)
+    CommandError::new(code, error)
 }
 
 /// Returns the last federated evaluation. The released type of a record has no field for it, so it is read from the file.
@@ -446,9 +444,9 @@ fn results(
     outcome: &SimulationOutcome,
     seconds: f64,
     resumed: u64,
-) -> Result<Value, ExperimentError> {
+) -> Result<Value, CommandError> {
     let path = |name: &str| folder.join(name);
-    let spec = toml::to_string(&point.spec).map_err(ExperimentError::internal)?;
+    let spec = toml::to_string(&point.spec).map_err(CommandError::internal)?;
     storage::write_file(&path("run.toml"), spec.as_bytes())?;
     storage::write_file(&path("model.safetensors"), &outcome.model)?;
     let mut averages = serde_json::Map::new();
@@ -460,7 +458,7 @@ fn results(
         let found = json!({"accuracy": scores.eval_accuracy, "loss": scores.eval_loss, "model_file": to});
         averages.insert(name.clone(), found);
     }
-    let best = outcome.best.as_ref().map(|BestModel { found, model }| -> Result<Value, ExperimentError> {
+    let best = outcome.best.as_ref().map(|BestModel { found, model }| -> Result<Value, CommandError> {
         let to = path(BEST);
         storage::write_file(&to, model)?;
         Ok(json!({"round": found.round, "metric": found.metric, "value": found.value, "model_file": to}))
@@ -524,7 +522,7 @@ mod tests {
         let place = folder.path().display().to_string();
         for failure in ["vector ada2: no space".to_owned(), format!("{place}/metrics.jsonl: no space")] {
             let message =
-                with_resume_advice(ExperimentError::new(FailureKind::Create, failure), folder.path()).message;
+                with_resume_advice(CommandError::new(FailureCode::Create, failure), folder.path()).message;
             assert_eq!(message.matches(&place).count(), 1, "{message}");
         }
     }

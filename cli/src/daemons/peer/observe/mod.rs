@@ -11,14 +11,8 @@ use super::{
     client::PeerAccess,
     status::{findings, status_json},
 };
-use crate::{
-    client::peer::PeerQueryClient,
-    runtime::lifecycle,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
+use crate::{client::peer::PeerQueryClient, runtime::lifecycle, terminal::output};
+use causes::{CommandError, FailureCode};
 use futures::{StreamExt, stream};
 use page::peers::PeersView;
 use peer_view::{PeerAddress, PeerView};

@@ -1,6 +1,6 @@
 //! Serves the result of the observer's last poll as a status page.
 
-use crate::terminal::exit::{CommandError, FailureCode};
+use causes::{CommandError, FailureCode};
 use page::{
     http::{self, OpenAccess},
     peers::PeersView,

@@ -5,8 +5,8 @@ use crate::{
     access::loopback,
     client::{CoordinatorTarget, OperatorConnection},
     runtime::process::{ChildProcess, cpu_seconds},
-    terminal::exit::{CommandError, FailureCode},
 };
+use causes::{CommandError, FailureCode};
 use proto::{
     health::{HealthCheckRequest, HealthClient, is_serving},
     v1::{Page, RunState},

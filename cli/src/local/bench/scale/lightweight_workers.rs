@@ -3,7 +3,7 @@
 //! Each has its own session and heartbeats. For an assignment, it downloads the model and uploads a constant update.
 
 use super::wait_until;
-use crate::terminal::exit::CommandError;
+use causes::CommandError;
 use futures::{StreamExt, channel::mpsc, stream};
 use proto::{
     chunk::{bytes_of, chunks},

@@ -5,13 +5,8 @@ mod lightweight_workers;
 pub(super) mod runs;
 pub(super) mod workers;
 
-use crate::{
-    table,
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
+use crate::{table, terminal::output};
+use causes::{CommandError, FailureCode};
 use serde::Serialize;
 use std::{path::PathBuf, time::Duration};
 

@@ -3,7 +3,8 @@
 use super::{
     PAGE_SIZE, ScaleArgs, daemon::MeasuredCoordinator, lightweight_workers::LightweightWorkers, run_file,
 };
-use crate::{client::CoordinatorTarget, run, runtime::lifecycle, terminal::exit::CommandError};
+use crate::{client::CoordinatorTarget, run, runtime::lifecycle};
+use causes::CommandError;
 use coordinator::store::Store;
 use proto::v1::{Page, RunCommand};
 use std::{path::Path, sync::Arc};

@@ -6,7 +6,8 @@ use super::{
     lightweight_workers::LightweightWorkers,
     run_file,
 };
-use crate::{local::bench::cluster::start_relay, runtime::lifecycle, terminal::exit::CommandError};
+use crate::{local::bench::cluster::start_relay, runtime::lifecycle};
+use causes::CommandError;
 use proto::v1::{Page, RunCommand};
 use std::time::Duration;
 

@@ -1,9 +1,7 @@
 //! `starling bench train --check`: verifies GPU results against the CPU.
 
-use crate::terminal::{
-    exit::{CommandError, FailureCode},
-    output,
-};
+use crate::terminal::output;
+use causes::{CommandError, FailureCode};
 use engine::cuda::{self, CheckResult, DeviceSelection};
 use serde_json::json;
 

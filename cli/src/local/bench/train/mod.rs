@@ -2,11 +2,9 @@
 
 mod gpu_check;
 
-use crate::terminal::{
-    exit::{CommandError, FailureCode},
-    output,
-};
+use crate::terminal::output;
 use benchmarks::train::{self, TrainOptions, TrainProgress, gpu};
+use causes::{CommandError, FailureCode};
 use engine::cuda::{DeviceSelection, Placement, Precision};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::path::PathBuf;

@@ -15,12 +15,13 @@ use super::{
     trial::failure,
 };
 use crate::{
-    experiments::{ExperimentError, FailureKind, storage},
+    experiments::storage,
     private_subspace::SubspaceNoise,
     training::{ClientShards, client_name, reproducible_noise_key},
     unlearning::{AscentStop, UnlearningMetrics, UnlearningTask, protected_layers},
 };
 use algorithms::subspace::GradientAscent;
+use causes::{CommandError, FailureCode};
 use data::Dataset;
 use engine::{Model, load_safetensors, read_safetensors_metadata, save_safetensors};
 use proto::digest::Digest;
@@ -89,7 +90,7 @@ pub fn run_experiment(
     sweep: &Sweep,
     options: &SweepOptions,
     host: &dyn SweepHost,
-) -> Result<Vec<UnlearningResult>, ExperimentError> {
+) -> Result<Vec<UnlearningResult>, CommandError> {
     Ok(compare_with_retraining(client, unlearning, DEFAULT_MAX_DROP, sweep, options, host)?.rows())
 }
 
@@ -102,7 +103,7 @@ pub fn compare_with_retraining(
     sweep: &Sweep,
     options: &SweepOptions,
     host: &dyn SweepHost,
-) -> Result<UnlearningReport, ExperimentError> {
+) -> Result<UnlearningReport, CommandError> {
     compare_with_noise(client, unlearning, max_drop, None, sweep, options, host)
 }
 
@@ -115,7 +116,7 @@ pub fn compare_with_noise(
     sweep: &Sweep,
     options: &SweepOptions,
     host: &dyn SweepHost,
-) -> Result<UnlearningReport, ExperimentError> {
+) -> Result<UnlearningReport, CommandError> {
     check_supported(sweep)?;
     if epsilon.is_some() && unlearning.method != UnlearningMethod::Subspace {
         return refused(
@@ -197,13 +198,13 @@ impl Experiment<'_> {
         &self,
         point: &'a Trial,
         library: &mut DatasetCache,
-    ) -> Result<SeedSetup<'a>, ExperimentError> {
+    ) -> Result<SeedSetup<'a>, CommandError> {
         let data = library.load(&point.spec)?;
         let clients = point.client_count(&data.train)?;
         let shares =
             ClientShards::from_spec(&point.spec, &data.train, clients).map_err(|error| failure(&error))?;
         let absent = client_index(self.client, point, &shares)?;
-        let model = Model::new(&point.spec.model, data.train.info()).map_err(ExperimentError::usage)?;
+        let model = Model::new(&point.spec.model, data.train.info()).map_err(CommandError::usage)?;
         let model = model.with_threads(self.options.threads);
         if model.predicts_numbers() {
             return refused("only classification is supported, and this run predicts a number");
@@ -231,7 +232,7 @@ impl Experiment<'_> {
     }
 
     /// Applies the unlearning method to a seed's trained model.
-    fn unlearn(&self, setup: &SeedSetup<'_>) -> Result<SeedModels, ExperimentError> {
+    fn unlearn(&self, setup: &SeedSetup<'_>) -> Result<SeedModels, CommandError> {
         let Self { client, max_drop, .. } = *self;
         let UnlearningOptions { method, steps, energy, more } = *self.unlearning;
         let compared = |name: String, folder: String, weights: Vec<f32>| {
@@ -267,7 +268,7 @@ impl Experiment<'_> {
         setup: &SeedSetup<'_>,
         w: &[f32],
         energy: Option<f64>,
-    ) -> Result<(Vec<f32>, AscentStop), ExperimentError> {
+    ) -> Result<(Vec<f32>, AscentStop), CommandError> {
         let (spec, task) = (&setup.point.spec, setup.task(w));
         let lr = f64::from(spec.lr(spec.rounds.saturating_sub(1)));
         let climb = GradientAscent { steps: self.unlearning.steps, lr, clip: CLIP };
@@ -275,7 +276,7 @@ impl Experiment<'_> {
             let key = if self.options.reproducible_noise {
                 reproducible_noise_key(spec.seed, setup.absent, spec.rounds)
             } else {
-                generate_key().map_err(ExperimentError::internal)?
+                generate_key().map_err(CommandError::internal)?
             };
             noise.bounded_ascent(&task, climb, spec, energy, self.max_drop, &key)
         } else {
@@ -285,7 +286,7 @@ impl Experiment<'_> {
     }
 
     /// Evaluates a seed's models, and saves the result of the method.
-    fn conclude(&self, setup: &SeedSetup<'_>, seed: SeedModels) -> Result<SeedOutcome, ExperimentError> {
+    fn conclude(&self, setup: &SeedSetup<'_>, seed: SeedModels) -> Result<SeedOutcome, CommandError> {
         let mut models = Vec::new();
         for ComparedModel { name, weights, continued } in seed.models {
             models.push((name, weights));
@@ -302,17 +303,17 @@ impl Experiment<'_> {
             let known = setup.task(&w).evaluate(&w, &setup.test).map_err(|error| failure(&error))?;
             Ok(UnlearningResult { name, known })
         };
-        let rows = models.into_iter().map(evaluate).collect::<Result<_, ExperimentError>>()?;
+        let rows = models.into_iter().map(evaluate).collect::<Result<_, CommandError>>()?;
         Ok(SeedOutcome { seed: setup.point.spec.seed, rows, stop: seed.stop, result, model_file })
     }
 
     /// Writes a model file with the metadata of the retrained model, which describes the network and its inputs.
-    fn save(&self, setup: &SeedSetup<'_>, weights: &[f32]) -> Result<PathBuf, ExperimentError> {
+    fn save(&self, setup: &SeedSetup<'_>, weights: &[f32]) -> Result<PathBuf, CommandError> {
         let source = self.model_file(setup, "without");
         let bytes = std::fs::read(&source).map_err(|error| damaged(&source, &error))?;
         let mut metadata = read_safetensors_metadata(&bytes).map_err(|error| damaged(&source, &error))?;
         metadata.insert("digest".to_owned(), Digest::hash_vector(weights).to_string());
-        let bytes = save_safetensors(&setup.model, weights, &metadata).map_err(ExperimentError::internal)?;
+        let bytes = save_safetensors(&setup.model, weights, &metadata).map_err(CommandError::internal)?;
         let name = format!("unlearned-{}-{}", client_name(setup.absent), self.unlearning.method.name());
         let file = self.options.out.join(format!("{}.safetensors", self.name(setup, &name)));
         storage::write_file(&file, &bytes)?;
@@ -321,12 +322,12 @@ impl Experiment<'_> {
 }
 
 /// Runs or resumes the trials.
-fn simulate(points: &[Trial], options: &SweepOptions, host: &dyn SweepHost) -> Result<(), ExperimentError> {
+fn simulate(points: &[Trial], options: &SweepOptions, host: &dyn SweepHost) -> Result<(), CommandError> {
     let outcome = runner::run(&Sweep { points: points.to_vec() }, options, host, &mut |_| Ok(()))?;
     runner::check_complete(&outcome)?;
     if outcome.elsewhere > 0 {
-        return Err(ExperimentError::new(
-            FailureKind::Create,
+        return Err(CommandError::new(
+            FailureCode::Create,
             format!(
                 "{}: another process is using this folder; wait until it has finished",
                 options.out.display()
@@ -348,12 +349,12 @@ fn further(spec: &RunSpec, rounds: u64) -> RunSpec {
     spec
 }
 
-fn refused<T>(why: &str) -> Result<T, ExperimentError> {
-    Err(ExperimentError::usage(format!("--unlearn: {why}")))
+fn refused<T>(why: &str) -> Result<T, CommandError> {
+    Err(CommandError::usage(format!("--unlearn: {why}")))
 }
 
 /// Fails unless the trials differ only in their seed, and their run supports the unlearning experiment.
-fn check_supported(sweep: &Sweep) -> Result<(), ExperimentError> {
+fn check_supported(sweep: &Sweep) -> Result<(), CommandError> {
     let setting = |point: &Trial| (RunSpec { seed: 0, ..point.spec.clone() }, point.clients);
     let seeds: BTreeSet<u64> = sweep.points.iter().map(|point| point.spec.seed).collect();
     let is_only_setting = |first: &&Trial| sweep.points.iter().all(|point| setting(point) == setting(first));
@@ -382,7 +383,7 @@ fn check_supported(sweep: &Sweep) -> Result<(), ExperimentError> {
 }
 
 /// Finds a client's index from its name in the run or in the data set.
-fn client_index(client: &str, point: &Trial, shares: &ClientShards) -> Result<usize, ExperimentError> {
+fn client_index(client: &str, point: &Trial, shares: &ClientShards) -> Result<usize, CommandError> {
     let clients = shares.clients();
     let is_it = |index: &usize| client_name(*index) == client || shares.names(*index) == [client];
     match (0..clients).find(is_it) {
@@ -402,12 +403,12 @@ fn client_index(client: &str, point: &Trial, shares: &ClientShards) -> Result<us
     }
 }
 
-fn damaged(file: &Path, error: &dyn std::fmt::Display) -> ExperimentError {
-    ExperimentError::new(FailureKind::Data, format!("{}: {error}", file.display()))
+fn damaged(file: &Path, error: &dyn std::fmt::Display) -> CommandError {
+    CommandError::new(FailureCode::Data, format!("{}: {error}", file.display()))
 }
 
 /// Reads the weights of a finished trial.
-fn read(model: &Model, file: &Path) -> Result<Vec<f32>, ExperimentError> {
+fn read(model: &Model, file: &Path) -> Result<Vec<f32>, CommandError> {
     let bytes = std::fs::read(file).map_err(|error| damaged(file, &error))?;
     load_safetensors(model, &bytes).map_err(|error| damaged(file, &error))
 }

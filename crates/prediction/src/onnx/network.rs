@@ -1,7 +1,7 @@
 //! The encoding and the layers of a built-in network.
 
 use super::graph::{self, Graph, Tensor};
-use crate::models::table_model::DenseLayer;
+use crate::table_model::DenseLayer;
 use proto::onnx::DataType;
 use spec::schema::{Column, ColumnKind, TableSchema};
 

@@ -1,14 +1,7 @@
 //! The pages on which the owner reviews runs and decides on them.
 
 use super::{Answer, ConsoleState, CsrfToken, FORM_BYTES, SiteConsole, code};
-use crate::{
-    daemons::worker::approval::{REASON_CHARS, local_findings, parse_reason, run_summary, signature_text},
-    table,
-};
-use ::site::{
-    Config,
-    consent::{self, ConsentReview, ReviewError, ReviewState, RunSummary},
-};
+use crate::review::{REASON_CHARS, local_findings, parse_reason, run_summary, signature_text};
 use axum::{
     Extension,
     extract::{Path, Request, State},
@@ -23,7 +16,12 @@ use page::{
         widgets::{Tone, badge, empty, heading, introduction, notice, records},
         with_code,
     },
+    table,
     view::ListPage,
+};
+use site::{
+    Config,
+    consent::{self, ConsentReview, ReviewError, ReviewState, RunSummary},
 };
 use std::cmp::Reverse;
 
@@ -163,7 +161,7 @@ fn review_page(
     review: &ConsentReview,
     csrf: &CsrfToken,
 ) -> Result<Page, Refusal> {
-    let RunSummary { trains, reads, sends } = run_summary(&console.site, config, review)?;
+    let RunSummary { trains, reads, sends } = run_summary(&*console.site, config, review)?;
     let list = |lines: &[String]| html! { ul { @for line in lines { li { (with_code(line)) } } } };
     let settings = serde_json::from_str(&review.spec.to_json()).unwrap_or_default();
     let delivered = ::site::code::review(config, &review.spec);

@@ -9,10 +9,8 @@ mod network;
 mod regression;
 mod trees;
 
-use super::{
-    predict::PREDICTION,
-    table_model::{Parameters, TableModel},
-};
+use super::table_model::{Parameters, TableModel};
+use crate::output_table::PREDICTION;
 use analyses::model_structure::ModelStructure;
 use causes::EscapeName;
 use graph::{Graph, Tensor};
@@ -23,7 +21,7 @@ use spec::schema::ColumnKind;
 const MAX_BYTES: usize = i32::MAX as usize;
 
 /// Returns the contents of the ONNX file, or what the graph cannot express.
-pub(super) fn encode(model: &TableModel) -> Result<Vec<u8>, String> {
+pub fn encode(model: &TableModel) -> Result<Vec<u8>, String> {
     check_columns(model)?;
     let schema = &model.schema;
     let graph = Graph::new(schema.columns.iter().map(|column| column.name.clone()));

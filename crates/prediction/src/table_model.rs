@@ -1,10 +1,6 @@
 //! Reads the file of any model that predicts from a table: a built-in network, a regression or trees.
 
-use super::analysis_model;
-use crate::{
-    inputs::{model_cohort, weights::read_model_bytes},
-    terminal::{exit::CommandError, output},
-};
+use crate::model_cohort;
 use analyses::Predictor;
 use data::DataInfo;
 use engine::{Model, load_safetensors, read_safetensors_metadata};
@@ -13,7 +9,7 @@ use spec::{
     Cohort, ModelSpec,
     schema::{Schema, SchemaContent, TableSchema, is_same_name, spellings::Spellings},
 };
-use std::{collections::BTreeMap, path::PathBuf};
+use std::collections::BTreeMap;
 
 /// The keys of a model file that describe its format or hold its coefficients. All others are metadata.
 const CONTENT_KEYS: [&str; 8] =
@@ -21,32 +17,34 @@ const CONTENT_KEYS: [&str; 8] =
 
 /// A model with the description of its columns.
 #[derive(Debug)]
-pub(super) struct TableModel {
-    pub(super) schema: TableSchema,
+pub struct TableModel {
+    /// The inputs and the target.
+    pub schema: TableSchema,
     /// The classes as the data spell them. A model of a number has none.
-    pub(super) classes: Vec<String>,
+    pub classes: Vec<String>,
     /// The derived variables that the inputs need.
-    pub(super) cohort: Cohort,
-    pub(super) metadata: BTreeMap<String, String>,
-    pub(super) parameters: Parameters,
+    pub cohort: Cohort,
+    /// The file's other keys.
+    pub metadata: BTreeMap<String, String>,
+    pub(crate) parameters: Parameters,
 }
 
 #[derive(Debug)]
-pub(super) enum Parameters {
+pub(crate) enum Parameters {
     /// Fully connected layers, with a ReLU between them.
     Network(Vec<DenseLayer>),
     Analysis(Box<Predictor>),
 }
 
 #[derive(Debug, Default)]
-pub(super) struct DenseLayer {
+pub(crate) struct DenseLayer {
     /// One row for each output.
-    pub(super) weights: Vec<f32>,
-    pub(super) bias: Vec<f32>,
+    pub(crate) weights: Vec<f32>,
+    pub(crate) bias: Vec<f32>,
 }
 
 /// Fails for a file that is neither safetensors nor JSON. ONNX is an export that no command reads.
-pub(super) fn refuse_other_formats(bytes: &[u8]) -> Result<(), String> {
+pub fn refuse_other_formats(bytes: &[u8]) -> Result<(), String> {
     let problem = if read_safetensors_metadata(bytes).is_ok() {
         return Ok(());
     } else if proto::onnx::ModelProto::is_model(bytes) {
@@ -62,7 +60,7 @@ pub(super) fn refuse_other_formats(bytes: &[u8]) -> Result<(), String> {
 
 impl TableModel {
     /// Parses a model file. The error says what kind of model it is otherwise.
-    pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
+    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
         refuse_other_formats(bytes)?;
         let mut model = if Predictor::is_json(bytes) {
             Self::from_json(&String::from_utf8_lossy(bytes))?
@@ -70,14 +68,14 @@ impl TableModel {
             Self::from_safetensors(bytes)?
         };
         let inputs: Vec<&str> = model.schema.columns.iter().map(|column| column.name.as_str()).collect();
-        let cohort = model_cohort::stored(bytes).map_err(|error| error.message)?;
+        let cohort = model_cohort::stored(bytes).map_err(|error| error.to_string())?;
         model.cohort = cohort.without_filters().restricted_to(&inputs).map_err(|error| error.to_string())?;
         Ok(model)
     }
 
     fn from_json(text: &str) -> Result<Self, String> {
         let predictor = Predictor::from_json(text).map_err(|error| error.to_string())?;
-        let schema = analysis_model::schema(&predictor);
+        let schema = crate::analysis_model::schema(&predictor);
         let file: Value =
             serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| error.to_string())?;
         let entries = file.pointer("/learner/attributes").unwrap_or(&file).as_object().into_iter().flatten();
@@ -98,7 +96,7 @@ impl TableModel {
         let other = |what: &str, advice: &str| {
             format!("it is {what}, but only built-in models of tables are supported; {advice}")
         };
-        if super::pretrained::is_pretrained_file(bytes) {
+        if crate::network::is_pretrained_file(bytes) {
             return Err(other("a pretrained model", "convert it with `starling adapter`"));
         }
         let in_torch = "load it in PyTorch with `starling.torch.load`";
@@ -134,12 +132,12 @@ impl TableModel {
     }
 
     /// Returns whether an input is computed from other columns.
-    pub(super) fn is_derived(&self, input: &str) -> bool {
+    pub fn is_derived(&self, input: &str) -> bool {
         self.cohort.derived().keys().any(|name| is_same_name(name, input))
     }
 
     /// Returns the columns that a new table needs.
-    fn required_columns(&self) -> Vec<String> {
+    pub fn required_columns(&self) -> Vec<String> {
         let inputs = self.schema.columns.iter().map(|column| column.name.clone());
         let mut names: Vec<String> = inputs.filter(|name| !self.is_derived(name)).collect();
         for source in self.cohort.inputs() {
@@ -165,21 +163,4 @@ fn dense_layers(model: &Model, mut values: &[f32]) -> Vec<DenseLayer> {
 
 fn without_content(entries: impl Iterator<Item = (String, String)>) -> BTreeMap<String, String> {
     entries.filter(|(key, _)| !CONTENT_KEYS.contains(&key.as_str())).collect()
-}
-
-/// Describes a model of a table as JSON, for the Python package
-#[derive(Debug, clap::Args)]
-pub(crate) struct DescribeArgs {
-    /// Model file
-    model: PathBuf,
-}
-
-/// Runs `starling describe-model`.
-pub(crate) fn describe(args: &DescribeArgs) -> Result<(), CommandError> {
-    let model = TableModel::parse(&read_model_bytes(&args.model)?)
-        .map_err(|problem| analysis_model::data_error(format!("{}: {problem}", args.model.display())))?;
-    output::line(json!({
-        "target": model.schema.label.name, "classes": model.classes, "columns": model.required_columns(),
-        "metadata": model.metadata,
-    }))
 }

@@ -15,7 +15,7 @@ const HEADINGS: [&str; 6] = ["metric", "alone", "federated", "pooled", "federate
 const POOLED: usize = 3;
 
 /// Returns whether `federated` is better than `alone`, or `None` if that is unclear.
-pub(crate) fn is_second_better(score: &ComparedScore) -> Option<bool> {
+pub fn is_second_better(score: &ComparedScore) -> Option<bool> {
     // Rounding errors can be consistent across rows.
     let ([low, high], margin) = (score.interval?, ROUNDING * score.alone.abs());
     let is_lower_better = MetricGoal::for_metric(&score.metric) == MetricGoal::Min;
@@ -48,7 +48,7 @@ fn kind_of_rows(site: &SiteComparison) -> &'static str {
 }
 
 /// Formats one table for each site.
-pub(crate) fn comparison_text(sites: &[SiteComparison]) -> String {
+pub fn comparison_text(sites: &[SiteComparison]) -> String {
     let scores = |site: &SiteComparison| {
         let name = spec::escape_control_characters(&site.site);
         if site.scores.is_empty() {
@@ -88,7 +88,7 @@ fn answer(site: &SiteComparison) -> (Tone, String) {
 }
 
 /// Renders the heading, and an answer and a table for each site.
-pub(crate) fn comparison_html(sites: &[SiteComparison]) -> Html {
+pub fn comparison_html(sites: &[SiteComparison]) -> Html {
     fn without_pooled<T>(mut cells: Vec<T>, has_pooled: bool) -> Vec<T> {
         if !has_pooled {
             cells.remove(POOLED);

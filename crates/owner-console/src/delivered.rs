@@ -1,19 +1,19 @@
 //! Reads what a site knows about the model that it has received, for its console and its report.
 
-use crate::terminal::exit::CommandError;
-use ::site::results::{SiteMetrics, SiteResults, SiteRun, SiteRunState};
 use algorithms::evaluation::EvaluationSummary;
 use analyses::Report;
+use causes::CommandError;
 use page::html::delivered::DeliveredModel;
+use site::results::{SiteMetrics, SiteResults, SiteRun, SiteRunState};
 use spec::RunSpec;
 use summary::{FinalScores, OwnEvaluation, ResultSummary};
 
 /// Everything here comes from the site's own state folder.
-pub(super) struct SiteResult<'a> {
-    pub(super) run: &'a SiteRun,
-    pub(super) spec: RunSpec,
-    pub(super) rounds: Vec<SiteMetrics>,
-    pub(super) report: Option<Report>,
+pub(crate) struct SiteResult<'a> {
+    pub(crate) run: &'a SiteRun,
+    pub(crate) spec: RunSpec,
+    pub(crate) rounds: Vec<SiteMetrics>,
+    pub(crate) report: Option<Report>,
     summary: ResultSummary,
     own: Option<EvaluationSummary>,
     /// Only peers receive one.
@@ -21,7 +21,7 @@ pub(super) struct SiteResult<'a> {
 }
 
 impl<'a> SiteResult<'a> {
-    pub(super) fn read(results: &SiteResults, run: &'a SiteRun) -> Result<Self, CommandError> {
+    pub(crate) fn read(results: &SiteResults, run: &'a SiteRun) -> Result<Self, CommandError> {
         let (rounds, mut summary) = (results.metrics(run)?, results.summary(run));
         let round = run.shared.as_ref().and_then(|model| model.round);
         // The scores of another round must not pass for those of the model.
@@ -45,7 +45,7 @@ impl<'a> SiteResult<'a> {
         })
     }
 
-    pub(super) fn model(&self) -> DeliveredModel<'_> {
+    pub(crate) fn model(&self) -> DeliveredModel<'_> {
         let shared = self.run.shared.as_ref();
         let round = shared.and_then(|model| model.round);
         // A site is not sent `share_result`, so only an earlier round shows that it has received the best one.

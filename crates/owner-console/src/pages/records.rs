@@ -1,15 +1,7 @@
 //! The pages with the site's history of disclosures and its privacy budgets.
 
 use super::{Answer, ConsoleState};
-use crate::{
-    daemons::worker::history::{HEADINGS, is_of_run, row},
-    table,
-};
-use ::site::{
-    Config,
-    disclosures::{DisclosureEntry, DisclosureKind, DisclosureLog},
-    ledger::PrivacyLedgers,
-};
+use crate::history::{HEADINGS, is_of_run, row};
 use axum::{extract::State, http::Uri};
 use maud::{Html, html};
 use page::{
@@ -18,9 +10,15 @@ use page::{
         Page, pagination, progress_bar,
         widgets::{Field, Tone, empty, introduction, notice, records},
     },
+    table,
     view::ListPage,
 };
 use privacy::accountants::report;
+use site::{
+    Config,
+    disclosures::{DisclosureEntry, DisclosureKind, DisclosureLog},
+    ledger::PrivacyLedgers,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of disclosures per page.

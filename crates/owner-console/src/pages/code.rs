@@ -1,12 +1,6 @@
 //! The pages for delivered code: its differences, the approved bundles, and the logs of failures.
 
 use super::{Answer, ConsoleState, CsrfToken, FORM_BYTES};
-use crate::table;
-use ::site::{
-    Config,
-    code::{self, CodeReview, RunLog},
-    consent::{self, ReviewState},
-};
 use axum::{
     Extension,
     extract::{Path, Request, State},
@@ -21,6 +15,12 @@ use page::{
         Page, csrf_field,
         widgets::{Field, Tone, badge, introduction, notice, records},
     },
+    table,
+};
+use site::{
+    Config,
+    code::{self, CodeReview, RunLog},
+    consent::{self, ReviewState},
 };
 
 /// Renders the code of a run for its review.

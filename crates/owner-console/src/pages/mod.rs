@@ -1,4 +1,4 @@
-//! `starling worker console`: the site owner's web page.
+//! The site owner's web page.
 //!
 //! It reads and writes the state directory, like the owner's commands. It shares nothing with the connection to the
 //! coordinator, which therefore cannot approve anything.
@@ -9,15 +9,7 @@ mod comparison;
 mod records;
 mod results;
 
-use super::approval::ApprovalArgs;
-use crate::{
-    runtime::lifecycle::{self, ShutdownArgs},
-    terminal::{
-        exit::{CommandError, FailureCode},
-        output,
-    },
-};
-use ::site::Config;
+use crate::LocalSite;
 use axum::{
     Router,
     extract::{Request, State},
@@ -26,21 +18,21 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
+use causes::CommandError;
 use identity::{Identity, IdentityError};
 use maud::html;
 use page::{
-    console::{Console, Form, LINK_LIFETIME, OneTimeLinks, Refusal, link_url},
+    console::{Console, Form, OneTimeLinks, Refusal, link_url},
     html::{Frame, Page},
     http::{self, AccessPolicy, PublicUrl},
 };
-use std::{convert::Infallible, io::IsTerminal, net::SocketAddr, sync::Arc, time::Duration};
+use site::Config;
+use std::{sync::Arc, time::Duration};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 /// Maximum size of a form, in bytes. The largest is an edited log of 64 KiB, which encoding can triple.
 const FORM_BYTES: usize = 256 * 1024;
-/// Maximum number of characters in the approver's name.
-const APPROVER_LENGTH: usize = 100;
 const NAVIGATION: [(&str, &str); 5] = [
     ("Approvals", ""),
     ("Code", "code"),
@@ -49,28 +41,8 @@ const NAVIGATION: [(&str, &str); 5] = [
     ("Results", "results"),
 ];
 
-/// Serves the site owner's web page on this machine, and prints a one-time link to it.
-///
-/// The page shows the runs and code that await approval, the history of disclosures, privacy budgets and results. The
-/// worker does not have to be running. The link works once, within ten minutes. In a terminal, Enter prints a new one.
-///
-/// JSON fields: url.
-#[derive(Debug, clap::Args)]
-pub(super) struct ConsoleArgs {
-    /// Loopback address to listen on; port 0 chooses a free port
-    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:0")]
-    listen: SocketAddr,
-    /// Name of the person who uses the link, which is recorded with each decision [default: your account]
-    #[arg(long, value_name = "NAME")]
-    approver: Option<String>,
-    #[command(flatten)]
-    site: ApprovalArgs,
-    #[command(flatten)]
-    life: ShutdownArgs,
-}
-
 struct SiteConsole {
-    site: ApprovalArgs,
+    site: Box<dyn LocalSite>,
     approver: Option<String>,
     /// The name in the header.
     name: String,
@@ -93,21 +65,6 @@ impl SiteConsole {
     ) -> Answer {
         let done = tokio::task::spawn_blocking(move || work(&self, self.site.load()?)).await;
         done.map_err(Refusal::internal)?.map(IntoResponse::into_response)
-    }
-
-    fn print_link(&self) -> Result<(), CommandError> {
-        let url = link_url(&self.url.base(), &self.links.issue(()));
-        if self.site.json { output::line(serde_json::json!({ "url": url })) } else { output::line(url) }
-    }
-}
-
-impl From<CommandError> for Refusal {
-    fn from(error: CommandError) -> Self {
-        let is_missing = matches!(error.code, FailureCode::NotFound | FailureCode::Failed);
-        Self::new(
-            if is_missing { StatusCode::NOT_FOUND } else { StatusCode::INTERNAL_SERVER_ERROR },
-            error.message,
-        )
     }
 }
 
@@ -132,51 +89,24 @@ impl AccessPolicy for LoopbackAccess {
     }
 }
 
-pub(super) fn main(ConsoleArgs { listen, approver, site, life }: ConsoleArgs) -> Result<(), CommandError> {
-    if !listen.ip().is_loopback() {
-        return Err(CommandError::usage(format!(
-            "--listen: {listen} is not a loopback address. Use one such as 127.0.0.1:8470, and reach it from another \
-             machine with `ssh -L`"
-        )));
+/// Issues one-time links to a running console.
+pub struct SignInLinks(Arc<SiteConsole>);
+
+impl SignInLinks {
+    /// Returns a new link.
+    pub fn issue(&self) -> String {
+        link_url(&self.0.url.base(), &self.0.links.issue(()))
     }
-    if let Some(name) = approver.as_ref().filter(|name| !is_valid_approver(name)) {
-        return Err(CommandError::usage(format!(
-            "--approver: {name:?} is not a name of 1 to {APPROVER_LENGTH} printable characters"
-        )));
-    }
-    let state_dir = site.load()?.state_dir;
-    if !state_dir.is_dir() {
-        return Err(CommandError::new(
-            FailureCode::NotFound,
-            ::site::consent::ReviewError::NoStateDir(state_dir),
-        ));
-    }
-    lifecycle::runtime()?.block_on(async {
-        let stop = CancellationToken::new();
-        let serving = start(listen, approver, site, stop.clone()).await?;
-        lifecycle::supervise(life, stop, async {
-            serving.await;
-            Ok::<_, Infallible>(())
-        })
-        .await
-    })
 }
 
-/// Listens and prints the first link. The returned future serves until `stop` is cancelled.
-pub(super) async fn start(
-    listen: SocketAddr,
+/// Returns the console's links, and a future that serves it until `stop` is cancelled.
+pub fn serve(
+    listener: TcpListener,
+    site: Box<dyn LocalSite>,
     approver: Option<String>,
-    site: ApprovalArgs,
     stop: CancellationToken,
-) -> Result<impl Future<Output = ()> + Send + 'static, CommandError> {
-    let unavailable = |error| {
-        CommandError::new(
-            FailureCode::Unavailable,
-            format!("cannot listen on {listen}: {error}; change --listen"),
-        )
-    };
-    let listener = TcpListener::bind(listen).await.map_err(unavailable)?;
-    let address = listener.local_addr().map_err(unavailable)?;
+) -> Result<(SignInLinks, impl Future<Output = ()> + Send + 'static), CommandError> {
+    let address = listener.local_addr().map_err(CommandError::internal)?;
     let url = format!("http://{address}/{:032x}/", u128::from_le_bytes(identity::random()));
     let url = PublicUrl::try_from(url).map_err(CommandError::internal)?;
     let (sessions, links) = (Console::new(None, None), OneTimeLinks::default());
@@ -185,25 +115,7 @@ pub(super) async fn start(
     let console =
         Arc::new(SiteConsole { site, approver, name, url: url.clone(), sessions, links, comparisons });
     let serving = http::serve(listener, router(&console), LoopbackAccess(url), stop);
-    announce(console).map(|()| serving)
-}
-
-fn is_valid_approver(name: &str) -> bool {
-    !name.trim().is_empty() && name.chars().count() <= APPROVER_LENGTH && !name.contains(char::is_control)
-}
-
-/// Prints the first link, and another one for each line that is entered in a terminal.
-fn announce(console: Arc<SiteConsole>) -> Result<(), CommandError> {
-    let minutes = LINK_LIFETIME.as_secs() / 60;
-    output::note(format!("Open this link to your console within {minutes} minutes. It works once."));
-    console.print_link()?;
-    if std::io::stdin().is_terminal() && platform::process::is_in_foreground() {
-        output::note("Press Enter for a new link, or Ctrl-C to stop.");
-        std::thread::spawn(move || {
-            std::io::stdin().lines().map_while(Result::ok).try_for_each(|_| console.print_link())
-        });
-    }
-    Ok(())
+    Ok((SignInLinks(console), serving))
 }
 
 fn router(console: &Arc<SiteConsole>) -> Router {

@@ -1,12 +1,12 @@
 //! Converts the report of an analysis to the files that `simulate` and `run export` write.
 
-use crate::terminal::{exit::CommandError, output};
 use analyses::Report;
+use causes::CommandError;
 use std::path::Path;
 
 /// One file of a report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReportFile<'a> {
+pub enum ReportFile<'a> {
     /// All tables, curves and histograms.
     Json,
     /// The table with this name, or else the main one.
@@ -19,7 +19,7 @@ pub(crate) enum ReportFile<'a> {
 
 impl<'a> ReportFile<'a> {
     /// Chooses the format from a file's extension. `table` selects the table of a CSV file.
-    pub(crate) fn from_extension(file: &Path, table: Option<&'a str>) -> Result<Self, CommandError> {
+    pub fn from_extension(file: &Path, table: Option<&'a str>) -> Result<Self, CommandError> {
         let extension = file.extension().unwrap_or_default().to_string_lossy().to_lowercase();
         match (extension.as_str(), table) {
             ("csv", _) => Ok(Self::Csv(table)),
@@ -41,7 +41,7 @@ impl<'a> ReportFile<'a> {
     }
 
     /// Returns the report from which to write this file: that of the analysis `name`, or else the whole one.
-    pub(crate) fn select(self, report: Report, name: Option<&str>) -> Result<Report, CommandError> {
+    pub fn select(self, report: Report, name: Option<&str>) -> Result<Report, CommandError> {
         let mut parts = analyses::report::standalone_parts(&report);
         let names = parts.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ");
         let position = match name {
@@ -59,21 +59,8 @@ impl<'a> ReportFile<'a> {
         Ok(parts.swap_remove(position.map_err(CommandError::usage)?).1)
     }
 
-    /// Writes this part of a report.
-    pub(crate) fn write(self, report: &Report, to: &Path, replace: bool) -> Result<(), CommandError> {
-        crate::models::convert::write_model(to, replace, &[self.render(report)?.as_bytes()])?;
-        if self == Self::Model {
-            output::warn_on_extension_mismatch(
-                to,
-                "JSON",
-                &["safetensors", "ubj", "pt", "pkl", "csv", "svg"],
-            );
-        }
-        Ok(())
-    }
-
     /// Returns the file's contents, or an error if this report has no such part.
-    pub(crate) fn render(self, report: &Report) -> Result<String, CommandError> {
+    pub fn render(self, report: &Report) -> Result<String, CommandError> {
         let is_single = analyses::report::parts(report).is_empty();
         let subject = if is_single { format!("`{}` analysis", report.kind) } else { "run".to_owned() };
         let lacks = |what: &str| CommandError::usage(format!("this {subject} has no {what}"));

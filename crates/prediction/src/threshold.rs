@@ -1,12 +1,12 @@
 //! Chooses the predicted class from the probabilities, with the threshold of `starling predict` if there is one.
 
-use super::predict::likeliest;
-use crate::terminal::exit::CommandError;
+use crate::output_table::likeliest;
+use causes::CommandError;
 use spec::schema::{normalise_value, parse_bool};
 
 /// The argument of `--threshold`.
 #[derive(Debug, Clone)]
-pub(crate) struct Threshold {
+pub struct Threshold {
     class: Option<String>,
     probability: f64,
 }
@@ -26,14 +26,14 @@ impl std::str::FromStr for Threshold {
 
 /// The rule that turns a row's probabilities into a class.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ClassChoice {
+pub struct ClassChoice {
     /// A class, and the probability from which it is predicted.
     threshold: Option<(usize, f64)>,
 }
 
 impl ClassChoice {
     /// Fails if the threshold does not name one of `classes`, which is empty unless the model is a classifier.
-    pub(crate) fn new(threshold: Option<&Threshold>, classes: &[String]) -> Result<Self, CommandError> {
+    pub fn new(threshold: Option<&Threshold>, classes: &[String]) -> Result<Self, CommandError> {
         let Some(Threshold { class, probability }) = threshold else { return Ok(Self { threshold: None }) };
         if classes.is_empty() {
             return Err(CommandError::usage(
@@ -60,7 +60,7 @@ impl ClassChoice {
     }
 
     /// Returns the threshold's class if it is probable enough, and otherwise the likeliest of the others.
-    pub(crate) fn choose(self, probabilities: &[f64]) -> usize {
+    pub fn choose(self, probabilities: &[f64]) -> usize {
         match self.threshold {
             None => likeliest(probabilities),
             Some((class, least)) if probabilities[class] >= least => class,

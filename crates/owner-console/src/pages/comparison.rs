@@ -2,12 +2,7 @@
 
 use super::{Answer, ConsoleState, FORM_BYTES};
 use crate::{
-    daemons::worker::{compare::compare_run, delivered::SiteResult, results::LocalRuns},
-    terminal::comparison::comparison_html,
-};
-use ::site::{
-    Config,
-    results::{SiteResults, SiteRun, SiteRunState},
+    compare::compare_run, comparison_view::comparison_html, delivered::SiteResult, local_runs::LocalRuns,
 };
 use axum::{
     extract::{Path, Request, State},
@@ -19,6 +14,10 @@ use page::html::{
     widgets::{Tone, notice},
 };
 use platform::sync::lock;
+use site::{
+    Config,
+    results::{SiteResults, SiteRun, SiteRunState},
+};
 use spec::schema::SchemaContent;
 use std::{
     collections::BTreeMap,
@@ -47,9 +46,10 @@ impl Comparisons {
         attempts.insert(run.id.clone(), Attempt::Running);
         let (attempts, config, run) = (Arc::clone(&self.0), config.clone(), run.clone());
         std::thread::spawn(move || {
-            let compare = || -> Result<Option<SiteComparison>, crate::terminal::exit::CommandError> {
+            let compare = || -> Result<Option<SiteComparison>, causes::CommandError> {
                 let local = LocalRuns::in_folder(&config.state_dir)?;
-                compare_run(&config, &local, &run).map(|_| local.results.comparison(&run))
+                compare_run(&config, &local, &run, |note| tracing::info!("{note}"))
+                    .map(|_| local.results.comparison(&run))
             };
             let failure = match catch_unwind(AssertUnwindSafe(compare)) {
                 Ok(Ok(Some(_))) => None,

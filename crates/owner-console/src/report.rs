@@ -1,8 +1,8 @@
 //! Renders a site's own results of a run as an HTML report.
 
 use super::delivered::SiteResult;
-use crate::terminal::{comparison::comparison_html, exit::CommandError};
-use ::site::results::{SiteMetrics, SiteResults, SiteRun, SiteRunState};
+use crate::comparison_view::comparison_html;
+use causes::CommandError;
 use page::html::RunReport;
 use proto::{
     digest::Digest,
@@ -10,6 +10,7 @@ use proto::{
     v1::{RunDetail, RunState, RunSummary},
 };
 use serde_json::json;
+use site::results::{SiteMetrics, SiteResults, SiteRun, SiteRunState};
 use std::{collections::BTreeMap, time::UNIX_EPOCH};
 
 /// Loss and accuracy are among the named metrics, because the record's own fields stand for a coordinator's or workers'.
@@ -17,7 +18,7 @@ fn record(round: u64, digest: Digest, eval_metrics: BTreeMap<String, f64>) -> Ro
     RoundMetrics { eval_metrics, ..RoundMetrics::new(round, digest) }
 }
 
-pub(super) fn render(results: &SiteResults, run: &SiteRun) -> Result<String, CommandError> {
+pub fn render(results: &SiteResults, run: &SiteRun) -> Result<String, CommandError> {
     let result = SiteResult::read(results, run)?;
     let SiteResult { spec, rounds, report: analysis, .. } = &result;
     let digest = run.shared.as_ref().map(|model| model.digest);

@@ -2,21 +2,17 @@
 
 use super::{Answer, ConsoleState, CsrfToken};
 use crate::{
-    daemons::worker::{
-        delivered::SiteResult,
-        results::{LocalRuns, RUN_HEADINGS, metrics_rows, run_row, why_no_model},
-    },
-    run::analysis_report::ReportFile,
-    table,
-    terminal::exit::CommandError,
+    delivered::SiteResult,
+    local_runs::{LocalRuns, RUN_HEADINGS, metrics_rows, run_row, why_no_model},
+    report_file::ReportFile,
 };
-use ::site::results::{ModelKind, SiteMetrics, SiteRunState};
 use analyses::report::{Cell, Table};
 use axum::{
     Extension,
     extract::{Path, State},
     http::{StatusCode, Uri},
 };
+use causes::CommandError;
 use maud::{Html, html};
 use page::{
     console::{Form, Refusal, csv_download, download},
@@ -24,9 +20,11 @@ use page::{
         Page, pagination,
         widgets::{Tone, empty, heading, introduction, notice, records},
     },
+    table,
     view::ListPage,
 };
 use proto::model_file::untrained_warning;
+use site::results::{ModelKind, SiteMetrics, SiteRunState};
 use std::collections::BTreeSet;
 
 /// The number of runs or rounds per page.
@@ -174,7 +172,7 @@ pub(super) async fn file(State(console): ConsoleState, Path(names): Path<(String
             let run = local.find(&id)?;
             let stem = format!("{}-{file}", run.id);
             if file == "html" {
-                let page = crate::daemons::worker::report::render(&local.results, &run)?;
+                let page = crate::report::render(&local.results, &run)?;
                 return Ok(download(&run.id, "html", page.into_bytes()));
             }
             if let Some(report) = local.results.report(&run).map_err(CommandError::from)? {
