@@ -65,12 +65,6 @@ pub trait Analysis: Debug + Send + Sync {
         vec![true; rows.rows()]
     }
 
-    /// Returns whether a question only screens the pooled rows for values that the result would reveal. Workers of earlier
-    /// releases cannot answer it. A sum of zeros skips the check.
-    fn is_screening(&self, _question: &Question) -> bool {
-        false
-    }
-
     /// Returns the fingerprint of each regression or tree model whose exact loss the answer to a question includes.
     fn fitted_models(&self, _question: &Question) -> Vec<u64> {
         Vec::new()

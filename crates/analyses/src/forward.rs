@@ -62,9 +62,6 @@ macro_rules! forward_analysis {
         }
     };
     (@is_screening $this:ident, $inner:expr) => {
-        fn is_screening(&$this, question: &$crate::Question) -> bool {
-            $inner.is_screening(question)
-        }
     };
     (@fitted_models $this:ident, $inner:expr) => {
         fn fitted_models(&$this, question: &$crate::Question) -> Vec<u64> {

@@ -119,12 +119,6 @@ codes! {
 
     // Replies to the request to confirm a run, which are sent as declines.
 
-    /// The site's policy, budget and data allow the run.
-    Confirmed = "confirmed" ["ready, but vector {vector} is withheld"];
-    /// The site's query budget covers only some of the remaining updates.
-    QueryBudgetLimited = "query_budget_limited" [
-        "ready, but vector {vector} is withheld; affordable updates: {least} to {most}; {explanation}",
-    ];
 
     // Reasons why a run has failed or waits.
 

@@ -134,7 +134,7 @@ pub(crate) fn parts(sentence: &str) -> impl Iterator<Item = (&str, Option<&str>)
 /// A sentence that may be sent to other machines, and its cause.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublicMessage {
-    /// The sentence for people, and for machines of releases without codes.
+    /// The sentence for people.
     pub text: String,
     /// The code and the arguments that the sentence names.
     pub cause: Cause,

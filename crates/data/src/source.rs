@@ -218,7 +218,7 @@ impl DataSource {
     pub fn with_keys(self, keys: &TableOptions) -> Self {
         match self {
             Self::Table(TableSource { path, test, .. }) => {
-                let test = test.or_else(|| crate::table::has_test_query(keys).then(|| path.clone()));
+                let test = test.or_else(|| keys.database.test_query.is_some().then(|| path.clone()));
                 Self::Table(TableSource { path, test, keys: keys.clone() })
             }
             Self::Text { path, key, encoding } => {

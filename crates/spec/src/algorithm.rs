@@ -1,11 +1,10 @@
 //! The `[algorithm]` section: the name of a registered algorithm and its hyperparameters.
 
 use super::{RunSpec, SpecError, check::require};
-use crate::{added_keys, nearest};
+use crate::nearest;
 use algorithms::{Algorithm, custom};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::borrow::Cow;
 
 /// The training algorithm. Every key other than `kind` is a hyperparameter of the chosen algorithm.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -20,18 +19,9 @@ pub struct AlgorithmSpec {
 }
 
 impl AlgorithmSpec {
-    /// Returns `params` without the run's added keys.
-    pub(crate) fn hyperparameters(&self) -> Cow<'_, serde_json::Map<String, serde_json::Value>> {
-        let mut params = Cow::Borrowed(&self.params);
-        if params.contains_key(added_keys::ENTRY) {
-            params.to_mut().remove(added_keys::ENTRY);
-        }
-        params
-    }
-
     /// Returns whether the run file could leave the section out.
     pub(crate) fn is_default(&self) -> bool {
-        self.kind == Self::default().kind && self.hyperparameters().is_empty()
+        self.kind == Self::default().kind && self.params.is_empty()
     }
 
     /// Returns whether this is a custom (user-defined) algorithm.
@@ -53,17 +43,17 @@ impl AlgorithmSpec {
 
     /// Returns the formulas of a custom federated algorithm, or `None` for a built-in algorithm.
     pub fn program(&self) -> Option<custom::AlgorithmProgram> {
-        if self.is_custom() { custom::program(&self.hyperparameters()).ok() } else { None }
+        if self.is_custom() { custom::program(&self.params).ok() } else { None }
     }
 
     /// Returns the formulas of a custom decentralised algorithm, or `None` for a built-in algorithm.
     pub fn peer_program(&self) -> Option<custom::PeerProgram> {
-        if self.is_custom() { custom::peer_program(&self.hyperparameters()).ok() } else { None }
+        if self.is_custom() { custom::peer_program(&self.params).ok() } else { None }
     }
 
     /// Builds the algorithm. The error names the invalid key.
     pub fn make(&self) -> Result<Box<dyn Algorithm>, SpecError> {
-        algorithms::make(&self.kind, &self.hyperparameters()).map_err(|error| {
+        algorithms::make(&self.kind, &self.params).map_err(|error| {
             let known = algorithms::rules::RULES.iter().map(|rule| rule.name).chain([custom::NAME]);
             let near = crate::aliases::RUN_FILE.nearest(&self.kind, &known.collect::<Vec<_>>());
             let text = nearest::explain(&error.to_string());

@@ -1,9 +1,8 @@
-//! A table of a file as one struct: the keys of a released type, and the keys that were added since.
+//! One table of a file whose keys belong to several structs.
 //!
-//! Released types have only public fields, so they cannot gain one. Serde's `flatten` joins the parts. It loses the
-//! position of an error, which [`crate::key_faults`] finds again.
+//! Serde's `flatten` joins the parts. It loses the position of an error, which [`crate::key_faults`] finds again.
 
-use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{
     Deserialize, Deserializer,
     de::{DeserializeOwned, Error, IgnoredAny, Visitor, value},
@@ -13,69 +12,53 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-/// All keys of one table. `Released` must reject unknown keys. `Added` and `More` are structs, and take a key that an
+/// All keys of one table. `Main` must reject unknown keys. `Extra` and `More` are structs, and take a key that an
 /// earlier part also has.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(expecting = "a table")]
-#[serde(bound(deserialize = "Released: DeserializeOwned, Added: DeserializeOwned, More: DeserializeOwned"))]
-pub struct AllKeys<Released, Added, More = NoKeys> {
-    #[serde(flatten, deserialize_with = "reject_unknown_keys::<_, Released, Added, More>")]
+#[serde(bound(deserialize = "Main: DeserializeOwned, Extra: DeserializeOwned, More: DeserializeOwned"))]
+pub struct AllKeys<Main, Extra, More = NoKeys> {
+    #[serde(flatten, deserialize_with = "reject_unknown_keys::<_, Main, Extra, More>")]
     known: NoKeys,
     /// Keys that another module defines.
     #[serde(flatten)]
     pub more: More,
-    /// The keys for which the released type has no field.
+    /// The keys of the second struct.
     #[serde(flatten)]
-    pub added: Added,
+    pub extra: Extra,
     /// The other keys.
     #[serde(flatten, deserialize_with = "remaining_keys")]
-    pub released: Released,
+    pub main: Main,
 }
 
 /// A part of a table that has no keys.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 pub struct NoKeys {}
 
-impl<Released, Added> AllKeys<Released, Added> {
-    /// Joins the two parts.
-    pub fn new(released: Released, added: Added) -> Self {
-        Self { known: NoKeys {}, more: NoKeys {}, added, released }
-    }
-}
-
-impl<Released: JsonSchema, Added: JsonSchema, More: JsonSchema> JsonSchema
-    for AllKeys<Released, Added, More>
-{
+impl<Main: JsonSchema, Extra: JsonSchema, More: JsonSchema> JsonSchema for AllKeys<Main, Extra, More> {
     fn schema_name() -> Cow<'static, str> {
-        Released::schema_name()
+        Main::schema_name()
     }
 
     // A type that contains itself, such as a model with a `base`, keeps a single definition.
     fn schema_id() -> Cow<'static, str> {
-        Released::schema_id()
+        Main::schema_id()
     }
 
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        let mut schema = Released::json_schema(generator);
-        join_schemas(&mut schema, &Added::json_schema(generator));
+        let mut schema = Main::json_schema(generator);
+        join_schemas(&mut schema, &Extra::json_schema(generator));
         join_schemas(&mut schema, &More::json_schema(generator));
         schema
     }
 }
 
-/// A `schemars` transform for a released type whose own parser is `AllKeys<Self, Added>`.
-pub fn with_keys_of<Added: JsonSchema>(schema: &mut Schema) {
-    // References would point to definitions that the enclosing schema does not have.
-    let settings = SchemaSettings::default().with(|all| all.inline_subschemas = true);
-    join_schemas(schema, &Added::json_schema(&mut settings.into_generator()));
-}
-
-fn join_schemas(schema: &mut Schema, added: &Schema) {
-    let (schema, added) = (schema.ensure_object(), added.as_value());
-    for (key, property) in added["properties"].as_object().into_iter().flatten() {
+fn join_schemas(schema: &mut Schema, extra: &Schema) {
+    let (schema, extra) = (schema.ensure_object(), extra.as_value());
+    for (key, property) in extra["properties"].as_object().into_iter().flatten() {
         schema.entry("properties").or_insert(serde_json::Value::Null)[key] = property.clone();
     }
-    for key in added["required"].as_array().into_iter().flatten() {
+    for key in extra["required"].as_array().into_iter().flatten() {
         let required = schema.entry("required").or_insert_with(|| serde_json::json!([]));
         required.as_array_mut().expect("`required` is an array").push(key.clone());
     }
@@ -113,15 +96,15 @@ impl<'de> Deserializer<'de> for KeyNames<'_> {
     }
 }
 
-/// Fails with the keys of all parts. The error of `Released` would list only its own.
-fn reject_unknown_keys<'de, D, Released, Added, More>(table: D) -> Result<NoKeys, D::Error>
+/// Fails with the keys of all parts. The error of `Main` would list only its own.
+fn reject_unknown_keys<'de, D, Main, Extra, More>(table: D) -> Result<NoKeys, D::Error>
 where
     D: Deserializer<'de>,
-    Released: DeserializeOwned,
-    Added: DeserializeOwned,
+    Main: DeserializeOwned,
+    Extra: DeserializeOwned,
     More: DeserializeOwned,
 {
-    let parts = [key_names::<Released>(), key_names::<Added>(), key_names::<More>()];
+    let parts = [key_names::<Main>(), key_names::<Extra>(), key_names::<More>()];
     let Some(parts) = parts.into_iter().collect::<Option<Vec<_>>>() else { return Ok(NoKeys {}) };
     let known: BTreeSet<&str> = parts.concat().into_iter().collect();
     #[expect(clippy::zero_sized_map_values, reason = "the input is a map")]
@@ -161,16 +144,16 @@ mod tests {
 
     #[derive(Debug, Default, PartialEq, Deserialize, JsonSchema)]
     #[serde(default)]
-    struct Added {
+    struct Extra {
         retries: u32,
     }
 
-    type Section = AllKeys<CohortSpec, Added>;
+    type Section = AllKeys<CohortSpec, Extra>;
 
     #[test]
     fn one_field_adds_a_key_to_the_parser_its_errors_and_the_schema() {
         let section: Section = toml::from_str("size = 3\nretries = 2").unwrap();
-        assert_eq!((section.released.size, section.added.retries), (Some(3), 2));
+        assert_eq!((section.main.size, section.extra.retries), (Some(3), 2));
         let error = toml::from_str::<Section>("retrys = 2").unwrap_err().to_string();
         assert!(error.contains("`size`") && error.contains("`retries`"), "{error}");
         let keys = &schemars::schema_for!(Section).to_value()["properties"];

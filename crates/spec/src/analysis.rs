@@ -1,22 +1,20 @@
 //! Run files with an `[analysis]` section, which compute statistics or fit a model from sums over the sites' rows.
 //!
 //! Such a file has no `rounds`, `[model]`, `[algorithm]` or `[local]`. The stored and signed form gives those keys
-//! fixed values, which nothing reads: the plan has its own kind of run for an analysis. Older releases reject the key
-//! `analysis`, and so cannot mistake the run for training.
+//! fixed values, which nothing reads: the plan has its own kind of run for an analysis.
 
 use super::{
     AlgorithmSpec, CohortSpec, DataSpec, EvaluationSpec, LocalSpec, ModelSpec, PredictionTarget, RunMode,
     RunSpec, SecureSpec, SpecError, UpdateValidationSpec,
-    added_keys::{AddedKeys, CohortKeys, DataKeys, PrivacyKeys, TopLevelKeys},
-    all_keys::AllKeys,
     check::require,
     schema::{
         Column, ColumnKind, DeclaredVariables, SchemaContent, is_same_name, normalise_name, placeholder_label,
     },
 };
 use analyses::{
-    Analysis, AnalysisError, AnalysisSettings, Context, RecordPrivacy, site_comparison::Expectation,
-    study::Study,
+    Analysis, AnalysisError, AnalysisSettings, Context, RecordPrivacy,
+    site_comparison::Expectation,
+    study::{Definitions, Study},
 };
 use privacy::{Adjacency, NoiseMultiplier, PrivacySpec, Sampling, spec::MechanismKind};
 use schemars::JsonSchema;
@@ -64,37 +62,35 @@ pub enum ColumnRole {
 pub(crate) const NEEDS_COORDINATOR: &str = "peers only train and evaluate models, so statistics, regressions and boosted \
     trees need a coordinator; use `starling run submit` with a file that has no `mode` and no [topology]";
 
-/// A run file with `[analysis]` or `[analyses.NAME]`.
-type AnalysisFile = AllKeys<AnalysisSections, TopLevelKeys>;
-
-/// The keys of a run file with `[analysis]`.
+/// A run file with `[analysis]` or `[analyses.NAME]`. [`RunSpec`] documents its keys.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct AnalysisSections {
+struct AnalysisFile {
     name: String,
     #[serde(default)]
     seed: u64,
     #[serde(deserialize_with = "data_with_optional_label")]
-    data: AllKeys<DataSpec, DataKeys>,
+    data: DataSpec,
     #[serde(default)]
     #[schemars(with = "Option<AnalysisSettings>")]
     analysis: Option<Map<String, Value>>,
+    analyses: Option<Definitions>,
     #[serde(default)]
-    cohort: AllKeys<CohortSpec, CohortKeys>,
-    secure: Option<SecureSpec>,
-    #[serde(default, deserialize_with = "record_privacy")]
-    #[schemars(with = "Option<AllKeys<AnalysisPrivacy, PrivacyKeys>>")]
-    privacy: Option<AllKeys<PrivacySpec, PrivacyKeys>>,
-}
-
-/// The fields of [`RunSpec`] that an analysis can set.
-struct AnalysisRun {
-    name: String,
-    seed: u64,
-    data: DataSpec,
     cohort: CohortSpec,
     secure: Option<SecureSpec>,
+    #[serde(default, deserialize_with = "record_privacy")]
+    #[schemars(with = "Option<AnalysisPrivacy>")]
     privacy: Option<PrivacySpec>,
+    #[serde(default, deserialize_with = "crate::project::unless_default")]
+    project: Option<String>,
+    #[serde(default)]
+    description: String,
+    #[serde(default)]
+    purpose: String,
+    share_result: Option<bool>,
+    start_from: Option<String>,
+    #[serde(default)]
+    tags: Vec<String>,
 }
 
 /// The `[privacy]` section of an analysis.
@@ -111,6 +107,12 @@ struct AnalysisPrivacy {
     delta: f64,
     /// Which datasets count as neighbours: `zero_out` or `replace_one`. Default: `zero_out`.
     adjacency: Option<Adjacency>,
+    /// For a private analysis, the most rows of one person that a site with a `person` column uses, from 1 to 1,000. The
+    /// noise at every site grows in proportion. Default: 1.
+    rows_per_person: Option<u32>,
+    /// Whether the run measures the mean and spread of each numeric column with noise, within its ε. A range in
+    /// `[data.variables]` then only has to bound the values. Default: false, so that the range is also the scale.
+    survey: Option<bool>,
 }
 
 /// Returns the JSON Schema of a run file with `[analysis]`. [`RunSpec`] has the schema of other run files.
@@ -120,11 +122,9 @@ pub fn analysis_file_schema(generator: &mut schemars::SchemaGenerator) -> schema
 
 /// Expands `[privacy]`. For the ledgers, a noised answer is one full-batch step of DP-SGD: a Gaussian mechanism on a sum
 /// to which each record contributes a bounded vector.
-fn record_privacy<'de, D: Deserializer<'de>>(
-    from: D,
-) -> Result<Option<AllKeys<PrivacySpec, PrivacyKeys>>, D::Error> {
-    let AllKeys { released, added, .. } = AllKeys::<_, PrivacyKeys>::deserialize(from)?;
-    let AnalysisPrivacy { run_epsilon, epsilon, noise_multiplier, delta, adjacency } = released;
+fn record_privacy<'de, D: Deserializer<'de>>(from: D) -> Result<Option<PrivacySpec>, D::Error> {
+    let AnalysisPrivacy { run_epsilon, epsilon, noise_multiplier, delta, adjacency, rows_per_person, survey } =
+        AnalysisPrivacy::deserialize(from)?;
     let section = json!({
         "unit": "record",
         "adjacency": adjacency.unwrap_or(Adjacency::ZeroOut),
@@ -135,15 +135,13 @@ fn record_privacy<'de, D: Deserializer<'de>>(
         "epsilon": epsilon,
         "noise_multiplier": noise_multiplier,
         "delta": delta,
+        "rows_per_person": rows_per_person,
+        "survey": survey,
     });
-    serde_json::from_value(section)
-        .map(|privacy| Some(AllKeys::new(privacy, added)))
-        .map_err(D::Error::custom)
+    serde_json::from_value(section).map(Some).map_err(D::Error::custom)
 }
 
-fn data_with_optional_label<'de, D: Deserializer<'de>>(
-    from: D,
-) -> Result<AllKeys<DataSpec, DataKeys>, D::Error> {
+fn data_with_optional_label<'de, D: Deserializer<'de>>(from: D) -> Result<DataSpec, D::Error> {
     let mut data = Value::deserialize(from)?;
     if let Some(schema) = data.get_mut("schema").and_then(Value::as_object_mut) {
         schema.entry("label").or_insert(json!({ "name": placeholder_label().name, "kind": "yes-no" }));
@@ -151,13 +149,30 @@ fn data_with_optional_label<'de, D: Deserializer<'de>>(
     serde_json::from_value(data).map_err(D::Error::custom)
 }
 
-impl AnalysisRun {
-    fn into_spec(self, analysis: AnalysisSettings, added: &AddedKeys) -> RunSpec {
-        let Self { name, seed, data, cohort, secure, privacy } = self;
-        let study = || added.analyses.as_ref().map_or_else(|| Ok(analysis.clone().into()), Study::parse);
-        let releases =
-            privacy.as_ref().and_then(|_| crate::study::with_survey(study().ok()?, added).private_releases());
-        added.attach_to(RunSpec {
+impl AnalysisFile {
+    /// `analysis` is the stored form of the file's section.
+    fn into_spec(self, analysis: AnalysisSettings) -> RunSpec {
+        let Self {
+            name,
+            seed,
+            data,
+            analyses,
+            cohort,
+            secure,
+            privacy,
+            project,
+            description,
+            purpose,
+            share_result,
+            start_from,
+            tags,
+            ..
+        } = self;
+        let study = || analyses.as_ref().map_or_else(|| Ok(analysis.clone().into()), Study::parse);
+        let releases = privacy.as_ref().and_then(|privacy| {
+            crate::study::with_survey(study().ok()?, Some(privacy), &data).private_releases()
+        });
+        RunSpec {
             name,
             mode: RunMode::Federated,
             rounds: releases.map_or(UNLIMITED_ROUNDS, u64::from),
@@ -182,19 +197,22 @@ impl AnalysisRun {
             secure,
             asynchronous: None,
             topology: None,
-        })
+            project,
+            description,
+            purpose,
+            share_result,
+            start_from,
+            tags,
+            analyses,
+        }
     }
 }
 
 /// Parses a run file with `[analysis]`. The keys of each analysis are left to [`check`].
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<RunSpec, D::Error> {
-    let mut added = AddedKeys::default();
-    let AnalysisSections { name, seed, data, analysis, cohort, secure, privacy } =
-        added.take_from(AnalysisFile::deserialize(from)?);
-    let (data, cohort) = (added.take_from(data), added.take_from(cohort));
-    let privacy = privacy.map(|section| added.take_from(section));
-    let analysis = crate::study::store(analysis, &mut added).map_err(D::Error::custom)?;
-    Ok(AnalysisRun { name, seed, data, cohort, secure, privacy }.into_spec(analysis, &added))
+    let mut file = AnalysisFile::deserialize(from)?;
+    let analysis = crate::study::store(file.analysis.take(), &mut file.analyses).map_err(D::Error::custom)?;
+    Ok(file.into_spec(analysis))
 }
 
 /// Reduces the JSON of an analysis to the keys that its run file can have. A training run is left unchanged.
@@ -206,17 +224,20 @@ pub fn remove_training_keys(spec: &mut Value) {
     let has_label = spec["data"]["schema"]["label"]["name"] != placeholder_label().name;
     let mut retain = |section: &str, is_kept: &dyn Fn(&str) -> bool| {
         if let Some(Value::Object(keys)) = spec.pointer_mut(section) {
-            let path = |key: &str| format!("{section}/{key}")[1..].replace('/', ".");
-            keys.retain(|key, _| is_kept(key) || AddedKeys::has_key(&path(key)));
+            keys.retain(|key, _| is_kept(key));
         }
     };
-    retain("", &|key| ["name", "seed", "data", "analysis", "cohort", "secure", "privacy"].contains(&key));
-    retain("/data", &|key| ["name", "schema", "predicts"].contains(&key));
+    retain("", &is_key_of::<AnalysisFile>);
+    retain("/data", &|key| {
+        ["name", "schema", "predicts", "variables", "where", "derive", "held_out"].contains(&key)
+    });
     retain("/data/schema", &|key| key != "label" || has_label);
     retain("/cohort", &|key| key != "min_updates");
-    retain("/privacy", &|key| {
-        ["run_epsilon", "epsilon", "noise_multiplier", "delta", "adjacency"].contains(&key)
-    });
+    retain("/privacy", &is_key_of::<AnalysisPrivacy>);
+}
+
+fn is_key_of<T: serde::de::DeserializeOwned>(key: &str) -> bool {
+    crate::all_keys::key_names::<T>().is_some_and(|names| names.contains(&key))
 }
 
 pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
@@ -226,9 +247,39 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     if let Some(privacy) = &spec.privacy {
         check_privacy(spec, &study, privacy)?;
     }
-    let RunSpec { name, seed, data, cohort, secure, privacy, .. } = spec.clone();
-    let file = AnalysisRun { name, seed, data, cohort, secure, privacy };
-    require(*spec == file.into_spec(settings.clone(), &AddedKeys::from_spec(spec)?), "analysis", || {
+    let RunSpec {
+        name,
+        seed,
+        data,
+        analyses,
+        cohort,
+        secure,
+        privacy,
+        project,
+        description,
+        purpose,
+        share_result,
+        start_from,
+        tags,
+        ..
+    } = spec.clone();
+    let file = AnalysisFile {
+        name,
+        seed,
+        data,
+        analysis: None,
+        analyses,
+        cohort,
+        secure,
+        privacy,
+        project,
+        description,
+        purpose,
+        share_result,
+        start_from,
+        tags,
+    };
+    require(*spec == file.into_spec(settings.clone()), "analysis", || {
         "an analysis has no training settings; remove them".into()
     })?;
     if spec.data.schema.is_some() {
@@ -239,12 +290,9 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
 
 fn check_unused_keys(spec: &RunSpec) -> Result<(), SpecError> {
     let RunSpec { data, cohort, secure, .. } = spec;
-    let used = DataSpec {
-        name: data.name.clone(),
-        schema: data.schema.clone(),
-        predicts: data.predicts,
-        ..DataSpec::default()
-    };
+    let DataSpec { name, schema, predicts, variables, filters, derived, held_out, .. } = data.clone();
+    let used =
+        DataSpec { name, schema, predicts, variables, filters, derived, held_out, ..DataSpec::default() };
     require(*data == used, "data", || {
         "an analysis reads all rows as they are, so only `name`, `schema` and `predicts` apply; remove the other keys".into()
     })?;

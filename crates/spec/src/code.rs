@@ -1,28 +1,25 @@
 //! `model.code`: the digest of the code that a run delivers to its sites.
 
-use crate::{
-    RunSpec, SpecError,
-    added_keys::{AddedKeys, ENTRY},
-    check::require,
-    pretrained::is_pretrained,
-};
+use crate::{RunSpec, SpecError, check::require, pretrained::is_pretrained};
 
 pub(crate) const KEY: &str = "model.code";
+const NOT_CUSTOM: &str = "only a custom model has code; set `model.kind = \"custom\"` and `model.name`";
 const DIGEST_DIGITS: usize = 64;
 
 /// Returns the digest of the run's code, or `None` if the run delivers none.
 pub fn digest(spec: &RunSpec) -> Option<&str> {
-    spec.algorithm.params.get(ENTRY)?.get(KEY)?.as_str()
+    spec.external()?.code.as_deref()
 }
 
 /// Returns the run with this code.
 ///
 /// # Errors
 /// Fails if the run cannot deliver code.
-pub fn with_digest(spec: RunSpec, digest: &str) -> Result<RunSpec, SpecError> {
-    let mut keys = AddedKeys::from_spec(&spec)?;
-    keys.code = Some(digest.to_owned());
-    let spec = keys.attach_to(spec);
+pub fn with_digest(mut spec: RunSpec, digest: &str) -> Result<RunSpec, SpecError> {
+    let crate::ModelSpec::External(model) = &mut spec.model else {
+        return Err(SpecError::new(KEY, NOT_CUSTOM));
+    };
+    model.code = Some(digest.to_owned());
     spec.check().map(|()| spec)
 }
 
@@ -33,9 +30,7 @@ pub fn is_digest(text: &str) -> bool {
 
 pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let Some(digest) = digest(spec) else { return Ok(()) };
-    require(spec.external().is_some() && !is_pretrained(spec), KEY, || {
-        "only a custom model has code; set `model.kind = \"custom\"` and `model.name`".into()
-    })?;
+    require(!is_pretrained(spec), KEY, || NOT_CUSTOM.into())?;
     require(is_digest(digest), KEY, || {
         "expected a digest of 64 hexadecimal digits; to deliver a folder, leave the key out and use `--code DIR`".into()
     })

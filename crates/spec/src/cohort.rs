@@ -1,7 +1,7 @@
 //! The row filters (`data.where`) and derived variables (`data.derive`) of a run.
 
 use crate::{
-    AddedKeys, ModelSpec, RunSpec, SpecError,
+    ModelSpec, RunSpec, SpecError,
     check::require,
     schema::{DeclaredVariable, DeclaredVariables, SchemaContent, normalise_name},
 };
@@ -50,13 +50,12 @@ fn is_same(one: &str, other: &str) -> bool {
 impl Cohort {
     /// Returns the filters and derived variables of a run.
     pub fn for_run(spec: &RunSpec) -> Self {
-        Self::from_keys(spec, &AddedKeys::from_validated(spec))
-    }
-
-    pub(crate) fn from_keys(spec: &RunSpec, added: &AddedKeys) -> Self {
-        let mut cohort =
-            Self { filters: added.filters.clone(), derived: added.derived.clone(), ..Self::default() };
-        if let Some(Ok(study)) = added
+        let mut cohort = Self {
+            filters: spec.data.filters.clone(),
+            derived: spec.data.derived.clone(),
+            ..Self::default()
+        };
+        if let Some(Ok(study)) = spec
             .analyses
             .as_ref()
             .filter(|all| all.values().any(|keys| keys.contains_key("where")))
@@ -67,7 +66,7 @@ impl Cohort {
         if cohort.is_empty() {
             return cohort;
         }
-        let declared = DeclaredVariables::from_keys(added);
+        let declared = DeclaredVariables::from_spec(spec);
         let categories = declared.iter().filter(|(_, variable)| !variable.values().is_empty());
         cohort.values =
             categories.map(|(name, variable)| (normalise_name(name), variable.values().to_vec())).collect();
@@ -110,10 +109,9 @@ impl Cohort {
     }
 
     /// Returns `spec` with these filters and derived variables in place of its own.
-    pub fn attach_to(self, spec: RunSpec) -> RunSpec {
-        let mut added = AddedKeys::from_validated(&spec);
-        (added.filters, added.derived) = (self.filters, self.derived);
-        added.attach_to(spec)
+    pub fn attach_to(self, mut spec: RunSpec) -> RunSpec {
+        (spec.data.filters, spec.data.derived) = (self.filters, self.derived);
+        spec
     }
 
     /// Returns whether there is neither a filter nor a derived variable.

@@ -306,14 +306,14 @@ impl RunSpec {
         rounds < self.rounds && self.history.as_ref().is_some_and(is_due)
     }
 
-    /// Returns the specification to send to workers. Coordinator-only keys are removed, because older workers
-    /// reject them.
+    /// Returns the specification to send to workers. Keys that only the coordinator reads are removed.
     #[must_use]
     pub fn for_workers(&self) -> Self {
         let mut spec = crate::with_buffer_hashes(Self { history: None, download: None, ..self.clone() }, []);
         spec.cohort.workers = None;
         spec.data.schema = spec.data.schema.take().map(schema::Schema::without_spellings);
-        crate::project::without_annotations(crate::worker_selection::without_site_requirement(spec))
+        (spec.description, spec.tags, spec.share_result, spec.cohort.require_all) = Default::default();
+        spec
     }
 
     // === Privacy ===

@@ -43,6 +43,10 @@ pub struct ExternalModel {
     /// Names and hashes of the frozen tensors, which must be identical on all workers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub frozen: Vec<(String, String)>,
+    /// The digest of the code that the run delivers. `run submit --code DIR` sets it. Default: sites
+    /// install the code themselves.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub code: Option<String>,
 }
 
 impl ExternalModel {

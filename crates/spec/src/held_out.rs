@@ -1,7 +1,7 @@
 //! The key `data.held_out`, with which every model of a table holds out the same rows.
 
 use crate::{
-    AddedKeys, ModelSpec, RunSpec, SpecError,
+    ModelSpec, RunSpec, SpecError,
     check::require,
     schema::{DeclaredVariables, Schema, SchemaContent},
 };
@@ -15,7 +15,7 @@ const MODEL_KEY: &str = "held_out";
 /// How the held-out rows of a table are chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum HeldOutRule {
+pub enum HeldOutRule {
     /// By a hash of each row's cells, or of its person.
     Content,
 }
@@ -32,7 +32,7 @@ impl ContentSplit {
     /// Returns `None` if the run lacks the key. A private run must not use this rule, because one changed cell could move
     /// other rows.
     pub fn for_run(spec: &RunSpec) -> Option<Self> {
-        let by = active_rule(spec, &AddedKeys::from_validated(spec))?;
+        let by = active_rule(spec)?;
         let outcomes = match (crate::study(spec), spec.data.schema.as_ref().map(Schema::content)) {
             (Some(study), _) => study.predicted_columns().into_iter().map(str::to_owned).collect(),
             (None, Some(SchemaContent::Table(table))) => vec![table.label.name.clone()],
@@ -47,10 +47,9 @@ impl ContentSplit {
     }
 
     /// Returns `spec` with the key of this rule, or without the key.
-    pub fn attach_to(split: Option<&Self>, spec: RunSpec) -> RunSpec {
-        let mut added = AddedKeys::from_validated(&spec);
-        added.held_out = split.map(|split| split.by);
-        added.attach_to(spec)
+    pub fn attach_to(split: Option<&Self>, mut spec: RunSpec) -> RunSpec {
+        spec.data.held_out = split.map(|split| split.by);
+        spec
     }
 
     /// Warns if a run holds out other rows than the run of its initial weights, which had the rule `trained`.
@@ -75,17 +74,12 @@ impl ContentSplit {
     }
 }
 
-pub(crate) fn active_rule(spec: &RunSpec, added: &AddedKeys) -> Option<HeldOutRule> {
-    added.held_out.filter(|_| spec.privacy.is_none())
-}
-
-/// Returns whether the run file has the key, which workers of earlier releases reject even if it has no effect.
-pub fn has_held_out_key(spec: &RunSpec) -> bool {
-    AddedKeys::from_validated(spec).held_out.is_some()
+pub(crate) fn active_rule(spec: &RunSpec) -> Option<HeldOutRule> {
+    spec.data.held_out.filter(|_| spec.privacy.is_none())
 }
 
 pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
-    if !has_held_out_key(spec) {
+    if !spec.data.held_out.is_some() {
         return Ok(());
     }
     if let Some(study) = crate::study(spec) {

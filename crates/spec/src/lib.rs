@@ -15,7 +15,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-pub mod added_keys;
 mod algorithm;
 pub mod aliases;
 pub mod all_keys;
@@ -53,6 +52,7 @@ pub mod noised_totals;
 mod omitted_lr;
 mod optimizer;
 
+mod data_section;
 mod peer_algorithm;
 mod peer_machine;
 pub mod peer_sum;
@@ -70,13 +70,13 @@ pub mod run_file;
 pub mod schema;
 pub mod secure;
 mod simulated;
+mod stored_form;
 mod stragglers;
 mod study;
 pub mod survey;
 mod topology;
 pub mod worker_selection;
 
-pub use added_keys::AddedKeys;
 pub use algorithm::AlgorithmSpec;
 pub use analysis::{
     ColumnRequest, ColumnRole, ColumnSelection, PlannedAnalysis, analysis_file_schema, remove_training_keys,
@@ -87,6 +87,7 @@ pub use check::SpecError;
 pub use cohort::{Cohort, ParsedCohort, SITE, analyses_site, names_site};
 pub use combiner::{AttackKind, AttackSpec};
 pub use compression::CompressionSpec;
+pub use data_section::{DataSpec, PartitionSpec};
 pub use external::ExternalModel;
 pub use gradient_estimate::{EstimateSpec, QueryCounts};
 pub use history::HistorySpec;
@@ -186,6 +187,32 @@ pub struct RunSpec {
     /// The peers' communication graph and synchronisation. Only for `mode = "decentralised"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topology: Option<TopologySpec>,
+    /// The project that the run belongs to. Signatures and approvals cover it. Default: `default`.
+    #[serde(deserialize_with = "crate::project::unless_default")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+    /// A note for the project's members, in at most 2,000 characters. It is not sent to sites. Default: none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub description: String,
+    /// Why the run is needed, in at most 2,000 characters. Site owners read it before they approve, and a signature
+    /// covers it. Default: none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub purpose: String,
+    /// Whether the sites receive the result of an analysis, or the model of the best round instead of the last. Default:
+    /// false.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub share_result: Option<bool>,
+    /// For a decentralised run, the id of a finished run whose final model and schema it starts from. `peer propose --from
+    /// RUN` sets it. Default: the run starts from the peers' `weights`, or else from its seed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_from: Option<String>,
+    /// Up to 32 labels by which runs can be filtered, each of 1 to 64 letters, digits and `-_.:=/`. They are not sent to
+    /// sites. Default: none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tags: Vec<String>,
+    /// Up to 50 named analyses of the same rows, each with the keys of `[analysis]`. Set either this key or `analysis`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub analyses: Option<analyses::study::Definitions>,
 }
 
 /// Where aggregation takes place.
@@ -199,99 +226,6 @@ pub enum RunMode {
     Decentralised,
 }
 
-/// The dataset, its preprocessing, and how simulations and the demo partition it.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct DataSpec {
-    /// Name of the dataset in the worker and coordinator configurations. For a custom model, the default is
-    /// the model's name.
-    #[serde(default)]
-    pub name: String,
-    /// How one dataset is partitioned among simulated clients, or among workers configured with a shard
-    /// number as in the demo.
-    #[serde(default)]
-    pub partition: Option<PartitionSpec>,
-    /// Separate seed for partitioning, so that runs with different seeds can use the same partition. Default:
-    /// the run's `seed`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub partition_seed: Option<u64>,
-    /// Variance of the feature noise added to the last client's inputs, from 0 to 1000. Client i of N gets i
-    /// / N of this variance. Simulation only. Default: 0.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    #[schemars(!skip_serializing_if)]
-    pub noise: f64,
-    /// Crops each training image with probability ½, after padding it by 4 pixels, or by 8 if it has at least 64 rows.
-    /// The padding is zero after normalisation, which is the mean colour. Colour images are also flipped horizontally
-    /// with probability ½. Default: `false`.
-    #[serde(default)]
-    pub augment: bool,
-    /// Length of a training sequence in a text dataset, from 2 to 65,536 characters. Default: 80.
-    #[serde(default = "default_sequence")]
-    pub sequence: usize,
-    /// Schema of the data, such as the order, types and scaling of a table's columns. Default: derived from
-    /// the data.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub schema: Option<schema::Schema>,
-    /// Size in pixels to which images are resized: one number, or `[height, width]`. Without it, all images
-    /// must have the same size.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub size: Option<ImageSize>,
-    /// How images with a different aspect ratio are resized. Default: `crop`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fit: Option<ImageFit>,
-    /// Whether an integer label column holds classes (classification) or a number (regression). By default
-    /// the schema decides, or else each site.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub predicts: Option<PredictionTarget>,
-    /// Weight of each class in the training loss, from 0.001 to 1000, keyed by class name or index. Unlisted
-    /// classes have weight 1.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub class_weights: BTreeMap<String, f64>,
-}
-
-impl DataSpec {
-    /// Returns the loss weight of each class in `classes`, or an empty vector if no weights are set. Unnamed
-    /// classes are numbered from 0.
-    ///
-    /// # Errors
-    /// Fails if `class_weights` names an unknown class.
-    pub fn weights_of(&self, classes: &[String]) -> Result<Vec<f32>, SpecError> {
-        if self.class_weights.is_empty() {
-            return Ok(Vec::new());
-        }
-        let mut weights = vec![1.0; classes.len()];
-        for (name, weight) in &self.class_weights {
-            let at = classes
-                .iter()
-                .position(|class| schema::normalise_value(class) == schema::normalise_value(name));
-            let Some(at) = classes.iter().position(|class| class == name).or(at) else {
-                let text = format!("`{name}` is not a class; expected {}", classes.join(", "));
-                return Err(SpecError::new("data.class_weights", text));
-            };
-            weights[at] = *weight as f32;
-        }
-        Ok(weights)
-    }
-}
-
-impl Default for DataSpec {
-    fn default() -> Self {
-        Self {
-            name: String::new(),
-            partition: None,
-            partition_seed: None,
-            noise: 0.0,
-            augment: false,
-            sequence: default_sequence(),
-            schema: None,
-            size: None,
-            fit: None,
-            predicts: None,
-            class_weights: BTreeMap::new(),
-        }
-    }
-}
-
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_zero(value: &f64) -> bool {
     *value == 0.0
@@ -300,53 +234,6 @@ fn is_zero(value: &f64) -> bool {
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_no_epoch(epochs: &u32) -> bool {
     *epochs == 0
-}
-
-fn default_sequence() -> usize {
-    80
-}
-
-/// How a dataset is partitioned among clients.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
-pub enum PartitionSpec {
-    /// IID: examples are shuffled and split into shards of equal size.
-    Iid {},
-    /// Non-IID label skew, sampled from a symmetric Dirichlet distribution.
-    Dirichlet {
-        /// Dirichlet concentration, above 0. Smaller values make clients more heterogeneous.
-        alpha: f64,
-        /// If `true`, shards have equal sizes: each client samples classes from its prior, and exhausted
-        /// classes are refilled (as in FL-Simulator). If `false`, each class is split among the clients, so
-        /// shard sizes differ (as in pFedPT). Default: `false`.
-        #[serde(default)]
-        replacement: bool,
-    },
-    /// Non-IID label skew in which each client holds only a few classes.
-    Pathological {
-        /// Number of classes per client, at least 1.
-        classes: usize,
-    },
-    /// Partitions by a key in the data: the speaker of a text, the folder of an image or a column of a CSV
-    /// file.
-    Natural {},
-    /// Reads the partition from a file. Simulation only.
-    File {
-        /// Path of a text file with one client name per example, each on its own line, or of a JSON file that
-        /// maps each client name to a list of example indices.
-        path: String,
-    },
-    /// IID labels with power-law shard sizes: the size of shard `i` is proportional to `(i+1)^-exponent`.
-    Size {
-        /// Exponent of the power law, at least 0. An exponent of 0 gives equal sizes.
-        exponent: f64,
-    },
-    /// IID labels with shard sizes sampled from a symmetric Dirichlet distribution (the quantity skew of
-    /// NIID-Bench).
-    Quantity {
-        /// Dirichlet concentration, above 0. Smaller values make shard sizes more unequal.
-        alpha: f64,
-    },
 }
 
 /// Which workers take part in a round, and how long a round may last.
@@ -379,6 +266,10 @@ pub struct CohortSpec {
     pub deadline_s: u64,
     /// Seconds that a round or an evaluation waits for a disconnected worker or peer to reconnect. Default: 30.
     pub rejoin_s: u64,
+    /// Whether the run needs every expected site in every round and evaluation. It then waits for invited sites, for
+    /// approvals and for disconnected sites without a timeout. It is not sent to sites. Default: false.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub require_all: Option<bool>,
 }
 
 impl Default for CohortSpec {
@@ -393,6 +284,7 @@ impl Default for CohortSpec {
             min_workers: 1,
             deadline_s: 600,
             rejoin_s: 30,
+            require_all: None,
         }
     }
 }
@@ -449,6 +341,21 @@ pub struct EvaluationSpec {
     /// Early stopping: ends the run when the `best` metric stops improving. Default: train for all rounds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop: Option<EarlyStopping>,
+    /// For federated evaluation with `dp_sgd`, the fraction of the run's privacy cost that all evaluations and `privacy.survey` use, from
+    /// 0.01 to 0.5. Default: 0.2.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub budget_share: Option<f64>,
+    /// For federated evaluation with `dp_sgd`, the means that sites send, each with the range to which one record's value is
+    /// clipped. Default: `{ loss = [0, 5], accuracy = [0, 1] }`, or with `privacy.survey` the sums that give the skill and the bias.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bounds: Option<BTreeMap<String, [f64; 2]>>,
+    /// For `details` with `dp_sgd`, the number of classes, from 2 to 20. Default: that of `[data.schema]`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub classes: Option<usize>,
+    /// For a decentralised run, lets the members send each other their scores during the run, which `best` and `stop` need.
+    /// With `dp_sgd`, they send noised scores. Default: members send only the final model's scores, and none in a private run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub share_scores: Option<bool>,
 }
 
 impl Default for EvaluationSpec {
@@ -465,6 +372,10 @@ impl Default for EvaluationSpec {
             deadline_s: 120,
             best: None,
             stop: None,
+            budget_share: None,
+            bounds: None,
+            classes: None,
+            share_scores: None,
         }
     }
 }

@@ -1,12 +1,11 @@
 //! The methods paragraph of a report, which follows from the run file alone.
 
-use crate::{AddedKeys, RunSpec};
+use crate::RunSpec;
 use analyses::study::Definitions;
 use serde_json::{Map, Value};
 
 /// Describes how the analyses of a validated run were computed.
 pub(crate) fn paragraph(spec: &RunSpec, report: &analyses::Report) -> String {
-    let added = AddedKeys::from_validated(spec);
     let protection = match (spec.privacy.is_some(), spec.secure.is_some()) {
         (true, true) => "sums with Gaussian noise for differential privacy, under secure aggregation",
         (true, false) => "sums with Gaussian noise for differential privacy",
@@ -16,22 +15,22 @@ pub(crate) fn paragraph(spec: &RunSpec, report: &analyses::Report) -> String {
     let mut sentences = vec![format!(
         "Methods: The data were analysed with Starling. Each site kept its rows and sent {protection}."
     )];
-    if !added.derived.is_empty() {
-        let derived = added.derived.iter().map(|(name, text)| format!("{name} as `{text}`"));
+    if !spec.data.derived.is_empty() {
+        let derived = spec.data.derived.iter().map(|(name, text)| format!("{name} as `{text}`"));
         sentences.push(format!("The analysis defined {}.", list(derived.collect())));
     }
-    if !added.filters.is_empty() {
-        sentences.push(format!("It included the rows with `{}`.", added.filters.join("` and `")));
+    if !spec.data.filters.is_empty() {
+        sentences.push(format!("It included the rows with `{}`.", spec.data.filters.join("` and `")));
     }
-    if added.held_out.is_some() && spec.privacy.is_none() {
+    if spec.data.held_out.is_some() && spec.privacy.is_none() {
         sentences.push("Some rows were held out of each fit to evaluate it.".to_owned());
     }
-    let definitions = added.analyses.unwrap_or_else(|| {
+    let definitions = spec.analyses.clone().unwrap_or_else(|| {
         let keys = serde_json::json!(spec.analysis).as_object().cloned().unwrap_or_default();
         Definitions::from([(String::new(), keys)])
     });
     // A meta-analysis can rule out the one-stage fit of its model.
-    let results = analyses::report::parts(report);
+    let results = report.parts.clone();
     let has_result = |name: &str| results.is_empty() || results.iter().any(|(other, _)| other == name);
     for (name, keys) in &definitions {
         let keys = AnalysisKeys(keys);

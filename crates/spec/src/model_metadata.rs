@@ -15,7 +15,12 @@ fn describe_inputs(spec: &RunSpec, schema: Option<&Schema>) -> BTreeMap<String, 
     if schema.is_none() && !reads_text {
         return crate::pretrained::model_metadata(spec).unwrap_or_default();
     }
-    let network = serde_json::to_string(&spec.model).expect("names and finite numbers only");
+    let mut model = spec.model.clone();
+    if let crate::ModelSpec::External(model) = &mut model {
+        // The file describes the network, whatever code has trained it.
+        model.code = None;
+    }
+    let network = serde_json::to_string(&model).expect("names and finite numbers only");
     let schema = schema.map(|schema| ("schema".to_owned(), crate::cohort::model_schema(spec, schema)));
     let sequence = reads_text.then(|| ("sequence".to_owned(), spec.data.sequence.to_string()));
     schema.into_iter().chain(sequence).chain([("network".to_owned(), network)]).collect()

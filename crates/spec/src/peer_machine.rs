@@ -65,5 +65,5 @@ pub(super) fn clip_radius(spec: &RunSpec) -> Option<f64> {
 }
 
 pub(super) fn built_in_algorithm(spec: &RunSpec) -> Option<Box<dyn GossipAlgorithm>> {
-    choose(&spec.algorithm.kind, &spec.algorithm.hyperparameters()).ok().map(|chosen| chosen.rule)
+    choose(&spec.algorithm.kind, &spec.algorithm.params).ok().map(|chosen| chosen.rule)
 }

@@ -2,8 +2,7 @@
 //! `evaluation.share_scores`.
 
 use crate::{
-    AddedKeys, RunMode, RunSpec, SpecError, added_keys::ENTRY, check::require, plan::Noise, private_peers,
-    topology::PeerWeighting,
+    RunMode, RunSpec, SpecError, check::require, plan::Noise, private_peers, topology::PeerWeighting,
 };
 use algorithms::Algorithm;
 use gossip::sum::{SumConfig, SumGraph};
@@ -21,11 +20,7 @@ pub(crate) fn has_federated_algorithm(spec: &RunSpec) -> bool {
 
 /// Returns whether the members of a decentralised run send each other scores during the run, or noised ones at all.
 pub fn shares_scores(spec: &RunSpec) -> bool {
-    spec.algorithm
-        .params
-        .get(ENTRY)
-        .and_then(|added| added.get(SHARE_SCORES))
-        .is_some_and(|value| value == true)
+    spec.evaluation.share_scores == Some(true)
 }
 
 /// Returns the settings of a run with exact sums, whose updates have `values` values.
@@ -45,7 +40,7 @@ pub fn sum_config(spec: &RunSpec, values: usize) -> Result<SumConfig, SpecError>
 
 pub(crate) fn check_sharing(spec: &RunSpec) -> Result<(), SpecError> {
     let (evaluation, pipeline) = (&spec.evaluation, spec.pipeline());
-    if AddedKeys::from_spec(spec)?.share_scores != Some(true) {
+    if !shares_scores(spec) {
         let keys =
             [("evaluation.best", evaluation.best.is_some()), ("evaluation.federated", evaluation.federated)];
         return keys.into_iter().try_for_each(|(key, is_set)| {

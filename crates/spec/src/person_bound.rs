@@ -4,7 +4,7 @@
 //! of a person, and multiply their noise by `k`. Sites without a `person` column do the same, so that the coordinator
 //! knows the noise in the sum.
 
-use crate::{AddedKeys, RunSpec, SpecError, check::require};
+use crate::{RunSpec, SpecError, check::require};
 use analyses::{
     Analysis, AnalysisError, Context, Question, State, Step, forward_analysis,
     study::{Study, StudyError, checked::build_checked},
@@ -15,11 +15,13 @@ const MAX_ROWS: u32 = 1_000;
 
 /// Returns the most rows of one person that a site may use in a private analysis.
 pub fn rows_per_person(spec: &RunSpec) -> u32 {
-    AddedKeys::from_validated(spec).rows_per_person.unwrap_or(1)
+    spec.privacy.as_ref().and_then(privacy::PrivacySpec::rows_per_person).unwrap_or(1)
 }
 
 pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
-    let Some(rows) = AddedKeys::from_spec(spec)?.rows_per_person else { return Ok(()) };
+    let Some(rows) = spec.privacy.as_ref().and_then(privacy::PrivacySpec::rows_per_person) else {
+        return Ok(());
+    };
     require(spec.analysis.is_some(), KEY, || {
         "applies only to analyses, because training needs no limit on a person's rows; remove the key".into()
     })?;

@@ -1,6 +1,6 @@
 //! Federated evaluation in a run with `[secure]` or `[privacy]`: its keys, its metrics and its share of the budget.
 
-use crate::{AddedKeys, RunSpec, SpecError, check::require, plan::Noise};
+use crate::{RunSpec, SpecError, check::require, plan::Noise};
 use algorithms::evaluation::{
     ACCURACY, BoundedLayout, LOSS, MAIN_SCORES, ScoreMetric, TRAIN_LOSS, is_metric_name,
     skill_sums::SkillSums,
@@ -41,10 +41,7 @@ pub struct PrivateEvaluation {
 impl PrivateEvaluation {
     /// Returns the settings, or `None` if the sites of this run send no noised metrics.
     pub fn from_spec(spec: &RunSpec) -> Option<Self> {
-        Self::from_keys(spec, &AddedKeys::from_validated(spec))
-    }
-
-    pub(crate) fn from_keys(spec: &RunSpec, keys: &AddedKeys) -> Option<Self> {
+        let keys = &spec.evaluation;
         if !is_protected(spec) || spec.pipeline().noise() != Some(Noise::Records) {
             return None;
         }
@@ -58,7 +55,7 @@ impl PrivateEvaluation {
         // Gossip has no common model before the final one.
         let count = if spec.pipeline().is_gossip() { 1 } else { spec.rounds.div_ceil(spec.evaluation.every) };
         Some(Self {
-            layout: skill_sums(spec, keys)
+            layout: skill_sums(spec)
                 .map_or_else(|| BoundedLayout::new(ranges, classes), BoundedLayout::from_skill_sums),
             count: NonZeroU64::new(count)?,
             share: keys.budget_share.unwrap_or(DEFAULT_SHARE),
@@ -75,9 +72,10 @@ impl PrivateEvaluation {
     }
 }
 
-/// Returns the sums of a run that chooses no metrics. Older workers do not know them, and refuse the survey's key.
-fn skill_sums(spec: &RunSpec, keys: &AddedKeys) -> Option<SkillSums> {
-    let is_default = keys.survey == Some(true) && keys.bounds.is_none() && keys.classes.is_none();
+/// Returns the sums of a run that chooses no metrics.
+fn skill_sums(spec: &RunSpec) -> Option<SkillSums> {
+    let keys = &spec.evaluation;
+    let is_default = crate::survey::has_survey(spec) && keys.bounds.is_none() && keys.classes.is_none();
     let schema = spec.data.schema.as_ref().filter(|_| is_default && !spec.evaluation.details)?;
     let number = schema.quantity().map(|scale| SkillSums::Number([scale.mean, scale.std]));
     number.or(Some(schema.classes().len()).filter(|classes| *classes > 1).map(SkillSums::Classes))
@@ -108,7 +106,7 @@ pub fn noise_plan(
 }
 
 pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
-    let AddedKeys { budget_share, bounds, classes, .. } = AddedKeys::from_spec(spec)?;
+    let crate::EvaluationSpec { budget_share, bounds, classes, .. } = spec.evaluation.clone();
     let Some(PrivateEvaluation { layout, share, .. }) = PrivateEvaluation::from_spec(spec) else {
         let keys =
             [(SHARE, budget_share.is_some()), (BOUNDS, bounds.is_some()), (CLASSES, classes.is_some())];

@@ -1,9 +1,9 @@
 //! The run-file keys `project`, `purpose`, `share_result`, `start_from`, `description` and `tags`.
 //!
 //! The project is sent to sites and signed, so that a site need not trust the coordinator's label. `default` is never
-//! written out, so older workers can still serve that project. The description and the tags stay at the coordinator.
+//! written out. The description and the tags stay at the coordinator.
 
-use crate::{AddedKeys, RunSpec, SpecError, added_keys::ENTRY, check::require, names::RunId};
+use crate::{RunSpec, SpecError, check::require, names::RunId};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
@@ -12,33 +12,19 @@ pub const DEFAULT: &str = "default";
 const DESCRIPTION_CHARS: usize = 2_000;
 const TAGS_MAX: usize = 32;
 
-fn added<'a>(spec: &'a RunSpec, key: &str) -> Option<&'a Value> {
-    spec.algorithm.params.get(ENTRY)?.get(key)
-}
-
 /// Returns the project of a run.
 pub fn project(spec: &RunSpec) -> &str {
-    added(spec, "project").and_then(Value::as_str).unwrap_or(DEFAULT)
-}
-
-/// Returns the description of a run, which may be empty.
-pub fn description(spec: &RunSpec) -> &str {
-    added(spec, "description").and_then(Value::as_str).unwrap_or_default()
-}
-
-/// Returns the purpose of a run, which may be empty.
-pub fn purpose(spec: &RunSpec) -> &str {
-    added(spec, "purpose").and_then(Value::as_str).unwrap_or_default()
+    spec.project.as_deref().unwrap_or(DEFAULT)
 }
 
 /// Returns `share_result`.
 pub fn shares_result(spec: &RunSpec) -> bool {
-    added(spec, "share_result") == Some(&Value::Bool(true))
+    spec.share_result == Some(true)
 }
 
 /// Returns `start_from`.
 pub fn start_from(spec: &RunSpec) -> Option<RunId> {
-    added(spec, "start_from")?.as_str()?.parse().ok()
+    spec.start_from.as_ref()?.parse().ok()
 }
 
 /// Returns the run with `start_from` set.
@@ -46,15 +32,8 @@ pub fn start_from(spec: &RunSpec) -> Option<RunId> {
 /// # Errors
 /// Fails if the run cannot start from another one.
 pub fn starting_from(spec: RunSpec, earlier: &RunId) -> Result<RunSpec, SpecError> {
-    let mut added = AddedKeys::from_spec(&spec)?;
-    added.start_from = Some(earlier.to_string());
-    let spec = added.attach_to(spec);
+    let spec = RunSpec { start_from: Some(earlier.to_string()), ..spec };
     spec.check().map(|()| spec)
-}
-
-/// Returns the tags of a run.
-pub fn tags(spec: &RunSpec) -> Vec<&str> {
-    added(spec, "tags").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
 /// Returns the names that select a run's records at a site: its data set, and its custom model if it has one. A model
@@ -129,33 +108,8 @@ pub(crate) fn unless_default<'de, D: Deserializer<'de>>(from: D) -> Result<Optio
     Ok(Option::<String>::deserialize(from)?.filter(|project| project != DEFAULT))
 }
 
-/// Returns whether a run has added keys besides those of this module, which do not change how it is validated.
-pub(crate) fn has_other_keys(added: &AddedKeys) -> bool {
-    let mut others = added.clone();
-    (
-        others.project,
-        others.purpose,
-        others.share_result,
-        others.start_from,
-        others.description,
-        others.tags,
-    ) = Default::default();
-    others != AddedKeys::default()
-}
-
-/// Removes the keys that only the coordinator reads.
-pub(crate) fn without_annotations(mut spec: RunSpec) -> RunSpec {
-    if let Some(Value::Object(added)) = spec.algorithm.params.get_mut(ENTRY) {
-        added.retain(|key, _| !["description", "tags", "share_result"].contains(&key.as_str()));
-        if added.is_empty() {
-            spec.algorithm.params.remove(ENTRY);
-        }
-    }
-    spec
-}
-
 pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
-    let AddedKeys { description, purpose, tags, start_from, .. } = AddedKeys::from_spec(spec)?;
+    let RunSpec { description, purpose, tags, start_from, .. } = spec;
     if let Some(earlier) = start_from {
         require(spec.mode == crate::RunMode::Decentralised, "start_from", || {
             "is for peers; use `starling run submit --from RUN`".into()
@@ -206,11 +160,11 @@ mod tests {
         for file in [TRAINING, ANALYSIS] {
             let plain = parse("", file).to_job_json();
             let annotated = parse("project = 'default'\ndescription = 'Pilot'\ntags = ['a:1']", file);
-            assert_eq!((description(&annotated), tags(&annotated)), ("Pilot", vec!["a:1"]));
+            assert_eq!((&*annotated.description, &annotated.tags), ("Pilot", &vec!["a:1".to_owned()]));
             assert_eq!(annotated.to_job_json(), plain);
             let sent =
                 RunSpec::from_json(&parse("project = 'cardio'\ntags = ['a']", file).to_job_json()).unwrap();
-            assert_eq!((project(&sent), tags(&sent).len()), ("cardio", 0));
+            assert_eq!((project(&sent), sent.tags.len()), ("cardio", 0));
         }
     }
 

@@ -1,20 +1,11 @@
-//! Parses a run file, or its stored form, with all of its keys.
+//! Parses a run file, or its stored form.
 
 use crate::{
-    AddedKeys, AlgorithmSpec, AsyncSpec, AttackSpec, CohortSpec, CompressionSpec, DataSpec, EvaluationSpec,
-    HistorySpec, LocalSpec, ModelSpec, PersonalSpec, RunMode, RunSpec, SecureSpec, SpecError, StragglerSpec,
-    TopologySpec, UpdateValidationSpec,
-    added_keys::{
-        CohortKeys, DataKeys, ENTRY, EvaluationKeys, LocalKeys, ModelKeys, PrivacyKeys, TopLevelKeys,
-    },
+    RunSpec, SpecError,
     aliases::RUN_FILE,
-    all_keys::AllKeys,
     analysis, json_schema,
     key_faults::{self, Diagnosis, KeyFault},
 };
-use algorithms::{average::AveragingConfig, combine::Combiner, compress::DownloadFormat};
-use privacy::PrivacySpec;
-use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, de::Error};
 use toml::{
     Spanned, Value,
@@ -23,95 +14,6 @@ use toml::{
 
 /// The name that errors give to the whole file.
 const WHOLE_FILE: &str = "run file";
-
-/// A run file for training or evaluation. A run of any kind is stored and sent in this form.
-pub(crate) type RunFile = AllKeys<Sections, TopLevelKeys>;
-
-/// The fields of [`RunSpec`], which documents them. Each section also has its added keys.
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Sections {
-    name: String,
-    #[serde(default)]
-    mode: RunMode,
-    rounds: u64,
-    #[serde(default)]
-    seed: u64,
-    #[schemars(with = "AllKeys<ModelSpec, ModelKeys>")]
-    model: AllKeys<WrittenModel, ModelKeys>,
-    analysis: Option<analyses::AnalysisSettings>,
-    #[serde(default)]
-    data: AllKeys<DataSpec, DataKeys>,
-    #[serde(default)]
-    algorithm: AlgorithmSpec,
-    #[serde(default)]
-    local: AllKeys<LocalSpec, LocalKeys>,
-    #[serde(default)]
-    cohort: AllKeys<CohortSpec, CohortKeys>,
-    #[serde(default)]
-    evaluation: AllKeys<EvaluationSpec, EvaluationKeys>,
-    average: Option<AveragingConfig>,
-    history: Option<HistorySpec>,
-    #[serde(default)]
-    vetting: UpdateValidationSpec,
-    personal: Option<PersonalSpec>,
-    compression: Option<CompressionSpec>,
-    download: Option<DownloadFormat>,
-    combiner: Option<Combiner>,
-    attack: Option<AttackSpec>,
-    stragglers: Option<StragglerSpec>,
-    privacy: Option<AllKeys<PrivacySpec, PrivacyKeys>>,
-    secure: Option<SecureSpec>,
-    #[serde(rename = "async")]
-    asynchronous: Option<AsyncSpec>,
-    topology: Option<TopologySpec>,
-}
-
-#[derive(Deserialize)]
-#[serde(transparent)]
-struct WrittenModel(#[serde(deserialize_with = "crate::pretrained::deserialize_model")] ModelSpec);
-
-impl<'de> Deserialize<'de> for RunSpec {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let mut added = AddedKeys::default();
-        let file = added.take_from(RunFile::deserialize(deserializer)?);
-        if file.algorithm.params.contains_key(ENTRY) {
-            return Err(Error::custom(format!("unknown field `{ENTRY}` in `[algorithm]`")));
-        }
-        let spec = Self {
-            name: file.name,
-            mode: file.mode,
-            rounds: file.rounds,
-            seed: file.seed,
-            model: added.take_from(file.model).0,
-            analysis: file.analysis,
-            data: added.take_from(file.data),
-            algorithm: file.algorithm,
-            local: added.take_from(file.local),
-            cohort: added.take_from(file.cohort),
-            evaluation: added.take_from(file.evaluation),
-            average: file.average,
-            history: file.history,
-            vetting: file.vetting,
-            personal: file.personal,
-            compression: file.compression,
-            download: file.download,
-            combiner: file.combiner,
-            attack: file.attack,
-            stragglers: file.stragglers,
-            privacy: file.privacy.map(|section| added.take_from(section)),
-            secure: file.secure,
-            asynchronous: file.asynchronous,
-            topology: file.topology,
-        };
-        let spec = added.attach_to(spec);
-        // Only a parser other than ours gets here with such a number, which JSON would turn into the default.
-        if AddedKeys::from_spec(&spec).as_ref() != Ok(&added) {
-            return Err(Error::custom("a run file cannot have `nan` or `inf`"));
-        }
-        Ok(spec)
-    }
-}
 
 /// Parses a run file of either kind, without validating it.
 ///

@@ -1,9 +1,9 @@
 //! The analyses of a run, whether its file has `[analysis]` or `[analyses.NAME]`.
 //!
-//! An analysis that `RunSpec::analysis` can hold is stored there, so that older workers can answer it. All others are
-//! stored in the added key `analyses`, which older workers reject. That field then holds a placeholder.
+//! An analysis that `RunSpec::analysis` can hold is stored there. All others are stored in `analyses`, and that field
+//! then holds a placeholder.
 
-use crate::{AddedKeys, RunSpec, SpecError};
+use crate::{RunSpec, SpecError};
 use analyses::{
     AnalysisSettings,
     study::{Definitions, Study, StudyError},
@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 
 /// Returns the analyses of a validated run, or `None` for a training run.
 pub fn study(spec: &RunSpec) -> Option<Study> {
-    from_keys(spec, &AddedKeys::from_validated(spec)).ok().flatten()
+    parse(spec).ok().flatten()
 }
 
 /// Adds the titles, the labels and the methods of a run file to its report.
@@ -38,23 +38,30 @@ pub fn with_labels(spec: &RunSpec, mut report: analyses::Report) -> analyses::Re
 }
 
 pub(crate) fn parse(spec: &RunSpec) -> Result<Option<Study>, SpecError> {
-    from_keys(spec, &AddedKeys::from_spec(spec)?)
-}
-
-pub(crate) fn from_keys(spec: &RunSpec, added: &AddedKeys) -> Result<Option<Study>, SpecError> {
-    let holds_out = crate::held_out::active_rule(spec, added).is_some();
-    let study = match (&added.analyses, &spec.analysis) {
+    let holds_out = crate::held_out::active_rule(spec).is_some();
+    let study = match (&spec.analyses, &spec.analysis) {
         (None, None) => return Ok(None),
         (None, Some(settings)) => Study::from(settings.clone()),
         (Some(definitions), Some(settings)) if *settings == placeholder() => Study::parse(definitions)?,
         _ => return Err(SpecError::new("analyses", BOTH_FORMS)),
     };
-    Ok(Some(with_survey(study, added).with_held_out_rows(holds_out, spec.secure.is_some())))
+    Ok(Some(
+        with_survey(study, spec.privacy.as_ref(), &spec.data)
+            .with_held_out_rows(holds_out, spec.secure.is_some()),
+    ))
 }
 
 /// Applies `privacy.survey`, with which `data.held_out` asks for a noised evaluation.
-pub(crate) fn with_survey(study: Study, added: &AddedKeys) -> Study {
-    if added.survey == Some(true) { study.with_survey(added.held_out.is_some()) } else { study }
+pub(crate) fn with_survey(
+    study: Study,
+    privacy: Option<&privacy::PrivacySpec>,
+    data: &crate::DataSpec,
+) -> Study {
+    if privacy.and_then(privacy::PrivacySpec::survey) == Some(true) {
+        study.with_survey(data.held_out.is_some())
+    } else {
+        study
+    }
 }
 
 const BOTH_FORMS: &str =
@@ -67,14 +74,14 @@ fn placeholder() -> AnalysisSettings {
 /// Converts the sections of a run file to their stored form, and returns the value of `RunSpec::analysis`.
 pub(crate) fn store(
     section: Option<Map<String, Value>>,
-    added: &mut AddedKeys,
+    analyses: &mut Option<Definitions>,
 ) -> Result<AnalysisSettings, &'static str> {
     let Some(section) = section else { return Ok(placeholder()) };
-    if added.analyses.is_some() {
+    if analyses.is_some() {
         return Err(BOTH_FORMS);
     }
     Ok(AnalysisSettings::deserialize(&section).unwrap_or_else(|_| {
-        added.analyses = Some(Definitions::from([(String::new(), section)]));
+        *analyses = Some(Definitions::from([(String::new(), section)]));
         placeholder()
     }))
 }

@@ -5,7 +5,7 @@
 //! the schema may change, so an approval of the run file covers the result.
 
 use crate::{
-    AddedKeys, RunSpec, SpecError,
+    RunSpec, SpecError,
     check::require,
     plan::Noise,
     schema::{
@@ -21,7 +21,7 @@ const KEY: &str = "privacy.survey";
 
 /// Returns whether the run file asks for a survey of scales.
 pub fn has_survey(spec: &RunSpec) -> bool {
-    AddedKeys::from_validated(spec).survey == Some(true)
+    spec.privacy.as_ref().and_then(privacy::PrivacySpec::survey) == Some(true)
 }
 
 /// Returns the schema that the declared ranges imply, if this is a training run with a survey.
@@ -167,7 +167,7 @@ fn numbers(table: &mut TableSchema) -> impl Iterator<Item = (&str, &mut f64, &mu
 
 /// Validates the key in a training run.
 pub(crate) fn check_training(spec: &RunSpec) -> Result<(), SpecError> {
-    if spec.analysis.is_some() || AddedKeys::from_spec(spec)?.survey != Some(true) {
+    if spec.analysis.is_some() || !has_survey(spec) {
         return Ok(());
     }
     require(spec.pipeline().noise() == Some(Noise::Records), KEY, || {

@@ -253,8 +253,8 @@ fn decentralised_algorithm(
     let kind = &spec.algorithm.kind;
     if spec.algorithm.is_custom() {
         let wrong = |error: String| SpecError::new("algorithm", nearest::explain(&error));
-        let program = custom::peer_program(&spec.algorithm.hyperparameters())
-            .map_err(|error| wrong(error.to_string()))?;
+        let program =
+            custom::peer_program(&spec.algorithm.params).map_err(|error| wrong(error.to_string()))?;
         let mixes = choose(PLAIN_GOSSIP_ALGORITHM, &gossip::Params::new())
             .map_err(|error| wrong(error.to_string()))?;
         return Ok((mixes, Some(Arc::new(program))));
@@ -263,7 +263,7 @@ fn decentralised_algorithm(
     let chosen = if crate::peer_sum::has_federated_algorithm(spec) {
         choose("sgp", &gossip::Params::new())
     } else {
-        choose(kind, &spec.algorithm.hyperparameters())
+        choose(kind, &spec.algorithm.params)
     };
     let chosen = chosen.map_err(|error| {
         let known = gossip::rules::RULES.iter().map(|row| row.name).chain([custom::NAME]);

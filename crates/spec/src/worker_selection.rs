@@ -1,7 +1,6 @@
 //! `cohort.workers`: restricts a run to the workers whose names match a list of names and patterns.
 
 use super::{CohortSpec, RunSpec, SpecError, check::require};
-use crate::added_keys::AddedKeys;
 use crate::names::WorkerName;
 use std::collections::BTreeSet;
 
@@ -64,13 +63,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
 
 /// Returns `cohort.require_all`.
 pub fn requires_all_sites(spec: &RunSpec) -> bool {
-    AddedKeys::from_validated(spec).require_all == Some(true)
-}
-
-/// Removes `cohort.require_all`, which only the coordinator reads.
-pub(crate) fn without_site_requirement(spec: RunSpec) -> RunSpec {
-    let mut added = AddedKeys::from_validated(&spec);
-    if added.require_all.take().is_none() { spec } else { added.attach_to(spec) }
+    spec.cohort.require_all == Some(true)
 }
 
 pub(crate) fn check_site_requirement(spec: &RunSpec) -> Result<(), SpecError> {

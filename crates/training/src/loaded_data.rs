@@ -86,6 +86,11 @@ impl LoadedData {
             noise: _,
             augment: _,
             class_weights: _,
+            // These are compared in their checked forms, below.
+            variables: _,
+            filters: _,
+            derived: _,
+            held_out: _,
         } = &self.reading;
         let data = &spec.data;
         self.declared == spec::schema::DeclaredVariables::from_spec(spec)

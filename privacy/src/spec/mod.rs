@@ -170,6 +170,8 @@ pub struct PrivacySpec {
     pub(crate) accountant: Option<Accountant>,
     pub(crate) stop: StopRule,
     pub(crate) hidden_state: bool,
+    pub(crate) rows_per_person: Option<u32>,
+    pub(crate) survey: Option<bool>,
 }
 
 /// Differential privacy: the guarantee and the mechanism that provides it.
@@ -235,6 +237,14 @@ struct RawSpec {
     /// Releases a noisy participant count and training loss for each round. Only with `central_gaussian`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     metrics: Option<MetricsSpec>,
+    /// For a private analysis, the most rows of one person that a site with a `person` column uses, from 1 to 1,000. The
+    /// noise at every site grows in proportion. Default: 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    rows_per_person: Option<u32>,
+    /// Whether the run measures the mean and spread of each numeric column with noise, within its ε. A range in
+    /// `[data.variables]` then only has to bound the values. Default: false, so that the range is also the scale.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    survey: Option<bool>,
 }
 
 /// An error in the `[privacy]` section.
@@ -309,6 +319,8 @@ impl TryFrom<RawSpec> for PrivacySpec {
             accountant: raw.accountant,
             stop: raw.stop,
             hidden_state: raw.hidden_state,
+            rows_per_person: raw.rows_per_person,
+            survey: raw.survey,
         };
         spec.check()?;
         Ok(spec)
@@ -336,6 +348,8 @@ impl From<PrivacySpec> for RawSpec {
             accountant: spec.accountant,
             stop: spec.stop,
             hidden_state: spec.hidden_state,
+            rows_per_person: spec.rows_per_person,
+            survey: spec.survey,
             least_shares: spec.least_shares,
             modulus_bits: spec.modulus_bits,
             sampling,
@@ -378,6 +392,11 @@ impl PrivacySpec {
         self.noise
     }
 
+    /// Returns whether the target ε also limits the ledger's total, as `epsilon` does and `run_epsilon` does not.
+    pub fn limits_ledger(&self) -> bool {
+        self.limits_ledger
+    }
+
     /// Returns δ.
     pub fn delta(&self) -> f64 {
         self.delta
@@ -407,6 +426,16 @@ impl PrivacySpec {
     /// on this.
     pub fn hidden_state(&self) -> bool {
         self.hidden_state
+    }
+
+    /// Returns `rows_per_person`, if it is set.
+    pub fn rows_per_person(&self) -> Option<u32> {
+        self.rows_per_person
+    }
+
+    /// Returns `survey`, if it is set.
+    pub fn survey(&self) -> Option<bool> {
+        self.survey
     }
 
     /// Returns the minimum number of noise shares needed to release a round.

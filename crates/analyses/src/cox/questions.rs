@@ -211,11 +211,6 @@ impl Analysis for Cox {
         }
     }
 
-    fn is_screening(&self, question: &Question) -> bool {
-        matches!(self.parse(question), Ok(Some(Request::Diagnostics(..))))
-            || self.regression.is_screening(question)
-    }
-
     fn answer(
         &self,
         question: &Question,

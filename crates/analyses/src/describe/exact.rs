@@ -391,10 +391,6 @@ impl Analysis for ExactDescribe {
         (0..rows.rows()).map(|row| self.0.groups.get(rows, row).is_some()).collect()
     }
 
-    fn is_screening(&self, question: &Question) -> bool {
-        matches!(self.parse(question), Ok((Request::Dominance(_), _)))
-    }
-
     fn answer(
         &self,
         question: &Question,

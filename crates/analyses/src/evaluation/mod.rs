@@ -154,7 +154,7 @@ fn finish(mut report: Report, evaluation: Result<(EvaluationSummary, Vec<String>
         }
         Err(reason) => report.notes.push(format!("The model was not evaluated, because {reason}.")),
     }
-    crate::report::evaluation::store(&mut report, &ModelEvaluation::new(evaluation));
+    report.evaluation = Some(ModelEvaluation::new(evaluation));
     Step::Done(Box::new(report))
 }
 
@@ -199,11 +199,6 @@ impl Analysis for Evaluated {
         } else {
             self.fit.question_figures(question, rows, cache)
         }
-    }
-
-    /// A worker that accepts held-out rows can evaluate on them.
-    fn is_screening(&self, question: &Question) -> bool {
-        !question.body.starts_with(PREFIX) && self.fit.is_screening(question)
     }
 
     fn answer(

@@ -29,11 +29,6 @@ macro_rules! refit_methods {
             rules.check_all(&self.figures(rows)?, rows.people().is_some())
         }
 
-        /// A worker that accepts these analyses answers all of their models' questions.
-        fn is_screening(&self, _: &$crate::Question) -> bool {
-            false
-        }
-
         /// These analyses export no model whose loss they sum.
         fn fitted_models(&self, _: &$crate::Question) -> Vec<u64> {
             Vec::new()

@@ -224,10 +224,6 @@ impl<L: Likelihood> Analysis for Regression<L> {
         rows.mask(self.design.complete_rows(rows).unwrap_or_default())
     }
 
-    fn is_screening(&self, question: &Question) -> bool {
-        matches!(self.parse(question), Ok(Request::Screening(..)))
-    }
-
     /// A site cannot know which Newton round is the last.
     fn fitted_models(&self, question: &Question) -> Vec<u64> {
         let Some(point) = self.point(question).ok().flatten().filter(|_| self.design.models_mean) else {

@@ -1,11 +1,9 @@
-//! The evaluation of a report's model. [`Report`] cannot gain a field, so it is stored in a reserved table.
+//! The evaluation of a report's model.
 
 use algorithms::evaluation::EvaluationSummary;
 use serde::{Deserialize, Serialize};
 
-use super::{Cell, Report, Table};
-
-pub(super) const TABLE: &str = "$evaluation";
+use super::Report;
 
 /// The pooled figures of a model on held-out rows.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -30,10 +28,10 @@ impl ModelEvaluation {
 
     /// Returns the evaluation of a report, or of the first named analysis that has one.
     pub fn from_report(report: &Report) -> Option<Self> {
-        let mut evaluation: Self = match report.table(TABLE) {
-            Some(table) => serde_json::from_str(table.cell(0, "json").text()?).ok()?,
-            None => super::parts(report).iter().find_map(|(_, part)| Self::from_report(part))?,
-        };
+        let mut evaluation = report
+            .evaluation
+            .clone()
+            .or_else(|| report.parts.iter().find_map(|(_, part)| Self::from_report(part)))?;
         // Noised sums do not count their sites, and every site of the run sends them.
         if evaluation.summary.noised {
             let EvaluationSummary { sites_asked, figures, .. } = &mut evaluation.summary;
@@ -43,19 +41,5 @@ impl ModelEvaluation {
             }
         }
         Some(evaluation)
-    }
-}
-
-pub(crate) fn store(report: &mut Report, evaluation: &ModelEvaluation) {
-    let json = Cell::Text(serde_json::json!(evaluation).to_string());
-    report.tables.push(Table::single_row(TABLE, "Curves of the evaluation", vec![("json", json)]));
-}
-
-/// Leaves only what the displayed table has, because a cell of a confusion matrix can be small.
-pub(super) fn remove_curves(report: &mut Report) {
-    if let Some(mut evaluation) = report.table(TABLE).and_then(|_| ModelEvaluation::from_report(report)) {
-        evaluation.summary.curves = None;
-        report.tables.retain(|table| table.name != TABLE);
-        store(report, &evaluation);
     }
 }

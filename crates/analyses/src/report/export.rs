@@ -29,8 +29,8 @@ impl Report {
             }));
         }
         let if_filled = |table: Table| (!table.rows.is_empty()).then_some(table);
-        let own = self.tables.iter().filter(|table| !table.is_reserved()).cloned();
-        let named = parts(self).into_iter().flat_map(|(name, part)| {
+        let own = self.tables.iter().cloned();
+        let named = self.parts.clone().into_iter().flat_map(|(name, part)| {
             part.export_tables()
                 .into_iter()
                 .map(move |table| Table { name: format!("{name}.{}", table.name), ..table })

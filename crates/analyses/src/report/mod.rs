@@ -13,15 +13,18 @@ mod notes;
 mod parts;
 mod plots;
 mod spline_plot;
+mod stored;
 mod text;
 
+use causes::Note;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 pub(crate) use labels::Presentation;
 pub(crate) use notes::EXCLUDED_SITES;
 pub use notes::excluded_site_rows;
 pub(crate) use parts::combine;
-pub use parts::{parts, standalone_parts, update_parts};
+pub use parts::{standalone_parts, update_parts};
 pub(crate) use spline_plot::TABLE as SPLINES;
 pub use text::DisplayTable;
 pub(crate) use text::printable;
@@ -36,7 +39,7 @@ pub const INTERCEPT: &str = "(intercept)";
 
 /// The result of an analysis.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(from = "notes::StoredReport", into = "notes::StoredReport")]
+#[serde(from = "stored::StoredReport")]
 pub struct Report {
     /// The kind of analysis.
     pub kind: AnalysisKind,
@@ -48,7 +51,7 @@ pub struct Report {
     pub rows_used: Cell,
     /// The number of rows that were left out because of missing values.
     pub rows_left_out: Cell,
-    /// The tables, with the main one first. Those whose name starts with `$` are reserved, and are not for display.
+    /// The tables, with the main one first. Those whose name starts with `$` are not for display.
     pub tables: Vec<Table>,
     /// Survival curves, one for each group.
     pub curves: Vec<Curve>,
@@ -58,6 +61,14 @@ pub struct Report {
     pub notes: Vec<String>,
     /// The fitted model, if it can predict.
     pub model: Option<Model>,
+    /// The typed form of each sentence in `notes` that is more than a remark.
+    pub note_codes: BTreeMap<String, Note>,
+    /// The report of each `[analyses.NAME]`, without what all of them share. It is empty for `[analysis]`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub parts: Vec<(String, Report)>,
+    /// The scores of `model` on held-out rows.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub evaluation: Option<evaluation::ModelEvaluation>,
 }
 
 impl Report {
@@ -74,6 +85,9 @@ impl Report {
             histograms: Vec::new(),
             notes: Vec::new(),
             model: None,
+            note_codes: BTreeMap::new(),
+            parts: Vec::new(),
+            evaluation: None,
         }
     }
 
@@ -128,7 +142,7 @@ impl Report {
 
     /// Draws the report, or returns `None` if it has nothing to plot.
     pub fn to_svg(&self) -> Option<String> {
-        if self.table(parts::TABLE).is_some() { None } else { plots::draw(self) }
+        if self.parts.is_empty() { plots::draw(self) } else { None }
     }
 
     /// Serialises the report for storage and transfer.
@@ -166,11 +180,6 @@ impl Table {
     pub fn single_row(name: &str, title: &str, cells: Vec<(&str, Cell)>) -> Self {
         let (columns, row): (Vec<&str>, Vec<Cell>) = cells.into_iter().unzip();
         Self { rows: vec![row], ..Self::new(name, title, &columns) }
-    }
-
-    /// Returns whether the table stores something that [`Report`] has no field for.
-    fn is_reserved(&self) -> bool {
-        [parts::TABLE, notes::TABLE, evaluation::TABLE].contains(&self.name.as_str())
     }
 
     /// Returns a cell, or an empty one if the table has no such row or column.

@@ -3,7 +3,7 @@
 use super::{
     Cell, DisplayTable, INTERCEPT, Report, Table,
     labels::Labels,
-    parts, printable,
+    printable,
     spline_plot::curve_of,
     text::{EMPTY, show},
 };
@@ -151,7 +151,7 @@ fn merge<'a>(known: &mut Vec<&'a Entry>, entries: &'a [Entry]) {
 /// Returns one column for each named analysis with coefficients, if there are at least two.
 pub(super) fn side_by_side(report: &Report) -> Option<DisplayTable> {
     let mut models: Vec<ModelColumn> =
-        parts(report).iter().filter_map(|(name, part)| ModelColumn::new(name, part)).collect();
+        report.parts.iter().filter_map(|(name, part)| ModelColumn::new(name, part)).collect();
     if models.len() < 2 {
         return None;
     }

@@ -51,16 +51,14 @@ impl DisplayTable {
 }
 
 pub(super) fn display_tables(report: &Report) -> Vec<DisplayTable> {
-    if report.table(super::parts::TABLE).is_some() {
-        let own = report.tables.iter().filter(|table| !table.is_reserved()).map(display_table);
+    if !report.parts.is_empty() {
+        let own = report.tables.iter().map(display_table);
         return own.chain(super::models::side_by_side(report)).collect();
     }
     let summary = summary_table(report);
     let merged: &[&str] =
         if summary.is_some() { &["summary", "groups", "differences", "flags"] } else { &[] };
-    let is_shown = |table: &&Table| {
-        !table.is_reserved() && !EXPORTED_ONLY.iter().chain(merged).any(|name| *name == table.name)
-    };
+    let is_shown = |table: &&Table| !EXPORTED_ONLY.iter().chain(merged).any(|name| *name == table.name);
     summary
         .into_iter()
         .chain(labels::labelled(report).tables.iter().filter(is_shown).map(display_table))
@@ -110,7 +108,7 @@ pub(super) fn to_text(report: &Report) -> String {
     if !notes.is_empty() {
         let _ = writeln!(text, "\n{}", notes.join("\n"));
     }
-    for (name, part) in super::parts(report) {
+    for (name, part) in report.parts.clone() {
         let _ = write!(text, "\n[{}] {}", printable(&name), part.to_text());
     }
     text

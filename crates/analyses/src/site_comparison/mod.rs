@@ -309,10 +309,6 @@ impl Analysis for SiteComparison {
         }
     }
 
-    fn is_screening(&self, question: &Question) -> bool {
-        is_comparison(question) || self.inner.is_screening(question)
-    }
-
     fn sensitivity(&self, _question: &Question) -> Option<f64> {
         None
     }

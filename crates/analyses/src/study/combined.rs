@@ -120,11 +120,6 @@ impl Analysis for Combined {
         used
     }
 
-    /// A worker that accepts named analyses answers all of their questions.
-    fn is_screening(&self, _question: &Question) -> bool {
-        false
-    }
-
     fn fitted_models(&self, question: &Question) -> Vec<u64> {
         let (rounds, question) = self.resolve(question);
         let asked = rounds.split(&question).unwrap_or_default();

@@ -396,11 +396,6 @@ impl Analysis for Grouped {
         self.inner.rows_used(&self.divide(rows, &[]))
     }
 
-    /// A worker that accepts the key answers all questions.
-    fn is_screening(&self, _question: &Question) -> bool {
-        false
-    }
-
     fn fitted_models(&self, question: &Question) -> Vec<u64> {
         match self.parse(question) {
             Ok((Some(_), question)) => self.inner.fitted_models(&question),

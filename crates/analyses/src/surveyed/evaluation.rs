@@ -20,10 +20,7 @@ use super::{Findings, split::PARTS};
 use crate::{
     AnalysisError, Columns, Report,
     noised::{add_clipped, to_count},
-    report::{
-        Cell, Table,
-        evaluation::{ModelEvaluation, store},
-    },
+    report::{Cell, Table, evaluation::ModelEvaluation},
 };
 
 /// A typical variance of one row's contribution to the skill. It only sets the weights of the halves.
@@ -90,7 +87,7 @@ pub(super) fn answer(
 
 pub(super) fn add_failure(report: &mut Report, reason: &str) {
     report.notes.push(format!("The model was not evaluated, because {reason}."));
-    store(report, &ModelEvaluation::new(Err(reason.to_owned())));
+    report.evaluation = Some(ModelEvaluation::new(Err(reason.to_owned())));
 }
 
 /// Makes a figure of the training rows as much worse as a loss that grows by the fraction `optimism`.
@@ -195,6 +192,6 @@ impl NoisedSums {
         let note = "Each value of the evaluation estimates the score on new rows. It combines the held-out rows with the \
                     training rows, which have less noise and are corrected for overfitting.";
         report.notes.push(note.to_owned());
-        store(report, &ModelEvaluation::new(Ok((summary, scorer.classes()))));
+        report.evaluation = Some(ModelEvaluation::new(Ok((summary, scorer.classes()))));
     }
 }

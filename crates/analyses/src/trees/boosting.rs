@@ -356,10 +356,6 @@ impl Analysis for Boosting {
         rows.mask(self.problem.select_rows(rows).training.into_iter().map(|row| row as usize))
     }
 
-    fn is_screening(&self, question: &Question) -> bool {
-        matches!(decode(&question.body), Ok(Request::Spread { .. } | Request::Dominance(_)))
-    }
-
     fn fitted_models(&self, question: &Question) -> Vec<u64> {
         let Ok(Request::Losses { head }) = decode(&question.body) else { return Vec::new() };
         let history = History::parse(question, head, &self.problem);

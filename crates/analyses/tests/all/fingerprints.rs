@@ -27,7 +27,7 @@ fn the_questions_of_a_fit_name_its_exported_model_and_no_other() {
                 let sum = analysis.answer(&state.question, &sample.rows, &mut cache).unwrap();
                 match analysis.step(&state, &sum).unwrap() {
                     Step::Ask(next) => state = next,
-                    Step::Done(report) => break analyses::report::parts(&report).remove(0).1,
+                    Step::Done(report) => break report.parts.clone().remove(0).1,
                 }
             };
             let fingerprint = model_fingerprint(model_text(&report));

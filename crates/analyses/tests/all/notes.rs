@@ -2,7 +2,7 @@
 
 use analyses::{
     AnalysisKind, Report,
-    report::{Table, parts, standalone_parts},
+    report::{Table, standalone_parts},
 };
 use causes::{Code, Note};
 use serde_json::{Value, json};
@@ -26,9 +26,8 @@ fn report() -> Report {
 
 /// Returns the report of a run with the one analysis `main`, and with a warning of its own.
 fn study() -> Report {
-    let cells = vec![("name", "main".into()), ("report", json!(report()).to_string().as_str().into())];
     let mut study = Report::new(AnalysisKind::Glm, "Analyses: main");
-    study.tables.push(Table::single_row("$analyses", "", cells));
+    study.parts.push(("main".to_owned(), report()));
     study.add_note(Note::warning(Code::DataSuspect, "alder has no header").about_sites(["alder"]));
     study
 }
@@ -56,8 +55,17 @@ fn only_the_sentences_of_an_earlier_release_are_parsed() {
     let first =
         |stored: &Value| serde_json::from_value::<Report>(stored.clone()).unwrap().typed_notes().remove(0);
     assert!(first(&stored).is(Code::Remark));
-    stored.as_object_mut().unwrap().remove("typed_notes");
+    stored.as_object_mut().unwrap().remove("note_codes");
     assert_eq!(first(&stored), Note::warning(Code::AnalysisSuspect, "too few clusters."));
+}
+
+#[test]
+fn parts_that_an_earlier_release_stored_in_a_table_are_read() {
+    let mut earlier = study();
+    let (name, part) = earlier.parts.remove(0);
+    let cells = vec![("name", name.as_str().into()), ("report", json!(part).to_string().as_str().into())];
+    earlier.tables.push(Table::single_row("$analyses", "", cells));
+    assert_eq!(Report::from_bytes(&earlier.to_bytes()).unwrap(), study());
 }
 
 #[test]
@@ -85,7 +93,7 @@ fn the_bytes_for_the_sites_describe_no_site() {
                 .any(|note| note.is(Code::SiteDifference) && note.columns() == [COLUMN])
         );
     }
-    let (_, part) = parts(&study().for_sites()).remove(0);
+    let (_, part) = study().for_sites().parts.remove(0);
     assert_eq!([&part.notes[0], &part.notes[2]], [&report().notes[0], &report().notes[3]]);
     assert_eq!(part.table_names(), ["first", "second"]);
 }

@@ -154,7 +154,7 @@ fn a_profile_counts_people_and_is_empty_at_a_small_site() {
         let Step::Ask(next) = analysis.step(&state, &sum).unwrap() else { panic!("a comparison") };
         state = next;
     }
-    assert!(analysis.is_screening(&state.question));
+
     let visits = sites[0].clone().with_people((0..40).map(|row| row % 4).collect()).unwrap();
     let is_empty = |rows| {
         analysis.answer(&state.question, rows, &mut Cache::default()).unwrap().iter().all(|word| *word == 0)

@@ -1,15 +1,13 @@
-//! Recognises the declines, failure reasons and gRPC errors of other machines and of stored records.
+//! Recognises the declines and failure reasons in stored records.
 
-use crate::{Cause, Code};
-use std::ops::RangeInclusive;
+use crate::{Cause, Code, PublicMessage};
+use serde::{Deserialize, Deserializer};
 
-/// The digest that a confirmation names.
-const WITHHELD: &str = "0000000000000000000000000000000000000000000000000000000000000000";
 const HIDDEN: &str = "this site cannot do the job; its owner finds the cause in the worker's log";
 const SIGNATURE_ADVICE: [&str; 4] =
     ["`starling run sign`", "sign this run again", "sign it with", "not listed under `policy.submitters`"];
 
-/// Returns the cause of a decline or a refusal, other than a [`confirmation`].
+/// Returns the cause of a decline or a refusal.
 pub fn decline(detail: &str) -> Option<Cause> {
     let code = if let Some(rest) = detail.strip_prefix("client state is lost") {
         // Workers that cannot reset their state follow these words with a colon.
@@ -28,27 +26,6 @@ pub fn decline(detail: &str) -> Option<Cause> {
     Some(code.into())
 }
 
-/// Returns the cause of a declined transfer that confirms a run.
-pub fn confirmation(detail: &str) -> Option<Cause> {
-    let Some((updates, explanation)) = query_limit(detail) else {
-        return names_withheld_vector(detail).then(|| Code::Confirmed.into());
-    };
-    let limited = Cause::from(Code::QueryBudgetLimited).with("explanation", explanation);
-    Some(limited.with("least", &updates.start().to_string()).with("most", &updates.end().to_string()))
-}
-
-/// Returns whether a sentence names the vector that a request for confirmation withholds.
-pub fn names_withheld_vector(detail: &str) -> bool {
-    detail.contains(WITHHELD)
-}
-
-/// Reads the number of affordable updates from a confirmation, and the explanation that follows it.
-pub fn query_limit(detail: &str) -> Option<(RangeInclusive<u64>, &str)> {
-    let (updates, explanation) = detail.split_once("; affordable updates: ")?.1.split_once(';')?;
-    let (least, most) = updates.split_once(" to ")?;
-    Some((least.parse().ok()?..=most.parse().ok()?, explanation.trim()))
-}
-
 /// Returns the code of the reason why a run has failed or waits.
 pub fn run_reason(reason: &str) -> Option<Code> {
     let starts = [
@@ -63,41 +40,23 @@ pub fn run_reason(reason: &str) -> Option<Code> {
     by_start.or_else(|| parts.into_iter().find(|(part, _)| reason.contains(part))).map(|(_, code)| code)
 }
 
-/// Returns the code of a failed gRPC call.
-pub fn status(message: &str) -> Option<Code> {
-    let parts = [
-        ("nothing is served", Code::UnknownCall),
-        ("was deleted", Code::RunDeleted),
-        ("was not made with the key", Code::SignatureMismatch),
-    ];
-    let found = parts.into_iter().find(|(part, _)| message.contains(part)).map(|(_, code)| code);
-    found.or(message.ends_with("has expired").then_some(Code::CertificateExpired))
-}
-
-/// What a coordinator's sentence already states, so that a command does not repeat it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Statement {
-    /// The sentence names a `starling run` command as the next step.
-    NextCommand,
-    /// The sentence states that a disk is full.
-    FullDisk,
-    /// The sentence advises deleting runs.
-    DeletionAdvice,
-}
-
-/// Returns whether a coordinator's sentence contains a statement.
-pub fn states(text: &str, statement: Statement) -> bool {
-    text.contains(match statement {
-        Statement::NextCommand => "`starling run ",
-        Statement::FullDisk => "disk is full",
-        Statement::DeletionAdvice => "run delete",
+/// Reads the failure in a checkpoint, which may be only a sentence.
+pub fn failure<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PublicMessage, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum Stored {
+        Typed(PublicMessage),
+        Sentence(String),
+    }
+    Ok(match Stored::deserialize(deserializer)? {
+        Stored::Typed(message) => message,
+        Stored::Sentence(text) => PublicMessage::new(run_reason(&text).unwrap_or(Code::RunFailed), text),
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::message::parts;
 
     #[test]
     fn the_declines_of_released_workers_are_recognised() {
@@ -123,60 +82,11 @@ mod tests {
     }
 
     #[test]
-    fn the_confirmations_of_released_workers_are_recognised() {
-        let earliest = format!("vector {} cannot be fetched", "0".repeat(64));
-        assert_eq!(confirmation(&earliest), Some(Code::Confirmed.into()));
-        let limited =
-            format!("ready, but vector {WITHHELD} is withheld; affordable updates: 2 to 9; 40 left; ask");
-        let cause = confirmation(&limited).unwrap();
-        assert!(cause.is(Code::QueryBudgetLimited));
-        let arguments = ["least", "most", "explanation"].map(|name| cause.argument(name).unwrap());
-        assert_eq!(arguments, ["2", "9", "40 left; ask"]);
-        assert_eq!(confirmation("vector 00ab cannot be fetched"), None);
-    }
-
-    #[test]
     fn the_reasons_and_errors_of_released_coordinators_are_recognised() {
         let memory =
             "a round of a model with 9 parameters needs 2 GiB of memory, and this coordinator may use 1 GiB";
         assert_eq!(run_reason(memory), Some(Code::CoordinatorMemory));
         assert_eq!(run_reason("site `a` declined: no budget; no site was charged"), Some(Code::NotConfirmed));
         assert_eq!(run_reason("site `a` declined: a file is lost: x"), None);
-        assert_eq!(status("run `a-1` was deleted just now"), Some(Code::RunDeleted));
-        assert_eq!(status("the certificate of worker `a` has expired"), Some(Code::CertificateExpired));
-        assert_eq!(status("the token is not known here, or has expired; ask an operator for another"), None);
-        assert!(states("use `starling run delete`", Statement::NextCommand));
-        assert!(!states("no space left on device", Statement::FullDisk));
-    }
-
-    /// Released machines apply the rules of this module to what this release sends.
-    #[test]
-    fn released_machines_still_recognise_the_current_sentences() {
-        let recognise = |text: &str| {
-            let declined = confirmation(text).or_else(|| decline(text)).and_then(|cause| cause.code());
-            declined.or_else(|| run_reason(text)).or_else(|| status(text))
-        };
-        let value = |name| if name == "vector" { WITHHELD } else { "1" };
-        for code in [
-            Code::Hidden,
-            Code::ClientStateLost,
-            Code::CoordinatorBehind,
-            Code::SiteDiskFull,
-            Code::Confirmed,
-            Code::QueryBudgetLimited,
-            Code::FileLost,
-            Code::RunNotLoaded,
-            Code::CoordinatorDiskFull,
-            Code::StoreFailed,
-            Code::UnknownCall,
-            Code::SignatureMismatch,
-        ] {
-            assert!(!code.sentences().is_empty(), "{code:?}");
-            for sentence in code.sentences() {
-                let text: String =
-                    parts(sentence).flat_map(|(text, name)| [text, name.map_or("", value)]).collect();
-                assert_eq!(recognise(&text), Some(code), "{text}");
-            }
-        }
     }
 }

@@ -15,7 +15,7 @@ const FILE_KEYS: [&str; 5] = ["test", "header", "encoding", "separator", "sheet"
 
 /// The result of a query on SQLite or PostgreSQL, which is read like a table. Each run sees one snapshot of it.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub(crate) struct DatabaseKeys {
+pub struct DatabaseKeys {
     /// One `SELECT` statement, whose result is the table.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) query: Option<String>,

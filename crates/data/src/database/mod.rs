@@ -13,8 +13,8 @@ mod sqlite;
 
 pub(crate) use keys::{DatabaseKeys, add_sql_kind};
 
-use crate::{DataError, DataSource, TableReadError, TableSource, table::ResolvedOptions};
-use std::{borrow::Cow, io::Write, path::Path};
+use crate::{DataError, DataSource, TableReadError, TableSource, table::TableOptions};
+use std::{io::Write, path::Path};
 
 /// The start of a snapshot's first line. A space and a letter for each column may follow: `t` for text, and otherwise `-`.
 /// The further lines are tab-separated text with a header and decimal points.
@@ -58,7 +58,7 @@ type QueryOutput<'a> = (&'a str, &'a mut (dyn Write + Send));
 #[derive(Debug)]
 pub struct DatabaseSource<'a> {
     path: &'a Path,
-    options: Cow<'a, ResolvedOptions>,
+    options: &'a TableOptions,
     keys: DatabaseKeys,
 }
 
@@ -66,17 +66,11 @@ impl<'a> DatabaseSource<'a> {
     /// Returns `None` unless the source is a query.
     pub fn from_source(source: &'a DataSource) -> Option<Self> {
         let DataSource::Table(table) = source else { return None };
-        // Options that cannot be decoded define no query. Reading the source then reports them.
-        let Ok(options) = table.resolved_options() else { return None };
-        Self::with_options(&table.path, Cow::Owned(options))
+        Self::new(&table.path, &table.keys)
     }
 
-    pub(crate) fn new(path: &'a Path, options: &'a ResolvedOptions) -> Option<Self> {
-        Self::with_options(path, Cow::Borrowed(options))
-    }
-
-    fn with_options(path: &'a Path, options: Cow<'a, ResolvedOptions>) -> Option<Self> {
-        let keys = options.added.database.clone();
+    pub(crate) fn new(path: &'a Path, options: &'a TableOptions) -> Option<Self> {
+        let keys = options.database.clone();
         (keys != DatabaseKeys::default()).then_some(Self { path, options, keys })
     }
 

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use spec::{
     ColumnSelection, DataSpec,
     schema::{
-        ColumnSummary, ImageDescription, ImageSchema, MIN_REPORTED_ROWS, Moments, SiteDescription,
-        normalise_name, profiles::TableProfile,
+        ColumnFinding, ColumnSummary, ImageDescription, ImageSchema, MIN_REPORTED_ROWS, Moments,
+        SiteDescription, normalise_name, profiles::TableProfile,
     },
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +23,7 @@ const REMEMBERED: usize = 16;
 pub struct DescriptionHistory {
     columns: BTreeMap<String, Versions<ColumnSummary>>,
     images: BTreeMap<String, Versions<ImageDescription>>,
-    /// The conditions of the versions in `columns`. They are kept apart, so that earlier releases can read the
-    /// history.
+    /// The conditions of the versions in `columns`.
     #[serde(default)]
     conditions: BTreeMap<String, Vec<ReportConditions>>,
     /// The numeric columns whose sums have left the site, by their key in `columns`.
@@ -207,7 +206,8 @@ impl DescriptionHistory {
                     let place = format!("{}/{}", table.site, normalise_name(&table.label.name));
                     sent.extend(profile.into_iter().filter_map(|column| self.filter_profile(&place, column)));
                     let columns = table.columns.iter_mut().chain([&mut table.label]);
-                    for (column, mut basis) in columns.zip(bases) {
+                    let mut bases = bases.into_iter();
+                    for (column, mut basis) in columns.zip(&mut bases) {
                         let name = format!("{}/{}", table.site, normalise_name(&column.name));
                         self.filter_column(&name, &mut basis, &mut column.told, minimum);
                         let (sums, _) = parts(&mut column.told);
@@ -223,6 +223,17 @@ impl DescriptionHistory {
                             &column.name,
                             behind_sums.into_iter().chain(basis.behind_values).min(),
                         );
+                    }
+                    for report in &mut table.reports {
+                        let label = report.label();
+                        let mut people = None;
+                        if let ColumnFinding::Input(_, summary) = &mut report.finding {
+                            let mut basis = bases.next().expect("each report with values has a basis");
+                            let name = format!("{}/{}", table.site, normalise_name(&label));
+                            self.filter_column(&name, &mut basis, summary, minimum);
+                            people = basis.behind_values;
+                        }
+                        description.add_column(&label, people);
                     }
                 }
                 SiteDescription::Images(images) => {

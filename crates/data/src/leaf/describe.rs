@@ -116,7 +116,13 @@ impl LeafDataset {
                 };
                 let label = ReportedColumn { name: ANSWER.to_owned(), told: summary };
                 let columns = (0..self.length).into_par_iter().map(column).collect();
-                SiteDescription::Table(TableDescription { site, label, columns, is_ordered: true })
+                SiteDescription::Table(TableDescription {
+                    site,
+                    label,
+                    columns,
+                    is_ordered: true,
+                    reports: Vec::new(),
+                })
             }
         })
     }

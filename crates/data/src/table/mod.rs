@@ -19,7 +19,6 @@
 //! detects and infers nothing.
 
 mod access;
-mod added_options;
 mod analysis;
 mod computed;
 pub mod diagnostics;
@@ -27,6 +26,7 @@ pub(crate) mod discovery;
 mod error;
 mod formats;
 pub mod loading;
+mod options;
 mod parsing;
 mod request;
 mod typing;
@@ -56,7 +56,6 @@ pub use typing::dates::{DateOrder, UNIT as DATE_UNIT};
 pub use typing::inference::TypedTable;
 
 pub(crate) use access::check_names;
-pub(crate) use added_options::{ResolvedOptions, has_test_query};
 pub(crate) use discovery::listing::{
     ENDINGS, SplitTables, fallback_files, files, has_table_extension, is_parquet, is_partitioned_table,
     is_text_table, may_skip_tables, stem,
@@ -83,65 +82,76 @@ use spec::{
 };
 use std::{collections::BTreeMap, path::PathBuf};
 
-added_options::with_added_keys! {
-    /// Options that control how a table is read. Anything not set is detected from the file.
-    pub struct TableOptions {
-        /// The column to predict. Default: the column with a conventional name (`diagnosis`, `label`, …), or else
-        /// the last one.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        pub label: Option<String>,
-        /// A column that identifies each row's natural client. It is not used as an input.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        pub key: Option<String>,
-        /// Columns that no run may use as inputs. They can be the label only if `label` names them.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        pub leave_out: Vec<String>,
-        /// The only columns that runs may use, apart from the one that `label` names. Default: all usable columns.
-        #[serde(default, rename = "use", skip_serializing_if = "Vec::is_empty")]
-        pub only: Vec<String>,
-        /// Sets the types of columns, as in `{ zip = "category" }`: `category`, `number`, `date` or `text`. A `text`
-        /// column is not an input. The run's schema takes precedence. Default: inferred from the cells.
-        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-        pub types: BTreeMap<String, ColumnType>,
-        /// Maps column names in the run's schema to this table's names, as in `{ crp = "CRP (mg/l)" }`.
-        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-        pub columns: BTreeMap<String, String>,
-        /// Maps class names in the run's schema to this table's names, as in `{ malignant = "bösartig" }`.
-        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-        pub classes: BTreeMap<String, String>,
-        /// Whether the first line names the columns. Default: detected.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        pub header: Option<bool>,
-        /// The text encoding, such as `windows-1250`. Default: detected among UTF-8, UTF-16 and Windows-1252.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        pub encoding: Option<String>,
-        /// The cell separator: a comma, semicolon, tab, vertical bar or space. Default: detected.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        pub separator: Option<char>,
-        /// The decimal mark, `.` or `,`. Default: detected.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        pub decimal: Option<char>,
-        /// How to read dates such as 03/04/2024: `day-first` or `month-first`. It applies to date columns listed
-        /// in `use` or `types`. Default: detected.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        pub dates: Option<DateOrder>,
-        /// Extra cell values to treat as missing, in addition to the usual ones such as `NA`. A number such as
-        /// `"-999"` also matches `-999.0`.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        pub gaps: Vec<String>,
-        /// Cell values that are classes or categories although they usually mark a missing value, such as `NA` for North
-        /// America.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        pub not_missing: Vec<String>,
-        /// Whether an integer label column holds `classes` or a `number` for regression. Default: inferred from
-        /// its values.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        pub predicts: Option<PredictionTarget>,
-        /// The name of the sheet to read from a workbook, or of the file to read from a ZIP archive. Default: the
-        /// first visible sheet that holds a table.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        pub sheet: Option<String>,
-    }
+/// Options that control how a table is read. Anything not set is detected from the file.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, remote = "Self")]
+#[schemars(!remote)]
+pub struct TableOptions {
+    /// The column to predict. Default: the column with a conventional name (`diagnosis`, `label`, …), or else
+    /// the last one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub label: Option<String>,
+    /// A column that identifies each row's natural client. It is not used as an input.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// Columns that no run may use as inputs. They can be the label only if `label` names them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub leave_out: Vec<String>,
+    /// The only columns that runs may use, apart from the one that `label` names. Default: all usable columns.
+    #[serde(default, rename = "use", skip_serializing_if = "Vec::is_empty")]
+    pub only: Vec<String>,
+    /// Sets the types of columns, as in `{ zip = "category" }`: `category`, `number`, `date` or `text`. A `text`
+    /// column is not an input. The run's schema takes precedence. Default: inferred from the cells.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub types: BTreeMap<String, ColumnType>,
+    /// Maps column names in the run's schema to this table's names, as in `{ crp = "CRP (mg/l)" }`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub columns: BTreeMap<String, String>,
+    /// Maps class names in the run's schema to this table's names, as in `{ malignant = "bösartig" }`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub classes: BTreeMap<String, String>,
+    /// Whether the first line names the columns. Default: detected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub header: Option<bool>,
+    /// The text encoding, such as `windows-1250`. Default: detected among UTF-8, UTF-16 and Windows-1252.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encoding: Option<String>,
+    /// The cell separator: a comma, semicolon, tab, vertical bar or space. Default: detected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub separator: Option<char>,
+    /// The decimal mark, `.` or `,`. Default: detected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub decimal: Option<char>,
+    /// How to read dates such as 03/04/2024: `day-first` or `month-first`. It applies to date columns listed
+    /// in `use` or `types`. Default: detected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dates: Option<DateOrder>,
+    /// Extra cell values to treat as missing, in addition to the usual ones such as `NA`. A number such as
+    /// `"-999"` also matches `-999.0`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gaps: Vec<String>,
+    /// Cell values that are classes or categories although they usually mark a missing value, such as `NA` for North
+    /// America.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_missing: Vec<String>,
+    /// Whether an integer label column holds `classes` or a `number` for regression. Default: inferred from
+    /// its values.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub predicts: Option<PredictionTarget>,
+    /// The name of the sheet to read from a workbook, or of the file to read from a ZIP archive. Default: the
+    /// first visible sheet that holds a table.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sheet: Option<String>,
+    /// The owner's mappings to the variables of a study.
+    #[serde(skip)]
+    #[schemars(!skip, flatten, with = "options::OtherKeys", description = "")]
+    pub mappings: options::TableMappings,
+    /// The query and its connection, if the table comes from a database.
+    #[serde(skip)]
+    pub database: crate::database::DatabaseKeys,
+    /// What the run or the model for which the table is read adds.
+    #[serde(skip)]
+    pub run: options::RunOptions,
 }
 
 /// The type of a column, as the data owner sets it.
@@ -274,11 +284,6 @@ pub struct TableSource {
 }
 
 impl TableSource {
-    /// Decodes the options for a reader.
-    pub(crate) fn resolved_options(&self) -> Result<ResolvedOptions, crate::DataError> {
-        ResolvedOptions::new(&self.keys).map_err(crate::DataError::table(&self.path))
-    }
-
     /// Returns the source with the run's `predicts` applied, which overrides the local setting.
     pub(crate) fn for_run(&self, run: &DataSpec) -> Self {
         let keys = TableOptions { predicts: run.predicts.or(self.keys.predicts), ..self.keys.clone() };
@@ -300,9 +305,8 @@ impl TryFrom<RawTableSource> for TableSource {
 
     fn try_from(written: RawTableSource) -> Result<Self, Self::Error> {
         let RawTableSource { path, test, keys } = written;
-        let options = TableOptions::deserialize(&keys)?;
-        let resolved = ResolvedOptions::new(&options).map_err(<Self::Error as serde::de::Error>::custom)?;
-        let paths = resolved.added.database.resolve_paths(path, test, &|key| keys.contains_key(key));
+        let options = <TableOptions as Deserialize>::deserialize(&keys)?;
+        let paths = options.database.resolve_paths(path, test, &|key| keys.contains_key(key));
         let (path, test) = paths.map_err(serde::de::Error::custom)?;
         Ok(Self { path, test, keys: options })
     }

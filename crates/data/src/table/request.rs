@@ -1,6 +1,6 @@
 //! Describes what a table is read for: the owner's options, the run's schema and the split.
 
-use super::ResolvedOptions;
+use super::TableOptions;
 use crate::{DataError, DatabaseSource, blank::ReadTolerance};
 use spec::schema::{Column, ColumnKind, TableSchema, normalise_name};
 
@@ -10,7 +10,7 @@ pub(super) const SECONDS: &str = "s";
 /// The settings for reading one table.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReadRequest<'a> {
-    pub(super) keys: &'a ResolvedOptions,
+    pub(super) keys: &'a TableOptions,
     /// The schema that the table will be mapped to, if it is known already.
     pub(super) schema: Option<&'a TableSchema>,
     pub(super) tolerance: ReadTolerance,
@@ -21,11 +21,11 @@ pub(super) struct ReadRequest<'a> {
 }
 
 impl<'a> ReadRequest<'a> {
-    pub(super) fn strict(keys: &'a ResolvedOptions, schema: Option<&'a TableSchema>) -> Self {
+    pub(super) fn strict(keys: &'a TableOptions, schema: Option<&'a TableSchema>) -> Self {
         Self { keys, schema, tolerance: ReadTolerance::Strict, held_out: false, is_prose: false }
     }
 
-    pub(super) fn tolerant(keys: &'a ResolvedOptions, schema: Option<&'a TableSchema>) -> Self {
+    pub(super) fn tolerant(keys: &'a TableOptions, schema: Option<&'a TableSchema>) -> Self {
         Self { tolerance: ReadTolerance::Tolerant, ..Self::strict(keys, schema) }
     }
 

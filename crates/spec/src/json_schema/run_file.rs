@@ -4,7 +4,7 @@ use super::{
     inline, kinds,
     normalise::{key_names, merge, remove},
 };
-use crate::{RunSpec, all_keys::AllKeys, pretrained::FineTuning, run_file::RunFile};
+use crate::{RunSpec, all_keys::AllKeys, pretrained::FineTuning};
 use algorithms::{compress::Compressor, custom};
 use gossip::rule::LocalStepConfig;
 use schemars::{JsonSchema, SchemaGenerator};
@@ -13,11 +13,7 @@ use std::collections::BTreeSet;
 
 /// Returns the root schema, and adds its definitions to `generator`.
 pub(super) fn schema<Members: JsonSchema>(generator: &mut SchemaGenerator) -> Value {
-    let mut training = inline::<AllKeys<RunFile, Members>>(generator);
-    let documented = inline::<RunSpec>(&mut SchemaGenerator::default());
-    for key in key_names(&documented) {
-        training["properties"][&key]["description"] = documented["properties"][&key]["description"].clone();
-    }
+    let mut training = inline::<AllKeys<RunSpec, Members>>(generator);
     let mut analysis = crate::analysis_file_schema(generator).to_value();
     for key in key_names(&analysis) {
         let description = match key.as_str() {

@@ -6,7 +6,6 @@
 
 mod cohort;
 mod conflict;
-mod decoded;
 mod pipeline;
 mod short_runs;
 mod stages;
@@ -18,10 +17,9 @@ pub use pipeline::{Aggregation, Noise, Pipeline};
 pub use step::{Stage, Step};
 pub use unused::{UnusedKey, unused_with_schema};
 
-use crate::{AddedKeys, MixingSpec, RunMode, RunSpec, SpecError};
+use crate::{MixingSpec, RunMode, RunSpec, SpecError, private_evaluation::PrivateEvaluation};
 use algorithms::Algorithm;
-use analyses::AnalysisSettings;
-use decoded::DecodedKeys;
+use analyses::study::Study;
 use privacy::RunDimensions;
 use serde::Serialize;
 use std::{fmt, ops::Deref, str::FromStr, sync::Arc};
@@ -82,8 +80,8 @@ pub enum RunKind {
     Training(Arc<dyn Algorithm>),
     /// Decentralised training.
     Gossip(MixingSpec),
-    /// Statistics or a fitted model from sums over the sites' rows.
-    Analysis(AnalysisSettings),
+    /// Statistics or fitted models from sums over the sites' rows.
+    Analysis(Arc<Study>),
     /// Evaluation of a given model at the sites.
     Evaluation,
 }
@@ -104,10 +102,10 @@ impl RunKind {
 #[derive(Debug, Clone)]
 pub struct RunPlan {
     spec: Arc<RunSpec>,
-    keys: Arc<DecodedKeys>,
     target: Target,
     kind: RunKind,
     pipeline: Pipeline,
+    private_evaluation: Option<Arc<PrivateEvaluation>>,
 }
 
 impl Deref for RunPlan {
@@ -131,7 +129,7 @@ impl RunPlan {
         let is_new = plan.pipeline.post_processes_noise()
             || plan.is_new_to_peers()
             || crate::private_evaluation::is_protected(&plan.spec)
-            || crate::project::has_other_keys(plan.added_keys());
+            || crate::stored_form::has_later_settings(&plan.spec);
         match is_new.then(|| unused::on_every_target(&plan)).into_iter().flatten().next() {
             Some(unused) => Err(unused.into()),
             None => Ok(plan),
@@ -155,16 +153,16 @@ impl RunPlan {
     /// Names a key that cannot be decoded, or that the target does not support.
     pub fn from_validated(spec: impl Into<Arc<RunSpec>>, target: Target) -> Result<Self, SpecError> {
         let spec = spec.into();
-        let keys = Arc::new(DecodedKeys::from_spec(&spec)?);
         check_target(&spec, target)?;
         let pipeline = spec.pipeline();
-        let kind = match &spec.analysis {
-            Some(settings) => RunKind::Analysis(settings.clone()),
+        let kind = match crate::study::parse(&spec)? {
+            Some(study) => RunKind::Analysis(study.into()),
             None if pipeline.is_gossip() => RunKind::Gossip(spec.mixing()?),
             None if pipeline.is_evaluation() => RunKind::Evaluation,
             None => RunKind::Training(spec.make_algorithm()?.into()),
         };
-        Ok(Self { spec, keys, target, kind, pipeline })
+        let private_evaluation = PrivateEvaluation::from_spec(&spec).map(Arc::new);
+        Ok(Self { spec, target, kind, pipeline, private_evaluation })
     }
 
     /// Gives the training algorithm the names and shapes of the model's tensors.
@@ -185,9 +183,24 @@ impl RunPlan {
         &self.spec
     }
 
-    /// Returns the keys for which [`RunSpec`] has no field.
-    pub fn added_keys(&self) -> &AddedKeys {
-        &self.keys.added
+    /// Returns the project that the run belongs to.
+    pub fn project(&self) -> &str {
+        crate::project::project(self)
+    }
+
+    /// Returns the digest of the code that the run delivers.
+    pub fn code_digest(&self) -> Option<&str> {
+        crate::code::digest(self)
+    }
+
+    /// Returns the analyses, or `None` for another kind of run.
+    pub fn study(&self) -> Option<&Study> {
+        if let RunKind::Analysis(study) = &self.kind { Some(study) } else { None }
+    }
+
+    /// Returns the settings of noised evaluation, or `None` if the sites send no noised metrics.
+    pub fn private_evaluation(&self) -> Option<&PrivateEvaluation> {
+        self.private_evaluation.as_deref()
     }
 
     /// Returns the target for which the plan was compiled.

@@ -1,21 +1,22 @@
 //! Compares the columns that a run's expressions read, as they are before derivation and filtering.
 //!
-//! Like a remark, each report is sent as a column with a reserved name. It has no sums, because their difference from the
+//! A report has no sums, because their difference from the
 //! sums after filtering would describe the excluded rows.
 
 use super::{
-    ColumnSummary, ReportedColumn, TableDescription, normalise_value,
+    ColumnFinding, ColumnReport, TableDescription, normalise_value,
     site_differences::{column_remark, difference, shorten},
 };
 use causes::Note;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// With more codes than this, two sites often lack one of each other's by chance.
 const FEW_CODES: usize = 5;
 
 /// What a site reports about a column that an expression reads.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum InputReport {
     /// The common codes of an undeclared column. Measurements and free text have none.
     Codes,
@@ -24,53 +25,12 @@ pub enum InputReport {
 }
 
 impl InputReport {
-    fn suffix(self) -> &'static str {
+    pub(super) fn suffix(self) -> &'static str {
         match self {
             Self::Codes => " (codes that expressions read)",
             Self::Contradiction => " (check of its declaration before filtering)",
         }
     }
-
-    /// Returns the entry of a table description that reports `values` for `column`.
-    pub fn to_column(self, column: &str, values: Vec<String>) -> ReportedColumn {
-        ReportedColumn {
-            name: format!("{column}{}", self.suffix()),
-            told: ColumnSummary::Category { values },
-        }
-    }
-
-    /// Reverses [`Self::to_column`].
-    pub(super) fn parse(column: &ReportedColumn) -> Option<(&str, Self)> {
-        let mut all = [Self::Codes, Self::Contradiction].into_iter();
-        all.find_map(|report| Some((column.name.strip_suffix(report.suffix())?, report)))
-    }
-}
-
-/// Separates the name of a column from its unit in a report.
-const UNIT: &str = " (remark: expressions read it in ";
-
-/// Returns the entry of a table description that states the unit of a column which an expression reads.
-pub fn unit_report(column: &str, unit: &str) -> ReportedColumn {
-    ReportedColumn { name: format!("{column}{UNIT}{unit})"), told: ColumnSummary::Empty {} }
-}
-
-/// Separates the name of a column from the constants that are rare in it.
-const RARE: &str = " (remark: rare constants '";
-const SEPARATOR: &str = "', '";
-
-/// Returns the entry of a table description that lists the constants which few or no people have in a column.
-pub fn rare_constants_report(column: &str, constants: &[&str]) -> ReportedColumn {
-    ReportedColumn {
-        name: format!("{column}{RARE}{}')", constants.join(SEPARATOR)),
-        told: ColumnSummary::Empty {},
-    }
-}
-
-/// Returns the column that an entry of a table description reports on, if the entry is one of these reports.
-pub(super) fn reported_column(entry: &ReportedColumn) -> Option<&str> {
-    // Allowed text match: reserved names in the wire format.
-    let listed = [RARE, UNIT].into_iter().find_map(|marker| entry.name.split_once(marker));
-    listed.map(|(name, _)| name).or_else(|| InputReport::parse(entry).map(|(name, _)| name))
 }
 
 /// Warns about the texts that expressions compare a column with, but that no site reports.
@@ -98,33 +58,29 @@ fn unreported_constants(column: &str, sites: &[SiteCodes<'_>], cohort: &crate::P
 /// A site's name and the normalised values that it reports.
 type SiteCodes<'a> = (&'a str, BTreeSet<String>);
 
-/// Removes the reports from the sites' columns, and returns the resulting warnings and notes.
-pub(super) fn take_reports(tables: &mut [TableDescription], cohort: &crate::ParsedCohort) -> Vec<Note> {
+/// Returns the warnings and notes that follow from the sites' reports.
+pub(super) fn compare_reports(tables: &[TableDescription], cohort: &crate::ParsedCohort) -> Vec<Note> {
     let mut inputs: BTreeMap<(String, InputReport), Vec<SiteCodes<'_>>> = BTreeMap::new();
-    let mut rare: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut rare: BTreeMap<String, Vec<&[String]>> = BTreeMap::new();
     let mut units: BTreeMap<String, BTreeMap<String, &str>> = BTreeMap::new();
-    for TableDescription { site, columns, .. } in tables {
-        columns.retain(|column| {
-            // Allowed text match: a reserved name in the wire format.
-            if let Some((name, list)) = column.name.split_once(RARE) {
-                rare.entry(name.to_owned())
-                    .or_default()
-                    .push(list.strip_suffix("')").unwrap_or(list).to_owned());
-                return false;
+    for TableDescription { site, reports, .. } in tables {
+        for ColumnReport { column, finding } in reports {
+            match finding {
+                ColumnFinding::RareConstants(constants) => {
+                    rare.entry(column.clone()).or_default().push(constants)
+                }
+                ColumnFinding::Unit(unit) => {
+                    let unit = unit.to_lowercase();
+                    let unit = unit.strip_suffix('s').filter(|stem| stem.len() > 1).unwrap_or(&unit);
+                    units.entry(column.clone()).or_default().entry(unit.to_owned()).or_insert(site.as_str());
+                }
+                ColumnFinding::Input(report, summary) => {
+                    let codes = summary.values().iter().map(|value| normalise_value(value)).collect();
+                    inputs.entry((column.clone(), *report)).or_default().push((site.as_str(), codes));
+                }
+                ColumnFinding::Remark(_) => {}
             }
-            // Allowed text match: a reserved name in the wire format.
-            let Some((name, unit)) = column.name.split_once(UNIT) else { return true };
-            let unit = unit.trim_end_matches(')').to_lowercase();
-            let unit = unit.strip_suffix('s').filter(|stem| stem.len() > 1).unwrap_or(&unit);
-            units.entry(name.to_owned()).or_default().entry(unit.to_owned()).or_insert(site.as_str());
-            false
-        });
-        for column in &*columns {
-            let Some((name, report)) = InputReport::parse(column) else { continue };
-            let codes = column.told.values().iter().map(|value| normalise_value(value)).collect();
-            inputs.entry((name.to_owned(), report)).or_default().push((site.as_str(), codes));
         }
-        columns.retain(|column| InputReport::parse(column).is_none());
     }
     let (mut notes, mut uncompared) = (Vec::new(), Vec::new());
     for (name, units) in units.iter().filter(|(_, units)| units.len() > 1) {
@@ -152,8 +108,7 @@ pub(super) fn take_reports(tables: &mut [TableDescription], cohort: &crate::Pars
             notes.extend(unreported_constants(&name, &sites, cohort).filter(|_| sites.len() == count));
             let lists = rare.remove(&name).unwrap_or_default();
             let is_rare = |word: &&str| {
-                lists.len() == count
-                    && lists.iter().all(|list| list.split(SEPARATOR).any(|other| other == *word))
+                lists.len() == count && lists.iter().all(|list| list.iter().any(|other| other == word))
             };
             let missed: Vec<String> =
                 words.iter().copied().filter(is_rare).map(|word| format!("'{word}'")).collect();

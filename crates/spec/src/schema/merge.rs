@@ -123,8 +123,7 @@ fn merge(
     }
     let is_empty = |one: &ProfiledSite| {
         let SiteDescription::Table(table) = &one.site else { return false };
-        let mut columns = table.columns.iter().filter(|column| super::InputReport::parse(column).is_none());
-        columns.all(|column| matches!(column.told, super::ColumnSummary::Empty {}))
+        table.columns.iter().all(|column| matches!(column.told, super::ColumnSummary::Empty {}))
     };
     if run.has_filters && sites.iter().all(is_empty) {
         return Err(vec![

@@ -37,7 +37,7 @@ pub use normalise::{
     binary_code, find_name, is_same_name, is_zero_and_one, normalise_name, normalise_value, parse_bool,
 };
 pub use public_scale::template;
-pub use remark::ColumnRemark;
+pub use remark::{ColumnFinding, ColumnRemark, ColumnReport};
 pub use site::{SiteDescription, negotiate_schema};
 pub use site_differences::SITE_DIFFERENCE;
 use spellings::Spellings;

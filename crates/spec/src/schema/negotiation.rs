@@ -89,8 +89,8 @@ pub(super) fn negotiate_tables(
 ) -> Result<Negotiation, SchemaConflicts> {
     all.sort_by(|a, b| a.site.cmp(&b.site));
     let codes = numeric_codes(&all);
-    let mut notes = run.take_remarks(&mut all);
-    notes.extend(super::expression_inputs::take_reports(&mut all, &run.cohort));
+    let mut notes = run.remark_notes(&all);
+    notes.extend(super::expression_inputs::compare_reports(&all, &run.cohort));
     let mut profiles = profiles.clone();
     let mut faults: Vec<_> = all
         .iter_mut()
@@ -336,7 +336,7 @@ mod tests {
     }
 
     fn site(name: &str, label: ReportedColumn, columns: Vec<ReportedColumn>) -> TableDescription {
-        TableDescription { site: name.to_owned(), label, columns, is_ordered: false }
+        TableDescription { site: name.to_owned(), label, columns, is_ordered: false, reports: Vec::new() }
     }
 
     #[test]

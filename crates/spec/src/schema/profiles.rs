@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 /// The profiles of a table's columns, by the names in its description.
 pub type TableProfile = BTreeMap<String, ColumnProfile>;
 
-/// A description as it is sent. Earlier releases ignore the profile.
+/// A description as it is sent.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ProfiledSite {
     /// The description.

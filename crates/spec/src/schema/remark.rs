@@ -1,13 +1,62 @@
-//! Remarks with which a site reports that it merged values or left out a column.
-//!
-//! A table description has no field for them, so each is sent as an empty column with a reserved name. A coordinator of
-//! an earlier release leaves such a column out, and shows its name in a note.
+//! What a site reports about a column beside its summary, such as that it merged values or left the column out.
 
-use super::{ColumnSummary, ReportedColumn};
+use super::{ColumnSummary, InputReport};
+use serde::{Deserialize, Serialize};
+
+/// A finding about one column of a site's table.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ColumnReport {
+    /// The column's name, as the site spells it.
+    pub column: String,
+    /// What the site has found.
+    pub finding: ColumnFinding,
+}
+
+/// The content of a [`ColumnReport`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ColumnFinding {
+    /// How the site reads the column.
+    Remark(ColumnRemark),
+    /// The unit in which expressions read the column.
+    Unit(String),
+    /// The constants of expressions that few or no people have in the column.
+    RareConstants(Vec<String>),
+    /// Values of a column that expressions read.
+    Input(InputReport, ColumnSummary),
+}
+
+impl ColumnReport {
+    /// Returns whether the report is this remark.
+    pub fn is(&self, remark: ColumnRemark) -> bool {
+        self.finding == ColumnFinding::Remark(remark)
+    }
+
+    /// Describes the report to the site's owner. The site's history of descriptions also has it as a key.
+    pub fn label(&self) -> String {
+        let Self { column, finding } = self;
+        match finding {
+            ColumnFinding::Remark(remark) => format!("{column}{}", remark.suffix()),
+            ColumnFinding::Unit(unit) => format!("{column} (remark: expressions read it in {unit})"),
+            ColumnFinding::RareConstants(constants) => {
+                format!("{column} (remark: rare constants '{}')", constants.join("', '"))
+            }
+            ColumnFinding::Input(report, _) => format!("{column}{}", report.suffix()),
+        }
+    }
+}
+
+/// Returns the column of an entry in a stored description. Releases before 0.2.0 listed each report among the columns,
+/// under its label.
+pub fn stored_column_name(entry: &str) -> &str {
+    let starts = [" (remark: ", InputReport::Codes.suffix(), InputReport::Contradiction.suffix()];
+    // Allowed text match: stored data.
+    starts.into_iter().find_map(|start| entry.split_once(start)).map_or(entry, |(column, _)| column)
+}
 
 /// Something that the analyst must know about how a site reads a column.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum ColumnRemark {
     /// Several spellings count as one value.
     MergedSpellings,
@@ -41,25 +90,9 @@ impl ColumnRemark {
         }
     }
 
-    /// Returns the entry of a table description that makes this remark about `column`.
-    pub fn to_column(self, column: &str) -> ReportedColumn {
-        ReportedColumn { name: format!("{column}{}", self.suffix()), told: ColumnSummary::Empty {} }
-    }
-
-    /// Reverses [`Self::to_column`].
-    pub(super) fn parse(column: &ReportedColumn) -> Option<(&str, Self)> {
-        let mut all = [
-            Self::MergedSpellings,
-            Self::SimilarName,
-            Self::FreeText,
-            Self::MissingCode,
-            Self::OtherNotation,
-            Self::MissingInElse,
-            Self::PlaceholderDate,
-            Self::NumericCodes,
-        ]
-        .into_iter();
-        all.find_map(|remark| Some((column.name.strip_suffix(remark.suffix())?, remark)))
+    /// Makes this remark about `column`.
+    pub fn about(self, column: &str) -> ColumnReport {
+        ColumnReport { column: column.to_owned(), finding: ColumnFinding::Remark(self) }
     }
 
     /// Returns the problem and the next step, to follow the name of the column.
@@ -97,10 +130,4 @@ impl ColumnRemark {
             }
         }
     }
-}
-
-/// Returns the name of the column that an entry of a table description summarises or makes a remark about.
-pub fn described_column(entry: &ReportedColumn) -> &str {
-    let remarked = ColumnRemark::parse(entry).map(|(name, _)| name);
-    remarked.or_else(|| super::expression_inputs::reported_column(entry)).unwrap_or(&entry.name)
 }

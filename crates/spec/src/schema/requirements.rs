@@ -29,7 +29,7 @@ pub(super) struct RunRequirements {
 
 /// Returns the normalised names of the columns whose numbers a site reads as codes.
 pub(super) fn numeric_codes(tables: &[TableDescription]) -> Vec<String> {
-    let remarks = tables.iter().flat_map(|table| &table.columns).filter_map(ColumnRemark::parse);
+    let remarks = tables.iter().flat_map(TableDescription::remarks);
     let codes = remarks.filter(|(_, remark)| *remark == ColumnRemark::NumericCodes);
     codes.map(|(name, _)| normalise_name(name)).collect()
 }
@@ -75,21 +75,20 @@ impl RunRequirements {
         self.outcomes.contains(&normalise_name(name))
     }
 
-    /// Removes the sites' remarks from their columns, and returns them as warnings.
-    pub(super) fn take_remarks(&self, tables: &mut [TableDescription]) -> Vec<Note> {
+    /// Returns the sites' remarks as warnings.
+    pub(super) fn remark_notes(&self, tables: &[TableDescription]) -> Vec<Note> {
         let mut sites: BTreeMap<(String, ColumnRemark), Vec<&str>> = BTreeMap::new();
-        for TableDescription { site, columns, .. } in tables {
-            for (name, remark) in columns.iter().filter_map(ColumnRemark::parse) {
+        for table in tables {
+            for (name, remark) in table.remarks() {
                 let has_values =
                     self.declared.get(name).is_some_and(|variable| !variable.values().is_empty());
                 let is_settled = remark == ColumnRemark::NumericCodes
                     || remark == ColumnRemark::MergedSpellings && has_values
                     || remark == ColumnRemark::MissingCode && self.has_range(name);
                 if !is_settled {
-                    sites.entry((name.to_owned(), remark)).or_default().push(site);
+                    sites.entry((name.to_owned(), remark)).or_default().push(&table.site);
                 }
             }
-            columns.retain(|column| ColumnRemark::parse(column).is_none());
         }
         let warnings = sites.iter().map(|((name, remark), sites)| {
             // Most tables have an identifier or a date, so this remark raises no alert.

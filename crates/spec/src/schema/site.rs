@@ -90,9 +90,14 @@ impl SiteDescription {
                 let is_whole = sums.len() == images.channels && squares.len() == images.channels;
                 if is_whole { Ok(()) } else { Err(SchemaError::Sums) }
             }
-            Self::Table(TableDescription { label, columns, .. }) => {
-                let most = columns.iter().chain([label]).map(|column| column.told.values().len()).max();
-                let is_small = columns.len() <= COLUMNS_MAX && most <= Some(VALUES_MAX);
+            Self::Table(TableDescription { label, columns, reports, .. }) => {
+                let inputs = reports.iter().filter_map(|report| match &report.finding {
+                    super::ColumnFinding::Input(_, summary) => Some(summary),
+                    _ => None,
+                });
+                let summaries = columns.iter().chain([label]).map(|column| &column.told).chain(inputs);
+                let most = summaries.map(|summary| summary.values().len()).max();
+                let is_small = columns.len() + reports.len() <= COLUMNS_MAX && most <= Some(VALUES_MAX);
                 if is_small { Ok(()) } else { Err(SchemaError::Size) }
             }
             Self::Text(text) => text.check(),
@@ -164,7 +169,13 @@ mod tests {
             ReportedColumn { name: name.to_owned(), told: ColumnSummary::Number { unit: None, moments } }
         };
         let (label, columns) = (column("cost"), vec![column("age")]);
-        SiteDescription::Table(TableDescription { site: "a".to_owned(), label, columns, is_ordered: false })
+        SiteDescription::Table(TableDescription {
+            site: "a".to_owned(),
+            label,
+            columns,
+            is_ordered: false,
+            reports: Vec::new(),
+        })
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! What a site reports about its table: column names, types and exact sums, never individual cells.
 
-use super::Moments;
+use super::{ColumnFinding, ColumnRemark, ColumnReport, Moments};
 use serde::{Deserialize, Serialize};
 
 /// Minimum number of rows behind a reported sum. A sum over one row would reveal a cell.
@@ -27,7 +27,7 @@ pub enum ColumnSummary {
     },
     /// A categorical column.
     Category {
-        /// Values that occur in at least [`MIN_REPORTED_ROWS`] rows. Older workers report all classes of a label.
+        /// Values that occur in at least [`MIN_REPORTED_ROWS`] rows.
         values: Vec<String>,
     },
     /// A column with only missing values. It is compatible with every type.
@@ -83,9 +83,20 @@ pub struct TableDescription {
     /// Whether user code may feed the model its inputs in this column order.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_ordered: bool,
+    /// Findings about the columns, including those that are left out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reports: Vec<ColumnReport>,
 }
 
 impl TableDescription {
+    /// Lists the remarks, each with the name of its column.
+    pub fn remarks(&self) -> impl Iterator<Item = (&str, ColumnRemark)> {
+        self.reports.iter().filter_map(|report| match report.finding {
+            ColumnFinding::Remark(remark) => Some((report.column.as_str(), remark)),
+            _ => None,
+        })
+    }
+
     pub(super) fn is_for_analysis(&self) -> bool {
         self.label.name == super::placeholder_label().name
     }

@@ -4,7 +4,7 @@ use super::{
     Column, ColumnKind, POOLED_VALUE, Schema, SchemaContent, TableSchema, VALUES_MAX, are_distinct,
     is_same_name, placeholder_label, uniform_scale,
 };
-use crate::{AddedKeys, ModelSpec, RunSpec, SpecError, check::require};
+use crate::{ModelSpec, RunSpec, SpecError, check::require};
 use analyses::site_comparison::Expectation;
 use causes::EscapeName;
 use schemars::JsonSchema;
@@ -169,13 +169,9 @@ pub struct DeclaredVariables(BTreeMap<String, DeclaredVariable>);
 impl DeclaredVariables {
     /// Returns a run's `[data.variables]`, which may be empty.
     pub fn from_spec(spec: &RunSpec) -> Self {
-        Self::from_keys(&AddedKeys::from_validated(spec))
-    }
-
-    pub(crate) fn from_keys(added: &AddedKeys) -> Self {
-        let mut declared = added.variables.clone().unwrap_or_default();
+        let mut declared = spec.data.variables.clone().unwrap_or_default();
         // As in R, the intervals of `cut` keep their order, and the lowest is the reference.
-        for (name, text) in added.derived.iter().filter(|(_, text)| text.to_lowercase().contains("cut")) {
+        for (name, text) in spec.data.derived.iter().filter(|(_, text)| text.to_lowercase().contains("cut")) {
             let Ok(expression) = expressions::Expression::parse(text) else { continue };
             let Some(labels) = expression.cut_labels() else { continue };
             let key = declared.keys().find(|other| is_same_name(other, name)).unwrap_or(name).clone();

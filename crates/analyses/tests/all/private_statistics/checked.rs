@@ -81,7 +81,7 @@ fn intervals_of_analyses_that_share_their_rounds_cover() {
     for _ in 0..TRIALS {
         let report = run(&population(3_000, random), &all, EPSILON_1 / 1.5, random).2;
         assert!(report.notes.iter().all(|note| !note.contains("values of `age`")), "{:?}", report.notes);
-        let parts = analyses::report::parts(&report);
+        let parts = report.parts.clone();
         let cells = [
             ("coefficients", 1, ["estimate", "lower", "upper"]),
             ("summary", 0, ["mean", "mean_lower", "mean_upper"]),

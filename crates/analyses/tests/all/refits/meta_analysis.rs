@@ -1,9 +1,7 @@
 //! Estimates by site and their random-effects summary.
 
 use analyses::{
-    Analysis, Cache, ColumnKind, Columns, Report, SiteRules, Step, Values,
-    report::{Cell, parts},
-    study::Study,
+    Analysis, Cache, ColumnKind, Columns, Report, SiteRules, Step, Values, report::Cell, study::Study,
 };
 use causes::Code;
 use serde_json::{Value, json};
@@ -156,7 +154,7 @@ fn without_a_one_stage_fit_no_second_site_withholds_a_term() {
         let (table, sites, model) = recorded_case(&case);
         let study = build(&table, &model, &merged(meta(), &json!({"one_stage": false}))).unwrap();
         let (rounds, report) = sums(&*study, study.start(), &sites);
-        let [(name, report)] = &parts(&report)[..] else { panic!("one result") };
+        let [(name, report)] = &report.parts[..] else { panic!("one result") };
         assert_eq!((name.as_str(), rounds.len()), ("refit", 2));
         for (term, expected) in case["terms"].as_array().unwrap().iter().enumerate() {
             for (position, column) in ["estimate", "std_error"].into_iter().enumerate() {
@@ -193,7 +191,7 @@ fn the_coordinator_gets_no_one_stage_sums_of_an_excluded_site() {
     for start in [study.start(), for_older_workers] {
         let (rounds, report) = sums(&*study, start.clone(), &table.deal(3));
         assert_eq!(rounds, sums(&*study, start, &other.deal(3)).0);
-        let [(_, by_site)] = &parts(&report)[..] else { panic!("one result") };
+        let [(_, by_site)] = &report.parts[..] else { panic!("one result") };
         assert_eq!(number(by_site, "heterogeneity", 1, "sites"), 2.0);
         assert_eq!(by_site.table("fit").unwrap().cell(0, "events"), &Cell::Hidden);
         assert!(report.notes[0].starts_with("Warning: there is no result for `base`, `robust`."));
@@ -212,7 +210,7 @@ fn older_workers_leave_the_folds_of_another_analysis_out_of_a_summary() {
     let mut for_older_workers = study.start();
     for_older_workers.question.blocks.pop();
     let has_folds = |start| {
-        let (_, summary) = parts(&sums(&*study, start, &patients().deal(3)).1).remove(0);
+        let (_, summary) = sums(&*study, start, &patients().deal(3)).1.parts.remove(0);
         summary.tables[0].rows.iter().flatten().any(|cell| cell.text() == Some("smoker"))
     };
     assert_eq!([study.start(), for_older_workers].map(has_folds), [true, false]);
@@ -222,7 +220,7 @@ fn older_workers_leave_the_folds_of_another_analysis_out_of_a_summary() {
 fn the_events_are_those_of_the_one_stage_fit() {
     for name in ["logistic", "poisson", "cox"] {
         let study = build(&patients(), &model(name), &meta()).unwrap();
-        let results = parts(&sums(&*study, study.start(), &patients().deal(3)).1);
+        let results = sums(&*study, study.start(), &patients().deal(3)).1.parts;
         let [pooled, by_site] = [0, 1].map(|part| number(&results[part].1, "fit", 0, "events"));
         assert!(pooled > 0.0 && pooled == by_site, "{name}: {pooled} and {by_site}");
     }
@@ -266,7 +264,7 @@ fn older_workers_and_centres_that_span_sites_get_the_same_estimates_from_sums() 
         let study = Study::parse(&serde_json::from_value(definitions).unwrap()).unwrap();
         let study = study.build(&patients().context).unwrap();
         let estimates = |start, sites| {
-            let report = parts(&sums(&*study, start, &patients().deal(sites)).1).remove(2).1;
+            let report = sums(&*study, start, &patients().deal(sites)).1.parts.remove(2).1;
             (0..6).flat_map(move |row| {
                 ["estimate", "std_error"].map(|name| number(&report, "site_estimates", row, name))
             })

@@ -5,8 +5,7 @@ mod propensity;
 mod validation;
 
 use analyses::{
-    Analysis, Cache, Columns, RecordPrivacy, Report, SiteRules, report::parts, run_locally, study::Study,
-    word_bound,
+    Analysis, Cache, Columns, RecordPrivacy, Report, SiteRules, run_locally, study::Study, word_bound,
 };
 use serde_json::{Value, json};
 
@@ -52,7 +51,7 @@ fn build(table: &Dataset, base: &Value, refit: &Value) -> Result<Box<dyn Analysi
 
 fn run_on(table: &Dataset, sites: &[Columns], base: &Value, refit: &Value) -> Result<Report, String> {
     let report = run_locally(&*build(table, base, refit)?, sites).map_err(|error| error.to_string())?;
-    Ok(parts(&report).pop().expect("`refit` is the last part").1)
+    Ok(report.parts.clone().pop().expect("`refit` is the last part").1)
 }
 
 fn run(table: &Dataset, base: &Value, refit: &Value) -> Report {

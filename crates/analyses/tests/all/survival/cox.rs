@@ -112,25 +112,6 @@ fn a_late_row_with_a_huge_hazard_leaves_no_trace_in_earlier_risk_sets() {
 }
 
 #[test]
-fn older_workers_give_the_fit_and_the_model_without_diagnostics() {
-    let table = follow_up();
-    let (analysis, rows) = (table.build(&plain(&json!({}))).unwrap(), table.rows());
-    let mut step = Step::Ask(analysis.start());
-    while let Step::Ask(state) = &step {
-        let mut sum = analysis.answer(&state.question, &rows, &mut Cache::default()).unwrap();
-        if analysis.is_screening(&state.question) {
-            sum.fill(0);
-        } else {
-            assert!(state.question.body[0] < 2, "older workers know two kinds of question");
-        }
-        step = analysis.step(state, &sum).unwrap();
-    }
-    let Step::Done(report) = step else { unreachable!() };
-    assert!(report.model.is_some() && report.table("proportional_hazards").is_none());
-    assert!(report.to_text().contains("need newer workers"));
-}
-
-#[test]
 fn rounds_by_time_keep_their_limits_and_are_refused_by_a_stratified_model() {
     let (table, mut next) = (follow_up(), random(5));
     let (analysis, rows) = (build(&table, &common_recurrent()).unwrap(), rows_with_clusters(&table));

@@ -104,7 +104,7 @@ impl TableColumns {
         let mut read = Self::new(columns.len());
         let schema =
             columns.first().map(|first| TableSchema { label: first.clone(), columns: columns.to_vec() });
-        let keys = source.resolved_options()?;
+        let keys = source.keys.clone();
         for files in locate(&source, &source.path, false)? {
             let table = RecordTable::open(&files, ReadRequest::tolerant(&keys, schema.as_ref()))?;
             read.add_records(&table, &files.name, columns, &source.keys, rows)

@@ -67,7 +67,7 @@ pub(super) fn disclose_table(
             if taken.insert(normalise_name(&name)) {
                 wanted.insert(index, None);
             } else {
-                remarks.push(ColumnRemark::SimilarName.to_column(&name));
+                remarks.push(ColumnRemark::SimilarName.about(&name));
             }
         }
     }
@@ -77,8 +77,13 @@ pub(super) fn disclose_table(
         Ok((index, inference::disclose_alone(sheet, keys, index, request, rule)?))
     };
     let found: Vec<Result<_, TableReadError>> = wanted.into_par_iter().map(disclose).collect();
-    let mut table =
-        TableDescription { site, label: placeholder_label(), columns: Vec::new(), is_ordered: true };
+    let mut table = TableDescription {
+        site,
+        label: placeholder_label(),
+        columns: Vec::new(),
+        is_ordered: true,
+        reports: Vec::new(),
+    };
     let mut bases = Vec::new();
     for found in found {
         let (index, found) = found?;
@@ -91,10 +96,10 @@ pub(super) fn disclose_table(
         if matches!(column.told, ColumnSummary::Category { .. })
             && MergedSpellings::find(sheet, index, keys).is_reportable(rule)
         {
-            remarks.push(ColumnRemark::MergedSpellings.to_column(&column.name));
+            remarks.push(ColumnRemark::MergedSpellings.about(&column.name));
         }
         if has_numeric_codes(sheet, keys, index, &column, rule) {
-            remarks.push(ColumnRemark::NumericCodes.to_column(&column.name));
+            remarks.push(ColumnRemark::NumericCodes.about(&column.name));
         }
         // The owner's `classes` rename the values of the label only.
         let alone = TableDescription {
@@ -102,14 +107,16 @@ pub(super) fn disclose_table(
             label: column.clone(),
             columns: vec![column],
             is_ordered: false,
+            reports: Vec::new(),
         };
         let mut renamed = keys.with_schema_classes(alone);
         table.columns.push(if label == Some(index) { renamed.label } else { renamed.columns.remove(0) });
         bases.push(basis);
     }
-    table.columns.extend(remarks);
-    bases.resize_with(table.columns.len(), ReportBasis::default);
-    crate::table::computed::disclose_inputs(sheet, rule, &mut table.columns, &mut bases);
+    table.reports = remarks;
+    // The label is a placeholder.
+    bases.push(ReportBasis::default());
+    crate::table::computed::disclose_inputs(sheet, rule, &mut table.reports, &mut bases);
     Ok(Disclosure { bases, ..Disclosure::unfiltered(SiteDescription::Table(table)) })
 }
 

@@ -169,7 +169,7 @@ pub fn uses_built_in_site(source: &DataSource, spec: &RunSpec) -> Result<bool, D
     // JSON records have no header, so they are read with the columns that the run names.
     let column = schema::Column { name: SITE.to_owned(), kind: schema::ColumnKind::YesNo {} };
     let schema = TableSchema { label: column.clone(), columns: vec![column] };
-    let keys = table.resolved_options()?;
+    let keys = table.keys.clone();
     for files in locate(&table, &table.path, false)? {
         if lacks_column(&RecordTable::open(&files, ReadRequest::tolerant(&keys, Some(&schema)))?.names) {
             return Ok(true);

@@ -3,7 +3,7 @@
 use super::{is_same, public_error};
 use crate::{
     DataError, DataSource,
-    table::{ResolvedOptions, TableOptions, TableReadError, typing::label},
+    table::{TableOptions, TableReadError, typing::label},
 };
 use serde::{Deserialize, Serialize};
 use spec::{
@@ -59,12 +59,8 @@ impl DataSource {
     /// Returns a source whose categories keep the spelling of numbers, as they do in every run.
     #[must_use]
     pub fn with_exact_codes(mut self) -> Self {
-        // Reading the table reports options that cannot be decoded.
-        if let Self::Table(table) = &mut self
-            && let Ok(mut added) = table.resolved_options().map(|options| options.added)
-        {
-            added.keeps_codes = true;
-            added.attach_to(&mut table.keys);
+        if let Self::Table(table) = &mut self {
+            table.keys.run.keeps_codes = true;
         }
         self
     }
@@ -81,13 +77,12 @@ impl DataSource {
             return Err(DataError::Config { key: "kind", value: "not a table".to_owned(), expected });
         }
         if let Self::Table(table) = &mut source {
-            let mut added = table.resolved_options()?.added;
+            let added = &mut table.keys.run;
             added.split = split;
             added.keeps_codes = true;
             added.nominal = crate::table::parsing::exact_text::NominalColumns::for_run(spec);
             let of_model = added.declarations.iter().filter(|(_, variable)| !variable.values().is_empty());
             added.nominal.declared.extend(of_model.map(|(name, _)| name.clone()));
-            added.attach_to(&mut table.keys);
         }
         Ok(source)
     }
@@ -135,8 +130,7 @@ impl RunBinding {
     }
 
     fn attach_to(mut self, keys: &mut TableOptions, schema: Option<&Schema>) -> Result<(), TableReadError> {
-        let mut added = ResolvedOptions::new(keys)?.added;
-        if let Some(earlier) = added.run.take() {
+        if let Some(earlier) = keys.run.binding.take() {
             keys.only = earlier.owners_use;
         }
         let parsed = self.parse()?;
@@ -173,8 +167,7 @@ impl RunBinding {
             keys.only.extend(names);
             keys.only.extend(self.site.iter().filter(|site| site.is_column).map(|_| SITE.to_owned()));
         }
-        added.run = Some(self);
-        added.attach_to(keys);
+        keys.run.binding = Some(self);
         Ok(())
     }
 }

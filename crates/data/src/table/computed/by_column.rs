@@ -8,7 +8,7 @@ use super::{
     public_error,
 };
 use crate::table::{
-    ColumnType, ParsedTable, ResolvedOptions, TableOptions, TableReadError,
+    ColumnType, ParsedTable, TableOptions, TableReadError,
     parsing::{
         packed::{EMPTY_CELL, word_cell, word_id},
         rows::{RawColumn, plain_number},
@@ -89,10 +89,10 @@ impl ComputedColumns {
 /// Applies the mappings and the run in `keys` to the table called `name`.
 pub(in crate::table) fn apply(
     sheet: &mut ParsedTable,
-    keys: &ResolvedOptions,
+    keys: &TableOptions,
     name: &str,
 ) -> Result<(), TableReadError> {
-    if let Some(split) = &keys.added.split {
+    if let Some(split) = &keys.run.split {
         sheet.computed.folds = Some(crate::table::loading::folds::assign(sheet, keys, split)?);
     }
     let Some(plan) = TablePlan::new(sheet.names(), keys, name)? else {

@@ -7,7 +7,7 @@ use super::{
     plan::{Computation, Input, SiteValue, TablePlan},
 };
 use crate::table::{
-    ColumnType, ResolvedOptions, TableOptions, TableReadError,
+    ColumnType, TableOptions, TableReadError,
     loading::encode::CellReader,
     parsing::{cell, records::TextRecord},
     typing::dates,
@@ -38,7 +38,7 @@ impl RecordProgram {
     /// Replaces `names` with the resulting header. Returns `None` if there is nothing to compute.
     pub(in crate::table) fn new(
         names: &mut Vec<String>,
-        keys: &ResolvedOptions,
+        keys: &TableOptions,
         table: &str,
     ) -> Result<Option<Self>, TableReadError> {
         let Some(plan) = TablePlan::new(names, keys, table)? else { return Ok(None) };

@@ -1,15 +1,15 @@
 //! Finds mappings that have no effect, because `use` does not list their variable.
 
 use super::binding;
-use crate::{DataSource, table::ResolvedOptions};
+use crate::DataSource;
 use spec::SITE;
 use std::collections::BTreeSet;
 
 /// Warns the owner of mapped variables that no run can read. It needs only the configuration.
 pub fn hidden_variables_warning(source: &DataSource) -> Option<String> {
     let DataSource::Table(table) = source else { return None };
-    let keys = ResolvedOptions::new(&table.keys).ok()?;
-    let added = &keys.added.keys;
+    let keys = &table.keys;
+    let added = &keys.mappings;
     let mapped = added.variables.iter().chain(added.sites.values().flat_map(|site| &site.variables));
     let mut hidden = BTreeSet::new();
     for (name, mapping) in mapped {

@@ -14,7 +14,9 @@ use crate::{
     },
 };
 use expressions::{Type, Value};
-use spec::schema::{ColumnRemark, InputReport, ReportedColumn, is_same_name, normalise_value};
+use spec::schema::{
+    ColumnFinding, ColumnRemark, ColumnReport, ColumnSummary, InputReport, is_same_name, normalise_value,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A column with more distinct values is not reported as codes.
@@ -258,11 +260,11 @@ fn stated_unit(sheet: &ParsedTable, slot: usize) -> Option<(String, Vec<Option<u
     ))
 }
 
-/// Appends the report of each input and its basis. Values of too few people are withheld.
+/// Appends the report of each input, and the basis of each that has values. Values of too few people are withheld.
 pub(in crate::table) fn disclose_inputs(
     sheet: &ParsedTable,
     rule: ReportRule<'_>,
-    columns: &mut Vec<ReportedColumn>,
+    reports: &mut Vec<ColumnReport>,
     bases: &mut Vec<ReportBasis>,
 ) {
     let people = sheet.computed.filtered.as_ref().map_or(rule.people, |all| all.people.as_deref());
@@ -280,23 +282,18 @@ pub(in crate::table) fn disclose_inputs(
         let histogram = Histogram::from_words(values.iter().zip(counts));
         let mut basis = rule.basis(histogram, indices().map(|index| Some(hashes[index?])));
         basis.behind_values = people.into_iter().flatten().min();
-        let column = match report {
-            Report::Input(report) => Some(report.to_column(name, common)),
-            Report::Remark(remark) => {
-                common.first().map(|_| remark.to_column(name)).filter(|column| !columns.contains(column))
+        let finding = match report {
+            Report::Input(report) => {
+                bases.push(basis);
+                Some(ColumnFinding::Input(*report, ColumnSummary::Category { values: common }))
             }
-            Report::Constants => {
-                let rare: Vec<&str> =
-                    values.iter().filter(|value| !common.contains(value)).map(String::as_str).collect();
-                Some(spec::schema::expression_inputs::rare_constants_report(name, &rare))
-            }
-            Report::Unit => {
-                common.first().map(|unit| spec::schema::expression_inputs::unit_report(name, unit))
-            }
+            Report::Remark(remark) => (!common.is_empty() && !reports.contains(&remark.about(name)))
+                .then_some(ColumnFinding::Remark(*remark)),
+            Report::Constants => Some(ColumnFinding::RareConstants(
+                values.iter().filter(|value| !common.contains(value)).cloned().collect(),
+            )),
+            Report::Unit => common.into_iter().next().map(ColumnFinding::Unit),
         };
-        if let Some(column) = column {
-            columns.push(column);
-            bases.push(if let Report::Input(_) = report { basis } else { ReportBasis::default() });
-        }
+        reports.extend(finding.map(|finding| ColumnReport { column: name.clone(), finding }));
     }
 }

@@ -102,8 +102,8 @@ impl VariableMapping {
 }
 
 /// Returns whether the mapping of a variable lists a code such as `"250.10"`, whose spelling matters.
-pub(in crate::table) fn lists_spellings(keys: &crate::table::ResolvedOptions, name: &str) -> bool {
-    let added = &keys.added.keys;
+pub(in crate::table) fn lists_spellings(keys: &crate::table::TableOptions, name: &str) -> bool {
+    let added = &keys.mappings;
     let mappings = added
         .sites
         .values()

@@ -7,7 +7,7 @@ use super::{
     public_error,
 };
 use crate::table::{
-    ColumnType, ResolvedOptions, TableOptions, TableReadError, discovery::listing::TableFiles,
+    ColumnType, TableOptions, TableReadError, discovery::listing::TableFiles,
     formats::converted::is_element_of, parsing::header::TableHeader, typing::label,
 };
 use expressions::{Expression, ExpressionError, Type, Value};
@@ -136,18 +136,20 @@ impl TablePlan {
     /// Returns `None` if there is nothing to compute. `table` is the table's name in its folder.
     pub(super) fn new(
         header: &[String],
-        keys: &ResolvedOptions,
+        keys: &TableOptions,
         table: &str,
     ) -> Result<Option<Self>, TableReadError> {
-        let added = &keys.added;
-        let mut mappings = added.keys.variables.clone();
-        mappings.extend(added.keys.sites.get(table).into_iter().flat_map(|site| site.variables.clone()));
-        if mappings.is_empty() && added.run.is_none() {
+        let mut mappings = keys.mappings.variables.clone();
+        mappings.extend(keys.mappings.sites.get(table).into_iter().flat_map(|site| site.variables.clone()));
+        if mappings.is_empty() && keys.run.binding.is_none() {
             return Ok(None);
         }
         // A declared type describes a variable, not the column from which it is computed.
         let is_owners = |name: &String| {
-            added.run.as_ref().is_none_or(|run| run.owners_types.iter().any(|other| is_same(other, name)))
+            keys.run
+                .binding
+                .as_ref()
+                .is_none_or(|run| run.owners_types.iter().any(|other| is_same(other, name)))
         };
         let slot = |(index, name): (usize, &String)| Slot {
             sources: [index].into(),
@@ -158,7 +160,7 @@ impl TablePlan {
             names: header.to_vec(),
             output: (0..header.len()).collect(),
             in_place: header.len(),
-            run: added.run.clone().unwrap_or_default(),
+            run: keys.run.binding.clone().unwrap_or_default(),
             ..Self::default()
         };
         if !mappings.keys().any(|name| is_same(name, SITE)) {
@@ -417,11 +419,11 @@ fn resolve_mapping(
 
 /// Refuses an entry of `sites` that names no table, because its mappings would be ignored.
 pub(in crate::table) fn check_site_names(
-    keys: &ResolvedOptions,
+    keys: &TableOptions,
     tables: &[TableFiles],
 ) -> Result<(), TableReadError> {
     let names: Vec<&str> = tables.iter().map(|table| table.name.as_str()).collect();
-    let Some(unknown) = keys.added.keys.sites.keys().find(|site| !names.contains(&site.as_str())) else {
+    let Some(unknown) = keys.mappings.sites.keys().find(|site| !names.contains(&site.as_str())) else {
         return Ok(());
     };
     Err(TableReadError::new(
@@ -431,10 +433,10 @@ pub(in crate::table) fn check_site_names(
 }
 
 /// Returns the columns that mappings and expressions read, for formats without a header.
-pub(in crate::table) fn input_names(keys: &ResolvedOptions) -> Vec<String> {
-    let inputs = keys.added.run.iter().flat_map(|run| run.cohort.inputs());
+pub(in crate::table) fn input_names(keys: &TableOptions) -> Vec<String> {
+    let inputs = keys.run.binding.iter().flat_map(|run| run.cohort.inputs());
     let mut names: Vec<String> = inputs.map(|name| keys.local_name(&name).to_owned()).collect();
-    let added = &keys.added.keys;
+    let added = &keys.mappings;
     for (name, mapping) in added.variables.iter().chain(added.sites.values().flat_map(|site| &site.variables))
     {
         match mapping.from.as_deref().map(Expression::parse) {
@@ -447,11 +449,11 @@ pub(in crate::table) fn input_names(keys: &ResolvedOptions) -> Vec<String> {
 
 /// Returns the expression of each filter, derived variable and mapping, with the name of its result. Each comes before the
 /// variables that it reads.
-pub(in crate::table) fn definitions(keys: &ResolvedOptions) -> Vec<(Option<String>, Expression)> {
-    let run = keys.added.run.as_ref().and_then(|run| run.parse().ok()).unwrap_or_default();
+pub(in crate::table) fn definitions(keys: &TableOptions) -> Vec<(Option<String>, Expression)> {
+    let run = keys.run.binding.as_ref().and_then(|run| run.parse().ok()).unwrap_or_default();
     let mut all: Vec<_> = run.filters.into_iter().map(|filter| (None, filter)).collect();
     all.extend(run.derived.into_iter().rev().map(|(name, expression)| (Some(name), expression)));
-    let added = &keys.added.keys;
+    let added = &keys.mappings;
     for (name, mapping) in added.variables.iter().chain(added.sites.values().flat_map(|site| &site.variables))
     {
         let from = mapping.from.as_deref().unwrap_or(keys.local_name(name));

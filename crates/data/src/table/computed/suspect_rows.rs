@@ -4,7 +4,7 @@ use super::{
     inputs::TypedInput,
     plan::{Computation, Stage, TablePlan},
 };
-use crate::table::{ParsedTable, ResolvedOptions, diagnostics::placeholder_dates};
+use crate::table::{ParsedTable, TableOptions, diagnostics::placeholder_dates};
 use expressions::{Type, Value, calendar};
 use spec::schema::{ColumnRemark, normalise_name};
 
@@ -22,7 +22,7 @@ pub(super) struct SuspectRows {
 /// Checks the run's expressions. `sheet` must still have all slots and rows.
 pub(super) fn find(
     sheet: &ParsedTable,
-    keys: &ResolvedOptions,
+    keys: &TableOptions,
     plan: &TablePlan,
     excluded_by: &[u8],
 ) -> Vec<SuspectRows> {
@@ -32,7 +32,7 @@ pub(super) fn find(
         let mut inputs = steps().flat_map(|other| other.expression.columns());
         step.stage == Stage::Filter
             || analyses::study::row_filter::is_row_filter(&step.name)
-            || keys.added.nominal.may_use(&step.name)
+            || keys.run.nominal.may_use(&step.name)
             || inputs.any(|input| normalise_name(input) == normalise_name(&step.name))
     };
     for step in steps().filter(is_needed) {
@@ -40,7 +40,7 @@ pub(super) fn find(
             TypedInput::new(sheet, input.slot, keys, sheet.computed.column_type(input.slot), step, input).ok()
         });
         let Some(inputs) = inputs.collect::<Option<Vec<_>>>() else { continue };
-        let filters = keys.added.nominal.filtered.get(&normalise_name(&step.name));
+        let filters = keys.run.nominal.filtered.get(&normalise_name(&step.name));
         let passes = |row: usize, filter: &String| {
             let column = sheet.names().iter().rposition(|name| name == filter);
             column.is_none_or(|column| sheet.cell_text(column, row).is_some_and(|answer| answer == "yes"))

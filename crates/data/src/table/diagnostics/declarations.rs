@@ -3,7 +3,7 @@
 use crate::{
     DataError,
     table::{
-        ParsedTable, ResolvedOptions, TableOptions, TableReadError,
+        ParsedTable, TableOptions, TableReadError,
         loading::schema_mapping::column_values,
         parsing::{cell, packed::word_id},
         typing::{dates, units},
@@ -51,9 +51,9 @@ pub(in crate::table) fn check(
 }
 
 /// Counts the rows that contradict the declarations of a model, for the person who applies it.
-pub(in crate::table) fn warnings(sheet: &ParsedTable, keys: &ResolvedOptions) -> Vec<Note> {
+pub(in crate::table) fn warnings(sheet: &ParsedTable, keys: &TableOptions) -> Vec<Note> {
     let mut warnings = Vec::new();
-    for (name, variable) in &keys.added.declarations {
+    for (name, variable) in &keys.run.declarations {
         // A column that is missing or unreadable is an error elsewhere, unless the model does not need it.
         let Some(Ok(rows)) =
             sheet.find(keys.local_name(name)).map(|index| check(sheet, keys, index, variable))
@@ -87,13 +87,12 @@ pub(in crate::table) fn warnings(sheet: &ParsedTable, keys: &ResolvedOptions) ->
 /// # Errors
 /// Fails if the options cannot be decoded.
 pub fn with_declarations(mut keys: TableOptions, model: &str) -> Result<TableOptions, DataError> {
-    let mut added = ResolvedOptions::new(&keys).map_err(DataError::Excluded)?.added;
+    let added = &mut keys.run;
     added.keeps_codes = true;
     added.is_for_older_model = spec::schema::variables::reads_cells_by_value(model);
     for (name, variable) in DeclaredVariables::from_model(model).iter() {
         added.nominal.declared.extend((!variable.values().is_empty()).then(|| name.to_owned()));
         added.declarations.insert(name.to_owned(), variable.clone());
     }
-    added.attach_to(&mut keys);
     Ok(keys)
 }

@@ -70,7 +70,7 @@ pub fn use_hides_columns(table: &TableSource) -> bool {
         names.iter().enumerate().any(|(index, name)| !name.is_empty() && !listed.contains(&index))
     };
     let hides_in = |path: &std::path::Path, held_out: bool| -> Result<bool, DataError> {
-        let resolved = table.resolved_options()?;
+        let resolved = table.keys.clone();
         let request = ReadRequest { held_out, ..ReadRequest::tolerant(&resolved, None) };
         let mut is_hidden = false;
         for files in &locate(table, path, held_out)? {
@@ -91,7 +91,7 @@ pub fn use_hides_columns(table: &TableSource) -> bool {
     };
     let mut paths = std::iter::once((&table.path, false)).chain(table.test.iter().map(|test| (test, true)));
     // A site's own variables can replace the columns that they read.
-    let has_variables = || !table.resolved_options().is_ok_and(|keys| keys.added.keys.variables.is_empty());
+    let has_variables = || !table.keys.mappings.variables.is_empty();
     !keys.only.is_empty()
         && (has_variables() || paths.any(|(path, held_out)| hides_in(path, held_out).unwrap_or(true)))
 }
@@ -100,7 +100,7 @@ pub fn use_hides_columns(table: &TableSource) -> bool {
 fn first_lines(table: &TableSource, columns: &[Column]) -> Result<Vec<Vec<String>>, DataError> {
     // JSON records have no header, and lists have no declared length. Their columns come from the schema.
     let schema = columns.first().map(|first| TableSchema { label: first.clone(), columns: columns.to_vec() });
-    let keys = table.resolved_options()?;
+    let keys = table.keys.clone();
     let request = ReadRequest::tolerant(&keys, schema.as_ref());
     locate(table, &table.path, false)?
         .iter()

@@ -8,7 +8,7 @@ use crate::{
     },
 };
 use causes::{Code, EscapeName, Note};
-use spec::schema::{ColumnRemark, ColumnSummary, MIN_REPORTED_ROWS, ReportedColumn};
+use spec::schema::{ColumnRemark, ColumnReport, ColumnSummary, MIN_REPORTED_ROWS, ReportedColumn};
 use std::collections::BTreeSet;
 
 /// The usual codes. A column's highest and lowest values are tested for them.
@@ -108,8 +108,8 @@ pub(in crate::table) fn remark(
     column: usize,
     name: &str,
     rule: ReportRule<'_>,
-) -> Option<ReportedColumn> {
-    find(sheet, column, rule).map(|_| ColumnRemark::MissingCode.to_column(name))
+) -> Option<ColumnReport> {
+    find(sheet, column, rule).map(|_| ColumnRemark::MissingCode.about(name))
 }
 
 /// Like [`remark`], for a column of an analysis, which may hold dates.
@@ -119,7 +119,7 @@ pub(in crate::table) fn analysis_remark(
     index: usize,
     column: &ReportedColumn,
     rule: ReportRule<'_>,
-) -> Option<ReportedColumn> {
+) -> Option<ColumnReport> {
     match &column.told {
         ColumnSummary::Number { .. } if sheet.column(index).used_words().any(|(_, word)| is_date(word)) => {
             date_remark(sheet, keys, index, &column.name, rule)
@@ -137,12 +137,12 @@ fn date_remark(
     column: usize,
     name: &str,
     rule: ReportRule<'_>,
-) -> Option<ReportedColumn> {
+) -> Option<ColumnReport> {
     let meaning = crate::table::typing::dates::parse_column(sheet, column, keys).ok()?;
     let days = || sheet.column(column).cells.iter().map(|cell| meaning.value(cell));
     let placeholders = super::placeholder_dates::find(&mut days());
     let rows = days().map(|day| placeholders.contains(&day).then_some(0));
-    rule.count_values(rows, 1)[0].map(|_| ColumnRemark::PlaceholderDate.to_column(name))
+    rule.count_values(rows, 1)[0].map(|_| ColumnRemark::PlaceholderDate.about(name))
 }
 
 /// Returns the warning for the data owner.
@@ -163,9 +163,7 @@ pub(in crate::table) fn is_filtered_out(
     column: usize,
     name: &str,
 ) -> bool {
-    let filters = crate::table::ResolvedOptions::new(keys)
-        .ok()
-        .and_then(|mut keys| keys.added.nominal.filtered.remove(&spec::schema::normalise_name(name)));
+    let filters = keys.run.nominal.filtered.get(&spec::schema::normalise_name(name)).cloned();
     let Some((filters, code)) = filters.and_then(|filters| Some((filters, candidate(sheet, column)?))) else {
         return false;
     };

@@ -291,7 +291,6 @@ pub fn with_declared_types(source: &DataSource, declared: &DeclaredVariables) ->
     let mut source = source.clone();
     let DataSource::Table(table) = &mut source else { return source };
     // Reading the table reports options that cannot be decoded.
-    let Ok(mut added) = table.resolved_options().map(|options| options.added) else { return source };
     let configured: Vec<String> = table.keys.types.keys().cloned().collect();
     for (name, variable) in declared.iter() {
         let kind = match variable.kind() {
@@ -301,11 +300,10 @@ pub fn with_declared_types(source: &DataSource, declared: &DeclaredVariables) ->
         };
         let local = table.keys.local_name(name).to_owned();
         if !configured.iter().any(|other| normalise_name(other) == normalise_name(&local)) {
-            added.declared_types.push(local.clone());
+            table.keys.run.declared_types.push(local.clone());
             table.keys.types.insert(local, kind);
         }
     }
-    added.attach_to(&mut table.keys);
     let keys = &mut table.keys;
     let target = declared.target().map(|name| keys.local_name(name).to_owned());
     // The owner's `classes` belong to the column that the owner expects to be the label.

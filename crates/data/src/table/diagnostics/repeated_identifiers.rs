@@ -6,7 +6,7 @@
 use crate::{
     DataError, DataSource,
     table::{
-        ParsedTable, ResolvedOptions, SourceTables, TableOptions,
+        ParsedTable, SourceTables, TableOptions,
         loading::people,
         parsing::{cell, packed::word_id},
         typing::identifiers,
@@ -207,8 +207,7 @@ pub fn split_people_warning(source: &DataSource) -> Option<Note> {
 /// Returns whether the owner has let runs use a column. A run's own declaration of its type does not count.
 fn is_allowed(sheet: &ParsedTable, index: usize, keys: &TableOptions) -> bool {
     let is_it = |name: &String| sheet.find(name) == Some(index);
-    let is_from_run =
-        || ResolvedOptions::new(keys).is_ok_and(|keys| keys.added.declared_types.iter().any(is_it));
+    let is_from_run = || keys.run.declared_types.iter().any(is_it);
     keys.label.iter().chain(&keys.only).chain(&keys.key).any(is_it)
         || keys.types.keys().any(is_it) && !is_from_run() && !keys.is_person(&sheet.names()[index])
         || sheet.computed.is_site(index)

@@ -68,8 +68,7 @@ pub(in crate::table) fn locate(
         return Err(DataError::missing(path, format!("a table (.{})", endings.join(", ."))));
     }
     if !held_out {
-        crate::table::computed::check_site_names(&source.resolved_options()?, &tables)
-            .map_err(DataError::table(path))?;
+        crate::table::computed::check_site_names(&source.keys, &tables).map_err(DataError::table(path))?;
     }
     Ok(tables)
 }

@@ -6,7 +6,7 @@
 use crate::{
     gzip::LimitedGzipReader,
     table::{
-        ResolvedOptions,
+        TableOptions,
         formats::{
             content::TableFormat,
             decoding::{GZIP, decode},
@@ -148,7 +148,7 @@ impl FileHead {
         };
         let rewritten = || {
             let dialect =
-                TextDialect::detect(&text, None, ReadRequest::strict(&ResolvedOptions::default(), None))?;
+                TextDialect::detect(&text, None, ReadRequest::strict(&TableOptions::default(), None))?;
             let rewritten =
                 io::read_to_string(RewrittenText { source: &text.as_str(), dialect }.open().ok()?).ok()?;
             Some(splits(&rewritten, dialect.separator))

@@ -4,7 +4,7 @@ use super::{archive, converted::ConvertedTable, decoding, json, numpy, parquet, 
 use crate::{
     database::snapshot_head,
     foreign_formats::ForeignFormat,
-    table::{ResolvedOptions, TableOptions, TableReadError, request::ReadRequest},
+    table::{TableOptions, TableReadError, request::ReadRequest},
 };
 use std::path::Path;
 
@@ -46,7 +46,6 @@ impl TableFormat {
 /// bytes. Both splits of a `.npz` file count.
 pub(crate) fn measure_converted(path: &Path, keys: &TableOptions) -> Option<(u64, u64)> {
     // Reading the table reports damaged options, as it does a damaged file.
-    let Ok(keys) = &ResolvedOptions::new(keys) else { return None };
     let measure = |held_out: bool| {
         let request = ReadRequest { held_out, ..ReadRequest::strict(keys, None) };
         let text = match TableContent::read(decoding::read_whole(path).ok()?, request).ok()? {

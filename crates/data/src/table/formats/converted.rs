@@ -207,7 +207,7 @@ impl ColumnPlan {
     ) -> Result<ConvertedTable, TableReadError> {
         let write = |mut lines: SheetTextWriter| {
             lines.set_header(&self.names);
-            let keeps_blank_rows = request.keys.added.keeps_blank_rows;
+            let keeps_blank_rows = request.keys.run.keeps_blank_rows;
             let mut writer = RowWriter { plan: self, lines, limit, keeps_blank_rows };
             write_rows(&mut writer)?;
             Ok(writer.lines)

@@ -9,7 +9,7 @@ use crate::{
     database::snapshot_head,
     foreign_formats::ForeignFormat,
     gzip::LimitedGzipReader,
-    table::{ResolvedOptions, TableReadError, parsing::chunks},
+    table::{TableOptions, TableReadError, parsing::chunks},
 };
 use encoding_rs::{Encoding, KOI8_R, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1251, WINDOWS_1252};
 use std::{
@@ -98,7 +98,7 @@ pub(in crate::table) struct TextFile<'a> {
 
 impl<'a> TextFile<'a> {
     /// Inspects the start of a file. Returns `None` if the file cannot be streamed and must be read whole.
-    pub(in crate::table) fn find(path: &'a Path, keys: &ResolvedOptions) -> io::Result<Option<Self>> {
+    pub(in crate::table) fn find(path: &'a Path, keys: &TableOptions) -> io::Result<Option<Self>> {
         if keys.encoding.is_some() || DatabaseSource::new(path, keys).is_some() {
             return Ok(None);
         }

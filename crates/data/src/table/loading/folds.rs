@@ -8,7 +8,7 @@ use crate::{
     DataError, DataSource, Dataset,
     disclosure::hash_bytes,
     table::{
-        ParsedTable, ResolvedOptions, RowSelection, SourceTables, TableOptions, TableReadError,
+        ParsedTable, RowSelection, SourceTables, TableOptions, TableReadError,
         parsing::{cell, packed::word_id, rows::plain_number},
         typing::{identifiers::is_row_name, label},
     },
@@ -180,9 +180,7 @@ fn divide(positions: &[u64]) -> Vec<u8> {
 /// # Errors
 /// Fails if the options cannot be decoded.
 pub fn with_content_split(mut keys: TableOptions, split: ContentSplit) -> Result<TableOptions, DataError> {
-    let mut added = ResolvedOptions::new(&keys).map_err(DataError::Excluded)?.added;
-    added.split = Some(split);
-    added.attach_to(&mut keys);
+    keys.run.split = Some(split);
     Ok(keys)
 }
 

@@ -159,8 +159,8 @@ impl<'a> SourceTables<'a> {
         schema: Option<&Schema>,
         held_out: bool,
     ) -> Result<Self, DataError> {
-        let mut keys = source.resolved_options()?;
-        let holds_out_test = keys.added.split.take_if(|_| source.test.is_some()).is_some();
+        let mut keys = source.keys.clone();
+        let holds_out_test = keys.run.split.take_if(|_| source.test.is_some()).is_some();
         let request =
             ReadRequest { held_out, ..ReadRequest::strict(&keys, schema.map(table_schema).transpose()?) };
         let tables = locate(source, path, held_out)?.into_iter();

@@ -36,7 +36,7 @@ impl TableOptions {
     }
 
     pub(in crate::table) fn splits_by_content(&self) -> bool {
-        crate::table::ResolvedOptions::new(self).is_ok_and(|keys| keys.added.split.is_some())
+        self.run.split.is_some()
     }
 
     /// Hashes a person's identifier, or returns `None` if it is missing.

@@ -9,7 +9,7 @@ use crate::{
     augment::Augmentation,
     dataset::{Dataset, DatasetParts, InputStore, Normalisation},
     table::{
-        ParsedTable, ResolvedOptions, TableColumns, TableOptions,
+        ParsedTable, TableColumns, TableOptions,
         diagnostics::{prediction_inputs, schema_fit::check_magnitudes, summary::LoadReport},
         discovery::partitioned,
         parsing::{cell::escape_formula, layout},
@@ -123,7 +123,7 @@ impl RawTable {
         let cells = map_to_schema(sheet, schema, keys, false).map_err(DataError::table(path))?.counts;
         // Without a number of rows, unknown categories are only counted. The check below judges them.
         let counts = LoadReport { cells, ..LoadReport::default() }.cell_notes();
-        let declarations = ResolvedOptions::new(keys).map_err(DataError::table(path))?.added.declarations;
+        let declarations = &keys.run.declarations;
         let place = crate::table::stem(path);
         let misfits = prediction_inputs::check(sheet, schema, &declarations, &inputs.values, &place);
         Ok([counts, sheet.notes.clone(), misfits].concat())
@@ -147,10 +147,10 @@ impl RawTable {
         keys: &TableOptions,
         schema: &TableSchema,
     ) -> Result<Self, DataError> {
-        let mut resolved = ResolvedOptions::new(keys).map_err(DataError::table(path))?;
+        let mut resolved = keys.clone();
         // A table that is divided must have the rows that the fit has read.
-        let is_new = resolved.added.split.is_none();
-        resolved.added.keeps_blank_rows = is_new;
+        let is_new = resolved.run.split.is_none();
+        resolved.run.keeps_blank_rows = is_new;
         let request = ReadRequest { held_out: is_new, ..ReadRequest::strict(&resolved, Some(schema)) };
         let mut sheet = if let Some(bytes) = contents {
             ParsedTable::from_bytes(bytes, request).map_err(DataError::table(path))?

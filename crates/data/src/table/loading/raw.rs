@@ -6,7 +6,7 @@
 use crate::{
     DataError, Split,
     table::{
-        ResolvedOptions, TableReadError, TableSource,
+        TableOptions, TableReadError, TableSource,
         discovery::listing::{TableFiles, locate},
         formats::decoding,
         parsing::{cell, records::RecordTable},
@@ -71,7 +71,7 @@ pub fn read_tables(source: &TableSource, split: Split) -> Result<Vec<RawTable>, 
     let path = if split == Split::Test { source.test.as_ref() } else { Some(&source.path) };
     let Some(path) = path else { return Ok(Vec::new()) };
     let held_out = split == Split::Test;
-    let keys = source.resolved_options()?;
+    let keys = source.keys.clone();
     locate(source, path, held_out)?
         .into_iter()
         .map(|found| read_table(found, &keys, held_out).map(|(table, _)| table))
@@ -81,7 +81,7 @@ pub fn read_tables(source: &TableSource, split: Split) -> Result<Vec<RawTable>, 
 /// Returns a table, and the number of cells that each row had before it was padded.
 pub(in crate::table) fn read_table(
     found: TableFiles,
-    keys: &ResolvedOptions,
+    keys: &TableOptions,
     held_out: bool,
 ) -> Result<(RawTable, Vec<usize>), DataError> {
     let request = ReadRequest { held_out, is_prose: true, ..ReadRequest::tolerant(keys, None) };

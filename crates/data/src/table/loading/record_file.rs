@@ -6,7 +6,7 @@ use super::raw::{RawTable, read_table};
 use crate::{
     DataError, DatabaseSource,
     table::{
-        ResolvedOptions, TableFormat, TableOptions, TableSource,
+        TableFormat, TableOptions, TableSource,
         discovery::{listing::TableFiles, record_listing::list_splits},
         formats::{json_stream::JsonStream, parquet::NestedParquet},
         parsing::header::TableHeader,
@@ -100,7 +100,7 @@ impl RecordFile {
     /// Fails if there is no table, or a header cannot be read.
     pub fn open_all(source: &TableSource, private: bool) -> Result<Vec<Self>, DataError> {
         let [train, test] = list_splits(source)?;
-        let keys = source.resolved_options()?;
+        let keys = source.keys.clone();
         let mut files = Vec::new();
         for (tables, is_held_out) in [(train, false), (test, true)] {
             for table in tables {
@@ -112,7 +112,7 @@ impl RecordFile {
 
     fn open(
         mut table: TableFiles,
-        keys: &ResolvedOptions,
+        keys: &TableOptions,
         is_held_out: bool,
         private: bool,
     ) -> Result<Vec<Self>, DataError> {
@@ -128,9 +128,9 @@ impl RecordFile {
             class_names: Vec::new(),
             reader,
         };
-        let added = &keys.added;
-        let has_mappings =
-            !added.keys.variables.is_empty() || !added.keys.sites.is_empty() || added.run.is_some();
+        let has_mappings = !keys.mappings.variables.is_empty()
+            || !keys.mappings.sites.is_empty()
+            || keys.run.binding.is_some();
         let is_query = DatabaseSource::new(&table.path, keys).is_some();
         if let Some(file) = table.single_file().filter(|_| !is_query)
             && let Some(json) = JsonStream::open(file, keys, private, &mut notes)?

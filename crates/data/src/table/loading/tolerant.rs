@@ -18,7 +18,7 @@ use crate::{
     notes::about_site,
     people::distinct,
     table::{
-        ResolvedOptions, TableOptions, TableReadError, TableSource, access,
+        TableOptions, TableReadError, TableSource, access,
         diagnostics::{schema_fit::InputMeans, summary::count_rows},
         discovery::{
             listing::{TableFiles, locate},
@@ -59,7 +59,7 @@ pub(crate) fn load(source: &TableSource, schema: &Schema, split: Split) -> Resul
         unidentified: Vec::new(),
         tally: RowTally::default(),
     };
-    let keys = source.resolved_options()?;
+    let keys = source.keys.clone();
     let request =
         ReadRequest { held_out: held_out.is_some(), ..ReadRequest::tolerant(&keys, Some(table_schema)) };
     let label = source.keys.label.as_ref().unwrap_or(&table_schema.label.name);
@@ -215,7 +215,7 @@ pub(crate) fn positional_schema(
     let TableSource { path, keys, .. } = source;
     let table = RecordTable::open(
         &TableFiles::from_file(String::new(), path.clone()),
-        ReadRequest::tolerant(&source.resolved_options()?, None),
+        ReadRequest::tolerant(&source.keys, None),
     )?;
     let is_input = |name: &&String| ![&keys.label, &keys.key].contains(&&Some((*name).clone()));
     let names: Vec<&String> = table.names.iter().filter(is_input).collect();
@@ -237,7 +237,7 @@ pub(crate) fn file_labels(
     file: &str,
     labels: &[&str],
 ) -> Result<Vec<(String, String)>, TableReadError> {
-    let keys = ResolvedOptions::new(&TableOptions { header: Some(true), ..TableOptions::default() })?;
+    let keys = TableOptions { header: Some(true), ..TableOptions::default() };
     let table = RecordTable::parse(bytes, ReadRequest::tolerant(&keys, None))?;
     let header = TableHeader(&table.names);
     let (Some(file), Some(label)) = (header.find(file), labels.iter().find_map(|name| header.find(name)))

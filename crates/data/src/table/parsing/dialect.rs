@@ -234,11 +234,10 @@ impl<R: BufRead> Read for RewritingReader<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::table::ResolvedOptions;
+    use crate::table::TableOptions;
 
     fn rewritten(text: &str) -> Option<String> {
-        let dialect =
-            TextDialect::detect(text, None, ReadRequest::strict(&ResolvedOptions::default(), None))?;
+        let dialect = TextDialect::detect(text, None, ReadRequest::strict(&TableOptions::default(), None))?;
         Some(io::read_to_string(RewrittenText { source: &text, dialect }.open().unwrap()).unwrap())
     }
 

@@ -7,7 +7,7 @@ use super::{
     layout::TableLayout,
     rows::{RawColumn, plain_number},
 };
-use crate::table::{ColumnType, ResolvedOptions, computed, typing::identifiers};
+use crate::table::{ColumnType, TableOptions, computed, typing::identifiers};
 use causes::{Code, Note};
 use serde::{Deserialize, Serialize};
 use spec::{
@@ -110,13 +110,13 @@ impl NominalColumns {
 }
 
 /// Returns whether the run or the site's own keys may read the column with this name in the file.
-pub(super) fn is_read(keys: &ResolvedOptions, name: &str) -> bool {
+pub(super) fn is_read(keys: &TableOptions, name: &str) -> bool {
     let is_same = |other: &str| normalise_name(other) == normalise_name(name);
     let mut own = keys.key.as_deref().into_iter().chain(keys.label.as_deref()).chain(keys.person_column());
     if own.any(is_same) || computed::input_names(keys).iter().any(|input| is_same(input)) {
         return true;
     }
-    match &keys.added.nominal.used {
+    match &keys.run.nominal.used {
         Some(used) => used.iter().any(|other| is_same(other) || is_same(keys.local_name(other))),
         None => !keys.leaves_out(name),
     }
@@ -141,7 +141,7 @@ pub(in crate::table) fn is_respelled(word: &str) -> bool {
 /// Returns how much each column keeps, as far as the options, the schema and the header decide that.
 pub(super) fn from_header(
     layout: &TableLayout,
-    keys: &ResolvedOptions,
+    keys: &TableOptions,
     schema: Option<&TableSchema>,
 ) -> Vec<Exactness> {
     let mut wanted = BTreeMap::new();
@@ -151,13 +151,13 @@ pub(super) fn from_header(
     };
     for (name, kind) in &keys.types {
         match kind {
-            ColumnType::Category | ColumnType::Text if keys.added.keeps_codes => want(name, Exactness::Code),
+            ColumnType::Category | ColumnType::Text if keys.run.keeps_codes => want(name, Exactness::Code),
             ColumnType::Person => want(name, Exactness::Person),
             _ => {}
         }
     }
     keys.key.iter().for_each(|name| want(name, Exactness::Digits));
-    let NominalColumns { declared, others, .. } = &keys.added.nominal;
+    let NominalColumns { declared, others, .. } = &keys.run.nominal;
     for name in declared {
         want(keys.local_name(name), Exactness::Code);
     }
@@ -208,7 +208,7 @@ impl TableLayout {
 }
 
 /// Warns about `NA` among two-letter codes that are stored as text, where a missing value would be a null.
-pub(super) fn marker_warnings(sheet: &crate::table::ParsedTable, keys: &ResolvedOptions) -> Vec<Note> {
+pub(super) fn marker_warnings(sheet: &crate::table::ParsedTable, keys: &TableOptions) -> Vec<Note> {
     let is_affected = |(index, name): &(usize, &String)| {
         let words = || sheet.column(*index).used_words().map(|(_, word)| word);
         sheet.layout.is_text(name)

@@ -4,7 +4,7 @@
 //! other separator.
 
 use super::{cell, chunks::RecordReader};
-use crate::table::{ResolvedOptions, TableOptions, TableReadError, typing::units::is_plain_unit};
+use crate::table::{TableOptions, TableReadError, typing::units::is_plain_unit};
 use spec::schema::COLUMNS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -153,7 +153,7 @@ pub(in crate::table) fn find(
     text: &str,
     separator: Option<u8>,
     origin: TextOrigin,
-    keys: &ResolvedOptions,
+    keys: &TableOptions,
 ) -> Result<TableLayout, TableReadError> {
     let head = head(text);
     let escaped = head.replace("\"\"", ESCAPED_QUOTE);
@@ -219,7 +219,7 @@ pub(in crate::table) fn find(
         shared: Vec::new(),
         is_for_older_model: false,
         keeps_blank_rows: false,
-        keeps_sparse_rows: keys.added.nominal.is_analysis,
+        keeps_sparse_rows: keys.run.nominal.is_analysis,
         separator: best.separator,
         above,
         header,
@@ -280,15 +280,15 @@ fn discount_punctuation(candidates: &mut [SeparatorCandidate], head: &str) {
 }
 
 /// Returns whether an analysis reads a table as one column, which the first candidate gives.
-fn is_single_column(candidates: &[SeparatorCandidate], origin: TextOrigin, keys: &ResolvedOptions) -> bool {
+fn is_single_column(candidates: &[SeparatorCandidate], origin: TextOrigin, keys: &TableOptions) -> bool {
     let [first, others @ ..] = candidates else { return false };
-    let is_named = || first.rows.first().is_some_and(|header| keys.added.nominal.names(&header[0]));
+    let is_named = || first.rows.first().is_some_and(|header| keys.run.nominal.names(&header[0]));
     // R writes a column with row names as two words in each line. Other spaces are part of the values.
     let has_row_names = |other: &SeparatorCandidate| {
         let names: BTreeSet<&String> = other.rows.iter().map(|row| &row[0]).collect();
         names.len() == other.rows.len() && other.rows[1..].iter().all(|row| row.len() == 2)
     };
-    keys.added.nominal.is_analysis
+    keys.run.nominal.is_analysis
         && first.width == 1
         && (first.badness == 0.0 || origin == TextOrigin::Records)
         && others
@@ -410,12 +410,12 @@ impl SampleRows<'_> {
 
     /// Returns whether the first row is a header, and the column names. Without a header, the names are the
     /// column indices.
-    fn header(&self, keys: &ResolvedOptions) -> Result<(bool, Vec<String>), TableReadError> {
+    fn header(&self, keys: &TableOptions) -> Result<(bool, Vec<String>), TableReadError> {
         let (first, specified) = (self.first()?, keys.header);
         let header = match specified {
             Some(specified) => specified,
             None => match self.is_header(&first) {
-                Err(_) if keys.added.nominal.is_analysis && self.names_two_years(&first) => true,
+                Err(_) if keys.run.nominal.is_analysis && self.names_two_years(&first) => true,
                 guess => guess?,
             },
         };

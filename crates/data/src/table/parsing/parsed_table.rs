@@ -13,7 +13,7 @@ use super::{
 use crate::{
     DataError,
     table::{
-        ResolvedOptions, TableOptions, TableReadError,
+        TableOptions, TableReadError,
         computed::{self, ComputedColumns},
         discovery::{listing::TableFiles, partitioned::TablePart},
         formats::{
@@ -84,7 +84,6 @@ impl ParsedTable {
     /// # Errors
     /// If the file is not a table, or is ambiguous. The error names the key that would resolve an ambiguity.
     pub fn read(bytes: Vec<u8>, keys: &TableOptions) -> Result<Self, TableReadError> {
-        let keys = &ResolvedOptions::new(keys)?;
         let mut sheet = Self::from_bytes(bytes, ReadRequest::strict(keys, None))?;
         computed::apply(&mut sheet, keys, "")?;
         Ok(sheet)
@@ -191,12 +190,12 @@ impl ParsedTable {
             return Err(TableReadError::new("damaged", "is empty"));
         }
         let mut layout = layout::find(head, separator, origin, keys)?;
-        layout.keeps_blank_rows = keys.added.keeps_blank_rows;
+        layout.keeps_blank_rows = keys.run.keeps_blank_rows;
         layout.texts = texts.iter().filter_map(|column| layout.names.get(*column).cloned()).collect();
         layout.local_strata =
-            keys.added.nominal.local_strata.iter().map(|name| keys.local_name(name).to_owned()).collect();
-        layout.shared.clone_from(&keys.added.nominal.shared);
-        layout.is_for_older_model = keys.added.is_for_older_model;
+            keys.run.nominal.local_strata.iter().map(|name| keys.local_name(name).to_owned()).collect();
+        layout.shared.clone_from(&keys.run.nominal.shared);
+        layout.is_for_older_model = keys.run.is_for_older_model;
         layout.exactness = exact_text::from_header(&layout, keys, schema);
         let mut decimal = match configured {
             // Workbook numbers were converted to text with a decimal point.
@@ -220,7 +219,7 @@ impl ParsedTable {
         let mut has_lost_codes = false;
         for (column, exactness) in rows.columns.iter().zip(&mut layout.exactness) {
             if *exactness < Exactness::Spelling
-                && keys.added.keeps_codes
+                && keys.run.keeps_codes
                 && !layout.is_for_older_model
                 && column.has_lost_codes()
             {
@@ -397,7 +396,7 @@ fn first_chunk(text: &dyn TextSource) -> Result<TextChunk, TableReadError> {
 fn detect_decimal_mark(
     evidence: &DecimalMarkEvidence,
     layout: &TableLayout,
-    keys: &ResolvedOptions,
+    keys: &TableOptions,
 ) -> Result<u8, TableReadError> {
     decimal_mark_of(evidence, layout, &|_| true).or_else(|_| {
         decimal_mark_of(evidence, layout, &|column| exact_text::is_read(keys, &layout.names[column]))

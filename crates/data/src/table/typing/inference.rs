@@ -15,11 +15,13 @@ use crate::{
 };
 use causes::{Code, EscapeName, Note};
 use rayon::prelude::*;
-use spec::schema::{
-    ColumnRemark, ColumnSummary, MIN_REPORTED_ROWS, Moments, ReportedColumn, TableDescription,
-    normalise_name, normalise_value,
+use spec::{
+    ColumnRequest, ColumnRole, PredictionTarget,
+    schema::{
+        ColumnRemark, ColumnReport, ColumnSummary, MIN_REPORTED_ROWS, Moments, ReportedColumn,
+        TableDescription, normalise_name, normalise_value,
+    },
 };
-use spec::{ColumnRequest, ColumnRole, PredictionTarget};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of distinct values with a leading zero from which a column may hold amounts instead of codes.
@@ -295,6 +297,7 @@ impl TypedTable<'_> {
             label: self.describe_column(&self.label, true),
             columns: self.columns.par_iter().map(|column| self.describe_column(column, false)).collect(),
             is_ordered: false,
+            reports: Vec::new(),
         }
     }
 
@@ -327,33 +330,33 @@ impl TypedTable<'_> {
         ReportedColumn { name: column.name.clone(), told: summary }
     }
 
-    /// Describes a table for other machines. Also returns the basis of each input column, and then of the label.
+    /// Describes a table for other machines. Also returns the basis of each input column, of the label, and of each report that has values.
     pub(in crate::table) fn disclose(
         &self,
         site: &str,
         keys: &TableOptions,
         rule: ReportRule<'_>,
     ) -> (TableDescription, Vec<ReportBasis>) {
-        let (mut columns, mut bases): (Vec<_>, Vec<_>) =
+        let (columns, mut bases): (Vec<_>, Vec<_>) =
             self.columns.par_iter().map(|column| self.disclose_column(column, rule)).unzip();
         let (label, basis) = self.disclose_column(&self.label, rule);
         let merged = self.columns.iter().chain([&self.label]).filter(|column| {
             matches!(column.kind, InferredType::Category { .. })
                 && MergedSpellings::find(self.sheet, column.at, keys).is_reportable(rule)
         });
-        columns.extend(merged.map(|column| ColumnRemark::MergedSpellings.to_column(&column.name)));
+        let mut reports: Vec<_> =
+            merged.map(|column| ColumnRemark::MergedSpellings.about(&column.name)).collect();
         let numeric: Vec<_> = self.numeric_columns().collect();
-        columns.par_extend(
+        reports.par_extend(
             numeric
                 .par_iter()
                 .filter_map(|column| missing_codes::remark(self.sheet, column.at, &column.name, rule)),
         );
-        columns.extend(self.similar.iter().map(|name| ColumnRemark::SimilarName.to_column(name)));
-        columns.extend(self.unusable.iter().filter_map(|at| free_text_remark(self.sheet, keys, *at, rule)));
-        bases.resize_with(columns.len(), ReportBasis::default);
-        crate::table::computed::disclose_inputs(self.sheet, rule, &mut columns, &mut bases);
+        reports.extend(self.similar.iter().map(|name| ColumnRemark::SimilarName.about(name)));
+        reports.extend(self.unusable.iter().filter_map(|at| free_text_remark(self.sheet, keys, *at, rule)));
         bases.push(basis);
-        (TableDescription { site: site.to_owned(), label, columns, is_ordered: false }, bases)
+        crate::table::computed::disclose_inputs(self.sheet, rule, &mut reports, &mut bases);
+        (TableDescription { site: site.to_owned(), label, columns, is_ordered: false, reports }, bases)
     }
 
     fn disclose_column(&self, column: &TypedColumn, rule: ReportRule<'_>) -> (ReportedColumn, ReportBasis) {
@@ -415,7 +418,7 @@ pub(in crate::table) fn free_text_remark(
     keys: &TableOptions,
     at: usize,
     rule: ReportRule<'_>,
-) -> Option<ReportedColumn> {
+) -> Option<ColumnReport> {
     let (name, raw) = (&sheet.names()[at], sheet.column(at));
     if name.is_empty() || keys.is_person(name) || keys.types.keys().any(|typed| sheet.find(typed) == Some(at))
     {
@@ -426,7 +429,7 @@ pub(in crate::table) fn free_text_remark(
     let missing: BTreeSet<usize> = missing.map(|(word, _)| word).chain([0]).collect();
     let with_text = raw.cells.iter().map(|cell| (!missing.contains(&word_id(cell)?)).then_some(0));
     rule.count_values(with_text, 1)[0]
-        .map(|_| ColumnRemark::FreeText.to_column(&sheet.header().schema_name(at, keys)))
+        .map(|_| ColumnRemark::FreeText.about(&sheet.header().schema_name(at, keys)))
 }
 
 /// Infers the type of one column for an analysis, and describes it for other machines. Returns `None` for an unusable
