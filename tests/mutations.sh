@@ -213,8 +213,6 @@ mutant "leak: step counts in progress reports" $jobs/mod.rs 's/hides_site_metric
 # The result of peers, on a simulated network.
 lifecycle() { processes network "peers::lifecycle::$1"; }
 peer=peer/src
-mutant "peers: steps are scaled by examples" $peer/trainer_states.rs \
-    's/scales_steps: self.older_members\(\).next\(\).is_some\(\)/scales_steps: true/' 'far from the answer' lifecycle successive
 mutant "peers: updates are not compared" $peer/step/mod.rs 's/let is_compared = /let is_compared = false \&\& /' \
     'Corrupt .* far from the answer' lifecycle a_corrupt_site
 mutant "peers: a finished run writes its model again" $peer/final_model/mod.rs \

@@ -42,14 +42,14 @@ pub use aggregation::{
     validation::{validate_local_upload, validate_upload},
 };
 pub use config::check_provider;
-pub use config::{AddedKeys, Config, DashboardConfig, DashboardConfigError, Settings, TlsConfig};
+pub use config::{Config, DashboardConfig, DashboardConfigError, TlsConfig, store::StoreSettings};
 pub use identity::Listen;
 pub use relay::Upstream;
 pub use run::joining::schema_negotiation::{adopt_schema, merge_descriptions};
 pub use serve::invitations::create_tokens_offline;
 pub use serve::{ServeError, bind_page, run_coordinator, run_relay};
 pub use store::StoreError;
-pub use store::analysis::complete_report_with_notes;
+pub use store::analysis::complete_report;
 pub use system::disk::check_writable;
 pub use system::{
     disk::is_full as is_disk_full,

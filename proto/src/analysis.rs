@@ -7,19 +7,12 @@ use algorithms::{MODEL, Vector, Vectors};
 use analyses::Question;
 use std::sync::Arc;
 
-/// Worker capability required by analyses.
-pub const CAPABILITY: &str = "analyses";
-/// Capability of a worker that answers screening questions.
-pub const SCREENING: &str = "analysis-screening";
-/// Name of an empty vector in each question of an exact analysis. It shows that the coordinator can read counts of people.
-/// Unlike a capability of the session, it passes through every relay.
+/// Name of an empty vector in each question of an exact analysis. Markers share its file.
 pub const COUNTS_PEOPLE: &str = "counts-people";
-/// Capability of a worker that supports named analyses, expressions, declared variables and size rounds.
-pub const STUDIES: &str = "studies";
-/// Capability of a worker whose size limits apply to the pooled counts of a masked analysis.
-pub const POOLED_LIMITS: &str = "pooled-limits";
 /// Name of an empty vector that asks for a site's counts instead of an answer to the question.
 pub const SIZE_REQUEST: &str = "size-request";
+/// Name of an empty vector that adds the differences from earlier runs to the counts of a size round.
+pub const DIFFERENCE_REQUEST: &str = "difference-request";
 /// Name of the vector with the sums of those counts, as packed 64-bit integers.
 pub const POOLED_COUNTS: &str = "pooled-counts";
 /// The `algorithm` in the summary of an analysis. Its `model` is the kind of analysis.
@@ -62,7 +55,7 @@ pub fn unpack(vector: &[f32]) -> Result<&[u8], MalformedVector> {
 /// Returns whether the sites receive the stored vector with this name, in addition to a question's body.
 pub fn accompanies_question(name: &str) -> bool {
     name.starts_with(BLOCK_PREFIX)
-        || [COUNTS_PEOPLE, SIZE_REQUEST, crate::DIFFERENCE_REQUEST, POOLED_COUNTS].contains(&name)
+        || [COUNTS_PEOPLE, SIZE_REQUEST, DIFFERENCE_REQUEST, POOLED_COUNTS].contains(&name)
 }
 
 /// Returns the vectors of a question. The names of its blocks sort in their order.

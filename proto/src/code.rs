@@ -1,18 +1,9 @@
-//! Capabilities and limits of code delivery.
+//! Limits of code delivery.
 
-/// Capability of a worker whose owner accepts delivered code.
-pub const CAPABILITY: &str = "code";
-/// Capability that a relay adds to those of its workers if it forwards code.
-pub const RELAYED: &str = "relayed-code";
 /// The topic of a site check's finding that holds a traceback, whose line breaks are kept.
 pub const TRACEBACK: &str = "traceback";
 /// The largest log that a site can release, in bytes.
 pub const LOG_BYTES: usize = 64 * 1024;
-
-/// Returns the capability of a worker whose owner lets delivered code read this data.
-pub fn data_capability(name: &str) -> String {
-    format!("code-data:{name}")
-}
 
 /// Escapes the characters that control a terminal, but keeps line breaks. Escaping the result again does not change it.
 pub fn printable_lines(text: &str) -> String {

@@ -1,13 +1,8 @@
 //! Compares the headers of `kind = "csv"` data sets, whose columns a run without a schema reads by position.
 //!
-//! A worker announces the digest of each header among its capabilities, which relays of all releases forward.
+//! A worker announces the digest of each header in its first message.
 
 use spec::{ModelSpec, RunSpec};
-
-/// Returns the start of the capability that ends with the digest of a data set's header.
-pub fn capability_prefix(dataset: &str) -> String {
-    format!("csv-header:{dataset}:")
-}
 
 /// Returns whether a run with a model reads the columns of such a data set by position.
 pub fn reads_by_position(spec: &RunSpec) -> bool {

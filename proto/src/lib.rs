@@ -13,7 +13,6 @@ pub mod catalogue;
 pub mod cause;
 pub mod chunk;
 pub mod code;
-pub mod confirmation;
 pub mod csv_header;
 pub mod digest;
 pub mod download;
@@ -37,6 +36,7 @@ pub mod score_sums;
 pub mod secure;
 pub mod signature;
 pub mod site_check;
+pub mod version;
 
 /// Generated code of package `starling.v1`.
 #[allow(missing_docs, clippy::pedantic, clippy::large_enum_variant, clippy::too_many_lines, unreachable_pub)]
@@ -66,138 +66,17 @@ pub fn rpc_paths() -> Vec<String> {
     paths
 }
 
-/// The protocol version that this build implements.
-pub const PROTOCOL_VERSION: u32 = 1;
-/// The oldest protocol version that this build supports.
-pub const PROTOCOL_OLDEST: u32 = 1;
-/// Worker capability required by runs with compressed updates.
-pub const COMPRESSION: &str = "compression";
-/// Worker capability required by runs in which parts of the model are personalised and stay on the worker.
-pub const PERSONAL_PARTS: &str = "personal-parts";
-/// Capability of a worker that can supply the initial weights of its model.
-pub const FIRST_WEIGHTS: &str = "first-weights";
-/// Worker capability required by runs with a data schema.
-pub const SCHEMA: &str = "schema";
-/// Worker capability required by runs with a custom algorithm.
-pub const OWN_RULES: &str = "own-rules";
-/// Capability that a relay adds to its workers' lists, so that the coordinator knows they are behind a relay.
-pub const RELAYED: &str = "relayed";
-/// Capability of a coordinator that accepts pre-aggregated updates from a relay.
-pub const SUMS: &str = "sums";
-/// Capability of a worker that has the federation's secret and can therefore mask its updates. Secure
-/// aggregation requires it.
-pub const MASKS: &str = "masks";
-/// Worker capability required by runs whose masked updates are 32-bit integers without distributed noise.
-pub const NARROW_SUMS: &str = "narrow-sums";
-/// Worker capability required by runs in which all masked updates are sparsified to the same indices.
-pub const COMMON_PLACES: &str = "common-places";
-/// Capability of a worker that must be offered a run, and accept it, before it gets any job of that run.
-pub const OFFERS: &str = "offers";
-/// Capability that a relay adds to those of its workers if it forwards offers. Older relays drop them.
-pub const RELAYED_OFFERS: &str = "relayed-offers";
-/// Capability of a worker that keeps the final model of each run in which it takes part.
-pub const FINAL_MODELS: &str = "final-models";
-/// Capability of a worker that knows the algorithm of this name.
-pub const DILOCO: &str = "diloco";
-/// Capability of a worker that knows the run file key `evaluation.only`.
-pub const EVALUATION_ONLY: &str = "evaluation-only";
-/// Capability of a worker that knows `[model] kind = "pretrained"`.
-pub const PRETRAINED: &str = "pretrained";
-/// Capability of a worker that knows the keys and tasks of [`spec::pretrained::FineTuning`].
-pub const FINE_TUNING: &str = "fine-tuning";
-/// Capability that a relay adds to those of its workers if it supports secure aggregation.
-pub const RELAYED_MASKS: &str = "relayed-masks";
-/// Worker capability required by runs that combine DP-SGD or local noise with upload compression or a combiner.
-pub const NOISE_POST_PROCESSING: &str = "noise-post-processing";
-/// Capability of a worker that reports all of its private runs after `Welcome`.
-pub const RELEASE_REPORTS: &str = "release-reports";
-/// Capability that a relay adds to those of its workers if it forwards their reports of private runs.
-pub const RELAYED_RELEASE_REPORTS: &str = "relayed-release-reports";
-/// Capability of a worker that knows the run file key `privacy.run_epsilon`.
-pub const RUN_EPSILON: &str = "run_epsilon";
-/// Capability of a worker that knows the run file key `project`.
-pub const PROJECTS: &str = "projects";
-/// The capabilities that every worker of this build has in addition to [`CAPABILITIES`].
-pub const ADDED_CAPABILITIES: &[&str] = &[
-    EVALUATION_ONLY,
-    PRETRAINED,
-    FINE_TUNING,
-    DILOCO,
-    analysis::CAPABILITY,
-    analysis::SCREENING,
-    analysis::STUDIES,
-    EXTENDED_STUDIES,
-    FULL_COMPARISON,
-    RUN_EPSILON,
-    PROJECTS,
-    NOISE_POST_PROCESSING,
-    score_sums::CAPABILITY,
-    WIDE_BOUNDS,
-    PRIVATE_WEIGHTS,
-    CHECKED_ANSWERS,
-];
-/// Optional features that this build supports. The length is part of the type, so new ones go into
-/// [`ADDED_CAPABILITIES`].
-pub const CAPABILITIES: [&str; 9] = [
-    "resume",
-    "federated-evaluation",
-    COMPRESSION,
-    PERSONAL_PARTS,
-    FIRST_WEIGHTS,
-    SCHEMA,
-    OWN_RULES,
-    NARROW_SUMS,
-    COMMON_PLACES,
-];
-
-/// Worker capability required by runs that set `secure.range` or `secure.weight` for 64-bit sums.
-pub const WIDE_BOUNDS: &str = "wide-bounds";
-
 /// The metadata key of a reply whose call found nothing to change.
 pub const UNCHANGED: &str = "starling-unchanged";
 
 /// The prefix of a key of `Welcome.charged_runs` that names an installed model.
 pub const MODEL_KEY: &str = "model ";
 
-/// Capability of a worker that knows the full form of the questions that compare the sites of an analysis.
-pub const FULL_COMPARISON: &str = "full-site-comparison";
-/// Capability of a worker that fits the model of a meta-analysis itself, reads a column both as codes and as numbers, and
-/// answers a [`DIFFERENCE_REQUEST`].
-pub const EXTENDED_STUDIES: &str = "extended-studies";
-/// Capability of a worker whose owner has set `policy.counts = "pooled-across-runs"`.
-pub const POOLS_DIFFERENCES: &str = "pools-differences";
-/// Name of an empty vector that adds the differences from earlier runs to the counts of a size round.
-pub const DIFFERENCE_REQUEST: &str = "difference-request";
-/// Capability of a worker whose owner has set `policy.send_profiles`.
-pub const SENDS_PROFILES: &str = "sends-profiles";
-/// Worker capability required by DP-SGD with `algorithm.weighting = "examples"`.
-pub const PRIVATE_WEIGHTS: &str = "weighted-dp-sgd";
-/// Capability of a worker whose private answers can count the values outside their declarations.
-pub const CHECKED_ANSWERS: &str = "checked-private-answers";
-
-/// Returns the capability by which a worker announces that a data set has a privacy budget.
-pub fn budget_capability(dataset: &str) -> String {
-    format!("budget:{dataset}")
-}
-
 /// The next step after a site with a privacy budget has refused a run.
 pub const WRITE_PRIVATE_RUN: &str = "`starling init run DATA --epsilon E` writes a private run for a table";
 
 /// The most sites that an offer names.
 pub const CLAIMED_SITES: usize = 100;
-
-/// Capability of a worker that keeps the text of codes, has functions on text and filters of single analyses, and accepts
-/// a run's `purpose`.
-pub const EXACT_CELLS: &str = "exact-cells";
-
-/// Capability of a worker that knows `data.held_out`.
-pub const HELD_OUT_ROWS: &str = "held-out-rows";
-
-/// Capability of a worker that knows `privacy.survey`.
-pub const SCALE_SURVEY: &str = "scale-survey";
-
-/// Capability of a worker that uses `JobHints`.
-pub const JOB_HINTS: &str = "job-hints";
 
 /// The HTTP/2 stream window for downloads. It bounds the bytes per round trip, and costs memory only while the receiver lags.
 pub const DOWNLOAD_WINDOW_BYTES: u32 = 64 << 20;

@@ -1,4 +1,4 @@
-//! Selects one page of a listing. Clients apply the same selection again, because older coordinators return everything.
+//! Selects one page of a listing.
 
 use crate::v1::{IdentityList, IdentitySummary, Page};
 use std::{

@@ -11,11 +11,6 @@ use serde::{Deserialize, Serialize};
 use spec::RunSpec;
 use std::collections::BTreeMap;
 
-/// Worker capability required by runs that combine `evaluation.federated` with `[secure]` or `[privacy]`.
-pub const CAPABILITY: &str = "evaluation-sums";
-/// Capability that a relay adds to those of its workers if it forwards these messages.
-pub const RELAYED: &str = "relayed-evaluation-sums";
-
 /// What a site can contribute to a masked sum. It contains no values.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -26,7 +21,7 @@ pub struct ScoreOffer {
     pub omitted: BTreeMap<String, Omission>,
     /// A random value that the site uses for only this result.
     pub nonce: Digest,
-    /// What the site can contribute after a sum of counts. Earlier releases neither send nor read it.
+    /// What the site can contribute after a sum of counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pooled: Option<Box<PooledOffer>>,
 }

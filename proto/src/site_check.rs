@@ -1,9 +1,5 @@
-//! Capabilities and limits of `starling run check --sites`, which asks the sites about a run file without starting a run.
+//! Limits and findings of `starling run check --sites`, which asks the sites about a run file without starting a run.
 
-/// Capability of a worker that answers checks.
-pub const CAPABILITY: &str = "site-checks";
-/// Capability that a relay adds to those of its workers if it forwards checks.
-pub const RELAYED: &str = "relayed-site-checks";
 /// Seconds that a site has for each reply, unless the operator sets another limit.
 pub const DEFAULT_TIMEOUT_S: u32 = 60;
 /// The longest time that an operator can allow for a reply, in seconds.

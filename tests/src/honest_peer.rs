@@ -77,6 +77,14 @@ impl HonestPeer {
             share: None,
             until_done: false,
             final_model: None,
+            members: None,
+            policy: None,
+            tells_scores: None,
+            model_readers: None,
+            precision: engine::cuda::Precision::default(),
+            budgets: [].into(),
+            describes_data: None,
+            device: engine::cuda::DeviceSelection::default(),
         };
         let stop = CancellationToken::new();
         let bowl = QuadraticTrainer { centre: 1.0, pause: Duration::from_millis(40) };

@@ -3,7 +3,6 @@
 use crate::operator::channel;
 use bytes::Bytes;
 use proto::{
-    CAPABILITIES, MASKS, PROTOCOL_VERSION,
     chunk::{chunk, chunks},
     digest::Digest,
     v1::{
@@ -11,6 +10,7 @@ use proto::{
         UploadVerdict, VectorShape, WorkerMessage, coordinator_message::Body, fleet_client::FleetClient,
         upload_reply::Body as Reply, upload_request::Body as UploadBody, worker_message::Body as WorkerBody,
     },
+    version::PROTOCOL_VERSION,
 };
 use std::{net::SocketAddr, time::Duration};
 use tokio::{
@@ -38,15 +38,15 @@ pub struct ScriptedWorker {
 
 /// Returns a valid `Hello` message.
 pub fn hello(name: &str) -> WorkerBody {
-    hello_with(name, &[])
+    hello_with(name, v1::SiteSettings::default())
 }
 
-fn hello_with(name: &str, capabilities: &[&str]) -> WorkerBody {
+fn hello_with(name: &str, settings: v1::SiteSettings) -> WorkerBody {
     WorkerBody::Hello(v1::Hello {
-        protocol_version: PROTOCOL_VERSION,
+        protocol: PROTOCOL_VERSION,
         worker: name.to_owned(),
         program: "peer".to_owned(),
-        capabilities: CAPABILITIES.iter().chain(capabilities).map(ToString::to_string).collect(),
+        settings: Some(settings),
         ..v1::Hello::default()
     })
 }
@@ -85,7 +85,12 @@ impl ScriptedWorker {
 
     /// The same as [`Self::join`], as a worker that can mask its updates.
     pub async fn join_masking(address: SocketAddr, name: &str) -> Self {
-        Self::greet(channel(address), name, hello_with(name, &[MASKS])).await
+        Self::greet(
+            channel(address),
+            name,
+            hello_with(name, v1::SiteSettings { can_mask: true, ..v1::SiteSettings::default() }),
+        )
+        .await
     }
 
     async fn greet(channel: Channel, name: &str, hello: WorkerBody) -> Self {

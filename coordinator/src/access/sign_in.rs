@@ -5,7 +5,7 @@
 
 use super::{AccessControl, audit_note, enrol::key_of, revocation::is_name_blocked, transport::RemotePeer};
 use crate::{
-    Clock, Settings,
+    Clock, Config,
     projects::{PersonRecord, person_name},
     store::{CertificateSubject, audit::AuditAction, projects::save_person},
 };
@@ -43,14 +43,14 @@ pub(crate) struct SignIn {
 
 impl SignIn {
     /// Reads the `[oidc]` section. `page` is the address to which the web pages are bound.
-    pub(crate) fn new(config: &Settings, page: Option<SocketAddr>, is_relay: bool) -> Result<Self, String> {
-        let settings = config.added_keys().oidc.clone();
+    pub(crate) fn new(config: &Config, page: Option<SocketAddr>, is_relay: bool) -> Result<Self, String> {
+        let settings = config.oidc.clone();
         if is_relay && settings.is_some() {
             return Err("people sign in at the coordinator; remove [oidc] from the relay".into());
         }
         let provider = settings.zip(crate::config::open_provider(config)?);
         // The readiness check of a shared store has read the secret at the start. Its loss must not stop a takeover.
-        if let Some((_, provider)) = provider.as_ref().filter(|_| config.added_keys().store.is_none()) {
+        if let Some((_, provider)) = provider.as_ref().filter(|_| config.store.is_none()) {
             provider.check_secret().map_err(|error| error.to_string())?;
         }
         let page_url = config.page.as_ref().zip(page).map(|(settings, bound)| {

@@ -8,39 +8,7 @@ use serde::{Deserialize, Serialize};
 use spec::{RunSpec, SpecError};
 use std::{collections::BTreeMap, net::SocketAddr, num::NonZeroU64, path::PathBuf};
 
-/// All settings of a coordinator, or of the part of a relay that serves workers. Deserialise them, or convert a [`Config`].
-pub type Settings = spec::added_keys::ExtendedConfig<Config, AddedKeys>;
-
-/// The keys that are newer than [`Config`]. The file is parsed as `AllKeys<Config, AddedKeys>`.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct AddedKeys {
-    /// The privacy budget of each data set, which all runs on it share. A data set with a budget accepts only runs
-    /// with `[privacy]`. Not allowed on a relay. Default: none.
-    budgets: BTreeMap<String, PrivacyBudget>,
-    /// Keeps the state in PostgreSQL and object storage, where a standby can take it over. `data_dir` is then only a
-    /// cache. Not allowed on a relay. Default: an embedded store in `data_dir`.
-    pub(crate) store: Option<store::StoreSettings>,
-    /// The OpenID Connect provider through which people sign in, with `starling login` and in a browser. Needs `[tls]`.
-    /// Not allowed on a relay. Default: none.
-    pub(crate) oidc: Option<oidc::ProviderSettings>,
-    /// A program and its arguments, started without a shell when a run waits for an owner or for workers, or ends. It reads
-    /// one JSON object from standard input. Not allowed on a relay. Default: none.
-    pub(crate) hook: Vec<String>,
-}
-
-impl AddedKeys {
-    /// Returns the standing privacy budgets, by data set.
-    pub fn budgets(&self) -> &BTreeMap<String, PrivacyBudget> {
-        &self.budgets
-    }
-
-    /// Returns whether a `hook` command is set.
-    pub fn has_hook(&self) -> bool {
-        !self.hook.is_empty()
-    }
-
+impl Config {
     /// Rejects a run without noise on a data set that has a budget, because its cost has no bound.
     pub(crate) fn check_budgeted(&self, spec: &RunSpec) -> Result<(), SpecError> {
         let name = &spec.data.name;
@@ -87,6 +55,24 @@ pub struct Config {
     /// Deletes each run that has ended, with its models, this many seconds after its last event. Privacy
     /// ledgers and the audit log keep their entries. Without this key, runs stay until an operator deletes them.
     pub retention_s: Option<NonZeroU64>,
+    /// The privacy budget of each data set, which all runs on it share. A data set with a budget accepts only runs
+    /// with `[privacy]`. Not allowed on a relay. Default: none.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub budgets: BTreeMap<String, PrivacyBudget>,
+    /// Keeps the state in PostgreSQL and object storage, where a standby can take it over. `data_dir` is then only a
+    /// cache. Not allowed on a relay. Default: an embedded store in `data_dir`.
+    #[serde(skip_serializing)]
+    #[schemars(!skip_serializing)]
+    pub store: Option<store::StoreSettings>,
+    /// The OpenID Connect provider through which people sign in, with `starling login` and in a browser. Needs `[tls]`.
+    /// Not allowed on a relay. Default: none.
+    #[serde(skip_serializing)]
+    #[schemars(!skip_serializing)]
+    pub oidc: Option<oidc::ProviderSettings>,
+    /// A program and its arguments, started without a shell when a run waits for an owner or for workers, or ends. It reads
+    /// one JSON object from standard input. Not allowed on a relay. Default: none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub hook: Vec<String>,
 }
 
 /// The web pages and the Prometheus endpoint. The pages are read-only until a person signs in.
@@ -199,6 +185,10 @@ impl Default for Config {
             page: None,
             health: None,
             retention_s: None,
+            budgets: BTreeMap::new(),
+            store: None,
+            oidc: None,
+            hook: Vec::new(),
         }
     }
 }
@@ -233,8 +223,8 @@ impl Config {
 }
 
 /// Validates the `[oidc]` section and reads its certificates. The client secret is read at each sign-in.
-pub(crate) fn open_provider(config: &Settings) -> Result<Option<oidc::Provider>, String> {
-    match &config.added_keys().oidc {
+pub(crate) fn open_provider(config: &Config) -> Result<Option<oidc::Provider>, String> {
+    match &config.oidc {
         None => Ok(None),
         Some(_) if config.tls.is_none() => {
             Err("[oidc] needs [tls], whose authority issues the certificates; see `starling ca init`".into())
@@ -248,8 +238,8 @@ pub(crate) fn open_provider(config: &Settings) -> Result<Option<oidc::Provider>,
 }
 
 /// Checks the files of `[oidc]`, and asks the provider for its metadata. Returns the issuer, if there is one.
-pub async fn check_provider(config: &Settings) -> Result<Option<String>, String> {
+pub async fn check_provider(config: &Config) -> Result<Option<String>, String> {
     let Some(provider) = open_provider(config)? else { return Ok(None) };
     provider.check_secret().and(provider.check_discovery().await).map_err(|error| error.to_string())?;
-    Ok(config.added_keys().oidc.as_ref().map(|settings| settings.issuer.clone()))
+    Ok(config.oidc.as_ref().map(|settings| settings.issuer.clone()))
 }

@@ -155,8 +155,10 @@ pub(crate) enum ActorCommand {
     ScoreSum { worker: String, round: u64, report: proto::score_sums::SumReport },
     /// Keys of a worker in a run with secure aggregation.
     Introduced { worker: String, introduction: Box<Introduction> },
-    /// The machine's event for a worker's decline, and the cause that the event cannot hold.
-    Declined { event: Event, cause: causes::Cause },
+    /// The machine's event for a worker's decline.
+    Declined(Event),
+    /// A worker confirms the run.
+    Confirmed { worker: String, round: u64, limit: Option<proto::v1::QueryLimit> },
     /// A worker's answer to the offer of the run.
     OfferAnswered { worker: String, answer: OfferAnswer },
     /// A new signature and the run file that it signs. The reply is `None` if that is not this run's file.
@@ -188,8 +190,8 @@ pub(crate) enum ActorCommand {
     /// Marks this run as replaced by a retrained one. The reply is false while the run is still active or
     /// committing.
     GiveWay { to: ReplacementRun, reply: oneshot::Sender<bool> },
-    /// The reconciliation of the privacy ledgers has started, advanced or ended.
-    ReconciliationChanged,
+    /// The reconciliation of the privacy ledgers has started, advanced or ended, or a worker was refused.
+    HoldChanged,
     /// Deletes the run. On success the actor exits.
     Delete(DeletionRequest),
     /// Asks for the run's full status.

@@ -37,6 +37,12 @@ pub(crate) struct RunHandle {
 }
 
 impl RunHandle {
+    /// Returns whether the run has failed with this code.
+    pub(crate) fn has_failed_with(&self, code: causes::Code) -> bool {
+        let is_failed = self.summary.borrow().state() == RunState::Failed;
+        is_failed && self.causes.borrow().reason.as_ref().is_some_and(|cause| cause.code == code.name())
+    }
+
     /// Returns the summary for operators, which includes a wait for the store.
     pub(crate) fn status(&self) -> RunSummary {
         self.explain(self.summary.borrow().clone())

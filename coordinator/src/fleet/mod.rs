@@ -99,6 +99,8 @@ pub(crate) struct Fleet {
     runs: Mutex<RunRegistry>,
     /// `WORKER` for all runs, or `RUN/WORKER` for one.
     quarantined: Mutex<BTreeSet<String>>,
+    /// The workers that were last refused for a protocol version, with the reason. It is locked after `workers`.
+    refusals: Mutex<BTreeMap<String, String>>,
     vectors: Mutex<VectorReferences>,
     sessions: AtomicU64,
     /// Changes only while `workers` is locked.
@@ -128,6 +130,7 @@ impl Fleet {
             workers: Mutex::new(seen.into_iter().map(away).collect()),
             runs: Mutex::default(),
             quarantined: Mutex::new(quarantined),
+            refusals: Mutex::default(),
             vectors: Mutex::default(),
             sessions: AtomicU64::new(0),
             totals: Mutex::default(),
@@ -197,6 +200,7 @@ impl Fleet {
         known.offers.clone_from(&session.offers);
         known.address.clone_from(&session.address);
         known.session = Some(session);
+        lock(&self.refusals).remove(worker);
         Ok(())
     }
 
@@ -335,14 +339,7 @@ impl Fleet {
 
     /// Returns the digest that a worker announced for the header of a `csv` data set.
     pub(crate) fn csv_header(&self, worker: &str, dataset: &str) -> Option<String> {
-        let (workers, prefix) = (lock(&self.workers), proto::csv_header::capability_prefix(dataset));
-        workers
-            .get(worker)?
-            .offers
-            .capabilities
-            .iter()
-            .find_map(|name| name.strip_prefix(&prefix))
-            .map(Into::into)
+        lock(&self.workers).get(worker)?.offers.settings.csv_headers.get(dataset).cloned()
     }
 
     /// Returns the `[shard]` setting that a worker reported in its latest session.
@@ -352,54 +349,24 @@ impl Fleet {
 
     /// Returns whether a worker is connected through a relay.
     pub(crate) fn is_relayed(&self, worker: &str) -> bool {
-        self.has_capability(worker, proto::RELAYED)
+        lock(&self.workers).get(worker).is_some_and(|known| known.offers.is_relayed)
     }
 
-    /// Returns the workers among `names` that did not support an optional feature when they were last connected.
-    pub(crate) fn lacking<'a>(
-        &self,
-        names: impl IntoIterator<Item = &'a String>,
-        feature: &str,
-    ) -> Vec<String> {
-        let workers = lock(&self.workers);
-        let lacks = |name: &&String| {
-            workers.get(*name).is_some_and(|known| known.offers.capabilities.iter().all(|has| has != feature))
-        };
-        names.into_iter().filter(lacks).cloned().collect()
+    /// Returns whether a worker had a setting in its latest session.
+    pub(crate) fn has_setting(&self, worker: &str, setting: fn(&v1::SiteSettings) -> bool) -> bool {
+        lock(&self.workers).get(worker).is_some_and(|known| setting(&known.offers.settings))
     }
 
-    /// Returns whether a worker is connected and supports an optional feature.
-    pub(crate) fn has_capability(&self, worker: &str, feature: &str) -> bool {
-        let workers = lock(&self.workers);
-        let session = workers.get(worker).and_then(|known| known.session.as_ref());
-        session.is_some_and(|session| session.offers.capabilities.iter().any(|name| name == feature))
-    }
-
-    /// Returns whether a worker lacked an optional feature in its latest session, even if that has just ended.
-    pub(crate) fn lacks_capability(&self, worker: &str, feature: &str) -> bool {
-        lock(&self.workers)
-            .get(worker)
-            .is_some_and(|known| known.offers.capabilities.iter().all(|name| name != feature))
-    }
-
-    /// Returns whether a connected worker must approve a run before it gets a job of that run.
+    /// Returns whether a worker must approve a run before it gets a job of that run.
     pub(crate) fn needs_offer(&self, worker: &str) -> bool {
-        let workers = lock(&self.workers);
-        let Some(session) = workers.get(worker).and_then(|known| known.session.as_ref()) else {
-            return false;
-        };
-        let has = |capability: &str| session.offers.capabilities.iter().any(|name| name == capability);
-        // Behind an older relay the worker gets jobs instead, and declines those that its owner has not approved.
-        has(proto::OFFERS) && (!has(proto::RELAYED) || has(proto::RELAYED_OFFERS))
+        self.has_setting(worker, |site| site.needs_offers)
     }
 
     /// Returns whether a connected worker keeps final models and may be sent one.
     pub(crate) fn receives_final_models(&self, worker: &str) -> bool {
-        let keeps =
-            |session: &Session| session.offers.capabilities.iter().any(|name| name == proto::FINAL_MODELS);
-        let is_capable =
-            lock(&self.workers).get(worker).and_then(|known| known.session.as_ref()).is_some_and(keeps);
-        is_capable && !lock(&self.quarantined).contains(worker)
+        self.session_number(worker).is_some()
+            && self.has_setting(worker, |site| site.keeps_models)
+            && !lock(&self.quarantined).contains(worker)
     }
 
     /// Ends a worker's session. The worker then reconnects and receives its assignments again.
@@ -592,6 +559,7 @@ impl Fleet {
             applied: known.applied,
             rejected: known.rejected,
             address: known.address.clone(),
+            refusal: lock(&self.refusals).get(name).cloned().unwrap_or_default(),
         });
         WorkerList { workers: workers.collect(), next }
     }

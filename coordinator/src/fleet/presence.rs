@@ -34,13 +34,42 @@ impl Fleet {
         }
     }
 
+    /// Lists a worker as refused for a protocol version, and lets the runs wait for it.
+    pub(crate) async fn announce_refusal(
+        &self,
+        worker: &str,
+        program: String,
+        why: &str,
+        workers_max: usize,
+    ) {
+        {
+            let (mut workers, mut refusals) = (lock(&self.workers), lock(&self.refusals));
+            let is_connected = workers.get(worker).is_some_and(|known| known.session.is_some());
+            if is_connected || refusals.len() >= workers_max {
+                return;
+            }
+            workers.entry(worker.to_owned()).or_default().program = program;
+            refusals.insert(worker.to_owned(), why.to_owned());
+        }
+        for run in self.active_runs() {
+            run.send(ActorCommand::HoldChanged).await;
+        }
+    }
+
+    /// Returns the workers that were last refused for a protocol version, apart from those in quarantine.
+    pub(crate) fn refused_workers(&self) -> Vec<String> {
+        let mut workers: Vec<String> = lock(&self.refusals).keys().cloned().collect();
+        workers.retain(|worker| !lock(&self.quarantined).contains(worker));
+        workers
+    }
+
     async fn wait_for_turn(&self, worker: &str) -> OwnedMutexGuard<()> {
         let turn = lock(&self.workers).get(worker).map(|known| Arc::clone(&known.notifying));
         turn.unwrap_or_default().lock_owned().await
     }
 
-    /// Notifies the active runs that a worker connected or disconnected. A run for which the worker lacks a
-    /// capability receives the reason instead.
+    /// Notifies the active runs that a worker connected or disconnected. A run for which the worker misses a
+    /// requirement receives the reason instead.
     async fn notify_runs(&self, worker: &str, session: &Session, joined: bool) {
         for run in self.active_runs() {
             let fits = self.check_eligibility(&run.shared, worker, &session.offers);
@@ -108,7 +137,7 @@ mod tests {
         let (run, mut commands) = RunHandle::for_relay(&assignment, spec, &Config::default()).unwrap();
         // A full queue suspends the old session's task after it has removed its session.
         while commands.capacity() > 0 {
-            run.try_send(ActorCommand::ReconciliationChanged);
+            run.try_send(ActorCommand::HoldChanged);
         }
         fleet.add_run(run);
         let old = connect(&fleet);

@@ -4,20 +4,22 @@ use crate::store::holdings::Holdings;
 use proto::v1;
 use std::collections::BTreeMap;
 
-/// The datasets, models and capabilities that a worker announced in its first message.
+/// The datasets, models and settings that a worker announced in its first message.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct WorkerOffers {
     /// Names of the worker's datasets.
     pub(crate) datasets: Vec<String>,
     /// Custom models that the site owner provides.
     pub(crate) models: Vec<v1::ModelOffer>,
-    /// Names of the optional features that the worker supports.
-    pub(crate) capabilities: Vec<String>,
+    pub(crate) settings: v1::SiteSettings,
+    pub(crate) is_relayed: bool,
+    /// False until the worker has connected to this process.
+    pub(crate) is_announced: bool,
     /// Datasets that need a schema, for which the worker reports columns, classes and sums.
     pub(crate) described: Vec<String>,
     /// Datasets that the worker can describe in the same way if another worker's copy needs a schema.
     pub(crate) describable: Vec<String>,
-    /// The worker's shard, in which `of` is 0 if it has none. `None` if the worker did not report it.
+    /// The worker's shard, if it has one.
     pub(crate) share: Option<v1::DataShard>,
 }
 
@@ -69,11 +71,10 @@ impl OfferTotals {
 
 impl WorkerOffers {
     pub(super) fn holdings(&self) -> Holdings {
-        let prefix = proto::code::data_capability("");
         Holdings {
             datasets: self.datasets.clone(),
             models: self.models.iter().map(|model| model.name.clone()).collect(),
-            code_data: self.capabilities.iter().filter(|name| name.starts_with(&prefix)).cloned().collect(),
+            code_data: self.settings.code_data.clone(),
         }
     }
 }
@@ -82,6 +83,10 @@ impl From<Holdings> for WorkerOffers {
     fn from(Holdings { datasets, models, code_data }: Holdings) -> Self {
         let models =
             models.into_iter().map(|name| v1::ModelOffer { name, ..v1::ModelOffer::default() }).collect();
-        Self { datasets, models, capabilities: code_data, ..Self::default() }
+        // Releases before 0.2.0 stored a prefix.
+        let code_data =
+            code_data.iter().map(|name| name.trim_start_matches("code-data:").to_owned()).collect();
+        let settings = v1::SiteSettings { code_data, ..v1::SiteSettings::default() };
+        Self { datasets, models, settings, ..Self::default() }
     }
 }

@@ -223,8 +223,10 @@ impl RoundMachine {
         if let Some(summary) = summary {
             summary.notes.extend(note.clone().filter(|note| !summary.notes.contains(note)));
         }
-        let warning =
-            note.map(|note| RunEvent::Alert { alert: RunAlert::new(AlertKind::MetricMissing, "", note, "") });
+        let warning = note.map(|note| RunEvent::Alert {
+            alert: RunAlert::new(AlertKind::MetricMissing, "", note, ""),
+            cause: None,
+        });
         (competes.then_some(value), warning)
     }
 
@@ -263,7 +265,7 @@ impl RoundMachine {
             self.resume_evaluation(out);
         } else if let Some(reason) = self.open.take_void_failure(self.rules.rounds) {
             // The same problem would also void the next round.
-            self.end(RunOutcome::Failed(reason), out);
+            self.end(RunOutcome::failed(reason), out);
         } else if self.open.round >= self.rules.rounds {
             self.end(RunOutcome::Finished, out);
         } else if let Some(reason) = self.spent.clone() {

@@ -1,7 +1,7 @@
 //! Collects the sites that decline a run, so that one failure names all of them.
 
 use super::{Action, MachineTimer, Millis};
-use causes::{Code, legacy};
+use causes::{Code, PublicMessage};
 use std::collections::BTreeMap;
 
 /// How long an analysis that a site has declined waits for the replies of its other sites.
@@ -14,22 +14,21 @@ const HIDDEN_CAUSE_HINT: &str = "common causes are a small site or cohort (see `
     such as the log of a negative number, a column of an unexpected type or coding, and a full disk; unless the run is private, \
     `starling run check FILE --sites` names the cause at sites that set `policy.checks = \"causes\"`";
 
-/// Returns whether a worker's sentence has this code. The machine's events are released types that hold no cause.
-pub(super) fn has_code(detail: &str, code: Code) -> bool {
-    legacy::decline(detail).is_some_and(|cause| cause.is(code))
-}
-
 /// Sites that have declined, each with its reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SiteDeclines {
     reasons: BTreeMap<String, String>,
+    /// Whether a site hides its reason.
+    has_hidden_reason: bool,
     /// The time at which an analysis fails even if some of its sites have not replied.
     deadline: Millis,
 }
 
-impl From<BTreeMap<String, String>> for SiteDeclines {
-    fn from(reasons: BTreeMap<String, String>) -> Self {
-        Self { reasons, deadline: 0 }
+impl<'a> FromIterator<(&'a String, &'a PublicMessage)> for SiteDeclines {
+    fn from_iter<I: IntoIterator<Item = (&'a String, &'a PublicMessage)>>(messages: I) -> Self {
+        let mut declines = Self::default();
+        messages.into_iter().for_each(|(site, message)| declines.insert_message(site, message));
+        declines
     }
 }
 
@@ -44,6 +43,11 @@ impl SiteDeclines {
 
     pub(crate) fn insert(&mut self, site: &str, reason: &str) {
         self.reasons.insert(site.to_owned(), reason.to_owned());
+    }
+
+    pub(super) fn insert_message(&mut self, site: &str, message: &PublicMessage) {
+        self.has_hidden_reason |= message.cause.is(Code::Hidden);
+        self.insert(site, &message.text);
     }
 
     pub(super) fn remove(&mut self, site: &str) {
@@ -87,7 +91,7 @@ impl SiteDeclines {
     /// Explains why an analysis cannot continue. The `silent` sites may have a problem too.
     pub(crate) fn analysis_failure(&self, silent: &[&str]) -> String {
         let mut declined = self.describe("site", "declined", ", and an analysis needs all of its sites");
-        if self.reasons.values().any(|reason| has_code(reason, Code::Hidden)) {
+        if self.has_hidden_reason {
             declined = format!("{declined}; {HIDDEN_CAUSE_HINT}");
         }
         if silent.is_empty() {

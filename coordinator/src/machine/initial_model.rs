@@ -164,7 +164,13 @@ mod tests {
 
     fn declined(worker: &str) -> Event {
         let (reason, detail) = (DeclineReason::Model, "no such width".to_owned());
-        Event::Declined { worker: worker.to_owned(), round: 0, reason, detail }
+        Event::Declined {
+            worker: worker.to_owned(),
+            round: 0,
+            reason,
+            detail,
+            cause: causes::Code::DataUnusable.into(),
+        }
     }
 
     fn late(worker: &str, since: Millis) -> Event {

@@ -256,7 +256,7 @@ impl RoundMachine {
         if decline.ends_analysis(&self.rules) && (is_asked() || is_awaited()) {
             out.push(decline.published(worker, round));
             self.open.declines.start_waiting(self.now, out);
-            return self.open.declines.insert(worker, &decline.detail);
+            return self.open.declines.insert_message(worker, &decline.message());
         }
         if self.search.as_mut().is_some_and(|search| search.record_decline(worker, decline, out)) {
             self.open_if_waiting(out);
@@ -306,7 +306,7 @@ impl RoundMachine {
 
     fn interrupt_analysis(&mut self, reason: String, out: &mut Vec<Action>) {
         if !self.keeps_answers {
-            return self.end(RunOutcome::Failed(reason), out);
+            return self.end(RunOutcome::failed(reason), out);
         }
         self.pause_reason = Some(reason);
         self.command(OperatorCommand::Pause, out);
@@ -318,9 +318,10 @@ impl RoundMachine {
         worker: &str,
         round: u64,
         detail: String,
+        cause: causes::Cause,
         out: &mut Vec<Action>,
     ) {
-        let decline = WorkerDecline { reason: DeclineReason::Secure, detail };
+        let decline = WorkerDecline { reason: DeclineReason::Secure, detail, cause };
         if !self.rules.secure || !self.awaits(worker, round) {
             return self.decline(worker, round, &decline, out);
         }
@@ -378,7 +379,7 @@ impl RoundMachine {
             NextStep::Wait => {}
             NextStep::Commit => self.open.commit(&mut self.phase, &self.pace, &self.roster, out),
             NextStep::Advance => self.advance(out),
-            NextStep::Fail(reason) => self.end(RunOutcome::Failed(reason), out),
+            NextStep::Fail(reason) => self.end(RunOutcome::failed(reason), out),
         }
     }
 }
@@ -530,7 +531,7 @@ impl RoundMachine {
                 self.open.needed(&self.rules).max(self.rules.min_updates),
                 self.open.last_refusal()
             );
-            return self.end(RunOutcome::Failed(reason), out);
+            return self.end(RunOutcome::failed(reason), out);
         }
         self.attempts().ask_again(&substitutes, out);
     }
@@ -561,7 +562,7 @@ impl RoundMachine {
     pub(super) fn skip_lost_round(&mut self, out: &mut Vec<Action>) -> bool {
         let is_lost = self.open.round < self.open.lost;
         if is_lost && let Err(reason) = self.unmasking().skip_completed_round(out) {
-            self.end(RunOutcome::Failed(reason), out);
+            self.end(RunOutcome::failed(reason), out);
         }
         is_lost
     }

@@ -201,8 +201,8 @@ impl RoundMachine {
             Event::Rejected { worker, round, reason, detail } => {
                 self.reject(&worker, round, UpdateRejection { reason, detail }, &mut out);
             }
-            Event::Declined { worker, round, reason, detail } => {
-                self.decline(&worker, round, &WorkerDecline { reason, detail }, &mut out);
+            Event::Declined { worker, round, reason, detail, cause } => {
+                self.decline(&worker, round, &WorkerDecline { reason, detail, cause }, &mut out);
             }
             Event::Progress { worker, round, mark } => {
                 if self.awaits(&worker, round) {
@@ -228,8 +228,8 @@ impl RoundMachine {
             Event::Answered { worker, round, answer } => {
                 self.unmasking().answered(&worker, round, answer, &mut out);
             }
-            Event::Objects { worker, round, detail } => {
-                self.handle_objection(&worker, round, detail, &mut out);
+            Event::Objects { worker, round, detail, cause } => {
+                self.handle_objection(&worker, round, detail, cause, &mut out);
             }
             Event::Ahead { worker, last } => {
                 if self.unmasking().note_ahead(&worker, last) {

@@ -244,7 +244,13 @@ mod tests {
                 match action {
                     Action::Assign { worker, round, .. } if left[&worker] == 0 => {
                         let (reason, detail) = (DeclineReason::Data, String::new());
-                        events.push_back(Event::Declined { worker, round, reason, detail });
+                        events.push_back(Event::Declined {
+                            worker,
+                            round,
+                            reason,
+                            detail,
+                            cause: causes::Code::DataUnusable.into(),
+                        });
                     }
                     Action::Assign { worker, round, .. } => {
                         *left.get_mut(&worker).unwrap() -= 1;

@@ -5,6 +5,7 @@
 //! answer within [`SCHEMA_TIMEOUT_MS`] are left out. A worker that joins later maps its data to the schema.
 
 use super::{Action, MachineTimer, Millis, roster::WorkerRoster, states::WorkerDecline};
+use causes::{Code, PublicMessage};
 use proto::{event::RunEvent, v1::AbandonReason};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,7 @@ pub struct SchemaNegotiation {
     /// The data descriptions received, by worker.
     descriptions: BTreeMap<String, String>,
     /// Workers that declined, each with its reason.
-    refused: BTreeMap<String, String>,
+    refused: BTreeMap<String, PublicMessage>,
     /// The start of the current timeout: the first request, or the last expiry.
     since: Option<Millis>,
     /// Whether the descriptions were handed over to build the schema.
@@ -33,11 +34,11 @@ impl SchemaNegotiation {
 
     /// Returns one worker that declined, and its reason.
     pub fn refusal(&self) -> Option<(&str, &str)> {
-        self.refused.iter().next().map(|(worker, why)| (worker.as_str(), why.as_str()))
+        self.refused.iter().next().map(|(worker, why)| (worker.as_str(), why.text.as_str()))
     }
 
     /// Returns all workers that declined, each with its reason.
-    pub(crate) fn refusals(&self) -> &BTreeMap<String, String> {
+    pub(crate) fn refusals(&self) -> &BTreeMap<String, PublicMessage> {
         &self.refused
     }
 
@@ -85,7 +86,7 @@ impl SchemaNegotiation {
     ) -> bool {
         let was_asked = self.asked.remove(worker);
         if was_asked {
-            self.refused.insert(worker.to_owned(), decline.detail.clone());
+            self.refused.insert(worker.to_owned(), decline.message());
             out.push(decline.published(worker, 0));
         }
         was_asked
@@ -133,7 +134,8 @@ impl SchemaNegotiation {
         }
         let workers: Vec<String> = std::mem::take(&mut self.asked).into_iter().collect();
         for worker in &workers {
-            self.refused.insert(worker.clone(), "it did not answer in time".to_owned());
+            self.refused
+                .insert(worker.clone(), PublicMessage::new(Code::RunFailed, "it did not answer in time"));
         }
         out.push(Action::Publish(RunEvent::Late { round: 0, workers, stuck: Vec::new() }));
         true
@@ -200,7 +202,16 @@ mod tests {
         let mut machine = machine();
         join(&mut machine, &["a", "b", "c", "d", "e"]);
         let (reason, detail) = (DeclineReason::Data, "no column `x`".to_owned());
-        machine.handle(Event::Declined { worker: "a".into(), round: 0, reason, detail }, 2);
+        machine.handle(
+            Event::Declined {
+                worker: "a".into(),
+                round: 0,
+                reason,
+                detail,
+                cause: causes::Code::DataUnusable.into(),
+            },
+            2,
+        );
         assert_eq!(machine.schema_negotiation().unwrap().refusal(), Some(("a", "no column `x`")));
         assert_eq!(["b", "c"].map(|worker| tell(&mut machine, worker)), [None, None]);
         let late = Event::Timer(MachineTimer::Census { since: 1 });

@@ -91,7 +91,11 @@ impl Unmasking<'_> {
             HelperAnswer::Vote(signature) => News::Voted { helper, signature },
             HelperAnswer::Shares(shares) => News::Revealed { helper, shares },
             HelperAnswer::Objection(detail) => {
-                let objection = WorkerDecline { reason: DeclineReason::Secure, detail };
+                let objection = WorkerDecline {
+                    reason: DeclineReason::Secure,
+                    detail,
+                    cause: causes::Code::MaskingRefused.into(),
+                };
                 out.push(objection.published(worker, round));
                 self.open.note_refusal(worker, &objection.detail);
                 News::Objected { helper }
@@ -246,7 +250,11 @@ impl Unmasking<'_> {
             }
             Step::Blame(helper) => {
                 let detail = "its vote or its shares are invalid".to_owned();
-                let blame = WorkerDecline { reason: DeclineReason::Secure, detail };
+                let blame = WorkerDecline {
+                    reason: DeclineReason::Secure,
+                    detail,
+                    cause: causes::Code::MaskingRefused.into(),
+                };
                 out.push(blame.published(&name_of(closing, helper), round));
             }
             Step::Unmask(masks) => out.push(Action::Unmask { round, masks }),

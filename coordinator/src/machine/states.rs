@@ -4,6 +4,7 @@ use super::{
     MachineSettings,
     types::{Action, UpdateStats},
 };
+use causes::{Cause, Code, PublicMessage};
 use proto::{
     event::RunEvent,
     v1::{DeclineReason, RejectReason},
@@ -18,7 +19,7 @@ pub enum RunOutcome {
     /// An operator cancelled the run.
     Cancelled,
     /// The run failed, for this reason.
-    Failed(String),
+    Failed(#[serde(deserialize_with = "causes::legacy::failure")] PublicMessage),
     /// The privacy budget is spent, as this message explains. The last committed model remains valid.
     Exhausted(String),
     /// The run stopped early, for this reason.
@@ -66,6 +67,7 @@ pub(super) struct WorkerDecline {
     pub(super) reason: DeclineReason,
     /// The worker's human-readable explanation.
     pub(super) detail: String,
+    pub(super) cause: Cause,
 }
 
 impl WorkerDecline {
@@ -82,8 +84,7 @@ impl WorkerDecline {
 
     /// Returns whether the site's disk is full. Its worker reconnects once there is space, and is then asked again.
     pub(super) fn is_disk_full(&self) -> bool {
-        super::declines::has_code(&self.detail, causes::Code::SiteDiskFull)
-            || platform::fs::mentions_lack_of_space(&self.detail)
+        self.cause.is(Code::SiteDiskFull) || platform::fs::mentions_lack_of_space(&self.detail)
     }
 
     /// Returns whether a run that needs all of its members must fail. A transfer or a masking step can succeed when
@@ -94,6 +95,10 @@ impl WorkerDecline {
         rules.fixed_members && !is_transient
     }
 
+    pub(super) fn message(&self) -> PublicMessage {
+        PublicMessage { text: self.detail.clone(), cause: self.cause.clone() }
+    }
+
     /// Returns the action that publishes this decline in the event log.
     pub(super) fn published(&self, worker: &str, round: u64) -> Action {
         Action::Publish(RunEvent::WorkerDeclined {
@@ -101,6 +106,7 @@ impl WorkerDecline {
             worker: worker.to_owned(),
             reason: self.reason.label().to_owned(),
             detail: self.detail.clone(),
+            cause: Some(self.cause.clone()),
         })
     }
 }
@@ -171,5 +177,12 @@ mod reason {
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<RejectReason, D::Error> {
         RejectReason::try_from(i32::deserialize(from)?).map_err(D::Error::custom)
+    }
+}
+
+impl RunOutcome {
+    /// Creates a failure that has no more specific code.
+    pub fn failed(reason: impl std::fmt::Display) -> Self {
+        Self::Failed(PublicMessage::new(Code::RunFailed, reason))
     }
 }

@@ -1,6 +1,7 @@
 //! The inputs and outputs of the state machine: events, actions, timers and the data that they carry.
 
 use algorithms::evaluation::ModelSelection;
+use causes::{Cause, Code, PublicMessage};
 use masks::{Masks, Signature};
 use proto::{
     digest::Digest,
@@ -168,6 +169,8 @@ pub enum Event {
         reason: DeclineReason,
         /// A human-readable explanation.
         detail: String,
+        /// The typed form of `detail`.
+        cause: Cause,
     },
     /// A worker reports its progress.
     Progress {
@@ -224,6 +227,8 @@ pub enum Event {
         round: u64,
         /// A human-readable explanation.
         detail: String,
+        /// The typed form of `detail`.
+        cause: Cause,
     },
     /// A worker declines a step of a secure round, because it has taken part in a later round or in another
     /// round with the same number.
@@ -267,7 +272,7 @@ pub enum Event {
     /// The run cannot continue.
     Failed {
         /// A human-readable explanation.
-        reason: String,
+        reason: PublicMessage,
     },
     /// A round would exceed the privacy budget, so the run ends before it.
     Spent {
@@ -517,4 +522,11 @@ pub struct AcceptedUpdate {
     pub worker: String,
     /// The update's metadata.
     pub facts: UpdateStats,
+}
+
+impl Event {
+    /// Creates a failure that has no more specific code.
+    pub fn failed(reason: impl std::fmt::Display) -> Self {
+        Self::Failed { reason: PublicMessage::new(Code::RunFailed, reason) }
+    }
 }

@@ -48,10 +48,7 @@ use session::Uplink;
 use spec::{RunSpec, names::WorkerName};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+    sync::{Arc, Mutex, atomic::AtomicU64},
 };
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -93,8 +90,6 @@ pub(crate) struct Relay {
     parts: RunContext,
     pub(crate) link: Arc<UpstreamLink>,
     pub(crate) vectors: Arc<VectorCache>,
-    /// Whether the coordinator accepts sums. An older coordinator gets each update separately.
-    takes_sums: AtomicBool,
     fence: Arc<EpochFence>,
     /// The epoch of the leader that was accepted last. Sessions of any other leader end.
     epoch: AtomicU64,
@@ -118,7 +113,7 @@ impl Relay {
             parts,
             link,
             vectors,
-            takes_sums: AtomicBool::new(false),
+
             uplinks: Mutex::default(),
             runs: Mutex::default(),
             passed: Mutex::default(),
@@ -154,6 +149,8 @@ impl Relay {
     async fn handle_downstream(self: &Arc<Self>, worker: &str, session: u64, body: Body) {
         let run = match &body {
             Body::Welcome(_) | Body::Refusal(_) | Body::Heartbeat(_) | Body::Hints(_) => return,
+            // A confirmation needs no vector and brings no update.
+            Body::Assignment(order) if order.confirm.is_some() => None,
             Body::Assignment(order) => {
                 self.vectors.expect_round(order);
                 self.open_region(order);
@@ -213,7 +210,7 @@ impl Relay {
     fn open_region(self: &Arc<Self>, order: &Assignment) {
         let mut runs = lock(&self.runs);
         let is_known = runs.get(&order.run).is_some_and(|run| run.spec == order.spec);
-        if is_known || !self.takes_sums.load(Ordering::Relaxed) {
+        if is_known {
             return;
         }
         let running = runs.remove(&order.run).and_then(|run| run.region);

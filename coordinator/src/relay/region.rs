@@ -377,7 +377,6 @@ impl RegionTask {
         let detail = format!("relay `{}` refused the update ({}): {detail}", self.relay.name, reason.label());
         let run = self.shared.id.clone();
         let rejected = reason.into();
-        // An older coordinator, which does not know about rejections by relays, treats this as a decline.
         let reason = DeclineReason::Training.into();
         let decline = Decline { run, round, reason, detail, rejected, ..Decline::default() };
         self.relay.send_upstream(worker, WorkerBody::Decline(decline));

@@ -8,11 +8,12 @@ use super::{
 use crate::{access::check_behind_relay, fleet::Session};
 use platform::sync::lock;
 use proto::{
-    RELAYED, RELAYED_MASKS, RELAYED_OFFERS, RELAYED_RELEASE_REPORTS, SUMS, limits,
+    limits,
     v1::{
         CoordinatorMessage, ErrorCode, Heartbeat, Hello, Welcome, WorkerMessage, coordinator_message::Body,
         worker_message::Body as WorkerBody,
     },
+    version::{self, PROTOCOL_VERSION},
 };
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -92,23 +93,11 @@ impl Relay {
     /// Opens an upstream session on behalf of a worker that has sent `Hello` to this relay.
     pub(crate) async fn join(&self, hello: &Hello) -> Result<UpstreamSession, (ErrorCode, String)> {
         check_behind_relay(self.name.as_str(), &hello.worker).map_err(|why| (ErrorCode::Name, why))?;
-        if hello.capabilities.iter().any(|capability| capability == RELAYED) {
+        if hello.relay_protocol != 0 {
             let why = format!("`{}` is a relay, and cannot be the upstream of another relay", self.name);
             return Err((ErrorCode::Forbidden, why));
         }
-        let relayed = [
-            RELAYED,
-            RELAYED_OFFERS,
-            RELAYED_MASKS,
-            RELAYED_RELEASE_REPORTS,
-            proto::score_sums::RELAYED,
-            proto::site_check::RELAYED,
-            proto::code::RELAYED,
-        ]
-        .map(str::to_owned)
-        .into_iter()
-        .chain(hello.capabilities.iter().cloned());
-        let hello = Hello { capabilities: relayed.collect(), ..hello.clone() };
+        let hello = Hello { relay_protocol: PROTOCOL_VERSION, ..hello.clone() };
         let absent = |why: &str| {
             let text = format!("relay `{}` cannot reach the coordinator: {why}", self.name);
             (ErrorCode::Draining, text)
@@ -130,8 +119,6 @@ impl Relay {
                     connections.abandon_leader();
                     return Err(absent(&why));
                 }
-                let takes_sums = welcome.capabilities.iter().any(|capability| capability == SUMS);
-                self.takes_sums.store(takes_sums, Ordering::Relaxed);
                 Ok(UpstreamSession {
                     out,
                     messages,
@@ -141,6 +128,13 @@ impl Relay {
                     epoch: welcome.epoch,
                     charged_runs: welcome.charged_runs,
                 })
+            }
+            // Its workers wait for the upgrade of the coordinator, as they do for its return.
+            (_, Some(Body::Refusal(refusal)))
+                if refusal.code() == ErrorCode::Incompatible && refusal.protocol < PROTOCOL_VERSION =>
+            {
+                let (theirs, this) = (version::announced(refusal.protocol), format!("relay `{}`", self.name));
+                Err((ErrorCode::Draining, version::mismatch("the coordinator", theirs, &this)))
             }
             (_, Some(Body::Refusal(refusal))) => Err((refusal.code(), refusal.detail)),
             _ => Err(absent("it sent an unexpected reply")),
@@ -224,7 +218,6 @@ impl Relay {
                 Ok(Some(CoordinatorMessage { body: Some(body) })) => {
                     self.handle_downstream(worker, session.number, body).await;
                 }
-                // A newer coordinator may send messages that this version does not know.
                 Ok(Some(_)) => {}
                 Ok(None) => return tracing::info!(worker, "the coordinator ended the session"),
                 Err(status) => {

@@ -225,7 +225,7 @@ impl RunActor {
                 Some(finished) = self.background.next_end() => {
                     if let Err(error) = finished {
                         let reason = format!("a task of the run failed: {error}");
-                        self.handle(Event::Failed { reason }).await;
+                        self.handle(Event::failed(reason)).await;
                     }
                 }
             }
@@ -256,13 +256,16 @@ impl RunActor {
                     self.handle_session_event(event).await;
                 }
             }
-            ActorCommand::ReconciliationChanged => {
+            ActorCommand::HoldChanged => {
                 if self.is_start_deferred && !self.record.has_ended() {
                     Box::pin(self.start()).await;
                 }
             }
             ActorCommand::Delete(request) => return super::lifecycle::deletion::delete(self, request).await,
-            ActorCommand::Declined { event, cause } => self.handle_decline(event, cause).await,
+            ActorCommand::Declined(event) => self.handle_decline(event).await,
+            ActorCommand::Confirmed { worker, round, limit } => {
+                self.handle_confirmation(&worker, round, limit)
+            }
             ActorCommand::OfferAnswered { worker, answer } => self.offer_answered(worker, &answer).await,
             ActorCommand::SubmitterChanged => self.repeat_offers(),
             ActorCommand::Sign { signature, signed, note, reply } => {
@@ -356,7 +359,7 @@ impl RunActor {
         if self.machine.needs_secret() {
             match RoundSecret::draw() {
                 Ok(secret) => self.machine.provide_secret(secret),
-                Err(error) => event = Event::Failed { reason: error.to_string() },
+                Err(error) => event = Event::failed(error),
             }
         }
         self.machine.handle(event, self.parts.clock.now())
@@ -461,7 +464,7 @@ impl RunActor {
         };
         match self.secure_round().restore(state).await {
             Ok((closing, counted)) => self.machine.provide_sealed_set(closing, &counted),
-            Err(reason) => self.handle(Event::Failed { reason }).await,
+            Err(reason) => self.handle(Event::failed(reason)).await,
         }
     }
 
@@ -545,7 +548,7 @@ impl RunActor {
                 let detail = error.to_string();
                 let _ = reply.send(UploadDecision::reject(RejectReason::Shape, detail.as_str()));
                 // All workers have the same model, so asking another would not help.
-                return self.handle(Event::Failed { reason: detail }).await;
+                return self.handle(Event::failed(detail)).await;
             }
         }
         self.record.history.founders.insert(worker.clone());

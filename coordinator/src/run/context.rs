@@ -38,7 +38,7 @@ pub(crate) struct RunContext {
     pub(crate) reconciler: Arc<LedgerReconciler>,
     pub(crate) clock: Clock,
     pub(crate) stop: CancellationToken,
-    pub(crate) config: Arc<crate::Settings>,
+    pub(crate) config: Arc<crate::Config>,
 }
 
 /// The handles that aggregation and commits need on a blocking thread.

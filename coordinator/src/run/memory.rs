@@ -8,6 +8,7 @@ use crate::{
     run::RunContext,
 };
 use algorithms::{Algorithm, compress::Compressor};
+use causes::{Code, PublicMessage};
 use page::table;
 use platform::system::memory_limit;
 use privacy::{
@@ -47,12 +48,18 @@ impl From<ModelTooLarge> for tonic::Status {
     }
 }
 
+impl From<ModelTooLarge> for PublicMessage {
+    fn from(error: ModelTooLarge) -> Self {
+        Self::new(Code::CoordinatorMemory, error)
+    }
+}
+
 /// Builds a run's model, if it fits in memory.
-pub(crate) fn open_model(parts: &RunContext, spec: &RunSpec) -> Result<HostedModel, String> {
-    check_hosted_model(parts, spec).map_err(|error| error.to_string())?;
-    let model = parts.host.open(spec).map_err(|error| error.to_string())?;
+pub(crate) fn open_model(parts: &RunContext, spec: &RunSpec) -> Result<HostedModel, PublicMessage> {
+    check_hosted_model(parts, spec)?;
+    let model = parts.host.open(spec).map_err(|error| PublicMessage::new(Code::RunFailed, error))?;
     // Not every host can count the parameters in advance.
-    check_memory(model.initial.len(), spec, parts).map_err(|error| error.to_string())?;
+    check_memory(model.initial.len(), spec, parts)?;
     Ok(model)
 }
 

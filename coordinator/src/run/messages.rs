@@ -33,6 +33,7 @@ pub(super) fn assignment(
         together: Vec::new(),
         answer_length: record.analysis.as_ref().map_or(0, |progress| progress.answer_length as u64),
         buffer_hashes: spec::buffer_hashes(&shared.spec).map(Into::into).collect(),
+        confirm: None,
     }
 }
 
@@ -56,14 +57,6 @@ pub(super) fn evaluation_request(shared: &SharedRun, record: &RunRecord, round: 
         buffers: buffers.map(|digest| vector_ref(record, BUFFERS, *digest)),
         buffer_hashes: spec::buffer_hashes(&shared.spec).map(Into::into).collect(),
     }
-}
-
-/// Returns the run file of an evaluation-only run for a worker that would reject the key `evaluation.only`. Without
-/// the key, the request is that of an ordinary federated evaluation.
-pub(super) fn spec_for_older_evaluator(shared: &SharedRun) -> String {
-    let mut spec = shared.spec.for_workers();
-    spec.evaluation.only = false;
-    spec.to_json()
 }
 
 /// Builds the reference to a server vector. The newest model also refers to its compressed form, if it has one.

@@ -1,7 +1,7 @@
 //! Creates join tokens in the store of a coordinator that is not running.
 
 use crate::{
-    Settings,
+    Config,
     access::{AccessControl, audit_note, revocation::identities, transport::RemotePeer},
     projects::{Membership, Project, ProjectRole},
     store::{Store, StoreError, audit::AuditAction, projects::save_project},
@@ -18,12 +18,12 @@ use std::sync::Arc;
 /// # Errors
 /// Fails if the store or the authority cannot be used, or if a request is invalid.
 pub fn create_tokens_offline(
-    config: &Settings,
+    config: &Config,
     operator: &Identity,
     requests: &[v1::CreateTokenRequest],
     check: impl FnOnce(&v1::IdentityList) -> Result<(), String>,
 ) -> Result<Option<Vec<v1::JoinToken>>, String> {
-    if config.added_keys().store.is_some() {
+    if config.store.is_some() {
         return Ok(None);
     }
     let store = match Store::open(&config.data_dir) {

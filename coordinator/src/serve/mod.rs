@@ -6,7 +6,7 @@ pub(crate) mod invitations;
 mod leadership;
 
 use crate::{
-    Clock, Config, DashboardConfigError, ModelHost, Settings,
+    Clock, Config, DashboardConfigError, ModelHost,
     access::{AccessControl, AccessLayer, SignIn, transport::incoming},
     aggregation::encrypted_file::remove_leftovers,
     fleet::{Fleet, last_seen::persist_last_seen},
@@ -106,7 +106,7 @@ pub enum ServeError {
 /// The caller binds `listener` and the dashboard's `page` ([`bind_page`](crate::bind_page)), so that it knows
 /// their addresses.
 pub async fn run_coordinator(
-    config: Settings,
+    config: Config,
     host: Arc<dyn ModelHost>,
     listener: impl Listen,
     page: Option<TcpListener>,
@@ -125,7 +125,7 @@ pub async fn run_coordinator(
 /// # Errors
 /// Fails like [`run_coordinator`], and also if the data directory belongs to a coordinator.
 pub async fn run_relay(
-    mut config: Settings,
+    mut config: Config,
     host: Arc<dyn ModelHost>,
     listener: impl Listen,
     name: WorkerName,
@@ -159,7 +159,7 @@ pub(crate) struct RelayOptions {
 
 /// Erases the generic types, so that the coordinator is not compiled again for each binary that starts one.
 fn serve_as(
-    config: Settings,
+    config: Config,
     host: Arc<dyn ModelHost>,
     listener: AnyListener,
     options: ServeOptions,
@@ -181,14 +181,14 @@ fn audit_start(store: &Store) -> Result<(), ServeError> {
 }
 
 async fn serve_until(
-    config: Settings,
+    config: Config,
     host: Arc<dyn ModelHost>,
     listener: AnyListener,
     options: ServeOptions,
     mut shutdown: BoxFuture<'_, ()>,
 ) -> Result<(), ServeError> {
     // An outage of the provider must not prevent the start.
-    let _provider_check = config.added_keys().oidc.is_some().then(|| {
+    let _provider_check = config.oidc.is_some().then(|| {
         let config = config.clone();
         tokio_util::task::AbortOnDropHandle::new(tokio::spawn(async move {
             if let Err(error) = crate::config::check_provider(&config).await {
@@ -196,7 +196,7 @@ async fn serve_until(
             }
         }))
     });
-    match &config.added_keys().store {
+    match &config.store {
         None => {}
         Some(_) if options.above.is_some() => {
             return Err(misconfigured("a relay has no standby; remove [store]").into());
@@ -221,7 +221,7 @@ async fn serve_until(
 
 /// Resumes the runs of an open store, and serves them until `shutdown` completes.
 pub(crate) async fn serve_store(
-    config: Settings,
+    config: Config,
     store: Store,
     host: Arc<dyn ModelHost>,
     listener: AnyListener,
@@ -229,7 +229,7 @@ pub(crate) async fn serve_store(
     mut shutdown: BoxFuture<'_, ()>,
 ) -> Result<(), ServeError> {
     let ServeOptions { page, health: health_listener, above, status: health, stop } = options;
-    let store = Arc::new(store.with_budgets(config.added_keys().budgets().clone()));
+    let store = Arc::new(store.with_budgets(config.budgets.clone()));
     let clock = Clock::new();
     // If the caller drops this future, stop any commit that would otherwise retry forever.
     let _stopped_if_dropped = stop.clone().drop_guard();

@@ -5,7 +5,7 @@ use crate::{
     fleet::Fleet,
     run::{shard_conflicts, uses_shards},
 };
-use proto::{WRITE_PRIVATE_RUN, budget_capability, v1::RunAlert};
+use proto::{WRITE_PRIVATE_RUN, v1::RunAlert};
 use spec::{RunSpec, SpecError, nearest::nearest};
 
 /// The most notes of each kind in the reply to a submission.
@@ -54,10 +54,9 @@ pub(super) fn reasons_for_no_schema(fleet: &Fleet, spec: &RunSpec) -> Option<Str
             && !offers.described.contains(data)
             && !offers.describable.contains(data)
     });
-    let budget = budget_capability(data);
     let sites = |has_budget: bool| {
         let chosen =
-            silent.iter().filter(|(_, offers, _)| offers.capabilities.contains(&budget) == has_budget);
+            silent.iter().filter(|(_, offers, _)| offers.settings.budgets.contains(data) == has_budget);
         let mut names: Vec<String> = chosen.map(|(name, ..)| format!("`{name}`")).collect();
         let more = names.drain(names.len().min(NOTES_MAX)..).count();
         names.extend((more > 0).then(|| format!("{more} more")));
@@ -66,7 +65,6 @@ pub(super) fn reasons_for_no_schema(fleet: &Fleet, spec: &RunSpec) -> Option<Str
     let private = sites(true).map(|sites| {
         format!("`{data}` has a privacy budget at {sites}, so only runs with `[privacy]` are accepted there; {WRITE_PRIVATE_RUN}")
     });
-    // Workers of earlier releases do not announce their budgets.
     let others = sites(false).map(|sites| {
         let lead = if is_described {
             format!("no schema of `{data}` comes from {sites}. If a site has")
@@ -79,7 +77,7 @@ pub(super) fn reasons_for_no_schema(fleet: &Fleet, spec: &RunSpec) -> Option<Str
         };
         format!(
             "{lead} `send_statistics = false`, it needs `[data.schema]` in the run \
-             file, which `starling schema` writes. With a privacy budget, it needs `[privacy]`; {WRITE_PRIVATE_RUN}"
+             file, which `starling schema` writes"
         )
     });
     private.into_iter().chain(others).reduce(|first, second| format!("{first}. Also, {second}"))

@@ -28,8 +28,7 @@ pub(super) async fn report(parts: &RunContext, worker: String, stored: StoredRun
     let _ = tokio::task::spawn_blocking(reply).await;
 }
 
-/// Returns the error for a deleted run, after which clients suggest no other run. Released clients recognise the words
-/// "was deleted".
+/// Returns the error for a deleted run, after which clients suggest no other run.
 pub(crate) fn status(explanation: String) -> tonic::Status {
     proto::cause::with_code(proto::v1::ErrorCode::NotFound.status(explanation), causes::Code::RunDeleted)
 }

@@ -442,7 +442,7 @@ async fn follow(
                 let encode = |stored: crate::store::StoredEvent| Event {
                     sequence: stored.sequence,
                     time_ms: stored.time_ms,
-                    body: crate::store::event_causes::event_json(&store, &id, &stored),
+                    body: crate::store::event_json::event_json(&store, &id, &stored),
                 };
                 store.events(&id, from, count).map(|page| page.into_iter().map(encode).collect::<Vec<_>>())
             })

@@ -51,7 +51,7 @@ pub(super) async fn project_for(
 /// Checks that the project and the coordinator's budgets allow a run to use its data.
 pub(super) fn check_data_access(parts: &RunContext, spec: &RunSpec) -> Result<(), Status> {
     let allowed = parts.fleet.projects.project_of(spec).check_run(spec);
-    allowed.and_then(|()| parts.config.added_keys().check_budgeted(spec)).map_err(invalid_spec)
+    allowed.and_then(|()| parts.config.check_budgeted(spec)).map_err(invalid_spec)
 }
 
 fn active_runs(parts: &RunContext, name: &str) -> Vec<RunHandle> {

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     fleet::RunHandle,
     run::memory,
-    store::{RunRecord, StoredRunState, count_load, forget_loads, has_crashed, is_damage},
+    store::{RunRecord, StoredRunState, count_load, forget_loads, has_crashed},
 };
 use proto::v1::RunSummary;
 use std::{
@@ -35,7 +35,7 @@ pub(crate) fn restart_run(service: &CoordinatorService, record: RunRecord) -> Re
 
 /// Returns whether a run is listed as failed, but continues with its noise once it can be loaded or its file is restored.
 pub(super) fn is_set_aside(run: &RunHandle) -> bool {
-    run.shared.is_placeholder || is_damage(&run.summary.borrow().reason)
+    run.shared.is_placeholder || run.has_failed_with(causes::Code::FileLost)
 }
 
 fn load(service: &CoordinatorService, record: &RunRecord) -> Result<RunSummary, String> {

@@ -28,19 +28,10 @@ const COMPARED_MAX: usize = 10_000;
 
 /// Compares the recent rounds that a worker knows with the store, before the worker joins any run.
 pub(super) async fn check_for_rollback(service: &CoordinatorService, worker: &str, hello: Hello) {
-    let has = |capability: &str| hello.capabilities.iter().any(|name| name == capability);
-    let will_report =
-        has(proto::RELEASE_REPORTS) && (!has(proto::RELAYED) || has(proto::RELAYED_RELEASE_REPORTS));
     let history = service.parts.store.history();
-    let recent: Vec<HeardRun> =
-        hello.heard.into_iter().take(RECENT_RUNS).filter(|run| run.history == history).collect();
-    let coverage = if will_report {
-        ReportCoverage::Awaited
-    } else {
-        ReportCoverage::Recent(recent.iter().map(|run| run.run.clone()).collect())
-    };
-    let claims = recent.into_iter().map(|run| ObservedRounds { run: Some(run), ..ObservedRounds::default() });
-    compare_all(service, worker, claims.collect(), coverage).await;
+    let recent = hello.heard.into_iter().take(RECENT_RUNS).filter(|run| run.history == history);
+    let claims = recent.map(|run| ObservedRounds { run: Some(run), ..ObservedRounds::default() });
+    compare_all(service, worker, claims.collect(), ReportCoverage::Awaited).await;
 }
 
 /// Receives the parts of one session's report of private runs.
@@ -48,6 +39,8 @@ pub(super) async fn check_for_rollback(service: &CoordinatorService, worker: &st
 pub(super) struct ReportReceiver {
     /// Set once a part could not be charged, so that the last part does not complete the report.
     failure: Option<String>,
+    /// The runs whose rounds the parts so far give only as lower bounds.
+    lower_bounds: Vec<String>,
 }
 
 impl ReportReceiver {
@@ -57,14 +50,20 @@ impl ReportReceiver {
         worker: &str,
         report: ReleaseReport,
     ) {
+        let imported = report.runs.iter().filter(|observed| observed.assigned == 0);
+        let room = COMPARED_MAX.saturating_sub(self.lower_bounds.len());
+        self.lower_bounds
+            .extend(imported.filter_map(|observed| Some(observed.run.as_ref()?.run.clone())).take(room));
         let coverage = match self.failure.take() {
             Some(why) => ReportCoverage::Failed(why),
             None if !report.is_last => ReportCoverage::Awaited,
             None if report.is_damaged => ReportCoverage::Failed(
                 "its record of private runs is damaged; its log names the file".to_owned(),
             ),
-            None if report.complete_since.is_empty() => ReportCoverage::Complete,
-            None => ReportCoverage::Since(report.complete_since),
+            None => ReportCoverage::Reported {
+                since: Some(report.complete_since).filter(|run| !run.is_empty()),
+                lower_bounds: std::mem::take(&mut self.lower_bounds),
+            },
         };
         self.failure = compare_all(service, worker, report.runs, coverage).await;
     }
@@ -120,7 +119,7 @@ pub(super) async fn override_reconciliation(
 fn notify_private_runs(service: &CoordinatorService) {
     for run in service.fleet().active_runs() {
         if run.shared.plan.pipeline().is_private() {
-            run.send_blocking(ActorCommand::ReconciliationChanged);
+            run.send_blocking(ActorCommand::HoldChanged);
         }
     }
 }
@@ -229,7 +228,7 @@ fn handle_loss(
             "a restored backup lacks rounds that this run has released, and its noise must not be used twice; \
              start a new run from its model: `starling run submit FILE --from {run}`"
         );
-        handle.send_blocking(ActorCommand::Machine(Event::Failed { reason }));
+        handle.send_blocking(ActorCommand::Machine(Event::failed(reason)));
     }
     if known.is_some()
         && let Some(handle) = service.fleet().run(&run)

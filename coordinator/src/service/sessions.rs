@@ -16,13 +16,13 @@ use crate::{
 };
 use futures::Stream;
 use proto::{
-    CAPABILITIES, PROTOCOL_OLDEST, PROTOCOL_VERSION,
     digest::Digest,
     limits,
     v1::{
         self, AbandonReason, Chunk, CoordinatorMessage, DeclineReason, ErrorCode, HeardRun, RejectReason,
         RunState, WorkerMessage, coordinator_message::Body, worker_message::Body as WorkerBody,
     },
+    version::{self, PROTOCOL_VERSION},
 };
 use spec::names::WorkerName;
 use std::{
@@ -101,7 +101,7 @@ async fn serve_session(
         Ok(greeted) => greeted,
         Err((code, detail)) => {
             tracing::warn!(worker = hello.worker, code = code.label(), detail, "a worker was refused");
-            let refusal = v1::Refusal { code: code.into(), detail };
+            let refusal = v1::Refusal { code: code.into(), detail, protocol: PROTOCOL_VERSION };
             let _ = outbox.send(Ok(to_message(Body::Refusal(refusal)))).await;
             return;
         }
@@ -109,12 +109,6 @@ async fn serve_session(
     // A relay reports the history id of its upstream coordinator, which owns the runs.
     let history = joined.as_ref().map_or_else(|| service.parts.store.history(), |above| above.history);
     let welcome = v1::Welcome {
-        protocol_version: hello.protocol_version.min(PROTOCOL_VERSION),
-        capabilities: CAPABILITIES
-            .iter()
-            .chain(&[proto::SUMS, proto::PROJECTS])
-            .map(|name| (*name).to_owned())
-            .collect(),
         heartbeat_ms: limits::HEARTBEAT.as_millis() as u32,
         silence_ms: limits::SILENCE.as_millis() as u32,
         history,
@@ -157,7 +151,22 @@ async fn admit(
     outbox: &crate::fleet::Outbox,
     last_seen: Arc<AtomicU64>,
 ) -> Result<(String, Session, Option<UpstreamSession>), (ErrorCode, String)> {
-    let (worker, session) = register_worker(&service.parts, hello, peer, outbox, last_seen)?;
+    let worker: WorkerName =
+        hello.worker.parse().map_err(|e: spec::names::NameError| (ErrorCode::Name, e.to_string()))?;
+    check_acts_for(peer, worker.as_str()).map_err(|why| (ErrorCode::Forbidden, why))?;
+    check_not_revoked(&service.parts.access, peer, worker.as_str())?;
+    // A relay leaves this to the coordinator, which lists the worker.
+    if service.relay.is_none()
+        && let Some(why) = version_mismatch(hello)
+    {
+        let program = hello.program.chars().take(64).collect();
+        service
+            .fleet()
+            .announce_refusal(worker.as_str(), program, &why, service.parts.config.workers_max)
+            .await;
+        return Err((ErrorCode::Incompatible, why));
+    }
+    let (worker, session) = register_worker(&service.parts, worker, hello, peer, outbox, last_seen)?;
     let Some(relay) = &service.relay else { return Ok((worker, session, None)) };
     match relay.join(hello).await {
         Ok(joined) => Ok((worker, session, Some(joined))),
@@ -168,24 +177,24 @@ async fn admit(
     }
 }
 
+/// Explains the refusal of a worker if it or its relay speaks another protocol version.
+fn version_mismatch(hello: &v1::Hello) -> Option<String> {
+    let (who, theirs) = match (hello.relay_protocol, version::announced(hello.protocol)) {
+        (0 | PROTOCOL_VERSION, PROTOCOL_VERSION) => return None,
+        (0 | PROTOCOL_VERSION, theirs) => ("worker", theirs),
+        (theirs, _) => ("the relay of", theirs),
+    };
+    Some(version::mismatch(&format!("{who} `{}`", hello.worker), theirs, "the coordinator"))
+}
+
 fn register_worker(
     parts: &RunContext,
+    worker: WorkerName,
     hello: &v1::Hello,
     peer: &RemotePeer,
     outbox: &crate::fleet::Outbox,
     last_seen: Arc<AtomicU64>,
 ) -> Result<(String, Session), (ErrorCode, String)> {
-    if hello.protocol_version < PROTOCOL_OLDEST {
-        let detail = format!(
-            "protocol version {}, this coordinator speaks {PROTOCOL_OLDEST} to {PROTOCOL_VERSION}",
-            hello.protocol_version
-        );
-        return Err((ErrorCode::Incompatible, detail));
-    }
-    let worker: WorkerName =
-        hello.worker.parse().map_err(|e: spec::names::NameError| (ErrorCode::Name, e.to_string()))?;
-    check_acts_for(peer, worker.as_str()).map_err(|why| (ErrorCode::Forbidden, why))?;
-    check_not_revoked(&parts.access, peer, worker.as_str())?;
     if hello.datasets.len() > limits::DATASETS_MAX {
         let detail = format!("{} data sets, at most {} are kept", hello.datasets.len(), limits::DATASETS_MAX);
         return Err((ErrorCode::Limit, detail));
@@ -196,7 +205,9 @@ fn register_worker(
         offers: WorkerOffers {
             datasets: hello.datasets.clone(),
             models: hello.models.iter().take(limits::DATASETS_MAX).cloned().collect(),
-            capabilities: hello.capabilities.iter().take(limits::DATASETS_MAX).cloned().collect(),
+            settings: hello.settings.clone().unwrap_or_default(),
+            is_relayed: hello.relay_protocol != 0,
+            is_announced: true,
             described: hello.described.iter().take(limits::DATASETS_MAX).cloned().collect(),
             describable: hello.describable.iter().take(limits::DATASETS_MAX).cloned().collect(),
             share: hello.share,
@@ -317,7 +328,6 @@ async fn listen(
                 reports.receive(service, worker, report).await;
             }
             Some(incoming) => forward(service, worker, incoming).await,
-            // A newer worker may send messages that this version does not know.
             None => {}
         }
     }
@@ -334,17 +344,21 @@ async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBod
         WorkerBody::Decline(decline) => {
             let round = decline.round;
             let detail: String = decline.detail.chars().take(512).collect();
-            let sent = decline.cause.as_ref().and_then(v1::Cause::parse);
-            let cause = proto::cause::decline_cause(decline.reason(), &detail, sent);
+            let cause = decline.parsed_cause();
             let event = match decline.rejected() {
-                RejectReason::Unspecified if decline.can_settle => Event::Objects { worker, round, detail },
+                RejectReason::Unspecified if decline.can_settle => {
+                    Event::Objects { worker, round, detail, cause }
+                }
                 RejectReason::Unspecified => {
-                    Event::Declined { worker, round, reason: decline.reason(), detail }
+                    Event::Declined { worker, round, reason: decline.reason(), detail, cause }
                 }
                 // A relay validated and rejected the update on this coordinator's behalf.
                 reason => Event::Rejected { worker, round, reason, detail },
             };
-            (decline.run, ActorCommand::Declined { event, cause })
+            (decline.run, ActorCommand::Declined(event))
+        }
+        WorkerBody::Confirmation(v1::Confirmation { run, round, limit }) => {
+            (run, ActorCommand::Confirmed { worker, round, limit })
         }
         WorkerBody::Evaluation(report) => (report.run.clone(), super::evaluation::command(worker, report)),
         WorkerBody::Description(description) => {

@@ -59,7 +59,7 @@ pub(super) async fn authorised_plan(
     let spec = RunSpec::from_toml(file).map_err(invalid_spec)?;
     let project = project_for(parts, caller, Action::Submit, spec::project::project(&spec)).await?;
     project.check_run(&spec).map_err(invalid_spec)?;
-    let limits_ledger = serde_json::json!(spec.privacy)["epsilon"].is_number();
+    let limits_ledger = spec.privacy.as_ref().is_some_and(privacy::PrivacySpec::limits_ledger);
     if limits_ledger && !caller.may(Action::Administer, crate::access::Resource::Federation) {
         let why = "this key limits the data set's whole ledger, and so other projects' runs; give this run's own cost as \
                    `run_epsilon`";

@@ -90,9 +90,9 @@ impl CoordinatorService {
     pub(crate) fn run_metadata(&self, run: &RunHandle) -> RunMetadata {
         let RunOwner { project, submitter, submitter_name, submitted_ms } =
             RunOwner::clone(&self.fleet().projects.owner(&run.shared.id));
-        let description = run.shared.plan.description().to_owned();
-        let tags = run.shared.plan.tags().to_vec();
-        let purpose = spec::project::purpose(&run.shared.spec).to_owned();
+        let description = run.shared.plan.description.clone();
+        let tags = run.shared.plan.tags.clone();
+        let purpose = run.shared.spec.purpose.as_str().to_owned();
         RunMetadata { project, submitter, submitter_name, submitted_ms, description, tags, purpose }
     }
 
@@ -166,7 +166,7 @@ fn state(run: &RunHandle) -> &'static str {
 fn meets_filter(filter: &RunFilter, caller: &Caller, run: &RunHandle, owner: &RunOwner) -> bool {
     let RunFilter { project, submitter, tags, states, dataset, text, since_ms } = filter;
     let (plan, text) = (&run.shared.plan, text.to_lowercase());
-    let own_tags = plan.tags();
+    let own_tags = &plan.tags;
     let is_submitter = || match submitter.as_str() {
         "me" => owner.submitter == caller.name(),
         name => {
@@ -174,8 +174,9 @@ fn meets_filter(filter: &RunFilter, caller: &Caller, run: &RunHandle, owner: &Ru
                 || owner.submitter.split_once(' ').is_some_and(|(_, own)| own == name)
         }
     };
-    let mut searched =
-        [run.shared.id.as_str(), plan.description()].into_iter().chain(own_tags.iter().map(String::as_str));
+    let mut searched = [run.shared.id.as_str(), plan.description.as_str()]
+        .into_iter()
+        .chain(own_tags.iter().map(String::as_str));
     (project.is_empty() || owner.project == *project)
         && (submitter.is_empty() || is_submitter())
         && tags.iter().all(|tag| own_tags.contains(tag))

@@ -257,8 +257,9 @@ async fn receive_initial_model(
     let length = announced_layout(header).map_or(0, |(_, length)| length);
     if let Err(error) = memory::check_memory(length, &run.shared.spec, &service.parts) {
         // All workers have the same model, so asking another would not help.
-        run.send(ActorCommand::Machine(Event::Failed { reason: error.to_string() })).await;
-        return Some(Err(UpdateRejection::new(RejectReason::Shape, error.to_string())));
+        let rejection = UpdateRejection::new(RejectReason::Shape, error.to_string());
+        run.send(ActorCommand::Machine(Event::Failed { reason: error.into() })).await;
+        return Some(Err(rejection));
     }
     let model = match service.arrivals.receive(header, inbound, replies).await {
         Ok(model) => Box::new(model?),

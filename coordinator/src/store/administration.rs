@@ -3,7 +3,7 @@
 #[cfg(feature = "connectors")]
 use super::shared::{Candidate, check_cache_folder, migration::migrate};
 use super::{DATABASE, Store, StoreError, loss, misconfigured};
-use crate::Settings;
+use crate::Config;
 use serde::Serialize;
 use std::path::Path;
 
@@ -47,11 +47,11 @@ pub struct MigrationReport {
     expect(unused_variables, reason = "only reports the missing feature")
 )]
 pub fn migrate_store(
-    config: &Settings,
+    config: &Config,
     from: &Path,
     progress: &mut dyn FnMut(&str),
 ) -> Result<MigrationReport, StoreError> {
-    match &config.added_keys().store {
+    match &config.store {
         None => Err(misconfigured("the configuration has no [store] section; add one that names the target")),
         #[cfg(feature = "connectors")]
         Some(settings) => migrate(settings, from, progress),
@@ -64,7 +64,7 @@ pub fn migrate_store(
 ///
 /// # Errors
 /// Names the service or the setting that would keep a coordinator from leading.
-pub fn check_shared_store(config: &Settings) -> Result<Option<&'static str>, StoreError> {
+pub fn check_shared_store(config: &Config) -> Result<Option<&'static str>, StoreError> {
     match inspect_shared_store(config, None)? {
         Some((_, warnings)) if !warnings.is_empty() => Err(misconfigured(warnings.join("; "))),
         inspected => Ok(inspected.map(|(state, _)| state)),
@@ -75,10 +75,10 @@ pub fn check_shared_store(config: &Settings) -> Result<Option<&'static str>, Sto
 /// of the coordinator's data sets, it also lists what the leader offers and this coordinator lacks.
 #[cfg_attr(not(feature = "connectors"), allow(unused_variables, reason = "there is no shared store"))]
 pub fn inspect_shared_store(
-    config: &Settings,
+    config: &Config,
     data_sets: Option<&[String]>,
 ) -> Result<Option<(&'static str, Vec<String>)>, StoreError> {
-    match &config.added_keys().store {
+    match &config.store {
         None => Ok(None),
         #[cfg(feature = "connectors")]
         Some(settings) => {
@@ -92,8 +92,8 @@ pub fn inspect_shared_store(
 
 /// Confirms that the configured database replaces the one that it was copied from. Returns false if it is no copy.
 #[cfg_attr(not(feature = "connectors"), allow(unused_variables, reason = "there is no shared store"))]
-pub fn confirm_copy(config: &Settings, is_forced: bool) -> Result<bool, StoreError> {
-    match &config.added_keys().store {
+pub fn confirm_copy(config: &Config, is_forced: bool) -> Result<bool, StoreError> {
+    match &config.store {
         None => Err(misconfigured(NO_STORE)),
         #[cfg(feature = "connectors")]
         Some(settings) => Candidate::new(settings)?.confirm_copy(is_forced),
@@ -103,8 +103,8 @@ pub fn confirm_copy(config: &Settings, is_forced: bool) -> Result<bool, StoreErr
 }
 
 /// Confirms that the configured store replaces a lost one, whose certificates it then accepts.
-pub fn confirm_loss(config: &Settings) -> Result<(), StoreError> {
-    match &config.added_keys().store {
+pub fn confirm_loss(config: &Config) -> Result<(), StoreError> {
+    match &config.store {
         None if !config.data_dir.join(DATABASE).exists() => Err(misconfigured(format!(
             "{} holds no store, so there is nothing to confirm; check `data_dir`, or start the server once",
             config.data_dir.display()
@@ -118,8 +118,8 @@ pub fn confirm_loss(config: &Settings) -> Result<(), StoreError> {
 }
 
 /// Lets the next leader require less sign-in than the last one. Returns false if that one required none.
-pub fn forget_sign_in(config: &Settings) -> Result<bool, StoreError> {
-    match &config.added_keys().store {
+pub fn forget_sign_in(config: &Config) -> Result<bool, StoreError> {
+    match &config.store {
         None => Err(misconfigured(NO_STORE)),
         #[cfg(feature = "connectors")]
         Some(settings) => Candidate::new(settings)?.forget_sign_in(),

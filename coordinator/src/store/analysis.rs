@@ -7,7 +7,7 @@
 use super::{BlobStore, InitialModelError, RunRecord, StoreError};
 use algorithms::{MODEL, Vectors};
 use analyses::{Report, State, Step};
-use causes::{Code, Message, Note, Severity, legacy};
+use causes::{Code, Note, Severity, legacy};
 use privacy::{NoisePlan, PrivacySpec};
 use proto::{
     analysis::{
@@ -24,12 +24,10 @@ use std::{collections::BTreeMap, sync::Arc};
 const RETAINED: &str = "retained";
 /// Name of the vector with the report that the sites receive.
 pub(crate) const SHARED_REPORT: &str = "shared-report";
-/// Starts an entry of [`AnalysisProgress::notes`] that is the JSON of a [`Note`].
-const TYPED: char = '\0';
 
 /// The progress of an analysis whose schema is known.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredProgress", into = "StoredProgress")]
+#[serde(from = "StoredProgress")]
 pub struct AnalysisProgress {
     /// The number of integers in an answer to the current question.
     pub answer_length: usize,
@@ -37,67 +35,40 @@ pub struct AnalysisProgress {
     pub rounds: u64,
     /// Whether the model vector holds the report.
     pub is_complete: bool,
-    /// Warnings from schema negotiation and about skipped checks, which the report repeats. An entry that starts with
-    /// a null character is reserved, and is serialised as its sentence.
-    pub notes: Vec<String>,
+    /// Warnings from schema negotiation, which the report repeats.
+    #[serde(rename = "typed_notes")]
+    pub notes: Vec<Note>,
     /// The workers that had the data but could not take part in the first round, with their reasons.
     pub excluded: BTreeMap<String, String>,
 }
 
-/// The serialised form of [`AnalysisProgress`], which cannot gain a field. Earlier releases ignore `typed_notes`.
-#[derive(Serialize, Deserialize)]
+/// The stored form of [`AnalysisProgress`]. Earlier releases stored `notes`, and some of them also `typed_notes`.
+#[derive(Deserialize)]
 struct StoredProgress {
     answer_length: usize,
     rounds: u64,
     is_complete: bool,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default)]
     notes: Vec<String>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default)]
     typed_notes: Vec<Note>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default)]
     excluded: BTreeMap<String, String>,
-}
-
-impl From<AnalysisProgress> for StoredProgress {
-    fn from(
-        AnalysisProgress { answer_length, rounds, is_complete, notes, excluded }: AnalysisProgress,
-    ) -> Self {
-        let typed_notes = notes.iter().filter_map(|entry| decode_note(entry)).collect();
-        let notes = notes.into_iter().map(|entry| decode_note(&entry).map_or(entry, |note| note.to_string()));
-        Self { answer_length, rounds, is_complete, notes: notes.collect(), typed_notes, excluded }
-    }
 }
 
 impl From<StoredProgress> for AnalysisProgress {
     fn from(stored: StoredProgress) -> Self {
         let StoredProgress { answer_length, rounds, is_complete, notes, typed_notes, excluded } = stored;
-        let entry = |sentence: String| {
-            typed_notes.iter().find(|note| note.to_string() == sentence).map_or(sentence, encode_note)
+        let typed = |sentence: &String| {
+            typed_notes
+                .iter()
+                .find(|note| note.to_string() == *sentence)
+                .cloned()
+                .unwrap_or_else(|| legacy::progress_note(sentence))
         };
-        Self { answer_length, rounds, is_complete, notes: notes.into_iter().map(entry).collect(), excluded }
+        let notes = if notes.is_empty() { typed_notes } else { notes.iter().map(typed).collect() };
+        Self { answer_length, rounds, is_complete, notes, excluded }
     }
-}
-
-impl AnalysisProgress {
-    /// Keeps a note on the `outdated` members for the report. It replaces an earlier one with this code.
-    pub(crate) fn note_outdated(&mut self, code: Code, outdated: &[String]) {
-        let text = Message::new(code).public("sites", outdated.join(", ")).into_public().text;
-        self.notes.retain(|entry| !read_note(entry).is(code));
-        self.notes.push(encode_note(&Note::new(code, Severity::Note, text).about_sites(outdated)));
-    }
-}
-
-fn encode_note(note: &Note) -> String {
-    format!("{TYPED}{}", serde_json::json!(note))
-}
-
-fn decode_note(entry: &str) -> Option<Note> {
-    serde_json::from_str(entry.strip_prefix(TYPED)?).ok()
-}
-
-/// Reads an entry of [`AnalysisProgress::notes`]. An earlier release has stored only the sentence.
-fn read_note(entry: &str) -> Note {
-    decode_note(entry).unwrap_or_else(|| legacy::progress_note(entry))
 }
 
 /// The vectors and the progress of an analysis between two rounds.
@@ -126,8 +97,7 @@ impl AnalysisCheckpoint {
     }
 
     /// Computes the state after the record's open round. `server` holds the record's vectors, and `sum` is the sum of
-    /// all members' answers, to which a private run has added `noise`. Screening questions are skipped if there are
-    /// `outdated` members, which cannot answer them.
+    /// all members' answers, to which a private run has added `noise`.
     ///
     /// # Errors
     /// Returns the reason why the analysis has no result.
@@ -136,30 +106,19 @@ impl AnalysisCheckpoint {
         server: &Vectors,
         sum: &[i64],
         noise: Option<&NoisePlan>,
-        outdated: &[String],
         needs_basic_comparison: bool,
     ) -> Result<Self, String> {
         let multiplier = noise.map(|noise| noise.noise_multiplier);
         let plan = PlannedAnalysis::for_sums(&record.spec, multiplier, record.members.len());
         let plan = plan.map_err(|error| error.to_string())?;
         let state = parse_state(server).map_err(|error| error.to_string())?;
-        let mut earlier = record.analysis.clone().unwrap_or_default();
-        let (mut step, totals) = if record.vectors.contains_key(SIZE_REQUEST) {
+        let earlier = record.analysis.clone().unwrap_or_default();
+        let (step, totals) = if record.vectors.contains_key(SIZE_REQUEST) {
             let totals: Vec<u8> = sum.iter().flat_map(|total| total.to_le_bytes()).collect();
             (Ok(Step::Ask(state)), Some(pack(&totals)))
         } else {
             (plan.analysis.step(&state, sum), server.get(POOLED_COUNTS).cloned())
         };
-        while let Ok(Step::Ask(next)) = &step
-            && !outdated.is_empty()
-            && plan.analysis.is_screening(&next.question)
-        {
-            step = plan
-                .analysis
-                .answer_length(&next.question)
-                .and_then(|words| plan.analysis.step(next, &vec![0; words]));
-            earlier.note_outdated(Code::NotScreened, outdated);
-        }
         match step.map_err(|error| error.to_string())? {
             Step::Ask(_) if record.round + 1 >= plan.round_limit => {
                 Err(format!("the analysis has no result after its limit of {} rounds", plan.round_limit))
@@ -175,13 +134,10 @@ impl AnalysisCheckpoint {
             Step::Done(report) => {
                 let (sites, privacy) =
                     (record.members.iter().cloned().collect(), record.spec.privacy.as_ref().zip(noise));
-                let (skipped, notes): (Vec<_>, _) = earlier
-                    .notes
-                    .iter()
-                    .map(|entry| read_note(entry))
-                    .partition(|note| note.is(Code::NotScreened));
+                let (skipped, notes): (Vec<_>, _) =
+                    earlier.notes.into_iter().partition(|note| note.is(Code::NotScreened));
                 let report = spec::with_labels(&record.spec, *report);
-                let mut report = complete_report_with_notes(report, sites, notes, privacy);
+                let mut report = complete_report(report, sites, notes, privacy);
                 for note in skipped {
                     report.add_note(note);
                 }
@@ -233,20 +189,6 @@ fn parse_state(server: &Vectors) -> Result<State, MalformedVector> {
 
 /// Adds the names of the sites, the privacy guarantee and the warnings from schema negotiation to an analysis's report.
 pub fn complete_report(
-    report: Report,
-    sites: Vec<String>,
-    schema_notes: Vec<String>,
-    privacy: Option<(&PrivacySpec, &NoisePlan)>,
-) -> Report {
-    let mut report = complete_report_with_notes(report, sites, Vec::new(), privacy);
-    for sentence in schema_notes {
-        report.add_note_as(format!("Schema: {sentence}"), read_note(&sentence));
-    }
-    report
-}
-
-/// Like [`complete_report`], with typed notes.
-pub fn complete_report_with_notes(
     mut report: Report,
     sites: Vec<String>,
     schema_notes: Vec<Note>,
@@ -279,8 +221,7 @@ pub(crate) fn begin_analysis(
     notes: &[Note],
 ) -> Result<(), InitialModelError> {
     let plan = PlannedAnalysis::new(&record.spec)?;
-    let progress =
-        AnalysisProgress { notes: notes.iter().map(encode_note).collect(), ..AnalysisProgress::default() };
+    let progress = AnalysisProgress { notes: notes.to_vec(), ..AnalysisProgress::default() };
     let first =
         AnalysisCheckpoint::asking(&plan, &plan.analysis.start(), progress).map_err(SpecError::from)?;
     // The stored format marks a run that has begun with a length above 0.
@@ -333,19 +274,13 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn typed_notes_are_stored_beside_the_sentences_of_earlier_releases() {
+    fn the_sentences_of_an_earlier_release_become_typed_notes() {
         let old = "warning: column age at north is about 840";
         let stored = json!({"answer_length": 1, "rounds": 2, "is_complete": false, "notes": [old]});
-        let mut progress: AnalysisProgress = serde_json::from_value(stored.clone()).unwrap();
-        assert_eq!(json!(progress), stored);
-        assert!(read_note(&progress.notes[0]).is(Code::SiteDifference));
-
-        progress.note_outdated(Code::NotScreened, &["east".to_owned()]);
-        progress.note_outdated(Code::NotScreened, &["a, b".to_owned()]);
-        let stored = json!(progress);
-        assert_eq!(stored["notes"], json!([old, read_note(&progress.notes[1]).text()]));
-        let loaded: AnalysisProgress = serde_json::from_value(stored).unwrap();
-        assert_eq!(read_note(&loaded.notes[1]).sites(), ["a, b"]);
+        let progress: AnalysisProgress = serde_json::from_value(stored).unwrap();
+        assert!(progress.notes[0].is(Code::SiteDifference));
+        assert_eq!(progress.notes[0].to_string(), old);
+        let loaded: AnalysisProgress = serde_json::from_value(json!(progress)).unwrap();
         assert_eq!(loaded, progress);
     }
 
@@ -353,7 +288,7 @@ mod tests {
     fn no_schema_note_reaches_the_sites() {
         let notes = vec![Note::warning(Code::DataSuspect, "840 at north"), Note::remark("7 at north")];
         let report = Report::new(analyses::AnalysisKind::Glm, "");
-        let report = complete_report_with_notes(report, Vec::new(), notes, None);
+        let report = complete_report(report, Vec::new(), notes, None);
         assert_eq!(report.notes, ["Schema: warning: 840 at north", "Schema: 7 at north"]);
         let shared = shared_vector(&report);
         assert!(!String::from_utf8_lossy(unpack(&shared).unwrap()).contains("north"));

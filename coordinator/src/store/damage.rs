@@ -1,14 +1,14 @@
 //! Reports vector files that are missing or damaged, and fails their runs so that all others can continue.
 
-use super::{BlobStore, RunRecord, Store, StoreError, StoredEvent, StoredRunState, event_causes, run_index};
+use super::{BlobStore, RunRecord, Store, StoreError, StoredEvent, StoredRunState, run_index};
 use causes::{Code, Message};
 use proto::{digest::Digest, event::RunEvent, model::CONSTANTS};
 use std::collections::BTreeMap;
 
 /// Returns whether a stored run failed because of a missing or damaged file. Such a run has released nothing since, so it
 /// can be resumed even if it is private.
-pub(crate) fn is_damage(reason: &str) -> bool {
-    event_causes::recognise_failure(reason).is(Code::FileLost)
+pub(crate) fn is_damage(state: &StoredRunState) -> bool {
+    state.has_failed_with(Code::FileLost)
 }
 
 /// Checks that every vector of a run exists and is intact.
@@ -90,9 +90,13 @@ pub(crate) fn load_verified_runs(store: &Store, now_ms: u64) -> Result<Vec<RunRe
         let reason =
             Message::new(Code::FileLost).public("problem", error).public("run", &run.id).into_public().text;
         tracing::error!(run = run.id, reason, "the run has failed");
-        run.state = StoredRunState::Failed { reason: reason.clone() };
+        run.state = StoredRunState::Failed { reason: reason.clone(), cause: Some(Code::FileLost.into()) };
         let sequence = store.next_sequence(&run.id)?;
-        let failed = StoredEvent { sequence, time_ms: now_ms, event: RunEvent::Failed { reason } };
+        let failed = StoredEvent {
+            sequence,
+            time_ms: now_ms,
+            event: RunEvent::Failed { reason, cause: Some(Code::FileLost.into()) },
+        };
         store.save(run, &[failed], None)?;
     }
     run_index::index_runs(store, &runs)?;

@@ -46,7 +46,9 @@ impl Tombstone {
                 StoredRunState::Finished { .. } | StoredRunState::Exhausted { .. } => {
                     StoredRunState::Finished { reason: None }
                 }
-                StoredRunState::Failed { .. } => StoredRunState::Failed { reason: String::new() },
+                StoredRunState::Failed { .. } => {
+                    StoredRunState::Failed { reason: String::new(), cause: None }
+                }
                 _ => StoredRunState::Cancelled {},
             },
             rounds: record.round,

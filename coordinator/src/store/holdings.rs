@@ -14,7 +14,7 @@ const SERIES: &str = "/holdings";
 pub(crate) struct Holdings {
     pub(crate) datasets: Vec<String>,
     pub(crate) models: Vec<String>,
-    /// The capabilities that name a data set for delivered code.
+    /// The data that delivered code may read.
     pub(crate) code_data: Vec<String>,
 }
 

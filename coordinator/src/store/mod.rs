@@ -17,7 +17,6 @@ mod best_round;
 mod blobs;
 mod budget;
 pub(crate) mod charged_runs;
-pub(crate) mod checked_answers;
 mod chunk_pool;
 pub(crate) mod code;
 pub(crate) mod csv_headers;
@@ -27,6 +26,7 @@ mod directory;
 mod embedded;
 pub(crate) mod evaluations;
 pub(crate) mod event_causes;
+pub(crate) mod event_json;
 mod handle;
 mod history;
 pub(crate) mod holdings;
@@ -57,10 +57,10 @@ pub use access::{AccessStore, AccessTables, CertificateSubject, SubjectRecord, T
 pub(crate) use administration::SharedStoreStatus;
 pub use administration::{MigrationReport, check_shared_store, migrate_store};
 pub use administration::{confirm_copy, confirm_loss, forget_sign_in, inspect_shared_store};
+pub use analysis::AnalysisProgress;
 pub(crate) use analysis::{
     AnalysisCheckpoint, SHARED_REPORT, begin_analysis, note_excluded_sites, read_report, store_shared_report,
 };
-pub use analysis::{AnalysisProgress, complete_report};
 pub use backup::{StoreSnapshot, take_backup_time};
 pub use best_round::BestRoundModels;
 pub use blobs::{BlobReader, BlobStore};
@@ -360,15 +360,7 @@ impl Store {
 
     /// Returns at most `limit` events of a run, starting at sequence number `from`.
     pub fn events(&self, run: &str, from: u64, limit: usize) -> Result<Vec<StoredEvent>, StoreError> {
-        let reader = self.database.begin_read()?;
-        reader
-            .scan(EVENTS, (run, from)..=(run, u64::MAX))
-            .take(limit)
-            .map(|row| {
-                let (_, bytes) = row?;
-                decode(run, &bytes)
-            })
-            .collect()
+        self.events_within(run, from, limit, usize::MAX)
     }
 
     /// Returns the sequence number of a run's next event.
@@ -433,6 +425,8 @@ impl Store {
                 break;
             }
         }
+        drop(reader);
+        events.iter_mut().for_each(|event| event_causes::complete(self, run, event));
         Ok(events)
     }
 

@@ -3,7 +3,7 @@
 //! A placeholder is a failed run without a model, which can be listed and deleted. It is never saved, and it protects
 //! the run's vector files. The run therefore continues at the first start that can load it.
 
-use crate::store::{RunRecord, StoredRunState, event_causes::recognise_failure, run_number};
+use crate::store::{RunRecord, StoredRunState, run_number};
 use causes::{Code, Message};
 use proto::digest::Digest;
 use spec::RunSpec;
@@ -14,8 +14,7 @@ pub(crate) const UNKNOWN: &str = "unknown";
 impl RunRecord {
     /// Returns whether this record stands for a run that cannot be loaded.
     pub(crate) fn is_placeholder(&self) -> bool {
-        self.spec.data.name == UNKNOWN
-            && matches!(&self.state, StoredRunState::Failed { reason } if recognise_failure(reason).is(Code::RunNotLoaded))
+        self.spec.data.name == UNKNOWN && self.state.has_failed_with(Code::RunNotLoaded)
     }
 
     /// Returns the placeholder of this run.
@@ -35,10 +34,10 @@ pub(crate) fn empty_placeholder(id: &str, why: &str, vectors: impl IntoIterator<
     );
     let mut spec = RunSpec::from_toml(&text).expect("the run file is a valid constant");
     id.rsplit_once('-').map_or(id, |(name, _)| name).clone_into(&mut spec.name);
-    let reason = Message::new(Code::RunNotLoaded).public("problem", why).public("run", id).into_public().text;
+    let reason = Message::new(Code::RunNotLoaded).public("problem", why).public("run", id).into_public();
     RunRecord {
         id: id.to_owned(),
-        state: StoredRunState::Failed { reason },
+        state: StoredRunState::failed(reason),
         versions: (0..).zip(vectors).collect(),
         ..RunRecord::accepted(run_number(id), spec)
     }

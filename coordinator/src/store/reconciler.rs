@@ -8,7 +8,7 @@ use crate::store::{
     Store, StoreError, begin_incarnation, last_seen, read_origin, run_number, save_reconciliation,
 };
 use platform::sync::lock;
-use proto::{limits::RECENT_RUNS, v1::Reconciliation};
+use proto::v1::Reconciliation;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,11 +26,13 @@ const NOT_REPORTED: &str = "it has not reported; start its worker with this coor
 pub(crate) enum ReportCoverage {
     /// The report has not arrived yet.
     Awaited,
-    Complete,
-    /// The report is complete from the run with this id.
-    Since(String),
-    /// An earlier release reported these runs, which are the latest that it saw at this address, oldest first.
-    Recent(Vec<String>),
+    /// The whole report has arrived.
+    Reported {
+        /// The run before which an earlier release of the worker may have forgotten others.
+        since: Option<String>,
+        /// The runs of which an earlier release of the worker may not have saved the last rounds.
+        lower_bounds: Vec<String>,
+    },
     /// The report cannot be used in full, for this reason.
     Failed(String),
 }
@@ -56,7 +58,7 @@ impl PendingReports {
             return;
         }
         if let Some(gap) = self.gap(coverage) {
-            self.awaited.insert(site.to_owned(), gap.to_owned());
+            self.awaited.insert(site.to_owned(), gap);
         } else {
             self.awaited.remove(site);
             self.reported.insert(site.to_owned());
@@ -64,21 +66,19 @@ impl PendingReports {
     }
 
     /// Returns why a report may lack releases that were made after the copy.
-    fn gap<'a>(&self, coverage: &'a ReportCoverage) -> Option<&'a str> {
+    fn gap(&self, coverage: &ReportCoverage) -> Option<String> {
         let is_known = |run: &String| run_number(run) <= self.last_run;
         // Workers forget the least recently seen run first, so they have forgotten nothing after one that they remember.
         let precedes_copy = |run: &String| is_known(run) && !self.active.contains(run);
         match coverage {
-            ReportCoverage::Awaited => Some(NOT_REPORTED),
-            ReportCoverage::Complete => None,
-            ReportCoverage::Since(run) => (!precedes_copy(run))
-                .then_some("an earlier release of its worker may have forgotten runs that followed the copy"),
-            ReportCoverage::Recent(runs) => {
-                let is_whole = runs.len() < RECENT_RUNS && runs.iter().any(is_known);
-                (!is_whole && !runs.first().is_some_and(precedes_copy))
-                    .then_some("its worker or its relay is too old to report all runs; upgrade it")
-            }
-            ReportCoverage::Failed(why) => Some(why),
+ReportCoverage::Awaited => Some(NOT_REPORTED.to_owned()),
+ReportCoverage::Reported { since: Some(run), .. } if !precedes_copy(run) => {
+Some("an earlier release of its worker may have forgotten runs that followed the copy".to_owned())
+}
+ReportCoverage::Reported { lower_bounds, .. } => lower_bounds.iter().find(|run| !precedes_copy(run)).map(|run| {
+format!("an earlier release of its worker may not have saved the last rounds of `{run}`, so the ledger may lack their releases")
+}),
+ReportCoverage::Failed(why) => Some(why.clone()),
         }
     }
 
@@ -253,20 +253,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_truncated_report_counts_only_if_it_reaches_back_to_the_backup() {
+    fn a_report_with_gaps_counts_only_if_they_precede_the_backup() {
         let copy =
             PendingReports { last_run: 5, active: ["r-5".to_owned()].into(), ..PendingReports::default() };
-        let recent = |first, count| {
-            ReportCoverage::Recent((first..first + count).map(|n: usize| format!("r-{n}")).collect())
+        let report = |since: Option<&str>, lower_bounds: &[&str]| ReportCoverage::Reported {
+            since: since.map(str::to_owned),
+            lower_bounds: lower_bounds.iter().map(|&run| run.to_owned()).collect(),
         };
         let cases = [
-            (recent(5, 3), true),
-            (recent(4, RECENT_RUNS), true),
-            (recent(5, RECENT_RUNS), false),
-            (recent(6, 3), false),
-            (recent(0, 0), false),
-            (ReportCoverage::Since("r-4".into()), true),
-            (ReportCoverage::Since("r-6".into()), false),
+            (report(None, &[]), true),
+            (report(Some("r-4"), &[]), true),
+            (report(Some("r-5"), &[]), false),
+            (report(Some("r-6"), &[]), false),
+            (report(None, &["r-4"]), true),
+            (report(None, &["r-4", "r-5"]), false),
+            (report(None, &["r-6"]), false),
         ];
         for (coverage, is_complete) in cases {
             let mut reports = copy.clone();

@@ -48,6 +48,9 @@ pub enum StoredRunState {
     Failed {
         /// The reason for the failure.
         reason: String,
+        /// The typed form of `reason`. Releases before 0.2.0 stored none.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<causes::Cause>,
     },
 }
 
@@ -448,4 +451,17 @@ pub struct StoredEvent {
 /// Returns the lengths of vectors, by name.
 pub(crate) fn vector_lengths(vectors: &Vectors) -> BTreeMap<String, u64> {
     vectors.iter().map(|(name, vector)| (name.clone(), vector.len() as u64)).collect()
+}
+
+impl StoredRunState {
+    /// Creates the state of a run that has failed.
+    pub(crate) fn failed(message: causes::PublicMessage) -> Self {
+        Self::Failed { reason: message.text, cause: Some(message.cause) }
+    }
+
+    /// Returns whether the run has failed with this code.
+    pub(crate) fn has_failed_with(&self, code: causes::Code) -> bool {
+        let Self::Failed { reason, cause } = self else { return false };
+        cause.clone().unwrap_or_else(|| super::event_causes::recognise_failure(reason)).is(code)
+    }
 }

@@ -308,7 +308,7 @@ pub(super) async fn show(
     let token = visitor.csrf_token()?;
     let mut form = AnalysisForm::new(&console, &visitor, Form::from_query(&uri)).await?;
     form.fields.set("name", form.kind.id);
-    let can_mask = |entry: &SiteEntry| !console.service.fleet().lacks_capability(&entry.site, proto::MASKS);
+    let can_mask = |entry: &SiteEntry| console.service.fleet().has_setting(&entry.site, |site| site.can_mask);
     if form.sites.len() >= SECURE_SITES && form.sites.iter().all(can_mask) {
         form.fields.set("secure", "yes");
     }

@@ -43,6 +43,7 @@ pub fn worker_state(worker: &WorkerSummary) -> &'static str {
     match (worker.quarantined, worker.connected) {
         (true, _) => "quarantined",
         (false, true) => "connected",
+        (false, false) if !worker.refusal.is_empty() => "refused",
         (false, false) => "away",
     }
 }
@@ -80,6 +81,7 @@ pub fn worker_json(worker: &WorkerSummary) -> Value {
         "name": worker.name, "connected": worker.connected, "quarantined": worker.quarantined,
         "program": worker.program, "datasets": worker.datasets, "silent_ms": worker.silent_ms,
         "applied": worker.applied, "rejected": worker.rejected, "address": worker.address,
+        "refusal": Some(&worker.refusal).filter(|why| !why.is_empty()),
         "models": worker.models.iter().map(|m| json!({"name": m.name, "can": m.can})).collect::<Vec<_>>(),
     })
 }

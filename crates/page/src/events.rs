@@ -73,12 +73,12 @@ pub fn line(event: &RunEvent) -> String {
             format!("{worker} waits for its owner's approval (`starling worker pending` at that site)")
         }
         RunEvent::RunAccepted { worker } => format!("{worker} accepted the run"),
-        RunEvent::RunRefused { worker, detail } => format!("{worker} refused the run: {detail}"),
+        RunEvent::RunRefused { worker, detail, .. } => format!("{worker} refused the run: {detail}"),
         RunEvent::Quarantined { worker, rejections } => format!(
             "{worker} quarantined after {rejections} rejected updates in a row; `starling worker release \
              {worker}` readmits it"
         ),
-        RunEvent::Alert { alert } => alert.message(),
+        RunEvent::Alert { alert, .. } => alert.message(),
         RunEvent::Paused {} => "paused".into(),
         RunEvent::Resumed { round } => format!("round {round}: resumed"),
         RunEvent::RoundMetrics { metrics } => {
@@ -101,7 +101,7 @@ pub fn line(event: &RunEvent) -> String {
             "privacy budget spent: stopped after {}, model {model_digest}: {reason}",
             count(*rounds as usize, "round")
         ),
-        RunEvent::Failed { reason } => format!("failed: {reason}"),
+        RunEvent::Failed { reason, .. } => format!("failed: {reason}"),
         RunEvent::MasksAwaited { round, workers, needed } => format!(
             "round {round}: has its updates and waits for {needed} more of these workers to unmask the sum: {}; \
              updates are safe, and no retraining is needed",
@@ -175,7 +175,7 @@ fn round_line(event: &RunEvent) -> String {
         RunEvent::UpdateRejected { round, worker, reason, detail } => {
             format!("round {round}: {worker} rejected: {}", because(reason, detail))
         }
-        RunEvent::WorkerDeclined { round, worker, reason, detail } => {
+        RunEvent::WorkerDeclined { round, worker, reason, detail, .. } => {
             format!("round {round}: {worker} declined: {}", because(reason, detail))
         }
         RunEvent::WorkerLost { round, worker } => format!("round {round}: {worker} lost: no heartbeat"),
@@ -183,7 +183,7 @@ fn round_line(event: &RunEvent) -> String {
         RunEvent::WorkerStuck { round, worker, seconds } => {
             format!("round {round}: {worker} is connected but has made no progress for {seconds} s")
         }
-        RunEvent::SchemaAgreed { sites, columns, inputs, predicts, classes, notes } => {
+        RunEvent::SchemaAgreed { sites, columns, inputs, predicts, classes, notes, .. } => {
             let target = prediction_target(predicts, classes);
             // A categorical column has one input per category.
             let inputs = match columns {
@@ -323,7 +323,7 @@ pub(crate) mod tests {
             (RunEvent::Paused {}, "paused"),
             (RunEvent::Resumed { round: 3 }, "round 3: resumed"),
             (RunEvent::Cancelled {}, "cancelled"),
-            (RunEvent::Failed { reason: "no disk".into() }, "failed: no disk"),
+            (RunEvent::Failed { reason: "no disk".into(), cause: None }, "failed: no disk"),
         ]);
         let mut averaged = metrics(3, 0.931);
         let scores = AverageMetrics { eval_loss: Some(0.05), eval_accuracy: Some(0.95) };
@@ -378,6 +378,7 @@ pub(crate) mod tests {
                     worker: worker.clone(),
                     reason: "data".into(),
                     detail: String::new(),
+                    cause: None,
                 },
                 "round 3: w2 declined: data",
             ),
@@ -419,6 +420,7 @@ pub(crate) mod tests {
                     predicts: "ill".into(),
                     classes: owned(&["no", "yes"]),
                     notes: owned(&["column age is left out: b has none"]),
+                    typed_notes: Vec::new(),
                 },
                 "a, b agree on their data: 2 columns as 3 inputs, ill: no, yes; column age is left out: b has none",
             ),
@@ -430,6 +432,7 @@ pub(crate) mod tests {
                     predicts: "next character".into(),
                     classes: vec![],
                     notes: vec![],
+                    typed_notes: Vec::new(),
                 },
                 "a agree on their data: 44 inputs, next character",
             ),

@@ -6,7 +6,7 @@ use analyses::{
     report::{Cell, evaluation::ModelEvaluation},
 };
 use causes::{Code, RowTally};
-use spec::{RunSpec, held_out::has_held_out_key};
+use spec::RunSpec;
 
 /// The codes of the warnings that the text of a report shows too.
 pub const REPORT_CODES: [Code; 4] =
@@ -44,7 +44,7 @@ fn validation(report: &Report) -> Option<(&String, &Cell, f64)> {
 pub(crate) fn check_report(summary: &mut ResultSummary, spec: &RunSpec, report: &Report) -> bool {
     check_rows(summary, report);
     let mut lacks_evaluation = false;
-    let parts = analyses::report::parts(report);
+    let parts = report.parts.clone();
     for report in parts.iter().map(|(_, part)| part).chain(parts.is_empty().then_some(report)) {
         let first = summary.scores.clone();
         match ModelEvaluation::from_report(report) {
@@ -65,7 +65,10 @@ pub(crate) fn check_report(summary: &mut ResultSummary, spec: &RunSpec, report: 
                     summary.note(Code::ScoresIncomplete, text);
                 }
             }
-            None if report.model.is_some() && spec.pipeline().is_private() && has_held_out_key(spec) => {
+            None if report.model.is_some()
+                && spec.pipeline().is_private()
+                && spec.data.held_out.is_some() =>
+            {
                 let text = "the model was not evaluated, because a private analysis holds out rows only with \
                             `privacy.survey = true`; use `starling evaluate`";
                 summary.warn(Code::NotEvaluated, text);

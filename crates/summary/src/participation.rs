@@ -1,6 +1,6 @@
 //! Follows a run's events to learn which sites contributed, and why the others did not.
 
-use causes::{Cause, Code, PublicMessage};
+use causes::{Code, PublicMessage};
 use proto::{event::RunEvent, v1::RejectReason};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,8 +57,8 @@ pub struct Participation {
 }
 
 impl Participation {
-    /// Records the next event. `cause` is that of a decline, if it is known.
-    pub fn observe(&mut self, event: &RunEvent, cause: Option<Cause>) {
+    /// Records the next event.
+    pub fn observe(&mut self, event: &RunEvent) {
         match event {
             RunEvent::RoundOpened { round, cohort, .. } if *round >= self.next_round && !self.is_buffered => {
                 self.asked = cohort.iter().cloned().collect();
@@ -79,14 +79,14 @@ impl Participation {
                 self.commit(*round, *participants);
             }
             RunEvent::UpdateRejected { worker, reason, detail, .. } => self.reject(worker, reason, detail),
-            RunEvent::WorkerDeclined { worker, detail, .. } => {
-                let cause = cause.unwrap_or(Code::TrainingFailed.into());
+            RunEvent::WorkerDeclined { worker, detail, cause, .. } => {
+                let cause = cause.clone().unwrap_or(Code::TrainingFailed.into());
                 self.explain(worker, PublicMessage { text: format!("declined: {detail}"), cause });
             }
             RunEvent::ApprovalPending { worker } => {
                 self.explain(worker, PublicMessage::new(Code::ApprovalPending, "no approval in time"));
             }
-            RunEvent::RunRefused { worker, detail } => {
+            RunEvent::RunRefused { worker, detail, .. } => {
                 self.explain(
                     worker,
                     PublicMessage::new(Code::RunRefused, format!("refused the run: {detail}")),

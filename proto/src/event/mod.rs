@@ -9,6 +9,7 @@ pub use summary::{SummarisedRecord, read_summary};
 use crate::{digest::Digest, v1::RunAlert};
 pub use algorithms::evaluation::ClientSpread;
 use algorithms::evaluation::{CalibrationEstimate, ConfusionMatrix};
+use causes::{Cause, Note};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -47,6 +48,9 @@ pub enum RunEvent {
         worker: String,
         /// Reason that the worker gave.
         detail: String,
+        /// The typed form of `detail`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<Cause>,
     },
     /// A round started.
     RoundOpened {
@@ -117,6 +121,9 @@ pub enum RunEvent {
         reason: String,
         /// Human-readable details.
         detail: String,
+        /// The typed form of `detail`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<Cause>,
     },
     /// A cohort member's connection is lost.
     WorkerLost {
@@ -224,6 +231,9 @@ pub enum RunEvent {
         classes: Vec<String>,
         /// Notes for the sites' owners.
         notes: Vec<String>,
+        /// The same notes with their codes, columns and sites.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        typed_notes: Vec<Note>,
     },
     /// An operator paused the run.
     Paused {},
@@ -260,6 +270,9 @@ pub enum RunEvent {
     Failed {
         /// Reason of the failure.
         reason: String,
+        /// The typed form of `reason`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<Cause>,
     },
     /// A worker was asked for the run's initial model.
     ModelRequested {
@@ -310,6 +323,9 @@ pub enum RunEvent {
         /// The condition and its remedy.
         #[serde(flatten)]
         alert: RunAlert,
+        /// The cause of the decline from which the alert follows, if any.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<Cause>,
     },
 }
 

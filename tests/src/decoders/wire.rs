@@ -196,6 +196,7 @@ pub(super) fn assignment(data: &[u8]) -> bool {
             together,
             answer_length: 0,
             buffer_hashes: Vec::new(),
+            confirm: None,
         };
         Body::Assignment(assignment)
     } else {

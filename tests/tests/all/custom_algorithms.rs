@@ -3,21 +3,16 @@
 
 use algorithms::custom::AlgorithmProgram;
 use data::Split;
-use proto::{
-    digest::Digest,
-    v1::{Hello, RunState, worker_message::Body as WorkerBody},
-};
+use proto::{digest::Digest, v1::RunState};
 use simulation::training::{self, SimulationSetup, StopSignal};
 use site::config::custom_algorithms::{AlgorithmPolicy, AllowedCustomAlgorithms};
 use spec::RunSpec;
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
     model_host::digits,
-    operator::TEST_TIMEOUT,
-    scripted_worker::{ScriptedWorker, hello},
 };
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 const CLIENTS: usize = 3;
 
@@ -131,30 +126,6 @@ async fn a_worker_runs_what_its_owner_has_allowed() {
             }
         }
         worker.abort();
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_of_an_earlier_release_is_not_asked() {
-    let mut federation = TestFederation::start().await;
-    let run = federation.operator.submit(&spec("Leash", "")).await;
-    let WorkerBody::Hello(hello) = hello("site") else { panic!("a greeting is a Hello") };
-    let earlier = ["resume", "federated-evaluation", "compression", "personal-parts"];
-    let hello = Hello {
-        capabilities: earlier.map(str::to_owned).to_vec(),
-        datasets: vec!["digits".to_owned()],
-        ..hello
-    };
-    let _peer = ScriptedWorker::open(federation.coordinator.address, "site", WorkerBody::Hello(hello)).await;
-    let deadline = Instant::now() + TEST_TIMEOUT;
-    loop {
-        let summary = federation.operator.show(&run).await.summary.expect("a summary");
-        if summary.reason.contains("has no `own-rules`") {
-            assert_eq!(summary.state(), RunState::Waiting);
-            return;
-        }
-        assert!(Instant::now() < deadline, "{}", summary.reason);
-        sleep(Duration::from_millis(20)).await;
     }
 }
 

@@ -1,7 +1,6 @@
 //! Tests custom models that only workers have: worker eligibility, initial weights and export.
 
 use proto::{
-    CAPABILITIES,
     chunk::{bytes_of, chunks},
     event::RunEvent,
     model::{ConstantTensor, FileParts, InitialModelData, ModelParts},
@@ -221,14 +220,11 @@ async fn a_worker_that_cannot_make_the_model_is_named_and_another_one_asked() {
     federation.operator.watch(&run, received).await;
 }
 
-/// Connects a scripted worker that offers the model and has these capabilities.
-async fn by_hand(federation: &TestFederation, name: &str, capabilities: &[&str]) -> ScriptedWorker {
+/// Connects a scripted worker that offers the model.
+async fn by_hand(federation: &TestFederation, name: &str) -> ScriptedWorker {
     let WorkerBody::Hello(hello) = hello(name) else { panic!("a greeting is a Hello") };
-    let hello = Hello {
-        capabilities: capabilities.iter().map(|name| (*name).to_owned()).collect(),
-        models: vec![ModelOffer { name: "cnn".into(), can: vec!["gradient".into()] }],
-        ..hello
-    };
+    let hello =
+        Hello { models: vec![ModelOffer { name: "cnn".into(), can: vec!["gradient".into()] }], ..hello };
     let mut peer = ScriptedWorker::open(federation.coordinator.address, name, WorkerBody::Hello(hello)).await;
     assert!(matches!(peer.next().await, Ok(Body::Welcome(_))));
     peer
@@ -238,9 +234,9 @@ async fn by_hand(federation: &TestFederation, name: &str, capabilities: &[&str])
 async fn initial_weight_uploads_resume_and_must_come_from_the_requested_worker() {
     let mut federation = TestFederation::start().await;
     let run = federation.operator.submit(&spec("")).await;
-    let mut old = by_hand(&federation, "a-older-one", &["resume"]).await;
-    let mut asked = by_hand(&federation, "site-1", &CAPABILITIES).await;
+    let mut asked = by_hand(&federation, "site-1").await;
     assert!(matches!(asked.next().await, Ok(Body::Model(request)) if request.run == run));
+    let mut other = by_hand(&federation, "site-2").await;
     let parts = ModelParts { tensors: vec![("w".into(), vec![100_000])], ..ModelParts::default() };
     let model = InitialModelData { parts, weights: vec![0.5; 100_000], ..InitialModelData::default() };
     let (header, vectors) = model.offer();
@@ -249,7 +245,7 @@ async fn initial_weight_uploads_resume_and_must_come_from_the_requested_worker()
         let header = UploadHeader { run: run.clone(), worker: worker.to_owned(), ..header.clone() };
         RawUpload { header, chunks: chunks.clone() }
     };
-    let refused = old.send(of("a-older-one")).await;
+    let refused = other.send(of("site-2")).await;
     assert_eq!(refused, (UploadOutcome::Rejected(RejectReason::NotAssigned), None));
     let (out, replies, _) = offer(&mut asked.fleet, of("site-1").header).await;
     out.send(UploadRequest { body: Some(UploadBody::Chunk(chunks[0].clone())) }).await.unwrap();
@@ -260,7 +256,7 @@ async fn initial_weight_uploads_resume_and_must_come_from_the_requested_worker()
     assert_eq!((outcome, from), (UploadOutcome::Applied, Some(chunks[0].data.len() as u64)));
     assert_eq!(asked.send(of("site-1")).await.0, UploadOutcome::Duplicate, "the verdict may be lost");
     // This worker was not asked for the initial model, but can still train it.
-    assert_eq!(old.assignment().await.vectors[0].length, 100_000);
+    assert_eq!(other.assignment().await.vectors[0].length, 100_000);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -319,7 +319,7 @@ async fn a_run_that_diverges_at_every_worker_ends_long_before_its_deadline() {
         [local]\nbatch=20\nlr=1e20\n[cohort]\ndeadline_s=600\n";
     let run = federation.operator.submit(spec).await;
     let events = federation.operator.watch(&run, RunEvent::is_last).await;
-    let Some(RunEvent::Failed { reason }) = events.last() else { panic!("{events:#?}") };
+    let Some(RunEvent::Failed { reason, .. }) = events.last() else { panic!("{events:#?}") };
     assert!(
         reason.contains("every worker declined or was rejected 3 times; the last one was `w0`: "),
         "{reason}"

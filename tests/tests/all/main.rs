@@ -20,6 +20,7 @@ mod masked_sums;
 mod observers;
 mod private;
 mod projects;
+mod protocol_version;
 mod relay;
 mod relay_fencing;
 mod revoked_peers;

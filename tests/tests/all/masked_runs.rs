@@ -8,7 +8,6 @@ use masks::{
     participant::{GroupPolicy, ParticipantAction, ParticipantEvent, ParticipantRecord},
 };
 use proto::{
-    MASKS, NARROW_SUMS,
     chunk::chunks,
     digest::Digest,
     event::RunEvent,
@@ -19,7 +18,7 @@ use site::secure::{KnownWorkers, SecureConfig};
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
     operator::TEST_TIMEOUT,
-    scripted_worker::{RawUpload, ScriptedWorker, UploadOutcome, hello},
+    scripted_worker::{RawUpload, ScriptedWorker, UploadOutcome},
     stub_trainers::{QuadraticTrainer, ShrinkTrainer},
 };
 use std::{
@@ -96,19 +95,6 @@ async fn masked_32_bit_sums_match_an_unmasked_run_when_the_bounds_allow() {
     assert_eq!(digests.len(), 1, "{digests:?}");
 }
 
-/// Waits until the run's status reason contains `text`.
-async fn wait_for_reason(federation: &mut TestFederation, run: &str, text: &str) {
-    let start = Instant::now();
-    loop {
-        let reason = federation.operator.show(run).await.summary.expect("a summary").reason;
-        if reason.contains(text) {
-            return;
-        }
-        assert!(start.elapsed() < TEST_TIMEOUT, "{reason}");
-        sleep(Duration::from_millis(20)).await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_update_that_does_not_fit_into_32_bits_is_declined_without_its_magnitude() {
     let mut federation = bowls().await;
@@ -118,22 +104,6 @@ async fn an_update_that_does_not_fit_into_32_bits_is_declined_without_its_magnit
     let is_declined =
         |event: &RunEvent| matches!(event, RunEvent::WorkerDeclined { detail, .. } if detail == text);
     federation.operator.watch(&run, is_declined).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_without_32_bit_sums_is_not_asked_for_them() {
-    let mut federation = TestFederation::start().await;
-    let section = "[secure]\nbits=32\nrange=1.0\nweight=10\n";
-    let run = federation.operator.submit(&flat(3, "").replace("[secure]\n", section)).await;
-    let WorkerBody::Hello(hello) = hello("site") else { panic!("a greeting is a Hello") };
-    let earlier = hello.capabilities.iter().filter(|name| *name != NARROW_SUMS).cloned();
-    let hello = v1::Hello {
-        capabilities: earlier.chain([MASKS.to_owned()]).collect(),
-        datasets: vec!["digits".to_owned()],
-        ..hello
-    };
-    let _peer = ScriptedWorker::open(federation.coordinator.address, "site", WorkerBody::Hello(hello)).await;
-    wait_for_reason(&mut federation, &run, "has no `narrow-sums`").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -66,9 +66,8 @@ impl TwoProjects {
         let entry = |dataset: &String| v1::CatalogueEntry { dataset: dataset.clone(), ..Default::default() };
         let catalogue = v1::CatalogueUpdate { entries: datasets.iter().map(entry).collect() };
         let hello = v1::Hello {
-            protocol_version: proto::PROTOCOL_VERSION,
+            protocol: proto::version::PROTOCOL_VERSION,
             worker: site.clone(),
-            capabilities: vec![proto::PROJECTS.to_owned()],
             datasets,
             ..Default::default()
         };

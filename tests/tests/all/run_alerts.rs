@@ -27,13 +27,13 @@ pub(crate) fn engine(index: usize, of: usize) -> TrainerKind {
 pub(crate) fn alerts_in(events: &[RunEvent]) -> Vec<&RunAlert> {
     events
         .iter()
-        .filter_map(|event| if let RunEvent::Alert { alert } = event { Some(alert) } else { None })
+        .filter_map(|event| if let RunEvent::Alert { alert, .. } = event { Some(alert) } else { None })
         .collect()
 }
 
 /// Waits for the first alert of this kind in the run's log.
 pub(crate) async fn logged_alert(federation: &mut TestFederation, run: &str, kind: AlertKind) -> RunAlert {
-    let is_wanted = |event: &RunEvent| matches!(event, RunEvent::Alert { alert } if alert.is(kind));
+    let is_wanted = |event: &RunEvent| matches!(event, RunEvent::Alert { alert, .. } if alert.is(kind));
     alerts_in(&federation.operator.watch(run, is_wanted).await).pop().unwrap().clone()
 }
 

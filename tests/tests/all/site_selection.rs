@@ -2,12 +2,12 @@
 
 use crate::run_alerts::{alerts_in, engine, logged_alert};
 use proto::{
-    PROTOCOL_VERSION,
     alert::AlertKind,
     event::RunEvent,
     v1::{
         self, coordinator_message::Body, submit_run_from_request::First, worker_message::Body as WorkerBody,
     },
+    version::PROTOCOL_VERSION,
 };
 use site::{
     config::policy::SitePolicy,
@@ -84,26 +84,22 @@ async fn an_evaluation_only_run_without_any_scores_fails() {
     let run = federation.operator.submit_from(&spec, model).await.unwrap();
     let end = federation.operator.watch(&run, RunEvent::is_last).await.pop().unwrap();
     assert!(
-        matches!(&end, RunEvent::Failed { reason } if reason.contains("`policy.min_records`")),
+        matches!(&end, RunEvent::Failed { reason, .. } if reason.contains("`policy.min_records`")),
         "{end:?}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_worker_evaluates_without_seeing_the_new_keys_also_after_a_coordinator_crash() {
+async fn an_evaluation_is_requested_again_after_a_coordinator_crash() {
     let (mut federation, model) = trained().await;
-    let spec = format!("{LINEAR}{ONLY}cohort={{workers=['old']}}");
+    let spec = format!("{LINEAR}{ONLY}cohort={{workers=['site']}}");
     let run = federation.operator.submit_from(&spec, model).await.unwrap();
     let request = async |federation: &TestFederation| {
         let datasets = vec!["digits".to_owned()];
-        let hello = v1::Hello {
-            protocol_version: PROTOCOL_VERSION,
-            worker: "old".into(),
-            datasets,
-            ..Default::default()
-        };
+        let hello =
+            v1::Hello { protocol: PROTOCOL_VERSION, worker: "site".into(), datasets, ..Default::default() };
         let mut worker =
-            ScriptedWorker::open(federation.coordinator.address, "old", WorkerBody::Hello(hello)).await;
+            ScriptedWorker::open(federation.coordinator.address, "site", WorkerBody::Hello(hello)).await;
         loop {
             if let Body::Evaluate(request) = worker.next().await.unwrap() {
                 return (worker, request);
@@ -111,7 +107,6 @@ async fn an_older_worker_evaluates_without_seeing_the_new_keys_also_after_a_coor
         }
     };
     let (_unanswered, first) = request(&federation).await;
-    assert!(!first.spec.contains("\"only\"") && !first.spec.contains("\"workers\""), "{}", first.spec);
     let mut federation = federation.crash_coordinator().await;
     let (worker, second) = request(&federation).await;
     assert_eq!(first, second);

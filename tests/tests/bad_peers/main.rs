@@ -16,7 +16,7 @@ use starling_tests::{
     federation::{TestFederation, TrainerKind},
     operator::{TEST_TIMEOUT, channel},
     scripted_worker::{RawUpload, ScriptedWorker, UploadOutcome, hello, offer, send},
-    stub_trainers::{QuadraticTrainer, ShrinkTrainer},
+    stub_trainers::ShrinkTrainer,
 };
 use std::{
     fs,
@@ -162,27 +162,6 @@ async fn invalid_compressed_payloads_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_that_cannot_send_what_the_run_needs_is_not_asked() {
-    let compression = vec![proto::COMPRESSION.to_owned()];
-    for (capabilities, section, most) in [
-        (Vec::new(), "[compression]\nkind='int8'\n", LENGTH as u64 + 32),
-        (compression, "[personal]\ntensors=['head']\n", LENGTH as u64 * 2),
-    ] {
-        let mut federation = TestFederation::start().await;
-        let WorkerBody::Hello(greeting) = hello("old") else { panic!("a greeting is a Hello") };
-        let old = v1::Hello { capabilities, ..greeting };
-        let mut old =
-            ScriptedWorker::open(federation.coordinator.address, "old", WorkerBody::Hello(old)).await;
-        assert!(matches!(old.next().await, Ok(Body::Welcome(_))));
-        let run = federation.operator.submit(&flat(2, LENGTH, section)).await;
-        federation.add("new", TrainerKind::Bowl(QuadraticTrainer { centre: 0.5, pause: Duration::ZERO }));
-        federation.operator.wait_until_finished(&run).await;
-        let lines = federation.operator.metrics(&run).await;
-        assert!(lines.iter().all(|line| line.participants == 1 && line.bytes_up <= most), "{lines:?}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn huge_elements_are_refused_without_a_bound_on_the_norm() {
     const HUGE: &[Case] = &[
         ("1e30", |u| with(u, 1e30), RejectReason::Range),
@@ -309,10 +288,8 @@ async fn repeated_faults_cause_a_quarantine_that_an_operator_can_lift() {
     assert!(events.contains(&RunEvent::Quarantined { worker: "liar".into(), rejections: 3 }));
 }
 
-async fn refused(address: SocketAddr, name: &str, version: u32) -> ErrorCode {
-    let WorkerBody::Hello(greeting) = hello(name) else { panic!("hello greets") };
-    let greeting = v1::Hello { protocol_version: version, ..greeting };
-    let mut peer = ScriptedWorker::open(address, name, WorkerBody::Hello(greeting)).await;
+async fn refused(address: SocketAddr, name: &str) -> ErrorCode {
+    let mut peer = ScriptedWorker::open(address, name, hello(name)).await;
     let Ok(Body::Refusal(refusal)) = peer.next().await else { panic!("{name:?} is welcome") };
     assert!(!refusal.detail.is_empty());
     assert!(peer.next().await.is_err(), "a refusal ends the stream");
@@ -326,19 +303,12 @@ async fn invalid_hello_messages_are_refused() {
     let mut rude =
         ScriptedWorker::open(address, "rude", WorkerBody::Heartbeat(Heartbeat { sequence: 0 })).await;
     assert_eq!(rude.next().await.unwrap_err().code(), Code::InvalidArgument);
-    assert_eq!(refused(address, "old", 0).await, ErrorCode::Incompatible);
     for bad in ["", "../x", "a b", &"x".repeat(65)] {
-        assert_eq!(refused(address, bad, 1).await, ErrorCode::Name, "{bad}");
+        assert_eq!(refused(address, bad).await, ErrorCode::Name, "{bad}");
     }
     let _first = ScriptedWorker::join(address, "twice").await;
-    assert_eq!(refused(address, "twice", 1).await, ErrorCode::Name);
+    assert_eq!(refused(address, "twice").await, ErrorCode::Name);
     assert!(federation.operator.worker("twice").await.unwrap().connected);
-    // A newer worker is answered with the coordinator's protocol version.
-    let WorkerBody::Hello(greeting) = hello("new") else { panic!("hello greets") };
-    let newer = v1::Hello { protocol_version: 99, capabilities: vec!["later".into()], ..greeting };
-    let mut newer = ScriptedWorker::open(address, "new", WorkerBody::Hello(newer)).await;
-    let Ok(Body::Welcome(welcome)) = newer.next().await else { panic!("not welcome") };
-    assert_eq!(welcome.protocol_version, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -311,6 +311,7 @@ fn declining_workers_are_retried_and_the_run_fails_if_all_decline() {
         round: 0,
         reason: DeclineReason::Data,
         detail: String::new(),
+        cause: causes::Code::DataUnusable.into(),
     };
     let mut now = 1;
     for attempt in 1..=3 {
@@ -321,7 +322,7 @@ fn declining_workers_are_retried_and_the_run_fails_if_all_decline() {
         scenario.at(now, Event::Timer(MachineTimer::Deadline { round: 0, attempt }));
     }
     assert!(
-        matches!(scenario.log.last(), Some(Action::End(RunOutcome::Failed(why))) if why.contains("version 0"))
+        matches!(scenario.log.last(), Some(Action::End(RunOutcome::Failed(why))) if why.text.contains("version 0"))
     );
 }
 

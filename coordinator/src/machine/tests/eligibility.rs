@@ -20,7 +20,10 @@ fn open(workers: &[&str]) -> (RoundMachine, Vec<Action>) {
 
 fn decline(machine: &mut RoundMachine, worker: &str, round: u64, reason: DeclineReason) {
     let (worker, detail) = (worker.to_owned(), "another number of classes".to_owned());
-    machine.handle(Event::Declined { worker, round, reason, detail }, 2);
+    machine.handle(
+        Event::Declined { worker, round, reason, detail, cause: causes::Code::DataUnusable.into() },
+        2,
+    );
 }
 
 /// Completes the round with an update from `a`, and returns the workers assigned to the next round.
@@ -63,5 +66,5 @@ fn a_run_that_no_worker_can_train_fails_with_the_reason() {
     let RunPhase::Ended(RunOutcome::Failed(reason)) = machine.phase() else {
         panic!("{:?}", machine.phase())
     };
-    assert!(reason.contains("`b`: another number of classes"), "{reason}");
+    assert!(reason.text.contains("`b`: another number of classes"), "{reason}");
 }

@@ -53,12 +53,21 @@ fn the_next_round_opens_only_with_every_member() {
 fn a_decline_fails_the_run_unless_a_transfer_caused_it() {
     let decline = |reason| {
         let mut run = waiting_for_c();
-        run.at(3, Event::Declined { worker: "c".into(), round: 0, reason, detail: "too few rows".into() });
+        run.at(
+            3,
+            Event::Declined {
+                worker: "c".into(),
+                round: 0,
+                reason,
+                detail: "too few rows".into(),
+                cause: causes::Code::DataUnusable.into(),
+            },
+        );
         assert!(run.commits().is_empty());
         run
     };
     let reason = "site `c` declined, and an analysis needs all of its sites: too few rows".to_owned();
-    assert_eq!(*decline(DeclineReason::Data).machine.phase(), RunPhase::Ended(RunOutcome::Failed(reason)));
+    assert_eq!(*decline(DeclineReason::Data).machine.phase(), RunPhase::Ended(RunOutcome::failed(reason)));
     let retry = Event::Timer(MachineTimer::Deadline { round: 0, attempt: 0 });
     assert_eq!(assigned(&decline(DeclineReason::Transfer).at(2_003, retry)), ["c"]);
 }
@@ -75,13 +84,14 @@ fn a_failure_names_every_site_that_declines_within_the_grace_period() {
                 round: 0,
                 reason: DeclineReason::Data,
                 detail: "no".into(),
+                cause: causes::Code::DataUnusable.into(),
             },
         );
     }
     assert_eq!(*run.machine.phase(), RunPhase::Training);
     run.at(10_003, Event::Timer(MachineTimer::Census { since: Millis::MAX }));
     let reason = "sites `a`, `b` declined, and an analysis needs all of its sites: no; no reply yet from c";
-    assert_eq!(*run.machine.phase(), RunPhase::Ended(RunOutcome::Failed(reason.to_owned())));
+    assert_eq!(*run.machine.phase(), RunPhase::Ended(RunOutcome::failed(reason.to_owned())));
 }
 
 #[test]

@@ -356,6 +356,7 @@ fn a_round_that_all_workers_decline_fails_with_the_reason() {
                     round: 0,
                     reason: DeclineReason::Data,
                     detail: "no such data set".into(),
+                    cause: causes::Code::DataUnusable.into(),
                 },
             );
         }
@@ -365,7 +366,7 @@ fn a_round_that_all_workers_decline_fails_with_the_reason() {
         );
     }
     assert!(
-        matches!(scenario.machine.phase(), RunPhase::Ended(RunOutcome::Failed(reason)) if reason.contains("0 of 2"))
+        matches!(scenario.machine.phase(), RunPhase::Ended(RunOutcome::Failed(reason)) if reason.text.contains("0 of 2"))
     );
 }
 
@@ -378,6 +379,7 @@ fn the_deadline_is_not_awaited_when_all_workers_have_declined() {
         round: 0,
         reason: DeclineReason::Training,
         detail: "a loss raised an exception".into(),
+        cause: causes::Code::DataUnusable.into(),
     };
     for (attempt, now) in [(0, 100), (1, 2_200), (2, 4_300)] {
         scenario.at(now, declined("a"));
@@ -397,7 +399,16 @@ fn a_worker_that_joins_after_all_declined_gets_the_rest_of_the_round() {
     scenario.join(0, &["a", "b", "c"]);
     for worker in ["a", "b", "c"] {
         let (reason, detail) = (DeclineReason::Data, "no such data set".to_owned());
-        scenario.at(100, Event::Declined { worker: worker.into(), round: 0, reason, detail });
+        scenario.at(
+            100,
+            Event::Declined {
+                worker: worker.into(),
+                round: 0,
+                reason,
+                detail,
+                cause: causes::Code::DataUnusable.into(),
+            },
+        );
     }
     let joined = scenario.at(1_000, Event::Joined { worker: "d".into() });
     assert_eq!(assigned(&joined), ["d"]);
@@ -542,6 +553,7 @@ fn substitutes_are_persisted_before_they_are_assigned() {
         round: 0,
         reason: DeclineReason::Data,
         detail: String::new(),
+        cause: causes::Code::DataUnusable.into(),
     };
     scenario.at(1, declined(&cohort[0]));
     let early = scenario.at(1, declined(&cohort[1]));
@@ -692,7 +704,16 @@ fn no_worker_exceeds_the_participation_cap() {
         for member in members {
             if round == 0 && member == "b" {
                 let (worker, detail) = (member, String::new());
-                scenario.at(1, Event::Declined { worker, round, reason: DeclineReason::Data, detail });
+                scenario.at(
+                    1,
+                    Event::Declined {
+                        worker,
+                        round,
+                        reason: DeclineReason::Data,
+                        detail,
+                        cause: causes::Code::DataUnusable.into(),
+                    },
+                );
             } else {
                 assert_eq!(scenario.update(1, &member, round), UploadDecision::Accept);
             }

@@ -33,7 +33,16 @@ fn a_worker_that_declined_is_assigned_when_it_reconnects() {
     ] {
         for reason in [DeclineReason::State, DeclineReason::Model, DeclineReason::Transfer] {
             let mut run = open(settings.clone());
-            run.at(2, Event::Declined { worker: "c".into(), round: 0, reason, detail: String::new() });
+            run.at(
+                2,
+                Event::Declined {
+                    worker: "c".into(),
+                    round: 0,
+                    reason,
+                    detail: String::new(),
+                    cause: causes::Code::DataUnusable.into(),
+                },
+            );
             assert!(restart(&mut run), "{reason:?} with {settings:?}");
             assert_eq!(run.machine.offer("c", 0), UploadDecision::Accept);
         }
@@ -119,8 +128,16 @@ fn a_masked_round_waits_for_the_repair_of_a_site_that_it_cannot_replace() {
         run.update(2, "a", 0);
         run.update(2, "b", 0);
         let ends_attempt = |run: &mut Scenario| {
-            let actions =
-                run.at(3, Event::Declined { worker: "c".into(), round: 0, reason, detail: String::new() });
+            let actions = run.at(
+                3,
+                Event::Declined {
+                    worker: "c".into(),
+                    round: 0,
+                    reason,
+                    detail: String::new(),
+                    cause: causes::Code::DataUnusable.into(),
+                },
+            );
             actions
                 .iter()
                 .any(|action| matches!(action, Action::Arm { token: MachineTimer::Deadline { .. }, .. }))

@@ -276,7 +276,10 @@ fn consecutive_void_rounds_fail_the_run() {
     let RunPhase::Ended(RunOutcome::Failed(reason)) = scenario.machine.phase() else {
         panic!("{:?}", scenario.machine.phase())
     };
-    assert_eq!(reason, "3 rounds in a row are void; the last one: 0 of at least 3 updates after 3 tries");
+    assert_eq!(
+        reason.text,
+        "3 rounds in a row are void; the last one: 0 of at least 3 updates after 3 tries"
+    );
 }
 
 #[test]
@@ -300,7 +303,7 @@ fn newcomers_of_a_void_round_are_new_in_the_next_one() {
 fn a_failed_run_keeps_no_masking_group() {
     let mut scenario = Scenario::new();
     scenario.upload(&["w0"]);
-    scenario.at(Event::Failed { reason: "the disk is damaged".to_owned() });
+    scenario.at(Event::failed("the disk is damaged"));
     assert_eq!(scenario.machine.opening(), None);
 }
 
@@ -411,14 +414,17 @@ fn a_run_fails_if_workers_already_completed_all_its_rounds() {
     let RunPhase::Ended(RunOutcome::Failed(reason)) = scenario.machine.phase() else {
         panic!("{:?}", scenario.machine.phase())
     };
-    assert!(reason.contains("all of its 9 rounds, and this data directory is an older copy"), "{reason}");
+    assert!(
+        reason.text.contains("all of its 9 rounds, and this data directory is an older copy"),
+        "{reason}"
+    );
 }
 
 fn object(scenario: &mut Scenario, names: &[&str]) {
     for name in names {
         let (worker, round, detail) =
             ((*name).to_owned(), scenario.machine.round(), "another key".to_owned());
-        scenario.at(Event::Objects { worker, round, detail });
+        scenario.at(Event::Objects { worker, round, detail, cause: causes::Code::MaskingRefused.into() });
     }
 }
 

@@ -7,6 +7,7 @@ use crate::{
     machine::{Millis, RunPhase},
     store::RunRecord,
 };
+use causes::{Code, PublicMessage};
 use proto::{
     approval::covers,
     event::RunEvent,
@@ -48,7 +49,7 @@ pub(crate) struct RunApprovals {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct ApprovalAnswer {
     state: ApprovalState,
-    detail: String,
+    refusal: Option<PublicMessage>,
     /// Whether the worker has disconnected since this answer.
     is_away: bool,
 }
@@ -122,14 +123,22 @@ impl RunApprovals {
         let printable = |c: char| if c.is_control() { ' ' } else { c };
         let detail: String = answer.detail.chars().take(DETAIL_CHARS).map(printable).collect();
         let state = answer.state();
+        let cause = answer
+            .cause
+            .as_ref()
+            .and_then(proto::v1::Cause::parse)
+            .unwrap_or_else(|| Code::PolicyRefused.into());
         let name = worker.to_owned();
         let event = match state {
             ApprovalState::Unspecified => return None,
             ApprovalState::Pending => RunEvent::ApprovalPending { worker: name },
             ApprovalState::Accepted => RunEvent::RunAccepted { worker: name },
-            ApprovalState::Refused => RunEvent::RunRefused { worker: name, detail: detail.clone() },
+            ApprovalState::Refused => {
+                RunEvent::RunRefused { worker: name, detail: detail.clone(), cause: Some(cause.clone()) }
+            }
         };
-        let new = ApprovalAnswer { state, detail, is_away: false };
+        let refusal = (state == ApprovalState::Refused).then_some(PublicMessage { text: detail, cause });
+        let new = ApprovalAnswer { state, refusal, is_away: false };
         let event = (std::mem::replace(last, new) != *last).then_some(event);
         let had_accepted = self.has_accepted(worker);
         self.remove_from_groups(worker);
@@ -202,7 +211,11 @@ impl RunApprovals {
             parts.push(format!("waiting for approval by the owners of {}", names(&self.pending)));
         }
         if let Some(first) = self.refused.first() {
-            let detail = self.answers.get(first).map_or("", |answer| &answer.detail);
+            let detail = self
+                .answers
+                .get(first)
+                .and_then(|answer| answer.refusal.as_ref())
+                .map_or("", |why| &why.text);
             let whose = if self.refused.len() > 1 { format!("{first}: ") } else { String::new() };
             parts.push(format!("refused by {} ({whose}{detail})", names(&self.refused)));
         }
@@ -215,8 +228,8 @@ impl RunApprovals {
     }
 
     /// Returns the workers that have refused, each with its reason.
-    pub(crate) fn refusals(&self) -> impl Iterator<Item = (&String, &String)> {
-        self.refused.iter().filter_map(|worker| Some((worker, &self.answers.get(worker)?.detail)))
+    pub(crate) fn refusals(&self) -> impl Iterator<Item = (&String, &PublicMessage)> {
+        self.refused.iter().filter_map(|worker| Some((worker, self.answers.get(worker)?.refusal.as_ref()?)))
     }
 
     /// Returns the last answer of every worker.
@@ -224,7 +237,8 @@ impl RunApprovals {
         let entry = |(worker, answer): (&String, &ApprovalAnswer)| WorkerApproval {
             worker: worker.clone(),
             state: answer.state.into(),
-            detail: answer.detail.clone(),
+            detail: answer.refusal.as_ref().map_or_default(|why| why.text.clone()),
+            cause: answer.refusal.as_ref().map(|why| (&why.cause).into()),
         };
         self.answers.iter().map(entry).collect()
     }
@@ -265,7 +279,7 @@ mod tests {
     ) -> Option<ApprovalChange> {
         let RunOffer { run, version, .. } = approvals.offer(worker, &record(), now);
         let detail = if state == Refused { "no\u{1b}[2J" } else { "" }.to_owned();
-        approvals.answer(worker, &OfferAnswer { run, version, state: state.into(), detail }, now)
+        approvals.answer(worker, &OfferAnswer { run, version, state: state.into(), detail, cause: None }, now)
     }
 
     #[test]

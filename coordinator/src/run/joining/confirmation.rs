@@ -7,23 +7,34 @@
 use super::query_check::QueryCheck;
 use crate::machine::{MachineSettings, Millis, declines::SiteDeclines, masked_updates_needed};
 use algorithms::cohort;
-use causes::{Cause, Code, PublicMessage};
-use proto::v1::DeclineReason;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::RangeInclusive,
-};
+use causes::{Code, PublicMessage};
+use proto::v1::QueryLimit;
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
 /// The most sites that a status line names.
 const NAMED: usize = 10;
+/// The most characters kept from the explanation of a limit.
+const EXPLANATION_CHARS: usize = 512;
 
+/// A site's reply to the request to confirm a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum SiteReply {
+pub(crate) enum SiteReply {
     Pending,
     Confirmed,
     /// Confirmed, but the query budget covers only this many updates, for this reason.
     Limited(RangeInclusive<u64>, String),
-    Declined(String),
+    Declined(PublicMessage),
+}
+
+impl From<Option<QueryLimit>> for SiteReply {
+    fn from(limit: Option<QueryLimit>) -> Self {
+        limit.map_or(Self::Confirmed, |QueryLimit { least, most, explanation }| {
+            Self::Limited(
+                least..=most,
+                spec::escape_control_characters(&explanation).chars().take(EXPLANATION_CHARS).collect(),
+            )
+        })
+    }
 }
 
 /// What the confirmations so far mean for the first round.
@@ -44,8 +55,6 @@ pub(crate) struct SiteConfirmations {
     replies: BTreeMap<String, Option<SiteReply>>,
     /// The time from which training starts without the sites that have not replied, if enough others have confirmed.
     deadline: Option<Millis>,
-    /// The sites whose confirmation says nothing about their query budgets.
-    outdated: BTreeSet<String>,
     pub(crate) queries: QueryCheck,
 }
 
@@ -64,25 +73,12 @@ impl SiteConfirmations {
         *self.deadline.get_or_insert(deadline)
     }
 
-    /// Counts a site whose release cannot confirm runs as confirmed.
-    pub(crate) fn exempt(&mut self, site: &str) {
-        self.replies.insert(site.to_owned(), Some(SiteReply::Confirmed));
-    }
-
-    /// Records that a site's release cannot report its query budget.
-    pub(super) fn note_outdated(&mut self, site: &str) {
-        self.outdated.insert(site.to_owned());
-    }
-
     /// Returns how many updates a site can afford in the remaining `rounds`, and why not more.
     pub(crate) fn updates(&self, site: &str, rounds: u64) -> (RangeInclusive<u64>, &str) {
         match self.reply(site) {
-            Some(SiteReply::Declined(why)) => (0..=0, why),
+            Some(SiteReply::Declined(why)) => (0..=0, &why.text),
             Some(SiteReply::Limited(updates, why)) => {
                 (rounds.min(*updates.start())..=rounds.min(*updates.end()), why)
-            }
-            Some(SiteReply::Confirmed) if self.outdated.contains(site) => {
-                (0..=rounds, "its version of starling does not report its budget")
             }
             Some(SiteReply::Confirmed) => (rounds..=rounds, ""),
             Some(SiteReply::Pending) | None => (0..=rounds, "it has not replied"),
@@ -97,22 +93,15 @@ impl SiteConfirmations {
 
     /// Discards a site's reply, because its configuration may have changed.
     pub(crate) fn reconnected(&mut self, site: &str) {
-        self.outdated.remove(site);
         if let Some(reply) = self.replies.get_mut(site) {
             *reply = None;
         }
     }
 
     /// Records a site's reply. Returns whether one was pending.
-    pub(crate) fn record(&mut self, site: &str, reason: DeclineReason, detail: &str, cause: &Cause) -> bool {
-        let Some(Some(reply @ SiteReply::Pending)) = self.replies.get_mut(site) else { return false };
-        // A worker starts a transfer only after all of its checks.
-        let has_passed = reason == DeclineReason::Transfer;
-        *reply = match proto::cause::affordable_updates(cause) {
-            _ if !has_passed => SiteReply::Declined(detail.to_owned()),
-            Some((updates, cause)) => SiteReply::Limited(updates, cause.to_owned()),
-            None => SiteReply::Confirmed,
-        };
+    pub(crate) fn record(&mut self, site: &str, reply: SiteReply) -> bool {
+        let Some(Some(pending @ SiteReply::Pending)) = self.replies.get_mut(site) else { return false };
+        *pending = reply;
         true
     }
 
@@ -133,7 +122,7 @@ impl SiteConfirmations {
         for site in sites {
             match self.reply(site) {
                 Some(SiteReply::Confirmed | SiteReply::Limited(..)) => confirmed += 1,
-                Some(SiteReply::Declined(why)) => drop(declined.insert(site.clone(), why.clone())),
+                Some(SiteReply::Declined(why)) => drop(declined.insert(site, why)),
                 Some(SiteReply::Pending) | None => pending.push(site.as_str()),
             }
         }
@@ -142,13 +131,15 @@ impl SiteConfirmations {
         let needed = if excludes {
             confirmed
         } else {
-            // Released run files train without the sites that decline. None of them has `run_epsilon`.
-            let is_strict = serde_json::json!(spec.privacy).get(proto::RUN_EPSILON).is_some();
+            // Without `run_epsilon`, a run trains without the sites that decline.
+            let is_strict = spec.privacy.as_ref().is_some_and(|privacy| {
+                matches!(privacy.noise(), privacy::spec::NoiseLevel::Epsilon(_)) && !privacy.limits_ledger()
+            });
             needed_confirmations(sites.len(), rules).max(if is_strict { rules.min_workers } else { 0 })
         };
         let is_overdue = self.deadline.is_some_and(|deadline| now >= deadline);
         if !declined.is_empty() {
-            let declines = SiteDeclines::from(declined.clone());
+            let declines = declined.clone().into_iter().collect::<SiteDeclines>();
             if rules.fixed_members {
                 let reason = format!("{}; no site was charged", declines.analysis_failure(&pending));
                 return if pending.is_empty() || is_overdue {
@@ -168,7 +159,7 @@ impl SiteConfirmations {
             }
         }
         if pending.is_empty() || (is_overdue && confirmed >= needed) {
-            let without = declined.into_keys().filter(|_| excludes);
+            let without = declined.into_keys().filter(|_| excludes).cloned();
             return StartDecision::Start { without: without.collect() };
         }
         let more = if pending.len() > NAMED { " and others" } else { "" };
@@ -206,12 +197,8 @@ mod tests {
         for (site, reply) in sites.iter().zip(replies.chars()) {
             confirmations.ask(site, 10);
             if reply != '?' {
-                confirmations.record(
-                    site,
-                    if reply == '+' { DeclineReason::Transfer } else { DeclineReason::Data },
-                    "",
-                    &Code::Confirmed.into(),
-                );
+                let declined = SiteReply::Declined(PublicMessage::new(Code::DataUnusable, ""));
+                confirmations.record(site, if reply == '+' { SiteReply::Confirmed } else { declined });
             }
         }
         let spec = RunSpec::from_toml(&text).unwrap();

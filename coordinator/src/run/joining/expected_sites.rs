@@ -5,7 +5,7 @@ use crate::{
     machine::{MachineTimer, Millis, RunPhase, SchemaNegotiation, declines::SiteDeclines},
     run::{RunActor, RunContext, status::list_workers},
 };
-use causes::{Code, PublicMessage, legacy};
+use causes::{Code, PublicMessage};
 use spec::{RunSpec, worker_selection::requires_all_sites};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -127,22 +127,36 @@ pub(super) fn unanimous_refusal(actor: &RunActor) -> Option<PublicMessage> {
         .into_iter()
         .flat_map(SchemaNegotiation::refusals);
     // The run continues by itself once it is signed, or once a disk has space.
-    let is_final = |(_, why): &(&String, &String)| {
-        !legacy::decline(why)
-            .is_some_and(|cause| cause.is(Code::SignatureNeeded) || cause.is(Code::SiteDiskFull))
+    let is_final = |(_, why): &(&String, &PublicMessage)| {
+        !why.cause.is(Code::SignatureNeeded) && !why.cause.is(Code::SiteDiskFull)
     };
-    let refusals: BTreeMap<&String, &String> =
-        actor.approvals.refusals().chain(undescribed).filter(is_final).collect();
+    let refusals: BTreeMap<_, _> = actor.approvals.refusals().chain(undescribed).filter(is_final).collect();
     // With fewer, sites that the coordinator does not know yet may still accept.
     let is_unanimous = refusals.len() >= actor.machine.needed_workers().max(1)
         && expected_sites(actor).iter().all(|site| refusals.contains_key(site));
     is_unanimous.then(|| {
-        let reasons: BTreeMap<_, _> =
-            refusals.into_iter().map(|(site, why)| (site.clone(), why.clone())).collect();
-        let reasons = SiteDeclines::from(reasons).describe("site", "declined", "");
+        let reasons = refusals.into_iter().collect::<SiteDeclines>().describe("site", "declined", "");
         let text = format!(
             "every site has refused the run; {reasons}; fix the cause, then repeat `starling run submit`"
         );
         PublicMessage::new(Code::RunRefused, text)
     })
+}
+
+/// Returns why a run waits for the upgrade of its sites. It would otherwise go on without their data.
+pub(super) fn upgrade_hold(actor: &mut RunActor) -> Option<String> {
+    let mut refused = actor.parts.fleet.refused_workers();
+    if refused.is_empty() || actor.record.has_ended() {
+        return None;
+    }
+    let members = actor.machine.members();
+    let sites = if members.is_empty() { expected_sites(actor) } else { members.iter().cloned().collect() };
+    refused.retain(|site| sites.contains(site) && !actor.parts.access.was_revoked(site));
+    let sites = list_workers(refused.into_iter())?;
+    // The machine ignores this timer, which lets the actor notice a revocation.
+    actor.timers.insert(((actor.parts.clock.now() / REFRESH_MS + 1) * REFRESH_MS, MachineTimer::Approvals));
+    Some(format!(
+        "waiting for the upgrade of {sites}; see `starling worker list`. To go on without a site, revoke it, or stop its \
+         worker and restart the coordinator"
+    ))
 }

@@ -21,16 +21,16 @@ use super::{
 };
 use crate::{
     machine::{Event, MachineTimer, RunPhase, query_coverage::RemainingRounds},
-    store::{ReleaseOutcome, checked_answers::allow_outdated_members},
+    store::ReleaseOutcome,
 };
-use confirmation::StartDecision;
+use causes::PublicMessage;
+use confirmation::{SiteReply, StartDecision};
 use csv_headers::HeaderConflict;
 use key_exchange::key_exchange_timeout_ms;
 use proto::{
     event::RunEvent,
     v1::{self, CoordinatorMessage, DeclineReason, coordinator_message::Body},
 };
-use std::borrow::Cow;
 
 impl RunActor {
     /// Passes a session's event to the machine, unless the worker must first approve the run or send its
@@ -40,7 +40,7 @@ impl RunActor {
             // `start` reports the connected workers later.
             return;
         }
-        if self.record_confirmation(&event) {
+        if self.record_refused_confirmation(&event) {
             return self.flush();
         }
         let is_for_machine = match &event {
@@ -55,14 +55,10 @@ impl RunActor {
                 self.handle(Event::Left { worker: worker.clone() }).await;
                 return self.release_shard(worker).await;
             }
-            Event::Declined { worker, round: 0, reason: DeclineReason::Secure, detail } => {
+            Event::Declined { worker, round: 0, reason: DeclineReason::Secure, detail, .. } => {
                 !self.dismiss(worker, Some(detail.clone())).await
             }
-            Event::Declined { worker, reason: DeclineReason::State, detail, .. } => !is_outdated_decline(
-                &self.record,
-                worker,
-                &self.causes.decline(worker, DeclineReason::State, detail),
-            ),
+            Event::Declined { worker, cause, .. } => !is_outdated_decline(&self.record, worker, cause),
             _ => true,
         };
         if is_for_machine {
@@ -71,17 +67,16 @@ impl RunActor {
             if let Some(reason) =
                 code::failure_to_start(&self.shared.plan, &self.machine).filter(|_| is_decline)
             {
-                self.handle(Event::Failed { reason }).await;
+                self.handle(Event::failed(reason)).await;
             }
         }
     }
 
-    pub(super) async fn handle_decline(&mut self, event: Event, cause: causes::Cause) {
+    pub(super) async fn handle_decline(&mut self, event: Event) {
         if let Event::Declined { worker, .. } = &event {
             // The machine ignores a decline of a round that has not opened, so the worker must be asked again.
             self.head_starts.take(worker);
         }
-        self.causes.receive(&event, cause);
         self.handle_session_event(event).await;
     }
 
@@ -140,19 +135,18 @@ impl RunActor {
         self.flush();
     }
 
-    /// Delays the next round while approvals, confirmations or the reconciliation of the ledgers are pending.
+    /// Delays the next round while approvals, confirmations, upgrades or the reconciliation of the ledgers are pending.
     pub(super) async fn update_start_barrier(&mut self) {
         let is_changed = expected_sites::update_required_sites(self);
         if let Some(refusal) = expected_sites::unanimous_refusal(self) {
-            let failed = self.causes.failure(refusal);
-            return self.handle(failed).await;
+            return self.handle(Event::Failed { reason: refusal }).await;
         }
         let now = self.parts.clock.now();
         let until = self.approvals.awaited_until(self.machine.phase(), now);
         self.timers.extend(until.map(|at| (at, MachineTimer::Approvals)));
         // The last worker to accept a secure run must still send its keys.
         let on = until.is_some() || (self.machine.awaits_approvals() && self.introductions.is_waiting());
-        let mut hold = self.reconciliation_hold();
+        let mut hold = self.reconciliation_hold().or_else(|| expected_sites::upgrade_hold(self));
         if self.machine.is_paused() && self.has_query_costs() {
             self.confirmations.repeat_query_check();
         }
@@ -219,10 +213,7 @@ impl RunActor {
         }
         match decision {
             StartDecision::Wait(reason) => return Some(reason),
-            StartDecision::Fail(message) => {
-                let failed = self.causes.failure(message);
-                self.handle(failed).await;
-            }
+            StartDecision::Fail(reason) => self.handle(Event::Failed { reason }).await,
             StartDecision::Start { without } => {
                 for worker in without {
                     self.handle(Event::Withdrawn { worker }).await;
@@ -234,7 +225,7 @@ impl RunActor {
 
     /// Sends the request for confirmation to the connected sites that have not had it.
     fn request_confirmations(&mut self, sites: &[String]) {
-        let (checks_privacy, checks_queries) = (self.needs_privacy_check(), self.needs_query_check());
+        let checks_queries = self.needs_query_check();
         let Self { machine, confirmations, parts, shared, record, timers, .. } = self;
         let (round, timeout) = (machine.round(), machine.rules().deadline_ms);
         let rounds = RemainingRounds { rules: machine.rules(), first: round, workers: sites };
@@ -242,25 +233,14 @@ impl RunActor {
             if confirmations.has_asked(site) || !machine.is_connected(site) || machine.is_paused() {
                 continue;
             }
-            let mut record = Cow::Borrowed(&*record);
-            if parts.fleet.lacks_capability(site, proto::CHECKED_ANSWERS) {
-                allow_outdated_members(record.to_mut(), std::slice::from_ref(site));
+            let mut request =
+                messages::assignment(shared, record, round, machine.committed().get(site).copied(), timeout);
+            for vector in &mut request.vectors {
+                vector.digest.fill(0);
+                vector.encoded = None;
             }
-            let assignment =
-                messages::assignment(shared, &record, round, machine.committed().get(site).copied(), timeout);
-            let request = if checks_queries
-                && !parts.fleet.lacks_capability(site, proto::confirmation::QUERY_BUDGETS)
-            {
-                proto::confirmation::query_request(assignment, confirmations.queries.share(&rounds))
-            } else {
-                confirmations.note_outdated(site);
-                // Releases without analyses do not check a whole run against the privacy budget.
-                if !checks_privacy || parts.fleet.lacks_capability(site, proto::analysis::CAPABILITY) {
-                    confirmations.exempt(site);
-                    continue;
-                }
-                proto::confirmation::request(assignment)
-            };
+            let query_share = checks_queries.then(|| confirmations.queries.share(&rounds));
+            request.confirm = Some(v1::ConfirmationRequest { query_share });
             timers.insert((confirmations.ask(site, parts.clock.now() + timeout), MachineTimer::Approvals));
             parts.fleet.send(site, CoordinatorMessage { body: Some(Body::Assignment(request)) });
         }
@@ -285,24 +265,39 @@ impl RunActor {
         self.timers.extend(check.fails_at.filter(|at| *at > now).map(|at| (at, MachineTimer::Approvals)));
         self.confirmations.queries = check;
         if let Some(alert) = alert {
-            self.publish(RunEvent::Alert { alert });
+            self.publish(RunEvent::Alert { alert, cause: None });
         }
         decision
     }
 
-    /// Records an event that replies to a request for confirmation. Returns false for any other event.
-    fn record_confirmation(&mut self, event: &Event) -> bool {
-        let Event::Declined { worker, round, reason, detail } = event else { return false };
-        let cause = self.causes.decline(worker, *reason, detail);
-        let was_pending = *round == self.machine.round()
+    pub(super) fn handle_confirmation(&mut self, worker: &str, round: u64, limit: Option<v1::QueryLimit>) {
+        self.record_confirmation(worker, round, limit.into());
+        self.flush();
+    }
+
+    /// Records a site's reply to the request for confirmation. Returns whether one was pending.
+    fn record_confirmation(&mut self, worker: &str, round: u64, reply: SiteReply) -> bool {
+        round == self.machine.round()
             && self.needs_confirmations()
-            && self.confirmations.record(worker, *reason, detail, &cause);
-        if was_pending && *reason != DeclineReason::Transfer {
+            && self.confirmations.record(worker, reply)
+    }
+
+    /// Records a decline that replies to a request for confirmation. Returns false for any other event.
+    fn record_refused_confirmation(&mut self, event: &Event) -> bool {
+        let Event::Declined { worker, round, reason, detail, cause } = event else { return false };
+        let message = PublicMessage { text: detail.clone(), cause: cause.clone() };
+        let was_pending = self.record_confirmation(worker, *round, SiteReply::Declined(message));
+        if was_pending {
             let (worker, reason, detail) = (worker.clone(), reason.label().to_owned(), detail.clone());
-            self.publish(RunEvent::WorkerDeclined { round: *round, worker, reason, detail });
+            self.publish(RunEvent::WorkerDeclined {
+                round: *round,
+                worker,
+                reason,
+                detail,
+                cause: Some(cause.clone()),
+            });
         }
-        // A late or repeated confirmation must not count as declining the round.
-        was_pending || proto::cause::is_confirmation(*reason, &cause)
+        was_pending
     }
 
     /// Reports a worker to the machine. In a secure run, this waits until all pending key exchanges are
@@ -317,7 +312,7 @@ impl RunActor {
             match Box::pin(self.csv_headers.claim(&self.parts, &self.shared, &self.record, &worker)).await {
                 Ok(()) => Ok(()),
                 Err(HeaderConflict::Worker(why)) => Err(why),
-                Err(HeaderConflict::Run(reason)) => return self.handle(Event::Failed { reason }).await,
+                Err(HeaderConflict::Run(reason)) => return self.handle(Event::failed(reason)).await,
             };
         if let Err(why) =
             header.and_then(|()| self.shards.claim(&worker, self.parts.fleet.share(&worker), is_member))
@@ -480,7 +475,7 @@ impl RunActor {
             // Surveyed scales are the first release of a private run.
             match charge_open_round(&self.parts, &self.shared, &self.record, 0).await {
                 Some(ReleaseOutcome::Done { .. }) => {}
-                Some(ReleaseOutcome::Refused(reason)) => return self.handle(Event::Failed { reason }).await,
+                Some(ReleaseOutcome::Refused(reason)) => return self.handle(Event::failed(reason)).await,
                 None => return,
             }
         }
@@ -497,15 +492,8 @@ impl RunActor {
         };
         let Some(schema) = record.spec.data.schema.clone() else { return };
         if let Err(error) = self.reload(record) {
-            return self.handle(Event::Failed { reason: error.to_string() }).await;
+            return self.handle(Event::failed(error)).await;
         }
-        let (store, sequence) = (&self.parts.store, self.log.next_sequence());
-        if let Err(error) =
-            crate::store::event_causes::save_schema_notes(store, &self.shared.id, sequence, &notes)
-        {
-            tracing::error!(%error, "the notes on the schema cannot be written");
-        }
-        self.causes.set_schema_notes(&notes);
         self.publish(schema_negotiation::event(&schema, sites, &notes));
         tracing::info!(run = self.shared.id, model = %self.record.vectors[algorithms::MODEL], "built the model from the \
         negotiated schema");

@@ -3,9 +3,9 @@
 use crate::{
     aggregation::shared_run::SharedRun,
     run::{RunContext, lifecycle::persistence::retry_on_full_disk, memory},
-    store::{InitialModelError, RunRecord, StoredRunState, begin_analysis, begin_run},
+    store::{RunRecord, StoredRunState, begin_analysis, begin_run},
 };
-use causes::{Code, Note};
+use causes::{Code, Note, PublicMessage};
 use proto::{
     alert::AlertKind,
     event::RunEvent,
@@ -54,18 +54,21 @@ pub(crate) async fn fresh_record(
     }
 }
 
+fn failure(reason: impl std::fmt::Display) -> PublicMessage {
+    PublicMessage::new(Code::RunFailed, reason)
+}
+
 /// Builds the run's model on the coordinator and stores it in the record.
-async fn with_model(parts: &RunContext, mut record: RunRecord) -> Result<RunRecord, String> {
+async fn with_model(parts: &RunContext, mut record: RunRecord) -> Result<RunRecord, PublicMessage> {
     let context = parts.clone();
     let made = tokio::task::spawn_blocking(move || {
         let own = memory::open_model(&context, &record.spec)?;
         let parts = ModelParts { tensors: own.tensors, ..ModelParts::default() };
         let first = InitialModelData { parts, weights: own.initial, ..InitialModelData::default() };
-        begin_run(context.store.blobs(), &mut record, first)
-            .map_err(|error: InitialModelError| error.to_string())?;
+        begin_run(context.store.blobs(), &mut record, first).map_err(failure)?;
         Ok(record)
     });
-    made.await.map_err(|error| error.to_string())?
+    made.await.map_err(failure)?
 }
 
 /// Merges the workers' descriptions in `descriptions` into one schema. Returns the record with that schema and its
@@ -74,38 +77,31 @@ pub(crate) async fn negotiate(
     parts: &RunContext,
     record: &RunRecord,
     descriptions: BTreeMap<String, String>,
-) -> Result<(RunRecord, Vec<Note>), String> {
+) -> Result<(RunRecord, Vec<Note>), PublicMessage> {
     let founders = descriptions.keys().cloned().collect();
     let spec = record.spec.clone();
     let agreed = tokio::task::spawn_blocking(move || negotiate_with_notes(&spec, descriptions))
         .await
-        .map_err(|error| error.to_string())?;
-    let Negotiation { mut schema, mut notes } = agreed.map_err(|why| {
-        format!("the sites' data `{}` do not fit together: {}", record.spec.data.name, why.join("; "))
+        .map_err(failure)?;
+    let Negotiation { schema, mut notes } = agreed.map_err(|why| {
+        failure(format!(
+            "the sites' data `{}` do not fit together: {}",
+            record.spec.data.name,
+            why.join("; ")
+        ))
     })?;
     let mut record = record.clone();
     record.history.founders = founders;
-    let outdated = parts.fleet.lacking(&record.history.founders, proto::EXTENDED_STUDIES);
-    if !outdated.is_empty() {
-        notes.extend(schema.take_also_numeric().iter().map(|name| {
-            let text = format!(
-                "one analysis needs `{name}` as a category, so it is categorical in all of them: upgrade {}, or write \
-                 `as.numeric({name})` in a formula",
-                outdated.join(", ")
-            );
-            Note::warning(Code::AnalysisSuspect, text).in_columns([name])
-        }));
-    }
     notes.extend(unused_key_notes(&record.spec, &schema));
     record.alerts = mismatch_alert(&notes).into_iter().collect();
-    adopt_schema(&mut record.spec, schema, &Note::render_all(&notes)).map_err(|error| error.to_string())?;
-    // The schema now holds this setting, and older workers do not know the key.
+    adopt_schema(&mut record.spec, schema, &Note::render_all(&notes)).map_err(failure)?;
+    // The schema now holds this setting.
     record.spec.data.predicts = None;
     if record.spec.pipeline().is_analysis() {
         let (store, warnings) = (Arc::clone(&parts.store), notes.clone());
         let begin = move || begin_analysis(store.blobs(), &mut record, &warnings).map(|()| record);
-        let begun = tokio::task::spawn_blocking(begin).await.map_err(|error| error.to_string())?;
-        return Ok((begun.map_err(|error| error.to_string())?, notes));
+        let begun = tokio::task::spawn_blocking(begin).await.map_err(failure)?;
+        return Ok((begun.map_err(failure)?, notes));
     }
     // A survey changes only scales, so the run keeps the model that it has.
     Ok((if record.has_model() { record } else { with_model(parts, record).await? }, notes))
@@ -118,7 +114,15 @@ pub(crate) fn event(schema: &Schema, sites: Vec<String>, notes: &[Note]) -> RunE
     let is_analysis = predicts == placeholder_label().name;
     let (inputs, classes) =
         if is_analysis { (columns, Vec::new()) } else { (schema.inputs(), schema.classes()) };
-    RunEvent::SchemaAgreed { sites, columns, inputs, predicts, classes, notes: Note::render_all(notes) }
+    RunEvent::SchemaAgreed {
+        sites,
+        columns,
+        inputs,
+        predicts,
+        classes,
+        notes: Note::render_all(notes),
+        typed_notes: notes.to_vec(),
+    }
 }
 
 /// Returns the alert that keeps a difference between the sites' data in the run's status.

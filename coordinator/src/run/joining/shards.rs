@@ -62,8 +62,6 @@ pub(crate) struct ShardRegistry {
     holders: BTreeMap<String, DataShard>,
     /// Connected workers that a private run has refused.
     refused: BTreeSet<String>,
-    /// Workers of a private run that did not report whether they have a shard.
-    unverified: BTreeSet<String>,
     /// Derived from `holders` when the run's status is next refreshed.
     conflicts: OnceLock<Vec<RunAlert>>,
 }
@@ -77,7 +75,7 @@ impl ShardRegistry {
             is_private: record.spec.pipeline().is_private(),
             holders,
             refused: BTreeSet::new(),
-            unverified: BTreeSet::new(),
+
             conflicts: OnceLock::new(),
         }
     }
@@ -97,16 +95,12 @@ impl ShardRegistry {
             return Ok(());
         }
         self.forget(worker, is_member);
-        match shard {
-            None if self.is_private => drop(self.unverified.insert(worker.to_owned())),
-            Some(shard) if shard.of > 0 => {
-                if let Some(why) = self.refusal(worker, shard) {
-                    self.refused.insert(worker.to_owned());
-                    return Err(why);
-                }
-                self.holders.insert(worker.to_owned(), shard);
+        if let Some(shard) = shard.filter(|shard| shard.of > 0) {
+            if let Some(why) = self.refusal(worker, shard) {
+                self.refused.insert(worker.to_owned());
+                return Err(why);
             }
-            _ => {}
+            self.holders.insert(worker.to_owned(), shard);
         }
         self.conflicts.take();
         Ok(())
@@ -140,7 +134,6 @@ impl ShardRegistry {
     /// Returns whether the worker has given up a shard.
     fn forget(&mut self, worker: &str, is_member: bool) -> bool {
         self.refused.remove(worker);
-        self.unverified.remove(worker);
         !(self.is_private && is_member) && self.holders.remove(worker).is_some()
     }
 
@@ -150,13 +143,7 @@ impl ShardRegistry {
     }
 
     pub(crate) fn alerts(&self) -> impl Iterator<Item = RunAlert> {
-        let unverified = self.unverified.iter().map(|worker| {
-            let detail = format!(
-                "worker `{worker}` or its relay is too old to report its `[shard]`, so an overlap would go unnoticed"
-            );
-            RunAlert::new(AlertKind::ShardConflict, worker, detail, "upgrade it, or check its `[shard]` by hand")
-        });
-        self.conflicts.get_or_init(|| shard_conflicts(&self.holders)).iter().cloned().chain(unverified)
+        self.conflicts.get_or_init(|| shard_conflicts(&self.holders)).iter().cloned()
     }
 }
 

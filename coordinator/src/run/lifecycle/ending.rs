@@ -11,6 +11,7 @@ use crate::{
     store::{RunRecord, SHARED_REPORT, StoredRunState, store_shared_report, summaries},
 };
 use algorithms::MODEL;
+use causes::PublicMessage;
 use proto::{
     event::{BestRound, RunEvent},
     v1::{Abandon, AbandonReason, coordinator_message::Body},
@@ -140,9 +141,9 @@ impl RunEnding {
                 event: RunEvent::Exhausted { rounds, reason, model_digest: model_digest() },
                 reason: AbandonReason::Finished,
             },
-            RunOutcome::Failed(reason) => Self {
-                state: StoredRunState::Failed { reason: reason.clone() },
-                event: RunEvent::Failed { reason },
+            RunOutcome::Failed(PublicMessage { text: reason, cause }) => Self {
+                state: StoredRunState::Failed { reason: reason.clone(), cause: Some(cause.clone()) },
+                event: RunEvent::Failed { reason, cause: Some(cause) },
                 reason: AbandonReason::Failed,
             },
         }

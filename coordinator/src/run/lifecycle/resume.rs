@@ -13,13 +13,13 @@ pub(super) async fn resumed_record(
     record: &RunRecord,
     state: &'static str,
 ) -> Result<RunRecord, ResumeError> {
-    let StoredRunState::Failed { reason } = &record.state else {
+    let StoredRunState::Failed { .. } = &record.state else {
         return Err(ResumeError::NotFailed { state });
     };
     if record.spec.pipeline().is_evaluation() && record.round > 0 {
         return Err(ResumeError::Evaluated { run: record.id.clone() });
     }
-    if record.spec.pipeline().is_private() && !is_damage(reason) {
+    if record.spec.pipeline().is_private() && !is_damage(&record.state) {
         // Sites keep their noised answers, and sending one again is free.
         let is_analysis = record.spec.pipeline().is_analysis();
         let is_uncharged = record.spec.charges_workers() && record.members.is_empty();

@@ -49,9 +49,7 @@ pub(crate) struct CommitJob {
     pub(crate) metrics: RoundMetrics,
     /// Whether the coordinator evaluates this round's model, and so needs it in memory.
     pub(crate) is_evaluated: bool,
-    /// The members of an analysis that cannot answer screening questions.
-    pub(crate) outdated: Vec<String>,
-    /// Whether a member of an analysis knows only the basic comparison of sites, or withholds the rest from a masked sum.
+    /// Whether a member of an analysis withholds its profile from a masked sum.
     pub(crate) needs_basic_comparison: bool,
     pub(crate) amendment: SharedAmendment,
 }
@@ -133,17 +131,11 @@ impl CommitJob {
             return Some(Err("a round of the analysis lacks the answers of some of its sites".to_owned()));
         }
         let noise = context.shared.privacy.mechanism().map(crate::private::PrivateAggregator::plan);
-        let next = match AnalysisCheckpoint::after_round(
-            record,
-            server,
-            sum,
-            noise,
-            &self.outdated,
-            self.needs_basic_comparison,
-        ) {
-            Ok(next) => next,
-            Err(reason) => return Some(Err(reason)),
-        };
+        let next =
+            match AnalysisCheckpoint::after_round(record, server, sum, noise, self.needs_basic_comparison) {
+                Ok(next) => next,
+                Err(reason) => return Some(Err(reason)),
+            };
         context.retry(|| next.store(context.store.blobs(), record))?;
         if let Some(summary) = &next.evaluation {
             context.retry(|| {

@@ -16,11 +16,6 @@ pub(crate) fn request(actor: &mut RunActor, worker: &str, round: u64) {
         let plan = serde_json::json!(plan).to_string();
         return actor.send(worker, Body::SumScores(SumRequest { run, round, plan, members }));
     }
-    let mut request = messages::evaluation_request(&actor.shared, &actor.record, round);
-    if actor.shared.plan.pipeline().is_evaluation()
-        && !actor.parts.fleet.has_capability(worker, proto::EVALUATION_ONLY)
-    {
-        request.spec = messages::spec_for_older_evaluator(&actor.shared);
-    }
+    let request = messages::evaluation_request(&actor.shared, &actor.record, round);
     actor.send(worker, Body::Evaluate(request));
 }

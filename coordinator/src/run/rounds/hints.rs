@@ -6,7 +6,6 @@
 use crate::run::actor::RunActor;
 use bytes::Bytes;
 use proto::{
-    JOB_HINTS,
     digest::Digest,
     limits::WINDOW_BYTES,
     v1::{CoordinatorMessage, InlineVector, JobHints, VectorRef, coordinator_message::Body},
@@ -36,7 +35,7 @@ impl InlineVectors {
 }
 
 pub(super) fn takes_hints(actor: &RunActor, worker: &str) -> bool {
-    actor.parts.fleet.has_capability(worker, JOB_HINTS) && !actor.parts.fleet.is_relayed(worker)
+    actor.parts.fleet.session_number(worker).is_some() && !actor.parts.fleet.is_relayed(worker)
 }
 
 /// Sends the hints for a message, if it is a job that they would speed up.

@@ -32,7 +32,7 @@ use crate::{
     },
     fleet::command::{CommitFailure, CommittedRound, ResumeError},
     machine::{Action, Event, OperatorCommand, RunOutcome, RunPhase, UpdateRejection, UploadDecision},
-    store::{RunRecord, StoredRunState, event_causes},
+    store::{RunRecord, StoredRunState},
     system::health::HealthComponent,
 };
 use algorithms::{RoundMetadata, compress::DOWNLOAD_RESIDUAL, evaluation::is_due};
@@ -61,7 +61,7 @@ impl RunActor {
             _ => None,
         };
         match (self.aggregate_if_wanted(upload).await, &mut event) {
-            (Err(reason), _) => return self.handle(Event::Failed { reason }).await,
+            (Err(reason), _) => return self.handle(Event::failed(reason)).await,
             (Ok(Some(AddOutcome::Dropped)), _) => return,
             // The aggregator may have given up storing the update.
             (Ok(Some(_)), _) if self.shared.store_wait.cancellation.is_cancelled() => return,
@@ -167,7 +167,11 @@ impl RunActor {
         self.display.expire();
         self.flush();
         let mut record = self.record_to_close();
-        let excluded = self.display.ineligible().iter().chain(self.approvals.refusals());
+        let excluded = self
+            .display
+            .ineligible()
+            .iter()
+            .chain(self.approvals.refusals().map(|(site, why)| (site, &why.text)));
         crate::store::note_excluded_sites(&mut record, excluded, || {
             crate::run::joining::expected_sites::expected_sites(self)
         });
@@ -200,12 +204,12 @@ impl RunActor {
                 round,
                 is_void && !self.record.may_be_unmasked(),
             ),
-            outdated: self.parts.fleet.lacking(&record.members, proto::analysis::SCREENING),
-            needs_basic_comparison: {
-                let lacks = |feature| !self.parts.fleet.lacking(&record.members, feature).is_empty();
-                // The other sites would add zeros, so a masked sum could be one site's profile.
-                lacks(proto::FULL_COMPARISON) || spec.pipeline().is_masked() && lacks(proto::SENDS_PROFILES)
-            },
+            // The other sites would add zeros, so a masked sum could be one site's profile.
+            needs_basic_comparison: spec.pipeline().is_masked()
+                && !record
+                    .members
+                    .iter()
+                    .all(|site| self.parts.fleet.has_setting(site, |site| site.sends_profiles)),
             record,
             events: self.log.take_unwritten(),
             metrics,
@@ -236,7 +240,7 @@ impl RunActor {
             Ok(done) => done,
             Err(CommitFailure { budget_exhausted: spent, reason, events }) => {
                 self.log.put_back(events);
-                let event = if spent { Event::Spent { round, reason } } else { Event::Failed { reason } };
+                let event = if spent { Event::Spent { round, reason } } else { Event::failed(reason) };
                 self.handle(event).await;
                 self.deliver_held().await;
                 return self.persist_if_due().await;
@@ -451,19 +455,8 @@ impl RunActor {
         {
             tracing::error!(%error, "a worker's private run cannot be recorded");
         }
-        let message = self.causes.observe(&event, &self.alerts);
-        if let Some(message) = &message
-            && let Err(error) =
-                event_causes::save(&self.parts.store, &self.shared.id, self.log.next_sequence(), message)
-        {
-            tracing::error!(%error, "the cause of an event cannot be written");
-        }
-        self.alerts.observe(
-            &event,
-            message.map(|message| message.cause),
-            &self.shared,
-            self.record.has_model(),
-        );
+        self.causes.observe(&event);
+        self.alerts.observe(&event, &self.shared, self.record.has_model());
         let void = self.display.count(&event);
         self.parts.fleet.uncount_updates(&void);
         self.parts.fleet.count_event(&event);
@@ -492,13 +485,12 @@ impl RunActor {
         let had_members = !self.record.members.is_empty();
         self.record.sync_from_machine(&self.machine, false);
         if !had_members {
-            let outdated = self.parts.fleet.lacking(&self.record.members, proto::CHECKED_ANSWERS);
-            crate::store::checked_answers::allow_outdated_members(&mut self.record, &outdated);
-            let outdated = self.parts.fleet.lacking(&self.record.members, proto::EXTENDED_STUDIES);
-            crate::store::checked_answers::allow_summed_fits(&mut self.record, &outdated);
-            crate::store::request_sizes(&mut self.record, &|worker, name| {
-                self.parts.fleet.has_capability(worker, name)
-            });
+            let any =
+                |setting| self.record.members.iter().any(|site| self.parts.fleet.has_setting(site, setting));
+            if any(|site| site.pools_counts) {
+                let has_differences = any(|site| site.pools_differences);
+                crate::store::request_sizes(&mut self.record, has_differences);
+            }
             if let Some(progress) = &self.record.analysis {
                 self.shared.answer_length.store(progress.answer_length, Ordering::Relaxed);
             }
@@ -551,7 +543,7 @@ impl RunActor {
             Ok(record) => record,
             Err(ResumeError::Interrupted) => return,
             Err(error) => {
-                return self.handle(Event::Failed { reason: format!("it {error}") }).await;
+                return self.handle(Event::failed(format!("it {error}"))).await;
             }
         };
         let resumes = self.reset.release_run();
@@ -562,7 +554,7 @@ impl RunActor {
         }
         self.release_memory();
         if let Err(error) = self.reload(RunRecord { state, ..record }) {
-            return self.handle(Event::Failed { reason: error.to_string() }).await;
+            return self.handle(Event::failed(error)).await;
         }
         self.persist().await;
         self.start().await;

@@ -101,22 +101,16 @@ impl AlertBoard {
     }
 
     /// Follows the run's event log.
-    pub(crate) fn observe(
-        &mut self,
-        event: &RunEvent,
-        cause: Option<Cause>,
-        run: &SharedRun,
-        has_model: bool,
-    ) {
+    pub(crate) fn observe(&mut self, event: &RunEvent, run: &SharedRun, has_model: bool) {
         self.stalls.observe(event);
         match event {
             // A worker that declines to describe its data or to supply initial weights may still train, and a failed
             // transfer is retried in the next round.
-            RunEvent::WorkerDeclined { worker, reason, detail, .. }
+            RunEvent::WorkerDeclined { worker, reason, detail, cause, .. }
                 if has_model && reason != DeclineReason::Transfer.label() =>
             {
                 let alert = decline_alert(run, worker, detail, cause.as_ref().and_then(Cause::code));
-                self.declined.insert(worker.clone(), (printable(alert), cause));
+                self.declined.insert(worker.clone(), (printable(alert), cause.clone()));
             }
             RunEvent::UpdateApplied { worker, .. } | RunEvent::UpdateBuffered { worker, .. } => {
                 self.declined.remove(worker);
@@ -163,7 +157,9 @@ impl AlertBoard {
         .concat();
         let current: BTreeSet<_> = self.current.iter().map(identity).collect();
         let new = self.current.iter().filter(|alert| !self.logged.contains(&identity(alert)));
-        let events = new.map(|alert| RunEvent::Alert { alert: alert.clone() }).collect();
+        let events = new
+            .map(|alert| RunEvent::Alert { alert: alert.clone(), cause: self.cause(alert).cloned() })
+            .collect();
         // Runs that share a worker wait for each other in every round, so that is logged only once.
         self.logged.retain(|(kind, ..)| kind == AlertKind::WorkerBusy.label());
         self.logged.extend(current);
@@ -179,7 +175,7 @@ impl AlertBoard {
         });
         let refused = approvals
             .refusals()
-            .map(|(worker, why)| exclusion(worker, why, "it joins when its site accepts the run"));
+            .map(|(worker, why)| exclusion(worker, &why.text, "it joins when its site accepts the run"));
         let ineligible = ineligible
             .iter()
             .map(|(worker, why)| exclusion(worker, why, "it joins when it reconnects with this corrected"));

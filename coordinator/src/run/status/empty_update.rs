@@ -17,5 +17,5 @@ pub(crate) fn alert(record: &RunRecord, round: u64, worker: Option<&str>) -> Opt
     let detail = format!("round {round}: {updates} is all zeros and changed nothing");
     let remedy = "check that the training loop takes steps in every round, and the learning rate";
     let alert = RunAlert::new(AlertKind::EmptyUpdate, worker.unwrap_or_default(), detail, remedy);
-    Some(RunEvent::Alert { alert })
+    Some(RunEvent::Alert { alert, cause: None })
 }

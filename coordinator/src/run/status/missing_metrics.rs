@@ -130,7 +130,7 @@ pub(crate) fn require_scores(
         }
         Err(error) => format!("its scores cannot be read: {error}"),
     };
-    RunOutcome::Failed(format!("{problem}; fix the cause, then repeat `starling run submit`"))
+    RunOutcome::failed(format!("{problem}; fix the cause, then repeat `starling run submit`"))
 }
 
 /// Returns whether federated evaluation is allowed. Its noise protects records, and not whole sites.

@@ -42,7 +42,7 @@ pub(crate) fn summary(
             let by = record.history.replaced_by.as_ref();
             (RunState::Cancelled, by.map_or_else(String::new, |by| format!("retrained as run {by}")))
         }
-        StoredRunState::Failed { reason } => (RunState::Failed, reason.clone()),
+        StoredRunState::Failed { reason, .. } => (RunState::Failed, reason.clone()),
         StoredRunState::Exhausted { reason } => (RunState::Exhausted, reason.clone()),
         StoredRunState::Paused {} => {
             let alert = record.alerts.iter().find(|alert| alert.is(proto::alert::AlertKind::AnalysisPaused));
@@ -145,7 +145,7 @@ fn waiting_reason(record: &RunRecord, machine: &RoundMachine, unfit: &BTreeMap<S
         if !refusals.is_empty() {
             let verb =
                 if refusals.len() == 1 { "cannot describe its data" } else { "cannot describe the data" };
-            return SiteDeclines::from(refusals.clone()).describe("worker", verb, "");
+            return refusals.iter().collect::<SiteDeclines>().describe("worker", verb, "");
         }
     }
     let model = record.spec.external().map(|model| &model.name);
@@ -167,7 +167,11 @@ fn waiting_reason(record: &RunRecord, machine: &RoundMachine, unfit: &BTreeMap<S
     let away = missing_candidates(record, machine, unfit);
     let suffix = away.as_ref().map_or_default(|away| format!("; missing: {away}"));
     if !unfit.is_empty() {
-        let unfit = SiteDeclines::from(unfit.clone()).describe("worker", "cannot take part", "");
+        let mut declines = SiteDeclines::default();
+        for (worker, why) in unfit {
+            declines.insert(worker, why);
+        }
+        let unfit = declines.describe("worker", "cannot take part", "");
         return format!("{few}: {unfit}{suffix}");
     }
     let needed = machine.needed_workers();
@@ -226,7 +230,7 @@ fn model_name(record: &RunRecord) -> String {
 pub(crate) fn outcome_from_state(state: &StoredRunState) -> RunOutcome {
     match state {
         StoredRunState::Cancelled {} => RunOutcome::Cancelled,
-        StoredRunState::Failed { reason } => RunOutcome::Failed(reason.clone()),
+        StoredRunState::Failed { reason, .. } => RunOutcome::failed(reason),
         StoredRunState::Exhausted { reason } => RunOutcome::Exhausted(reason.clone()),
         StoredRunState::Active {} | StoredRunState::Paused {} | StoredRunState::Finished { .. } => {
             RunOutcome::Finished

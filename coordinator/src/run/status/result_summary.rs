@@ -1,8 +1,6 @@
 //! Gathers the facts for the summary of a run that ends, from its stored log and from what the coordinator knows about its sites.
 
-use crate::store::{
-    RunRecord, Store, StoreError, StoredRunState, evaluations, event_causes, read_report, summaries,
-};
+use crate::store::{RunRecord, Store, StoreError, StoredRunState, evaluations, read_report, summaries};
 use causes::{Code, Note, PublicMessage};
 use proto::{
     alert::AlertKind,
@@ -135,9 +133,9 @@ impl EndedRun {
         while let events @ [.., last] = &store.events(&record.id, next, PAGE)?[..] {
             next = last.sequence + 1;
             for stored in events {
-                participation.observe(&stored.event, event_causes::decline(store, &record.id, stored));
-                if matches!(stored.event, RunEvent::SchemaAgreed { .. }) {
-                    schema_notes = Some(event_causes::schema_notes(store, &record.id, stored));
+                participation.observe(&stored.event);
+                if let RunEvent::SchemaAgreed { typed_notes, .. } = &stored.event {
+                    schema_notes = Some(typed_notes.clone());
                 }
             }
         }

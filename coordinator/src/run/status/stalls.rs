@@ -120,6 +120,7 @@ mod tests {
                 round: 0,
                 reason: DeclineReason::Transfer,
                 detail: String::new(),
+                cause: causes::Code::DataUnusable.into(),
             },
             Event::Progress { worker: "c".into(), round: 0, mark: (2, 1) },
             Event::Timer(MachineTimer::Motion { round: 0 }),

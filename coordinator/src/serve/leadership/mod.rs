@@ -3,7 +3,7 @@
 mod standby;
 
 use crate::{
-    ModelHost, ServeError, Settings,
+    Config, ModelHost, ServeError,
     config::store::StoreSettings,
     serve::{ServeOptions, bind_health, serve_store},
     store::{
@@ -56,7 +56,7 @@ fn duplicate(listener: Option<&TcpListener>) -> Result<Option<TcpListener>, Stor
 }
 
 pub(crate) async fn serve(
-    config: &Settings,
+    config: &Config,
     store: &StoreSettings,
     host: Arc<dyn ModelHost>,
     listener: AnyListener,

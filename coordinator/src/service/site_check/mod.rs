@@ -18,7 +18,7 @@ use super::{
 use crate::{
     access::Caller,
     fleet::{
-        Fleet, WorkerOffers,
+        Fleet,
         eligibility::{Ineligibility, check_offers},
     },
     run::{RunContext, joining::schema_negotiation::adopt_schema, memory},
@@ -27,7 +27,7 @@ use crate::{
 use futures::future::join_all;
 use proto::{
     csv_header,
-    site_check::{CAPABILITY, DEFAULT_TIMEOUT_S, MAX_TIMEOUT_S, RELAYED, check_id},
+    site_check::{DEFAULT_TIMEOUT_S, MAX_TIMEOUT_S, check_id},
     v1::{
         CheckFinding, CheckSeverity, CheckSitesRequest, CodeArchive, CoordinatorMessage, ErrorCode,
         SiteCheckReply, SiteCheckReport, SiteCheckRequest, SiteFindings, coordinator_message::Body,
@@ -177,8 +177,8 @@ fn select_sites(service: &CoordinatorService, plan: &RunPlan) -> (Replies, Vec<C
             }
             continue;
         }
-        let eligibility = check_offers(plan, spec.packs_uploads(), &offers);
-        if !is_connected && offers.capabilities.is_empty() && spec.cohort.workers.is_none() {
+        let eligibility = check_offers(plan, &offers);
+        if !is_connected && !offers.is_announced && spec.cohort.workers.is_none() {
             let message = format!(
                 "worker `{site}` has not connected since the coordinator started, so its data sets are unknown"
             );
@@ -197,11 +197,7 @@ fn select_sites(service: &CoordinatorService, plan: &RunPlan) -> (Replies, Vec<C
                 "worker",
                 "the worker is quarantined; see `starling worker release`",
             )),
-            Ok(()) => outdated_part(&offers).map(|part| {
-                let message =
-                    format!("the {part}'s version of starling can do the run, but not a check; upgrade it");
-                CheckFinding::unchecked("worker", &message)
-            }),
+            Ok(()) => None,
         };
         connected += usize::from(is_connected);
         replies
@@ -257,12 +253,6 @@ fn header_conflicts(fleet: &Fleet, dataset: &str, sites: &Replies) -> Vec<CheckF
         .collect()
 }
 
-/// Names the process that would drop a check request.
-fn outdated_part(offers: &WorkerOffers) -> Option<&'static str> {
-    let has = |capability: &str| offers.capabilities.iter().any(|name| name == capability);
-    if has(CAPABILITY) { (has(proto::RELAYED) && !has(RELAYED)).then_some("relay") } else { Some("worker") }
-}
-
 /// Returns the run file with the schema that the descriptions give, unless they conflict or the run does not fit it.
 fn negotiate(
     mut spec: RunSpec,
@@ -305,10 +295,9 @@ pub(super) fn coordinator_problems(
     let mut length = usize::from(!spec.pipeline().is_analysis());
     if is_shape_known && !spec.pipeline().is_analysis() && spec.external().is_none() {
         let built = memory::open_model(parts, spec).map(|model| length = model.initial.len());
-        problems.extend(built.err().map(|why| CheckFinding::problem("model", &why)));
+        problems.extend(built.err().map(|why| CheckFinding::problem("model", &why.text)));
     }
-    let mechanism =
-        parts.config.added_keys().check_budgeted(spec).and_then(|()| privacy_mechanism(spec, length));
+    let mechanism = parts.config.check_budgeted(spec).and_then(|()| privacy_mechanism(spec, length));
     let refusal = match mechanism {
         Ok(mechanism) => mechanism
             .and_then(|mechanism| admit_private_run(parts, &mechanism, spec).err())

@@ -1,7 +1,7 @@
 //! The settings in which all coordinators of a store must agree, because a takeover would otherwise change them unnoticed.
 
 use crate::{
-    Settings,
+    Config,
     store::{StoreError, encode, misconfigured},
 };
 use identity::CertificateAuthority;
@@ -18,16 +18,16 @@ pub(super) const SIGN_IN_KIND: &str = "sign-in";
 pub(super) struct CommonSettings(Vec<Option<String>>);
 
 impl CommonSettings {
-    pub(super) fn new(config: &Settings) -> Result<Self, StoreError> {
+    pub(super) fn new(config: &Config) -> Result<Self, StoreError> {
         let authority = config.tls.as_ref().map(|tls| CertificateAuthority::load(&tls.authority));
         let authority = authority.transpose().map_err(misconfigured)?;
-        let oidc = config.added_keys().oidc.as_ref();
+        let oidc = config.oidc.as_ref();
         // These keys decide who a person is. Clients and scopes may change one coordinator at a time.
         let people = oidc
             .map(|oidc| (&oidc.issuer, oidc.subject_claim.as_deref().unwrap_or("sub"), &oidc.groups_claim));
         Ok(Self(vec![
             Some(authority.map_or_default(|authority| authority.fingerprint().to_string())),
-            Some(blake3::hash(&encode(config.added_keys().budgets())).to_string()),
+            Some(blake3::hash(&encode(&config.budgets)).to_string()),
             Some(people.map_or_default(|people| blake3::hash(&encode(&people)).to_string())),
             config.page.as_ref().map(|page| if page.tls { "required" } else { "" }.to_owned()),
         ]))

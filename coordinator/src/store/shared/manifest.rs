@@ -46,7 +46,7 @@ impl Manifest {
         };
         if self.secrets == NoiseSecrets::default() && !record.has_ended() {
             let reason = "its noise secret is missing from object storage; submit the run again".to_owned();
-            record.state = StoredRunState::Failed { reason };
+            record.state = StoredRunState::Failed { reason, cause: Some(causes::Code::RunFailed.into()) };
         }
         replace_secrets(&mut record, self.secrets.clone());
         *bytes = encode(&record);

@@ -211,7 +211,7 @@ impl Candidate {
 
     /// Makes the readiness check cover the rest of a coordinator's configuration. Given the names of its data sets, the
     /// check also compares them and its host names with the leader's.
-    pub(crate) fn with_config(mut self, config: &crate::Settings, data_sets: Option<&[String]>) -> Self {
+    pub(crate) fn with_config(mut self, config: &crate::Config, data_sets: Option<&[String]>) -> Self {
         self.check.config = Some(config.clone());
         self.check.offers = data_sets.map(|names| Offers::new(config, names));
         self

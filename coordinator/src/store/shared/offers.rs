@@ -5,7 +5,7 @@
 
 use super::connection::failure;
 use crate::{
-    ModelHost, Settings,
+    Config, ModelHost,
     store::{StoreError, encode},
     system::disk::check_writable,
 };
@@ -69,7 +69,7 @@ pub(super) struct Offers {
 }
 
 impl Offers {
-    pub(super) fn new(config: &Settings, data_sets: &[String]) -> Self {
+    pub(super) fn new(config: &Config, data_sets: &[String]) -> Self {
         let normalise = |host: &String| {
             host.parse::<IpAddr>().map_or_else(|_| host.to_ascii_lowercase(), |ip| ip.to_string())
         };

@@ -14,7 +14,7 @@ use super::{
     unavailable,
 };
 use crate::{
-    Settings,
+    Config,
     config::store::StoreSettings,
     store::{StoreError, misconfigured, tables::META},
 };
@@ -81,7 +81,7 @@ pub(super) struct Readiness {
 pub(super) struct ReadinessCheck {
     pub(super) settings: StoreSettings,
     /// `None` for a migration, which serves no clients.
-    pub(super) config: Option<Settings>,
+    pub(super) config: Option<Config>,
     /// `None` unless this is a coordinator or `doctor`.
     pub(super) offers: Option<Offers>,
     /// Checked elsewhere, because reading a data set may take longer than a lease.

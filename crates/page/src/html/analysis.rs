@@ -21,7 +21,7 @@ fn sections(report: &Report, with_warnings: bool) -> Html {
     html! {
         (section("report", &report.title, report, with_warnings))
         // A warning about one of several analyses must stay beside its tables.
-        @for (name, part) in analyses::report::parts(report) {
+        @for (name, part) in report.parts.clone() {
             (section(&format!("report-{name}"), &format!("{name}: {}", part.title), &part, true))
         }
     }

@@ -57,7 +57,7 @@ fn of_sites(spec: &RunSpec, participation: &Participation) -> ResultSummary {
 
 fn round(participation: &mut Participation, round: u64, asked: &[&str], accepted: &[&str]) {
     let cohort = asked.iter().map(|&name| name.to_owned()).collect();
-    participation.observe(&RunEvent::RoundOpened { round, cohort, deadline_s: 1 }, None);
+    participation.observe(&RunEvent::RoundOpened { round, cohort, deadline_s: 1 });
     for &worker in accepted {
         let event = RunEvent::UpdateApplied {
             round,
@@ -66,11 +66,10 @@ fn round(participation: &mut Participation, round: u64, asked: &[&str], accepted
             train_loss: None,
             seconds: 0.0,
         };
-        participation.observe(&event, None);
+        participation.observe(&event);
     }
     let model_digest = Digest::hash(b"");
-    participation
-        .observe(&RunEvent::RoundCommitted { round, participants: accepted.len(), model_digest }, None);
+    participation.observe(&RunEvent::RoundCommitted { round, participants: accepted.len(), model_digest });
 }
 
 pub(crate) fn warnings(summary: &ResultSummary) -> Vec<&str> {
@@ -81,7 +80,7 @@ pub(crate) fn warnings(summary: &ResultSummary) -> Vec<&str> {
 fn sites_that_never_approved_are_named_first_with_their_cause() {
     let mut participation = Participation::default();
     for worker in ["east", "north"] {
-        participation.observe(&RunEvent::ApprovalPending { worker: worker.into() }, None);
+        participation.observe(&RunEvent::ApprovalPending { worker: worker.into() });
     }
     round(&mut participation, 0, &["south"], &["south"]);
     let mut summary = of_sites(&spec(""), &participation);
@@ -97,11 +96,11 @@ fn sites_that_never_approved_are_named_first_with_their_cause() {
 fn only_a_late_approval_explains_missed_rounds() {
     for (approved_before, cause) in [(0, "not connected"), (1, "no approval in time")] {
         let mut participation = Participation::default();
-        participation.observe(&RunEvent::ApprovalPending { worker: "west".into() }, None);
+        participation.observe(&RunEvent::ApprovalPending { worker: "west".into() });
         for number in 0..4 {
             let mut sites = vec!["east"];
             if number == approved_before {
-                participation.observe(&RunEvent::RunAccepted { worker: "west".into() }, None);
+                participation.observe(&RunEvent::RunAccepted { worker: "west".into() });
                 sites.push("west");
             }
             round(&mut participation, number, &sites, &sites);
@@ -151,7 +150,7 @@ fn an_outlier_that_is_rejected_after_its_acceptance_did_not_contribute() {
         RunEvent::UpdateRejected { round: 0, worker: worker(), reason, detail: "too large".into() },
         RunEvent::RoundCommitted { round: 0, participants: 0, model_digest: Digest::hash(b"") },
     ] {
-        participation.observe(&event, None);
+        participation.observe(&event);
     }
     assert!(of_sites(&spec(""), &participation).sites.absent[0].why.cause.is(Code::UpdateRejected));
 }

@@ -17,10 +17,10 @@ fn warning(keys: &str, gaps: &[UnscoredSite], unnamed: usize) -> Option<String> 
             train_loss: None,
             seconds: 1.0,
         };
-        participation.observe(&event, None);
+        participation.observe(&event);
     }
     let model_digest = proto::digest::Digest([0; 32]);
-    participation.observe(&RunEvent::RoundCommitted { round: 0, participants: 3, model_digest }, None);
+    participation.observe(&RunEvent::RoundCommitted { round: 0, participants: 3, model_digest });
     participation.expect_invited("idle");
     let scores = FinalScores { figures: [("loss".to_owned(), 0.5)].into(), ..FinalScores::default() };
     let Outcome::Model(mut model) = model(&[], Some(scores)) else { unreachable!() };

@@ -4,7 +4,7 @@
 use super::{SimEvent, network::SimMessage, world::World};
 use crate::schedules::Millis;
 use coordinator::machine::Event;
-use proto::{PROTOCOL_VERSION, limits, v1::ErrorCode};
+use proto::{limits, v1::ErrorCode, version::PROTOCOL_VERSION};
 use site::message::{CoordinatorCommand, OutgoingMessage};
 use std::collections::BTreeMap;
 
@@ -55,9 +55,13 @@ impl Sessions {
                         world.send(connection, &SimMessage::Ordered(CoordinatorCommand::Heartbeat));
                         None
                     }
-                    OutgoingMessage::Decline { round, reason, detail, .. } => {
-                        Some(Event::Declined { worker: name(worker), round, reason, detail })
-                    }
+                    OutgoingMessage::Decline { round, reason, detail, .. } => Some(Event::Declined {
+                        worker: name(worker),
+                        round,
+                        reason,
+                        detail,
+                        cause: proto::cause::general_code(reason).into(),
+                    }),
                     OutgoingMessage::Hello | OutgoingMessage::Answer(_) => None,
                 }
             }
@@ -69,16 +73,13 @@ impl Sessions {
     fn enter(&mut self, world: &mut World, connection: u64, worker: usize) -> Option<Event> {
         if self.0.get(&worker).is_some_and(|old| world.now - old.seen < SILENCE / 2) {
             let detail = format!("`{}` is already connected", name(worker));
-            let refusal = CoordinatorCommand::Refusal { code: ErrorCode::Name, detail };
+            let refusal =
+                CoordinatorCommand::Refusal { code: ErrorCode::Name, detail, protocol: PROTOCOL_VERSION };
             world.send(connection, &SimMessage::Ordered(refusal));
             return None;
         }
         self.0.insert(worker, Session { connection, seen: world.now });
-        let welcome = CoordinatorCommand::Welcome {
-            version: PROTOCOL_VERSION,
-            heartbeat: limits::HEARTBEAT,
-            silence: limits::SILENCE,
-        };
+        let welcome = CoordinatorCommand::Welcome { heartbeat: limits::HEARTBEAT, silence: limits::SILENCE };
         world.send(connection, &SimMessage::Ordered(welcome));
         world.after(SILENCE, SimEvent::Quiet { connection });
         world.note(&format!("the coordinator welcomes {}", name(worker)));

@@ -372,6 +372,7 @@ impl VirtualCoordinator {
             begins_anew: record.resets_client_state(committed),
             remaining: Duration::from_millis(remaining_ms),
             task: None,
+            confirm: None,
         };
         self.send_command(world, worker, CoordinatorCommand::Assign(Box::new(assignment)));
     }

@@ -5,7 +5,7 @@ use super::scenario::{LATENCY, PACE, PORT, TICK, WALL_MS, name, peer_config};
 use crate::network::{SimDialer, SimListener};
 use algorithms::seed;
 use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
-use peer::{Config, PeerEnvironment, Settings};
+use peer::{Config, PeerEnvironment};
 use site::consent;
 use spec::RunSpec;
 use starling_tests::{memory_dir, stub_trainers::QuadraticTrainer};
@@ -264,7 +264,7 @@ impl Consortium<'_> {
 
     /// Proposes a run at the first site, and approves it at the others.
     fn propose(&mut self, spec: &RunSpec) {
-        let settings: Vec<Settings> = self.configs.iter().cloned().map(Into::into).collect();
+        let settings: Vec<Config> = self.configs.iter().cloned().map(Into::into).collect();
         let id = peer::propose(&settings[0], spec, None).unwrap();
         for site in settings[1..].iter().map(peer::review_config) {
             let request = || consent::list(&site).unwrap().into_iter().find(|review| review.run == id);

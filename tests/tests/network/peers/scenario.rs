@@ -91,6 +91,14 @@ pub(super) fn peer_config(sim: &Sim<'_>, root: &Path, peer: usize, identity: Pat
         share: None,
         until_done: false,
         final_model: None,
+        members: None,
+        policy: None,
+        tells_scores: None,
+        model_readers: None,
+        precision: engine::cuda::Precision::default(),
+        budgets: [].into(),
+        describes_data: None,
+        device: engine::cuda::DeviceSelection::default(),
     }
 }
 

@@ -32,7 +32,7 @@ use proto::{
 };
 use serde_json::Value;
 use sites::SiteActivity;
-use spec::{RunSpec, project};
+use spec::RunSpec;
 use summary::ResultSummary;
 
 /// The approximate number of rounds in the table of rounds.
@@ -374,7 +374,7 @@ impl RunReport {
 }
 
 fn purpose(spec: &RunSpec) -> Html {
-    let (purpose, description) = (project::purpose(spec), project::description(spec));
+    let (purpose, description) = (spec.purpose.as_str(), spec.description.as_str());
     html! {
         dl id="purpose" {
             dt { "purpose" }
