@@ -62,8 +62,7 @@ pub(crate) async fn agree(
             .all(|(name, notice)| notice.progress.base != BaseState::Waiting || *name > host.name);
         let have_met =
             others.len() + 1 >= run.nodes() || others.values().any(|notice| notice.progress.has_started);
-        let detected = active.shared.view().detected.clone();
-        if is_first && (have_met || detected.keys().any(|name| host.notices.is_older(name))) {
+        if is_first && have_met {
             return Ok(None);
         }
         sleep(TICK).await;

@@ -18,46 +18,8 @@ use spec::{RunSpec, names::WorkerName};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 use training::objective::ProcessCommand;
 
-/// All settings of a peer. Deserialise them, or convert a [`Config`].
-pub type Settings = spec::added_keys::ExtendedConfig<Config, AddedKeys>;
-
-/// The keys that are newer than [`Config`]. The file is parsed as `AllKeys<Config, AddedKeys>`.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct AddedKeys {
-    /// `HOST:PORT` at which other peers reach this one. A host name is resolved for each connection. Defaults to
-    /// `listen`.
-    // This takes the key from `Config`, whose field cannot hold a host name.
-    pub(crate) advertise: Option<String>,
-    /// File whose `[[member]]` entries pin the accepted certificates. It may be the run file, and is reloaded when it
-    /// changes. Default: all certificates from the authority of `identity` are accepted.
-    #[schemars(extend("format" = "path"))]
-    pub(crate) members: Option<PathBuf>,
-    /// The site owner's limits on runs, as for a worker. A run that another member proposes always needs the owner's
-    /// approval or a listed submitter's signature.
-    policy: Option<SitePolicy>,
-    /// Total privacy budget across all runs, by the name of a data set or of a custom model's ledger. Data with a budget
-    /// is used only by private runs.
-    budgets: BTreeMap<String, PrivacyBudget>,
-    /// Training device: `auto` (a GPU if one is usable, otherwise the CPU), `cpu`, `cuda` or `cuda:N`. Defaults to `auto`.
-    #[schemars(with = "String")]
-    device: DeviceSelection,
-    /// Precision of matrix products on a GPU: `f32`, `tf32` or `bf16`.
-    precision: Precision,
-    /// Allows the peer to describe its tables and images to a run that has no schema. Defaults to true.
-    describes_data: Option<bool>,
-    /// Shows this site's loss and held-out scores in its status to members, operators and observers. Defaults to false
-    /// with `[policy]`, and true without it.
-    tells_scores: Option<bool>,
-    /// Other identities that may download this peer's models, as `"ROLE NAME"` or `"ROLE *"`. Defaults to none with
-    /// `[policy]`, and `["operator *"]` without it.
-    model_readers: Option<Vec<String>>,
-}
-
 /// Returns the settings that the site layer and the trainer read, which are those of a worker.
-pub fn site_config(settings: &Settings) -> site::Config {
-    let added = settings.added_keys();
+pub fn site_config(settings: &Config) -> site::Config {
     site::Config {
         coordinator: "peers".to_owned(),
         state_dir: settings.state_dir.clone(),
@@ -67,18 +29,18 @@ pub fn site_config(settings: &Settings) -> site::Config {
         pretrained: settings.pretrained.clone(),
         rules: settings.rules.clone(),
         share: settings.share,
-        policy: added.policy.clone(),
-        budgets: added.budgets.clone(),
-        device: added.device,
-        precision: added.precision,
-        describes_data: added.describes_data.unwrap_or(true),
-        tells_scores: added.tells_scores.unwrap_or(added.policy.is_none()),
+        policy: settings.policy.clone(),
+        budgets: settings.budgets.clone(),
+        device: settings.device,
+        precision: settings.precision,
+        describes_data: settings.describes_data.unwrap_or(true),
+        tells_scores: settings.tells_scores.unwrap_or(settings.policy.is_none()),
         ..site::Config::new(settings.name.clone())
     }
 }
 
 /// Returns the settings under which the owner reviews proposed runs.
-pub fn review_config(settings: &Settings) -> site::Config {
+pub fn review_config(settings: &Config) -> site::Config {
     requiring_consent(site_config(settings))
 }
 
@@ -93,7 +55,7 @@ pub(crate) fn requiring_consent(mut site: site::Config) -> site::Config {
 /// Binds the site's settings to the `offered` custom models. Unless the policy names another ledger, the model of the
 /// `configured` run is charged to that run's `data.name`, whichever run uses it.
 pub(crate) fn bind_site(
-    settings: &Settings,
+    settings: &Config,
     configured: &RunSpec,
     offered: &[String],
 ) -> Result<site::Config, ConfigError> {
@@ -119,19 +81,18 @@ pub(crate) fn bind_site(
 }
 
 /// Returns whether `caller` holds this peer's own key.
-pub(crate) fn is_owner(settings: &Settings, caller: &Identity) -> bool {
+pub(crate) fn is_owner(settings: &Config, caller: &Identity) -> bool {
     caller.role == Role::Peer && caller.name == settings.name.as_str()
 }
 
-pub(crate) fn may_read_models(settings: &Settings, caller: &Identity) -> bool {
-    let added = settings.added_keys();
+pub(crate) fn may_read_models(settings: &Config, caller: &Identity) -> bool {
     let matches = |entry: &String| {
         parse_reader(entry)
             .is_some_and(|(role, name)| role == caller.role && [&caller.name, "*"].contains(&name))
     };
-    let by_default = added.policy.is_none() && caller.role == Role::Operator;
+    let by_default = settings.policy.is_none() && caller.role == Role::Operator;
     is_owner(settings, caller)
-        || added.model_readers.as_ref().map_or(by_default, |readers| readers.iter().any(matches))
+        || settings.model_readers.as_ref().map_or(by_default, |readers| readers.iter().any(matches))
 }
 
 fn parse_reader(entry: &str) -> Option<(Role, &str)> {
@@ -143,27 +104,27 @@ fn parse_reader(entry: &str) -> Option<(Role, &str)> {
 ///
 /// # Errors
 /// Names the invalid key, its value and what was expected.
-pub fn check_settings(settings: &Settings) -> Result<(), ConfigError> {
-    let added = settings.added_keys();
-    if let (Some(_), Some(list)) = (&added.members, &settings.revoked) {
+pub fn check_settings(settings: &Config) -> Result<(), ConfigError> {
+    if let (Some(_), Some(list)) = (&settings.members, &settings.revoked) {
         let expected =
             "no revocation list together with `members`; delete the member's entry instead".to_owned();
         return Err(ConfigError { key: "revoked", value: format!("`{}`", list.display()), expected });
     }
-    if let Some(entry) = added.model_readers.iter().flatten().find(|entry| parse_reader(entry).is_none()) {
+    if let Some(entry) = settings.model_readers.iter().flatten().find(|entry| parse_reader(entry).is_none()) {
         let expected = "a role and a name, such as \"operator audit\" or \"peer *\"".to_owned();
         return Err(ConfigError { key: "model_readers", value: format!("{entry:?}"), expected });
     }
     site_config(settings).check_site()?;
-    match &added.advertise {
-        None => settings.check(),
-        Some(address) if super::split_address(address).is_none() => Err(ConfigError {
+    if let Some(address) =
+        settings.advertise.as_ref().filter(|address| super::split_address(address).is_none())
+    {
+        return Err(ConfigError {
             key: "advertise",
             value: format!("`{address}`"),
             expected: "HOST:PORT".to_owned(),
-        }),
-        Some(_) => Config { advertise: Some(settings.listen), ..Config::clone(settings) }.check(),
+        });
     }
+    settings.check()
 }
 
 /// A peer's configuration. Unknown keys are errors.
@@ -179,10 +140,6 @@ pub struct Config {
     #[serde(default = "default_listen")]
     #[schemars(extend("format" = "socket-address"))]
     pub listen: SocketAddr,
-    /// Address at which other peers reach this one. Defaults to `listen`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(extend("format" = "socket-address"))]
-    pub advertise: Option<SocketAddr>,
     /// Peers to contact to discover the others, as `HOST:PORT`. One reachable peer is enough. If the list is
     /// empty, this peer waits to be contacted.
     #[serde(default)]
@@ -236,6 +193,41 @@ pub struct Config {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("format" = "path"))]
     pub final_model: Option<PathBuf>,
+    /// `HOST:PORT` at which other peers reach this one. A host name is resolved for each connection. Defaults to
+    /// `listen`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advertise: Option<String>,
+    /// File whose `[[member]]` entries pin the accepted certificates. It may be the run file, and is reloaded when it
+    /// changes. Default: all certificates from the authority of `identity` are accepted.
+    #[schemars(extend("format" = "path"))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub members: Option<PathBuf>,
+    /// The site owner's limits on runs, as for a worker. A run that another member proposes always needs the owner's
+    /// approval or a listed submitter's signature.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy: Option<SitePolicy>,
+    /// Total privacy budget across all runs, by the name of a data set or of a custom model's ledger. Data with a budget
+    /// is used only by private runs.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub budgets: BTreeMap<String, PrivacyBudget>,
+    /// Training device: `auto` (a GPU if one is usable, otherwise the CPU), `cpu`, `cuda` or `cuda:N`. Defaults to `auto`.
+    #[schemars(with = "String")]
+    #[serde(default)]
+    pub device: DeviceSelection,
+    /// Precision of matrix products on a GPU: `f32`, `tf32` or `bf16`.
+    #[serde(default)]
+    pub precision: Precision,
+    /// Allows the peer to describe its tables and images to a run that has no schema. Defaults to true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub describes_data: Option<bool>,
+    /// Shows this site's loss and held-out scores in its status to members, operators and observers. Defaults to false
+    /// with `[policy]`, and true without it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tells_scores: Option<bool>,
+    /// Other identities that may download this peer's models, as `"ROLE NAME"` or `"ROLE *"`. Defaults to none with
+    /// `[policy]`, and `["operator *"]` without it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model_readers: Option<Vec<String>>,
 }
 
 impl Config {

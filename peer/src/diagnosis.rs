@@ -10,7 +10,7 @@ use super::{
 use platform::sync::lock;
 use proto::v1::PeerDocumentKind;
 use serde_json::Value;
-use spec::{escape_control_characters, names::RunId, project::start_from};
+use spec::{escape_control_characters, names::RunId};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -130,12 +130,8 @@ fn diagnose(host: &PeerHost, run_files: &BTreeMap<RunId, Value>) -> Diagnosis {
             listed(&peers)
         ));
     }
-    let outdated = outdated_peers(host, &run);
-    let has_outdated = !outdated.is_empty();
-    obstacles.extend(outdated);
     for (name, state) in host.notices.states() {
         obstacles.extend(match state {
-            ContactState::Known(notice) if has_outdated && !notice.has_exact_sums => None,
             ContactState::Known(notice) => match (notice.verdict(&run.id), run_files.get(&notice.current)) {
                 (None, Some(theirs)) => Some(other_run_file(&name, &run, &notice, theirs)),
                 (Some(Verdict::Accepted | Verdict::Finished), _)
@@ -151,36 +147,14 @@ fn diagnose(host: &PeerHost, run_files: &BTreeMap<RunId, Value>) -> Diagnosis {
                 }
                 _ => None,
             },
-            ContactState::Older | ContactState::Unknown => None,
+            ContactState::OtherVersion(theirs) => {
+                Some(proto::version::mismatch(&format!("peer `{name}`"), theirs, "this peer"))
+            }
+            ContactState::Unknown => None,
         });
     }
     if has_started { &mut found.warnings } else { &mut found.blockers }.extend(obstacles);
     found
-}
-
-/// Names the peers whose release cannot read the run file.
-fn outdated_peers(host: &PeerHost, run: &KnownRun) -> Vec<String> {
-    let feature = if run.spec.pipeline().is_peer_sum() {
-        format!("sum the updates of `{}`", run.spec.algorithm.label())
-    } else if spec::peer_sum::shares_scores(&run.spec) {
-        "follow `evaluation.share_scores`".to_owned()
-    } else if run.spec.pipeline().is_private() && run.spec.mixing().is_ok_and(|mixing| mixing.config.weighted)
-    {
-        "weight a private run by examples".to_owned()
-    } else if spec::held_out::has_held_out_key(&run.spec) {
-        "follow `data.held_out`".to_owned()
-    } else {
-        return Vec::new();
-    };
-    let is_outdated = |state: &ContactState| match state {
-        ContactState::Known(notice) => !notice.has_exact_sums,
-        other => matches!(other, ContactState::Older),
-    };
-    let outdated = host.notices.states().into_iter().filter(|(_, state)| is_outdated(state));
-    let describe = |name| {
-        format!("`{name}` runs an older release, which cannot {feature}; upgrade it for run {}", run.id)
-    };
-    outdated.map(|(name, _)| describe(name)).collect()
 }
 
 /// Describes the proposals that wait for something.
@@ -200,12 +174,7 @@ fn proposals(host: &PeerHost, own: &Notice) -> Vec<String> {
             waits.extend(
                 others.iter().filter_map(|(name, notice)| objection(Some(name), id, notice.verdict(id))),
             );
-            let older =
-                others.iter().filter(|(_, notice)| !notice.reports_trainer && notice.verdict(id).is_none());
-            let needs_upgrade = start_from(&run.spec).is_some() || run.spec.pipeline().is_evaluation();
-            waits.extend(older.filter(|_| needs_upgrade).map(|(name, _)| format!("`{name}` runs an older release, which cannot continue or evaluate a model; upgrade it for run {id}")));
         }
-        waits.extend(outdated_peers(host, &run));
         if waits.is_empty() {
             let approved =
                 1 + others.values().filter(|notice| notice.verdict(id) == Some(&Verdict::Accepted)).count();

@@ -197,7 +197,7 @@ impl GrpcSocket {
         let members = self.net.members().into_iter().filter(|(_, known)| to == ANY_SEED || *known == address);
         let mut recipients: Vec<_> = members.map(|(name, known)| (Some(name), known)).collect();
         let seeds: Vec<_> = self.bootstrap.iter().flat_map(|name| self.net.resolved(name)).collect();
-        // Older peers announce no routes, so accept any peer at an address that no member has.
+        // A route may not have arrived yet, so accept any peer at an address that no member has.
         for unnamed in if to == ANY_SEED { &seeds[..] } else { std::slice::from_ref(&address) } {
             if *unnamed != self.own.to_string() && recipients.iter().all(|(_, known)| known != unnamed) {
                 recipients.push((None, unnamed.clone()));

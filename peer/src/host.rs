@@ -1,7 +1,6 @@
 //! The parts of a peer that outlive a run, and the handle through which its server reaches the current run.
 
 use super::{
-    Settings,
     certificates::PeerCertificates,
     diagnosis::Diagnosis,
     failure_detector::DatagramInbox,
@@ -12,6 +11,7 @@ use super::{
     runs::{KnownRun, RunCatalogue},
     serve::{NodeInput, NodeRequest, SharedPeerState, stopping},
 };
+use crate::Config;
 use gossip::machine::PeerMachine;
 use platform::sync::lock;
 use proto::{
@@ -27,7 +27,7 @@ use tonic::Status;
 /// One peer process.
 pub(crate) struct PeerHost {
     pub(crate) name: String,
-    pub(crate) settings: Settings,
+    pub(crate) settings: Config,
     pub(crate) network: PeerNetwork,
     pub(crate) certificates: Arc<PeerCertificates>,
     pub(crate) notices: NoticeBoard,

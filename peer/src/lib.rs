@@ -60,9 +60,10 @@ mod sum;
 mod trainer_states;
 mod training_job;
 mod vector_slots;
+mod version;
 mod wire_format;
 
-pub use config::{AddedKeys, Config, Settings, check_settings, review_config, site_config};
+pub use config::{Config, check_settings, review_config, site_config};
 pub use custom_round::CustomPeerRound;
 pub use net::{ConnectionKind, NetError, PeerConnections};
 pub use network::{dialer::split_address, member_list::MemberList};
@@ -134,7 +135,7 @@ pub struct PeerEnvironment<L> {
 /// # Errors
 /// Same as [`run_with_engine`].
 pub async fn run_peer(
-    config: Settings,
+    config: Config,
     spec: RunSpec,
     listener: TcpListener,
     trainer: Box<dyn Train>,
@@ -144,7 +145,7 @@ pub async fn run_peer(
         path: config.state_dir.clone(),
         problem: error.to_string(),
     };
-    let address = config.advertise.map_or_else(|| listener.local_addr(), Ok).map_err(unusable)?;
+    let address = listener.local_addr().map_err(unusable)?;
     let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let place = PeerEnvironment {
         listener,
@@ -161,7 +162,7 @@ pub async fn run_peer(
 /// # Errors
 /// Same as [`run_with_engine`].
 pub async fn run_peer_in<L: Listen>(
-    config: Settings,
+    config: Config,
     spec: RunSpec,
     place: PeerEnvironment<L>,
     trainer: Box<dyn Train>,
@@ -174,7 +175,7 @@ pub async fn run_peer_in<L: Listen>(
 
 /// Boxes the peer's future, so that it is not compiled again for every caller.
 fn start(
-    config: Settings,
+    config: Config,
     spec: RunSpec,
     place: PeerEnvironment<AnyListener>,
     trainer: Box<dyn Train>,
@@ -184,7 +185,7 @@ fn start(
 }
 
 async fn run_until(
-    config: Settings,
+    config: Config,
     spec: RunSpec,
     place: PeerEnvironment<AnyListener>,
     trainer: Box<dyn Train>,
@@ -251,6 +252,7 @@ fn serve(
         .max_concurrent_streams(limits::STREAMS_PER_CONNECTION)
         .http2_keepalive_interval(Some(limits::SILENCE))
         .http2_keepalive_timeout(Some(limits::PONG))
+        .layer(tower::layer::layer_fn(version::VersionCheck))
         .add_routes(reflection)
         .add_service(proto::health::server(&["", "starling.v1.Peers"], health))
         .add_service(peers)

@@ -2,7 +2,6 @@
 //! and rejoins after an eviction.
 
 use super::{
-    final_model::step_scaling_warning,
     host::listed,
     node::PeerNode,
     partition_recovery::{NextIncarnation, ViewAction, compare_views},
@@ -109,14 +108,7 @@ impl PeerNode {
             awaited = training;
         }
         view.set_wait("round", &format!("round {}", self.context.rounds_done(self.machine.round())), awaited);
-        let rule = view.weighting_rule(&self.context.name);
-        if rule.scales_steps && self.context.mixing.config.weighted && !self.finished() {
-            let older: Vec<String> = view.older_members().cloned().collect();
-            view.scaled_steps_for.extend(older);
-        }
-        let warning = step_scaling_warning(&view.scaled_steps_for).filter(|_| !view.is_decided);
-        view.set_warning("weighting", warning);
-        self.machine.set_weighting(rule);
+        self.machine.set_weighting(view.weighting_rule(&self.context.name));
         let is_settled = self.finished()
             && (self.training.is_idle() || view.trainer.is_stuck)
             && self.round_log.is_written()

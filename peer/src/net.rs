@@ -6,15 +6,13 @@
 //! A certificate contains the authority, role and name. Its host name is always `peer.starling`, because peer
 //! addresses change. A peer's id is the hash of its name.
 
-use super::{
-    Settings,
-    network::{
-        credentials::Credentials,
-        dialer::{self, ProxyFallback, TlsDialer},
-        gateways::Gateways,
-        router::Router,
-    },
+use super::network::{
+    credentials::Credentials,
+    dialer::{self, ProxyFallback, TlsDialer},
+    gateways::Gateways,
+    router::Router,
 };
+use crate::Config;
 use futures::FutureExt;
 use identity::{CurrentCertificate, Dial, IdentityBundle, IdentityError, SharedRevocations};
 use platform::sync::lock;
@@ -90,8 +88,8 @@ impl PeerConnections {
     ///
     /// # Errors
     /// Same as [`Self::from_files`].
-    pub fn from_settings(settings: &Settings) -> Result<Self, WorkerError> {
-        Self::from_files(&settings.identity, settings.added_keys().members.as_deref())
+    pub fn from_settings(settings: &Config) -> Result<Self, WorkerError> {
+        Self::from_files(&settings.identity, settings.members.as_deref())
     }
 
     pub(crate) fn from_dialer(dialer: TlsDialer, router: Option<Arc<Router>>) -> Self {
@@ -132,7 +130,21 @@ impl PeerConnections {
         address: &str,
         connection_kind: ConnectionKind,
     ) -> Result<PeersClient<PacedChannel>, NetError> {
-        self.channel(name, address, connection_kind).map(client)
+        let channel = self.channel(name, address, connection_kind)?;
+        Ok(with_limits(PeersClient::with_origin(channel, super::version::origin())))
+    }
+
+    /// Like [`Self::connect`], for the calls of operators, which peers of every protocol version answer.
+    ///
+    /// # Errors
+    /// Fails if the address is invalid.
+    pub fn connect_operator(
+        &self,
+        name: Option<&str>,
+        address: &str,
+        connection_kind: ConnectionKind,
+    ) -> Result<PeersClient<PacedChannel>, NetError> {
+        Ok(with_limits(PeersClient::new(self.channel(name, address, connection_kind)?)))
     }
 
     pub(crate) fn channel(
@@ -170,8 +182,6 @@ impl PeerConnections {
     }
 }
 
-fn client(channel: PacedChannel) -> PeersClient<PacedChannel> {
-    PeersClient::new(channel)
-        .max_decoding_message_size(limits::MESSAGE_BYTES)
-        .max_encoding_message_size(limits::MESSAGE_BYTES)
+fn with_limits(client: PeersClient<PacedChannel>) -> PeersClient<PacedChannel> {
+    client.max_decoding_message_size(limits::MESSAGE_BYTES).max_encoding_message_size(limits::MESSAGE_BYTES)
 }

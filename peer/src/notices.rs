@@ -27,7 +27,7 @@ use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// Interval at which tasks look at the notices.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
@@ -47,12 +47,6 @@ pub(crate) struct Notice {
     pub(crate) current: RunId,
     /// The peer's part in that run. Only peers in the same run receive it.
     pub(crate) progress: RunProgress,
-    /// False for older releases. They also weight by examples in another way.
-    #[serde(default)]
-    pub(crate) reports_trainer: bool,
-    /// False for releases without exact sums, `data.held_out` and `evaluation.share_scores`.
-    #[serde(default)]
-    pub(crate) has_exact_sums: bool,
 }
 
 /// A site's position on one run.
@@ -100,8 +94,8 @@ impl Notice {
 pub(crate) enum ContactState {
     Unknown,
     Known(Arc<Notice>),
-    /// The peer runs a release that has no notices.
-    Older,
+    /// The peer speaks this other protocol version.
+    OtherVersion(u32),
     Unreachable,
 }
 
@@ -128,8 +122,6 @@ impl NoticeBoard {
             runs: BTreeMap::new(),
             current,
             progress: RunProgress::default(),
-            reports_trainer: true,
-            has_exact_sums: true,
         };
         Self { name: name.to_owned(), own: watch::Sender::new(own), contacts: Mutex::default() }
     }
@@ -174,10 +166,6 @@ impl NoticeBoard {
     /// Returns the last verdict on `run` that has arrived from a peer, even if it no longer answers.
     pub(crate) fn last_verdict(&self, name: &str, run: &RunId) -> Option<Verdict> {
         lock(&self.contacts).get(name)?.last.as_ref()?.verdict(run).cloned()
-    }
-
-    pub(crate) fn is_older(&self, name: &str) -> bool {
-        matches!(self.state_of(name), ContactState::Older)
     }
 
     pub(crate) fn states(&self) -> BTreeMap<String, ContactState> {
@@ -234,7 +222,7 @@ pub(crate) async fn exchange_forever(host: Arc<PeerHost>) {
     let mut tasks = JoinSet::new();
     let mut followed = BTreeSet::new();
     loop {
-        // Peers of an older release announce no routes, so only the failure detector knows them.
+        // The failure detector may know a peer before its route has arrived.
         let detected = host.active().map_or_default(|active| active.shared.view().detected.clone());
         let detected = detected.into_iter().map(|(name, address)| (name, address.to_string()));
         for (name, address) in detected.chain(host.network.connections.members()).collect::<BTreeMap<_, _>>()
@@ -255,11 +243,16 @@ async fn follow(host: Arc<PeerHost>, name: String) {
         if let Err(status) = exchange(&host, &name).await
             && let Some(contact) = lock(&host.notices.contacts).get_mut(&name)
         {
-            contact.state = if status.code() == Code::Unimplemented {
-                ContactState::Older
-            } else {
-                ContactState::Unreachable
-            };
+            let theirs = super::version::refusing_version(&status);
+            if let Some(theirs) = theirs
+                && !matches!(contact.state, ContactState::OtherVersion(_))
+            {
+                tracing::warn!(
+                    "{}",
+                    proto::version::mismatch(&format!("peer `{name}`"), theirs, "this peer")
+                );
+            }
+            contact.state = theirs.map_or(ContactState::Unreachable, ContactState::OtherVersion);
         }
         let groups = lock(&host.notices.contacts).len().div_ceil(8);
         let _ = timeout(INTERVAL * groups as u32, changes.changed()).await;

@@ -53,10 +53,6 @@ pub(crate) struct RunView {
     pub(crate) is_copy: bool,
     pub(crate) trainer: TrainerState,
     pub(crate) other_trainers: BTreeMap<String, TrainerState>,
-    /// The peers whose release does not publish a [`TrainerState`].
-    pub(crate) older: BTreeSet<String>,
-    /// The older members with which this peer has scaled its steps by its examples.
-    pub(crate) scaled_steps_for: BTreeSet<String>,
     /// Warnings about how this site's data relate to the run's initial weights, which only its owner sees.
     pub(crate) own_notes: Vec<causes::Note>,
     /// The scores that each member, including this one, has released during the run.

@@ -50,10 +50,10 @@ pub(crate) enum SchemaState {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct AgreedSchema {
     schema: Schema,
-    /// The notes as sentences, for older releases.
+    /// The notes as sentences, which is all that some earlier releases stored.
     #[serde(rename = "notes")]
     sentences: Vec<String>,
-    /// Empty if an older release has stored or passed on the schema.
+    /// Empty if such a release has stored the schema.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     typed_notes: Vec<Note>,
     /// Whether the sites were compared, which they are not for given weights, or not fully by an older release.
@@ -168,17 +168,13 @@ pub(crate) async fn negotiate(
     }
 }
 
-/// Returns the rank, name and schema of the peer to follow. Peers that have started come first, and then those of an
-/// older release, which cannot negotiate.
+/// Returns the rank, name and schema of the peer to follow. Peers that have started come first.
 fn precedent(host: &PeerHost, active: &ActiveRun) -> Option<(u8, String, Option<Digest>)> {
     let settled = host.notices.in_run(&active.run.id).into_iter().filter_map(|(name, notice)| {
         let SchemaState::Settled(digest) = notice.progress.schema else { return None };
         Some((if notice.progress.has_started { 0 } else { 2 }, name, digest))
     });
-    let detected = active.shared.view().detected.clone();
-    settled
-        .chain(detected.into_keys().filter(|name| host.notices.is_older(name)).map(|name| (1, name, None)))
-        .min()
+    settled.min()
 }
 
 /// Returns whether this peer, which has not started, must give up its schema for another one.
@@ -201,7 +197,7 @@ pub(crate) fn agrees(host: &PeerHost, active: &ActiveRun, name: &str) -> bool {
 /// Refuses to mix with a peer whose `csv` data set has other columns, or whose header is not known yet.
 pub(crate) fn check_csv_header(host: &PeerHost, active: &ActiveRun, name: &str) -> Result<(), Status> {
     let own = host.notices.own().progress.csv_header;
-    if own.is_none() || name == host.name || host.notices.is_older(name) {
+    if own.is_none() || name == host.name {
         return Ok(());
     }
     let theirs = host.notices.in_run(&active.run.id).get(name).map(|notice| notice.progress.clone());

@@ -117,7 +117,7 @@ fn same_run(host: &PeerHost, who: &Identity, run: &[u8]) -> Result<Arc<ActiveRun
         return Ok(active);
     }
     // The diagnosis names the differing keys of a peer that sends notices.
-    if host.notices.address_of(&who.name).is_none() || host.notices.is_older(&who.name) {
+    if host.notices.address_of(&who.name).is_none() {
         host.certificates
             .refusals
             .log(&who.name, "it has another run file; start all peers with the same run file");
@@ -312,12 +312,7 @@ impl Peers for PeerService {
         }
         schema_negotiation::check_csv_header(&host, &active, &who.name)?;
         if !schema_negotiation::agrees(&host, &active, &who.name) {
-            let why = "this peer has negotiated a schema that the caller lacks; a peer of an older release needs `[data.schema]` in the run file";
-            return Err(if host.notices.is_older(&who.name) {
-                Status::failed_precondition(why)
-            } else {
-                Status::unavailable(why)
-            });
+            return Err(Status::unavailable("this peer has negotiated a schema that the caller lacks"));
         }
         active.ask(NodeRequest::Meet).await.map(Response::new)
     }

@@ -3,7 +3,7 @@
 
 use super::{
     host::{ActiveRun, PeerHost},
-    notices::{ContactState, Notice, TICK},
+    notices::{Notice, TICK},
     run_view::RunView,
     step::{TrainedStep, UpdateSize},
 };
@@ -45,16 +45,9 @@ pub(crate) async fn exchange_forever(host: &PeerHost, active: &ActiveRun) -> Inf
             (view.trainer, view.site_facts.get(&host.name).cloned())
         };
         host.notices.publish(|notice| (notice.progress.trainer, notice.progress.facts) = own);
-        let (states, together) = (host.notices.states(), host.notices.in_run(&active.run.id));
+        let together = host.notices.in_run(&active.run.id);
         {
             let mut view = active.shared.view();
-            for (name, state) in states {
-                match state {
-                    ContactState::Known(notice) if notice.reports_trainer => drop(view.older.remove(&name)),
-                    ContactState::Known(_) | ContactState::Older => drop(view.older.insert(name)),
-                    ContactState::Unknown | ContactState::Unreachable => {}
-                }
-            }
             view.receive_facts(&together);
             view.other_trainers
                 .extend(together.into_iter().map(|(name, notice)| (name, notice.progress.trainer)));
@@ -88,16 +81,12 @@ impl RunView {
         self.trainers(me).filter(|(_, trainer)| trainer.is_stuck).map(|(name, _)| name)
     }
 
-    pub(crate) fn older_members(&self) -> impl Iterator<Item = &String> {
-        self.live.intersection(&self.older)
-    }
-
     pub(crate) fn weighting_rule(&self, me: &str) -> WeightingRule {
         let idle = self
             .trainers(me)
             .filter(|(_, trainer)| trainer.is_idle() && !trainer.has_trained_most)
             .map(|(name, _)| peer_id(name));
-        WeightingRule { scales_steps: self.older_members().next().is_some(), idle: idle.collect() }
+        WeightingRule { idle: idle.collect() }
     }
 
     /// Returns the typical size of the members' updates so far.
@@ -107,9 +96,7 @@ impl RunView {
 
     /// Returns the members whose first update could still decide whether `trained` is an outlier.
     pub(crate) fn undecided_by(&self, me: &str, trained: &TrainedStep) -> Vec<String> {
-        let is_due = |(name, trainer): &(&String, TrainerState)| {
-            !trainer.has_trained && !trainer.is_idle() && !self.older.contains(*name)
-        };
+        let is_due = |(_, trainer): &(&String, TrainerState)| !trainer.has_trained && !trainer.is_idle();
         let due: Vec<String> = self.trainers(me).filter(is_due).map(|(name, _)| name.clone()).collect();
         let is_outlier_if = |size| {
             let known = self.trainers(me).filter_map(|(_, trainer)| trainer.largest_update);

@@ -9,7 +9,7 @@ use super::{
     data_description::{HISTORY_FILE, read, write},
     expressions,
 };
-use crate::{Config, config::policy::ResolvedPolicy};
+use crate::{Config, config::policy::SitePolicy};
 use algorithms::seed::hash_name;
 use analyses::{
     AnalysisKind, Column, ColumnKind, Columns, Values,
@@ -256,7 +256,7 @@ pub(crate) fn latest_before_upgrade(
 /// set, later runs are compared with it.
 pub fn compare_with_earlier(
     config: &Config,
-    policy: &ResolvedPolicy,
+    policy: &SitePolicy,
     run: &RunId,
     spec: &RunSpec,
     site: &SiteAnalysis,

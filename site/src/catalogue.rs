@@ -95,7 +95,7 @@ pub fn reason_to_declare(config: &Config, dataset: &str) -> Option<&'static str>
 /// Returns the entry that may leave the site, or why none may.
 fn admit(config: &Config, Draft { entry, people }: &Draft) -> Result<CatalogueEntry, CatalogueError> {
     let dataset = &entry.dataset;
-    let policy = config.resolved_policy().map_err(|error| CatalogueError(error.to_string()))?;
+    let policy = config.effective_policy();
     if !config.datasets.contains_key(dataset) && !config.models.contains_key(dataset) {
         let known = config
             .datasets
@@ -147,17 +147,15 @@ fn round_rows(rows: u64) -> u64 {
     rows.saturating_add(unit / 2) / unit * unit
 }
 
+/// Returns `None` for an empty column.
 fn catalogue_column(column: &ReportedColumn) -> Option<CatalogueColumn> {
-    let suffix = |remark: ColumnRemark| remark.to_column("").name;
-    let (name, kind) = match (&column.told, column.name.strip_suffix(&suffix(ColumnRemark::FreeText))) {
-        (_, Some(name)) => (name, "text"),
-        (ColumnSummary::Number { .. }, None) => (column.name.as_str(), "number"),
-        (ColumnSummary::YesNo { .. }, None) => (column.name.as_str(), "yes-no"),
-        (ColumnSummary::Category { .. }, None) => (column.name.as_str(), "category"),
-        // An empty column, or another remark.
-        (ColumnSummary::Empty {}, None) => return None,
+    let kind = match column.told {
+        ColumnSummary::Number { .. } => "number",
+        ColumnSummary::YesNo { .. } => "yes-no",
+        ColumnSummary::Category { .. } => "category",
+        ColumnSummary::Empty {} => return None,
     };
-    Some(CatalogueColumn { name: name.to_owned(), kind: kind.to_owned() })
+    Some(CatalogueColumn { name: column.name.clone(), kind: kind.to_owned() })
 }
 
 /// Reads a table as schema negotiation would, so the same rules restrict its columns. `config.state_dir` is scratch space.
@@ -172,7 +170,9 @@ async fn measure(config: &Config, mut entry: CatalogueEntry) -> Result<Draft, Ca
     let mut seen = BTreeSet::new();
     for site in serde_json::from_str::<Vec<SiteDescription>>(&json).map_err(CatalogueError::new)? {
         let SiteDescription::Table(table) = site else { continue };
-        let columns = table.columns.iter().filter_map(catalogue_column);
+        let texts = table.remarks().filter(|(_, remark)| *remark == ColumnRemark::FreeText);
+        let texts = texts.map(|(name, _)| CatalogueColumn { name: name.to_owned(), kind: "text".to_owned() });
+        let columns = table.columns.iter().filter_map(catalogue_column).chain(texts);
         entry.columns.extend(columns.filter(|column| seen.insert(column.name.clone())));
     }
     if let DataSource::Table(table) = &reading.datasets[dataset] {

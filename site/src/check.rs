@@ -7,7 +7,7 @@ use super::{JobError, budget};
 use crate::{
     Config,
     admission::JobRefusal,
-    config::policy::{AllowedChecks, ResolvedPolicy},
+    config::policy::{AllowedChecks, SitePolicy},
     consent::ConsentVerdict,
 };
 use causes::{Code, PublicMessage};
@@ -28,7 +28,7 @@ pub enum CheckDepth {
 /// Returns the findings that need no data file, and how far the check may go.
 pub(crate) fn check_settings(
     config: &Config,
-    policy: &ResolvedPolicy,
+    policy: &SitePolicy,
     id: &RunId,
     plan: &RunPlan,
     refusals: &[JobRefusal],
@@ -56,7 +56,7 @@ pub(crate) fn check_settings(
         .map_or_else(|error| Some(error.to_string()), |preview| preview?.refusal);
     findings.extend(overdrawn.map(|why| CheckFinding::problem("budget", &why)));
 
-    let allowed = policy.added.checks;
+    let allowed = policy.checks;
     let unadmitted = if allowed == AllowedChecks::Run { CheckDepth::Settings } else { CheckDepth::Header };
     if plan.code_digest().is_some() {
         let why = if allowed == AllowedChecks::Settings {
@@ -114,10 +114,11 @@ pub(crate) fn public_cause(config: &Config, spec: &RunSpec) -> Option<PublicMess
 
 /// Reports a use of the built-in variable `site` that the owner does not allow. This needs only the header.
 pub fn site_variable_refusal(config: &Config, spec: &RunSpec) -> Option<CheckFinding> {
-    let check = |policy| {
-        super::expressions::check_site_variable(&super::snapshots::redirected(config), &policy, spec)
-    };
-    match config.resolved_policy().map_err(Into::into).and_then(check) {
+    match super::expressions::check_site_variable(
+        &super::snapshots::redirected(config),
+        &config.effective_policy(),
+        spec,
+    ) {
         Err(JobError::Declined(_, why)) => Some(CheckFinding::failure("policy", &why)),
         _ => None,
     }
@@ -125,7 +126,7 @@ pub fn site_variable_refusal(config: &Config, spec: &RunSpec) -> Option<CheckFin
 
 /// Reports declared values and ranges as unchecked, for a site that hides failures. It reads only the run file.
 pub fn unchecked_declarations(plan: &RunPlan) -> Option<CheckFinding> {
-    let declared = plan.variables();
+    let declared = spec::schema::DeclaredVariables::from_spec(plan);
     let has_limits =
         declared.iter().any(|(_, variable)| !variable.values().is_empty() || variable.range().is_some());
     let why = "this site hides failures, so it does not report on declared values and ranges; its owner can set \
@@ -137,7 +138,7 @@ pub fn unchecked_declarations(plan: &RunPlan) -> Option<CheckFinding> {
 pub fn unchecked_pooled_limits(config: &Config, spec: &RunSpec) -> Option<CheckFinding> {
     let is_pooled = spec.pipeline().is_analysis()
         && spec.pipeline().is_masked()
-        && config.effective_policy().pools_counts();
+        && config.effective_policy().counts.is_pooled();
     let why =
         "the size limits apply to the total over all sites (`policy.counts`), which only the run computes";
     is_pooled.then(|| CheckFinding::unchecked("rows", why))

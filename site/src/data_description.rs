@@ -64,7 +64,8 @@ impl DataDescriber {
     pub fn new(config: &Config) -> Self {
         let mut sources = if config.describes_data { config.datasets.clone() } else { BTreeMap::new() };
         sources.retain(|name, _| {
-            !config.budgets.contains_key(name) || config.effective_policy().allows_exact_analyses(name)
+            !config.budgets.contains_key(name)
+                || config.effective_policy().exact_analysis_data.iter().any(|exact| exact == name)
         });
         Self {
             worker: config.name.clone(),
@@ -216,9 +217,12 @@ impl DataDescriber {
 
 /// Logs the columns that wait for a decision by the owner.
 fn log_withheld_identifiers(source: &DataSource, description: &DataDescription) {
-    let remark = ColumnRemark::FreeText.to_column("").name;
-    let left_out: Vec<_> =
-        description.columns.iter().filter_map(|(name, _)| name.strip_suffix(&remark)).collect();
+    let tables = description
+        .sites
+        .iter()
+        .filter_map(|site| if let SiteDescription::Table(table) = site { Some(table) } else { None });
+    let reports = tables.flat_map(|table| &table.reports).filter(|report| report.is(ColumnRemark::FreeText));
+    let left_out: Vec<&str> = reports.map(|report| report.column.as_str()).collect();
     if left_out.is_empty() {
         return;
     }
@@ -241,9 +245,9 @@ fn refuse_only_unique_text(description: &DataDescription) -> Result<(), TrainErr
     };
     for site in &description.sites {
         if let SiteDescription::Table(table) = site
-            && !table.columns.is_empty()
             && table.columns.iter().filter(|column| !is_unique_text(&column.told)).count() < 2
-            && table.columns.iter().any(|column| is_unique_text(&column.told))
+            && (table.columns.iter().any(|column| is_unique_text(&column.told))
+                || table.reports.iter().any(|report| report.is(ColumnRemark::FreeText)))
         {
             let text = "the table has at most one column of numbers or categories, so its first row may be a record: name the columns in \
                         the run file, or set `header` at the site";
@@ -256,18 +260,19 @@ fn refuse_only_unique_text(description: &DataDescription) -> Result<(), TrainErr
 /// Removes the names of omitted text columns, unless a name above numbers or yes/no values shows that the first row is a
 /// header. A name above categories does not, because it may be a rare category.
 fn withhold_doubtful_names(description: &mut DataDescription) {
-    let remark = ColumnRemark::FreeText.to_column("").name;
-    let mut any_header = false;
+    let (mut withheld, mut sent) = (Vec::new(), Vec::new());
     for site in &mut description.sites {
         let SiteDescription::Table(table) = site else { continue };
         let label = (table.label.name != spec::schema::placeholder_label().name).then_some(&table.label);
         let mut summaries = table.columns.iter().chain(label).map(|column| &column.told);
         let has_header = summaries
             .any(|summary| matches!(summary, ColumnSummary::Number { .. } | ColumnSummary::YesNo { .. }));
-        table.columns.retain(|column| has_header || !column.name.ends_with(&remark));
-        any_header |= has_header;
+        let doubtful =
+            table.reports.extract_if(.., |report| !has_header && report.is(ColumnRemark::FreeText));
+        withheld.extend(doubtful.map(|report| report.label()));
+        sent.extend(table.reports.iter().map(spec::schema::ColumnReport::label));
     }
-    description.columns.retain(|(name, _)| any_header || !name.ends_with(&remark));
+    description.columns.retain(|(name, _)| sent.contains(name) || !withheld.contains(name));
 }
 
 pub fn read<T: Default + DeserializeOwned>(file: &Path) -> Result<T, TrainError> {

@@ -104,10 +104,10 @@ impl Description {
         for site in sites {
             let SiteDescription::Table(table) = site else { return Self::default() };
             let label = table.label.name.as_str();
-            let inputs = table
-                .columns
-                .iter()
-                .map(spec::schema::remark::described_column)
+            let columns =
+                table.columns.iter().map(|column| spec::schema::remark::stored_column_name(&column.name));
+            let inputs = columns
+                .chain(table.reports.iter().map(|report| report.column.as_str()))
                 .filter(|name| *name != label);
             names.extend(inputs.chain([label]).map(str::to_owned));
         }
@@ -143,15 +143,19 @@ mod tests {
     #[test]
     fn a_remark_is_listed_as_its_column() {
         let column = |name: &str| ReportedColumn { name: name.to_owned(), told: ColumnSummary::Empty {} };
-        let columns = vec![
-            column("income"),
-            ColumnRemark::MergedSpellings.to_column("status"),
-            ColumnRemark::MissingCode.to_column("income"),
-            ColumnRemark::FreeText.to_column("comment"),
-            column("income (remark: expressions read it in EUR)"),
+        let columns = vec![column("income"), column("income (remark: expressions read it in EUR)")];
+        let reports = vec![
+            ColumnRemark::MergedSpellings.about("status"),
+            ColumnRemark::MissingCode.about("income"),
+            ColumnRemark::FreeText.about("comment"),
         ];
-        let table =
-            TableDescription { site: "west".to_owned(), label: column("status"), columns, is_ordered: false };
+        let table = TableDescription {
+            site: "west".to_owned(),
+            label: column("status"),
+            columns,
+            is_ordered: false,
+            reports,
+        };
         let listed = Description::from_statistics(&[SiteDescription::Table(table)]).columns;
         assert_eq!(listed.unwrap(), ["income", "comment", "status"]);
     }

@@ -5,7 +5,7 @@ use super::{
     JobError,
     data_description::{read, write},
 };
-use crate::{Config, config::policy::ResolvedPolicy};
+use crate::{Config, config::policy::SitePolicy};
 use analyses::{
     AnalysisError,
     disclosure::{Audit, CohortHistory, CountScope, earlier_runs::RunComparison},
@@ -38,9 +38,9 @@ pub(crate) fn cohort(spec: &RunSpec) -> Vec<String> {
 }
 
 /// Requires the owner's consent to the built-in variable `site`. Only the header shows whether a run uses it.
-pub fn check_site_variable(config: &Config, policy: &ResolvedPolicy, spec: &RunSpec) -> Result<(), JobError> {
+pub fn check_site_variable(config: &Config, policy: &SitePolicy, spec: &RunSpec) -> Result<(), JobError> {
     let Some(source) = config.datasets.get(&spec.data.name) else { return Ok(()) };
-    if policy.added.site_variable || !data::uses_built_in_site(source, spec).map_err(TrainError::from)? {
+    if policy.site_variable || !data::uses_built_in_site(source, spec).map_err(TrainError::from)? {
         return Ok(());
     }
     Err(JobError::declined(DeclineReason::Privacy, SITE_VARIABLE_REFUSAL.to_owned()))
@@ -49,7 +49,7 @@ pub fn check_site_variable(config: &Config, policy: &ResolvedPolicy, spec: &RunS
 /// Checks the rows that a run selects for training, evaluation or schema statistics, and stores them if `remember` is set.
 pub fn check_table(
     config: &Config,
-    policy: &ResolvedPolicy,
+    policy: &SitePolicy,
     run: &RunId,
     spec: &RunSpec,
     remember: bool,
@@ -78,7 +78,7 @@ pub fn check_table(
 /// Compares the rows that a run selects with those of earlier runs, and stores them if `remember` is set.
 pub fn compare_cohorts(
     config: &Config,
-    policy: &ResolvedPolicy,
+    policy: &SitePolicy,
     run: &RunId,
     spec: &RunSpec,
     audit: &Audit,

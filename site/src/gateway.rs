@@ -14,7 +14,7 @@ use super::{
 use crate::{
     Config,
     admission::{AdmittedJob, JobKind, admit_on, all_refusals},
-    config::policy::{AllowedChecks, DamagedPolicy, ResolvedPolicy},
+    config::policy::{AllowedChecks, SitePolicy},
     consent::{self, ConsentVerdict},
     disclosures::{Disclosure, DisclosureKind, DisclosureLog},
 };
@@ -47,7 +47,7 @@ pub struct DisclosureGateway {
     target: Target,
     config: Arc<Config>,
     /// The policy of `config`. A damaged one refuses every job.
-    policy: Result<Arc<ResolvedPolicy>, DamagedPolicy>,
+    policy: Arc<SitePolicy>,
     log: Arc<Mutex<DisclosureLog>>,
     checked: CheckedRuns,
 }
@@ -59,7 +59,7 @@ type CheckedRuns = Arc<Mutex<BTreeSet<Digest>>>;
 #[derive(Clone)]
 pub struct JobPermit {
     config: Arc<Config>,
-    policy: Arc<ResolvedPolicy>,
+    policy: Arc<SitePolicy>,
     log: Arc<Mutex<DisclosureLog>>,
     checked: CheckedRuns,
     pub run: RunId,
@@ -142,22 +142,16 @@ impl PendingDisclosure {
     }
 }
 
-impl From<DamagedPolicy> for JobError {
-    fn from(error: DamagedPolicy) -> Self {
-        Self::declined(DeclineReason::Privacy, error.to_string())
-    }
-}
-
 impl DisclosureGateway {
     pub fn new(config: &Config, target: Target) -> Self {
         let log = Arc::new(Mutex::new(DisclosureLog::new(&config.state_dir)));
-        let policy = config.resolved_policy().map(Arc::new);
+        let policy = config.effective_policy().into();
         Self { target, config: Arc::new(config.clone()), policy, log, checked: CheckedRuns::default() }
     }
 
     /// Returns a gateway that writes to the same record, but admits jobs under another configuration.
     pub fn with_config(&self, config: Arc<Config>) -> Self {
-        Self { policy: config.resolved_policy().map(Arc::new), config, ..self.clone() }
+        Self { policy: config.effective_policy().into(), config, ..self.clone() }
     }
 
     /// Admits a job or returns the refusal.
@@ -212,7 +206,7 @@ impl DisclosureGateway {
         if let ConsentVerdict::Accepted { submitter } = consent {
             permit.submitter = submitter.map(|key| key.to_string());
         }
-        let names_causes = permit.policy.added.checks == AllowedChecks::Causes;
+        let names_causes = permit.policy.checks == AllowedChecks::Causes;
         permit.hides_failures = depth != CheckDepth::Rows || (permit.hides_failures && !names_causes);
         Ok((permit, findings, depth))
     }
@@ -270,7 +264,7 @@ impl DisclosureGateway {
         kind: JobKind,
     ) -> Result<JobPermit, JobError> {
         let is_in_round = matches!(kind, JobKind::Training | JobKind::Evaluation);
-        let policy = self.policy.clone()?;
+        let policy = Arc::clone(&self.policy);
         let plan = RunPlan::from_validated(Arc::clone(spec), self.target).map_err(spec_error)?;
         // Only the answers of an analysis are checked again after pooling.
         let is_answer = kind == JobKind::Training && plan.pipeline().is_analysis();
@@ -327,7 +321,7 @@ impl JobPermit {
     /// Checks the rows and variables that the run selects from a table. It may read the table, and so blocks.
     pub fn check_selection(&self) -> Result<(), JobError> {
         let spec = self.plan.spec();
-        if self.plan.selection().is_empty() && !spec::names_site(spec) {
+        if spec::Cohort::for_run(spec).is_empty() && !spec::names_site(spec) {
             return Ok(());
         }
         let digest = Digest::hash(format!("{} {}", self.run, spec.to_json()).as_bytes());
@@ -354,7 +348,7 @@ impl JobPermit {
     }
 
     pub(crate) fn score_policy(&self) -> ScorePolicy {
-        self.policy.added.score_histograms
+        self.policy.score_histograms
     }
 
     /// Returns `min_records` if it applies to the total of this run's evaluations, instead of to this site.

@@ -12,6 +12,9 @@ pub enum JobError {
     /// The job is obsolete or the process is stopping.
     #[error("cancelled")]
     Cancelled,
+    /// The job only confirms a run, and has passed its checks.
+    #[error("confirmed")]
+    Confirmed(Option<proto::v1::QueryLimit>),
     /// The job is declined for a reason that does not depend on the site's records.
     #[error("{1}")]
     Declined(DeclineReason, PublicMessage),

@@ -49,7 +49,7 @@ mod settings;
 pub mod snapshots;
 pub mod trainers;
 
-pub use config::{Config, ConfigError, DataShard, Settings};
+pub use config::{Config, ConfigError, DataShard};
 pub use error::WorkerError;
 pub use job_error::{JobError, spec_error};
 pub use trainers::{ParentProcess, Trainers};

@@ -5,7 +5,7 @@ use super::{
     JobError,
     data_description::{read, write},
 };
-use crate::{Config, config::policy::ResolvedPolicy};
+use crate::{Config, config::policy::SitePolicy};
 use analyses::{
     Question,
     study::{AskedFits, FitHistory},
@@ -22,7 +22,7 @@ const FILE: &str = "fits.json";
 /// any warning for the owner.
 pub fn admit(
     config: &Config,
-    policy: &ResolvedPolicy,
+    policy: &SitePolicy,
     run: &RunId,
     spec: &RunSpec,
     site: &mut SiteAnalysis,

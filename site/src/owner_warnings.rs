@@ -4,7 +4,7 @@ use super::{
     JobError, analysed_rows,
     data_description::{read, write},
 };
-use crate::{Config, config::policy::ResolvedPolicy};
+use crate::{Config, config::policy::SitePolicy};
 use analyses::disclosure::levels::{AnalysedRun, LevelHistory};
 use spec::{Cohort, RunSpec, names::RunId};
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ pub fn exposes_site(spec: &RunSpec, site: &SiteAnalysis) -> bool {
 /// Compares the levels and counts of an exact run with those of earlier ones, and stores them if `remember` is set.
 pub fn compare_levels(
     config: &Config,
-    policy: &ResolvedPolicy,
+    policy: &SitePolicy,
     run: &RunId,
     spec: &RunSpec,
     site: &SiteAnalysis,

@@ -2,19 +2,19 @@
 //!
 //! `worker pending` and `doctor` cannot tell which adapter a script will use, so the text covers all of them.
 
-use crate::{Config, config::policy::ResolvedPolicy};
+use crate::Config;
 use privacy::spec::MechanismKind;
 use spec::{RunSpec, pretrained::is_pretrained};
 
 /// Describes how the records behind a custom model's update are counted, in one run or, for `None`, at this site in
 /// general. Returns `None` if that does not concern the run or the site.
 pub fn describe_record_counting(config: &Config, run: Option<&RunSpec>) -> Option<String> {
-    let policy = ResolvedPolicy::or_closed(config.effective_policy());
+    let policy = config.effective_policy();
     let has_minimum = policy.min_records > 1 && !run.is_some_and(|spec| policy.is_exempt_by_noise(spec));
     let applies = match run {
         Some(spec) => may_run_own_loop(spec),
         // A script can start a worker whose configuration names no model.
-        None => has_minimum || !config.models.is_empty() || policy.model_names().next().is_some(),
+        None => has_minimum || !config.models.is_empty() || policy.models.keys().next().is_some(),
     };
     let consequence = if has_minimum { ", despite `policy.min_records`" } else { "" };
     applies.then(|| {

@@ -3,7 +3,7 @@
 
 use crate::{
     Config, ConfigError,
-    config::policy::{ANY_MODEL, DamagedPolicy, ResolvedPolicy, SitePolicy},
+    config::policy::{ANY_MODEL, SitePolicy},
 };
 use spec::{RunSpec, pretrained::is_pretrained};
 use std::collections::BTreeSet;
@@ -35,11 +35,6 @@ impl Config {
         self.policy.clone().unwrap_or_else(without_section)
     }
 
-    /// Decodes the effective policy.
-    pub fn resolved_policy(&self) -> Result<ResolvedPolicy, DamagedPolicy> {
-        ResolvedPolicy::new(self.effective_policy())
-    }
-
     /// Returns whether failures that may depend on the data are reported with one fixed message.
     pub fn hides_failures(&self) -> bool {
         !self.budgets.is_empty() || self.secure.is_some() || !self.describes_data
@@ -64,16 +59,17 @@ impl Config {
     /// Returns the name of a run's ledger, if the ledger has a budget that applies to the run.
     pub fn budgeted_ledger(&self, spec: &RunSpec) -> Option<String> {
         let is_exact_analysis = spec.pipeline().is_analysis() && !spec.pipeline().is_private();
-        let is_exempt = is_exact_analysis && self.effective_policy().allows_exact_analyses(&spec.data.name);
+        let is_exempt = is_exact_analysis
+            && self.effective_policy().exact_analysis_data.iter().any(|exact| exact == &spec.data.name);
         Some(self.ledger_name(spec)).filter(|name| self.budgets.contains_key(name) && !is_exempt)
     }
 
     /// Returns the names of all ledgers that this configuration can charge.
     pub fn ledger_names(&self) -> BTreeSet<String> {
-        let policy = ResolvedPolicy::or_closed(self.effective_policy());
-        let models = self.models.keys().chain(policy.model_names());
+        let policy = self.effective_policy();
+        let models = self.models.keys().chain(policy.models.keys());
         let of_models = models.map(|model| policy.ledger_of_model(model).to_owned());
-        let granted = policy.added.code.iter().flat_map(|code| code.access.data.keys().cloned());
+        let granted = policy.code.iter().flat_map(|code| code.access.data.keys().cloned());
         self.datasets.keys().cloned().chain(of_models).chain(granted).collect()
     }
 
@@ -85,13 +81,13 @@ impl Config {
     pub fn bind_models(mut self, offered: &[String]) -> Result<Self, ConfigError> {
         let mut policy = self.effective_policy();
         let has_unnamed = offered.iter().any(|name| name == ANY_MODEL);
-        let unbound = policy.model_names().find(|name| !offered.contains(name)).cloned();
+        let unbound = policy.models.keys().find(|name| !offered.contains(name)).cloned();
         let first = unbound.filter(|_| has_unnamed && !policy.models.contains_key(ANY_MODEL));
         if let Some((name, mut limits)) = first.and_then(|name| policy.models.remove_entry(&name)) {
             limits.data.get_or_insert(name);
             policy.models.insert(ANY_MODEL.to_owned(), limits);
         }
-        if let Some(name) = policy.model_names().find(|name| !offered.contains(name)) {
+        if let Some(name) = policy.models.keys().find(|name| !offered.contains(name)) {
             let expected = format!("a custom model of this worker ({})", listed(offered));
             return Err(ConfigError { key: "policy.model", value: format!("for `{name}`"), expected });
         }

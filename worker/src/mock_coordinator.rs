@@ -3,7 +3,6 @@
 
 use algorithms::Vector;
 use proto::{
-    PROTOCOL_VERSION,
     chunk::{bytes_of, chunks},
     digest::Digest,
     v1::{
@@ -14,6 +13,7 @@ use proto::{
         upload_request::Body as Part,
         worker_message::Body,
     },
+    version::PROTOCOL_VERSION,
 };
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -190,7 +190,13 @@ impl Fleet for Service {
             let epoch = state.lock().unwrap().epoch;
             let answer = refusal.map_or_else(
                 || welcome(epoch),
-                |code| CoordinatorBody::Refusal(v1::Refusal { code: code.into(), detail: "not you".into() }),
+                |code| {
+                    CoordinatorBody::Refusal(v1::Refusal {
+                        code: code.into(),
+                        detail: "not you".into(),
+                        protocol: PROTOCOL_VERSION,
+                    })
+                },
             );
             let _ = orders.send(Ok(CoordinatorMessage { body: Some(answer) })).await;
             if refusal.is_some() {
@@ -300,8 +306,6 @@ async fn say(reply: &mpsc::Sender<RpcResult<UploadReply>>, body: Reply) {
 
 fn welcome(epoch: u64) -> CoordinatorBody {
     CoordinatorBody::Welcome(proto::v1::Welcome {
-        protocol_version: PROTOCOL_VERSION,
-        capabilities: Vec::new(),
         heartbeat_ms: 200,
         silence_ms: 15_000,
         epoch,

@@ -283,12 +283,7 @@ async fn sign_in(
     let authority = trusted_authority(authority.as_deref(), earlier.as_ref())?;
     let failure = |status| project_failure(url, &status);
     let asking = request_with_deadline(ReadSignInSettingsRequest {});
-    let offered =
-        anonymous_client(url, authority)?.read_sign_in_settings(asking).await.map_err(|status| {
-            // An older coordinator demands a certificate for every call that it does not know.
-            let is_older = status.code() == tonic::Code::Unauthenticated;
-            failure(if is_older { tonic::Status::unimplemented("") } else { status })
-        })?;
+    let offered = anonymous_client(url, authority)?.read_sign_in_settings(asking).await.map_err(failure)?;
     let cannot_write = |error| CommandError::new(FailureCode::Create, error);
     let key = SigningRequest::open(&file).map_err(cannot_write)?;
     let request = key.der().map_err(CommandError::internal)?;

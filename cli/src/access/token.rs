@@ -125,7 +125,7 @@ pub(crate) fn main(args: TokenArgs) -> Result<(), CommandError> {
         let name = name.unwrap_or_default();
         let request = CreateTokenRequest { role: role.into(), name, valid_s: valid, uses };
         let mut operator = OperatorConnection::connect(&remote.target).await?;
-        // Scripts for earlier releases revoke a name in order to enrol it again, so they get only the warning.
+        // Scripts revoke a name in order to enrol it again, so they get only the warning.
         if !remote.json && stdin().is_terminal() && platform::process::is_in_foreground() {
             confirm_if_revoked(&mut operator, &request).await?;
         }

@@ -7,10 +7,7 @@ mod renewal;
 pub(crate) mod sign_in;
 
 use crate::terminal::exit::error_chain;
-use causes::{
-    Code, CommandError, FailureCode,
-    legacy::{self, Statement},
-};
+use causes::{Code, CommandError, FailureCode};
 use identity::{Connector, IdentityBundle, ProxyDialer};
 use proto::{
     cause::status_code,
@@ -287,8 +284,7 @@ impl OperatorConnection {
             Ok(reply) => Ok(reply.into_inner()),
             Err(status) if status.code() == tonic::Code::Unimplemented => {
                 let text = format!(
-                    "{} cannot retrain a run without a worker: decentralised peers share no earlier model, \
-                     and an older coordinator must be upgraded first",
+                    "{} cannot retrain a run without a worker: decentralised peers share no earlier model",
                     self.url
                 );
                 Err(CommandError::new(FailureCode::Unavailable, text))
@@ -425,7 +421,10 @@ pub(crate) fn failure(url: &str, status: &Status) -> CommandError {
                 ),
             )
         }
-        _ if ::coordinator::is_disk_full(text) => CommandError::internal(explain_full_disk(text)),
+        _ if status_code(status) == Some(Code::CoordinatorDiskFull) => CommandError::internal(text),
+        _ if ::coordinator::is_disk_full(text) => CommandError::internal(format!(
+            "the coordinator's disk is full: {text}; enlarge the disk, or free space with `starling run delete`"
+        )),
         code => CommandError::internal(format!("{code}: {text}")),
     };
     error.with_cause(status_code(status))
@@ -439,18 +438,6 @@ pub(crate) fn project_failure(url: &str, status: &Status) -> CommandError {
     let text =
         format!("{url} does not support this command: it is a peer, or a coordinator that must be upgraded");
     CommandError::new(FailureCode::Unavailable, text)
-}
-
-/// Adds whose disk is full and the remedy, unless the coordinator's message has them.
-fn explain_full_disk(text: &str) -> String {
-    let cause =
-        if legacy::states(text, Statement::FullDisk) { "" } else { "the coordinator's disk is full: " };
-    let remedy = if legacy::states(text, Statement::DeletionAdvice) {
-        ""
-    } else {
-        "; enlarge the disk, or free space with `starling run delete`"
-    };
-    format!("{cause}{text}{remedy}")
 }
 
 /// Wraps a message in a unary request with the protocol's standard deadline.
@@ -509,7 +496,7 @@ fn unreachable(url: &str, why: &str) -> CommandError {
     CommandError::new(FailureCode::Unavailable, text)
 }
 
-/// Returns whether the server does not know a call. With TLS, an older coordinator denies such a call.
+/// Returns whether the server does not know a call. With TLS, a server denies such a call.
 pub(crate) fn is_unknown_call(status: &Status) -> bool {
     status.code() == tonic::Code::Unimplemented
         || (status.code() == tonic::Code::PermissionDenied

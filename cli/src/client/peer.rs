@@ -52,7 +52,7 @@ impl PeerQueryClient {
         connection_kind: ConnectionKind,
     ) -> Result<PeersClient<PacedChannel>, CommandError> {
         self.0
-            .connect(name, address, connection_kind)
+            .connect_operator(name, address, connection_kind)
             .map_err(|error| CommandError::usage(format!("--peer {address}: {error}")))
     }
 

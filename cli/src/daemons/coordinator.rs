@@ -64,7 +64,7 @@ pub(crate) struct CoordinatorArgs {
     life: ShutdownArgs,
 }
 
-/// Process-level configuration keys. All other keys belong to `::coordinator::Settings`.
+/// Process-level configuration keys. All other keys belong to `::coordinator::Config`.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct CoordinatorSettings {
@@ -126,8 +126,8 @@ impl CoordinatorSettings {
 /// Extracts and validates the coordinator's configuration.
 pub(crate) fn configure(
     layers: &ConfigLayers,
-) -> Result<(CoordinatorSettings, ::coordinator::Settings), CommandError> {
-    let (settings, config): (CoordinatorSettings, ::coordinator::Settings) = layers.extract_server()?;
+) -> Result<(CoordinatorSettings, ::coordinator::Config), CommandError> {
+    let (settings, config): (CoordinatorSettings, ::coordinator::Config) = layers.extract_server()?;
     let has_tls = config.tls.is_some();
     settings.check(has_tls)?;
     config.page.as_ref().map_or(Ok(()), |page| page.check(has_tls)).map_err(CommandError::usage)?;
@@ -135,7 +135,7 @@ pub(crate) fn configure(
 }
 
 /// Fails if the authority's file is absent. Opening the store first would create an empty one at a folder's old path.
-pub(crate) fn check_authority(config: &::coordinator::Settings, file: &Path) -> Result<(), CommandError> {
+pub(crate) fn check_authority(config: &::coordinator::Config, file: &Path) -> Result<(), CommandError> {
     let absent = config.tls.as_ref().filter(|tls| matches!(tls.authority.try_exists(), Ok(false)));
     let Some(tls) = absent else { return Ok(()) };
     Err(CommandError::new(
@@ -150,7 +150,7 @@ pub(crate) fn check_authority(config: &::coordinator::Settings, file: &Path) -> 
 }
 
 /// Extracts the configuration for a command that does not listen, and so needs neither TLS nor `plaintext`.
-pub(crate) fn service_settings(layers: &ConfigLayers) -> Result<::coordinator::Settings, CommandError> {
+pub(crate) fn service_settings(layers: &ConfigLayers) -> Result<::coordinator::Config, CommandError> {
     layers.extract_server::<CoordinatorSettings>().map(|(_, config)| config)
 }
 

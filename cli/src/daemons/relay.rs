@@ -55,7 +55,7 @@ pub(crate) struct RelayArgs {
     life: ShutdownArgs,
 }
 
-/// Relay-specific configuration keys. All other keys belong to `::coordinator::Settings`.
+/// Relay-specific configuration keys. All other keys belong to `::coordinator::Config`.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RelaySettings {
@@ -105,17 +105,17 @@ fn folder() -> PathBuf {
 /// settings for serving workers.
 pub(crate) fn configure(
     layers: &ConfigLayers,
-) -> Result<(SocketAddr, ::site::Config, ::coordinator::Settings), CommandError> {
-    let (settings, mut config): (RelaySettings, ::coordinator::Settings) = layers.extract_server()?;
+) -> Result<(SocketAddr, ::site::Config, ::coordinator::Config), CommandError> {
+    let (settings, mut config): (RelaySettings, ::coordinator::Config) = layers.extract_server()?;
     if config.page.is_some() {
         return Err(CommandError::usage(
             "a relay has no dashboard, because its upstream coordinator shows the runs; remove [dashboard]",
         ));
     }
-    if config.added_keys().has_hook() {
+    if !config.hook.is_empty() {
         return Err(CommandError::usage("a relay has no runs of its own; move `hook` to the coordinator"));
     }
-    if !config.added_keys().budgets().is_empty() {
+    if !config.budgets.is_empty() {
         return Err(CommandError::usage(
             "a relay keeps no privacy ledger; move [budgets] to the coordinator or the workers",
         ));
@@ -189,7 +189,7 @@ pub(crate) fn main(args: &RelayArgs) -> Result<(), CommandError> {
 /// Serves the region until `stop` is cancelled, and joins the upstream coordinator once all ports are open.
 async fn serve(
     above: ::site::Config,
-    config: ::coordinator::Settings,
+    config: ::coordinator::Config,
     listener: NotifyingListener,
     stop: CancellationToken,
 ) -> Result<(), Box<dyn Error>> {

@@ -7,7 +7,7 @@ use crate::{
 use causes::{CommandError, FailureCode};
 use proto::v1::{OverrideReconciliationRequest, ReadReconciliationRequest, Reconciliation};
 use serde_json::json;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
 /// Shows which sites a restored coordinator's ledgers still wait for.
 ///
@@ -29,7 +29,7 @@ async fn read(connection: &mut OperatorConnection) -> Result<Reconciliation, Sta
     connection.client.read_reconciliation(request).await.map(Response::into_inner)
 }
 
-/// Warns if the coordinator's ledgers may lack releases. A coordinator of an earlier release cannot report that.
+/// Warns if the coordinator's ledgers may lack releases.
 pub(super) async fn warn_if_pending(connection: &mut OperatorConnection) {
     if !connection.is_member
         && let Ok(Reconciliation { is_pending: true, cause, .. }) = read(connection).await
@@ -50,12 +50,7 @@ pub(super) async fn run(args: ReconcileArgs) -> Result<(), CommandError> {
         read(&mut connection).await
     };
     let Reconciliation { is_pending, cause, sites, uncharged } =
-        reply.map_err(|status| match status.code() {
-            Code::Unimplemented => {
-                CommandError::usage("this coordinator cannot reconcile its ledgers; upgrade it")
-            }
-            _ => connection.failure(&status),
-        })?;
+        reply.map_err(|status| connection.failure(&status))?;
     let pending = is_pending && !overridden;
     if args.remote.json {
         output::line(json!({

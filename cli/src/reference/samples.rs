@@ -97,8 +97,8 @@ fn annotated_samples_have_every_key() {
     let round_seconds = std::num::NonZeroU64::new(1);
     config.policy = Some(::site::config::policy::SitePolicy { round_seconds, ..Default::default() });
     assert_explains("samples/worker.toml", &serde_json::to_value(config).unwrap(), &[]);
-    let peer: ::peer::Settings = ConfigLayers::read(&deploy("samples/peer.toml")).unwrap().extract().unwrap();
-    assert_explains("samples/peer.toml", &serde_json::to_value(&*peer).unwrap(), &["digits"]);
+    let peer: ::peer::Config = ConfigLayers::read(&deploy("samples/peer.toml")).unwrap().extract().unwrap();
+    assert_explains("samples/peer.toml", &serde_json::to_value(&peer).unwrap(), &["digits"]);
     let (_, spec) = read_spec(&deploy("samples/run-decentralised.toml")).unwrap();
     let topology = serde_json::to_value(spec.topology.unwrap()).unwrap();
     assert_explains("samples/run-decentralised.toml", &serde_json::json!({ "topology": topology }), &[]);

@@ -5,11 +5,11 @@ use crate::{
     table,
     terminal::output,
 };
-use causes::{CommandError, FailureCode};
+use causes::CommandError;
 use proto::v1::{RunDeletion, RunRequest};
 use serde_json::json;
 use std::time::Duration;
-use tonic::{Code, Request};
+use tonic::Request;
 
 /// Timeout of the call, during which the coordinator may remove a long log and large files.
 const DELETION_TIMEOUT: Duration = Duration::from_mins(10);
@@ -21,14 +21,6 @@ pub(super) async fn delete(run: &str, remote: &RemoteArgs) -> Result<(), Command
     request.set_timeout(DELETION_TIMEOUT);
     let RunDeletion { run, rounds, freed_bytes } = match operator.client.delete_run(request).await {
         Ok(reply) => reply.into_inner(),
-        // With TLS, an older coordinator denies calls that it does not know.
-        Err(status)
-            if status.code() == Code::Unimplemented
-                || proto::cause::status_code(&status) == Some(causes::Code::UnknownCall) =>
-        {
-            let text = format!("{} cannot delete runs; upgrade the coordinator", remote.target.coordinator);
-            return Err(CommandError::new(FailureCode::Unavailable, text));
-        }
         Err(status) => return Err(operator.run_failure(run, &status).await),
     };
     if remote.json {

@@ -2,7 +2,7 @@
 
 use proto::{
     alert::AlertKind,
-    v1::{Cause, RunCauses},
+    v1::{Cause, RunCauses, WorkerApproval},
 };
 use serde_json::{Value, json};
 
@@ -10,7 +10,7 @@ fn cause_json(cause: Option<&Cause>) -> Value {
     json!(cause.and_then(Cause::parse))
 }
 
-/// Adds the causes of a run's reason and alerts. An older coordinator sends none.
+/// Adds the causes of a run's reason and alerts.
 pub(super) fn add_causes(run: &mut Value, causes: &RunCauses) {
     run["cause"] = cause_json(causes.reason.as_ref());
     run["summary"] = json!(summary::ResultSummary::from_json(&causes.summary));
@@ -23,7 +23,7 @@ pub(super) fn add_causes(run: &mut Value, causes: &RunCauses) {
 }
 
 /// Like [`add_causes`], and also adds the declines and notes that only `run show` prints.
-pub(super) fn add_detailed_causes(run: &mut Value, causes: &RunCauses) {
+pub(super) fn add_detailed_causes(run: &mut Value, causes: &RunCauses, approvals: &[WorkerApproval]) {
     add_causes(run, causes);
     run["declines"] = (causes.declines.iter())
         .map(|decline| {
@@ -33,11 +33,8 @@ pub(super) fn add_detailed_causes(run: &mut Value, causes: &RunCauses) {
             })
         })
         .collect();
-    for approval in run["approvals"].as_array_mut().into_iter().flatten() {
-        let cause =
-            |detail| causes::legacy::decline(detail).unwrap_or_else(|| causes::Code::PolicyRefused.into());
-        approval["cause"] =
-            json!(approval["detail"].as_str().filter(|_| approval["state"] == "refused").map(cause));
+    for (object, approval) in run["approvals"].as_array_mut().into_iter().flatten().zip(approvals) {
+        object["cause"] = cause_json(approval.cause.as_ref());
     }
     run["notes"] = causes
         .notes

@@ -91,7 +91,7 @@ impl FilterArgs {
     }
 }
 
-/// Adds a run's metadata to its JSON object. An older coordinator sends none.
+/// Adds a run's metadata to its JSON object.
 pub(super) fn with_metadata(mut run: Value, metadata: Option<&RunMetadata>) -> Value {
     let Some(RunMetadata { project, submitter, submitter_name, submitted_ms, description, tags, .. }) =
         metadata
@@ -121,10 +121,10 @@ pub(super) fn cells(metadata: &RunMetadata) -> [String; 6] {
 pub(super) async fn show(one: &RunSelector) -> Result<(), CommandError> {
     let mut detail =
         OperatorConnection::connect(&one.remote.target).await?.show_with_metadata(&one.run).await?;
-    let (metadata, causes, detail) = (detail.metadata.take(), detail.causes.take(), detail.into());
+    let (metadata, causes) = (detail.metadata.take(), detail.causes.take());
     if one.remote.json {
         let mut run = with_metadata(describe::detail_json(&detail), metadata.as_ref());
-        super::json_causes::add_detailed_causes(&mut run, &causes.unwrap_or_default());
+        super::json_causes::add_detailed_causes(&mut run, &causes.unwrap_or_default(), &detail.approvals);
         return output::line(run);
     }
     let summary = result::from_status(causes.as_ref()).unwrap_or_default();

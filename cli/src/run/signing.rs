@@ -4,7 +4,7 @@
 
 use super::signature_terms::TermsArgs;
 use crate::{
-    client::{OperatorConnection, RemoteArgs, is_unknown_call},
+    client::{OperatorConnection, RemoteArgs},
     describe,
     inputs::run_file::read_with_defaults,
     models::pretrained::BaseModelArgs,
@@ -24,7 +24,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use tonic::{Request, Status};
+use tonic::Request;
 
 /// Environment variable with the path of the signing key.
 pub(super) const KEY_VARIABLE: &str = "STARLING_SIGNING_KEY";
@@ -114,7 +114,7 @@ pub(super) async fn submit(
     let mut request = Request::new(v1::SubmitSignedRunRequest { run, signature: Some(signature) });
     request.set_timeout(SUBMISSION);
     let reply = operator.client.submit_signed_run(request).await;
-    reply.map(tonic::Response::into_inner).map_err(|status| failure(operator, &status))
+    reply.map(tonic::Response::into_inner).map_err(|status| operator.failure(&status))
 }
 
 /// Signs the run file of an existing run.
@@ -163,7 +163,7 @@ pub(super) async fn sign(run: &str, args: &SignArgs, remote: &RemoteArgs) -> Res
             let differing = RunSpec::from_json(&detail.spec).map(|current| differences(&spec, &current));
             let differing = differing.unwrap_or_default();
             if status.code() != tonic::Code::InvalidArgument || differing.is_empty() {
-                return Err(failure(&operator, &status));
+                return Err(operator.failure(&status));
             }
             return Err(CommandError::usage(format!(
                 "{} is not the run file of {id}: {}; if you accept the run's values, write them into the file",
@@ -176,26 +176,6 @@ pub(super) async fn sign(run: &str, args: &SignArgs, remote: &RemoteArgs) -> Res
         return output::line(describe::run_json(&summary));
     }
     output::line(format!("{id}: signed by {} for {} rounds", key.public(), spec.rounds))
-}
-
-fn failure(operator: &OperatorConnection, status: &Status) -> CommandError {
-    // The signature was just made with that key, so the coordinator cannot read its terms.
-    if proto::cause::status_code(status) == Some(causes::Code::SignatureMismatch) {
-        return CommandError::new(
-            FailureCode::Unavailable,
-            "the coordinator is too old for --valid, --single-use and --sign-weights; upgrade it, or sign without them",
-        );
-    }
-    if !is_unknown_call(status) {
-        return operator.failure(status);
-    }
-    CommandError::new(
-        FailureCode::Unavailable,
-        format!(
-            "the coordinator is too old to pass a signature on to workers, and nothing was changed; upgrade it, or \
-             submit without --signing-key and {KEY_VARIABLE}"
-        ),
-    )
 }
 
 /// Lists the keys in which a run differs from a run file, ignoring values that the coordinator fills in.

@@ -4,7 +4,7 @@ use super::follow::{RunNotice, follow, run_outcome};
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     terminal::{
-        event::{LoggedEvent, names_next_command, recognise_reason},
+        event::{LoggedEvent, names_next_command},
         output,
         progress::ProgressDisplay,
         summary::{self as result, StrictArgs},
@@ -152,10 +152,7 @@ async fn reason_for_silence(remote: &RemoteArgs, run: &str) -> Option<String> {
     let detail =
         OperatorConnection::connect(&remote.target).await.ok()?.show_with_metadata(run).await.ok()?;
     let summary = detail.summary?;
-    let cause = match detail.causes {
-        Some(causes) => causes.reason.and_then(|reason| reason.parse()).and_then(|cause| cause.code()),
-        None => recognise_reason(&summary.reason).and_then(|cause| cause.code()),
-    };
+    let cause = detail.causes.and_then(|causes| causes.reason?.parse()?.code());
     if matches!(cause, Some(Code::CoordinatorDiskFull | Code::StoreFailed)) {
         return Some(format!("warning: {}", summary.reason));
     }
@@ -172,7 +169,7 @@ fn outcome_without_model(
     is_private_analysis: bool,
 ) -> Result<(), CommandError> {
     match last {
-        RunEvent::Failed { reason } if !names_next_command(reason) => {
+        RunEvent::Failed { reason, .. } if !names_next_command(reason) => {
             let advice = if code == Some(Code::CoordinatorMemory) {
                 "then submit the run again".to_owned()
             } else if is_private_analysis && code != Some(Code::NotConfirmed) {

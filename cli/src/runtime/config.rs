@@ -13,7 +13,6 @@ use figment::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use spec::{
-    added_keys::ExtendedConfig,
     aliases::{CONFIGURATION, Section},
     all_keys::AllKeys,
     json_schema::configuration_keys,
@@ -159,18 +158,16 @@ impl ConfigLayers {
     }
 
     /// Parses the configuration of a worker or a peer.
-    pub(crate) fn extract<Released: ConfigKeys, Added: ConfigKeys>(
-        &self,
-    ) -> Result<ExtendedConfig<Released, Added>, CommandError> {
-        self.parse().map(ExtendedConfig::from_file)
+    pub(crate) fn extract<Config: ConfigKeys>(&self) -> Result<Config, CommandError> {
+        self.parse()
     }
 
     /// Parses the configuration of a coordinator or a relay. `Process` has the keys that its service does not read.
     pub(crate) fn extract_server<Process: ConfigKeys>(
         &self,
-    ) -> Result<(Process, ::coordinator::Settings), CommandError> {
-        let AllKeys { released, added, more, .. } = self.parse()?;
-        Ok((more, ExtendedConfig::from_file(AllKeys::new(released, added))))
+    ) -> Result<(Process, ::coordinator::Config), CommandError> {
+        let AllKeys::<_, _> { main, extra, .. } = self.parse()?;
+        Ok((extra, main))
     }
 
     /// Returns whether a site's configuration is that of a peer, and not of a worker.
@@ -195,7 +192,7 @@ impl ConfigLayers {
             // The peer may get its run from a flag, and nothing here depends on it.
             return Ok(::peer::review_config(&self.flag("run", Some("")).extract()?));
         }
-        self.extract().map(::site::Settings::into_released)
+        self.extract()
     }
 
     /// Returns the data sets of a worker, peer or coordinator.
@@ -374,10 +371,7 @@ mod tests {
     const GOOD: &str =
         "listen = \"a\"\ndata_dir = \"d\"\nuploads_in_flight = 1\n[data.x]\nkind = \"digits\"\ntrain = 5\n";
 
-    fn read(
-        text: &str,
-        environment: &[(&str, &str)],
-    ) -> Result<(Own, ::coordinator::Settings), CommandError> {
+    fn read(text: &str, environment: &[(&str, &str)]) -> Result<(Own, ::coordinator::Config), CommandError> {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("c.toml");
         std::fs::write(&file, text).unwrap();

@@ -4,8 +4,8 @@ use super::config::ConfigLayers;
 use causes::{CommandError, FailureCode};
 
 /// Extracts and validates a worker's configuration.
-pub(crate) fn configure(layers: &ConfigLayers) -> Result<::site::Settings, CommandError> {
-    let mut config: ::site::Settings = layers.extract()?;
+pub(crate) fn configure(layers: &ConfigLayers) -> Result<::site::Config, CommandError> {
+    let mut config: ::site::Config = layers.extract()?;
     config.read_token().map_err(CommandError::usage)?;
     config.check().map_err(CommandError::usage)?;
     Ok(config)

@@ -1,20 +1,13 @@
 //! An event of a run's log, as it is printed.
 
-use causes::{
-    Cause,
-    legacy::{self, Statement},
-};
+use causes::Cause;
 use proto::{event::RunEvent, v1};
 use serde_json::Value;
 
-/// Returns the cause of the reason why a run has failed or waits, if its coordinator is too old to send one.
-pub(crate) fn recognise_reason(reason: &str) -> Option<Cause> {
-    legacy::run_reason(reason).map(Cause::from)
-}
-
-/// Returns whether a coordinator's reason, or a site's sentence within it, already advises a `starling run` command.
+/// Returns whether a reason already advises a `starling run` command, so that no second piece of advice follows.
 pub(crate) fn names_next_command(reason: &str) -> bool {
-    legacy::states(reason, Statement::NextCommand)
+    // Allowed text match: only avoids printing two pieces of advice.
+    reason.contains("`starling run ")
 }
 
 /// One event of a run's log.
@@ -44,8 +37,8 @@ impl LoggedEvent {
 
     /// Returns the cause of a `failed` event.
     pub(crate) fn failure_cause(&self) -> Option<Cause> {
-        let Some(RunEvent::Failed { reason }) = &self.event else { return None };
-        serde_json::from_value(self.body["cause"].clone()).ok().or_else(|| recognise_reason(reason))
+        let Some(RunEvent::Failed { cause, .. }) = &self.event else { return None };
+        cause.clone()
     }
 
     /// Returns one JSON object with `sequence`, `time_ms` and the event's fields.

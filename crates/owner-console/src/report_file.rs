@@ -61,7 +61,7 @@ impl<'a> ReportFile<'a> {
 
     /// Returns the file's contents, or an error if this report has no such part.
     pub fn render(self, report: &Report) -> Result<String, CommandError> {
-        let is_single = analyses::report::parts(report).is_empty();
+        let is_single = report.parts.is_empty();
         let subject = if is_single { format!("`{}` analysis", report.kind) } else { "run".to_owned() };
         let lacks = |what: &str| CommandError::usage(format!("this {subject} has no {what}"));
         match self {

@@ -40,7 +40,7 @@ impl<T: Scalar> PeerMachine<T> {
     /// If all nodes have equally curved losses, the mean with these weights is the pooled optimum however far apart the
     /// nodes are.
     pub fn final_weight(&self) -> Option<f64> {
-        let rule = self.weighting.as_ref().filter(|rule| self.config.weighted && !rule.scales_steps)?;
+        let rule = self.weighting.as_ref().filter(|_| self.config.weighted)?;
         let (membership, me) = (&self.state.membership, self.state.me);
         let is_idle = rule.idle.contains(&me.id) || membership.examples(me) == 0;
         Some(if is_idle { NEGLIGIBLE / membership.live().len().pow(2) as f64 } else { membership.weight(me) })

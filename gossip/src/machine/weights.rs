@@ -32,8 +32,6 @@ const SAMPLED_ROUNDS: u64 = 4;
 /// What a driver knows about the members that affects their weights. It is not stored, and may change in any round.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WeightingRule {
-    /// Whether changes are multiplied by their shares, which is all that older releases can do.
-    pub scales_steps: bool,
     /// The ids of members that do not train at present.
     pub idle: BTreeSet<u64>,
 }
@@ -89,7 +87,7 @@ impl NodeWeights {
         schedule: &MixingSchedule,
     ) -> Self {
         let relays_weights = config.weighted && rule.is_some();
-        let Some(rule) = rule.filter(|rule| !(config.weighted && rule.scales_steps)) else {
+        let Some(rule) = rule else {
             let step = if config.weighted { state.membership.weight(state.me) } else { 1.0 };
             return Self { step, relays_weights, ..Self::default() };
         };

@@ -27,7 +27,7 @@ pub(super) struct Ballot {
 pub(crate) struct Vote {
     /// Set once the member has done all rounds.
     pub(super) contribution: Option<Contribution>,
-    /// Whether the member has trained in the last round. Older releases do not report it.
+    /// Whether the member has trained in the last round.
     pub(super) trained_last: bool,
     pub(super) promised: Option<Ballot>,
     pub(super) accepted: Option<(Ballot, FinalModel)>,

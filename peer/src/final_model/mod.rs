@@ -21,7 +21,6 @@ pub(crate) use reduction::reduce;
 pub(crate) use result::{Contribution, PooledMetrics, RunResult, SiteScores, SumOutcome};
 pub(crate) use round_scores::{RoundScores, ScoreSharing, exchange_round_scores};
 pub(crate) use storage::{load, load_final, load_header, store};
-pub(crate) use verdict::step_scaling_warning;
 
 use super::{
     host::{ActiveRun, PeerHost, listed},
@@ -46,7 +45,7 @@ use training::Train;
 use verdict::{Observations, released_warnings};
 
 const RECORD: &str = "vote.json";
-/// Time for the last notice to reach the other members. A member of an older release polls, and gets three times this.
+/// Time for the last notice to reach the other members.
 const LINGER: Duration = Duration::from_secs(1);
 
 /// The durable state of the final step.
@@ -70,10 +69,6 @@ pub(crate) struct FinalStep<'a> {
     record: VoteRecord,
     /// Members that have finished with another model during a partition.
     finished_apart: BTreeSet<String>,
-    /// The time at which this peer had done all rounds.
-    finished_at: Option<Instant>,
-    /// Whether this peer has stopped waiting for the members of an older release.
-    is_without_older: bool,
 }
 
 impl<'a> FinalStep<'a> {
@@ -85,16 +80,7 @@ impl<'a> FinalStep<'a> {
     ) -> Result<Self, WorkerError> {
         let record: VoteRecord = active.run.read(RECORD)?.unwrap_or_default();
         host.notices.publish(|notice| notice.progress.vote = record.vote.clone());
-        Ok(Self {
-            host,
-            active,
-            site,
-            last_step,
-            record,
-            finished_apart: BTreeSet::new(),
-            finished_at: None,
-            is_without_older: false,
-        })
+        Ok(Self { host, active, site, last_step, record, finished_apart: BTreeSet::new() })
     }
 
     /// Performs the step and closes the run. It completes only for a peer with `until_done`.
@@ -160,7 +146,7 @@ impl<'a> FinalStep<'a> {
                 listed(&self.record.awaited)
             );
         }
-        sleep(if result.model.older.is_empty() { LINGER } else { 3 * LINGER }).await;
+        sleep(LINGER).await;
         Ok(())
     }
 
@@ -182,11 +168,7 @@ impl<'a> FinalStep<'a> {
     /// file is the same at every member.
     fn keep(&self, mut result: RunResult) -> Result<RunResult, WorkerError> {
         let (run, spec) = (&self.active.run, &self.site.spec);
-        {
-            let view = self.active.shared.view();
-            result.stuck.extend(view.stuck_members(&self.host.name).cloned());
-            result.scaled_steps_for.extend(view.scaled_steps_for.iter().cloned());
-        }
+        result.stuck.extend(self.active.shared.view().stuck_members(&self.host.name).cloned());
         let open = self.active.header.get().expect("the model is open");
         let header = &proto::v1::ExportHeader { round: Some(result.round(spec)), ..open.clone() };
         if header != open {
@@ -242,12 +224,6 @@ impl<'a> FinalStep<'a> {
         run.write(RunResult::FILE, result)
     }
 
-    /// Returns whether to stop waiting for a member that answers. One of this release limits its own jobs.
-    fn has_timed_out(&self, name: &str, deadline: Instant) -> bool {
-        deadline.elapsed().as_secs() > self.site.spec.cohort.deadline_s
-            && self.active.shared.view().older.contains(name)
-    }
-
     /// Collects the scores of the model's members. One that cannot be reached is waited for until `deadline`.
     async fn pool_scores(&self, result: &RunResult, deadline: Instant) -> Result<PooledMetrics, WorkerError> {
         let withheld = |reason: &str| SiteScores::Withheld(reason.to_owned());
@@ -258,11 +234,7 @@ impl<'a> FinalStep<'a> {
             for name in result.model.members.keys() {
                 let found = match notices.get(name) {
                     _ if *name == self.host.name => self.record.vote.scores.clone(),
-                    _ if result.model.older.contains(name) => Some(withheld("it runs an older release")),
-                    Some(notice) => notice.progress.vote.scores.clone().or_else(|| {
-                        self.has_timed_out(name, deadline)
-                            .then(|| withheld("it sent none within `cohort.timeout_s`"))
-                    }),
+                    Some(notice) => notice.progress.vote.scores.clone(),
                     None => (Instant::now() > deadline).then(|| withheld("it could not be reached")),
                 };
                 if let Some(found) = found {
@@ -306,11 +278,8 @@ impl<'a> FinalStep<'a> {
                 let view = self.active.shared.view();
                 !view.has_started() || view.has_been_member(name)
             });
-            self.record.awaited.retain(|name| !notices.is_older(name));
-            let is_working = |name: &String| {
-                together.get(name).is_some_and(|notice| notice.progress.has_started)
-                    && !self.has_timed_out(name, deadline)
-            };
+            let is_working =
+                |name: &String| together.get(name).is_some_and(|notice| notice.progress.has_started);
             self.active.shared.view().set_wait("final model", "the end of the run", &self.record.awaited);
             if self.record.awaited.iter().all(|name| !is_working(name) && Instant::now() > deadline) {
                 return;

@@ -10,12 +10,8 @@ use crate::{
     net::ConnectionKind,
 };
 use gossip::{machine::NEGLIGIBLE, sum::ReductionTree};
-use proto::{
-    limits::CALL,
-    v1::{ModelRequest, PeerStatusReply, PeerStatusRequest},
-};
+use proto::v1::ModelRequest;
 use std::collections::BTreeSet;
-use tokio::time::timeout;
 
 /// Computes the final model at the root. Also returns the total push-sum weight, and the members that were clipped.
 pub(super) async fn final_mean(
@@ -93,16 +89,6 @@ async fn partial_mean(
         None,
     )
     .await?;
-    let mass = match mass {
-        Some(mass) => mass,
-        // A peer of an older release ignores the tree and sends its own model.
-        None => status_of(host, child).await?.w,
-    };
+    let mass = mass.ok_or("it has sent no push-sum weight")?;
     if mass > 0.0 && mass < 1e9 { Ok((mean, mass)) } else { Err(format!("its push-sum weight is {mass}")) }
-}
-
-pub(super) async fn status_of(host: &PeerHost, name: &str) -> Result<PeerStatusReply, String> {
-    let reply =
-        timeout(CALL, host.client(name, ConnectionKind::Small)?.peer_status(PeerStatusRequest {})).await;
-    Ok(reply.map_err(|_| "it does not answer")?.map_err(|status| status.message().to_owned())?.into_inner())
 }

@@ -34,7 +34,7 @@ pub(crate) struct FinalModel {
     pub(crate) members: BTreeMap<String, Contribution>,
     /// All other peers that have been members, are in the members file or were offered the run.
     pub(crate) missing: BTreeSet<String>,
-    /// The members that run an older release, which has no final step.
+    /// The members that had no final step. Only results of releases before 0.2.0 have any.
     pub(super) older: BTreeSet<String>,
     /// The members whose models a robust mean has left out.
     pub(super) outliers: BTreeSet<String>,
@@ -227,11 +227,10 @@ pub(crate) struct RunResult {
     pub(crate) model: FinalModel,
     /// `None` until the members have sent their scores.
     pub(super) pooled: Option<PooledMetrics>,
-    /// The members whose trainers were stuck at the end. Like the next fields, it is not part of the candidate, which members
-    /// of older releases must repeat exactly.
+    /// The members whose trainers were stuck at the end. Like the next fields, it is not part of the candidate.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) stuck: BTreeSet<String>,
-    /// The members of an older release for which steps were scaled by examples.
+    /// The members for which steps were scaled by examples. Only results of releases before 0.2.0 have any.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) scaled_steps_for: BTreeSet<String>,
     /// The members that have reported training in the last round.

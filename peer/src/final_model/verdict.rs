@@ -21,10 +21,10 @@ pub(super) struct Observations {
     pub(super) is_schema_negotiated: bool,
 }
 
-/// Describes the weighting that peers fall back on, if some members have an `older` release.
-pub(crate) fn step_scaling_warning(older: &BTreeSet<String>) -> Option<String> {
-    (!older.is_empty()).then(|| format!("the peers cannot agree on weighted mixing, because of the older release at {}; they scale their steps instead, which can \
- diverge unless the graph is `full` and no member fails; upgrade every peer", listed(older)))
+/// Describes the weighting that peers fell back on in a stored run, because some had an `older` release.
+fn step_scaling_warning(older: &BTreeSet<String>) -> Option<String> {
+    (!older.is_empty()).then(|| format!("the peers could not agree on weighted mixing, because of the older release at {}; they scaled their steps instead, which can \
+        diverge unless the graph is `full` and no member fails", listed(older)))
 }
 
 /// Renders the released list of warnings, which also has the notes about what the model or its scores lack.

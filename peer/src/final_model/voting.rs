@@ -3,7 +3,7 @@
 use super::{
     FinalStep, ReductionTree, RunResult,
     agreement::{Step, Vote, awaited, next_step},
-    reduction::{final_mean, status_of},
+    reduction::final_mean,
     result::{Contribution, FinalModel},
     storage,
 };
@@ -20,7 +20,7 @@ use proto::{
 };
 use site::WorkerError;
 use std::collections::{BTreeMap, BTreeSet};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 /// Why a step did not complete.
 enum Setback {
@@ -97,54 +97,36 @@ impl FinalStep<'_> {
         }
         live.retain(|name| !self.finished_apart.contains(name));
         let notices = host.notices.in_run(&run.id);
-        if self.has_waited_for_older_members() {
-            // They cannot report a stuck trainer, and would wait for each other without limit.
-            let older = self.active.shared.view().older.clone();
-            live.retain(|name| !older.contains(name));
-        }
-        let (older, voters): (BTreeSet<String>, BTreeSet<String>) =
-            live.into_iter().partition(|name| host.notices.is_older(name));
-        self.record.awaited.extend(voters.iter().filter(|name| **name != host.name).cloned());
+        self.record.awaited.extend(live.iter().filter(|name| **name != host.name).cloned());
         let vote_of = |name: &String| notices.get(name).map_or_default(|notice| notice.progress.vote.clone());
         let mut votes: BTreeMap<String, Vote> =
-            voters.iter().map(|name| (name.clone(), vote_of(name))).collect();
+            live.iter().map(|name| (name.clone(), vote_of(name))).collect();
         votes.insert(host.name.clone(), self.record.vote.clone());
         self.active.shared.view().set_wait("final model", "the final model", awaited(&host.name, &votes));
-        let candidate =
-            match next_step(&host.name, &votes, run.spec.required_updates().saturating_sub(older.len())) {
-                Step::Wait => None,
-                Step::NoMajority(absent) => {
-                    return Err(format!(
-                        "{} may have agreed on one without this peer; ask their owners to start them again",
-                        listed(absent)
-                    )
-                    .into());
-                }
-                Step::Promise(ballot) => {
-                    self.update_vote(|vote| vote.promised = Some(ballot)).map(|()| None)?
-                }
-                Step::Compute => self.compute(&votes, older).await?,
-                Step::Accept(holder, candidate) => {
-                    self.fetch(&holder, candidate.digest).await.map(|()| Some(candidate))?
-                }
-                Step::Decide(model) => {
-                    let trained_last =
-                        votes.into_iter().filter(|(_, vote)| vote.trained_last).map(|(name, _)| name);
-                    return Ok(Some(RunResult::new(model, trained_last.collect())));
-                }
-            };
+        let candidate = match next_step(&host.name, &votes, run.spec.required_updates()) {
+            Step::Wait => None,
+            Step::NoMajority(absent) => {
+                return Err(format!(
+                    "{} may have agreed on one without this peer; ask their owners to start them again",
+                    listed(absent)
+                )
+                .into());
+            }
+            Step::Promise(ballot) => self.update_vote(|vote| vote.promised = Some(ballot)).map(|()| None)?,
+            Step::Compute => Some(self.compute(&votes).await?),
+            Step::Accept(holder, candidate) => {
+                self.fetch(&holder, candidate.digest).await.map(|()| Some(candidate))?
+            }
+            Step::Decide(model) => {
+                let trained_last =
+                    votes.into_iter().filter(|(_, vote)| vote.trained_last).map(|(name, _)| name);
+                return Ok(Some(RunResult::new(model, trained_last.collect())));
+            }
+        };
         if candidate.is_some() {
             self.update_vote(|vote| vote.accepted = vote.promised.clone().zip(candidate))?;
         }
         Ok(None)
-    }
-
-    /// Returns whether `cohort.timeout_s` has passed since this peer finished, and no candidate exists.
-    fn has_waited_for_older_members(&mut self) -> bool {
-        let since = *self.finished_at.get_or_insert_with(Instant::now);
-        self.is_without_older |= self.record.vote.accepted.is_none()
-            && since.elapsed().as_secs() > self.active.run.spec.cohort.deadline_s;
-        self.is_without_older
     }
 
     /// Fetches the result from a member that has it. The result of a smaller side of a partition is not adopted.
@@ -187,28 +169,14 @@ impl FinalStep<'_> {
         failure.map_or(Ok(None), |why| Err(why.into()))
     }
 
-    /// Computes and stores a candidate. Returns `None` while a member of an older release is still training.
-    async fn compute(
-        &mut self,
-        votes: &BTreeMap<String, Vote>,
-        older: BTreeSet<String>,
-    ) -> Result<Option<FinalModel>, Setback> {
+    /// Computes and stores a candidate.
+    async fn compute(&mut self, votes: &BTreeMap<String, Vote>) -> Result<FinalModel, Setback> {
         let (host, active) = (self.host, self.active);
         let mut members: BTreeMap<String, Contribution> =
             votes.iter().filter_map(|(name, vote)| Some((name.clone(), vote.contribution?))).collect();
-        for name in &older {
-            let status = status_of(host, name).await.map_err(|why| format!("`{name}`: {why}"))?;
-            if status.phase != "finished" {
-                active.shared.view().set_wait("final model", "the final model", [name]);
-                return Ok(None);
-            }
-            members.insert(name.clone(), Contribution { rounds: status.rounds, rejected: 0 });
-        }
-        let (root, names, leaves) = (host.name.clone(), members.keys().cloned().collect(), older.clone());
+        let (root, names) = (host.name.clone(), members.keys().cloned().collect());
         let tree = active.inspect(move |machine| {
-            ReductionTree::new(&root, &names, |from, to| {
-                !leaves.contains(to) && machine.may_send(peer_id(from), peer_id(to))
-            })
+            ReductionTree::new(&root, &names, |from, to| machine.may_send(peer_id(from), peer_id(to)))
         });
         let tree = tree.await.map_err(|status| status.message().to_owned())?;
         members.retain(|name, _| *name == host.name || tree.0.contains_key(name));
@@ -239,7 +207,7 @@ impl FinalStep<'_> {
             .filter(|name| !members.contains_key(*name))
             .cloned()
             .collect();
-        Ok(Some(FinalModel { digest, mass, members, missing, older, outliers, graph_problem }))
+        Ok(FinalModel { digest, mass, members, missing, older: BTreeSet::new(), outliers, graph_problem })
     }
 
     /// Downloads and stores a candidate's weights, unless they are here already.

@@ -18,10 +18,10 @@ mod service;
 mod tunnel;
 
 use super::{
-    Settings,
     listen::{self, Incoming},
     net::PeerConnections,
 };
+use crate::Config;
 use credentials::{Credentials, unusable};
 use identity::{AnyListener, Dial, IdentityBundle, Role, SharedRevocations};
 use platform::sync::lock;
@@ -63,12 +63,12 @@ impl PeerNetwork {
     ///
     /// The caller serves the returned connections with a server that includes [`Self::service`].
     pub(crate) async fn start(
-        config: &Settings,
+        config: &Config,
         listener: AnyListener,
         address: SocketAddr,
         dial: Arc<dyn Dial>,
     ) -> Result<(Self, Incoming), WorkerError> {
-        let credentials = Credentials::load(&config.identity, config.added_keys().members.as_deref())?;
+        let credentials = Credentials::load(&config.identity, config.members.as_deref())?;
         let bundle = Arc::clone(&credentials.bundle);
         let holder = bundle.identity();
         if holder.role != Role::Peer || holder.name != config.name.as_str() {
@@ -77,7 +77,7 @@ impl PeerNetwork {
                 format!("it was issued to {holder}, but this is peer `{}`", config.name),
             ));
         }
-        let advertised = config.added_keys().advertise.clone().unwrap_or_else(|| address.to_string());
+        let advertised = config.advertise.clone().unwrap_or_else(|| address.to_string());
         let address = resolve(&advertised, address).await;
         let revoked = SharedRevocations::default();
         let mut dialer = credentials.dialer(dial)?;

@@ -4,14 +4,14 @@
 //! move into the run's folder when another run starts, and back if it is resumed.
 
 use crate::{
-    SEEN, Settings, config::requiring_consent, final_model::RunResult, review_config,
+    Config, SEEN, config::requiring_consent, final_model::RunResult, review_config,
     schema_negotiation::AgreedSchema, store::stored_run,
 };
 use platform::{files, sync::lock};
 use proto::{digest::Digest, v1::RunSignature};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use site::{
-    Config, WorkerError,
+    WorkerError,
     admission::JobKind,
     budget,
     consent::{self, ConsentVerdict},
@@ -68,7 +68,7 @@ fn unnamed_id(digest: [u8; 32]) -> RunId {
 /// # Errors
 /// Fails if this site's own policy or budget refuses the run, if it has finished already, or if it cannot be stored.
 pub fn propose(
-    settings: &Settings,
+    settings: &Config,
     spec: &RunSpec,
     signature: Option<RunSignature>,
 ) -> Result<RunId, WorkerError> {
@@ -108,17 +108,17 @@ pub fn propose(
 
 /// Returns why the site's remaining privacy budget does not cover a run. Any other problem is reported when it starts.
 pub(super) fn budget_refusal(
-    settings: &Settings,
-    site: &Config,
+    settings: &Config,
+    site: &site::Config,
     id: &RunId,
     spec: &RunSpec,
 ) -> Option<String> {
     let state_dir = settings.ledger_dir.as_ref().unwrap_or(&settings.state_dir).clone();
-    budget::preview(&Config { state_dir, ..site.clone() }, id.as_str(), spec).ok()??.refusal
+    budget::preview(&site::Config { state_dir, ..site.clone() }, id.as_str(), spec).ok()??.refusal
 }
 
 /// Reads the runs in a peer's state directory, without its lock.
-pub(super) fn stored_runs(settings: &Settings) -> Result<Vec<Arc<KnownRun>>, WorkerError> {
+pub(super) fn stored_runs(settings: &Config) -> Result<Vec<Arc<KnownRun>>, WorkerError> {
     let has_runs = settings.state_dir.join(RUNS).exists();
     if has_runs { RunCatalogue::new(review_config(settings), None).reload() } else { Ok(Vec::new()) }
 }
@@ -143,7 +143,7 @@ pub(crate) struct KnownRun {
     /// Whether this is the run in the peer's configuration.
     pub(crate) is_configured: bool,
     /// The site's settings for this run.
-    pub(crate) site: Arc<Config>,
+    pub(crate) site: Arc<site::Config>,
     pub(crate) gateway: DisclosureGateway,
     /// The final model that is being sent, which concurrent downloads share.
     pub(crate) served: Mutex<Option<(Digest, Weak<Vec<f32>>)>>,
@@ -203,14 +203,14 @@ impl KnownRun {
 
 /// The runs in a state directory, whose lock the caller holds.
 pub(crate) struct RunCatalogue {
-    site: Arc<Config>,
+    site: Arc<site::Config>,
     gateway: DisclosureGateway,
     configured: Option<(RunId, Arc<RunSpec>)>,
     known: Mutex<BTreeMap<RunId, Arc<KnownRun>>>,
 }
 
 impl RunCatalogue {
-    fn new(site: Config, configured: Option<RunSpec>) -> Self {
+    fn new(site: site::Config, configured: Option<RunSpec>) -> Self {
         let (gateway, configured) = (
             DisclosureGateway::new(&site, Target::Peer),
             configured.map(|spec| (run_id(&spec), Arc::new(spec))),
@@ -231,7 +231,7 @@ impl RunCatalogue {
     }
 
     /// Opens the catalogue and adds the configured run to it.
-    pub(crate) fn open(site: Config, spec: RunSpec) -> Result<Self, WorkerError> {
+    pub(crate) fn open(site: site::Config, spec: RunSpec) -> Result<Self, WorkerError> {
         let folder = run_folder(&site.state_dir, &run_id(&spec));
         if ![RUN_FILE, CONFIGURED_FILE].iter().any(|name| folder.join(name).exists()) {
             let file = RunFile { spec: spec.to_json(), signature: None, proposer: None, time: unix_time() };

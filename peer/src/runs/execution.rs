@@ -442,7 +442,7 @@ impl RunSetup<'_> {
         let Self { host, active, .. } = self;
         let run = &active.run;
         let difference = if run.is_finished() { None } else { self.source.compare_schema(&run.spec)? };
-        // Data that a file's weights could be used on without a schema stay so, for the sake of older releases.
+        // Data that a file's weights could be used on without a schema stay so.
         let needs_schema = matches!(self.source, RunStart::Run(_))
             || run.site.datasets.get(&run.spec.data.name).is_some_and(data::DataSource::needs_schema);
         let schema: Option<AgreedSchema> = match self
@@ -479,8 +479,8 @@ impl RunSetup<'_> {
         let state = SchemaState::Settled(schema.as_ref().map(AgreedSchema::digest));
         let mut view = active.shared.view();
         if is_unscaled {
-            let text = "the sites have no common schema, so each one encodes and scales its data in its own way; a private run, \
-                 `weights` without a schema and older releases cannot negotiate one, so add `[data.schema]` to the run file";
+            let text = "the sites have no common schema, so each one encodes and scales its data in its own way; a private run and \
+                        `weights` without a schema cannot negotiate one, so add `[data.schema]` to the run file";
             view.warnings.insert("schema", text.to_owned());
             view.own_notes.push(Note::warning(Code::NoCommonSchema, text));
         }

@@ -1,7 +1,7 @@
 //! Finds the weights that a run starts from, and the schema that they were trained with.
 
 use super::{KnownRun, catalogue::stored_runs};
-use crate::{Settings, base_commit, final_model, host::PeerHost};
+use crate::{Config, base_commit, final_model, host::PeerHost};
 use site::{WorkerError, trainers::initial_weights::shares_weights};
 use spec::{
     Cohort, RunSpec,
@@ -27,7 +27,7 @@ pub(crate) enum RunStart {
 }
 
 /// Returns a note for the owner if a run starts neither from the peer's `weights` nor from an earlier run.
-pub fn unused_weights_note(settings: &Settings, configured: &RunSpec, spec: &RunSpec) -> Option<String> {
+pub fn unused_weights_note(settings: &Config, configured: &RunSpec, spec: &RunSpec) -> Option<String> {
     (settings.weights.is_some() && start_from(spec).is_none() && !shares_weights(configured, spec)).then(
         || {
             format!(
@@ -44,7 +44,7 @@ pub fn unused_weights_note(settings: &Settings, configured: &RunSpec, spec: &Run
 /// # Errors
 /// Fails if this site has no such model, or if the model does not fit the run.
 pub fn continuing(
-    settings: &Settings,
+    settings: &Config,
     mut spec: RunSpec,
     wanted: &str,
 ) -> Result<(RunSpec, Option<String>), WorkerError> {

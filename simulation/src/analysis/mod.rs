@@ -10,7 +10,7 @@ use analyses::{
     report::Cell,
 };
 use causes::{Code, EscapeName, Note};
-use coordinator::{AnswerSum, adopt_schema, complete_report_with_notes};
+use coordinator::{AnswerSum, adopt_schema, complete_report};
 use data::{AnalysisTables, DataError, DataSource, TableColumns, resident::KeyColumn};
 use privacy::sampler::NoiseKey;
 use rayon::prelude::*;
@@ -227,7 +227,7 @@ fn simulate_rows(
                 let privacy = privacy.as_ref().map(|privacy| (privacy.spec(), privacy.numbers()));
                 let epsilon = privacy.map(|(_, noise)| noise.whole.epsilon);
                 let report = spec::with_labels(spec, *report);
-                let report = complete_report_with_notes(report, names, notes, privacy);
+                let report = complete_report(report, names, notes, privacy);
                 return Ok(SimulatedAnalysis { report, rounds: round + 1, epsilon });
             }
         }

@@ -424,10 +424,7 @@ impl SimulatedPeers {
     /// Takes the quarantined peers' weight out of the mixing.
     fn update_weighting(&self) {
         let quarantined = (0..self.len()).filter(|at| self.status(*at) == UpdateStatus::Quarantined);
-        let rule = WeightingRule {
-            idle: quarantined.map(|at| self.node(at).machine.me().id).collect(),
-            scales_steps: false,
-        };
+        let rule = WeightingRule { idle: quarantined.map(|at| self.node(at).machine.me().id).collect() };
         (0..self.len()).for_each(|at| self.node(at).machine.set_weighting(rule.clone()));
     }
 

@@ -14,7 +14,7 @@ use crate::{
     Config,
     config::{
         memory,
-        policy::{DamagedPolicy, ResolvedPolicy, SitePolicy, projects},
+        policy::{SitePolicy, projects},
         secure,
     },
     consent,
@@ -88,12 +88,6 @@ impl JobRefusal {
     }
 }
 
-impl From<DamagedPolicy> for JobRefusal {
-    fn from(error: DamagedPolicy) -> Self {
-        Self::new(DeclineReason::Privacy, error)
-    }
-}
-
 /// The result of admitting a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AdmittedJob {
@@ -106,7 +100,7 @@ pub struct AdmittedJob {
 /// # Errors
 /// Returns the refusal from the first check that fails.
 pub fn admit(config: &Config, run: &RunId, spec: &RunSpec, kind: JobKind) -> Result<AdmittedJob, JobRefusal> {
-    let policy = config.resolved_policy()?;
+    let policy = config.effective_policy();
     admit_on(config, &policy, run, &compile(spec, Target::Coordinator)?, kind)
         .map_err(|(reason, message)| JobRefusal { reason, detail: message.text })
 }
@@ -114,7 +108,7 @@ pub fn admit(config: &Config, run: &RunId, spec: &RunSpec, kind: JobKind) -> Res
 /// Like [`admit`], for the jobs of a worker or of a peer, and with the cause of a refusal.
 pub(crate) fn admit_on(
     config: &Config,
-    policy: &ResolvedPolicy,
+    policy: &SitePolicy,
     run: &RunId,
     plan: &RunPlan,
     kind: JobKind,
@@ -129,7 +123,7 @@ pub(crate) fn admit_on(
 
 fn check_job(
     config: &Config,
-    policy: &ResolvedPolicy,
+    policy: &SitePolicy,
     run: &RunId,
     plan: &RunPlan,
     kind: JobKind,
@@ -142,18 +136,13 @@ fn check_job(
 
 /// Returns whether the site would do this kind of job in a run that it takes part in.
 pub(crate) fn allows_kind(config: &Config, spec: &RunSpec, kind: JobKind) -> bool {
-    let policy = ResolvedPolicy::or_closed(config.effective_policy());
+    let policy = config.effective_policy();
     compile(spec, Target::for_mode(spec.mode))
         .and_then(|plan| check_kind(config, &policy, &plan, kind))
         .is_ok()
 }
 
-fn check_kind(
-    config: &Config,
-    policy: &ResolvedPolicy,
-    plan: &RunPlan,
-    kind: JobKind,
-) -> Result<(), JobRefusal> {
+fn check_kind(config: &Config, policy: &SitePolicy, plan: &RunPlan, kind: JobKind) -> Result<(), JobRefusal> {
     require(kind == JobKind::Evaluation || !plan.pipeline().is_evaluation(), || {
         "the run file sets `evaluation.only`, so this worker sends nothing but scores".to_owned()
     })?;
@@ -173,7 +162,7 @@ fn check_kind(
 /// after a refusal.
 pub(crate) fn all_refusals(
     config: &Config,
-    policy: &ResolvedPolicy,
+    policy: &SitePolicy,
     run: &RunId,
     plan: &RunPlan,
     first: JobKind,
@@ -201,21 +190,21 @@ pub fn check_run(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
 
 /// Like [`check_run`], for a worker or a peer.
 pub fn check_run_on(target: Target, config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
-    check_run_with(config, &config.resolved_policy()?, &compile(spec, target)?)
+    check_run_with(config, &config.effective_policy(), &compile(spec, target)?)
 }
 
 fn compile(spec: &RunSpec, target: Target) -> Result<RunPlan, JobRefusal> {
     RunPlan::from_validated(spec.clone(), target).map_err(|error| JobRefusal::new(DeclineReason::Spec, error))
 }
 
-fn check_run_with(config: &Config, policy: &ResolvedPolicy, plan: &RunPlan) -> Result<(), JobRefusal> {
+fn check_run_with(config: &Config, policy: &SitePolicy, plan: &RunPlan) -> Result<(), JobRefusal> {
     if plan.target() == Target::Peer {
         config.rules.check_peer(plan).map_err(|error| JobRefusal::new(DeclineReason::Rule, error))?;
     }
     RUN_CHECKS.iter().try_for_each(|check| check(config, policy, plan))
 }
 
-type RunCheck = fn(&Config, &ResolvedPolicy, &RunPlan) -> Result<(), JobRefusal>;
+type RunCheck = fn(&Config, &SitePolicy, &RunPlan) -> Result<(), JobRefusal>;
 
 /// The independent checks of a valid run file, in the order in which a job applies them.
 const RUN_CHECKS: &[RunCheck] = &[
@@ -241,7 +230,7 @@ const RUN_CHECKS: &[RunCheck] = &[
 ];
 
 /// Checks that the owner allows the run's columns, or its model and options.
-fn check_inputs(config: &Config, policy: &ResolvedPolicy, plan: &RunPlan) -> Result<(), JobRefusal> {
+fn check_inputs(config: &Config, policy: &SitePolicy, plan: &RunPlan) -> Result<(), JobRefusal> {
     if let Some(study) = plan.study() {
         check_analysed_columns(config, plan, study)?;
     } else if let Some(model) = plan.external().filter(|_| is_pretrained(plan)) {
@@ -272,7 +261,7 @@ fn check_declared_inputs(source: &data::DataSource, plan: &RunPlan) -> Result<()
     if !has_list || plan.data.schema.is_some() {
         return Ok(());
     }
-    let declared = plan.variables();
+    let declared = spec::schema::DeclaredVariables::from_spec(plan);
     let names = declared.iter().map(|(name, _)| name).filter(|name| declared.target() != Some(*name));
     data::AnalysisTables::check_names(source, names)
 }
@@ -287,8 +276,8 @@ fn require(holds: bool, detail: impl FnOnce() -> String) -> Result<(), JobRefusa
     if holds { Ok(()) } else { Err(JobRefusal::new(DeclineReason::Privacy, detail())) }
 }
 
-fn check_expressions(policy: &ResolvedPolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
-    require(policy.added.expressions || super::expressions::list(spec).is_empty(), || {
+fn check_expressions(policy: &SitePolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
+    require(policy.expressions || super::expressions::list(spec).is_empty(), || {
         "this site does not accept filters, derived variables, formula terms or weights; ask its owner to set \
          `policy.expressions = true`, or remove them from the run file (`outcome` and `columns` specify a model without \
          a formula)".to_owned()
@@ -296,16 +285,14 @@ fn check_expressions(policy: &ResolvedPolicy, spec: &RunSpec) -> Result<(), JobR
 }
 
 /// Refuses `site` without opening the table, if the configuration shows that no column of it can be meant.
-fn check_site_variable(config: &Config, policy: &ResolvedPolicy, plan: &RunPlan) -> Result<(), JobRefusal> {
+fn check_site_variable(config: &Config, policy: &SitePolicy, plan: &RunPlan) -> Result<(), JobRefusal> {
     let offers_no_column = |source: &data::DataSource| {
         matches!(source, data::DataSource::Table(_))
             && data::AnalysisTables::check_names(source, [spec::SITE]).is_err()
     };
     let is_built_in =
         || spec::names_site(plan) && config.datasets.get(&plan.data.name).is_some_and(offers_no_column);
-    require(policy.added.site_variable || !is_built_in(), || {
-        super::expressions::SITE_VARIABLE_REFUSAL.to_owned()
-    })
+    require(policy.site_variable || !is_built_in(), || super::expressions::SITE_VARIABLE_REFUSAL.to_owned())
 }
 
 /// Checks that the owner allows analyses of these kinds.
@@ -325,7 +312,7 @@ fn check_kinds(policy: &SitePolicy, study: &Study) -> Result<(), JobRefusal> {
 /// Checks that an analysis has the masks, the noise and the minimum counts that the owner requires.
 fn check_analysis(
     config: &Config,
-    policy: &ResolvedPolicy,
+    policy: &SitePolicy,
     spec: &RunSpec,
     study: &Study,
 ) -> Result<(), JobRefusal> {
@@ -345,7 +332,7 @@ fn check_analysis(
             format!(
                 "this analysis has too little noise to hide small counts: this site allows at most ε = {} at δ = 1e-5 \
                  (`policy.max_exempt_epsilon`); lower the run's ε, or remove [privacy] for an exact analysis",
-                policy.added.max_exempt_epsilon
+                policy.max_exempt_epsilon
             )
         })?;
     } else {
@@ -434,7 +421,7 @@ fn check_budgeted(config: &Config, spec: &RunSpec, ledger: &str) -> Result<(), J
 
 /// Rejects local training with too few steps to reach `policy.min_records`. The size of the data is checked
 /// after loading.
-fn check_records_per_update(policy: &ResolvedPolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
+fn check_records_per_update(policy: &SitePolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
     // DP-SGD and private analyses have no batches.
     let is_exempt = policy.is_exempt_by_noise(spec)
         || spec.privacy.as_ref().is_some_and(|privacy| privacy.mechanism() == MechanismKind::DpSgd);

@@ -1,13 +1,13 @@
 //! Decides which scores of a run may leave the site, and says beforehand which will not.
 
 use super::{JobKind, JobRefusal, check_initial_weights, require};
-use crate::{Config, config::policy::ResolvedPolicy, planned_jobs::asks_for_weights};
+use crate::{Config, config::policy::SitePolicy, planned_jobs::asks_for_weights};
 use algorithms::evaluation::ScorePolicy;
 use spec::plan::RunPlan;
 use training::PrivacyPlan;
 
 /// Checks an evaluation job. In a private run, only noised sums may leave.
-pub(super) fn check_evaluation(policy: &ResolvedPolicy, plan: &RunPlan) -> Result<(), JobRefusal> {
+pub(super) fn check_evaluation(policy: &SitePolicy, plan: &RunPlan) -> Result<(), JobRefusal> {
     if plan.pipeline().has_peers() && !spec::peer_sum::shares_scores(plan) {
         return require(plan.evaluation.every > 0 && !plan.pipeline().is_private(), || {
             "the run is private or has no evaluation, so scores stay at each site".to_owned()
@@ -15,12 +15,12 @@ pub(super) fn check_evaluation(policy: &ResolvedPolicy, plan: &RunPlan) -> Resul
     }
     let noised = plan.private_evaluation();
     let has_histograms = noised.is_some_and(|noised| noised.layout.has_scores());
-    let withholds = has_histograms && policy.added.score_histograms != ScorePolicy::Histograms;
+    let withholds = has_histograms && policy.score_histograms != ScorePolicy::Histograms;
     require(!withholds || noise_hides_bins(policy, plan), || {
         format!(
             "this site sends score histograms only with enough noise (`policy.score_histograms`), at most ε = {} at δ = 1e-5 \
              (`policy.max_exempt_epsilon`); lower the run's ε or `evaluation.budget_share`, or remove `evaluation.details`",
-            policy.added.max_exempt_epsilon
+            policy.max_exempt_epsilon
         )
     })?;
     require(plan.evaluation.federated && (noised.is_some() || !plan.pipeline().is_private()), || {
@@ -28,7 +28,7 @@ pub(super) fn check_evaluation(policy: &ResolvedPolicy, plan: &RunPlan) -> Resul
     })
 }
 
-fn noise_hides_bins(policy: &ResolvedPolicy, plan: &RunPlan) -> bool {
+fn noise_hides_bins(policy: &SitePolicy, plan: &RunPlan) -> bool {
     // Calibrating the noise is too slow for every job, and the evaluations cost less than the whole run.
     let calibrated = || PrivacyPlan::from_plan(plan, 1).ok().flatten();
     policy.allows_stated_epsilon(plan)
@@ -38,7 +38,7 @@ fn noise_hides_bins(policy: &ResolvedPolicy, plan: &RunPlan) -> bool {
 }
 
 /// Describes what a run asks for and the site withholds, although it takes part.
-pub(crate) fn withheld_parts(config: &Config, policy: &ResolvedPolicy, plan: &RunPlan) -> Vec<String> {
+pub(crate) fn withheld_parts(config: &Config, policy: &SitePolicy, plan: &RunPlan) -> Vec<String> {
     // A private run is given its initial weights, and its noise replaces the limit on histograms.
     if plan.pipeline().is_private() {
         return Vec::new();
@@ -47,7 +47,7 @@ pub(crate) fn withheld_parts(config: &Config, policy: &ResolvedPolicy, plan: &Ru
         Some(study) => study.is_evaluated(),
         None => plan.evaluation.details && JobKind::in_rounds(plan).any(|kind| kind == JobKind::Evaluation),
     };
-    let details = (asks_for_details && policy.added.score_histograms == ScorePolicy::Withheld).then(|| {
+    let details = (asks_for_details && policy.score_histograms == ScorePolicy::Withheld).then(|| {
         "this site sends a classifier's scores without results by class (`policy.score_histograms`); its owner can set \
          that key to \"pooled\"".to_owned()
     });

@@ -14,7 +14,7 @@ mod store;
 
 pub use logs::{RunLog, logs, release_log};
 pub(crate) use logs::{queued_logs, unqueue_log};
-pub use policy::capabilities;
+pub use policy::readable_data;
 pub(crate) use policy::{check_run, data_paths};
 pub use policy::{describe_exposure, hide_from_code};
 pub use process::CodeRunner;

@@ -3,10 +3,7 @@
 use crate::{
     Config,
     admission::JobRefusal,
-    config::policy::{
-        ResolvedPolicy,
-        code::{AcceptanceRule, AcceptedCode, CodeAccess, CodePolicy},
-    },
+    config::policy::code::{AcceptanceRule, AcceptedCode, CodeAccess, CodePolicy},
 };
 use data::{DataSource, DatabaseSource};
 use proto::v1::DeclineReason;
@@ -15,12 +12,8 @@ use std::path::{Path, PathBuf};
 
 /// Hides a file from delivered code. The caller must pass the configuration file, which can hold secrets.
 pub fn hide_from_code(config: &mut Config, file: &Path) {
-    // A damaged policy stays as it is, and runs no code.
-    if let Some(policy) = &mut config.policy
-        && let Ok(ResolvedPolicy { mut added, .. }) = ResolvedPolicy::new(policy.clone())
-    {
-        added.code.iter_mut().for_each(|code| code.access.hide.push(file.to_owned()));
-        *policy = added.attach_to(std::mem::take(policy));
+    if let Some(code) = config.policy.as_mut().and_then(|policy| policy.code.as_mut()) {
+        code.access.hide.push(file.to_owned());
     }
 }
 
@@ -40,11 +33,9 @@ pub fn describe_exposure(config: &Config) -> Option<String> {
     ))
 }
 
-/// Returns what a worker announces about delivered code.
-pub fn capabilities(config: &Config) -> Vec<String> {
-    let Some(policy) = CodePolicy::from_config(config) else { return Vec::new() };
-    let data = policy.access.data.keys().map(|name| proto::code::data_capability(name));
-    data.chain([proto::code::CAPABILITY.to_owned()]).collect()
+/// Returns the names of the data that delivered code may read, or `None` if the site runs no such code.
+pub fn readable_data(config: &Config) -> Option<Vec<String>> {
+    Some(CodePolicy::from_config(config)?.access.data.keys().cloned().collect())
 }
 
 /// Returns the paths that a run's code may read. The first is the data set.

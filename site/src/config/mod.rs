@@ -34,22 +34,6 @@ use std::{
 pub use training::DataShard;
 use training::objective;
 
-/// All settings of a worker. Deserialise them, or convert a [`Config`].
-pub type Settings = spec::added_keys::ExtendedConfig<Config, AddedKeys>;
-
-/// The keys that are newer than [`Config`]. The file is parsed as `AllKeys<Config, AddedKeys>`.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct AddedKeys {
-    /// A program and its arguments, started without a shell when a run waits for your approval or ends. It reads one JSON
-    /// object from standard input. Defaults to none.
-    pub hook: Vec<String>,
-    /// Also serves the owner's web console on loopback, and prints its link, as `starling worker console` does. Defaults to
-    /// false.
-    pub console: bool,
-}
-
 /// A worker's configuration. Unknown keys are errors.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -160,6 +144,15 @@ pub struct Config {
     /// minimum number of records while `send_statistics` is true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<SitePolicy>,
+    /// A program and its arguments, started without a shell when a run waits for your approval or ends. It reads one JSON
+    /// object from standard input. Defaults to none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hook: Vec<String>,
+    /// Also serves the owner's web console on loopback, and prints its link, as `starling worker console` does. Defaults to
+    /// false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(!skip_serializing_if)]
+    pub console: bool,
 }
 
 /// A configuration value that parses but is invalid.
@@ -223,6 +216,8 @@ impl Config {
             share: None,
             secure: None,
             policy: None,
+            hook: Vec::new(),
+            console: false,
         }
     }
 
@@ -256,7 +251,7 @@ impl Config {
         {
             return wrong("shard", format!("index {index} of {of}"), "an index below `of`");
         }
-        let exact = self.resolved_policy()?.added.exact_analysis_data;
+        let exact = self.effective_policy().exact_analysis_data;
         if let Some(name) = exact.iter().find(|name| !self.datasets.contains_key(*name)) {
             return wrong("policy.exact_analysis_data", format!("`{name}`"), "names of `[data]` sections");
         }

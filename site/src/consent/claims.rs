@@ -51,7 +51,7 @@ impl ConsentReview {
         let claimed = if self.spec.pipeline().has_peers() { "the proposing peer" } else { "the coordinator" };
         let claimed = format!("according to {claimed}");
         let source = if self.submitter.is_some() { "signed" } else { &claimed };
-        let purpose = match project::purpose(&self.spec) {
+        let purpose = match self.spec.purpose.as_str() {
             "" => "none is stated".to_owned(),
             text => format!("\"{text}\" ({source})"),
         };

@@ -180,10 +180,7 @@ fn decide_and_store(
     signature: Option<RunSignature>,
     origin: RequestOrigin,
 ) -> ConsentVerdict {
-    let policy = match config.resolved_policy() {
-        Ok(policy) => policy,
-        Err(error) => return ConsentVerdict::Refused(verdict::refusal(error)),
-    };
+    let policy = config.effective_policy();
     let submitter = match verdict::check_signature(&policy, spec, signature.as_ref()) {
         Ok(submitter) => submitter,
         Err(reason) => return ConsentVerdict::Refused(reason),

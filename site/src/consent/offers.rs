@@ -4,7 +4,7 @@
 use super::{
     RequestOrigin, decide_and_store,
     store::{ConsentStore, FileVersion, StoreError},
-    verdict::{ConsentVerdict, check_signature},
+    verdict::{ConsentVerdict, check_signature, refusal},
 };
 use crate::{Config, admission, message::RunOffer};
 use proto::v1::{ApprovalState, OfferAnswer};
@@ -62,7 +62,7 @@ impl RunOffers {
         match work {
             ConsentWork::Connected => self.versions.clear(),
             ConsentWork::Offered(offer) => return vec![ConsentEvent::Answered(self.answer(*offer))],
-            // An older coordinator fails a run that is declined. Keep the request, so that the run can be
+            // A job without an offer is declined, which can fail the run. Keep the request, so that the run can be
             // approved and resumed.
             ConsentWork::Ended(run) if !self.versions.contains_key(&run) => {}
             ConsentWork::Ended(run) => self.drop_request(&run),
@@ -72,20 +72,20 @@ impl RunOffers {
 
     fn answer(&mut self, offer: RunOffer) -> OfferAnswer {
         let RunOffer { run, spec, signature, version } = offer;
-        let allowed = spec.and_then(|spec| {
-            let policy = self.config.resolved_policy().map_err(|error| error.to_string())?;
-            check_signature(&policy, &spec, signature.as_ref()).map_err(|refusal| refusal.text)?;
-            admission::check_run(&self.config, &spec).map_err(|refusal| refusal.detail)?;
+        let allowed = spec.map_err(refusal).and_then(|spec| {
+            let policy = self.config.effective_policy();
+            check_signature(&policy, &spec, signature.as_ref())?;
+            admission::check_run(&self.config, &spec).map_err(|error| refusal(error.detail))?;
             // The owner is not asked about a run that exceeds the budget. A known run is checked at each job instead.
             if matches!(self.store.decision(&run), Ok(None))
                 && self.store.request(&run).is_none()
                 && let Ok(Some(cost)) = crate::budget::preview(&self.config, run.as_str(), &spec)
-                && let Some(refusal) = cost.refusal
+                && let Some(why) = cost.refusal
             {
-                return Err(refusal);
+                return Err(refusal(why));
             }
             if self.versions.len() >= OFFERS_MAX && !self.versions.contains_key(&run) {
-                return Err(format!("this worker has {OFFERS_MAX} offers of active runs already"));
+                return Err(refusal(format!("this worker has {OFFERS_MAX} offers of active runs already")));
             }
             Ok(spec)
         });
@@ -96,9 +96,9 @@ impl RunOffers {
             }
             // The configuration forbids the run, so do not ask the owner.
             Err(reason) => {
-                tracing::warn!(%run, reason, "the run is refused");
+                tracing::warn!(%run, reason = reason.text, "the run is refused");
                 self.drop_request(&run);
-                ConsentVerdict::Refused(super::verdict::refusal(reason))
+                ConsentVerdict::Refused(reason)
             }
         };
         to_offer_answer(&run, version, verdict)
@@ -169,10 +169,12 @@ impl RunOffers {
 }
 
 fn to_offer_answer(run: &RunId, version: u64, verdict: ConsentVerdict) -> OfferAnswer {
-    let (state, detail) = match verdict {
-        ConsentVerdict::Accepted { .. } => (ApprovalState::Accepted, String::new()),
-        ConsentVerdict::Pending => (ApprovalState::Pending, String::new()),
-        ConsentVerdict::Refused(reason) => (ApprovalState::Refused, reason.text),
+    let (state, detail, cause) = match verdict {
+        ConsentVerdict::Accepted { .. } => (ApprovalState::Accepted, String::new(), None),
+        ConsentVerdict::Pending => (ApprovalState::Pending, String::new(), None),
+        ConsentVerdict::Refused(reason) => {
+            (ApprovalState::Refused, reason.text, Some((&reason.cause).into()))
+        }
     };
-    OfferAnswer { run: run.to_string(), version, state: state.into(), detail }
+    OfferAnswer { run: run.to_string(), version, state: state.into(), detail, cause }
 }

@@ -6,10 +6,7 @@ use super::{
     store::{ConsentDecision, ConsentRequest, ConsentStore, DecisionRecord, StoreError},
     verdict::{ConsentVerdict, check_signature, decide, is_listed, verify},
 };
-use crate::{
-    Config,
-    config::policy::{ResolvedPolicy, SitePolicy},
-};
+use crate::{Config, config::policy::SitePolicy};
 use platform::access::account;
 use proto::approval::covers;
 use serde::Serialize;
@@ -220,7 +217,7 @@ fn load(config: &Config) -> Result<Vec<(ConsentRequest, ConsentReview)>, ReviewE
     if !config.state_dir.is_dir() {
         return Err(ReviewError::NoStateDir(config.state_dir.clone()));
     }
-    let policy = ResolvedPolicy::or_closed(config.effective_policy());
+    let policy = config.effective_policy();
     let store = ConsentStore::new(&config.state_dir);
     let decisions = store.decisions()?;
     let undecided = store.requests()?.into_iter().filter_map(|request| {

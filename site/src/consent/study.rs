@@ -4,10 +4,7 @@ use super::{
     summary::Wording,
     summary::{escape, quote},
 };
-use crate::{
-    config::policy::{ResolvedPolicy, SitePolicy},
-    expressions,
-};
+use crate::{config::policy::SitePolicy, expressions};
 use algorithms::evaluation::ScorePolicy;
 use spec::RunSpec;
 
@@ -42,7 +39,7 @@ pub(super) fn pooled_scores(spec: &RunSpec) -> &'static str {
 }
 
 fn evaluation(policy: &SitePolicy, spec: &RunSpec, your: &str) -> String {
-    let details = match ResolvedPolicy::or_closed(policy.clone()).added.score_histograms {
+    let details = match policy.clone().score_histograms {
         ScorePolicy::Histograms if !spec.pipeline().is_masked() => {
             ", and for a classifier a confusion matrix and histograms of the scores, in which a bin can hold one record (`policy.score_histograms`)"
         }
@@ -78,13 +75,13 @@ pub(super) fn risks(policy: &SitePolicy, spec: &RunSpec, wording: Wording) -> Ve
             ),
         ),
         (
-            policy.pools_counts() && pipeline.is_analysis() && pipeline.is_masked() && !pipeline.is_private(),
+            policy.counts.is_pooled() && pipeline.is_analysis() && pipeline.is_masked() && !pipeline.is_private(),
             format!(
                 "Masked counts of rows. {capital_your} size limits apply to their totals, as the coordinator reports them (`policy.counts`)."
             ),
         ),
         (
-            policy.pools_differences() && pipeline.is_analysis() && pipeline.is_masked() && !pipeline.is_private(),
+            policy.counts == analyses::disclosure::CountScope::PooledAcrossRuns && pipeline.is_analysis() && pipeline.is_masked() && !pipeline.is_private(),
             "Masked counts of the people by which this run differs from earlier ones. Only the sites can read their totals."
                 .to_owned(),
         ),

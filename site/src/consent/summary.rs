@@ -7,7 +7,6 @@ use super::{review_details, study};
 use crate::{
     Config,
     admission::{JobKind, allows_kind},
-    config::policy::ResolvedPolicy,
     disclosures::Description,
     planned_jobs::{asks_for_scores, asks_for_weights},
     record_counting,
@@ -401,7 +400,7 @@ fn peer_messages(config: &Config, spec: &RunSpec, wording: Wording) -> Vec<Strin
     }
     if !spec.pipeline().is_private() && allows_kind(config, spec, JobKind::Evaluation) {
         lines.push(format!("Scores of the final model on {} held-out records, without noise, to the other members: their number, loss and metrics.", wording.your));
-        let details = match ResolvedPolicy::or_closed(config.effective_policy()).added.score_histograms {
+        let details = match config.effective_policy().score_histograms {
             ScorePolicy::Histograms => Some("histograms of the scores, in which a bin can hold one record"),
             ScorePolicy::Pooled => Some("sums of the probabilities"),
             _ => None,
@@ -527,7 +526,7 @@ fn guarantee(config: &Config, spec: &RunSpec, privacy: &PrivacySpec, wording: Wo
 
 fn scores(config: &Config, spec: &RunSpec, wording: Wording) -> String {
     let your = wording.your;
-    let policy = ResolvedPolicy::or_closed(config.effective_policy()).added.score_histograms;
+    let policy = config.effective_policy().score_histograms;
     let may_have_scores = spec.evaluation.details || spec.external().is_some();
     let details = if policy == ScorePolicy::Pooled && may_have_scores {
         super::study::pooled_scores(spec)

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     Config,
     admission::JobKind,
-    config::policy::{RequiredTerm, ResolvedPolicy},
+    config::policy::{RequiredTerm, SitePolicy},
     unix_time,
 };
 use causes::PublicMessage;
@@ -27,7 +27,7 @@ static USES: Mutex<()> = Mutex::new(());
 const ENDED_RUN: &str = "a run that has ended";
 
 /// Rejects a signature that has expired or lacks a required term.
-pub(crate) fn check(policy: &ResolvedPolicy, spec: &RunSpec, terms: &SignatureTerms) -> Result<(), String> {
+pub(crate) fn check(policy: &SitePolicy, spec: &RunSpec, terms: &SignatureTerms) -> Result<(), String> {
     let command = if spec.pipeline().has_peers() { "starling peer propose" } else { "starling run sign" };
     if let Some(expired) = terms.expired(unix_time()) {
         let expired = page::table::instant(expired);
@@ -42,7 +42,7 @@ pub(crate) fn check(policy: &ResolvedPolicy, spec: &RunSpec, terms: &SignatureTe
             (terms.weights.is_none() && !spec.pipeline().is_analysis()).then_some("--sign-weights")
         }
     };
-    let missing: Vec<&str> = policy.added.signature_terms.iter().filter_map(flag).collect();
+    let missing: Vec<&str> = policy.signature_terms.iter().filter_map(flag).collect();
     if missing.is_empty() {
         return Ok(());
     }
@@ -107,7 +107,7 @@ fn stored_signature(
     run: &RunId,
     spec: &RunSpec,
 ) -> Result<Option<VerifiedSignature>, PublicMessage> {
-    let policy = config.resolved_policy().map_err(refusal)?;
+    let policy = config.effective_policy();
     if policy.submitters.is_empty() {
         return Ok(None);
     }

@@ -1,7 +1,7 @@
 //! Consent rules, as pure functions of the policy, the run and the owner's decision.
 
 use super::store::ConsentDecision;
-use crate::config::policy::{ResolvedPolicy, SitePolicy};
+use crate::config::policy::SitePolicy;
 use causes::{Code, PublicMessage};
 use identity::SubmitterKey;
 use proto::{approval::covers, limits::SIGNED_SPEC_BYTES, signature::SignatureTerms, v1::RunSignature};
@@ -50,7 +50,7 @@ pub(super) fn is_listed(policy: &SitePolicy, key: SubmitterKey) -> bool {
 
 /// Applies `policy.submitters` and `policy.signature_terms`, and returns the signature of a listed key.
 pub(super) fn check_signature(
-    policy: &ResolvedPolicy,
+    policy: &SitePolicy,
     spec: &RunSpec,
     signature: Option<&RunSignature>,
 ) -> Result<Option<VerifiedSignature>, PublicMessage> {
@@ -65,7 +65,7 @@ pub(super) fn check_signature(
         }
         return Err(signature_needed(
             "this site takes part only in signed runs and has received no signature; use `starling run submit \
-                    --signing-key` or `starling run sign`, and upgrade an older coordinator or relay",
+                    --signing-key` or `starling run sign`",
         ));
     };
     match verify(spec, signature) {
@@ -74,7 +74,7 @@ pub(super) fn check_signature(
                 .map_err(signature_needed)?;
             super::terms::check(policy, spec, &signed.terms).map(|()| Some(signed)).map_err(signature_needed)
         }
-        Some(VerifiedSignature { key, .. }) => Err(refusal(format!(
+        Some(VerifiedSignature { key, .. }) => Err(signature_needed(format!(
             "the run is signed by {key}, which this site's owner has not listed under `policy.submitters`"
         ))),
         None => Err(signature_needed(

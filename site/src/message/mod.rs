@@ -40,8 +40,6 @@ pub fn decline_reason(error: &TrainError) -> Option<DeclineReason> {
 pub enum CoordinatorCommand {
     /// The worker is accepted.
     Welcome {
-        /// Protocol version for the rest of the session.
-        version: u32,
         /// Heartbeat interval, or zero if unspecified.
         heartbeat: Duration,
         /// Silence after which the other side counts as dead, or zero if unspecified.
@@ -49,6 +47,8 @@ pub enum CoordinatorCommand {
     },
     /// The worker is rejected.
     Refusal {
+        /// The protocol version of the machine that refuses.
+        protocol: u32,
         /// Reason for the rejection.
         code: ErrorCode,
         /// Human-readable explanation.
@@ -180,6 +180,8 @@ pub struct Assignment {
     /// Digest of the parameters that all members of a secure round must share. `None` without secure
     /// aggregation.
     pub task: Option<masks::Digest>,
+    /// Set if the site only confirms the run.
+    pub confirm: Option<v1::ConfirmationRequest>,
 }
 
 impl Assignment {
@@ -266,12 +268,14 @@ pub fn parse(message: CoordinatorMessage) -> Result<Option<CoordinatorCommand>, 
     let Some(body) = message.body else { return Ok(None) };
     let millis = |ms: u32| Duration::from_millis(u64::from(ms));
     let command = match body {
-        Body::Welcome(m) => CoordinatorCommand::Welcome {
-            version: m.protocol_version,
-            heartbeat: millis(m.heartbeat_ms),
-            silence: millis(m.silence_ms),
+        Body::Welcome(m) => {
+            CoordinatorCommand::Welcome { heartbeat: millis(m.heartbeat_ms), silence: millis(m.silence_ms) }
+        }
+        Body::Refusal(m) => CoordinatorCommand::Refusal {
+            code: m.code(),
+            protocol: proto::version::announced(m.protocol),
+            detail: m.detail,
         },
-        Body::Refusal(m) => CoordinatorCommand::Refusal { code: m.code(), detail: m.detail },
         Body::Heartbeat(_) => CoordinatorCommand::Heartbeat,
         // The connection answers these itself.
         Body::SumScores(_) | Body::Check(_) | Body::Code(_) | Body::Deleted(_) | Body::Hints(_) => {
@@ -363,6 +367,7 @@ fn assignment(m: &v1::Assignment) -> Result<CoordinatorCommand, MessageError> {
             begins_anew: m.begins_anew,
             remaining: Duration::from_millis(m.remaining_ms),
             task,
+            confirm: m.confirm,
         })
     };
     Ok(match parts() {

@@ -232,10 +232,9 @@ impl Trainers {
     /// # Errors
     /// Names the model and its problem.
     pub fn start(config: &Config, parent: Option<ParentProcess>) -> Result<Self, WorkerError> {
-        let policy = config.resolved_policy().map_err(|error| WorkerError::Model(error.to_string()))?;
+        let policy = config.effective_policy();
         let min_updates = config.secure.as_ref().map_or(0, |secure| secure.least);
-        let record_limits =
-            RecordLimits::new(policy.min_records, policy.added.rows_per_parameter, min_updates);
+        let record_limits = RecordLimits::new(policy.min_records, policy.rows_per_parameter, min_updates);
         let memory_limit = limit_bytes(&policy.memory).map_err(WorkerError::Model)?;
         warn_if_missing(config.device);
         let mut custom = BTreeMap::new();

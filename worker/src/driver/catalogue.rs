@@ -62,8 +62,8 @@ impl CataloguePublisher {
         Ok(entries)
     }
 
-    /// Serves one session until it is dropped. `is_supported` is whether the server announced a catalogue.
-    pub(super) async fn serve(self: Arc<Self>, mut session: SessionWatch, is_supported: bool) {
+    /// Serves one session until it is dropped.
+    pub(super) async fn serve(self: Arc<Self>, mut session: SessionWatch) {
         let (mut seen, mut sent) = (None, None);
         loop {
             let stamps = self.stamps();
@@ -71,22 +71,17 @@ impl CataloguePublisher {
                 let publisher = Arc::clone(&self);
                 let released = if stamps.is_empty() {
                     Ok(Vec::new())
-                } else if is_supported {
+                } else {
                     spawn_blocking(move || publisher.release())
                         .await
                         .unwrap_or_else(|error| Err(error.to_string()))
-                } else {
-                    tracing::warn!(
-                        "catalogue entries are not sent, because the coordinator or relay must be upgraded"
-                    );
-                    return;
                 };
                 seen = released.is_ok().then_some(stamps);
                 // If the present entries cannot be sent, the earlier ones are withdrawn.
                 let entries = released
                     .inspect_err(|why| tracing::warn!(why, "no catalogue entry is sent"))
                     .unwrap_or_default();
-                if is_supported && sent.as_ref() != Some(&entries) {
+                if sent.as_ref() != Some(&entries) {
                     let Ok(live) = session.live().await else { return };
                     let body = Body::Catalogue(CatalogueUpdate { entries: entries.clone() });
                     let _ = live.out.send(WorkerMessage { body: Some(body) }).await;

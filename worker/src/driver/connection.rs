@@ -17,8 +17,8 @@ use crate::{
     transfer::{channel, hints::SessionHints},
 };
 use proto::{
-    CAPABILITIES, FINAL_MODELS, MASKS, OFFERS, PROTOCOL_VERSION,
     v1::{self, WorkerMessage, worker_message::Body},
+    version::PROTOCOL_VERSION,
 };
 use site::{
     Config, consent,
@@ -149,11 +149,10 @@ async fn read_session(
             handshake.is_complete = fence.admit(&message).await?;
         }
         headers.admit(&message).await?;
-        if let Some(v1::coordinator_message::Body::Welcome(welcome)) = &message.body
+        if let Some(v1::coordinator_message::Body::Welcome(_)) = &message.body
             && publishing.is_empty()
         {
-            let is_supported = welcome.capabilities.iter().any(|name| name == proto::PROJECTS);
-            publishing.spawn(Arc::clone(&catalogue.0).serve(catalogue.1.clone(), is_supported));
+            publishing.spawn(Arc::clone(&catalogue.0).serve(catalogue.1.clone()));
         }
         // The message is complete and now counts as a heartbeat itself.
         is_arriving.store(false, Ordering::Relaxed);
@@ -226,7 +225,7 @@ async fn read_session(
     Ok(())
 }
 
-/// Stores the parts of a message for which the session's released types have no field. They must be on disk before the
+/// Stores the parts of a message that the site keeps. They must be on disk before the
 /// message, or the offer that follows it, is answered.
 async fn keep_additions(config: &Arc<Config>, message: &v1::CoordinatorMessage) -> Result<(), String> {
     use v1::coordinator_message::Body::{Code, FinalModel, Offer};
@@ -262,8 +261,9 @@ pub(super) fn to_worker_message(
 ) -> WorkerMessage {
     let body = match outgoing {
         OutgoingMessage::Hello => Body::Hello(v1::Hello {
-            protocol_version: PROTOCOL_VERSION,
-            capabilities: capabilities(config, headers),
+            protocol: PROTOCOL_VERSION,
+            relay_protocol: 0,
+            settings: Some(site_settings(config, headers)),
             worker: config.name.to_string(),
             program: format!("starling {}", proto::build_info::version()),
             datasets: config.datasets.keys().cloned().collect(),
@@ -271,10 +271,7 @@ pub(super) fn to_worker_message(
             described: described.needy.clone(),
             describable: described.others.clone(),
             heard: observed_runs(config, round_history),
-            share: Some(config.share.map_or_else(v1::DataShard::default, |share| v1::DataShard {
-                index: share.index as u64,
-                of: share.of as u64,
-            })),
+            share: config.share.map(|share| v1::DataShard { index: share.index as u64, of: share.of as u64 }),
         }),
         OutgoingMessage::Heartbeat { sequence } => Body::Heartbeat(v1::Heartbeat { sequence: *sequence }),
         OutgoingMessage::Answer(answer) => Body::Answer(answer.clone()),
@@ -304,26 +301,18 @@ fn observed_runs(config: &Config, round_history: &RoundHistory) -> Vec<v1::Heard
     observed
 }
 
-/// Lists this worker's optional features. Masking is available only if the owner has configured a secret.
-fn capabilities(config: &Config, headers: &AnnouncedHeaders) -> Vec<String> {
-    let masks = config.secure.as_ref().map(|_| MASKS);
-    let offers = consent::is_required(config).then_some(OFFERS);
-    let models = config.keeps_results().then_some(FINAL_MODELS);
-    CAPABILITIES
-        .into_iter()
-        .chain(proto::ADDED_CAPABILITIES.iter().copied())
-        .chain([proto::RELEASE_REPORTS, proto::site_check::CAPABILITY, proto::confirmation::QUERY_BUDGETS])
-        .chain([proto::EXACT_CELLS, proto::JOB_HINTS])
-        .chain([proto::HELD_OUT_ROWS, proto::SCALE_SURVEY])
-        .chain(masks)
-        .chain(config.effective_policy().pools_counts().then_some(proto::analysis::POOLED_LIMITS))
-        .chain(config.effective_policy().pools_differences().then_some(proto::POOLS_DIFFERENCES))
-        .chain(site::facts::sends_profiles(config).then_some(proto::SENDS_PROFILES))
-        .chain(offers)
-        .chain(models)
-        .map(ToOwned::to_owned)
-        .chain(site::code::capabilities(config))
-        .chain(headers.capabilities.iter().cloned())
-        .chain(config.budgets.keys().map(|name| proto::budget_capability(name)))
-        .collect()
+fn site_settings(config: &Config, headers: &AnnouncedHeaders) -> v1::SiteSettings {
+    let (policy, code_data) = (config.effective_policy(), site::code::readable_data(config));
+    v1::SiteSettings {
+        can_mask: config.secure.is_some(),
+        needs_offers: consent::is_required(config),
+        keeps_models: config.keeps_results(),
+        pools_counts: policy.counts.is_pooled(),
+        pools_differences: policy.counts == analyses::disclosure::CountScope::PooledAcrossRuns,
+        sends_profiles: site::facts::sends_profiles(config),
+        runs_code: code_data.is_some(),
+        code_data: code_data.unwrap_or_default(),
+        budgets: config.budgets.keys().cloned().collect(),
+        csv_headers: headers.digests.clone(),
+    }
 }

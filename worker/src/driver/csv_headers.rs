@@ -4,6 +4,7 @@ use data::DataSource;
 use proto::v1::{CoordinatorMessage, coordinator_message::Body};
 use site::Config;
 use std::{
+    collections::BTreeMap,
     path::PathBuf,
     sync::Arc,
     time::{Duration, SystemTime},
@@ -16,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct AnnouncedHeaders {
     config: Arc<Config>,
     files: Arc<[PathBuf]>,
-    pub(super) capabilities: Vec<String>,
+    pub(super) digests: BTreeMap<String, String>,
 }
 
 impl AnnouncedHeaders {
@@ -25,7 +26,7 @@ impl AnnouncedHeaders {
             DataSource::Csv { path, header: true, .. } => Some(path.clone()),
             _ => None,
         });
-        Self { config: Arc::clone(config), files: files.collect(), capabilities: read_capabilities(config) }
+        Self { config: Arc::clone(config), files: files.collect(), digests: read_digests(config) }
     }
 
     /// Fails if a message would read data whose header the coordinator has not compared.
@@ -56,8 +57,8 @@ impl AnnouncedHeaders {
     async fn check(&self) -> Result<(), String> {
         let config = Arc::clone(&self.config);
         let current =
-            spawn_blocking(move || read_capabilities(&config)).await.map_err(|error| error.to_string())?;
-        if current.iter().all(|header| self.capabilities.contains(header)) {
+            spawn_blocking(move || read_digests(&config)).await.map_err(|error| error.to_string())?;
+        if current.iter().all(|(name, digest)| self.digests.get(name) == Some(digest)) {
             return Ok(());
         }
         Err("the header of a `csv` data set has changed; reconnecting to have its columns compared"
@@ -65,11 +66,12 @@ impl AnnouncedHeaders {
     }
 }
 
-fn read_capabilities(config: &Config) -> Vec<String> {
-    let capabilities = config.datasets.iter().filter_map(|(name, source)| {
-        Some(proto::csv_header::capability_prefix(name) + &data::csv_header_digest(source)?)
-    });
-    capabilities.collect()
+fn read_digests(config: &Config) -> BTreeMap<String, String> {
+    config
+        .datasets
+        .iter()
+        .filter_map(|(name, source)| Some((name.clone(), data::csv_header_digest(source)?)))
+        .collect()
 }
 
 fn modification_times(files: &[PathBuf]) -> Vec<Option<SystemTime>> {

@@ -2,7 +2,7 @@
 
 use platform::sync::lock;
 use serde_json::json;
-use site::Settings;
+use site::Config;
 use spec::names::RunId;
 use std::{
     collections::BTreeMap,
@@ -19,12 +19,8 @@ pub(super) struct RunHook {
 }
 
 impl RunHook {
-    pub(super) fn new(settings: &Settings) -> Self {
-        Self {
-            command: settings.added_keys().hook.clone(),
-            site: settings.name.to_string(),
-            active: Arc::default(),
-        }
+    pub(super) fn new(settings: &Config) -> Self {
+        Self { command: settings.hook.clone(), site: settings.name.to_string(), active: Arc::default() }
     }
 
     /// Records that this site takes part in a run.
@@ -44,7 +40,7 @@ impl RunHook {
         if lock(&self.active).insert(review.run.clone(), review.id.clone()).as_ref() != Some(&review.id) {
             let notice = json!({
                 "event": "approval_pending", "run": run, "site": self.site, "request": review.id,
-                "project": spec::project::project(&review.spec), "purpose": spec::project::purpose(&review.spec),
+                "project": spec::project::project(&review.spec), "purpose": review.spec.purpose.as_str(),
                 "submitter": review.claims(config).map(|claims| claims.submitter),
             });
             proto::hook::notify(&self.command, notice);

@@ -7,10 +7,7 @@ use super::progress::ProgressReporter;
 use crate::transfer::{self, SessionWatch, TransferError, UploadOutcome, VectorCache};
 use bytes::Bytes;
 use causes::PublicMessage;
-use proto::{
-    cause::{affordable_updates, is_confirmation},
-    v1::{self, DeclineReason, Phase, WorkerMessage, worker_message::Body},
-};
+use proto::v1::{self, DeclineReason, Phase, WorkerMessage, worker_message::Body};
 use site::{
     JobError,
     gateway::{Checked, JobPermit, hidden_failure},
@@ -54,17 +51,20 @@ impl JobChannel {
         ended: JobError,
         cancel: &CancellationToken,
     ) {
+        if let JobError::Confirmed(limit) = ended {
+            tracing::info!(%run, "confirmed that the policy, the budget and the data allow the run");
+            return self
+                .send_unchecked(
+                    Body::Confirmation(v1::Confirmation { run: run.to_string(), round, limit }),
+                    cancel,
+                )
+                .await;
+        }
         let Some((reason, message)) = public_reason(ended) else {
             return tracing::info!(%run, round, "stopped");
         };
-        if let Some((updates, _)) = affordable_updates(&message.cause) {
-            tracing::info!(%run, ?updates, "reported the updates that the query budget covers");
-        } else if is_confirmation(reason, &message.cause) {
-            tracing::info!(%run, "confirmed that the policy, the budget and the data allow the run");
-        } else {
-            let (detail, code) = (&message.text, message.cause.name());
-            tracing::warn!(%run, round, reason = reason.label(), detail, code, "declined");
-        }
+        let (detail, code) = (&message.text, message.cause.name());
+        tracing::warn!(%run, round, reason = reason.label(), detail, code, "declined");
         let decline = proto::v1::Decline::new(run.as_str(), round, reason, message);
         self.send_unchecked(Body::Decline(decline), cancel).await;
     }
@@ -147,7 +147,7 @@ impl JobChannel {
 /// Returns what the coordinator may learn about an error, or `None` for a cancelled job.
 fn public_reason(ended: JobError) -> Option<(DeclineReason, PublicMessage)> {
     match ended {
-        JobError::Cancelled => None,
+        JobError::Cancelled | JobError::Confirmed(_) => None,
         JobError::Declined(reason, message) => Some((reason, message)),
         JobError::Failed(..) => Some(hidden_failure()),
     }

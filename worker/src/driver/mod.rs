@@ -30,7 +30,7 @@ use crate::{
     transfer::{LiveSession, SessionWatch, channel, hints::SessionHints},
 };
 use site::{
-    Config, Settings, Trainers, WorkerError,
+    Config, Trainers, WorkerError,
     client_state::{ClientStateStore, StoredRunIndex},
     consent::ConsentWork,
     data_description::{DataDescriber, DescribableDatasets},
@@ -100,7 +100,7 @@ pub async fn run_with_engine(config: Config, shutdown: impl Future<Output = ()>)
 /// # Errors
 /// Same as [`run_with_engine`].
 pub async fn run_worker(
-    config: Settings,
+    config: Config,
     trainer: Box<dyn Train>,
     dial: Arc<dyn Dial>,
     shutdown: impl Future<Output = ()>,
@@ -118,7 +118,7 @@ pub async fn run_worker(
 
 /// Boxes the worker's future, so that it is not compiled again for every caller.
 fn start(
-    config: Settings,
+    config: Config,
     trainer: Box<dyn Train>,
     dial: Arc<dyn Dial>,
     stop: CancellationToken,
@@ -127,7 +127,7 @@ fn start(
 }
 
 async fn run_until(
-    settings: Settings,
+    settings: Config,
     trainer: Box<dyn Train>,
     dial: Arc<dyn Dial>,
     stop: CancellationToken,

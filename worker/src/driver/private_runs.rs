@@ -134,7 +134,7 @@ impl PrivateRunLog {
         let Some(model) = order.vectors.iter().find(|vector| vector.name == algorithms::MODEL) else {
             return;
         };
-        if history == 0 || model.digest == proto::confirmation::WITHHELD.0 {
+        if history == 0 || order.confirm.is_some() {
             return;
         }
         let (run, spec, first) = (order.run.clone(), order.spec.clone(), order.round);

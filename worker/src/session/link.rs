@@ -7,7 +7,11 @@
 
 use super::{Incompatible, LogLevel, SessionAction, Time, backoff};
 use algorithms::seed;
-use proto::{PROTOCOL_OLDEST, PROTOCOL_VERSION, limits, v1::ErrorCode};
+use proto::{
+    limits,
+    v1::ErrorCode,
+    version::{self, PROTOCOL_VERSION},
+};
 use site::message::{CoordinatorCommand, OutgoingMessage};
 use spec::names::WorkerName;
 use std::time::Duration;
@@ -133,15 +137,15 @@ impl CoordinatorLink {
         out: &mut Vec<SessionAction>,
     ) -> Option<CoordinatorCommand> {
         match (&mut self.state, command) {
-            (LinkState::Greeting, CoordinatorCommand::Welcome { version, heartbeat, silence }) => {
-                self.welcomed(version, heartbeat, silence, now, out);
+            (LinkState::Greeting, CoordinatorCommand::Welcome { heartbeat, silence }) => {
+                self.welcomed(heartbeat, silence, now, out);
                 None
             }
             (
                 LinkState::Greeting | LinkState::Connected { .. },
-                CoordinatorCommand::Refusal { code, detail },
+                CoordinatorCommand::Refusal { code, detail, protocol },
             ) => {
-                self.refused(code, &detail, now, out);
+                self.refused(code, &detail, protocol, now, out);
                 None
             }
             (LinkState::Greeting, _) => {
@@ -189,21 +193,7 @@ impl CoordinatorLink {
         self.arm(TimerKind::Deadline, now + CONNECT_TIMEOUT, out);
     }
 
-    fn welcomed(
-        &mut self,
-        version: u32,
-        heartbeat: Duration,
-        silence: Duration,
-        now: Time,
-        out: &mut Vec<SessionAction>,
-    ) {
-        if !(PROTOCOL_OLDEST..=PROTOCOL_VERSION).contains(&version) {
-            let why = format!(
-                "it requires protocol version {version}, this worker speaks {PROTOCOL_OLDEST} to \
-                 {PROTOCOL_VERSION}"
-            );
-            return self.end(Err(Incompatible(why)), out);
-        }
+    fn welcomed(&mut self, heartbeat: Duration, silence: Duration, now: Time, out: &mut Vec<SessionAction>) {
         let (heartbeat, silence) = periods(heartbeat, silence);
         self.enter(LinkState::Connected { since: now, heard: now, sequence: 0, heartbeat, silence });
         out.push(SessionAction::Up);
@@ -212,8 +202,23 @@ impl CoordinatorLink {
         self.arm(TimerKind::Silence, now + silence, out);
     }
 
-    fn refused(&mut self, code: ErrorCode, detail: &str, now: Time, out: &mut Vec<SessionAction>) {
+    fn refused(
+        &mut self,
+        code: ErrorCode,
+        detail: &str,
+        protocol: u32,
+        now: Time,
+        out: &mut Vec<SessionAction>,
+    ) {
         let why = format!("refused ({}): {detail}", code.label());
+        if code == ErrorCode::Incompatible && protocol < PROTOCOL_VERSION {
+            // Nothing is wrong at this site, so the worker waits for that upgrade.
+            return self.lost(
+                &version::mismatch("the coordinator or relay", protocol, "this worker"),
+                now,
+                out,
+            );
+        }
         // Only incompatibility is permanent. A name in use usually belongs to this worker's previous
         // connection, and a draining coordinator will return.
         if code == ErrorCode::Incompatible {

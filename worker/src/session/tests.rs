@@ -2,9 +2,9 @@
 
 use super::*;
 use proto::{
-    PROTOCOL_VERSION,
     digest::Digest,
     v1::{AbandonReason, ErrorCode},
+    version::PROTOCOL_VERSION,
 };
 use site::message::{Assignment, EvaluationAssignment, RemoteVector};
 use spec::{RunSpec, names::RunId};
@@ -59,7 +59,7 @@ impl TestBed {
         let mut bed = Self::new();
         bed.event(SessionEvent::Start);
         bed.event(SessionEvent::Opened);
-        bed.command(welcome(PROTOCOL_VERSION));
+        bed.command(welcome());
         assert!(bed.session.is_connected());
         bed
     }
@@ -78,12 +78,12 @@ impl TestBed {
     }
 }
 
-fn welcome(version: u32) -> CoordinatorCommand {
-    CoordinatorCommand::Welcome { version, heartbeat: HEARTBEAT, silence: SILENCE }
+fn welcome() -> CoordinatorCommand {
+    CoordinatorCommand::Welcome { heartbeat: HEARTBEAT, silence: SILENCE }
 }
 
 fn refusal(code: ErrorCode) -> CoordinatorCommand {
-    CoordinatorCommand::Refusal { code, detail: "words".into() }
+    CoordinatorCommand::Refusal { code, detail: "words".into(), protocol: PROTOCOL_VERSION }
 }
 
 fn beats(actions: &[SessionAction]) -> Vec<u64> {
@@ -99,7 +99,7 @@ fn hello_is_sent_first_and_work_starts_after_the_welcome() {
     let mut bed = TestBed::new();
     assert_eq!(bed.event(SessionEvent::Start)[0], SessionAction::Connect);
     assert_eq!(bed.event(SessionEvent::Opened)[0], SessionAction::Send(OutgoingMessage::Hello));
-    let actions = bed.command(welcome(PROTOCOL_VERSION));
+    let actions = bed.command(welcome());
     assert_eq!(actions[0], SessionAction::Up);
 }
 
@@ -164,7 +164,7 @@ fn failures_back_off_to_ten_seconds_and_a_good_session_starts_over() {
             bed.wait();
         }
         bed.event(SessionEvent::Opened);
-        bed.command(welcome(PROTOCOL_VERSION));
+        bed.command(welcome());
         let connected = bed.now;
         for second in 1..=lived {
             bed.pass(connected + Duration::from_secs(second));
@@ -202,15 +202,26 @@ fn refusals_are_final_only_if_trying_again_is_useless() {
 }
 
 #[test]
-fn an_unknown_version_is_final() {
-    for version in [0, PROTOCOL_VERSION + 1] {
+fn a_worker_waits_for_an_older_coordinator_but_not_for_a_newer_one() {
+    let refused_by = |protocol| {
         let mut bed = TestBed::new();
         bed.event(SessionEvent::Start);
         bed.event(SessionEvent::Opened);
-        let actions = bed.command(welcome(version));
-        assert!(matches!(actions.last(), Some(SessionAction::Exit(Err(_)))), "{actions:?}");
-        assert!(bed.command(welcome(PROTOCOL_VERSION)).is_empty());
-    }
+        let actions = bed.command(CoordinatorCommand::Refusal {
+            code: ErrorCode::Incompatible,
+            protocol,
+            detail: "words".into(),
+        });
+        (bed, actions)
+    };
+    let (mut bed, actions) = refused_by(PROTOCOL_VERSION - 1);
+    assert!(!actions.iter().any(|action| matches!(action, SessionAction::Exit(_))), "{actions:?}");
+    assert!(format!("{actions:?}").contains("upgrade the coordinator or relay"), "{actions:?}");
+    bed.wait();
+
+    let (mut bed, actions) = refused_by(PROTOCOL_VERSION + 1);
+    assert!(matches!(actions.last(), Some(SessionAction::Exit(Err(_)))), "{actions:?}");
+    assert!(bed.command(welcome()).is_empty());
 }
 
 #[test]
@@ -237,11 +248,7 @@ fn intervals_from_the_coordinator_are_clamped() {
     bed.event(SessionEvent::Start);
     bed.event(SessionEvent::Opened);
     let silly = Duration::from_nanos(1);
-    bed.command(CoordinatorCommand::Welcome {
-        version: PROTOCOL_VERSION,
-        heartbeat: silly,
-        silence: Duration::ZERO,
-    });
+    bed.command(CoordinatorCommand::Welcome { heartbeat: silly, silence: Duration::ZERO });
     assert!(beats(&bed.pass(Duration::from_secs(1))).len() <= 100);
     assert!(bed.session.is_connected());
 }
@@ -287,6 +294,7 @@ fn assignment(name: &str, round: u64) -> Assignment {
         clip_norm: None,
         begins_anew: false,
         task: None,
+        confirm: None,
     }
 }
 
@@ -333,7 +341,7 @@ fn the_same_assignment_again_changes_nothing_even_after_a_reconnect() {
     bed.event(SessionEvent::Lost("gone".into()));
     bed.wait();
     bed.event(SessionEvent::Opened);
-    bed.command(welcome(PROTOCOL_VERSION));
+    bed.command(welcome());
     let again = Assignment { remaining: Duration::ZERO, committed: Some(2), ..assignment("a", 3) };
     assert_eq!(bed.command(CoordinatorCommand::Assign(Box::new(again))), []);
     // Once the job has ended, the same round is a new job: its upload may have been lost.

@@ -97,6 +97,14 @@ impl PeersPlan<'_> {
             share: Some(DataShard { index, of: self.peers }),
             until_done: false,
             final_model: None,
+            members: None,
+            policy: None,
+            budgets: BTreeMap::new(),
+            device: engine::cuda::DeviceSelection::default(),
+            precision: engine::cuda::Precision::default(),
+            describes_data: None,
+            tells_scores: None,
+            model_readers: None,
         })
     }
 }

@@ -178,23 +178,21 @@ pub(crate) fn main(mut args: PeerArgs) -> Result<(), CommandError> {
 }
 
 /// Extracts and validates a peer's configuration.
-pub(crate) fn configure(layers: &ConfigLayers) -> Result<node::Settings, CommandError> {
-    let config: node::Settings = layers.extract()?;
+pub(crate) fn configure(layers: &ConfigLayers) -> Result<node::Config, CommandError> {
+    let config: node::Config = layers.extract()?;
     node::check_settings(&config).map_err(CommandError::usage)?;
     Ok(config)
 }
 
 /// Reads the configured run. One that this peer stored without the fine-tuning defaults continues without them.
-fn read_run(config: &node::Settings) -> Result<spec::RunSpec, CommandError> {
+fn read_run(config: &node::Config) -> Result<spec::RunSpec, CommandError> {
     let (_, spec, defaults) = read_with_defaults(&config.run)?;
     let is_stored = |spec: &spec::RunSpec| node::is_stored(&config.state_dir, spec);
     if let Some(earlier) = defaults.earlier_runs().find(|earlier| is_stored(earlier) && !is_stored(&spec)) {
         return Ok(earlier.clone());
     }
     if let Some(note) = defaults.note() {
-        output::note(format!(
-            "{note}; to train with peers of an earlier release, set `model.fine_tuning_defaults = false`"
-        ));
+        output::note(note);
     }
     Ok(spec)
 }
@@ -308,7 +306,7 @@ async fn run_subcommand(ask: PeerCommand) -> Result<(), CommandError> {
 /// Applies --from, and reports whether the run starts from the peer's `weights`.
 fn with_start(
     args: &ProposeArgs,
-    settings: &node::Settings,
+    settings: &node::Config,
     spec: spec::RunSpec,
 ) -> Result<spec::RunSpec, CommandError> {
     if let Some(earlier) = args.from.clone().or_else(|| Some(spec::project::start_from(&spec)?.to_string())) {

@@ -125,7 +125,7 @@ fn as_json(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> Resu
         "submitter": review.submitter, "trains": trains, "reads": reads, "sends": sends,
         "table_differences": table_differences(config, review),
         "would_decline": reasons_to_decline(config, review),
-        "purpose": spec::project::purpose(&review.spec),
+        "purpose": review.spec.purpose.as_str(),
         "project": spec::project::project(&review.spec),
         "claims": review.claims(config),
         "code": ::site::code::review(config, &review.spec).as_ref().map(super::code::review_json),

@@ -6,7 +6,7 @@ use crate::{
     table,
     terminal::output,
 };
-use ::site::{Config, Settings, catalogue};
+use ::site::{Config, catalogue};
 use causes::{CommandError, FailureCode};
 use proto::v1::{CatalogueColumn, CatalogueEntry};
 use serde_json::json;
@@ -87,8 +87,8 @@ impl SiteArgs {
                 self.config.display()
             )));
         }
-        let settings: Settings = layers.flag("state_dir", self.state_dir.as_ref()).extract()?;
-        Ok(settings.into_released())
+        let settings: Config = layers.flag("state_dir", self.state_dir.as_ref()).extract()?;
+        Ok(settings)
     }
 
     fn print(&self, entry: &CatalogueEntry) -> Result<(), CommandError> {

@@ -77,7 +77,7 @@ enum WorkerCommand {
     },
     /// Lists the workers known to the coordinator.
     ///
-    /// JSON fields (one object per worker): name, connected, quarantined, program, datasets, silent_ms,
+    /// JSON fields (one object per worker): name, connected, quarantined, refusal, program, datasets, silent_ms,
     /// applied, rejected, address, models (name, can).
     List {
         #[command(flatten)]
@@ -225,14 +225,14 @@ fn serve(args: &WorkerDaemonArgs) -> Result<(), CommandError> {
     let trainers = Trainers::start(&config, parent)
         .map_err(|error| CommandError::new(FailureCode::Unavailable, error.to_string()))?;
     let offered: Vec<String> = trainers.offers().into_iter().map(|offer| offer.name).collect();
-    *config = (*config).clone().bind_models(&offered).map_err(CommandError::usage)?;
+    let config = config.bind_models(&offered).map_err(CommandError::usage)?;
     link_ledgers(args.daemon.config.as_deref(), &config)?;
     lifecycle::runtime()?.block_on(async {
         // Report readiness without waiting for a connection. An unreachable coordinator must neither block
         // the machine's boot nor make systemd kill the worker.
         platform::service::ready();
         let folder = config.state_dir.clone();
-        if let Some(file) = args.daemon.config.clone().filter(|_| config.added_keys().console) {
+        if let Some(file) = args.daemon.config.clone().filter(|_| config.console) {
             let site = approval::ApprovalArgs::new(file, folder.clone());
             tokio::spawn(console::start(([127, 0, 0, 1], 0).into(), None, site, stop.clone()).await?);
         }
@@ -291,5 +291,6 @@ fn listing(workers: &[WorkerSummary]) -> String {
         })
         .collect();
     let columns = ["worker", "state", "seen", "applied", "rejected", "data", "models", "address", "program"];
-    table::table(&columns, &rows)
+    let refusals = workers.iter().map(|worker| &worker.refusal).filter(|why| !why.is_empty());
+    refusals.fold(table::table(&columns, &rows), |text, why| format!("{text}\n{why}"))
 }

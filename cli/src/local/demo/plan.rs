@@ -175,6 +175,13 @@ fn spec(
     let kind = args.algorithm.clone().unwrap_or_else(|| if peers { "sgp" } else { "fedavg" }.to_owned());
     let spec = RunSpec {
         analysis: None,
+        analyses: None,
+        project: None,
+        description: String::new(),
+        purpose: String::new(),
+        share_result: None,
+        start_from: None,
+        tags: Vec::new(),
         name: format!("demo-{dataset}"),
         mode: if peers { RunMode::Decentralised } else { RunMode::Federated },
         rounds: args.rounds.unwrap_or(rounds),

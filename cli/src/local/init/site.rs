@@ -264,7 +264,7 @@ fn join(
 
     let mut keys: toml::Table = draft.text.parse().map_err(CommandError::internal)?;
     spec::aliases::CONFIGURATION.translate(&mut keys, &[]).map_err(CommandError::internal)?;
-    let config: ::site::Settings = keys.try_into().map_err(CommandError::internal)?;
+    let config: ::site::Config = keys.try_into().map_err(CommandError::internal)?;
     if !publishes {
         // An earlier call may have published the columns.
         if asks {

@@ -33,7 +33,7 @@ pub(super) fn check(report: &mut DoctorReport, config: &Config) {
     check_shared_files(report, config);
     check_person_ledgers(report, config);
     let models =
-        config.models.keys().chain(policy.model_names().filter(|name| !config.models.contains_key(*name)));
+        config.models.keys().chain(policy.models.keys().filter(|name| !config.models.contains_key(*name)));
     for name in models {
         let ledger = policy.ledger_of_model(name);
         let what = format!("exposure of model `{name}`");
@@ -157,7 +157,7 @@ fn exposure(config: &Config, policy: &SitePolicy, ledger: &str, dataset: Option<
             budget.epsilon(),
             budget.delta()
         );
-        let text = if policy.allows_exact_analyses(ledger) {
+        let text = if policy.exact_analysis_data.iter().any(|exact| exact == ledger) {
             format!(
                 "noised runs are allowed {limit}. Exact analyses also leave (`policy.exact_analysis_data`), so an operator \
                  may be able to reconstruct records."
@@ -194,10 +194,10 @@ fn exposure(config: &Config, policy: &SitePolicy, ledger: &str, dataset: Option<
             let kinds: Vec<String> = policy.analyses.iter().map(ToString::to_string).collect();
             sentences.push(format!("These analyses get exact sums over the records: {}.", kinds.join(", ")));
         }
-        if policy.allows_expressions() && columns(source).is_some() {
+        if policy.expressions && columns(source).is_some() {
             sentences.push("Runs can select rows with expressions (`policy.expressions`).".to_owned());
         }
-        if policy.pools_counts() {
+        if policy.counts.is_pooled() {
             sentences.push(
                 "Masked analyses rely on the coordinator's totals for their size limits (`policy.counts`)."
                     .to_owned(),

@@ -42,16 +42,14 @@ pub(crate) fn main(args: &JsonSchemaArgs) -> Result<(), CommandError> {
 }
 
 fn generate(kind: FileKind) -> Value {
-    type Server<Process> = AllKeys<::coordinator::Config, ::coordinator::AddedKeys, Process>;
-    type Worker = AllKeys<::site::Config, ::site::config::AddedKeys>;
-    type Peer = AllKeys<::peer::Config, ::peer::AddedKeys>;
+    type Server<Process> = AllKeys<::coordinator::Config, Process>;
     match kind {
         FileKind::Run => run_file_schema::<::peer::MemberList>(),
         FileKind::Coordinator => {
             configuration_schema::<Server<CoordinatorSettings>>("coordinator configuration", &[])
         }
-        FileKind::Worker => configuration_schema::<Worker>("worker configuration", &[]),
-        FileKind::Peer => configuration_schema::<Peer>("peer configuration", &[]),
+        FileKind::Worker => configuration_schema::<::site::Config>("worker configuration", &[]),
+        FileKind::Peer => configuration_schema::<::peer::Config>("peer configuration", &[]),
         // A relay has no dashboard.
         FileKind::Relay => configuration_schema::<Server<RelaySettings>>("relay configuration", &["page"]),
     }

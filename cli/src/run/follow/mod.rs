@@ -225,7 +225,7 @@ pub(crate) fn run_outcome(run: &str, last: &RunEvent) -> Result<(), CommandError
         RunEvent::Cancelled {} => {
             Err(CommandError::new(FailureCode::Failed, format!("run {run} was cancelled")))
         }
-        RunEvent::Failed { reason } => Err(CommandError::new(
+        RunEvent::Failed { reason, .. } => Err(CommandError::new(
             FailureCode::Failed,
             format!("run {run} failed: {reason}{}", recovery_advice(run, reason)),
         )),

@@ -114,7 +114,7 @@ fn lists(config: &Config, reviews: &[ConsentReview], query: &Form) -> Result<Htm
             section class="card" { div class="heading" style="margin:0" {
                 div {
                     h2 style="margin:0" { (review.run) " " (state_badge(review.state)) }
-                    @let purpose = spec::project::purpose(&review.spec);
+                    @let purpose = review.spec.purpose.as_str();
                         @if !purpose.is_empty() { p { "Stated purpose: " (purpose) } }
                         p { "It trains " (with_code(&RunSummary::new(config, &review.spec).trains)) "." }
                     p class="dim" { (origin(review)) }

@@ -45,7 +45,7 @@ pub(super) async fn overview(State(console): ConsoleState, uri: Uri) -> Answer {
         let rows = part.items.iter().map(|run| {
             let warning = local.results.summary(run).brief();
             let spec = local.results.run_file(run).ok();
-            let purpose = spec.as_ref().map(spec::project::purpose).filter(|text| !text.is_empty());
+            let purpose = spec.as_ref().map(|spec| spec.purpose.as_str()).filter(|text| !text.is_empty());
             let link = html! {
                 a href={ "./results/" (run.id) } { (run.id) }
                 @if let Some(purpose) = purpose { div class="prose" { "Purpose: " (purpose) } }
@@ -110,7 +110,7 @@ fn title(SiteResult { run, spec, report, .. }: &SiteResult<'_>) -> Html {
         }
         (link("html", "Report (HTML)", false))
     };
-    let purpose = spec::project::purpose(spec);
+    let purpose = spec.purpose.as_str();
     let has_model = report.as_ref().map_or(run.shared.is_some(), |report| report.model.is_some());
     let details = html! {
         @if !purpose.is_empty() { p class="prose" { "Purpose: " (purpose) } }

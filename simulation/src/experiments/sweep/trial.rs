@@ -394,7 +394,7 @@ fn train_with_progress(
                     | RunEvent::Quarantined { .. }
             );
             let is_new_alert =
-                matches!(event, RunEvent::Alert { alert } if alerts.insert(alert.detail.clone()));
+                matches!(event, RunEvent::Alert { alert, .. } if alerts.insert(alert.detail.clone()));
             if (is_notable || is_new_alert) && !how.quiet {
                 board.note(&describe_event(event));
             }

@@ -39,6 +39,7 @@ pub(super) fn deliver(
                     round,
                     reason: DeclineReason::Training,
                     detail: error.to_string(),
+                    cause: causes::Code::TrainingFailed.into(),
                 });
             }
         }

@@ -203,7 +203,7 @@ impl<'a, 'w> EventLoop<'a, 'w> {
         match self.ended.take() {
             Some(RunOutcome::Finished) => self.outcome(None),
             Some(RunOutcome::Stopped(reason)) => self.outcome(Some(reason)),
-            Some(RunOutcome::Failed(reason)) => Err(SimulationError::Failed(reason)),
+            Some(RunOutcome::Failed(reason)) => Err(SimulationError::Failed(reason.text)),
             _ => Err(SimulationError::Failed("it was cancelled".into())),
         }
     }
@@ -335,7 +335,7 @@ impl<'a, 'w> EventLoop<'a, 'w> {
         if let RunEvent::RoundOpened { .. } = event {
             self.publish_line()?;
         }
-        self.server.participation.observe(event, None);
+        self.server.participation.observe(event);
         (self.watch)(SimulationEvent::Event(event));
         Ok(())
     }
@@ -362,7 +362,13 @@ impl<'a, 'w> EventLoop<'a, 'w> {
             AssignmentResult::Declined(error) => match decline_reason(&error) {
                 Some(reason) => {
                     let PendingUpdate { worker, round, .. } = awaited;
-                    self.handle(Event::Declined { worker, round, reason, detail: error.to_string() })
+                    self.handle(Event::Declined {
+                        worker,
+                        round,
+                        reason,
+                        detail: error.to_string(),
+                        cause: proto::cause::general_code(reason).into(),
+                    })
                 }
                 None => Ok(()),
             },
@@ -438,7 +444,7 @@ impl<'a, 'w> EventLoop<'a, 'w> {
                 .flat_map(|summary| summary.notes.clone());
             for note in notes.chain(super::evaluator::explain_omissions(&self.server.spec, &found)) {
                 let alert = proto::v1::RunAlert::new(proto::alert::AlertKind::MetricMissing, "", note, "");
-                (self.watch)(SimulationEvent::Event(&proto::event::RunEvent::Alert { alert }));
+                (self.watch)(SimulationEvent::Event(&proto::event::RunEvent::Alert { alert, cause: None }));
             }
             found.write_metrics(&mut line.metrics);
         }

@@ -1,6 +1,5 @@
 //! `[policy.code]`: whether a site runs delivered code, and which data that code may read.
 
-use super::ResolvedPolicy;
 use crate::{Config, ConfigError};
 use sandbox::CodeSettings;
 use schemars::JsonSchema;
@@ -8,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use spec::{all_keys::AllKeys, code::is_digest, names::RunId};
 use std::{collections::BTreeMap, path::PathBuf};
 
-/// The most data sets that delivered code can be granted. Each is one of the worker's capabilities.
+/// The most data sets that delivered code can be granted. The worker announces each.
 const GRANTS_MAX: usize = 64;
 
 /// The owner's settings for delivered code.
@@ -24,14 +23,14 @@ pub struct CodePolicy {
 impl<'de> Deserialize<'de> for CodePolicy {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let keys = AllKeys::<CodeSettings, CodeAccess>::deserialize(deserializer)?;
-        Ok(Self { access: keys.added, sandbox: keys.released })
+        Ok(Self { access: keys.extra, sandbox: keys.main })
     }
 }
 
 impl CodePolicy {
     /// Returns the site's settings, or `None` if its owner has not opted in.
     pub fn from_config(config: &Config) -> Option<Self> {
-        let code = ResolvedPolicy::or_closed(config.policy.clone()?).added.code?;
+        let code = config.policy.clone()?.code?;
         (code.access.accept != AcceptedCode::Rule(AcceptanceRule::Refused)).then_some(code)
     }
 

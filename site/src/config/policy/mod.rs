@@ -1,17 +1,18 @@
 //! `[policy]` in a worker's configuration: the site owner's limits on what runs may do at this site.
 
-mod added_keys;
 pub mod code;
 mod noise_exemption;
 pub(crate) mod projects;
-mod resolved;
-
-pub use added_keys::DamagedPolicy;
-pub use resolved::ResolvedPolicy;
 
 use super::submitters::invalid_submitter;
 use crate::ConfigError;
-use analyses::{AnalysisKind, SiteRules};
+use algorithms::evaluation::ScorePolicy;
+use analyses::{
+    AnalysisKind, SiteRules,
+    disclosure::{Comparison, CountScope, ROWS_PER_PARAMETER, SiteLimits},
+};
+use code::CodePolicy;
+use projects::ProjectPolicy;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use spec::{RunSpec, names::RunId};
@@ -24,8 +25,8 @@ const UNNAMED_LEDGER: &str = "model";
 
 /// The site owner's limits on runs. Unknown keys are errors.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, default, remote = "Self")]
-#[schemars(!remote, transform = spec::all_keys::with_keys_of::<added_keys::AddedPolicyKeys>)]
+#[serde(deny_unknown_fields, default)]
+#[allow(clippy::struct_excessive_bools, reason = "independent configuration keys")]
 pub struct SitePolicy {
     /// Runs that the worker takes part in: `all` (the default), or `approved` to require the owner's
     /// approval.
@@ -62,6 +63,50 @@ pub struct SitePolicy {
     /// Limits for custom models, by the name that runs use.
     #[serde(rename = "model", skip_serializing_if = "BTreeMap::is_empty")]
     pub models: BTreeMap<String, ModelPolicy>,
+    /// Data sets with a privacy budget on which the kinds in `analyses` may also run without noise. The budget then caps
+    /// only the noised runs, and is no longer a guarantee for the data set. Empty by default.
+    pub exact_analysis_data: Vec<String>,
+    /// Largest ε of a run, at δ = 1e-5, at which noise replaces `min_records`. With less noise, the minimum applies to updates,
+    /// and private analyses are declined. Defaults to 10.
+    pub max_exempt_epsilon: f64,
+    /// Declines an exact analysis or a cohort whose rows differ by fewer than `min_records` from those of another one, or
+    /// from the table. Defaults to true.
+    pub compare_analyses: bool,
+    /// Also declines if missing values alone cause that difference, as between a summary and a model of the complete rows.
+    /// Defaults to true.
+    pub compare_incomplete_rows: bool,
+    /// Accepts runs with filters, derived variables, formula terms or weights. Defaults to false, unless the site has no
+    /// policy, no budget and no `[secure]`, and describes its data.
+    pub expressions: bool,
+    /// Accepts runs that use the built-in variable `site`, which reveals this site's own sums even under secure
+    /// aggregation. The default is as for `expressions`.
+    pub site_variable: bool,
+    /// The rows to which `min_records` and `rows_per_parameter` apply in a masked analysis: `site` (the default), or `pooled`
+    /// for all sites together. `pooled` trusts the coordinator and the other sites to report the totals honestly.
+    /// `pooled-across-runs` also counts the differences from earlier masked analyses of the same sites over all of them.
+    pub counts: CountScope,
+    /// Rows that a regression needs for each parameter, or events for a Cox model. At least 1. Defaults to 3.
+    pub rows_per_parameter: f64,
+    /// Lets an evaluation send histograms of a classifier's scores by class, from which AUROC and calibration are pooled.
+    /// A bin can hold a single record, so a reader who knows that record's inputs can learn its class. With `"pooled"`,
+    /// the site sends only sums by class, or under masks a few bins whose `min_records` applies to all sites together.
+    /// Noised histograms within `max_exempt_epsilon` are always allowed. Defaults to true.
+    pub score_histograms: ScorePolicy,
+    /// What `starling run check --sites` may examine and report: `settings`, `header`, `run` or `causes`. Defaults to `run`.
+    pub checks: AllowedChecks,
+    /// Sends a rounded profile of each column, with its correlation with the outcome, so that a run can find a faulty outcome,
+    /// a leak or a repeated table. In training, it is part of the schema statistics, which are not masked. Defaults to false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub send_profiles: bool,
+    /// Lets runs deliver code, which runs in a sandbox. Without this section, such runs are declined.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub code: Option<CodePolicy>,
+    /// What each signature must carry: any of `expiry`, `single_use` and `weights`. Needs `submitters`. Empty by default.
+    pub signature_terms: Vec<RequiredTerm>,
+    /// The projects that this site serves, by name. A run file without `project` belongs to `default`. By default, the site
+    /// serves every project.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub projects: Option<std::collections::BTreeMap<String, ProjectPolicy>>,
 }
 
 impl Default for SitePolicy {
@@ -76,6 +121,20 @@ impl Default for SitePolicy {
             analyses: Vec::new(),
             trusts_coordinator: false,
             models: BTreeMap::new(),
+            exact_analysis_data: Vec::new(),
+            max_exempt_epsilon: 10.0,
+            compare_analyses: true,
+            compare_incomplete_rows: true,
+            expressions: false,
+            site_variable: false,
+            counts: CountScope::Site,
+            rows_per_parameter: ROWS_PER_PARAMETER,
+            score_histograms: ScorePolicy::Histograms,
+            checks: AllowedChecks::default(),
+            send_profiles: false,
+            code: None,
+            signature_terms: Vec::new(),
+            projects: None,
         }
     }
 }
@@ -101,20 +160,43 @@ impl SitePolicy {
         }
     }
 
+    /// Returns all limits on the answers of an analysis, and on the rows that a run's expressions select.
+    pub fn limits(&self, spec: &RunSpec) -> SiteLimits {
+        let mut limits = SiteLimits::new(self.analysis_rules(spec));
+        limits.rows_per_parameter = self.rows_per_parameter;
+        limits.reveals_site = spec::analyses_site(spec);
+        limits.checks_expressions = true;
+        limits.scores = self.score_histograms;
+        limits.sends_profiles = self.send_profiles;
+        if spec.pipeline().is_masked() && spec.pipeline().is_analysis() {
+            limits.counts = self.counts;
+        }
+        limits.comparison = match (self.compare_analyses, self.compare_incomplete_rows) {
+            (false, _) => Comparison::Off,
+            (true, false) => Comparison::CompleteRows,
+            (true, true) => Comparison::AllRows,
+        };
+        limits
+    }
+
+    /// Returns the policy of a site whose owner has set no protection at all.
+    pub(crate) fn unrestricted() -> Self {
+        Self { min_records: 1, expressions: true, site_variable: true, ..Self::default() }
+    }
+
     /// Validates the constraints that the types do not enforce.
     pub fn check(&self) -> Result<(), ConfigError> {
         let wrong =
             |key, value, expected: &str| Err(ConfigError { key, value, expected: expected.to_owned() });
-        let resolved = ResolvedPolicy::new(self.clone())?;
         if self.min_records == 0 {
             return wrong("policy.min_records", "0".to_owned(), "at least 1, which means no minimum");
         }
-        let ratio = resolved.added.rows_per_parameter;
-        if ratio < 1.0 {
+        let ratio = self.rows_per_parameter;
+        if !(1.0..f64::INFINITY).contains(&ratio) {
             return wrong("policy.rows_per_parameter", ratio.to_string(), "at least 1");
         }
-        let epsilon = resolved.added.max_exempt_epsilon;
-        if epsilon <= 0.0 {
+        let epsilon = self.max_exempt_epsilon;
+        if epsilon <= 0.0 || !epsilon.is_finite() {
             return wrong("policy.max_exempt_epsilon", epsilon.to_string(), "a number above 0");
         }
         if super::memory::limit_bytes(&self.memory).is_err() {
@@ -129,18 +211,18 @@ impl SitePolicy {
                 "`ed25519:` and 64 hexadecimal digits, as `starling run key show` prints them",
             );
         }
-        if self.submitters.is_empty() && !resolved.added.signature_terms.is_empty() {
+        if self.submitters.is_empty() && !self.signature_terms.is_empty() {
             return wrong(
                 "policy.submitters",
                 "empty".to_owned(),
                 "at least one key, because `signature_terms` is set",
             );
         }
-        projects::check_settings(&resolved)?;
-        resolved.added.code.as_ref().map_or(Ok(()), |code| code.check(&self.submitters))?;
+        projects::check_settings(self)?;
+        self.code.as_ref().map_or(Ok(()), |code| code.check(&self.submitters))?;
         // The name of a ledger is a file name.
-        let ledgers = self.model_names().filter_map(|name| self.models[name].data.as_ref());
-        let mut names = self.model_names().filter(|name| *name != ANY_MODEL).chain(ledgers);
+        let ledgers = self.models.keys().filter_map(|name| self.models[name].data.as_ref());
+        let mut names = self.models.keys().filter(|name| *name != ANY_MODEL).chain(ledgers);
         match names.find(|name| name.parse::<RunId>().is_err()) {
             Some(name) => {
                 wrong("policy.model", format!("`{name}`"), "letters, digits, `-`, `_` and `.`, at most 64")
@@ -192,11 +274,32 @@ pub enum AllowedChecks {
 /// A term that the site's owner requires of each signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum RequiredTerm {
+pub enum RequiredTerm {
     /// The signature expires.
     Expiry,
     /// The signature is valid for one run.
     SingleUse,
     /// The signature names the initial weights. An analysis has none.
     Weights,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_policy_survives_serialisation_and_refuses_unknown_keys_and_infinite_numbers() {
+        let parse = toml::from_str::<SitePolicy>;
+        let policy = parse("compare_analyses = false").unwrap();
+        assert_eq!(toml::from_str::<SitePolicy>(&toml::to_string(&policy).unwrap()).unwrap(), policy);
+        assert!(parse("expression = true").unwrap_err().to_string().contains("`expressions`"));
+        for text in [
+            "rows_per_parameter = inf",
+            "rows_per_parameter = nan",
+            "max_exempt_epsilon = inf",
+            "max_exempt_epsilon = nan",
+        ] {
+            assert!(parse(text).unwrap().check().is_err(), "{text}");
+        }
+    }
 }

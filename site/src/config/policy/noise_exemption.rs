@@ -1,6 +1,6 @@
 //! Decides whether a run's noise is strong enough to replace the minimum number of records.
 
-use super::ResolvedPolicy;
+use super::SitePolicy;
 use privacy::{
     Mechanism, NoiseMultiplier, PrivacyBudget, PrivacyEvent, PrivacyLedger, PrivacySpec, Sampling,
     accountants::{gaussian, rdp},
@@ -11,7 +11,7 @@ use spec::RunSpec;
 /// The δ at which `policy.max_exempt_epsilon` is meant. The run's own δ would let its submitter weaken the limit.
 const DELTA: f64 = 1e-5;
 
-impl ResolvedPolicy {
+impl SitePolicy {
     /// Returns whether the noise of a run's evaluations replaces `min_records` for their classes and groups.
     pub(crate) fn is_evaluation_exempt(&self, evaluations: &PrivacyEvent) -> bool {
         matches!(evaluations.mechanism, Mechanism::Gaussian { .. }) && self.min_records <= 1
@@ -22,13 +22,13 @@ impl ResolvedPolicy {
     pub(crate) fn hides_counts(&self, releases: &PrivacyEvent) -> bool {
         let Mechanism::Gaussian { noise_multiplier } = releases.mechanism else { return false };
         let mu = gaussian::Mu::new((releases.count.get() as f64).sqrt() / noise_multiplier.get());
-        mu.is_ok_and(|mu| mu.delta(self.added.max_exempt_epsilon) <= DELTA)
+        mu.is_ok_and(|mu| mu.delta(self.max_exempt_epsilon) <= DELTA)
     }
 
     /// Returns whether the run file itself states a guarantee within `max_exempt_epsilon`.
     pub(crate) fn allows_stated_epsilon(&self, spec: &RunSpec) -> bool {
         spec.privacy.as_ref().is_some_and(|privacy| {
-            let is_low = |epsilon| epsilon <= self.added.max_exempt_epsilon && privacy.delta() <= DELTA;
+            let is_low = |epsilon| epsilon <= self.max_exempt_epsilon && privacy.delta() <= DELTA;
             matches!(privacy.noise(), NoiseLevel::Epsilon(epsilon) if is_low(epsilon))
         })
     }
@@ -38,7 +38,7 @@ impl ResolvedPolicy {
     /// The limit concerns the whole run. An ε at another δ is converted as that of one Gaussian release.
     pub(crate) fn is_exempt_by_noise(&self, spec: &RunSpec) -> bool {
         let Some(privacy) = spec.privacy.as_ref().filter(|_| spec.charges_workers()) else { return false };
-        let limit = self.added.max_exempt_epsilon;
+        let limit = self.max_exempt_epsilon;
         let multiplier = match privacy.noise() {
             _ if self.min_records <= 1 || self.allows_stated_epsilon(spec) => return true,
             NoiseLevel::Epsilon(epsilon) => gaussian_multiplier(epsilon, privacy.delta()),

@@ -3,7 +3,7 @@
 //! The project is a key of the run file. With `submitters`, it is therefore proved by a signature. Without them, the site
 //! trusts the coordinator's label.
 
-use super::ResolvedPolicy;
+use super::SitePolicy;
 use crate::ConfigError;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use spec::{
 /// What one project may do at this site.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct ProjectPolicy {
+pub struct ProjectPolicy {
     /// The data sets and custom models that the project may use. `*` matches any number of characters. Defaults to all.
     #[serde(skip_serializing_if = "Option::is_none")]
     datasets: Option<Vec<String>>,
@@ -30,8 +30,8 @@ impl ProjectPolicy {
     }
 }
 
-pub(super) fn check_settings(policy: &ResolvedPolicy) -> Result<(), ConfigError> {
-    for (name, limits) in policy.added.projects.iter().flatten() {
+pub(super) fn check_settings(policy: &SitePolicy) -> Result<(), ConfigError> {
+    for (name, limits) in policy.projects.iter().flatten() {
         let wrong = |value, expected: &str| {
             Err(ConfigError { key: "policy.projects", value, expected: expected.to_owned() })
         };
@@ -49,13 +49,13 @@ pub(super) fn check_settings(policy: &ResolvedPolicy) -> Result<(), ConfigError>
 }
 
 /// Returns the projects that may use a data set, or `None` if all may.
-pub(crate) fn serving(policy: &ResolvedPolicy, dataset: &str) -> Option<Vec<String>> {
-    let projects = policy.added.projects.as_ref()?.iter();
+pub(crate) fn serving(policy: &SitePolicy, dataset: &str) -> Option<Vec<String>> {
+    let projects = policy.projects.as_ref()?.iter();
     Some(projects.filter(|(_, limits)| limits.allows(dataset)).map(|(name, _)| name.clone()).collect())
 }
 
 /// Checks that the site serves a run's project with the run's data. The message names no other project.
-pub(crate) fn check_run(policy: &ResolvedPolicy, spec: &RunSpec) -> Result<(), String> {
+pub(crate) fn check_run(policy: &SitePolicy, spec: &RunSpec) -> Result<(), String> {
     let name = project(spec);
     let is_served = |data: &&str| {
         serving(policy, data).is_none_or(|projects| projects.iter().any(|served| served == name))
@@ -69,9 +69,9 @@ pub(crate) fn check_run(policy: &ResolvedPolicy, spec: &RunSpec) -> Result<(), S
 }
 
 /// Checks that a key from `policy.submitters` may sign for a run's project.
-pub(crate) fn check_submitter(policy: &ResolvedPolicy, spec: &RunSpec, key: &str) -> Result<(), String> {
+pub(crate) fn check_submitter(policy: &SitePolicy, spec: &RunSpec, key: &str) -> Result<(), String> {
     let name = project(spec);
-    let listed = policy.added.projects.as_ref().and_then(|projects| projects.get(name)?.submitters.as_ref());
+    let listed = policy.projects.as_ref().and_then(|projects| projects.get(name)?.submitters.as_ref());
     if listed.is_none_or(|keys| keys.iter().any(|listed| listed.eq_ignore_ascii_case(key))) {
         return Ok(());
     }
@@ -85,8 +85,8 @@ pub(crate) fn check_submitter(policy: &ResolvedPolicy, spec: &RunSpec, key: &str
 mod tests {
     use super::*;
 
-    fn policy(json: serde_json::Value) -> ResolvedPolicy {
-        ResolvedPolicy::new(serde_json::from_value(json).unwrap()).unwrap()
+    fn policy(json: serde_json::Value) -> SitePolicy {
+        serde_json::from_value(json).unwrap()
     }
 
     fn run(project: &str, data: &str) -> RunSpec {
@@ -100,9 +100,8 @@ mod tests {
         let listed =
             policy(serde_json::json!({ "projects": { "cardio": { "datasets": ["heart*"] }, "audit": {} } }));
         let runs = [("cardio", "heart2"), ("audit", "lung"), ("cardio", "lung"), ("default", "heart")];
-        let served = |policy: &ResolvedPolicy| {
-            runs.map(|(project, data)| check_run(policy, &run(project, data)).is_ok())
-        };
+        let served =
+            |policy: &SitePolicy| runs.map(|(project, data)| check_run(policy, &run(project, data)).is_ok());
         assert_eq!(served(&listed), [true, true, false, false]);
         assert_eq!(served(&policy(serde_json::json!({}))), [true; 4]);
         assert_eq!(served(&policy(serde_json::json!({ "projects": {} }))), [false; 4]);

@@ -18,8 +18,7 @@ use analyses::{
 use causes::Note;
 use data::{DataSource, FileInventory, MemoryFootprint, RowFingerprint, SelectedData};
 use proto::{
-    DIFFERENCE_REQUEST,
-    analysis::{ANSWER, COUNTS_PEOPLE, POOLED_COUNTS, SIZE_REQUEST},
+    analysis::{ANSWER, DIFFERENCE_REQUEST, POOLED_COUNTS, SIZE_REQUEST},
     digest::Digest,
     v1::DeclineReason,
 };
@@ -27,10 +26,7 @@ use site::{
     Config,
     analysed_rows::compare_with_earlier,
     client_state::{PendingUpload, UpdateMetadata},
-    config::{
-        memory::limit_bytes,
-        policy::{DamagedPolicy, ResolvedPolicy},
-    },
+    config::{memory::limit_bytes, policy::SitePolicy},
     expressions::{check_site_variable, compare_cohorts},
     message::Assignment,
     one_stage_fits,
@@ -54,7 +50,7 @@ type FittedModels = (Vec<u64>, Vec<String>);
 /// The rows of the active analyses.
 pub(in crate::driver) struct AnalysedTables {
     config: Config,
-    policy: Result<ResolvedPolicy, DamagedPolicy>,
+    policy: SitePolicy,
     file: PathBuf,
     /// Returns the history id of the current coordinator.
     history: Box<dyn Fn() -> u64 + Send>,
@@ -94,7 +90,7 @@ impl AnalysedTables {
         let file = config.state_dir.join(FILE);
         Self {
             config: config.clone(),
-            policy: config.resolved_policy(),
+            policy: config.effective_policy(),
             file,
             history: Box::new(history),
             loaded: BTreeMap::new(),
@@ -102,19 +98,8 @@ impl AnalysedTables {
         }
     }
 
-    fn policy(&self) -> Result<&ResolvedPolicy, DamagedPolicy> {
-        self.policy.as_ref().map_err(|error| *error)
-    }
-
     /// Reads and checks the rows of an assignment's analysis, unless they are in memory. Returns its limits.
     pub(super) fn load(&mut self, order: &Assignment) -> Result<Limits, JobError> {
-        let counts_people =
-            !order.spec.pipeline().is_private() && self.source(&order.spec)?.person_column().is_some();
-        if counts_people && !has_vector(order, COUNTS_PEOPLE) {
-            let detail =
-                "this site counts people rather than rows, which the coordinator cannot do: upgrade it";
-            return Err(JobError::declined(DeclineReason::Privacy, detail.to_owned()));
-        }
         let identity = Digest::hash(format!("{}\n{}", (self.history)(), order.spec.to_json()).as_bytes());
         if self.loaded.get(&order.run).is_none_or(|loaded| loaded.identity != identity) {
             self.loaded.remove(&order.run);
@@ -168,10 +153,7 @@ impl AnalysedTables {
         spec: &RunSpec,
         report: &analyses::Report,
     ) -> Option<algorithms::evaluation::EvaluationSummary> {
-        report
-            .model
-            .as_ref()
-            .filter(|_| spec::held_out::has_held_out_key(spec) && !spec.pipeline().is_private())?;
+        report.model.as_ref().filter(|_| spec.data.held_out.is_some() && !spec.pipeline().is_private())?;
         let OpenRows { site, .. } = (self.read_rows(run, spec))
             .inspect_err(
                 |error| tracing::warn!(%run, %error, "the model cannot be evaluated on this site's rows"),
@@ -182,8 +164,8 @@ impl AnalysedTables {
 
     /// Checks that an analysis fits in `policy.memory`, and unloads others to make room. Returns its estimate.
     pub(super) fn reserve_memory(&mut self, spec: &RunSpec) -> Result<u64, JobError> {
-        let limit = limit_bytes(&self.policy()?.memory)
-            .map_err(|why| JobError::declined(DeclineReason::Model, why))?;
+        let limit =
+            limit_bytes(&self.policy.memory).map_err(|why| JobError::declined(DeclineReason::Model, why))?;
         let source = self.source(spec)?;
         let data = MemoryFootprint::new(source, &FileInventory::new(source), spec);
         let bytes = check_workload(spec, &Workload { data, ..Workload::smallest(spec) }, limit)?;
@@ -203,7 +185,7 @@ impl AnalysedTables {
 
     fn read_rows(&self, run: &RunId, spec: &RunSpec) -> Result<OpenRows, JobError> {
         let plan = PlannedAnalysis::new(spec).map_err(spec_error)?;
-        check_site_variable(&self.config, self.policy()?, spec)?;
+        check_site_variable(&self.config, &self.policy, spec)?;
         let selection = if spec.pipeline().is_private() {
             RowSelection::default()
         } else {
@@ -227,7 +209,7 @@ impl AnalysedTables {
         }
         let rows =
             SiteAnalysis::columns(&plan, columns.values, people, identifiers)?.with_exclusions(exclusions);
-        let mut limits = self.policy()?.limits(spec);
+        let mut limits = self.policy.limits(spec);
         // A column of the table, such as the site of a tumour, separates no more than any other.
         limits.reveals_site = limits.reveals_site
             && data::uses_built_in_site(self.source(spec)?, spec).map_err(TrainError::from)?;
@@ -267,7 +249,7 @@ impl AnalysedTables {
         if let Err(error) = rows.site.check(pooled) {
             // The coordinator has the totals, so a cause that follows from them alone is not hidden.
             if let (Some(layout), Some(totals)) = (&layout, totals)
-                && let Err(cause) = layout.check_totals(totals, &self.policy()?.limits(spec))
+                && let Err(cause) = layout.check_totals(totals, &self.policy.limits(spec))
             {
                 return Err(JobError::declined(DeclineReason::Data, cause.to_string()));
             }
@@ -283,7 +265,7 @@ impl AnalysedTables {
             let blinding = Blinding::new(&self.config, run, spec);
             let totals = differences.zip(members).zip(blinding.as_ref());
             let totals = totals.map(|((sum, members), blinding)| blinding.remove(sum, members));
-            let audience = if self.pools_differences(spec)? && (is_asked || totals.is_some()) {
+            let audience = if self.pools_differences(spec) && (is_asked || totals.is_some()) {
                 Audience::masked(members, exposes_site(spec, &rows.site))
             } else {
                 Audience::Local
@@ -308,12 +290,12 @@ impl AnalysedTables {
             can_pool(spec).then(|| rows.site.plan().size_layout(spec)).transpose().map_err(spec_error)?;
         rows.site.check(layout.as_ref().map_or(PooledCounts::Unavailable, PooledCounts::Pending))?;
         let is_accepted = rows.site.check(PooledCounts::Unavailable).is_ok();
-        let audience = if self.pools_differences(spec)? { Audience::Check } else { Audience::Local };
+        let audience = if self.pools_differences(spec) { Audience::Check } else { Audience::Local };
         self.compare(run, spec, &rows, &mut comparison(run, spec, audience, None), remember && is_accepted)
     }
 
-    fn pools_differences(&self, spec: &RunSpec) -> Result<bool, DamagedPolicy> {
-        Ok(can_pool(spec) && self.policy()?.limits(spec).counts == CountScope::PooledAcrossRuns)
+    fn pools_differences(&self, spec: &RunSpec) -> bool {
+        can_pool(spec) && self.policy.limits(spec).counts == CountScope::PooledAcrossRuns
     }
 
     /// Compares the rows of an exact analysis with those of earlier runs.
@@ -326,8 +308,8 @@ impl AnalysedTables {
         remember: bool,
     ) -> Result<(), JobError> {
         let Some(fingerprint) = &rows.fingerprint else { return Ok(()) };
-        let policy = self.policy()?;
-        if policy.added.compare_analyses {
+        let policy = &self.policy;
+        if policy.compare_analyses {
             read::<AnalysisRecord>(&self.file)?.check_versions(
                 &spec.data.name,
                 fingerprint,
@@ -366,9 +348,9 @@ impl AnalysedTables {
         if spec.pipeline().is_private() {
             return Ok(Vec::new());
         }
-        let (config, policy) = (&self.config, self.policy()?);
+        let (config, policy) = (&self.config, &self.policy);
         let mut warnings = compare_levels(config, policy, run, spec, site, remember)?;
-        if policy.min_records > 1 && policy.added.compare_analyses {
+        if policy.min_records > 1 && policy.compare_analyses {
             let has_versions = read::<AnalysisRecord>(&self.file)?.versions.contains_key(&spec.data.name);
             warnings.extend(uncompared_analyses(config, spec, site, has_versions)?);
             if remember
@@ -418,7 +400,7 @@ impl AnalysedTables {
         let (words, warning) = if let Stage::Sizes(counts) = stage {
             (counts.clone(), None)
         } else {
-            let policy = self.policy.as_ref().map_err(|error| *error)?;
+            let policy = &self.policy;
             let (question, warning) = one_stage_fits::admit(
                 &self.config,
                 policy,
@@ -430,7 +412,7 @@ impl AnalysedTables {
             (rows.site.answer(&question, noise)?, warning)
         };
         if rows.site.has_asked_sets() {
-            let policy = self.policy.as_ref().map_err(|error| *error)?;
+            let policy = &self.policy;
             // The round of counts came before these sets were known, so the local rule applies.
             let (run, spec) = (&order.run, &*order.spec);
             let mut local = comparison(run, spec, Audience::Local, None);
@@ -485,7 +467,7 @@ impl AnalysedTables {
     pub(super) fn check_header(&mut self, spec: &RunSpec) -> Result<(), JobError> {
         self.reserve_memory(spec)?;
         let plan = PlannedAnalysis::new(spec).map_err(spec_error)?;
-        check_site_variable(&self.config, self.policy()?, spec)?;
+        check_site_variable(&self.config, &self.policy, spec)?;
         self.read_table(spec, &plan)?;
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Ends a job that only confirms a run, as described in [`proto::confirmation`].
+//! Ends a job that only confirms a run.
 //!
 //! Such a job runs the same checks as a real one, so the two cannot disagree. It computes and charges nothing. A private
 //! run reads its data in a way that no single row can make fail, so the reply does not depend on one.
@@ -6,11 +6,7 @@
 use super::{BlockingTrainer, Contents, JobError, JobPermit, PendingDisclosure, find_vector};
 use algorithms::MODEL;
 use data::Split;
-use proto::{
-    cause::{confirmation_message, limited_confirmation_message},
-    confirmation,
-    v1::DeclineReason,
-};
+use proto::v1::QueryLimit;
 use site::{
     disclosures::DisclosureKind,
     message::{Assignment, RemoteVector},
@@ -19,10 +15,10 @@ use std::ops::RangeInclusive;
 
 /// Ends the job with its confirmation if the coordinator withholds this vector. Call after all checks.
 pub(super) fn stop_if_withheld(vector: &RemoteVector) -> Result<(), JobError> {
-    if vector.digest != confirmation::WITHHELD {
+    if vector.digest.0 != [0; 32] {
         return Ok(());
     }
-    Err(JobError::Declined(DeclineReason::Transfer, confirmation_message()))
+    Err(JobError::Confirmed(None))
 }
 
 /// Ends the job with the number of updates that the query budget covers, if the coordinator asks for it. Call before the
@@ -32,7 +28,7 @@ pub(super) async fn stop_if_asked_for_queries(
     order: &Assignment,
     permit: &JobPermit,
 ) -> Result<(), JobError> {
-    let Ok(question) = find_vector(order, confirmation::QUERY_SHARE) else { return Ok(()) };
+    let Some(share) = order.confirm.and_then(|request| request.query_share) else { return Ok(()) };
     let Assignment { run, round, spec, .. } = order;
     if *round == 0 && spec.charges_workers() {
         trainer.admit(order, permit.plan.clone(), find_vector(order, MODEL)?.length as usize).await?;
@@ -43,22 +39,22 @@ pub(super) async fn stop_if_asked_for_queries(
         && trainer.check_data(permit, Split::Test).await.is_ok();
     let rounds = spec.rounds.saturating_sub(*round);
     let capacity = trainer.query_capacity(order, evaluates).await?;
-    let reply = match capacity.filter(|capacity| *capacity.updates.start() < rounds) {
-        None => confirmation_message(),
+    let limit = match capacity.filter(|capacity| *capacity.updates.start() < rounds) {
+        None => None,
         Some(training::QueryCapacity { updates, cause, .. }) => {
             let covered = updates.start();
             tracing::warn!(%run, covered, rounds, cause, "the query budget does not cover every round");
-            let reply = if permit.hides_failures() || spec.pipeline().hides_site_metrics() {
-                limited_confirmation_message(&coarsen(&updates, question.length, rounds), "")
-            } else {
-                limited_confirmation_message(&updates, &cause)
-            };
-            let disclosure = PendingDisclosure::text(DisclosureKind::Failure, &reply.text);
+            let is_hidden = permit.hides_failures() || spec.pipeline().hides_site_metrics();
+            let (updates, explanation) =
+                if is_hidden { (coarsen(&updates, share, rounds), String::new()) } else { (updates, cause) };
+            let (least, most) = updates.into_inner();
+            let text = format!("affordable updates: {least} to {most}; {explanation}");
+            let disclosure = PendingDisclosure::text(DisclosureKind::Failure, &text);
             permit.release((), disclosure, Contents::without_figures("only this message was sent")).await?;
-            reply
+            Some(QueryLimit { least, most, explanation })
         }
     };
-    Err(JobError::Declined(DeclineReason::Transfer, reply))
+    Err(JobError::Confirmed(limit))
 }
 
 /// Widens a number of updates, so that it only shows whether the budget covers none, `share`, or all `rounds`.

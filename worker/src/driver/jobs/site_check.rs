@@ -131,7 +131,7 @@ async fn answer(
         runner.trainer.release(permit.run.clone()).await;
         let topic = if depth == CheckDepth::Rows { "rows" } else { "header" };
         match examined {
-            Ok(()) => {}
+            Ok(()) | Err(JobError::Confirmed(_)) => {}
             Err(JobError::Cancelled) => return Err(JobError::Cancelled),
             Err(JobError::Declined(_, why)) => reply.findings.push(CheckFinding::failure(topic, &why)),
             Err(JobError::Failed(reason, why)) => {
@@ -175,7 +175,7 @@ async fn examine(
         reply.findings.extend(check::unchecked_declarations(&permit.plan));
     }
     reply.findings.extend(permit.inspect(check::unchecked_pooled_limits).await?);
-    let has_cohort = !permit.plan.selection().is_empty() || spec::names_site(&spec);
+    let has_cohort = !spec::Cohort::for_run(&spec).is_empty() || spec::names_site(&spec);
     let is_unusable = has_cohort && reply.findings.iter().any(CheckFinding::is_problem);
     if !permit.hides_failures() && !is_unusable {
         // A flag about a cohort of one person would describe that person.

@@ -91,12 +91,7 @@ async fn session(
     on_welcome: &mut (dyn FnMut() + Send),
 ) -> Result<(), Status> {
     let hello = Hello {
-        protocol_version: proto::PROTOCOL_VERSION,
-        capabilities: proto::CAPABILITIES
-            .iter()
-            .chain(proto::ADDED_CAPABILITIES)
-            .map(ToString::to_string)
-            .collect(),
+        protocol: proto::version::PROTOCOL_VERSION,
         worker: name.to_owned(),
         program: "starling bench".to_owned(),
         datasets: vec!["bench".to_owned()],

@@ -90,7 +90,7 @@ fn worker() {
         |_, _| {},
         "`",
         |file| {
-            let settings: Result<::site::Settings, _> = ConfigLayers::read(file).unwrap().extract();
+            let settings: Result<::site::Config, _> = ConfigLayers::read(file).unwrap().extract();
             settings.err().map(|error| error.message)
         },
     );
@@ -103,7 +103,7 @@ fn peer() {
         |_, _| {},
         "`",
         |file| {
-            let settings: Result<::peer::Settings, _> = ConfigLayers::read(file).unwrap().extract();
+            let settings: Result<::peer::Config, _> = ConfigLayers::read(file).unwrap().extract();
             settings.err().map(|error| error.message)
         },
     );
