@@ -126,7 +126,7 @@ fn run_command_line() -> ExitCode {
             return code;
         }
     };
-    dispatch(cli.command).map_or_else(|error| terminal::exit::report(error, json), |()| ExitCode::SUCCESS)
+    dispatch(cli.command).map_or_else(|error| terminal::exit::report(&error, json), |()| ExitCode::SUCCESS)
 }
 
 /// Returns whether a command or one of its subcommands was given `--json`.

@@ -28,7 +28,7 @@ pub(crate) fn main(args: ServiceArgs) -> Result<(), CommandError> {
     let run = move || {
         let Err(error) = parse(daemon).and_then(crate::dispatch) else { return 0 };
         let code = error.code as u8;
-        let _ = crate::terminal::exit::report(error, false);
+        let _ = crate::terminal::exit::report(&error, false);
         code
     };
     match platform::service::run_as_windows_service(&dir, &log, Box::new(run)).map_err(CommandError::usage)? {

@@ -39,13 +39,13 @@ pub use aggregation::{
     numerics::{accumulate, accumulate_vector},
     spool::{SpoolError, UpdateSpool},
     traffic,
-    validation::{validate_local_upload, validate_upload},
+    validation::validate_upload,
 };
 pub use config::check_provider;
 pub use config::{Config, DashboardConfig, DashboardConfigError, TlsConfig, store::StoreSettings};
 pub use identity::Listen;
 pub use relay::Upstream;
-pub use run::joining::schema_negotiation::{adopt_schema, merge_descriptions};
+pub use run::joining::schema_negotiation::adopt_schema;
 pub use serve::invitations::create_tokens_offline;
 pub use serve::{ServeError, bind_page, run_coordinator, run_relay};
 pub use store::StoreError;

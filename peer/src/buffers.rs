@@ -127,11 +127,22 @@ impl Train for BufferedTrainer {
     fn reuse(&mut self, _vector: Vec<f32>) {}
 }
 
+/// A model has running statistics that the run cannot exchange.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("the model has statistics such as `{name}`, which {reason}; use GroupNorm or LayerNorm")]
+pub struct UnsupportedBuffer {
+    name: String,
+    reason: &'static str,
+}
+
 /// Rejects a run that would leak or corrupt the model's buffers.
 ///
 /// # Errors
 /// Names the conflicting setting and the alternatives.
-pub fn check_buffer_names<Shape>(spec: &RunSpec, buffers: &[(String, Shape)]) -> Result<(), String> {
+pub fn check_buffer_names<Shape>(
+    spec: &RunSpec,
+    buffers: &[(String, Shape)],
+) -> Result<(), UnsupportedBuffer> {
     let Some((name, _)) = buffers.first() else { return Ok(()) };
     let reason = match &spec.privacy {
         Some(_) => "`[privacy]` neither clips nor noises",
@@ -140,5 +151,5 @@ pub fn check_buffer_names<Shape>(spec: &RunSpec, buffers: &[(String, Shape)]) ->
         }
         None => return Ok(()),
     };
-    Err(format!("the model has statistics such as `{name}`, which {reason}; use GroupNorm or LayerNorm"))
+    Err(UnsupportedBuffer { name: name.clone(), reason })
 }

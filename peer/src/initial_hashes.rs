@@ -90,7 +90,7 @@ mod tests {
         let ours = marks(&[tensor("a", 2), tensor("b", 1)], &[1.0, 2.0, 3.0]);
         let differs = |other: InitialTensorHashes| ours.difference(&other.hashes());
         assert_eq!(differs(ours.clone()), None);
-        assert_eq!(ours.difference(&[]), None, "an older peer tells none");
+        assert_eq!(ours.difference(&[]), None, "a model may have none");
         for (other, want) in [
             (marks(&[tensor("a", 2), tensor("b", 1)], &[1.0, 2.0, 4.0]), "tensor `b`"),
             (marks(&[tensor("a", 2), tensor("c", 1)], &[1.0, 2.0, 3.0]), "tensor `b`"),

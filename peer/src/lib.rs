@@ -108,10 +108,10 @@ pub async fn run_with_engine(
     listener: TcpListener,
     stop: CancellationToken,
 ) -> Result<PeerExit, WorkerError> {
-    let site = site_config(&config.clone().into());
+    let site = site_config(&config);
     let trainers = tokio::task::spawn_blocking(move || Trainers::start(&site, None)).await;
     let trainers = trainers.map_err(|error| WorkerError::Internal(error.to_string()))??;
-    run_peer(config.into(), spec, listener, Box::new(trainers), stop).await
+    run_peer(config, spec, listener, Box::new(trainers), stop).await
 }
 
 /// A peer's network and clock, which simulations can replace.

@@ -19,7 +19,7 @@ use spec::{
     RunSpec, escape_control_characters,
     schema::{
         Schema,
-        merge::{negotiate_with_notes, unused_key_notes},
+        merge::{negotiate_for_run, unused_key_notes},
         negotiation::Negotiation,
     },
     survey,
@@ -278,7 +278,7 @@ async fn merge(
     }
     let spec = Arc::clone(&run.spec);
     let merged =
-        spawn_blocking(move || negotiate_with_notes(&spec, descriptions).map_err(|all| all.join("; "))).await;
+        spawn_blocking(move || negotiate_for_run(&spec, descriptions).map_err(|all| all.join("; "))).await;
     let agreed = merged
         .map_err(|error| WorkerError::Internal(error.to_string()))?
         .map_err(|why| {

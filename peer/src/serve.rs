@@ -182,7 +182,7 @@ async fn status(host: &PeerHost, is_owner: bool) -> Result<v1::PeerStatusReply, 
     let result = run.read::<RunResult>(RunResult::FILE).ok().flatten();
     let result = result.map(|result| result.for_status(is_owner));
     let result = result.and_then(|result| serde_json::to_string(&result).ok()).unwrap_or_default();
-    Ok(v1::PeerStatusReply { run_id: run.id.to_string(), blockers, warnings, result, ..reply.into() })
+    Ok(v1::PeerStatusReply { run_id: run.id.to_string(), blockers, warnings, result, ..reply })
 }
 
 impl ActiveRun {

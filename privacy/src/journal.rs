@@ -96,6 +96,11 @@ impl JournalEntry {
     }
 }
 
+/// A ledger already has releases under another unit or adjacency.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct GuaranteeMismatch(String);
+
 impl PrivacyJournal {
     /// Creates a journal that contains only its header.
     pub fn open(dataset: &str, unit: PrivacyUnit, adjacency: Adjacency) -> Self {
@@ -193,12 +198,12 @@ impl PrivacyJournal {
         &mut self,
         unit: PrivacyUnit,
         adjacency: Adjacency,
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<String>, GuaranteeMismatch> {
         if (self.ledger.unit(), self.ledger.adjacency()) == (unit, adjacency) {
             return Ok(None);
         }
         if !self.ledger.events().is_empty() {
-            return Err(self.guarantee_mismatch_message());
+            return Err(GuaranteeMismatch(self.guarantee_mismatch_message()));
         }
         self.reopen(unit, adjacency);
         Ok(Some(self.last_line()))

@@ -7,6 +7,11 @@ use spec::{
     schema::normalise_value,
 };
 
+/// The run-file key whose change makes an adapter unusable.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("`{0}` has changed")]
+pub struct ChangedKey(pub &'static str);
+
 /// Converts an adapter that was trained with the settings `from`, so that it computes the same function with `to`.
 ///
 /// # Errors
@@ -15,7 +20,7 @@ pub fn convert(
     model: &mut InitialModelData,
     from: &FineTunedNetwork,
     to: &FineTunedNetwork,
-) -> Result<(), &'static str> {
+) -> Result<(), ChangedKey> {
     let (old, new) = (&from.pretrained, &to.pretrained);
     let changes = [
         ("model.task", old.task != new.task),
@@ -28,7 +33,7 @@ pub fn convert(
         ("model.chat_template", old.chat_template != new.chat_template),
     ];
     if let Some((key, _)) = changes.into_iter().find(|(_, has_changed)| *has_changed) {
-        return Err(key);
+        return Err(ChangedKey(key));
     }
     let factor = old.lora.alpha / new.lora.alpha;
     let mut values = model.weights.iter_mut();

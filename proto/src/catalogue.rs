@@ -10,17 +10,22 @@ const DESCRIPTION_CHARS: usize = 2_000;
 const COLUMNS_MAX: usize = 5_000;
 const NAME_CHARS: usize = 256;
 
+/// A limit of the catalogue that entries exceed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{count} {what}, but the catalogue takes at most {limit}")]
+pub struct CatalogueLimit {
+    count: usize,
+    limit: usize,
+    what: &'static str,
+}
+
 /// Checks all entries of one site.
 ///
 /// # Errors
 /// Names the first limit that is exceeded.
-pub fn check(entries: &[CatalogueEntry]) -> Result<(), String> {
-    let at_most = |count: usize, limit: usize, what: &str| {
-        if count <= limit {
-            Ok(())
-        } else {
-            Err(format!("{count} {what}, but the catalogue takes at most {limit}"))
-        }
+pub fn check(entries: &[CatalogueEntry]) -> Result<(), CatalogueLimit> {
+    let at_most = |count: usize, limit: usize, what: &'static str| {
+        if count <= limit { Ok(()) } else { Err(CatalogueLimit { count, limit, what }) }
     };
     at_most(entries.len(), ENTRIES_MAX, "entries of one site")?;
     for entry in entries {

@@ -2,7 +2,7 @@
 
 use crate::{
     limits::MESSAGE_BYTES,
-    v1::{EvaluationReport, MetricFunction, NamedMetric},
+    v1::{MetricFunction, NamedMetric},
 };
 use algorithms::evaluation::{ACCURACY, LOSS, Metric, MetricError, MetricTransform, Metrics, Omission};
 
@@ -44,11 +44,6 @@ pub fn read_extras(metrics: &mut Metrics, text: &str) {
     }
 }
 
-/// Encodes an evaluation report as protobuf.
-pub fn encode_report(report: &EvaluationReport) -> Vec<u8> {
-    prost::Message::encode_to_vec(report)
-}
-
 /// Converts metrics to their protobuf form for an evaluation report.
 pub fn write(metrics: &Metrics) -> Vec<NamedMetric> {
     let named = |(name, metric): (&str, &Metric)| NamedMetric {
@@ -62,7 +57,7 @@ pub fn write(metrics: &Metrics) -> Vec<NamedMetric> {
         }
         .into(),
     };
-    // An older coordinator cannot pool scores, so it gets the site's own value. It also reads only 64 metrics.
+    // The site's own value stands in for scores that do not fit into the message.
     let own_values = metrics.scores().filter_map(|(name, counts)| {
         let value = counts.figures(name).into_iter().find(|(figure, _)| figure == name)?.1?;
         Some(named((name, &Metric::new(value * counts.rows(), counts.rows()))))

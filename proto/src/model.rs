@@ -288,7 +288,7 @@ impl From<&ModelParts> for v1::ModelParts {
                 .filter(|entry| is_buffer_hash(entry))
                 .map(Into::into)
                 .collect(),
-            // An older coordinator would make its workers compare an entry of the two lists above.
+            // Workers compare the entries of the two lists above, but must not compare this one.
             tied: parts
                 .file
                 .tied
@@ -349,7 +349,7 @@ mod tests {
     #[test]
     fn a_model_arrives_as_it_was_sent() {
         let (header, vectors) = model().offer();
-        assert_eq!(header.model.as_ref().unwrap().frozen.len(), 1, "older versions see no hash of a buffer");
+        assert_eq!(header.model.as_ref().unwrap().frozen.len(), 1, "hashes of buffers have their own field");
         let (parts, length) = announced_layout(&header).unwrap();
         let payload: Vec<f32> = vectors.values().flat_map(|vector| vector.iter().copied()).collect();
         assert_eq!((payload.len(), Digest::hash_vector(&payload).0.to_vec()), (length, header.digest));

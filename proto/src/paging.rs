@@ -22,6 +22,11 @@ impl AsRef<str> for RunKey {
     }
 }
 
+/// A page of runs starts after a text that is not a run id.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("cannot list the runs after `{0:.80}`; expected a run id such as digits-12")]
+pub struct NotARunId(String);
+
 impl Page {
     /// Returns the entries of this page, and the `after` of the next page or an empty string.
     pub fn select<'a, K, V>(&self, all: &'a BTreeMap<K, V>) -> (Vec<(&'a K, &'a V)>, String)
@@ -65,11 +70,11 @@ impl Page {
     }
 
     /// Checks that `after` is empty or has the form of a run id.
-    pub fn check_run_id(&self) -> Result<(), String> {
+    pub fn check_run_id(&self) -> Result<(), NotARunId> {
         if self.after.is_empty() || RunKey::from(self.after.as_str()).0.is_some() {
             return Ok(());
         }
-        Err(format!("cannot list the runs after `{:.80}`; expected a run id such as digits-12", self.after))
+        Err(NotARunId(self.after.clone()))
     }
 }
 

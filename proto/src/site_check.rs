@@ -6,8 +6,6 @@ pub const DEFAULT_TIMEOUT_S: u32 = 60;
 pub const MAX_TIMEOUT_S: u32 = 3_600;
 /// The most findings that one site reports. A further one counts the rest.
 pub const MAX_FINDINGS: usize = 200;
-/// The only message that a site which hides failures sends about a failure that may depend on its data.
-pub const HIDDEN_FAILURE: &str = "this site cannot do the job; its owner finds the cause in the worker's log";
 
 /// Returns the id under which sites record and approve the check of a run file, which is given as JSON. An approval must
 /// not extend to the same file with a schema that the analyst adds later, so the id depends on the whole file.

@@ -538,7 +538,7 @@ def command_error(code: int, log: str) -> StarlingError:
 
 
 def _reported_cause(log: str) -> Mapping[str, Any] | None:
-    """Returns the cause in the JSON object that a command prints when it fails. Earlier releases print none."""
+    """Returns the cause in the JSON object that a command prints when it fails."""
     for line in reversed(log.splitlines()):
         if line.startswith("{"):
             with suppress(ValueError):

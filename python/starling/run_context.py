@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 
 class RunContext(NamedTuple):
-    """The `context` of a request. The defaults apply with an older binary, which sends none."""
+    """The `context` of a request. The defaults apply until a request has one."""
 
     # Both are `None` in a simulation.
     worker: str | None = None
@@ -17,7 +17,7 @@ class RunContext(NamedTuple):
     # The round whose model a worker evaluates. A simulation evaluates the last round that it trained.
     evaluated_round: int | None = None
     # Why training metrics must stay at the site, or `None` if they may be sent.
-    training_metrics_withheld: str | None = "the `starling` binary is older than the Python package"
+    training_metrics_withheld: str | None = "no run has started"
     # Whether the algorithm only averages the sites' weights.
     only_averages: bool = True
     # The names of the run's buffers, or `None` until a model has fixed the run's tensors.
@@ -38,5 +38,5 @@ class RunContext(NamedTuple):
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> RunContext:
-        """Ignores the fields of a newer binary."""
+        """Ignores unknown fields."""
         return cls(**{name: fields[name] for name in cls._fields if name in fields})

@@ -31,7 +31,7 @@ from starling.metric_encoding import encode_metrics
 from starling.model import Cancelled, Failure, Model, Unsupported
 from starling.run_context import RunContext
 
-PROTOCOL = 1
+PROTOCOL = 2
 # After this many consecutive rounds fail before their first step, the cause is assumed to be the code, not the data.
 FAILURES_MAX = 3
 # Minimum number of seconds between progress reports.
@@ -321,7 +321,10 @@ def _handshake(model: Model, protocols: list[int]) -> Json:
     lowest, highest = protocols
     if lowest <= PROTOCOL <= highest:
         return {"protocol": PROTOCOL, "can": list(model.can), "code": code_digest()}
-    text = f"the package uses protocol {PROTOCOL}, the binary {lowest} to {highest}; install equal versions of both"
+    text = (
+        f"the Python package speaks protocol version {PROTOCOL}, but the `starling` binary speaks version {highest}; "
+        "upgrade the older of the two"
+    )
     return {"error": {"kind": "protocol", "text": text}}
 
 

@@ -244,7 +244,8 @@ pub async fn publish(
     }
     let entry = admit(config, &draft)?;
     let others = entries(config)?.into_iter().flatten().filter(|other| other.dataset != dataset);
-    proto::catalogue::check(&others.chain([entry.clone()]).collect::<Vec<_>>()).map_err(CatalogueError)?;
+    proto::catalogue::check(&others.chain([entry.clone()]).collect::<Vec<_>>())
+        .map_err(|error| CatalogueError(error.to_string()))?;
     let json = serde_json::to_vec(&draft).map_err(CatalogueError::new)?;
     files::replace_file(&file, files::SECRET, |out| out.write_all(&json))
         .map_err(|error| CatalogueError::at(&file, error))?;

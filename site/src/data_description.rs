@@ -112,7 +112,7 @@ impl DataDescriber {
         if let Some(columns) = &ColumnSelection::for_run(spec) {
             let mut description = AnalysisTables::read_and_retain(source, |tables| {
                 let site = self.worker.as_str();
-                history.describe_columns_with_minimum(tables, columns, site, before, self.min_records)
+                history.describe_columns(tables, columns, site, before, self.min_records)
             })??;
             if guesses_header {
                 // A column that the run file names and the table has confirms the header.
@@ -172,7 +172,7 @@ impl DataDescriber {
         let history = histories.entry(spec.data.name.clone()).or_default();
         // Descriptions from before the history was kept count only while it is empty.
         if before.is_empty() || *history != DescriptionHistory::default() {
-            history.describe_columns_with_minimum(&tables, &columns, site, &before, self.min_records)?;
+            history.describe_columns(&tables, &columns, site, &before, self.min_records)?;
             write(&file, &histories)?;
         }
         Ok(())

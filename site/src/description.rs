@@ -116,6 +116,7 @@ impl Description {
     }
 
     /// Adds what a job has computed.
+    #[must_use]
     pub fn with(mut self, contents: Contents) -> Self {
         for figure in contents.figures.iter().chain(&contents.exempt).filter(|figure| figure.people() > 0) {
             let fewest = self.people.entry(figure.label()).or_insert(u64::MAX);

@@ -126,6 +126,7 @@ impl PendingDisclosure {
     }
 
     /// Adds a description of the content for the owner.
+    #[must_use]
     pub fn described(self, text: String) -> Self {
         Self { text: Some(text), ..self }
     }
@@ -150,6 +151,7 @@ impl DisclosureGateway {
     }
 
     /// Returns a gateway that writes to the same record, but admits jobs under another configuration.
+    #[must_use]
     pub fn with_config(&self, config: Arc<Config>) -> Self {
         Self { policy: config.effective_policy().into(), config, ..self.clone() }
     }
@@ -309,6 +311,7 @@ impl JobPermit {
     }
 
     /// Names the one recipient of the job's releases.
+    #[must_use]
     pub fn sending_to(self, recipient: String) -> Self {
         Self { recipient, ..self }
     }

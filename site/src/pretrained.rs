@@ -56,7 +56,8 @@ impl PretrainedSite {
         model: &ExternalModel,
         memory: u64,
     ) -> Result<ModelProcess, TrainError> {
-        let sources = admit(self.config.as_ref(), model).map_err(TrainError::Model)?;
+        let sources =
+            admit(self.config.as_ref(), model).map_err(|error| TrainError::Model(error.to_string()))?;
         let name = &spec.data.name;
         let data = self.datasets.get(name).ok_or_else(|| {
             TrainError::Data(format!(
@@ -76,26 +77,37 @@ impl PretrainedSite {
     }
 }
 
+/// Why a site cannot fine-tune a run's base model.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct FineTuningRefusal(String);
+
 /// Decides whether a site fine-tunes a model, without reading any data. Returns where the base may come from.
 ///
 /// # Errors
 /// States what the site owner or the submitter must change.
-pub fn admit(config: Option<&PretrainedConfig>, model: &ExternalModel) -> Result<BaseModelSources, String> {
+pub fn admit(
+    config: Option<&PretrainedConfig>,
+    model: &ExternalModel,
+) -> Result<BaseModelSources, FineTuningRefusal> {
     let Some(sources) = config.map(PretrainedConfig::sources) else {
-        return Err("this site does not fine-tune pretrained models; its owner can allow that by adding a \
+        return Err(FineTuningRefusal(
+            "this site does not fine-tune pretrained models; its owner can allow that by adding a \
                     `[pretrained]` section to its configuration"
-            .to_owned());
+                .to_owned(),
+        ));
     };
-    let model =
-        model.fine_tuning().ok_or("the run's `[model]` has settings that this version does not know")?;
+    let model = model.fine_tuning().ok_or_else(|| {
+        FineTuningRefusal("the run's `[model]` has settings that this version does not know".to_owned())
+    })?;
     if !model.has_hub_name() && sources.folder(&model.base).is_none() {
-        return Err(format!(
+        return Err(FineTuningRefusal(format!(
             "`model.base` is {:?}, but a run cannot choose a folder at a site; give a name such as \"owner/model\", \
              which the site owner can map to a folder in `pretrained.folders`",
             model.base
-        ));
+        )));
     }
-    find_pretrained_binary().map_err(|error| error.to_string())?;
+    find_pretrained_binary().map_err(|error| FineTuningRefusal(error.to_string()))?;
     Ok(sources)
 }
 
@@ -111,10 +123,10 @@ mod tests {
     #[test]
     fn a_site_must_opt_in_and_a_run_cannot_name_a_folder() {
         let error = admit(None, run("org/model").external().unwrap()).unwrap_err();
-        assert!(error.contains("`[pretrained]`"), "{error}");
+        assert!(error.to_string().contains("`[pretrained]`"), "{error}");
         for base in ["/srv/models", "../model", "./model"] {
             let error = admit(Some(&PretrainedConfig::default()), run(base).external().unwrap()).unwrap_err();
-            assert!(error.contains("cannot choose a folder"), "{error}");
+            assert!(error.to_string().contains("cannot choose a folder"), "{error}");
         }
     }
 

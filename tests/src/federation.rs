@@ -63,7 +63,7 @@ impl TestCoordinator {
             let at = page.local_addr().expect("a bound socket has an address");
             let stop = CancellationToken::new();
             let serving = coordinator::run_coordinator(
-                config.into(),
+                config,
                 Arc::new(TestModelHost),
                 listener,
                 Some(page),
@@ -168,7 +168,7 @@ impl TestWorker {
                     }
                     TrainerKind::Toy(toy) => {
                         worker::run_worker(
-                            config.clone().into(),
+                            config.clone(),
                             Box::new(toy),
                             Arc::new(ProxyDialer::from_environment()),
                             std::future::pending(),
@@ -177,7 +177,7 @@ impl TestWorker {
                     }
                     TrainerKind::Bowl(bowl) => {
                         worker::run_worker(
-                            config.clone().into(),
+                            config.clone(),
                             Box::new(bowl),
                             Arc::new(ProxyDialer::from_environment()),
                             std::future::pending(),
@@ -186,7 +186,7 @@ impl TestWorker {
                     }
                     TrainerKind::Own(own) => {
                         worker::run_worker(
-                            config.clone().into(),
+                            config.clone(),
                             Box::new(own),
                             Arc::new(ProxyDialer::from_environment()),
                             std::future::pending(),

@@ -89,7 +89,7 @@ impl HonestPeer {
         let stop = CancellationToken::new();
         let bowl = QuadraticTrainer { centre: 1.0, pause: Duration::from_millis(40) };
         let spec = RunSpec::from_toml(run).expect("a run file");
-        let task = tokio::spawn(peer::run_peer(config.into(), spec, listener, Box::new(bowl), stop.clone()));
+        let task = tokio::spawn(peer::run_peer(config, spec, listener, Box::new(bowl), stop.clone()));
         Self { address, stop, task }
     }
 }

@@ -36,15 +36,8 @@ impl TestRelay {
         let task = tokio::spawn(async move {
             let never = std::future::pending();
             let joining = async { Some(upstream) };
-            let served = coordinator::run_relay(
-                config.into(),
-                Arc::new(TestModelHost),
-                listener,
-                name,
-                joining,
-                never,
-            )
-            .await;
+            let served =
+                coordinator::run_relay(config, Arc::new(TestModelHost), listener, name, joining, never).await;
             panic!("the relay ended: {served:?}");
         });
         Self { address, task }

@@ -108,7 +108,7 @@ impl CoordinatorRoute {
         let urls = addresses::parse(&self.url).map_err(|expected| ConfigError {
             key: "coordinator",
             value: format!("`{}`", self.url),
-            expected: expected.into(),
+            expected: expected.to_string(),
         })?;
         Ok(Endpoint::from(urls[0].clone())
             .connect_timeout(CONNECT_TIMEOUT)
@@ -191,25 +191,8 @@ struct CertificateRenewal {
     current: Arc<CurrentCertificate>,
 }
 
-/// Builds the route from a configuration for the given role: a worker, or a relay that acts for many workers.
-/// Enrols first if necessary, retrying until the coordinator responds.
-///
-/// # Errors
-/// Fails if the certificate cannot be used or the coordinator rejects the token.
-pub async fn join_as(role: Role, config: &Config, dial: Arc<dyn Dial>) -> Result<Membership, WorkerError> {
-    let held = IdentityBundle::load(&config.identity_file()).ok().flatten();
-    let seems_expired =
-        config.is_encrypted() && held.is_some_and(|held| held.identity().not_after <= now_s());
-    // This machine's clock may be wrong, so a refused token leaves the certificate in use.
-    if let Some(token) = config.token.as_ref().filter(|_| seems_expired)
-        && let Err(error) = enrol_again(config, &dial, token).await
-    {
-        tracing::warn!(%error, "the certificate has expired by this machine's clock, and was not replaced");
-    }
-    load_or_enrol(role, config, dial).await
-}
-
-/// Like [`join_as`], for a caller that replaces the certificate when the coordinator rejects it.
+/// Builds the route for a worker, or for a relay that acts for many workers. Enrols first if necessary, retrying until the
+/// coordinator responds. The caller replaces the certificate when the coordinator rejects it.
 pub(crate) async fn load_or_enrol(
     role: Role,
     config: &Config,

@@ -13,7 +13,6 @@ use proto::{
     cause::status_code,
     leader::LeaderChannel,
     limits,
-    paging::RunKey,
     v1::{
         self, Page, access_client::AccessClient, operator_client::OperatorClient,
         submit_run_from_request::First,
@@ -233,17 +232,10 @@ impl OperatorConnection {
     ) -> Result<v1::RunList, CommandError> {
         page.check_run_id().map_err(CommandError::usage)?;
         let request = request_with_deadline(v1::ListRunsRequest { page: Some(page.clone()), filter });
-        let mut list =
-            self.client.list_runs(request).await.map_err(|status| self.failure(&status))?.into_inner();
-        page.apply(&mut list.runs, &mut list.next, |run| RunKey::from(run.id.as_str()));
-        Ok(list)
+        Ok(self.client.list_runs(request).await.map_err(|status| self.failure(&status))?.into_inner())
     }
 
     pub(crate) async fn show(&mut self, run: &str) -> Result<v1::RunDetail, CommandError> {
-        self.show_with_metadata(run).await.map(Into::into)
-    }
-
-    pub(crate) async fn show_with_metadata(&mut self, run: &str) -> Result<v1::RunDetail, CommandError> {
         let reply = self.client.show_run(request_with_deadline(v1::RunRequest { run: run.to_owned() })).await;
         match reply {
             Ok(reply) => Ok(reply.into_inner()),
@@ -299,10 +291,7 @@ impl OperatorConnection {
 
     pub(crate) async fn worker_list(&mut self, page: &Page) -> Result<v1::WorkerList, CommandError> {
         let request = request_with_deadline(v1::ListWorkersRequest { page: Some(page.clone()) });
-        let mut list =
-            self.client.list_workers(request).await.map_err(|status| self.failure(&status))?.into_inner();
-        page.apply(&mut list.workers, &mut list.next, |worker| worker.name.clone());
-        Ok(list)
+        Ok(self.client.list_workers(request).await.map_err(|status| self.failure(&status))?.into_inner())
     }
 
     /// Releases a worker from quarantine. Also returns false if it was not quarantined.
@@ -357,10 +346,7 @@ impl OperatorConnection {
 
     pub(crate) async fn identities(&mut self, page: &Page) -> Result<v1::IdentityList, CommandError> {
         let request = request_with_deadline(v1::ListIdentitiesRequest { page: Some(page.clone()) });
-        let mut list =
-            self.access.list_identities(request).await.map_err(|status| self.failure(&status))?.into_inner();
-        page.apply_to_identities(&mut list);
-        Ok(list)
+        Ok(self.access.list_identities(request).await.map_err(|status| self.failure(&status))?.into_inner())
     }
 
     pub(crate) async fn revoke(

@@ -149,7 +149,7 @@ impl EngineHost {
 impl ModelHost for EngineHost {
     fn open(&self, spec: &RunSpec) -> Result<HostedModel, HostError> {
         let info = self.info(spec).map_err(HostError::Data)?;
-        check_model(&spec.model, &info, 0, 1).map_err(HostError::Model)?;
+        check_model(&spec.model, &info, 0, 1).map_err(|error| HostError::Model(error.to_string()))?;
         let model = Model::new(&spec.model, &info).map_err(|error| HostError::Model(error.to_string()))?;
         Ok(HostedModel { tensors: model.named_shapes(), initial: model.initial_weights(spec.seed) })
     }
@@ -195,7 +195,8 @@ impl ModelHost for EngineHost {
         }
         let held_out = self.held_out(spec).map_err(HostError::Data)?;
         let Some(data) = held_out.filter(|data| !data.is_empty()) else { return Ok(None) };
-        check_model(&spec.model, data.info(), data.len(), self.threads).map_err(HostError::Model)?;
+        check_model(&spec.model, data.info(), data.len(), self.threads)
+            .map_err(|error| HostError::Model(error.to_string()))?;
         let model = self.model(spec).map_err(HostError::Model)?;
         let found = measure(&model, &data, w, &mut |_| ControlFlow::Continue(()));
         let training::EvaluationResult { scores, metrics } =

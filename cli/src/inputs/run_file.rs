@@ -47,7 +47,6 @@ pub(crate) fn parse_with_defaults(
         translate_aliases(original, &mut table)
             .map_err(|error| CommandError::usage(format!("{}: {error}", file.display())))?;
         CustomAlgorithmLoader::for_run_file(file).inline_formulas(&mut table).map_err(|error| {
-            let error = CommandError::from(error);
             locate_key(
                 file,
                 "algorithm.class",
@@ -80,7 +79,7 @@ pub(crate) fn read_without_members(file: &Path) -> Result<String, CommandError> 
         return Ok(text);
     }
     MemberList::parse(&text).map_err(|why| {
-        CommandError::usage(format!("{}: {}", file.display(), member_fault(&text).unwrap_or(why)))
+        CommandError::usage(format!("{}: {}", file.display(), member_fault(&text).unwrap_or(why.to_string())))
     })?;
     let mut is_member = false;
     let lines = text.split_inclusive('\n').map(|line| {

@@ -18,8 +18,6 @@ use tonic::Status;
 
 /// How long to wait for an event that is known to exist.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Older coordinators do not send the log's length. Their log counts as complete after a pause of this length.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Writes a report of a run as one self-contained HTML page.
 ///
@@ -41,16 +39,16 @@ pub(super) struct HtmlReportArgs {
 
 pub(super) async fn write(HtmlReportArgs { one, to, force }: HtmlReportArgs) -> Result<(), CommandError> {
     let mut operator = OperatorConnection::connect(&one.remote.target).await?;
-    let detail = operator.show_with_metadata(&one.run).await?;
+    let detail = operator.show(&one.run).await?;
     let summary = crate::terminal::summary::from_status(detail.causes.as_ref());
     let run = detail.summary.clone().unwrap_or_default();
     let file = to.unwrap_or_else(|| format!("{}.html", run.id.replace('/', "_")).into());
     output::refuse_existing(&file, force)?;
     output::warn_on_extension_mismatch(&file, "HTML", &["pdf", "svg", "png", "json", "csv", "md"]);
     let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    let mut report = RunReport::new(detail.into());
+    let mut report = RunReport::new(detail);
     summary.inspect(|summary| report.set_summary(summary));
-    if let Err(status) = read_log(&mut operator, &run.id, now_s, &mut report).await {
+    if let Err(status) = read_log(&mut operator, &run.id, &mut report).await {
         warn(
             &mut report,
             format!(
@@ -90,22 +88,16 @@ fn warn(report: &mut RunReport, text: String) {
 async fn read_log(
     operator: &mut OperatorConnection,
     run: &str,
-    now_s: u64,
     report: &mut RunReport,
 ) -> Result<(), Status> {
     let reply = operator.client.watch_run(WatchRunRequest { run: run.to_owned(), from: 0 }).await?;
-    let length = super::follow::log_length(&reply);
-    let wait = length.map_or(IDLE_TIMEOUT, |_| EVENT_TIMEOUT);
+    let length =
+        super::follow::log_length(&reply).ok_or_else(|| Status::internal("its length is missing"))?;
     let mut stream = reply.into_inner();
-    for _ in 0..length.unwrap_or(u64::MAX) {
-        let message = match timeout(wait, stream.message()).await {
-            Ok(message) => message?,
-            Err(_) if length.is_none() => None,
-            Err(_) => return Err(Status::deadline_exceeded("the coordinator stopped sending events")),
-        };
-        let Some(message) = message.filter(|event| length.is_some() || event.time_ms / 1000 <= now_s) else {
-            break;
-        };
+    for _ in 0..length {
+        let next = timeout(EVENT_TIMEOUT, stream.message()).await;
+        let next = next.map_err(|_| Status::deadline_exceeded("the coordinator stopped sending events"))?;
+        let Some(message) = next? else { break };
         if let Some(event) = LoggedEvent::new(&message).event {
             report.add_event(message.time_ms, &event);
         }

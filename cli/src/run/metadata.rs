@@ -119,8 +119,7 @@ pub(super) fn cells(metadata: &RunMetadata) -> [String; 6] {
 
 /// Implements `starling run show`.
 pub(super) async fn show(one: &RunSelector) -> Result<(), CommandError> {
-    let mut detail =
-        OperatorConnection::connect(&one.remote.target).await?.show_with_metadata(&one.run).await?;
+    let mut detail = OperatorConnection::connect(&one.remote.target).await?.show(&one.run).await?;
     let (metadata, causes) = (detail.metadata.take(), detail.causes.take());
     if one.remote.json {
         let mut run = with_metadata(describe::detail_json(&detail), metadata.as_ref());

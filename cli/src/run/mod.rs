@@ -353,7 +353,7 @@ async fn save(
     let converted = to.converted();
     to.conversion.check(converted, to.force)?;
     let mut operator = OperatorConnection::connect(&one.remote.target).await?;
-    let detail = operator.show_with_metadata(&one.run).await?;
+    let detail = operator.show(&one.run).await?;
     let mut summary = result::from_status(detail.causes.as_ref());
     if wanted.best {
         summary = summary.as_ref().map(ResultSummary::delivered);

@@ -7,7 +7,7 @@ use crate::{
     terminal::output,
 };
 use causes::CommandError;
-use page::alerts::{run_list_json, run_list_with};
+use page::alerts::{run_list_json, run_list_text};
 use proto::v1::{Page, RunFilter, RunList, RunSummary};
 
 /// Maximum number of characters of a purpose in the short list.
@@ -71,7 +71,7 @@ pub(super) async fn list(
         };
         let mut columns = vec![("score", column(&score)), ("purpose", column(&purpose))];
         columns.retain(|(_, cells)| cells.iter().any(|cell| !cell.is_empty()));
-        run_list_with(&list, &columns)
+        run_list_text(&list, &columns)
     })
 }
 

@@ -27,7 +27,7 @@ pub(super) async fn watch(
     remote: &RemoteArgs,
     strict: StrictArgs,
 ) -> Result<(), CommandError> {
-    let detail = OperatorConnection::connect(&remote.target).await?.show_with_metadata(run).await?;
+    let detail = OperatorConnection::connect(&remote.target).await?.show(run).await?;
     let mut result = result::from_status(detail.causes.as_ref());
     let summary = detail.summary.unwrap_or_default();
     // Follow the ID, because a second run may take the same name in the meantime.
@@ -149,8 +149,7 @@ async fn explain_silence(
 
 /// Returns a message about what holds up a run. Connection errors are left to the event stream.
 async fn reason_for_silence(remote: &RemoteArgs, run: &str) -> Option<String> {
-    let detail =
-        OperatorConnection::connect(&remote.target).await.ok()?.show_with_metadata(run).await.ok()?;
+    let detail = OperatorConnection::connect(&remote.target).await.ok()?.show(run).await.ok()?;
     let summary = detail.summary?;
     let cause = detail.causes.and_then(|causes| causes.reason?.parse()?.code());
     if matches!(cause, Some(Code::CoordinatorDiskFull | Code::StoreFailed)) {

@@ -55,7 +55,7 @@ pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
 
 /// Prints the message and returns the exit code. With `json`, an object with the cause precedes the message,
 /// because callers take the end of standard error as the reason.
-pub(crate) fn report(error: CommandError, json: bool) -> ExitCode {
+pub(crate) fn report(error: &CommandError, json: bool) -> ExitCode {
     if !error.message.is_empty() {
         if json && error.cause.is_some() {
             let object = serde_json::json!({"error": error.message, "exit_code": error.code as u8, "cause": error.cause});

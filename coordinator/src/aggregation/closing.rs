@@ -49,18 +49,24 @@ pub fn close_round<E>(
     Ok(())
 }
 
+/// The server step of a custom algorithm has diverged.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the algorithm's `apply` gave a model that is not finite in round {round}; check it for a division by zero or an overflow"
+)]
+pub struct NonFiniteModel {
+    round: u64,
+}
+
 /// Checks the result of a custom server step. Built-in steps keep validated updates finite.
 ///
 /// # Errors
 /// Fails if the model is not finite.
-pub fn check_custom_step(is_custom: bool, round: u64, server: &Vectors) -> Result<(), String> {
+pub fn check_custom_step(is_custom: bool, round: u64, server: &Vectors) -> Result<(), NonFiniteModel> {
     if !is_custom || server.get(MODEL).is_none_or(|model| algorithms::is_finite(model)) {
         return Ok(());
     }
-    Err(format!(
-        "the algorithm's `apply` gave a model that is not finite in round {round}; check it for a division by zero \
-         or an overflow"
-    ))
+    Err(NonFiniteModel { round })
 }
 
 /// Computes the next server vectors. For an elementwise algorithm, the arguments may be slices of the vectors.

@@ -68,22 +68,6 @@ fn require_fixed_point(metadata: UploadMetadata, magnitude: f64) -> Result<Uploa
     check_magnitude("update", magnitude, ELEMENT_MAX).map(|()| metadata)
 }
 
-/// Checks an in-process upload like [`validate_upload`]. There is no digest to compare, and the vectors are passed
-/// separately.
-///
-/// # Errors
-/// Returns the first reason to reject the upload, with details.
-pub fn validate_local_upload(
-    header: &UploadHeader,
-    upload: &Vectors,
-    spec: &RunSpec,
-    algorithm: &dyn Algorithm,
-    length: usize,
-) -> Result<UploadMetadata, UpdateRejection> {
-    let (metadata, magnitude) = measure_local_upload(header, upload, spec, algorithm, length)?;
-    require_fixed_point(metadata, magnitude)
-}
-
 /// Checks an in-process upload of any size. Also returns its largest element after scaling.
 pub(super) fn measure_local_upload(
     header: &UploadHeader,

@@ -2,6 +2,7 @@
 
 pub(crate) mod store;
 
+use causes::CommandError;
 use privacy::PrivacyBudget;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -238,8 +239,8 @@ pub(crate) fn open_provider(config: &Config) -> Result<Option<oidc::Provider>, S
 }
 
 /// Checks the files of `[oidc]`, and asks the provider for its metadata. Returns the issuer, if there is one.
-pub async fn check_provider(config: &Config) -> Result<Option<String>, String> {
-    let Some(provider) = open_provider(config)? else { return Ok(None) };
-    provider.check_secret().and(provider.check_discovery().await).map_err(|error| error.to_string())?;
+pub async fn check_provider(config: &Config) -> Result<Option<String>, CommandError> {
+    let Some(provider) = open_provider(config).map_err(CommandError::usage)? else { return Ok(None) };
+    provider.check_secret().and(provider.check_discovery().await).map_err(CommandError::usage)?;
     Ok(config.oidc.as_ref().map(|settings| settings.issuer.clone()))
 }

@@ -1,7 +1,7 @@
 //! Finds out which run occupies a worker that another run is waiting for.
 //!
 //! A worker executes one job at a time, in order of arrival, except that an analysis may run concurrently. The coordinator has sent all of those jobs, so it can
-//! infer the current one without asking. This also works for older workers and through relays. Each run compares its
+//! infer the current one without asking. This also works through relays. Each run compares its
 //! pending jobs with those of the other runs once a second, and not at all while it has none.
 
 use crate::machine::Millis;

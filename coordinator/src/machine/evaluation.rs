@@ -60,7 +60,7 @@ pub enum MissingScores {
     NoReport,
     /// The worker declined or failed, with this explanation.
     Withheld(String),
-    /// The report has neither predictions nor an explanation. Older workers never give one.
+    /// The report has neither predictions nor an explanation.
     Empty,
     /// The report's totals are impossible or not finite.
     Invalid,
@@ -307,7 +307,7 @@ impl EvaluationReports {
             let sites: Vec<_> = self.tallied.iter().map(|(site, rows)| (site.as_str(), *rows)).collect();
             summary.per_class = Some(coverage(&sites));
         }
-        // Scores have finer bins than details, but older workers send only details.
+        // Scores have finer bins than details, but not every site sends them.
         if let Some(curves) = summary.curves.as_ref().filter(|curves| curves.confusion.is_some())
             && let Some(figure) = summary.figures.get(&curves.figure)
             && figure.coverage.sites >= self.tallied.len()

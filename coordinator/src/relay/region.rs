@@ -476,6 +476,6 @@ mod tests {
         assert_eq!(answer(&mut round, "a"), Some(now + LINGER), "one of two orders has not come");
         assert_eq!(answer(&mut round, "b"), Some(now));
         round.expected = 0;
-        assert_eq!(round.due(), Some(now + LINGER), "an older coordinator does not say how many");
+        assert_eq!(round.due(), Some(now + LINGER), "the number of updates is unknown");
     }
 }

@@ -264,7 +264,7 @@ impl RunActor {
             ActorCommand::Delete(request) => return super::lifecycle::deletion::delete(self, request).await,
             ActorCommand::Declined(event) => self.handle_decline(event).await,
             ActorCommand::Confirmed { worker, round, limit } => {
-                self.handle_confirmation(&worker, round, limit)
+                self.handle_confirmation(&worker, round, limit);
             }
             ActorCommand::OfferAnswered { worker, answer } => self.offer_answered(worker, &answer).await,
             ActorCommand::SubmitterChanged => self.repeat_offers(),

@@ -21,7 +21,7 @@ fn is_accepted(actor: &RunActor, site: &str) -> bool {
     !actor.shared.privacy.hides_cohort() && actor.machine.is_connected(site)
 }
 
-/// Stores the digest of a site's installed code. It is all that an older worker reports about its model.
+/// Stores the digest of a site's installed code.
 pub(super) async fn receive_installed(actor: &mut RunActor, report: SiteText) {
     if !is_accepted(actor, &report.site) {
         return;

@@ -7,6 +7,7 @@ use crate::{
     store::{Store, StoreError, audit::AuditAction, projects::save_project},
     system::clock::Clock,
 };
+use causes::CommandError;
 use identity::Identity;
 use proto::v1;
 use spec::project::DEFAULT;
@@ -21,20 +22,22 @@ pub fn create_tokens_offline(
     config: &Config,
     operator: &Identity,
     requests: &[v1::CreateTokenRequest],
-    check: impl FnOnce(&v1::IdentityList) -> Result<(), String>,
-) -> Result<Option<Vec<v1::JoinToken>>, String> {
+    check: impl FnOnce(&v1::IdentityList) -> Result<(), CommandError>,
+) -> Result<Option<Vec<v1::JoinToken>>, CommandError> {
+    let refusal = |why: &dyn std::fmt::Display| CommandError::new(causes::FailureCode::Create, why);
     if config.store.is_some() {
         return Ok(None);
     }
     let store = match Store::open(&config.data_dir) {
         Err(StoreError::InUse { .. }) => return Ok(None),
-        opened => Arc::new(opened.map_err(|error| error.to_string())?),
+        opened => Arc::new(opened.map_err(|error| refusal(&error))?),
     };
-    let access = AccessControl::open(config, Arc::clone(&store), Clock::new())?;
-    check(&identities(&access).map_err(|status| status.message().to_owned())?)?;
+    let access =
+        AccessControl::open(config, Arc::clone(&store), Clock::new()).map_err(|error| refusal(&error))?;
+    check(&identities(&access).map_err(|status| refusal(&status.message()))?)?;
     let peer = RemotePeer::new(([127, 0, 0, 1], 0).into(), Some(operator));
     let create = |request: &v1::CreateTokenRequest| {
-        let token = access.create_token(&peer, request).map_err(|status| status.message().to_owned())?;
+        let token = access.create_token(&peer, request).map_err(|status| refusal(&status.message()))?;
         let mut project =
             store.projects.projects.get(DEFAULT).as_deref().cloned().unwrap_or_else(Project::default);
         if request.role() == v1::Role::Member && !project.members.contains_key(&request.name) {
@@ -43,7 +46,7 @@ pub fn create_tokens_offline(
             let note = audit_note(&peer, AuditAction::Submitted, DEFAULT)
                 .with_outcome(format!("ok; {} has the role analyst", request.name));
             save_project(&store, DEFAULT, Some(project), (note, "project_changed"))
-                .map_err(|error| error.to_string())?;
+                .map_err(|error| refusal(&error))?;
         }
         Ok(token)
     };

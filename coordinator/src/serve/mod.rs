@@ -192,7 +192,7 @@ async fn serve_until(
         let config = config.clone();
         tokio_util::task::AbortOnDropHandle::new(tokio::spawn(async move {
             if let Err(error) = crate::config::check_provider(&config).await {
-                tracing::warn!(error, "sign-ins through the provider will fail");
+                tracing::warn!(%error, "sign-ins through the provider will fail");
             }
         }))
     });

@@ -16,7 +16,7 @@ use tonic::Status;
 /// Replaces a site's entries. If the store fails, the session ends, so that the site sends them again.
 pub(super) async fn receive(parts: &RunContext, site: String, entries: Vec<CatalogueEntry>) {
     if let Err(why) = proto::catalogue::check(&entries) {
-        return tracing::warn!(worker = site, why, "catalogue entries were refused");
+        return tracing::warn!(worker = site, %why, "catalogue entries were refused");
     }
     let known = parts.fleet.projects.catalogue.get(&site).unwrap_or_default();
     if *known == entries {

@@ -121,7 +121,7 @@ pub(super) fn check_schema_of_source(
     };
     let compared = spec::survey::final_schema(spec)
         .map(|schema| spec::schema::continuation::check_continuation(trained, schema));
-    let difference = compared.transpose().map_err(|why| ErrorCode::Spec.status(why))?.flatten();
+    let difference = compared.transpose().map_err(|why| ErrorCode::Spec.status(why.to_string()))?.flatten();
     Ok(difference
         .into_iter()
         .chain(spec::schema::continuation::derivation_warning(&Cohort::for_run(&source.spec), trained, spec))

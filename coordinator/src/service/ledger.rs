@@ -55,7 +55,9 @@ pub(super) fn admit_private_run(
     let known = parts.store.journal(&spec.data.name).map_err(|error| store_error(&error))?;
     let empty = || PrivacyJournal::open(&spec.data.name, privacy.unit(), privacy.adjacency());
     let mut journal = known.map_or_else(empty, Arc::unwrap_or_clone);
-    journal.adopt_guarantee(privacy.unit(), privacy.adjacency()).map_err(refuse)?;
+    journal
+        .adopt_guarantee(privacy.unit(), privacy.adjacency())
+        .map_err(|error| refuse(error.to_string()))?;
     let active = runs.iter().filter_map(|run| {
         let aggregator = run.shared.privacy.mechanism()?;
         Some(ActiveRun { run: &run.shared.id, aggregator, rounds: run.shared.spec.rounds })

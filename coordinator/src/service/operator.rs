@@ -144,7 +144,7 @@ impl Operator for CoordinatorService {
         let metadata = Some(self.run_metadata(&run));
         let detail = show_run(&self.parts.store, run.clone()).await?;
         let causes = detail.summary.as_ref().map(|summary| run.causes(summary));
-        Ok(Response::new(v1::RunDetail { metadata, causes, ..detail.into() }))
+        Ok(Response::new(v1::RunDetail { metadata, causes, ..detail }))
     }
 
     async fn watch_run(

@@ -36,7 +36,7 @@ pub(super) async fn project_for(
     action: Action,
     name: &str,
 ) -> Result<Arc<Project>, Status> {
-    check_name(name).map_err(malformed)?;
+    check_name(name).map_err(|error| malformed(error.to_string()))?;
     parts.access.require(caller, action, Resource::Project(name)).await?;
     let projects = parts.fleet.projects.projects.read();
     projects.get(name).cloned().ok_or_else(|| {
@@ -165,7 +165,7 @@ pub(super) async fn change(
 ) -> Result<v1::Project, Status> {
     let name = &request.project;
     let before = if request.create {
-        check_name(name).map_err(malformed)?;
+        check_name(name).map_err(|error| malformed(error.to_string()))?;
         let known = parts.fleet.projects.projects.read();
         if known.contains_key(name) {
             return Err(ErrorCode::State

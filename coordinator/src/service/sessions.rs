@@ -378,7 +378,7 @@ async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBod
         }
         WorkerBody::Records(report) => (
             report.run.clone(),
-            ActorCommand::Facts { worker, facts: Box::new(summary::SiteFacts::from_message(report)) },
+            ActorCommand::Facts { worker, facts: Box::new(summary::SiteFacts::from_message(&report)) },
         ),
         WorkerBody::InstalledCode(code) if !spec::code::is_digest(&code.digest) => return,
         WorkerBody::InstalledCode(code) => {

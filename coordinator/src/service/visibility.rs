@@ -98,7 +98,7 @@ impl CoordinatorService {
 
     pub(super) fn run_list(&self, caller: &Caller, request: ListRunsRequest) -> Result<RunList, Status> {
         let (page, filter) = (request.page.unwrap_or_default(), request.filter.unwrap_or_default());
-        page.check_run_id().map_err(|why| ErrorCode::Malformed.status(why))?;
+        page.check_run_id().map_err(|why| ErrorCode::Malformed.status(why.to_string()))?;
         if let Some(unknown) = filter.states.iter().find(|state| !STATES.contains(&state.as_str())) {
             let text = format!("`{unknown:.80}` is not a state of a run; expected {}", STATES.join(", "));
             return Err(ErrorCode::Malformed.status(text));

@@ -60,19 +60,9 @@ pub fn migrate_store(
     }
 }
 
-/// Connects to the shared store without changing its records, and describes its state. Returns `None` for an embedded store.
-///
-/// # Errors
-/// Names the service or the setting that would keep a coordinator from leading.
-pub fn check_shared_store(config: &Config) -> Result<Option<&'static str>, StoreError> {
-    match inspect_shared_store(config, None)? {
-        Some((_, warnings)) if !warnings.is_empty() => Err(misconfigured(warnings.join("; "))),
-        inspected => Ok(inspected.map(|(state, _)| state)),
-    }
-}
-
-/// Like [`check_shared_store`], but lists the problems that would not keep a coordinator from leading. Given the names
-/// of the coordinator's data sets, it also lists what the leader offers and this coordinator lacks.
+/// Describes the shared store without changing it, and lists the problems that would not keep a coordinator from leading.
+/// Given the names of the coordinator's data sets, it also lists what the leader offers and this coordinator lacks.
+/// Returns `None` for an embedded store.
 #[cfg_attr(not(feature = "connectors"), allow(unused_variables, reason = "there is no shared store"))]
 pub fn inspect_shared_store(
     config: &Config,

@@ -68,7 +68,7 @@ pub(super) fn charge_account(
         }
     }
     let rounds = if charge.round == 0 { 1 } else { record.spec.rounds.saturating_sub(charge.round) + 1 };
-    Ok(account.start(event, rounds, source).map(Some))
+    Ok(account.start(event, rounds, source).map(Some).map_err(|error| error.to_string()))
 }
 
 /// Returns the cost of a run's remaining rounds, if one of its rounds is charged to this ledger.

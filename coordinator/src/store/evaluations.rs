@@ -38,7 +38,7 @@ pub(crate) fn event_json(store: &Store, run: &str, event: &RunEvent) -> String {
 }
 
 /// Adds summaries to the serialised `lines`. The best and the last evaluated round get theirs with curves. The others get
-/// theirs, newest first, while the reply stays within the message size that older clients accept.
+/// theirs, newest first, while the reply stays within the message size that gRPC clients accept by default.
 pub(crate) fn attach(store: &Store, run: &str, lines: &[RoundMetrics], texts: &mut [String]) {
     let best = lines.iter().rev().find_map(|line| Some(line.best.as_ref()?.round));
     let mut bytes: usize = texts.iter().map(String::len).sum();

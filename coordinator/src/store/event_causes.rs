@@ -67,12 +67,12 @@ pub(super) fn complete(store: &Store, run: &str, stored: &mut StoredEvent) {
     let saved = |text: &str| read(store, run, sequences, text);
     match &mut stored.event {
         RunEvent::WorkerDeclined { detail, cause: cause @ None, .. } => {
-            *cause = saved(detail).or_else(|| legacy::decline(detail))
+            *cause = saved(detail).or_else(|| legacy::decline(detail));
         }
         RunEvent::RunRefused { detail, cause: cause @ None, .. } => *cause = legacy::decline(detail),
         RunEvent::Alert { alert, cause: cause @ None } => *cause = saved(&alert.detail),
         RunEvent::Failed { reason, cause: cause @ None } => {
-            *cause = Some(saved(reason).unwrap_or_else(|| recognise_failure(reason)))
+            *cause = Some(saved(reason).unwrap_or_else(|| recognise_failure(reason)));
         }
         RunEvent::SchemaAgreed { notes, typed_notes, .. } if typed_notes.is_empty() => {
             *typed_notes = last_row::<Vec<Note>>(store, &notes_series(run), sequences)

@@ -224,7 +224,7 @@ pub(super) fn open(
         return Ok((journal, vec![(0, first)]));
     };
     let sequence = journal.entries().len() as u64;
-    let header = journal.adopt_guarantee(*unit, *adjacency)?;
+    let header = journal.adopt_guarantee(*unit, *adjacency).map_err(|error| error.to_string())?;
     Ok((journal, header.map(|line| (sequence, line)).into_iter().collect()))
 }
 

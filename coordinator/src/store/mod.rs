@@ -55,7 +55,7 @@ mod vector_io;
 pub use crate::config::store::StoreSettings;
 pub use access::{AccessStore, AccessTables, CertificateSubject, SubjectRecord, TokenRecord};
 pub(crate) use administration::SharedStoreStatus;
-pub use administration::{MigrationReport, check_shared_store, migrate_store};
+pub use administration::{MigrationReport, migrate_store};
 pub use administration::{confirm_copy, confirm_loss, forget_sign_in, inspect_shared_store};
 pub use analysis::AnalysisProgress;
 pub(crate) use analysis::{
@@ -426,7 +426,9 @@ impl Store {
             }
         }
         drop(reader);
-        events.iter_mut().for_each(|event| event_causes::complete(self, run, event));
+        for event in &mut events {
+            event_causes::complete(self, run, event);
+        }
         Ok(events)
     }
 

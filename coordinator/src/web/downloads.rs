@@ -133,7 +133,7 @@ impl RunFiles<'_> {
 
     async fn detail(&self) -> Result<RunDetail, Refusal> {
         let request = self.visitor.caller.request(RunRequest { run: self.id.to_owned() });
-        Ok(self.console.service.show_run(request).await.map_err(refusal)?.into_inner().into())
+        Ok(self.console.service.show_run(request).await.map_err(refusal)?.into_inner())
     }
 
     /// Starts an export, and returns its header, the announced vector and the chunks of that vector.

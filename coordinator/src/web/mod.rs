@@ -160,7 +160,7 @@ async fn prometheus(State(console): ConsoleState, Extension(visitor): Extension<
     let (data, caller) = (&console.data, visitor.allowed(Action::ReadMetrics)?);
     let runs = data.for_metrics(caller).await;
     let site = data.site(caller, Action::ReadMetrics);
-    Ok(http::metrics(metrics::encode_coordinator_with(
+    Ok(http::metrics(metrics::encode_coordinator(
         &site,
         &data.operation(caller).await,
         &runs,

@@ -23,13 +23,13 @@ impl fmt::Display for Section {
     }
 }
 
-/// The [`Context`] of one analysis, with its section. The released struct cannot gain a field.
+/// The [`Context`] of one analysis, with its section.
 #[derive(Debug)]
 pub(crate) struct SectionContext {
     context: Context,
     pub(crate) section: Section,
     schedule: Option<Schedule>,
-    /// Whether a meta-analysis starts with the questions that workers of earlier releases know.
+    /// Whether a meta-analysis starts with summed fits, as some stored analyses do.
     pub(crate) sums_site_fits: bool,
 }
 

@@ -1,5 +1,6 @@
 //! Model sizes written with a unit, such as `100k` or `10M`.
 
+use causes::CommandError;
 use proto::limits;
 use std::str::FromStr;
 
@@ -16,11 +17,11 @@ impl ModelSize {
 
 /// Parses a model size of at least `LEAST` parameters that is small enough for hundreds of workers in one
 /// process.
-pub fn parse_small_size<const LEAST: u32>(text: &str) -> Result<u32, String> {
+pub fn parse_small_size<const LEAST: u32>(text: &str) -> Result<u32, CommandError> {
     const MOST: u32 = 10_000_000;
-    let size = text.parse::<ModelSize>()?.get();
+    let size = text.parse::<ModelSize>().map_err(CommandError::usage)?.get();
     let fitting = u32::try_from(size).ok().filter(|size| (LEAST..=MOST).contains(size));
-    fitting.ok_or_else(|| format!("{size} is out of range, expected {LEAST} to {MOST}"))
+    fitting.ok_or_else(|| CommandError::usage(format!("{size} is out of range, expected {LEAST} to {MOST}")))
 }
 
 impl FromStr for ModelSize {
@@ -68,7 +69,7 @@ mod tests {
     fn sizes_accept_suffixes_and_are_range_checked() {
         assert_eq!(parse_small_size::<1>("0.1M"), Ok(100_000));
         assert_eq!(
-            parse_small_size::<1000>("999").unwrap_err(),
+            parse_small_size::<1000>("999").unwrap_err().message,
             "999 is out of range, expected 1000 to 10000000"
         );
         assert!(parse_small_size::<1>("11M").is_err());

@@ -58,6 +58,7 @@ impl CommandError {
     }
 
     /// Adds the typed form of the message.
+    #[must_use]
     pub fn with_cause(self, cause: Option<impl Into<Cause>>) -> Self {
         Self { cause: cause.map(Into::into), ..self }
     }

@@ -23,8 +23,7 @@ use super::{DataError, DataInfo, Split};
 use super::{digits, folder, tolerant};
 use spec::DataSpec;
 use spec::schema::{
-    ImageDescription, ImageSize, MIN_REPORTED_ROWS, NegotiatedSchema, Schema, SchemaContent, SiteDescription,
-    TextSchema,
+    ImageDescription, ImageSize, MIN_REPORTED_ROWS, Schema, SchemaContent, SiteDescription, TextSchema,
 };
 
 /// A data set in the configuration of a worker or coordinator.
@@ -40,6 +39,7 @@ use spec::schema::{
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 #[schemars(transform = crate::database::add_sql_kind)]
+#[expect(clippy::large_enum_variant, reason = "a site has few data sets")]
 pub enum DataSource {
     /// CIFAR-10 or CIFAR-100 in the binary version: a folder with `data_batch_1.bin` … `test_batch.bin`
     /// (10 classes), or with `train.bin` and `test.bin` (100 classes, fine labels).
@@ -393,17 +393,6 @@ impl DataSource {
             return Ok(TrainTestSplit { train: train.with_schema(schema), test, notes: Vec::new() });
         };
         load_splits(&source.for_run(run), run, SourceTables::derive_schema)
-    }
-
-    /// Like [`Self::load_both`], but treats several tables as separate sites. Unless the run has a schema, `negotiate`
-    /// makes one from what those sites may report.
-    pub fn load_sites(
-        &self,
-        run: &DataSpec,
-        negotiate: impl FnOnce(Vec<SiteDescription>) -> Result<NegotiatedSchema, String>,
-    ) -> Result<TrainTestSplit, DataError> {
-        let Self::Table(source) = self else { return self.load_both(run) };
-        crate::table::loading::splits::load_with_negotiator(source, run, negotiate)
     }
 
     /// Loads data that the model was not trained on. With a schema, all rows or images are used. Without one,

@@ -135,17 +135,6 @@ impl Expression {
         })
     }
 
-    /// Returns whether earlier releases refuse the expression, or read its codes or long integers by their rounded value.
-    pub fn needs_exact_cells(&self) -> bool {
-        use Operator::{Cast, Lower, Replace, Substring, Trim, Upper};
-        let is_exact =
-            |node: &Node| matches!(node, Node::LongInteger(..)) || node.as_text().is_some_and(is_respelled);
-        self.operations().any(|(operator, operands)| {
-            matches!(operator, Cast(_) | Lower | Replace | Substring | Trim | Upper)
-                || operands.iter().any(is_exact)
-        })
-    }
-
     /// Returns the labels of the intervals in their order, if the expression is a call of `cut`.
     pub fn cut_labels(&self) -> Option<Vec<&str>> {
         let (name, _) =

@@ -10,12 +10,15 @@ use site::{
 /// The most characters in the reason for a refusal. A coordinator keeps 512 of the whole message.
 pub const REASON_CHARS: usize = 400;
 
+/// The number of characters of a reason that exceeds the limit.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("the reason has {0} characters; shorten it to {REASON_CHARS}")]
+pub struct ReasonTooLong(usize);
+
 /// Validates the reason for a refusal.
-pub fn parse_reason(text: &str) -> Result<String, String> {
+pub fn parse_reason(text: &str) -> Result<String, ReasonTooLong> {
     match text.chars().count() {
-        length if length > REASON_CHARS => {
-            Err(format!("the reason has {length} characters; shorten it to {REASON_CHARS}"))
-        }
+        length if length > REASON_CHARS => Err(ReasonTooLong(length)),
         _ => Ok(text.to_owned()),
     }
 }

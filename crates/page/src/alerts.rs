@@ -1,7 +1,7 @@
 //! Formats the alerts of runs for `run list` and for Prometheus.
 
 use crate::{
-    describe::{run_json, run_table_with},
+    describe::{run_json, run_table},
     metrics::{MetricKind, MetricSeries},
     view::RunView,
 };
@@ -19,19 +19,15 @@ fn is_active(run: &RunSummary) -> bool {
     matches!(run.state(), RunState::Waiting | RunState::Running | RunState::Paused)
 }
 
-/// Formats the table of runs, followed by the alerts of those that have not ended.
-pub fn run_list_text(list: &RunList) -> String {
-    run_list_with(list, &[])
-}
-
-/// Like [`run_list_text`], with further columns. Each is a heading and a cell for each run.
-pub fn run_list_with(list: &RunList, columns: &[(&str, Vec<String>)]) -> String {
+/// Formats the table of runs, followed by the alerts of those that have not ended. Each further column is a heading and a
+/// cell for each run.
+pub fn run_list_text(list: &RunList, columns: &[(&str, Vec<String>)]) -> String {
     let lines =
         list.runs.iter().filter(|run| is_active(run)).flat_map(|run| {
             alerts_of(list, run).iter().map(|alert| format!("{}: {}", run.id, alert.message()))
         });
     let lines: Vec<String> = lines.collect();
-    let table = run_table_with(&list.runs, columns);
+    let table = run_table(&list.runs, columns);
     if lines.is_empty() { table } else { format!("{table}\n\n{}", lines.join("\n")) }
 }
 

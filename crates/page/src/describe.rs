@@ -131,13 +131,8 @@ pub(crate) fn committed_rounds(run: &RunSummary, separator: &str) -> String {
     }
 }
 
-/// Formats runs as a table.
-pub fn run_table(runs: &[RunSummary]) -> String {
-    run_table_with(runs, &[])
-}
-
-/// Like [`run_table`], with further columns before the reason. Each is a heading and a cell for each run.
-pub(crate) fn run_table_with(runs: &[RunSummary], columns: &[(&str, Vec<String>)]) -> String {
+/// Formats runs as a table, with further columns before the reason. Each is a heading and a cell for each run.
+pub(crate) fn run_table(runs: &[RunSummary], columns: &[(&str, Vec<String>)]) -> String {
     let row = |(index, run): (usize, &RunSummary)| {
         let mut row = vec![run.id.clone(), state(run.state).into(), committed_rounds(run, "/")];
         row.extend([&run.algorithm, &run.model, &run.data].map(String::clone));

@@ -110,17 +110,8 @@ fn process_series(usage: &ResourceUsage) -> [MetricSeries; 5] {
     ]
 }
 
-/// Encodes the metrics of a coordinator and the given runs.
+/// Encodes the metrics of a coordinator and the given runs, with further series.
 pub fn encode_coordinator(
-    site: &CoordinatorView,
-    operation: &OperationalMetrics,
-    runs: &[RunView],
-) -> String {
-    encode_coordinator_with(site, operation, runs, Vec::new())
-}
-
-/// Like [`encode_coordinator`], with further series.
-pub fn encode_coordinator_with(
     site: &CoordinatorView,
     operation: &OperationalMetrics,
     runs: &[RunView],

@@ -143,14 +143,6 @@ pub fn svg(title: &str, metrics: &[RoundMetrics]) -> Result<String, PlotError> {
     draw_points(title, &metrics.iter().map(PlotPoint::from).collect::<Vec<_>>(), &names)
 }
 
-/// Draws points that have already been extracted from a run's metrics.
-///
-/// # Errors
-/// As for [`svg`].
-pub fn svg_from_points(title: &str, points: &[PlotPoint]) -> Result<String, PlotError> {
-    draw_points(title, points, &ranked(points.iter().flat_map(|point| point.eval_metrics.keys()), None))
-}
-
 /// Draws the built-in metrics and the first few of `custom`.
 fn draw_points(title: &str, points: &[PlotPoint], custom: &[&str]) -> Result<String, PlotError> {
     let curve = |name, colour, value: fn(&PlotPoint) -> Option<f64>, unit: f64| {

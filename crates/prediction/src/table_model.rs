@@ -2,6 +2,7 @@
 
 use crate::model_cohort;
 use analyses::Predictor;
+use causes::CommandError;
 use data::DataInfo;
 use engine::{Model, load_safetensors, read_safetensors_metadata};
 use serde_json::{Value, json};
@@ -44,7 +45,7 @@ pub(crate) struct DenseLayer {
 }
 
 /// Fails for a file that is neither safetensors nor JSON. ONNX is an export that no command reads.
-pub fn refuse_other_formats(bytes: &[u8]) -> Result<(), String> {
+pub fn refuse_other_formats(bytes: &[u8]) -> Result<(), CommandError> {
     let problem = if read_safetensors_metadata(bytes).is_ok() {
         return Ok(());
     } else if proto::onnx::ModelProto::is_model(bytes) {
@@ -55,21 +56,21 @@ pub fn refuse_other_formats(bytes: &[u8]) -> Result<(), String> {
     } else {
         "it is not a model file; give the .safetensors or .json file that `run export` or `simulate` wrote"
     };
-    Err(problem.to_owned())
+    Err(CommandError::data(problem))
 }
 
 impl TableModel {
     /// Parses a model file. The error says what kind of model it is otherwise.
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
+    pub fn parse(bytes: &[u8]) -> Result<Self, CommandError> {
         refuse_other_formats(bytes)?;
         let mut model = if Predictor::is_json(bytes) {
-            Self::from_json(&String::from_utf8_lossy(bytes))?
+            Self::from_json(&String::from_utf8_lossy(bytes)).map_err(CommandError::data)?
         } else {
-            Self::from_safetensors(bytes)?
+            Self::from_safetensors(bytes).map_err(CommandError::data)?
         };
         let inputs: Vec<&str> = model.schema.columns.iter().map(|column| column.name.as_str()).collect();
-        let cohort = model_cohort::stored(bytes).map_err(|error| error.to_string())?;
-        model.cohort = cohort.without_filters().restricted_to(&inputs).map_err(|error| error.to_string())?;
+        let cohort = model_cohort::stored(bytes).map_err(CommandError::data)?;
+        model.cohort = cohort.without_filters().restricted_to(&inputs).map_err(CommandError::data)?;
         Ok(model)
     }
 

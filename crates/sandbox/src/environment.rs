@@ -76,7 +76,7 @@ fn installed_versions(
     let packages = plan.run().and_then(|output| {
         let list =
             output.lines().rev().find_map(|line| serde_json::from_str::<Vec<(String, String)>>(line).ok());
-        list.ok_or(output)
+        list.ok_or_else(|| std::io::Error::other(output))
     });
     let packages = packages.map_err(|output| {
         let details = format!("{output}\nList any other folders that it needs in `policy.code.read_only`.");

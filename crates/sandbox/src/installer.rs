@@ -108,7 +108,10 @@ fn run_uv(sandbox: &Sandbox, mut view: View, needed: &[&Requirement]) -> Result<
     }
     plan.program =
         [&*uv.to_string_lossy()].into_iter().chain(UV_ARGUMENTS.split(' ')).map(str::to_owned).collect();
-    plan.run().map(drop).map_err(|output| SandboxError::new(describe_failure(&output, needed), output))
+    plan.run().map(drop).map_err(|output| {
+        let output = output.to_string();
+        SandboxError::new(describe_failure(&output, needed), output)
+    })
 }
 
 /// Names the package and the cause, without the addresses and paths in uv's output.

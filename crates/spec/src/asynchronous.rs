@@ -139,7 +139,7 @@ mod tests {
         assert!((bare.weight(3) - 0.3).abs() < 1e-12);
         let polynomial = read("[async]\nkind='fedbuff'\nstaleness={kind='polynomial',exponent=1.0}").unwrap();
         assert_eq!(polynomial.asynchronous.unwrap().weight(3), 0.25);
-        assert!(!read("").unwrap().to_json().contains("async"), "older workers know no such key");
+        assert!(!read("").unwrap().to_json().contains("async"), "stored run files keep their bytes");
     }
 
     #[test]

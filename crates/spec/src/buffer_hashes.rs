@@ -1,7 +1,6 @@
 //! Hashes of a custom model's fixed buffers, such as index tables and masks, which are neither trained nor averaged.
 //!
-//! They are listed among the frozen tensors, under names with a prefix. Older workers decline a run with a frozen
-//! tensor that they do not list, so messages carry these hashes in a separate field that older versions ignore. The
+//! They are listed among the frozen tensors, under names with a prefix. Messages carry them in a separate field. The
 //! record of a pretrained model's base is sent to workers in the same field.
 
 use super::{ModelSpec, RunSpec, pretrained::is_base_record};

@@ -15,7 +15,7 @@ use crate::{
     names::RunId,
     nearest,
     peer_machine::{built_in_algorithm, clip_radius},
-    plan::{self, Pipeline, Target},
+    plan::{self, Pipeline},
     schema::Schema,
 };
 use algorithms::{cohort::sampler::CohortSampler, fold};
@@ -74,18 +74,6 @@ impl RunSpec {
         crate::schema::variables::complete_schema(&mut self)?;
         self.check()?;
         Ok(self)
-    }
-
-    /// Checks that a coordinator can execute the run. Rejects decentralised runs and simulation-only
-    /// settings.
-    pub fn for_coordinator(self) -> Result<Self, SpecError> {
-        plan::check_target(&self, Target::Coordinator)?;
-        Ok(self)
-    }
-
-    /// Rejects the settings that only a coordinator supports.
-    pub fn check_for_simulation(&self) -> Result<(), SpecError> {
-        plan::check_target(self, Target::Simulator)
     }
 
     /// Returns how the run protects, encodes and aggregates updates, for callers that have no [`plan::RunPlan`].

@@ -305,38 +305,6 @@ impl ParsedCohort {
     }
 }
 
-/// Returns whether a worker of an earlier release would refuse a run's codes, filters or strata, or select other rows.
-pub fn needs_exact_cells(spec: &RunSpec) -> bool {
-    let ParsedCohort { derived, filters } = Cohort::for_run(spec).parse().unwrap_or_default();
-    let has_private_strata = || {
-        let agreed =
-            crate::ColumnSelection::for_run(spec).map_or_default(|selection| selection.in_schema(&spec.data));
-        let is_absent = |name: &&str| agreed.iter().all(|column| !is_same(&column.name, name));
-        crate::study(spec).is_some_and(|study| study.local_strata().iter().any(is_absent))
-    };
-    derived.iter().any(|(name, expression)| {
-        analyses::study::row_filter::is_row_filter(name) || expression.needs_exact_cells()
-    }) || filters.iter().any(Expression::needs_exact_cells)
-        || DeclaredVariables::from_spec(spec)
-            .iter()
-            .flat_map(|(_, variable)| variable.values())
-            .any(|value| expressions::is_respelled(value))
-        || spec.data.schema.as_ref().is_some_and(|schema| has_equal_numerals(schema) || has_private_strata())
-}
-
-/// Returns whether a column has two values such as `250.1` and `250.10`.
-fn has_equal_numerals(schema: &crate::schema::Schema) -> bool {
-    let SchemaContent::Table(table) = schema.content() else { return false };
-    table.columns.iter().chain([&table.label]).any(|column| {
-        let crate::schema::ColumnKind::Category { values } = &column.kind else { return false };
-        let mut numbers = values
-            .iter()
-            .filter(|value| expressions::is_respelled(value))
-            .filter_map(|value| value.parse::<f64>().ok());
-        numbers.any(|number| values.contains(&number.to_string()))
-    })
-}
-
 /// Returns the JSON of a model's schema, with the run's cohort and declarations.
 pub(crate) fn model_schema(spec: &RunSpec, schema: &crate::schema::Schema) -> String {
     let mut json = Cohort::for_run(spec).store_in(schema.to_json());

@@ -116,7 +116,11 @@ mod tests {
             let spec = read(section).unwrap();
             assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec, "{section}");
         }
-        let error = read("[attack]\nkind='alie'\nfraction=0.2").unwrap().for_coordinator().unwrap_err();
+        let error = crate::plan::check_target(
+            &read("[attack]\nkind='alie'\nfraction=0.2").unwrap(),
+            crate::plan::Target::Coordinator,
+        )
+        .unwrap_err();
         assert!(error.to_string().contains("starling simulate"), "{error}");
     }
 

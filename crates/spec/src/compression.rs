@@ -86,7 +86,7 @@ mod tests {
             assert_eq!(spec.compression, Some(CompressionSpec { compressor, feedback }));
             assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);
         }
-        assert!(!read("").unwrap().to_json().contains("compression"), "older workers know no such key");
+        assert!(!read("").unwrap().to_json().contains("compression"), "stored run files keep their bytes");
     }
 
     #[test]

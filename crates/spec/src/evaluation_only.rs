@@ -64,7 +64,7 @@ mod tests {
     fn settings_that_contradict_an_evaluation_only_run_are_rejected() {
         let spec = RunSpec::from_toml(RUN).unwrap();
         assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);
-        assert_eq!(spec.check_for_simulation().unwrap_err().key, KEY);
+        assert_eq!(crate::plan::check_target(&spec, crate::plan::Target::Simulator).unwrap_err().key, KEY);
         for (text, expected) in [
             (RUN.replace("rounds=1", "rounds=5"), "set `rounds = 1`"),
             (RUN.replace("rounds=1", "rounds=0"), "set `rounds = 1`"),

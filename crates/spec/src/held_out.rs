@@ -79,7 +79,7 @@ pub(crate) fn active_rule(spec: &RunSpec) -> Option<HeldOutRule> {
 }
 
 pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
-    if !spec.data.held_out.is_some() {
+    if spec.data.held_out.is_none() {
         return Ok(());
     }
     if let Some(study) = crate::study(spec) {

@@ -30,7 +30,7 @@ mod tests {
         let kept: Vec<u64> = (1..=9).filter(|rounds| spec.keeps_state_after(*rounds)).collect();
         assert_eq!(kept, [3, 6]);
         assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);
-        assert!(!spec.for_workers().to_json().contains("history"), "older workers know no such key");
+        assert!(!spec.for_workers().to_json().contains("history"), "approvals do not cover the key");
         assert!(!RunSpec::from_toml(RUN).unwrap().keeps_state_after(3));
     }
 

@@ -101,7 +101,6 @@ pub use person_bound::rows_per_person;
 pub use personal::{PersonalSpec, TrainingOrder};
 pub use prediction_target::PredictionTarget;
 pub use printable::escape_control_characters;
-pub use run_file::parse_run_file;
 pub use schema::{ImageFit, ImageSize};
 pub use secure::SecureSpec;
 pub use stragglers::StragglerSpec;

@@ -157,7 +157,10 @@ mod tests {
         let plain = RunSpec::from_toml(GOOD).unwrap();
         assert!((0..9).all(|round| plain.batch(round) == 10));
         let old = plain.to_json();
-        assert!(!old.contains("growth") && !old.contains("accumulate"), "an older worker reads it: {old}");
+        assert!(
+            !old.contains("growth") && !old.contains("accumulate"),
+            "stored run files keep their bytes: {old}"
+        );
         let keys = "growth={kind='step',every=4,factor=2.5,max=40}\naccumulate=5\n";
         let spec = RunSpec::from_toml(&[GOOD, keys].concat()).unwrap();
         assert_eq!([0, 4, 8].map(|round| spec.batch(round)), [10, 25, 40]);

@@ -241,7 +241,7 @@ mod tests {
         );
         let plain = read("kind='sgd'", "").unwrap();
         assert_eq!(plain, RunSpec::from_toml(GOOD).unwrap());
-        assert!(!plain.to_json().contains("optimizer"), "older workers know no such key");
+        assert!(!plain.to_json().contains("optimizer"), "stored run files keep their bytes");
     }
 
     #[test]

@@ -120,7 +120,7 @@ mod tests {
         assert!(!plain.has_client_state(plain.algorithm.make().unwrap().as_ref()));
         assert!(
             !read("[model]\nkind='cnn'\n").unwrap().to_json().contains("personal"),
-            "older workers know no such key"
+            "stored run files keep their bytes"
         );
     }
 

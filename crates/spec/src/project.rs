@@ -50,17 +50,17 @@ pub fn matches_any<'a>(patterns: impl IntoIterator<Item = &'a String>, name: &st
     patterns.into_iter().any(|pattern| crate::worker_selection::matches(pattern, name))
 }
 
+/// A text that cannot name a project.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("`{:.80}` is not a valid project name: expected 1 to 64 letters, digits, `-`, `_` or `.`, not starting with `.`", .0.escape_debug().to_string())]
+pub struct InvalidProjectName(String);
+
 /// Validates the name of a project.
 ///
 /// # Errors
 /// States the value and the allowed form.
-pub fn check_name(name: &str) -> Result<(), String> {
-    name.parse::<crate::names::RunId>().map(drop).map_err(|_| {
-        format!(
-            "`{:.80}` is not a valid project name: expected 1 to 64 letters, digits, `-`, `_` or `.`, not starting with `.`",
-            name.escape_debug().to_string()
-        )
-    })
+pub fn check_name(name: &str) -> Result<(), InvalidProjectName> {
+    name.parse::<crate::names::RunId>().map(drop).map_err(|_| InvalidProjectName(name.to_owned()))
 }
 
 /// Replaces top-level keys in the text of a run file. A key that is `None` or has no tags keeps its value.
@@ -116,7 +116,7 @@ pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
         })?;
         earlier.parse::<RunId>().map_err(|error| SpecError::new("start_from", error.to_string()))?;
     }
-    check_name(project(spec)).map_err(|why| SpecError::new("project", why))?;
+    check_name(project(spec)).map_err(|why| SpecError::new("project", why.to_string()))?;
     for (key, text) in [("description", description), ("purpose", purpose)] {
         let length = text.chars().count();
         require(length <= DESCRIPTION_CHARS, key, || {

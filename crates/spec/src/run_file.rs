@@ -7,23 +7,10 @@ use crate::{
     key_faults::{self, Diagnosis, KeyFault},
 };
 use serde::{Deserialize, Deserializer, de::Error};
-use toml::{
-    Spanned, Value,
-    de::{DeTable, DeValue, ValueDeserializer},
-};
+use toml::{Value, de::DeTable};
 
 /// The name that errors give to the whole file.
 const WHOLE_FILE: &str = "run file";
-
-/// Parses a run file of either kind, without validating it.
-///
-/// # Errors
-/// Fails if the text is not TOML, or has an unknown key or a value of the wrong type.
-pub fn parse_run_file(text: &str) -> Result<RunSpec, toml::de::Error> {
-    let spec = parse(text).map_err(|error| error.into_toml_error(text))?;
-    crate::study::parse(&spec).map_err(toml::de::Error::custom)?;
-    Ok(spec)
-}
 
 /// Why a text is not a run file.
 pub(crate) enum ParseError {
@@ -42,36 +29,6 @@ impl ParseError {
                 SpecError::new(&fault.path.join("."), format!("{} (line {line})", fault.problem))
             }
         }
-    }
-
-    fn into_toml_error(self, text: &str) -> toml::de::Error {
-        let mut error = match self {
-            Self::Syntax(error) => error,
-            Self::Key(fault, None) => Error::custom(fault.problem),
-            // Only a deserializer can give an error a span.
-            Self::Key(fault, Some(span)) => {
-                ValueDeserializer::from(Spanned::new(span, DeValue::Boolean(true)))
-                    .deserialize_any(Rejection(&fault.problem))
-                    .map_or_else(|error| error, |never| match never {})
-            }
-        };
-        error.set_input(Some(text));
-        error
-    }
-}
-
-/// A visitor that fails with a given message.
-struct Rejection<'a>(&'a str);
-
-impl serde::de::Visitor<'_> for Rejection<'_> {
-    type Value = std::convert::Infallible;
-
-    fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str(self.0)
-    }
-
-    fn visit_bool<E: Error>(self, _: bool) -> Result<Self::Value, E> {
-        Err(E::custom(self.0))
     }
 }
 
@@ -187,8 +144,6 @@ mod tests {
             let text = format!("{TRAINING}{keys}");
             let error = RunSpec::from_toml(&text).unwrap_err();
             assert!(error.key == key && error.detail.ends_with(problem), "{keys}: {error}");
-            let span = parse_run_file(&text).unwrap_err().span().unwrap();
-            assert!(key.ends_with(text[span].trim_matches('\'')), "{keys}");
         }
     }
 

@@ -128,9 +128,9 @@ mod tests {
     fn an_empty_secure_section_is_valid_and_round_trips() {
         let spec = read("[secure]\n").unwrap();
         assert_eq!(spec.secure, Some(SecureSpec::default()));
-        assert!(spec.to_json().contains("\"secure\":{\"bits\":64}"), "older workers know no other key");
+        assert!(spec.to_json().contains("\"secure\":{\"bits\":64}"), "stored run files keep their bytes");
         assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);
-        assert!(!read("").unwrap().to_json().contains("secure"), "older workers know no such key");
+        assert!(!read("").unwrap().to_json().contains("secure"), "stored run files keep their bytes");
     }
 
     #[test]

@@ -40,12 +40,13 @@ mod tests {
         ] {
             let spec = RunSpec::from_toml(&format!("{RUN}{keys}")).unwrap();
             assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);
-            let error = spec.for_coordinator().unwrap_err().to_string();
+            let error =
+                crate::plan::check_target(&spec, crate::plan::Target::Coordinator).unwrap_err().to_string();
             assert!(error.contains(key) && error.contains("starling simulate"), "{error}");
         }
         let plain = RunSpec::from_toml(&format!("{RUN}data={{name='d'}}")).unwrap().to_json();
         for key in ["noise", "tuned", "held_out", "partition_seed"] {
-            assert!(!plain.contains(key), "older workers know no `{key}`: {plain}");
+            assert!(!plain.contains(key), "stored run files have no `{key}`: {plain}");
         }
     }
 

@@ -46,7 +46,8 @@ mod tests {
         let spec = read("fraction=0.2\nslowdown=10.0").unwrap();
         assert_eq!(spec.stragglers, Some(StragglerSpec { fraction: 0.2, slowdown: 10.0, sigma: 0.0 }));
         assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);
-        let error = spec.for_coordinator().unwrap_err().to_string();
+        let error =
+            crate::plan::check_target(&spec, crate::plan::Target::Coordinator).unwrap_err().to_string();
         assert!(error.contains("starling simulate"), "{error}");
         for (section, want) in [
             ("fraction=1.1", "stragglers.fraction"),

@@ -128,8 +128,8 @@ mod tests {
         let all = spec("").unwrap();
         assert!(all.cohort.selects("any"));
         assert_eq!(named.for_workers().to_json(), all.to_json());
-        assert!(!all.to_json().contains("\"workers\""), "older workers reject the key");
-        assert_eq!(named.check_for_simulation().unwrap_err().key, KEY);
+        assert!(!all.to_json().contains("\"workers\""), "stored run files keep their bytes");
+        assert_eq!(crate::plan::check_target(&named, crate::plan::Target::Simulator).unwrap_err().key, KEY);
     }
 
     #[test]

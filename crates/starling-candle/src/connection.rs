@@ -12,7 +12,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, fs::File, io};
 
-const PROTOCOL: u32 = 1;
+const PROTOCOL: u32 = 2;
 /// Maximum size of a request in bytes. The largest ones list the examples of every batch of a round.
 const FRAME_MAX: usize = 1 << 30;
 const WEIGHTS: &str = "weights";
@@ -97,8 +97,8 @@ fn handshake(protocols: [u32; 2], capabilities: &[&str]) -> Value {
         return json!({"protocol": PROTOCOL, "can": capabilities});
     }
     let text = format!(
-        "the model's binary uses protocol {PROTOCOL}, and `starling` {lowest} to {highest}; install the same version of \
-         both binaries"
+        "the model's binary speaks protocol version {PROTOCOL}, but `starling` speaks version {highest}; upgrade the older \
+         of the two"
     );
     error_response("protocol", &text)
 }
@@ -170,8 +170,8 @@ mod tests {
         assert!(!connection.is_cancelled());
         for request in [
             json!({"ask": "cancel"}),
-            json!({"ask": "hello", "protocol": [1, 4]}),
-            json!({"ask": "hello", "protocol": [2, 4]}),
+            json!({"ask": "hello", "protocol": [2, 2]}),
+            json!({"ask": "hello", "protocol": [1, 1]}),
             json!({"ask": "gradient"}),
             json!({"batch": 1}),
             json!({"ask": "close"}),
@@ -185,7 +185,7 @@ mod tests {
             .map(|(body, _)| serde_json::from_slice(&body).unwrap())
             .collect();
         assert_eq!(responses.len(), 4);
-        assert_eq!(responses[0], json!({"protocol": 1, "can": ["gradient"]}));
+        assert_eq!(responses[0], json!({"protocol": 2, "can": ["gradient"]}));
         assert_eq!(responses[2], json!({"echo": "gradient"}));
         assert!([1, 3].iter().all(|number| responses[*number]["error"]["kind"] == "protocol"));
     }

@@ -95,7 +95,7 @@ impl Reason {
             }
             Self::RoundsNotScored => "not every peer has sent scores of its own model",
             Self::NotEvaluated => "the model was not evaluated",
-            Self::NotReported => "no report arrived, as from an older release",
+            Self::NotReported => "no report arrived",
         }
     }
 }

@@ -99,7 +99,7 @@ pub struct OwnEvaluation {
 }
 
 impl ResultSummary {
-    /// Parses a summary. Returns `None` for the empty text that an older machine leaves in its place.
+    /// Parses a summary. Returns `None` for empty text, which stands for a missing summary.
     pub fn from_json(text: &str) -> Option<Self> {
         serde_json::from_str(text).ok()
     }

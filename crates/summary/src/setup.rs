@@ -1,9 +1,9 @@
 //! Compares the digests of the sites' code, class numbers and frozen layers.
 
-use crate::{Fact, Reason, SiteFacts};
+use crate::{Fact, SiteFacts};
 use causes::{Code, Note};
 
-/// An older worker overwrites the digits of its code's digest from here on with the hash of its class numbers.
+/// The digits that identify the code. In digests that early releases stored, the rest is a hash of the class numbers.
 const CODE_DIGITS: usize = 56;
 
 /// A way in which the sites' models differ.
@@ -55,8 +55,8 @@ fn first_pair<'a, T: PartialEq>(
     values.find(|(_, value)| *value != first).map(|(other, _)| [one, other].map(str::to_owned))
 }
 
-fn split(digest: &str) -> (&str, &str) {
-    digest.split_at_checked(CODE_DIGITS).unwrap_or((digest, ""))
+fn prefix(digest: &str) -> &str {
+    digest.get(..CODE_DIGITS).unwrap_or(digest)
 }
 
 fn last_code(facts: &SiteFacts) -> Option<&str> {
@@ -70,17 +70,11 @@ fn digest(fact: &Fact<Option<String>>) -> Option<&str> {
 /// Returns the differences between sites, as far as their facts are known.
 pub fn compare_setups(sites: &[Site<'_>]) -> Vec<SetupDifference> {
     let has_changed = |facts: &SiteFacts| {
-        facts.code.known().is_some_and(|all| all.iter().any(|one| split(one).0 != split(&all[0]).0))
+        facts.code.known().is_some_and(|all| all.iter().any(|one| prefix(one) != prefix(&all[0])))
     };
     let changed = sites.iter().find(|(_, facts)| has_changed(facts));
-    let code = first_pair(sites, |facts| Some(split(last_code(facts)?).0));
-    let is_older = |facts: &SiteFacts| facts.classes.reason() == Some(Reason::NotReported);
-    let plain = sites.iter().find(|(_, facts)| !is_older(facts)).and_then(|(_, facts)| last_code(facts));
-    let classes = first_pair(sites, |facts| {
-        let overwritten =
-            last_code(facts).filter(|own| is_older(facts) && code.is_none() && Some(*own) != plain);
-        overwritten.map(|own| split(own).1).or_else(|| digest(&facts.classes))
-    });
+    let code = first_pair(sites, |facts| last_code(facts).map(prefix));
+    let classes = first_pair(sites, |facts| digest(&facts.classes));
     let frozen = first_pair(sites, |facts| facts.frozen.known())
         .or_else(|| first_pair(sites, |facts| digest(&facts.buffers)));
     [

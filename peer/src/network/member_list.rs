@@ -33,16 +33,21 @@ struct MemberEntry {
     address: Option<String>,
 }
 
+/// A list of members that cannot be read or written.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct MemberListError(String);
+
 impl MemberList {
     /// Parses and validates the entries in a TOML file.
     ///
     /// # Errors
     /// Names the invalid entry.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let list: Self = toml::from_str(text).map_err(|error| error.to_string())?;
+    pub fn parse(text: &str) -> Result<Self, MemberListError> {
+        let list: Self = toml::from_str(text).map_err(|error| MemberListError(error.to_string()))?;
         for MemberEntry { name, role, fingerprint, address } in &list.member {
             let wrong = |key, value: &str, expected| {
-                Err(format!("member `{name}`: `{key}` is `{value}`; expected {expected}"))
+                Err(MemberListError(format!("member `{name}`: `{key}` is `{value}`; expected {expected}")))
             };
             if !matches!(role, Role::Peer | Role::Observer | Role::Operator) {
                 return wrong("role", role.label(), "peer, observer or operator");
@@ -59,7 +64,8 @@ impl MemberList {
 
     /// Reads a members file. An empty one is an error, because it may be in the middle of being copied.
     pub(super) fn read(file: &Path) -> Result<Self, String> {
-        let list = Self::parse(&files::read_settings(file).map_err(|error| error.to_string())?)?;
+        let list = Self::parse(&files::read_settings(file).map_err(|error| error.to_string())?)
+            .map_err(|error| error.to_string())?;
         if list.member.is_empty() {
             return Err("it has no [[member]] entry; `starling peer init` appends one".to_owned());
         }
@@ -70,15 +76,18 @@ impl MemberList {
     ///
     /// # Errors
     /// Fails if the certificate's name is not a valid member name.
-    pub fn format_entry(bundle: &IdentityBundle, address: Option<&str>) -> Result<String, String> {
+    pub fn format_entry(bundle: &IdentityBundle, address: Option<&str>) -> Result<String, MemberListError> {
         let who = bundle.identity();
         let entry = MemberEntry {
-            name: who.name.parse::<WorkerName>().map_err(|error| format!("{who}: {error}"))?,
+            name: who
+                .name
+                .parse::<WorkerName>()
+                .map_err(|error| MemberListError(format!("{who}: {error}")))?,
             role: who.role,
             fingerprint: bundle.fingerprint().to_string(),
             address: address.map(str::to_owned),
         };
-        toml::to_string(&Self { member: vec![entry] }).map_err(|error| error.to_string())
+        toml::to_string(&Self { member: vec![entry] }).map_err(|error| MemberListError(error.to_string()))
     }
 
     /// Returns the name and address in each peer's entry.

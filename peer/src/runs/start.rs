@@ -150,7 +150,8 @@ impl RunStart {
         let rows = spec::held_out::ContentSplit::continuation_warning(split.as_ref(), spec);
         let derivation = derivation.into_iter().chain(rows).reduce(|all, next| format!("{all}; {next}"));
         if let Some(schema) = spec::survey::final_schema(spec) {
-            let difference = check_continuation(&trained, schema).map_err(WorkerError::Run)?;
+            let difference =
+                check_continuation(&trained, schema).map_err(|error| WorkerError::Run(error.to_string()))?;
             return Ok(difference
                 .into_iter()
                 .chain(derivation)

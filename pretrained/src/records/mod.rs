@@ -259,13 +259,8 @@ fn read_images(
     };
     let mut notes = Vec::new();
     for (selection, is_held_out) in selections {
-        let (found, clients, of_split) = data::folder::raw::list_images_with_notes(
-            path,
-            key,
-            classes,
-            selection,
-            mode == ReadMode::Private,
-        )?;
+        let (found, clients, of_split) =
+            data::folder::raw::list_images(path, key, classes, selection, mode == ReadMode::Private)?;
         notes.extend(of_split);
         for ((file, class), client) in found.files.into_iter().zip(clients) {
             let target = class.map(Target::Class).ok_or_else(|| Problem::UnknownLabel.into());

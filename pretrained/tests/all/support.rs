@@ -129,7 +129,7 @@ impl Server {
         drop(command);
         let memory = tempfile::tempfile().unwrap();
         let mut server = Self { child, socket, memory, length: 0, threads: 1, opened: Value::Null };
-        assert_eq!(server.ask(&json!({"ask": "hello", "protocol": [1, 1]}))["protocol"], 1);
+        assert_eq!(server.ask(&json!({"ask": "hello", "protocol": [2, 2]}))["protocol"], 2);
         server
     }
 

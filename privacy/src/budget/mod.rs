@@ -66,6 +66,11 @@ pub struct BudgetAccount {
     released: usize,
 }
 
+/// Why a budget does not cover a run.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct BudgetRefusal(String);
+
 impl BudgetAccount {
     /// Combines a ledger with its stored state.
     pub fn new(budget: Option<PrivacyBudget>, ledger: &PrivacyLedger, mut state: BudgetState) -> Self {
@@ -97,12 +102,17 @@ impl BudgetAccount {
     ///
     /// # Errors
     /// Returns [`Self::refusal`] if they do not fit.
-    pub fn start(mut self, round: &PrivacyEvent, rounds: u64, source: &str) -> Result<BudgetState, String> {
+    pub fn start(
+        mut self,
+        round: &PrivacyEvent,
+        rounds: u64,
+        source: &str,
+    ) -> Result<BudgetState, BudgetRefusal> {
         if let Some(reason) = self.refusal(round, rounds, source) {
-            return Err(reason);
+            return Err(BudgetRefusal(reason));
         }
         if let Some(rest) = round.repeated(rounds) {
-            self.add(rest).map_err(|error| error.to_string())?;
+            self.add(rest).map_err(|error| BudgetRefusal(error.to_string()))?;
         }
         Ok(self.state)
     }

@@ -10,7 +10,7 @@
 //! the proof's interpolation needs a negative distance. They are in [`published`] for comparison, and nothing
 //! else in the crate uses them.
 
-use crate::{Mu, ParameterError, Positive, numeric::search::bisect, parameters::require};
+use crate::{Mu, ParameterError, Positive, parameters::require};
 
 pub mod published;
 
@@ -91,21 +91,6 @@ impl LocalTraining {
         let shrunk = -(f64::from(self.steps) * (-eta * alpha).ln_1p()).exp_m1();
         let moved = 2.0 * self.clip.get() / f64::from(self.clients) * shrunk / alpha;
         Ok(vec![RoundSensitivity { moved, growth: alpha / (alpha - smoothness) }; rounds as usize])
-    }
-
-    /// Returns a round with a smaller γ, valid when the step size is constant and each step averages `batch`
-    /// individually clipped gradients: `min{(2V/m)Kη, (2V/(bm))·((1 + ηL)^K − 1)/L}`.
-    pub fn per_record(self, batch: u32) -> RoundSensitivity {
-        let eta = self.learning_rate.get();
-        let smoothness = self.smoothness.get();
-        let steps = f64::from(self.steps);
-        let growth = steps * (eta * smoothness).ln_1p();
-        let whole = steps * eta;
-        let direct = growth.exp_m1() / (smoothness * f64::from(batch));
-        RoundSensitivity {
-            moved: 2.0 * self.clip.get() / f64::from(self.clients) * whole.min(direct),
-            growth: growth.exp(),
-        }
     }
 }
 
@@ -308,11 +293,4 @@ pub fn interpolated(rounds: &[RoundSensitivity], distance: f64) -> f64 {
         blocks.push(block);
     }
     blocks.iter().map(|block| block.moved * block.moved / block.weight).sum()
-}
-
-/// Returns the maximum number of identical rounds whose composition stays within `mu`.
-pub fn rounds_within(round: RoundSensitivity, noise: Positive, clients: u32, mu: Mu) -> u64 {
-    let one = round.moved * f64::from(clients).sqrt() / noise.get();
-    let fits = |n: f64| one * n.floor().sqrt() <= mu.get();
-    bisect(0.0, 9e15, 64, fits).0.floor() as u64
 }

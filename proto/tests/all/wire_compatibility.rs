@@ -1,4 +1,4 @@
-//! Tests that the `.proto` files only add to the released protocol.
+//! Tests that the `.proto` files only add to the released protocol, apart from listed fields between machines.
 
 use prost::Message;
 use prost_types::{
@@ -8,6 +8,9 @@ use prost_types::{
 use std::collections::BTreeMap;
 
 const RELEASED: &[u8] = include_bytes!("../../released.binpb");
+/// The fields that protocol version 2 has removed. None belongs to the operator API.
+const REMOVED: [&str; 4] =
+    ["Hello.capabilities", "Hello.protocol_version", "Welcome.capabilities", "Welcome.protocol_version"];
 
 /// The declaration of each message, field, enum value and RPC, by qualified name.
 #[derive(Default)]
@@ -63,7 +66,7 @@ fn breaking_changes(protocol: &FileDescriptorSet) -> Vec<String> {
 #[test]
 fn the_current_protocol_is_a_superset_of_the_released_one() {
     let broken = breaking_changes(&FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap());
-    assert!(broken.is_empty(), "restore {broken:?}, and add new declarations instead");
+    assert_eq!(broken, REMOVED.map(|name| format!("starling.v1.{name}")), "add new declarations instead");
 }
 
 #[test]

@@ -47,7 +47,7 @@ class Explanation:
         tokens: For token inputs, each token ID's attribution, as the mean over the rows that contain it. A site
             withholds a token or a position that fewer than `min_count` of its rows have.
         chance_loss: The loss of a model that gives all classes the same probability, or predicts the target's pooled
-            mean. It is NaN for a regression with a site that has an older version.
+            mean. It is NaN for a regression in an early model file.
 
     Example:
         >>> explain(sites, module, input_shape=(1, 8, 8)).top_inputs(3)  # doctest: +SKIP
@@ -215,15 +215,6 @@ class Explain(Computation[Explanation]):
         network = Network(rows.model, self.outputs == 1, self.output, self.embedding, self.padding_token, layers)
         # The version without `axes` averages over all positions.
         return replace(network, mask=self.mask_argument, selects_positions=bool(self.axes))
-
-    def _for_older_sites(self) -> tuple[Explain, str] | None:
-        (row_axis, unit_axis), *others = set(self.axes) or [(0, self.unit_axis)]
-        if others or row_axis or self.embedding or self.final_states or self.output != "logits":
-            return None
-        lacks = "does not compare the sites' units"
-        if self.layers and len(self.input_shape) > 1:
-            lacks += ", and its probes average over all positions of a sequence"
-        return replace(self, **self._former_values, unit_axis=unit_axis), lacks
 
     def _sums_every_column(self) -> bool:
         return not self.embedding

@@ -36,8 +36,8 @@ class SiteMap:
         centroids: The centroids, with their sizes and the number of withheld rows. Empty ones are left out.
         positions: The two coordinates of each centroid.
         counts: With `by_site`, each site's number of rows at each centroid. Withheld counts are 0.
-        rows: With `by_site`, each site's number of rows, including the withheld ones. Older sites do not
-            report it.
+        rows: With `by_site`, each site's number of rows, including the withheld ones. Early model files
+            lack it.
 
     Example:
         >>> joint_map(sites, by_site=True).plot("map.svg")  # doctest: +SKIP

@@ -75,9 +75,6 @@ class FiducialSampling(CurveComputation[WeightedDraws]):
         require_count("seed", self.seed, least=0)
         require_positive("unit", self.unit)
 
-    def _for_older_sites(self) -> None:
-        """Offers no other form, because `unit` is set only if the sums would otherwise be out of range."""
-
     def _units(self, state: Arrays) -> ArrayLike:
         return self.unit
 

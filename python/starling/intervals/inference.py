@@ -174,15 +174,14 @@ def confidence_intervals(
     else:
         correlations = tuple(map(tuple, (fit.covariance / np.outer(errors, errors)).tolist()))
         squares = fit.sigma**2 * fit.rows
-        # Older sites lack `unit`, so it stays 1 while distant draws have room.
+        # The unit stays 1 while distant draws have room.
         unit = float(units_for(squares)) if squares > 1e-4 * LARGEST_SUM else 1.0
         sampling = FiducialSampling(
             **settings(fit.estimate, errors), covariance=correlations, rows=fit.rows, draws=draws, seed=seed, unit=unit
         )
         lower, upper, effective = _fiducial_limits(runner.run(sampling, model=curve), level)
-    if fit.correction is None:  # The runner has warned of an older site.
-        variance = "constant"
-    elif variance == "robust":
+    assert fit.correction is not None  # Only fits in early model files lack it.
+    if variance == "robust":
         quantiles = [student_quantile((1 + level) / 2, freedom) for freedom in fit.correction.freedom]
         stretch = fit.correction.ratios * quantiles / quantile
         lower, upper = (fit.estimate + stretch * (end - fit.estimate) for end in (lower, upper))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import warnings
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
@@ -65,7 +65,7 @@ class CurveFit(CurveComputation[LeastSquaresFit]):
 
     Attributes:
         iterations: The largest number of rounds of the fit.
-        robust: Whether the fit takes that round, uses a trust region and rescales large sums. Older sites need false.
+        robust: Whether the fit takes that round, uses a trust region and rescales large sums.
         test_variance: Whether that round also has the sums that test for constant variance.
         nearby_probe: The curve's values at inputs near the starting values, which each site compares with its own.
 
@@ -104,10 +104,6 @@ class CurveFit(CurveComputation[LeastSquaresFit]):
     @property
     def _points(self) -> int:
         return trust_region.POINTS if self.robust else len(DAMPING_FACTORS)
-
-    def _for_older_sites(self) -> tuple[CurveFit, str]:
-        lack = "must assume that all rows have the same noise, and compares the sites' curves and units less closely"
-        return replace(self, **self._former_values), lack
 
     def _final_sums(self) -> dict[str, Sum]:
         if not self.robust:
@@ -214,7 +210,7 @@ class CurveFit(CurveComputation[LeastSquaresFit]):
         }
 
     def _damped_step(self, state: Arrays, totals: Arrays, step: int) -> Arrays:
-        """Like `_trusted_step`, but accepts any decrease. Older sites compute this state, so it must not change."""
+        """Like `_trusted_step`, but accepts any decrease. It serves the fits of early model files."""
         grams = self._gram_matrices(totals)
         squares = np.where(totals["undefined"] > 0, np.inf, grams[:, -1, -1])
         best, estimate, gram, damping = int(squares.argmin()), state["estimate"], state["gram"], state["damping"]

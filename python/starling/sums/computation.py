@@ -6,7 +6,7 @@ import json
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields
 from numbers import Integral, Real
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
@@ -154,7 +154,7 @@ class Computation(ABC, Generic[Result]):
     _has_scalar_target: ClassVar[bool] = False
     # Without an annotation it is no field, so a subclass decides whether it becomes a setting of the run.
     compares_scales = False
-    # The settings that older versions lack, each with the value that matches them. The options omit these values.
+    # The settings that early model files lack, each with the value that those imply. The options omit these values.
     _former_values: ClassVar[Mapping[str, Any]] = {}
 
     columns: tuple[str, ...] = ()
@@ -242,12 +242,6 @@ class Computation(ABC, Generic[Result]):
         Raises:
             ComputationError: If the site cannot take part.
         """
-
-    def _for_older_sites(self: Self) -> tuple[Self, str] | None:
-        """Returns the computation that an older version accepts, with what it lacks, if there is one."""
-        if not self._former_values:
-            return None
-        return replace(self, **self._former_values), "does not compare the sites' units"
 
     def _sums_every_class(self) -> bool:
         """Returns whether some sums describe each class of the target, without the protection of `Rows.groups`."""

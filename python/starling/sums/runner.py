@@ -6,7 +6,6 @@ import os
 import sys
 import tempfile
 import threading
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -41,14 +40,12 @@ ALLOWED_SETTINGS: Mapping[str, Sequence[str]] = {
 HIDDEN_CAUSE = "finds the cause in the worker's log"
 # Part of the state of a run that no site could start, for which the coordinator sends no event.
 CANNOT_START = "cannot send the initial weights"
-# Part of a site's refusal of options that its version lacks.
-OLDER_SITE = "here; install the same version everywhere"
 # The seconds before the state of a run is first checked, and the most between two checks.
 FIRST_CHECK, LONGEST_WAIT = 3.0, 60.0
 COMMON_CAUSES = (
     "; common causes are a computation or `by_site` that the site does not allow, a higher `min_count` there, too few "
     "rows, a rare class, another curve or model, rows of another shape, a column that is missing, unnamed, "
-    "incomplete or nearly constant, or an older version of the Python package"
+    "incomplete or nearly constant, or another version of the Python package"
 )
 
 
@@ -217,9 +214,6 @@ class Federation:
     def run(self, computation: Computation[Result], *, model: Any = None) -> Result:
         """Submits a computation, and waits for the owners' approval and for its result.
 
-        If a site declines the first round and may have an older version, the computation is submitted once more in
-        the form that older versions accept. Its result then comes with a warning.
-
         Args:
             computation: The computation.
             model: Not sent. Each real site passes its own to `Site`.
@@ -233,33 +227,6 @@ class Federation:
             TimeoutError: If the run has not ended within `timeout`.
         """
         self.last_run = None
-        try:
-            return self._run(computation)
-        except StarlingError as error:
-            if not (older := computation._for_older_sites()) or not self._may_be_older_site(error):
-                raise
-            refusal = error
-        print(f"note: {refusal}\nnote: trying the form that older versions accept", file=sys.stderr)
-        try:
-            result = self._run(older[0])
-        except StarlingError as error:
-            print(f"note: the older form failed too: {error}", file=sys.stderr)
-            raise refusal from None
-        warnings.warn(
-            "a site accepted only the older form of this computation, probably because it has an older version of the "
-            f"Python package; that form {older[1]}; ask the site's owner to upgrade ({refusal})",
-            stacklevel=3,
-        )
-        return result
-
-    def _may_be_older_site(self, error: StarlingError) -> bool:
-        """Returns whether a site declined the first round for a setting that it lacks, or for a hidden cause."""
-        # Allowed text match: released sites give this refusal no code.
-        if self.last_run is None or not (OLDER_SITE in str(error) or HIDDEN_CAUSE in str(error)):
-            return False
-        return self._client.show(self.last_run).committed == 0
-
-    def _run(self, computation: Computation[Result]) -> Result:
         settings = _run_settings(_rounds(computation, self._names).computation, self._settings)
         settings["cohort"]["workers"] = self._names
         run = self.last_run = self._client.submit(settings, signing_key=self._signing_key)

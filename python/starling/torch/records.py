@@ -17,7 +17,7 @@ from torch import Tensor
 from starling.model import Failure, Unsupported
 from starling.torch.data import Batches, BatchReader, BatchSpec, IsolatedLoaderSettings, LoaderSettings, map_leaves
 
-# Mixed into the seeds of older binaries, which are derived from the run's public seed.
+# Mixed into the seeds of a model that was not opened as private, which derive from the run's public seed.
 PROCESS_SECRET = os.urandom(32)
 
 

@@ -37,8 +37,6 @@ from starling.torch.step_losses import StepLosses
 from starling.torch.weights import plain_name
 
 Loss = Callable[..., Tensor | tuple[Tensor, Any]]
-# The number of records that may fail before the first usable one. It matches the binary's own DP-SGD trial.
-TRIAL_RECORDS = 64
 # The learning rate of plain SGD in `Torch.alone`.
 LOCAL_TEST_LR = 0.1
 
@@ -177,8 +175,6 @@ class Torch(Adapter):
         self._is_private = self._has_sampled = False
         # Whether no round of this run has been trained yet.
         self._is_new_run = True
-        # Records that have failed in private steps; `None` once one was usable.
-        self._failed_records: set[int] | None = set()
         tensors = super().open(options, seed, threads)
         self._counters.reset()
         self._graphs = None
@@ -264,10 +260,6 @@ class Torch(Adapter):
             place.copy_(total)
         if failed := len(records) - clipper.added:
             print(f"{failed} of {len(records)} records count as a zero gradient", file=sys.stderr)
-        if clipper.added:
-            self._failed_records = None
-        elif not self._is_private:
-            self._refuse_if_all_fail(announced.examples[batch], len(announced.data))
         return clipper.added > 0 or not failed
 
     def _end_private_steps(self) -> None:
@@ -275,14 +267,6 @@ class Torch(Adapter):
         if self._record_gradients is not None:
             self._record_gradients.close()
             self._record_gradients = None
-
-    def _refuse_if_all_fail(self, failed: list[int], count: int) -> None:
-        """Stops an older binary, which does not test the model before DP-SGD, from training on noise alone."""
-        if self._failed_records is None:
-            return
-        self._failed_records.update(failed)
-        if len(self._failed_records) >= min(TRIAL_RECORDS, count):
-            raise Unsupported("no record gives a usable gradient for `dp_sgd`; see the worker's log for details")
 
     def run(self, plan: Mapping[str, Any], vectors: Sequence[str], steps: int, report: Report) -> float:
         self._refuse_with_optimizer()

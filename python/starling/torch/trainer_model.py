@@ -14,7 +14,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from starling.model import Failure, Metric, Options, Tensor, Unsupported
+from starling.model import Metric, Options, Tensor, Unsupported
 from starling.torch.batch_stream import BatchStream, length
 from starling.torch.custom_loop import Own, data_sets
 from starling.torch.data import preserve_generators, seed_generators
@@ -141,8 +141,6 @@ class TrainerModel(Own):
         """Returns the trainer's metrics on the test examples with these indices or on all."""
 
     def _train_round(self, settings: Json) -> None:
-        if "rounds" not in settings:
-            raise Failure("the `starling` binary is older than the Python package; install equal versions", "protocol")
         client, indices = self.client, self.indices
         self._callback_state.begin_round()
         with preserve_generators(), ExitStack() as cleanup:

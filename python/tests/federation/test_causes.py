@@ -93,6 +93,6 @@ def test_the_cause_of_a_failed_run_reaches_python_after_a_restart(processes, mon
     assert (raised.value.exit_code, raised.value.cause) == (66, {"code": "run_deleted", "arguments": {}})
 
 
-def test_an_error_of_a_released_binary_has_no_cause():
+def test_an_error_without_json_has_no_cause():
     error = command_error(64, 'note: {"a": 1}\n{not JSON\nerror: no run `a`;\nknown runs: b\n')
     assert (str(error), error.exit_code, error.cause) == ("no run `a`;\nknown runs: b", 64, None)

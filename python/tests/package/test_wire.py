@@ -60,7 +60,7 @@ def test_options_seed_and_threads_reach_the_model(is_child):
     assert model.opened == ({"width": 2}, 2**53 - 1, 3)
 
 
-def test_a_request_may_have_the_fields_of_an_older_binary():
+def test_a_request_may_leave_out_optional_fields():
     model = Mean()
     binary = Binary.over(model)
     binary.ask("open", options={})
@@ -82,9 +82,12 @@ def test_unknown_requests_are_unsupported():
 
 def test_a_version_mismatch_is_reported():
     binary = Binary.over(Mean())
-    assert binary.ask("hello", protocol=[0, 2])["protocol"] == 1
-    text = "the package uses protocol 1, the binary 2 to 3; install equal versions of both"
-    assert refusal(binary, "hello", protocol=[2, 3]) == ("protocol", text)
+    assert binary.ask("hello", protocol=[2, 2])["protocol"] == 2
+    text = (
+        "the Python package speaks protocol version 2, but the `starling` binary speaks version 1; "
+        "upgrade the older of the two"
+    )
+    assert refusal(binary, "hello", protocol=[1, 1]) == ("protocol", text)
     binary.close()
 
 

@@ -14,7 +14,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import default_collate
 
 from models import loss
-from standin import Binary, Refused
+from standin import Binary
 from starling import Model, Tensor
 from starling.torch import Torch, clipping, ghost_clipping
 
@@ -219,7 +219,7 @@ def test_records_and_their_data_and_model_draw_different_numbers():
     assert len({*drawn.get(), *drawn.get()}) == 4
 
 
-def test_the_public_seed_of_an_older_binary_is_mixed_with_a_secret(monkeypatch):
+def test_a_public_seed_is_mixed_with_a_secret(monkeypatch):
     binary = Binary.over(Torch(mlp(nn.Dropout()), loss, rows())).open()
     sums = []
     for secret in (b"one", b"one", b"two"):
@@ -229,15 +229,6 @@ def test_the_public_seed_of_an_older_binary_is_mixed_with_a_secret(monkeypatch):
         sums.append(binary.gradient.clone())
     binary.close()
     assert torch.equal(sums[0], sums[1]) and not torch.equal(sums[0], sums[2])
-
-
-def test_an_older_binary_does_not_train_on_noise_alone():
-    binary = Binary.over(Torch(mlp(), loss, [(x, 99) for x, _ in rows()])).open()
-    binary.announce(list(range(4)), list(range(4, RECORDS)))
-    assert binary.ask("clipped_gradient", batch=0, norm=CLIP) == {"finite": False}
-    with pytest.raises(Refused, match="no record gives a usable gradient"):
-        binary.ask("clipped_gradient", batch=1, norm=CLIP)
-    binary.close()
 
 
 def test_evaluations_and_plain_steps_leave_no_trace_in_private_steps():

@@ -56,7 +56,7 @@ class Binary:
 
     def open(self, extra=(), **question):
         """Performs the handshake, opens the model, shares memory with it and requests its initial weights."""
-        self.can = self.ask("hello", protocol=[1, 1])["can"]
+        self.can = self.ask("hello", protocol=[2, 2])["can"]
         self.opened = self.ask("open", **{"options": {}, "seed": 0, "threads": 1, **question})
         self.tensors = self.opened["tensors"]
         sizes = [(kind, math.prod(shape)) for _, shape, kind in self.tensors]

@@ -17,7 +17,7 @@ use rayon::prelude::*;
 use spec::{
     ColumnSelection, PlannedAnalysis, RunSpec, SpecError,
     plan::{RunPlan, Target},
-    schema::{merge::negotiate_sites_with_notes, negotiation::Negotiation},
+    schema::{merge::negotiate_simulated, negotiation::Negotiation},
 };
 use std::{
     collections::BTreeMap,
@@ -342,7 +342,9 @@ fn check_limits(
 ) -> Result<(), AnalysisFailure> {
     let mut totals = AnswerSum::default();
     for (site, layout) in sites.iter().zip(layout.into_iter().cycle()) {
-        totals.add(layout.answer(site.audit()), layout.words()).map_err(AnalysisFailure::Failed)?;
+        totals
+            .add(layout.answer(site.audit()), layout.words())
+            .map_err(|error| AnalysisFailure::Failed(error.to_string()))?;
     }
     let totals = totals.into_integers();
     let pooled = layout.map_or(PooledCounts::Unavailable, |layout| PooledCounts::Known(layout, &totals));
@@ -376,7 +378,10 @@ fn sum_answers(
     let sum = Mutex::new(AnswerSum::default());
     let add = |index: usize, site: &mut SiteAnalysis| {
         let answer = site.answer(&state.question, noise(index)?.as_ref())?;
-        sum.lock().unwrap_or_else(PoisonError::into_inner).add(answer, length).map_err(TrainError::Model)
+        sum.lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .add(answer, length)
+            .map_err(|error| TrainError::Model(error.to_string()))
     };
     let failure = sites
         .par_iter_mut()
@@ -391,7 +396,7 @@ fn with_schema(spec: &RunSpec, tables: &AnalysisTables) -> Result<(RunSpec, Vec<
     let Some(selection) = ColumnSelection::for_run(&spec).filter(|_| spec.asks_for_schema()) else {
         return Ok((spec, Vec::new()));
     };
-    let Negotiation { schema, notes } = negotiate_sites_with_notes(Some(&spec), tables.describe(&selection)?)
+    let Negotiation { schema, notes } = negotiate_simulated(Some(&spec), tables.describe(&selection)?)
         .map_err(|conflicts| {
             AnalysisFailure::Failed(format!(
                 "the sites' tables do not fit together: {}",

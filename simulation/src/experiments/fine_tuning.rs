@@ -41,12 +41,7 @@ impl AppliedDefaults {
 
     /// Returns a line that lists the defaults, if any were applied.
     pub fn note(&self) -> Option<String> {
-        let remedy = if self.unstandardised.is_some() {
-            " (set it to false for machines of an earlier release)"
-        } else {
-            ""
-        };
-        self.earlier_run().map(|_| format!("note: fine-tuning defaults: {}{remedy}", self.keys.join(", ")))
+        self.earlier_run().map(|_| format!("note: fine-tuning defaults: {}", self.keys.join(", ")))
     }
 
     /// Sets a key, unless the file has it or would become invalid. Returns whether it was set.

@@ -1,5 +1,6 @@
 //! Refuses a built-in model that this process cannot even hold and evaluate, because a failed allocation aborts it.
 
+use causes::CommandError;
 use data::DataInfo;
 use engine::{ModelFootprint, WorkloadShape};
 use page::table::bytes;
@@ -18,7 +19,7 @@ pub fn check_model(
     info: &DataInfo,
     examples: usize,
     threads: usize,
-) -> Result<(), String> {
+) -> Result<(), CommandError> {
     let footprint = ModelFootprint::new(model, info);
     let passes = WorkloadShape {
         batch: 0.0,
@@ -29,13 +30,13 @@ pub fn check_model(
     };
     let needed = (4.0 * footprint.working_scalars(passes).max(footprint.parameters)) as u64;
     match memory_limit() {
-        Some(limit) if needed > limit => Err(format!(
+        Some(limit) if needed > limit => Err(CommandError::usage(format!(
             "a model with {} parameters needs about {} of memory, and this process may use {}; use a smaller model, or \
              raise the memory limit",
             footprint.parameters,
             bytes(needed),
             bytes(limit)
-        )),
+        ))),
         _ => Ok(()),
     }
 }

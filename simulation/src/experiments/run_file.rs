@@ -3,6 +3,7 @@
 //! What gets validated is often not the user's text, because sweeps, overrides and custom algorithms change the
 //! table first. An error is therefore reduced to the path of a key, and that path is looked up in the original text.
 
+use causes::CommandError;
 use spec::{RunSpec, SpecError, aliases::RUN_FILE, key_faults::value_at, run_file::find_run_file_fault};
 use toml::{
     Spanned, Table, Value,
@@ -55,8 +56,8 @@ pub(crate) struct KeyPosition {
 ///
 /// # Errors
 /// Names the line of a key that is given under both names.
-pub fn translate_aliases(text: &str, table: &mut Table) -> Result<(), String> {
-    RUN_FILE.translate(table, &[]).map_err(|error| KeyError::from(error).located(text))
+pub fn translate_aliases(text: &str, table: &mut Table) -> Result<(), CommandError> {
+    RUN_FILE.translate(table, &[]).map_err(|error| CommandError::usage(KeyError::from(error).located(text)))
 }
 
 /// Describes why the run file `text` is invalid, with the line. `validated` is the text that gave `error`: either

@@ -64,7 +64,7 @@ impl SimulatedCoordinator<'_> {
         let name =
             |server: &Vectors| check_custom_step(is_custom, closing.round, server).map(|()| digests(server));
         close_round(&mut self.record, &mut self.vectors, &means, closing, name)
-            .map_err(SimulationError::Failed)
+            .map_err(|error| SimulationError::Failed(error.to_string()))
     }
 
     /// Adds central evaluation results to the record, if evaluation is due.

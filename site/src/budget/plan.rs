@@ -138,7 +138,7 @@ impl LedgerPlan {
         let rounds =
             self.reservations.get(&round.run).map_or(0, |held| held.rounds_left(journal, &round.run)).max(1);
         let state = account.start(&round.event, rounds, OWNER);
-        state.map_err(|reason| self.explain(journal, self.budget, &others, &reason))
+        state.map_err(|reason| self.explain(journal, self.budget, &others, &reason.to_string()))
     }
 
     /// Adds the uncharged rounds of the other runs that have or have not started, and returns their names.

@@ -18,7 +18,7 @@ pub use policy::readable_data;
 pub(crate) use policy::{check_run, data_paths};
 pub use policy::{describe_exposure, hide_from_code};
 pub use process::CodeRunner;
-pub use process::{check_confinement, run_launcher_if_requested};
+pub use process::run_launcher_if_requested;
 pub use process::{explain_confinement, prune_environments};
 pub use review::{ApprovedCode, CodeReview, approved, review, revoke};
 pub(crate) use review::{describe_access, describe_risk, needs_review};

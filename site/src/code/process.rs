@@ -53,13 +53,8 @@ fn launcher() -> Result<&'static [String; 2], String> {
     })
 }
 
-/// Tests the site's settings for delivered code, and runs a confined process. Returns the name of the confinement, or the
-/// first problem. Returns `None` if the site refuses delivered code.
-pub fn check_confinement(config: &Config) -> Option<Result<String, String>> {
-    Some(test_sandbox(config)?.map(|sandbox| sandbox.confinement().to_string()))
-}
-
-/// Like [`check_confinement`], but also gives the reason for the choice.
+/// Tests the site's settings for delivered code, and runs a confined process. Returns the confinement with the reason for
+/// the choice, or the first problem. Returns `None` if the site refuses delivered code.
 pub fn explain_confinement(config: &Config) -> Option<Result<String, String>> {
     Some(test_sandbox(config)?.map(|sandbox| sandbox.describe_choice()))
 }
@@ -289,8 +284,8 @@ fn train_one_step(
     spec: &RunSpec,
     process: ModelProcess,
 ) -> Result<(), TrainError> {
-    let memory =
-        crate::config::memory::limit_bytes(&config.effective_policy().memory).map_err(TrainError::Model)?;
+    let memory = crate::config::memory::limit_bytes(&config.effective_policy().memory)
+        .map_err(|error| TrainError::Model(error.to_string()))?;
     let mut trainer = ObjectiveTrainer::new("*", process.with_memory_limit(memory), config.name.as_str());
     let mut spec = spec.clone();
     spec.local.steps = Some(1);

@@ -10,18 +10,25 @@ pub fn split(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim)
 }
 
+/// The form that a list of addresses should have had.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ExpectedAddress(&'static str);
+
 /// Parses a list. The result has at least one URL.
 ///
 /// # Errors
 /// Returns what was expected, if an entry is not a URL or only some entries use TLS.
-pub fn parse(list: &str) -> Result<Vec<Uri>, &'static str> {
+pub fn parse(list: &str) -> Result<Vec<Uri>, ExpectedAddress> {
     let is_valid = |url: &Uri| matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some();
     let urls: Option<Vec<Uri>> = split(list).map(|url| url.parse().ok().filter(is_valid)).collect();
     match urls {
         Some(urls) if urls.iter().all(|url| url.scheme() == urls[0].scheme()) => Ok(urls),
-        Some(_) => Err("https:// for every address, or http:// for every address"),
-        None if list.contains(',') => Err("https://HOST:PORT for each comma-separated address"),
-        None => Err("https://HOST:PORT"),
+        Some(_) => Err(ExpectedAddress("https:// for every address, or http:// for every address")),
+        None if list.contains(',') => {
+            Err(ExpectedAddress("https://HOST:PORT for each comma-separated address"))
+        }
+        None => Err(ExpectedAddress("https://HOST:PORT")),
     }
 }
 

@@ -13,6 +13,11 @@ const UNITS: [(&str, f64); 9] = [
     ("tib", 1_099_511_627_776.0),
 ];
 
+/// A value of `policy.memory` that is neither a size nor a percentage.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct MemorySettingError(String);
+
 /// Converts a setting such as `80%`, `8 GB` or `512 MiB` into bytes. A percentage refers to the memory that this process
 /// may use: the least of the machine's memory, its control groups' limits, `RLIMIT_AS` and `RLIMIT_DATA`. A size is capped
 /// at that amount. Where the system reports none of them, a percentage means no limit, and a warning is
@@ -20,8 +25,8 @@ const UNITS: [(&str, f64); 9] = [
 ///
 /// # Errors
 /// If the setting is neither a percentage nor a size.
-pub fn limit_bytes(setting: &str) -> Result<u64, String> {
-    let bytes = resolve(setting, platform::system::memory_limit())?;
+pub fn limit_bytes(setting: &str) -> Result<u64, MemorySettingError> {
+    let bytes = resolve(setting, platform::system::memory_limit()).map_err(MemorySettingError)?;
     if bytes == u64::MAX {
         static WARNING: std::sync::Once = std::sync::Once::new();
         WARNING.call_once(|| {

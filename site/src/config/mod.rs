@@ -236,7 +236,9 @@ impl Config {
                             encryption anyone on the network path can read and change models";
                 return wrong("coordinator", format!("`{}`", self.coordinator), text);
             }
-            Err(expected) => return wrong("coordinator", format!("`{}`", self.coordinator), expected),
+            Err(expected) => {
+                return wrong("coordinator", format!("`{}`", self.coordinator), &expected.to_string());
+            }
         }
         self.check_site()
     }

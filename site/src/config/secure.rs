@@ -82,7 +82,7 @@ fn wrong_file(file: &Path, error: &str) -> ConfigError {
 }
 
 /// Checks a run against the owner's secure aggregation settings, and returns the reason for a refusal.
-pub fn admit(spec: &RunSpec, secure: Option<&SecureConfig>) -> Result<(), String> {
+pub(crate) fn admit(spec: &RunSpec, secure: Option<&SecureConfig>) -> Result<(), String> {
     match (spec.secure, secure) {
         (Some(_), None) => Err(NO_SECRET.into()),
         (None, Some(SecureConfig { required: true, .. })) => Err(

@@ -23,7 +23,6 @@ mod terms;
 mod tests;
 mod verdict;
 
-pub use crate::config::submitters::check_submitters;
 pub use claims::record_claims;
 pub use offers::{ConsentEvent, ConsentWork, RunOffers};
 pub use review::refuse_with_reason;
@@ -83,11 +82,6 @@ fn needs_approval(config: &Config, spec: &RunSpec) -> bool {
 ///
 /// # Errors
 /// The refusal to send to the coordinator.
-pub fn check(config: &Config, run: &RunId, spec: &RunSpec) -> Result<Option<String>, String> {
-    check_job(config, run, spec).map_err(|refusal| refusal.text)
-}
-
-/// Like [`check`], with the cause of a refusal.
 pub(crate) fn check_job(
     config: &Config,
     run: &RunId,

@@ -42,7 +42,7 @@ pub(super) struct ConsentRequest {
     pub(super) run: RunId,
     pub(super) spec: RunSpec,
     pub(super) signature: Option<RunSignature>,
-    /// Whether it came as an offer. Older coordinators send only jobs.
+    /// Whether it came as an offer.
     pub(super) is_offered: bool,
     /// Arrival time in Unix seconds.
     pub(super) received: u64,

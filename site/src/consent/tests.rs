@@ -56,6 +56,10 @@ fn pending(config: &Config) -> Vec<ConsentReview> {
     list(config).unwrap().into_iter().filter(|review| review.state == ReviewState::Pending).collect()
 }
 
+fn check(config: &Config, run: &RunId, spec: &RunSpec) -> Result<Option<String>, String> {
+    check_job(config, run, spec).map_err(|refusal| refusal.text)
+}
+
 #[test]
 fn without_either_key_every_run_passes_and_nothing_is_stored() {
     let (folder, config) = site(AllowedRuns::All);
@@ -128,8 +132,11 @@ fn only_a_listed_signature_of_these_settings_is_accepted() {
     refuse(&config, "ward-1").unwrap();
     assert!(check(&config, &run("ward-1"), &completed).unwrap_err().contains("has refused"));
 
-    check_submitters(&[anna.public().to_string()]).unwrap();
-    assert!(check_submitters(&[eve.public().to_string(), "anna".into()]).unwrap_err().contains("entry 2"));
+    assert!(crate::config::submitters::invalid_submitter(&[anna.public().to_string()]).is_none());
+    assert_eq!(
+        crate::config::submitters::invalid_submitter(&[eve.public().to_string(), "anna".into()]).unwrap().0,
+        2
+    );
 }
 
 #[test]

@@ -152,11 +152,6 @@ impl SecureRounds {
         is_news
     }
 
-    /// Returns the last round whose masking group was accepted.
-    pub fn last_accepted_round(&self, run: &RunId) -> Option<u64> {
-        self.groups.get(run).map(|group| group.terms().round)
-    }
-
     /// Checks that the group's minimum number of updates is at least `needed`, and returns the group's size.
     /// In a private run, each update contributes part of the noise.
     ///

@@ -235,7 +235,8 @@ impl Trainers {
         let policy = config.effective_policy();
         let min_updates = config.secure.as_ref().map_or(0, |secure| secure.least);
         let record_limits = RecordLimits::new(policy.min_records, policy.rows_per_parameter, min_updates);
-        let memory_limit = limit_bytes(&policy.memory).map_err(WorkerError::Model)?;
+        let memory_limit =
+            limit_bytes(&policy.memory).map_err(|error| WorkerError::Model(error.to_string()))?;
         warn_if_missing(config.device);
         let mut custom = BTreeMap::new();
         let worker = config.name.as_str();

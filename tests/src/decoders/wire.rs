@@ -214,7 +214,7 @@ pub(super) fn assignment(data: &[u8]) -> bool {
         })
     };
     matches!(
-        site::message::parse(v1::CoordinatorMessage { body: Some(body) }.into()),
+        site::message::parse(v1::CoordinatorMessage { body: Some(body) }),
         Ok(Some(CoordinatorCommand::Assign(_) | CoordinatorCommand::Evaluate(_)))
     )
 }

@@ -74,7 +74,7 @@ impl TlsCoordinator {
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
         let serving = coordinator::run_coordinator(
-            config.into(),
+            config,
             Arc::new(TestModelHost),
             listener,
             None,
@@ -389,7 +389,7 @@ async fn certificates_are_renewed_before_they_expire() {
     let pause = Duration::from_millis(400);
     let toy = ShrinkTrainer { pause, ..ShrinkTrainer::default() };
     let task = tokio::spawn(worker::run_worker(
-        config.clone().into(),
+        config.clone(),
         Box::new(toy),
         Arc::new(ProxyDialer::from_environment()),
         std::future::pending(),

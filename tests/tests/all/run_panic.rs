@@ -46,7 +46,7 @@ async fn a_panic_in_a_run_is_reported_and_a_restart_continues_the_run() {
     let (host, stop) = (Arc::<PanickingHost>::default(), CancellationToken::new());
     let config = coordinator::Config { data_dir: data_dir.clone(), ..coordinator::Config::default() };
     let serving = tokio::spawn(coordinator::run_coordinator(
-        config.into(),
+        config,
         host.clone(),
         listener,
         None,

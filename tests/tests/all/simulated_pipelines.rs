@@ -84,7 +84,7 @@ fn start_workers(address: SocketAddr, folder: &Path, prefix: &str) -> JoinSet<()
         let trainer = SeededNoiseTrainer(Trainers::start(&config, None).unwrap(), index);
         async move {
             let dial = Arc::new(ProxyDialer::from_environment());
-            worker::run_worker(config.into(), Box::new(trainer), dial, std::future::pending()).await.unwrap();
+            worker::run_worker(config, Box::new(trainer), dial, std::future::pending()).await.unwrap();
         }
     };
     (0..CLIENTS).map(start).collect()

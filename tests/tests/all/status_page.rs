@@ -365,7 +365,7 @@ impl TlsPageServer {
         let stop = CancellationToken::new();
         let shutdown = stop.clone().cancelled_owned();
         tokio::spawn(coordinator::run_coordinator(
-            config.into(),
+            config,
             Arc::new(TestModelHost),
             listener,
             Some(page),

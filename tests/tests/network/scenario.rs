@@ -198,7 +198,7 @@ pub(crate) fn start_coordinator(sim: &mut Sim<'_>, config: coordinator::Config) 
         let config = config.clone();
         async move {
             coordinator::run_coordinator(
-                config.into(),
+                config,
                 Arc::new(TestModelHost),
                 SimListener::bind().await?,
                 None,
@@ -230,7 +230,7 @@ pub(crate) fn start_worker_on(sim: &mut Sim<'_>, config: site::Config, link: Arc
     sim.host(config.name.to_string(), move || {
         let (config, link) = (config.clone(), Arc::clone(&link));
         async move {
-            worker::run_worker(config.into(), Box::new(ShrinkTrainer::default()), link, pending()).await?;
+            worker::run_worker(config, Box::new(ShrinkTrainer::default()), link, pending()).await?;
             Ok(())
         }
     });

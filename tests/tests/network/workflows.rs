@@ -75,7 +75,7 @@ pub(crate) fn start_relay(sim: &mut Sim<'_>, config: coordinator::Config) {
                 coordinator::Upstream { endpoint: route.endpoint()?, connector: route.connector() };
             let (listener, joining) = (SimListener::bind().await?, async { Some(upstream) });
             coordinator::run_relay(
-                config.into(),
+                config,
                 Arc::new(TestModelHost),
                 listener,
                 RELAY.parse()?,

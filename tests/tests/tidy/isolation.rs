@@ -138,7 +138,10 @@ fn operating_system_code_is_in_platform(files: &[File]) -> Vec<String> {
 
 fn pure_crates_stay_pure(files: &[File]) -> Vec<String> {
     let applies = |path: &str| {
-        is_rust(path) && PURE.iter().any(|krate| without_crates(path).starts_with(&format!("{krate}/src/")))
+        // That file aborts the process rather than let a buffer outlive borrowed memory.
+        is_rust(path)
+            && path != "crates/kernels/src/buffer.rs"
+            && PURE.iter().any(|krate| without_crates(path).starts_with(&format!("{krate}/src/")))
     };
     lines(files, applies, |line| {
         let names_of = [

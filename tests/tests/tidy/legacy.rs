@@ -15,12 +15,12 @@ pub(crate) const CHECKS: &[Check] = &[Check {
         ("worker/src/a.rs", "use causes::{Code, legacy};\nlet code = legacy::decline(text);"),
         ("worker/src/a.rs", "use causes::legacy as old;"),
         ("worker/src/compatible.rs", "use causes::legacy::decline;"),
-        ("proto/src/cause.rs", "// legacy::decline is no longer called.\nlet code = sent;"),
+        ("site/src/gateway.rs", "// legacy::decline is no longer called.\nlet code = sent;"),
         // A whole tree in which the listed files are missing.
         (THIS, ""),
     ],
     good: &[
-        ("proto/src/cause.rs", "sent.or_else(|| legacy::status(status.message()))"),
+        ("site/src/gateway.rs", "sent.or_else(|| legacy::status(status.message()))"),
         ("worker/src/a.rs", "/// See [`causes::legacy::decline`].\nlet legacy_format = true;"),
         ("worker/src/b.rs", "#[cfg(test)]\nmod tests {\n    use causes::legacy::decline;\n}"),
         ("worker/tests/all/a.rs", "use causes::legacy::decline;"),
@@ -29,36 +29,15 @@ pub(crate) const CHECKS: &[Check] = &[Check {
 
 /// The files in which stored or received text enters, each with that text.
 const ENTRY_POINTS: &[(&str, &str)] = &[
-    ("cli/src/client/mod.rs", "a coordinator's error about its disk, whose wording depends on its release"),
-    ("cli/src/run/json_causes.rs", "a site's refusal of a run, which the status has only as a sentence"),
-    (
-        "cli/src/terminal/event.rs",
-        "the reason why a run has failed, as a coordinator of any release words it",
-    ),
-    (
-        "coordinator/src/machine/declines.rs",
-        "workers' declines, in released events that hold only the sentence",
-    ),
-    (
-        "coordinator/src/run/joining/expected_sites.rs",
-        "workers' refusals, in released messages without a code",
-    ),
+    ("coordinator/src/machine/states.rs", "the stored failure of a simulated run"),
     (
         "coordinator/src/store/analysis.rs",
         "the notes in the record of an analysis that an earlier release began",
     ),
     ("coordinator/src/store/event_causes.rs", "stored events and failures that have no stored cause"),
-    ("crates/analyses/src/report/notes.rs", "a report that an earlier release stored or sent"),
-    (
-        "simulation/src/experiments/run_file.rs",
-        "a coordinator's error about a key, in the released `line_of_message`",
-    ),
-    ("proto/src/cause.rs", "declines and gRPC errors that arrive without a code"),
-    (
-        "proto/src/confirmation.rs",
-        "a worker's confirmation, in released functions that take only its sentence",
-    ),
-    ("peer/src/schema_negotiation.rs", "the notes of a schema that an older peer has sent or stored"),
+    ("crates/analyses/src/report/stored.rs", "a report that an earlier release stored"),
+    ("simulation/src/experiments/run_file.rs", "a coordinator's error about a key"),
+    ("peer/src/schema_negotiation.rs", "the notes of a schema that an earlier release stored"),
     ("site/src/gateway.rs", "the error of a custom trainer, or of a reader in another process"),
 ];
 

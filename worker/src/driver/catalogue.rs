@@ -49,7 +49,7 @@ impl CataloguePublisher {
         let withheld =
             |why: &catalogue::CatalogueError| tracing::warn!(%why, "a catalogue entry is withheld");
         let entries: Vec<_> = drafts.filter_map(|entry| entry.inspect_err(withheld).ok()).collect();
-        proto::catalogue::check(&entries)?;
+        proto::catalogue::check(&entries).map_err(|error| error.to_string())?;
         for entry in &entries {
             let fixed = CatalogueEntry { budget: None, ..entry.clone() };
             if !recorded.contains(&fixed) {

@@ -80,8 +80,7 @@ impl JobChannel {
         let Some((_, PublicMessage { text: withheld, .. })) = public_reason(ended) else { return };
         tracing::warn!(%run, round, detail = withheld, "cannot evaluate, reporting no predictions");
         let empty = message::report(run, round, WorkerEvaluation::default(), false);
-        self.send_unchecked(Body::Evaluation(v1::EvaluationReport { withheld, ..empty }.into()), cancel)
-            .await;
+        self.send_unchecked(Body::Evaluation(v1::EvaluationReport { withheld, ..empty }), cancel).await;
     }
 
     /// Sends the site's facts and returns them. The digest of installed code also goes into the list of `run code`.

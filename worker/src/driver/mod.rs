@@ -86,13 +86,8 @@ pub async fn run_with_engine(config: Config, shutdown: impl Future<Output = ()>)
     let starting = config.clone();
     let started = spawn_blocking(move || Trainers::start(&starting, None)).await;
     let trainers = started.map_err(|error| WorkerError::Internal(error.to_string()))??;
-    run_worker(
-        config.into(),
-        Box::new(trainers),
-        Arc::new(identity::ProxyDialer::from_environment()),
-        shutdown,
-    )
-    .await
+    run_worker(config, Box::new(trainers), Arc::new(identity::ProxyDialer::from_environment()), shutdown)
+        .await
 }
 
 /// Runs a worker with any trainer until `shutdown` completes, opening its connections with `dial`.

@@ -28,8 +28,8 @@ use tokio::{
 };
 use tonic::Streaming;
 
-/// Time that an upload may wait to start, because its round may not be open yet, and an older coordinator
-/// limits concurrent uploads. The session detects a dead coordinator separately.
+/// Time that an upload may wait to start, because its round may not be open yet.
+/// The session detects a dead coordinator separately.
 const QUEUE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Time allowed for a slow link to drain the HTTP/2 and kernel buffers, which can hold over a megabyte.

@@ -44,7 +44,7 @@ impl Cluster for LocalCluster {
     async fn interruptible<T>(
         work: impl Future<Output = Result<T, CommandError>>,
     ) -> Result<T, CommandError> {
-        Ok(lifecycle::interruptible(async { Ok(work.await?) }).await?)
+        lifecycle::interruptible(work).await
     }
 
     async fn start(plan: &ClusterPlan) -> Result<Self, CommandError> {
@@ -94,7 +94,7 @@ impl Cluster for LocalCluster {
             _ => Ok(()),
         };
         let ended = self.fleet.follow(run, each).await?;
-        Ok(run::run_outcome(run, &ended)?)
+        run::run_outcome(run, &ended)
     }
 
     async fn stop(self) -> Result<(), CommandError> {
@@ -103,7 +103,7 @@ impl Cluster for LocalCluster {
             relay.ask_to_stop();
             relay.wait().await?;
         }
-        Ok(self.fleet.stop().await?)
+        self.fleet.stop().await
     }
 }
 

@@ -64,7 +64,7 @@ pub(crate) async fn measure(args: &BenchGossipArgs) -> Result<(), CommandError> 
             output::note(format!("measuring {} peers with {} parameters", args.peers, size.get()));
         }
         let peers = async |folder: &Path, run| Ok(run_peers(folder, args.peers.into(), run).await?);
-        let measured = async { Ok(gossip::measure(&args.options(), size.get(), peers).await?) };
+        let measured = async { gossip::measure(&args.options(), size.get(), peers).await };
         let mut found = lifecycle::interruptible(measured).await?;
         let case = RoundCase {
             workers: args.peers,

@@ -98,7 +98,7 @@ fn report(args: &BenchKernelsArgs, device: &str, all: &[KernelMeasurement]) -> R
         output::line(table::table(&head, &rows))?;
         output::line(format!("{device}, {parameters} parameters"))?;
     }
-    Ok(check_accuracy(all)?)
+    check_accuracy(all)
 }
 
 fn report_noise(args: &BenchKernelsArgs) -> Result<(), CommandError> {

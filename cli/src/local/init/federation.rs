@@ -242,17 +242,18 @@ fn create_tokens(requests: &[CreateTokenRequest]) -> Result<Vec<JoinToken>, Comm
             format!("{OPERATOR_FILE}: no such file; `starling ca operator` issues another"),
         )
     })?;
-    let check = |known: &IdentityList| check_not_revoked(requests, known);
-    let refused = |error| CommandError::new(FailureCode::Create, error);
+    let check = |known: &IdentityList| {
+        check_not_revoked(requests, known).map_err(|why| CommandError::new(FailureCode::Create, why))
+    };
     let offline = coordinator::create_tokens_offline(&config, operator.identity(), requests, check);
-    if let Some(tokens) = offline.map_err(refused)? {
+    if let Some(tokens) = offline? {
         return Ok(tokens);
     }
     let coordinator = local_url().unwrap_or_else(|| crate::client::DEFAULT_URL.to_owned());
     let target = CoordinatorTarget { coordinator, identity: Some(OPERATOR_FILE.into()), insecure: false };
     lifecycle::runtime()?.block_on(async {
         let mut operator = OperatorConnection::connect(&target).await?;
-        check(&operator.identities(&Page::default()).await?).map_err(refused)?;
+        check(&operator.identities(&Page::default()).await?)?;
         let listed = operator
             .client
             .list_projects(request_with_deadline(ListProjectsRequest { project: DEFAULT.to_owned() }))

@@ -30,7 +30,7 @@ impl SweepHost for SimulateArgs {
         run: &RunSpec,
         folder: &std::path::Path,
     ) -> Result<Option<simulation::experiments::sweep::SiteCode>, CommandError> {
-        Ok(self.packed.get().map(|code| code.processes(run, folder)).transpose()?)
+        self.packed.get().map(|code| code.processes(run, folder)).transpose()
     }
 
     fn devices(&self) -> simulation::experiments::sweep::SelectedDevices {
@@ -38,7 +38,7 @@ impl SweepHost for SimulateArgs {
     }
 
     fn on_signal(&self, handler: Box<dyn FnOnce(&'static str) + Send>) -> Result<(), CommandError> {
-        Ok(lifecycle::on_signal(handler)?)
+        lifecycle::on_signal(handler)
     }
 
     fn parent_socket(&self) -> Result<Option<Socket>, CommandError> {
@@ -59,7 +59,7 @@ impl SweepHost for SimulateArgs {
         clients: usize,
         is_new: bool,
     ) -> Result<Option<BlackBoxModel>, CommandError> {
-        Ok(self.asked.for_simulation(run, clients, is_new)?)
+        self.asked.for_simulation(run, clients, is_new)
     }
 }
 

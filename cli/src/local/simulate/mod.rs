@@ -341,7 +341,7 @@ fn simulate(args: &SimulateArgs) -> Result<(), CommandError> {
     });
     // With overrides, the file's line may not be the one that gave the value.
     let is_as_written = args.sets.is_empty() && !many;
-    let outcome = outcome.map_err(CommandError::from).map_err(|error| {
+    let outcome = outcome.map_err(|error| {
         if is_as_written { crate::inputs::run_file::locate(&args.file, error) } else { error }
     })?;
     let done = outcome.folders.len();
@@ -350,7 +350,6 @@ fn simulate(args: &SimulateArgs) -> Result<(), CommandError> {
         let plot = args.out.join("comparison.svg");
         // Runs without evaluation have nothing to plot.
         let drawn = compare::svg(&compared, compare::AccuracyCurve::HeldOut, None)
-            .map_err(CommandError::from)
             .and_then(|picture| output::write_file(&plot, true, &[picture.as_bytes()]))
             .map(|()| format!("\n\n{}", plot.display()));
         if !args.json {

@@ -324,7 +324,7 @@ async fn serve(data: &Path, tls: Option<TlsConfig>, stop: CancellationToken) -> 
     let host = Arc::new(EngineHost::new(BTreeMap::new(), BTreeMap::new(), 1));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(::coordinator::run_coordinator(config.into(), host, listener, None, stop.cancelled_owned()));
+    tokio::spawn(::coordinator::run_coordinator(config, host, listener, None, stop.cancelled_owned()));
     address
 }
 

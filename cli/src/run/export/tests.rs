@@ -117,7 +117,7 @@ async fn an_interrupted_transfer_resumes_where_it_stopped() {
     let address = listener.local_addr().unwrap();
     let stop = CancellationToken::new();
     let serving = tokio::spawn(::coordinator::run_coordinator(
-        config.into(),
+        config,
         host,
         listener,
         None,

@@ -172,7 +172,7 @@ async fn listen(
     }
 }
 
-/// Returns the number of events in the log when a stream began. Older coordinators do not send it.
+/// Returns the number of events in the log when a stream began.
 pub(super) fn log_length<Stream>(reply: &tonic::Response<Stream>) -> Option<u64> {
     reply.metadata().get(LOG_LENGTH_HEADER)?.to_str().ok()?.parse().ok()
 }

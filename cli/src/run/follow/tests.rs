@@ -54,13 +54,7 @@ async fn serve(folder: &Path, address: SocketAddr, stop: CancellationToken) -> (
     let address = listener.local_addr().unwrap();
     (
         address,
-        tokio::spawn(::coordinator::run_coordinator(
-            config.into(),
-            host,
-            listener,
-            None,
-            stop.cancelled_owned(),
-        )),
+        tokio::spawn(::coordinator::run_coordinator(config, host, listener, None, stop.cancelled_owned())),
     )
 }
 

@@ -183,7 +183,9 @@ impl Aggregator {
             (Self::Answers(sum), Contribution::RelaySum(answer)) => {
                 let elements =
                     answer.elements.to_vec().map_err(|error| format!("cannot read an answer: {error}"))?;
-                sum.add(elements, run.answer_length().unwrap_or(0)).map(|()| AddOutcome::Added)
+                sum.add(elements, run.answer_length().unwrap_or(0))
+                    .map(|()| AddOutcome::Added)
+                    .map_err(|error| error.to_string())
             }
             // The upload service rejects these combinations.
             _ => Err("an upload does not match the run's aggregation mode".to_owned()),

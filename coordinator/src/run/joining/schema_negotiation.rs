@@ -15,9 +15,8 @@ use proto::{
 use spec::{
     RunSpec, SpecError,
     schema::{
-        NegotiatedSchema, Schema, SiteDescription,
-        merge::{negotiate_with_notes, unused_key_notes},
-        merge_valid_descriptions,
+        Schema,
+        merge::{negotiate_for_run, unused_key_notes},
         negotiation::Negotiation,
         placeholder_label,
     },
@@ -80,9 +79,8 @@ pub(crate) async fn negotiate(
 ) -> Result<(RunRecord, Vec<Note>), PublicMessage> {
     let founders = descriptions.keys().cloned().collect();
     let spec = record.spec.clone();
-    let agreed = tokio::task::spawn_blocking(move || negotiate_with_notes(&spec, descriptions))
-        .await
-        .map_err(failure)?;
+    let agreed =
+        tokio::task::spawn_blocking(move || negotiate_for_run(&spec, descriptions)).await.map_err(failure)?;
     let Negotiation { schema, mut notes } = agreed.map_err(|why| {
         failure(format!(
             "the sites' data `{}` do not fit together: {}",
@@ -141,19 +139,4 @@ pub fn adopt_schema(spec: &mut RunSpec, schema: Schema, notes: &[String]) -> Res
     spec.data.schema = Some(schema);
     let explaining = if spec.pipeline().is_analysis() { notes } else { &[] };
     spec.check().map_err(|error| error.with_notes(explaining))
-}
-
-/// Merges the descriptions of simulated sites as if each had come from a worker.
-///
-/// # Errors
-/// Returns every conflict that prevents a common schema.
-pub fn merge_descriptions(sites: Vec<SiteDescription>) -> Result<NegotiatedSchema, String> {
-    merge_valid_descriptions(sites.into_iter().map(|site| {
-        let name = match &site {
-            SiteDescription::Table(table) => &table.site,
-            SiteDescription::Images(images) => &images.site,
-            SiteDescription::Text(text) => &text.site,
-        };
-        (name.clone(), Ok(vec![site]))
-    }))
 }

@@ -83,7 +83,8 @@ impl CommitJob {
                 }
                 let is_custom = self.record.spec.algorithm.is_custom();
                 let put = |server: &Vectors| {
-                    check_custom_step(is_custom, closing.round, server).map_err(Some)?;
+                    check_custom_step(is_custom, closing.round, server)
+                        .map_err(|error| Some(error.to_string()))?;
                     self.context.retry(|| blobs.put_all(server)).ok_or(None)
                 };
                 if let Err(reason) = close_round(&mut self.record, &mut server, &means, &closing, put) {

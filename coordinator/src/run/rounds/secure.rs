@@ -132,7 +132,7 @@ impl SecureRound<'_> {
             }
             Err(objection) => return Err(spoilt(objection.to_string(), None)),
         };
-        let kept = self.store_masked_sum().await.map_err(|reason| Event::failed(reason))?;
+        let kept = self.store_masked_sum().await.map_err(Event::failed)?;
         Ok(kept.map(|[sum, sealed]| SealedSet {
             state: StoredMaskedSet { sum, sealed, receipts },
             closing,

@@ -63,7 +63,7 @@ impl CauseBoard {
                 self.list(SiteDecline { worker, round: *round, reason, detail: detail.clone(), cause });
             }
             RunEvent::Failed { cause, .. } => {
-                self.status.send_modify(|status| status.reason = cause.as_ref().map(Into::into))
+                self.status.send_modify(|status| status.reason = cause.as_ref().map(Into::into));
             }
             RunEvent::SchemaAgreed { typed_notes, .. } => self.set_schema_notes(typed_notes),
             RunEvent::UpdateApplied { worker, .. } | RunEvent::UpdateBuffered { worker, .. } => {

@@ -33,7 +33,7 @@ use proto::{
         SiteCheckReply, SiteCheckReport, SiteCheckRequest, SiteFindings, coordinator_message::Body,
     },
 };
-use spec::{RunSpec, plan::RunPlan, schema::merge::negotiate_with_notes};
+use spec::{RunSpec, plan::RunPlan, schema::merge::negotiate_for_run};
 use std::collections::BTreeMap;
 use tokio::task::spawn_blocking;
 use tonic::Status;
@@ -272,7 +272,7 @@ fn negotiate(
         let message = format!("the run's schema may differ, because only these sites were compared: {sites}");
         findings.push(CheckFinding::unchecked("schema", &message));
     }
-    let agreed = negotiate_with_notes(&spec, descriptions)
+    let agreed = negotiate_for_run(&spec, descriptions)
         .map_err(|conflicts| {
             findings.extend(conflicts.iter().map(|conflict| CheckFinding::problem("schema", conflict)));
         })

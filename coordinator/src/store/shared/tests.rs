@@ -203,7 +203,7 @@ fn an_interrupted_migration_is_refused_and_can_be_repeated() {
         servers.sql("UPDATE test.lease SET expires = '-infinity'");
         let error = Candidate::new(&settings).unwrap().try_lead(&servers.path("a")).err().unwrap().error;
         assert!(error.to_string().contains("did not finish"), "{error}");
-        let config = crate::Config::default().into();
+        let config = crate::Config::default();
         let inspected = Candidate::new(&settings).unwrap().with_config(&config, None).inspect();
         assert_eq!(inspected.unwrap_err().to_string(), error.to_string());
     }

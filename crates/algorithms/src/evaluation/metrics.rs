@@ -23,7 +23,7 @@ pub struct MetricExtras {
     scores: BTreeMap<String, ScoreCounts>,
     site_means: BTreeSet<String>,
     omitted: BTreeMap<String, Omission>,
-    /// The exact definitions of some site means. Older versions ignore them.
+    /// The exact definitions of some site means.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     formulas: BTreeMap<String, Formula>,
     /// The number of evaluated records, if the weights count something else, such as pixels.

@@ -62,7 +62,7 @@ pub struct EvaluationDetails {
     pub confusion: Vec<ConfusionCell>,
     /// Non-empty confidence bins.
     pub parts: Vec<ConfidenceBin>,
-    /// Non-empty score bins. Empty for more than [`RANKED`] classes, and in reports from older workers.
+    /// Non-empty score bins. Empty for more than [`RANKED`] classes, and in some stored reports.
     pub scores: Vec<ScoreBin>,
 }
 
@@ -249,7 +249,7 @@ mod tests {
         // 510 predictions need 13 bins, and 15 is the next divisor of 60.
         assert_eq!(tally.calibration().unwrap().bins, 15);
         tally.add(&EvaluationDetails { scores: Vec::new(), ..EvaluationDetails::from_summary(&seen(9, 50)) });
-        assert!(tally.areas().is_empty(), "an older worker told no scores");
+        assert!(tally.areas().is_empty(), "one report has no scores");
         assert_eq!(
             (PooledEvaluation::default().calibration(), PooledEvaluation::default().confusion()),
             (None, None)

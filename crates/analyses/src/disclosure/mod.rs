@@ -90,18 +90,6 @@ impl SiteRules {
         self.check_all(&[Figure::total("usable rows", rows)], false)
     }
 
-    /// Refuses a model with more parameters than a third of the site's rows or events, which `unit` names.
-    pub fn check_parameters(parameters: usize, count: u64, unit: &str) -> Result<(), AnalysisError> {
-        Self { min_count: 1, allows_small_counts: true }
-            .check_all(&[Figure::parameters(unit, count, parameters)], false)
-    }
-
-    /// Refuses a numeric column, such as a 0/1 flag, in which only a few values differ from all the others. Sums that
-    /// involve such a column describe those few rows. Also refuses a column that one value dominates.
-    pub fn check_nearly_constant(&self, name: &str, values: &[f64]) -> Result<(), AnalysisError> {
-        self.check_all(&[Figure::sums(name, values, None)], false)
-    }
-
     /// Refuses if the coordinator would see a small count. `describe` completes "this site has few ...".
     pub fn check_count(&self, count: u64, describe: impl FnOnce() -> String) -> Result<(), AnalysisError> {
         self.check_all(&[Figure::part(describe(), count)], false)
@@ -183,7 +171,7 @@ mod tests {
         let is_allowed = |flagged: usize| {
             let mut values: Vec<f64> = (0..200).map(|row| f64::from(row < flagged)).collect();
             values.push(f64::NAN);
-            rules.check_nearly_constant("flag", &values).is_ok()
+            rules.check_all(&[Figure::sums("flag", &values, None)], false).is_ok()
         };
         assert_eq!(
             [0, 1, 4, 5, 100, 196, 200].map(is_allowed),

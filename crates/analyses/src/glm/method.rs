@@ -134,7 +134,7 @@ impl GlmMethod {
             None => ModelTerms::from_columns(context, &context.select(&settings.columns, &reserved)?, true)?,
         };
         model.offsets.extend(column("offset", &options.offset)?.map(Quantity::from));
-        // Workers of earlier releases can take part if the run file has none of the newer keys.
+        // Without options, the questions keep the form that unfinished stored analyses have.
         let is_extended = *options != GlmOptions::default();
         if let Some(exposure) = likelihood.exposure.take_if(|_| is_extended) {
             model.offsets.push(Quantity::logarithm(&exposure, context)?);

@@ -50,7 +50,7 @@ struct Asked {
 pub(super) struct LocalFits {
     pub(super) summed: SiteFits,
     pub(super) model: LocalModel,
-    /// Whether the analysis starts with the questions that workers of earlier releases know.
+    /// Whether the analysis starts with summed fits, as some stored analyses do.
     pub(super) starts_summed: bool,
     /// Whether this site has answered a one-stage fit of the model, and so cannot rule one out.
     pub(super) is_after_one_stage: bool,

@@ -1,6 +1,6 @@
 //! The words that sites add up for one column, and the flags with which they answer.
 //!
-//! Earlier releases know only the basic form. Its words and its flags are a prefix of those of the full form.
+//! The basic form serves sites that send no profiles. Its words and its flags are a prefix of those of the full form.
 
 use super::{
     Expectation,

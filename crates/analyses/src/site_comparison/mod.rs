@@ -22,7 +22,7 @@ use profile::ColumnProfile;
 
 /// The start of both questions in the basic form. The second one continues with the sum of the answers to the first.
 const PREFIX: &[u8] = b"\xffsite-comparison";
-/// The same in the full form, which workers of earlier releases do not know.
+/// The same in the full form.
 const FULL_PREFIX: &[u8] = b"\xfffull-site-comparison";
 /// The most bytes of one word in a question.
 const WORD_BYTES: usize = 10;
@@ -73,7 +73,7 @@ pub fn is_comparison(question: &Question) -> bool {
     question.blocks.is_empty() && (question.body.starts_with(PREFIX) || is_full(question))
 }
 
-/// Changes the first question of the comparison to the basic form, which workers of earlier releases can answer. The second
+/// Changes the first question of the comparison to the basic form, which needs no profiles. The second
 /// question then has that form too.
 pub fn use_basic_form(question: &mut Question) {
     if *question == self::question(true, None) {

@@ -3,8 +3,7 @@
 //! A site cannot refuse such values, because a refusal would depend on single rows. Without the counts, a site with another
 //! unit or other codes would shift the result unnoticed. They take 2 % of each release, so they need no budget of their own.
 //!
-//! A marker among a question's blocks asks for this form. Workers of earlier releases know only the plain one. The first
-//! question is the plain one with a marker, so that a coordinator can fall back by removing that block.
+//! A marker among a question's blocks asks for this form. A stored analysis without the marker continues in the plain form.
 
 use super::{Study, StudyError};
 use crate::{

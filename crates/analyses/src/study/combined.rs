@@ -8,8 +8,8 @@ use crate::{
     disclosure::Figure, settings::quoted_list,
 };
 
-/// The last block of the first question of a run that workers of earlier releases answer differently, such as one with a
-/// meta-analysis. A coordinator removes it if such workers take part.
+/// The last block of the first question of a run that earlier releases computed differently, such as one with a
+/// meta-analysis. A stored analysis without it continues in that earlier form.
 pub const LOCAL_FITS_MARKER: &[u8] = b"local fits";
 /// The last block of every later question, unless the first marker was removed.
 const LATER_MARKER: &[u8] = b"local fits: later";

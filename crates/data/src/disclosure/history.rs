@@ -80,8 +80,9 @@ impl DataDescription {
 type Versions<T> = Vec<(Histogram, T)>;
 
 impl DescriptionHistory {
-    /// Describes the data as [`DataSource::describe_for_schema`] does, but repeats an earlier report of any column (or set of images) that
-    /// has changed too little since. Store the history before the result leaves the site.
+    /// Describes the data as [`DataSource::describe_for_schema`] does, but repeats an earlier report of any column (or set of
+    /// images) that has changed too little since. Each figure needs `minimum` people, and never fewer than
+    /// [`MIN_REPORTED_ROWS`]. Store the history before the result leaves the site.
     ///
     /// `earlier` holds descriptions that were sent before this history was kept.
     ///
@@ -93,26 +94,12 @@ impl DescriptionHistory {
         run: &DataSpec,
         site: &str,
         earlier: &[SiteDescription],
-    ) -> Result<Vec<SiteDescription>, DataError> {
-        Ok(self.describe_with_minimum(source, run, site, earlier, MIN_REPORTED_ROWS)?.sites)
-    }
-
-    /// Like [`Self::describe`], but each figure needs `minimum` people, and never fewer than [`MIN_REPORTED_ROWS`].
-    ///
-    /// # Errors
-    /// Those of [`DataSource::describe_for_schema`].
-    pub fn describe_with_minimum(
-        &mut self,
-        source: &DataSource,
-        run: &DataSpec,
-        site: &str,
-        earlier: &[SiteDescription],
         minimum: u64,
     ) -> Result<DataDescription, DataError> {
         self.describe_for_training(source, run, site, earlier, minimum, false)
     }
 
-    /// Like [`Self::describe_with_minimum`]. With `with_profiles`, tables also get the profiles for the comparison of sites.
+    /// Like [`Self::describe`]. With `with_profiles`, tables also get the profiles for the comparison of sites.
     ///
     /// # Errors
     /// Those of [`DataSource::describe_for_schema`].
@@ -134,20 +121,6 @@ impl DescriptionHistory {
     /// # Errors
     /// Those of [`AnalysisTables::describe`].
     pub fn describe_columns(
-        &mut self,
-        tables: &AnalysisTables,
-        selection: &ColumnSelection,
-        site: &str,
-        earlier: &[SiteDescription],
-    ) -> Result<Vec<SiteDescription>, DataError> {
-        Ok(self.describe_columns_with_minimum(tables, selection, site, earlier, MIN_REPORTED_ROWS)?.sites)
-    }
-
-    /// Like [`Self::describe_with_minimum`], for the columns of an analysis.
-    ///
-    /// # Errors
-    /// Those of [`AnalysisTables::describe`].
-    pub fn describe_columns_with_minimum(
         &mut self,
         tables: &AnalysisTables,
         selection: &ColumnSelection,

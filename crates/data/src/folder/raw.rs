@@ -31,41 +31,13 @@ pub struct ImageFiles {
     pub notes: Vec<String>,
 }
 
-/// Lists the labelled images of a folder. If `private` is set, no image's class affects the order or the split, and
-/// an unknown class is not an error.
+/// Lists the labelled images of a folder, the natural client of each, and the notes. The client is the image's client
+/// folder, or else its class. If `private` is set, no image's class affects the order or the split, and an unknown class
+/// is not an error.
 ///
 /// # Errors
 /// Fails if the folder has none of the supported layouts, no images, or a class that is not in `classes`.
 pub fn list_images(
-    path: &Path,
-    key: FolderKey,
-    classes: &[String],
-    selection: ImageSelection,
-    private: bool,
-) -> Result<ImageFiles, DataError> {
-    list_images_with_clients(path, key, classes, selection, private).map(|(images, _)| images)
-}
-
-/// Lists images like [`list_images`], and also the natural client of each: its client folder, or else its class.
-///
-/// # Errors
-/// Fails like [`list_images`].
-pub fn list_images_with_clients(
-    path: &Path,
-    key: FolderKey,
-    classes: &[String],
-    selection: ImageSelection,
-    private: bool,
-) -> Result<(ImageFiles, Vec<String>), DataError> {
-    list_images_with_notes(path, key, classes, selection, private)
-        .map(|(images, clients, _)| (images, clients))
-}
-
-/// Like [`list_images_with_clients`], but also returns the typed notes.
-///
-/// # Errors
-/// Fails like [`list_images`].
-pub fn list_images_with_notes(
     path: &Path,
     key: FolderKey,
     classes: &[String],

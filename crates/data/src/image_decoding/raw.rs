@@ -17,22 +17,7 @@ pub enum ResizeFilter {
     Lanczos,
 }
 
-/// Decodes an image to `height × width` pixels with interleaved 8-bit samples: RGB if `colour` is set, and otherwise
-/// greyscale.
-///
-/// # Errors
-/// Fails if the file cannot be read or is not a valid image.
-pub fn decode_resized(
-    path: &Path,
-    height: u32,
-    width: u32,
-    colour: bool,
-    filter: ResizeFilter,
-) -> Result<Vec<u8>, DataError> {
-    decode_cropped(path, [height, width], colour, filter, &|_| [height, width])
-}
-
-/// Decodes an image like [`decode_resized`], scales it to the size that `scale` returns for its own, and keeps the
+/// Decodes an image to interleaved 8-bit RGB or grey samples, scales it to the size that `scale` returns for its own, and keeps the
 /// central `size` pixels. Sizes are `[height, width]`. The image is never scaled to less than `size`.
 ///
 /// # Errors

@@ -39,7 +39,7 @@ impl Ward {
         earlier: &[SiteDescription],
     ) -> SiteDescription {
         let mut history: DescriptionHistory = serde_json::from_str(&self.history).unwrap();
-        let site = history.describe(source, run, "a", earlier).unwrap().remove(0);
+        let site = history.describe(source, run, "a", earlier, 0).unwrap().sites.remove(0);
         self.history = serde_json::to_string(&history).unwrap();
         site
     }

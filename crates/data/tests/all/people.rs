@@ -50,7 +50,7 @@ fn assert_refused(source: &DataSource, input: &str, label: &str, expected: &str)
     for error in [
         source.load_for(&run(input, label), Split::Train).err(),
         source.load_tolerant(&run(input, label), Split::Train).err(),
-        TableColumns::read_tolerant(source, &columns).err(),
+        TableColumns::read_bounded(source, &columns, 1).err(),
         AnalysisTables::open(source).unwrap().into_columns(&columns).err(),
     ] {
         let message = error.unwrap().without_cells();
@@ -62,7 +62,7 @@ fn describe(history: &mut DescriptionHistory, text: &str, keys: &str, minimum: u
     *history = serde_json::from_value(json!(history)).unwrap();
     let (_folder, source) = table(text, keys);
     let tables = AnalysisTables::open(&source).unwrap();
-    history.describe_columns_with_minimum(&tables, &EVERYTHING, "site", &[], minimum).unwrap()
+    history.describe_columns(&tables, &EVERYTHING, "site", &[], minimum).unwrap()
 }
 
 pub(crate) fn describe_once(text: &str, keys: &str, minimum: u64) -> DataDescription {
@@ -122,7 +122,7 @@ fn a_row_without_an_identifier_is_an_error_unless_the_run_is_private() {
         assert!(AnalysisTables::open(&source).unwrap().people().is_err());
         assert_eq!(load(&source).digest(), complete.digest());
         assert!(load(&source).summary().unwrap().contains("1 row without a person's identifier"));
-        let columns = TableColumns::read_tolerant(&source, &[number("age")]).unwrap();
+        let columns = TableColumns::read_bounded(&source, &[number("age")], 1).unwrap().0;
         assert_eq!((columns.values[0].len(), columns.unmatched["patient"]), (60, 1));
     }
 }
@@ -139,7 +139,10 @@ fn identifiers_match_across_spellings_and_keep_all_their_digits() {
             table(&format!("x,patient\n1,{}\n", identifiers.replace('|', "\n1,")), PERSON);
         let hashes = AnalysisTables::open(&source).unwrap().people().unwrap().unwrap();
         assert_eq!(BTreeSet::from_iter(hashes).len(), expected, "{identifiers}");
-        assert_eq!(TableColumns::read_tolerant(&source, &[number("x")]).unwrap().values[0].len(), expected);
+        assert_eq!(
+            TableColumns::read_bounded(&source, &[number("x")], 1).unwrap().0.values[0].len(),
+            expected
+        );
     }
 }
 

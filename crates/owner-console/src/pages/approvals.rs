@@ -220,8 +220,8 @@ pub(super) async fn decide(State(console): ConsoleState, Path(id): Path<String>,
             ));
         }
     };
-    let reason =
-        parse_reason(form.get("reason")).map_err(|why| Refusal::new(StatusCode::BAD_REQUEST, why))?;
+    let reason = parse_reason(form.get("reason"))
+        .map_err(|why| Refusal::new(StatusCode::BAD_REQUEST, why.to_string()))?;
     console
         .with_config(move |console, config| {
             let (review, approver) = (find(&config, &id)?, console.approver.as_deref());

@@ -142,7 +142,8 @@ fn an_active_run_shows_its_progress() {
 #[test]
 fn metrics_are_in_order_and_escaped() {
     let site = CoordinatorView { serving: true, ..CoordinatorView::default() };
-    let exposed = || metrics::encode_coordinator(&site, &operation(), &[run(), RunView::default()]);
+    let exposed =
+        || metrics::encode_coordinator(&site, &operation(), &[run(), RunView::default()], Vec::new());
     let text = exposed();
     assert_eq!(text, exposed());
     assert!(text.contains("starling_epsilon{run=\"<script>alert(\\\"1\\\")</script>&'\"} 1.25"), "{text}");
@@ -174,7 +175,7 @@ fn operation() -> OperationalMetrics {
 
 #[test]
 fn times_are_seconds_since_1970() {
-    let text = metrics::encode_coordinator(&CoordinatorView::default(), &operation(), &[run()]);
+    let text = metrics::encode_coordinator(&CoordinatorView::default(), &operation(), &[run()], Vec::new());
     for want in [
         "starling_worker_last_seen_timestamp_seconds{worker=\"w-1\"} 1500000000.0",
         "process_start_time_seconds 1500000000.0",
@@ -187,7 +188,7 @@ fn times_are_seconds_since_1970() {
     assert!(!text.contains("w-2"), "nobody knows when it was seen: {text}");
     let mut over = run();
     over.summary.state = RunState::Finished.into();
-    let text = metrics::encode_coordinator(&CoordinatorView::default(), &operation(), &[over]);
+    let text = metrics::encode_coordinator(&CoordinatorView::default(), &operation(), &[over], Vec::new());
     assert!(!text.contains("starling_round_deadline"), "{text}");
 }
 
@@ -200,6 +201,7 @@ fn counters_are_exported_at_zero() {
         &CoordinatorView::default(),
         &OperationalMetrics::default(),
         std::slice::from_ref(&new),
+        Vec::new(),
     );
     for want in [
         "starling_store_errors_total 0.0",
@@ -212,8 +214,12 @@ fn counters_are_exported_at_zero() {
     }
     let secret =
         RunView { cohort: CohortView { hidden: true, ..CohortView::default() }, broken: None, ..new };
-    let text =
-        metrics::encode_coordinator(&CoordinatorView::default(), &OperationalMetrics::default(), &[secret]);
+    let text = metrics::encode_coordinator(
+        &CoordinatorView::default(),
+        &OperationalMetrics::default(),
+        &[secret],
+        Vec::new(),
+    );
     assert!(!text.contains("rejected_total{") && !text.contains("broken_total{"), "{text}");
 }
 
@@ -267,7 +273,7 @@ fn everything() -> String {
         said: report,
     };
     let peers = PeersView { peers: vec![peer], ..PeersView::default() };
-    metrics::encode_coordinator(&site, &operation(), &[run])
+    metrics::encode_coordinator(&site, &operation(), &[run], Vec::new())
         + &metrics::encode_worker(&worker)
         + &peers.metrics()
 }

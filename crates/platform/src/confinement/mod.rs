@@ -166,16 +166,18 @@ impl Plan {
     }
 
     /// Runs the program to its end and returns its output, which is also the error if it fails.
-    pub fn run(&self) -> Result<String, String> {
-        let command =
-            self.command().map_err(|error| format!("cannot describe the confined process: {error}"))?;
+    pub fn run(&self) -> Result<String, std::io::Error> {
+        let command = self.command().map_err(|error| {
+            std::io::Error::other(format!("cannot describe the confined process: {error}"))
+        })?;
         let output = Command::new(&command[0]).args(&command[1..]).stdin(Stdio::null()).output();
-        let output = output.map_err(|error| format!("cannot start {}: {error}", command[0]))?;
+        let output =
+            output.map_err(|error| std::io::Error::other(format!("cannot start {}: {error}", command[0])))?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned();
         match (output.status.success(), text.is_empty()) {
             (true, _) => Ok(text),
-            (false, true) => Err(output.status.to_string()),
-            (false, false) => Err(text),
+            (false, true) => Err(std::io::Error::other(output.status.to_string())),
+            (false, false) => Err(std::io::Error::other(text)),
         }
     }
 }

@@ -12,7 +12,7 @@ mod trees;
 use super::table_model::{Parameters, TableModel};
 use crate::output_table::PREDICTION;
 use analyses::model_structure::ModelStructure;
-use causes::EscapeName;
+use causes::{CommandError, EscapeName};
 use graph::{Graph, Tensor};
 use proto::onnx::DataType;
 use spec::schema::ColumnKind;
@@ -21,8 +21,8 @@ use spec::schema::ColumnKind;
 const MAX_BYTES: usize = i32::MAX as usize;
 
 /// Returns the contents of the ONNX file, or what the graph cannot express.
-pub fn encode(model: &TableModel) -> Result<Vec<u8>, String> {
-    check_columns(model)?;
+pub fn encode(model: &TableModel) -> Result<Vec<u8>, CommandError> {
+    check_columns(model).map_err(CommandError::usage)?;
     let schema = &model.schema;
     let graph = Graph::new(schema.columns.iter().map(|column| column.name.clone()));
     let (values, faults): (Vec<Tensor>, Vec<Tensor>) =
@@ -32,7 +32,7 @@ pub fn encode(model: &TableModel) -> Result<Vec<u8>, String> {
         Parameters::Analysis(predictor) => match predictor.structure() {
             ModelStructure::Trees { base, trees } => trees::margins(&graph, base, trees, &values),
             ModelStructure::Regression { family, terms } => {
-                regression::scores(&graph, family, &terms, &values)?
+                regression::scores(&graph, family, &terms, &values).map_err(CommandError::usage)?
             }
         },
     };
@@ -42,7 +42,10 @@ pub fn encode(model: &TableModel) -> Result<Vec<u8>, String> {
     add_outputs(&graph, graph.apply("Add", [scores, graph.to_column(graph.sum(faults))]), &model.classes);
     let bytes = graph.into_model(&model.metadata).to_bytes();
     if bytes.len() > MAX_BYTES {
-        return Err(format!("the file would have {} bytes, but ONNX allows 2 GiB", bytes.len()));
+        return Err(CommandError::usage(format!(
+            "the file would have {} bytes, but ONNX allows 2 GiB",
+            bytes.len()
+        )));
     }
     Ok(bytes)
 }

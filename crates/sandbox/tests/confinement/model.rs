@@ -54,7 +54,7 @@ impl Model {
     }
 
     pub(crate) fn hello(&mut self) -> Result<Value, String> {
-        self.request(&json!({"ask": "hello", "protocol": [1, 1]}))
+        self.request(&json!({"ask": "hello", "protocol": [2, 2]}))
     }
 
     /// Opens a model with this number of weights, and initialises them.

@@ -12,7 +12,7 @@ mod settings;
 pub(crate) use alternation::alternates;
 pub use alternation::{LORA_B, frozen_factor};
 pub use base::{BASE_RECORD, is_base_record, is_commit, recorded_commit, without_base_record};
-pub use request::{BaseModelSources, EvaluatedRows, GenerateRequest, PretrainedAction, PretrainedRequest};
+pub use request::{BaseModelSources, EvaluatedRows, GenerateRequest};
 pub use settings::{AdapterSettings, BasePrecision, FineTunedNetwork, FineTuning, FineTuningTask};
 
 use super::{ExternalModel, ModelSpec, RunSpec, SpecError, check::require};

@@ -1,7 +1,6 @@
 //! The request that `starling` passes to `starling-pretrained`, as JSON in its only argument.
 //!
-//! This module is for Starling's own binaries, and can change in any release. Every serialised
-//! [`PretrainedRequest`](super::PretrainedRequest) is also a valid [`Request`].
+//! This module is for Starling's own binaries, and can change in any release.
 
 use super::{BaseModelSources, EvaluatedRows, FineTuning, GenerateRequest};
 use serde::{Deserialize, Serialize};

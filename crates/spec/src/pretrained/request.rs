@@ -1,25 +1,7 @@
-//! The request that `starling` passes to `starling-pretrained`, as JSON in its only argument.
-//!
-//! Users never write a request. Both binaries come from the same release, so the format may change between
-//! releases.
+//! The parts of a request to `starling-pretrained` that commands and sites also use.
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use std::{collections::BTreeMap, path::PathBuf};
-
-/// Work for `starling-pretrained`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PretrainedRequest {
-    /// What to do.
-    pub action: PretrainedAction,
-    /// Where base models may come from.
-    pub sources: BaseModelSources,
-    /// `auto`, `cpu`, `cuda` or `cuda:N`.
-    pub device: String,
-    /// Number of threads. 0 uses one per core. For [`PretrainedAction::Serve`], the socket's `open` request decides.
-    pub threads: usize,
-}
 
 /// The places where a base model is looked for: `folders`, then the Hugging Face cache, then the hub.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,61 +35,6 @@ impl BaseModelSources {
         };
         self.download.iter().any(matches)
     }
-}
-
-/// The operations of `starling-pretrained`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase", deny_unknown_fields)]
-pub enum PretrainedAction {
-    /// Answers a worker or a simulation on the model socket, which is standard input.
-    Serve {
-        /// The data set, as a serialised `data::DataSource`.
-        data: Value,
-        /// Whether the worker adds differential privacy noise. No single record may then affect whether the data
-        /// loads, the number or order of records, or the held-out split.
-        private: bool,
-        /// Memory limit in bytes. A model that needs more is refused before its weights are read.
-        memory: u64,
-    },
-    /// Classifies the rows or images in `data`, like `starling predict`.
-    Predict {
-        /// The trained model's file.
-        model: PathBuf,
-        /// The inputs.
-        data: PathBuf,
-        /// The `--read` options, as serialised `data::TableOptions`.
-        read: Value,
-        /// Output file, which is replaced. `None` is standard output.
-        out: Option<PathBuf>,
-        /// Whether to write JSON lines.
-        json: bool,
-    },
-    /// Prints a model's metrics on `data`, like `starling evaluate`.
-    Evaluate {
-        /// The trained model's file.
-        model: PathBuf,
-        /// The labelled examples.
-        data: PathBuf,
-        /// The `--read` options, as serialised `data::TableOptions`.
-        read: Value,
-        /// The examples to use.
-        rows: EvaluatedRows,
-        /// Whether to evaluate the model as it was before the first round, for comparison.
-        untuned: bool,
-        /// File for the confusion matrix as SVG, which is replaced.
-        plot: Option<PathBuf>,
-        /// Whether to print JSON.
-        json: bool,
-    },
-    /// Samples text from a language model.
-    Generate(GenerateRequest),
-    /// Writes a PEFT adapter folder.
-    Export {
-        /// The trained model's file.
-        model: PathBuf,
-        /// The folder to write. It is created if missing, and the adapter's files in it are replaced.
-        out: PathBuf,
-    },
 }
 
 /// The examples of a file that are evaluated.

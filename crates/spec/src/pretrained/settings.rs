@@ -1,7 +1,7 @@
 //! The keys of `[model] kind = "pretrained"` and their validation.
 //!
 //! A key that [`PretrainedModel`](super::PretrainedModel) lacks is serialised only if it is in use. Other runs keep their
-//! bytes, and an older worker declines exactly the runs whose settings it would ignore.
+//! bytes.
 
 use super::{LoraSpec, is_hub_name, is_plain_path};
 use crate::{ExternalModel, RunSpec, SpecError, check::require, schema::normalise_value};

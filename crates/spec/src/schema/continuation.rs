@@ -8,27 +8,34 @@ use std::collections::BTreeMap;
 const SCALE_TOLERANCE: f64 = 0.05;
 const REMEDY: &str = "remove `[data.schema]` to use the schema of the weights, or copy that schema";
 
+/// A schema that lists classes, columns or values in another order than the trained model does.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ReorderedSchema(String);
+
 /// Checks that weights trained with `trained` keep their meaning under `schema`. Returns a warning about other
 /// differences, which may be intended, as in transfer learning.
 ///
 /// # Errors
 /// Fails if a class, a column or a category has another position.
-pub fn check_continuation(trained: &Schema, schema: &Schema) -> Result<Option<String>, String> {
+pub fn check_continuation(trained: &Schema, schema: &Schema) -> Result<Option<String>, ReorderedSchema> {
     let (classes, earlier_classes) = (schema.classes(), trained.classes());
     let is_same_value = |a: &str, b: &str| a == b || normalise_value(a) == normalise_value(b);
-    check_order("class", &earlier_classes, &classes, is_same_value)?;
+    check_order("class", &earlier_classes, &classes, is_same_value).map_err(ReorderedSchema)?;
     let mut difference =
         (!is_same_list(&earlier_classes, &classes, is_same_value)).then(|| "the classes differ".to_owned());
     if let (SchemaContent::Table(earlier), SchemaContent::Table(table)) =
         (trained.content(), schema.content())
     {
         let names = |columns: &[Column]| columns.iter().map(|column| column.name.clone()).collect::<Vec<_>>();
-        check_order("column", &names(&earlier.columns), &names(&table.columns), is_same_name)?;
+        check_order("column", &names(&earlier.columns), &names(&table.columns), is_same_name)
+            .map_err(ReorderedSchema)?;
         for (old, new) in earlier.columns.iter().zip(&table.columns).chain([(&earlier.label, &table.label)]) {
             let is_same = match (&old.kind, &new.kind) {
                 _ if !is_same_name(&old.name, &new.name) => false,
                 (ColumnKind::Category { values: old_values }, ColumnKind::Category { values }) => {
-                    check_order(&format!("`{}` value", new.name), old_values, values, is_same_value)?;
+                    check_order(&format!("`{}` value", new.name), old_values, values, is_same_value)
+                        .map_err(ReorderedSchema)?;
                     is_same_list(old_values, values, is_same_value)
                 }
                 (
@@ -111,6 +118,7 @@ mod tests {
     fn compare(changes: &[(&str, &str)]) -> Result<Option<String>, String> {
         let changed = changes.iter().fold(TRAINED.to_owned(), |text, (old, new)| text.replace(old, new));
         check_continuation(&Schema::from_json(TRAINED).unwrap(), &Schema::from_json(&changed).unwrap())
+            .map_err(|error| error.to_string())
     }
 
     #[test]

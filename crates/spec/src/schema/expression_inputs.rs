@@ -67,7 +67,7 @@ pub(super) fn compare_reports(tables: &[TableDescription], cohort: &crate::Parse
         for ColumnReport { column, finding } in reports {
             match finding {
                 ColumnFinding::RareConstants(constants) => {
-                    rare.entry(column.clone()).or_default().push(constants)
+                    rare.entry(column.clone()).or_default().push(constants);
                 }
                 ColumnFinding::Unit(unit) => {
                     let unit = unit.to_lowercase();

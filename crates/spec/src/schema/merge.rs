@@ -1,8 +1,8 @@
 //! Merges the data descriptions that workers or peers have sent, by the name of the sender.
 
 use super::{
-    NegotiatedSchema, Schema, SiteDescription, negotiation::Negotiation, profiles::ProfiledSite,
-    requirements::RunRequirements, site::negotiate,
+    Schema, SiteDescription, negotiation::Negotiation, profiles::ProfiledSite, requirements::RunRequirements,
+    site::negotiate,
 };
 use crate::RunSpec;
 use causes::{Code, Note};
@@ -18,17 +18,6 @@ type Sent = (String, Result<Vec<ProfiledSite>, String>);
 pub fn negotiate_for_run(
     spec: &RunSpec,
     descriptions: BTreeMap<String, String>,
-) -> Result<NegotiatedSchema, Vec<String>> {
-    negotiate_with_notes(spec, descriptions).map(Negotiation::render)
-}
-
-/// Like [`negotiate_for_run`], with typed notes.
-///
-/// # Errors
-/// The same as for [`negotiate_for_run`].
-pub fn negotiate_with_notes(
-    spec: &RunSpec,
-    descriptions: BTreeMap<String, String>,
 ) -> Result<Negotiation, Vec<String>> {
     if crate::survey::is_pending(spec) {
         return crate::survey::merge(spec, descriptions);
@@ -36,22 +25,11 @@ pub fn negotiate_with_notes(
     merge(parse(descriptions), &RunRequirements::from_spec(spec))
 }
 
-/// Like [`negotiate_for_run`], for simulated sites.
+/// Like [`negotiate_for_run`], for sites in this process. Without a run, nothing is declared or derived.
 ///
 /// # Errors
 /// The same as for [`negotiate_for_run`].
-pub fn negotiate_sites_for_run(
-    spec: &RunSpec,
-    sites: Vec<SiteDescription>,
-) -> Result<NegotiatedSchema, Vec<String>> {
-    negotiate_sites_with_notes(Some(spec), sites).map(Negotiation::render)
-}
-
-/// Like [`negotiate_sites_for_run`], with typed notes. Without a run, nothing is declared or derived.
-///
-/// # Errors
-/// The same as for [`negotiate_for_run`].
-pub fn negotiate_sites_with_notes(
+pub fn negotiate_simulated(
     spec: Option<&RunSpec>,
     sites: Vec<impl Into<ProfiledSite>>,
 ) -> Result<Negotiation, Vec<String>> {
@@ -68,35 +46,10 @@ pub fn unused_key_notes(spec: &RunSpec, schema: &Schema) -> Vec<Note> {
     unused.iter().map(|key| Note::warning(Code::UnusedSetting, key)).collect()
 }
 
-/// Parses and merges the descriptions that sites have sent as JSON.
-///
-/// # Errors
-/// Returns every conflict that prevents a common schema.
-pub fn merge_sent_descriptions(descriptions: BTreeMap<String, String>) -> Result<NegotiatedSchema, String> {
-    merge_without_run(parse(descriptions))
-}
-
 fn parse(descriptions: BTreeMap<String, String>) -> impl Iterator<Item = Sent> {
     descriptions
         .into_iter()
         .map(|(worker, text)| (worker, serde_json::from_str(&text).map_err(|error| error.to_string())))
-}
-
-/// Merges the descriptions into one schema. An invalid description is skipped without affecting the others.
-///
-/// # Errors
-/// Returns every conflict that prevents a common schema.
-pub fn merge_valid_descriptions(
-    descriptions: impl Iterator<Item = (String, Result<Vec<SiteDescription>, String>)>,
-) -> Result<NegotiatedSchema, String> {
-    let profiled = |sites: Vec<SiteDescription>| sites.into_iter().map(ProfiledSite::from).collect();
-    merge_without_run(descriptions.map(|(worker, sites)| (worker, sites.map(profiled))))
-}
-
-fn merge_without_run(descriptions: impl Iterator<Item = Sent>) -> Result<NegotiatedSchema, String> {
-    merge(descriptions, &RunRequirements::default())
-        .map(Negotiation::render)
-        .map_err(|conflicts| conflicts.join("; "))
 }
 
 fn merge(

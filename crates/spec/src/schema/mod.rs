@@ -29,9 +29,6 @@ pub use conflict::{SchemaConflict, SchemaConflicts};
 pub use exact_sums::Moments;
 pub use expression_inputs::InputReport;
 pub use images::{ImageDescription, ImageFit, ImageSchema, ImageSize};
-pub use merge::{
-    merge_sent_descriptions, merge_valid_descriptions, negotiate_for_run, negotiate_sites_for_run,
-};
 pub use negotiation::{NegotiatedSchema, negotiate_table_schema};
 pub use normalise::{
     binary_code, find_name, is_same_name, is_zero_and_one, normalise_name, normalise_value, parse_bool,
@@ -277,11 +274,6 @@ impl Schema {
     /// Returns the categorical columns that some analyses of the run read as numbers.
     pub fn also_numeric(&self) -> &[String] {
         &self.also_numeric
-    }
-
-    /// Makes those columns categorical in every analysis, as earlier releases read them, and returns their names.
-    pub fn take_also_numeric(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.also_numeric)
     }
 
     /// Returns the table, image or text schema.

@@ -56,14 +56,14 @@ impl Negotiation {
 /// # Errors
 /// Returns every conflict that prevents a common schema.
 pub fn negotiate_table_schema(all: Vec<TableDescription>) -> Result<NegotiatedSchema, SchemaConflicts> {
-    negotiate_tables_with_notes(all, &BTreeMap::new()).map(Negotiation::render)
+    negotiate_profiled_tables(all, &BTreeMap::new()).map(Negotiation::render)
 }
 
-/// Like [`negotiate_table_schema`], with typed notes. `profiles` are by site.
+/// Like [`negotiate_table_schema`], and also compares the sites' `profiles`.
 ///
 /// # Errors
 /// Returns every conflict that prevents a common schema.
-pub fn negotiate_tables_with_notes(
+pub fn negotiate_profiled_tables(
     all: Vec<TableDescription>,
     profiles: &BTreeMap<String, TableProfile>,
 ) -> Result<Negotiation, SchemaConflicts> {
@@ -433,7 +433,7 @@ mod tests {
             let one =
                 site(&a, label(), vec![number(&scaled, None, &[3.0, 3.2]), words(&lacking, &["n", "y"])]);
             let two = site(&b, label(), vec![number(&scaled, None, &[3_000.0, 3_200.0])]);
-            let notes = negotiate_tables_with_notes(vec![one, two], &BTreeMap::new()).unwrap().notes;
+            let notes = negotiate_profiled_tables(vec![one, two], &BTreeMap::new()).unwrap().notes;
             let found: Vec<_> =
                 notes.iter().map(|note| (note.code(), note.columns(), note.sites())).collect();
             let sites = [a, b];

@@ -43,7 +43,7 @@ fn a_check_without_the_facts_of_every_site_is_listed_with_the_reason() {
     let hiding = SiteFacts { notes: Fact::Unknown(Reason::PolicyChecks), ..table(100, 0) };
     let summary = summary_of("", Reader::Operator, [hiding, SiteFacts::default()], Vec::new());
     assert!(skipped(&summary, Code::DataSuspect).unwrap().contains("`policy.checks`"));
-    assert!(skipped(&summary, Code::RowsDropped).unwrap().ends_with("older release (1 of 2 sites)"));
+    assert!(skipped(&summary, Code::RowsDropped).unwrap().ends_with("no report arrived (1 of 2 sites)"));
     for summary in [summary.for_sites(), summary] {
         let note = summary.notes.iter().find(|note| note.cause.is(Code::ChecksSkipped)).unwrap();
         assert!(note.text.contains("`rows_dropped`") && summary.warnings.is_empty(), "{summary:?}");
@@ -123,7 +123,7 @@ fn custom(code: char, classes: Option<&str>, frozen: Option<&str>) -> SiteFacts 
     }
 }
 
-/// An older worker ends the digest of its code with the hash of its classes, if it has one.
+/// Early releases stored a digest of the code that ends with the hash of the classes.
 fn older(code: char, classes: &str) -> SiteFacts {
     let digest = code.to_string().repeat(64 - classes.len()) + classes;
     SiteFacts { code: Fact::Known(vec![digest]), ..SiteFacts::default() }
@@ -146,8 +146,6 @@ fn code_classes_and_frozen_layers_are_compared_separately() {
         (changed, custom('b', None, None), Some(SetupDifference::ChangedCode("alder".to_owned()))),
         (older('a', one), custom('a', Some(one), Some("f")), None),
         (older('a', ""), custom('a', Some(one), None), None),
-        (older('a', other), custom('a', Some(one), None), Some(SetupDifference::Classes(names()))),
-        (older('a', other), older('a', one), Some(SetupDifference::Classes(names()))),
         (older('a', ""), older('b', ""), Some(SetupDifference::Code(names()))),
     ] {
         assert_eq!(
@@ -159,12 +157,12 @@ fn code_classes_and_frozen_layers_are_compared_separately() {
 }
 
 #[test]
-fn an_older_machine_reads_and_sends_the_counts_without_the_json() {
+fn facts_survive_their_message() {
     let facts = table(1_000, 800);
     let mut message = facts.to_message("r-1");
-    assert_eq!(SiteFacts::from_message(message.clone()), facts);
+    assert_eq!(SiteFacts::from_message(&message), facts);
     message.facts.clear();
-    assert_eq!(SiteFacts::from_message(message), SiteFacts { notes: Fact::default(), ..facts });
+    assert_eq!(SiteFacts::from_message(&message), SiteFacts::default());
 }
 
 #[test]
@@ -186,7 +184,7 @@ fn a_comparison_of_sites_that_could_not_run_is_listed() {
             Fact::Unknown(Reason::PolicyProfiles),
             Some("`policy.send_profiles = true` (2 of 2 sites)"),
         ),
-        ("", true, Fact::default(), Some("older release")),
+        ("", true, Fact::default(), Some("no report arrived")),
         ("", false, Fact::Known(()), Some("negotiate the schema")),
         (PRIVATE, false, Fact::Known(()), Some("without noise")),
     ] {

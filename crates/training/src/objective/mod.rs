@@ -18,7 +18,7 @@ mod trainer;
 mod used_records;
 
 pub use planned_steps::{PlannedSteps, PlannedStepsResult};
-pub use pretrained::{check_pretrained_data, find_pretrained_binary, pretrained_command, serve_pretrained};
+pub use pretrained::{check_pretrained_data, find_pretrained_binary};
 pub use pretrained::{compute_precision, request_command, serve_action};
 pub use process::{
     ModelProcess, ProcessCommand, ServerProcess, SharedVector, Supervision, metrics::parse_evaluation,

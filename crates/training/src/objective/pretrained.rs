@@ -9,10 +9,7 @@ use engine::cuda::Precision;
 use serde::Serialize;
 use spec::{
     RunSpec,
-    pretrained::{
-        PretrainedAction, PretrainedRequest,
-        protocol::{Action, ComputePrecision},
-    },
+    pretrained::protocol::{Action, ComputePrecision},
 };
 use std::{collections::BTreeMap, env, path::PathBuf};
 
@@ -43,14 +40,6 @@ pub fn find_pretrained_binary() -> Result<PathBuf, ObjectiveError> {
 ///
 /// # Errors
 /// Fails if the binary is not installed or a path is not valid UTF-8.
-pub fn pretrained_command(request: &PretrainedRequest) -> Result<ProcessCommand, ObjectiveError> {
-    request_command(request)
-}
-
-/// Like [`pretrained_command`], for any version of the request.
-///
-/// # Errors
-/// Same as [`pretrained_command`].
 pub fn request_command(request: &impl Serialize) -> Result<ProcessCommand, ObjectiveError> {
     let binary = find_pretrained_binary()?.into_os_string().into_string().map_err(|_| not_unicode())?;
     let request = serde_json::to_string(request).map_err(|_| not_unicode())?;
@@ -71,22 +60,10 @@ pub fn check_pretrained_data(data: &DataSource) -> Result<(), ObjectiveError> {
     Err(ObjectiveError::Data(text.into()))
 }
 
-/// Returns the action that serves a run's model on a data set, within `memory` bytes.
+/// Returns the action that serves a run's model on a data set.
 ///
 /// # Errors
 /// Fails if the data set has a person column or a path is not valid UTF-8.
-pub fn serve_pretrained(
-    spec: &RunSpec,
-    data: &DataSource,
-    memory: u64,
-) -> Result<PretrainedAction, ObjectiveError> {
-    Ok(PretrainedAction::Serve { data: served_data(data)?, private: spec.charges_workers(), memory })
-}
-
-/// Like [`serve_pretrained`], for the current version of the request.
-///
-/// # Errors
-/// Same as [`serve_pretrained`].
 pub fn serve_action(spec: &RunSpec, data: &DataSource, memory: u64) -> Result<Action, ObjectiveError> {
     Ok(Action::Serve { data: served_data(data)?, private: spec.charges_workers(), memory })
 }

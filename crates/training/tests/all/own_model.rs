@@ -261,7 +261,7 @@ fn private_steps_match_the_built_in_model() {
 fn a_package_that_does_not_isolate_records_is_refused_for_private_steps() {
     // The replies of the released packages to `hello` and `begin_private`.
     let replies = [
-        r#"{"protocol":1,"can":["batches","gradient","clipped_gradient"]}"#,
+        r#"{"protocol":2,"can":["batches","gradient","clipped_gradient"]}"#,
         r#"{"error":{"kind":"unsupported","text":"this version of the library does not know the question"}}"#,
     ];
     let (ours, mut theirs) = UnixStream::pair().expect("a socket pair");

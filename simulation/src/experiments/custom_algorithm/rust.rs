@@ -9,14 +9,17 @@ use algorithms::{
     custom::{AlgorithmProgram, ElementwiseOp, FormulaNode, Formulas, MeanDivisor, ProbeKind},
     fold::Weighting,
 };
+use causes::CommandError;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write,
 };
 
 /// Returns the Rust source, or an error that names the part that must be written by hand.
-pub fn generate(program: &AlgorithmProgram) -> Result<String, String> {
-    let by_hand = |what: &str| Err(format!("`{}` has {what}, which must be written by hand", program.name));
+pub fn generate(program: &AlgorithmProgram) -> Result<String, CommandError> {
+    let by_hand = |what: &str| {
+        Err(CommandError::usage(format!("`{}` has {what}, which must be written by hand", program.name)))
+    };
     if program.step.is_some() {
         return by_hand("a `step`");
     }
@@ -439,6 +442,6 @@ mod tests {
     #[test]
     fn generation_reports_what_must_be_written_by_hand() {
         let refused = |name: &str| generate(&program(name)).unwrap_err();
-        assert_eq!(refused("LocalAdam"), "`LocalAdam` has a `step`, which must be written by hand");
+        assert_eq!(refused("LocalAdam").message, "`LocalAdam` has a `step`, which must be written by hand");
     }
 }

@@ -11,6 +11,7 @@ use algorithms::{
     local::{LocalSteps, StepSettings},
     make_as,
 };
+use causes::CommandError;
 use serde::Serialize;
 use std::{convert::Infallible, fmt, sync::Arc};
 
@@ -64,11 +65,12 @@ impl fmt::Display for ToyProblemReport {
 }
 
 /// Runs the algorithm on the toy problem and reports any problems.
-pub fn run(program: &AlgorithmProgram) -> Result<ToyProblemReport, String> {
+pub fn run(program: &AlgorithmProgram) -> Result<ToyProblemReport, CommandError> {
     let params: Params = [("program".to_owned(), serde_json::json!(program))].into_iter().collect();
-    let own = || ToyFederation::new(NAME, &params);
+    let own = || ToyFederation::new(NAME, &params).map_err(CommandError::usage);
     let weighting = [("weighting".to_owned(), serde_json::json!(program.weighting))];
-    let mut fedavg = ToyFederation::new("fedavg", &weighting.into_iter().collect())?;
+    let mut fedavg =
+        ToyFederation::new("fedavg", &weighting.into_iter().collect()).map_err(CommandError::usage)?;
     let mut plain = own()?;
     let mut lossy = own()?;
     lossy.read = READ;

@@ -238,20 +238,21 @@ impl Sweep {
         seeds: Option<&Seeds>,
         clients: Option<usize>,
         rules: &mut CustomAlgorithmLoader,
-    ) -> Result<Self, String> {
-        let mut base: Table =
-            text.parse().map_err(|error: toml::de::Error| spec::nearest::explain(&error.to_string()))?;
-        let at = |key: &str, problem: &str| KeyError::new(key, problem).located(text);
+    ) -> Result<Self, CommandError> {
+        let mut base: Table = text.parse().map_err(|error: toml::de::Error| {
+            CommandError::usage(spec::nearest::explain(&error.to_string()))
+        })?;
+        let at = |key: &str, problem: &str| CommandError::usage(KeyError::new(key, problem).located(text));
         let mut origins = Origins::default();
         let mut varied = Vec::new();
         if let Some(sweep) = base.remove("sweep") {
             let Value::Table(sweep) = sweep else { return Err(at("sweep", "sweep: expected a table")) };
-            axes(sweep, &[], &mut varied).map_err(|error| error.located(text))?;
+            axes(sweep, &[], &mut varied).map_err(|error| CommandError::usage(error.located(text)))?;
         }
         translate_aliases(text, &mut base)?;
         for axes in [varied.as_slice(), sets] {
             let paths: Vec<String> = axes.iter().map(|axis| axis.path.join(".")).collect();
-            aliases::check_distinct(paths.iter().map(String::as_str)).map_err(|error| error.to_string())?;
+            aliases::check_distinct(paths.iter().map(String::as_str)).map_err(CommandError::usage)?;
         }
         for set in sets {
             varied.retain(|known: &SweepAxis| known.released_path() != set.released_path());
@@ -286,11 +287,11 @@ impl Sweep {
         }
         let mut points = vec![TrialDraft { table: base, names: Vec::new(), label: None, origins }];
         for set in &varied {
-            points = vary(points, set, text)?;
+            points = vary(points, set, text).map_err(CommandError::usage)?;
         }
         let finished = points.into_iter().map(|mut draft| {
             let origins = std::mem::take(&mut draft.origins);
-            finish(draft, rules).map_err(|error| origins.locate(text, error))
+            finish(draft, rules).map_err(|error| CommandError::usage(origins.locate(text, error)))
         });
         let points: Vec<Trial> = finished.collect::<Result<_, _>>()?;
         let names: BTreeSet<&str> = points.iter().map(|point| point.name.as_str()).collect();
@@ -496,6 +497,7 @@ mod tests {
             &mut CustomAlgorithmLoader::default(),
         )
         .map(|sweep| sweep.points)
+        .map_err(|error| error.to_string())
     }
 
     fn names(points: &[Trial]) -> Vec<&str> {
@@ -600,7 +602,7 @@ mod tests {
         let uncounted = FILE.replace("clients = 20", "");
         let read = |text: &str| Sweep::read(text, &[], None, None, &mut CustomAlgorithmLoader::default());
         let error = read(&uncounted).unwrap_err();
-        assert!(error.contains("--clients"), "{error}");
+        assert!(error.to_string().contains("--clients"), "{error}");
         let named = uncounted.replace("kind = 'dirichlet', alpha = 0.5", "kind = 'natural'");
         assert_eq!(read(&named).unwrap().points[0].clients, None, "the data tell");
         for wrong in ["lr", "=3", "a..b=3", "a="] {

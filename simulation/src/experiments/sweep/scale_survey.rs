@@ -11,7 +11,7 @@ use privacy::sampler::NoiseKey;
 use spec::{
     RunSpec,
     plan::{RunPlan, Target},
-    schema::{merge::negotiate_with_notes, negotiation::Negotiation},
+    schema::{merge::negotiate_for_run, negotiation::Negotiation},
     survey,
 };
 use std::{collections::BTreeMap, sync::Mutex};
@@ -31,7 +31,7 @@ pub(super) fn apply(setup: &mut SimulationSetup, library: &Mutex<DatasetCache>) 
         answers
     };
     let Negotiation { schema, notes } =
-        negotiate_with_notes(&setup.spec, answers).map_err(|all| CommandError::usage(all.join("; ")))?;
+        negotiate_for_run(&setup.spec, answers).map_err(|all| CommandError::usage(all.join("; ")))?;
     setup.spec.data.schema = Some(schema);
     let LoadedDataset { train, test, .. } = lock(library).load_again(&setup.spec)?;
     let notes = [&notes, train.schema_notes()].concat();

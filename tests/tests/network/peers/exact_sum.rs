@@ -118,14 +118,8 @@ impl Federation<'_> {
             let (config, link) = (config.clone(), link.clone());
             async move {
                 let listener = link.listen(network::PORT).await?;
-                Ok(coordinator::run_coordinator(
-                    config.into(),
-                    Arc::new(TestModelHost),
-                    listener,
-                    None,
-                    pending(),
-                )
-                .await?)
+                Ok(coordinator::run_coordinator(config, Arc::new(TestModelHost), listener, None, pending())
+                    .await?)
             }
         });
         for site in 0..sites {
@@ -133,7 +127,7 @@ impl Federation<'_> {
             let trainer = self.site(site);
             self.sim.host(name(site), move || {
                 let running =
-                    worker::run_worker(config.clone().into(), trainer(), Arc::new(link.clone()), pending());
+                    worker::run_worker(config.clone(), trainer(), Arc::new(link.clone()), pending());
                 async move { Ok(running.await?) }
             });
         }
@@ -163,14 +157,8 @@ impl Federation<'_> {
                     let wall = WALL_MS + turmoil::sim_elapsed().unwrap_or_default().as_millis() as u64;
                     let (listener, address) = (link.listen(PORT).await?, config.listen);
                     let place = PeerEnvironment { listener, address, dial: Arc::new(link), wall, pace };
-                    Box::pin(peer::run_peer_in(
-                        config.into(),
-                        spec,
-                        place,
-                        trainer,
-                        CancellationToken::new(),
-                    ))
-                    .await?;
+                    Box::pin(peer::run_peer_in(config, spec, place, trainer, CancellationToken::new()))
+                        .await?;
                     Ok(())
                 }
             });

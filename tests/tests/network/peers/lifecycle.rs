@@ -172,8 +172,7 @@ impl Consortium<'_> {
                 let inner = QuadraticTrainer { centre, pause: Duration::ZERO };
                 let trainer =
                     FaultyTrainer { inner, examples, is_faulty, fails_once: fault == SiteFault::FailsOnce };
-                peer::run_peer_in(config.into(), spec, place, Box::new(trainer), CancellationToken::new())
-                    .await?;
+                peer::run_peer_in(config, spec, place, Box::new(trainer), CancellationToken::new()).await?;
                 Ok(())
             }
         });
@@ -264,7 +263,7 @@ impl Consortium<'_> {
 
     /// Proposes a run at the first site, and approves it at the others.
     fn propose(&mut self, spec: &RunSpec) {
-        let settings: Vec<Config> = self.configs.iter().cloned().map(Into::into).collect();
+        let settings = self.configs.clone();
         let id = peer::propose(&settings[0], spec, None).unwrap();
         for site in settings[1..].iter().map(peer::review_config) {
             let request = || consent::list(&site).unwrap().into_iter().find(|review| review.run == id);
@@ -291,7 +290,7 @@ fn first_runs(fault: SiteFault) -> impl Iterator<Item = Consortium<'static>> {
 fn successive_runs_continue_and_a_failed_one_changes_no_model() {
     for mut consortium in first_runs(SiteFault::None) {
         // One round from the seed would end far from the answer.
-        let settings = consortium.configs[0].clone().into();
+        let settings = consortium.configs[0].clone();
         let mut second = consortium.spec("second", 1, 1);
         second.local.lr = 0.001;
         let (second, _) = peer::continuing(&settings, second, "first").unwrap();

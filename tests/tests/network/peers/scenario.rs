@@ -197,7 +197,7 @@ impl PeerScenario<'_> {
                 };
                 let bowl = QuadraticTrainer { centre: centre(peer), pause: Duration::ZERO };
                 let running =
-                    peer::run_peer_in(config.into(), spec, place, Box::new(bowl), CancellationToken::new());
+                    peer::run_peer_in(config, spec, place, Box::new(bowl), CancellationToken::new());
                 Box::pin(running).await?;
                 Ok(())
             }

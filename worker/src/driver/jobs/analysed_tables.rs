@@ -164,8 +164,8 @@ impl AnalysedTables {
 
     /// Checks that an analysis fits in `policy.memory`, and unloads others to make room. Returns its estimate.
     pub(super) fn reserve_memory(&mut self, spec: &RunSpec) -> Result<u64, JobError> {
-        let limit =
-            limit_bytes(&self.policy.memory).map_err(|why| JobError::declined(DeclineReason::Model, why))?;
+        let limit = limit_bytes(&self.policy.memory)
+            .map_err(|why| JobError::declined(DeclineReason::Model, why.to_string()))?;
         let source = self.source(spec)?;
         let data = MemoryFootprint::new(source, &FileInventory::new(source), spec);
         let bytes = check_workload(spec, &Workload { data, ..Workload::smallest(spec) }, limit)?;

@@ -124,7 +124,9 @@ impl JobRunner {
         if bytes > limit {
             return Err(invalid(format!("the question has {bytes} bytes, but the run file allows {limit}")));
         }
-        if bytes.saturating_mul(QUESTION_COPIES) > limit_bytes(&self.policy.memory).map_err(invalid)? {
+        if bytes.saturating_mul(QUESTION_COPIES)
+            > limit_bytes(&self.policy.memory).map_err(|error| invalid(error.to_string()))?
+        {
             return Err(invalid(format!(
                 "a question of {bytes} bytes does not fit in `policy.memory`; fit a smaller model"
             )));

@@ -8,7 +8,7 @@ use site::{Config, check, expressions};
 use spec::{
     ColumnSelection, RunSpec,
     names::RunId,
-    schema::{DeclaredVariables, negotiate_sites_for_run},
+    schema::{DeclaredVariables, merge::negotiate_simulated},
 };
 
 /// Returns the reasons why this site would decline a run on one of its table files, with all local details.
@@ -55,7 +55,7 @@ fn with_own_schema(
     let mut spec = spec.clone();
     if spec.data.schema.is_none() {
         let own = AnalysisTables::open(source)?.describe_all_values(selection)?;
-        spec.data.schema = negotiate_sites_for_run(&spec, own).ok().map(|agreed| agreed.schema);
+        spec.data.schema = negotiate_simulated(Some(&spec), own).ok().map(|agreed| agreed.schema);
         if spec.data.schema.is_none() || spec::PlannedAnalysis::new(&spec).is_err() {
             return Ok(None);
         }
@@ -74,7 +74,7 @@ fn check_rows(config: &Config, run: &RunId, spec: &RunSpec, source: &DataSource)
         if spec.data.schema.is_none() {
             let own =
                 source.describe_for_schema(&spec.data_to_read(), config.name.as_str()).map_err(failed)?;
-            if let Ok(agreed) = negotiate_sites_for_run(spec, own) {
+            if let Ok(agreed) = negotiate_simulated(Some(spec), own) {
                 let mut alone = spec.clone();
                 alone.data.schema = Some(agreed.schema);
                 // Other sites' values can resolve any other conflict.

@@ -111,12 +111,7 @@ impl Worker {
         let shutdown = async { drop(stopped.await) };
         Self {
             stop,
-            running: tokio::spawn(run_worker(
-                config.into(),
-                trainer,
-                Arc::new(identity::TcpDialer),
-                shutdown,
-            )),
+            running: tokio::spawn(run_worker(config, trainer, Arc::new(identity::TcpDialer), shutdown)),
             trained,
         }
     }

@@ -65,7 +65,7 @@ async fn too_few_records_give_neither_an_update_nor_scores() {
         .await;
     let Body::Evaluation(report) = session.next_message().await else { panic!("no report") };
     let withheld = "its site's policy withholds them (`policy.min_records`)".to_owned();
-    assert_eq!(report, v1::EvaluationReport { run: "r-1".into(), withheld, ..Default::default() }.into());
+    assert_eq!(report, v1::EvaluationReport { run: "r-1".into(), withheld, ..Default::default() });
     let token_noise = v1::Assignment { spec: noised(0.001), ..assignment(1, &held) };
     assert!(declined(&mut session, token_noise).await.detail.contains("hides no record"));
     assert!(coordinator.state().offers.is_empty());

@@ -143,9 +143,7 @@ async fn a_noise_share_is_not_uploaded_again_under_another_history() {
     let length = spec.ring_length(spec.make_algorithm().unwrap().as_ref(), LENGTH) as u64;
     let assignment = v1::Assignment { spec: spec.to_json(), ..secure_assignment(&coordinator) };
     for history in [1, 2] {
-        session
-            .send(CoordinatorBody::Welcome(v1::Welcome { history, ..v1::Welcome::default() }.into()))
-            .await;
+        session.send(CoordinatorBody::Welcome(v1::Welcome { history, ..v1::Welcome::default() })).await;
         let members = v1::Mask { length, ..members(introduction(&mut session).await, &assignment) };
         session.send(CoordinatorBody::Mask(members)).await;
         // Steps are answered in order, so the worker has accepted the members by now.

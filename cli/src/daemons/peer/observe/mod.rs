@@ -157,7 +157,7 @@ async fn ask(
     while let Some((place, answer)) = answers.next().await {
         match answer {
             Ok(reply) => {
-                view.record_reply(&place, &reply.clone().into());
+                view.record_reply(&place, &reply.clone());
                 replies.insert(place.name.unwrap_or_else(|| reply.name.clone()), reply);
             }
             Err(failure) if place.name.is_some() => view.record_failure(&place, &failure.message),

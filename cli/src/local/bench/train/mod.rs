@@ -85,7 +85,7 @@ fn seconds(text: &str) -> Result<f64, String> {
 /// Runs the benchmark and prints the results.
 pub(crate) fn measure(args: &BenchTrainArgs) -> Result<(), CommandError> {
     if let Some(case) = &args.serve {
-        return Ok(train::serve(case, &mut |reply| Ok(output::line(reply)?))?);
+        return train::serve(case, &mut |reply| output::line(reply));
     }
     if args.check {
         return gpu_check::check(args.device, args.json);

@@ -76,7 +76,9 @@ fn run_file() {
         std::fs::write(file.with_file_name("x"), "{}").unwrap();
         let text = std::fs::read_to_string(file).unwrap();
         if text.lines().any(|line| line.starts_with("simulation") || line.starts_with("sweep")) {
-            Sweep::read(&text, &[], None, None, &mut CustomAlgorithmLoader::for_run_file(file)).err()
+            Sweep::read(&text, &[], None, None, &mut CustomAlgorithmLoader::for_run_file(file))
+                .err()
+                .map(|error| error.message)
         } else {
             read_spec(file).err().map(|error| error.message)
         }

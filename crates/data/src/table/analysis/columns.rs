@@ -53,21 +53,15 @@ impl TableColumns {
         }
     }
 
-    /// Reads columns for an analysis with differential privacy. No cell affects whether reading succeeds, or the values
-    /// of another row. A cell that cannot be read is missing. With a `person` column, one row of each person is kept.
+    /// Reads columns for an analysis with differential privacy. No cell affects whether reading succeeds, or the values of
+    /// another row. A cell that cannot be read is missing.
+    ///
+    /// Up to `rows_per_person` rows of each person are kept. Rows without an identifier are left out, and count as unmatched
+    /// cells of the `person` column. Also returns the number of people before any filter, so that no refusal depends on what
+    /// a filter keeps.
     ///
     /// # Errors
     /// Fails if the source is not a table, or if its configuration or a header does not fit `columns`.
-    pub fn read_tolerant(source: &DataSource, columns: &[Column]) -> Result<Self, DataError> {
-        Ok(Self::read_bounded(source, columns, 1)?.0)
-    }
-
-    /// Like [`Self::read_tolerant`], but keeps up to `rows_per_person` rows of each person. Rows without an identifier are
-    /// left out, and count as unmatched cells of the `person` column. Also returns the number of people before any
-    /// filter, so that no refusal depends on what a filter keeps.
-    ///
-    /// # Errors
-    /// Those of [`Self::read_tolerant`].
     pub fn read_bounded(
         source: &DataSource,
         columns: &[Column],
@@ -86,7 +80,7 @@ impl TableColumns {
     /// each row's site and person, like [`AnalysisTables::sites`] and [`AnalysisTables::people`].
     ///
     /// # Errors
-    /// Those of [`Self::read_tolerant`].
+    /// Those of [`Self::read_bounded`].
     pub fn read_by_site(
         source: &DataSource,
         columns: &[Column],

@@ -50,7 +50,7 @@ pub(super) fn disclose_table(
     }
     if selection.all_others {
         access::check_left_out_exist(header, keys)?;
-        // Workers of earlier releases reject a schema with similar names, so the run file must ask for a second one.
+        // Similar names are usually a mistake, so the run file must ask for a second one.
         let mut taken: BTreeSet<String> =
             wanted.keys().map(|index| normalise_name(&header.schema_name(*index, keys))).collect();
         for index in header.by_preference(keys) {

@@ -14,7 +14,7 @@ pub fn hidden_variables_warning(source: &DataSource) -> Option<String> {
     let mut hidden = BTreeSet::new();
     for (name, mapping) in mapped {
         let name = keys.local_name(name);
-        let has_role = binding::is_label(&keys, name) || binding::reserving_key(&keys, name).is_some();
+        let has_role = binding::is_label(keys, name) || binding::reserving_key(keys, name).is_some();
         // A guessed label need not be in `use`, but its source is then not there either.
         let may_be_label = keys.label.is_none() && !mapping.from.as_ref().is_some_and(|from| keys.uses(from));
         if !(keys.uses(name) || has_role || may_be_label || super::is_same(name, SITE)) {

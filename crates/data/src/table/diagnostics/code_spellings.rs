@@ -1,7 +1,7 @@
 //! Warns when a column that `types` declares categorical has codes that differ only as text, such as the ICD-9 codes
 //! `250.1` and `250.10`.
 //!
-//! That happens only for a model of an earlier release, and for a Rust program that reads a table without a run. Their
+//! That happens only for a model of an earlier release, and for a table that is read without a run. Their
 //! inputs must keep their number. Parsing discards the spelling of numbers, which is why the text is read again.
 
 use crate::table::{

@@ -20,7 +20,7 @@ use spec::{
     ColumnRequest, ColumnRole, ColumnSelection, RunSpec,
     schema::{
         Column, ColumnKind, ColumnRemark, ColumnSummary, DeclaredVariable, DeclaredVariables,
-        MIN_REPORTED_ROWS, NegotiatedSchema, merge::negotiate_sites_with_notes, negotiation::Negotiation,
+        MIN_REPORTED_ROWS, NegotiatedSchema, merge::negotiate_simulated, negotiation::Negotiation,
         normalise_name,
     },
 };
@@ -355,7 +355,7 @@ pub fn negotiate_declared(
     };
     let conflict = |text: String| DataError::table(&source.path)(TableReadError::new("schema", text));
     let agreed =
-        negotiate_sites_with_notes(Some(spec), sites).map_err(|conflicts| conflict(conflicts.join("; ")))?;
+        negotiate_simulated(Some(spec), sites).map_err(|conflicts| conflict(conflicts.join("; ")))?;
     let mut completed = spec.clone();
     completed.data.schema = Some(agreed.schema.clone());
     completed.check().map_err(|error| conflict(error.to_string()))?;

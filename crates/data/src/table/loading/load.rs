@@ -25,7 +25,7 @@ use spec::{
     schema::{
         ColumnSummary, MIN_REPORTED_ROWS, Schema, SchemaContent, SiteDescription, TableDescription,
         TableSchema, negotiate_table_schema,
-        negotiation::{Negotiation, negotiate_tables_with_notes},
+        negotiation::{Negotiation, negotiate_profiled_tables},
         profiles::{ProfiledSite, TableProfile},
     },
 };
@@ -235,7 +235,7 @@ impl<'a> SourceTables<'a> {
                 tables.push(table);
             }
         }
-        let agreed = negotiate_tables_with_notes(tables, &profiles).map_err(|faults| {
+        let agreed = negotiate_profiled_tables(tables, &profiles).map_err(|faults| {
             DataError::table(&self.source.path)(TableReadError::new("schema", faults.to_string()))
         })?;
         Ok(agreed.after_notes(notes))

@@ -125,7 +125,7 @@ impl RawTable {
         let counts = LoadReport { cells, ..LoadReport::default() }.cell_notes();
         let declarations = &keys.run.declarations;
         let place = crate::table::stem(path);
-        let misfits = prediction_inputs::check(sheet, schema, &declarations, &inputs.values, &place);
+        let misfits = prediction_inputs::check(sheet, schema, declarations, &inputs.values, &place);
         Ok([counts, sheet.notes.clone(), misfits].concat())
     }
 

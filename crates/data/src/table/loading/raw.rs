@@ -4,10 +4,10 @@
 //! numeric tables would also drop rows of prose that look like footnotes, and normalise digits.
 
 use crate::{
-    DataError, Split,
+    DataError,
     table::{
-        TableOptions, TableReadError, TableSource,
-        discovery::listing::{TableFiles, locate},
+        TableOptions, TableReadError,
+        discovery::listing::TableFiles,
         formats::decoding,
         parsing::{cell, records::RecordTable},
         request::ReadRequest,
@@ -60,22 +60,6 @@ pub struct RawRow {
     pub cells: Vec<String>,
     /// Whether the row has more values than the header has columns.
     pub has_extra_cells: bool,
-}
-
-/// Reads the tables at the source's `path` for [`Split::Train`], or at its `test` for [`Split::Test`]. No rows are
-/// held out, so the result is empty for the test split of a source without `test`.
-///
-/// # Errors
-/// Fails if a file is not a table, or its header cannot be found.
-pub fn read_tables(source: &TableSource, split: Split) -> Result<Vec<RawTable>, DataError> {
-    let path = if split == Split::Test { source.test.as_ref() } else { Some(&source.path) };
-    let Some(path) = path else { return Ok(Vec::new()) };
-    let held_out = split == Split::Test;
-    let keys = source.keys.clone();
-    locate(source, path, held_out)?
-        .into_iter()
-        .map(|found| read_table(found, &keys, held_out).map(|(table, _)| table))
-        .collect()
 }
 
 /// Returns a table, and the number of cells that each row had before it was padded.

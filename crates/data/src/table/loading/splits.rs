@@ -7,10 +7,7 @@ use crate::{
 use causes::{Code, Note};
 use spec::{
     DataSpec,
-    schema::{
-        NegotiatedSchema, SiteDescription, merge::negotiate_sites_with_notes, negotiation::Negotiation,
-        profiles::ProfiledSite,
-    },
+    schema::{merge::negotiate_simulated, negotiation::Negotiation, profiles::ProfiledSite},
 };
 
 /// Loads both splits. `derive` makes the schema unless the run has one.
@@ -34,27 +31,13 @@ pub(crate) fn load_splits<'a>(
     Ok(TrainTestSplit { notes: Note::render_all(train.schema_notes()), train, test })
 }
 
-/// Like [`DataSource::load_sites`], with the negotiation of real workers. The training split has its typed notes.
+/// Loads both splits. Several tables are separate sites, whose schema is negotiated as between workers. The training split has its typed notes.
 ///
 /// # Errors
 /// Fails if the data cannot be read.
 pub fn load_negotiated(source: &DataSource, run: &DataSpec) -> Result<TrainTestSplit, DataError> {
     let DataSource::Table(source) = source else { return source.load_both(run) };
-    let negotiate = |sites: Vec<ProfiledSite>| {
-        negotiate_sites_with_notes(None, sites).map_err(|conflicts| conflicts.join("; "))
-    };
-    load_splits(&source.for_run(run), run, |tables| tables.negotiate_schema(negotiate))
-}
-
-/// Loads several sites with the negotiation of an outside caller, whose sentences are passed on unread.
-pub(crate) fn load_with_negotiator(
-    source: &TableSource,
-    run: &DataSpec,
-    negotiate: impl FnOnce(Vec<SiteDescription>) -> Result<NegotiatedSchema, String>,
-) -> Result<TrainTestSplit, DataError> {
-    let negotiate = |sites: Vec<ProfiledSite>| {
-        let NegotiatedSchema { schema, notes } = negotiate(sites.into_iter().map(|one| one.site).collect())?;
-        Ok(Negotiation { schema, notes: notes.iter().map(Note::remark).collect() })
-    };
+    let negotiate =
+        |sites: Vec<ProfiledSite>| negotiate_simulated(None, sites).map_err(|conflicts| conflicts.join("; "));
     load_splits(&source.for_run(run), run, |tables| tables.negotiate_schema(negotiate))
 }

@@ -135,7 +135,7 @@ impl ParsedTable {
         let mut label = Err(String::new());
         let mut left_out = Vec::new();
         let (mut similar, mut unusable) = (Vec::new(), Vec::new());
-        // Workers of earlier releases reject a schema with similar names, so only `types` keeps a second one.
+        // Similar names are usually a mistake, so only `types` keeps a second one.
         let mut taken =
             BTreeMap::from([(normalise_name(&self.header().schema_name(at, keys)), &self.names()[at])]);
         for index in self.header().by_preference(keys) {

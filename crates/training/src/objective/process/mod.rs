@@ -42,8 +42,8 @@ use shared_memory::{SharedMemory, new_memory};
 use spec::ExternalModel;
 use std::fs::File;
 
-/// Range of protocol versions that the worker supports.
-const PROTOCOL: [u32; 2] = [1, 1];
+/// The version of the model socket's protocol.
+const PROTOCOL: u64 = 2;
 /// Maximum number of consecutive process exits without a completed step.
 const MAX_CONSECUTIVE_EXITS: u32 = 3;
 

@@ -72,7 +72,13 @@ impl ModelProcess {
     }
 
     pub(super) fn handshake(&mut self) -> Result<(), ObjectiveError> {
-        let answer = self.request(&json!({"ask": "hello", "protocol": PROTOCOL}))?;
+        let answer = self.request(&json!({"ask": "hello", "protocol": [PROTOCOL, PROTOCOL]}))?;
+        if answer["protocol"] != PROTOCOL {
+            return Err(ObjectiveError::Model(format!(
+                "the model's process speaks protocol version {}, but `starling` speaks version {PROTOCOL}; upgrade the older of the two",
+                answer["protocol"]
+            )));
+        }
         self.abilities = abilities(&answer)?;
         self.correction = StepCorrection::from_handshake(&answer)?;
         self.code_digest =

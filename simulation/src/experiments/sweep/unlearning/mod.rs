@@ -83,17 +83,6 @@ pub struct UnlearningResult {
     pub known: UnlearningMetrics,
 }
 
-/// Like [`compare_with_retraining`] with [`DEFAULT_MAX_DROP`], but returns only the rows of the report.
-pub fn run_experiment(
-    client: &str,
-    unlearning: &UnlearningOptions,
-    sweep: &Sweep,
-    options: &SweepOptions,
-    host: &dyn SweepHost,
-) -> Result<Vec<UnlearningResult>, CommandError> {
-    Ok(compare_with_retraining(client, unlearning, DEFAULT_MAX_DROP, sweep, options, host)?.rows())
-}
-
 /// For each seed, trains with and without `client`, applies the unlearning method, saves its result and evaluates each
 /// model. Gradient ascent stops before the other clients lose the fraction `max_drop` of their accuracy.
 pub fn compare_with_retraining(
