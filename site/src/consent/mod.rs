@@ -60,12 +60,13 @@ pub(crate) fn approved_runs(config: &Config) -> Result<Vec<(String, RunSpec, u64
     decisions.retain(|decision| decision.is_approved);
     decisions.sort_by_key(|decision| std::cmp::Reverse(versions.get(&decision.request.run).copied()));
     let requests = decisions.into_iter().map(|decision| decision.request);
-    Ok(requests.map(|request| (request.run.to_string(), request.spec, request.received)).collect())
+    Ok(requests.map(|request| (request.run.to_string(), request.spec.parsed, request.received)).collect())
 }
 
 /// Returns the digests of the code that is offered or approved.
 pub(crate) fn referenced_code(config: &Config) -> Result<Vec<String>, StoreError> {
-    let offered = ConsentStore::new(&config.state_dir).requests()?.into_iter().map(|request| request.spec);
+    let offered =
+        ConsentStore::new(&config.state_dir).requests()?.into_iter().map(|request| request.spec.parsed);
     let specs = offered.chain(approved_runs(config)?.into_iter().map(|(_, spec, _)| spec));
     Ok(specs.filter_map(|spec| spec::code::digest(&spec).map(str::to_owned)).collect())
 }
@@ -209,7 +210,7 @@ fn store_request(
     new: ConsentRequest,
     verdict: &ConsentVerdict,
 ) -> Result<(), StoreError> {
-    let Some(old) = store.request(&new.run).filter(|old| covers(&old.spec, &new.spec)) else {
+    let Some(old) = store.request(&new.run).filter(|old| covers(&old.spec.parsed, &new.spec.parsed)) else {
         store.save_request(&new)?;
         if *verdict == ConsentVerdict::Pending {
             tracing::warn!(run = %new.run, "a run waits for your approval: see `starling worker pending`");

@@ -127,12 +127,17 @@ impl RunOffers {
     /// Answers an offer with code again, because a decision on another run may have approved or revoked that code.
     fn follow_code_decision(&self, run: &RunId, version: u64) -> Vec<ConsentEvent> {
         let Some(request) =
-            self.store.request(run).filter(|request| spec::code::digest(&request.spec).is_some())
+            self.store.request(run).filter(|request| spec::code::digest(&request.spec.parsed).is_some())
         else {
             return Vec::new();
         };
-        let verdict =
-            decide_and_store(&self.config, run, &request.spec, request.signature, RequestOrigin::Offer);
+        let verdict = decide_and_store(
+            &self.config,
+            run,
+            &request.spec.parsed,
+            request.signature,
+            RequestOrigin::Offer,
+        );
         let is_accepted = matches!(verdict, ConsentVerdict::Accepted { .. });
         let withdrawn = (!is_accepted).then(|| ConsentEvent::Withdrawn(run.clone()));
         withdrawn
@@ -146,8 +151,13 @@ impl RunOffers {
         let mut events = Vec::from_iter((!is_approved).then(|| ConsentEvent::Withdrawn(run.clone())));
         let Some(request) = self.store.request(run) else { return events };
         if let Some(version) = self.versions.get(run) {
-            let verdict =
-                decide_and_store(&self.config, run, &request.spec, request.signature, RequestOrigin::Offer);
+            let verdict = decide_and_store(
+                &self.config,
+                run,
+                &request.spec.parsed,
+                request.signature,
+                RequestOrigin::Offer,
+            );
             events.push(ConsentEvent::Answered(to_offer_answer(run, *version, verdict)));
         } else if is_approved && !request.is_offered && !proto::site_check::is_check_id(run.as_str()) {
             // Force a reconnect, which makes a coordinator that sends no offers repeat its job.

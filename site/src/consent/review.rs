@@ -49,7 +49,7 @@ impl ConsentReview {
     ) -> Result<Self, ReviewError> {
         // An earlier decision keeps its request listed, even if the coordinator now offers other settings.
         let current = ConsentStore::new(&config.state_dir).request(&self.run);
-        if is_approved && current.is_some_and(|current| !covers(&self.spec, &current.spec)) {
+        if is_approved && current.is_some_and(|current| !covers(&self.spec, &current.spec.parsed)) {
             return Err(ReviewError::Unknown(self.id.clone()));
         }
         record_decision(config, &self.id, is_approved, Channel::Console { approver }, "")
@@ -222,9 +222,14 @@ fn load(config: &Config) -> Result<Vec<(ConsentRequest, ConsentReview)>, ReviewE
     let decisions = store.decisions()?;
     let undecided = store.requests()?.into_iter().filter_map(|request| {
         // The list of submitters may have changed since the request was stored.
-        let submitter = check_signature(&policy, &request.spec, request.signature.as_ref()).ok()?;
+        let submitter = check_signature(&policy, &request.spec.parsed, request.signature.as_ref()).ok()?;
         let decision = decisions.iter().find(|decision| decision.request.run == request.run);
-        match decide(super::needs_approval(config, &request.spec), &request.spec, submitter, decision) {
+        match decide(
+            super::needs_approval(config, &request.spec.parsed),
+            &request.spec.parsed,
+            submitter,
+            decision,
+        ) {
             ConsentVerdict::Pending => Some((request, ReviewState::Pending)),
             _ if decision.is_none() => Some((request, ReviewState::Approved)),
             _ => None,
@@ -243,13 +248,14 @@ fn decided(is_approved: bool) -> ReviewState {
 }
 
 fn review(policy: &SitePolicy, request: &ConsentRequest, state: ReviewState) -> ConsentReview {
-    let key = request.signature.as_ref().and_then(|signature| Some(verify(&request.spec, signature)?.key));
+    let key =
+        request.signature.as_ref().and_then(|signature| Some(verify(&request.spec.parsed, signature)?.key));
     ConsentReview {
         id: request.id(),
         run: request.run.clone(),
         state,
         received: request.received,
         submitter: key.map(|key| Submitter { key: key.to_string(), listed: is_listed(policy, key) }),
-        spec: request.spec.clone(),
+        spec: request.spec.parsed.clone(),
     }
 }

@@ -10,6 +10,7 @@ use platform::{
 };
 use proto::{digest::Digest, limits::MESSAGE_BYTES, signature::SignedWeights, v1::RunSignature};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::value::RawValue;
 use spec::{RunSpec, names::RunId};
 use std::{
     collections::BTreeMap,
@@ -36,11 +37,39 @@ pub struct StoreError {
     source: io::Error,
 }
 
+/// A run file with the bytes in which it was stored, so that a request's id cannot change with a release.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(try_from = "Box<RawValue>", into = "Box<RawValue>")]
+pub(super) struct StoredSpec {
+    json: Box<RawValue>,
+    pub(super) parsed: RunSpec,
+}
+
+impl TryFrom<Box<RawValue>> for StoredSpec {
+    type Error = serde_json::Error;
+
+    fn try_from(json: Box<RawValue>) -> Result<Self, Self::Error> {
+        Ok(Self { parsed: serde_json::from_str(json.get())?, json })
+    }
+}
+
+impl From<StoredSpec> for Box<RawValue> {
+    fn from(spec: StoredSpec) -> Self {
+        spec.json
+    }
+}
+
+impl PartialEq for StoredSpec {
+    fn eq(&self, other: &Self) -> bool {
+        self.parsed == other.parsed
+    }
+}
+
 /// A run that a coordinator wants this site to take part in.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct ConsentRequest {
     pub(super) run: RunId,
-    pub(super) spec: RunSpec,
+    pub(super) spec: StoredSpec,
     pub(super) signature: Option<RunSignature>,
     /// Whether it came as an offer.
     pub(super) is_offered: bool,
@@ -56,13 +85,20 @@ impl ConsentRequest {
         is_offered: bool,
     ) -> Self {
         let received = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        Self { run: run.clone(), spec: spec.clone(), signature, is_offered, received }
+        let json = RawValue::from_string(spec.to_json()).expect("a run file serialises to JSON");
+        Self {
+            run: run.clone(),
+            spec: StoredSpec { json, parsed: spec.clone() },
+            signature,
+            is_offered,
+            received,
+        }
     }
 
-    /// Returns a hash of the run's id and specification. The owner approves this id, and thus exactly what
+    /// Returns a hash of the run's id and the stored run file. The owner approves this id, and thus exactly what
     /// was shown.
     pub(super) fn id(&self) -> String {
-        let mut id = Digest::hash(format!("{}\n{}", self.run, self.spec.to_json()).as_bytes()).to_string();
+        let mut id = Digest::hash(format!("{}\n{}", self.run, self.spec.json).as_bytes()).to_string();
         id.truncate(ID_DIGITS);
         id
     }

@@ -359,3 +359,17 @@ fn after_the_end_a_single_use_signature_allows_only_a_trailing_evaluation() {
     job(WARD, "a", JobKind::Evaluation).unwrap();
     job(WARD, "c", JobKind::Training).unwrap();
 }
+
+#[test]
+fn the_id_of_a_request_covers_the_bytes_that_were_stored() {
+    let request = ConsentRequest::new(&run("ward-1"), &spec(WARD), None, true);
+    let stored = serde_json::to_string(&request).unwrap();
+    let read = |json: &str| serde_json::from_str::<ConsentRequest>(json).unwrap();
+    assert_eq!(read(&stored).id(), request.id());
+
+    let respelled = stored.replacen(r#""name":"#, r#""name": "#, 1);
+    let other = read(&respelled);
+    assert_eq!(other, request);
+    assert_ne!(other.id(), request.id());
+    assert_eq!(serde_json::to_string(&other).unwrap(), respelled);
+}

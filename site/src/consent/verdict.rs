@@ -91,7 +91,8 @@ pub(super) fn decide(
     decision: Option<&ConsentDecision>,
 ) -> ConsentVerdict {
     // Where runs need no approval, a changed run must not escape its refusal.
-    let applies = |decision: &&ConsentDecision| !needs_approval || covers(&decision.request.spec, spec);
+    let applies =
+        |decision: &&ConsentDecision| !needs_approval || covers(&decision.request.spec.parsed, spec);
     match decision.filter(applies) {
         Some(decision) if !decision.is_approved => ConsentVerdict::Refused(owners_refusal(decision)),
         None if needs_approval => ConsentVerdict::Pending,
