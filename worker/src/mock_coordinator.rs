@@ -163,7 +163,7 @@ impl MockSession {
     pub(crate) async fn next_message(&mut self) -> Body {
         loop {
             match timeout(LATE, self.heard.recv()).await.expect("the worker sent no message").unwrap() {
-                Body::Heartbeat(_) | Body::Progress(_) => {}
+                Body::Heartbeat(_) | Body::Progress(_) | Body::Catalogue(_) => {}
                 body => return body,
             }
         }

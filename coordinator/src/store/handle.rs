@@ -14,13 +14,14 @@ use super::{
 };
 use platform::{files, sync::lock};
 use redb::{
-    Database, DatabaseError, ReadTransaction, ReadableDatabase, StorageError, TransactionError,
-    WriteTransaction,
+    BackendError, Database, DatabaseError, ReadTransaction, ReadableDatabase, StorageBackend, StorageError,
+    TransactionError, WriteTransaction, backends::FileBackend,
 };
 use std::{
     cell::Cell,
     fs::{self, File},
     io::{self, Read, Write},
+    ops::Bound,
     panic,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, Once, PoisonError, RwLock, RwLockReadGuard, atomic::Ordering},
@@ -196,19 +197,27 @@ impl DatabaseHandle {
 
 /// Truncates a file whose creation was interrupted by a crash, so that it is created again. redb sets a new
 /// file's length first and its magic number last, and rejects a file without one. A file that another process
-/// is creating holds an `flock` and is left alone.
+/// is creating is locked, and is left alone.
 pub(super) fn empty_if_unfinished(path: &Path) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
-    if file.metadata()?.len() > NEW_BYTES || file.try_lock().is_err() {
+    if file.metadata()?.len() > NEW_BYTES {
         return Ok(());
     }
-    let bytes = fs::read(path)?;
-    let mut outside_header = bytes.iter().take(MAGIC_BYTES).chain(bytes.iter().skip(PAGE_BYTES));
-    if outside_header.all(|byte| *byte == 0) {
-        file.set_len(0)?;
-    }
+    // redb locks byte ranges, which `File::try_lock` would not notice.
+    let file = FileBackend::new(file);
+    let empty = || -> Result<(), BackendError> {
+        if file.try_lock_range(Bound::Unbounded, Bound::Unbounded)? {
+            let mut bytes = vec![0; file.len()?.min(NEW_BYTES + 1) as usize];
+            file.read(0, &mut bytes)?;
+            let mut outside_header = bytes.iter().take(MAGIC_BYTES).chain(bytes.iter().skip(PAGE_BYTES));
+            if outside_header.all(|byte| *byte == 0) {
+                file.set_len(0)?;
+            }
+        }
+        Ok(())
+    };
     // Unlock explicitly, because a child process between fork and exec shares the descriptor.
-    file.unlock()
+    empty().and(file.close()).map_err(io::Error::other)
 }
 
 /// Copies a file byte by byte, because `fs::copy` may share disk blocks instead.

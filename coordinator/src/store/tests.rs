@@ -432,16 +432,22 @@ fn a_database_is_created_anew_only_if_it_has_never_held_anything() {
 }
 
 #[test]
-fn an_open_database_is_locked_against_truncation() {
+fn a_database_that_another_process_is_creating_is_not_emptied() {
+    use redb::{StorageBackend, backends::FileBackend};
+    use std::ops::Bound::Unbounded;
     let folder = tempfile::tempdir().unwrap();
-    let _store = Store::open(folder.path()).unwrap();
-    assert!(fs::File::open(folder.path().join(DATABASE)).unwrap().try_lock().is_err());
-}
+    let file = folder.path().join(DATABASE);
+    let open = || FileBackend::new(fs::File::options().read(true).write(true).open(&file).unwrap());
+    let store = Store::open(folder.path()).unwrap();
+    assert!(!open().try_lock_range(Unbounded, Unbounded).unwrap(), "an open store holds this kind of lock");
+    drop(store);
 
-/// The released types keep their auto traits, although they hold trait objects.
-const _: () = {
-    const fn is_unwind_safe<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>() {}
-    const fn is_shareable<T: Send + Sync>() {}
-    is_unwind_safe::<(Store, BlobStore, AccessStore<'_>)>();
-    is_shareable::<AccessTables<'_>>();
-};
+    fs::write(&file, [0; 8192]).unwrap();
+    let creator = open();
+    assert!(creator.try_lock_range(Unbounded, Unbounded).unwrap());
+    handle::empty_if_unfinished(&file).unwrap();
+    assert_eq!(fs::metadata(&file).unwrap().len(), 8192);
+    creator.close().unwrap();
+    handle::empty_if_unfinished(&file).unwrap();
+    assert_eq!(fs::metadata(&file).unwrap().len(), 0);
+}

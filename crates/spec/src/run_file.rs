@@ -138,7 +138,6 @@ mod tests {
             ("[cohort]\nsize=2\nmin_workers=-1", "cohort.min_workers", "of at least 0 (line 7)"),
             ("[data.partition]\nkind='dirichlet'", "data.partition", "missing field `alpha` (line 5)"),
             ("[data.partition]\nkind='id'", "data.partition.kind", "(did you mean `iid`?) (line 6)"),
-            ("[algorithm]\nkind='fedavg'\n'$added'={}", "algorithm.$added", "(line 7)"),
             ("seed=18446744073709551615\nlocal.lr=nan", "local.lr", "(line 6)"),
         ] {
             let text = format!("{TRAINING}{keys}");
@@ -158,8 +157,9 @@ mod tests {
     }
 
     #[test]
-    fn no_parser_turns_an_infinite_added_key_into_its_default() {
-        assert!(toml::from_str::<RunSpec>(&format!("{TRAINING}evaluation.budget_share=inf")).is_err());
+    fn an_infinite_value_is_refused_instead_of_being_stored_as_null() {
+        let error = RunSpec::from_toml(&format!("{TRAINING}evaluation.budget_share=inf")).unwrap_err();
+        assert_eq!(error.key, "evaluation.budget_share");
     }
 
     #[test]

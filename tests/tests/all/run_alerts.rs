@@ -1,5 +1,6 @@
 //! Tests that a run reports workers that are shut out or busy, missing metrics and overlapping shards.
 
+use causes::{Cause, Code};
 use proto::{
     alert::AlertKind,
     event::RunEvent,
@@ -92,10 +93,13 @@ async fn a_report_of_lost_state_that_arrives_after_the_reset_is_ignored() {
     };
     federation.operator.watch(&run, is_reopened).await;
     // The messages of a session stay in order, so the second one shows that the first was handled.
-    for detail in ["client state is lost. The coordinator last accepted round 0", "another cause"] {
+    for (code, detail) in
+        [(Code::ClientStateLost, "the state is lost"), (Code::StateUnusable, "another cause")]
+    {
+        let cause = Some((&Cause::from(code)).into());
         let reason = DeclineReason::State.into();
         let decline =
-            Decline { run: run.clone(), round, reason, detail: detail.into(), ..Decline::default() };
+            Decline { run: run.clone(), round, reason, detail: detail.into(), cause, ..Decline::default() };
         worker.send_message(Body::Decline(decline)).await;
     }
     let alert = logged_alert(&mut federation, &run, AlertKind::WorkerExcluded).await;

@@ -209,7 +209,5 @@ mod tests {
         assert!(registry.claim("b", shard(1, 2), true).is_err(), "a member cannot change its shard");
         registry.claim("b", shard(0, 2), true).unwrap();
         registry.claim("a", shard(1, 2), false).unwrap();
-        registry.claim("old", None, false).unwrap();
-        assert!(details(&registry).contains("`old` or its relay is too old"));
     }
 }

@@ -178,7 +178,9 @@ impl DescriptionHistory {
                 SiteDescription::Table(table) => {
                     let place = format!("{}/{}", table.site, normalise_name(&table.label.name));
                     sent.extend(profile.into_iter().filter_map(|column| self.filter_profile(&place, column)));
-                    let columns = table.columns.iter_mut().chain([&mut table.label]);
+                    // The label of an analysis is a placeholder.
+                    let has_label = !table.is_for_analysis();
+                    let columns = table.columns.iter_mut().chain(has_label.then_some(&mut table.label));
                     let mut bases = bases.into_iter();
                     for (column, mut basis) in columns.zip(&mut bases) {
                         let name = format!("{}/{}", table.site, normalise_name(&column.name));

@@ -97,7 +97,8 @@ impl TableDescription {
         })
     }
 
-    pub(super) fn is_for_analysis(&self) -> bool {
+    /// Returns whether the table is described for an analysis, whose label is a placeholder.
+    pub fn is_for_analysis(&self) -> bool {
         self.label.name == super::placeholder_label().name
     }
 

@@ -120,8 +120,11 @@ pub enum AcceptedCode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum AcceptanceRule {
+    /// Code that the owner has reviewed and approved.
     Approved,
+    /// Any code in a run that one of `policy.submitters` has signed.
     Signed,
+    /// No code.
     Refused,
 }
 

@@ -2,7 +2,7 @@
 
 use super::columns::{check_allowed, check_classes, refuse_excluded};
 use crate::{
-    disclosure::{Disclosure, ReportBasis, ReportRule},
+    disclosure::{Disclosure, ReportRule},
     table::{
         ParsedTable, TableOptions, TableReadError, access,
         diagnostics::{missing_codes, spellings::MergedSpellings},
@@ -114,8 +114,6 @@ pub(super) fn disclose_table(
         bases.push(basis);
     }
     table.reports = remarks;
-    // The label is a placeholder.
-    bases.push(ReportBasis::default());
     crate::table::computed::disclose_inputs(sheet, rule, &mut table.reports, &mut bases);
     Ok(Disclosure { bases, ..Disclosure::unfiltered(SiteDescription::Table(table)) })
 }
