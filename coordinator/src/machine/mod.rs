@@ -190,6 +190,7 @@ impl RoundMachine {
                 self.gathering.await_approvals(on);
                 self.open_if_waiting(&mut out);
             }
+            Event::Reopen => self.reopen(&mut out),
             Event::Withdrawn { worker } => self.withdrawn(&worker, &mut out),
             Event::Joined { worker } => self.joined(&worker, &mut out),
             Event::Left { worker } => self.left(&worker, &mut out),

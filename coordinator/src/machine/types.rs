@@ -105,6 +105,8 @@ pub enum Event {
         /// Whether the driver is waiting.
         on: bool,
     },
+    /// The open round must not close without workers that [`Self::AwaitApprovals`] now waits for.
+    Reopen,
     /// A worker has withdrawn its approval of the run. Unlike a disconnected worker, it is not waited for.
     Withdrawn {
         /// Name of the worker.

@@ -15,7 +15,7 @@ use super::{
     decision_in,
     joining::{
         approvals::RunApprovals, confirmation::SiteConfirmations, csv_headers::CsvHeaders,
-        key_exchange::KeyExchange, schema_negotiation, shards::ShardRegistry,
+        key_exchange::KeyExchange, schema_negotiation, shards::ShardRegistry, upgrades::AwaitedUpgrades,
     },
     lifecycle::{control, ending, persistence::charge_open_round, replacement, reset::PendingReset},
     messages,
@@ -74,6 +74,7 @@ pub(crate) struct RunActor {
     pub(super) approvals: RunApprovals,
     pub(super) invitations: super::joining::expected_sites::Invitations,
     pub(super) confirmations: SiteConfirmations,
+    pub(super) upgrades: AwaitedUpgrades,
     /// Whether the machine has not started, because the privacy ledgers are not reconciled.
     pub(super) is_start_deferred: bool,
     /// The last round that was charged before its assignments were sent.
@@ -127,6 +128,7 @@ impl RunActor {
             approvals: RunApprovals::new(&record),
             invitations: super::joining::expected_sites::Invitations::default(),
             confirmations: SiteConfirmations::default(),
+            upgrades: AwaitedUpgrades::default(),
             is_start_deferred: false,
             charged_round: None,
             introductions: KeyExchange::default(),
@@ -214,7 +216,7 @@ impl RunActor {
                 () = tokio::time::sleep_until(due.unwrap_or_else(tokio::time::Instant::now)), if due.is_some() => {
                     match self.timers.pop_first() {
                         Some((_, MachineTimer::Introductions)) => self.expire_key_exchange().await,
-                        Some((_, token)) => self.handle(Event::Timer(token)).await,
+                        Some((_, token)) => self.fire(token).await,
                         None => {}
                     }
                 }

@@ -66,6 +66,9 @@ pub fn headline(record: &RoundMetrics, summary: Option<&EvaluationSummary>) -> O
 pub fn line(event: &RunEvent) -> String {
     match event {
         RunEvent::Submitted { .. } => "submitted".into(),
+        RunEvent::Waiting { eligible, needed } if eligible >= needed => {
+            "waiting for workers to reconnect".into()
+        }
         RunEvent::Waiting { eligible, needed } => {
             format!("waiting for workers: {eligible} of {needed} are connected and eligible")
         }

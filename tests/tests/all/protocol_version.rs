@@ -56,16 +56,20 @@ async fn a_worker_behind_a_relay_is_refused_and_listed_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_run_waits_for_a_refused_member_and_resumes_with_it() {
+async fn no_round_closes_without_a_refused_member_even_after_the_deadline() {
     let mut federation = TestFederation::start().await;
     for name in ["a", "b"] {
         federation.add(name, bowl());
     }
     federation.wait_for_workers(2).await;
-    let spec = "name='r'\nrounds=10000\n[model]\nkind='flat'\nparameters=10\n[data]\nname='digits'\n";
+    let spec = "name='r'\nrounds=10000\n[model]\nkind='flat'\nparameters=10\n[data]\nname='digits'\n\
+                [cohort]\nrejoin_s=3\ntimeout_s=4\n";
     let run = federation.operator.submit(spec).await;
     federation.operator.wait_for_commit(&run, 1).await;
     federation.workers.pop().unwrap().kill().await;
+    while federation.operator.worker("b").await.unwrap().connected {
+        sleep(Duration::from_millis(20)).await;
+    }
     refusal(federation.coordinator.address, "b", 0, 0).await;
 
     let deadline = Instant::now() + TEST_TIMEOUT;
@@ -78,11 +82,12 @@ async fn a_run_waits_for_a_refused_member_and_resumes_with_it() {
         sleep(Duration::from_millis(20)).await;
     }
     let rounds = federation.operator.metrics(&run).await.len();
-    sleep(Duration::from_millis(500)).await;
-    assert_eq!(federation.operator.metrics(&run).await.len(), rounds, "no round opens without `b`");
+    sleep(Duration::from_millis(4_500)).await;
+    assert_eq!(federation.operator.metrics(&run).await.len(), rounds);
 
     federation.add("b", bowl());
     federation.operator.wait_for_commit(&run, rounds as u64 + 1).await;
-    assert_eq!(federation.operator.metrics(&run).await[rounds].participants, 2);
+    let lines = federation.operator.metrics(&run).await;
+    assert!(lines.iter().all(|line| line.participants == 2), "{lines:?}");
     assert_eq!(federation.operator.worker("b").await.unwrap().refusal, "");
 }

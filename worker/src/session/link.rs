@@ -222,7 +222,7 @@ impl CoordinatorLink {
         // Only incompatibility is permanent. A name in use usually belongs to this worker's previous
         // connection, and a draining coordinator will return.
         if code == ErrorCode::Incompatible {
-            return self.end(Err(Incompatible(why)), out);
+            return self.end(Err(Incompatible(detail.to_owned())), out);
         }
         self.lost(&why, now, out);
     }

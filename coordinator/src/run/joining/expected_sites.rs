@@ -142,21 +142,3 @@ pub(super) fn unanimous_refusal(actor: &RunActor) -> Option<PublicMessage> {
         PublicMessage::new(Code::RunRefused, text)
     })
 }
-
-/// Returns why a run waits for the upgrade of its sites. It would otherwise go on without their data.
-pub(super) fn upgrade_hold(actor: &mut RunActor) -> Option<String> {
-    let mut refused = actor.parts.fleet.refused_workers();
-    if refused.is_empty() || actor.record.has_ended() {
-        return None;
-    }
-    let members = actor.machine.members();
-    let sites = if members.is_empty() { expected_sites(actor) } else { members.iter().cloned().collect() };
-    refused.retain(|site| sites.contains(site) && !actor.parts.access.was_revoked(site));
-    let sites = list_workers(refused.into_iter())?;
-    // The machine ignores this timer, which lets the actor notice a revocation.
-    actor.timers.insert(((actor.parts.clock.now() / REFRESH_MS + 1) * REFRESH_MS, MachineTimer::Approvals));
-    Some(format!(
-        "waiting for the upgrade of {sites}; see `starling worker list`. To go on without a site, revoke it, or stop its \
-         worker and restart the coordinator"
-    ))
-}

@@ -12,6 +12,7 @@ pub(crate) mod key_exchange;
 mod query_check;
 pub(crate) mod schema_negotiation;
 pub(crate) mod shards;
+pub(crate) mod upgrades;
 
 use super::{
     actor::RunActor,
@@ -146,7 +147,8 @@ impl RunActor {
         self.timers.extend(until.map(|at| (at, MachineTimer::Approvals)));
         // The last worker to accept a secure run must still send its keys.
         let on = until.is_some() || (self.machine.awaits_approvals() && self.introductions.is_waiting());
-        let mut hold = self.reconciliation_hold().or_else(|| expected_sites::upgrade_hold(self));
+        let begins_to_wait = self.update_awaited_upgrades();
+        let mut hold = self.reconciliation_hold().or_else(|| self.upgrades.reason());
         if self.machine.is_paused() && self.has_query_costs() {
             self.confirmations.repeat_query_check();
         }
@@ -157,6 +159,9 @@ impl RunActor {
         if is_changed || on != self.machine.awaits_approvals() || hold != self.display.privacy_hold {
             self.display.privacy_hold = hold;
             self.handle(Event::AwaitApprovals { on }).await;
+        }
+        if begins_to_wait {
+            self.handle(Event::Reopen).await;
         }
     }
 
@@ -391,7 +396,9 @@ impl RunActor {
         }
         let ineligible = display.ineligible();
         let hides_cohort = self.shared.privacy.hides_cohort();
-        let has_session = &|worker: &str| self.parts.fleet.session_number(worker).is_some();
+        let is_reachable = &|worker: &str| {
+            self.parts.fleet.session_number(worker).is_some() || self.upgrades.contains(worker)
+        };
         let events = alerts.refresh(&AlertSources {
             record,
             machine,
@@ -400,7 +407,7 @@ impl RunActor {
             jobs,
             ineligible,
             hides_cohort,
-            has_session,
+            is_reachable,
             projects: &self.parts.fleet.projects,
         });
         self.causes.refresh(alerts);

@@ -37,8 +37,8 @@ pub(crate) struct AlertSources<'a> {
     /// Connected workers that cannot take part, and why.
     pub(crate) ineligible: &'a BTreeMap<String, String>,
     pub(crate) hides_cohort: bool,
-    /// Whether a worker is connected, even if it has not joined the run.
-    pub(crate) has_session: &'a dyn Fn(&str) -> bool,
+    /// Whether a worker is connected, even if it has not joined the run, or was refused for its version.
+    pub(crate) is_reachable: &'a dyn Fn(&str) -> bool,
     pub(crate) projects: &'a ProjectRegistry,
 }
 
@@ -140,7 +140,7 @@ impl AlertBoard {
         }
         let missing = self.central.iter().chain(&self.federated).cloned();
         let mut disconnected = missing_alerts(sources.machine, sources.hides_cohort, LISTED);
-        disconnected.retain(|alert| !(sources.has_session)(&alert.worker));
+        disconnected.retain(|alert| !(sources.is_reachable)(&alert.worker));
         self.current = [
             limited(
                 AlertKind::ModelUnavailable,

@@ -80,16 +80,13 @@ pub struct CodeAccess {
     /// Code that may run: `approved` after the owner's review, `signed` by one of `policy.submitters`, a list of digests, or
     /// `refused`. Data with a privacy budget always needs approved or listed code. Defaults to `approved`.
     #[serde(default = "approved")]
-    #[schemars(!default)]
     pub accept: AcceptedCode,
     /// The file or folder that the code can read, by the name that runs give as `data.name`. A run gets only the one that it
     /// names. In a list, the first is the data set, and the others hold the targets of its symbolic links.
     #[serde(default)]
-    #[schemars(!default)]
     pub data: BTreeMap<String, Grant>,
     /// Files and folders that the code must not see, in addition to the worker's configuration, keys and state directory.
     #[serde(default)]
-    #[schemars(!default)]
     pub(crate) hide: Vec<PathBuf>,
 }
 

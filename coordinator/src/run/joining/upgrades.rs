@@ -1,0 +1,67 @@
+//! Makes a run wait for sites that were refused for their protocol version. It would otherwise go on without their data.
+
+use super::expected_sites::expected_sites;
+use crate::{
+    machine::{Event, MachineTimer, Millis},
+    run::{RunActor, status::list_workers},
+};
+use std::collections::BTreeMap;
+
+/// The interval at which a waiting run looks for revocations.
+const REFRESH_MS: Millis = 1_000;
+
+/// The sites that a run waits for, each with the last time at which it was still refused.
+#[derive(Debug, Default)]
+pub(crate) struct AwaitedUpgrades(BTreeMap<String, Millis>);
+
+impl AwaitedUpgrades {
+    /// Returns whether the run waits for this site's upgrade.
+    pub(crate) fn contains(&self, site: &str) -> bool {
+        self.0.contains_key(site)
+    }
+
+    /// Returns why the run waits, if it does.
+    pub(super) fn reason(&self) -> Option<String> {
+        let sites = list_workers(self.0.keys().cloned())?;
+        Some(format!(
+            "waiting for the upgrade of {sites}; see `starling worker list`. To go on without a site, revoke it"
+        ))
+    }
+}
+
+impl RunActor {
+    /// Updates the awaited sites. Returns whether the run has just begun to wait.
+    pub(super) fn update_awaited_upgrades(&mut self) -> bool {
+        let mut refused = self.parts.fleet.refused_workers();
+        let was_waiting = !self.upgrades.0.is_empty();
+        if self.record.has_ended() || (refused.is_empty() && !was_waiting) {
+            self.upgrades.0.clear();
+            return false;
+        }
+        let members = self.machine.members();
+        let sites = if members.is_empty() { expected_sites(self) } else { members.iter().cloned().collect() };
+        refused.retain(|site| sites.contains(site));
+        let (now, rejoin_ms) = (self.parts.clock.now(), self.machine.rules().rejoin_ms);
+        self.upgrades.0.extend(refused.into_iter().map(|site| (site, now)));
+        // An upgraded site may still have to accept the run again, or to send its keys.
+        self.upgrades.0.retain(|site, refused_at| {
+            let is_arriving = !self.machine.is_connected(site) && now < *refused_at + rejoin_ms + REFRESH_MS;
+            (*refused_at == now || is_arriving) && !self.parts.access.was_revoked(site)
+        });
+        if self.upgrades.0.is_empty() {
+            return false;
+        }
+        // The machine ignores this timer, which only wakes the actor.
+        self.timers.insert(((now / REFRESH_MS + 1) * REFRESH_MS, MachineTimer::Approvals));
+        !was_waiting
+    }
+
+    /// Passes a timer to the machine, unless it would give up on a site that is being upgraded.
+    pub(in crate::run) async fn fire(&mut self, timer: MachineTimer) {
+        if matches!(&timer, MachineTimer::Rejoin { worker, .. } if self.upgrades.contains(worker)) {
+            self.timers.insert((self.parts.clock.now() + REFRESH_MS, timer));
+        } else {
+            self.handle(Event::Timer(timer)).await;
+        }
+    }
+}
