@@ -291,6 +291,16 @@ impl RoundMachine {
 
 /// Ending the run.
 impl RoundMachine {
+    /// Abandons the open round as a pause does, and opens it again as soon as nothing holds it back.
+    pub(super) fn reopen(&mut self, out: &mut Vec<Action>) {
+        if self.phase == RunPhase::Training {
+            self.abandon_round(AbandonReason::Paused, out);
+            self.phase = RunPhase::Paused;
+            self.persist(out);
+            self.advance(out);
+        }
+    }
+
     /// Abandons the work in progress and notifies the workers that are doing it.
     pub(super) fn abandon_round(&mut self, reason: AbandonReason, out: &mut Vec<Action>) {
         for worker in std::mem::take(&mut self.open.cohort).into_keys() {

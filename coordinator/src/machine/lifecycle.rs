@@ -103,16 +103,6 @@ impl RoundMachine {
         self.open_if_waiting(out);
     }
 
-    /// Abandons the open round as a pause does, and opens it again as soon as nothing holds it back.
-    pub(super) fn reopen(&mut self, out: &mut Vec<Action>) {
-        if self.phase == RunPhase::Training {
-            self.abandon_round(AbandonReason::Paused, out);
-            self.phase = RunPhase::Paused;
-            self.persist(out);
-            self.advance(out);
-        }
-    }
-
     pub(super) fn withdrawn(&mut self, worker: &str, out: &mut Vec<Action>) {
         self.open.exclusions.forget(worker);
         if self.roster.waits_for(worker) {

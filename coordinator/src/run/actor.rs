@@ -14,8 +14,13 @@ use super::{
     background::BackgroundJobs,
     decision_in,
     joining::{
-        approvals::RunApprovals, confirmation::SiteConfirmations, csv_headers::CsvHeaders,
-        key_exchange::KeyExchange, schema_negotiation, shards::ShardRegistry, upgrades::AwaitedUpgrades,
+        approvals::RunApprovals,
+        confirmation::SiteConfirmations,
+        csv_headers::CsvHeaders,
+        key_exchange::KeyExchange,
+        schema_negotiation,
+        shards::ShardRegistry,
+        upgrades::{self, AwaitedUpgrades},
     },
     lifecycle::{control, ending, persistence::charge_open_round, replacement, reset::PendingReset},
     messages,
@@ -216,7 +221,7 @@ impl RunActor {
                 () = tokio::time::sleep_until(due.unwrap_or_else(tokio::time::Instant::now)), if due.is_some() => {
                     match self.timers.pop_first() {
                         Some((_, MachineTimer::Introductions)) => self.expire_key_exchange().await,
-                        Some((_, token)) => self.fire(token).await,
+                        Some((_, token)) => upgrades::fire(self, token).await,
                         None => {}
                     }
                 }

@@ -147,7 +147,7 @@ impl RunActor {
         self.timers.extend(until.map(|at| (at, MachineTimer::Approvals)));
         // The last worker to accept a secure run must still send its keys.
         let on = until.is_some() || (self.machine.awaits_approvals() && self.introductions.is_waiting());
-        let begins_to_wait = self.update_awaited_upgrades();
+        let begins_to_wait = upgrades::update_awaited_upgrades(self);
         let mut hold = self.reconciliation_hold().or_else(|| self.upgrades.reason());
         if self.machine.is_paused() && self.has_query_costs() {
             self.confirmations.repeat_query_check();

@@ -29,39 +29,37 @@ impl AwaitedUpgrades {
     }
 }
 
-impl RunActor {
-    /// Updates the awaited sites. Returns whether the run has just begun to wait.
-    pub(super) fn update_awaited_upgrades(&mut self) -> bool {
-        let mut refused = self.parts.fleet.refused_workers();
-        let was_waiting = !self.upgrades.0.is_empty();
-        if self.record.has_ended() || (refused.is_empty() && !was_waiting) {
-            self.upgrades.0.clear();
-            return false;
-        }
-        let members = self.machine.members();
-        let sites = if members.is_empty() { expected_sites(self) } else { members.iter().cloned().collect() };
-        refused.retain(|site| sites.contains(site));
-        let (now, rejoin_ms) = (self.parts.clock.now(), self.machine.rules().rejoin_ms);
-        self.upgrades.0.extend(refused.into_iter().map(|site| (site, now)));
-        // An upgraded site may still have to accept the run again, or to send its keys.
-        self.upgrades.0.retain(|site, refused_at| {
-            let is_arriving = !self.machine.is_connected(site) && now < *refused_at + rejoin_ms + REFRESH_MS;
-            (*refused_at == now || is_arriving) && !self.parts.access.was_revoked(site)
-        });
-        if self.upgrades.0.is_empty() {
-            return false;
-        }
-        // The machine ignores this timer, which only wakes the actor.
-        self.timers.insert(((now / REFRESH_MS + 1) * REFRESH_MS, MachineTimer::Approvals));
-        !was_waiting
+/// Updates the awaited sites. Returns whether the run has just begun to wait.
+pub(super) fn update_awaited_upgrades(actor: &mut RunActor) -> bool {
+    let mut refused = actor.parts.fleet.refused_workers();
+    let was_waiting = !actor.upgrades.0.is_empty();
+    if actor.record.has_ended() || (refused.is_empty() && !was_waiting) {
+        actor.upgrades.0.clear();
+        return false;
     }
+    let members = actor.machine.members();
+    let sites = if members.is_empty() { expected_sites(actor) } else { members.iter().cloned().collect() };
+    refused.retain(|site| sites.contains(site));
+    let (now, rejoin_ms) = (actor.parts.clock.now(), actor.machine.rules().rejoin_ms);
+    actor.upgrades.0.extend(refused.into_iter().map(|site| (site, now)));
+    // An upgraded site may still have to accept the run again, or to send its keys.
+    actor.upgrades.0.retain(|site, refused_at| {
+        let is_arriving = !actor.machine.is_connected(site) && now < *refused_at + rejoin_ms + REFRESH_MS;
+        (*refused_at == now || is_arriving) && !actor.parts.access.was_revoked(site)
+    });
+    if actor.upgrades.0.is_empty() {
+        return false;
+    }
+    // The machine ignores this timer, which only wakes the actor.
+    actor.timers.insert(((now / REFRESH_MS + 1) * REFRESH_MS, MachineTimer::Approvals));
+    !was_waiting
+}
 
-    /// Passes a timer to the machine, unless it would give up on a site that is being upgraded.
-    pub(in crate::run) async fn fire(&mut self, timer: MachineTimer) {
-        if matches!(&timer, MachineTimer::Rejoin { worker, .. } if self.upgrades.contains(worker)) {
-            self.timers.insert((self.parts.clock.now() + REFRESH_MS, timer));
-        } else {
-            self.handle(Event::Timer(timer)).await;
-        }
+/// Passes a timer to the machine, unless it would give up on a site that is being upgraded.
+pub(in crate::run) async fn fire(actor: &mut RunActor, timer: MachineTimer) {
+    if matches!(&timer, MachineTimer::Rejoin { worker, .. } if actor.upgrades.contains(worker)) {
+        actor.timers.insert((actor.parts.clock.now() + REFRESH_MS, timer));
+    } else {
+        actor.handle(Event::Timer(timer)).await;
     }
 }
