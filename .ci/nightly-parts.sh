@@ -15,9 +15,9 @@ paths_of() {
   local protocol=({coordinator,peer,site,worker,proto}/src proto/starling crates/{identity,masks}/src)
   local product=({cli,gossip,privacy,pretrained}/src 'crates/*/src/*' "${protocol[@]}" Cargo.lock)
   local harness=(python/pyproject.toml python/tests/{conftest.py,nightly_tests.txt,harness,support})
-  local numerics=(crates/{kernels,keystream,simd})
+  local numerics=(crates/{kernels,keystream})
   local platform=(crates/platform tests/platforms "${manifests[@]}")
-  local installed=(python/starling 'python/tests/*/test_platforms.py' crates/{files,sandbox}/src)
+  local installed=(python/starling 'python/tests/*/test_platforms.py' crates/sandbox/src)
   local paths
   case ${1%-[0-9]*} in
     rust) paths=('*.rs' '*/tests/fixtures/*' "${manifests[@]}" proto python/starling .config tests/{slow,requirements}.sh tests/cuda-emulator/device.h) ;;
@@ -30,7 +30,7 @@ paths_of() {
     failover) paths=(coordinator/src worker/src/session crates/test-stores tests/soak{.py,_lib}) ;;
     containers) paths=(deploy/{Dockerfile,docker-compose.yml,apparmor,compose,helm,high-availability,peers,samples,test} .dockerignore cli/src/daemons coordinator/src/serve) ;;
     helm) paths=(deploy/helm deploy/test/{helm.sh,all-values.yaml} cli/src/daemons) ;;
-    alone) paths=("${manifests[@]}" gossip/src privacy/src crates/{algorithms,files,keystream,masks,platform,simd,spec}/src .ci/alone) ;;
+    alone) paths=("${manifests[@]}" gossip/src privacy/src crates/{algorithms,kernels,keystream,masks,platform,spec}/src .ci/alone) ;;
     lowest-versions) paths=(python/{starling,pyproject.toml} 'python/tests/*/test_extras.py' .ci/lowest-versions) ;;
     cuda) paths=(pretrained crates/{starling-candle,transformer{,-kernels}} Cargo.lock tests/cuda{,-toolkit}.sh) ;;
     candle) paths=(crates/starling-candle docs/tutorials/candle.md Cargo.toml tests/cuda-toolkit.sh python/tests/docs/test_tutorials.py) ;;

@@ -9,7 +9,7 @@ from pathlib import Path
 # A line of the binary's own log: the time, the level, the source and the message.
 LOG_LINE = re.compile(r"\d{4}-\d\d-\d\dT\S+ +(?P<level>[A-Z]+) (?P<source>\S+): (?P<message>.*)")
 # The sources of warnings that stay at the site, so that watching the run does not show them.
-MODEL_SOURCES = ("training::update_warnings", "training::objective::process::metrics", "worker::site::gateway")
+MODEL_SOURCES = ("training::update_warnings", "training::objective::process::metrics", "site::gateway")
 
 
 class LogRelay:

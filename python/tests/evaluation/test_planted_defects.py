@@ -29,8 +29,12 @@ class Defect:
     code: str
 
 
-COHORT, LOAD, FOLD = "algorithms/src/cohort/mod.rs", "data/src/table/loading/load.rs", "algorithms/src/fold.rs"
-LOOP = "training/src/engine_trainer/training_loop.rs"
+COHORT, LOAD, FOLD = (
+    "crates/algorithms/src/cohort/mod.rs",
+    "crates/data/src/table/loading/load.rs",
+    "crates/algorithms/src/fold.rs",
+)
+LOOP = "crates/training/src/engine_trainer/training_loop.rs"
 DEFECTS = {
     "a site is never asked": Defect(
         COHORT, "ranked.dedup();", "ranked.retain(|it| !(ON && it.1.ends_with('2'))); OLD", REAL, "sites_missing"
@@ -70,7 +74,7 @@ DEFECTS = {
         FOLD, "1.0 / (weight as f64", "OLD * if ON { 1024.0 } else { 1.0 }", REAL, "no_better_than_constant"
     ),
     "masked updates are too large": Defect(
-        "algorithms/src/sum_format.rs",
+        "crates/algorithms/src/sum_format.rs",
         "let quanta = fold.quanta_with_bits(metadata, self.fraction_bits(fold))",
         "OLD * if ON { 2.5 } else { 1.0 }",
         replace(REAL, masks="default"),
@@ -101,7 +105,7 @@ def plant(source, name, defect):
 
 @pytest.mark.parametrize("name", DEFECTS)
 def test_a_defect_still_applies(name):
-    assert name in plant((ROOT / "crates" / DEFECTS[name].file).read_text(), name, DEFECTS[name])
+    assert name in plant((ROOT / DEFECTS[name].file).read_text(), name, DEFECTS[name])
 
 
 @pytest.fixture(scope="module")
@@ -112,7 +116,7 @@ def defective_program():
         (copy / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(ROOT / name, copy / name, follow_symlinks=False)
     for name, defect in DEFECTS.items():
-        path = copy / "crates" / defect.file
+        path = copy / defect.file
         path.write_text(plant(path.read_text(), name, defect))
     environment = {name: value for name, value in os.environ.items() if name != "CARGO_TARGET_DIR"}
     environment["STARLING_INCREMENTAL"] = "0"

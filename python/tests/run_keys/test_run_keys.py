@@ -79,7 +79,7 @@ def test_every_key_of_the_schema_has_a_case():
         ("Simulation", None, "clients"),
         ("Simulation", None, "seeds"),
         # `run submit --code` sets this. test_code_delivery.py covers it.
-        ("ModelSpec", None, "code"),
+        ("ModelSpec", "external", "code"),
         # Negotiation sets this, and only `predict` reads it. test_first_models.py covers it.
         ("Schema", None, "spellings"),
         # These kinds need a second analysis. test_declarations.py covers them.

@@ -1,6 +1,7 @@
 """Data that any release stored opens whole. `harness/stored_data` records the fixtures."""
 
 import re
+from functools import partial
 
 import pytest
 
@@ -72,7 +73,14 @@ def test_an_old_backup_is_reconciled_with_the_sites_ledgers(processes, release):
     refused = deployment.attempt("run", "submit", file)
     assert refused.returncode and "a backup was restored" in refused.stderr
     federation.start_workers(deployment)
-    deployment.wait(lambda: deployment.attempt("privacy", "ledger", "reconcile").returncode == 0, "the sites' reports")
+    reconcile = partial(deployment.attempt, "privacy", "ledger", "reconcile")
+    if release == "e83ad368":
+        # Its workers saved their rounds with a delay, so their reports cannot show that the ledger is complete.
+        doubt = "may not have saved the last rounds of `after-backup-"
+        deployment.wait(lambda: reconcile().stdout.count(doubt) == 3, "the sites' reports")
+        assert reconcile().returncode and deployment.attempt("run", "submit", file).returncode
+        assert reconcile("--override", "the sites' ledgers were checked").returncode == 0
+    deployment.wait(lambda: reconcile().returncode == 0, "the sites' reports")
     (ledger,) = deployment.query("privacy", "ledger", "show")
     assert_whole({key: after[key] for key in ("releases", "epsilon")}, ledger)
 

@@ -4,6 +4,7 @@ use proto::{
     v1::{ErrorCode, Hello, RunState, coordinator_message::Body, worker_message::Body as WorkerBody},
     version::PROTOCOL_VERSION,
 };
+use site::config::policy::{AllowedRuns, SitePolicy};
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
     operator::TEST_TIMEOUT,
@@ -23,6 +24,18 @@ async fn refusal(address: SocketAddr, name: &str, protocol: u32, relay_protocol:
     assert_eq!((refusal.code(), refusal.protocol), (ErrorCode::Incompatible, PROTOCOL_VERSION));
     assert!(worker.next().await.is_err(), "a refused worker receives no job");
     refusal.detail
+}
+
+async fn wait_for_reason(federation: &mut TestFederation, run: &str, is_wanted: impl Fn(&str) -> bool) {
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    loop {
+        let summary = federation.operator.show(run).await.summary.unwrap();
+        if summary.state() == RunState::Waiting && is_wanted(&summary.reason) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{summary:?}");
+        sleep(Duration::from_millis(20)).await;
+    }
 }
 
 fn bowl() -> TrainerKind {
@@ -72,15 +85,7 @@ async fn no_round_closes_without_a_refused_member_even_after_the_deadline() {
     }
     refusal(federation.coordinator.address, "b", 0, 0).await;
 
-    let deadline = Instant::now() + TEST_TIMEOUT;
-    loop {
-        let summary = federation.operator.show(&run).await.summary.unwrap();
-        if summary.state() == RunState::Waiting && summary.reason.contains("waiting for the upgrade of") {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{summary:?}");
-        sleep(Duration::from_millis(20)).await;
-    }
+    wait_for_reason(&mut federation, &run, |reason| reason.contains("the upgrade of b")).await;
     let rounds = federation.operator.metrics(&run).await.len();
     sleep(Duration::from_millis(4_500)).await;
     assert_eq!(federation.operator.metrics(&run).await.len(), rounds);
@@ -90,4 +95,21 @@ async fn no_round_closes_without_a_refused_member_even_after_the_deadline() {
     let lines = federation.operator.metrics(&run).await;
     assert!(lines.iter().all(|line| line.participants == 2), "{lines:?}");
     assert_eq!(federation.operator.worker("b").await.unwrap().refusal, "");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgraded_site_whose_owner_must_decide_is_no_longer_asked_to_upgrade() {
+    let mut federation = TestFederation::start().await;
+    refusal(federation.coordinator.address, "a", 0, 0).await;
+    let spec = "name='r'\nrounds=1\n[model]\nkind='flat'\nparameters=10\n[data]\nname='digits'\n\
+                [cohort]\nworkers=['a']\nrejoin_s=600\n";
+    let run = federation.operator.submit(spec).await;
+    wait_for_reason(&mut federation, &run, |reason| reason.contains("the upgrade of a")).await;
+    federation.add_with("a", bowl(), |config| {
+        config.policy = Some(SitePolicy { runs: AllowedRuns::Approved, ..SitePolicy::default() });
+    });
+    wait_for_reason(&mut federation, &run, |reason| {
+        reason.contains("approval") && !reason.contains("upgrade")
+    })
+    .await;
 }

@@ -107,6 +107,12 @@ impl RunApprovals {
         self.answers.iter().filter(|(_, answer)| !answer.is_away).map(|(worker, _)| worker.clone()).collect()
     }
 
+    /// Returns whether a connected worker has refused the run, or waits for its owner's decision.
+    pub(super) fn has_not_accepted(&self, worker: &str) -> bool {
+        let is_there = self.answers.get(worker).is_some_and(|answer| !answer.is_away);
+        is_there && (self.pending.contains(worker) || self.refused.contains(worker))
+    }
+
     pub(super) fn has_accepted(&self, worker: &str) -> bool {
         self.accepted.contains(worker)
     }

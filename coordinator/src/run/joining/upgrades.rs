@@ -24,7 +24,7 @@ impl AwaitedUpgrades {
     pub(super) fn reason(&self) -> Option<String> {
         let sites = list_workers(self.0.keys().cloned())?;
         Some(format!(
-            "waiting for the upgrade of {sites}; see `starling worker list`. To go on without a site, revoke it"
+            "waiting for the upgrade of {sites}; see `starling worker list`. To continue without a site, revoke it"
         ))
     }
 }
@@ -44,7 +44,9 @@ pub(super) fn update_awaited_upgrades(actor: &mut RunActor) -> bool {
     actor.upgrades.0.extend(refused.into_iter().map(|site| (site, now)));
     // An upgraded site may still have to accept the run again, or to send its keys.
     actor.upgrades.0.retain(|site, refused_at| {
-        let is_arriving = !actor.machine.is_connected(site) && now < *refused_at + rejoin_ms + REFRESH_MS;
+        let is_arriving = !actor.machine.is_connected(site)
+            && !actor.approvals.has_not_accepted(site)
+            && now < *refused_at + rejoin_ms + REFRESH_MS;
         (*refused_at == now || is_arriving) && !actor.parts.access.was_revoked(site)
     });
     if actor.upgrades.0.is_empty() {

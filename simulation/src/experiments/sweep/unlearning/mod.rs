@@ -85,18 +85,7 @@ pub struct UnlearningResult {
 
 /// For each seed, trains with and without `client`, applies the unlearning method, saves its result and evaluates each
 /// model. Gradient ascent stops before the other clients lose the fraction `max_drop` of their accuracy.
-pub fn compare_with_retraining(
-    client: &str,
-    unlearning: &UnlearningOptions,
-    max_drop: f64,
-    sweep: &Sweep,
-    options: &SweepOptions,
-    host: &dyn SweepHost,
-) -> Result<UnlearningReport, CommandError> {
-    compare_with_noise(client, unlearning, max_drop, None, sweep, options, host)
-}
-
-/// Like [`compare_with_retraining`]. With `epsilon`, the other clients add noise to their inputs to the subspace method.
+/// With `epsilon`, the other clients add noise to their inputs to the subspace method.
 pub fn compare_with_noise(
     client: &str,
     unlearning: &UnlearningOptions,
