@@ -32,7 +32,7 @@ paths_of() {
     helm) paths=(deploy/helm deploy/test/{helm.sh,all-values.yaml} cli/src/daemons) ;;
     alone) paths=("${manifests[@]}" gossip/src privacy/src crates/{algorithms,kernels,keystream,masks,platform,spec}/src .ci/alone) ;;
     lowest-versions) paths=(python/{starling,pyproject.toml} 'python/tests/*/test_extras.py' .ci/lowest-versions) ;;
-    cuda) paths=(pretrained crates/{starling-candle,transformer{,-kernels}} Cargo.lock tests/cuda{,-toolkit}.sh) ;;
+    cuda) paths=(pretrained crates/{starling-candle,transformer,kernels} Cargo.lock tests/cuda{,-toolkit}.sh) ;;
     candle) paths=(crates/starling-candle docs/tutorials/candle.md Cargo.toml tests/cuda-toolkit.sh python/tests/docs/test_tutorials.py) ;;
     systemd) paths=(deploy/systemd 'deploy/test/systemd*' crates/{platform,sandbox}/src cli/src/daemons) ;;
     neon) paths=("${numerics[@]}" tests/{neon.sh,platforms}) ;;

@@ -88,11 +88,12 @@ def test_a_run_that_changed_since_it_was_displayed_is_not_approved(
     # A copy of the state directory stands for a coordinator that offers other settings under the same id.
     state, name = consortium.folder / "changed/consent/requests", f"{pending['run']}.json"
     state.mkdir(parents=True)
-    request = json.loads((consortium.folder / "north/consent/requests" / name).read_text())
+    stored = (consortium.folder / "north/consent/requests" / name).read_text()
+    request = json.loads(stored)
     owner = signed_in(consortium.console("north", "--state-dir=changed"))
     path = f"requests/{pending['id']}"
     for earlier_decision in [None, "refuse"]:
-        (state / name).write_text(json.dumps(request))
+        (state / name).write_text(stored)
         assert owner.send(path).status == 200
         assert not earlier_decision or owner.send(path, {"decision": earlier_decision}).status == 303
         (state / name).write_text(json.dumps({**request, "spec": {**request["spec"], "seed": 7}}))
@@ -102,8 +103,8 @@ def test_a_run_that_changed_since_it_was_displayed_is_not_approved(
     assert sorted(json.loads(line)["state"] for line in listed.splitlines()) == ["pending", "refused"]
 
     # An earlier release stored only the decision and its request.
-    (state / name).write_text(json.dumps(request))
-    (state.parent / "decisions" / name).write_text(json.dumps({"is_approved": True, "request": request}))
+    (state / name).write_text(stored)
+    (state.parent / "decisions" / name).write_text(f'{{"is_approved": true, "request": {stored}}}')
     assert "an earlier release" in owner.send("").text and ">approved<" in owner.send(path).text
 
 
