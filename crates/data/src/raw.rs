@@ -4,7 +4,7 @@ use crate::{DataError, table};
 use std::path::Path;
 
 pub use crate::folder::raw::{ImageFiles, ImageSelection, find_images};
-pub use crate::image_decoding::raw::{ResizeFilter, decode_cropped};
+pub use crate::image_decoding::raw::ResizeFilter;
 pub use crate::table::discovery::record_listing::{detect_records, holds_json, is_table_file};
 pub use crate::table::loading::raw::{LABEL_COLUMNS, RawRow, RawTable, TEXT_COLUMNS};
 pub use crate::table::loading::record_file::{

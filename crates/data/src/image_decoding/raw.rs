@@ -17,21 +17,6 @@ pub enum ResizeFilter {
     Lanczos,
 }
 
-/// Decodes an image to interleaved 8-bit RGB or grey samples, scales it to the size that `scale` returns for its own, and keeps the
-/// central `size` pixels. Sizes are `[height, width]`. The image is never scaled to less than `size`.
-///
-/// # Errors
-/// Fails if the file cannot be read or is not a valid image.
-pub fn decode_cropped(
-    path: &Path,
-    size: [u32; 2],
-    colour: bool,
-    filter: ResizeFilter,
-    scale: &dyn Fn([u32; 2]) -> [u32; 2],
-) -> Result<Vec<u8>, DataError> {
-    decode_with_bits(path, size, colour, filter, None, scale)
-}
-
 /// Returns the bits that an image file uses, or `None` if it has 8 bits or cannot be read. The depth of a data set is the
 /// largest of its images.
 pub fn used_bits(path: &Path) -> Option<u8> {
@@ -39,10 +24,12 @@ pub fn used_bits(path: &Path) -> Option<u8> {
     header(&encoded).ok().filter(|header| header.deep).and_then(|_| bit_depth::used_bits(&encoded))
 }
 
-/// Like [`decode_cropped`], for 16-bit samples of which only `bits` are significant.
+/// Decodes an image to interleaved 8-bit RGB or grey samples. Scales it to the size that `scale` returns for its own, but
+/// not below `size`, and keeps the central `size` pixels. Sizes are `[height, width]`. Of 16-bit samples, only `bits` are
+/// significant.
 ///
 /// # Errors
-/// Also fails if many samples need more bits.
+/// Fails if the file cannot be read, is not a valid image, or has many samples that need more bits.
 pub fn decode_with_bits(
     path: &Path,
     size: [u32; 2],
