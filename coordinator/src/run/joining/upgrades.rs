@@ -1,4 +1,4 @@
-//! Makes a run wait for sites that were refused for their protocol version. It would otherwise go on without their data.
+//! Makes a run wait for sites that were refused for their protocol version. It would otherwise continue without their data.
 
 use super::expected_sites::expected_sites;
 use crate::{

@@ -2,8 +2,8 @@
 
 use super::{Cell, Curve, Histogram, Model, Report, Table, evaluation::ModelEvaluation};
 use crate::AnalysisKind;
-use causes::{Note, legacy};
-use serde::Deserialize;
+use causes::{Code, Note, legacy};
+use serde::{Deserialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 
 /// The tables in which those releases kept the named analyses and the evaluation, as JSON.
@@ -59,16 +59,22 @@ impl From<StoredReport> for Report {
             Some(typed) => typed.entries.into_iter().rev().collect(),
             None => notes.iter().filter_map(recognise).collect(),
         });
+        let mut unreadable = Vec::new();
         for table in tables.extract_if(.., |table| [PARTS, EVALUATION].contains(&table.name.as_str())) {
-            if table.name == PARTS {
-                parts.extend(table.rows.iter().filter_map(|row| {
-                    Some((row.first()?.text()?.to_owned(), serde_json::from_str(row.get(1)?.text()?).ok()?))
-                }));
-            } else {
-                evaluation = table.cell(0, "json").text().and_then(|json| serde_json::from_str(json).ok());
+            if table.name == EVALUATION {
+                evaluation = parse(table.cell(0, "json"));
+                unreadable.extend(evaluation.is_none().then(|| "the evaluation".to_owned()));
+                continue;
+            }
+            for row in &table.rows {
+                let name = row.first().and_then(Cell::text).unwrap_or_default();
+                match row.get(1).and_then(parse) {
+                    Some(part) => parts.push((name.to_owned(), part)),
+                    None => unreadable.push(format!("`{name}`")),
+                }
             }
         }
-        Self {
+        let mut report = Self {
             kind,
             title,
             sites,
@@ -82,6 +88,17 @@ impl From<StoredReport> for Report {
             note_codes,
             parts,
             evaluation,
+        };
+        for what in unreadable {
+            report.add_note(Note::warning(
+                Code::AnalysisSuspect,
+                format!("the stored result of {what} is damaged, and is left out."),
+            ));
         }
+        report
     }
+}
+
+fn parse<T: DeserializeOwned>(cell: &Cell) -> Option<T> {
+    serde_json::from_str(cell.text()?).ok()
 }

@@ -66,6 +66,11 @@ fn parts_that_an_earlier_release_stored_in_a_table_are_read() {
     let cells = vec![("name", name.as_str().into()), ("report", json!(part).to_string().as_str().into())];
     earlier.tables.push(Table::single_row("$analyses", "", cells));
     assert_eq!(Report::from_bytes(&earlier.to_bytes()).unwrap(), study());
+
+    earlier.tables[0].rows.push(vec!["other".into(), "{".into()]);
+    let damaged = Report::from_bytes(&earlier.to_bytes()).unwrap();
+    assert_eq!(damaged.parts, study().parts);
+    assert!(damaged.notes.last().unwrap().contains("`other` is damaged"), "{:?}", damaged.notes);
 }
 
 #[test]
