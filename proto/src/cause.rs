@@ -65,6 +65,21 @@ pub fn status_code(status: &Status) -> Option<Code> {
     Code::from_name(status.metadata().get(STATUS_HEADER)?.to_str().ok()?)
 }
 
+/// The gRPC metadata that holds the key of a run file that a call has refused.
+const KEY_HEADER: &str = "starling-key-bin";
+
+/// Converts an error about a key of a run file to a gRPC error.
+pub fn spec_status(error: &spec::SpecError) -> Status {
+    let mut status = v1::ErrorCode::Spec.status(error.to_string());
+    status.metadata_mut().insert_bin(KEY_HEADER, MetadataValue::from_bytes(error.key.as_bytes()));
+    status
+}
+
+/// Returns the key of a run file that a gRPC error is about.
+pub fn status_key(status: &Status) -> Option<String> {
+    String::from_utf8(status.metadata().get_bin(KEY_HEADER)?.to_bytes().ok()?.to_vec()).ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -83,6 +98,13 @@ mod tests {
         assert!(received("rows_changed").is(Code::RowsChanged));
         assert_eq!(received("newer").name(), "newer");
         assert!(received("not a code").is(Code::StateUnusable));
+    }
+
+    #[test]
+    fn only_the_header_of_a_status_names_a_key() {
+        let status = spec_status(&spec::SpecError::new("data.variables.größe", "is unknown"));
+        assert_eq!(status_key(&status).as_deref(), Some("data.variables.größe"));
+        assert_eq!(status_key(&Status::invalid_argument(status.message())), None);
     }
 
     #[test]

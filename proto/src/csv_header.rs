@@ -2,11 +2,11 @@
 //!
 //! A worker announces the digest of each header in its first message.
 
-use spec::{ModelSpec, RunSpec};
+use spec::RunSpec;
 
 /// Returns whether a run with a model reads the columns of such a data set by position.
 pub fn reads_by_position(spec: &RunSpec) -> bool {
-    spec.data.schema.is_none() && !matches!(spec.model, ModelSpec::External(_) | ModelSpec::Flat { .. })
+    spec.data.schema.is_none() && spec.model.is_built_in()
 }
 
 /// Explains why two sites cannot train together.

@@ -24,7 +24,7 @@ from typing import IO, Any, Literal
 from starling.catalogue import Catalogue
 from starling.errors import StarlingError
 from starling.launcher import describe_exit, find_binary, shell_exit_code, to_arguments
-from starling.legacy_messages import final_error, is_coordinator_warning
+from starling.standard_error import final_error, is_warning
 from starling.report import Report
 from starling.results import OnRound, Round, RoundCallbacks, flatten_metrics
 from starling.settings import RunSettings, run_file
@@ -558,7 +558,7 @@ def _collect_log(source: IO[bytes], log: list[str]) -> None:
     """Keeps the log of `run watch`, and prints its warnings about the coordinator, such as a full disk."""
     for line in source:
         log.append(line.decode(errors="replace"))
-        if is_coordinator_warning(log[-1]):
+        if is_warning(log[-1]):
             print(log[-1], end="", file=sys.stderr)
 
 

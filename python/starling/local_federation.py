@@ -22,7 +22,7 @@ from starling.channel import start_connected
 from starling.client import POLL_INTERVAL, Client, Event, Run, command_error, run_binary
 from starling.errors import StarlingError
 from starling.launcher import EXIT_TIMEOUT, find_binary, to_arguments
-from starling.legacy_messages import final_error
+from starling.standard_error import final_error
 from starling.log_relay import LogRelay
 from starling.model import Model
 from starling.settings import RunSettings, to_toml

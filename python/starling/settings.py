@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from starling.errors import StarlingError
-from starling.legacy_messages import replace_file
+from starling.standard_error import replace_file
 
 RunSettings = str | os.PathLike[str] | Mapping[str, Any]
 

@@ -68,12 +68,22 @@ pub enum WorkerError {
     /// A peer's run file is invalid or cannot be run.
     #[error("run file: {0}")]
     Run(String),
+    /// A key of a peer's run file is invalid.
+    #[error("run file: {0}")]
+    RunKey(spec::SpecError),
     /// A peer cannot train, its training failed, or the process can no longer use its GPU.
     #[error("{0}")]
     Training(String),
     /// A worker task panicked, which is a bug.
     #[error("internal error, please report it: {0}")]
     Internal(String),
+}
+
+impl WorkerError {
+    /// Returns the key of the run file that the error is about.
+    pub fn key(&self) -> Option<&str> {
+        if let Self::RunKey(error) = self { Some(&error.key) } else { None }
+    }
 }
 
 /// Error in reading or charging a privacy ledger.

@@ -14,7 +14,7 @@ use analyses::disclosure::Figure;
 use causes::{Code, Note, RowTally};
 use proto::digest::Digest;
 use spec::{
-    ExternalModel, FIXED_BUFFER_PREFIX, ModelSpec, RunSpec,
+    ExternalModel, FIXED_BUFFER_PREFIX, RunSpec,
     code::{CLASS_NUMBERS, class_hash},
     pretrained::{is_pretrained, protocol::RecordCounts},
     schema::{SchemaContent, is_same_name},
@@ -124,7 +124,7 @@ pub fn release_facts(
             results.record_own_facts(&permit.run, None, notes);
             SiteFacts { notes: disclosable_notes(notes, spec, &allowed), ..SiteFacts::default() }
         }
-        FactSource::Trainer(_) if matches!(spec.model, ModelSpec::Flat { .. }) => return Ok(None),
+        FactSource::Trainer(_) if !spec.model.has_inputs() => return Ok(None),
         FactSource::Trainer(trainer) => training_facts(trainer, results, permit, &allowed),
     };
     facts.profile =

@@ -33,7 +33,6 @@ use spec::{
     ModelSpec, RunSpec,
     names::RunId,
     plan::{RunPlan, Target},
-    schema::MIN_REPORTED_ROWS,
 };
 use std::{
     collections::BTreeSet,
@@ -464,8 +463,7 @@ impl JobPermit {
             tracing::warn!(run = %self.run, cause, "the job failed; the cause stays at this site");
             return hidden_failure();
         }
-        let message =
-            causes::legacy::mark_class_name(failure, MIN_REPORTED_ROWS).disclose(self.policy.min_records);
+        let message = failure.disclose(self.policy.min_records);
         if message.text != cause {
             tracing::warn!(run = %self.run, cause, "the job failed; the details stay at this site");
         }

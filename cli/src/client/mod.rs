@@ -413,7 +413,7 @@ pub(crate) fn failure(url: &str, status: &Status) -> CommandError {
         )),
         code => CommandError::internal(format!("{code}: {text}")),
     };
-    error.with_cause(status_code(status))
+    error.with_cause(status_code(status)).with_key(proto::cause::status_key(status).as_deref())
 }
 
 /// Like [`failure`], for a call that coordinators without projects do not know.

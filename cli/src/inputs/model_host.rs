@@ -190,7 +190,7 @@ impl ModelHost for EngineHost {
     }
 
     fn measure(&self, spec: &RunSpec, w: &[f32]) -> Result<Option<ModelEvaluation>, HostError> {
-        if let ModelSpec::Flat { .. } | ModelSpec::External(_) | ModelSpec::BlackBox { .. } = spec.model {
+        if !spec.model.is_built_in() || spec.provider().is_some() {
             return Ok(None);
         }
         let held_out = self.held_out(spec).map_err(HostError::Data)?;

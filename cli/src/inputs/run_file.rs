@@ -6,7 +6,7 @@ use causes::CommandError;
 use simulation::experiments::{
     custom_algorithm::CustomAlgorithmLoader,
     fine_tuning::{self, AppliedDefaults},
-    run_file::{explain, line_of_dotted_key, line_of_message, translate_aliases},
+    run_file::{explain, line_of_dotted_key, translate_aliases},
 };
 use spec::{
     RunSpec, SpecError,
@@ -142,10 +142,12 @@ fn locate_key(file: &Path, key: &str, error: CommandError) -> CommandError {
     with_line(file, output::read_settings(file).ok().and_then(|text| line_of_dotted_key(&text, key)), error)
 }
 
-/// Like [`invalid`], for an error that exists only as text and may name a key. Other errors are unchanged.
+/// Adds the file and the line to an error about a key. Other errors are unchanged.
 pub(crate) fn locate(file: &Path, error: CommandError) -> CommandError {
-    let line = output::read_settings(file).ok().and_then(|text| line_of_message(&text, &error.message));
-    with_line(file, line, error)
+    match error.key.clone() {
+        Some(key) => locate_key(file, &key, error),
+        None => error,
+    }
 }
 
 fn with_line(file: &Path, line: Option<usize>, error: CommandError) -> CommandError {

@@ -168,7 +168,7 @@ fn outcome_without_model(
     is_private_analysis: bool,
 ) -> Result<(), CommandError> {
     match last {
-        RunEvent::Failed { reason, .. } if !names_next_command(reason) => {
+        RunEvent::Failed { reason, cause } if !names_next_command(cause.as_ref()) => {
             let advice = if code == Some(Code::CoordinatorMemory) {
                 "then submit the run again".to_owned()
             } else if is_private_analysis && code != Some(Code::NotConfirmed) {

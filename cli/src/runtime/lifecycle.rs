@@ -33,6 +33,7 @@ pub(crate) async fn supervise<E: Into<Box<dyn Error>>>(
     let failed = |error: E| {
         let error: Box<dyn Error> = error.into();
         CommandError::new(code(error.as_ref()), crate::terminal::exit::error_chain(error.as_ref()))
+            .with_key(error.downcast_ref().and_then(site::WorkerError::key))
     };
     let _hooks = HookGuard;
     let mut signals = ShutdownSignals::new(args)?;

@@ -1,13 +1,16 @@
 //! An event of a run's log, as it is printed.
 
-use causes::Cause;
+use causes::{Cause, Code};
 use proto::{event::RunEvent, v1};
 use serde_json::Value;
 
-/// Returns whether a reason already advises a `starling run` command, so that no second piece of advice follows.
-pub(crate) fn names_next_command(reason: &str) -> bool {
-    // Allowed text match: only avoids printing two pieces of advice.
-    reason.contains("`starling run ")
+/// Returns whether the reason of a failure names the next command, so that no general advice follows.
+pub(crate) fn names_next_command(cause: Option<&Cause>) -> bool {
+    use Code::{AllRoundsVoid, FileLost, NoInitialWeights, NoScores, RunNotLoaded, RunRefused};
+    matches!(
+        cause.and_then(Cause::code),
+        Some(AllRoundsVoid | FileLost | NoInitialWeights | NoScores | RunNotLoaded | RunRefused)
+    )
 }
 
 /// One event of a run's log.

@@ -83,7 +83,7 @@ pub(crate) fn has_data_or_model(spec: &RunSpec, offers: &WorkerOffers) -> bool {
         ModelSpec::External(model) if !is_pretrained(spec) => {
             check_model_offer(spec, model, offers).is_some()
         }
-        ModelSpec::Flat { .. } if !spec.pipeline().is_analysis() => true,
+        ModelSpec::Flat { .. } => true,
         _ => offers.datasets.contains(&spec.data.name),
     }
 }

@@ -1,6 +1,6 @@
 //! Stores when each worker was last seen, and what it offered.
 
-use super::{Fleet, KnownWorker, LastSeen};
+use super::{Fleet, KnownWorker, LastSeen, WorkerOffers};
 use crate::{
     Clock,
     store::{
@@ -15,9 +15,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// The interval at which changes to the connected workers are stored.
-const PAUSE: Duration = Duration::from_secs(5);
+pub(super) const PAUSE: Duration = Duration::from_secs(5);
 /// The interval at which the last-seen times of connected workers are refreshed.
-const REFRESH: Duration = Duration::from_mins(10);
+pub(super) const REFRESH: Duration = Duration::from_mins(10);
 
 /// Periodically stores when each worker was last seen.
 pub(crate) async fn persist_last_seen(fleet: Arc<Fleet>, store: Arc<Store>, stop: CancellationToken) {
@@ -85,5 +85,7 @@ pub(crate) fn dismiss(fleet: &Fleet, store: &Store, worker: &str) -> Result<(), 
     fleet.end_session(worker);
     let forget = |known: &mut KnownWorker| (known.offers, known.earlier_offers) = Default::default();
     let is_known = lock(&fleet.workers).get_mut(worker).map(forget).is_some();
-    if is_known { holdings::save(store, &[(worker.to_owned(), Holdings::default())]) } else { Ok(()) }
+    lock(&fleet.versions).remove(worker);
+    let nothing = [(worker.to_owned(), WorkerOffers::default().holdings())];
+    if is_known { holdings::save(store, &nothing) } else { Ok(()) }
 }

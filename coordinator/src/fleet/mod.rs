@@ -10,6 +10,7 @@ pub(crate) mod last_seen;
 mod presence;
 mod quarantine;
 pub(crate) mod registry;
+mod versions;
 mod worker_offers;
 
 use crate::{
@@ -99,8 +100,8 @@ pub(crate) struct Fleet {
     runs: Mutex<RunRegistry>,
     /// `WORKER` for all runs, or `RUN/WORKER` for one.
     quarantined: Mutex<BTreeSet<String>>,
-    /// The workers that were last refused for a protocol version, with the reason. It is locked after `workers`.
-    refusals: Mutex<BTreeMap<String, String>>,
+    /// It is locked after `workers`.
+    versions: Mutex<versions::OtherVersions>,
     vectors: Mutex<VectorReferences>,
     sessions: AtomicU64,
     /// Changes only while `workers` is locked.
@@ -116,9 +117,12 @@ impl Fleet {
         quarantined: BTreeSet<String>,
         seen: BTreeMap<String, u64>,
     ) -> Self {
-        let mut holdings = crate::store::holdings::read(&store)
+        let mut holdings = versions::read_holdings(&store, &seen)
             .inspect_err(|error| tracing::error!(%error, "the workers' data sets cannot be read"))
             .unwrap_or_default();
+        let outdated = seen.keys().filter(|name| holdings.get(*name).is_some_and(|held| held.awaits_upgrade));
+        let versions =
+            versions::OtherVersions { outdated: outdated.cloned().collect(), ..Default::default() };
         let away = |(name, seen_ms)| {
             let earlier_offers = holdings.remove(&name).map_or_default(WorkerOffers::from);
             (name, KnownWorker { seen: LastSeen::Earlier(seen_ms), earlier_offers, ..KnownWorker::default() })
@@ -130,7 +134,7 @@ impl Fleet {
             workers: Mutex::new(seen.into_iter().map(away).collect()),
             runs: Mutex::default(),
             quarantined: Mutex::new(quarantined),
-            refusals: Mutex::default(),
+            versions: Mutex::new(versions),
             vectors: Mutex::default(),
             sessions: AtomicU64::new(0),
             totals: Mutex::default(),
@@ -200,7 +204,7 @@ impl Fleet {
         known.offers.clone_from(&session.offers);
         known.address.clone_from(&session.address);
         known.session = Some(session);
-        lock(&self.refusals).remove(worker);
+        lock(&self.versions).remove(worker);
         Ok(())
     }
 
@@ -559,7 +563,7 @@ impl Fleet {
             applied: known.applied,
             rejected: known.rejected,
             address: known.address.clone(),
-            refusal: lock(&self.refusals).get(name).cloned().unwrap_or_default(),
+            refusal: lock(&self.versions).refused.get(name).cloned().unwrap_or_default(),
         });
         WorkerList { workers: workers.collect(), next }
     }

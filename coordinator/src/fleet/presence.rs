@@ -43,22 +43,26 @@ impl Fleet {
         workers_max: usize,
     ) {
         {
-            let (mut workers, mut refusals) = (lock(&self.workers), lock(&self.refusals));
+            let (mut workers, mut versions) = (lock(&self.workers), lock(&self.versions));
             let is_connected = workers.get(worker).is_some_and(|known| known.session.is_some());
-            if is_connected || refusals.len() >= workers_max {
+            if is_connected || versions.refused.len() >= workers_max {
                 return;
             }
             workers.entry(worker.to_owned()).or_default().program = program;
-            refusals.insert(worker.to_owned(), why.to_owned());
+            versions.refused.insert(worker.to_owned(), why.to_owned());
         }
         for run in self.active_runs() {
             run.send(ActorCommand::HoldChanged).await;
         }
     }
 
-    /// Returns the workers that were last refused for a protocol version, apart from those in quarantine.
-    pub(crate) fn refused_workers(&self) -> Vec<String> {
-        let mut workers: Vec<String> = lock(&self.refusals).keys().cloned().collect();
+    /// Returns the workers whose upgrade a run may wait for. Only a run that `has_started` waits for those that have not
+    /// tried to connect since the coordinator's upgrade.
+    pub(crate) fn workers_to_upgrade(&self, has_started: bool) -> Vec<String> {
+        let mut workers: Vec<String> = {
+            let versions = lock(&self.versions);
+            versions.refused.keys().chain(versions.outdated.iter().filter(|_| has_started)).cloned().collect()
+        };
         workers.retain(|worker| !lock(&self.quarantined).contains(worker));
         workers
     }

@@ -75,12 +75,14 @@ impl WorkerOffers {
             datasets: self.datasets.clone(),
             models: self.models.iter().map(|model| model.name.clone()).collect(),
             code_data: self.settings.code_data.clone(),
+            protocol: proto::version::PROTOCOL_VERSION,
+            awaits_upgrade: false,
         }
     }
 }
 
 impl From<Holdings> for WorkerOffers {
-    fn from(Holdings { datasets, models, code_data }: Holdings) -> Self {
+    fn from(Holdings { datasets, models, code_data, .. }: Holdings) -> Self {
         let models =
             models.into_iter().map(|name| v1::ModelOffer { name, ..v1::ModelOffer::default() }).collect();
         // Releases before 0.2.0 stored a prefix.

@@ -265,7 +265,7 @@ impl RoundMachine {
             self.resume_evaluation(out);
         } else if let Some(reason) = self.open.take_void_failure(self.rules.rounds) {
             // The same problem would also void the next round.
-            self.end(RunOutcome::failed(reason), out);
+            self.end(RunOutcome::Failed(reason), out);
         } else if self.open.round >= self.rules.rounds {
             self.end(RunOutcome::Finished, out);
         } else if let Some(reason) = self.spent.clone() {
@@ -281,6 +281,11 @@ impl RoundMachine {
         } else if self.awaits_score() {
             self.phase = RunPhase::Judging;
         } else if self.pace.is_buffered() && !self.roster.members.is_empty() {
+            if self.gathering.awaits_approvals() {
+                self.abandon_round(AbandonReason::Paused, out);
+                self.phase = RunPhase::Waiting;
+                return out.push(Action::Persist);
+            }
             self.change_tasks(out, |mut tasks| tasks.open_next());
         } else if !self.skip_lost_round(out) {
             self.phase = RunPhase::Waiting;

@@ -482,7 +482,7 @@ impl OpenRound {
 
     /// Returns the run's failure reason if too many consecutive rounds were void, or all of its `rounds`
     /// were.
-    pub(super) fn take_void_failure(&mut self, rounds: u64) -> Option<String> {
+    pub(super) fn take_void_failure(&mut self, rounds: u64) -> Option<causes::PublicMessage> {
         let voids = self.voids;
         if u64::from(voids) < rounds.clamp(1, MAX_VOID_ROUNDS.into()) {
             return None;
@@ -491,12 +491,15 @@ impl OpenRound {
         let count =
             if voids == 1 { "its one round is".to_owned() } else { format!("{voids} rounds in a row are") };
         // Resuming would finish such a run with its initial model.
-        let advice = if u64::from(voids) >= rounds {
-            "; no round is left, so fix the cause and use `starling run submit` again"
+        let (code, advice) = if u64::from(voids) >= rounds {
+            (
+                causes::Code::AllRoundsVoid,
+                "; no round is left, so fix the cause and use `starling run submit` again",
+            )
         } else {
-            ""
+            (causes::Code::RunFailed, "")
         };
-        Some(format!("{count} void; the last one: {reason}{advice}"))
+        Some(causes::PublicMessage::new(code, format!("{count} void; the last one: {reason}{advice}")))
     }
 }
 

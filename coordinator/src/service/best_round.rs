@@ -28,17 +28,21 @@ pub(super) fn check(spec: &RunSpec, host: &dyn ModelHost) -> Result<(), Status> 
         } else {
             "use "
         };
-        return Err(
-            ErrorCode::Spec.status(format!("evaluation.best: the coordinator {why}; {instead}{metric}"))
-        );
+        return Err(super::submit::invalid_key(
+            "evaluation.best",
+            format!("the coordinator {why}; {instead}{metric}"),
+        ));
     }
     let data = &spec.data.name;
     let instead =
         if allows_federated_evaluation(spec) { ", or let workers evaluate (`federated = true`)" } else { "" };
-    Err(ErrorCode::Spec.status(format!(
-        "evaluation.best: the coordinator has no held-out set for `{data}`; add [data.{data}] to its \
+    Err(super::submit::invalid_key(
+        "evaluation.best",
+        format!(
+            "the coordinator has no held-out set for `{data}`; add [data.{data}] to its \
          configuration{instead}"
-    )))
+        ),
+    ))
 }
 
 /// Returns the best round, and the run's record as it was after that round. `record` comes from the store and

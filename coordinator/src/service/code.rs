@@ -70,9 +70,10 @@ pub(super) async fn archive_for(
     if let Some((.., archive)) = uploaded {
         return Ok(Some(archive));
     }
-    let unknown = ErrorCode::Spec.status(format!(
-        "model.code: none of your runs has the code {digest}; give its folder with `--code DIR`"
-    ));
+    let unknown = super::submit::invalid_key(
+        "model.code",
+        format!("none of your runs has the code {digest}; give its folder with `--code DIR`"),
+    );
     let runs = service.runs_for(caller, Action::Export, &RunFilter::default());
     if !runs.iter().any(|run| run.shared.plan.code_digest() == Some(&digest)) {
         return Err(unknown);

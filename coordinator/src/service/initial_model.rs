@@ -89,8 +89,9 @@ pub(super) fn check_model_to_evaluate(
     first: &InitialWeights,
 ) -> Result<Option<String>, Status> {
     match first {
-        InitialWeights::Own if spec.pipeline().is_evaluation() => Err(ErrorCode::Spec.status(
-            "evaluation.only: the run has no model to evaluate; submit it with `--from RUN` or `--weights FILE`",
+        InitialWeights::Own if spec.pipeline().is_evaluation() => Err(super::submit::invalid_key(
+            "evaluation.only",
+            "the run has no model to evaluate; submit it with `--from RUN` or `--weights FILE`",
         )),
         InitialWeights::Run(run) if spec.pipeline().is_evaluation() => {
             let source = run_by_id(fleet, run)?.shared;
@@ -158,10 +159,13 @@ fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<Initial
         );
     }
     if spec.pipeline().is_private() && run.shared.privacy.mechanism().is_none() {
-        return Err(ErrorCode::Spec.status(format!(
-            "privacy: run `{id}` is not private, so its model may reveal its data; if the data is public, \
+        return Err(super::submit::invalid_key(
+            "privacy",
+            format!(
+                "run `{id}` is not private, so its model may reveal its data; if the data is public, \
              export it and give the file with `--weights`"
-        )));
+            ),
+        ));
     }
     let failed = |error: crate::StoreError| ErrorCode::Store.status(error.to_string());
     let record = read_run(&parts.store, id).map_err(failed)?;
@@ -172,8 +176,7 @@ fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<Initial
     if let Some((from, to)) = FineTunedNetwork::from_spec(&record.spec).zip(FineTunedNetwork::from_spec(spec))
     {
         proto::adapter::convert(&mut model, &from, &to).map_err(|key| {
-            ErrorCode::Spec.status(format!(
-                "{key}: differs from that of run `{id}`; use the same value, or export the model and submit with \
+            super::submit::invalid_key(&key, format!("differs from that of run `{id}`; use the same value, or export the model and submit with \
                  `--weights FILE`, which converts it if that is possible"
             ))
         })?;
@@ -182,11 +185,14 @@ fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<Initial
 }
 
 fn unpaid(model: &str) -> Status {
-    ErrorCode::Spec.status(format!(
-        "privacy: the initial weights of `{model}` would come from a worker and could depend on its data, \
+    super::submit::invalid_key(
+        "privacy",
+        format!(
+            "the initial weights of `{model}` would come from a worker and could depend on its data, \
          which the privacy guarantee does not cover; give them with `starling run submit FILE --weights \
          INIT.safetensors`"
-    ))
+        ),
+    )
 }
 
 /// Reorders the given weights to match `tensors`, by tensor name.

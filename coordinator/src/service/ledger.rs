@@ -51,7 +51,7 @@ pub(super) fn admit_private_run(
         let is_foreign = foreign.iter().any(|run| run.shared.id == id);
         if is_foreign { "(another project's)".to_owned() } else { format!("`{id}`") }
     };
-    let refuse = |detail: String| ErrorCode::Spec.status(format!("privacy: {detail}"));
+    let refuse = |detail: String| super::submit::invalid_key("privacy", detail);
     let known = parts.store.journal(&spec.data.name).map_err(|error| store_error(&error))?;
     let empty = || PrivacyJournal::open(&spec.data.name, privacy.unit(), privacy.adjacency());
     let mut journal = known.map_or_else(empty, Arc::unwrap_or_clone);
@@ -117,7 +117,9 @@ pub(super) fn save_new_run(
         }
     };
     match saved.map_err(|error| store_error(&error))? {
-        Some(ReleaseOutcome::Refused(reason)) => Err(ErrorCode::Spec.status(format!("privacy: {reason}"))),
+        Some(ReleaseOutcome::Refused(reason)) => {
+            Err(super::submit::invalid_key("privacy", reason.to_string()))
+        }
         _ => Ok(()),
     }
 }

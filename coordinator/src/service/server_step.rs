@@ -12,5 +12,5 @@ pub(super) fn check(spec: &RunSpec, host: &dyn ModelHost) -> Result<(), Status> 
     let Some(AlgorithmProgram { name, .. }) = program.filter(|_| host.server_step(spec).is_none()) else {
         return Ok(());
     };
-    Err(ErrorCode::Spec.status(format!("algorithm: {}", missing_server_step(&name))))
+    Err(super::submit::invalid_key("algorithm", missing_server_step(&name)))
 }

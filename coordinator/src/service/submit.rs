@@ -42,7 +42,12 @@ pub(super) type PreparedRun = (RunRecord, Option<Arc<PrivateAggregator>>);
 
 #[allow(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
 pub(super) fn invalid_spec(error: SpecError) -> Status {
-    ErrorCode::Spec.status(error.to_string())
+    proto::cause::spec_status(&error)
+}
+
+/// Refuses a run file because of one key.
+pub(super) fn invalid_key(key: &str, detail: impl Into<String>) -> Status {
+    invalid_spec(SpecError::new(key, detail))
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
@@ -63,7 +68,7 @@ pub(super) async fn authorised_plan(
     if limits_ledger && !caller.may(Action::Administer, crate::access::Resource::Federation) {
         let why = "this key limits the data set's whole ledger, and so other projects' runs; give this run's own cost as \
                    `run_epsilon`";
-        return Err(invalid_spec(SpecError::new("privacy.epsilon", why)));
+        return Err(invalid_key("privacy.epsilon", why));
     }
     RunPlan::compile(spec, Target::Coordinator).map_err(invalid_spec)
 }

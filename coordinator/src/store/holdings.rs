@@ -10,12 +10,18 @@ use std::collections::BTreeMap;
 const SERIES: &str = "/holdings";
 
 /// The names that a worker offered when it last connected.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Holdings {
     pub(crate) datasets: Vec<String>,
     pub(crate) models: Vec<String>,
     /// The data that delivered code may read.
     pub(crate) code_data: Vec<String>,
+    /// The protocol version of the coordinator that wrote the row, or 0 before version 2.
+    #[serde(default)]
+    pub(crate) protocol: u32,
+    /// Whether the worker was connected when the coordinator was upgraded, and has not connected since.
+    #[serde(default)]
+    pub(crate) awaits_upgrade: bool,
 }
 
 /// Writes the holdings of these workers.

@@ -126,6 +126,12 @@ codes! {
     RunFailed = "run_failed" [];
     /// Too few sites confirmed the run, so it ended before any site was charged.
     NotConfirmed = "not_confirmed" [];
+    /// No site could send the initial weights of a custom model.
+    NoInitialWeights = "no_initial_weights" [];
+    /// No site reported scores in a run that only evaluates.
+    NoScores = "no_scores" [];
+    /// Every round of the run was void, so the model was not trained.
+    AllRoundsVoid = "all_rounds_void" [];
     /// The workers' query budgets do not cover the remaining rounds.
     QueryBudgetTooSmall = "query_budget_too_small" [];
     /// A round needs more memory than the coordinator may use.

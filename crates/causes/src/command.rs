@@ -49,18 +49,26 @@ pub struct CommandError {
     pub message: String,
     /// The typed form of the message, for JSON output.
     pub cause: Option<Cause>,
+    /// The dotted key of the run file that the error is about.
+    pub key: Option<String>,
 }
 
 impl CommandError {
     /// Creates an error without a typed cause.
     pub fn new(code: FailureCode, message: impl fmt::Display) -> Self {
-        Self { code, message: message.to_string(), cause: None }
+        Self { code, message: message.to_string(), cause: None, key: None }
     }
 
     /// Adds the typed form of the message.
     #[must_use]
     pub fn with_cause(self, cause: Option<impl Into<Cause>>) -> Self {
         Self { cause: cause.map(Into::into), ..self }
+    }
+
+    /// Adds the key of the run file that the error is about.
+    #[must_use]
+    pub fn with_key(self, key: Option<&str>) -> Self {
+        Self { key: key.map(str::to_owned), ..self }
     }
 
     /// Creates an error about arguments, a configuration or a run file.

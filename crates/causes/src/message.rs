@@ -88,19 +88,6 @@ impl Message {
     pub fn into_public(self) -> PublicMessage {
         self.disclose(u64::MAX)
     }
-
-    /// Returns the sentence of a message that [`Self::from_text`] created.
-    pub(crate) fn finished_text(&self) -> Option<&str> {
-        match &self.arguments[..] {
-            [Argument { name: TEXT, value, visibility: Visibility::Public }] => Some(value),
-            _ => None,
-        }
-    }
-
-    /// Creates a message from a sentence that names a value shared by `people` people, and from one that does not.
-    pub(crate) fn from_alternatives(code: Code, people: u64, specific: &str, general: &str) -> Self {
-        Self::new(code).shared_by(people, TEXT, specific).public(TEXT, general)
-    }
 }
 
 /// Renders the first sentence of `code` for which all arguments are given, or else the description of the code. The cause

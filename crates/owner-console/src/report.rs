@@ -41,7 +41,6 @@ pub fn render(results: &SiteResults, run: &SiteRun) -> Result<String, CommandErr
         None if spec.pipeline().is_evaluation() => page::describe::EVALUATION_ONLY.to_owned(),
         None => spec.algorithm.label(),
     };
-    let model = json!(spec.model)["kind"].as_str().unwrap_or_default().to_owned();
     let header = RunSummary {
         id: run.id.clone(),
         name: run.name.clone(),
@@ -49,7 +48,7 @@ pub fn render(results: &SiteResults, run: &SiteRun) -> Result<String, CommandErr
         committed: last.map_or(0, |round| round + 1),
         rounds: spec.rounds,
         algorithm,
-        model: analysis.as_ref().map_or(model, |report| report.kind.to_string()),
+        model: spec.model_name(),
         data: spec.data.name.clone(),
         model_digest: digest.map_or_default(|digest| digest.to_string()),
         ..RunSummary::default()

@@ -177,7 +177,7 @@ impl AnalysisFile {
             mode: RunMode::Federated,
             rounds: releases.map_or(UNLIMITED_ROUNDS, u64::from),
             seed,
-            model: ModelSpec::Flat { parameters: 1 },
+            model: ModelSpec::None,
             analysis: Some(analysis),
             data,
             algorithm: AlgorithmSpec::default(),

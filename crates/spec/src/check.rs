@@ -45,6 +45,12 @@ impl SpecError {
     }
 }
 
+impl From<SpecError> for causes::CommandError {
+    fn from(error: SpecError) -> Self {
+        Self::usage(&error).with_key(Some(&error.key))
+    }
+}
+
 pub(super) fn require(holds: bool, key: &str, detail: impl FnOnce() -> String) -> Result<(), SpecError> {
     if holds { Ok(()) } else { Err(SpecError::new(key, detail())) }
 }
@@ -216,6 +222,7 @@ fn check_model(spec: &RunSpec) -> Result<(), SpecError> {
             })?;
             require((1..=128).contains(layers), "model.layers", || "expected 1 to 128".into())
         }
+        ModelSpec::None => Ok(()),
         ModelSpec::Flat { parameters } => {
             let known = (1..=limits::PARAMETERS_MAX).contains(&(*parameters as u64));
             require(known, "model.parameters", || format!("expected 1 to {}", limits::PARAMETERS_MAX))

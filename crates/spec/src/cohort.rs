@@ -1,7 +1,7 @@
 //! The row filters (`data.where`) and derived variables (`data.derive`) of a run.
 
 use crate::{
-    ModelSpec, RunSpec, SpecError,
+    RunSpec, SpecError,
     check::require,
     schema::{DeclaredVariable, DeclaredVariables, SchemaContent, normalise_name},
 };
@@ -392,8 +392,7 @@ pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     check_row_filters(spec)?;
     let parsed = cohort.parse()?;
     let key = if cohort.filters.is_empty() { DERIVE } else { WHERE };
-    let reads_data =
-        spec.analysis.is_some() || !matches!(spec.model, ModelSpec::External(_) | ModelSpec::Flat { .. });
+    let reads_data = spec.analysis.is_some() || spec.model.is_built_in();
     let is_table =
         spec.data.schema.as_ref().is_none_or(|schema| matches!(schema.content(), SchemaContent::Table(_)));
     require(reads_data && is_table, key, || {

@@ -55,7 +55,7 @@ impl RunSpec {
     /// Returns whether the run negotiates a data schema with its workers, provided that all of them support
     /// it. A private run never does, because the privacy budget does not cover the statistics involved.
     pub fn asks_for_schema(&self) -> bool {
-        let is_built_in = !matches!(self.model, ModelSpec::External(_) | ModelSpec::Flat { .. });
+        let is_built_in = self.model.is_built_in();
         (is_built_in || self.analysis.is_some()) && self.data.schema.is_none() && self.privacy.is_none()
     }
 

@@ -1,7 +1,7 @@
 //! The key `data.held_out`, with which every model of a table holds out the same rows.
 
 use crate::{
-    ModelSpec, RunSpec, SpecError,
+    RunSpec, SpecError,
     check::require,
     schema::{DeclaredVariables, Schema, SchemaContent},
 };
@@ -87,7 +87,7 @@ pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     }
     let is_table =
         spec.data.schema.as_ref().is_none_or(|schema| matches!(schema.content(), SchemaContent::Table(_)));
-    require(is_table && !matches!(spec.model, ModelSpec::External(_) | ModelSpec::Flat { .. }), KEY, || {
+    require(is_table && spec.model.is_built_in(), KEY, || {
         "applies only to built-in models on tables; remove the key".into()
     })
 }

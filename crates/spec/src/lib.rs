@@ -123,7 +123,10 @@ pub struct RunSpec {
     #[serde(default)]
     pub seed: u64,
     /// The model to train.
-    #[serde(deserialize_with = "pretrained::deserialize_model")]
+    #[serde(
+        deserialize_with = "pretrained::deserialize_model",
+        serialize_with = "stored_form::serialize_model"
+    )]
     pub model: ModelSpec,
     /// Statistics, a regression or boosted trees over the sites' tables, instead of training. Such a run file has
     /// no `rounds` and no `[model]`. Default: none.

@@ -1,6 +1,6 @@
 //! The `[model]` section: the network to train and its parameters.
 
-use super::ExternalModel;
+use super::{ExternalModel, RunSpec};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -81,6 +81,36 @@ pub enum ModelSpec {
         /// Number of parameters in the vector.
         parameters: usize,
     },
+    /// The run is an analysis, which has no model to train.
+    #[serde(skip)]
+    None,
+}
+
+impl ModelSpec {
+    /// Returns whether the model is trained and evaluated on examples.
+    pub fn has_inputs(&self) -> bool {
+        !matches!(self, Self::Flat { .. } | Self::None)
+    }
+
+    /// Returns whether Starling loads the model's examples itself.
+    pub fn is_built_in(&self) -> bool {
+        self.has_inputs() && !matches!(self, Self::External(_))
+    }
+}
+
+impl RunSpec {
+    /// Returns the kind of the model or of the analyses, as lists and reports show it.
+    pub fn model_name(&self) -> String {
+        if let Some(study) = crate::study(self) {
+            return study.kind_names();
+        }
+        if let Some(model) = self.external() {
+            let pretrained = model.fine_tuning().map(|model| format!("{} (pretrained)", model.base));
+            return pretrained.unwrap_or_else(|| format!("{} (external)", model.name));
+        }
+        let value = serde_json::to_value(&self.model).unwrap_or_default();
+        value["kind"].as_str().unwrap_or("unknown").to_owned()
+    }
 }
 
 /// Shape of the trainable prompt that is added to every input image.

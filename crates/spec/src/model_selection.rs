@@ -102,7 +102,7 @@ fn check_measured(spec: &RunSpec, metric: &str) -> Result<(), SpecError> {
     let may_be_number = spec.data.schema.as_ref().is_none_or(|schema| schema.quantity().is_some());
     match &spec.model {
         ModelSpec::External(_) => Ok(()),
-        ModelSpec::Flat { .. } => {
+        ModelSpec::Flat { .. } | ModelSpec::None => {
             Err(SpecError::new(BEST, "a `flat` model has no loss and no accuracy; leave the key out"))
         }
         _ if may_be_number && REGRESSION_METRICS.contains(&metric) => Ok(()),

@@ -1,7 +1,7 @@
 //! Validation of keys that reproduce the experimental setups of papers: a fixed partition seed, feature
 //! noise, held-out clients and accuracy after fine-tuning.
 
-use super::{ModelSpec, RunSpec, SpecError, check::require};
+use super::{RunSpec, SpecError, check::require};
 
 const NOISE: &str = "data.noise";
 const TUNED: &str = "evaluation.tuned";
@@ -16,7 +16,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     require((0.0..1.0).contains(&held_out), HELD_OUT, || {
         format!("{held_out}, expected a fraction of at least 0 and below 1")
     })?;
-    let built_in = !matches!(spec.model, ModelSpec::External(_) | ModelSpec::Flat { .. });
+    let built_in = spec.model.is_built_in();
     for (key, is_set) in [(NOISE, noise > 0.0), (TUNED, tuned > 0), (HELD_OUT, held_out > 0.0)] {
         require(!is_set || built_in, key, || {
             "expected a built-in model, whose data Starling loads itself; leave the key out".into()

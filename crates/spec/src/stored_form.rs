@@ -1,10 +1,9 @@
-//! The order of a run's keys in JSON. The ids of approvals and of peers' runs are digests of those bytes, so they never
-//! change.
+//! The form of a run in JSON. The ids of approvals and of peers' runs are digests of those bytes, so they never change.
 //!
 //! A run with one of the keys in [`has_sorted_keys`] has all keys sorted, and no nulls in its sections. Any other run has
 //! them in the order of the fields. A new key needs no entry here, as long as it is skipped at its default.
 
-use crate::{CohortSpec, DataSpec, EvaluationSpec, RunSpec};
+use crate::{CohortSpec, DataSpec, EvaluationSpec, ModelSpec, RunSpec};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
 use serde_json::Value;
 
@@ -45,6 +44,13 @@ pub(crate) fn has_later_settings(spec: &RunSpec) -> bool {
     is_set.contains(&true)
 }
 
+/// The stored form of [`ModelSpec::None`].
+const ANALYSIS_MODEL: ModelSpec = ModelSpec::Flat { parameters: 1 };
+
+pub(crate) fn serialize_model<S: Serializer>(model: &ModelSpec, serializer: S) -> Result<S::Ok, S::Error> {
+    if *model == ModelSpec::None { ANALYSIS_MODEL.serialize(serializer) } else { model.serialize(serializer) }
+}
+
 impl Serialize for RunSpec {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if !has_sorted_keys(self) {
@@ -61,7 +67,11 @@ impl Serialize for RunSpec {
 
 impl<'de> Deserialize<'de> for RunSpec {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Self::deserialize(deserializer)
+        let mut spec = Self::deserialize(deserializer)?;
+        if spec.analysis.is_some() && spec.model == ANALYSIS_MODEL {
+            spec.model = ModelSpec::None;
+        }
+        Ok(spec)
     }
 }
 

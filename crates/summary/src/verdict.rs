@@ -14,7 +14,7 @@ pub fn summarise(spec: &RunSpec, facts: RunFacts<'_>) -> ResultSummary {
     let mut summary = sites::check_sites(spec, &participation);
     summary.privacy = spec::guarantee::model_guarantee(spec);
     // A benchmark's model reads no data, and has no quality.
-    let is_benchmark = matches!(spec.model, ModelSpec::Flat { .. }) && !spec.pipeline().is_analysis();
+    let is_benchmark = matches!(spec.model, ModelSpec::Flat { .. });
     let outcome = if is_benchmark { Outcome::Nothing } else { outcome };
     let silent = SiteFacts::default();
     let sites = match (&data, &outcome) {

@@ -75,8 +75,7 @@ pub(crate) struct RunResources {
 
 /// Compiles a run for a peer, and checks that its topology leads to consensus. A run with exact sums has no mixing.
 pub(crate) fn check_run(spec: &RunSpec) -> Result<(RunPlan, Option<MixingSpec>), WorkerError> {
-    let plan = RunPlan::from_validated(spec.clone(), Target::Peer)
-        .map_err(|error| WorkerError::Run(error.to_string()))?;
+    let plan = RunPlan::from_validated(spec.clone(), Target::Peer).map_err(WorkerError::RunKey)?;
     if plan.pipeline().is_peer_sum() {
         return Ok((plan, None));
     }
@@ -511,8 +510,7 @@ impl RunSetup<'_> {
                 .open(&site.spec)
                 .map_err(|error| WorkerError::Training(error.to_string()))?;
             source.load(&mut opened)?;
-            check_buffer_names(&site.spec, &opened.buffers)
-                .map_err(|error| WorkerError::Run(error.to_string()))?;
+            check_buffer_names(&site.spec, &opened.buffers).map_err(WorkerError::RunKey)?;
             site.check_signed_weights(&opened, has_weights).map_err(WorkerError::Run)?;
             site.begin(is_new).map_err(fatal)?;
             Ok::<_, WorkerError>((opened, super::held_out::check(&known, &source)?))

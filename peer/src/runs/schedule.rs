@@ -173,6 +173,7 @@ impl RunSchedule<'_> {
     async fn give_up(&mut self, run: &KnownRun, error: &WorkerError) {
         let failure = match error {
             WorkerError::Run(reason) => JobError::declined(DeclineReason::Spec, reason.clone()),
+            WorkerError::RunKey(error) => JobError::declined(DeclineReason::Spec, error.to_string()),
             _ => JobError::failed(
                 DeclineReason::Training,
                 "its data or its training failed; its log has the cause".into(),
@@ -196,7 +197,10 @@ impl RunSchedule<'_> {
 
 /// Returns whether an error concerns one run, so that the process could execute another.
 fn is_failure_of_run(error: &WorkerError) -> bool {
-    matches!(error, WorkerError::Run(_) | WorkerError::Training(_) | WorkerError::Model(_))
+    matches!(
+        error,
+        WorkerError::Run(_) | WorkerError::RunKey(_) | WorkerError::Training(_) | WorkerError::Model(_)
+    )
 }
 
 /// Executes one run after another, until the peer stops, leaves or is done.

@@ -75,8 +75,8 @@ pub fn continuing(
         spec.data.schema.clone_from(&earlier.spec.data.schema);
     }
     let cohort = Cohort::for_run(&spec).or_derived_from(Cohort::for_run(&earlier.spec));
-    let spec = spec::project::starting_from(cohort.attach_to(spec), &earlier.id)
-        .map_err(|error| WorkerError::Run(error.to_string()))?;
+    let spec =
+        spec::project::starting_from(cohort.attach_to(spec), &earlier.id).map_err(WorkerError::RunKey)?;
     check_fit(&earlier.spec, &spec)
         .map_err(|why| WorkerError::Run(format!("--from {}: {why}", earlier.id)))?;
     let warning = RunStart::Run(Arc::clone(earlier)).compare_schema(&spec)?;

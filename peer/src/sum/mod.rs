@@ -118,8 +118,8 @@ impl<'a> SumNode<'a> {
         let replica = if let Some(Payload::Replica(replica)) = stored { Some(replica) } else { None };
         let progress = replica.as_ref().map(|replica| replica.state.progress.as_ref());
         let metrics = MetricsLog::new(resources.store.path("metrics.jsonl"), progress);
-        let config = spec::peer_sum::sum_config(&spec, rounds.update_length())
-            .map_err(|error| WorkerError::Run(error.to_string()))?;
+        let config =
+            spec::peer_sum::sum_config(&spec, rounds.update_length()).map_err(WorkerError::RunKey)?;
         if config.graph.topology.names().is_some_and(|names| !names.contains(&host.name)) {
             return Err(WorkerError::Run(format!(
                 "`topology.edges` does not name this peer, `{}`",

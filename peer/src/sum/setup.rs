@@ -11,7 +11,7 @@ use gossip::sum::Status;
 use proto::digest::Digest;
 use serde::{Deserialize, Serialize};
 use site::{WorkerError, trainers::initial_weights::first_model};
-use spec::{ModelSpec, RunSpec, SpecError};
+use spec::{ModelSpec, RunSpec};
 use std::{collections::BTreeMap, sync::Arc};
 use training::InitialModel;
 
@@ -27,7 +27,7 @@ pub(crate) struct SumNotice {
 
 /// Returns the run's arithmetic and its first state.
 pub(super) fn rounds(site: &SiteJobs, opened: InitialModel) -> Result<(SumRounds, RunState), WorkerError> {
-    let refused = |error: SpecError| WorkerError::Run(error.to_string());
+    let refused = WorkerError::RunKey;
     let (first, mut spec) = (first_model(opened), RunSpec::clone(&site.spec));
     // A coordinator adds these to the run file when it receives the initial weights.
     if let ModelSpec::External(model) = &mut spec.model

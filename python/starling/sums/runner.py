@@ -6,7 +6,7 @@ import os
 import sys
 import tempfile
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -36,10 +36,6 @@ ALLOWED_SETTINGS: Mapping[str, Sequence[str]] = {
     "cohort": ("timeout_s", "deadline_s", "rejoin_s"),
     "model": ("name",),
 }
-# Part of the fixed message of a site that hides why it failed.
-HIDDEN_CAUSE = "finds the cause in the worker's log"
-# Part of the state of a run that no site could start, for which the coordinator sends no event.
-CANNOT_START = "cannot send the initial weights"
 # The seconds before the state of a run is first checked, and the most between two checks.
 FIRST_CHECK, LONGEST_WAIT = 3.0, 60.0
 COMMON_CAUSES = (
@@ -247,15 +243,16 @@ class Federation:
         causes: list[str] = []
         has_ended = threading.Event()
 
-        def abandon(cause: str) -> None:
+        def abandon(text: str, reports: Iterable[Mapping[str, Any]]) -> None:
             # The coordinator would wait for the site's repair, for as long as it takes.
-            causes.append(cause + (COMMON_CAUSES if HIDDEN_CAUSE in cause else ""))
+            is_hidden = any(_code(report.get("cause")) == "hidden" for report in reports)
+            causes.append(text + (COMMON_CAUSES if is_hidden else ""))
             with suppress(StarlingError):  # The run may have failed already.
                 self._client.cancel(run)
 
         def on_event(event: Event) -> None:
             if event.get("kind") == "worker_excluded" and event.get("worker") in self._names:
-                abandon(event["detail"])
+                abandon(event["detail"], [event])
                 raise StarlingError(event["detail"])
             _print_warning(event, printed)
 
@@ -264,8 +261,10 @@ class Federation:
             while not has_ended.wait(wait):
                 wait = min(2 * wait, LONGEST_WAIT)
                 with suppress(StarlingError):  # The coordinator may be restarting.
-                    if CANNOT_START in (reason := self._client.show(run).reason or ""):
-                        abandon(reason)
+                    state = self._client.show(run)
+                    # No event reports that the sites cannot start the run.
+                    if (reason := state.reason) and _code(state.cause) == "no_initial_weights":
+                        abandon(reason, state.declines)
                     elif reason and reason not in printed:
                         printed.add(reason)
                         print(f"note: run {run.id}: {reason}", file=sys.stderr)
@@ -417,3 +416,7 @@ def _naming(site: str) -> Iterator[None]:
         yield
     except ComputationError as error:
         raise ComputationError(f"site `{site}`: {error}") from None
+
+
+def _code(cause: Mapping[str, Any] | None) -> str | None:
+    return str(cause["code"]) if cause else None

@@ -13,12 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.processes import PATIENCE, free_addresses, wait_until
+from harness.processes import FAKETIME, PATIENCE, free_addresses, wait_until
 from harness.settings import merged, write_toml
 from harness.targets import starling
 from privacy.test_budgets import BUDGET, SITE, SUMMARY, costing
 
-FAKETIME = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
 needs_faketime = pytest.mark.skipif(FAKETIME is None, reason="needs faketime")
 
 

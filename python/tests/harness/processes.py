@@ -21,6 +21,9 @@ from harness.settings import Settings, write_toml
 # Seconds after which a process counts as hung. The slowest takes 40 s on a dedicated core, and tests share cores.
 PATIENCE = 400
 
+# The library that gives a process its own clock, from Debian's package faketime.
+FAKETIME = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
+
 # Below the ports that the system gives to outgoing connections and to listeners on port 0.
 _UNTRIED_PORTS = iter(range(14_000, 20_000))
 

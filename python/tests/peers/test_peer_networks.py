@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 import namespaces
-from harness.processes import free_addresses, wait_until
+from harness.processes import FAKETIME, free_addresses, wait_until
 from namespaces import PORT, PROXY_PORT, Network
 
 needs_namespaces = pytest.mark.skipif(not namespaces.is_available(), reason="needs root and iproute2")
@@ -191,13 +191,14 @@ def test_init_writes_a_site_and_refuses_mistakes(sites):
     assert "deadline_s" in sites.refusal("run check run.toml")
 
 
-@pytest.mark.skipif(not shutil.which("faketime"), reason="needs faketime")
+@pytest.mark.skipif(FAKETIME is None, reason="needs faketime")
 def test_a_signing_request_renews_an_expired_certificate_of_a_running_peer(sites):
     address, closed = free_addresses(2)
     fingerprint = json.loads(sites.run("ca init --dir ca --json"))["fingerprint"]
     sites.run("ca request --to p0/peer.pem")
     sign = "ca peer --dir ca --name p0 --request p0/peer.csr --days 1 --to"
-    sites.processes.run("faketime", "-f", "-2d", *sites.command(f"{sign} old.crt"))
+    # The command `faketime` fails if a killed process with its id has left a semaphore. The library does not.
+    sites.processes.run(*sites.command(f"{sign} old.crt"), LD_PRELOAD=str(FAKETIME), FAKETIME="-2d")
     assert all("PRIVATE" not in (sites.folder / sent).read_text() for sent in ["p0/peer.csr", "old.crt"])
     accept = "ca accept old.crt --to p0/peer.pem"
     assert "--fingerprint" in sites.refusal(accept)

@@ -7,10 +7,11 @@ import pytest
 
 from harness import postgresql
 from harness.marks import NIGHTLY
+from harness.processes import FAKETIME
 from harness.settings import merged
 from harness.stored_data import SCENARIOS, archive, federation, records
 from harness.stored_data.comparison import differences
-from harness.stored_data.deployment import FAKETIME, RELEASES, REOPENED_AT, Deployment, is_since
+from harness.stored_data.deployment import RELEASES, REOPENED_AT, Deployment, is_since
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(FAKETIME is None, reason="needs faketime")]
 
@@ -83,6 +84,20 @@ def test_an_old_backup_is_reconciled_with_the_sites_ledgers(processes, release):
     deployment.wait(lambda: reconcile().returncode == 0, "the sites' reports")
     (ledger,) = deployment.query("privacy", "ledger", "show")
     assert_whole({key: after[key] for key in ("releases", "epsilon")}, ledger)
+
+
+def test_a_run_waits_for_a_site_that_has_not_connected_since_the_upgrade(processes):
+    deployment, expected = unpack(processes, RELEASES[-1], "federation")
+    deployment.start_coordinator()
+    deployment.stop()
+    deployment.start_coordinator()
+    (run,) = [run["id"] for run in deployment.query("run", "list") if run["name"] == "scaffold"]
+    for site in "north", "east":
+        deployment.start(site, "worker", "--config", f"{site}.toml")
+    deployment.run("run", "resume", run)
+    deployment.wait(lambda: "waiting for the upgrade of south;" in deployment.show(run)["reason"], "the wait")
+    deployment.start("south", "worker", "--config", "south.toml")
+    assert deployment.finish(run)["model_digest"] == expected["resumed"]["scaffold"]["model_digest"]
 
 
 def test_a_run_from_before_projects_belongs_to_default_and_can_be_copied(processes):

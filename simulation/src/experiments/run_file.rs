@@ -72,12 +72,6 @@ pub fn explain(text: &str, validated: &str, error: &SpecError) -> String {
     found.map_or_else(|| error.to_string(), |error| error.located(text))
 }
 
-/// Returns the line of the key that a message names, as in `cohort.size: …` or `run file: cohort.size: …`. This is
-/// for errors that exist only as text, such as those that a coordinator sends.
-pub fn line_of_message(text: &str, message: &str) -> Option<usize> {
-    causes::legacy::leading_keys(message).find_map(|key| line_of_dotted_key(text, key))
-}
-
 /// Returns the line of a key such as `cohort.size`, or else of the nearest table that would contain it.
 pub fn line_of_dotted_key(text: &str, key: &str) -> Option<usize> {
     find(text, &KeyError::new(key, "").path).map(|found| found.line)
@@ -224,7 +218,7 @@ mod tests {
 
     #[test]
     fn a_later_error_is_located_by_the_key_that_it_names() {
-        assert_eq!(line_of_message(FILE, "run file: data.name: no worker has it"), Some(9));
-        assert_eq!(line_of_message(FILE, "the disk is full: try again"), None);
+        assert_eq!(line_of_dotted_key(FILE, "data.name"), Some(9));
+        assert_eq!(line_of_dotted_key(FILE, "privacy.epsilon"), None);
     }
 }

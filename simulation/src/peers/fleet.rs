@@ -138,8 +138,9 @@ impl SimulatedPeers {
         let RunKind::Gossip(mixing) =
             RunPlan::from_validated(spec.clone(), Target::Simulator)?.kind().clone()
         else {
-            return Err(wrong(
-                "mode: this run has a coordinator; peers need `decentralised` and [topology]".into(),
+            return Err(SimulationError::key(
+                "mode",
+                "this run has a coordinator; peers need `decentralised` and [topology]",
             ));
         };
         let n = mixing.nodes;
@@ -151,14 +152,15 @@ impl SimulatedPeers {
         let attackers = ByzantineClients::from_spec(spec, n, train)?;
         if let Some(attackers) = &attackers {
             if (0..n).all(|shard| attackers.contains(shard)) {
-                return Err(wrong(format!(
-                    "attack.fraction: all {n} peers would attack; lower the fraction"
-                )));
+                return Err(SimulationError::key(
+                    "attack.fraction",
+                    format!("all {n} peers would attack; lower the fraction"),
+                ));
             }
             shares.flip(attackers.flipped());
         }
         if let Some(layout) = spec.external() {
-            check_buffer_names(spec, &layout.buffers).map_err(|error| wrong(error.to_string()))?;
+            check_buffer_names(spec, &layout.buffers)?;
         }
         let model = model_for(spec, train).map_err(|error| wrong(error.to_string()))?;
         let model = model.with_placement(&setup.placement);

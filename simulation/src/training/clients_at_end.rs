@@ -11,7 +11,7 @@ use algorithms::{
 };
 use data::{Dataset, sample_matching_labels};
 use serde::{Deserialize, Serialize};
-use spec::{ModelSpec, PartitionSpec};
+use spec::PartitionSpec;
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
 use training::{TrainJob, local_run, measure};
 
@@ -48,7 +48,7 @@ impl Evaluator<'_> {
         let clients = self.shares.clients();
         let asked = spec.evaluation.tuned > 0 || spec.evaluation.held_out_clients > 0.0;
         let named = clients <= NAMED && !self.shares.names(0).is_empty();
-        let built_in = !matches!(spec.model, ModelSpec::Flat { .. } | ModelSpec::External(_));
+        let built_in = spec.model.is_built_in();
         let Some(test) = self.test.filter(|test| !test.is_empty() && built_in && (asked || named)) else {
             return Vec::new();
         };

@@ -10,6 +10,9 @@ pub enum SimulationError {
     /// The run file does not match the clients or data.
     #[error("{0}")]
     Setup(String),
+    /// A key of the run file cannot be simulated.
+    #[error(transparent)]
+    Spec(#[from] SpecError),
     /// A file cannot be read or written.
     #[error("{}: {detail}", path.display())]
     File {
@@ -33,6 +36,10 @@ pub enum SimulationError {
 }
 
 impl SimulationError {
+    pub(crate) fn key(key: &str, detail: impl Into<String>) -> Self {
+        Self::Spec(SpecError::new(key, detail))
+    }
+
     pub(crate) fn file(path: impl Into<PathBuf>, error: impl std::fmt::Display) -> Self {
         Self::File { path: path.into(), detail: error.to_string() }
     }
@@ -44,9 +51,17 @@ impl From<coordinator::private::AggregationError> for SimulationError {
     }
 }
 
-impl From<SpecError> for SimulationError {
-    fn from(error: SpecError) -> Self {
-        Self::Setup(error.to_string())
+impl From<SimulationError> for causes::CommandError {
+    fn from(error: SimulationError) -> Self {
+        use causes::FailureCode;
+        let code = match error {
+            SimulationError::Spec(error) => return error.into(),
+            SimulationError::Setup(_) => FailureCode::Usage,
+            SimulationError::File { .. } | SimulationError::Store(_) => FailureCode::Create,
+            SimulationError::Failed(_) => FailureCode::Failed,
+            SimulationError::Stopped { .. } => FailureCode::Unfinished,
+        };
+        Self::new(code, error)
     }
 }
 

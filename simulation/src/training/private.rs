@@ -32,17 +32,16 @@ pub(super) fn aggregator(
     clients: usize,
     length: usize,
 ) -> Result<Option<PrivateAggregator>, SimulationError> {
-    let wrong = |text: String| SimulationError::Setup(text);
     let Some(aggregator) = PrivateAggregator::from_plan(plan, length)? else { return Ok(None) };
     let spec = plan.spec();
     let population = spec.cohort.population.unwrap_or(0);
     if aggregator.adds_noise() && population != clients as u64 {
         let text = format!("cohort.population is {population}, expected the number of clients, {clients}");
-        return Err(wrong(text));
+        return Err(SimulationError::Setup(text));
     }
     aggregator
         .admit(&opened(&aggregator, spec), spec.rounds, &[])
-        .map_err(|error| wrong(format!("privacy: {error}")))?;
+        .map_err(|error| SimulationError::key("privacy", error.to_string()))?;
     Ok(Some(aggregator))
 }
 

@@ -122,7 +122,10 @@ impl SimulationResources {
             return Err(wrong("0 clients, expected at least 1".into()));
         }
         if spec.data.noise > 0.0 && setup.placement.label().is_some() {
-            return Err(wrong("data.noise: the CPU adds it to the inputs; expected `--device cpu`".into()));
+            return Err(SimulationError::key(
+                "data.noise",
+                "the CPU adds it to the inputs; expected `--device cpu`",
+            ));
         }
         let model = model_for(spec, train).map_err(|error| wrong(error.to_string()))?;
         let mut model = model.with_placement(&setup.placement);

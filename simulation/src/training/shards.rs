@@ -38,8 +38,8 @@ impl ClientShards {
     /// Fails if the run specifies none.
     pub fn partition_of(spec: &RunSpec) -> Result<&PartitionSpec, SimulationError> {
         spec.data.partition.as_ref().ok_or_else(|| {
-            let text = "data.partition: missing; expected how the data is divided among the clients, e.g. { kind = \"iid\" }";
-            SimulationError::Setup(text.into())
+            let text = "missing; expected how the data is divided among the clients, e.g. { kind = \"iid\" }";
+            SimulationError::key("data.partition", text)
         })
     }
 
@@ -50,10 +50,9 @@ impl ClientShards {
     pub fn from_spec(spec: &RunSpec, train: &Dataset, clients: usize) -> Result<Self, SimulationError> {
         let division = Self::partition_of(spec)?;
         if spec.data.noise > 0.0 && matches!(train.info(), DataInfo::Text { .. }) {
-            return Err(SimulationError::Setup(
-                "data.noise: noise cannot be added to text; leave the key \
-                out"
-                .into(),
+            return Err(SimulationError::key(
+                "data.noise",
+                "noise cannot be added to text; leave the key out",
             ));
         }
         let shares = Self::divide(train, division, clients, spec.partition_seed())?;

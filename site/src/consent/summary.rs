@@ -161,7 +161,7 @@ fn reads(config: &Config, spec: &RunSpec) -> Vec<String> {
         lines.extend(record_counting::describe_record_counting(config, Some(spec)));
         return lines;
     }
-    if matches!(spec.model, ModelSpec::Flat { .. }) && !spec.pipeline().is_analysis() {
+    if matches!(spec.model, ModelSpec::Flat { .. }) {
         return vec!["No data set: the model is a plain vector for benchmarks.".to_owned()];
     }
     let name = quote(&spec.data.name);

@@ -71,8 +71,7 @@ impl ResultRecorder {
     /// reopens a finished run, because an evaluation can arrive after the end.
     pub fn begin(&mut self, run: &RunId, spec: &Arc<RunSpec>, length: usize, is_training: bool) {
         // A benchmark's `flat` model is of no use to a site.
-        let is_kept = self.config.keeps_results()
-            && (spec.pipeline().is_analysis() || !matches!(spec.model, ModelSpec::Flat { .. }));
+        let is_kept = self.config.keeps_results() && !matches!(spec.model, ModelSpec::Flat { .. });
         let current = ((self.history)(), Arc::clone(spec));
         if is_training && spec.external().is_some() {
             let dir = &self.config.state_dir;

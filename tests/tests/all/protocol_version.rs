@@ -113,3 +113,29 @@ async fn an_upgraded_site_whose_owner_must_decide_is_no_longer_asked_to_upgrade(
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_asynchronous_run_waits_for_a_refused_member_too() {
+    let mut federation = TestFederation::start().await;
+    for name in ["a", "b"] {
+        federation.add(name, bowl());
+    }
+    federation.wait_for_workers(2).await;
+    let spec = "name='r'\nrounds=10000\n[model]\nkind='flat'\nparameters=10\n[data]\nname='digits'\n\
+                [cohort]\nrejoin_s=1\n[async]\nmethod='fedasync'\n";
+    let run = federation.operator.submit(spec).await;
+    federation.operator.wait_for_commit(&run, 1).await;
+    federation.workers.pop().unwrap().kill().await;
+    while federation.operator.worker("b").await.unwrap().connected {
+        sleep(Duration::from_millis(20)).await;
+    }
+    refusal(federation.coordinator.address, "b", 0, 0).await;
+
+    wait_for_reason(&mut federation, &run, |reason| reason.contains("the upgrade of b")).await;
+    let rounds = federation.operator.metrics(&run).await.len();
+    sleep(Duration::from_millis(1_500)).await;
+    assert_eq!(federation.operator.metrics(&run).await.len(), rounds);
+
+    federation.add("b", bowl());
+    federation.operator.wait_for_commit(&run, rounds as u64 + 2).await;
+}

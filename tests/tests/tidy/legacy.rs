@@ -15,19 +15,19 @@ pub(crate) const CHECKS: &[Check] = &[Check {
         ("worker/src/a.rs", "use causes::{Code, legacy};\nlet code = legacy::decline(text);"),
         ("worker/src/a.rs", "use causes::legacy as old;"),
         ("worker/src/compatible.rs", "use causes::legacy::decline;"),
-        ("site/src/gateway.rs", "// legacy::decline is no longer called.\nlet code = sent;"),
+        ("peer/src/schema_negotiation.rs", "// legacy::decline is no longer called.\nlet code = sent;"),
         // A whole tree in which the listed files are missing.
         (THIS, ""),
     ],
     good: &[
-        ("site/src/gateway.rs", "sent.or_else(|| legacy::status(status.message()))"),
+        ("peer/src/schema_negotiation.rs", "sent.or_else(|| legacy::status(status.message()))"),
         ("worker/src/a.rs", "/// See [`causes::legacy::decline`].\nlet legacy_format = true;"),
         ("worker/src/b.rs", "#[cfg(test)]\nmod tests {\n    use causes::legacy::decline;\n}"),
         ("worker/tests/all/a.rs", "use causes::legacy::decline;"),
     ],
 }];
 
-/// The files in which stored or received text enters, each with that text.
+/// The files in which stored text enters, each with that text.
 const ENTRY_POINTS: &[(&str, &str)] = &[
     ("coordinator/src/machine/states.rs", "the stored failure of a simulated run"),
     (
@@ -36,9 +36,7 @@ const ENTRY_POINTS: &[(&str, &str)] = &[
     ),
     ("coordinator/src/store/event_causes.rs", "stored events and failures that have no stored cause"),
     ("crates/analyses/src/report/stored.rs", "a report that an earlier release stored"),
-    ("simulation/src/experiments/run_file.rs", "a coordinator's error about a key"),
     ("peer/src/schema_negotiation.rs", "the notes of a schema that an earlier release stored"),
-    ("site/src/gateway.rs", "the error of a custom trainer, or of a reader in another process"),
 ];
 
 fn legacy_reads_only_foreign_text(files: &[File]) -> Vec<String> {
@@ -48,8 +46,8 @@ fn legacy_reads_only_foreign_text(files: &[File]) -> Vec<String> {
         let is_listed = ENTRY_POINTS.iter().any(|(path, _)| *path == file.path);
         match first_use(file) {
             Some(line) if !is_exempt && !is_listed => complaints.push(format!(
-                "{}:{line}: pass a `Note`, a `Cause` or a typed error instead of using `causes::legacy`. If stored or \
-                 received text enters here, add the file to `ENTRY_POINTS`",
+                "{}:{line}: pass a `Note`, a `Cause` or a typed error instead of using `causes::legacy`. If stored \
+                 text enters here, add the file to `ENTRY_POINTS`",
                 file.path
             )),
             None if is_listed => {

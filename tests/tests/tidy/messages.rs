@@ -44,14 +44,14 @@ pub(crate) const CHECKS: &[Check] = &[Check {
         ("worker/src/d.rs", "#[cfg(test)]\nmod tests {\n    assert!(error.contains(\"is lost\"));\n}"),
         ("worker/tests/all/a.rs", "assert!(error.contains(\"is lost\"));"),
         ("crates/causes/src/legacy/remote.rs", "detail.contains(\"is lost\")"),
-        ("python/starling/legacy_messages.py", "log.rpartition(\"error: \")"),
+        ("python/starling/standard_error.py", "log.rpartition(\"error: \")"),
         ("python/starling/a.py", "for word in words:\n    raise ValueError(\"no such column in the table\")"),
     ],
 }];
 
 /// Starts a comment that exempts the lines up to the next empty one. The reason follows it.
 const EXEMPTION: &str = "Allowed text match:";
-const LEGACY_MODULES: [&str; 2] = ["crates/causes/src/legacy/", "python/starling/legacy_messages.py"];
+const LEGACY_MODULES: [&str; 2] = ["crates/causes/src/legacy/", "python/starling/standard_error.py"];
 /// The methods of Rust and Python strings that search for their first argument.
 const SEARCHES: &str = "contains starts_with ends_with strip_prefix strip_suffix trim_start_matches trim_end_matches find \
     rfind matches split rsplit splitn rsplitn split_once rsplit_once replace replacen startswith endswith removeprefix \

@@ -303,6 +303,10 @@ async fn run_subcommand(ask: PeerCommand) -> Result<(), CommandError> {
     }
 }
 
+fn refusal(file: &std::path::Path, error: &::site::WorkerError) -> CommandError {
+    locate(file, CommandError::usage(error).with_key(error.key()))
+}
+
 /// Applies --from, and reports whether the run starts from the peer's `weights`.
 fn with_start(
     args: &ProposeArgs,
@@ -310,8 +314,8 @@ fn with_start(
     spec: spec::RunSpec,
 ) -> Result<spec::RunSpec, CommandError> {
     if let Some(earlier) = args.from.clone().or_else(|| Some(spec::project::start_from(&spec)?.to_string())) {
-        let (spec, warning) = node::continuing(settings, spec, &earlier)
-            .map_err(|error| locate(&args.file, CommandError::usage(error)))?;
+        let (spec, warning) =
+            node::continuing(settings, spec, &earlier).map_err(|error| refusal(&args.file, &error))?;
         if let Some(warning) = &warning {
             output::note(format!("warning: {}", spec::escape_control_characters(warning)));
         }
@@ -341,7 +345,6 @@ fn with_start(
 
 fn propose(args: &ProposeArgs) -> Result<(), CommandError> {
     let settings = configure(&ConfigLayers::read(&args.config)?.flag("run", Some(&args.file)))?;
-    let refused = |why: String| locate(&args.file, CommandError::usage(why));
     let spec = with_start(args, &settings, read_run(&settings)?)?;
     let plan = RunPlan::compile(spec.clone(), Target::Peer).map_err(|error| invalid(&args.file, &error))?;
     plan.warnings().iter().for_each(|unused| output::note(format!("warning: {unused}")));
@@ -349,7 +352,7 @@ fn propose(args: &ProposeArgs) -> Result<(), CommandError> {
     let base = BaseModelArgs::for_site(settings.pretrained.as_ref());
     let signature =
         key.map(|key| args.terms.sign_with_file(&key, &spec, args.weights.as_deref(), &base)).transpose()?;
-    let id = node::propose(&settings, &spec, signature).map_err(|error| refused(error.to_string()))?;
+    let id = node::propose(&settings, &spec, signature).map_err(|error| refusal(&args.file, &error))?;
     if args.json {
         return output::line(json!({ "run": id }));
     }

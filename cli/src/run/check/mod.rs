@@ -99,17 +99,15 @@ impl CheckedRun {
         let train = datasets.load(spec)?.train;
         self.schema = train.schema().cloned();
         if self.target == Target::Simulator {
-            let partition = ClientShards::partition_of(spec).map_err(CommandError::usage)?;
+            let partition = ClientShards::partition_of(spec)?;
             self.workers =
                 self.workers.or(data::named_clients(&train, partition).map_err(CommandError::usage)?);
             let shards = self.workers.map(|clients| ClientShards::from_spec(spec, &train, clients));
-            return shards.transpose().map(drop).map_err(CommandError::usage);
+            return shards.transpose().map(drop).map_err(CommandError::from);
         }
         let is_table = matches!(self.schema.as_ref().map(Schema::content), Some(SchemaContent::Table(_)));
         if is_table && spec.data.schema.is_none() && spec.pipeline().is_private() {
-            return Err(CommandError::usage(
-                "data.schema: missing; private runs cannot negotiate the schema of a table, so add the one that `starling schema DATA --template` prints",
-            ));
+            return Err(spec::SpecError::new("data.schema", "missing; private runs cannot negotiate the schema of a table, so add the one that `starling schema DATA --template` prints").into());
         }
         Ok(())
     }
@@ -134,7 +132,7 @@ pub(super) async fn main(args: &CheckArgs) -> Result<(), CommandError> {
             .map(|folder| super::code::pack(folder, &args.file, &run.spec))
             .transpose()?;
         if let Some(code) = &code {
-            run.spec = spec::code::with_digest(run.spec, code.digest()).map_err(CommandError::usage)?;
+            run.spec = spec::code::with_digest(run.spec, code.digest())?;
         }
         let mut caveats = Caveats::default();
         let layout = args.model.layout(&mut run.spec, &mut datasets, &mut caveats);
@@ -227,12 +225,12 @@ fn check(
     layout: Option<&ModelLayout>,
     mut caveats: Caveats,
 ) -> Result<CheckReport, CommandError> {
-    let mut plan = RunPlan::compile(run.spec.clone(), run.target).map_err(CommandError::usage)?;
+    let mut plan = RunPlan::compile(run.spec.clone(), run.target)?;
     if let Some(layout) = layout {
-        plan = plan.with_layout(&layout.tensors).map_err(CommandError::usage)?;
+        plan = plan.with_layout(&layout.tensors)?;
     }
     if run.target == Target::Simulator && !plan.pipeline().is_analysis() && run.spec.external().is_none() {
-        ClientShards::partition_of(&run.spec).map_err(CommandError::usage)?;
+        ClientShards::partition_of(&run.spec)?;
     }
     caveats.assumptions.extend(plan.weighting_note().map(|note| format!("In this run, {note}.")));
     let is_custom = run.spec.external().is_some() && !is_pretrained(&run.spec);
@@ -267,8 +265,7 @@ fn check(
         leaves_site: summary.sends,
         is_private: plan.pipeline().is_private(),
         privacy: PrivacyCost::predict(&plan, parameters, args.ledger.as_deref(), &mut caveats)?,
-        traffic: Traffic::predict(&plan, layout, run.schema.as_ref(), run.workers, &mut caveats)
-            .map_err(CommandError::usage)?,
+        traffic: Traffic::predict(&plan, layout, run.schema.as_ref(), run.workers, &mut caveats)?,
         warnings: warnings(&plan, text, run),
         caveats,
     })

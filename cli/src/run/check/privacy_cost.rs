@@ -36,8 +36,7 @@ impl PrivacyCost {
     ) -> Result<Option<Self>, CommandError> {
         use MechanismKind::{CentralGaussian, DpFtrl, DpSgd, LocalGaussian};
         let (spec, length) = (plan.spec(), parameters.unwrap_or(1));
-        let Some(aggregator) = PrivateAggregator::from_plan(plan, length).map_err(CommandError::usage)?
-        else {
+        let Some(aggregator) = PrivateAggregator::from_plan(plan, length)? else {
             return ledger.map_or(Ok(None), |_| {
                 Err(CommandError::usage("the run has no [privacy] section; leave out --ledger"))
             });
@@ -97,5 +96,5 @@ fn read_ledger(file: &Path, privacy: &PrivacySpec) -> Result<PrivacyJournal, Com
 }
 
 fn refusal(reason: impl Display) -> CommandError {
-    CommandError::usage(format!("privacy: {reason}"))
+    spec::SpecError::new("privacy", reason.to_string()).into()
 }

@@ -225,9 +225,9 @@ pub(crate) fn run_outcome(run: &str, last: &RunEvent) -> Result<(), CommandError
         RunEvent::Cancelled {} => {
             Err(CommandError::new(FailureCode::Failed, format!("run {run} was cancelled")))
         }
-        RunEvent::Failed { reason, .. } => Err(CommandError::new(
+        RunEvent::Failed { reason, cause } => Err(CommandError::new(
             FailureCode::Failed,
-            format!("run {run} failed: {reason}{}", recovery_advice(run, reason)),
+            format!("run {run} failed: {reason}{}", recovery_advice(run, cause.as_ref())),
         )),
         RunEvent::Exhausted { rounds, reason, .. } => Err(CommandError::new(
             FailureCode::Exhausted,
@@ -237,9 +237,9 @@ pub(crate) fn run_outcome(run: &str, last: &RunEvent) -> Result<(), CommandError
     }
 }
 
-/// Returns advice on continuing after a failure, unless `reason` already contains some.
-fn recovery_advice(run: &str, reason: &str) -> String {
-    if names_next_command(reason) {
+/// Returns advice on continuing after a failure, unless its reason already contains some.
+fn recovery_advice(run: &str, cause: Option<&causes::Cause>) -> String {
+    if names_next_command(cause) {
         return String::new();
     }
     format!(

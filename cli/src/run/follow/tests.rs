@@ -25,7 +25,11 @@ fn the_run_outcome_determines_the_exit_code() {
     let failed = run_outcome("a", &RunEvent::Failed { reason: "disk".into(), cause: None }).unwrap_err();
     assert!(failed.message.contains("disk; if the run file is at fault, change it"), "{failed}");
     let reason = "its state is lost; `starling run submit FILE --from a`".to_owned();
-    let outcome = run_outcome("a", &RunEvent::Failed { reason: reason.clone(), cause: None }).unwrap_err();
+    let outcome = run_outcome(
+        "a",
+        &RunEvent::Failed { reason: reason.clone(), cause: Some(causes::Code::FileLost.into()) },
+    )
+    .unwrap_err();
     assert_eq!(outcome.message, format!("run a failed: {reason}"), "one way out is enough");
     let model_digest = proto::digest::Digest::hash(b"");
     run_outcome("a", &RunEvent::Finished { rounds: 1, model_digest, reason: None, best: None }).unwrap();

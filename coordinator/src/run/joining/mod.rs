@@ -68,7 +68,8 @@ impl RunActor {
             if let Some(reason) =
                 code::failure_to_start(&self.shared.plan, &self.machine).filter(|_| is_decline)
             {
-                self.handle(Event::failed(reason)).await;
+                let reason = PublicMessage::new(causes::Code::NoInitialWeights, reason);
+                self.handle(Event::Failed { reason }).await;
             }
         }
     }
@@ -148,7 +149,8 @@ impl RunActor {
         // The last worker to accept a secure run must still send its keys.
         let on = until.is_some() || (self.machine.awaits_approvals() && self.introductions.is_waiting());
         let begins_to_wait = upgrades::update_awaited_upgrades(self);
-        let mut hold = self.reconciliation_hold().or_else(|| self.upgrades.reason());
+        let mut hold =
+            self.reconciliation_hold().or_else(|| self.upgrades.reason(self.parts.access.closed().is_ok()));
         if self.machine.is_paused() && self.has_query_costs() {
             self.confirmations.repeat_query_check();
         }
@@ -410,7 +412,7 @@ impl RunActor {
             is_reachable,
             projects: &self.parts.fleet.projects,
         });
-        self.causes.refresh(alerts);
+        self.causes.refresh(alerts, machine);
         display.stall = if *machine.phase() == RunPhase::Waiting {
             self.introductions.reason_to_wait().or(awaited)
         } else {

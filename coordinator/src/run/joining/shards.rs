@@ -21,7 +21,7 @@ const REMEDY: &str = "give every worker the same `of` and a different `index` un
 /// Returns whether the workers' `[shard]` settings decide which records the run reads.
 pub(crate) fn uses_shards(spec: &RunSpec) -> bool {
     match spec.model {
-        ModelSpec::Flat { .. } => false,
+        ModelSpec::Flat { .. } | ModelSpec::None => false,
         ModelSpec::External(_) => spec.data.partition.is_some(),
         // A worker with a shard evaluates on that shard even if the run does not partition the training data.
         _ => spec.data.partition.is_some() || spec.evaluation.federated,

@@ -1,4 +1,4 @@
-//! Makes a run wait for sites that were refused for their protocol version. It would otherwise continue without their data.
+//! Makes a run wait for sites that speak another protocol version. It would otherwise continue without their data.
 
 use super::expected_sites::expected_sites;
 use crate::{
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 /// The interval at which a waiting run looks for revocations.
 const REFRESH_MS: Millis = 1_000;
 
-/// The sites that a run waits for, each with the last time at which it was still refused.
+/// The sites that a run waits for, each with the last time at which it still had another version.
 #[derive(Debug, Default)]
 pub(crate) struct AwaitedUpgrades(BTreeMap<String, Millis>);
 
@@ -21,17 +21,22 @@ impl AwaitedUpgrades {
     }
 
     /// Returns why the run waits, if it does.
-    pub(super) fn reason(&self) -> Option<String> {
+    pub(super) fn reason(&self, can_revoke: bool) -> Option<String> {
         let sites = list_workers(self.0.keys().cloned())?;
+        let step = if can_revoke {
+            "revoke it"
+        } else {
+            "cancel the run, and list the others in `cohort.workers` of a new one"
+        };
         Some(format!(
-            "waiting for the upgrade of {sites}; see `starling worker list`. To continue without a site, revoke it"
+            "waiting for the upgrade of {sites}; see `starling worker list`. To continue without a site, {step}"
         ))
     }
 }
 
 /// Updates the awaited sites. Returns whether the run has just begun to wait.
 pub(super) fn update_awaited_upgrades(actor: &mut RunActor) -> bool {
-    let mut refused = actor.parts.fleet.refused_workers();
+    let mut refused = actor.parts.fleet.workers_to_upgrade(!actor.machine.members().is_empty());
     let was_waiting = !actor.upgrades.0.is_empty();
     if actor.record.has_ended() || (refused.is_empty() && !was_waiting) {
         actor.upgrades.0.clear();

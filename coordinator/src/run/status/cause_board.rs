@@ -1,8 +1,11 @@
 //! The causes in a run's status. They come from published events only, so a secret cohort stays secret.
 
 use super::alerts::AlertBoard;
-use crate::store::{RunRecord, Store, StoredRunState, event_causes, event_json::note_cause};
-use causes::Note;
+use crate::{
+    machine::{RoundMachine, RunPhase},
+    store::{RunRecord, Store, StoredRunState, event_causes, event_json::note_cause},
+};
+use causes::{Cause, Code, Note};
 use proto::{
     event::RunEvent,
     v1::{RunCauses, RunNote, SiteDecline},
@@ -85,8 +88,15 @@ impl CauseBoard {
         });
     }
 
-    /// Publishes the causes of the current alerts.
-    pub(crate) fn refresh(&self, alerts: &AlertBoard) {
+    /// Publishes the causes of the current alerts, and that of an active run's wait.
+    pub(crate) fn refresh(&self, alerts: &AlertBoard, machine: &RoundMachine) {
+        if !matches!(machine.phase(), RunPhase::Ended(_)) {
+            let search = machine.model_search().filter(|_| *machine.phase() == RunPhase::Waiting);
+            let is_refused =
+                search.is_some_and(|search| search.asked().is_none() && search.refusal().is_some());
+            let cause = is_refused.then(|| Cause::from(Code::NoInitialWeights));
+            self.status.send_modify(|status| status.reason = cause.as_ref().map(Into::into));
+        }
         let exclusions = alerts
             .current()
             .iter()

@@ -11,7 +11,7 @@ use crate::{
 };
 use algorithms::evaluation::EvaluationSummary;
 use proto::{alert::AlertKind, v1::RunAlert};
-use spec::{EvaluationSpec, ModelSpec, RunMode, RunSpec, pretrained::is_pretrained};
+use spec::{EvaluationSpec, RunMode, RunSpec, pretrained::is_pretrained};
 
 fn alert(worker: &str, detail: impl Into<String>, remedy: impl Into<String>) -> RunAlert {
     RunAlert::new(AlertKind::MetricMissing, worker, detail, remedy)
@@ -36,7 +36,7 @@ pub(crate) fn explain_central(
             alert("", detail, "if training has diverged, lower `local.lr`")
         }),
         // The workers supply the metrics, or the model has none.
-        Ok(None) if spec.evaluation.federated || matches!(spec.model, ModelSpec::Flat { .. }) => None,
+        Ok(None) if spec.evaluation.federated || !spec.model.has_inputs() => None,
         Ok(None) => Some(no_evaluation_warning(spec, host).map_or_else(
             || {
                 alert(
@@ -130,7 +130,8 @@ pub(crate) fn require_scores(
         }
         Err(error) => format!("its scores cannot be read: {error}"),
     };
-    RunOutcome::failed(format!("{problem}; fix the cause, then repeat `starling run submit`"))
+    let text = format!("{problem}; fix the cause, then repeat `starling run submit`");
+    RunOutcome::Failed(causes::PublicMessage::new(causes::Code::NoScores, text))
 }
 
 /// Returns whether federated evaluation is allowed. Its noise protects records, and not whole sites.
@@ -144,7 +145,7 @@ pub(crate) fn allows_federated_evaluation(spec: &RunSpec) -> bool {
 /// model.
 pub(crate) fn no_evaluation_warning(spec: &RunSpec, host: &dyn ModelHost) -> Option<String> {
     let EvaluationSpec { every, central, federated, .. } = spec.evaluation;
-    let has_scores = spec.mode == RunMode::Federated && !matches!(spec.model, ModelSpec::Flat { .. });
+    let has_scores = spec.mode == RunMode::Federated && spec.model.has_inputs();
     if every == 0 || !central || federated || !has_scores || host.can_evaluate(spec) {
         return None;
     }

@@ -82,7 +82,7 @@ pub(crate) fn summary(
         model: if record.is_placeholder() {
             crate::store::placeholder::UNKNOWN.to_owned()
         } else {
-            model_name(record)
+            record.spec.model_name()
         },
         data: record.spec.data.name.clone(),
         reason,
@@ -212,18 +212,6 @@ pub(crate) fn list_workers(mut workers: impl Iterator<Item = impl ToString>) -> 
     let named: Vec<String> = workers.by_ref().take(MISSING).map(|worker| worker.to_string()).collect();
     let more = if workers.next().is_some() { " and others" } else { "" };
     (!named.is_empty()).then(|| format!("{}{more}", named.join(", ")))
-}
-
-fn model_name(record: &RunRecord) -> String {
-    if let Some(study) = spec::study(&record.spec) {
-        return study.kind_names();
-    }
-    if let Some(model) = record.spec.external() {
-        let pretrained = model.fine_tuning().map(|model| format!("{} (pretrained)", model.base));
-        return pretrained.unwrap_or_else(|| format!("{} (external)", model.name));
-    }
-    let value = serde_json::to_value(&record.spec.model).unwrap_or_default();
-    value["kind"].as_str().unwrap_or("unknown").to_owned()
 }
 
 /// Converts a stored run's state to its outcome.

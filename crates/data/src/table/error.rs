@@ -2,7 +2,7 @@
 //! values for other machines.
 
 use causes::Message;
-use spec::{escape_control_characters, schema::MIN_REPORTED_ROWS};
+use spec::escape_control_characters;
 
 /// The reason that a table or text was rejected, and the configuration key that could resolve it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,9 +27,10 @@ impl TableReadError {
         Self { key, text: escape_control_characters(&text.into()), place: None, message: None }
     }
 
-    /// Creates an error from a typed message, so that a site can filter its arguments by its own minimum.
+    /// Creates an error from a typed message, so that a site can filter its arguments by its own minimum. The public text
+    /// cannot be filtered later, so it has only the arguments that every site allows.
     pub(super) fn from_message(key: &'static str, message: Message) -> Self {
-        let public = message.disclose(MIN_REPORTED_ROWS).text;
+        let public = message.clone().into_public().text;
         let error = Self::new(key, message.local_text()).with_public_message(public);
         Self { message: Some(Box::new(message)), ..error }
     }

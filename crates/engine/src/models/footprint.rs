@@ -132,6 +132,7 @@ impl ModelFootprint {
                     model.tensors.iter().chain(&model.buffers).map(|(_, shape)| scalars(shape)).sum(),
                 )
             }
+            ModelSpec::None => without_data(0.0),
             ModelSpec::Flat { parameters } => without_data(*parameters as f64),
         }
     }

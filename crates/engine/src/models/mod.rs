@@ -197,6 +197,7 @@ fn network(spec: &ModelSpec, info: &DataInfo, layout: &mut ParameterLayout) -> B
             let text = format!("`{}` is not a built-in model: the worker's owner provides it", model.name);
             Err(unfit("external", &text))
         }
+        ModelSpec::None => Err(unfit("analysis", "an analysis has no model")),
         ModelSpec::Flat { .. } => Err(unfit("flat", "a `flat` model has no inputs")),
     }
 }

@@ -4,7 +4,7 @@ use super::{
     Column, ColumnKind, POOLED_VALUE, Schema, SchemaContent, TableSchema, VALUES_MAX, are_distinct,
     is_same_name, placeholder_label, uniform_scale,
 };
-use crate::{ModelSpec, RunSpec, SpecError, check::require};
+use crate::{RunSpec, SpecError, check::require};
 use analyses::site_comparison::Expectation;
 use causes::EscapeName;
 use schemars::JsonSchema;
@@ -311,11 +311,9 @@ pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
         return Ok(());
     }
     let is_analysis = spec.analysis.is_some();
-    require(
-        is_analysis || !matches!(spec.model, ModelSpec::External(_) | ModelSpec::Flat { .. }),
-        KEY,
-        || "applies only to analyses and to built-in models on tables; remove the section".into(),
-    )?;
+    require(is_analysis || spec.model.is_built_in(), KEY, || {
+        "applies only to analyses and to built-in models on tables; remove the section".into()
+    })?;
     for (name, variable) in declared.iter() {
         require(is_printable(name), KEY, || format!("expected the name of a column, found {name:?}"))?;
         variable.check(&format!("{KEY}.{name}"))?;

@@ -12,7 +12,7 @@ use data::{
 use engine::cuda::{DeviceSelection, Precision};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use spec::{DataSpec, ModelSpec, PartitionSpec, RunSpec, nearest::nearest};
+use spec::{DataSpec, PartitionSpec, RunSpec, nearest::nearest};
 use std::{collections::BTreeMap, time::Instant};
 
 /// Maximum number of cached partitions per data set. They are only index lists, but each run adds one.
@@ -201,7 +201,7 @@ impl DatasetCache {
 
     /// Refuses DP-SGD on inputs that would be normalised by statistics of the data.
     pub(super) fn check_normalisation(&self, spec: &RunSpec) -> Result<(), TrainError> {
-        let reads_data = !matches!(spec.model, ModelSpec::Flat { .. });
+        let reads_data = spec.model.has_inputs();
         let Some(source) =
             self.source_normalised_from_data(&spec.data).filter(|_| reads_data && has_dp_sgd(spec))
         else {

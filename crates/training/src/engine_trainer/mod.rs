@@ -90,7 +90,7 @@ impl EngineTrainer {
         let Some(limit) = self.memory_limit else { return Ok(()) };
         memory::check_run(spec, limit)?;
         let mut workload = Workload { threads: self.threads, ..Workload::smallest(spec) };
-        if !matches!(spec.model, ModelSpec::Flat { .. }) {
+        if spec.model.has_inputs() {
             workload.data = self.examples.footprint(spec);
         }
         if let Some(examples) = loaded {
@@ -250,7 +250,7 @@ impl Train for EngineTrainer {
     }
 
     fn count_records(&mut self, spec: &RunSpec, split: Split) -> Result<Option<u64>, TrainError> {
-        if let ModelSpec::Flat { .. } = spec.model {
+        if !spec.model.has_inputs() {
             return Ok(None);
         }
         self.examples.check_normalisation(spec)?;
@@ -263,7 +263,7 @@ impl Train for EngineTrainer {
     }
 
     fn held_out_per_class(&mut self, spec: &RunSpec) -> Result<Option<Vec<u64>>, TrainError> {
-        if let ModelSpec::Flat { .. } = spec.model {
+        if !spec.model.has_inputs() {
             return Ok(None);
         }
         Ok(self.load(spec, Split::Test)?.people_per_class())
@@ -323,7 +323,7 @@ impl Train for EngineTrainer {
 
     fn row_tally(&mut self, spec: &RunSpec) -> Option<causes::RowTally> {
         // With a partition, the worker uses only a shard of its table.
-        let reads_all = spec.data.partition.is_none() && !matches!(spec.model, ModelSpec::Flat { .. });
+        let reads_all = spec.data.partition.is_none() && spec.model.has_inputs();
         reads_all.then(|| self.load(spec, Split::Train).ok()?.row_tally().cloned()).flatten()
     }
 

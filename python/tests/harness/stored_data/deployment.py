@@ -11,14 +11,13 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
-from harness.processes import PATIENCE, Processes, free_addresses, wait_until
+from harness.processes import FAKETIME, PATIENCE, Processes, free_addresses, wait_until
 from harness.settings import Settings, write_toml
 from harness.targets import json_lines
 
 #: Every release, oldest first. The early ones have no version number, so they are named by their commits.
 RELEASES = ["0cf2663", "8af0c3c3", "e83ad368", "6e1bd7cf", "f3fcdd5c", "297b5d05"]
 
-FAKETIME = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
 #: The start of 2025, in Unix time. Certificates, invitations and signatures are still valid an hour later.
 RECORDED_AT = 1_735_689_600
 REOPENED_AT = RECORDED_AT + 3600

@@ -3,7 +3,7 @@
 use super::{
     plan::Trial,
     result_summary::{consensus_scores, summarise},
-    trial::{TrialOptions, failure},
+    trial::TrialOptions,
 };
 use crate::{
     experiments::storage,
@@ -35,7 +35,7 @@ pub(super) fn run(point: &Trial, setup: &SimulationSetup, how: &TrialOptions) ->
     };
     let done = run_peers_with_scores(setup, &mut watch);
     board.finish();
-    let (outcome, own_models) = done.map_err(|error| failure(&error))?;
+    let (outcome, own_models) = done?;
     results(point, setup, &outcome, own_models, started.elapsed().as_secs_f64(), resumed)
 }
 

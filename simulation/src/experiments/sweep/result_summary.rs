@@ -2,7 +2,6 @@
 
 use crate::{
     cross_validation::Comparison,
-    experiments::sweep::trial::failure,
     training::{ClientShards, SimulationSetup, client_name, comparison::compare_clients},
 };
 use algorithms::evaluation::{ACCURACY, Coverage, EvaluationSummary, LOSS, UnscoredSites};
@@ -261,5 +260,5 @@ pub(super) fn compare(
     let mut weights = load_safetensors(&model, file).map_err(CommandError::internal)?;
     let buffers = weights.split_off(weights.len() - spec.external().map_or(0, ExternalModel::buffer_scalars));
     compare_clients(setup, Arc::new(weights), (!buffers.is_empty()).then(|| Arc::new(buffers)), rounds, table)
-        .map_err(|error| failure(&error))
+        .map_err(CommandError::from)
 }

@@ -1,6 +1,6 @@
 //! The private survey of scales in a simulation. Each client surveys its own rows, as a real site does.
 
-use super::{DatasetCache, LoadedDataset, trial::failure};
+use super::{DatasetCache, LoadedDataset};
 use crate::{
     experiments::storage,
     training::{ClientShards, SimulationSetup, client_name, reproducible_noise_key},
@@ -44,8 +44,7 @@ fn ask_clients(
     data: &LoadedDataset,
 ) -> Result<BTreeMap<String, String>, CommandError> {
     let spec: &RunSpec = &setup.spec;
-    let shards =
-        ClientShards::from_spec(spec, &data.train, setup.clients).map_err(|error| failure(&error))?;
+    let shards = ClientShards::from_spec(spec, &data.train, setup.clients)?;
     let length = model_for(spec, &data.train).map_err(CommandError::usage)?.parameters();
     let plan = RunPlan::from_validated(spec.clone(), Target::Simulator)
         .and_then(|plan| PrivacyPlan::from_plan(&plan, length))

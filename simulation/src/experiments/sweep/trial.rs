@@ -408,7 +408,7 @@ fn train_with_progress(
     let start = StartOverrides { absent: point.absent, weights: point.weights.as_ref(), server_step };
     let done = training::run_from(setup, start, &mut watch);
     board.finish();
-    let outcome = done.map_err(|error| failure(&error))?;
+    let outcome = done?;
     Ok((outcome, resumed))
 }
 
@@ -420,16 +420,6 @@ fn describe_event(event: &RunEvent) -> String {
         }
         other => events::line(other),
     }
-}
-
-pub(super) fn failure(error: &SimulationError) -> CommandError {
-    let code = match error {
-        SimulationError::Setup(_) => FailureCode::Usage,
-        SimulationError::File { .. } | SimulationError::Store(_) => FailureCode::Create,
-        SimulationError::Failed(_) => FailureCode::Failed,
-        SimulationError::Stopped { .. } => FailureCode::Unfinished,
-    };
-    CommandError::new(code, error)
 }
 
 /// Returns the last federated evaluation. The released type of a record has no field for it, so it is read from the file.

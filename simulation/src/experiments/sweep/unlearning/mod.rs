@@ -12,7 +12,6 @@ use super::{
     DatasetCache, SweepHost, SweepOptions,
     plan::{Sweep, Trial},
     runner,
-    trial::failure,
 };
 use crate::{
     experiments::storage,
@@ -179,8 +178,7 @@ impl Experiment<'_> {
     ) -> Result<SeedSetup<'a>, CommandError> {
         let data = library.load(&point.spec)?;
         let clients = point.client_count(&data.train)?;
-        let shares =
-            ClientShards::from_spec(&point.spec, &data.train, clients).map_err(|error| failure(&error))?;
+        let shares = ClientShards::from_spec(&point.spec, &data.train, clients)?;
         let absent = client_index(self.client, point, &shares)?;
         let model = Model::new(&point.spec.model, data.train.info()).map_err(CommandError::usage)?;
         let model = model.with_threads(self.options.threads);
@@ -188,10 +186,10 @@ impl Experiment<'_> {
             return refused("only classification is supported, and this run predicts a number");
         }
         if self.unlearning.method == UnlearningMethod::Subspace {
-            protected_layers(&model).map_err(|error| failure(&error))?;
+            protected_layers(&model)?;
         }
         let noise = self.epsilon.map(|epsilon| SubspaceNoise::new(&model, epsilon));
-        let noise = noise.transpose().map_err(|error| failure(&error))?;
+        let noise = noise.transpose()?;
         Ok(SeedSetup { point, model, shares, test: data.test, absent, noise })
     }
 
@@ -260,7 +258,7 @@ impl Experiment<'_> {
         } else {
             task.bounded_ascent(climb, spec.local.batch, spec.seed, energy, self.max_drop)
         };
-        result.map_err(|error| failure(&error))
+        result.map_err(CommandError::from)
     }
 
     /// Evaluates a seed's models, and saves the result of the method.
@@ -278,7 +276,7 @@ impl Experiment<'_> {
         models.push((format!("trained again without {}", self.client), Arc::new(retrained)));
         let model_file = self.save(setup, &models[result].1)?;
         let evaluate = |(name, w): (String, Arc<Vec<f32>>)| {
-            let known = setup.task(&w).evaluate(&w, &setup.test).map_err(|error| failure(&error))?;
+            let known = setup.task(&w).evaluate(&w, &setup.test)?;
             Ok(UnlearningResult { name, known })
         };
         let rows = models.into_iter().map(evaluate).collect::<Result<_, CommandError>>()?;

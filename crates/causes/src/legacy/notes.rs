@@ -1,6 +1,6 @@
-//! Reads the notes and errors that were stored or sent in the plain strings of released types.
+//! Reads the notes that were stored as plain sentences.
 
-use crate::{Code, Message, Note, Severity};
+use crate::{Code, Note, Severity};
 
 /// The start of a note that is a warning.
 const WARNING: &str = "warning: ";
@@ -34,29 +34,6 @@ fn note(note: &str) -> Option<Code> {
     starts.into_iter().find(|(start, _)| note.starts_with(start)).map(|(_, code)| code)
 }
 
-/// Removes the name from a sentence about an unknown class. Returns `None` for any other sentence.
-fn without_class_name(text: &str) -> Option<String> {
-    let (context, rest) = text.split_once("class `")?;
-    let (_, known) = rest.rsplit_once("` is not one of ")?;
-    Some(format!(
-        "{context}a class, which may be below `policy.min_records` and must then be listed in `[data.schema]`, is not one of {known}"
-    ))
-}
-
-/// Marks the name of an unknown class in a finished sentence as shared by `people` people. A reader in another process,
-/// or in a custom trainer, reports only such a sentence.
-pub fn mark_class_name(message: Message, people: u64) -> Message {
-    let marked = message.finished_text().and_then(|text| {
-        Some(Message::from_alternatives(Code::UnknownClass, people, text, &without_class_name(text)?))
-    });
-    marked.unwrap_or(message)
-}
-
-/// Returns the keys that an error or a warning about a run file may start with, as in `run file: cohort.size: …`.
-pub fn leading_keys(message: &str) -> impl Iterator<Item = &str> {
-    message.rsplit_once(": ").into_iter().flat_map(|(named, _)| named.split(": ").take(3))
-}
-
 /// Returns the code and the text of a note on a schema or a data set, if the note is a warning.
 fn data_warning(text: &str) -> Option<(Code, &str)> {
     if text.starts_with("column ") && text.ends_with(LACKS_COLUMN) {
@@ -73,19 +50,7 @@ fn data_warning(text: &str) -> Option<(Code, &str)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_sentence_about_an_unknown_class_is_filtered_like_the_typed_message() {
-        let typed = Message::new(Code::UnknownClass)
-            .shared_by(5, "class", "a` is not one of b")
-            .public("classes", "c");
-        let untyped = mark_class_name(Message::from_text(Code::DataUnusable, typed.disclose(5)), 5);
-        for minimum in [5, 6] {
-            assert_eq!(untyped.disclose(minimum).text, typed.disclose(minimum).text);
-        }
-        let other = Message::from_text(Code::DataUnusable, "the class column is empty");
-        assert_eq!(mark_class_name(other.clone(), 5), other);
-    }
+    use crate::Message;
 
     #[test]
     fn the_current_notes_are_recognised() {
@@ -117,14 +82,5 @@ mod tests {
     #[test]
     fn warnings_are_separated_from_other_notes() {
         assert_eq!((warning("warning: no header"), warning("3 rows")), (Some("no header"), None));
-    }
-
-    #[test]
-    fn keys_are_found_in_errors() {
-        assert_eq!(
-            leading_keys("run file: cohort.size: too large").collect::<Vec<_>>(),
-            ["run file", "cohort.size"]
-        );
-        assert_eq!(leading_keys("no key").count(), 0);
     }
 }

@@ -1,7 +1,4 @@
-"""Reads the text that the `starling` binary prints without a code. No other module may match on its messages.
-
-The literals here are those of released binaries, so they never change.
-"""
+"""Splits the standard error of a `starling` command by the prefixes `error: ` and `warning: `."""
 
 import re
 
@@ -12,9 +9,9 @@ def final_error(log: str) -> str | None:
     return reason.strip() if found else None
 
 
-def is_coordinator_warning(line: str) -> bool:
-    """Returns whether a line of `run watch` warns about the coordinator, for example about its full disk."""
-    return line.startswith("warning: the coordinator")
+def is_warning(line: str) -> bool:
+    """Returns whether a line is a warning."""
+    return line.startswith("warning: ")
 
 
 def replace_file(message: str, path: str, name: str) -> str:
