@@ -129,6 +129,7 @@ class Client:
         *,
         weights: str | os.PathLike[str] | None = None,
         from_run: Run | str | None = None,
+        last: bool = False,
         signing_key: str | os.PathLike[str] | None = None,
         valid: str | None = None,
         single_use: bool = False,
@@ -144,7 +145,8 @@ class Client:
         Args:
             settings: The path of a run file, or a dictionary with the same structure.
             weights: A safetensors file with the initial weights, or a PEFT adapter for a pretrained model.
-            from_run: A run whose latest model gives the initial weights.
+            from_run: A run whose model, as `export` writes it, gives the initial weights.
+            last: Whether to start from the last round of `from_run` instead of its best.
             signing_key: A key from `starling run key create`, for sites that accept only signed runs.
             valid: The time after which the signature expires, such as `"12h"` or `"7d"`.
             single_use: Whether each site accepts the signature only once.
@@ -374,18 +376,22 @@ class Client:
         to: str | os.PathLike[str],
         *,
         best: bool = False,
+        last: bool = False,
         average: Literal["ema", "swa"] | None = None,
         force: bool = False,
         table: str | None = None,
         model: bool = False,
         analysis: str | None = None,
     ) -> Path:
-        """Writes the latest model of a run to a safetensors file, or the result of an analysis.
+        """Writes the model of a run to a safetensors file, or the result of an analysis.
+
+        It is the model of the best round if the settings have `evaluation.best`, and otherwise that of the last.
 
         Args:
             run: The run.
             to: The file to write. For an analysis, the extension selects CSV, JSON or SVG.
-            best: Whether to export the best round's model, which needs `evaluation.best` in the settings.
+            best: Whether to fail if the run has no best round.
+            last: Whether to export the last round's model instead of the best.
             average: The weight average to export, which needs `[average]` in the settings.
             force: Whether to overwrite an existing file.
             table: For an analysis, the table to write as CSV. The default is the main table.
@@ -396,7 +402,7 @@ class Client:
             The path of the file.
         """
         flags = {"to": Path(to), "best": best, "average": average, "force": force, "table": table, "model": model}
-        self._call(["run", "export"], {**flags, "analysis": analysis}, _id(run))
+        self._call(["run", "export"], {**flags, "last": last, "analysis": analysis}, _id(run))
         return Path(to)
 
     def report(self, run: Run | str) -> Report:
@@ -432,7 +438,7 @@ class Client:
             run: The run.
             to: The folder to write. An adapter in it is replaced.
             model: A new PEFT model that is built as on the workers. See `starling.peft.save_adapter`.
-            best: Whether to export the best round's model.
+            best: Whether to fail if the run has no best round.
 
         Returns:
             The path of the folder.
@@ -462,7 +468,7 @@ class Client:
             format: The adapter alone, or the adapter merged into its base as a checkpoint or as GGUF.
             dtype: The type of merged weights. The default is `f32`, or `f16` for GGUF.
             base: A folder with the base model for merging. The default is the Hugging Face cache or hub.
-            best: Whether to export the best round's model.
+            best: Whether to fail if the run has no best round.
             force: Whether to overwrite an existing output.
 
         Returns:

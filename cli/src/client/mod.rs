@@ -201,7 +201,8 @@ impl OperatorConnection {
         spec: String,
         first: First,
     ) -> Result<v1::RunSummary, CommandError> {
-        let from = if let First::Run(run) = &first { Some(run.clone()) } else { None };
+        let from =
+            if let First::Run(run) | First::LastOfRun(run) = &first { Some(run.clone()) } else { None };
         let mut request = request_with_deadline(v1::SubmitRunFromRequest { spec, first: Some(first) });
         request.set_timeout(MODEL_WRITE_TIMEOUT);
         match (self.client.submit_run_from(request).await, from) {

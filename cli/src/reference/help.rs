@@ -173,7 +173,7 @@ starling run unlearn ward-1 --worker hospital-a --dry-run
 starling run unlearn ward-1 --worker hospital-a --yes --watch
 [run export]
 starling run export ward-1 --out model.safetensors
-starling run export ward-1 --best --out best.safetensors
+starling run export ward-1 --last --out last.safetensors
 starling run export ward-1 --peft adapter
 starling run export ward-1 --gguf model.gguf
 [run report]
@@ -419,7 +419,7 @@ const FIRST_FEDERATION: [(&str, &str); 11] = [
     ("analyst", "login ada.invite"),
     ("analyst", "run submit run.toml --watch"),
     ("each site", "worker approve REQUEST_ID"),
-    ("analyst", "run export tables --best --to model.safetensors"),
+    ("analyst", "run export tables --to model.safetensors"),
     ("analyst", "predict model.safetensors --data new.csv"),
 ];
 

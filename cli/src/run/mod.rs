@@ -204,7 +204,9 @@ enum RunSubcommand {
     /// follow as in `run watch`.
     #[command(name = "unlearn", visible_alias = "forget")]
     Forget(forget::ForgetArgs),
-    /// Exports the latest committed model as safetensors, with PyTorch tensor names.
+    /// Exports a run's model as safetensors, with PyTorch tensor names.
+    ///
+    /// It is the model of the best round if the run has `evaluation.best`, and otherwise that of the last round.
     ///
     /// For an analysis, exports its result as CSV, JSON or SVG, as the extension of --to specifies. With the
     /// extension .onnx, a model of a table is exported to ONNX, including its preprocessing.
@@ -217,9 +219,12 @@ enum RunSubcommand {
         /// Exports a weight average instead: ema or swa (requires [average] in the run file)
         #[arg(long, value_name = "NAME")]
         average: Option<String>,
-        /// Exports the best round's model instead (requires `evaluation.best` in the run file)
+        /// Exports the best round's model, and fails if there is none
         #[arg(long, conflicts_with = "average")]
         best: bool,
+        /// Exports the last round's model instead of the best
+        #[arg(long, conflicts_with_all = ["average", "best"])]
+        last: bool,
         #[command(flatten)]
         output: ExportOutputArgs,
         #[command(flatten)]
@@ -266,8 +271,9 @@ async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
         RunSubcommand::Delete(one) => delete::delete(&one.run, &one.remote).await,
         RunSubcommand::Extend { one, rounds } => extend(&one, rounds).await,
         RunSubcommand::Forget(args) => forget::forget(&args).await,
-        RunSubcommand::Export { one, average, best, output, report, strict } => {
-            let wanted = ExportSelection { run: &one.run, average: average.as_deref(), best, report: false };
+        RunSubcommand::Export { one, average, best, last, output, report, strict } => {
+            let wanted =
+                ExportSelection { run: &one.run, average: average.as_deref(), best, last, report: false };
             strict.check(save(&one, wanted, &output, &report).await?.as_ref())
         }
         RunSubcommand::Report(args) => html_report::write(args).await,
@@ -275,13 +281,19 @@ async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
     }
 }
 
-/// Keeps the schema that initial weights were trained with, so that their inputs keep their meaning.
+/// Keeps the schema and the held-out rows that initial weights were trained with, so that their inputs keep their meaning.
 fn adopt_schema_of_weights(
     text: &mut String,
     spec: &mut RunSpec,
     file: &std::path::Path,
     schema: Option<spec::schema::Schema>,
 ) -> Result<(), CommandError> {
+    let trained = spec::held_out::rule_of_file(proto::model_file::stored_split(file).as_ref());
+    let rule = spec::held_out::inherited_rule(spec, schema.as_ref(), trained);
+    if rule != spec.data.held_out {
+        spec.data.held_out = rule;
+        *text = toml::to_string(spec).map_err(CommandError::internal)?;
+    }
     let Some(trained) = schema.filter(|_| spec.external().is_none()) else { return Ok(()) };
     let warn = |warning: Option<String>| {
         if let Some(warning) = &warning {
@@ -290,10 +302,6 @@ fn adopt_schema_of_weights(
     };
     let cohort = proto::model_file::stored_cohort(file);
     warn(cohort.and_then(|cohort| spec::schema::continuation::derivation_warning(&cohort, &trained, spec)));
-    warn(spec::held_out::ContentSplit::continuation_warning(
-        proto::model_file::stored_split(file).as_ref(),
-        spec,
-    ));
     if let Some(own) = spec::survey::final_schema(spec) {
         warn(spec::schema::continuation::check_continuation(&trained, own).map_err(CommandError::usage)?);
     } else {
@@ -354,32 +362,12 @@ async fn save(
     to.conversion.check(converted, to.force)?;
     let mut operator = OperatorConnection::connect(&one.remote.target).await?;
     let detail = operator.show(&one.run).await?;
-    let mut summary = result::from_status(detail.causes.as_ref());
-    if wanted.best {
-        summary = summary.as_ref().map(ResultSummary::delivered);
-    } else if let Some(summary) = summary.as_mut().filter(|_| wanted.average.is_some()) {
-        summary.forget_final_model();
-    }
-    result::print_warnings(summary.as_ref());
-    if wanted.best
-        && detail
-            .metrics
-            .iter()
-            .filter_map(|line| proto::event::read_summary(&serde_json::from_str(line).ok()?))
-            .any(|summary| summary.noised)
-    {
-        output::note(
-            "note: the best round was chosen by a noised metric, so its value is optimistic; `starling run report` shows the noise",
-        );
-    }
-    let earlier_best = detail
-        .summary
-        .as_ref()
-        .and_then(|run| run.best.as_ref().map(|best| best.round).filter(|round| round + 1 < run.committed));
+    let summary = result::from_status(detail.causes.as_ref());
     if report.is_used() || detail.summary.is_some_and(|run| run.algorithm == ALGORITHM) {
-        let is_plain = wanted.average.is_none() && !wanted.best && converted.is_none();
+        result::print_warnings(summary.as_ref());
+        let is_plain = wanted.average.is_none() && !wanted.best && !wanted.last && converted.is_none();
         let file = to.to.as_ref().filter(|_| is_plain).ok_or_else(|| {
-            CommandError::usage("an analysis has one result; leave `--average`, `--best`, `--peft`, `--merged` and `--gguf` out, and export trees or a regression with `--model --to model.json`")
+            CommandError::usage("an analysis has one result; leave `--average`, `--best`, `--last`, `--peft`, `--merged` and `--gguf` out, and export trees or a regression with `--model --to model.json`")
         })?;
         report::export(&mut operator, one, report, file, to.force, summary.as_ref()).await?;
         return Ok(summary);
@@ -394,13 +382,23 @@ async fn save(
     output::warn_unless_safetensors(&file);
     let notes = summary.as_ref().map_or_default(ResultSummary::model_metadata);
     let exported = export(&mut operator, wanted, &file, to.force, &notes).await?;
+    let summary = summary.map(|summary| {
+        let is_result =
+            wanted.average.is_none() && summary.round.is_none_or(|round| Some(round) == exported.round);
+        if is_result { summary } else { summary.for_other_model() }
+    });
+    result::print_warnings(summary.as_ref());
+    let mut evaluations = detail
+        .metrics
+        .iter()
+        .filter_map(|line| proto::event::read_summary(&serde_json::from_str(line).ok()?));
+    if exported.best.is_some() && evaluations.any(|evaluation| evaluation.noised) {
+        output::note(
+            "note: the best round was chosen by a noised metric, so its value is optimistic; `starling run report` shows the noise",
+        );
+    }
     if let Some((format, out)) = converted {
         to.conversion.write(&file, format, out)?;
-    }
-    if let Some(round) = earlier_best.filter(|_| !wanted.best && wanted.average.is_none()) {
-        output::note(format!(
-            "note: this is the model of the last round, but round {round} was the best; add `--best` to export that model"
-        ));
     }
     let written = to.to.as_ref().or(converted.map(|(_, out)| out)).unwrap_or(&file);
     let mut object = exported.json(written);

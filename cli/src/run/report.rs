@@ -19,13 +19,13 @@ use summary::ResultSummary;
 #[derive(Debug, clap::Args)]
 pub(super) struct ReportArgs {
     /// For an analysis, exports the fitted regression or trees as JSON instead of the report
-    #[arg(long, conflicts_with_all = ["average", "best", "peft"])]
+    #[arg(long, conflicts_with_all = ["average", "best", "last", "peft"])]
     model: bool,
     /// For an analysis, the table to write as CSV [default: the first]
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["model", "average", "best", "peft"])]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["model", "average", "best", "last", "peft"])]
     table: Option<String>,
     /// For a run with `[analyses.NAME]`, the analysis to export [default: all of them, as JSON]
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["average", "best", "peft"])]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["average", "best", "last", "peft"])]
     analysis: Option<String>,
 }
 
@@ -41,7 +41,7 @@ pub(super) async fn download(
     operator: &mut OperatorConnection,
     run: &str,
 ) -> Result<(String, Report), CommandError> {
-    let wanted = ExportSelection { run, average: None, best: false, report: true };
+    let wanted = ExportSelection { run, average: None, best: false, last: false, report: true };
     let (header, vector) = fetch(operator, wanted, None).await?;
     let bytes = proto::analysis::unpack(&vector).map_err(damaged)?;
     Ok((header.run, Report::from_bytes(bytes).map_err(damaged)?))

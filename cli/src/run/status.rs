@@ -58,7 +58,7 @@ pub(super) async fn list(
         )
     } else {
         let score = |run: &RunSummary| {
-            let summary = crate::terminal::summary::from_status(causes.get(&run.id))?.delivered();
+            let summary = crate::terminal::summary::from_status(causes.get(&run.id))?;
             summary.main_score().map(|score| format!("{} {}", score.metric, score.format(score.value)))
         };
         let purpose = |run: &RunSummary| {

@@ -37,9 +37,12 @@ pub(super) struct SubmitArgs {
     weights: Option<PathBuf>,
     #[command(flatten)]
     base: BaseModelArgs,
-    /// Starts from the latest model of another run
+    /// Starts from the model that `run export` writes for another run
     #[arg(long, value_name = "RUN", conflicts_with = "weights")]
     from: Option<String>,
+    /// With --from, starts from that run's last round instead of its best
+    #[arg(long, requires = "from")]
+    last: bool,
     /// Signs the run file with this key from `run key create`, for sites that list their submitters
     #[arg(long, value_name = "FILE", env = signing::KEY_VARIABLE)]
     signing_key: Option<PathBuf>,
@@ -97,7 +100,7 @@ async fn submit(args: &SubmitArgs) -> Result<String, CommandError> {
         key.as_ref().map(sign).transpose()
     };
     let (signature, first) = match weights {
-        None => (sign(&text, None)?, from.clone().map(First::Run)),
+        None => (sign(&text, None)?, from.clone().map(if args.last { First::LastOfRun } else { First::Run })),
         Some(file) => {
             let weights::InitialWeightsFile { model, schema } = base.initial_weights(file, &spec)?;
             adopt_schema_of_weights(&mut text, &mut spec, file, schema)?;

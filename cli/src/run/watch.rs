@@ -105,21 +105,20 @@ pub(super) async fn watch(
         .ok()
         .filter(|_| !remote.json && matches!(ended, RunEvent::Finished { .. }))
     {
-        let has_best = matches!(ended, RunEvent::Finished { best: Some(_), .. });
-        output::note(format!("next: starling run {}", next_command(&id, &spec, has_best)));
+        output::note(format!("next: starling run {}", next_command(&id, &spec)));
     }
     strict.check(result.as_ref())
 }
 
 /// Returns the subcommand that saves the result of a finished run.
-fn next_command(run: &str, spec: &RunSpec, has_best: bool) -> String {
+fn next_command(run: &str, spec: &RunSpec) -> String {
     let pipeline = spec.pipeline();
     if spec::study(spec).is_some_and(|study| study.kind_names() == "trees") {
         format!("export {run} --model --to model.json")
     } else if pipeline.is_analysis() || pipeline.is_evaluation() {
         format!("report {run}")
     } else {
-        format!("export {run}{} --to model.safetensors", if has_best { " --best" } else { "" })
+        format!("export {run} --to model.safetensors")
     }
 }
 

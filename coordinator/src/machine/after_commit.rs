@@ -218,8 +218,11 @@ impl RoundMachine {
         } else {
             summary.as_ref().and_then(|summary| summary.selection_panel)
         };
-        let (competes, note) =
-            panel.map_or((true, None), |panel| self.evaluation.selection.admit(line.round, panel));
+        let score = algorithms::evaluation::RoundScore { round: line.round, value };
+        let (value, note) = (panel.zip(evaluation.best.as_ref()))
+            .map_or((Some(value), None), |(panel, best)| {
+                self.evaluation.selection.admit(score, panel, best.goal())
+            });
         if let Some(summary) = summary {
             summary.notes.extend(note.clone().filter(|note| !summary.notes.contains(note)));
         }
@@ -227,7 +230,7 @@ impl RoundMachine {
             alert: RunAlert::new(AlertKind::MetricMissing, "", note, ""),
             cause: None,
         });
-        (competes.then_some(value), warning)
+        (value, warning)
     }
 
     /// Records a round's value of the selection metric, or `None` if it has no value.

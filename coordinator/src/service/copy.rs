@@ -53,7 +53,10 @@ pub(super) async fn copy(
         let text = format!("run `{id}` leaves out an unlearned worker; {edit}, and set `cohort.workers`");
         return Err(ErrorCode::State.status(text));
     }
-    let first = origin.map_or(InitialWeights::Own, InitialWeights::Run);
+    let first = origin.map_or(InitialWeights::Own, |run| InitialWeights::Run {
+        run,
+        is_last: !record.history.starts_from_result,
+    });
     let mut summary = submit(service, caller, &copy.spec, first, None).await?;
     if record.signature.is_some() {
         summary

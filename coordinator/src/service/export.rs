@@ -1,4 +1,4 @@
-//! Exports a run's model: its newest, best or averaged weights, and the buffers and constants that belong in
+//! Exports a run's model: its result, or its last or averaged weights, and the buffers and constants that belong in
 //! its file.
 
 use super::{
@@ -42,7 +42,12 @@ pub(super) async fn export(
         .map_err(|error| ErrorCode::Store.status(error.to_string()))?
         .map_err(|error| ErrorCode::Store.status(error.to_string()))?
         .ok_or_else(|| ErrorCode::NotFound.status("the run is not in the store"))?;
-    let best = request.best.then(|| record_at_best_round(run, &record)).transpose()?;
+    let wants_result = !request.last && request.average.is_empty() && record.spec.selects_result();
+    let best = if request.best {
+        Some(record_at_best_round(run, &record)?)
+    } else {
+        wants_result.then(|| record_at_best_round(run, &record).ok()).flatten()
+    };
     let (record, best) = best.map_or((record, None), |(record, best)| (record, Some(best)));
     let sent = select_vector(&record, &request)?;
     let digest = Digest::from_bytes(&sent.digest).expect("the bytes come from a valid digest");

@@ -13,7 +13,7 @@ use proto::{
     model::{InitialModelData, ModelParts, Tensors},
     v1::{ErrorCode, submit_run_from_request as wire},
 };
-use spec::{ModelSpec, RunSpec, pretrained::FineTunedNetwork};
+use spec::{ModelSpec, RunSpec, held_out, pretrained::FineTunedNetwork};
 use std::{collections::BTreeMap, ops::Range};
 use tonic::Status;
 
@@ -24,8 +24,8 @@ pub(super) enum InitialWeights {
     Own,
     /// Weights that an operator has uploaded.
     Offered(Digest),
-    /// The newest model of the run with this id or name. `submit` authorises it and replaces a name by the id.
-    Run(String),
+    /// The result of the run with this id or name, or its last round. `submit` authorises it and replaces a name by the id.
+    Run { run: String, is_last: bool },
     /// The initial model of a run that is being retrained.
     Kept(Box<RunRecord>),
 }
@@ -33,7 +33,8 @@ pub(super) enum InitialWeights {
 impl InitialWeights {
     pub(super) fn read(first: wire::First) -> Result<Self, Status> {
         match first {
-            wire::First::Run(run) => Ok(Self::Run(run)),
+            wire::First::Run(run) => Ok(Self::Run { run, is_last: false }),
+            wire::First::LastOfRun(run) => Ok(Self::Run { run, is_last: true }),
             wire::First::Weights(digest) => Digest::from_bytes(&digest)
                 .map(Self::Offered)
                 .map_err(|error| ErrorCode::Malformed.status(error.to_string())),
@@ -53,7 +54,7 @@ pub(super) fn initial_model(
             let gone = "the uploaded weights are no longer available; submit the run again";
             Some(service.arrivals.take(digest).ok_or_else(|| ErrorCode::NotFound.status(gone))?)
         }
-        InitialWeights::Run(run) => Some(model_of_run(&service.parts, spec, &run)?),
+        InitialWeights::Run { run, is_last } => Some(model_of_run(&service.parts, spec, &run, is_last)?),
         InitialWeights::Kept(record) => {
             let model = newest_model(service.parts.store.blobs(), &record);
             model.map_err(|error| ErrorCode::Store.status(error.to_string()))?
@@ -82,6 +83,22 @@ pub(super) fn initial_model(
         .map_err(|detail| ErrorCode::Spec.status(format!("initial weights: {detail}")))
 }
 
+/// Makes a run hold out the same rows as the run that it starts from.
+pub(super) fn inherit_split(spec: &mut RunSpec, source: &RunSpec, is_signed: bool) -> Result<(), Status> {
+    let rule = held_out::inherited_rule(spec, source.data.schema.as_ref(), held_out::rule_of_run(source));
+    if is_signed && rule != spec.data.held_out {
+        let step = rule.map_or("remove the key".to_owned(), |rule| {
+            format!("write `held_out = {}`", serde_json::json!(rule))
+        });
+        let why = format!(
+            "the model was trained with other held-out rows, and a signed file cannot be adjusted; {step}"
+        );
+        return Err(super::submit::invalid_key("data.held_out", why));
+    }
+    spec.data.held_out = rule;
+    Ok(())
+}
+
 /// Checks that an evaluation-only run is given a model. Returns a note if that model lacks personalised parts.
 pub(super) fn check_model_to_evaluate(
     fleet: &Fleet,
@@ -93,7 +110,7 @@ pub(super) fn check_model_to_evaluate(
             "evaluation.only",
             "the run has no model to evaluate; submit it with `--from RUN` or `--weights FILE`",
         )),
-        InitialWeights::Run(run) if spec.pipeline().is_evaluation() => {
+        InitialWeights::Run { run, .. } if spec.pipeline().is_evaluation() => {
             let source = run_by_id(fleet, run)?.shared;
             Ok(source.spec.has_personal_tensors().then(|| {
                 format!(
@@ -114,8 +131,8 @@ pub(super) fn check_schema_of_source(
     spec: &RunSpec,
     first: &InitialWeights,
 ) -> Result<Vec<String>, Status> {
-    use spec::{Cohort, held_out::ContentSplit};
-    let (InitialWeights::Run(run), None) = (first, spec.external()) else { return Ok(Vec::new()) };
+    use spec::Cohort;
+    let (InitialWeights::Run { run, .. }, None) = (first, spec.external()) else { return Ok(Vec::new()) };
     let source = run_by_id(fleet, run)?.shared;
     let Some(trained) = source.spec.data.schema.as_ref().filter(|_| !spec.pipeline().is_analysis()) else {
         return Ok(Vec::new());
@@ -126,7 +143,6 @@ pub(super) fn check_schema_of_source(
     Ok(difference
         .into_iter()
         .chain(spec::schema::continuation::derivation_warning(&Cohort::for_run(&source.spec), trained, spec))
-        .chain(ContentSplit::continuation_warning(ContentSplit::for_run(&source.spec).as_ref(), spec))
         .collect())
 }
 
@@ -149,7 +165,12 @@ fn check_workers_can_describe(fleet: &Fleet, spec: &RunSpec, error: &HostError) 
     }
 }
 
-fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<InitialModelData, Status> {
+fn model_of_run(
+    parts: &RunContext,
+    spec: &RunSpec,
+    run: &str,
+    is_last: bool,
+) -> Result<InitialModelData, Status> {
     let run = run_by_id(&parts.fleet, run)?;
     super::submit::check_loadable(parts, &run)?;
     let id = &run.shared.id;
@@ -171,6 +192,7 @@ fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<Initial
     let record = read_run(&parts.store, id).map_err(failed)?;
     let record =
         record.ok_or_else(|| ErrorCode::NotFound.status(format!("run `{id}` is not in the store")))?;
+    let record = record.as_of_selected_round().filter(|_| !is_last).unwrap_or(record);
     let model = newest_model(parts.store.blobs(), &record).map_err(failed)?;
     let mut model = model.ok_or_else(|| ErrorCode::State.status(record.why_no_model()))?;
     if let Some((from, to)) = FineTunedNetwork::from_spec(&record.spec).zip(FineTunedNetwork::from_spec(spec))

@@ -115,14 +115,17 @@ pub(super) async fn submit(
         return Err(draining());
     }
     let plan = authorised_plan(&service.parts, caller, file).await?;
-    let spec = RunSpec::clone(plan.spec());
+    let mut spec = RunSpec::clone(plan.spec());
     if let Some(signature) = &signature {
         check_submission(signature, &spec)?;
     }
-    if let InitialWeights::Run(source) = &mut first {
+    if let InitialWeights::Run { run: source, .. } = &mut first {
         let run = service.run_for(caller, Action::Export, source).await?;
         source.clone_from(&run.shared.id);
+        super::initial_model::inherit_split(&mut spec, &run.shared.spec, signature.is_some())?;
     }
+    // This is stored, so that the sites receive the model that their approval has announced.
+    spec.share_result = spec.share_result.or(spec.selects_result().then_some(true));
     let _one_at_a_time = service.submission.lock().await;
     // Projects change under the same lock.
     check_data_access(&service.parts, &spec)?;
@@ -237,7 +240,7 @@ pub(super) fn prepare(
     mut spec: RunSpec,
     first: InitialWeights,
 ) -> Result<PreparedRun, Status> {
-    if let InitialWeights::Run(run) = &first
+    if let InitialWeights::Run { run, .. } = &first
         && (spec.asks_for_schema() || survey::is_pending(&spec))
     {
         // Reuse the source run's schema, so that the model's inputs keep their meaning.
@@ -253,7 +256,8 @@ pub(super) fn prepare(
     best_round::check(&spec, service.parts.host.as_ref())?;
     server_step::check(&spec, service.parts.host.as_ref())?;
     let is_given = !matches!(first, InitialWeights::Own);
-    let origin = if let InitialWeights::Run(run) = &first { Some(run.clone()) } else { None };
+    let origin = if let InitialWeights::Run { run, .. } = &first { Some(run.clone()) } else { None };
+    let starts_from_result = matches!(first, InitialWeights::Run { is_last: false, .. });
     let first = initial_model(service, &spec, first)?;
     let length = first.as_ref().map_or(0, |first| first.weights.len());
     memory::check_memory(length, &spec, &service.parts)?;
@@ -264,7 +268,7 @@ pub(super) fn prepare(
         .transpose()?;
     let number = service.parts.store.next_number().map_err(store_failed)?;
     let mut record = RunRecord { privacy, is_given, ..RunRecord::accepted(number, spec) };
-    record.history.origin = origin;
+    (record.history.origin, record.history.starts_from_result) = (origin, starts_from_result);
     if let Some(first) = first {
         begin_run(service.parts.store.blobs(), &mut record, first).map_err(cannot_begin)?;
     }

@@ -24,6 +24,9 @@ pub struct RunHistory {
     /// The run from whose model this run started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub origin: Option<String>,
+    /// Whether that model was the result of `origin`, as opposed to its last round.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub starts_from_result: bool,
     /// Workers that may not take part.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub without: BTreeSet<String>,

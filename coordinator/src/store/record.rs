@@ -303,6 +303,11 @@ impl RunRecord {
         Some(record)
     }
 
+    /// Returns the record as it was after the best round, if that is the run's result.
+    pub(crate) fn as_of_selected_round(&self) -> Option<Self> {
+        self.as_of_round(summary::SelectedRound::new(&self.spec, &self.selected.selection)?.round)
+    }
+
     /// Copies the state that `machine` needs after a restart. Pass `committed` to leave out an asynchronous
     /// run's buffer, which the commit consumes.
     pub fn sync_from_machine(&mut self, machine: &RoundMachine, committed: bool) {

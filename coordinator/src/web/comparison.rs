@@ -29,8 +29,11 @@ pub(super) async fn html_page(
     let settings = |run: &RunHandle| serde_json::from_str(&run.shared.spec.to_json()).unwrap_or_default();
     let settings: Vec<_> = selected.iter().map(settings).collect();
     let runs = console.data.all(&selected).await;
-    let evaluations = console.data.latest_evaluations(&runs).await;
-    Ok(html::comparison_page(&runs, &candidates, &evaluations, &settings).into_response())
+    let mut results = Vec::new();
+    for (handle, run) in selected.iter().zip(&runs) {
+        results.push(console.data.result(handle, run).await);
+    }
+    Ok(html::comparison_page(&runs, &candidates, &results, &settings).into_response())
 }
 
 pub(super) async fn json_page(

@@ -250,7 +250,13 @@ impl DashboardData {
     ) -> Result<(RunDetailView, RunEvaluations, Option<RoundMetrics>), String> {
         let mut detail = self.detail(handle, events).await?;
         let (store, id) = (Arc::clone(&self.service.parts.store), detail.run.summary.id.clone());
-        let best = detail.run.summary.best.as_ref().map(|best| best.round).filter(|_| handle.has_ended());
+        let best = detail
+            .run
+            .summary
+            .best
+            .as_ref()
+            .map(|best| best.round)
+            .filter(|_| handle.has_ended() && handle.shared.spec.selects_result());
         let searched = handle.shared.spec.evaluation.every.saturating_mul(LINES as u64).min(SEARCHED_LINES);
         let is_sparse = !all_rounds && searched > LINES as u64 && detail.run.report.is_none();
         let (mut evaluated, best) = blocking(move || {
@@ -295,6 +301,17 @@ impl DashboardData {
             all.push(self.evaluations(run, BTreeSet::new()).await);
         }
         all
+    }
+
+    /// Reads the record of a run's selected round, if it has one, and the evaluation of its result.
+    pub(super) async fn result(&self, handle: &RunHandle, run: &RunView) -> page::html::ComparedResult {
+        let round =
+            run.summary.best.as_ref().filter(|_| handle.shared.spec.selects_result()).map(|best| best.round);
+        let (store, id) = (Arc::clone(&self.service.parts.store), run.summary.id.clone());
+        let read = move || Ok(round.map(|round| store.metrics_from(&id, round, 1)).transpose()?);
+        let selected = blocking(read).await.ok().flatten().and_then(|mut lines| lines.pop());
+        let evaluations = self.evaluations(run, round.into_iter().collect()).await;
+        page::html::ComparedResult { selected, evaluations }
     }
 
     /// Returns one page of a run's log, starting at `from` or else ending at the newest event.

@@ -57,12 +57,8 @@ pub(super) fn links(run: &RunView, is_analysis: bool) -> Html {
                     @else if report.table_names().iter().any(|table| table == "models") { (link("models (CSV)", &[("file", "table"), ("table", "models")])) }
                     (link("all results (JSON)", &[("file", "results")]))
                 } @else {
-                    @if run.summary.best.is_some() {
-                        (link("best model (safetensors)", &[("file", "best")]))
-                        (link("latest model (safetensors)", &[("file", "model")]))
-                    } @else {
-                        (link("model (safetensors)", &[("file", "model")]))
-                    }
+                    (link("model (safetensors)", &[("file", "model")]))
+                    @if run.summary.best.is_some() { (link("last round's model (safetensors)", &[("file", "last")])) }
                     (link("metrics (CSV)", &[("file", "metrics")]))
                 }
                 (link("report (HTML)", &[("file", "report")]))
@@ -88,7 +84,7 @@ pub(super) async fn download(
     match (query.get("file"), is_analysis) {
         ("report", _) => files.html_report(is_analysis).await,
         ("model", false) => files.model(false).await,
-        ("best", false) => files.model(true).await,
+        ("last", false) => files.model(true).await,
         ("metrics", false) => {
             Ok(console::csv_download(&format!("{id}-metrics"), page::rounds_csv(&files.detail().await?)))
         }
@@ -177,8 +173,8 @@ impl RunFiles<'_> {
     }
 
     /// Sends the file that `run export` writes. The weights are streamed, because they may not fit into memory.
-    async fn model(&self, best: bool) -> Answer {
-        let request = ExportRequest { best, ..ExportRequest::default() };
+    async fn model(&self, last: bool) -> Answer {
+        let request = ExportRequest { last, ..ExportRequest::default() };
         let (header, weights, chunks) = self.export(request.clone()).await?;
         let mut others = [Vec::new(), Vec::new()];
         for (values, vector) in others.iter_mut().zip([&header.buffers, &header.constants]) {
@@ -199,7 +195,7 @@ impl RunFiles<'_> {
         let file = stream::iter([Ok(before)])
             .chain(verified(chunks, digest, weights.length * 4))
             .chain(stream::iter([Ok(after)]));
-        let stem = format!("{}{}", self.id, if best { "-best" } else { "" });
+        let stem = format!("{}{}", self.id, if last { "-last" } else { "" });
         Ok(console::streamed_download(&stem, "safetensors", size, Body::from_stream(file)))
     }
 

@@ -183,6 +183,10 @@ codes! {
     DuplicateSite = "duplicate_site" [];
     /// A column's mean is far from the schema's, so check its unit and codes.
     FarFromSchema = "far_from_schema" [];
+    /// The sites changed during the run, so earlier rounds did not compete for the best model.
+    SelectionRestarted = "selection_restarted" [];
+    /// The run started from a model that may have been trained on the scored rows.
+    UnknownSplit = "unknown_split" [];
     /// Some files, folders or sheets of a data set are not read.
     NotRead = "not_read" ["not read: {names} ({reason})", "not read: {names}"];
 

@@ -212,6 +212,12 @@ impl AnalysisFile {
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<RunSpec, D::Error> {
     let mut file = AnalysisFile::deserialize(from)?;
     let analysis = crate::study::store(file.analysis.take(), &mut file.analyses).map_err(D::Error::custom)?;
+    // Given models are scored on the rows that their fit held out.
+    let mut splits = crate::held_out::given_splits(file.analyses.as_ref()).peekable();
+    if splits.peek().is_some() && splits.all(|split| split.flatten().is_some()) {
+        file.data.held_out.get_or_insert(crate::held_out::HeldOutRule::Content);
+    }
+    drop(splits);
     Ok(file.into_spec(analysis))
 }
 

@@ -5,6 +5,7 @@ use crate::{
     check::require,
     schema::{DeclaredVariables, Schema, SchemaContent},
 };
+use analyses::study::Definitions;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +19,8 @@ const MODEL_KEY: &str = "held_out";
 pub enum HeldOutRule {
     /// By a hash of each row's cells, or of its person.
     Content,
+    /// As without the key, but the run starts from a model that may have been trained on those rows.
+    Unknown,
 }
 
 /// What a reader needs to choose the held-out rows by their content. Exported models store it.
@@ -52,20 +55,6 @@ impl ContentSplit {
         spec
     }
 
-    /// Warns if a run holds out other rows than the run of its initial weights, which had the rule `trained`.
-    pub fn continuation_warning(trained: Option<&Self>, spec: &RunSpec) -> Option<String> {
-        let advice = match (trained, Self::for_run(spec)) {
-            (Some(_), None) if spec.privacy.is_some() => "evaluate on a `test` table",
-            (Some(_), None) => "add `held_out = \"content\"` to `[data]`",
-            (None, Some(_)) => "remove the key",
-            _ => return None,
-        };
-        Some(format!(
-            "{KEY}: the initial weights were trained with other held-out rows, so scores on the same tables will be too \
-             good; {advice}"
-        ))
-    }
-
     /// Adds the run's rule to the JSON of a model or of its schema.
     pub(crate) fn store_in(spec: &RunSpec, json: &mut String) {
         if let Some(split) = Self::for_run(spec) {
@@ -74,8 +63,54 @@ impl ContentSplit {
     }
 }
 
+/// Returns the rule that a model of this run was trained with. `None` stands for every tenth row.
+pub fn rule_of_run(spec: &RunSpec) -> Option<HeldOutRule> {
+    active_rule(spec).or(spec.data.held_out.filter(|rule| *rule == HeldOutRule::Unknown))
+}
+
+/// Returns the rule that the model in a file was trained with. Without `stored`, it is unknown, because the position of a
+/// row says nothing about the table that the model has seen.
+pub fn rule_of_file(stored: Option<&ContentSplit>) -> Option<HeldOutRule> {
+    Some(stored.map_or(HeldOutRule::Unknown, |split| split.by))
+}
+
+/// Returns the value of `data.held_out` for a run that starts from a model with this schema and the rule `trained`.
+///
+/// A private run cannot split by content, because one changed cell could move other rows.
+pub fn inherited_rule(
+    spec: &RunSpec,
+    schema: Option<&Schema>,
+    trained: Option<HeldOutRule>,
+) -> Option<HeldOutRule> {
+    let schema = spec.data.schema.as_ref().or(schema);
+    let is_table = schema.is_some_and(|schema| matches!(schema.content(), SchemaContent::Table(_)));
+    match trained {
+        _ if !is_table || !spec.model.is_built_in() || rule_of_run(spec) == trained => spec.data.held_out,
+        _ if spec.data.held_out == Some(HeldOutRule::Unknown) => spec.data.held_out,
+        Some(HeldOutRule::Content) if spec.privacy.is_some() => Some(HeldOutRule::Unknown),
+        trained => trained,
+    }
+}
+
+/// Returns the stored rule of each model that the analyses of a run evaluate, or `None` for an analysis of another kind.
+pub(crate) fn given_splits(
+    analyses: Option<&Definitions>,
+) -> impl Iterator<Item = Option<Option<ContentSplit>>> {
+    analyses.into_iter().flat_map(|all| all.iter()).map(|(_, keys)| {
+        let model = keys.get("model").filter(|_| keys.get("kind").is_some_and(|kind| kind == "evaluate"))?;
+        Some(model.as_str().and_then(ContentSplit::from_model))
+    })
+}
+
+/// Returns whether the rows that a run scores are known to be held out from its model.
+pub fn is_split_known(spec: &RunSpec) -> bool {
+    let own = ContentSplit::for_run(spec);
+    spec.data.held_out != Some(HeldOutRule::Unknown)
+        && given_splits(spec.analyses.as_ref()).flatten().all(|given| given.is_some() && given == own)
+}
+
 pub(crate) fn active_rule(spec: &RunSpec) -> Option<HeldOutRule> {
-    spec.data.held_out.filter(|_| spec.privacy.is_none())
+    spec.data.held_out.filter(|rule| *rule == HeldOutRule::Content && spec.privacy.is_none())
 }
 
 pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
@@ -83,6 +118,11 @@ pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
         return Ok(());
     }
     if let Some(study) = crate::study(spec) {
+        let only_evaluates =
+            spec.analyses.is_some() && given_splits(spec.analyses.as_ref()).all(|it| it.is_some());
+        require(only_evaluates || spec.data.held_out != Some(HeldOutRule::Unknown), KEY, || {
+            "`unknown` applies only to a given model; write `content`".into()
+        })?;
         return study.held_out_refusal().map_or(Ok(()), |problem| Err(SpecError::new(KEY, problem)));
     }
     let is_table =

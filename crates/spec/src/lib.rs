@@ -201,7 +201,7 @@ pub struct RunSpec {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub purpose: String,
     /// Whether the sites receive the result of an analysis, or the model of the best round instead of the last. Default:
-    /// false.
+    /// true if the best round is the result of the run, otherwise false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share_result: Option<bool>,
     /// For a decentralised run, the id of a finished run whose final model and schema it starts from. `peer propose --from

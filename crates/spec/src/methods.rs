@@ -22,7 +22,7 @@ pub(crate) fn paragraph(spec: &RunSpec, report: &analyses::Report) -> String {
     if !spec.data.filters.is_empty() {
         sentences.push(format!("It included the rows with `{}`.", spec.data.filters.join("` and `")));
     }
-    if spec.data.held_out.is_some() && spec.privacy.is_none() {
+    if crate::held_out::active_rule(spec).is_some() {
         sentences.push("Some rows were held out of each fit to evaluate it.".to_owned());
     }
     let definitions = spec.analyses.clone().unwrap_or_else(|| {

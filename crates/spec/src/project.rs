@@ -127,9 +127,7 @@ pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
         require(spec.mode != crate::RunMode::Decentralised, "share_result", || {
             "peers always keep the final model; remove the key".into()
         })?;
-        let is_personal =
-            || spec.make_algorithm().is_ok_and(|algorithm| spec.has_personal_models(algorithm.as_ref()));
-        require(spec.evaluation.best.is_none() || !is_personal(), "share_result", || {
+        require(spec.evaluation.best.is_none() || spec.selects_result(), "share_result", || {
             "sites keep their personalised models of the last round only; remove the key".into()
         })?;
     }

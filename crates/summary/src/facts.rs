@@ -155,17 +155,17 @@ pub enum Outcome<'a> {
     Nothing,
 }
 
-/// The course of training, and the quality of its last model.
+/// The course of training, and the quality of its result.
 #[derive(Debug)]
 pub struct ModelFacts<'a> {
     /// The pooled metrics of each round.
     pub rounds: Fact<&'a [RoundMetrics]>,
     /// The number of completed rounds, if the run failed or was cancelled.
     pub ended_after: Option<u64>,
-    /// The scores of the last evaluation.
+    /// The best round, if it is the run's result.
+    pub selected: Option<SelectedRound>,
+    /// The scores of that round, or else of the last evaluation.
     pub scores: Fact<FinalScores>,
-    /// The scores of the best round, if they hold more than that round's record.
-    pub best_scores: Option<FinalScores>,
     /// The round of `scores`, if a later evaluation was due.
     pub outdated_round: Option<u64>,
     /// The rounds whose federated evaluation gave no scores, each with the sites that it lacked.
@@ -176,6 +176,23 @@ pub struct ModelFacts<'a> {
     pub score_gaps: Vec<String>,
     /// The scores of the peers' own last models. It is `None` unless the run gossips.
     pub own_models: Option<Fact<OwnModelScores>>,
+}
+
+/// The round that a run has selected as its result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SelectedRound {
+    /// The best round.
+    pub round: u64,
+    /// The round at which the selection last started again, because the sites had changed.
+    pub restarted_at: Option<u64>,
+}
+
+impl SelectedRound {
+    /// Returns `None` if the result of the run is its last round.
+    pub fn new(spec: &spec::RunSpec, selection: &algorithms::evaluation::ModelSelection) -> Option<Self> {
+        let best = selection.best().filter(|_| spec.selects_result())?;
+        Some(Self { round: best.round, restarted_at: selection.restarted_at() })
+    }
 }
 
 /// Two losses on the same held-out rows of all peers.

@@ -8,7 +8,6 @@
 #![doc(hidden)]
 
 mod analysis;
-mod best_model;
 mod data;
 mod devices;
 mod facts;
@@ -18,22 +17,26 @@ mod peer_models;
 mod progress;
 mod quality;
 mod rows;
+mod scored_rows;
 mod scores;
 mod setup;
 mod site_facts;
 mod sites;
 mod skipped;
+mod stored;
 mod text;
 mod verdict;
 mod wire;
 
 pub use analysis::{REPORT_CODES, has_held_out_rows};
-pub use best_model::BestModel;
 pub use data::{is_shown, reads_table, warning_code};
 pub use devices::DeviceUse;
-pub use facts::{DataFacts, Fact, ModelFacts, Outcome, OwnFacts, OwnModelScores, Reader, Reason, RunFacts};
+pub use facts::{
+    DataFacts, Fact, ModelFacts, Outcome, OwnFacts, OwnModelScores, Reader, Reason, RunFacts, SelectedRound,
+};
 pub use participation::{Participation, PeerRecord};
-pub use scores::{FinalScores, Score, class_names, last_evaluated};
+pub use scored_rows::ScoredRows;
+pub use scores::{FinalScores, Score, class_names, scored_round};
 pub use setup::{SetupDifference, compare_setups};
 pub use site_facts::{RecordLosses, SiteFacts, SiteNote};
 pub use sites::{AbsentSite, SiteCounts};
@@ -47,9 +50,19 @@ use serde::{Deserialize, Serialize};
 /// The most texts that one finding repeats.
 const TEXTS_MAX: usize = 2;
 
-/// What a result left out, and how good it is.
+/// The findings that concern one round's model.
+const MODEL_CODES: [Code; 6] = [
+    Code::NoBetterThanConstant,
+    Code::ClassNeverPredicted,
+    Code::BiasedPredictions,
+    Code::QualityUnknown,
+    Code::Diverged,
+    Code::BelowBestRound,
+];
+
+/// A run's result: which model it is, what it left out, and how good it is.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, remote = "Self")]
 pub struct ResultSummary {
     /// The sites behind the result.
     pub sites: SiteCounts,
@@ -58,17 +71,17 @@ pub struct ResultSummary {
     /// The devices that the model was computed on, as far as the sites report them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<DeviceUse>,
-    /// The final model's main scores.
-    pub scores: Vec<Score>,
-    /// The best round, if it is not the last one, which the scores describe.
+    /// The round of a trained model. It is the best one if the run selects it, and otherwise the last.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub round: Option<u64>,
+    /// That round, if later ones were trained.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub best_round: Option<u64>,
-    /// Whether that round's model, like the last one, is not clearly better than a constant.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_best_round_useless: bool,
-    /// The scores and checks of that round's model.
+    /// The model's main scores.
+    pub scores: Vec<Score>,
+    /// The rows that the scores describe.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub best_model: Option<BestModel>,
+    pub scored_rows: Option<ScoredRows>,
     /// Why the result may be wrong. Each code appears once, and missing sites come first.
     pub warnings: Vec<PublicMessage>,
     /// What else a reader should know.
@@ -148,63 +161,32 @@ impl ResultSummary {
             .map(|warning| warning.text.as_str())
     }
 
-    /// Returns the summary of the delivered model, which is that of the best round if one is kept.
-    #[must_use]
-    pub fn delivered(&self) -> Self {
-        let mut summary = self.clone();
-        match self.best_model.clone() {
-            Some(best) => best_model::select(&mut summary, best),
-            // An older release stored no checks of the best round.
-            None if self.best_round.is_some() => summary.forget_final_model(),
-            None => {}
-        }
-        summary
-    }
-
     /// Returns the one score that a list of runs shows. Unlike accuracy, the AUROC needs no constant beside it.
     pub fn main_score(&self) -> Option<&Score> {
         self.scores.iter().find(|score| score.metric == "auroc").or(self.scores.first())
     }
 
-    /// Removes what concerns only the last round's model, for a reader who gets another one.
-    pub fn forget_final_model(&mut self) {
-        let codes = [
-            Code::NoBetterThanConstant,
-            Code::ClassNeverPredicted,
-            Code::BiasedPredictions,
-            Code::Diverged,
-            Code::BelowBestRound,
-        ];
-        self.scores.clear();
-        self.best_model = None;
-        let has_peaked = [Code::Diverged, Code::BelowBestRound]
-            .iter()
-            .any(|code| self.warnings.iter().chain(&self.notes).any(|finding| finding.cause.is(*code)));
-        if !has_peaked {
-            // No round was much better, so the findings apply to the other model too.
-            let findings = self.warnings.iter_mut().chain(&mut self.notes);
-            for finding in
-                findings.filter(|it| self.best_round.is_some() && it.cause.is(Code::BiasedPredictions))
-            {
-                finding.text.insert_str(0, "in the last round, ");
-            }
-            return;
+    /// Returns the summary for a reader who gets another model of the run than its result, such as an average.
+    #[must_use]
+    pub fn for_other_model(mut self) -> Self {
+        // These concern the whole run.
+        let is_general = |warning: &&PublicMessage| {
+            warning.cause.is(Code::NoBetterThanConstant) || warning.cause.is(Code::Diverged)
+        };
+        let general: Vec<_> = self.warnings.iter().filter(is_general).cloned().collect();
+        self.remove_model_findings();
+        self.warnings.extend(general);
+        (self.round, self.best_round, self.scores) = Default::default();
+        for check in &MODEL_CODES[..3] {
+            self.skip(*check, "another model of this run was checked");
         }
+        self.report_skipped(false);
+        self
+    }
+
+    fn remove_model_findings(&mut self) {
         for findings in [&mut self.warnings, &mut self.notes] {
-            findings.retain(|finding| !codes.iter().any(|code| finding.cause.is(*code)));
-        }
-        if self.is_best_round_useless {
-            self.warn(
-                Code::NoBetterThanConstant,
-                "even the best round's model is not clearly better than a constant prediction",
-            );
-        }
-        self.note(
-            Code::QualityUnknown,
-            "only the last round's model was compared with a constant prediction",
-        );
-        for check in &codes[..3] {
-            self.skip(*check, "only the last round's model was checked");
+            findings.retain(|finding| !MODEL_CODES.iter().any(|code| finding.cause.is(*code)));
         }
     }
 
@@ -253,7 +235,8 @@ impl ResultSummary {
         };
         let warnings = self.warnings.iter().filter_map(general).collect();
         let (unchecked, privacy) = (self.unchecked.clone(), self.privacy.clone());
-        let mut shared = Self { sites, warnings, unchecked, privacy, ..Self::default() };
+        let mut shared =
+            Self { sites, warnings, unchecked, privacy, scored_rows: self.scored_rows, ..Self::default() };
         shared.report_skipped(false);
         shared
     }

@@ -46,11 +46,13 @@ pub(crate) fn check_own_losses(summary: &mut ResultSummary, losses: &[(u64, f64)
     }
 }
 
+/// If the result `is_selected`, it is the best round, and later overfitting does not concern it.
 pub(crate) fn check_progress(
     summary: &mut ResultSummary,
     spec: &RunSpec,
     rounds: &Fact<&[RoundMetrics]>,
     scores: &Fact<FinalScores>,
+    is_selected: bool,
 ) {
     let has_progress = spec.rounds > 1 && !spec::external::computes_sums(spec);
     let lines = match rounds {
@@ -67,7 +69,7 @@ pub(crate) fn check_progress(
     let held_out = series(lines, |line| held_out_loss(line).filter(|_| scores.noise.is_none()));
     let found = growth(&train_loss).map(|growth| ("training", growth));
     if let Some((kind, (first, last))) =
-        found.or_else(|| growth(&held_out).map(|growth| ("held-out", growth)))
+        found.or_else(|| growth(&held_out).filter(|_| !is_selected).map(|growth| ("held-out", growth)))
     {
         let [first, last] = [first, last].map(|loss| format_score(LOSS, loss));
         let advice = if kind == "training" {
@@ -79,7 +81,7 @@ pub(crate) fn check_progress(
             Code::Diverged,
             format!("training has diverged: the {kind} loss rose from {first} to {last}; {advice}"),
         );
-    } else if scores.noise.is_none() {
+    } else if scores.noise.is_none() && !is_selected {
         compare_with_best(summary, spec, lines, scores.unit_error());
     }
     if has_progress && lines.len() > 1 {
@@ -90,9 +92,9 @@ pub(crate) fn check_progress(
             );
         }
         let is_scored = |line: &&RoundMetrics| held_out_loss(line).is_some() || !line.eval_metrics.is_empty();
-        if scores.noise.is_some() {
+        if scores.noise.is_some() && !is_selected {
             summary.skip(Code::BelowBestRound, "the scores have privacy noise");
-        } else if lines.iter().filter(is_scored).count() < 2 {
+        } else if lines.iter().filter(is_scored).count() < 2 && !is_selected {
             summary.skip(
                 Code::BelowBestRound,
                 unscored.map_or("fewer than two rounds have a held-out loss", Reason::text),
@@ -100,8 +102,6 @@ pub(crate) fn check_progress(
         }
     }
     let Some(last) = lines.last() else { return };
-    let best = lines.iter().rev().find_map(|line| line.best.as_ref());
-    summary.best_round = best.map(|best| best.round).filter(|round| *round != last.round);
     let equal = lines
         .iter()
         .rev()
@@ -146,17 +146,18 @@ fn compare_with_best(summary: &mut ResultSummary, spec: &RunSpec, lines: &[Round
             .skip(Code::BelowBestRound, "the peers' own models also score worse as they come to agree");
     }
     let is_ranked = !spec.evaluation.federated || lines.iter().any(RoundMetrics::has_federated_scores);
-    let is_kept = spec.evaluation.best.is_some() && is_ranked;
     let advice = match spec.evaluation.best {
-        Some(_) if is_ranked => "use the best round's model",
+        Some(_) if is_ranked && !spec.selects_result() => {
+            "the sites keep their personalised models of the last round only, so lower `rounds`"
+        }
+        Some(_) if is_ranked => "no round has a value of the metric in `evaluation.best`",
         Some(_) => "no round was kept, because no site sent scores",
         None if spec.pipeline().is_gossip() => GOSSIP_ADVICE,
         None => "set `evaluation.best` to keep the best round",
     };
     let [best, last] = [best, last].map(|value| format_score(metric, value));
     let whose = if peer_models::have_own_models(spec) { " of the peers' models" } else { "" };
-    summary.report(
-        !is_kept,
+    summary.warn(
         Code::BelowBestRound,
         format!("the final {metric}{whose} is {last}, but it was {best} in round {round}; {advice}"),
     );

@@ -30,6 +30,13 @@ pub struct Score {
     pub constant: Option<f64>,
 }
 
+impl Score {
+    /// Formats a value in the unit of this score.
+    pub fn format(&self, value: f64) -> String {
+        crate::text::format_score(&self.metric, value)
+    }
+}
+
 /// What is known about the final model on held-out rows.
 #[derive(Debug, Clone, Default)]
 pub struct FinalScores {
@@ -61,9 +68,9 @@ pub fn class_names(spec: &RunSpec) -> Vec<String> {
     spec.data.schema.as_ref().map_or_default(spec::schema::Schema::classes)
 }
 
-/// Returns the last round that has held-out scores.
-pub fn last_evaluated(lines: &[RoundMetrics]) -> Option<&RoundMetrics> {
-    lines.iter().rfind(|line| {
+/// Returns the round whose scores describe a run's result: the `selected` one, or else the last that has any.
+pub fn scored_round(lines: &[RoundMetrics], selected: Option<u64>) -> Option<&RoundMetrics> {
+    lines.iter().filter(|line| selected.is_none_or(|round| line.round == round)).rfind(|line| {
         line.has_federated_scores()
             || line.eval_loss.or(line.eval_accuracy).is_some()
             || !line.eval_metrics.is_empty()
@@ -248,17 +255,6 @@ impl FinalScores {
         self.noise.is_none() && is_doubtful() == Some(true)
     }
 
-    /// Returns whether the model of another round, which was scored on the same rows, is clearly better than a constant.
-    pub(crate) fn is_useful_in(&self, line: &RoundMetrics) -> bool {
-        let figures = Self::from_round(line, None).figures;
-        let other =
-            Self { figures, class_rows: self.rows_by_class(), confusion: None, curves: None, ..self.clone() };
-        let ranks = other.figure("auroc").zip(other.chance_error());
-        ranks.is_some_and(|(auroc, error)| auroc - 0.5 >= CLEAR_ERRORS * error)
-            || other.brier_skill() >= Some(CLEAR_GAIN)
-            || other.skill().is_some_and(|[low, _]| low > 0.0)
-    }
-
     /// Returns an interval for the model's skill, which is 0 for a constant and 1 for a perfect model.
     pub(crate) fn skill(&self) -> Option<[f64; 2]> {
         if let Some(r2) = self.figure("r2") {
@@ -276,7 +272,8 @@ impl FinalScores {
         Some([-Z, Z].map(|z| (accuracy + z * error - constant) / (1.0 - constant)))
     }
 
-    pub(crate) fn main_scores(&self) -> Vec<Score> {
+    /// Returns the scores that a summary shows.
+    pub fn main_scores(&self) -> Vec<Score> {
         let score = |metric: &str, constant| {
             Some(Score { metric: metric.to_owned(), value: self.figure(metric)?, constant })
         };

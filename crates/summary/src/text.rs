@@ -30,59 +30,33 @@ impl ResultSummary {
     /// Returns the warning about missing sites, the facts, the other warnings and the notes. It omits the findings with
     /// the codes in `shown`, which the reader already sees.
     pub fn lines(&self, shown: &[Code]) -> Vec<SummaryLine> {
-        let best = self.best_model.as_ref();
         let texts = |findings: &[PublicMessage]| -> Vec<String> {
             let new = findings.iter().filter(|finding| !shown.iter().any(|code| finding.cause.is(*code)));
             new.map(|finding| escape_control_characters(&finding.text)).collect()
         };
         let (first, others) = self.warnings.split_at(usize::from(self.missing_sites().is_some()));
-        let others = self.with_rounds(others);
-        let list = |scores: &[Score]| scores.iter().map(score).collect::<Vec<_>>().join(", ");
-        let (mut scores, mut last) = (list(&self.scores), String::new());
-        match (self.best_round, best.filter(|best| !best.scores.is_empty())) {
-            (Some(round), Some(best)) => {
-                last = if best.scores == self.scores { String::new() } else { scores };
-                scores = format!("{} in round {round}, the best", list(&best.scores));
-            }
-            (Some(_), None) if !scores.is_empty() => scores += " in the last round",
-            _ => {}
+        let scored = self.scored_rows.unwrap_or_default();
+        let mut scores = self.scores.iter().map(score).collect::<Vec<_>>().join(", ");
+        if let Some(round) = self.best_round.filter(|_| !scores.is_empty()) {
+            scores = format!("{scores} in round {round}, the best");
         }
         let facts = [
             ("sites", self.site_line()),
-            ("rows", self.rows.as_ref().map_or_default(rows)),
+            ("rows", self.rows.as_ref().map_or_default(|tally| rows(tally, scored))),
             ("devices", crate::devices::describe(&self.devices, self.sites.contributed as u64)),
             ("score", scores),
-            ("last round", last),
             ("score at this site", self.own_evaluation.as_ref().map_or_default(own_scores)),
         ];
         let facts = facts.into_iter().filter(|(_, text)| !text.is_empty());
         let own = self.own_evaluation.iter().flat_map(|own| texts(&own.warnings));
         (texts(first).into_iter().map(SummaryLine::Warning))
             .chain(facts.map(|(label, text)| SummaryLine::Fact(label, escape_control_characters(&text))))
-            .chain(texts(&others).into_iter().map(SummaryLine::Warning))
-            .chain(own.map(|text| SummaryLine::Warning(format!("on this site's held-out rows, {text}"))))
+            .chain(texts(others).into_iter().map(SummaryLine::Warning))
+            .chain(own.map(|text| {
+                SummaryLine::Warning(format!("on this site's {} rows, {text}", scored.adjective()))
+            }))
             .chain(texts(&self.notes).into_iter().map(SummaryLine::Note))
             .collect()
-    }
-
-    /// Adds the warnings about the best round's model, and names the round of a warning that applies to only one model.
-    fn with_rounds(&self, of_last: &[PublicMessage]) -> Vec<PublicMessage> {
-        let Some(best) = &self.best_model else { return of_last.to_vec() };
-        let is_in = |warning: &PublicMessage, all: &[PublicMessage]| {
-            all.iter().any(|other| other.cause.name() == warning.cause.name())
-        };
-        let in_round = |round: &str, warning: &PublicMessage| PublicMessage {
-            text: format!("in the {round} round, {}", warning.text),
-            cause: warning.cause.clone(),
-        };
-        let last = of_last.iter().map(|warning| {
-            let is_own = crate::best_model::concerns_model(warning)
-                && !warning.cause.is(Code::Diverged)
-                && !is_in(warning, &best.warnings);
-            if is_own { in_round("last", warning) } else { warning.clone() }
-        });
-        let others = best.warnings.iter().filter(|warning| !is_in(warning, of_last));
-        last.chain(others.map(|warning| in_round("best", warning))).collect()
     }
 
     /// Returns a few words for a list of runs. Empty if there is no warning.
@@ -121,8 +95,9 @@ fn own_scores(own: &crate::OwnEvaluation) -> String {
     scores + &rows.unwrap_or_default()
 }
 
-fn rows(rows: &RowTally) -> String {
-    let held_out = (rows.held_out > 0).then(|| format!("{} held out", rows.held_out));
+fn rows(rows: &RowTally, scored: crate::ScoredRows) -> String {
+    let role = if scored == crate::ScoredRows::Unknown { "scored" } else { "held out" };
+    let held_out = (rows.held_out > 0).then(|| format!("{} {role}", rows.held_out));
     let others = (!rows.left_out.is_empty()).then(|| left_out(&rows.left_out));
     let parts: Vec<String> =
         [format!("{} used", rows.used)].into_iter().chain(held_out).chain(others).collect();

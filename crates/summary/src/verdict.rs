@@ -36,6 +36,12 @@ pub fn summarise(spec: &RunSpec, facts: RunFacts<'_>) -> ResultSummary {
     // Another population can explain such a mean, and the comparison of the sites tells the two apart.
     notes.retain(|note| !(is_schema_negotiated && note.is(Code::FarFromSchema)));
     data::add_notes(&mut summary, reader, &notes);
+    let report = if let Outcome::Report(report) = &outcome { Some(*report) } else { None };
+    let has_model = report.is_none_or(|report| {
+        report.model.is_some() || report.evaluation.is_some() || !report.parts.is_empty()
+    });
+    summary.scored_rows =
+        (has_model && !matches!(outcome, Outcome::Nothing)).then(|| crate::ScoredRows::for_run(spec, report));
     let mut lacks_requested_evaluation = false;
     match outcome {
         Outcome::Report(report) => {
@@ -55,6 +61,11 @@ pub fn summarise(spec: &RunSpec, facts: RunFacts<'_>) -> ResultSummary {
         }
         Outcome::Nothing => {}
     }
+    if summary.scored_rows == Some(crate::ScoredRows::Unknown) && !summary.scores.is_empty() {
+        let text =
+            "the given model may have been trained on the scored rows, in which case the scores are too high";
+        summary.note(Code::UnknownSplit, text);
+    }
     let has_people = match &data {
         DataFacts::Reported(sites) => sites.values().any(|site| site.has_people),
         DataFacts::Simulated { has_people, .. } => *has_people,
@@ -69,11 +80,22 @@ pub fn summarise(spec: &RunSpec, facts: RunFacts<'_>) -> ResultSummary {
 
 /// Returns whether a check lacks a part of the evaluation that the run file asked for.
 fn check_model(summary: &mut ResultSummary, spec: &RunSpec, model: &ModelFacts<'_>) -> bool {
-    let ModelFacts { rounds, ended_after, scores, outdated_round, score_gaps, own_models, .. } = model;
+    let ModelFacts { rounds, ended_after, selected, scores, outdated_round, score_gaps, own_models, .. } =
+        model;
     if let Some(done) = ended_after.filter(|done| *done > 0) {
         summary.warn(Code::EndedEarly, format!("the run ended after {done} of its {} rounds", spec.rounds));
     }
-    progress::check_progress(summary, spec, rounds, scores);
+    progress::check_progress(summary, spec, rounds, scores, selected.is_some());
+    let last = rounds.known().and_then(|lines| lines.last()).filter(|_| !spec.pipeline().is_gossip());
+    let last = last.map(|line| line.round);
+    let best = selected.map(|selected| selected.round);
+    summary.round = best.or(last).filter(|_| !spec.pipeline().is_evaluation());
+    summary.best_round = best.filter(|_| best < last);
+    if let Some(round) = selected.and_then(|selected| selected.restarted_at) {
+        let text =
+            format!("the sites changed, so the selection of the best round started again at round {round}");
+        summary.note(Code::SelectionRestarted, text);
+    }
     peer_models::check_own_models(summary, spec, own_models.as_ref());
     if let Some(round) = outdated_round.filter(|_| ended_after.is_none()) {
         summary.warn(
@@ -87,14 +109,7 @@ fn check_model(summary: &mut ResultSummary, spec: &RunSpec, model: &ModelFacts<'
         summary.report(spec.pipeline().is_evaluation(), Code::ScoresIncomplete, text);
     }
     let has_no_model = *ended_after == Some(0) || (computes_sums(spec) && matches!(scores, Fact::Unknown(_)));
-    let lacks_evaluation =
-        !has_no_model && quality::check_quality(summary, spec, scores, ended_after.is_none());
-    let best =
-        rounds.known().and_then(|lines| lines.iter().find(|line| Some(line.round) == summary.best_round));
-    summary.is_best_round_useless = summary.has_warning(Code::NoBetterThanConstant)
-        && best.zip(scores.known()).is_some_and(|(line, last)| !last.is_useful_in(line));
-    summary.best_model = crate::best_model::check(summary, spec, model);
-    lacks_evaluation
+    !has_no_model && quality::check_quality(summary, spec, scores, ended_after.is_none())
 }
 
 pub(crate) fn add_own_facts(summary: &mut ResultSummary, mut own: OwnFacts) {

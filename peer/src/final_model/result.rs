@@ -208,6 +208,8 @@ impl PooledMetrics {
 pub(crate) struct SumOutcome {
     /// The round of that model, which is the best one if the run selects it. `None` if no round was completed.
     pub(crate) round: Option<u64>,
+    #[serde(default)]
+    pub(crate) selected: Option<summary::SelectedRound>,
     /// The number of completed rounds, if too few members could train.
     pub(crate) ended_after: Option<u64>,
     pub(crate) lines: Vec<proto::event::RoundMetrics>,

@@ -98,7 +98,7 @@ impl RunResult {
             scores: scores.map_or(Fact::Unknown(unscored), |pooled| {
                 Fact::Known(FinalScores::from_evaluation(&pooled.evaluation_with_curves()))
             }),
-            best_scores: None,
+            selected: self.sum.as_ref().and_then(|sum| sum.selected),
             outdated_round: None,
             empty_evaluations: Vec::new(),
             unscored: scores.map_or_default(PooledMetrics::unscored),

@@ -5,6 +5,7 @@ use crate::{Config, base_commit, final_model, host::PeerHost};
 use site::{WorkerError, trainers::initial_weights::shares_weights};
 use spec::{
     Cohort, RunSpec,
+    held_out::{self, ContentSplit},
     pretrained::is_pretrained,
     project::start_from,
     schema::{
@@ -74,6 +75,9 @@ pub fn continuing(
     if spec.data.schema.is_none() && spec.external().is_none() {
         spec.data.schema.clone_from(&earlier.spec.data.schema);
     }
+    let schema = RunStart::Run(Arc::clone(earlier)).schema(&spec)?;
+    spec.data.held_out =
+        held_out::inherited_rule(&spec, schema.as_ref(), held_out::rule_of_run(&earlier.spec));
     let cohort = Cohort::for_run(&spec).or_derived_from(Cohort::for_run(&earlier.spec));
     let spec =
         spec::project::starting_from(cohort.attach_to(spec), &earlier.id).map_err(WorkerError::RunKey)?;
@@ -141,13 +145,16 @@ impl RunStart {
             Self::File(file) => proto::model_file::stored_cohort(file),
             Self::Run(earlier) => Some(Cohort::for_run(&earlier.spec)),
         };
-        let split = match self {
-            Self::Seed => None,
-            Self::File(file) => proto::model_file::stored_split(file),
-            Self::Run(earlier) => spec::held_out::ContentSplit::for_run(&earlier.spec),
-        };
         let derivation = cohort.and_then(|cohort| derivation_warning(&cohort, &trained, spec));
-        let rows = spec::held_out::ContentSplit::continuation_warning(split.as_ref(), spec);
+        // Not every peer has the file, so it cannot change the run.
+        let is_by_content = ContentSplit::for_run(spec).is_some();
+        let rows = (matches!(self, Self::File(file) if proto::model_file::stored_split(file).is_some() != is_by_content)
+            && held_out::is_split_known(spec))
+        .then(|| {
+            "data.held_out: the `weights` were trained with other held-out rows, so scores on the same tables will be too \
+             good; use the value of their run, or `unknown`"
+                .to_owned()
+        });
         let derivation = derivation.into_iter().chain(rows).reduce(|all, next| format!("{all}; {next}"));
         if let Some(schema) = spec::survey::final_schema(spec) {
             let difference =

@@ -90,8 +90,6 @@ pub(super) struct Progress {
     pub(super) is_repeating: bool,
     /// Whether no further attempt can have enough.
     pub(super) has_given_up: bool,
-    /// Why the last evaluated round did not compete for the best model.
-    pub(super) unranked: Option<String>,
 }
 
 impl Progress {
@@ -110,6 +108,10 @@ impl Progress {
     /// Returns the best round if the run selects one, and otherwise the last.
     pub(super) fn delivered_round(&self) -> Option<u64> {
         self.selection.best().map(|best| best.round).or(self.round.checked_sub(1))
+    }
+
+    pub(super) fn selected(&self, spec: &RunSpec) -> Option<summary::SelectedRound> {
+        summary::SelectedRound::new(spec, &self.selection)
     }
 
     pub(super) fn has_best_round(&self) -> bool {
@@ -137,9 +139,9 @@ impl Progress {
     fn rank(&mut self, spec: &RunSpec, panel: Option<SitePanel>) -> bool {
         let Some((criteria, line)) = spec.criteria().zip(self.lines.last()) else { return false };
         let mut value = line.selection_metric(&spec.evaluation);
-        if let (Some(_), Some(panel)) = (value, panel) {
-            let (competes, note) = self.selection.admit(line.round, panel);
-            (value, self.unranked) = (value.filter(|_| competes), note.filter(|_| !competes));
+        if let (Some(found), Some(panel)) = (value, panel) {
+            let score = algorithms::evaluation::RoundScore { round: line.round, value: found };
+            (value, _) = self.selection.admit(score, panel, criteria.best.goal());
         }
         self.selection.record(line.round, value, &criteria);
         self.selection.best().is_some_and(|best| best.round == line.round)

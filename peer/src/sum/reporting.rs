@@ -132,11 +132,6 @@ pub(super) fn result(spec: &RunSpec, state: &RunState, digest: Digest, listed: &
     notes.extend(
         progress.has_given_up.then(|| Note::warning(Code::EndedEarly, too_few_updates(spec, progress))),
     );
-    if let (Some(why), Some(round)) = (&progress.unranked, round) {
-        let text =
-            format!("{why}; this is the model of round {round}, and `peer propose --from` continues it");
-        notes.push(Note::warning(Code::ScoresIncomplete, text));
-    }
     if let Some(best) =
         spec.evaluation.best.as_ref().filter(|_| round.is_some() && !progress.has_best_round())
     {
@@ -148,6 +143,7 @@ pub(super) fn result(spec: &RunSpec, state: &RunState, digest: Digest, listed: &
     }
     let outcome = SumOutcome {
         round,
+        selected: progress.selected(spec),
         ended_after: progress.has_given_up.then_some(progress.round),
         lines: progress.lines.iter().filter(|line| Some(line.round) <= round).cloned().collect(),
         has_small_pool: !progress.small_pools.is_empty(),

@@ -421,14 +421,17 @@ mod tests {
     }
 
     #[test]
-    fn only_scores_from_the_same_sites_are_compared() {
+    fn the_selection_follows_the_present_sites() {
         let (rounds, mut state) = run("evaluation={share_scores=true,best='loss'}");
         for (sites, loss) in [(2, 1.0), (2, 1.0), (3, 2.0)] {
             step(&rounds, &mut state, &[(1, 1.0); 3][..sites], loss);
         }
-        assert_eq!((state.progress.delivered_round(), state.progress.unranked.is_some()), (Some(1), false));
-        step(&rounds, &mut state, &[(1, 1.0); 2], 0.5);
-        assert_eq!((state.progress.delivered_round(), state.progress.unranked.is_some()), (Some(1), true));
+        assert_eq!(state.progress.delivered_round(), Some(1));
+        for loss in [5.0, 4.0, 4.5] {
+            step(&rounds, &mut state, &[(1, 1.0); 2], loss);
+        }
+        let selected = state.progress.selected(&rounds.spec).unwrap();
+        assert_eq!((selected.round, selected.restarted_at), (3, Some(2)));
     }
 
     #[test]

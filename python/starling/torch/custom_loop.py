@@ -25,6 +25,7 @@ from starling.torch.data import Collate, Data, DataSets, LoaderSettings, preserv
 from starling.torch.loop_state import LoopState, Stateful
 from starling.torch.metrics import MetricSums, format_metrics, means
 from starling.torch.modes import preserve_modes
+from starling.torch.rank_metrics import combine_ranks
 from starling.torch.ranks import Ranks, world_size
 from starling.torch.record_counting import RecordCounter, SizedIterator, identifiers, start_epoch
 from starling.torch.safetensors import decode
@@ -68,7 +69,7 @@ class Own(Adapter):
             this worker does not evaluate.
         evaluate: Instead of `measure`, the script's own evaluation of the module. It takes no arguments, and returns
             each metric by name as `(sum, count)`, `Scores` or `SiteMean`. It runs in evaluation mode, without
-            gradients.
+            gradients. Several ranks may each evaluate all records, or divide them without padding.
         state: Objects with `state_dict` and `load_state_dict`, such as the optimiser and the scheduler. Each run and
             each simulated client gets its own copy of their state.
         train: The loop's body as a function `train(own, settings)`, where `settings` is what `rounds` yields. With it,
@@ -260,11 +261,13 @@ class Own(Adapter):
             self.module.eval()
             # The ranks of a distributed model must take the same forward passes.
             found = self._evaluate() if self._ranks.size > 1 else self._sum_check.evaluate(self, self._evaluate)
-        if not isinstance(found, Mapping):
+        sums, records = MetricSums(), self._test_count or 0
+        if isinstance(found, Mapping):
+            sums.add(found)
+        by_rank = self._ranks.gather(sums.metrics())
+        if not isinstance(found, Mapping) and self._ranks.is_leader:
             raise Failure('`evaluate` must return its metrics by name, as in `{"loss": (total, count)}`', "model")
-        sums = MetricSums()
-        sums.add(found)
-        return Evaluation(sums.metrics(), self._test_count or 0, {})
+        return Evaluation(combine_ranks(by_rank, records) if len(by_rank) > 1 else by_rank[0], records, {})
 
     @property
     def keeps_state(self) -> bool:

@@ -19,6 +19,7 @@ from starling.model import Unsupported
 from starling.settings import RunSettings, run_file
 from starling.torch.custom_loop import Own
 from starling.torch.final_model import FinalModelFile
+from starling.torch.rank_metrics import UncoveredRecords
 from starling.torch.ranks import Ranks
 from starling.torch.scored_weights import WrongWeights
 from starling.wire import Json, Responder
@@ -188,7 +189,7 @@ def _run_follower(own: Own) -> Generator[Json, None, Path | None]:
                     yield settings
                 own.finish()
             case "open" | "evaluate":
-                with suppress(Unsupported, WrongWeights):  # Rank 0 reports it.
+                with suppress(Unsupported, WrongWeights, UncoveredRecords):  # Rank 0 reports it.
                     getattr(own, request)(*arguments)
             case "save_state":
                 own.save_state(io.BytesIO())

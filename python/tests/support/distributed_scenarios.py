@@ -31,9 +31,10 @@ def measure(model, batch):
     return {"loss": (model(*batch)["loss"] * len(batch[0]), len(batch[0]))}
 
 
-def loop(net, flags):
+def loop(net, flags, evaluate=None):
     optimizer = torch.optim.AdamW([p for p in net.parameters() if p.requires_grad], lr=0.05)
-    own = Own(net, EXAMPLES, TensorDataset(X, Y), measure, state=[optimizer])
+    test = (len(X),) if evaluate else (TensorDataset(X, Y), measure)
+    own = Own(net, EXAMPLES, *test, evaluate=evaluate, state=[optimizer])
     for _ in rounds(own, **flags):
         own.loss = 0.0
         for batch in torch.arange(EXAMPLES).split(8):
@@ -48,6 +49,11 @@ def loop(net, flags):
 
 def ddp(flags):
     return loop(DistributedDataParallel(Classifier()) if SIZE > 1 else Classifier(), flags)
+
+
+def divided_evaluation(flags):
+    net = DistributedDataParallel(Classifier()) if SIZE > 1 else Classifier()
+    return loop(net, flags, lambda: measure(net, (X[RANK::SIZE], Y[RANK::SIZE])))
 
 
 def fsdp(flags):
@@ -95,7 +101,7 @@ def torch_adapter(flags):
         raise RuntimeError(error) from error
 
 
-SCENARIOS = [ddp, fsdp, hugging_face_trainer, lightning_fit]
+SCENARIOS = [ddp, divided_evaluation, fsdp, hugging_face_trainer, lightning_fit]
 FAILING = [unsynchronised, edited_frozen_parameter, torch_adapter]
 
 

@@ -1,9 +1,11 @@
 //! Retains and exports the model of the best round so far.
 
 use super::{SimulationError, round::AsyncCheckpoint, server::SimulatedCoordinator};
+use algorithms::evaluation::EvaluationSummary;
 use algorithms::{MODEL, Vectors, model_buffers::BUFFERS};
 use coordinator::store::{RunRecord, Store};
 use proto::{digest::Digest, event::BestRound};
+use std::path::Path;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The best round of a simulation.
@@ -13,6 +15,28 @@ pub struct BestModel {
     pub found: BestRound,
     /// The model in the safetensors format.
     pub model: Vec<u8>,
+    /// The clients' pooled evaluation of that round, with its curves.
+    pub evaluation: Option<EvaluationSummary>,
+}
+
+/// The file in the checkpoint with the best round and its evaluation. The records keep only the last round's curves.
+const EVALUATION: &str = "best-evaluation.json";
+
+/// Keeps the evaluation of a round that has just become the best.
+pub(super) fn keep_evaluation(
+    folder: &Path,
+    round: u64,
+    evaluation: &EvaluationSummary,
+) -> Result<(), SimulationError> {
+    let path = folder.join(EVALUATION);
+    let json = serde_json::json!([round, evaluation]).to_string();
+    std::fs::write(&path, json).map_err(|error| SimulationError::file(path, error))
+}
+
+fn kept_evaluation(folder: &Path, round: u64) -> Option<EvaluationSummary> {
+    let (kept, evaluation): (u64, _) =
+        serde_json::from_slice(&std::fs::read(folder.join(EVALUATION)).ok()?).ok()?;
+    (kept == round).then_some(evaluation)
 }
 
 /// Returns the server vectors that make up a model.
@@ -67,5 +91,10 @@ pub(super) fn best_model(server: &SimulatedCoordinator<'_>) -> Result<Option<Bes
         ("round".to_owned(), found.round.to_string()),
         ("digest".to_owned(), digest.to_string()),
     ]);
-    Ok(Some(BestModel { found, model: server.model_file(weights, server.best.get(BUFFERS), metadata)? }))
+    let evaluation = kept_evaluation(&server.folder, found.round);
+    Ok(Some(BestModel {
+        found,
+        evaluation,
+        model: server.model_file(weights, server.best.get(BUFFERS), metadata)?,
+    }))
 }

@@ -122,12 +122,14 @@ pub struct SimulationOutcome {
     pub lines: Vec<SimulatedRoundMetrics>,
     /// The final model's digest.
     pub digest: Digest,
-    /// The final model in the safetensors format.
+    /// The last round's model in the safetensors format.
     pub model: Vec<u8>,
     /// Averages of the model, by name, in the same format.
     pub averages: BTreeMap<String, Vec<u8>>,
     /// The best round and its model, if the run tracks it.
     pub best: Option<BestModel>,
+    /// That round, if it is the run's result. The evaluations below describe the result.
+    pub selected: Option<summary::SelectedRound>,
     /// Why the run stopped before its last round.
     pub stopped: Option<String>,
     /// Number of model parameters.
@@ -137,6 +139,25 @@ pub struct SimulationOutcome {
     /// Per-client evaluation of the final model. Empty unless the run requests it or the data set names its
     /// clients.
     pub clients: Vec<FinalClientMetrics>,
+}
+
+impl SimulationOutcome {
+    /// Returns the best round if it is the run's result.
+    pub fn selected_model(&self) -> Option<&BestModel> {
+        self.selected.and(self.best.as_ref())
+    }
+
+    /// Returns the file of the run's result.
+    pub fn result_model(&self) -> &[u8] {
+        self.selected_model().map_or(&self.model, |best| &best.model)
+    }
+
+    /// Returns the records up to the round of the run's result.
+    pub fn lines_of_result(&self) -> &[SimulatedRoundMetrics] {
+        let is_part =
+            |line: &SimulatedRoundMetrics| self.selected.is_none_or(|it| line.metrics.round <= it.round);
+        &self.lines[..self.lines.partition_point(is_part)]
+    }
 }
 
 /// Evaluation results of the final model.

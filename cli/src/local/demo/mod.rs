@@ -208,7 +208,8 @@ async fn train(
     run::run_outcome(&run.id, &ended?)?;
     let seconds = started.elapsed().as_secs_f64();
     let model = folder.path("model.safetensors");
-    let wanted = run::ExportSelection { run: &run.id, average: None, best: false, report: false };
+    let wanted =
+        run::ExportSelection { run: &run.id, average: None, best: false, last: false, report: false };
     let exported = run::export(&mut operator, wanted, &model, true, &[]).await?.json(&model);
     let lines: Vec<String> = metrics.iter().map(|line| json!(line).to_string() + "\n").collect();
     output::write_file(&folder.path("metrics.jsonl"), true, &[lines.concat().as_bytes()])?;

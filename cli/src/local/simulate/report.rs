@@ -100,6 +100,8 @@ fn text(summary: &Value) -> String {
         let noised = if summary["federated"]["noised"] == true { ", noised" } else { "" };
         Some(table::best(best["round"].as_u64()?, best["metric"].as_str()?, best["value"].as_f64()?) + noised)
     };
+    let is_best = summary["best"]["model_file"] == summary["model_file"];
+    let digest = if is_best { &summary["best"]["model_digest"] } else { &summary["model_digest"] };
     let named = named_figures(summary);
     let before = [
         ("accuracy", percent(&summary["accuracy"])),
@@ -114,7 +116,7 @@ fn text(summary: &Value) -> String {
         ("epsilon", number(&summary["epsilon"])),
         ("traffic", Some(format!("{} down, {} up (virtual)", bytes("bytes_down"), bytes("bytes_up")))),
         ("time", Some(format!("{}, memory at most {}", time(summary), bytes("peak_bytes")))),
-        ("digest", word("model_digest")),
+        ("digest", digest.as_str().map(str::to_owned)),
         ("model", word("model_file")),
         ("metrics", word("metrics_file")),
         ("plot", word("plot_file")),

@@ -1,4 +1,4 @@
-//! `starling run export`: writes the latest committed model, or a weight average, as a safetensors or ONNX file.
+//! `starling run export`: writes a run's result, its last model or a weight average as a safetensors or ONNX file.
 //!
 //! Each chunk and each whole vector is verified before the file is created, and an interrupted transfer
 //! resumes where it stopped. The coordinator supplies the tensor names, so no engine is needed.
@@ -33,13 +33,13 @@ pub(super) const TRIES: u32 = 10;
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ExportedModel {
     run: String,
-    round: Option<u64>,
+    pub(crate) round: Option<u64>,
     digest: Digest,
     parameters: usize,
     /// The name of the weight average, or `None` for the model itself.
     average: Option<String>,
     /// The round's metric, if the best model was exported.
-    best: Option<v1::BestRound>,
+    pub(crate) best: Option<v1::BestRound>,
     /// Personal tensors that still have their initial values.
     untrained: Vec<String>,
 }
@@ -79,8 +79,10 @@ pub(crate) struct ExportSelection<'a> {
     pub(crate) run: &'a str,
     /// The name of a weight average to export instead of the model.
     pub(crate) average: Option<&'a str>,
-    /// Whether to export the best round's model instead of the latest.
+    /// Whether to export the best round's model, and to fail if there is none.
     pub(crate) best: bool,
+    /// Whether to export the last round's model instead of the run's result.
+    pub(crate) last: bool,
     /// Whether to download the report of an analysis instead of a model.
     pub(crate) report: bool,
 }
@@ -163,7 +165,7 @@ pub(super) async fn fetch(
 /// Makes one attempt to download the remaining data.
 async fn receive(
     operator: &mut OperatorConnection,
-    ExportSelection { run, average, best, report }: ExportSelection<'_>,
+    ExportSelection { run, average, best, last, report }: ExportSelection<'_>,
     other: Option<&VectorRef>,
     arriving: &mut PartialDownload,
 ) -> Result<(), CommandError> {
@@ -173,8 +175,7 @@ async fn receive(
     let average = average.unwrap_or_default().to_owned();
     let vector = other.map_or_default(|other| other.digest.clone());
     let run_id = run.to_owned();
-    let asked = average.clone();
-    let request = v1::ExportRequest { run: run_id, digest, offset, average: asked, vector, best, report };
+    let request = v1::ExportRequest { run: run_id, digest, offset, average, vector, best, last, report };
     let mut stream = match operator.client.export_run(request).await {
         Ok(reply) => reply.into_inner(),
         Err(status) => return Err(operator.run_failure(run, &status).await),
@@ -194,18 +195,6 @@ async fn receive(
         match (message.body, &mut *arriving) {
             (Some(Body::Header(header)), known) if !opened => {
                 opened = true;
-                if header.average != average {
-                    return Err(CommandError::new(
-                        FailureCode::NotFound,
-                        "this coordinator does not support model averages; upgrade it",
-                    ));
-                }
-                if best && header.best.is_none() {
-                    return Err(CommandError::new(
-                        FailureCode::NotFound,
-                        "this coordinator does not support best-round selection; upgrade it",
-                    ));
-                }
                 let (header, assembler) = match other {
                     None => open(header)?,
                     Some(other) => open_other(header, other)?,

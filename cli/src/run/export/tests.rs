@@ -130,10 +130,11 @@ async fn an_interrupted_transfer_resumes_where_it_stopped() {
     let later = Arc::new(AtomicU64::new(0));
     let line = breaking(address, 9_000_000, Arc::clone(&later)).await;
     let mut operator = OperatorConnection::connect(&target(line)).await.unwrap();
-    let wanted = ExportSelection { run: &run.id, average: None, best: false, report: false };
+    let wanted = ExportSelection { run: &run.id, average: None, best: false, last: false, report: false };
     let (header, w) = fetch(&mut operator, wanted, None).await.unwrap();
     assert_eq!((w.len() as u64, &header.run), (LENGTH, &run.id));
-    let missing = ExportSelection { run: &header.run, average: Some("ema"), best: false, report: false };
+    let missing =
+        ExportSelection { run: &header.run, average: Some("ema"), best: false, last: false, report: false };
     let error = fetch(&mut operator, missing, None).await.unwrap_err();
     assert!(error.message.contains("keeps no average `ema`"), "{error}");
     let rest = later.load(Ordering::Relaxed);

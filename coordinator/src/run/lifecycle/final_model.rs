@@ -55,12 +55,17 @@ pub(crate) fn announce(
     if !(is_finished && has_model && took_part && fleet.receives_final_models(worker)) {
         return false;
     }
-    let best =
-        record.selected.best().filter(|_| is_shared).and_then(|(best, _)| record.as_of_round(best.round));
+    // Without `share_result`, the approval has announced the last round.
+    let selected = record.as_of_selected_round().filter(|selected| selected.round != record.round);
     let summary = summary.map_or_else(String::new, |summary| {
-        if best.is_some() { summary.delivered().for_sites() } else { summary.for_sites() }.to_json()
+        if selected.is_some() && !is_shared {
+            summary.clone().for_other_model().for_sites()
+        } else {
+            summary.for_sites()
+        }
+        .to_json()
     });
-    let record = best.as_ref().unwrap_or(record);
+    let record = selected.as_ref().filter(|_| is_shared).unwrap_or(record);
     let [buffers, constants] = buffers_and_constants(record);
     let parts =
         ModelParts { tensors: record.tensors.clone(), file: file_parts(record), ..ModelParts::default() };

@@ -242,6 +242,7 @@ impl<'a> RetrainingPlan<'a> {
             kept: if self.is_founder() { BTreeMap::new() } else { kept },
             founders: if self.is_founder() { BTreeSet::new() } else { old.founders.clone() },
             origin: old.origin.clone(),
+            starts_from_result: old.starts_from_result,
             without,
             awaited: self.workers(),
             replaces: Some(ReplacedRun {

@@ -76,19 +76,15 @@ impl EndedRun {
         let record = &self.record;
         let has_result =
             matches!(record.state, StoredRunState::Finished { .. } | StoredRunState::Exhausted { .. });
-        let last = summary::last_evaluated(lines);
+        let selected = summary::SelectedRound::new(&record.spec, &record.selected.selection);
+        let last = summary::scored_round(lines, selected.map(|selected| selected.round));
+        let is_latest = last == summary::scored_round(lines, None);
         let evaluation = last.and_then(|line| evaluations::read(store, &record.id, line.round));
         let scores = |line| Fact::Known(FinalScores::from_round(line, evaluation.as_ref()));
         // The last round is evaluated whatever the interval.
         let interval = if record.round == record.spec.rounds { 1 } else { record.spec.evaluation.every };
         let gaps =
             self.alerts.iter().filter(|alert| alert.is(AlertKind::MetricMissing) && !alert.worker.is_empty());
-        let best_scores = || {
-            let round = lines.iter().rev().find_map(|line| line.best.as_ref())?.round;
-            let line = lines.iter().find(|line| line.round == round)?;
-            let evaluation = evaluations::read(store, &record.id, round)?;
-            Some(FinalScores::from_round(line, Some(&evaluation)))
-        };
         let empty_evaluations = lines
             .iter()
             .filter(|line| record.spec.evaluation.federated && !line.has_federated_scores())
@@ -97,16 +93,18 @@ impl EndedRun {
             .map(|(round, found)| (round, found.unscored));
         ModelFacts {
             empty_evaluations: empty_evaluations.collect(),
-            best_scores: best_scores(),
+            selected,
             rounds: Fact::Known(lines),
             ended_after: (!has_result).then_some(record.round),
             scores: last.map_or(Fact::Unknown(Reason::NotEvaluated), scores),
-            outdated_round: last.map(|line| line.round).filter(|round| round + interval < record.round),
+            outdated_round: last
+                .map(|line| line.round)
+                .filter(|round| selected.is_none() && round + interval < record.round),
             // Without figures from the sites, the scores are the coordinator's own.
             unscored: evaluation
                 .filter(|found| !found.figures.is_empty())
                 .map_or_default(|found| found.unscored),
-            score_gaps: gaps.map(|alert| alert.detail.clone()).collect(),
+            score_gaps: gaps.filter(|_| is_latest).map(|alert| alert.detail.clone()).collect(),
             own_models: None,
         }
     }

@@ -3,6 +3,9 @@
 //! Each round's result is recorded once, in order, and the best round is the one with the best value. Early
 //! stopping compares against a separate reference: the value that last reset the patience counter. Small
 //! gains therefore add up until they count as an improvement.
+//!
+//! Scores of different sites cannot be compared, and scoring one model on two sets of sites would reveal the difference.
+//! If the sites change after the best round, their new values therefore continue the curve from its latest value.
 
 use super::{MetricGoal, SitePanel, metric_names::without_split_prefix};
 use schemars::JsonSchema;
@@ -93,6 +96,15 @@ pub struct ModelSelection {
     /// The sites behind `best` and `mark`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     panel: Option<SitePanel>,
+    /// The latest value, on the scale of `best`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    latest: Option<f64>,
+    /// The present sites if they are not those of `panel`, and what puts their values on the scale of `best`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    offset: Option<(SitePanel, f64)>,
+    /// The round at which the selection last started again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    restarted_at: Option<u64>,
 }
 
 impl ModelSelection {
@@ -116,33 +128,56 @@ impl ModelSelection {
         round >= self.next || self.best.is_some_and(|best| best.round == round)
     }
 
-    /// Decides whether a round's value competes with earlier ones, before it is recorded. A round with more sites than the
-    /// best one restarts the selection. Returns the decision, with an explanation unless the sites are comparable.
-    pub fn admit(&mut self, round: u64, panel: SitePanel) -> (bool, Option<String>) {
-        if round < self.next {
-            return (false, None);
+    /// Returns the round at which the selection last started again, because the sites had changed.
+    pub fn restarted_at(&self) -> Option<u64> {
+        self.restarted_at
+    }
+
+    /// Takes a round's value and the sites behind it. Returns the value to [record](Self::record), and an explanation if
+    /// the sites have just changed.
+    ///
+    /// The selection starts again if there are more sites than in the best round, or if the metric was still improving.
+    /// Otherwise the best round stays, until the present sites have regained what the metric had lost since then.
+    pub fn admit(
+        &mut self,
+        RoundScore { round, value }: RoundScore,
+        panel: SitePanel,
+        goal: MetricGoal,
+    ) -> (Option<f64>, Option<String>) {
+        if round < self.next || !value.is_finite() {
+            return (None, None);
         }
         let known = *self.panel.get_or_insert(panel);
-        let (before, now) = (known.sites(), panel.sites());
         if known.is_comparable(&panel) {
-            (true, None)
-        } else if now > before {
-            *self = Self { panel: Some(panel), ..Self::from_round(self.next) };
-            let note = format!(
-                "the selection of the best model and early stopping start again at round {round}, because its metric covers {now} sites instead of {before}"
-            );
-            (true, Some(note))
-        } else {
-            let sites = if now == before {
-                "other sites than".to_owned()
-            } else {
-                format!("{now} instead of the {before} sites of")
-            };
-            let note = format!(
-                "round {round} does not compete for the best model or count towards early stopping, because its metric covers {sites} the best round"
-            );
-            (false, Some(note))
+            self.offset = None;
+            return (Some(value), None);
         }
+        let (before, now) = (known.sites(), panel.sites());
+        let sites =
+            if now == before { "other sites".to_owned() } else { format!("{now} sites instead of {before}") };
+        let past_peak =
+            self.best.zip(self.latest).filter(|(best, latest)| goal.gain(best.value, *latest) > 0.0);
+        let Some((best, latest)) = past_peak.filter(|_| now <= before) else {
+            let restarted_at = self.best.map(|_| round);
+            *self = Self { panel: Some(panel), restarted_at, ..Self::from_round(self.next) };
+            let note = format!(
+                "the selection of the best model and early stopping start again at round {round}, because its metric covers {sites}"
+            );
+            return (Some(value), Some(note));
+        };
+        let Some((_, offset)) = self.offset.filter(|(present, _)| present.is_comparable(&panel)) else {
+            self.offset = Some((panel, latest - value));
+            let note = format!(
+                "the metric of round {round} covers {sites}, so round {} stays the best until the metric has regained what it lost since then",
+                best.round
+            );
+            return (None, Some(note));
+        };
+        if goal.gain(value + offset, best.value) <= 0.0 {
+            return (Some(value + offset), None);
+        }
+        *self = Self { panel: Some(panel), restarted_at: Some(round), ..Self::from_round(self.next) };
+        (Some(value), None)
     }
 
     /// Records the next round's result. A round without a value was not evaluated and affects neither the
@@ -153,6 +188,7 @@ impl ModelSelection {
         }
         self.next = round + 1;
         let Some(value) = value.filter(|value| value.is_finite()) else { return };
+        self.latest = Some(value);
         let goal = criteria.best.goal();
         if self.best.is_none_or(|best| goal.gain(value, best.value) > 0.0) {
             self.best = Some(RoundScore { round, value });
@@ -204,32 +240,55 @@ mod tests {
         (selection, over)
     }
 
-    #[test]
-    fn only_rounds_with_comparable_sites_compete() {
-        let best = BestMetric { metric: "accuracy".to_owned(), goal: None };
-        let criteria = SelectionCriteria { best, stop: Some(EarlyStopping { after: 1, by: 0.0 }), every: 1 };
+    /// Records each round's loss over a range of sites. Returns the best round after each, and the final state.
+    fn select(
+        criteria: &SelectionCriteria,
+        rounds: &[(std::ops::Range<u32>, f64)],
+    ) -> (Vec<u64>, ModelSelection) {
         let mut selection = ModelSelection::default();
-        // The sites, their value and the best round afterwards. The last two rounds are samples of many sites.
-        let rounds = [
-            (0..1, 0.9, 0),
-            (0..2, 0.5, 1),
-            (0..1, 0.9, 1),
-            (1..3, 0.1, 1),
-            (0..2, 0.6, 4),
-            (0..50, 0.4, 5),
-            (20..60, 0.5, 6),
-        ];
-        for (round, (sites, value, expected)) in (0..).zip(rounds) {
-            let names: Vec<String> = sites.map(|site: u32| site.to_string()).collect();
+        let best = (0..).zip(rounds).map(|(round, (sites, value))| {
+            let names: Vec<String> = sites.clone().map(|site| site.to_string()).collect();
             let sites: Vec<_> = names.iter().map(|name| (name.as_str(), 10)).collect();
-            let (competes, _) = selection.admit(round, SitePanel::new(&sites));
-            selection.record(round, competes.then_some(value), &criteria);
+            let score = RoundScore { round, value: *value };
+            let (value, _) = selection.admit(score, SitePanel::new(&sites), criteria.best.goal());
+            selection.record(round, value, criteria);
             selection = serde_json::from_value(serde_json::to_value(&selection).unwrap()).unwrap();
-            assert_eq!(
-                (selection.best().unwrap().round, selection.should_stop(&criteria)),
-                (expected, false)
-            );
+            selection.best().unwrap().round
+        });
+        (best.collect(), selection)
+    }
+
+    #[test]
+    fn the_selection_continues_on_the_remaining_sites_while_the_model_improves() {
+        let rounds = [(0..3, 4.0), (0..3, 3.0), (0..2, 9.0), (0..2, 8.0), (0..2, 8.5), (0..2, 8.5)];
+        let criteria = criteria("loss", 2, 0.0);
+        let (best, selection) = select(&criteria, &rounds);
+        assert_eq!((best, selection.restarted_at()), (vec![0, 1, 2, 3, 3, 3], Some(2)));
+        assert!(selection.should_stop(&criteria));
+    }
+
+    #[test]
+    fn an_overfitted_model_does_not_win_because_a_difficult_site_is_absent() {
+        let criteria = criteria("loss", 3, 0.0);
+        for last in [(0..2, 1.5), (0..3, 6.0)] {
+            let (best, selection) =
+                select(&criteria, &[(0..3, 3.0), (0..3, 4.0), (0..2, 1.0), (0..2, 1.25), last]);
+            assert_eq!((best, selection.restarted_at()), (vec![0; 5], None));
+            assert!(selection.should_stop(&criteria));
         }
+    }
+
+    #[test]
+    fn the_remaining_sites_take_over_once_they_have_regained_the_loss_since_the_best_round() {
+        let rounds = [(0..3, 3.0), (0..3, 4.0), (0..2, 9.0), (0..2, 8.25), (0..2, 7.5)];
+        let (best, selection) = select(&criteria("loss", 9, 0.0), &rounds);
+        assert_eq!((best, selection.best().unwrap().value), (vec![0, 0, 0, 0, 4], 7.5));
+    }
+
+    #[test]
+    fn more_sites_restart_the_selection_and_large_samples_are_comparable() {
+        let rounds = [(0..1, 0.1), (0..1, 0.2), (0..50, 0.6), (20..60, 0.7), (20..60, 0.5)];
+        assert_eq!(select(&criteria("loss", 9, 0.0), &rounds).0, [0, 0, 2, 2, 4]);
     }
 
     #[test]

@@ -54,6 +54,7 @@ impl<'a> DeliveredModel<'a> {
         best: Option<&RoundMetrics>,
         evaluations: &'a RunEvaluations,
     ) -> Self {
+        let best = best.filter(|_| spec.is_none_or(RunSpec::selects_result));
         let (header, is_trained) = (&run.summary, !crate::describe::is_analysis(&run.summary));
         let best_by = header.best.as_ref().filter(|_| best.is_some());
         let latest = Some(header.model_digest.clone()).filter(|digest| !digest.is_empty());
@@ -74,20 +75,22 @@ impl<'a> DeliveredModel<'a> {
 
     /// Renders the card. An analysis without a model has only its warnings, sites, rows and notes.
     pub fn render(&self) -> Html {
-        let summary = self.summary.delivered();
+        let summary = self.summary;
+        let of_run = || Some(summary::ScoredRows::for_run(self.spec?, self.report));
+        let scored = summary.scored_rows.or_else(of_run).unwrap_or_default().adjective();
         let of_report = self.report.and_then(ModelEvaluation::from_report);
         let pooled = of_report.as_ref().map(|evaluation| &evaluation.summary).or(self.pooled);
         let classes = of_report.as_ref().map(|evaluation| evaluation.classes.clone());
         let classes =
             classes.or_else(|| Some(self.spec?.data.schema.as_ref()?.classes())).unwrap_or_default();
         let scores_of = |scores: &[Score], evaluation: Option<&EvaluationSummary>| match evaluation {
-            Some(evaluation) if scores.is_empty() => FinalScores::from_evaluation(evaluation).headline(),
+            Some(evaluation) if scores.is_empty() => FinalScores::from_evaluation(evaluation).main_scores(),
             _ => scores.to_vec(),
         };
         let checked = summary.own_evaluation.as_ref().map_or(&[][..], |own| &own.scores);
         let (own_scores, scores) = (scores_of(checked, self.own), scores_of(&summary.scores, pooled));
         let has_scores = !scores.is_empty() || !own_scores.is_empty();
-        let (lines, warnings) = self.findings(&summary);
+        let (lines, warnings) = self.findings(summary);
         let digest = self
             .digest
             .clone()
@@ -98,7 +101,7 @@ impl<'a> DeliveredModel<'a> {
                 @for text in &warnings { (notice(Tone::Bad, text)) }
                 @if !own_scores.is_empty() {
                     div id="own-scores" {
-                        h3 { "On this site's held-out rows" }
+                        h3 { "On this site's " (scored) " rows" }
                         (tiles(&own_scores, self.own, false))
                         @if self.own.is_some() {
                             (plots(&own_scores, self.own, &classes))
@@ -113,7 +116,7 @@ impl<'a> DeliveredModel<'a> {
                 }
                 @if !scores.is_empty() {
                     div id="scores" {
-                        @if self.is_at_site { h3 { "On the held-out rows of all sites" } }
+                        @if self.is_at_site { h3 { "On the " (scored) " rows of all sites" } }
                         (tiles(&scores, pooled, true))
                         // Sites do not receive the pooled curves of an analysis.
                         @if !self.is_at_site || pooled.is_some_and(|pooled| pooled.curves.is_some()) {

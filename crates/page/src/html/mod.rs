@@ -20,7 +20,7 @@ pub mod widgets;
 mod workers;
 
 pub use alerts::with_code;
-pub use compare::{MAX_COMPARED_RUNS, compare, compare_with_coverage, comparison_page};
+pub use compare::{ComparedResult, MAX_COMPARED_RUNS, comparison_page};
 pub use layout::{Frame, Page, csrf_field};
 pub use peers::peers;
 pub use report::RunReport;

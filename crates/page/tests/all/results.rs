@@ -7,7 +7,7 @@ use analyses::{
 use causes::{Code, Note, RowTally};
 use page::{
     MetricsHistory,
-    html::{RunReport, compare, detail, overview, site_results},
+    html::{RunReport, comparison_page, detail, overview, site_results},
     view::{CoordinatorView, ListPage, RunDetailView, RunView},
 };
 use proto::{
@@ -43,7 +43,12 @@ fn site_results_outlast_rounds_without_an_evaluation() {
     let view = RunDetailView { run: evaluated_run(), ..RunDetailView::default() };
     assert!(detail(&view).contains("Results by site, round 0"));
     assert_eq!(site_results(&view, "south"), None);
-    for page in [detail(&view), site_results(&view, "north").unwrap(), compare(&[evaluated_run()], &[])] {
+    for page in [
+        detail(&view),
+        site_results(&view, "north").unwrap(),
+        page::html::Frame::dashboard()
+            .render(&"/compare".parse().unwrap(), &comparison_page(&[evaluated_run()], &[], &[], &[])),
+    ] {
         assert!(
             page.contains("0.2500") && page.contains("&lt;script&gt;") && !page.contains(MARKUP),
             "{page}"

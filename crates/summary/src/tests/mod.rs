@@ -42,7 +42,7 @@ pub(crate) fn model(lines: &[RoundMetrics], scores: Option<FinalScores>) -> Outc
         rounds: Fact::Known(lines),
         ended_after: None,
         scores: scores.map_or(Fact::Unknown(Reason::NotEvaluated), Fact::Known),
-        best_scores: None,
+        selected: None,
         outdated_round: None,
         empty_evaluations: Vec::new(),
         unscored: algorithms::evaluation::UnscoredSites::default(),
@@ -243,20 +243,27 @@ fn a_check_that_cannot_judge_the_model_is_not_shown_as_passed() {
 }
 
 #[test]
-fn the_best_round_of_a_useless_run_is_judged_by_its_own_scores() {
+fn a_selected_round_has_the_only_scores_and_verdict() {
     for (best, expected) in [(-0.06, vec!["no_better_than_constant"]), (0.5, vec![])] {
         let line = |round, r2: f64| RoundMetrics {
             eval_metrics: [("r2".to_owned(), r2)].into(),
             federated_loss: Some(1.0 - r2),
-            best: Some(proto::event::BestRound { round: 0, metric: "loss".to_owned(), value: 1.0 - best }),
             ..RoundMetrics::new(round, proto::digest::Digest([0; 32]))
         };
-        let lines = [line(0, best), line(1, -0.9)];
-        let scores = FinalScores { rows: Some(500), ..FinalScores::from_round(&lines[1], None) };
-        let mut summary = summarise(&spec(""), facts(&Participation::default(), model(&lines, Some(scores))));
-        summary.note(Code::BelowBestRound, "it was better");
-        summary.forget_final_model();
-        assert_eq!(warnings(&summary), expected);
+        let lines = [line(0, 0.0), line(1, best), line(2, -9.0)];
+        let scored = crate::scored_round(&lines, Some(1)).unwrap();
+        let scores = FinalScores { rows: Some(500), ..FinalScores::from_round(scored, None) };
+        let Outcome::Model(mut model) = model(&lines, Some(scores)) else { unreachable!() };
+        model.selected = Some(crate::SelectedRound { round: 1, restarted_at: Some(1) });
+        let run = spec("evaluation.best = 'loss'");
+        let summary = summarise(&run, facts(&Participation::default(), Outcome::Model(model)));
+        assert_eq!((warnings(&summary), summary.round), (expected, Some(1)));
+        let text: Vec<String> = summary.lines(&[]).iter().map(ToString::to_string).collect();
+        assert!(
+            text.contains(&format!("score: r2 {best:.4} (a constant: 0.0000) in round 1, the best")),
+            "{text:?}"
+        );
+        assert!(text.iter().any(|line| line.ends_with("started again at round 1")), "{text:?}");
     }
 }
 
@@ -352,13 +359,10 @@ fn a_site_that_never_joined_is_missing_also_from_a_sampled_run() {
 }
 
 #[test]
-fn a_useless_final_model_stays_a_warning_unless_an_earlier_one_was_better() {
-    let mut summary = assessed(&[("r2", -0.1)], 10_000, None, None);
-    summary.forget_final_model();
-    assert_eq!(warnings(&summary), ["no_better_than_constant"]);
-    summary.note(Code::BelowBestRound, "it was 0.5");
-    summary.forget_final_model();
-    assert_eq!(warnings(&summary), [""; 0]);
+fn another_model_of_a_useless_run_keeps_the_warning_but_not_the_scores() {
+    let summary = assessed(&[("r2", -0.1)], 10_000, None, None).for_other_model();
+    assert_eq!((warnings(&summary), summary.scores.len()), (vec!["no_better_than_constant"], 0));
+    assert!(summary.unchecked.iter().any(|skipped| skipped.check == "biased_predictions"));
 }
 
 /// Returns the summary of a binary classifier whose logit is uniform noise, plus `signal` for the cases.

@@ -24,15 +24,15 @@ use training::{
 /// The file with the figures and curves of a table's delivered model, for the HTML report.
 const EVALUATION: &str = "evaluation.json";
 
-/// Summarises a finished run. `scores` describes its last evaluation and the clients that it lacks. `model` is the file of
-/// its final model, and `best` that of its best round.
+/// Summarises a finished run. `model` is the file of its result, and `scores` has its evaluation and the clients that this
+/// lacks.
 pub(super) fn summarise(
     setup: &SimulationSetup,
     participation: &Participation,
     lines: &[RoundMetrics],
     scores: Option<(FinalScores, UnscoredSites)>,
     model: &[u8],
-    best: Option<&[u8]>,
+    selected: Option<summary::SelectedRound>,
     own_models: Option<Fact<summary::OwnModelScores>>,
 ) -> ResultSummary {
     let (spec, train) = (&setup.spec, &setup.train);
@@ -40,14 +40,14 @@ pub(super) fn summarise(
     let (scores, unscored) = scores.unzip();
     let mut unscored = unscored.unwrap_or_default();
     let is_exact = scores.as_ref().is_some_and(|scores| !scores.figures.is_empty() && scores.noise.is_none());
-    let evaluate = |file| evaluate_table(setup, setup.test.as_ref().filter(|_| is_exact)?, file);
-    let (of_last, of_best) = (evaluate(model), best.and_then(evaluate));
-    if let Some(delivered) = of_best.as_ref().or(of_last.as_ref()).filter(|_| spec.evaluation.details) {
+    let detailed =
+        setup.test.as_ref().filter(|_| is_exact).and_then(|test| evaluate_table(setup, test, model));
+    if let Some(delivered) = detailed.as_ref().filter(|_| spec.evaluation.details) {
         // Without the file, the report says that it has no plots.
         let json = serde_json::json!(delivered).to_string();
         let _ = crate::experiments::storage::write_file(&setup.folder.join(EVALUATION), json.as_bytes());
     }
-    let scores = scores.map(|scores| complete_scores(setup, lines, scores, &mut unscored, of_last.as_ref()));
+    let scores = scores.map(|scores| complete_scores(setup, lines, scores, &mut unscored, detailed.as_ref()));
     // Settings are tried here before they cost a budget, so a private model is checked even if the run has no evaluation.
     let is_unchecked = spec.pipeline().is_private() && !spec.evaluation.federated;
     let test = setup.test.as_ref().filter(|test| is_unchecked && !test.is_empty());
@@ -63,7 +63,7 @@ pub(super) fn summarise(
         rounds: Fact::Known(lines),
         ended_after: None,
         scores: scores.map_or(Fact::Unknown(Reason::NotEvaluated), Fact::Known),
-        best_scores: of_best.as_ref().map(FinalScores::from_evaluation),
+        selected,
         outdated_round: None,
         empty_evaluations: Vec::new(),
         unscored,

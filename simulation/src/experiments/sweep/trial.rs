@@ -76,6 +76,10 @@ pub(super) struct TrialData {
     pub(super) answers: Option<BlackBoxModel>,
 }
 
+const MODEL: &str = "model.safetensors";
+/// The last round's model, if the result is the best round.
+const LAST: &str = "last.safetensors";
+/// The best round's shared model in a personalised run. Before 0.2.0, every run wrote its best round here.
 const BEST: &str = "best.safetensors";
 /// Advice appended to file errors.
 const RESUME_ADVICE: &str = "once that is fixed, run the same command to resume";
@@ -163,9 +167,12 @@ pub(super) fn run(
     };
     // A process that was killed just after writing the summary also leaves its state behind.
     remove_state(folder, how.notify);
+    let is_stored_earlier = setup.spec.selects_result() && folder.join(BEST).exists();
+    let path = folder.join(if is_stored_earlier { BEST } else { MODEL });
+    if is_stored_earlier {
+        summary["model_file"] = json!(path);
+    }
     if how.compares {
-        // A run that tracks the best round is used for that round's model.
-        let path = folder.join(if summary["best"].is_object() { BEST } else { "model.safetensors" });
         let model = std::fs::read(&path).map_err(|error| unwritable(&path, &error))?;
         // The run may have stopped early.
         let rounds = summary["rounds"].as_u64().unwrap_or(setup.spec.rounds);
@@ -199,7 +206,7 @@ fn finish(
         summary["peak_bytes"] = json!(peak + models);
     }
     if let Some(test) = &setup.test
-        && let Ok(model) = std::fs::read(setup.folder.join("model.safetensors"))
+        && let Ok(model) = std::fs::read(setup.folder.join(MODEL))
         && let Some(class) = constant_prediction(&setup.spec.model, &model, test, names)
     {
         summary[ONLY_PREDICTED_CLASS] = json!(class);
@@ -259,7 +266,7 @@ fn with_coordinator(
     summary["by_class"] = json!(classes(&outcome, names));
     let lines: Vec<RoundMetrics> = outcome.lines.iter().map(|line| line.metrics.clone()).collect();
     let is_central = |line: &&RoundMetrics| line.eval_loss.or(line.eval_accuracy).is_some();
-    let last = summary::last_evaluated(&lines);
+    let last = summary::scored_round(&lines, outcome.selected.map(|selected| selected.round));
     let federated =
         serde_json::from_value::<algorithms::evaluation::EvaluationSummary>(summary["federated"].clone())
             .ok()
@@ -268,20 +275,19 @@ fn with_coordinator(
     if let Some(scores) = scores.as_mut().filter(|_| last.as_ref().is_some_and(is_central)) {
         scores.confusion = outcome.evaluation.as_ref().and_then(|evaluation| evaluation.confusion.clone());
         // A custom model's curves exist only in the clients' pooled scores, which may cover other rows.
-        let pooled = setup.own.as_ref().and_then(|_| last_pooled(&setup.folder));
+        let pooled = setup.own.as_ref().and_then(|_| pooled_evaluation(&setup.folder, &outcome));
         let curves = pooled.filter(|pooled| !pooled.noised).and_then(|pooled| pooled.curves);
         scores.curves =
             curves.filter(|curves| curves.confusion.is_some() && curves.confusion == scores.confusion);
     }
     let scores = scores.zip(Some(federated.map_or_default(|federated| federated.unscored)));
-    let best = outcome.best.as_ref().map(|best| &best.model[..]);
     summary["summary"] = json!(summarise(
         setup,
         &read_participation(&setup.folder),
         &lines,
         scores,
-        &outcome.model,
-        best,
+        outcome.result_model(),
+        outcome.selected,
         None
     ));
     Ok(summary)
@@ -422,10 +428,19 @@ fn describe_event(event: &RunEvent) -> String {
     }
 }
 
-/// Returns the last federated evaluation. The released type of a record has no field for it, so it is read from the file.
-fn last_pooled(folder: &Path) -> Option<algorithms::evaluation::EvaluationSummary> {
+/// Returns the federated evaluation of the run's result. A record's type has no field for it, so it is read from the file.
+fn pooled_evaluation(
+    folder: &Path,
+    outcome: &SimulationOutcome,
+) -> Option<algorithms::evaluation::EvaluationSummary> {
+    if let Some(kept) = outcome.selected_model().and_then(|best| best.evaluation.clone()) {
+        return Some(kept);
+    }
     let records = std::fs::read_to_string(folder.join("metrics.jsonl")).ok()?;
-    records.lines().rev().find_map(|line| proto::event::read_summary(&serde_json::from_str(line).ok()?))
+    let records = records.lines().rev().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let is_result =
+        |record: &Value| outcome.selected.is_none_or(|selected| record["round"] == selected.round);
+    records.filter(is_result).find_map(|record| proto::event::read_summary(&record))
 }
 
 fn results(
@@ -438,7 +453,10 @@ fn results(
     let path = |name: &str| folder.join(name);
     let spec = toml::to_string(&point.spec).map_err(CommandError::internal)?;
     storage::write_file(&path("run.toml"), spec.as_bytes())?;
-    storage::write_file(&path("model.safetensors"), &outcome.model)?;
+    storage::write_file(&path(MODEL), outcome.result_model())?;
+    if outcome.selected.is_some() {
+        storage::write_file(&path(LAST), &outcome.model)?;
+    }
     let mut averages = serde_json::Map::new();
     let last_scores = outcome.lines.last().map(|line| &line.metrics.averages);
     for (name, file) in &outcome.averages {
@@ -448,10 +466,13 @@ fn results(
         let found = json!({"accuracy": scores.eval_accuracy, "loss": scores.eval_loss, "model_file": to});
         averages.insert(name.clone(), found);
     }
-    let best = outcome.best.as_ref().map(|BestModel { found, model }| -> Result<Value, CommandError> {
-        let to = path(BEST);
-        storage::write_file(&to, model)?;
-        Ok(json!({"round": found.round, "metric": found.metric, "value": found.value, "model_file": to}))
+    let best = outcome.best.as_ref().map(|BestModel { found, model, .. }| -> Result<Value, CommandError> {
+        let to = path(if outcome.selected.is_some() { MODEL } else { BEST });
+        if outcome.selected.is_none() {
+            storage::write_file(&to, model)?;
+        }
+        let digest = outcome.lines.iter().find(|line| line.metrics.round == found.round).map(|line| line.metrics.model_digest);
+        Ok(json!({"round": found.round, "model_digest": digest, "metric": found.metric, "value": found.value, "model_file": to}))
     });
     let best = best.transpose()?;
     let metrics: Vec<RoundMetrics> = outcome.lines.iter().map(|line| line.metrics.clone()).collect();
@@ -465,7 +486,8 @@ fn results(
     let accuracies = || metrics.iter().filter_map(|line| line.eval_accuracy);
     let is_evaluated =
         |line: &&SimulatedRoundMetrics| line.metrics.eval_accuracy.or(line.metrics.eval_loss).is_some();
-    let last = outcome.lines.iter().rev().find(is_evaluated);
+    let lines = outcome.lines_of_result();
+    let last = lines.iter().rev().find(is_evaluated);
     let of = |value: fn(&SimulatedRoundMetrics) -> Option<f64>| last.and_then(value);
     let mut summary = json!({
         "point": point.name, "name": point.spec.name, "algorithm": point.spec.algorithm.label(),
@@ -476,15 +498,15 @@ fn results(
         "client_accuracy": of(|line| line.client_accuracy),
         "client_accuracy_worst_decile": of(|line| line.client_accuracy_worst_decile),
         "client_accuracy_variance": of(|line| line.client_accuracy_variance),
-        "eval_metrics": outcome.lines.iter().rev().map(|line| &line.metrics.eval_metrics).find(|named| !named.is_empty()),
-        "client_scores": outcome.lines.iter().rev().find_map(|line| line.metrics.clients.clone()),
+        "eval_metrics": lines.iter().rev().map(|line| &line.metrics.eval_metrics).find(|named| !named.is_empty()),
+        "client_scores": lines.iter().rev().find_map(|line| line.metrics.clients.clone()),
         "best": best, "stopped": outcome.stopped, "averages": averages, "evaluation": outcome.evaluation, "bytes_down": sum(|line| line.bytes_down),
         "bytes_up": sum(|line| line.bytes_up), "parameters": outcome.parameters,
         "model_digest": outcome.digest, "seconds": seconds, "resumed": resumed,
-        "peak_bytes": platform::system::peak_memory(std::process::id()), "model_file": path("model.safetensors"),
+        "peak_bytes": platform::system::peak_memory(std::process::id()), "model_file": path(MODEL),
         "metrics_file": path("metrics.jsonl"), "plot_file": plot.map(|_| path("plot.svg")),
     });
-    if let Some(mut last) = last_pooled(folder) {
+    if let Some(mut last) = pooled_evaluation(folder, outcome) {
         last.curves = None;
         summary["federated"] = json!(last);
     }

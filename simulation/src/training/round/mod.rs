@@ -11,7 +11,7 @@ pub(super) use async_checkpoint::AsyncCheckpoint;
 use super::{
     STEP_MS, SimulatedRoundMetrics, SimulationError, SimulationEvent, SimulationOutcome, SimulationSetup,
     absent::{ExcludedClients, held_out},
-    best::best_model,
+    best::{best_model, keep_evaluation},
     client_index, client_name,
     client_thread::{AssignmentResult, ClientAssignment, SimulationContext},
     job_queue::JobQueue,
@@ -457,6 +457,10 @@ impl<'a, 'w> EventLoop<'a, 'w> {
         if self.machine.selection().is_some() {
             self.update_best(&mut line, summary.as_mut());
         }
+        let is_best = line.metrics.best.as_ref().is_some_and(|best| best.round == line.metrics.round);
+        if let Some(summary) = summary.as_ref().filter(|summary| is_best && summary.curves.is_some()) {
+            keep_evaluation(&self.server.folder, line.metrics.round, summary)?;
+        }
         (self.watch)(SimulationEvent::Round(&line));
         // The report plots the final model's curves. Those of every round would multiply the file's size.
         let with_curves = line.metrics.round + 1 == self.server.spec.rounds;
@@ -489,15 +493,21 @@ impl<'a, 'w> EventLoop<'a, 'w> {
             server.participation.expect(&client_name(client));
         }
         super::participation::write(&server.folder, &server.participation)?;
+        let best = best_model(&server)?;
+        let selected = summary::SelectedRound::new(&server.spec, &server.record.selected.selection)
+            .filter(|_| best.is_some());
+        let mut result = server.vectors.clone();
+        result.extend(selected.iter().flat_map(|_| server.best.clone()));
         Ok(SimulationOutcome {
             parameters: server.vectors[MODEL].len(),
             digest: server.record.vectors[MODEL],
             model: server.safetensors(MODEL, None)?,
             averages: server.averages()?,
-            best: best_model(&server)?,
+            best,
+            selected,
             stopped,
-            evaluation: server.evaluator.evaluation(&server.vectors)?,
-            clients: server.evaluator.clients_at_end(&server.vectors[MODEL], self.absent),
+            evaluation: server.evaluator.evaluation(&result)?,
+            clients: server.evaluator.clients_at_end(&result[MODEL], self.absent),
             lines: server.metrics.lines,
         })
     }

@@ -153,7 +153,7 @@ impl AnalysedTables {
         spec: &RunSpec,
         report: &analyses::Report,
     ) -> Option<algorithms::evaluation::EvaluationSummary> {
-        report.model.as_ref().filter(|_| spec.data.held_out.is_some() && !spec.pipeline().is_private())?;
+        report.model.as_ref().filter(|_| spec::held_out::ContentSplit::for_run(spec).is_some())?;
         let OpenRows { site, .. } = (self.read_rows(run, spec))
             .inspect_err(
                 |error| tracing::warn!(%run, %error, "the model cannot be evaluated on this site's rows"),
