@@ -59,13 +59,22 @@ pub(crate) struct AgreedSchema {
     /// Whether the sites were compared, which they are not for given weights, or not fully by an older release.
     #[serde(default)]
     pub(crate) is_compared: bool,
+    /// The sites whose descriptions were merged. Releases before 0.2.0 did not store them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) founders: Vec<String>,
 }
 
 impl AgreedSchema {
     pub(crate) const FILE: &str = "schema.json";
 
     fn new(schema: Schema, notes: Vec<Note>) -> Self {
-        Self { schema, sentences: Note::render_all(&notes), typed_notes: notes, is_compared: true }
+        Self {
+            schema,
+            sentences: Note::render_all(&notes),
+            typed_notes: notes,
+            is_compared: true,
+            founders: Vec::new(),
+        }
     }
 
     pub(crate) fn from_weights(schema: Schema) -> Self {
@@ -276,7 +285,7 @@ async fn merge(
             permit.release(own, disclosure, contents).await.map_err(fatal)?.into_inner(),
         );
     }
-    let spec = Arc::clone(&run.spec);
+    let (spec, founders) = (Arc::clone(&run.spec), descriptions.keys().cloned().collect());
     let merged =
         spawn_blocking(move || negotiate_for_run(&spec, descriptions).map_err(|all| all.join("; "))).await;
     let agreed = merged
@@ -290,7 +299,7 @@ async fn merge(
         .and_then(|Negotiation { schema, mut notes }| {
             notes.extend(unused_key_notes(&run.spec, &schema));
             let is_compared = !run.spec.pipeline().is_private();
-            let agreed = AgreedSchema { is_compared, ..AgreedSchema::new(schema, notes) };
+            let agreed = AgreedSchema { is_compared, founders, ..AgreedSchema::new(schema, notes) };
             agreed.complete(&run.spec).map(|_| agreed)
         });
     if let Err(error) = &agreed {

@@ -99,7 +99,7 @@ def federated_score(program: Path, task: Task, model: str, seed: int) -> float:
         task.test.drop(columns="y").to_csv(folder / "new.csv", index=False)
         starling("init", "run", "sites", "--target", "y", "--model", model)
         starling("simulate", "run.toml", "--data", "sites", "--out", "out")
-        file = "out/model.json" if model == "trees" else "out/best.safetensors"
+        file = "out/model.json" if model == "trees" else "out/model.safetensors"
         predicted = pd.read_csv(io.StringIO(starling("predict", file, "--data", "new.csv")))
     return float(metrics.r2_score(task.test.y, predicted["p(1)" if task.is_binary else "prediction"]))
 

@@ -24,11 +24,11 @@ from typing import IO, Any, Literal
 from starling.catalogue import Catalogue
 from starling.errors import StarlingError
 from starling.launcher import describe_exit, find_binary, shell_exit_code, to_arguments
-from starling.standard_error import final_error, is_warning
 from starling.report import Report
 from starling.results import OnRound, Round, RoundCallbacks, flatten_metrics
 from starling.settings import RunSettings, run_file
 from starling.site_check import SiteCheck
+from starling.standard_error import final_error, is_warning
 
 RunState = Literal["waiting", "running", "paused", "finished", "cancelled", "failed", "exhausted", "unknown"]
 Event = dict[str, Any]
@@ -163,7 +163,7 @@ class Client:
         origin = from_run and _id(from_run)
         flags: dict[str, Any] = {"weights": weights, "from": origin, "signing_key": signing_key, "base": base}
         flags |= {"valid": valid, "single_use": single_use, "sign_weights": sign_weights, "code": code}
-        flags |= {"project": project, "description": description, "tag": _names(tags)}
+        flags |= {"project": project, "description": description, "tag": _names(tags), "last": last}
         with run_file(settings) as file:
             return _parse_run(self._call(["run", "submit"], flags, file)[0])
 

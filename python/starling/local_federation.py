@@ -22,10 +22,10 @@ from starling.channel import start_connected
 from starling.client import POLL_INTERVAL, Client, Event, Run, command_error, run_binary
 from starling.errors import StarlingError
 from starling.launcher import EXIT_TIMEOUT, find_binary, to_arguments
-from starling.standard_error import final_error
 from starling.log_relay import LogRelay
 from starling.model import Model
 from starling.settings import RunSettings, to_toml
+from starling.standard_error import final_error
 from starling.supervisor import start_supervised, stop
 from starling.wire import Connection, Json, Responder
 

@@ -24,8 +24,8 @@ pub fn classes(info: &DataInfo) -> usize {
 
 /// Evaluates a classifier on a data set, using up to `threads` threads.
 ///
-/// Calibration is measured for the `top` most likely classes. For regression models, use
-/// [`training::measure`].
+/// Calibration is measured for the `top` most likely classes. `with_scores` adds the counts behind the AUROC. For
+/// regression models, use [`training::measure`].
 ///
 /// # Errors
 /// Fails if the model does not match the data.
@@ -34,22 +34,28 @@ pub fn assess(
     w: &[f32],
     data: &Dataset,
     top: usize,
+    with_scores: bool,
     threads: usize,
 ) -> Result<PredictionSummary, EngineError> {
     let classes = classes(data.info());
     let top = top.clamp(1, classes.max(1));
+    let with_scores = with_scores && !matches!(data.info(), DataInfo::Text { .. });
     let batches = data.len().div_ceil(BATCH);
     let on_device = model.logits_on_device(w, data).transpose()?;
     let part = |index: usize| {
         let indices: Vec<usize> = (index * BATCH..((index + 1) * BATCH).min(data.len())).collect();
         let batch = data.batch(&indices, None);
+        let assess = |logits: &[f32]| {
+            let found = assess_logits(logits, &batch.labels, classes, top);
+            if with_scores { found.with_scores(logits, &batch.labels) } else { found }
+        };
         if let Some(all) = &on_device {
             let each = all.len() / data.len();
             let logits = &all[indices[0] * each..(indices[0] + indices.len()) * each];
-            return Ok(assess_logits(logits, &batch.labels, classes, top));
+            return Ok(assess(logits));
         }
         let logits = model.logits(w, &batch)?;
-        Ok::<_, EngineError>(assess_logits(&logits, &batch.labels, classes, top))
+        Ok::<_, EngineError>(assess(&logits))
     };
     let mut whole = PredictionSummary::new(classes, top);
     for part in parallel_map(threads, batches, part) {

@@ -105,11 +105,13 @@ impl PendingDisclosure {
         let proto::v1::EvaluationReport { predictions, correct, loss_sum, .. } = report;
         let mut parts = vec![format!("{predictions} predictions, {correct} correct, summed loss {loss_sum}")];
         parts.extend(report.metrics.iter().map(|metric| metric.name.clone()));
+        let mut metrics = algorithms::evaluation::Metrics::default();
+        proto::metrics::read_extras(&mut metrics, &report.metric_extras);
         let others = [
             (report.personal.is_some(), "scores of the personal model"),
             (!report.confusion.is_empty(), "confusion matrix"),
             (!report.calibration.is_empty(), "calibration sums"),
-            (!report.scores.is_empty(), "score histograms"),
+            (metrics.scores().any(|(_, counts)| !counts.histograms.is_empty()), "score histograms"),
         ];
         parts.extend(others.into_iter().filter(|(is_sent, _)| *is_sent).map(|(_, name)| name.to_owned()));
         let encoded = proto::metrics::encode_current(report);
@@ -430,7 +432,7 @@ impl JobPermit {
             self.hides_failures && reason == DeclineReason::Data && self.kind != JobKind::Evaluation;
         let cause = if reads_header { self.inspect(check::public_cause).await.ok().flatten() } else { None };
         let local = failure.local_text();
-        let (reason, message) = self.public_failure(reason, failure);
+        let (reason, message) = self.public_failure(reason, &failure);
         let message = cause.unwrap_or(message);
         let mut contents = Contents::without_figures("only this message was sent");
         contents.local_cause = Some(local).filter(|local| *local != message.text);
@@ -457,7 +459,7 @@ impl JobPermit {
     }
 
     /// Selects the arguments of a failure that the owner allows, and renders them. The result must still be released.
-    pub fn public_failure(&self, reason: DeclineReason, failure: Message) -> (DeclineReason, PublicMessage) {
+    pub fn public_failure(&self, reason: DeclineReason, failure: &Message) -> (DeclineReason, PublicMessage) {
         let cause = failure.local_text();
         if self.hides_failures {
             tracing::warn!(run = %self.run, cause, "the job failed; the cause stays at this site");

@@ -180,7 +180,7 @@ def test_a_run_is_copied_compared_found_and_downloaded(consortium: Consortium, p
     second = submit(page)
     wait_for_state(page, "finished")
     inspect(page, "run-training")
-    for link, flags in [("latest model (safetensors)", []), ("best model (safetensors)", ["--best"])]:
+    for link, flags in [("model (safetensors)", []), ("last round (safetensors)", ["--last"])]:
         consortium.command("run", "export", second, "--to=model.safetensors", "--force", *flags)
         assert download(page, link).read_bytes() == (consortium.folder / "model.safetensors").read_bytes()
     losses = [row["train_loss"] for row in csv.DictReader(download(page, "metrics (CSV)").read_text().splitlines())]

@@ -74,9 +74,7 @@ pub(crate) fn evaluate(model: &Predictor, file: &[u8], args: &EvaluateArgs) -> R
         title: &model.outcome().name,
         examples: labels.len(),
         names: model.outcome().levels().into_iter().map(str::to_owned).collect(),
-        summary: assess_logits(&logits, &labels, model.width(), top),
+        summary: assess_logits(&logits, &labels, model.width(), top).with_scores(&logits, &labels),
     };
-    evaluate::print_classification(args, &results, || {
-        Ok(evaluate::auc_by_class(model.width(), &logits, &labels))
-    })
+    evaluate::print_classification(args, &results)
 }

@@ -20,10 +20,10 @@ use page::{
     confusion,
     single_class::{class_name, only_predicted_class, single_class_warning},
 };
-use prediction::network::{embedded_spec, engine_failure, is_pretrained_file, log_odds, outputs, schema_of};
+use prediction::network::{embedded_spec, engine_failure, is_pretrained_file, schema_of};
 use serde_json::json;
 use simulation::{
-    evaluation::{CalibrationEstimate, PredictionSummary, assess, auc, bins_for, classes},
+    evaluation::{CalibrationEstimate, PredictionSummary, assess, bins_for, classes},
     experiments::{
         by_class::{ClassReport, by_class},
         sweep::{DataArg, DatasetCache},
@@ -39,6 +39,7 @@ use std::{
     ops::ControlFlow,
     path::{Path, PathBuf},
 };
+use summary::{FinalScores, format_scores};
 use training::measure;
 
 /// Maximum number of classes for which the confusion matrix is printed.
@@ -262,19 +263,16 @@ pub(crate) fn main(args: &EvaluateArgs) -> Result<(), CommandError> {
         title: &spec.name,
         examples: data.len(),
         names: spec.data.schema.as_ref().map_or_default(Schema::classes),
-        summary: assess(&model, &w, &data, args.top(classes), threads)
+        summary: assess(&model, &w, &data, args.top(classes), true, threads)
             .map_err(|error| engine_failure(&error))?,
     };
-    print_classification(args, &results, || {
-        Ok(auc_by_class(classes, &outputs(&model, &w, &data)?, &data.labels().unwrap_or_default()))
-    })
+    print_classification(args, &results)
 }
 
-/// Prints and plots a classifier's results. `areas` computes the AUC of each class, if the classes are shown.
+/// Prints and plots a classifier's results.
 pub(crate) fn print_classification(
     args: &EvaluateArgs,
     results: &ClassifierResults<'_>,
-    areas: impl FnOnce() -> Result<Vec<Option<f64>>, CommandError>,
 ) -> Result<(), CommandError> {
     let found = &results.summary;
     let calibration =
@@ -282,7 +280,7 @@ pub(crate) fn print_classification(
     let classes = if found.confusion.classes > SHOWN {
         Vec::new()
     } else {
-        by_class(&found.confusion, &results.names, &areas()?)
+        by_class(&found.confusion, &results.names, &found.areas())
     };
     if let Some(plot) = &args.plot {
         if classes.is_empty() {
@@ -292,30 +290,22 @@ pub(crate) fn print_classification(
         let drawn = confusion::svg(results.title, &names, &found.confusion.counts);
         output::write_file(plot, args.force, &[drawn.as_bytes()])?;
     }
+    let mut figures = FinalScores::from_evaluation(&found.evaluation());
+    figures.confusion = Some(found.confusion.clone());
+    let scores = figures.main_scores();
     if args.json {
         output::line(json!({
-            "examples": results.examples, "accuracy": found.accuracy(), "loss": found.loss(),
+            "scores": scores, "figures": figures.figures, "examples": results.examples, "accuracy": found.accuracy(), "loss": found.loss(),
             "calibration": calibration, "recalls": found.confusion.recalls(), "confusion": found.confusion,
             "by_class": classes,
         }))?;
     } else {
-        output::line(text(found, calibration, &classes))?;
+        output::line(text(found, &figures, calibration, &classes))?;
     }
     if let Some(class) = only_predicted_class(found.confusion.classes, &found.confusion.counts) {
         output::note(single_class_warning(&class_name(&results.names, class)));
     }
     Ok(())
-}
-
-/// Returns the exact ROC AUC of each class. Text has one class per character and no AUC.
-pub(crate) fn auc_by_class(classes: usize, logits: &[f32], labels: &[u32]) -> Vec<Option<f64>> {
-    let area = |class: usize| {
-        let rows = logits.chunks_exact(classes).zip(labels);
-        let mut scored: Vec<(f64, bool)> =
-            rows.map(|(logits, label)| (log_odds(logits, class), *label as usize == class)).collect();
-        auc(&mut scored)
-    };
-    (0..classes).map(area).collect()
 }
 
 /// Evaluates a regression model and prints the results.
@@ -344,9 +334,12 @@ pub(crate) fn print_regression(
         return Err(CommandError::usage("--plot: a regression model has no confusion matrix"));
     }
     let [mae, rmse, r2] = errors;
+    let figures =
+        [("rmse", rmse), ("r2", r2)].into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
+    let scores = FinalScores { figures: figures.collect(), ..FinalScores::default() }.main_scores();
     if args.json {
         return output::line(
-            json!({ "examples": examples, "loss": loss, "mae": mae, "rmse": rmse, "r2": r2 }),
+            json!({ "examples": examples, "loss": loss, "mae": mae, "rmse": rmse, "r2": r2, "scores": scores }),
         );
     }
     let shown = |value: Option<f64>, unit: &str| {
@@ -357,11 +350,13 @@ pub(crate) fn print_regression(
         ("mean absolute error", shown(mae, unit)),
         ("root mean squared error", shown(rmse, unit)),
         ("R²", shown(r2, "")),
+        ("score", format_scores(&scores)),
     ]))
 }
 
 fn text(
     found: &PredictionSummary,
+    figures: &FinalScores,
     calibration: Option<CalibrationEstimate>,
     classes: &[ClassReport],
 ) -> String {
@@ -375,6 +370,8 @@ fn text(
         ("accuracy", table::or_dash(found.accuracy(), table::percent)),
         ("loss", table::or_dash(found.loss(), |loss| format!("{loss:.4}"))),
         ("calibration error", table::or_dash(calibration, shown)),
+        ("Brier score", table::or_dash(figures.figures.get("brier"), |brier| format!("{brier:.4}"))),
+        ("score", format_scores(&figures.main_scores())),
     ];
     if classes.is_empty() {
         return table::pairs(&pairs);

@@ -144,6 +144,10 @@ impl AccessControl {
         self.closed.as_ref().map(|closed| Arc::clone(&closed.acceptor))
     }
 
+    pub(crate) fn has_authority(&self) -> bool {
+        self.closed.is_some()
+    }
+
     fn closed(&self) -> Result<&TlsState, Status> {
         self.closed.as_ref().ok_or_else(|| {
             let why =

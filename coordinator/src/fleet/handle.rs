@@ -61,7 +61,8 @@ impl RunHandle {
         let mut causes = self.causes.borrow().clone();
         if summary.state() != RunState::Failed {
             let wait = self.shared.store_wait.message(summary.state(), &self.health);
-            causes.reason = wait.map(|message| (&message.cause).into());
+            let own = causes.reason.filter(|_| summary.state() == RunState::Waiting);
+            causes.reason = wait.map(|message| (&message.cause).into()).or(own);
         }
         causes
     }

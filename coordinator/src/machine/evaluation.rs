@@ -159,7 +159,7 @@ fn worker_scores(
     }
     let (confusion, auc) = match EvaluationSummary::new(named, |_| Coverage::default()).curves {
         Some(curves) => (curves.confusion.clone(), curves.areas()),
-        None => (tally.confusion(), tally.areas()),
+        None => (tally.confusion(), Vec::new()),
     };
     // AUC exists only for few classes, so in that case the confusion matrix is small enough for every metrics
     // record.
@@ -302,12 +302,10 @@ impl EvaluationReports {
         if !self.may_show(self.tallied.keys()) {
             summary.notes.push("per-class results are withheld, because only one site sent them".to_owned());
         } else if !self.tallied.is_empty() {
-            (clients.calibration, clients.confusion, clients.auc) =
-                (self.tally.calibration(), self.tally.confusion(), self.tally.areas());
+            (clients.calibration, clients.confusion) = (self.tally.calibration(), self.tally.confusion());
             let sites: Vec<_> = self.tallied.iter().map(|(site, rows)| (site.as_str(), *rows)).collect();
             summary.per_class = Some(coverage(&sites));
         }
-        // Scores have finer bins than details, but not every site sends them.
         if let Some(curves) = summary.curves.as_ref().filter(|curves| curves.confusion.is_some())
             && let Some(figure) = summary.figures.get(&curves.figure)
             && figure.coverage.sites >= self.tallied.len()

@@ -4,7 +4,7 @@ use crate::{
     fleet::command::ActorCommand,
     machine::{Event, PredictionTotals, WorkerReport},
 };
-use algorithms::evaluation::{ConfidenceBin, ConfusionCell, EvaluationDetails, ScoreBin};
+use algorithms::evaluation::{ConfidenceBin, ConfusionCell, EvaluationDetails};
 use proto::{
     score_sums::SumReport,
     v1::{self, CalibrationPart, EvaluationReport, PersonalScores},
@@ -34,7 +34,6 @@ fn decode_report(worker: &str, report: EvaluationReport) -> WorkerReport {
         confusion,
         calibration,
         metrics,
-        scores,
         by_name,
         withheld,
         metric_extras,
@@ -59,17 +58,11 @@ fn decode_report(worker: &str, report: EvaluationReport) -> WorkerReport {
         spread: has_details.spread,
         spread_squares: has_details.spread_squares,
     };
-    let score = |v1::ScorePart { class, part, positive, negative }: v1::ScorePart| ScoreBin {
-        class,
-        part,
-        positive,
-        negative,
-    };
     let has_details = !(confusion.is_empty() && calibration.is_empty());
     let details = has_details.then(|| {
         let confusion = confusion.into_iter().map(cell).collect();
         let parts = calibration.into_iter().map(part).collect();
-        Box::new(EvaluationDetails { confusion, parts, scores: scores.into_iter().map(score).collect() })
+        Box::new(EvaluationDetails { confusion, parts })
     });
     WorkerReport {
         shared: PredictionTotals { predictions, correct, loss_sum },

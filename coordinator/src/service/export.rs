@@ -42,7 +42,7 @@ pub(super) async fn export(
         .map_err(|error| ErrorCode::Store.status(error.to_string()))?
         .map_err(|error| ErrorCode::Store.status(error.to_string()))?
         .ok_or_else(|| ErrorCode::NotFound.status("the run is not in the store"))?;
-    let wants_result = !request.last && request.average.is_empty() && record.spec.selects_result();
+    let wants_result = !request.last && request.average.is_empty() && spec::selects_result(&record.spec);
     let best = if request.best {
         Some(record_at_best_round(run, &record)?)
     } else {

@@ -198,9 +198,8 @@ fn model_of_run(
     if let Some((from, to)) = FineTunedNetwork::from_spec(&record.spec).zip(FineTunedNetwork::from_spec(spec))
     {
         proto::adapter::convert(&mut model, &from, &to).map_err(|key| {
-            super::submit::invalid_key(&key, format!("differs from that of run `{id}`; use the same value, or export the model and submit with \
-                 `--weights FILE`, which converts it if that is possible"
-            ))
+            super::submit::invalid_key(key.0, format!("differs from that of run `{id}`; use the same value, or export the model and submit with \
+                 `--weights FILE`, which converts it if that is possible"))
         })?;
     }
     Ok(model)

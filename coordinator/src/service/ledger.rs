@@ -117,9 +117,7 @@ pub(super) fn save_new_run(
         }
     };
     match saved.map_err(|error| store_error(&error))? {
-        Some(ReleaseOutcome::Refused(reason)) => {
-            Err(super::submit::invalid_key("privacy", reason.to_string()))
-        }
+        Some(ReleaseOutcome::Refused(reason)) => Err(super::submit::invalid_key("privacy", reason)),
         _ => Ok(()),
     }
 }

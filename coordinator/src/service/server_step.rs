@@ -2,7 +2,6 @@
 
 use crate::{ModelHost, system::host::missing_server_step};
 use algorithms::custom::AlgorithmProgram;
-use proto::v1::ErrorCode;
 use spec::RunSpec;
 use tonic::Status;
 

@@ -125,7 +125,7 @@ pub(super) async fn submit(
         super::initial_model::inherit_split(&mut spec, &run.shared.spec, signature.is_some())?;
     }
     // This is stored, so that the sites receive the model that their approval has announced.
-    spec.share_result = spec.share_result.or(spec.selects_result().then_some(true));
+    spec.share_result = spec.share_result.or(spec::selects_result(&spec).then_some(true));
     let _one_at_a_time = service.submission.lock().await;
     // Projects change under the same lock.
     check_data_access(&service.parts, &spec)?;

@@ -256,7 +256,7 @@ impl DashboardData {
             .best
             .as_ref()
             .map(|best| best.round)
-            .filter(|_| handle.has_ended() && handle.shared.spec.selects_result());
+            .filter(|_| handle.has_ended() && spec::selects_result(&handle.shared.spec));
         let searched = handle.shared.spec.evaluation.every.saturating_mul(LINES as u64).min(SEARCHED_LINES);
         let is_sparse = !all_rounds && searched > LINES as u64 && detail.run.report.is_none();
         let (mut evaluated, best) = blocking(move || {
@@ -305,10 +305,14 @@ impl DashboardData {
 
     /// Reads the record of a run's selected round, if it has one, and the evaluation of its result.
     pub(super) async fn result(&self, handle: &RunHandle, run: &RunView) -> page::html::ComparedResult {
-        let round =
-            run.summary.best.as_ref().filter(|_| handle.shared.spec.selects_result()).map(|best| best.round);
+        let round = run
+            .summary
+            .best
+            .as_ref()
+            .filter(|_| spec::selects_result(&handle.shared.spec))
+            .map(|best| best.round);
         let (store, id) = (Arc::clone(&self.service.parts.store), run.summary.id.clone());
-        let read = move || Ok(round.map(|round| store.metrics_from(&id, round, 1)).transpose()?);
+        let read = move || round.map(|round| store.metrics_from(&id, round, 1)).transpose();
         let selected = blocking(read).await.ok().flatten().and_then(|mut lines| lines.pop());
         let evaluations = self.evaluations(run, round.into_iter().collect()).await;
         page::html::ComparedResult { selected, evaluations }

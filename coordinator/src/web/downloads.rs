@@ -58,7 +58,7 @@ pub(super) fn links(run: &RunView, is_analysis: bool) -> Html {
                     (link("all results (JSON)", &[("file", "results")]))
                 } @else {
                     (link("model (safetensors)", &[("file", "model")]))
-                    @if run.summary.best.is_some() { (link("last round's model (safetensors)", &[("file", "last")])) }
+                    @if run.summary.best.is_some() { (link("last round (safetensors)", &[("file", "last")])) }
                     (link("metrics (CSV)", &[("file", "metrics")]))
                 }
                 (link("report (HTML)", &[("file", "report")]))

@@ -76,7 +76,7 @@ pub(super) async fn html_page(
     let mut additions = OverviewAdditions::default();
     // With TLS or a provider, some runs may be hidden from an anonymous visitor.
     additions.may_sign_in = !visitor.is_signed_in() && console.service.parts.config.tls.is_some();
-    additions.summaries = part.items.iter().map(|run| run.result_summary()).collect();
+    additions.summaries = part.items.iter().map(crate::fleet::RunHandle::result_summary).collect();
     additions.captions = part
         .items
         .iter()

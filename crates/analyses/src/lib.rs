@@ -61,3 +61,4 @@ pub use error::AnalysisError;
 pub use predictor::{Predictor, RegressionErrors};
 pub use report::Report;
 pub use settings::{AnalysisKind, AnalysisSettings};
+pub use surveyed::private_split;

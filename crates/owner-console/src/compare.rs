@@ -8,7 +8,7 @@ use prediction::{Notify, analysis_model::read_table};
 use proto::digest::Digest;
 use simulation::analysis::{
     AnalysisOptions,
-    comparison::{score_groups, score_held_out},
+    comparison::{compare_private, score_groups, score_held_out},
     simulate,
 };
 use site::{
@@ -175,14 +175,22 @@ pub fn compare_analysis(
     model: &str,
     notify: Notify,
 ) -> Result<SiteComparison, CommandError> {
+    let name = &spec.data.name.clone();
+    let source = config.datasets.get(name);
+    let source = source.ok_or_else(|| CommandError::usage(format!("--config has no data set `{name}`")))?;
+    let is_plain =
+        |model: &Predictor| !model.predicts_hazard() && matches!(model.outcome_transformation(), Ok(None));
+    let federated = Some(Predictor::from_json(model).map_err(CommandError::usage)?).filter(is_plain);
+    let federated = federated.ok_or_else(|| CommandError::usage(ONE_MODEL))?;
+    if spec::study(&spec).is_some_and(|study| study.has_noised_evaluation()) {
+        let [alone, federated] = compare_private(&federated, &spec, source).map_err(failed)?;
+        return Ok(SiteComparison::new(config.name.as_str(), [&alone, &federated, &[]]));
+    }
     // The model's file says whether its fit left rows out.
     let split = ContentSplit::from_model(model);
     let mut spec = ContentSplit::attach_to(split.as_ref(), spec);
     // One site needs neither masks nor noise against itself.
     (spec.secure, spec.privacy, spec.cohort) = (None, None, spec::CohortSpec::default());
-    let name = &spec.data.name;
-    let source = config.datasets.get(name);
-    let source = source.ok_or_else(|| CommandError::usage(format!("--config has no data set `{name}`")))?;
     let test = match source {
         _ if split.is_some() => None,
         DataSource::Table(data::TableSource { test: Some(test), keys, .. }) => Some((test, keys)),
@@ -193,10 +201,6 @@ pub fn compare_analysis(
             )));
         }
     };
-    let is_plain =
-        |model: &Predictor| !model.predicts_hazard() && matches!(model.outcome_transformation(), Ok(None));
-    let federated = Some(Predictor::from_json(model).map_err(CommandError::usage)?).filter(is_plain);
-    let federated = federated.ok_or_else(|| CommandError::usage(ONE_MODEL))?;
     let fitted = simulate(&spec, source, AnalysisOptions::default());
     let fitted = fitted.map_err(|error| failed(format!("training alone failed: {error}")))?.report.model;
     let alone = fitted.map(|model| Predictor::from_json(model.json())).transpose().map_err(failed)?;

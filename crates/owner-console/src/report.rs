@@ -48,7 +48,7 @@ pub fn render(results: &SiteResults, run: &SiteRun) -> Result<String, CommandErr
         committed: last.map_or(0, |round| round + 1),
         rounds: spec.rounds,
         algorithm,
-        model: spec.model_name(),
+        model: spec::model_name(spec),
         data: spec.data.name.clone(),
         model_digest: digest.map_or_default(|digest| digest.to_string()),
         ..RunSummary::default()

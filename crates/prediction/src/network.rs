@@ -70,16 +70,6 @@ pub fn softmax(logits: &[f32]) -> Vec<f64> {
     powers.iter().map(|power| power / sum).collect()
 }
 
-/// Returns the log-odds of a class against all others. Unlike probabilities, log-odds still rank near-certain
-/// examples.
-pub fn log_odds(logits: &[f32], class: usize) -> f64 {
-    let others =
-        || logits.iter().enumerate().filter(|(other, _)| *other != class).map(|(_, v)| f64::from(*v));
-    let largest = others().fold(f64::NEG_INFINITY, f64::max);
-    let sum: f64 = others().map(|v| (v - largest).exp()).sum();
-    f64::from(logits[class]) - largest - sum.ln()
-}
-
 /// Examples per forward pass. This affects memory use but not results.
 const BATCH: usize = 1024;
 
@@ -106,13 +96,9 @@ mod tests {
     }
 
     #[test]
-    fn odds_match_the_softmax_probabilities() {
-        let logits = [0.5, -1.0, 2.0];
-        let p = softmax(&logits);
+    fn softmax_gives_probabilities_in_the_ratio_of_the_odds() {
+        let p = softmax(&[0.5, -1.0, 2.0]);
         assert!((p.iter().sum::<f64>() - 1.0).abs() < 1e-12);
-        for (class, p) in p.iter().enumerate() {
-            assert!((log_odds(&logits, class) - (p / (1.0 - p)).ln()).abs() < 1e-12);
-        }
-        assert!(log_odds(&[0.0, 90.0], 1) > log_odds(&[0.0, 80.0], 1));
+        assert!(((p[2] / p[0]).ln() - 1.5).abs() < 1e-12);
     }
 }

@@ -222,13 +222,12 @@ fn check_model(spec: &RunSpec) -> Result<(), SpecError> {
             })?;
             require((1..=128).contains(layers), "model.layers", || "expected 1 to 128".into())
         }
-        ModelSpec::None => Ok(()),
         ModelSpec::Flat { parameters } => {
             let known = (1..=limits::PARAMETERS_MAX).contains(&(*parameters as u64));
             require(known, "model.parameters", || format!("expected 1 to {}", limits::PARAMETERS_MAX))
         }
         ModelSpec::External(model) => external::check(spec, model),
-        ModelSpec::Prompted { .. } => Ok(()),
+        ModelSpec::Prompted { .. } | ModelSpec::None => Ok(()),
         ModelSpec::BlackBox { .. } => gradient_estimate::check_black_box(spec),
         ModelSpec::Linear {} | ModelSpec::Lenet {} | ModelSpec::Cnn {} | ModelSpec::Resnet18Gn { .. } => {
             Ok(())

@@ -67,8 +67,8 @@ pub struct DataSpec {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub derived: BTreeMap<String, String>,
     /// With `"content"`, networks, linear models, trees and regressions all hold out the same tenth of a table, whatever
-    /// the order of its rows. A private run ignores it, unless it is an analysis with `privacy.survey`. Default: training holds out every tenth row, and trees choose
-    /// their own.
+    /// the order of its rows. A private run ignores it, unless it is an analysis with `privacy.survey`. Default: that of a
+    /// given model. Otherwise training holds out every tenth row, and trees choose their own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held_out: Option<held_out::HeldOutRule>,
 }

@@ -82,7 +82,8 @@ pub enum ModelSpec {
         parameters: usize,
     },
     /// The run is an analysis, which has no model to train.
-    #[serde(skip)]
+    #[serde(skip_deserializing)]
+    #[schemars(skip)]
     None,
 }
 
@@ -98,19 +99,17 @@ impl ModelSpec {
     }
 }
 
-impl RunSpec {
-    /// Returns the kind of the model or of the analyses, as lists and reports show it.
-    pub fn model_name(&self) -> String {
-        if let Some(study) = crate::study(self) {
-            return study.kind_names();
-        }
-        if let Some(model) = self.external() {
-            let pretrained = model.fine_tuning().map(|model| format!("{} (pretrained)", model.base));
-            return pretrained.unwrap_or_else(|| format!("{} (external)", model.name));
-        }
-        let value = serde_json::to_value(&self.model).unwrap_or_default();
-        value["kind"].as_str().unwrap_or("unknown").to_owned()
+/// Returns the kind of the model or of the analyses, as lists and reports show it.
+pub fn model_name(spec: &RunSpec) -> String {
+    if let Some(study) = crate::study(spec) {
+        return study.kind_names();
     }
+    if let Some(model) = spec.external() {
+        let pretrained = model.fine_tuning().map(|model| format!("{} (pretrained)", model.base));
+        return pretrained.unwrap_or_else(|| format!("{} (external)", model.name));
+    }
+    let value = serde_json::to_value(&spec.model).unwrap_or_default();
+    value["kind"].as_str().unwrap_or("unknown").to_owned()
 }
 
 /// Shape of the trainable prompt that is added to every input image.

@@ -127,13 +127,11 @@ fn check_measured(spec: &RunSpec, metric: &str) -> Result<(), SpecError> {
     }
 }
 
-impl RunSpec {
-    /// Returns whether the run's result is its best round. Sites keep their personalised models of the last round only,
-    /// so that is the result of a personalised run.
-    pub fn selects_result(&self) -> bool {
-        self.evaluation.best.is_some()
-            && !self.make_algorithm().is_ok_and(|algorithm| self.has_personal_models(algorithm.as_ref()))
-    }
+/// Returns whether the run's result is its best round. Sites keep their personalised models of the last round only,
+/// so that is the result of a personalised run.
+pub fn selects_result(spec: &RunSpec) -> bool {
+    spec.evaluation.best.is_some()
+        && !spec.make_algorithm().is_ok_and(|algorithm| spec.has_personal_models(algorithm.as_ref()))
 }
 
 #[cfg(test)]

@@ -127,7 +127,7 @@ pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
         require(spec.mode != crate::RunMode::Decentralised, "share_result", || {
             "peers always keep the final model; remove the key".into()
         })?;
-        require(spec.evaluation.best.is_none() || spec.selects_result(), "share_result", || {
+        require(spec.evaluation.best.is_none() || crate::selects_result(spec), "share_result", || {
             "sites keep their personalised models of the last round only; remove the key".into()
         })?;
     }

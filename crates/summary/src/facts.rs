@@ -190,7 +190,7 @@ pub struct SelectedRound {
 impl SelectedRound {
     /// Returns `None` if the result of the run is its last round.
     pub fn new(spec: &spec::RunSpec, selection: &algorithms::evaluation::ModelSelection) -> Option<Self> {
-        let best = selection.best().filter(|_| spec.selects_result())?;
+        let best = selection.best().filter(|_| spec::selects_result(spec))?;
         Some(Self { round: best.round, restarted_at: selection.restarted_at() })
     }
 }

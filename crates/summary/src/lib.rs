@@ -41,7 +41,7 @@ pub use setup::{SetupDifference, compare_setups};
 pub use site_facts::{RecordLosses, SiteFacts, SiteNote};
 pub use sites::{AbsentSite, SiteCounts};
 pub use skipped::SkippedCheck;
-pub use text::SummaryLine;
+pub use text::{SummaryLine, format_scores};
 pub use verdict::summarise;
 
 use causes::{Code, PublicMessage, RowTally};

@@ -48,6 +48,9 @@ pub struct Participation {
     pub(crate) void_reason: String,
     /// A round whose number of updates differs from the events about them.
     pub(crate) miscounted_round: Option<u64>,
+    /// The sites whose data were compared when the schema was negotiated. It is empty if they are unknown.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub compared: BTreeSet<String>,
     next_round: u64,
     asked: BTreeSet<String>,
     /// The examples of each accepted update in the open round.
@@ -83,6 +86,7 @@ impl Participation {
                 let cause = cause.clone().unwrap_or(Code::TrainingFailed.into());
                 self.explain(worker, PublicMessage { text: format!("declined: {detail}"), cause });
             }
+            RunEvent::SchemaAgreed { sites, .. } => self.compared = sites.iter().cloned().collect(),
             RunEvent::ApprovalPending { worker } => {
                 self.explain(worker, PublicMessage::new(Code::ApprovalPending, "no approval in time"));
             }

@@ -147,7 +147,7 @@ fn compare_with_best(summary: &mut ResultSummary, spec: &RunSpec, lines: &[Round
     }
     let is_ranked = !spec.evaluation.federated || lines.iter().any(RoundMetrics::has_federated_scores);
     let advice = match spec.evaluation.best {
-        Some(_) if is_ranked && !spec.selects_result() => {
+        Some(_) if is_ranked && !spec::selects_result(spec) => {
             "the sites keep their personalised models of the last round only, so lower `rounds`"
         }
         Some(_) if is_ranked => "no round has a value of the metric in `evaluation.best`",

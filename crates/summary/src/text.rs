@@ -36,7 +36,7 @@ impl ResultSummary {
         };
         let (first, others) = self.warnings.split_at(usize::from(self.missing_sites().is_some()));
         let scored = self.scored_rows.unwrap_or_default();
-        let mut scores = self.scores.iter().map(score).collect::<Vec<_>>().join(", ");
+        let mut scores = format_scores(&self.scores);
         if let Some(round) = self.best_round.filter(|_| !scores.is_empty()) {
             scores = format!("{scores} in round {round}, the best");
         }
@@ -88,7 +88,7 @@ impl ResultSummary {
 }
 
 fn own_scores(own: &crate::OwnEvaluation) -> String {
-    let scores = own.scores.iter().map(score).collect::<Vec<_>>().join(", ");
+    let scores = format_scores(&own.scores);
     let round = own.round.map_or_default(|round| format!(" in round {round}"));
     let rows =
         own.rows.filter(|_| !scores.is_empty()).map(|rows| format!(" on {}{round}", plural(rows, "row")));
@@ -115,6 +115,11 @@ pub(crate) fn left_out(parts: &[LeftOutRows]) -> String {
         _ => format!("{rows} with an unreadable `{column}`"),
     };
     shorten(&parts.iter().map(describe).collect::<Vec<_>>(), 5, ", ")
+}
+
+/// Lists scores, each with that of a constant prediction where it is known.
+pub fn format_scores(scores: &[Score]) -> String {
+    scores.iter().map(score).collect::<Vec<_>>().join(", ")
 }
 
 fn score(Score { metric, value, constant }: &Score) -> String {

@@ -32,6 +32,14 @@ pub fn summarise(spec: &RunSpec, facts: RunFacts<'_>) -> ResultSummary {
     }
     if !matches!(outcome, Outcome::Nothing) {
         data::skip_comparison(&mut summary, spec, sites.as_ref(), is_schema_negotiated);
+        let compared = &participation.compared;
+        let has_late_site =
+            !compared.is_empty() && participation.contributors().any(|(site, _)| !compared.contains(site));
+        if has_late_site && is_schema_negotiated && data::reads_table(spec) {
+            for check in [Code::SiteDifference, Code::DuplicateSite] {
+                summary.skip(check, "a site joined after the others had been compared");
+            }
+        }
     }
     // Another population can explain such a mean, and the comparison of the sites tells the two apart.
     notes.retain(|note| !(is_schema_negotiated && note.is(Code::FarFromSchema)));

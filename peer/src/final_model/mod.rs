@@ -203,6 +203,7 @@ impl<'a> FinalStep<'a> {
                 sites: view.site_facts.clone(),
                 notes,
                 is_schema_negotiated: view.schema.as_ref().is_some_and(|schema| schema.is_compared),
+                compared: view.schema.iter().flat_map(|schema| schema.founders.clone()).collect(),
             }
         };
         if self.record.has_diverged {

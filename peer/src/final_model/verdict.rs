@@ -19,6 +19,7 @@ pub(super) struct Observations {
     pub(super) sites: BTreeMap<String, SiteFacts>,
     pub(super) notes: Vec<Note>,
     pub(super) is_schema_negotiated: bool,
+    pub(super) compared: BTreeSet<String>,
 }
 
 /// Describes the weighting that peers fell back on in a stored run, because some had an `older` release.
@@ -75,7 +76,7 @@ impl RunResult {
         reader: Reader<'_>,
         observed: Observations,
     ) -> ResultSummary {
-        let Observations { sites, mut notes, is_schema_negotiated } = observed;
+        let Observations { sites, mut notes, is_schema_negotiated, compared } = observed;
         notes.extend(self.disagreements().map(|text| Note::warning(Code::PeersDisagree, text)));
         let pooled = self.pooled.as_ref();
         let scores = pooled.filter(|pooled| !pooled.metrics.is_empty());
@@ -112,9 +113,11 @@ impl RunResult {
             model.ended_after = sum.ended_after;
             notes.extend(sum.notes.iter().cloned());
         }
+        let mut participation = self.participation(spec, name);
+        participation.compared = compared;
         let facts = RunFacts {
             reader,
-            participation: self.participation(spec, name),
+            participation,
             data: DataFacts::Reported(sites),
             notes,
             is_schema_negotiated,

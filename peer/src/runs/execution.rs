@@ -510,7 +510,8 @@ impl RunSetup<'_> {
                 .open(&site.spec)
                 .map_err(|error| WorkerError::Training(error.to_string()))?;
             source.load(&mut opened)?;
-            check_buffer_names(&site.spec, &opened.buffers).map_err(WorkerError::RunKey)?;
+            check_buffer_names(&site.spec, &opened.buffers)
+                .map_err(|error| WorkerError::Run(error.to_string()))?;
             site.check_signed_weights(&opened, has_weights).map_err(WorkerError::Run)?;
             site.begin(is_new).map_err(fatal)?;
             Ok::<_, WorkerError>((opened, super::held_out::check(&known, &source)?))

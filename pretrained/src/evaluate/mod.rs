@@ -13,8 +13,7 @@ use crate::{
     sampling::{log_sum_exp, most_likely},
 };
 use algorithms::evaluation::{
-    CalibrationEstimate, ClassMetrics, MAIN_SCORES, PredictionSummary, ScoreCounts, assess_logits, auc,
-    bins_for,
+    CalibrationEstimate, ClassMetrics, MAIN_SCORES, PredictionSummary, ScoreCounts, assess_logits, bins_for,
 };
 use data::TableOptions;
 use f1::SetMetrics;
@@ -202,13 +201,11 @@ fn evaluate_classifier(
     if labels.iter().any(|label| *label != labels[0]) {
         warn_if_constant(logits.iter().map(|row| most_likely(row)), names);
     }
-    let summary = assess_logits(&logits.concat(), &labels, names.len(), 1);
+    let logits = logits.concat();
+    let summary = assess_logits(&logits, &labels, names.len(), 1).with_scores(&logits, &labels);
     let calibration = summary.sample.calibration(bins_for(summary.sample.len(), 1));
-    let area = |class: usize| {
-        let scored =
-            logits.iter().zip(&labels).map(|(row, label)| (log_odds(row, class), *label as usize == class));
-        auc(&mut scored.collect::<Vec<_>>())
-    };
+    let areas = summary.areas();
+    let area = |class: usize| areas.get(class).copied().flatten();
     let rates = if names.len() > CLASSES_SHOWN { Vec::new() } else { summary.confusion.by_class() };
     let report =
         |(class, rates): (usize, ClassMetrics)| ClassReport { name: &names[class], rates, auc: area(class) };
@@ -227,11 +224,6 @@ fn evaluate_classifier(
     }
     output::line(overview(&summary, calibration))?;
     if classes.is_empty() { Ok(()) } else { output::line(class_tables(&summary, &classes)) }
-}
-
-/// Unlike probabilities, log-odds still rank examples that the model is almost certain about.
-fn log_odds(logits: &[f32], class: usize) -> f64 {
-    f64::from(logits[class]) - log_sum_exp(&[&logits[..class], &logits[class + 1..]].concat())
 }
 
 fn overview(summary: &PredictionSummary, calibration: Option<CalibrationEstimate>) -> String {

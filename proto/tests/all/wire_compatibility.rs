@@ -9,8 +9,18 @@ use std::collections::BTreeMap;
 
 const RELEASED: &[u8] = include_bytes!("../../released.binpb");
 /// The fields that protocol version 2 has removed. None belongs to the operator API.
-const REMOVED: [&str; 4] =
-    ["Hello.capabilities", "Hello.protocol_version", "Welcome.capabilities", "Welcome.protocol_version"];
+const REMOVED: [&str; 10] = [
+    "EvaluationReport.scores",
+    "Hello.capabilities",
+    "Hello.protocol_version",
+    "ScorePart",
+    "ScorePart.class",
+    "ScorePart.negative",
+    "ScorePart.part",
+    "ScorePart.positive",
+    "Welcome.capabilities",
+    "Welcome.protocol_version",
+];
 
 /// The declaration of each message, field, enum value and RPC, by qualified name.
 #[derive(Default)]

@@ -40,9 +40,10 @@ def test_the_best_round_is_compared_with_the_best_round_alone(processes):
     write_table(processes.folder / "one.csv", 60, lambda a, b, noise: np.where(noise > 0, "ill", "well"))
     run = merged(NETWORK, {"rounds": 40, "model.hidden": [32], "local.steps": 50, "local.lr": 0.2})
     flags = "--data=one.csv", "--read=label=y", "--clients=1", "--compare"
-    summary = simulate(processes, merged(run, {"evaluation.best": "loss"}), *flags).summary
+    outcome = simulate(processes, merged(run, {"evaluation.best": "loss"}), *flags)
+    summary = outcome.summary
     loss = scores(summary["comparison"][0])["loss"]
-    assert summary["best"]["value"] < 0.9 * summary["loss"]
+    assert summary["best"]["value"] < 0.9 * outcome.rounds[-1]["eval_loss"]
     assert [loss["alone"], loss["federated"]] == pytest.approx([summary["best"]["value"]] * 2, rel=1e-2)
     assert summary["summary"]["best_round"] == summary["best"]["round"]
 
@@ -345,7 +346,7 @@ def test_the_best_model_of_a_simulation_has_the_buffers_of_its_round(processes):
     (processes.folder / "model.py").write_text(BATCH_NORM)
     outcome = simulate(processes, FIRST_IS_BEST, f"--model={sys.executable} model.py", "--clients=2", "--compare")
     assert not outcome.error and outcome.summary["best"]["round"] == 0
-    best, last = load_file(outcome.summary["best"]["model_file"]), load_file(outcome.models[0])
+    best, last = load_file(outcome.models[0]), load_file(outcome.models[0].with_name("last.safetensors"))
     assert best.keys() == last.keys()
     # Two steps with a momentum of 0.1 move the mean 19 % of the way from 0 to 5.
     assert best["0.running_mean"] == pytest.approx([0.95] * 3, abs=0.1)
@@ -374,7 +375,7 @@ def test_a_resumed_simulation_keeps_the_best_buffers_or_says_why_not(fault, proc
         assert ended.returncode and "damaged" in ended.stderr
     else:
         assert not ended.returncode, ended.stderr
-        assert ("0.running_mean" in load_file(out / "best.safetensors")) == (fault is None)
+        assert ("0.running_mean" in load_file(out / "model.safetensors")) == (fault is None)
         assert ("lacks its buffers" in ended.stderr) == (fault == "absent")
 
 

@@ -22,6 +22,6 @@ def test_a_long_run_is_shown_briefly_and_by_its_best_round(processes):
     assert 8 < len(watched.splitlines()) < 30 and len(shown.splitlines()) < 60, watched + shown
     auroc = f"auroc {whole['metrics'][best]['eval_metrics']['auroc']:.4f}"
     for text in [watched, shown]:
-        assert f"{auroc} (a constant: 0.5000) in round {best}, the best\nlast round: " in text
+        assert f"{auroc} (a constant: 0.5000) in round {best}, the best\n" in text and "last round: " not in text
     assert "108 of 120 rounds left out" in shown and f"figure, round {best} " in shown and "Plan calls" in shown
     assert f"{auroc}  Plan calls" in processes.run("starling", "run", "list")

@@ -56,7 +56,7 @@ def test_python_models_with_different_metrics_stop_early_on_pooled_auroc(process
     assert coverage[:3] == [{(4, 640)}, {(3, 440)}, set()]
     assert all(line["evaluation"]["masked"] and not {"clients", "by_worker"} & line.keys() for line in lines)
     messages = capfd.readouterr().err
-    for text in ["`only_4`: left out", "4 of 5 answering", "round 1 does not compete", "too few sites", "the mean of"]:
+    for text in ["`only_4`: left out", "4 of 5 answering", "again at round 1", "too few sites", "the mean of"]:
         assert text in messages
     assert "the sites' metrics are missing" in messages
     assert "evaluation was lost in round 2" in run.warnings["scores_incomplete"]

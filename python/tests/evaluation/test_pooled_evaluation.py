@@ -118,7 +118,7 @@ def test_a_round_without_the_hard_site_neither_wins_nor_stops_the_run(capfd):
     run = federate([easy, easy, hard], rounds=12, best="val_loss", stop={"after": 2})
     assert (run.details["best"]["round"], run.committed) == (5, 8)
     messages = capfd.readouterr().err
-    assert "start again at round 1" in messages and "round 3 does not compete" in messages
+    assert all(f"start again at round {number}" in messages for number in (1, 2, 4))
 
 
 def write_tables(folder):
@@ -150,15 +150,16 @@ def test_a_built_in_model_is_pooled_behind_a_relay_and_in_the_simulator(tmp_path
     coordinator = Coordinator(processes, write_tables(tmp_path), relay=True)
     real = coordinator.run(run)
     assert real.error is None
-    assert real.rounds[-1]["eval_metrics"] == pytest.approx(pooled_figures(processes, real.models[0]), abs=0.002)
+    best = real.rounds[real.summary["best"]["round"]]
+    assert best["eval_metrics"] == pytest.approx(pooled_figures(processes, real.models[0]), abs=0.002)
     selected = coordinator.run(merged(LINEAR, {"cohort.workers": ["relay.a"]}))
     assert selected.error is None
     assert selected.rounds[-1]["federated_loss"] is None and "clients" not in selected.rounds[-1]
     assert "report_metrics" in selected.messages
     outcome = simulate(processes, merged(run, {"data.partition.kind": "natural"}), "--data=all")
     assert outcome.error is None
-    simulated = outcome.rounds[-1]
-    assert simulated["evaluation"].pop("curves")["calibration"]
+    assert outcome.rounds[-1]["evaluation"].pop("curves")["calibration"]
+    simulated = outcome.rounds[outcome.summary["best"]["round"]]
     assert outcome.summary["federated"] == simulated["evaluation"] and "client_metrics" not in real.rounds[-1]
     auroc = simulated["evaluation"]["figures"]["auroc"]
     assert (auroc["sites"], auroc["rows"], simulated["best"]["metric"]) == (3, 150, "auroc")

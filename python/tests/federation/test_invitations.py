@@ -252,15 +252,14 @@ def test_sites_receive_the_best_model_of_a_file_from_init(federation):
     shown = on_terminal(federation, "run", "watch", run)
     assert "round 7:" not in shown
     assert "leave out" not in shown
-    assert re.search(rf"score: .*next: starling run export {run} --best", shown, re.DOTALL)
+    assert re.search(rf"score: .*next: starling run export {run} --to", shown, re.DOTALL)
 
-    ended = federation.attempt("analyst", "run", "export", run, "--best", "--to", "best.pt", "--json")
+    ended = federation.attempt("analyst", "run", "export", run, "--to", "best.pt", "--json")
     assert "best.pt is written as safetensors" in ended.stderr
     best = json.loads(ended.stdout)
     assert best["round"] < 59
-    last = federation.attempt("analyst", "run", "export", run, "--to", "last-round.safetensors")
-    assert "add `--best`" in last.stderr
-    assert "add `--best`" not in ended.stderr
+    (last,) = federation.query("analyst", "run", "export", run, "--last", "--to", "last-round.safetensors")
+    assert last["round"] > best["round"]
     for site, words in [("north", {"True", "False"}), ("south", {"Y", "N"})]:
         federation.notice(site, run, "finished")
         (kept,) = federation.query(site, "worker", "export", run, "--to", "model.safetensors")

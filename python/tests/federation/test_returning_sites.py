@@ -9,7 +9,6 @@ import socket
 import subprocess
 import termios
 import time
-from pathlib import Path
 
 import pytest
 

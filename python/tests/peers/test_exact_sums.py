@@ -74,9 +74,9 @@ def test_peers_deliver_the_best_model_of_the_simulator_from_a_generated_file(sit
     start_peers(sites, list(SIZES))
     assert all(sites.result(name, "d")["pooled"]["sites"] == list(SIZES) for name in SIZES)
     delivered, simulated = load_file(sites.model(SIZES, "d")), sites.folder / "simulated"
-    (best,) = simulated.rglob("best.safetensors")
+    (best,) = simulated.rglob("model.safetensors")
     assert all(np.array_equal(values, delivered[name]) for name, values in load_file(best).items())
-    last = load_file(best.with_name("model.safetensors"))
+    last = load_file(best.with_name("last.safetensors"))
     assert not all(np.array_equal(values, delivered[name]) for name, values in last.items())
 
 

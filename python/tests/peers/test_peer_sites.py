@@ -376,5 +376,5 @@ def test_the_tutorial_survives_a_hidden_a_slow_and_a_killed_site(sites, is_priva
         (folder / f"sites/{name}.csv").write_bytes((folder / name / "biopsies.csv").read_bytes())
     (folder / "simulated.toml").write_text(generated)
     processes.run("starling", "simulate", "simulated.toml", "--data", "sites", "--out", "simulated")
-    (best,) = (folder / "simulated").rglob("best.safetensors")
+    (best,) = (folder / "simulated").rglob("model.safetensors")
     assert abs(reached - accuracy(best)) <= 0.01

@@ -9,8 +9,9 @@ import tomllib
 from scipy.optimize import brentq
 from scipy.stats import norm
 
+from harness.processes import wait_until
 from harness.settings import merged
-from harness.targets import Coordinator, simulate
+from harness.targets import Coordinator, simulate, starling
 
 SITES = {"north": 2000, "east": 1000, "south": 400}
 DELTA = 1e-5
@@ -102,6 +103,28 @@ def test_sites_with_the_private_preset_charge_every_release(processes, analysis,
     guarantee = model.get("privacy") or json.loads(model["learner"]["attributes"]["privacy"])
     assert (guarantee["epsilon"], guarantee["delta"], guarantee["unit"]) == (expected, DELTA, "record")
     assert "ranges and categories" in guarantee["not_covered"]
+
+
+@pytest.mark.parametrize("analysis", [TREES, MODELS[-1][1]], ids=["trees", "glm"])
+def test_an_owner_compares_a_private_model_on_the_rows_that_it_held_out(processes, analysis):
+    write_sites(processes, "binary")
+    limits = {"budgets.d.epsilon": 1e6, "policy.max_exempt_epsilon": 1e6}
+    configs = {site: merged(keys, limits) for site, keys in private_sites(processes).items()}
+    keys = {"privacy.run_epsilon": None, "privacy.noise_multiplier": 0.1, "share_result": True}
+    outcome = Coordinator(processes, configs).run(merged(run_file("binary", analysis), keys))
+    assert outcome.error is None
+    assert outcome.summary["summary"]["scored_rows"] == "combined"
+    rows = 0
+    for site in SITES:
+        command = "worker", "compare", "r", f"--config={site}.toml"
+        wait_until(lambda command=command: "has no" not in starling(processes, *command).stderr, "the model")
+        (found,) = processes.query(*command)
+        (accuracy,) = [score for score in found["scores"] if score["metric"] == "accuracy"]
+        assert min(accuracy["alone"], accuracy["federated"]) > 0.65
+        rows += found["rows"]
+    # With this little noise, the run's count of its training rows is almost exact.
+    trained = json.loads(outcome.models[0].read_text())["rows_used"]
+    assert rows == pytest.approx(sum(SITES.values()) - trained, abs=2)
 
 
 def test_a_summary_costs_its_survey_and_its_repeated_sums(processes):

@@ -122,10 +122,12 @@ def tensors(file):
 
 
 def result(processes, case, run):
-    """Returns the bytes of the model, or of its average, and the scores of personal models, which are not saved."""
+    """Returns the bytes of the last model, or of its average, and the scores of personal models, which are unsaved."""
     outcome = simulate(processes, run, "--examples=80", *([] if "topology" in run else ["--clients=4"]))
     assert not outcome.error, outcome.error
     file = outcome.models[0]
+    if (last := file.with_stem("last")).exists():
+        file = last
     for name in run.get("average") or ():
         file = file.with_stem(f"model-{name}")
     scores = [outcome.summary.get(key) for key in ("client_scores", "by_client")]

@@ -33,7 +33,7 @@ def predict(processes, model, data="test.csv"):
 @pytest.mark.parametrize(
     ("model", "file", "words"),
     [
-        ("network", "best.safetensors", ("False", "True")),
+        ("network", "model.safetensors", ("False", "True")),
         ("linear", "model.safetensors", ("N", "Y")),
         ("trees", "model.json", ("No", "Yes")),
     ],

@@ -1,6 +1,9 @@
 //! Compares the trees or the regression of all sites with those of each site alone.
 
-use super::{AnalysisFailure, AnalysisOptions, RowIdentities, SimulatedPolicy, SiteRows, simulate_rows};
+use super::{
+    AnalysisFailure, AnalysisOptions, Cells, PooledRows, RowIdentities, SimulatedPolicy, SiteRows,
+    simulate_rows,
+};
 use crate::cross_validation::{Comparison, FoldRoles, ScoredRows};
 use algorithms::evaluation::{
     LOSS, MAIN_SCORES, Metric, MetricTransform, Metrics, ScoreCounts, assess_logits,
@@ -9,7 +12,7 @@ use analyses::{
     Column, ColumnKind, Columns, Predictor,
     columns::{FOLDS, HELD_OUT_FOLD},
 };
-use data::{AnalysisTables, DataSource};
+use data::{AnalysisTables, DataSource, TableColumns};
 use spec::{RunSpec, held_out::ContentSplit, schema};
 use training::{
     EvaluationResult, EvaluationScores,
@@ -198,6 +201,46 @@ pub fn compare_sites(
         }
     }
     Ok(Comparison::new(&fits, scored, overall))
+}
+
+/// Scores a site's own exact fit, and then the private `model` of `spec`, on the rows that this run held out there.
+///
+/// # Errors
+/// Fails if the table cannot be read, or the site cannot fit the model alone.
+pub fn compare_private(
+    model: &Predictor,
+    spec: &RunSpec,
+    source: &DataSource,
+) -> Result<[Vec<EvaluationResult>; 2], AnalysisFailure> {
+    let failed = |error: &dyn std::fmt::Display| AnalysisFailure::Failed(error.to_string());
+    let PooledRows { people, cells: Cells::Private(TableColumns { mut values, .. }), .. } =
+        PooledRows::read(spec, &source.for_run(spec, None)?)?
+    else {
+        return Err(failed(&"the analysis is not private"));
+    };
+    if let Some(people) = &people {
+        data::bound_contributions(&mut values, people, spec::rows_per_person(spec));
+    }
+    let columns = spec::PlannedAnalysis::new(spec)?.context.columns;
+    let rows = Columns::from_numbers(&columns, values.clone()).map_err(|error| failed(&error))?;
+    let [training, held_out] = analyses::private_split(&rows).map(|rows| {
+        values.iter().map(|column| rows.iter().map(|row| column[*row]).collect()).collect::<Vec<Vec<f64>>>()
+    });
+
+    // One site needs neither masks nor noise against itself.
+    let mut exact =
+        RunSpec { privacy: None, secure: None, cohort: spec::CohortSpec::default(), ..spec.clone() };
+    exact.data.held_out = None;
+    let exact = RunSpec::from_toml(&spec::project::to_run_file(&exact)?)?;
+    let options = AnalysisOptions { sites: Some(1), ..AnalysisOptions::default() };
+    let fitted = simulate_rows(&exact, source, options, SimulatedPolicy::default(), &mut |_, _, rows| {
+        rows.values[0].clone_from(&training);
+        rows.identities[0] = RowIdentities { people: None, identifiers: analyses::Identifiers::new() };
+    })?;
+    let alone = fitted.report.model.ok_or_else(|| failed(&"the analysis has no model"))?;
+    let alone = Predictor::from_json(alone.json()).map_err(|error| failed(&error))?;
+    let held_out = HeldOut { columns, values: held_out, ..HeldOut::default() };
+    Ok([score(&alone, &held_out)?, score(model, &held_out)?])
 }
 
 /// Counts the rows of each site, if the run divides them into folds.

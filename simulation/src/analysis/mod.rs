@@ -195,7 +195,7 @@ fn simulate_rows(
             drop((names.remove(site), values.remove(site), people.remove(site)));
         }
     }
-    let selected = of.len() as u64 - (before - values.iter().map(|site| rows(site)).sum::<usize>()) as u64;
+    let selected = of.len() as u64 - before.saturating_sub(values.iter().map(|site| rows(site)).sum()) as u64;
     let open = |((name, values), people): ((&String, _), _)| {
         open_site(spec, &plan, values, people, limits, exclusions.next().unwrap_or_default())
             .map_err(|error| refusal(name, &error))

@@ -160,7 +160,7 @@ impl SimulatedPeers {
             shares.flip(attackers.flipped());
         }
         if let Some(layout) = spec.external() {
-            check_buffer_names(spec, &layout.buffers)?;
+            check_buffer_names(spec, &layout.buffers).map_err(|error| wrong(error.to_string()))?;
         }
         let model = model_for(spec, train).map_err(|error| wrong(error.to_string()))?;
         let model = model.with_placement(&setup.placement);

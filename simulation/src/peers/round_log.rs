@@ -185,7 +185,7 @@ impl RoundLog {
                     line.metrics.eval_loss = None;
                 }
             } else {
-                let found = assess(&fleet.model, &model, test, 1, fleet.threads).map_err(failed)?;
+                let found = assess(&fleet.model, &model, test, 1, false, fleet.threads).map_err(failed)?;
                 (line.consensus_accuracy, line.consensus_loss) = (found.accuracy(), found.loss());
             }
         }

@@ -106,11 +106,11 @@ impl Evaluator<'_> {
             line.metrics.eval_metrics = found.others();
             return Ok(());
         }
-        let Some(found) = self.assess(server, MODEL)? else { return Ok(()) };
+        let Some(found) = self.assess(server, MODEL, false)? else { return Ok(()) };
         line.metrics.eval_loss = found.loss();
         line.metrics.eval_accuracy = found.accuracy();
         for which in AverageKind::ALL {
-            if let Some(found) = self.assess(server, &which.vector())? {
+            if let Some(found) = self.assess(server, &which.vector(), false)? {
                 let scores = AverageMetrics { eval_loss: found.loss(), eval_accuracy: found.accuracy() };
                 line.metrics.averages.insert(which.name().to_owned(), scores);
             }
@@ -126,13 +126,18 @@ impl Evaluator<'_> {
     }
 
     /// Evaluates one server vector. Returns `None` if the vector or the held-out set is missing.
-    fn assess(&self, server: &Vectors, vector: &str) -> Result<Option<PredictionSummary>, SimulationError> {
+    fn assess(
+        &self,
+        server: &Vectors,
+        vector: &str,
+        with_scores: bool,
+    ) -> Result<Option<PredictionSummary>, SimulationError> {
         let Some(w) = server.get(vector) else { return Ok(None) };
         let Some(test) = self.test.filter(|test| !test.is_empty()) else { return Ok(None) };
         if let ModelSpec::Flat { .. } | ModelSpec::External(_) = self.spec.model {
             return Ok(None);
         }
-        let assessed = assess(self.model, w, test, 1, self.threads);
+        let assessed = assess(self.model, w, test, 1, with_scores, self.threads);
         assessed.map(Some).map_err(|error| SimulationError::Failed(format!("evaluation: {error}")))
     }
 
@@ -178,14 +183,14 @@ impl Evaluator<'_> {
                 confusion: curves.and_then(|curves| curves.confusion),
             }));
         }
-        let Some(found) = self.assess(server, MODEL)? else { return Ok(None) };
+        let Some(found) = self.assess(server, MODEL, true)? else { return Ok(None) };
         let text = self.test.is_some_and(|test| matches!(test.info(), DataInfo::Text { .. }));
         Ok(Some(FinalEvaluation {
             accuracy: found.accuracy(),
             loss: found.loss(),
             clients: self.spread(&found),
             calibration: found.sample.calibration(bins_for(found.sample.len(), 1)),
-            auc: found.ranking.areas(),
+            auc: found.areas(),
             confusion: (!text).then_some(found.confusion),
         }))
     }

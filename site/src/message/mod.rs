@@ -7,7 +7,7 @@ pub(crate) mod update;
 
 use algorithms::{
     Vector, Vectors,
-    evaluation::{ConfidenceBin, ConfusionCell, EvaluationDetails, ScoreBin},
+    evaluation::{ConfidenceBin, ConfusionCell, EvaluationDetails},
 };
 use privacy::ClipNorm;
 use proto::{
@@ -418,7 +418,7 @@ fn final_model(m: &proto::v1::FinalModel) -> Result<CoordinatorCommand, MessageE
 pub fn report(run: &RunId, round: u64, evaluated: WorkerEvaluation, by_name: bool) -> v1::EvaluationReport {
     let WorkerEvaluation { shared: EvaluationResult { scores: shared, metrics }, personal, details } =
         evaluated;
-    let EvaluationDetails { confusion, parts, scores: ranked } = details.unwrap_or_default();
+    let EvaluationDetails { confusion, parts } = details.unwrap_or_default();
     let cell = |ConfusionCell { label, prediction, count }: ConfusionCell| v1::ConfusionCell {
         label,
         prediction,
@@ -431,12 +431,6 @@ pub fn report(run: &RunId, round: u64, evaluated: WorkerEvaluation, by_name: boo
         squares: sums.squares,
         spread: sums.spread,
         spread_squares: sums.spread_squares,
-    };
-    let score = |ScoreBin { class, part, positive, negative }: ScoreBin| v1::ScorePart {
-        class,
-        part,
-        positive,
-        negative,
     };
     let scores = |EvaluationScores { predictions, correct, loss_sum }: EvaluationScores| v1::PersonalScores {
         predictions,
@@ -453,7 +447,6 @@ pub fn report(run: &RunId, round: u64, evaluated: WorkerEvaluation, by_name: boo
         confusion: confusion.into_iter().map(cell).collect(),
         calibration: parts.into_iter().map(part).collect(),
         metrics: proto::metrics::write(&metrics),
-        scores: ranked.into_iter().map(score).collect(),
         by_name,
         metric_extras: proto::metrics::write_extras(&metrics),
         ..v1::EvaluationReport::default()

@@ -122,7 +122,7 @@ async fn an_asynchronous_run_waits_for_a_refused_member_too() {
     }
     federation.wait_for_workers(2).await;
     let spec = "name='r'\nrounds=10000\n[model]\nkind='flat'\nparameters=10\n[data]\nname='digits'\n\
-                [cohort]\nrejoin_s=1\n[async]\nmethod='fedasync'\n";
+                [cohort]\nrejoin_s=1\n[async]\nkind='fedasync'\n";
     let run = federation.operator.submit(spec).await;
     federation.operator.wait_for_commit(&run, 1).await;
     federation.workers.pop().unwrap().kill().await;

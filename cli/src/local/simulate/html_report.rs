@@ -58,7 +58,7 @@ pub(super) fn for_training(spec: &RunSpec, results: &Value, folder: &Path) -> Op
         .schema
         .take()
         .or_else(|| proto::model_file::stored_schema(&folder.join("model.safetensors")));
-    let model = spec.model_name();
+    let model = spec::model_name(&spec);
     let best = &results["best"];
     let best = best["round"].as_u64().zip(best["value"].as_f64()).map(|(round, value)| BestRound {
         round,

@@ -150,7 +150,7 @@ impl RunActor {
         let on = until.is_some() || (self.machine.awaits_approvals() && self.introductions.is_waiting());
         let begins_to_wait = upgrades::update_awaited_upgrades(self);
         let mut hold =
-            self.reconciliation_hold().or_else(|| self.upgrades.reason(self.parts.access.closed().is_ok()));
+            self.reconciliation_hold().or_else(|| self.upgrades.reason(self.parts.access.has_authority()));
         if self.machine.is_paused() && self.has_query_costs() {
             self.confirmations.repeat_query_check();
         }

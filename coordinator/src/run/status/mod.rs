@@ -82,7 +82,7 @@ pub(crate) fn summary(
         model: if record.is_placeholder() {
             crate::store::placeholder::UNKNOWN.to_owned()
         } else {
-            record.spec.model_name()
+            spec::model_name(&record.spec)
         },
         data: record.spec.data.name.clone(),
         reason,

@@ -54,7 +54,7 @@ pub fn auc(scored: &mut [(f64, bool)]) -> Option<f64> {
 
 /// Returns the area under the ROC curve from `[positive, negative]` counts of groups with equal scores, in
 /// ascending score order.
-pub(super) fn auc_from_counts(groups: impl Iterator<Item = [u64; 2]>) -> Option<f64> {
+fn auc_from_counts(groups: impl Iterator<Item = [u64; 2]>) -> Option<f64> {
     let mut above = 0.0;
     let mut below = 0.0;
     let mut pairs = 0.0;

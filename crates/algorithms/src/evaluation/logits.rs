@@ -26,7 +26,6 @@ pub fn assess_logits(logits: &[f32], labels: &[u32], classes: usize, top: usize)
         if sum.is_finite() {
             out.correct += u64::from(order[0] == label);
             out.confusion.counts[label * classes + order[0]] += 1;
-            out.ranking.push(&row, order[0], label);
             let rank = order.iter().position(|class| *class == label);
             out.sample.push(order.iter().map(|class| row[*class] / sum), rank);
         }

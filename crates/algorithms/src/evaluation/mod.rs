@@ -19,7 +19,6 @@ mod pooling;
 mod regression_sums;
 mod score_counts;
 mod score_curves;
-mod score_histograms;
 mod score_metric;
 mod score_policy;
 mod selection;
@@ -43,8 +42,7 @@ pub use metrics::{MetricExtras, Metrics};
 pub use omission::Omission;
 pub use pooling::{MetricPool, coverage};
 pub use score_counts::{CALIBRATION_BINS, RESOLUTION_MAX, ScoreCounts, ScoreTask};
-pub use score_curves::{CalibrationPoint, RocCurve, ScoreCurves};
-pub use score_histograms::{RANKED, SCORES, ScoreBin, ScoreHistograms};
+pub use score_curves::{CalibrationPoint, RANKED, RocCurve, ScoreCurves};
 pub use score_metric::{MAIN_SCORES, ScoreMetric};
 pub use selection::{BestMetric, EarlyStopping, ModelSelection, RoundScore, SelectionCriteria, is_due};
 pub use site_panel::SitePanel;
@@ -74,8 +72,8 @@ pub struct PredictionSummary {
     pub confusion: ConfusionMatrix,
     /// Probabilities and outcomes, for calibration.
     pub sample: CalibrationSample,
-    /// Scores of each class, for the areas under the ROC curves.
-    pub ranking: ScoreHistograms,
+    /// The counts behind the AUROC and the other figures of a run's summary, if they were requested.
+    pub scores: Option<ScoreCounts>,
 }
 
 /// A confusion matrix, stored row-major with one row per label and one column per predicted class.
@@ -118,7 +116,7 @@ impl PredictionSummary {
             loss_sum: 0.0,
             confusion: ConfusionMatrix::new(classes),
             sample: CalibrationSample::new(top),
-            ranking: ScoreHistograms::new(classes),
+            scores: None,
         }
     }
 
@@ -131,7 +129,32 @@ impl PredictionSummary {
             *count += more;
         }
         self.sample.extend(&other.sample);
-        self.ranking.add(&other.ranking);
+        match (&mut self.scores, &other.scores) {
+            (Some(scores), Some(more)) => scores.add(more),
+            (none @ None, more) => none.clone_from(more),
+            (Some(_), None) => {}
+        }
+    }
+
+    /// Also counts the scores of the same `logits` and `labels`, which takes several times as long as the rest.
+    #[must_use]
+    pub fn with_scores(mut self, logits: &[f32], labels: &[u32]) -> Self {
+        self.scores = ScoreCounts::for_classes(self.confusion.classes);
+        self.scores.iter_mut().for_each(|scores| scores.push_logits(logits, labels));
+        self
+    }
+
+    /// Returns the figures and curves that a run reports for these rows.
+    pub fn evaluation(&self) -> EvaluationSummary {
+        let mut metrics = Metrics::default();
+        self.scores.iter().for_each(|scores| metrics.insert_scores(MAIN_SCORES, scores.clone()));
+        let totals = metrics.with_totals(self.predictions, self.correct, self.loss_sum);
+        EvaluationSummary::new(&totals, |_| Coverage::new(SitePanel::from_count(0), self.predictions))
+    }
+
+    /// Returns the AUROC of each class, or nothing without [`Self::scores`] or for more than [`RANKED`] classes.
+    pub fn areas(&self) -> Vec<Option<f64>> {
+        self.evaluation().curves.as_ref().map_or_default(ScoreCurves::areas)
     }
 
     /// Returns the fraction of correct predictions, or `None` if there are no predictions.

@@ -1,8 +1,11 @@
 //! ROC and calibration curves from pooled counts. The 95 % intervals treat rows as independent.
 
-use super::{ConfusionMatrix, RANKED, ScoreCounts, ScoreTask};
+use super::{ConfusionMatrix, ScoreCounts, ScoreTask};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+
+/// The most classes that have curves and a confusion matrix.
+pub const RANKED: usize = 20;
 
 /// The 97.5 % quantile of the standard normal distribution.
 const Z: f64 = 1.959_963_984_540_054;

@@ -5,11 +5,10 @@
 //! top-1 calibration error as the predictions themselves, and the histograms give the AUC.
 //!
 //! All sums are integers, so their order does not matter. Memory is bounded whatever clients send:
-//! [`CLASSES`]² counts, [`PARTS`] confidence bins, and [`SCORES`] bins for each of [`RANKED`] classes.
+//! [`CLASSES`]² counts and [`PARTS`] confidence bins.
 
 use super::{
-    CalibrationEstimate, ConfusionMatrix, PredictionSummary, RANKED, SCORES, ScoreBin, ScoreHistograms,
-    bins_for,
+    CalibrationEstimate, ConfusionMatrix, PredictionSummary, bins_for,
     calibration::{CubeSums, bin_index},
 };
 use std::collections::BTreeMap;
@@ -62,8 +61,6 @@ pub struct EvaluationDetails {
     pub confusion: Vec<ConfusionCell>,
     /// Non-empty confidence bins.
     pub parts: Vec<ConfidenceBin>,
-    /// Non-empty score bins. Empty for more than [`RANKED`] classes, and in some stored reports.
-    pub scores: Vec<ScoreBin>,
 }
 
 impl EvaluationDetails {
@@ -94,7 +91,7 @@ impl EvaluationDetails {
             part.spread_squares += unit(s * s);
         }
         let parts = parts.into_iter().filter(|part| part.count > 0).collect();
-        Self { confusion: cells.collect(), parts, scores: seen.ranking.nonempty_bins().collect() }
+        Self { confusion: cells.collect(), parts }
     }
 
     /// Returns whether these statistics are consistent with a client that made `predictions` predictions,
@@ -106,18 +103,10 @@ impl EvaluationDetails {
         let parts = self.parts.iter().all(ConfidenceBin::is_valid);
         let counted = sum(self.parts.iter().map(|part| part.count));
         let fits = |count: Option<u64>, most: u64| count.is_some_and(|count| count <= most);
-        let places = self
-            .scores
-            .iter()
-            .all(|reported| reported.class < RANKED as u32 && reported.part < SCORES as u32);
-        // Each prediction has a score for each class.
-        let scored = sum(self.scores.iter().flat_map(|reported| [reported.positive, reported.negative]));
         // The totals are only upper bounds, because non-finite predictions are left out of the counts.
         predictions <= PREDICTIONS
             && cells
             && parts
-            && places
-            && fits(scored, predictions.saturating_mul(RANKED as u64))
             && fits(all, predictions)
             && fits(sum(hits), correct)
             && fits(counted, predictions)
@@ -148,7 +137,6 @@ pub struct PooledEvaluation {
     cells: BTreeMap<(u32, u32), u64>,
     /// For each confidence bin, the count and the four sums of `ConfidenceBin`.
     parts: BTreeMap<u32, (u64, [i128; 4])>,
-    scores: ScoreHistograms,
 }
 
 impl PooledEvaluation {
@@ -164,14 +152,6 @@ impl PooledEvaluation {
             let more = [part.residual, part.squares, part.spread, part.spread_squares];
             sums.iter_mut().zip(more).for_each(|(sum, more)| *sum += i128::from(more));
         }
-        reported.scores.iter().for_each(|part| self.scores.add_bin(part));
-    }
-
-    /// Returns each class's AUC over all clients. The result is empty if any client sent no scores, as older
-    /// workers do.
-    pub fn areas(&self) -> Vec<Option<f64>> {
-        let counted = self.cells.values().fold(0_u64, |sum, count| sum.saturating_add(*count));
-        if self.scores.predictions() == counted { self.scores.areas() } else { Vec::new() }
     }
 
     /// Returns the confusion matrix over all clients, or `None` if no client reported one.
@@ -234,7 +214,6 @@ mod tests {
             tally.add(&reported);
         }
         assert_eq!(tally.confusion().unwrap(), whole.confusion);
-        assert_eq!(tally.areas(), whole.ranking.areas());
         for bins in [1, 4, 12, 60] {
             let (want, got) =
                 (whole.sample.calibration(bins).unwrap(), tally.calibration_with(bins).unwrap());
@@ -248,8 +227,6 @@ mod tests {
         assert_eq!(backwards, tally, "in any order");
         // 510 predictions need 13 bins, and 15 is the next divisor of 60.
         assert_eq!(tally.calibration().unwrap().bins, 15);
-        tally.add(&EvaluationDetails { scores: Vec::new(), ..EvaluationDetails::from_summary(&seen(9, 50)) });
-        assert!(tally.areas().is_empty(), "one report has no scores");
         assert_eq!(
             (PooledEvaluation::default().calibration(), PooledEvaluation::default().confusion()),
             (None, None)
@@ -274,9 +251,6 @@ mod tests {
         assert!(!changed(&|bad| bad.parts[0].residual = i64::MIN));
         assert!(!changed(&|bad| bad.parts[0].squares = -1));
         assert!(!changed(&|bad| bad.parts[0].spread = i64::MAX));
-        assert!(!changed(&|bad| bad.scores[0].class = RANKED as u32));
-        assert!(!changed(&|bad| bad.scores[0].part = SCORES as u32));
-        assert!(!changed(&|bad| bad.scores[0].negative = u64::MAX));
         assert!(!EvaluationDetails::default().is_consistent(u64::MAX, 0));
     }
 }

@@ -22,6 +22,7 @@ use crate::{
     variables::check_layout,
 };
 use split::SplitRows;
+pub use split::private_split;
 
 /// The most bytes that wrap the body of a question.
 const FRAMING_BYTES: usize = 32;

@@ -17,26 +17,30 @@ pub(super) struct SplitRows {
 
 impl SplitRows {
     pub(super) fn new(rows: &Columns) -> Self {
-        let cells = |row: usize| {
-            rows.values().iter().map(move |values| match values {
-                Values::Numbers(numbers) => numbers[row].to_bits(),
-                Values::Codes(codes) => codes[row].into(),
-            })
-        };
-        let mut order: Vec<(u64, usize)> =
-            (0..rows.rows()).map(|row| (cells(row).fold(0, mix), row)).collect();
-        // Rows whose hashes collide are not copies.
-        let compare =
-            |a: &(u64, usize), b: &(u64, usize)| a.0.cmp(&b.0).then_with(|| cells(a.1).cmp(cells(b.1)));
-        order.sort_unstable_by(compare);
-        let (mut training, mut held_out) = (Vec::new(), Vec::new());
-        for copies in order.chunk_by(|a, b| compare(a, b).is_eq()) {
-            for (&(hash, row), number) in copies.iter().zip(0..) {
-                if mix(hash, number).is_multiple_of(PARTS) { &mut held_out } else { &mut training }.push(row);
-            }
-        }
-        Self { training: rows.select_rows(&training), held_out: rows.select_rows(&held_out) }
+        let [training, held_out] = private_split(rows).map(|part| rows.select_rows(&part));
+        Self { training, held_out }
     }
+}
+
+/// Returns the indices of the training rows and of the held-out rows of a private analysis.
+pub fn private_split(rows: &Columns) -> [Vec<usize>; 2] {
+    let cells = |row: usize| {
+        rows.values().iter().map(move |values| match values {
+            Values::Numbers(numbers) => numbers[row].to_bits(),
+            Values::Codes(codes) => codes[row].into(),
+        })
+    };
+    let mut order: Vec<(u64, usize)> = (0..rows.rows()).map(|row| (cells(row).fold(0, mix), row)).collect();
+    // Rows whose hashes collide are not copies.
+    let compare = |a: &(u64, usize), b: &(u64, usize)| a.0.cmp(&b.0).then_with(|| cells(a.1).cmp(cells(b.1)));
+    order.sort_unstable_by(compare);
+    let (mut training, mut held_out) = (Vec::new(), Vec::new());
+    for copies in order.chunk_by(|a, b| compare(a, b).is_eq()) {
+        for (&(hash, row), number) in copies.iter().zip(0..) {
+            if mix(hash, number).is_multiple_of(PARTS) { &mut held_out } else { &mut training }.push(row);
+        }
+    }
+    [training, held_out]
 }
 
 #[cfg(test)]

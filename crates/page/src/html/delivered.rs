@@ -54,7 +54,7 @@ impl<'a> DeliveredModel<'a> {
         best: Option<&RoundMetrics>,
         evaluations: &'a RunEvaluations,
     ) -> Self {
-        let best = best.filter(|_| spec.is_none_or(RunSpec::selects_result));
+        let best = best.filter(|_| spec.is_none_or(spec::selects_result));
         let (header, is_trained) = (&run.summary, !crate::describe::is_analysis(&run.summary));
         let best_by = header.best.as_ref().filter(|_| best.is_some());
         let latest = Some(header.model_digest.clone()).filter(|digest| !digest.is_empty());

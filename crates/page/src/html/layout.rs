@@ -134,7 +134,7 @@ impl Frame {
     }
 
     /// Renders a complete document for a request to `uri`.
-    pub(crate) fn render(&self, uri: &Uri, page: &Page) -> String {
+    pub fn render(&self, uri: &Uri, page: &Page) -> String {
         let (root, query) = (root_of(uri.path()), uri.query().unwrap_or_default());
         let refreshes = page.refreshes && !query.split('&').any(|field| field == NO_REFRESH);
         let head = html! {

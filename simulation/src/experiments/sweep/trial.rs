@@ -17,7 +17,7 @@ use crate::{
     },
     training::{
         self, BestModel, CustomModelInfo, CustomModelPool, FinalEvaluation, SimulatedRoundMetrics,
-        SimulationError, SimulationEvent, SimulationOutcome, SimulationSetup, StartOverrides, StopSignal,
+        SimulationEvent, SimulationOutcome, SimulationSetup, StartOverrides, StopSignal,
         participation::read_participation,
     },
 };
@@ -167,7 +167,7 @@ pub(super) fn run(
     };
     // A process that was killed just after writing the summary also leaves its state behind.
     remove_state(folder, how.notify);
-    let is_stored_earlier = setup.spec.selects_result() && folder.join(BEST).exists();
+    let is_stored_earlier = spec::selects_result(&setup.spec) && folder.join(BEST).exists();
     let path = folder.join(if is_stored_earlier { BEST } else { MODEL });
     if is_stored_earlier {
         summary["model_file"] = json!(path);
@@ -506,9 +506,9 @@ fn results(
         "peak_bytes": platform::system::peak_memory(std::process::id()), "model_file": path(MODEL),
         "metrics_file": path("metrics.jsonl"), "plot_file": plot.map(|_| path("plot.svg")),
     });
-    if let Some(mut last) = pooled_evaluation(folder, outcome) {
-        last.curves = None;
-        summary["federated"] = json!(last);
+    if let Some(mut pooled) = pooled_evaluation(folder, outcome) {
+        (pooled.curves, pooled.selection_panel) = (None, None);
+        summary["federated"] = json!(pooled);
     }
     clients::add_to_summary(&mut summary, &outcome.clients);
     Ok(summary)

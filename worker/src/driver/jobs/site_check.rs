@@ -135,7 +135,7 @@ async fn answer(
             Err(JobError::Cancelled) => return Err(JobError::Cancelled),
             Err(JobError::Declined(_, why)) => reply.findings.push(CheckFinding::failure(topic, &why)),
             Err(JobError::Failed(reason, why)) => {
-                reply.findings.push(CheckFinding::failure(topic, &permit.public_failure(reason, why).1));
+                reply.findings.push(CheckFinding::failure(topic, &permit.public_failure(reason, &why).1));
             }
         }
     }
@@ -219,7 +219,7 @@ async fn examine(
                 Err(JobError::Failed(reason, why)) => {
                     let text = format!(
                         "this site will send no scores: {}",
-                        permit.public_failure(reason, why).1.text
+                        permit.public_failure(reason, &why).1.text
                     );
                     reply.findings.push(CheckFinding::warning("rows", &text));
                 }

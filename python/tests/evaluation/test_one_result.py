@@ -1,0 +1,185 @@
+"""A run has one result: the model that users get is the model that was scored, on the rows that are named."""
+
+import json
+import random
+
+import numpy as np
+import pandas as pd
+import pytest
+from safetensors import safe_open
+from safetensors.numpy import load_file
+from sklearn.metrics import accuracy_score, brier_score_loss, roc_auc_score
+
+from evaluation.test_summary import NAMES, RUN, TREES, codes, simulate_sites, sites, write_table
+from harness.processes import wait_until
+from harness.settings import merged, write_toml
+from harness.targets import Coordinator, Peers, simulate, starling
+
+#: It overfits the noisy tables of `noisy_sites` within a few rounds.
+NETWORK = merged(RUN, {"rounds": 12, "model": {"kind": "mlp", "hidden": [48, 48]}, "local": {"steps": 150, "lr": 0.3}})
+BEST = merged(NETWORK, {"evaluation.best": "loss"})
+CHECK = merged(NETWORK, {"name": "check", "rounds": 1, "local": None, "evaluation.only": True})
+EXACT_SUM = {"mode": "decentralised", "topology": {"kind": "full", "nodes": 3}, "evaluation.share_scores": True}
+
+
+def noisy(a, b, noise):
+    return np.where(a + 4 * noise > 0, "ill", "well")
+
+
+def noisy_sites(processes, keys=None):
+    """Returns sites with 40 training rows and a `test` table, which the simulator finds in the folder `split`."""
+    configs = {}
+    for name in NAMES:
+        train = write_table(processes.folder / f"split/train/{name}.csv", 40, noisy)
+        test = pd.read_csv(write_table(processes.folder / f"other-{name}.csv", 200, noisy))
+        test.to_csv(test_path := processes.folder / f"split/test/{name}.csv", index=False)
+        source = {"kind": "table", "path": train, "test": test_path, "label": "y"}
+        configs[name] = merged({"data.ward": source}, keys or {})
+    return configs
+
+
+@pytest.fixture(autouse=True)
+def folders(processes):
+    (processes.folder / "split/test").mkdir(parents=True)
+
+
+def independent_scores(processes, model):
+    """Scores a network's file on all `test` tables with NumPy and scikit-learn."""
+    rows = pd.concat(map(pd.read_csv, sorted((processes.folder / "split/test").iterdir())))
+    with safe_open(model, "np") as file:
+        schema = json.loads(file.metadata()["schema"])
+    values = np.stack([(rows[column["name"]] - column["mean"]) / column["std"] for column in schema["columns"]], 1)
+    tensors = load_file(model)
+    layers = sorted(name.removesuffix(".weight") for name in tensors if name.endswith(".weight"))
+    # Each number is followed by an input that marks a missing value, if the schema has one.
+    if tensors[f"{layers[0]}.weight"].shape[1] != values.shape[1]:
+        values = np.stack([values, np.zeros_like(values)], 2).reshape(len(rows), -1)
+    for layer in layers:
+        logits = values @ tensors[f"{layer}.weight"].T + tensors[f"{layer}.bias"]
+        values = np.maximum(logits, 0)
+    is_case, odds = rows.y == schema["label"]["values"][1], logits[:, 1] - logits[:, 0]
+    brier = brier_score_loss(is_case, 1 / (1 + np.exp(-odds)))
+    return {"accuracy": accuracy_score(is_case, odds > 0), "auroc": roc_auc_score(is_case, odds), "brier": brier}
+
+
+def reported(summary):
+    return {score["metric"]: score["value"] for score in summary["scores"]}
+
+
+def assert_scored(processes, model, summary):
+    expected = independent_scores(processes, model)
+    # Masked histograms have 2,048 bins.
+    assert reported(summary) == pytest.approx({name: expected[name] for name in ("accuracy", "auroc")}, abs=0.002)
+
+
+def same_weights(one, other):
+    return all(np.array_equal(values, load_file(other)[name]) for name, values in load_file(one).items())
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("route", ["simulator", "coordinator", "masked", "peers"])
+def test_scoring_the_exported_file_gives_the_reported_score(processes, route, seed):
+    draw = random.Random(f"{route} {seed}")
+    selection = [{}, {"best": "loss"}, {"best": draw.choice(["loss", "auroc"]), "stop": {"after": 2}}][seed]
+    evaluation = {**RUN["evaluation"], "every": draw.choice([1, 2]), **selection}
+    run = merged(NETWORK, {"seed": draw.randrange(99), "evaluation": evaluation})
+    configs = noisy_sites(processes, {"secure.secret": processes.new_secret()} if route == "masked" else None)
+    if route == "simulator":
+        outcome = simulate(processes, merged(run, {"data.partition.kind": "natural"}), "--data=split", "--read=label=y")
+    elif route == "peers":
+        outcome = Peers(processes, configs).run(merged(run, EXACT_SUM), agree=True)
+    else:
+        outcome = Coordinator(processes, configs).run(merged(run, {"secure": {} if route == "masked" else None}))
+    summary = outcome.summary["summary"]
+    assert_scored(processes, outcome.models[0], summary)
+    assert (summary["round"] < 11) == bool(selection) and summary["scored_rows"] == "held_out"
+
+
+def test_exports_sites_and_later_runs_get_the_best_round_unless_the_last_is_asked_for(processes):
+    coordinator = Coordinator(processes, noisy_sites(processes))
+    outcome = coordinator.run(BEST)
+    summary, (model,) = outcome.summary["summary"], outcome.models
+    assert summary["round"] == summary["best_round"] == outcome.summary["best"]["round"]
+
+    at_site = "worker", "export", "r", "--config=east.toml", "--out=site.safetensors"
+    wait_until(lambda: not starling(processes, *at_site).returncode, "the site's model")
+    processes.run("starling", "run", "export", "r", "--best", "--out=best.safetensors")
+    assert all(same_weights(model, processes.folder / f"{name}.safetensors") for name in ("site", "best"))
+    (last,) = processes.query("run", "export", "r", "--last", "--out=last.safetensors")
+    assert (last["round"], last["summary"]["scores"]) == (11, [])
+
+    for flags, file in [(["--from=r"], model), (["--from=r", "--last"], processes.folder / "last.safetensors")]:
+        assert_scored(processes, file, coordinator.run(CHECK, *flags).summary["summary"])
+
+
+def test_a_site_gets_only_the_round_that_the_run_has_announced(processes):
+    Coordinator(processes, noisy_sites(processes)).run(merged(BEST, {"share_result": False}))
+    export = "worker", "export", "r", "--config=east.toml", "--out=site.safetensors", "--force"
+    wait_until(lambda: not starling(processes, *export).returncode, "the site's model")
+    assert processes.query(*export)[0]["round"] == 11
+
+
+def test_a_simulation_and_evaluate_print_the_figures_of_the_summary(processes):
+    noisy_sites(processes)
+    outcome = simulate(processes, merged(BEST, {"data.partition.kind": "natural"}), "--data=split", "--read=label=y")
+    results, (model,) = outcome.summary, outcome.models
+    scores = reported(results["summary"])
+    assert (results["accuracy"], results["by_class"][1]["auc"]) == (scores["accuracy"], scores["auroc"])
+    assert results["loss"] == pytest.approx(results["best"]["value"])
+    assert not same_weights(model, model.with_name("last.safetensors"))
+    pd.concat(map(pd.read_csv, (processes.folder / "split/test").iterdir())).to_csv(processes.folder / "all.csv")
+    (evaluated,) = processes.query("evaluate", model, "--data=all.csv")
+    assert evaluated["scores"] == results["summary"]["scores"]
+    assert evaluated["figures"]["brier"] == pytest.approx(independent_scores(processes, model)["brier"], abs=1e-4)
+
+
+@pytest.mark.parametrize("model", ["network", "trees"])
+def test_an_evaluation_scores_the_rows_that_its_model_held_out(processes, model):
+    keys = {"policy": {"analyses": ["trees"], "trusts_coordinator": True}}
+    coordinator = Coordinator(processes, sites(processes, dict.fromkeys(NAMES, keys), outcome=noisy))
+    run = merged(NETWORK, {"rounds": 2}) if model == "network" else merged(TREES, {"analysis.count": 5})
+    trained = coordinator.run(merged(run, {"data.held_out": "content"})).summary["summary"]
+    file = "model.safetensors" if model == "network" else "model.json"
+    processes.run("starling", "run", "export", "r", f"--out={file}", *["--model"] * (model == "trees"))
+
+    def evaluate(run, flag):
+        check = coordinator.submit(run, flag)
+        processes.run("starling", "run", "watch", check)
+        return processes.show(check)["summary"]
+
+    for flag in "--from=r", f"--weights={file}":
+        found = evaluate(CHECK, flag)
+        assert reported(found) == pytest.approx(reported(trained)) and found["scored_rows"] == "held_out"
+
+    found = evaluate(merged(CHECK, {"data.held_out": "unknown"}), "--from=r")
+    assert found["scored_rows"] == "unknown" and "unknown_split" in codes(found, "notes")
+
+
+def test_the_scores_of_a_model_without_a_stored_split_are_not_called_held_out(processes):
+    configs = sites(processes)
+    (model,) = simulate_sites(processes, merged(NETWORK, {"rounds": 1})).models
+    Coordinator(processes, configs).run(CHECK, f"--weights={model}")
+    shown = processes.run("starling", "run", "show", "check")
+    assert "may have been trained on the scored rows" in shown and "held out" not in shown
+
+
+def test_a_signed_evaluation_of_other_rows_is_refused_with_the_key(processes):
+    coordinator = Coordinator(processes, sites(processes))
+    coordinator.run(merged(NETWORK, {"rounds": 1, "data.held_out": "content"}))
+    processes.run("starling", "run", "key", "create", "--to=key.pem")
+    file = write_toml(processes.folder / "check.toml", CHECK)
+    refused = starling(processes, "run", "submit", file, "--from=r", "--signing-key=key.pem")
+    assert refused.returncode and 'write `held_out = "content"`' in refused.stderr
+
+
+def test_the_comparison_of_a_late_site_is_listed_as_skipped(processes):
+    configs = sites(processes)
+    coordinator = Coordinator(processes, {name: configs[name] for name in NAMES[:2]})
+    run = coordinator.submit(merged(RUN, {"rounds": 100_000}))
+    wait_until(lambda: processes.show(run)["committed"], "the first round")
+    coordinator.start_workers({NAMES[2]: configs[NAMES[2]]})
+    wait_until(lambda: processes.show(run)["metrics"][-1]["participants"] == 3, "a round with the late site")
+    processes.run("starling", "run", "cancel", run)
+    wait_until(lambda: processes.show(run)["summary"], "the summary")
+    skipped = {"check": "site_difference", "reason": "a site joined after the others had been compared"}
+    assert skipped in processes.show(run)["summary"]["unchecked"]
