@@ -29,7 +29,7 @@ impl<'a> SiteResult<'a> {
         if own.is_none() {
             let line = rounds.iter().find(|line| Some(line.round) == round && line.predictions.is_some());
             summary.own_evaluation = line.map(|line| {
-                let figures = if run.is_personalised { &line.personal } else { &line.shared }.clone();
+                let figures = line.delivered().clone();
                 let scores = FinalScores { figures, ..FinalScores::default() }.main_scores();
                 OwnEvaluation { rows: line.predictions, round, scores, warnings: Vec::new() }
             });

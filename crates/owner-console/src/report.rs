@@ -26,7 +26,7 @@ pub fn render(results: &SiteResults, run: &SiteRun) -> Result<String, CommandErr
     let own = |line: &SiteMetrics| {
         json!(RoundMetrics {
             train_loss: line.train_loss,
-            ..record(line.round, of_model, line.shared.clone())
+            ..record(line.round, of_model, line.delivered().clone())
         })
         .to_string()
     };

@@ -56,7 +56,7 @@ pub struct FinalScores {
     pub curves: Option<ScoreCurves>,
     /// The names of the classes.
     pub classes: Vec<String>,
-    /// Whether the figures are those of personalised models.
+    /// Whether the figures are those of each site's second, personal model.
     pub is_personal: bool,
 }
 
@@ -78,6 +78,20 @@ pub fn scored_round(lines: &[RoundMetrics], selected: Option<u64>) -> Option<&Ro
 }
 
 impl FinalScores {
+    /// Returns the scores of the models that a run delivers, or `None` if the round has scored only another model.
+    pub fn for_result(
+        spec: &RunSpec,
+        line: &RoundMetrics,
+        evaluation: Option<&EvaluationSummary>,
+    ) -> Option<Self> {
+        if !spec.has_personal_tensors() {
+            return Some(Self::from_round(line, evaluation).or_personal(line));
+        }
+        // Only the sites have their personal tensors, and a noised evaluation leaves them out.
+        let evaluation = evaluation.filter(|found| !found.figures.is_empty() && !found.noised)?;
+        Some(Self::from_round(line, Some(evaluation)))
+    }
+
     /// Reads a round's record. The workers' figures are preferred if `evaluation` describes them.
     pub fn from_round(line: &RoundMetrics, evaluation: Option<&EvaluationSummary>) -> Self {
         let mut scores = if let Some(evaluation) =
@@ -96,10 +110,10 @@ impl FinalScores {
             }
         };
         scores.confusion = scores.confusion.or_else(|| line.clients.as_ref()?.confusion.clone());
-        scores.or_personal(line)
+        scores
     }
 
-    /// Returns the scores of the personalised models instead, if the round has any. They are the run's result.
+    /// Returns the scores of each site's second, personal model instead, if the round has any. They are the run's result.
     #[must_use]
     pub fn or_personal(self, line: &RoundMetrics) -> Self {
         let Some(own) = line.clients.as_ref().and_then(|clients| clients.personal.as_ref()) else {

@@ -41,7 +41,7 @@ pub use engine_trainer::{EngineTrainer, local_run, model_for, scores, steps_due}
 pub use evaluation_details::{DetailedResult, details, measure_in_detail};
 pub use evaluation_result::EvaluationResult;
 pub use integer_encoding::{RoundScale, answer_integers, integers};
-pub use local_runs::{LocalRunFn, buffers, personal_model, steps_of_round};
+pub use local_runs::{LocalRunFn, buffers, evaluated_models, personal_model, steps_of_round};
 pub use noise_shares::NoiseShareEncoder;
 pub use overlap::{lookahead_job, overlapped_job};
 pub use prepare_upload::PreparedUpload;

@@ -43,9 +43,9 @@ def folders(processes):
     (processes.folder / "split/test").mkdir(parents=True)
 
 
-def independent_scores(processes, model):
-    """Scores a network's file on all `test` tables with NumPy and scikit-learn."""
-    rows = pd.concat(map(pd.read_csv, sorted((processes.folder / "split/test").iterdir())))
+def predictions(model, tables):
+    """Applies a network's file with NumPy. Returns whether each row is a case, and its log odds."""
+    rows = pd.concat(map(pd.read_csv, tables))
     with safe_open(model, "np") as file:
         schema = json.loads(file.metadata()["schema"])
     values = np.stack([(rows[column["name"]] - column["mean"]) / column["std"] for column in schema["columns"]], 1)
@@ -57,7 +57,12 @@ def independent_scores(processes, model):
     for layer in layers:
         logits = values @ tensors[f"{layer}.weight"].T + tensors[f"{layer}.bias"]
         values = np.maximum(logits, 0)
-    is_case, odds = rows.y == schema["label"]["values"][1], logits[:, 1] - logits[:, 0]
+    return rows.y == schema["label"]["values"][1], logits[:, 1] - logits[:, 0]
+
+
+def independent_scores(processes, model):
+    """Scores a network's file on all `test` tables with scikit-learn."""
+    is_case, odds = predictions(model, sorted((processes.folder / "split/test").iterdir()))
     brier = brier_score_loss(is_case, 1 / (1 + np.exp(-odds)))
     return {"accuracy": accuracy_score(is_case, odds > 0), "auroc": roc_auc_score(is_case, odds), "brier": brier}
 
@@ -183,3 +188,33 @@ def test_the_comparison_of_a_late_site_is_listed_as_skipped(processes):
     wait_until(lambda: processes.show(run)["summary"], "the summary")
     skipped = {"check": "site_difference", "reason": "a site joined after the others had been compared"}
     assert skipped in processes.show(run)["summary"]["unchecked"]
+
+
+@pytest.mark.parametrize("route", ["coordinator", "masked", "simulator"])
+def test_a_run_with_personal_tensors_scores_the_models_that_the_sites_use(processes, route):
+    keys = {"keep_models": True} | ({"secure.secret": processes.new_secret()} if route == "masked" else {})
+    configs = noisy_sites(processes, keys)
+    run = merged(NETWORK, {"rounds": 3, "personalisation.tensors": ["*"] if route != "masked" else ["fc3.*"]})
+    if route == "simulator":
+        run = merged(run, {"data.partition.kind": "natural"})
+        outcome = simulate(processes, run, "--data=split", "--read=label=y")
+        last = outcome.rounds[-1]
+        scores = reported(outcome.summary["summary"])
+        assert scores["accuracy"] == pytest.approx(last["clients"]["personal"]["mean_accuracy"])
+        assert last["federated_loss"] == pytest.approx(last["clients"]["personal"]["mean_loss"])
+        assert last["federated_loss"] > last["eval_loss"] + 0.2, "the sites' models overfit, unlike an untrained one"
+        assert scores["auroc"] == last["eval_metrics"]["auroc"] == last["evaluation"]["figures"]["auroc"]["value"]
+        return
+    outcome = Coordinator(processes, configs).run(merged(run, {"secure": {}} if route == "masked" else {}))
+    assert outcome.error is None
+    cases, risks = [], []
+    for name in NAMES:
+        export = "worker", "export", "r", f"--config={name}.toml", f"--out={name}.safetensors", "--force"
+        wait_until(lambda export=export: not starling(processes, *export).returncode, "the site's model")
+        is_case, odds = predictions(
+            processes.folder / f"{name}.safetensors", [processes.folder / f"split/test/{name}.csv"]
+        )
+        cases, risks = [*cases, *is_case], [*risks, *odds]
+    scores = reported(outcome.summary["summary"])
+    assert scores["accuracy"] == pytest.approx(accuracy_score(cases, np.array(risks) > 0))
+    assert scores["auroc"] == pytest.approx(roc_auc_score(cases, risks), abs=0.01)

@@ -28,8 +28,8 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 use training::{
-    EvaluateJob, EvaluationResult, EvaluationScores, TrainError, buffers, measure, measure_bounded,
-    measure_in_detail, objective::ClientData, personal_model,
+    EvaluateJob, EvaluationResult, EvaluationScores, TrainError, buffers, evaluated_models, measure,
+    measure_bounded, measure_in_detail, objective::ClientData, personal_model,
 };
 
 /// Evaluates models on held-out data.
@@ -239,12 +239,12 @@ impl Evaluator<'_> {
                 None => processes.evaluate(own, job, Some(&examples.rows())),
             },
         };
-        let w = &server[MODEL];
+        let (job, second) = evaluated_models(self.committed_model(server), self.personal(server, client));
         let detailed = (self.spec.evaluation.details && self.trained_by.is_none())
-            .then(|| measure_in_detail(self.model, examples, w, &mut |_| ControlFlow::Continue(())));
+            .then(|| measure_in_detail(self.model, examples, &job.model, &mut |_| ControlFlow::Continue(())));
         let measured = match detailed {
             Some(detailed) => detailed.map(|(result, details)| (result, Some(Box::new(details)))),
-            None => run_evaluation(&self.committed_model(server)).map(|result| (result, None)),
+            None => run_evaluation(&job).map(|result| (result, None)),
         };
         let (EvaluationResult { scores: shared, metrics }, details) = match measured {
             Ok(measured) => measured,
@@ -252,11 +252,14 @@ impl Evaluator<'_> {
                 return WorkerReport { withheld: Some(error.to_string()), ..WorkerReport::default() };
             }
         };
-        let personal = self.personal(server, client).and_then(|own| run_evaluation(&own).ok());
+        let personal = match second {
+            None => self.spec.has_personal_tensors().then_some(shared),
+            Some(own) => run_evaluation(&own).ok().map(|own| own.scores),
+        };
         WorkerReport {
             shared: sums(shared),
             metrics,
-            personal: personal.map(|own| sums(own.scores)),
+            personal: personal.map(sums),
             details,
             ..WorkerReport::default()
         }

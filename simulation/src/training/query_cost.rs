@@ -50,12 +50,12 @@ fn training_queries(spec: &RunSpec, mut sizes: Vec<u64>, first: u64) -> u64 {
 /// Returns the queries of the evaluations from round `first` on. Repeated inputs are answered from a cache.
 fn evaluation_queries(spec: &RunSpec, first: u64, examples: u64, held_out: u64) -> u64 {
     let EvaluationSpec { central, federated, tuned, .. } = spec.evaluation;
-    let is_personal = spec.make_algorithm().is_ok_and(|algorithm| spec.has_personal_models(&*algorithm));
+    let has_second_model = spec.make_algorithm().is_ok_and(|algorithm| algorithm.effort().is_some());
     let averages =
         spec.average.as_ref().map_or(0, |kept| u64::from(kept.ema.is_some()) + u64::from(kept.swa.is_some()));
-    let has_new_inputs = !central || spec.data.noise > 0.0;
+    let has_new_inputs = !central || spec.data.noise > 0.0 || spec.has_personal_tensors();
     let passes = u64::from(central) * (1 + averages)
-        + u64::from(federated) * (u64::from(has_new_inputs) + u64::from(is_personal));
+        + u64::from(federated) * (u64::from(has_new_inputs) + u64::from(has_second_model));
     // The final model is always evaluated.
     let passes =
         evaluations_from(spec, first).saturating_mul(passes).saturating_add(1 + u64::from(tuned > 0));

@@ -15,7 +15,7 @@ pub struct SiteMetrics {
     pub train_loss: Option<f64>,
     /// Number of predictions on held-out data, if the worker evaluated this round's model.
     pub predictions: Option<u64>,
-    /// Held-out metrics of the shared model, by name.
+    /// Held-out metrics of the shared model, by name. A model with personal tensors has none.
     #[serde(default)]
     pub shared: BTreeMap<String, f64>,
     /// Held-out metrics of the personalised model, by name.
@@ -43,6 +43,11 @@ impl SiteMetrics {
             personal: personal.map_or_default(by_name),
             ..Self::default()
         }
+    }
+
+    /// Returns the held-out metrics of the model that the site uses.
+    pub fn delivered(&self) -> &BTreeMap<String, f64> {
+        if self.personal.is_empty() { &self.shared } else { &self.personal }
     }
 
     /// Takes over what a later record of the same round has measured.

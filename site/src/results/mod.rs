@@ -261,7 +261,7 @@ impl SiteResults {
             losses: rounds.iter().filter_map(|line| Some((line.round, line.train_loss?))).collect(),
             held_out_losses: rounds
                 .iter()
-                .filter_map(|line| Some((line.round, *line.shared.get("loss")?, line.predictions?)))
+                .filter_map(|line| Some((line.round, *line.delivered().get("loss")?, line.predictions?)))
                 .collect(),
         })
     }

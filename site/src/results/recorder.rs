@@ -171,9 +171,15 @@ impl ResultRecorder {
         scores: &training::EvaluationResult,
         personal: Option<&training::EvaluationResult>,
     ) {
-        self.record(run, &SiteMetrics::from_evaluation(round, scores, personal));
-        // The global model of a personalised run is not its result.
-        if self.active.contains_key(run) && spec.evaluation.details && personal.is_none() {
+        let mut line = SiteMetrics::from_evaluation(round, scores, personal);
+        let has_own_tensors = personal.is_some() && spec.has_personal_tensors();
+        if has_own_tensors {
+            line.shared.clear();
+        }
+        self.record(run, &line);
+        // Beside a second, personal model, the global one is not the run's result.
+        if self.active.contains_key(run) && spec.evaluation.details && (personal.is_none() || has_own_tensors)
+        {
             let training::EvaluationScores { predictions, correct, loss_sum } = scores.scores;
             let metrics = scores.metrics.clone().with_totals(predictions, correct, loss_sum);
             let own =

@@ -80,7 +80,7 @@ impl EndedRun {
         let last = summary::scored_round(lines, selected.map(|selected| selected.round));
         let is_latest = last == summary::scored_round(lines, None);
         let evaluation = last.and_then(|line| evaluations::read(store, &record.id, line.round));
-        let scores = |line| Fact::Known(FinalScores::from_round(line, evaluation.as_ref()));
+        let scores = last.and_then(|line| FinalScores::for_result(&record.spec, line, evaluation.as_ref()));
         // The last round is evaluated whatever the interval.
         let interval = if record.round == record.spec.rounds { 1 } else { record.spec.evaluation.every };
         let gaps =
@@ -96,7 +96,7 @@ impl EndedRun {
             selected,
             rounds: Fact::Known(lines),
             ended_after: (!has_result).then_some(record.round),
-            scores: last.map_or(Fact::Unknown(Reason::NotEvaluated), scores),
+            scores: scores.map_or(Fact::Unknown(Reason::NotEvaluated), Fact::Known),
             outdated_round: last
                 .map(|line| line.round)
                 .filter(|round| selected.is_none() && round + interval < record.round),

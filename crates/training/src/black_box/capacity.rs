@@ -49,7 +49,7 @@ pub(crate) fn query_capacity(
     let training = (!spec.pipeline().is_private()).then_some(rows.training);
     let first_loss = training.filter(|_| spec.queries_all_examples()).unwrap_or(0);
     let repeated = if provider.is_untried() { spec.batch(first) as u64 } else { 0 };
-    let passes = 1 + u64::from(spec.evaluation.details) + u64::from(spec.has_personal_models(&*algorithm));
+    let passes = 1 + u64::from(spec.evaluation.details) + u64::from(algorithm.effort().is_some());
     let evaluation = evaluations_from(spec, first).saturating_mul(passes * rows.held_out);
     let budget = remaining_budget(provider).saturating_sub(evaluation.saturating_add(repeated));
     let has_one_phase = spec.personal_phase().is_none() && algorithm.effort().is_none();

@@ -139,7 +139,9 @@ fn complete_scores(
         }
         scores.rows = scores.rows.or(Some(test.len() as u64));
     }
-    if let Some(line) = lines.iter().rfind(|line| line.clients.is_some()) {
+    if let Some(line) =
+        lines.iter().rfind(|line| line.clients.is_some() && !setup.spec.has_personal_tensors())
+    {
         scores = scores.or_personal(line);
     }
     scores.classes = setup.train.schema().map_or_default(spec::schema::Schema::classes);

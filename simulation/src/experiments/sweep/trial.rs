@@ -265,13 +265,15 @@ fn with_coordinator(
     summary["clients"] = json!(setup.clients);
     summary["by_class"] = json!(classes(&outcome, names));
     let lines: Vec<RoundMetrics> = outcome.lines.iter().map(|line| line.metrics.clone()).collect();
-    let is_central = |line: &&RoundMetrics| line.eval_loss.or(line.eval_accuracy).is_some();
+    let is_central = |line: &&RoundMetrics| {
+        line.eval_loss.or(line.eval_accuracy).is_some() && !setup.spec.has_personal_tensors()
+    };
     let last = summary::scored_round(&lines, outcome.selected.map(|selected| selected.round));
     let federated =
         serde_json::from_value::<algorithms::evaluation::EvaluationSummary>(summary["federated"].clone())
             .ok()
             .filter(|_| !last.as_ref().is_some_and(is_central));
-    let mut scores = last.map(|line| FinalScores::from_round(line, federated.as_ref()));
+    let mut scores = last.and_then(|line| FinalScores::for_result(&setup.spec, line, federated.as_ref()));
     if let Some(scores) = scores.as_mut().filter(|_| last.as_ref().is_some_and(is_central)) {
         scores.confusion = outcome.evaluation.as_ref().and_then(|evaluation| evaluation.confusion.clone());
         // A custom model's curves exist only in the clients' pooled scores, which may cover other rows.

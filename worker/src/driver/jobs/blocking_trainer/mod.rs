@@ -409,7 +409,7 @@ impl BlockingTrainer {
         .await
     }
 
-    /// Evaluates the committed model and, if there is one, the worker's personalised model.
+    /// Evaluates the committed model with the worker's personal tensors, and any second, personal model.
     pub(super) async fn evaluate<T: Send + 'static>(
         &mut self,
         permit: JobPermit,
@@ -421,9 +421,11 @@ impl BlockingTrainer {
         self.run_blocking(move |context| {
             let report = &mut |_| check_cancelled(&cancel);
             context.trainer.acquire().set_evaluated_round(round);
+            let own = context.personal(&permit.run, &job)?;
+            let (job, second) = training::evaluated_models(job, own);
             let (shared, details) = scores::measure(context.trainer.acquire(), &job, report)?;
-            let personal = match context.personal(&permit.run, &job)? {
-                None => None,
+            let personal = match second {
+                None => job.spec.has_personal_tensors().then(|| shared.clone()),
                 Some(job) => Some(context.trainer.acquire().measure(&job, report)?),
             };
             context.results.record_evaluation(&permit.run, &job.spec, round, &shared, personal.as_ref());
