@@ -188,6 +188,7 @@ class LocalFederation(Client):
         *,
         weights: str | os.PathLike[str] | None = None,
         from_run: Run | str | None = None,
+        last: bool = False,
         signing_key: str | os.PathLike[str] | None = None,
         valid: str | None = None,
         single_use: bool = False,
@@ -203,7 +204,8 @@ class LocalFederation(Client):
         Args:
             settings: The path of a run file, or a dictionary with the same structure.
             weights: A safetensors file with the initial weights.
-            from_run: A run whose latest model gives the initial weights.
+            from_run: A run whose model, as `export` writes it, gives the initial weights.
+            last: Whether to start from the last round of `from_run` instead of its best.
             signing_key: A key from `starling run key create`, for sites that accept only signed runs.
             valid: The time after which the signature expires, such as `"12h"` or `"7d"`.
             single_use: Whether each site accepts the signature only once.
@@ -222,6 +224,7 @@ class LocalFederation(Client):
             settings,
             weights=weights,
             from_run=from_run,
+            last=last,
             signing_key=signing_key,
             valid=valid,
             single_use=single_use,
