@@ -383,8 +383,9 @@ async fn save(
     let notes = summary.as_ref().map_or_default(ResultSummary::model_metadata);
     let exported = export(&mut operator, wanted, &file, to.force, &notes).await?;
     let summary = summary.map(|summary| {
-        let is_result =
-            wanted.average.is_none() && summary.round.is_none_or(|round| Some(round) == exported.round);
+        let is_result = wanted.average.is_none()
+            && !summary.lacks_best_round()
+            && summary.round.is_none_or(|round| Some(round) == exported.round);
         if is_result { summary } else { summary.for_other_model() }
     });
     result::print_warnings(summary.as_ref());

@@ -184,6 +184,11 @@ impl ResultSummary {
         self
     }
 
+    /// Returns whether the scores and checks are those of the last round, although the result is an earlier one.
+    pub fn lacks_best_round(&self) -> bool {
+        self.round.is_none() && self.best_round.is_some()
+    }
+
     fn remove_model_findings(&mut self) {
         for findings in [&mut self.warnings, &mut self.notes] {
             findings.retain(|finding| !MODEL_CODES.iter().any(|code| finding.cause.is(*code)));

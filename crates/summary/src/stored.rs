@@ -1,8 +1,8 @@
 //! Reads a summary. In those that releases before 0.2.0 stored, the fields describe the last round, and `best_model` the
-//! run's result.
+//! run's result. The earliest have no `best_model`, and stay as they are.
 
 use crate::{ResultSummary, Score, SkippedCheck};
-use causes::{Code, PublicMessage};
+use causes::PublicMessage;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 use serde_json::Value;
 
@@ -25,30 +25,16 @@ impl<'de> Deserialize<'de> for ResultSummary {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let stored = Value::deserialize(deserializer)?;
         let mut summary = Self::deserialize(&stored).map_err(D::Error::custom)?;
-        if summary.round.is_some() || summary.best_round.is_none() {
-            return Ok(summary);
-        }
-        let round = summary.best_round;
+        let best = Option::<BestModel>::deserialize(&stored["best_model"]).map_err(D::Error::custom)?;
+        let Some(mut best) = best else { return Ok(summary) };
         summary.remove_model_findings();
-        if let Some(mut best) =
-            Option::<BestModel>::deserialize(&stored["best_model"]).map_err(D::Error::custom)?
-        {
-            summary.scores = best.scores;
-            summary.warnings.extend(best.warnings);
-            summary.notes.extend(best.notes);
-            best.unchecked.retain(|skipped| !summary.unchecked.contains(skipped));
-            summary.unchecked.extend(best.unchecked);
-            summary.report_skipped(false);
-        } else {
-            summary = summary.for_other_model();
-            if stored["is_best_round_useless"] == true {
-                summary.warn(
-                    Code::NoBetterThanConstant,
-                    "the model is not clearly better than a constant prediction",
-                );
-            }
-        }
-        Ok(Self { round, best_round: round, ..summary })
+        (summary.round, summary.scores) = (summary.best_round, best.scores);
+        summary.warnings.extend(best.warnings);
+        summary.notes.extend(best.notes);
+        best.unchecked.retain(|skipped| !summary.unchecked.contains(skipped));
+        summary.unchecked.extend(best.unchecked);
+        summary.report_skipped(false);
+        Ok(summary)
     }
 }
 
@@ -66,8 +52,9 @@ mod tests {
             "warnings": [finding("site_difference"), finding("no_better_than_constant")],
         });
         let unchecked = ResultSummary::from_json(&stored.to_string()).unwrap();
-        assert_eq!((unchecked.round, unchecked.scores.len()), (Some(3), 0));
-        assert_eq!(warnings(&unchecked), ["site_difference"]);
+        assert!(unchecked.lacks_best_round() && unchecked.scores[0].value < 0.0);
+        assert_eq!(warnings(&unchecked), ["site_difference", "no_better_than_constant"]);
+        assert!(format!("{:?}", unchecked.lines(&[])).contains("in the last round; the result is round 3"));
 
         stored["best_model"] = json!({"scores": scores(0.5), "warnings": [finding("biased_predictions")]});
         let summary = ResultSummary::from_json(&stored.to_string()).unwrap();

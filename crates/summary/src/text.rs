@@ -38,7 +38,11 @@ impl ResultSummary {
         let scored = self.scored_rows.unwrap_or_default();
         let mut scores = format_scores(&self.scores);
         if let Some(round) = self.best_round.filter(|_| !scores.is_empty()) {
-            scores = format!("{scores} in round {round}, the best");
+            scores = if self.lacks_best_round() {
+                format!("{scores} in the last round; the result is round {round}")
+            } else {
+                format!("{scores} in round {round}, the best")
+            };
         }
         let facts = [
             ("sites", self.site_line()),

@@ -310,7 +310,11 @@ fn personalising_no_tensors_or_all_tensors_gives_the_limiting_cases() {
     let last = all.lines.last().unwrap().metrics.clone();
     let own = last.clients.unwrap().personal.unwrap();
     assert_eq!(own.accuracy.clients, CLIENTS);
-    assert!(own.mean_loss < last.federated_loss.unwrap(), "local training learns: {own:?}");
+    assert!(own.mean_loss < last.eval_loss.unwrap(), "local training learns: {own:?}");
+    assert!(
+        (own.mean_loss - last.federated_loss.unwrap()).abs() < 1e-9,
+        "the clients score their own models"
+    );
     let alternate = with("[personal]\ntensors=['fc2.*']\norder='alternate'\nsteps=2\n");
     assert_ne!(digests(&alternate), digests(&plain));
 }

@@ -58,7 +58,7 @@ pub(crate) fn announce(
     // Without `share_result`, the approval has announced the last round.
     let selected = record.as_of_selected_round().filter(|selected| selected.round != record.round);
     let summary = summary.map_or_else(String::new, |summary| {
-        if selected.is_some() && !is_shared {
+        if selected.is_some() && (!is_shared || summary.lacks_best_round()) {
             summary.clone().for_other_model().for_sites()
         } else {
             summary.for_sites()

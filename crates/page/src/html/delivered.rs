@@ -75,7 +75,8 @@ impl<'a> DeliveredModel<'a> {
 
     /// Renders the card. An analysis without a model has only its warnings, sites, rows and notes.
     pub fn render(&self) -> Html {
-        let summary = self.summary;
+        let of_result = self.summary.lacks_best_round().then(|| self.summary.clone().for_other_model());
+        let summary = of_result.as_ref().unwrap_or(self.summary);
         let of_run = || Some(summary::ScoredRows::for_run(self.spec?, self.report));
         let scored = summary.scored_rows.or_else(of_run).unwrap_or_default().adjective();
         let of_report = self.report.and_then(ModelEvaluation::from_report);

@@ -142,10 +142,11 @@ fn row(
         Some(best) => (None, (best.metric == LOSS).then(|| (format!("{:.4}", best.value), of_best()))),
         None => (score, loss),
     };
-    let delivered = result.and_then(ResultSummary::main_score).map(|score| {
-        let label = of_best().or_else(|| evaluations?.latest_label(&score.metric));
-        (format!("{} {}", display_name(&score.metric), score.format(score.value)), label)
-    });
+    let delivered =
+        result.filter(|result| !result.lacks_best_round()).and_then(ResultSummary::main_score).map(|score| {
+            let label = of_best().or_else(|| evaluations?.latest_label(&score.metric));
+            (format!("{} {}", display_name(&score.metric), score.format(score.value)), label)
+        });
     // The metric that the analyst has chosen comes first, unless it has its own column.
     let chosen = summary
         .best
