@@ -29,6 +29,7 @@ mod failure_detector;
 mod final_model;
 mod host;
 mod initial_hashes;
+mod late_sites;
 mod listen;
 mod local_training;
 mod log_limiter;

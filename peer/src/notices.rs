@@ -75,6 +75,11 @@ pub(crate) struct RunProgress {
     pub(crate) csv_header: Option<String>,
     pub(crate) base: BaseState,
     pub(crate) has_started: bool,
+    /// The number of sites that the notes of its schema cover.
+    pub(crate) compared: usize,
+    /// Whether it has joined after the negotiation, and offers a description of its data.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) awaits_comparison: bool,
     pub(crate) vote: Vote,
     pub(crate) trainer: TrainerState,
     pub(crate) facts: Option<summary::SiteFacts>,

@@ -19,7 +19,7 @@ use spec::{
     RunSpec, escape_control_characters,
     schema::{
         Schema,
-        merge::{negotiate_for_run, unused_key_notes},
+        merge::{compares_newcomers, negotiate_for_run, unused_key_notes},
         negotiation::Negotiation,
     },
     survey,
@@ -59,9 +59,12 @@ pub(crate) struct AgreedSchema {
     /// Whether the sites were compared, which they are not for given weights, or not fully by an older release.
     #[serde(default)]
     pub(crate) is_compared: bool,
-    /// The sites whose descriptions were merged. Releases before 0.2.0 did not store them.
+    /// The sites whose descriptions were merged, or compared later. Releases before 0.2.0 did not store them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) founders: Vec<String>,
+    /// Whether the merging peer has kept the descriptions.
+    #[serde(default)]
+    has_descriptions: bool,
 }
 
 impl AgreedSchema {
@@ -74,6 +77,7 @@ impl AgreedSchema {
             typed_notes: notes,
             is_compared: true,
             founders: Vec::new(),
+            has_descriptions: false,
         }
     }
 
@@ -87,6 +91,17 @@ impl AgreedSchema {
         } else {
             self.typed_notes.clone()
         }
+    }
+
+    pub(crate) fn compares_newcomers(&self) -> bool {
+        self.has_descriptions
+    }
+
+    /// Records the comparison of a site that has joined late.
+    pub(crate) fn add_site(&mut self, name: &str, notes: Vec<Note>) {
+        self.founders.push(name.to_owned());
+        self.sentences.extend(Note::render_all(&notes));
+        self.typed_notes.extend(notes);
     }
 
     pub(crate) fn digest(&self) -> Digest {
@@ -286,6 +301,7 @@ async fn merge(
         );
     }
     let (spec, founders) = (Arc::clone(&run.spec), descriptions.keys().cloned().collect());
+    let kept = descriptions.clone();
     let merged =
         spawn_blocking(move || negotiate_for_run(&spec, descriptions).map_err(|all| all.join("; "))).await;
     let agreed = merged
@@ -299,7 +315,12 @@ async fn merge(
         .and_then(|Negotiation { schema, mut notes }| {
             notes.extend(unused_key_notes(&run.spec, &schema));
             let is_compared = !run.spec.pipeline().is_private();
-            let agreed = AgreedSchema { is_compared, founders, ..AgreedSchema::new(schema, notes) };
+            let has_descriptions = compares_newcomers(&run.spec, &schema);
+            let agreed =
+                AgreedSchema { is_compared, founders, has_descriptions, ..AgreedSchema::new(schema, notes) };
+            if has_descriptions {
+                super::late_sites::keep(run, agreed.digest(), kept)?;
+            }
             agreed.complete(&run.spec).map(|_| agreed)
         });
     if let Err(error) = &agreed {

@@ -174,7 +174,9 @@ impl SiteJobs {
     pub(crate) fn begin(&self, is_new: bool) -> Result<(), JobError> {
         let Self { run, spec, .. } = self;
         let released = run.read(FACTS).ok().flatten();
-        self.shared.view().site_facts.extend(released.map(|facts| (run.site.name.to_string(), facts)));
+        if let Some(facts) = released {
+            self.shared.view().site_facts.entry(run.site.name.to_string()).or_default().update(facts);
+        }
         if run.is_finished() {
             return Ok(());
         }
@@ -227,7 +229,7 @@ impl SiteJobs {
 
     /// Adds the held-out scores of a round's model to the site's own results.
     pub(crate) fn record_scores(&self, round: u64, scores: &EvaluationResult) {
-        lock(&self.results).record_evaluation(&self.run.id, &self.spec, round, scores, None);
+        lock(&self.results).record_evaluation(&self.run.id, &self.spec, round, scores);
     }
 
     /// Returns the scores that the policy lets leave the site, with their description.
@@ -414,7 +416,7 @@ impl SiteJobs {
         let account = account.as_mut().expect("a run with noised scores has a ledger");
         let keep = |exact: Metrics| {
             lock(&self.results)
-                .record(&self.run.id, &SiteMetrics::from_evaluation(round, &exact.into(), None));
+                .record(&self.run.id, &SiteMetrics::from_evaluation(round, &exact.into(), false));
         };
         let ChargedSums { sums, spent, contents } = request.run(trainer.as_mut(), account, report, keep)?;
         self.shared.view().spent = spent;

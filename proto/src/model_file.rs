@@ -229,9 +229,10 @@ pub fn stored_cohort(file: &std::path::Path) -> Option<spec::Cohort> {
     spec::Cohort::from_model(&schema_entry(file)?).ok()
 }
 
-/// Returns the rule for held-out rows that a model file stores with its schema.
-pub fn stored_split(file: &std::path::Path) -> Option<spec::held_out::ContentSplit> {
-    spec::held_out::ContentSplit::from_model(&schema_entry(file)?)
+/// Returns the rule for held-out rows that the model in a file was trained with.
+pub fn stored_split(file: &std::path::Path) -> spec::held_out::HeldOutRule {
+    let split = schema_entry(file).and_then(|schema| spec::held_out::ContentSplit::from_model(&schema));
+    spec::held_out::rule_of_file(split.as_ref())
 }
 
 /// Encodes a model's header as a protobuf message.

@@ -140,7 +140,7 @@ impl EngineHost {
         let form = format!(
             "{schema} {:?} {:?}",
             spec::Cohort::for_run(spec),
-            spec::held_out::ContentSplit::for_run(spec)
+            (spec::held_out::ContentSplit::for_run(spec), spec::held_out::is_by_position(spec))
         );
         cached(&self.held_out, (name.clone(), spec.data.sequence, form), load).map(Some)
     }

@@ -238,8 +238,9 @@ pub(crate) fn main(args: &EvaluateArgs) -> Result<(), CommandError> {
     if !cohort.is_empty() {
         spec = cohort.attach_to(spec);
     }
-    if let Some(split) = prediction::model_cohort::stored_split(&bytes)? {
-        spec = ContentSplit::attach_to(Some(&split), spec);
+    // The model decides which rows were held out, whatever a given run file says.
+    if spec.data.schema.is_some() && spec.data.held_out != Some(spec::held_out::HeldOutRule::Unknown) {
+        spec = ContentSplit::attach_to(prediction::model_cohort::stored_split(&bytes)?.as_ref(), spec);
     }
     let keys = prediction::model_cohort::with_declarations(&bytes, args.reading.keys()?)?;
     let mut library = DatasetCache::new(&args.data, args.examples, keys, output::note);

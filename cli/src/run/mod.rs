@@ -288,7 +288,7 @@ fn adopt_schema_of_weights(
     file: &std::path::Path,
     schema: Option<spec::schema::Schema>,
 ) -> Result<(), CommandError> {
-    let trained = spec::held_out::rule_of_file(proto::model_file::stored_split(file).as_ref());
+    let trained = proto::model_file::stored_split(file);
     let rule = spec::held_out::inherited_rule(spec, schema.as_ref(), trained);
     if rule != spec.data.held_out {
         spec.data.held_out = rule;

@@ -18,7 +18,7 @@ use super::{
         confirmation::SiteConfirmations,
         csv_headers::CsvHeaders,
         key_exchange::KeyExchange,
-        schema_negotiation,
+        late_sites, schema_negotiation,
         shards::ShardRegistry,
         upgrades::{self, AwaitedUpgrades},
     },
@@ -394,6 +394,8 @@ impl RunActor {
                     }
                     let mut order =
                         messages::assignment(&self.shared, &self.record, round, committed, remaining_ms);
+                    order.unnegotiated_spec = late_sites::unnegotiated(&self.record, &worker)
+                        .map_or_default(|spec| spec.to_job_json());
                     if self.parts.fleet.is_relayed(&worker) {
                         order.together = orders.for_worker(&worker);
                     }

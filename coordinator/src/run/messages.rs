@@ -7,7 +7,7 @@ use crate::{
 use algorithms::{MODEL, model_buffers::BUFFERS};
 use proto::{
     digest::Digest,
-    v1::{Assignment, EvaluationRequest, FirstWeightsRequest, VectorRef},
+    v1::{Assignment, CandidateRounds, EvaluationRequest, FirstWeightsRequest, VectorRef},
 };
 
 /// Builds the assignment of a round. `committed` is the last round that included the worker.
@@ -34,6 +34,7 @@ pub(super) fn assignment(
         answer_length: record.analysis.as_ref().map_or(0, |progress| progress.answer_length as u64),
         buffer_hashes: spec::buffer_hashes(&shared.spec).map(Into::into).collect(),
         confirm: None,
+        unnegotiated_spec: String::new(),
     }
 }
 
@@ -43,7 +44,15 @@ pub(super) fn first_request(shared: &SharedRun) -> FirstWeightsRequest {
 }
 
 /// Builds the request to evaluate the newest model.
-pub(super) fn evaluation_request(shared: &SharedRun, record: &RunRecord, round: u64) -> EvaluationRequest {
+pub(super) fn evaluation_request(
+    shared: &SharedRun,
+    record: &RunRecord,
+    worker: &str,
+    round: u64,
+) -> EvaluationRequest {
+    // The stored selection is the one that a restart returns to.
+    let selection = &record.selected.selection;
+    let keeps_rounds = shared.spec.is_personalised() && spec::selects_result(&shared.spec);
     // If the algorithm has a compact form of the model, workers can download that instead.
     let packed = shared.plan.algorithm().and_then(|algorithm| algorithm.packed());
     let packed = packed.and_then(|name| Some(vector_ref(record, name, *record.vectors.get(name)?)));
@@ -56,6 +65,11 @@ pub(super) fn evaluation_request(shared: &SharedRun, record: &RunRecord, round: 
         packed,
         buffers: buffers.map(|digest| vector_ref(record, BUFFERS, *digest)),
         buffer_hashes: spec::buffer_hashes(&shared.spec).map(Into::into).collect(),
+        committed: record.committed.get(worker).copied(),
+        candidates: keeps_rounds.then(|| CandidateRounds {
+            best: selection.best().map(|best| best.round),
+            first_open: selection.next(),
+        }),
     }
 }
 

@@ -1,19 +1,26 @@
 //! Finds a run's initial weights: uploaded by an operator, taken from another run, or generated from the
 //! seed.
 
-use super::{CoordinatorService, run_by_id};
+use super::{
+    CoordinatorService, run_by_id,
+    submit::{invalid_key, invalid_spec},
+};
 use crate::{
     HostError,
     fleet::Fleet,
     run::{RunContext, memory},
-    store::{RunRecord, newest_model, read_run},
+    store::{RunRecord, StoredRunState, newest_model, read_run},
 };
 use proto::{
     digest::Digest,
     model::{InitialModelData, ModelParts, Tensors},
     v1::{ErrorCode, submit_run_from_request as wire},
 };
-use spec::{ModelSpec, RunSpec, held_out, pretrained::FineTunedNetwork};
+use spec::{
+    ModelSpec, RunSpec, held_out,
+    plan::{RunPlan, Target},
+    pretrained::FineTunedNetwork,
+};
 use std::{collections::BTreeMap, ops::Range};
 use tonic::Status;
 
@@ -87,41 +94,58 @@ pub(super) fn initial_model(
 pub(super) fn inherit_split(spec: &mut RunSpec, source: &RunSpec, is_signed: bool) -> Result<(), Status> {
     let rule = held_out::inherited_rule(spec, source.data.schema.as_ref(), held_out::rule_of_run(source));
     if is_signed && rule != spec.data.held_out {
-        let step = rule.map_or("remove the key".to_owned(), |rule| {
-            format!("write `held_out = {}`", serde_json::json!(rule))
-        });
+        let step = format!("write `held_out = {}`", serde_json::json!(rule));
         let why = format!(
             "the model was trained with other held-out rows, and a signed file cannot be adjusted; {step}"
         );
-        return Err(super::submit::invalid_key("data.held_out", why));
+        return Err(invalid_key("data.held_out", why));
     }
     spec.data.held_out = rule;
     Ok(())
 }
 
-/// Checks that an evaluation-only run is given a model. Returns a note if that model lacks personalised parts.
-pub(super) fn check_model_to_evaluate(
-    fleet: &Fleet,
-    spec: &RunSpec,
-    first: &InitialWeights,
-) -> Result<Option<String>, Status> {
-    match first {
-        InitialWeights::Own if spec.pipeline().is_evaluation() => Err(super::submit::invalid_key(
-            "evaluation.only",
-            "the run has no model to evaluate; submit it with `--from RUN` or `--weights FILE`",
-        )),
-        InitialWeights::Run { run, .. } if spec.pipeline().is_evaluation() => {
-            let source = run_by_id(fleet, run)?.shared;
-            Ok(source.spec.has_personal_tensors().then(|| {
-                format!(
-                    "the `[personalisation]` tensors of run {} stayed at the sites, so this run evaluates its model with their \
-                     untrained initial values",
-                    source.id
-                )
-            }))
-        }
-        _ => Ok(None),
+/// Makes each site of a run start from its own model of a personalised `source`.
+pub(super) fn inherit_personalisation(
+    spec: &mut RunSpec,
+    source: Option<(&str, &RunSpec)>,
+    is_signed: bool,
+) -> Result<(), Status> {
+    let plain = RunSpec { start_from: None, ..spec.clone() };
+    let continued = match source {
+        Some((id, source)) => spec::personal::continuing(&plain, source, id).map_err(invalid_spec)?,
+        None => plain,
+    };
+    if spec.start_from.is_some() && spec.start_from != continued.start_from {
+        return Err(invalid_key("start_from", "must name the personalised run of `--from`; remove the key"));
     }
+    if let Some(id) = continued.start_from.as_ref().filter(|_| continued != *spec) {
+        if is_signed {
+            let why = format!(
+                "the sites start from their own models, and a signed file cannot be adjusted; write `start_from = \"{id}\"`, \
+                 and copy that run's `[personalisation]` or `[algorithm]`"
+            );
+            return Err(invalid_key("start_from", why));
+        }
+        RunPlan::compile(continued.clone(), Target::Coordinator).map_err(invalid_spec)?;
+    }
+    *spec = continued;
+    Ok(())
+}
+
+/// Checks that an evaluation-only run is given a model.
+pub(super) fn check_model_to_evaluate(spec: &RunSpec, first: &InitialWeights) -> Result<(), Status> {
+    let problem = match first {
+        _ if !spec.pipeline().is_evaluation() => return Ok(()),
+        InitialWeights::Own => {
+            "the run has no model to evaluate; submit it with `--from RUN` or `--weights FILE`"
+        }
+        _ if spec.is_personalised() && spec.start_from.is_none() => {
+            "the sites have no personalised models of these weights; submit it with `--from` and a personalised run, or remove \
+             `[personalisation]` and `[algorithm]`"
+        }
+        _ => return Ok(()),
+    };
+    Err(invalid_key("evaluation.only", problem))
 }
 
 /// Compares a run file's schema and derived variables with those of the run that it starts from. Returns warnings about
@@ -180,7 +204,7 @@ fn model_of_run(
         );
     }
     if spec.pipeline().is_private() && run.shared.privacy.mechanism().is_none() {
-        return Err(super::submit::invalid_key(
+        return Err(invalid_key(
             "privacy",
             format!(
                 "run `{id}` is not private, so its model may reveal its data; if the data is public, \
@@ -192,13 +216,23 @@ fn model_of_run(
     let record = read_run(&parts.store, id).map_err(failed)?;
     let record =
         record.ok_or_else(|| ErrorCode::NotFound.status(format!("run `{id}` is not in the store")))?;
-    let record = record.as_of_selected_round().filter(|_| !is_last).unwrap_or(record);
+    let selected = record.as_of_selected_round();
+    let is_result =
+        matches!(record.state, StoredRunState::Finished { .. } | StoredRunState::Exhausted { .. })
+            && !(is_last && selected.as_ref().is_some_and(|selected| selected.round != record.round));
+    if spec.start_from.is_some() && !is_result {
+        return Err(ErrorCode::Spec.status(format!(
+            "the sites keep their personalised models only of the result of a finished run, and this model of run `{id}` is \
+             not that; to start from the shared model alone, export it and give the file with `--weights`"
+        )));
+    }
+    let record = selected.filter(|_| !is_last).unwrap_or(record);
     let model = newest_model(parts.store.blobs(), &record).map_err(failed)?;
     let mut model = model.ok_or_else(|| ErrorCode::State.status(record.why_no_model()))?;
     if let Some((from, to)) = FineTunedNetwork::from_spec(&record.spec).zip(FineTunedNetwork::from_spec(spec))
     {
         proto::adapter::convert(&mut model, &from, &to).map_err(|key| {
-            super::submit::invalid_key(key.0, format!("differs from that of run `{id}`; use the same value, or export the model and submit with \
+            invalid_key(key.0, format!("differs from that of run `{id}`; use the same value, or export the model and submit with \
                  `--weights FILE`, which converts it if that is possible"))
         })?;
     }
@@ -206,7 +240,7 @@ fn model_of_run(
 }
 
 fn unpaid(model: &str) -> Status {
-    super::submit::invalid_key(
+    invalid_key(
         "privacy",
         format!(
             "the initial weights of `{model}` would come from a worker and could depend on its data, \

@@ -119,18 +119,22 @@ pub(super) async fn submit(
     if let Some(signature) = &signature {
         check_submission(signature, &spec)?;
     }
+    let mut origin = None;
     if let InitialWeights::Run { run: source, .. } = &mut first {
         let run = service.run_for(caller, Action::Export, source).await?;
         source.clone_from(&run.shared.id);
         super::initial_model::inherit_split(&mut spec, &run.shared.spec, signature.is_some())?;
+        origin = Some(run.shared);
     }
+    let origin = origin.as_ref().map(|run| (run.id.as_str(), &**run.plan.spec()));
+    super::initial_model::inherit_personalisation(&mut spec, origin, signature.is_some())?;
     // This is stored, so that the sites receive the model that their approval has announced.
     spec.share_result = spec.share_result.or(spec::selects_result(&spec).then_some(true));
     let _one_at_a_time = service.submission.lock().await;
     // Projects change under the same lock.
     check_data_access(&service.parts, &spec)?;
     let mut notes = check_workers(&service.parts, &spec)?;
-    notes.extend(check_model_to_evaluate(service.fleet(), &spec, &first)?);
+    check_model_to_evaluate(&spec, &first)?;
     notes.extend(super::initial_model::check_schema_of_source(service.fleet(), &spec, &first)?);
     check_run_limit(&service.parts, &spec)?;
     let code = super::code::archive_for(service, caller, &spec).await?;

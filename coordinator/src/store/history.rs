@@ -21,6 +21,9 @@ pub struct RunHistory {
     /// The workers that provided the initial weights, or whose data the schema was derived from.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub founders: BTreeSet<String>,
+    /// What is needed to compare a site that joins after the negotiation with the others.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub comparison: Option<SiteComparison>,
     /// The run from whose model this run started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub origin: Option<String>,
@@ -39,6 +42,15 @@ pub struct RunHistory {
     /// The run that has replaced this run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replaced_by: Option<String>,
+}
+
+/// The sites whose descriptions have been compared.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteComparison {
+    /// Their names.
+    pub sites: BTreeSet<String>,
+    /// The key `data.predicts`, which the negotiated schema has replaced.
+    pub predicts: Option<spec::prediction_target::PredictionTarget>,
 }
 
 /// A checkpoint of the server vectors.

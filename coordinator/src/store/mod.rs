@@ -69,7 +69,7 @@ pub(crate) use deletion::{
     Tombstone, delete_run_rows, finish_sweep, is_sweep_pending, tombstone, tombstones,
 };
 pub use directory::check_database_present;
-pub use history::{ReplacedRun, RunHistory, ServerState};
+pub use history::{ReplacedRun, RunHistory, ServerState, SiteComparison};
 pub(crate) use incarnations::{AssignedRounds, begin_incarnation};
 pub use initial_model::{InitialModelError, begin_run, newest_model};
 pub use last_seen::{last_seen, set_last_seen};

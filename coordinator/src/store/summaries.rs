@@ -1,6 +1,6 @@
-//! The summary of a run that has ended, and the facts that its sites have reported.
+//! The summary of a run that has ended, and the facts and descriptions that its sites have sent.
 //!
-//! Like [`super::event_causes`], both are series in the table of events. They become durable with the next commit.
+//! Like [`super::event_causes`], they are series in the table of events. They become durable with the next commit.
 
 use super::{
     Store, StoreError,
@@ -8,13 +8,13 @@ use super::{
     decode, encode,
     tables::EVENTS,
 };
-use causes::RowTally;
+use causes::{Note, RowTally};
 use std::collections::BTreeMap;
 use summary::{Fact, ResultSummary, SiteFacts};
 
 /// Only older releases write the series of rows.
-fn series(run: &str) -> [String; 3] {
-    [format!("{run}/summary"), format!("{run}/facts"), format!("{run}/rows")]
+fn series(run: &str) -> [String; 5] {
+    ["summary", "facts", "rows", "descriptions", "differences"].map(|name| format!("{run}/{name}"))
 }
 
 /// Writes the summary that belongs to the event with this sequence number. It replaces an earlier one.
@@ -51,7 +51,7 @@ pub(crate) fn update_facts(
     site: &str,
     report: SiteFacts,
 ) -> Result<SiteFacts, StoreError> {
-    let [_, name, _] = series(run);
+    let [_, name, ..] = series(run);
     // The shared store has signed keys.
     let key = (name.as_str(), algorithms::seed::hash_name(site) >> 2);
     let row = store.database.begin_read()?.get(EVENTS, key)?;
@@ -60,7 +60,7 @@ pub(crate) fn update_facts(
     let mut facts = earlier.clone();
     facts.update(report);
     if facts != earlier {
-        store.database.write_unsynced(vec![(EVENTS.id, (key.into(), encode(&(site, &facts))))])?;
+        save_for_site(store, &name, site, &facts)?;
     }
     Ok(facts)
 }
@@ -71,7 +71,7 @@ pub(crate) fn read_facts(
     run: &str,
     limit: usize,
 ) -> Result<BTreeMap<String, SiteFacts>, StoreError> {
-    let ([_, facts, rows], reader) = (series(run), store.database.begin_read()?);
+    let ([_, facts, rows, ..], reader) = (series(run), store.database.begin_read()?);
     let scan = |name| reader.scan(EVENTS, (name, 0)..=(name, u64::MAX)).take(limit);
     let mut sites = BTreeMap::<String, SiteFacts>::new();
     for row in scan(rows.as_str()) {
@@ -83,6 +83,54 @@ pub(crate) fn read_facts(
         sites.entry(site).or_default().update(facts);
     }
     Ok(sites)
+}
+
+fn save_for_site(
+    store: &Store,
+    series: &str,
+    site: &str,
+    value: &impl serde::Serialize,
+) -> Result<(), StoreError> {
+    let key = (series, algorithms::seed::hash_name(site) >> 2);
+    store.database.write_unsynced(vec![(EVENTS.id, (key.into(), encode(&(site, value))))])
+}
+
+fn read_by_site<T: serde::de::DeserializeOwned>(
+    store: &Store,
+    series: &str,
+    limit: usize,
+) -> Result<BTreeMap<String, T>, StoreError> {
+    let reader = store.database.begin_read()?;
+    let rows = reader.scan(EVENTS, (series, 0)..=(series, u64::MAX)).take(limit);
+    rows.map(|row| decode("comparison of sites", &row?.1)).collect()
+}
+
+/// Keeps a site's description of its data, with which later sites are compared.
+pub(crate) fn save_description(store: &Store, run: &str, site: &str, text: &str) -> Result<(), StoreError> {
+    save_for_site(store, &series(run)[3], site, &text)
+}
+
+/// Reads the descriptions of up to `limit` sites.
+pub(crate) fn read_descriptions(
+    store: &Store,
+    run: &str,
+    limit: usize,
+) -> Result<BTreeMap<String, String>, StoreError> {
+    read_by_site(store, &series(run)[3], limit)
+}
+
+/// Keeps the warnings about a site that has joined late.
+pub(crate) fn save_differences(
+    store: &Store,
+    run: &str,
+    site: &str,
+    notes: &[Note],
+) -> Result<(), StoreError> {
+    save_for_site(store, &series(run)[4], site, &notes)
+}
+
+pub(crate) fn read_differences(store: &Store, run: &str) -> Result<Vec<Note>, StoreError> {
+    Ok(read_by_site::<Vec<Note>>(store, &series(run)[4], usize::MAX)?.into_values().flatten().collect())
 }
 
 pub(super) fn delete(transaction: &dyn Writer, run: &str) -> Result<(), StoreError> {

@@ -22,6 +22,7 @@ use super::text::{TextCorpus, WindowSelection};
 use super::{DataError, DataInfo, Split};
 use super::{digits, folder, tolerant};
 use spec::DataSpec;
+use spec::held_out::HeldOutRule;
 use spec::schema::{
     ImageDescription, ImageSize, MIN_REPORTED_ROWS, Schema, SchemaContent, SiteDescription, TextSchema,
 };
@@ -56,7 +57,7 @@ pub enum DataSource {
         /// The CSV file with the training rows.
         #[schemars(extend("format" = "path"))]
         path: PathBuf,
-        /// The CSV file with the test rows. Default: every tenth row of `path` is held out from training.
+        /// The CSV file with the test rows. Default: a tenth of the rows of `path` is held out from training.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[schemars(extend("format" = "path"))]
         test: Option<PathBuf>,
@@ -254,8 +255,11 @@ impl DataSource {
             (Self::Leaf { path }, _) => LeafDataset::read(path)?.split(run, split, path),
             (Self::Csv { .. }, Some(_)) => self.as_table().load_as(run, split),
             (Self::Csv { path, test, label, key, header, .. }, None) => {
- let csv = NumericCsv { path, test: test.as_deref(), label, key: key.as_deref(), header: *header };
- csv.load(self.overrides(), split) }
+                // Without a schema, the columns have no names or types by which to hash the cells.
+                let is_by_position = matches!(run.held_out, Some(HeldOutRule::Content | HeldOutRule::Position));
+                let (test, key) = (test.as_deref(), key.as_deref());
+                NumericCsv { path, test, label, key, header: *header, is_by_position }.load(self.overrides(), split)
+            }
             (Self::Folder { .. } | Self::Parquet(_), Some(SchemaContent::Images(_))) => {
                 // The schema's normalisation takes precedence over the configured one.
                 self.with_reader(run, ReadTolerance::Strict, |reader| images::load(reader, NO_OVERRIDES, split))

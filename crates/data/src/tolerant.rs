@@ -8,6 +8,7 @@ use crate::{
     leaf::LeafDataset,
     table::{self, TableSource},
 };
+use spec::held_out::HeldOutRule;
 use spec::{
     DataSpec,
     schema::{Schema, SchemaContent},
@@ -53,6 +54,8 @@ fn load_table(
     if is_csv && table.keys.header == Some(false) {
         table.keys.separator = Some(',');
     }
+    table.keys.run.is_by_position =
+        matches!(run.held_out, Some(HeldOutRule::Position | HeldOutRule::Unknown));
     if let Some(schema) = &run.schema {
         return table::load_tolerant(&table, schema, split);
     }

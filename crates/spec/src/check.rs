@@ -58,6 +58,15 @@ pub(super) fn require(holds: bool, key: &str, detail: impl FnOnce() -> String) -
 impl RunSpec {
     /// Parses and validates a TOML run file.
     pub fn from_toml(text: &str) -> Result<Self, SpecError> {
+        let mut spec = Self::from_stored_toml(text)?;
+        // These defaults are written into the run, because a stored run that lacks the keys has another meaning.
+        crate::held_out::resolve_default(&mut spec);
+        crate::personal::resolve_selection(&mut spec)?;
+        Ok(spec)
+    }
+
+    /// Like [`Self::from_toml`], for the file of a run that has already started. An omitted key keeps its stored meaning.
+    pub fn from_stored_toml(text: &str) -> Result<Self, SpecError> {
         require(text.len() <= limits::SPEC_BYTES, "run file", || {
             format!("{} bytes, at most {} are read", text.len(), limits::SPEC_BYTES)
         })?;

@@ -66,9 +66,9 @@ pub struct DataSpec {
     #[serde(rename = "derive")]
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub derived: BTreeMap<String, String>,
-    /// With `"content"`, networks, linear models, trees and regressions all hold out the same tenth of a table, whatever
-    /// the order of its rows. A private run ignores it, unless it is an analysis with `privacy.survey`. Default: that of a
-    /// given model. Otherwise training holds out every tenth row, and trees choose their own.
+    /// How the held-out rows of a table without `test` are chosen. With `"content"`, networks, linear models, trees and
+    /// regressions all hold out the same tenth, whatever the order of the rows. Private training uses `"position"` in its
+    /// place. Default: that of a given model, otherwise `"content"` for training. Trees without the key choose their own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held_out: Option<held_out::HeldOutRule>,
 }

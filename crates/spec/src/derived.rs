@@ -161,6 +161,11 @@ impl RunSpec {
         algorithm.effort().is_some() || self.has_personal_tensors()
     }
 
+    /// Like [`Self::has_personal_models`], for callers that have not built the algorithm.
+    pub fn is_personalised(&self) -> bool {
+        self.make_algorithm().is_ok_and(|algorithm| self.has_personal_models(algorithm.as_ref()))
+    }
+
     /// Returns whether some tensors of the model stay local to each worker.
     pub fn has_personal_tensors(&self) -> bool {
         self.personal.as_ref().is_some_and(|own| !own.tensors.is_empty())

@@ -29,10 +29,10 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
              run `starling evaluate`"
         )
     })?;
+    let has_personal_models = spec.is_personalised() && !spec.has_personal_tensors();
     let training_keys = [
-        // The run file of peers always names an algorithm.
-        ("algorithm", !spec.algorithm.is_default() && !has_peers),
-        ("personal", spec.personal.is_some()),
+        // The run file of peers always names an algorithm, and some algorithms define the sites' personal models.
+        ("algorithm", !spec.algorithm.is_default() && !has_peers && !has_personal_models),
         ("compression", spec.compression.is_some()),
         ("download", spec.download.is_some()),
         ("combiner", spec.combiner.is_some()),
@@ -74,7 +74,7 @@ mod tests {
             (format!("{RUN}every=0"), "disables evaluation"),
             (format!("{RUN}[secure]\nbits=32"), "remove `secure.bits`"),
             (
-                format!("{RUN}[algorithm]\nkind='ditto'\n[cohort]\nsize=2"),
+                format!("{RUN}[algorithm]\nkind='scaffold'\n[cohort]\nsize=2"),
                 "remove `algorithm`, `cohort.size`",
             ),
         ] {

@@ -1,7 +1,7 @@
 //! The key `data.held_out`, with which every model of a table holds out the same rows.
 
 use crate::{
-    RunSpec, SpecError,
+    ModelSpec, PartitionSpec, RunSpec, SpecError,
     check::require,
     schema::{DeclaredVariables, Schema, SchemaContent},
 };
@@ -19,11 +19,15 @@ const MODEL_KEY: &str = "held_out";
 pub enum HeldOutRule {
     /// By a hash of each row's cells, or of its person.
     Content,
-    /// As without the key, but the run starts from a model that may have been trained on those rows.
+    /// One row of each ten, by a hash of their position, or about one person in ten. It ignores the cells.
+    Position,
+    /// Every tenth row, or about one person in ten. Runs before 0.2.0 did this unless they had the key.
+    EveryTenth,
+    /// The run starts from a model that may have been trained on the scored rows.
     Unknown,
 }
 
-/// What a reader needs to choose the held-out rows by their content. Exported models store it.
+/// What a reader needs to choose the held-out rows. Exported models store it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContentSplit {
     by: HeldOutRule,
@@ -32,14 +36,15 @@ pub struct ContentSplit {
 }
 
 impl ContentSplit {
-    /// Returns `None` if the run lacks the key. A private run must not use this rule, because one changed cell could move
-    /// other rows.
+    /// Returns `None` if the run has another rule. A private run must not use this one, because one changed cell could
+    /// move other rows.
     pub fn for_run(spec: &RunSpec) -> Option<Self> {
         let by = active_rule(spec)?;
         let outcomes = match (crate::study(spec), spec.data.schema.as_ref().map(Schema::content)) {
             (Some(study), _) => study.predicted_columns().into_iter().map(str::to_owned).collect(),
             (None, Some(SchemaContent::Table(table))) => vec![table.label.name.clone()],
-            (None, _) => Vec::from_iter(DeclaredVariables::from_spec(spec).target().map(str::to_owned)),
+            (None, Some(_)) => return None,
+            (None, None) => Vec::from_iter(DeclaredVariables::from_spec(spec).target().map(str::to_owned)),
         };
         Some(Self { by, outcomes })
     }
@@ -57,38 +62,63 @@ impl ContentSplit {
 
     /// Adds the run's rule to the JSON of a model or of its schema.
     pub(crate) fn store_in(spec: &RunSpec, json: &mut String) {
-        if let Some(split) = Self::for_run(spec) {
+        let by_position = Self { by: HeldOutRule::Position, outcomes: Vec::new() };
+        if let Some(split) =
+            Self::for_run(spec).or((rule_of_run(spec) == by_position.by).then_some(by_position))
+        {
             *json = analyses::cohort::with_entry(json, MODEL_KEY, &serde_json::json!(split));
         }
     }
 }
 
-/// Returns the rule that a model of this run was trained with. `None` stands for every tenth row.
-pub fn rule_of_run(spec: &RunSpec) -> Option<HeldOutRule> {
-    active_rule(spec).or(spec.data.held_out.filter(|rule| *rule == HeldOutRule::Unknown))
+/// Writes the rule of a new run that may train on a table.
+pub(crate) fn resolve_default(spec: &mut RunSpec) {
+    let reads_table = matches!(spec.model, ModelSpec::Linear {} | ModelSpec::Mlp { .. })
+        && spec.data.schema.as_ref().is_none_or(is_table);
+    // A partition file lists the rows that remain after every tenth.
+    let lists_rows = matches!(spec.data.partition, Some(PartitionSpec::File { .. }));
+    if reads_table && spec.data.held_out.map_or(!lists_rows, |rule| rule == HeldOutRule::Content) {
+        let is_private = spec.privacy.is_some();
+        spec.data.held_out = Some(if is_private { HeldOutRule::Position } else { HeldOutRule::Content });
+    }
 }
 
-/// Returns the rule that the model in a file was trained with. Without `stored`, it is unknown, because the position of a
-/// row says nothing about the table that the model has seen.
-pub fn rule_of_file(stored: Option<&ContentSplit>) -> Option<HeldOutRule> {
-    Some(stored.map_or(HeldOutRule::Unknown, |split| split.by))
+fn is_table(schema: &Schema) -> bool {
+    matches!(schema.content(), SchemaContent::Table(_))
+}
+
+/// Returns the rule that a model of this run is trained with.
+pub fn rule_of_run(spec: &RunSpec) -> HeldOutRule {
+    match spec.data.held_out {
+        Some(HeldOutRule::Content) if spec.privacy.is_some() => HeldOutRule::EveryTenth,
+        rule => rule.unwrap_or(HeldOutRule::EveryTenth),
+    }
+}
+
+/// Returns whether a training run chooses its held-out rows by a hash of their position.
+pub fn is_by_position(spec: &RunSpec) -> bool {
+    match rule_of_run(spec) {
+        HeldOutRule::Position => true,
+        HeldOutRule::Unknown => spec.privacy.is_some(),
+        HeldOutRule::Content | HeldOutRule::EveryTenth => false,
+    }
+}
+
+/// Returns the rule that the model in a file was trained with. It is unknown unless the file has `stored` it.
+pub fn rule_of_file(stored: Option<&ContentSplit>) -> HeldOutRule {
+    stored.map_or(HeldOutRule::Unknown, |split| split.by)
 }
 
 /// Returns the value of `data.held_out` for a run that starts from a model with this schema and the rule `trained`.
 ///
 /// A private run cannot split by content, because one changed cell could move other rows.
-pub fn inherited_rule(
-    spec: &RunSpec,
-    schema: Option<&Schema>,
-    trained: Option<HeldOutRule>,
-) -> Option<HeldOutRule> {
-    let schema = spec.data.schema.as_ref().or(schema);
-    let is_table = schema.is_some_and(|schema| matches!(schema.content(), SchemaContent::Table(_)));
+pub fn inherited_rule(spec: &RunSpec, schema: Option<&Schema>, trained: HeldOutRule) -> Option<HeldOutRule> {
+    let has_table = spec.data.schema.as_ref().or(schema).is_some_and(is_table);
     match trained {
-        _ if !is_table || !spec.model.is_built_in() || rule_of_run(spec) == trained => spec.data.held_out,
-        _ if spec.data.held_out == Some(HeldOutRule::Unknown) => spec.data.held_out,
-        Some(HeldOutRule::Content) if spec.privacy.is_some() => Some(HeldOutRule::Unknown),
-        trained => trained,
+        _ if !has_table || !spec.model.is_built_in() => spec.data.held_out,
+        _ if [trained, HeldOutRule::Unknown].contains(&rule_of_run(spec)) => spec.data.held_out,
+        HeldOutRule::Content if spec.privacy.is_some() => Some(HeldOutRule::Unknown),
+        trained => Some(trained),
     }
 }
 
@@ -120,14 +150,15 @@ pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     if let Some(study) = crate::study(spec) {
         let only_evaluates =
             spec.analyses.is_some() && given_splits(spec.analyses.as_ref()).all(|it| it.is_some());
-        require(only_evaluates || spec.data.held_out != Some(HeldOutRule::Unknown), KEY, || {
-            "`unknown` applies only to a given model; write `content`".into()
+        let is_allowed =
+            |rule| rule == HeldOutRule::Content || only_evaluates && rule == HeldOutRule::Unknown;
+        require(spec.data.held_out.is_some_and(is_allowed), KEY, || {
+            "an analysis holds out rows by their content; write `content`, or `unknown` for a given model"
+                .into()
         })?;
         return study.held_out_refusal().map_or(Ok(()), |problem| Err(SpecError::new(KEY, problem)));
     }
-    let is_table =
-        spec.data.schema.as_ref().is_none_or(|schema| matches!(schema.content(), SchemaContent::Table(_)));
-    require(is_table && spec.model.is_built_in(), KEY, || {
+    require(spec.model.is_built_in(), KEY, || {
         "applies only to built-in models on tables; remove the key".into()
     })
 }
@@ -164,12 +195,38 @@ mod tests {
     }
 
     #[test]
-    fn a_private_run_does_not_split_by_content_and_warns() {
-        let keys = "rounds = 1\nmodel.kind = 'linear'\n[privacy]\nmechanism = 'local_gaussian'\nunit = 'client'\n\
-            adjacency = 'replace_one'\nclip_norm = 1.0\nepsilon = 2.0\ndelta = 1e-5\nsampling.kind = 'everyone'";
-        let spec = RunSpec::from_toml(&format!("{START}{keys}")).unwrap();
-        assert_eq!(ContentSplit::for_run(&spec), None);
-        let plan = crate::plan::RunPlan::compile(spec, crate::plan::Target::Simulator).unwrap();
-        assert!(plan.warnings().iter().any(|unused| unused.key() == KEY));
+    fn a_new_run_has_the_safe_rule_and_a_stored_one_keeps_its_own() {
+        use HeldOutRule::{Content, EveryTenth, Position, Unknown};
+        let private = "[privacy]
+mechanism = 'local_gaussian'
+unit = 'client'
+adjacency = 'replace_one'
+\
+            clip_norm = 1.0
+epsilon = 2.0
+delta = 1e-5
+sampling.kind = 'everyone'";
+        for (key, privacy, new, stored) in [
+            ("", "", Content, EveryTenth),
+            ("", private, Position, EveryTenth),
+            ("data.held_out = 'content'", private, Position, EveryTenth),
+            ("data.held_out = 'every-tenth'", "", EveryTenth, EveryTenth),
+            ("data.held_out = 'unknown'", private, Unknown, Unknown),
+        ] {
+            let text = format!(
+                "name = 'r'
+rounds = 1
+model.kind = 'linear'
+data.name = 'd'
+{key}
+{privacy}"
+            );
+            let (spec, earlier) =
+                (RunSpec::from_toml(&text).unwrap(), RunSpec::from_stored_toml(&text).unwrap());
+            assert_eq!([&spec, &earlier].map(rule_of_run), [new, stored], "{text}");
+            assert_eq!(RunSpec::from_json(&earlier.to_json()).unwrap(), earlier);
+            assert_eq!(ContentSplit::for_run(&spec).is_some(), new == Content);
+            assert_eq!(is_by_position(&spec), !privacy.is_empty());
+        }
     }
 }

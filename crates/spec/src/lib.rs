@@ -57,7 +57,7 @@ mod peer_algorithm;
 mod peer_machine;
 pub mod peer_sum;
 mod person_bound;
-mod personal;
+pub mod personal;
 pub mod plan;
 pub mod prediction_target;
 pub mod pretrained;
@@ -205,8 +205,8 @@ pub struct RunSpec {
     /// true if the best round is the result of the run, otherwise false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share_result: Option<bool>,
-    /// For a decentralised run, the id of a finished run whose final model and schema it starts from. `peer propose --from
-    /// RUN` sets it. Default: the run starts from the peers' `weights`, or else from its seed.
+    /// The id of a finished run whose result the sites hold and start from: that of peers, or their personalised models.
+    /// `--from RUN` sets it. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_from: Option<String>,
     /// Up to 32 labels by which runs can be filtered, each of 1 to 64 letters, digits and `-_.:=/`. They are not sent to

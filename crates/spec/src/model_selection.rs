@@ -127,11 +127,10 @@ fn check_measured(spec: &RunSpec, metric: &str) -> Result<(), SpecError> {
     }
 }
 
-/// Returns whether the run's result is its best round. Sites keep their personalised models of the last round only,
-/// so that is the result of a personalised run.
+/// Returns whether the run's result is its best round. Personalised models exist only at the sites, which keep those of
+/// that round only if they receive it.
 pub fn selects_result(spec: &RunSpec) -> bool {
-    spec.evaluation.best.is_some()
-        && !spec.make_algorithm().is_ok_and(|algorithm| spec.has_personal_models(algorithm.as_ref()))
+    spec.evaluation.best.is_some() && (crate::project::shares_result(spec) || !spec.is_personalised())
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use super::{ModelSpec, RunSpec, SpecError, check::require};
 use algorithms::{
+    evaluation::TRAIN_LOSS,
     local::{LocalPlan, LocalUpdateRule},
     personal::{PersonalLayers, PersonalTraining},
 };
@@ -75,6 +76,51 @@ impl PersonalSpec {
     }
 }
 
+/// Makes a new personalised run select its best round by the sites' own models, and deliver that round.
+pub(super) fn resolve_selection(spec: &mut RunSpec) -> Result<(), SpecError> {
+    let Some(best) = spec.evaluation.best.as_ref().filter(|_| spec.is_personalised()) else { return Ok(()) };
+    require(spec.privacy.is_none(), "evaluation.best", || {
+        "only the sites can score their personalised models, and the privacy budget does not cover that; remove `best` and \
+         `stop`"
+            .into()
+    })?;
+    require(best.metric != TRAIN_LOSS, "evaluation.best", || {
+        "a personalised run selects by the sites' held-out records; use a metric such as `loss`".into()
+    })?;
+    spec.evaluation.federated = true;
+    spec.share_result.get_or_insert(true);
+    spec.check()
+}
+
+/// Returns `spec` as a run in which each site starts from its own model of the run `source` with this id. It is unchanged
+/// if there are no such models.
+///
+/// # Errors
+/// Fails if the run keeps other tensors at the sites.
+pub fn continuing(spec: &RunSpec, source: &RunSpec, id: &str) -> Result<RunSpec, SpecError> {
+    let (mut spec, is_evaluation) = (spec.clone(), spec.evaluation.only);
+    if let Some(trained) = source.personal.as_ref().filter(|_| source.has_personal_tensors()) {
+        require(
+            spec.personal.get_or_insert_with(|| trained.clone()).tensors == trained.tensors,
+            "personal.tensors",
+            || {
+                format!(
+                    "the sites have trained {:?} in run {id}; name the same tensors, or export the shared model and give it with \
+                 `--weights`",
+                    trained.tensors
+                )
+            },
+        )?;
+    } else if source.is_personalised() && is_evaluation {
+        spec.algorithm = source.algorithm.clone();
+    } else if !source.is_personalised() || spec.algorithm.kind != source.algorithm.kind {
+        return Ok(spec);
+    }
+    spec.start_from = Some(id.to_owned());
+    resolve_selection(&mut spec)?;
+    spec.check().map(|()| spec)
+}
+
 pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     if let ModelSpec::Prompted { padding, base } = &spec.model {
         require((1..=64).contains(padding), "model.padding", || "expected 1 to 64".into())?;
@@ -122,6 +168,45 @@ mod tests {
             !read("[model]\nkind='cnn'\n").unwrap().to_json().contains("personal"),
             "stored run files keep their bytes"
         );
+    }
+
+    #[test]
+    fn a_new_run_selects_by_the_sites_models_and_a_stored_one_ends_with_its_last_round() {
+        for section in ["personal.tensors=['fc2.*']", "algorithm.kind='ditto'"] {
+            let text = format!(
+                "name='p'\nrounds=1\ndata.name='d'\nmodel.kind='cnn'\nevaluation.best='loss'\n{section}"
+            );
+            let (new, stored) =
+                (RunSpec::from_toml(&text).unwrap(), RunSpec::from_stored_toml(&text).unwrap());
+            assert!(
+                new.evaluation.federated && crate::selects_result(&new) && !crate::selects_result(&stored)
+            );
+            let error = RunSpec::from_toml(&text.replace("'loss'", "'train_loss'")).unwrap_err();
+            assert!(error.detail.contains("held-out records"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_later_run_keeps_the_same_parts_at_the_sites() {
+        let run = |keys: &str| read(&format!("[model]\nkind='cnn'\n{keys}")).unwrap();
+        let (layers, ditto) = (run("[personal]\ntensors=['fc2.*']"), run("[algorithm]\nkind='ditto'"));
+        let check = run("[evaluation]\nonly=true\nfederated=true");
+        for (spec, source, continues) in [
+            (&run(""), &layers, true),
+            (&check, &layers, true),
+            (&check, &ditto, true),
+            (&ditto, &ditto, true),
+            (&run(""), &ditto, false),
+            (&layers, &run(""), false),
+        ] {
+            let later = continuing(spec, source, "p-1").unwrap();
+            assert_eq!(later.start_from.is_some(), continues);
+            assert!(
+                !continues || (&later.personal, &later.algorithm) == (&source.personal, &source.algorithm)
+            );
+        }
+        let error = continuing(&run("[personal]\ntensors=[]"), &layers, "p-1").unwrap_err();
+        assert!(error.detail.contains("name the same tensors"), "{error}");
     }
 
     #[test]

@@ -111,8 +111,8 @@ pub(crate) fn unless_default<'de, D: Deserializer<'de>>(from: D) -> Result<Optio
 pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let RunSpec { description, purpose, tags, start_from, .. } = spec;
     if let Some(earlier) = start_from {
-        require(spec.mode == crate::RunMode::Decentralised, "start_from", || {
-            "is for peers; use `starling run submit --from RUN`".into()
+        require(spec.mode == crate::RunMode::Decentralised || spec.is_personalised(), "start_from", || {
+            "is for peers and personalised runs; use `starling run submit --from RUN`".into()
         })?;
         earlier.parse::<RunId>().map_err(|error| SpecError::new("start_from", error.to_string()))?;
     }
@@ -126,9 +126,6 @@ pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     if shares_result(spec) {
         require(spec.mode != crate::RunMode::Decentralised, "share_result", || {
             "peers always keep the final model; remove the key".into()
-        })?;
-        require(spec.evaluation.best.is_none() || crate::selects_result(spec), "share_result", || {
-            "sites keep their personalised models of the last round only; remove the key".into()
         })?;
     }
     require(tags.len() <= TAGS_MAX, "tags", || format!("{} tags, expected at most {TAGS_MAX}", tags.len()))?;

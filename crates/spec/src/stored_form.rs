@@ -16,6 +16,7 @@ fn has_sorted_keys(spec: &RunSpec) -> bool {
         share_result.is_some(),
         start_from.is_some(),
         !tags.is_empty(),
+        spec.data.held_out.is_some(),
     ];
     is_set.contains(&true) || has_later_settings(spec)
 }
@@ -31,7 +32,8 @@ pub(crate) fn has_later_settings(spec: &RunSpec) -> bool {
         variables.is_some(),
         !filters.is_empty(),
         !derived.is_empty(),
-        held_out.is_some(),
+        // Training has the key by default.
+        held_out.is_some() && spec.analysis.is_some(),
         require_all.is_some(),
         budget_share.is_some(),
         bounds.is_some(),

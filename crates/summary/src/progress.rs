@@ -123,7 +123,7 @@ fn compare_with_best(summary: &mut ResultSummary, spec: &RunSpec, lines: &[Round
     let accuracy = series(lines, |line| {
         personal(line).map(|own| own.mean_accuracy).or(line.federated_accuracy).or(line.eval_accuracy)
     });
-    let r2 = series(lines, |line| line.eval_metrics.get("r2").copied().filter(|_| personal(line).is_none()));
+    let r2 = series(lines, |line| line.eval_metrics.get("r2").copied());
     let negated_loss = series(lines, |line| held_out_loss(line).filter(|loss| *loss > 0.0).map(|loss| -loss));
     let drop = |values: &[(u64, f64)], tolerance: &dyn Fn(f64, f64) -> f64| {
         let (round, best) = values.iter().copied().max_by(|a, b| a.1.total_cmp(&b.1))?;
@@ -148,7 +148,7 @@ fn compare_with_best(summary: &mut ResultSummary, spec: &RunSpec, lines: &[Round
     let is_ranked = !spec.evaluation.federated || lines.iter().any(RoundMetrics::has_federated_scores);
     let advice = match spec.evaluation.best {
         Some(_) if is_ranked && !spec::selects_result(spec) => {
-            "the sites keep their personalised models of the last round only, so lower `rounds`"
+            "without `share_result`, the sites keep their personalised models of the last round"
         }
         Some(_) if is_ranked => "no round has a value of the metric in `evaluation.best`",
         Some(_) => "no round was kept, because no site sent scores",

@@ -198,8 +198,6 @@ fn skip_unsupported(summary: &mut ResultSummary, spec: &RunSpec, scores: &FinalS
     ];
     let (reason, is_requested) = if is_noised {
         ("the scores have privacy noise", false)
-    } else if scores.is_personal {
-        ("personalised models report only their mean accuracy and loss", false)
     } else if has_unpooled_scores(spec, scores) {
         ("the clients' class scores were not pooled", false)
     } else if !spec.evaluation.details && !spec.pipeline().is_analysis() && !is_custom(spec) {

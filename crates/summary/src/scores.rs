@@ -56,8 +56,6 @@ pub struct FinalScores {
     pub curves: Option<ScoreCurves>,
     /// The names of the classes.
     pub classes: Vec<String>,
-    /// Whether the figures are those of each site's second, personal model.
-    pub is_personal: bool,
 }
 
 /// Returns the names of a run's classes: those of its pretrained model, or else those of its schema.
@@ -84,12 +82,9 @@ impl FinalScores {
         line: &RoundMetrics,
         evaluation: Option<&EvaluationSummary>,
     ) -> Option<Self> {
-        if !spec.has_personal_tensors() {
-            return Some(Self::from_round(line, evaluation).or_personal(line));
-        }
-        // Only the sites have their personal tensors, and a noised evaluation leaves them out.
-        let evaluation = evaluation.filter(|found| !found.figures.is_empty() && !found.noised)?;
-        Some(Self::from_round(line, Some(evaluation)))
+        // Only the sites have their personalised models.
+        let is_scored = !spec.is_personalised() || evaluation.is_some_and(|found| !found.figures.is_empty());
+        is_scored.then(|| Self::from_round(line, evaluation))
     }
 
     /// Reads a round's record. The workers' figures are preferred if `evaluation` describes them.
@@ -111,24 +106,6 @@ impl FinalScores {
         };
         scores.confusion = scores.confusion.or_else(|| line.clients.as_ref()?.confusion.clone());
         scores
-    }
-
-    /// Returns the scores of each site's second, personal model instead, if the round has any. They are the run's result.
-    #[must_use]
-    pub fn or_personal(self, line: &RoundMetrics) -> Self {
-        let Some(own) = line.clients.as_ref().and_then(|clients| clients.personal.as_ref()) else {
-            return self;
-        };
-        let figures = [(ACCURACY, own.mean_accuracy), (LOSS, own.mean_loss)];
-        let figures = figures.into_iter().filter(|(name, _)| self.figures.contains_key(*name));
-        Self {
-            figures: figures.map(|(name, value)| (name.to_owned(), value)).collect(),
-            class_rows: self.rows_by_class(),
-            confusion: None,
-            curves: None,
-            is_personal: true,
-            ..self
-        }
     }
 
     /// Returns an interval for the skill in balanced accuracy, which a run with class weights aims at.

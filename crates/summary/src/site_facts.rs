@@ -28,6 +28,9 @@ pub struct SiteFacts {
     /// Whether its owner has named a person column. It does not depend on the records.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_people: bool,
+    /// Whether its initial weights may have been trained on the run's held-out rows. It follows from their file.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_other_split: bool,
     /// The kind of device that its model computes on, if its policy allows `notes`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<String>,
@@ -105,6 +108,7 @@ impl SiteFacts {
             unreceived_keys,
             profile,
             has_people,
+            has_other_split,
             device,
             mut code,
             classes,
@@ -116,6 +120,7 @@ impl SiteFacts {
             digests.splice(0..0, earlier.iter().cloned());
         }
         self.has_people |= has_people;
+        self.has_other_split |= has_other_split;
         if !unreceived_keys.is_empty() {
             self.unreceived_keys = unreceived_keys;
         }

@@ -37,7 +37,10 @@ pub fn summarise(spec: &RunSpec, facts: RunFacts<'_>) -> ResultSummary {
             !compared.is_empty() && participation.contributors().any(|(site, _)| !compared.contains(site));
         if has_late_site && is_schema_negotiated && data::reads_table(spec) {
             for check in [Code::SiteDifference, Code::DuplicateSite] {
-                summary.skip(check, "a site joined after the others had been compared");
+                summary.skip(
+                    check,
+                    "a site joined after the negotiation, and has not been compared with the others",
+                );
             }
         }
     }
@@ -48,8 +51,11 @@ pub fn summarise(spec: &RunSpec, facts: RunFacts<'_>) -> ResultSummary {
     let has_model = report.is_none_or(|report| {
         report.model.is_some() || report.evaluation.is_some() || !report.parts.is_empty()
     });
-    summary.scored_rows =
-        (has_model && !matches!(outcome, Outcome::Nothing)).then(|| crate::ScoredRows::for_run(spec, report));
+    let has_other_split =
+        matches!(&data, DataFacts::Reported(sites) if sites.values().any(|site| site.has_other_split));
+    let scored_rows =
+        if has_other_split { crate::ScoredRows::Unknown } else { crate::ScoredRows::for_run(spec, report) };
+    summary.scored_rows = (has_model && !matches!(outcome, Outcome::Nothing)).then_some(scored_rows);
     let mut lacks_requested_evaluation = false;
     match outcome {
         Outcome::Report(report) => {

@@ -41,7 +41,7 @@ pub use engine_trainer::{EngineTrainer, local_run, model_for, scores, steps_due}
 pub use evaluation_details::{DetailedResult, details, measure_in_detail};
 pub use evaluation_result::EvaluationResult;
 pub use integer_encoding::{RoundScale, answer_integers, integers};
-pub use local_runs::{LocalRunFn, buffers, evaluated_models, personal_model, steps_of_round};
+pub use local_runs::{LocalRunFn, buffers, personal_model, steps_of_round};
 pub use noise_shares::NoiseShareEncoder;
 pub use overlap::{lookahead_job, overlapped_job};
 pub use prepare_upload::PreparedUpload;
@@ -150,9 +150,9 @@ pub struct EvaluationScores {
 /// Report of a worker's evaluation.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct WorkerEvaluation {
-    /// Results for the committed global model.
+    /// Results for the committed model, or for the worker's personalised form of it.
     pub shared: EvaluationResult,
-    /// Results for the worker's personalised model, if the run uses personalisation.
+    /// The same totals again, if they describe a personalised model.
     pub personal: Option<EvaluationScores>,
     /// Confusion and calibration statistics, if the run requests them.
     pub details: Option<EvaluationDetails>,

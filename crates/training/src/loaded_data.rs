@@ -24,6 +24,7 @@ pub(super) struct LoadedData {
     reading: DataSpec,
     cohort: Cohort,
     split: Option<spec::held_out::ContentSplit>,
+    is_by_position: bool,
     /// Whether unreadable records become blank placeholders instead of errors.
     is_tolerant: bool,
     /// The declarations that the rows were checked against.
@@ -54,6 +55,7 @@ impl LoadedData {
             reading: spec.data.clone(),
             cohort: Cohort::for_run(spec),
             split: spec::held_out::ContentSplit::for_run(spec),
+            is_by_position: spec::held_out::is_by_position(spec),
             declared: spec::schema::DeclaredVariables::from_spec(spec),
             is_tolerant: spec.charges_workers(),
             footprint: if is_limited {
@@ -100,6 +102,7 @@ impl LoadedData {
             && *schema == data.schema
             && self.cohort == Cohort::for_run(spec)
             && self.split == spec::held_out::ContentSplit::for_run(spec)
+            && self.is_by_position == spec::held_out::is_by_position(spec)
     }
 
     /// Returns whether the files differ from the stored fingerprint. A source with many files is only checked

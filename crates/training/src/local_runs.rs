@@ -1,9 +1,7 @@
 //! Sequences the local runs of a client's round: the personal tensors (if they are trained first), the
 //! personalised model, and then the shared model.
 
-use super::{
-    ClientRound, EvaluateJob, LocalResult, TrainError, TrainJob, UploadPrivacy, overlapped_job, steps_due,
-};
+use super::{ClientRound, LocalResult, TrainError, TrainJob, UploadPrivacy, overlapped_job, steps_due};
 use algorithms::{
     Algorithm, MODEL, Vector, Vectors,
     local::LocalPlan,
@@ -111,15 +109,6 @@ pub fn steps_of_round(spec: &RunSpec, algorithm: &dyn Algorithm, round: u64, exa
     let first = spec.personal_phase().map(|first| extra(first.effort()));
     let personal = algorithm.effort().map(extra);
     [first, personal].into_iter().flatten().fold(steps_due(spec, round, examples), u32::saturating_add)
-}
-
-/// Returns the model that a site's report describes, and its second model if it has one. `own` is its personalised
-/// model. That replaces a shared model whose personal tensors are untrained, because nobody uses such a model.
-pub fn evaluated_models(shared: EvaluateJob, own: Option<EvaluateJob>) -> (EvaluateJob, Option<EvaluateJob>) {
-    match own {
-        Some(own) if shared.spec.has_personal_tensors() => (own, None),
-        second => (shared, second),
-    }
 }
 
 /// Builds a worker's personalised model from the shared model and its client state. Returns `None` if the run

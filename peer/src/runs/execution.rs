@@ -168,7 +168,7 @@ async fn take_part(
         source: RunStart::find(host, run).map_err(WorkerError::Run)?,
     };
     let Some(mixing) = mixing else { return setup.sum_exactly(inputs, stop).await };
-    let mut exchanging = pin!(trainer_states::exchange_forever(host, &active));
+    let mut exchanging = pin!(exchange_forever(host, &active));
     let me = Member { id: peer_id(&host.name), incarnation: clock.now() };
     let StartedRun { machine, training, evaluator, description, site, participation } = tokio::select! {
         biased;
@@ -213,6 +213,14 @@ async fn take_part(
         biased;
         ended = run_to_result(node.run(inputs, stop.clone()), final_step, evaluator, &stop) => ended,
         never = exchanging => match never {},
+    }
+}
+
+/// Keeps this peer's view of the others' trainers and data up to date.
+async fn exchange_forever(host: &PeerHost, active: &ActiveRun) -> std::convert::Infallible {
+    tokio::select! {
+        never = trainer_states::exchange_forever(host, active) => never,
+        never = Box::pin(crate::late_sites::compare_forever(host, active)) => never,
     }
 }
 
@@ -302,7 +310,7 @@ impl RunSetup<'_> {
             biased;
             ended = Box::pin(summing) => ended,
             () = self.until_outranked() => Ok(PeerExit::Stopped),
-            never = trainer_states::exchange_forever(host, active) => match never {},
+            never = exchange_forever(host, active) => match never {},
         }
     }
 
@@ -485,7 +493,11 @@ impl RunSetup<'_> {
         }
         view.set_warning("initial schema", difference.clone());
         view.own_notes.extend(difference.map(|text| Note::warning(Code::DataSuspect, text)));
-        (view.schema, view.description) = (schema, None);
+        view.description.take_if(|_| !schema.as_ref().is_some_and(AgreedSchema::compares_newcomers));
+        view.schema = schema;
+        if !run.is_finished() && self.source.has_other_split(&spec) {
+            view.site_facts.entry(host.name.clone()).or_default().has_other_split = true;
+        }
         host.notices.publish(|notice| (notice.progress.schema, notice.progress.csv_header) = (state, header));
         Ok(spec)
     }

@@ -1,6 +1,6 @@
 //! Notices when a site's held-out rows may be ones that a run's initial weights were trained on.
 //!
-//! A table without `test` or `person` is split by position. Appending rows keeps the split, but sorting or deleting them
+//! A private or an older run splits a table without `test` or `person` by position. Appending rows keeps the split, but sorting or deleting them
 //! does not. Each run therefore records the length and digest of the file.
 
 use super::{KnownRun, RunStart};
@@ -44,7 +44,12 @@ fn measure(path: &Path, earlier: Option<&TableRecord>) -> io::Result<TableRecord
 pub(super) fn check(run: &KnownRun, start: &RunStart) -> Result<Option<String>, WorkerError> {
     let source = run.site.datasets.get(&run.spec.data.name).filter(|source| source.person_column().is_none());
     let Some(DataSource::Table(table)) = source else { return Ok(None) };
-    if table.test.is_some() || !table.path.is_file() || run.is_finished() && !run.folder.join(FILE).exists() {
+    let is_by_content = spec::held_out::ContentSplit::for_run(&run.spec).is_some();
+    if is_by_content
+        || table.test.is_some()
+        || !table.path.is_file()
+        || run.is_finished() && !run.folder.join(FILE).exists()
+    {
         return Ok(None);
     }
     let record = if let Some(record) = run.read(FILE)? {

@@ -4,8 +4,7 @@ use super::{KnownRun, catalogue::stored_runs};
 use crate::{Config, base_commit, final_model, host::PeerHost};
 use site::{WorkerError, trainers::initial_weights::shares_weights};
 use spec::{
-    Cohort, RunSpec,
-    held_out::{self, ContentSplit},
+    Cohort, RunSpec, held_out,
     pretrained::is_pretrained,
     project::start_from,
     schema::{
@@ -136,6 +135,15 @@ impl RunStart {
         Ok(schema.filter(|_| spec.external().is_none()).map(Schema::without_spellings))
     }
 
+    /// Returns whether the weights may have been trained on the run's held-out rows. Not every peer has a file of weights,
+    /// so it cannot change the run.
+    pub(crate) fn has_other_split(&self, spec: &RunSpec) -> bool {
+        let Self::File(file) = self else { return false };
+        let (schema, trained) =
+            (proto::model_file::stored_schema(file), proto::model_file::stored_split(file));
+        held_out::inherited_rule(spec, schema.as_ref(), trained) != spec.data.held_out
+    }
+
     /// Compares the run file's schema, declarations and derived variables with those of the weights, and returns a warning
     /// about any difference.
     pub(crate) fn compare_schema(&self, spec: &RunSpec) -> Result<Option<String>, WorkerError> {
@@ -146,16 +154,6 @@ impl RunStart {
             Self::Run(earlier) => Some(Cohort::for_run(&earlier.spec)),
         };
         let derivation = cohort.and_then(|cohort| derivation_warning(&cohort, &trained, spec));
-        // Not every peer has the file, so it cannot change the run.
-        let is_by_content = ContentSplit::for_run(spec).is_some();
-        let rows = (matches!(self, Self::File(file) if proto::model_file::stored_split(file).is_some() != is_by_content)
-            && held_out::is_split_known(spec))
-        .then(|| {
-            "data.held_out: the `weights` were trained with other held-out rows, so scores on the same tables will be too \
-             good; use the value of their run, or `unknown`"
-                .to_owned()
-        });
-        let derivation = derivation.into_iter().chain(rows).reduce(|all, next| format!("{all}; {next}"));
         if let Some(schema) = spec::survey::final_schema(spec) {
             let difference =
                 check_continuation(&trained, schema).map_err(|error| WorkerError::Run(error.to_string()))?;

@@ -25,6 +25,8 @@ pub struct AppliedDefaults {
     without: Option<Box<RunSpec>>,
     /// The run with all defaults but `model.standardise`, if that one was applied.
     unstandardised: Option<Box<RunSpec>>,
+    /// The run as releases before 0.2.0 read the file, if that differs.
+    stored_reading: Option<Box<RunSpec>>,
     keys: Vec<String>,
 }
 
@@ -36,7 +38,11 @@ impl AppliedDefaults {
 
     /// Iterates over the forms in which earlier releases, which had fewer defaults, stored the run.
     pub fn earlier_runs(&self) -> impl Iterator<Item = &RunSpec> {
-        self.unstandardised.as_deref().into_iter().chain(self.earlier_run())
+        [&self.stored_reading, &self.unstandardised]
+            .into_iter()
+            .flatten()
+            .map(Box::as_ref)
+            .chain(self.earlier_run())
     }
 
     /// Returns a line that lists the defaults, if any were applied.
@@ -81,6 +87,14 @@ impl AppliedDefaults {
 /// # Errors
 /// Fails if `model.chat_template_file` or `model.fine_tuning_defaults` is invalid.
 pub fn complete(file: &mut Table, folder: &Path) -> Result<AppliedDefaults, SpecError> {
+    let applied = complete_pretrained(file, folder)?;
+    let stored = toml::to_string(file).ok().and_then(|text| RunSpec::from_stored_toml(&text).ok());
+    let stored_reading =
+        stored.filter(|stored| validate(file).is_ok_and(|spec| spec != *stored)).map(Box::new);
+    Ok(AppliedDefaults { stored_reading, ..applied })
+}
+
+fn complete_pretrained(file: &mut Table, folder: &Path) -> Result<AppliedDefaults, SpecError> {
     let mut applied = AppliedDefaults::default();
     let section = file.get_mut("model").and_then(Value::as_table_mut);
     let Some(section) = section.filter(|keys| keys.get("kind").and_then(Value::as_str) == Some("pretrained"))

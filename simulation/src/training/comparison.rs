@@ -177,7 +177,10 @@ pub fn compare_clients(
             "--compare trains a model at each client, and allows {CLIENTS_MAX} clients; this run has {clients}"
         )));
     }
-    let has_folds = ContentSplit::for_run(spec).is_some();
+    let is_table = train
+        .schema()
+        .is_some_and(|schema| matches!(schema.content(), spec::schema::SchemaContent::Table(_)));
+    let has_folds = is_table && ContentSplit::for_run(spec).is_some();
     let folded = match table {
         Some(table) if has_folds && can_cross_validate(setup)? => FoldedTable::load(setup, table)?,
         _ => None,

@@ -1,5 +1,5 @@
-//! Evaluates the global model on the whole held-out set, and the global and personalised models on each
-//! client's shard. Evaluation changes no state.
+//! Evaluates the global model on the whole held-out set, and the model that each client uses on its
+//! shard. Evaluation changes no state.
 
 use super::{
     FinalEvaluation, SimulatedRoundMetrics, SimulationError, client_index,
@@ -28,8 +28,8 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 use training::{
-    EvaluateJob, EvaluationResult, EvaluationScores, TrainError, buffers, evaluated_models, measure,
-    measure_bounded, measure_in_detail, objective::ClientData, personal_model,
+    EvaluateJob, EvaluationResult, EvaluationScores, TrainError, buffers, measure, measure_bounded,
+    measure_in_detail, objective::ClientData, personal_model,
 };
 
 /// Evaluates models on held-out data.
@@ -239,7 +239,9 @@ impl Evaluator<'_> {
                 None => processes.evaluate(own, job, Some(&examples.rows())),
             },
         };
-        let (job, second) = evaluated_models(self.committed_model(server), self.personal(server, client));
+        let own = self.personal(server, client);
+        let is_personal = own.is_some();
+        let job = own.unwrap_or_else(|| self.committed_model(server));
         let detailed = (self.spec.evaluation.details && self.trained_by.is_none())
             .then(|| measure_in_detail(self.model, examples, &job.model, &mut |_| ControlFlow::Continue(())));
         let measured = match detailed {
@@ -252,14 +254,10 @@ impl Evaluator<'_> {
                 return WorkerReport { withheld: Some(error.to_string()), ..WorkerReport::default() };
             }
         };
-        let personal = match second {
-            None => self.spec.has_personal_tensors().then_some(shared),
-            Some(own) => run_evaluation(&own).ok().map(|own| own.scores),
-        };
         WorkerReport {
             shared: sums(shared),
             metrics,
-            personal: personal.map(sums),
+            personal: is_personal.then(|| sums(shared)),
             details,
             ..WorkerReport::default()
         }

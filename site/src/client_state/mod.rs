@@ -6,18 +6,17 @@
 //! never trains on state that disagrees with the coordinator's record.
 
 mod file;
+mod personal;
 mod store;
 mod stored_runs;
 
 pub use crate::message::update::{PendingUpload, UpdateMetadata};
 pub use file::{StateFileError, StateOwner, read as read_file, write as write_file};
+pub use personal::personal_vectors;
 pub use store::{ClientStateStore, StateError, lock};
 pub use stored_runs::StoredRunIndex;
 
-use algorithms::{
-    Vectors,
-    personal::{OWN, OWN_BUFFERS, PERSONAL},
-};
+use algorithms::Vectors;
 use proto::digest::Digest;
 
 /// The client state of one run.
@@ -96,7 +95,7 @@ impl DurableClientState {
     /// pending upload with this `basis` was made after the reset and is kept.
     pub fn reset_shared_state(&mut self, basis: Digest) {
         self.pending.take_if(|pending| pending.basis != basis);
-        self.state.retain(|name, _| [PERSONAL, OWN, OWN_BUFFERS].contains(&name.as_str()));
+        self.state = personal_vectors(&self.state);
         self.round = None;
     }
 
@@ -109,6 +108,7 @@ impl DurableClientState {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
+    use algorithms::personal::OWN;
     use std::sync::Arc;
 
     pub(crate) fn vectors(name: &str, value: f32) -> Vectors {

@@ -215,6 +215,9 @@ impl ClientStateStore {
             };
             ignore_not_found(free()).map_err(|error| StateError::Write { path, error })?;
         }
+        let rounds = self.rounds_folder(run);
+        ignore_not_found(fs::remove_dir_all(&rounds))
+            .map_err(|error| StateError::Write { path: rounds, error })?;
         self.index.remove(run);
         let dir = self.state_dir();
         model_states::forget(dir, run.as_str())
@@ -249,6 +252,7 @@ impl ClientStateStore {
             if path.extension().is_some_and(|extension| extension == FINISHED) && age()? > ARCHIVE_RETENTION {
                 ignore_not_found(fs::remove_file(&path))?;
                 if let Some(run) = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok()) {
+                    ignore_not_found(fs::remove_dir_all(self.rounds_folder(&run)))?;
                     self.unlist_if_unneeded(&run);
                 }
             }
@@ -261,32 +265,48 @@ impl ClientStateStore {
     }
 
     /// Returns the paths of a run's active and archived state.
-    fn files(&self, run: &RunId) -> [PathBuf; 2] {
+    pub(super) fn files(&self, run: &RunId) -> [PathBuf; 2] {
         [self.path(run), self.path(run).with_extension(FINISHED)]
     }
 
+    pub(super) fn rounds_folder(&self, run: &RunId) -> PathBuf {
+        self.runs.join(format!("{run}.rounds"))
+    }
+
+    pub(super) fn results(&self) -> &SiteResults {
+        &self.results
+    }
+
+    pub(super) fn owner(&self, run: &RunId, algorithm: &str) -> StateOwner {
+        StateOwner { worker: self.worker.to_string(), run: run.to_string(), algorithm: algorithm.to_owned() }
+    }
+
     fn read(&self, run: &RunId, algorithm: &str) -> Result<StateEntry, StateError> {
-        let owner = StateOwner {
-            worker: self.worker.to_string(),
-            run: run.to_string(),
-            algorithm: algorithm.to_owned(),
-        };
         let [path, aside] = self.files(run);
         if !path.exists() && aside.exists() {
             // The run was extended.
             platform::fs::rename(&aside, &path)
                 .map_err(|error| StateError::Write { path: path.clone(), error })?;
         }
+        let durable = self.read_file(path, run, algorithm)?.unwrap_or_default();
+        Ok(StateEntry { durable, owner: Some(self.owner(run, algorithm)) })
+    }
+
+    pub(super) fn read_file(
+        &self,
+        path: PathBuf,
+        run: &RunId,
+        algorithm: &str,
+    ) -> Result<Option<DurableClientState>, StateError> {
         let opened = File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
         let durable = match opened {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DurableClientState::default()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => Err(StateFileError::Io(error)),
-            Ok((size, file)) => file::read(&mut BufReader::with_capacity(1 << 20, file), size, &owner),
+            Ok((size, file)) => {
+                file::read(&mut BufReader::with_capacity(1 << 20, file), size, &self.owner(run, algorithm))
+            }
         };
-        match durable {
-            Ok(durable) => Ok(StateEntry { durable, owner: Some(owner) }),
-            Err(error) => Err(StateError::Read { path, error }),
-        }
+        durable.map(Some).map_err(|error| StateError::Read { path, error })
     }
 }
 

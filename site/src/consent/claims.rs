@@ -71,6 +71,9 @@ impl ConsentReview {
                 (true, true) => "the finished analysis",
                 (true, false) => "no result",
                 _ if pipeline.is_evaluation() => "no result",
+                (false, true) if self.spec.evaluation.best.is_some() && self.spec.is_personalised() => {
+                    "the model of the best round, and during the run the number of that round"
+                }
                 (false, true) if self.spec.evaluation.best.is_some() => "the model of the best round",
                 (false, _) => "the model of the last round",
             };

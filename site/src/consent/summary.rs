@@ -118,6 +118,7 @@ fn trains(spec: &RunSpec, wording: Wording) -> String {
         format!("the built-in model {}", quote(fields["kind"].as_str().unwrap_or_default()))
     };
     let model = match spec::project::start_from(spec) {
+        Some(run) if spec.is_personalised() => format!("{model}, from the personalised model of run {run},"),
         Some(run) => format!("{model}, from the final model of run {run},"),
         None => model,
     };

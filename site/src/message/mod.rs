@@ -182,6 +182,8 @@ pub struct Assignment {
     pub task: Option<masks::Digest>,
     /// Set if the site only confirms the run.
     pub confirm: Option<v1::ConfirmationRequest>,
+    /// The run before its schema was negotiated, if the site is asked to describe its data although it has joined later.
+    pub unnegotiated: Option<Arc<RunSpec>>,
 }
 
 impl Assignment {
@@ -225,6 +227,10 @@ pub struct EvaluationAssignment {
     pub packed: Option<RemoteVector>,
     /// The model's buffers, such as BatchNorm statistics, if it has any.
     pub buffers: Option<RemoteVector>,
+    /// Last round of the run in which this worker's update was aggregated.
+    pub committed: Option<u64>,
+    /// The rounds whose personal tensors the site keeps, if the run selects one.
+    pub candidates: Option<v1::CandidateRounds>,
 }
 
 /// A request before a run's first round, for its initial weights or a description of the data.
@@ -368,6 +374,7 @@ fn assignment(m: &v1::Assignment) -> Result<CoordinatorCommand, MessageError> {
             remaining: Duration::from_millis(m.remaining_ms),
             task,
             confirm: m.confirm,
+            unnegotiated: RunSpec::from_json(&m.unnegotiated_spec).ok().map(Arc::new),
         })
     };
     Ok(match parts() {
@@ -390,6 +397,8 @@ fn evaluation(m: &v1::EvaluationRequest) -> Result<CoordinatorCommand, MessageEr
             model,
             packed,
             buffers,
+            committed: m.committed,
+            candidates: m.candidates,
         })
     };
     parts()

@@ -15,7 +15,7 @@ pub struct SiteMetrics {
     pub train_loss: Option<f64>,
     /// Number of predictions on held-out data, if the worker evaluated this round's model.
     pub predictions: Option<u64>,
-    /// Held-out metrics of the shared model, by name. A model with personal tensors has none.
+    /// Held-out metrics of the shared model, by name. A personalised run has none.
     #[serde(default)]
     pub shared: BTreeMap<String, f64>,
     /// Held-out metrics of the personalised model, by name.
@@ -30,19 +30,11 @@ impl SiteMetrics {
         Self { round, examples: result.map(|result| result.examples), train_loss, ..Self::default() }
     }
 
-    /// Describes an evaluation.
-    pub fn from_evaluation(
-        round: u64,
-        shared: &EvaluationResult,
-        personal: Option<&EvaluationResult>,
-    ) -> Self {
-        Self {
-            round,
-            predictions: Some(shared.scores.predictions),
-            shared: by_name(shared),
-            personal: personal.map_or_default(by_name),
-            ..Self::default()
-        }
+    /// Describes an evaluation of the shared model, or of the site's personalised one.
+    pub fn from_evaluation(round: u64, result: &EvaluationResult, is_personal: bool) -> Self {
+        let mut line = Self { round, predictions: Some(result.scores.predictions), ..Self::default() };
+        *if is_personal { &mut line.personal } else { &mut line.shared } = by_name(result);
+        line
     }
 
     /// Returns the held-out metrics of the model that the site uses.

@@ -13,11 +13,12 @@
 //! STATE_DIR/results/RUN/report.bin            the result of an analysis with `share_result`
 //! STATE_DIR/results/RUN/shared.safetensors    the final model
 //! STATE_DIR/results/RUN/personal.safetensors  the personalised model, if there is one
-//! STATE_DIR/results/RUN/personal.state        the client state, if the run was deleted before that was written
+//! STATE_DIR/results/RUN/personal.state        its personal tensors, or the whole client state of a deleted run
 //! STATE_DIR/final-models/MODEL.safetensors    a link for the process of a custom model
 //! ```
 //!
-//! The worker never sends any of this, and never needs it for training. The owner may delete it at any time.
+//! The worker never sends any of this, and needs only `personal.state`, for a run that continues a personalised
+//! one. The owner may delete it at any time.
 //! [`SiteResults`] reads it without the state directory's lock, and `recorder` writes it.
 
 mod delivered;
@@ -48,6 +49,7 @@ const RECORD: &str = "run.json";
 const METRICS: &str = "metrics.jsonl";
 const SUMMARY: &str = "summary.json";
 const REPORT: &str = "report.bin";
+const PERSONAL_STATE: &str = "personal.state";
 const ROWS: &str = "rows.json";
 const NOTES: &str = "notes.json";
 const EVALUATION: &str = "evaluation.json";
@@ -313,12 +315,16 @@ impl SiteResults {
         self.run(run).ok().flatten().is_some_and(|run| run.history == history && is_open(&run))
     }
 
+    pub(crate) fn personal_state(&self, run: &RunId) -> PathBuf {
+        self.folder.join(run.as_str()).join(PERSONAL_STATE)
+    }
+
     /// Returns where to keep a deleted run's client state, if the site lacks the run's final personalised model.
     pub(crate) fn path_for_personal_state(&self, id: &str, history: u64) -> Option<PathBuf> {
         let run = self.run(id).ok()??;
         let is_written = run.state == SiteRunState::Finished && run.personal.is_some();
         (run.history == history && run.is_personalised && !is_written)
-            .then(|| self.folder.join(id).join("personal.state"))
+            .then(|| self.folder.join(id).join(PERSONAL_STATE))
     }
 
     /// Reads a run's metrics, with one record for each round. If a round was repeated, the last attempt counts.

@@ -122,9 +122,7 @@ impl ResultRecorder {
             started: SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs()),
             state: SiteRunState::Unfinished,
             parameters: length as u64,
-            is_personalised: spec
-                .make_algorithm()
-                .is_ok_and(|algorithm| spec.has_personal_models(algorithm.as_ref())),
+            is_personalised: spec.is_personalised(),
             shared: None,
             personal: None,
             history,
@@ -169,17 +167,9 @@ impl ResultRecorder {
         spec: &RunSpec,
         round: u64,
         scores: &training::EvaluationResult,
-        personal: Option<&training::EvaluationResult>,
     ) {
-        let mut line = SiteMetrics::from_evaluation(round, scores, personal);
-        let has_own_tensors = personal.is_some() && spec.has_personal_tensors();
-        if has_own_tensors {
-            line.shared.clear();
-        }
-        self.record(run, &line);
-        // Beside a second, personal model, the global one is not the run's result.
-        if self.active.contains_key(run) && spec.evaluation.details && (personal.is_none() || has_own_tensors)
-        {
+        self.record(run, &SiteMetrics::from_evaluation(round, scores, spec.is_personalised()));
+        if self.active.contains_key(run) && spec.evaluation.details {
             let training::EvaluationScores { predictions, correct, loss_sum } = scores.scores;
             let metrics = scores.metrics.clone().with_totals(predictions, correct, loss_sum);
             let own =
@@ -284,6 +274,12 @@ impl ResultRecorder {
             tracing::error!(%run, %error, "cannot copy the final model; use `starling worker export`");
         }
         Ok(())
+    }
+
+    /// Returns the state of a run of the current coordinator, and its run file if the site has its personalised model.
+    pub fn personalised_run(&self, run: &RunId) -> Option<(SiteRunState, Option<RunSpec>)> {
+        let known = self.current(run).ok()??;
+        Some((known.state, known.personal.as_ref().and_then(|_| self.results.run_file(&known).ok())))
     }
 
     /// Stores the report of an analysis that [`Self::expect`] has accepted.

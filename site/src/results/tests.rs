@@ -120,7 +120,7 @@ fn a_round_combines_its_evaluation_with_its_last_local_run() {
     let trained =
         |loss| SiteMetrics { round: 4, examples: Some(9), train_loss: Some(loss), ..SiteMetrics::default() };
     let scores = training::EvaluationScores { predictions: 4, correct: 3, loss_sum: 2.0 };
-    for record in [trained(0.75), trained(0.25), SiteMetrics::from_evaluation(4, &scores.into(), None)] {
+    for record in [trained(0.75), trained(0.25), SiteMetrics::from_evaluation(4, &scores.into(), false)] {
         recorder.record(&run(), &record);
     }
     let shared = BTreeMap::from([("accuracy".to_owned(), 0.75), ("loss".to_owned(), 0.5)]);

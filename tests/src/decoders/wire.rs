@@ -197,6 +197,7 @@ pub(super) fn assignment(data: &[u8]) -> bool {
             answer_length: 0,
             buffer_hashes: Vec::new(),
             confirm: None,
+            unnegotiated_spec: String::new(),
         };
         Body::Assignment(assignment)
     } else {
@@ -211,6 +212,8 @@ pub(super) fn assignment(data: &[u8]) -> bool {
             packed,
             buffers,
             buffer_hashes: Vec::new(),
+            committed: round.checked_sub(1),
+            candidates: Some(v1::CandidateRounds { best: round.checked_sub(2), first_open: round }),
         })
     };
     matches!(

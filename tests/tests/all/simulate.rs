@@ -250,7 +250,7 @@ async fn personal_models_match_the_federation() {
         let own = last.personal.as_ref().expect("workers have models of their own");
         assert_eq!((own.accuracy.clients, last.accuracy.clients), (CLIENTS, CLIENTS), "{name}");
         let gap = (own.mean_loss - real[3].federated_loss.expect("as it was told")).abs();
-        assert_eq!(gap > 1e-9, matches!(*name, "ditto" | "fedslr"), "{name}: only a second model differs");
+        assert!(gap < 1e-9, "{name}: the federated figures describe the workers' own models");
         let scalars = match *name {
             "joint" => Some(784 * 16 + 16 * 10),
             "smaller" => Some(16 + 10 + 10),

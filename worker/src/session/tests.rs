@@ -295,6 +295,7 @@ fn assignment(name: &str, round: u64) -> Assignment {
         begins_anew: false,
         task: None,
         confirm: None,
+        unnegotiated: None,
     }
 }
 
@@ -407,8 +408,16 @@ fn a_failed_run_is_released_but_not_forgotten() {
 fn a_finished_run_may_still_be_evaluated() {
     let mut bed = TestBed::connected();
     let model = assignment("a", 8).vectors.remove(0);
-    let evaluation =
-        EvaluationAssignment { run: run("a"), round: 8, spec: spec(), model, packed: None, buffers: None };
+    let evaluation = EvaluationAssignment {
+        run: run("a"),
+        round: 8,
+        spec: spec(),
+        model,
+        packed: None,
+        buffers: None,
+        committed: None,
+        candidates: None,
+    };
     let command = CoordinatorCommand::Evaluate(Box::new(evaluation.clone()));
     assert_eq!(bed.command(command.clone()), [begins(1, JobSpec::Evaluate(evaluation))]);
     assert_eq!(bed.command(command), [], "already on it");
@@ -423,8 +432,16 @@ fn a_finished_run_may_still_be_evaluated() {
 fn a_run_is_forgotten_again_after_an_evaluation_that_follows_its_end() {
     let mut bed = TestBed::connected();
     let model = assignment("a", 8).vectors.remove(0);
-    let evaluation =
-        EvaluationAssignment { run: run("a"), round: 8, spec: spec(), model, packed: None, buffers: None };
+    let evaluation = EvaluationAssignment {
+        run: run("a"),
+        round: 8,
+        spec: spec(),
+        model,
+        packed: None,
+        buffers: None,
+        committed: None,
+        candidates: None,
+    };
     let command = CoordinatorCommand::Evaluate(Box::new(evaluation.clone()));
     let forget = JobSpec::Forget { run: run("a"), finished: true };
     assert_eq!(acts(bed.command(abandon("a", 8, AbandonReason::Finished))), [begins(1, forget.clone())]);
@@ -474,8 +491,16 @@ fn consent_does_not_cover_jobs_that_the_run_file_does_not_call_for() {
     let Assignment { run, spec, mut vectors, .. } = assignment("a", 0);
     let opening = site::message::RunSetupRequest { run: run.clone(), spec: Arc::clone(&spec) };
     let beyond_last_round = assign("a", spec.rounds);
-    let evaluation =
-        EvaluationAssignment { run, round: 0, spec, model: vectors.remove(0), packed: None, buffers: None };
+    let evaluation = EvaluationAssignment {
+        run,
+        round: 0,
+        spec,
+        model: vectors.remove(0),
+        packed: None,
+        buffers: None,
+        committed: None,
+        candidates: None,
+    };
     for job in [
         beyond_last_round,
         CoordinatorCommand::Evaluate(Box::new(evaluation)),

@@ -184,7 +184,7 @@ pub(crate) fn configure(layers: &ConfigLayers) -> Result<node::Config, CommandEr
     Ok(config)
 }
 
-/// Reads the configured run. One that this peer stored without the fine-tuning defaults continues without them.
+/// Reads the configured run. One that this peer stored without today's defaults continues without them.
 fn read_run(config: &node::Config) -> Result<spec::RunSpec, CommandError> {
     let (_, spec, defaults) = read_with_defaults(&config.run)?;
     let is_stored = |spec: &spec::RunSpec| node::is_stored(&config.state_dir, spec);

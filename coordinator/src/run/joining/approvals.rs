@@ -92,7 +92,9 @@ impl RunApprovals {
             let until = self.awaited.entry(worker.to_owned()).or_default();
             *until = (*until).max(now + ANSWER_MS);
         }
-        let spec = record.spec.for_workers().to_json();
+        let spec = super::late_sites::unnegotiated(record, worker)
+            .unwrap_or_else(|| record.spec.for_workers())
+            .to_json();
         RunOffer {
             run: record.id.clone(),
             spec,

@@ -9,6 +9,7 @@ pub(crate) mod confirmation;
 pub(crate) mod csv_headers;
 pub(crate) mod expected_sites;
 pub(crate) mod key_exchange;
+pub(crate) mod late_sites;
 mod query_check;
 pub(crate) mod schema_negotiation;
 pub(crate) mod shards;
@@ -45,6 +46,9 @@ impl RunActor {
             return self.flush();
         }
         let is_for_machine = match &event {
+            Event::Described { worker, text } if self.record.history.comparison.is_some() => {
+                return late_sites::receive(self, worker.clone(), text.clone()).await;
+            }
             Event::Quarantine { .. } => {
                 self.hold_for_confirmation().await;
                 true

@@ -3,7 +3,7 @@
 use crate::{
     aggregation::shared_run::SharedRun,
     run::{RunContext, lifecycle::persistence::retry_on_full_disk, memory},
-    store::{RunRecord, StoredRunState, begin_analysis, begin_run},
+    store::{RunRecord, SiteComparison, StoredRunState, begin_analysis, begin_run, summaries},
 };
 use causes::{Code, Note, PublicMessage};
 use proto::{
@@ -16,7 +16,7 @@ use spec::{
     RunSpec, SpecError,
     schema::{
         Schema,
-        merge::{negotiate_for_run, unused_key_notes},
+        merge::{COMPARED_SITES_MAX, compares_newcomers, negotiate_for_run, unused_key_notes},
         negotiation::Negotiation,
         placeholder_label,
     },
@@ -78,7 +78,7 @@ pub(crate) async fn negotiate(
     descriptions: BTreeMap<String, String>,
 ) -> Result<(RunRecord, Vec<Note>), PublicMessage> {
     let founders = descriptions.keys().cloned().collect();
-    let spec = record.spec.clone();
+    let (spec, kept) = (record.spec.clone(), descriptions.clone());
     let agreed =
         tokio::task::spawn_blocking(move || negotiate_for_run(&spec, descriptions)).await.map_err(failure)?;
     let Negotiation { schema, mut notes } = agreed.map_err(|why| {
@@ -90,6 +90,16 @@ pub(crate) async fn negotiate(
     })?;
     let mut record = record.clone();
     record.history.founders = founders;
+    if compares_newcomers(&record.spec, &schema) {
+        let sites = record.history.founders.clone();
+        record.history.comparison = Some(SiteComparison { sites, predicts: record.spec.data.predicts });
+        let (store, run) = (Arc::clone(&parts.store), record.id.clone());
+        let save = move || {
+            let mut first = kept.iter().take(COMPARED_SITES_MAX);
+            first.try_for_each(|(site, text)| summaries::save_description(&store, &run, site, text))
+        };
+        tokio::task::spawn_blocking(save).await.map_err(failure)?.map_err(failure)?;
+    }
     notes.extend(unused_key_notes(&record.spec, &schema));
     record.alerts = mismatch_alert(&notes).into_iter().collect();
     adopt_schema(&mut record.spec, schema, &Note::render_all(&notes)).map_err(failure)?;
@@ -124,7 +134,7 @@ pub(crate) fn event(schema: &Schema, sites: Vec<String>, notes: &[Note]) -> RunE
 }
 
 /// Returns the alert that keeps a difference between the sites' data in the run's status.
-fn mismatch_alert(notes: &[Note]) -> Option<RunAlert> {
+pub(super) fn mismatch_alert(notes: &[Note]) -> Option<RunAlert> {
     let mut differences = notes.iter().filter(|note| note.is(Code::SiteDifference));
     let detail = differences.next()?.text();
     let remedy = differences.next().map_or("", |_| "`starling run watch` lists further differences");

@@ -241,6 +241,7 @@ impl<'a> RetrainingPlan<'a> {
                 .collect(),
             kept: if self.is_founder() { BTreeMap::new() } else { kept },
             founders: if self.is_founder() { BTreeSet::new() } else { old.founders.clone() },
+            comparison: None,
             origin: old.origin.clone(),
             starts_from_result: old.starts_from_result,
             without,

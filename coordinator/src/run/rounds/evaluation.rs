@@ -16,6 +16,6 @@ pub(crate) fn request(actor: &mut RunActor, worker: &str, round: u64) {
         let plan = serde_json::json!(plan).to_string();
         return actor.send(worker, Body::SumScores(SumRequest { run, round, plan, members }));
     }
-    let request = messages::evaluation_request(&actor.shared, &actor.record, round);
+    let request = messages::evaluation_request(&actor.shared, &actor.record, worker, round);
     actor.send(worker, Body::Evaluate(request));
 }

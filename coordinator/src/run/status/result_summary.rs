@@ -53,6 +53,7 @@ impl EndedRun {
         // A private survey compares no sites.
         let is_schema_negotiated = schema_notes.is_some() && !spec.pipeline().is_private();
         let mut notes = schema_notes.unwrap_or_default();
+        notes.extend(summaries::read_differences(store, &record.id)?);
         let sites = summaries::read_facts(store, &record.id, usize::MAX)?;
         notes.extend(self.setup_notes(&notes, &sites));
         let (report, lines);
@@ -137,6 +138,7 @@ impl EndedRun {
                 }
             }
         }
+        participation.compared.extend(record.history.comparison.iter().flat_map(|known| known.sites.clone()));
         for (site, why) in &self.ineligible {
             participation.explain(site, PublicMessage::new(Code::Ineligible, why));
         }

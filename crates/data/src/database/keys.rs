@@ -19,7 +19,7 @@ pub struct DatabaseKeys {
     /// One `SELECT` statement, whose result is the table.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) query: Option<String>,
-    /// The query for the test rows. Default: every tenth row of `query` is held out from training.
+    /// The query for the test rows. Default: a tenth of the rows of `query` is held out from training.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) test_query: Option<String>,
     /// The PostgreSQL database, as `postgresql://USER@HOST:PORT/DATABASE`, without a password. TCP connections use TLS

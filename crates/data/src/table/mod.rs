@@ -274,7 +274,7 @@ pub struct TableSource {
     /// The table file, or a folder with one table per natural client or per split.
     #[schemars(extend("format" = "path"))]
     pub path: PathBuf,
-    /// The test table. Default: every tenth row of `path` is held out from training.
+    /// The test table. Default: a tenth of the rows of `path` is held out from training.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(extend("format" = "path"))]
     pub test: Option<PathBuf>,

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 /// What a run or a model adds to the options. It never appears in a file.
 #[derive(Debug, Clone, Default, PartialEq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub struct RunOptions {
     /// The run that the table is read for.
     pub(crate) binding: Option<RunBinding>,
@@ -25,8 +26,10 @@ pub struct RunOptions {
     pub(crate) declarations: BTreeMap<String, spec::schema::DeclaredVariable>,
     /// Whether the table is read for a model that was fitted on codes by their value and on dates in UTC.
     pub(crate) is_for_older_model: bool,
-    /// How the run chooses its held-out rows, if it has `data.held_out`.
+    /// How the run chooses its held-out rows, if it does so by their content.
     pub(crate) split: Option<spec::held_out::ContentSplit>,
+    /// Whether the run chooses them by a hash of their position instead.
+    pub(crate) is_by_position: bool,
     /// Whether every row gets a prediction, so that a row without values must keep its place.
     pub(crate) keeps_blank_rows: bool,
 }

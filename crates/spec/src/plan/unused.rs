@@ -134,13 +134,8 @@ pub(super) fn on_target(plan: &RunPlan) -> Vec<UnusedKey> {
     let mut report = report(plan);
     // This is never an error, so that `[privacy]` can be added to a generated file.
     let spec = plan.spec();
-    let (is_ignored, reason) = match spec.analysis {
-        Some(_) => (
-            !crate::survey::has_survey(spec),
-            "a private analysis holds out rows only with `privacy.survey = true`",
-        ),
-        None => (true, "a private run must not choose rows by their content"),
-    };
+    let is_ignored = spec.analysis.is_some() && !crate::survey::has_survey(spec);
+    let reason = "a private analysis holds out rows only with `privacy.survey = true`";
     report.add(spec.privacy.is_some() && is_ignored, &[crate::held_out::KEY], reason);
     if plan.target() == Target::Simulator {
         simulator(plan, &mut report);

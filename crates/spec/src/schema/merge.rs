@@ -8,6 +8,9 @@ use crate::RunSpec;
 use causes::{Code, Note};
 use std::collections::BTreeMap;
 
+/// The most sites with which a newcomer is compared, which bounds the work of each comparison.
+pub const COMPARED_SITES_MAX: usize = 64;
+
 /// A sender's name, and its descriptions or the reason why they cannot be parsed.
 type Sent = (String, Result<Vec<ProfiledSite>, String>);
 
@@ -38,6 +41,45 @@ pub fn negotiate_simulated(
         .map(Into::into)
         .map(|mut one: ProfiledSite| (one.site.name_mut().clone(), Ok(vec![one])));
     merge(sent, &spec.map_or_default(RunRequirements::from_spec))
+}
+
+/// Compares the description of a site that joins late with those of `earlier` sites, as the negotiation would have. Returns
+/// the warnings that only the newcomer causes, or `None` if its description is invalid.
+pub fn compare_newcomer(
+    spec: &RunSpec,
+    mut earlier: BTreeMap<String, String>,
+    site: &str,
+    description: String,
+) -> Option<Vec<Note>> {
+    let sent: Vec<ProfiledSite> = serde_json::from_str(&description).ok()?;
+    (!sent.is_empty() && sent.iter().all(|one| one.site.check().is_ok())).then_some(())?;
+    let run = RunRequirements::from_spec(spec);
+    let known = merge(parse(earlier.clone()), &run).ok()?.notes;
+    earlier.insert(site.to_owned(), description);
+    let is_new = |note: &Note| {
+        [Code::SiteDifference, Code::DuplicateSite, Code::OutcomeLeak].into_iter().any(|code| note.is(code))
+            && !known.contains(note)
+    };
+    Some(match merge(parse(earlier), &run) {
+        Ok(all) => all.notes.into_iter().filter(is_new).collect(),
+        Err(conflicts) => {
+            let text =
+                format!("the data of {site} do not fit those of the other sites: {}", conflicts.join("; "));
+            vec![
+                Note::warning(Code::SiteDifference, crate::escape_control_characters(&text))
+                    .about_unnamed_sites(),
+            ]
+        }
+    })
+}
+
+/// Returns whether a site that joins after this schema was negotiated is compared with the others. Under masks, the time of
+/// a warning would name it.
+pub fn compares_newcomers(spec: &RunSpec, schema: &Schema) -> bool {
+    let pipeline = spec.pipeline();
+    matches!(schema.content(), super::SchemaContent::Table(_))
+        && !pipeline.is_analysis()
+        && !pipeline.hides_site_metrics()
 }
 
 /// Returns a warning for each key of the run file that has no effect on data with the negotiated schema.

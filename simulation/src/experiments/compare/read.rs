@@ -193,7 +193,7 @@ fn read(folder: &Path) -> Result<FinishedRun, CommandError> {
     let damaged = |file: &str, error: &dyn std::fmt::Display| {
         CommandError::new(FailureCode::Data, format!("{}: {error}", folder.join(file).display()))
     };
-    let spec = RunSpec::from_toml(&storage::read_text(&folder.join("run.toml"))?)
+    let spec = RunSpec::from_stored_toml(&storage::read_text(&folder.join("run.toml"))?)
         .map_err(|error| damaged("run.toml", &error))?;
     let alone = spec.mode == RunMode::Decentralised;
     // A decentralised simulation writes a single metrics file in the coordinator's format.

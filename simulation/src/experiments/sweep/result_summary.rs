@@ -47,7 +47,7 @@ pub(super) fn summarise(
         let json = serde_json::json!(delivered).to_string();
         let _ = crate::experiments::storage::write_file(&setup.folder.join(EVALUATION), json.as_bytes());
     }
-    let scores = scores.map(|scores| complete_scores(setup, lines, scores, &mut unscored, detailed.as_ref()));
+    let scores = scores.map(|scores| complete_scores(setup, scores, &mut unscored, detailed.as_ref()));
     // Settings are tried here before they cost a budget, so a private model is checked even if the run has no evaluation.
     let is_unchecked = spec.pipeline().is_private() && !spec.evaluation.federated;
     let test = setup.test.as_ref().filter(|test| is_unchecked && !test.is_empty());
@@ -112,7 +112,6 @@ fn devices(setup: &SimulationSetup, participation: &Participation) -> Vec<Device
 /// Adds to the last evaluation what the simulator can see of the held-out rows.
 fn complete_scores(
     setup: &SimulationSetup,
-    lines: &[RoundMetrics],
     mut scores: FinalScores,
     unscored: &mut UnscoredSites,
     detailed: Option<&EvaluationSummary>,
@@ -138,11 +137,6 @@ fn complete_scores(
             scores.rows = Some(scores.class_rows.iter().sum());
         }
         scores.rows = scores.rows.or(Some(test.len() as u64));
-    }
-    if let Some(line) =
-        lines.iter().rfind(|line| line.clients.is_some() && !setup.spec.has_personal_tensors())
-    {
-        scores = scores.or_personal(line);
     }
     scores.classes = setup.train.schema().map_or_default(spec::schema::Schema::classes);
     scores
@@ -207,7 +201,7 @@ fn rows(setup: &SimulationSetup, shards: Option<ClientShards>, participation: &P
 fn evaluate_table(setup: &SimulationSetup, test: &Dataset, file: &[u8]) -> Option<EvaluationSummary> {
     let is_table =
         !test.is_empty() && matches!(test.info(), DataInfo::Features { .. } | DataInfo::Quantity { .. });
-    let is_own = setup.own.is_some() || setup.spec.provider().is_some() || setup.spec.personal.is_some();
+    let is_own = setup.own.is_some() || setup.spec.provider().is_some() || setup.spec.is_personalised();
     let model = (is_table && !is_own).then(|| model_for(&setup.spec, test).ok())??;
     let weights = load_safetensors(&model, file).ok()?;
     let (result, _) = measure_in_detail(&model, test, &weights, &mut |_| ControlFlow::Continue(())).ok()?;
@@ -228,7 +222,7 @@ pub(super) fn consensus_scores(line: &crate::peers::PeerRoundMetrics) -> FinalSc
 
 /// Fails if the clients of a run cannot train its model alone.
 pub(super) fn check_comparable(spec: &RunSpec) -> Result<(), CommandError> {
-    if spec.personal.is_some() || spec.provider().is_some() || matches!(spec.model, ModelSpec::Flat { .. }) {
+    if spec.is_personalised() || spec.provider().is_some() || matches!(spec.model, ModelSpec::Flat { .. }) {
         return Err(CommandError::usage(
             "--compare needs one shared model that can be trained alone; leave it out",
         ));

@@ -40,7 +40,7 @@ impl<'a> StoredTrial<'a> {
                 continue;
             };
             if *spec != trial.spec {
-                self.warn("the current fine-tuning defaults");
+                self.warn("the current defaults");
             }
             return Trial { spec: stored, ..trial.clone() };
         }

@@ -79,7 +79,7 @@ pub(super) struct TrialData {
 const MODEL: &str = "model.safetensors";
 /// The last round's model, if the result is the best round.
 const LAST: &str = "last.safetensors";
-/// The best round's shared model in a personalised run. Before 0.2.0, every run wrote its best round here.
+/// The best round's model, if it is not the result. Before 0.2.0, every run wrote its best round here.
 const BEST: &str = "best.safetensors";
 /// Advice appended to file errors.
 const RESUME_ADVICE: &str = "once that is fixed, run the same command to resume";
@@ -266,7 +266,7 @@ fn with_coordinator(
     summary["by_class"] = json!(classes(&outcome, names));
     let lines: Vec<RoundMetrics> = outcome.lines.iter().map(|line| line.metrics.clone()).collect();
     let is_central = |line: &&RoundMetrics| {
-        line.eval_loss.or(line.eval_accuracy).is_some() && !setup.spec.has_personal_tensors()
+        line.eval_loss.or(line.eval_accuracy).is_some() && !setup.spec.is_personalised()
     };
     let last = summary::scored_round(&lines, outcome.selected.map(|selected| selected.round));
     let federated =

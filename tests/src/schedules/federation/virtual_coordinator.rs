@@ -301,8 +301,16 @@ impl VirtualCoordinator {
             Action::Evaluate { worker, round } => {
                 if let Some(model) = self.store.wanted(MODEL, self.record.vectors[MODEL]) {
                     let spec = Arc::clone(&world.spec);
-                    let evaluation =
-                        EvaluationAssignment { run, round, spec, model, packed: None, buffers: None };
+                    let evaluation = EvaluationAssignment {
+                        run,
+                        round,
+                        spec,
+                        model,
+                        packed: None,
+                        buffers: None,
+                        committed: None,
+                        candidates: None,
+                    };
                     self.send_command(world, &worker, CoordinatorCommand::Evaluate(Box::new(evaluation)));
                 }
             }
@@ -373,6 +381,7 @@ impl VirtualCoordinator {
             remaining: Duration::from_millis(remaining_ms),
             task: None,
             confirm: None,
+            unnegotiated: None,
         };
         self.send_command(world, worker, CoordinatorCommand::Assign(Box::new(assignment)));
     }

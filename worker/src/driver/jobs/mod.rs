@@ -112,6 +112,8 @@ pub(super) struct JobRunner {
     reported: BTreeSet<RunId>,
     /// The facts that were last sent for each run.
     sent_facts: BTreeMap<RunId, summary::SiteFacts>,
+    /// The runs that this site has joined late, and whose request for a description it has handled.
+    described: BTreeSet<RunId>,
     masking: Option<MaskingHandle>,
     /// Whether the owner allows scores to be shown under the worker's name.
     tells_scores: bool,
@@ -146,6 +148,7 @@ impl JobRunner {
             policy: config.effective_policy(),
             reported: BTreeSet::new(),
             sent_facts: BTreeMap::new(),
+            described: BTreeSet::new(),
             masking,
             tells_scores: config.tells_scores,
             threads: config.training_threads(),
@@ -193,6 +196,7 @@ impl JobRunner {
                     }
                     self.reported.remove(&run);
                     self.sent_facts.remove(&run);
+                    self.described.remove(&run);
                     self.snapshots.end(&run, finished);
                     self.trainer.forget(run.clone(), finished).await;
                     self.hook.ended(&run, if finished { "finished" } else { "cancelled" });
@@ -267,6 +271,7 @@ impl JobRunner {
             None => self.trainer.load_data(permit, Split::Train).await?,
         };
         self.lane.share(spec, length);
+        run_setup::describe_late(self, order, cancel).await;
         let down = self.fetch_vectors(order, algorithm.as_ref(), length, cancel).await?;
         if *round == 0 {
             run_setup::check_signed_weights(&mut self.trainer, permit, &down[MODEL], down.get(BUFFERS))
@@ -452,7 +457,9 @@ impl JobRunner {
         cancel: &CancellationToken,
     ) -> Result<Checked<Body>, JobError> {
         let EvaluationAssignment { run, round, spec, .. } = order;
+        let prepared = self.trainer.prepare_personal(order).await;
         let permit = self.gateway.admit(run, *round, spec, JobKind::Evaluation)?;
+        prepared?;
         if let Err(error) = self.select_snapshot(&permit, false, cancel).await {
             return Err(permit.disclose(error).await);
         }

@@ -15,7 +15,12 @@ use proto::{
     signature::{SignedWeights, weights_digest},
     v1::{self, DeclineReason, Phase, worker_message::Body},
 };
-use site::{disclosures::DisclosureKind, message::RunSetupRequest, trainers::initial_weights::first_model};
+use site::{
+    admission::JobKind,
+    disclosures::DisclosureKind,
+    message::{Assignment, RunSetupRequest},
+    trainers::initial_weights::first_model,
+};
 use spec::names::WorkerName;
 use std::sync::Arc;
 use tokio::task::spawn_blocking;
@@ -76,6 +81,33 @@ pub(super) async fn describe(
     }
     line.send(released, cancel).await;
     Ok(())
+}
+
+/// Describes the data of a site that has joined after the negotiation, so that it is compared with the others. The job
+/// needs the same permission as it did then. Without it, the site trains, and the summary lists the check as skipped.
+pub(super) async fn describe_late(
+    runner: &mut super::JobRunner,
+    order: &Assignment,
+    cancel: &CancellationToken,
+) {
+    let (run, super::JobRunner { gateway, descriptions, line, described, .. }) = (&order.run, runner);
+    let is_same_run = |spec: &&Arc<_>| proto::approval::covers(spec, &order.spec);
+    let Some(spec) = order.unnegotiated.as_ref().filter(is_same_run).filter(|_| !described.contains(run))
+    else {
+        return;
+    };
+    let sent = async {
+        let permit = gateway.admit(run, 0, spec, JobKind::Schema)?;
+        let message = |sites| Body::Description(v1::DataDescription { run: run.to_string(), sites });
+        line.send(description(descriptions, &permit, cancel, message).await?, cancel).await;
+        Ok::<_, JobError>(())
+    };
+    match sent.await {
+        Err(JobError::Cancelled) => return,
+        Err(error) => tracing::info!(%run, %error, "this site is not compared with the others"),
+        Ok(()) => {}
+    }
+    described.insert(run.clone());
 }
 
 /// Checks that the run's data fits in memory, before it is opened.

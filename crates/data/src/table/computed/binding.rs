@@ -71,14 +71,18 @@ impl DataSource {
     /// Fails if the options cannot be decoded, or if the run needs a table and the source is none.
     pub fn with_nominal_columns(&self, spec: &RunSpec) -> Result<Self, DataError> {
         let split = spec::held_out::ContentSplit::for_run(spec);
-        let mut source = if split.is_some() { self.as_table() } else { self.clone() };
-        if split.is_some() && !matches!(source, Self::Table(_)) {
+        let is_by_position = spec::held_out::is_by_position(spec);
+        // Training writes a default rule without knowing the kind of data, so other kinds ignore it.
+        let needs_table = split.is_some() && spec.pipeline().is_analysis();
+        let has_columns = (split.is_some() || is_by_position) && spec.data.schema.is_some();
+        let mut source = if needs_table || has_columns { self.as_table() } else { self.clone() };
+        if needs_table && !matches!(source, Self::Table(_)) {
             let expected = "`table`, because `data.held_out` needs rows and columns".to_owned();
             return Err(DataError::Config { key: "kind", value: "not a table".to_owned(), expected });
         }
         if let Self::Table(table) = &mut source {
             let added = &mut table.keys.run;
-            added.split = split;
+            (added.split, added.is_by_position) = (split, is_by_position);
             added.keeps_codes = true;
             added.nominal = crate::table::parsing::exact_text::NominalColumns::for_run(spec);
             let of_model = added.declarations.iter().filter(|(_, variable)| !variable.values().is_empty());

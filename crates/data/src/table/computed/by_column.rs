@@ -94,6 +94,8 @@ pub(in crate::table) fn apply(
 ) -> Result<(), TableReadError> {
     if let Some(split) = &keys.run.split {
         sheet.computed.folds = Some(crate::table::loading::folds::assign(sheet, keys, split)?);
+    } else if keys.run.is_by_position {
+        sheet.computed.folds = Some(crate::table::loading::folds::assign_by_position(sheet, keys)?);
     }
     let Some(plan) = TablePlan::new(sheet.names(), keys, name)? else {
         sheet.notes.extend(crate::table::diagnostics::declarations::warnings(sheet, keys));

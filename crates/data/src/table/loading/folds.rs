@@ -3,12 +3,17 @@
 //! The division is made on the file's own cells, before mappings and filters, so it is the same for every model. The
 //! outcome is not hashed, because that would separate equal inputs by their outcome and bias both sides.
 
-use super::{load::table_schema, people, schema_mapping::map_to_schema};
+use super::{
+    load::{is_held_out, table_schema},
+    people,
+    schema_mapping::map_to_schema,
+};
 use crate::{
     DataError, DataSource, Dataset,
     disclosure::hash_bytes,
     table::{
         ParsedTable, RowSelection, SourceTables, TableOptions, TableReadError,
+        discovery::partitioned::HoldOutCounter,
         parsing::{cell, packed::word_id, rows::plain_number},
         typing::{identifiers::is_row_name, label},
     },
@@ -53,6 +58,19 @@ pub(in crate::table) fn assign(
         sheet.notes.push(Note::warning(Code::DataSuspect, text));
     }
     Ok(folds)
+}
+
+/// Marks the rows that a private run holds out. It counts every row, as the reader of such a run does.
+pub(in crate::table) fn assign_by_position(
+    sheet: &ParsedTable,
+    keys: &TableOptions,
+) -> Result<Vec<u8>, TableReadError> {
+    let (people, mut counter) = (people::read(sheet, keys)?, HoldOutCounter::new(&sheet.parts));
+    let fold = |row: usize| {
+        let person = people.as_ref().map(|people| people[row]);
+        HELD_OUT_FOLD + u8::from(!is_held_out(counter.number(row), person, true))
+    };
+    Ok((0..sheet.len()).map(fold).collect())
 }
 
 /// Hashes the cells of a column. The result depends neither on the spelling of a value nor on the reading options.

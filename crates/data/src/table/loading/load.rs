@@ -88,12 +88,7 @@ pub(crate) enum RowSelection {
 }
 
 impl RowSelection {
-    /// Whether a row is selected. A person's split depends only on their identifier, so it is the same in every export.
-    pub(in crate::table) fn has(self, row: usize, person: Option<u64>) -> bool {
-        self.includes(is_every_tenth(row, person))
-    }
-
-    fn includes(self, is_held_out: bool) -> bool {
+    pub(in crate::table) fn includes(self, is_held_out: bool) -> bool {
         match self {
             Self::Of(Split::Train) => !is_held_out,
             Self::Of(Split::Test) => is_held_out,
@@ -102,9 +97,15 @@ impl RowSelection {
     }
 }
 
-/// Returns whether a run without `data.held_out` holds out a row.
-fn is_every_tenth(row: usize, person: Option<u64>) -> bool {
-    person.unwrap_or(row as u64) % HELD_OUT as u64 == HELD_OUT as u64 - 1
+/// Returns whether a split that ignores the cells holds out a row. A person's role depends only on their identifier, so it
+/// is the same in every export. `is_by_position` varies the row that is taken from each ten, so that no period of the table
+/// decides.
+pub(in crate::table) fn is_held_out(row: usize, person: Option<u64>, is_by_position: bool) -> bool {
+    let (row, period) = (row as u64, HELD_OUT as u64);
+    match person {
+        None if is_by_position => row % period == algorithms::seed::mix(row / period + 1) % period,
+        _ => person.unwrap_or(row) % period == period - 1,
+    }
 }
 
 /// Returns the table schema inside `schema`, or an error if it describes images or text.
@@ -449,7 +450,7 @@ fn add<const N: usize>(
         let number = counter.number(row as usize);
         let person = people.as_ref().map(|people| people[row as usize]);
         let fold = sheet.computed.folds.as_ref().map(|folds| folds[row as usize]);
-        let is_held_out = fold.map_or(is_every_tenth(number, person), |fold| fold == HELD_OUT_FOLD);
+        let is_held_out = fold.map_or(is_held_out(number, person, false), |fold| fold == HELD_OUT_FOLD);
         for (all, chosen) in all.iter_mut().zip(&mut chosen).filter(|(all, _)| all.rows.includes(is_held_out))
         {
             all.labels.push(label);

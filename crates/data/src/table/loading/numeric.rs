@@ -11,7 +11,7 @@ use crate::{
     error::plural,
     images::{MAX_CLASSES, SourceOverrides, check_labels},
     table::{
-        RowSelection,
+        loading::load::is_held_out,
         parsing::chunks::{RecordReader, TextChunker},
     },
 };
@@ -31,6 +31,8 @@ pub(crate) struct NumericCsv<'a> {
     pub(crate) label: &'a str,
     pub(crate) key: Option<&'a str>,
     pub(crate) header: bool,
+    /// Whether a hash of the position chooses the held-out rows, instead of taking every tenth.
+    pub(crate) is_by_position: bool,
 }
 
 /// The features, labels and client keys of some rows.
@@ -55,7 +57,7 @@ impl NumericCsv<'_> {
     pub(crate) fn load(&self, overrides: SourceOverrides<'_>, split: Split) -> Result<Dataset, DataError> {
         let all = self.read(self.path)?;
         let (train, test) = match self.test {
-            None => all.hold_out(),
+            None => all.hold_out(self.is_by_position),
             Some(path) => (all, if split == Split::Test { self.read(path)? } else { NumericRows::default() }),
         };
         let dimension = train.features.len();
@@ -192,12 +194,12 @@ impl NumericRows {
         Ok(())
     }
 
-    /// Splits the rows into training and test rows, holding out every tenth.
-    fn hold_out(self) -> (Self, Self) {
+    /// Splits the rows into training and test rows, holding out one in ten.
+    fn hold_out(self, is_by_position: bool) -> (Self, Self) {
         let dimension = self.features.len();
         let mut parts = [Self::default(), Self::default()];
         for (index, &label) in self.labels.iter().enumerate() {
-            let part = &mut parts[usize::from(RowSelection::Of(Split::Test).has(index, None))];
+            let part = &mut parts[usize::from(is_held_out(index, None, is_by_position))];
             part.labels.push(label);
             part.values.extend_from_slice(&self.values[index * dimension..][..dimension]);
             part.keys.extend(self.keys.get(index).cloned());
@@ -297,7 +299,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn table<'a>(label: &'a str, key: Option<&'a str>, header: bool) -> NumericCsv<'a> {
-        NumericCsv { path: Path::new("t.csv"), test: None, label, key, header }
+        NumericCsv { path: Path::new("t.csv"), test: None, label, key, header, is_by_position: false }
     }
 
     fn parse_text(text: &str) -> Result<NumericRows, DataError> {

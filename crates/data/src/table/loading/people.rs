@@ -31,7 +31,7 @@ impl TableOptions {
         match (self.person_column(), self.splits_by_content()) {
             (Some(_), _) => "about one person in ten",
             (None, true) => "about one distinct row in ten",
-            (None, false) => "every tenth row",
+            (None, false) => "one row in ten",
         }
     }
 

@@ -1,6 +1,6 @@
 //! Loads tables for runs in which the worker adds differential privacy noise.
 //!
-//! Every row below the header is one record, and every tenth row is held out, whatever its cells hold. A row
+//! Every row below the header is one record, and one row in ten is held out, whatever its cells hold. A row
 //! that a filter excludes or that cannot be encoded becomes a blank record. Errors depend only on the
 //! configuration, the run file, the header and the number of rows.
 //!
@@ -8,7 +8,7 @@
 
 use super::{
     encode::{BlankReason, CellReader, RecordEncoder},
-    load::{RowSelection, SelectedRows, table_schema},
+    load::{RowSelection, SelectedRows, is_held_out, table_schema},
     people::{self, PersonReader},
 };
 use crate::{
@@ -146,7 +146,7 @@ impl TolerantLoader<'_> {
                 self.unidentified.push(record.line);
                 continue;
             }
-            if !rows.has(counter.number(row), person) {
+            if !rows.includes(is_held_out(counter.number(row), person, self.keys.run.is_by_position)) {
                 self.tally.held_out += 1;
                 continue;
             }

@@ -23,7 +23,7 @@ pub(super) fn declare(spec: &RunSpec, steps: &mut Steps) {
     if crate::project::start_from(spec).is_some() {
         steps
             .add_key(Train, "start_from")
-            .needs(Property::RealSites, "names a run that real peers have finished")
+            .needs(Property::RealSites, "names a run that real sites have finished")
             .remedy("leave the key out");
     }
     if crate::code::digest(spec).is_some() {

@@ -4,16 +4,14 @@
 //! run cannot take the worker down for the others.
 
 mod budget;
+mod personal;
 
 use super::{
     AnalysedTables, Contents, JobError, JobPermit, ProgressReporter, SharedAccount,
-    local_round::{TrainingTask, local_run, personal_tensors},
+    local_round::{TrainingTask, local_run},
     lookahead::{LookaheadTrainer, TimedResult},
 };
-use algorithms::{
-    MODEL, Vector, Vectors,
-    personal::{OWN, PERSONAL},
-};
+use algorithms::{MODEL, Vector, Vectors};
 use analyses::Question;
 use causes::{Code, Message, PublicMessage};
 use data::Split;
@@ -40,8 +38,7 @@ use summary::SiteFacts;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use training::{
-    EvaluateJob, InitialModel, QueryCapacity, StepProgress, Train, TrainJob, WorkerEvaluation, buffers,
-    lookahead_job, personal_model,
+    EvaluateJob, InitialModel, QueryCapacity, StepProgress, Train, TrainJob, WorkerEvaluation, lookahead_job,
 };
 
 const STORED_RESULT: &str = "a stored result that was checked when it was computed";
@@ -65,51 +62,6 @@ struct JobContext {
     tables: AnalysedTables,
     /// The digest and the description of each run's last update.
     updates: BTreeMap<RunId, (Digest, Contents)>,
-}
-
-impl JobContext {
-    /// Builds the evaluation job for this worker's personalised model, if the run has one.
-    fn personal(&mut self, run: &RunId, job: &EvaluateJob) -> Result<Option<EvaluateJob>, JobError> {
-        let spec = &job.spec;
-        let algorithm = spec.make_algorithm().map_err(spec_error)?;
-        if !spec.has_personal_models(algorithm.as_ref()) {
-            return Ok(None);
-        }
-        let own = personal_tensors(self.trainer.acquire(), spec)?;
-        let state = &self.states.get(run, &spec.algorithm.kind, true)?.state;
-        let model = personal_model(spec, algorithm.as_ref(), own.as_ref(), &job.model, state);
-        let buffers = buffers(own.as_ref(), job.buffers.as_ref(), state);
-        Ok(model.map(|model| EvaluateJob { spec: Arc::clone(spec), model, buffers }))
-    }
-
-    /// Builds this worker's personalised form of a final model. Returns `None` if the run has none, or if the
-    /// client state does not contain the worker's last accepted round.
-    fn personalise(
-        &mut self,
-        spec: &RunSpec,
-        announced: &FinalModel,
-        shared: &ModelVectors,
-    ) -> Result<Option<ModelVectors>, JobError> {
-        let FinalModel { run, committed, parts, .. } = announced;
-        let algorithm = spec.make_algorithm().map_err(spec_error)?;
-        if !spec.has_personal_models(algorithm.as_ref()) {
-            return Ok(None);
-        }
-        let own = spec.personal_tensors(&parts.tensors).map_err(spec_error)?;
-        self.states.get(run, &spec.algorithm.kind, true)?;
-        if let Some(round) = committed {
-            // The worker may have missed the message that confirmed its last update.
-            self.states.on_round_committed(run, *round, true)?;
-        }
-        let DurableClientState { state, round, .. } = self.states.get(run, &spec.algorithm.kind, true)?;
-        let is_current = committed.is_none() || round == committed;
-        if !is_current || ![OWN, PERSONAL].iter().any(|name| state.contains_key(*name)) {
-            return Ok(None);
-        }
-        let weights = personal_model(spec, algorithm.as_ref(), own.as_ref(), &shared.weights, state);
-        let buffers = buffers(own.as_ref(), shared.buffers.as_ref(), state);
-        Ok(weights.map(|weights| ModelVectors { weights, buffers, constants: shared.constants.clone() }))
-    }
 }
 
 /// Owns the `JobContext` and lends it to one blocking job at a time.
@@ -160,6 +112,7 @@ impl BlockingTrainer {
         self.run_blocking(move |context| {
             let Assignment { run, round, committed, .. } = &order;
             let keeps = must_persist_state(&order.spec, stateful);
+            context.inherit_personal(run, &order.spec)?;
             let durable = context.states.get(run, &order.spec.algorithm.kind, keeps)?;
             if order.begins_anew {
                 durable.reset_shared_state(basis);
@@ -409,7 +362,7 @@ impl BlockingTrainer {
         .await
     }
 
-    /// Evaluates the committed model with the worker's personal tensors, and any second, personal model.
+    /// Evaluates the committed model, or the worker's personalised form of it.
     pub(super) async fn evaluate<T: Send + 'static>(
         &mut self,
         permit: JobPermit,
@@ -422,15 +375,10 @@ impl BlockingTrainer {
             let report = &mut |_| check_cancelled(&cancel);
             context.trainer.acquire().set_evaluated_round(round);
             let own = context.personal(&permit.run, &job)?;
-            let (job, second) = training::evaluated_models(job, own);
-            let (shared, details) = scores::measure(context.trainer.acquire(), &job, report)?;
-            let personal = match second {
-                None => job.spec.has_personal_tensors().then(|| shared.clone()),
-                Some(job) => Some(context.trainer.acquire().measure(&job, report)?),
-            };
-            context.results.record_evaluation(&permit.run, &job.spec, round, &shared, personal.as_ref());
-            let evaluation =
-                WorkerEvaluation { shared, personal: personal.map(|result| result.scores), details };
+            let (shared, details) =
+                scores::measure(context.trainer.acquire(), own.as_ref().unwrap_or(&job), report)?;
+            context.results.record_evaluation(&permit.run, &job.spec, round, &shared);
+            let evaluation = WorkerEvaluation { personal: own.map(|_| shared.scores), shared, details };
             apply_policy(context.trainer.acquire(), &permit, evaluation)
         })
         .await
@@ -445,7 +393,7 @@ impl BlockingTrainer {
         self.run_blocking(move |JobContext { trainer, account, results, .. }| {
             request.run(trainer.acquire(), &mut account.lock(), &mut |_| check_cancelled(&cancel), |exact| {
                 let NoisedEvaluation { permit, job, round, .. } = &request;
-                results.record_evaluation(&permit.run, &job.spec, *round, &exact.into(), None);
+                results.record_evaluation(&permit.run, &job.spec, *round, &exact.into());
             })
         })
         .await
@@ -472,11 +420,7 @@ impl BlockingTrainer {
                 let evaluate = |report: &_| context.tables.evaluate_locally(&announced.run, &spec, report);
                 return Ok(context.results.keep_report(&announced.run, &shared.weights, evaluate)?);
             }
-            let personal = context.personalise(&spec, &announced, &shared).unwrap_or_else(|error| {
-                tracing::warn!(%error, "the personalised model cannot be built");
-                None
-            });
-            context.results.keep(&spec, &announced, &shared, personal.as_ref()).map_err(JobError::from)
+            context.keep_models(&spec, &announced, &shared)
         })
         .await
     }
