@@ -19,6 +19,7 @@ from harness.targets import Coordinator, Peers, simulate, starling
 NETWORK = merged(RUN, {"rounds": 12, "model": {"kind": "mlp", "hidden": [48, 48]}, "local": {"steps": 150, "lr": 0.3}})
 BEST = merged(NETWORK, {"evaluation.best": "loss"})
 CHECK = merged(NETWORK, {"name": "check", "rounds": 1, "local": None, "evaluation.only": True})
+FOUR = (*NAMES, "west")
 EXACT_SUM = {"mode": "decentralised", "topology": {"kind": "full", "nodes": 3}, "evaluation.share_scores": True}
 
 
@@ -26,21 +27,17 @@ def noisy(a, b, noise):
     return np.where(a + 4 * noise > 0, "ill", "well")
 
 
-def noisy_sites(processes, keys=None):
+def noisy_sites(processes, keys=None, names=NAMES):
     """Returns sites with 40 training rows and a `test` table, which the simulator finds in the folder `split`."""
+    (processes.folder / "split/test").mkdir(parents=True)
     configs = {}
-    for name in NAMES:
+    for name in names:
         train = write_table(processes.folder / f"split/train/{name}.csv", 40, noisy)
         test = pd.read_csv(write_table(processes.folder / f"other-{name}.csv", 200, noisy))
         test.to_csv(test_path := processes.folder / f"split/test/{name}.csv", index=False)
         source = {"kind": "table", "path": train, "test": test_path, "label": "y"}
         configs[name] = merged({"data.ward": source}, keys or {})
     return configs
-
-
-@pytest.fixture(autouse=True)
-def folders(processes):
-    (processes.folder / "split/test").mkdir(parents=True)
 
 
 def predictions(model, tables):
@@ -75,6 +72,27 @@ def assert_scored(processes, model, summary):
     expected = independent_scores(processes, model)
     # Masked histograms have 2,048 bins.
     assert reported(summary) == pytest.approx({name: expected[name] for name in ("accuracy", "auroc")}, abs=0.002)
+
+
+def site_model(processes, name, run, round_=None):
+    """Exports the model that a site has kept of a run, once it has arrived."""
+    file = processes.folder / f"{name}-{run}.safetensors"
+
+    def has_arrived():
+        ended = starling(processes, "worker", "export", run, f"--config={name}.toml", "--out", file, "--force", "--json")
+        return not ended.returncode and round_ in (None, json.loads(ended.stdout)["round"])
+
+    wait_until(has_arrived, "the site's model")
+    return file
+
+
+def assert_scored_at_sites(processes, models, summary):
+    """Scores each site's model on that site's `test` table."""
+    found = [predictions(model, [processes.folder / f"split/test/{name}.csv"]) for name, model in models.items()]
+    is_case, odds = (np.concatenate(part) for part in zip(*found, strict=True))
+    assert reported(summary)["accuracy"] == pytest.approx(accuracy_score(is_case, odds > 0))
+    # An overfitted network has many scores in the outermost bins.
+    assert reported(summary)["auroc"] == pytest.approx(roc_auc_score(is_case, odds), abs=0.01)
 
 
 def same_weights(one, other):
@@ -162,7 +180,7 @@ def test_an_evaluation_scores_the_rows_that_its_model_held_out(processes, model)
 
 def test_the_scores_of_a_model_without_a_stored_split_are_not_called_held_out(processes):
     configs = sites(processes)
-    (model,) = simulate_sites(processes, merged(NETWORK, {"rounds": 1})).models
+    (model,) = simulate_sites(processes, merged(NETWORK, {"rounds": 1, "data.held_out": "every-tenth"})).models
     Coordinator(processes, configs).run(CHECK, f"--weights={model}")
     shown = processes.run("starling", "run", "show", "check")
     assert "may have been trained on the scored rows" in shown and "held out" not in shown
@@ -170,51 +188,62 @@ def test_the_scores_of_a_model_without_a_stored_split_are_not_called_held_out(pr
 
 def test_a_signed_evaluation_of_other_rows_is_refused_with_the_key(processes):
     coordinator = Coordinator(processes, sites(processes))
-    coordinator.run(merged(NETWORK, {"rounds": 1, "data.held_out": "content"}))
+    coordinator.run(merged(NETWORK, {"rounds": 1, "data.held_out": "every-tenth"}))
     processes.run("starling", "run", "key", "create", "--to=key.pem")
     file = write_toml(processes.folder / "check.toml", CHECK)
     refused = starling(processes, "run", "submit", file, "--from=r", "--signing-key=key.pem")
-    assert refused.returncode and 'write `held_out = "content"`' in refused.stderr
+    assert refused.returncode and 'write `held_out = "every-tenth"`' in refused.stderr
 
 
-def test_the_comparison_of_a_late_site_is_listed_as_skipped(processes):
-    configs = sites(processes)
-    coordinator = Coordinator(processes, {name: configs[name] for name in NAMES[:2]})
-    run = coordinator.submit(merged(RUN, {"rounds": 100_000}))
-    wait_until(lambda: processes.show(run)["committed"], "the first round")
-    coordinator.start_workers({NAMES[2]: configs[NAMES[2]]})
-    wait_until(lambda: processes.show(run)["metrics"][-1]["participants"] == 3, "a round with the late site")
-    processes.run("starling", "run", "cancel", run)
-    wait_until(lambda: processes.show(run)["summary"], "the summary")
-    skipped = {"check": "site_difference", "reason": "a site joined after the others had been compared"}
-    assert skipped in processes.show(run)["summary"]["unchecked"]
+@pytest.mark.parametrize("change", ["lost", "late"])
+@pytest.mark.parametrize(("route", "seed"), [("coordinator", 0), ("coordinator", 1), ("masked", 0)])
+def test_the_reported_score_is_that_of_the_delivered_models_when_the_sites_change(processes, route, seed, change):
+    draw = random.Random(f"{route} {seed} {change}")
+    configs = noisy_sites(processes, {"secure.secret": processes.new_secret()} if route == "masked" else None, FOUR)
+    personal = {"personalisation.tensors": ["fc3.*"]} if seed == (change == "lost") else {}
+    keys = {"rounds": draw.choice([1, 6]), "seed": draw.randrange(99), "secure": {} if route == "masked" else None}
+    first = FOUR[:3] if change == "late" else FOUR
+    coordinator = Coordinator(processes, {name: configs[name] for name in first})
+    run = coordinator.run(merged(BEST, keys, personal, {"cohort.rejoin_s": 1})).summary["id"]
+    if change == "late":
+        coordinator.start_workers({"west": configs["west"]})
+    else:
+        west_model = site_model(processes, "west", run)
+        processes.kill("west")
+    processes.run("starling", "run", "extend", run, "--rounds=6")
+    processes.run("starling", "run", "watch", run)
+    summary = processes.show(run)["summary"]
+    is_earlier = summary["round"] < keys["rounds"]
+    scored = first if is_earlier else FOUR if change == "late" else FOUR[:3]
+    processes.run("starling", "run", "export", run, "--out=shared.safetensors")
+    models = dict.fromkeys(scored, processes.folder / "shared.safetensors")
+    for name in scored if personal else ():
+        is_gone = name == "west" and change == "lost"
+        models[name] = west_model if is_gone else site_model(processes, name, run, summary["round"])
+    assert_scored_at_sites(processes, models, summary)
+    assert ("selection_restarted" in codes(summary, "notes")) != is_earlier
 
 
-@pytest.mark.parametrize("route", ["coordinator", "masked", "simulator"])
-def test_a_run_with_personal_tensors_scores_the_models_that_the_sites_use(processes, route):
-    keys = {"keep_models": True} | ({"secure.secret": processes.new_secret()} if route == "masked" else {})
-    configs = noisy_sites(processes, keys)
-    run = merged(NETWORK, {"rounds": 3, "personalisation.tensors": ["*"] if route != "masked" else ["fc3.*"]})
-    if route == "simulator":
-        run = merged(run, {"data.partition.kind": "natural"})
-        outcome = simulate(processes, run, "--data=split", "--read=label=y")
-        last = outcome.rounds[-1]
-        scores = reported(outcome.summary["summary"])
-        assert scores["accuracy"] == pytest.approx(last["clients"]["personal"]["mean_accuracy"])
-        assert last["federated_loss"] == pytest.approx(last["clients"]["personal"]["mean_loss"])
-        assert last["federated_loss"] > last["eval_loss"] + 0.2, "the sites' models overfit, unlike an untrained one"
-        assert scores["auroc"] == last["eval_metrics"]["auroc"] == last["evaluation"]["figures"]["auroc"]["value"]
-        return
-    outcome = Coordinator(processes, configs).run(merged(run, {"secure": {}} if route == "masked" else {}))
+@pytest.mark.parametrize("is_private", [False, True])
+def test_a_table_of_alternating_pairs_holds_out_both_classes_without_any_key(processes, is_private):
+    sites(processes, rows=1000, outcome=lambda a, b, noise: np.resize(["ill", "well"], len(a)))
+    (exact,) = simulate_sites(processes, merged(RUN, {"rounds": 1})).models
+    with safe_open(exact, "np") as file:
+        schema = {key: json.loads(file.metadata()["schema"])[key] for key in ("version", "label", "columns")}
+    privacy = {"mechanism": "dp_sgd", "unit": "example", "adjacency": "add_remove", "clip_norm": 1.0}
+    privacy |= {"noise_multiplier": 1.0, "delta": 1e-5, "sampling.kind": "everyone"}
+    run = merged(RUN, {"evaluation": None}, {"privacy": privacy, "data.schema": schema} if is_private else {})
+    outcome = simulate_sites(processes, run)
     assert outcome.error is None
-    cases, risks = [], []
-    for name in NAMES:
-        export = "worker", "export", "r", f"--config={name}.toml", f"--out={name}.safetensors", "--force"
-        wait_until(lambda export=export: not starling(processes, *export).returncode, "the site's model")
-        is_case, odds = predictions(
-            processes.folder / f"{name}.safetensors", [processes.folder / f"split/test/{name}.csv"]
-        )
-        cases, risks = [*cases, *is_case], [*risks, *odds]
-    scores = reported(outcome.summary["summary"])
-    assert scores["accuracy"] == pytest.approx(accuracy_score(cases, np.array(risks) > 0))
-    assert scores["auroc"] == pytest.approx(roc_auc_score(cases, risks), abs=0.01)
+    assert min(row["examples"] for row in outcome.summary["by_class"]) > 100
+    (evaluated,) = processes.query("evaluate", outcome.models[0], "--data=sites", "--read=label=y", "--held-out")
+    assert evaluated["accuracy"] == outcome.summary["accuracy"]
+    assert evaluated["loss"] == pytest.approx(outcome.summary["loss"])
+
+
+def test_peers_do_not_call_rows_held_out_that_their_weights_may_have_seen(processes):
+    configs = sites(processes)
+    (model,) = simulate_sites(processes, merged(RUN, {"data.held_out": "every-tenth"})).models
+    peers = Peers(processes, {name: merged(keys, {"weights": model}) for name, keys in configs.items()})
+    summary = peers.run(merged(RUN, EXACT_SUM), agree=True).summary["summary"]
+    assert summary["scored_rows"] == "unknown" and not summary["warnings"]

@@ -169,22 +169,34 @@ class Peers:
     def __init__(self, processes: Processes, peers: dict[str, Settings]) -> None:
         """`peers` holds each peer's configuration."""
         self.processes, self._peers = processes, peers
+        self._configs: dict[str, Settings] = {}
         processes.create_authority(*peers)
 
-    def run(self, run: Settings, during: AbstractContextManager[None] | None = None, agree: bool = False) -> Outcome:
+    def start(self, name: str) -> None:
+        """Starts a peer of the current run."""
+        (self.processes.folder / f"{name}.log").unlink(missing_ok=True)
+        self.processes.start_daemon(name, "peer", self._configs[name])
+
+    def run(
+        self,
+        run: Settings,
+        during: AbstractContextManager[None] | None = None,
+        agree: bool = False,
+        late: Collection[str] = (),
+    ) -> Outcome:
         """Runs until all peers are done or one exits. `during` is entered while they train.
 
         With `agree`, they are done only when they have a final model and its summary, and the outcome has that model.
+        `during` must start the `late` peers.
         """
         processes = self.processes
         folder, file = _new_run(processes, run)
         addresses = dict(zip(self._peers, free_addresses(len(self._peers)), strict=True))
         for name, keys in self._peers.items():
             network = {"listen": addresses[name], "bootstrap": list(addresses.values())}
-            (processes.folder / f"{name}.log").unlink(missing_ok=True)
-            processes.start_daemon(
-                name, "peer", peer_config(name, network, {"run": file, "state_dir": folder / name}, keys)
-            )
+            self._configs[name] = peer_config(name, network, {"run": file, "state_dir": folder / name}, keys)
+            if name not in late:
+                self.start(name)
 
         def errors() -> list[str]:
             return [f"{name}: {processes.log(name)}" for name in addresses if processes.has_exited(name)]
