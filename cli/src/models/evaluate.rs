@@ -239,6 +239,11 @@ pub(crate) fn main(args: &EvaluateArgs) -> Result<(), CommandError> {
         spec = cohort.attach_to(spec);
     }
     // The model decides which rows were held out, whatever a given run file says.
+    let is_known =
+        embedded_spec(args.model(), &bytes).ok().as_ref().is_none_or(spec::held_out::is_split_known);
+    if args.rows.held_out && !(is_known && spec::held_out::is_split_known(&spec)) {
+        output::note("warning: the model may have been trained on these rows, because its split is unknown");
+    }
     if spec.data.schema.is_some() && spec.data.held_out != Some(spec::held_out::HeldOutRule::Unknown) {
         spec = ContentSplit::attach_to(prediction::model_cohort::stored_split(&bytes)?.as_ref(), spec);
     }
@@ -370,7 +375,11 @@ fn text(
         ("predictions", found.predictions.to_string()),
         ("accuracy", table::or_dash(found.accuracy(), table::percent)),
         ("loss", table::or_dash(found.loss(), |loss| format!("{loss:.4}"))),
-        ("calibration error", table::or_dash(calibration, shown)),
+        (
+            "calibration error",
+            table::or_dash(figures.figures.get("calibration_error"), |error| format!("{error:.4}")),
+        ),
+        ("top-k calibration", table::or_dash(calibration, shown)),
         ("Brier score", table::or_dash(figures.figures.get("brier"), |brier| format!("{brier:.4}"))),
         ("score", format_scores(&figures.main_scores())),
     ];

@@ -105,7 +105,7 @@ pub(super) async fn watch(
         .ok()
         .filter(|_| !remote.json && matches!(ended, RunEvent::Finished { .. }))
     {
-        output::note(format!("next: starling run {}", next_command(&id, &spec)));
+        output::note(format!("next: starling {}", next_command(&id, &spec)));
     }
     strict.check(result.as_ref())
 }
@@ -114,11 +114,13 @@ pub(super) async fn watch(
 fn next_command(run: &str, spec: &RunSpec) -> String {
     let pipeline = spec.pipeline();
     if spec::study(spec).is_some_and(|study| study.kind_names() == "trees") {
-        format!("export {run} --model --to model.json")
+        format!("run export {run} --model --to model.json")
     } else if pipeline.is_analysis() || pipeline.is_evaluation() {
-        format!("report {run}")
+        format!("run report {run}")
+    } else if spec.is_personalised() {
+        format!("worker export {run} --to model.safetensors  # at each site")
     } else {
-        format!("export {run} --to model.safetensors")
+        format!("run export {run} --to model.safetensors")
     }
 }
 

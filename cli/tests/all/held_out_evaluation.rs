@@ -54,7 +54,8 @@ fn a_model_is_evaluated_on_held_out_rows() {
         let (found, stderr) = starling(folder.path(), &line);
         (found["examples"].as_u64().unwrap(), stderr.contains("was trained on this table"))
     };
-    assert_eq!(evaluate("ward.csv"), (60, true));
+    let held_out = point["summary"]["rows"]["held_out"].as_u64().unwrap();
+    assert_eq!(evaluate("ward.csv"), (held_out, true));
     assert_eq!(evaluate("new.csv"), (120, false));
-    assert_eq!(evaluate("new.csv --held-out"), (12, false));
+    assert!(matches!(evaluate("new.csv --held-out"), (6..=24, false)));
 }

@@ -145,7 +145,7 @@ fn failed_trials_do_not_block_the_others() {
 fn clients_partitioned_by_a_column_keep_their_names() {
     let folder = prepare(
         "name = 'ward'\nrounds = 2\nmodel = { kind = 'linear' }\n\
-         data = { name = 'ward', partition = { kind = 'natural' } }",
+         data = { name = 'ward', partition = { kind = 'natural' }, held_out = 'every-tenth' }",
     );
     let row = |i: usize| {
         let hospital = ["north", "north", "south", "west", "north", "south"][i % 6];
@@ -160,7 +160,7 @@ fn clients_partitioned_by_a_column_keep_their_names() {
     let names: Vec<&Value> = clients.iter().map(|client| &client["names"][0]).collect();
     assert_eq!(names, ["north", "south", "west"], "the largest first");
     let held_out: u64 = clients.iter().filter_map(|client| client["held_out"].as_u64()).sum();
-    assert_eq!(held_out, 60, "each is judged on its own rows");
+    assert_eq!(summary["summary"]["rows"]["held_out"], held_out, "each is judged on its own rows");
     let text = String::from_utf8_lossy(&starling(folder.path(), line).stdout).into_owned();
     assert!(text.contains("south") && text.contains("worker-2, 18"), "{text}");
 }

@@ -340,7 +340,8 @@ fn simulated_sites_negotiate_the_schema_of_real_workers() {
     // A site reports neither a rare category nor sums that one value dominates.
     all[3][3] = "x".to_owned();
     all[90][2] = "90000.5".to_owned();
-    let tables = [german(&all[..80]), pandas(&all[80..140]), reversed(&all[140..])];
+    // A simulation numbers its clients by size.
+    let tables = [german(&all[..89]), pandas(&all[89..155]), reversed(&all[155..])];
     let mut fleet = with_tables(tables.clone());
     let folder = fleet.folder.path().to_owned();
     fs::create_dir(folder.join("sites")).unwrap();

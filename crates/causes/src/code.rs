@@ -187,6 +187,8 @@ codes! {
     SelectionRestarted = "selection_restarted" [];
     /// The run started from a model that may have been trained on the scored rows.
     UnknownSplit = "unknown_split" [];
+    /// The scores describe each site's personalised model, and not the shared one.
+    PersonalisedScores = "personalised_scores" [];
     /// Some files, folders or sheets of a data set are not read.
     NotRead = "not_read" ["not read: {names} ({reason})", "not read: {names}"];
 

@@ -58,11 +58,14 @@ pub(super) fn require(holds: bool, key: &str, detail: impl FnOnce() -> String) -
 impl RunSpec {
     /// Parses and validates a TOML run file.
     pub fn from_toml(text: &str) -> Result<Self, SpecError> {
-        let mut spec = Self::from_stored_toml(text)?;
-        // These defaults are written into the run, because a stored run that lacks the keys has another meaning.
-        crate::held_out::resolve_default(&mut spec);
-        crate::personal::resolve_selection(&mut spec)?;
-        Ok(spec)
+        Self::from_stored_toml(text)?.with_new_defaults()
+    }
+
+    /// Writes the defaults of a new run whose keys have another meaning if a stored run lacks them.
+    pub fn with_new_defaults(mut self) -> Result<Self, SpecError> {
+        crate::held_out::resolve_default(&mut self);
+        crate::personal::resolve_selection(&mut self)?;
+        Ok(self)
     }
 
     /// Like [`Self::from_toml`], for the file of a run that has already started. An omitted key keeps its stored meaning.

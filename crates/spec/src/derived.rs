@@ -155,8 +155,7 @@ impl RunSpec {
         Ok(server)
     }
 
-    /// Returns whether each worker has a personalised model: either a second model or private parts of the
-    /// shared one.
+    /// Returns whether each worker has a personalised model: a second model, or private parts of the shared one.
     pub fn has_personal_models(&self, algorithm: &dyn Algorithm) -> bool {
         algorithm.effort().is_some() || self.has_personal_tensors()
     }

@@ -44,7 +44,7 @@ mod tests {
                 crate::plan::check_target(&spec, crate::plan::Target::Coordinator).unwrap_err().to_string();
             assert!(error.contains(key) && error.contains("starling simulate"), "{error}");
         }
-        let plain = RunSpec::from_toml(&format!("{RUN}data={{name='d'}}")).unwrap().to_json();
+        let plain = RunSpec::from_stored_toml(&format!("{RUN}data={{name='d'}}")).unwrap().to_json();
         for key in ["noise", "tuned", "held_out", "partition_seed"] {
             assert!(!plain.contains(key), "stored run files have no `{key}`: {plain}");
         }

@@ -119,7 +119,7 @@ mod tests {
     }
 
     fn assert_bytes(file: &str, expected: &str) {
-        let spec = RunSpec::from_toml(file).unwrap();
+        let spec = RunSpec::from_stored_toml(file).unwrap();
         assert_eq!(spec.to_json(), expected);
         assert_eq!(RunSpec::from_json(expected).unwrap().to_json(), expected);
     }

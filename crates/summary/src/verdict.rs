@@ -75,6 +75,11 @@ pub fn summarise(spec: &RunSpec, facts: RunFacts<'_>) -> ResultSummary {
         }
         Outcome::Nothing => {}
     }
+    if spec.is_personalised() && !summary.scores.is_empty() {
+        let text = "the scores describe each site's own model, which `starling worker export` writes there; the shared model \
+                    does not have them";
+        summary.note(Code::PersonalisedScores, text);
+    }
     if summary.scored_rows == Some(crate::ScoredRows::Unknown) && !summary.scores.is_empty() {
         let text =
             "the given model may have been trained on the scored rows, in which case the scores are too high";
@@ -104,7 +109,9 @@ fn check_model(summary: &mut ResultSummary, spec: &RunSpec, model: &ModelFacts<'
     let last = last.map(|line| line.round);
     let best = selected.map(|selected| selected.round);
     summary.round = best.or(last).filter(|_| !spec.pipeline().is_evaluation());
-    summary.best_round = best.filter(|_| best < last);
+    // Peers keep the records only up to their result.
+    let is_earlier = |round: &u64| best < last || spec.pipeline().has_peers() && round + 1 < spec.rounds;
+    summary.best_round = best.filter(is_earlier);
     if let Some(round) = selected.and_then(|selected| selected.restarted_at) {
         let text =
             format!("the sites changed, so the selection of the best round started again at round {round}");

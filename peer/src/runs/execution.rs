@@ -219,6 +219,7 @@ async fn take_part(
 /// Keeps this peer's view of the others' trainers and data up to date.
 async fn exchange_forever(host: &PeerHost, active: &ActiveRun) -> std::convert::Infallible {
     tokio::select! {
+        biased;
         never = trainer_states::exchange_forever(host, active) => never,
         never = Box::pin(crate::late_sites::compare_forever(host, active)) => never,
     }

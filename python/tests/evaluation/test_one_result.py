@@ -115,6 +115,7 @@ def test_scoring_the_exported_file_gives_the_reported_score(processes, route, se
         outcome = Coordinator(processes, configs).run(merged(run, {"secure": {} if route == "masked" else None}))
     summary = outcome.summary["summary"]
     assert_scored(processes, outcome.models[0], summary)
+    assert summary.get("best_round") == (summary["round"] if selection else None)
     assert (summary["round"] < 11) == bool(selection) and summary["scored_rows"] == "held_out"
 
 
@@ -133,6 +134,15 @@ def test_exports_sites_and_later_runs_get_the_best_round_unless_the_last_is_aske
 
     for flags, file in [(["--from=r"], model), (["--from=r", "--last"], processes.folder / "last.safetensors")]:
         assert_scored(processes, file, coordinator.run(CHECK, *flags).summary["summary"])
+
+
+@pytest.mark.parametrize("personal", [{}, {"personalisation.tensors": ["*bias"]}])
+def test_the_last_round_can_be_the_best(processes, personal):
+    run = merged(RUN, personal, {"rounds": 3, "local.steps": 3, "evaluation.best": "loss"})
+    outcome = Coordinator(processes, noisy_sites(processes)).run(run)
+    summary = outcome.summary["summary"]
+    assert summary["round"] == outcome.summary["best"]["round"] == 2
+    assert_scored_at_sites(processes, {name: site_model(processes, name, "r") for name in NAMES}, summary)
 
 
 def test_a_site_gets_only_the_round_that_the_run_has_announced(processes):

@@ -13,7 +13,7 @@ from evaluation.test_one_result import (
     reported,
     site_model,
 )
-from evaluation.test_summary import NAMES
+from evaluation.test_summary import NAMES, codes
 from harness.processes import wait_until
 from harness.settings import merged
 from harness.targets import Coordinator, simulate
@@ -39,9 +39,17 @@ def test_sites_keep_the_scored_models_and_later_runs_use_them(processes, kind, i
     again = coordinator.run(merged(CHECK, masks, cohort), f"--from={run}")
     assert reported(again.summary["summary"]) == pytest.approx(reported(summary))
     if kind == "layers":
-        still = merged(NETWORK, masks, cohort, {"name": "more", "rounds": 1, "local": {"steps": 1, "lr": 1e-9}})
+        still = merged(BEST, masks, cohort, {"name": "more", "rounds": 1, "local": {"steps": 1, "lr": 1e-9}})
         more = coordinator.run(still, f"--from={run}")
         assert reported(more.summary["summary"]) == pytest.approx(reported(summary), abs=0.002)
+
+
+def test_a_site_that_was_scored_before_it_trained_keeps_that_model(processes):
+    run = merged(BEST, LAYERS, {"rounds": 8, "local.steps": 600, "cohort": {"size": 1, "min_workers": 3}})
+    outcome = Coordinator(processes, noisy_sites(processes)).run(merged(run, {"evaluation.stop.after": 7}))
+    summary = outcome.summary["summary"]
+    assert summary["round"] < 2 and "personalised_scores" in codes(summary, "notes")
+    assert_scored_at_sites(processes, {name: site_model(processes, name, "r") for name in NAMES}, summary)
 
 
 def test_a_site_without_its_personal_tensors_declines_and_other_starts_are_refused(processes):
@@ -75,4 +83,6 @@ def test_a_simulation_selects_and_reports_by_the_clients_own_models(processes, k
     summary = outcome.summary["summary"]
     assert summary["round"] == best < len(own) - 1
     assert reported(summary)["accuracy"] == pytest.approx(own[best]["mean_accuracy"])
+    assert outcome.summary["accuracy"] == pytest.approx(own[best]["mean_accuracy"])
+    assert outcome.summary["loss"] == pytest.approx(own[best]["mean_loss"])
     assert outcome.rounds[best]["eval_loss"] != pytest.approx(own[best]["mean_loss"], abs=0.001)

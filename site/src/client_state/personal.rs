@@ -50,9 +50,6 @@ impl ClientStateStore {
         candidates: CandidateRounds,
     ) -> Result<(), StateError> {
         let state = personal_vectors(&self.get(run, algorithm, true)?.state);
-        if state.is_empty() {
-            return Ok(());
-        }
         let folder = self.rounds_folder(run);
         let prepared = fs::create_dir_all(&folder).and_then(|()| prune(&folder, round, candidates));
         prepared.map_err(|error| StateError::Write { path: folder.clone(), error })?;

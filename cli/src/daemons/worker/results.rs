@@ -191,7 +191,8 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), CommandError> {
     }
     let summary = local.results.summary(&run);
     result::print_warnings(Some(&summary));
-    if let Some(warning) = untrained_warning(&model.untrained) {
+    let own = run.warnings().iter().filter(|_| is_personal).cloned();
+    for warning in untrained_warning(&model.untrained).into_iter().chain(own) {
         output::note(format!("warning: {warning}"));
     }
     if args.json {

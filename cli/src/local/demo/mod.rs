@@ -142,8 +142,13 @@ fn only_predicted_class(planned: &DemoPlan, folder: &folder::DemoFolder) -> Opti
     let model = std::fs::read(&path).ok()?;
     let schema = prediction::network::schema_of(&path, &model).ok()?;
     let names = schema.as_ref().map_or_default(Schema::classes);
-    let held_out =
-        planned.data.1.load_as(&DataSpec { schema, ..planned.spec.data.clone() }, Split::Test).ok()?;
+    let held_out = planned
+        .data
+        .1
+        .for_run(&planned.spec, None)
+        .ok()?
+        .load_as(&DataSpec { schema, ..planned.spec.data.clone() }, Split::Test)
+        .ok()?;
     constant_prediction(&planned.spec.model, &model, &held_out, &names)
 }
 

@@ -223,8 +223,8 @@ fn spec(
         attack: None,
         privacy: None,
     };
-    spec.check().map_err(|error| CommandError::usage(format!("this demo cannot work: {error}")))?;
-    Ok(spec)
+    let spec = spec.check().and_then(|()| spec.with_new_defaults());
+    spec.map_err(|error| CommandError::usage(format!("this demo cannot work: {error}")))
 }
 
 /// Returns the topology given by `--topology`, or a default that suits the algorithm.

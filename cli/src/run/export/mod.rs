@@ -59,7 +59,11 @@ impl ExportedModel {
         let after = self.round.map_or("initial model".to_owned(), |round| format!("after round {round}"));
         let average = self.average.as_ref().map(|name| format!("{name} average, "));
         let best = |best: &v1::BestRound| {
-            format!("the best of the run ({}), ", table::best(best.round, &best.metric, best.value))
+            if self.untrained.is_empty() {
+                format!("the best of the run ({}), ", table::best(best.round, &best.metric, best.value))
+            } else {
+                "the shared part of the best round, ".to_owned()
+            }
         };
         let what = average.or_else(|| self.best.as_ref().map(best)).unwrap_or_default();
         format!(

@@ -48,7 +48,7 @@ pub(in crate::run) async fn receive(actor: &mut RunActor, site: String, descript
             actor.flush();
         }
         (Ok(Err(error)), _) => {
-            tracing::error!(run = actor.record.id, %error, "a late site cannot be compared")
+            tracing::error!(run = actor.record.id, %error, "a late site cannot be compared");
         }
         _ => {}
     }

@@ -27,6 +27,8 @@ pub(in crate::run) async fn finish(actor: &mut RunActor, end: RunOutcome) {
     forget_secrets(&mut actor.record);
     actor.record.end_secure_run();
     actor.record.state = state;
+    // The last round's score may have arrived since the record was written.
+    actor.record.update_selection(actor.machine.selection());
     summarise(actor).await;
     actor.publish(event.clone());
     actor.persist().await;

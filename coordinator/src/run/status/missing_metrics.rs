@@ -126,7 +126,7 @@ pub(crate) fn require_scores(
         Ok(lines) if lines.iter().any(proto::event::RoundMetrics::has_federated_scores) => return outcome,
         Ok(_) => {
             let cause = cause.map_or_else(String::new, |alert| format!(" ({})", alert.detail));
-            format!("no worker reported scores{cause}")
+            format!("no worker reported scores that may be shown{cause}")
         }
         Err(error) => format!("its scores cannot be read: {error}"),
     };

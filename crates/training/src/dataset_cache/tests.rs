@@ -13,7 +13,9 @@ const SCHEMA: &str = "schema={version=1,kind='table',columns=[{name='x',kind='nu
                       label={name='y',kind='category',values=['a','b']}}";
 
 fn run_file(keys: &str, data: &str) -> RunSpec {
-    let text = format!("name='r'\nrounds=2\nmodel={{kind='linear'}}\n{keys}\n[data]\nname='d'\n{data}");
+    let text = format!(
+        "name='r'\nrounds=2\nmodel={{kind='linear'}}\n{keys}\n[data]\nname='d'\nheld_out='every-tenth'\n{data}"
+    );
     RunSpec::from_toml(&text).unwrap()
 }
 

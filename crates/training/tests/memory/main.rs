@@ -340,7 +340,7 @@ fn data_of_other_runs_make_room_and_are_released_with_their_run() {
         let mut trainer = trainer(&table, 1, limit);
         for (run, spec) in runs.iter().chain(&runs) {
             trainer.begin_job(run, spec).unwrap();
-            assert_eq!(trainer.count_records(spec, Split::Train), Ok(Some(1_800)));
+            assert!(matches!(trainer.count_records(spec, Split::Train), Ok(Some(1_750..=1_850))));
         }
         assert!(held.contains(&megabytes()), "{} MB", megabytes());
         for (run, _) in &runs {

@@ -116,6 +116,7 @@ mod tests {
         assert_eq!(open(), (secure.clone(), negotiated));
         let identity = json!({"spec": plain.spec.with_explicit_lr(), "table": pooled});
         std::fs::write(out.path().join(POINT), identity.to_string()).unwrap();
-        assert_eq!(open(), (plain, pooled));
+        let (stored, digest) = open();
+        assert_eq!((stored.spec, digest), (plain.spec, pooled));
     }
 }

@@ -264,6 +264,9 @@ fn with_coordinator(
     let mut summary = results(point, &setup.folder, &outcome, seconds, resumed)?;
     summary["clients"] = json!(setup.clients);
     summary["by_class"] = json!(classes(&outcome, names));
+    if setup.spec.is_personalised() {
+        describe_own_models(&mut summary, &setup.spec, &outcome, names);
+    }
     let lines: Vec<RoundMetrics> = outcome.lines.iter().map(|line| line.metrics.clone()).collect();
     let is_central = |line: &&RoundMetrics| {
         line.eval_loss.or(line.eval_accuracy).is_some() && !setup.spec.is_personalised()
@@ -293,6 +296,31 @@ fn with_coordinator(
         None
     ));
     Ok(summary)
+}
+
+/// Replaces the figures of the central evaluation, which sees only the shared model, by those of the clients' own models.
+fn describe_own_models(
+    summary: &mut Value,
+    spec: &spec::RunSpec,
+    outcome: &SimulationOutcome,
+    names: &[String],
+) {
+    let mut lines = outcome.lines_of_result().iter().map(|line| &line.metrics);
+    let scored = lines.rfind(|line| line.has_federated_scores());
+    if scored.is_none() && !spec.has_personal_tensors() {
+        return;
+    }
+    let clients = scored.and_then(|line| line.clients.as_ref()).filter(|clients| !clients.auc.is_empty());
+    let by_class =
+        clients.and_then(|clients| Some(by_class(clients.confusion.as_ref()?, names, &clients.auc)));
+    summary["accuracy"] = json!(scored.and_then(|line| line.federated_accuracy));
+    summary["loss"] = json!(scored.and_then(|line| line.federated_loss));
+    summary["best_accuracy"] =
+        json!(outcome.lines.iter().filter_map(|line| line.metrics.federated_accuracy).reduce(f64::max));
+    summary["by_class"] = json!(by_class.unwrap_or_default());
+    for key in ["ece", "ece_low", "ece_high", "evaluation"] {
+        summary[key] = Value::Null;
+    }
 }
 
 /// Returns the final per-class metrics, or nothing if there are too many classes.

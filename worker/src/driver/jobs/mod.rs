@@ -457,8 +457,9 @@ impl JobRunner {
         cancel: &CancellationToken,
     ) -> Result<Checked<Body>, JobError> {
         let EvaluationAssignment { run, round, spec, .. } = order;
-        let prepared = self.trainer.prepare_personal(order).await;
-        let permit = self.gateway.admit(run, *round, spec, JobKind::Evaluation)?;
+        let permit = self.gateway.admit(run, *round, spec, JobKind::Evaluation);
+        let prepared = self.trainer.prepare_personal(order, permit.is_ok()).await;
+        let permit = permit?;
         prepared?;
         if let Err(error) = self.select_snapshot(&permit, false, cancel).await {
             return Err(permit.disclose(error).await);

@@ -66,11 +66,9 @@ impl JobContext {
         if spec.pipeline().is_private() && !trained.pipeline().is_private() {
             return Err(decline("a private run cannot use the personal tensors of the exact"));
         }
-        let is_alike =
-            spec::personal::continuing(spec, &trained, source.as_str()).is_ok_and(|same| same == *spec);
-        if !is_alike
-            || !trained.is_personalised()
-            || spec.has_personal_tensors() != trained.has_personal_tensors()
+        let tensors = |spec: &RunSpec| spec.personal.as_ref().map_or_default(|own| own.tensors.clone());
+        if tensors(spec) != tensors(&trained)
+            || !spec.has_personal_tensors() && *kind != trained.algorithm.kind
         {
             return Err(decline("the personalisation differs from that of"));
         }
@@ -122,8 +120,8 @@ impl JobContext {
                  of round {committed} and has not been scored"
             )
         });
-        let latest = self.committed_state(run, kind, *committed)?;
-        let Some(state) = scored.or(latest).filter(|state| !state.is_empty()) else { return Ok(None) };
+        let latest = self.committed_state(run, kind, *committed)?.filter(|state| !state.is_empty());
+        let Some(state) = scored.or(latest) else { return Ok(None) };
         self.states.keep_result(run, kind, &state)?;
         let own = spec.personal_tensors(&parts.tensors).map_err(spec_error)?;
         let weights = personal_model(spec, algorithm.as_ref(), own.as_ref(), &shared.weights, &state);
@@ -155,6 +153,7 @@ impl BlockingTrainer {
     pub(in crate::driver::jobs) async fn prepare_personal(
         &mut self,
         order: &EvaluationAssignment,
+        is_admitted: bool,
     ) -> Result<(), JobError> {
         if !order.spec.is_personalised() {
             return Ok(());
@@ -163,10 +162,12 @@ impl BlockingTrainer {
         self.run_blocking(move |context| {
             let kind = &spec.algorithm.kind;
             context.inherit_personal(&run, &spec)?;
-            if context.committed_state(&run, kind, committed)?.is_none() {
+            let Some(state) = context.committed_state(&run, kind, committed)? else {
                 let text = "this site has lost its personal tensors".to_owned();
                 return Err(JobError::declined(DeclineReason::State, text));
-            }
+            };
+            // A site that has not trained yet scores the shared model, which is then its result.
+            let candidates = candidates.filter(|_| is_admitted || !state.is_empty());
             Ok(candidates
                 .map_or(Ok(()), |candidates| context.states.keep_round(&run, kind, round, candidates))?)
         })
