@@ -9,7 +9,7 @@ use crate::{
     machine::AcceptedUpdate,
     store::{RunRecord, record::vector_lengths},
 };
-use algorithms::{Algorithm, MODEL, RoundMetadata, Vectors, server_step};
+use algorithms::{Algorithm, MODEL, RoundMetadata, Vectors, server_step, weighted};
 use privacy::metrics::NoisyMetrics;
 use proto::{digest::Digest, event::RoundMetrics};
 use spec::RunSpec;
@@ -71,8 +71,13 @@ pub fn check_custom_step(is_custom: bool, round: u64, server: &Vectors) -> Resul
 
 /// Computes the next server vectors. For an elementwise algorithm, the arguments may be slices of the vectors.
 pub(crate) fn step_server(spec: &RunSpec, server: &mut Vectors, means: &Vectors, closing: &ClosingRound<'_>) {
-    let ClosingRound { algorithm, round, facts, .. } = closing;
-    let mut step = |server: &mut Vectors| server_step(*algorithm, spec.seed, *round, server, means, facts);
+    let ClosingRound { algorithm, round, facts, counted, .. } = closing;
+    let mut totals = means.clone();
+    if !spec.pipeline().ignores_weights() {
+        let examples = counted.iter().map(|update| update.facts.examples.max(1)).sum();
+        weighted::add_total(*algorithm, &mut totals, examples);
+    }
+    let mut step = |server: &mut Vectors| server_step(*algorithm, spec.seed, *round, server, &totals, facts);
     match spec.download {
         Some(format) => format.round_step(server, &mut step),
         None => step(server),

@@ -70,6 +70,7 @@ pub(super) async fn authorised_plan(
                    `run_epsilon`";
         return Err(invalid_key("privacy.epsilon", why));
     }
+    spec::private::check_real_delta(&spec).map_err(invalid_spec)?;
     RunPlan::compile(spec, Target::Coordinator).map_err(invalid_spec)
 }
 

@@ -32,6 +32,7 @@ pub mod subspace;
 pub mod sum_format;
 pub mod update_range;
 mod vectors;
+pub mod weighted;
 
 pub use kernels::{
     seed,

@@ -12,6 +12,7 @@ use crate::{
     personal::{PersonalPlan, PersonalTraining},
     rules::RULES,
     scalar::{AlgorithmConstructor, Scalar},
+    weighted::{self, WeightingKey},
 };
 use serde::{Serialize, de::DeserializeOwned};
 use std::sync::Arc;
@@ -48,6 +49,18 @@ impl Rule {
             make: build::<A, f32>,
             make_f64: build::<A, f64>,
             defaults: || params_of(&A::default()),
+        }
+    }
+
+    /// Like [`Self::new`], for an algorithm that weights all workers equally. It adds the key `weighting`.
+    pub const fn with_weighted_form<A: Settings + Algorithm<f32> + Algorithm<f64> + 'static>() -> Self {
+        Self {
+            make: |params| weighted::build(A::NAME, params, build::<A, f32>),
+            make_f64: |params| weighted::build(A::NAME, params, build::<A, f64>),
+            defaults: || {
+                params_of(&A::default()).into_iter().chain(params_of(&WeightingKey::default())).collect()
+            },
+            ..Self::new::<A>()
         }
     }
 }
@@ -311,7 +324,7 @@ pub trait Algorithm<S: Scalar = f32>: Send + Sync + std::fmt::Debug {
     fn overlaps(&self) -> bool {
         self.base().is_some_and(Algorithm::overlaps)
     }
-    /// Returns the server vectors that must always equal the mean, over all members, of the client vectors
+    /// Returns the server vectors that must always equal the (weighted) mean, over all members, of the client vectors
     /// with the same name. An update that only one side applies would break this invariant permanently.
     fn mirrored(&self) -> &'static [&'static str] {
         self.base().map_or(&[], Algorithm::mirrored)

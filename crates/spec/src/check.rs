@@ -58,18 +58,28 @@ pub(super) fn require(holds: bool, key: &str, detail: impl FnOnce() -> String) -
 impl RunSpec {
     /// Parses and validates a TOML run file.
     pub fn from_toml(text: &str) -> Result<Self, SpecError> {
-        Self::from_stored_toml(text)?.with_new_defaults()
+        Self::parse_toml(text)?.with_new_defaults()
     }
 
     /// Writes the defaults of a new run whose keys have another meaning if a stored run lacks them.
     pub fn with_new_defaults(mut self) -> Result<Self, SpecError> {
         crate::held_out::resolve_default(&mut self);
         crate::personal::resolve_selection(&mut self)?;
+        crate::weighting::resolve_default(&mut self)?;
         Ok(self)
     }
 
     /// Like [`Self::from_toml`], for the file of a run that has already started. An omitted key keeps its stored meaning.
     pub fn from_stored_toml(text: &str) -> Result<Self, SpecError> {
+        let mut spec = Self::parse_toml(text)?;
+        if let Some(section) = &mut spec.topology {
+            // Releases before 0.2.0 did not store this value.
+            section.weighting.take_if(|weighting| *weighting == crate::topology::PeerWeighting::Peers);
+        }
+        Ok(spec)
+    }
+
+    fn parse_toml(text: &str) -> Result<Self, SpecError> {
         require(text.len() <= limits::SPEC_BYTES, "run file", || {
             format!("{} bytes, at most {} are read", text.len(), limits::SPEC_BYTES)
         })?;

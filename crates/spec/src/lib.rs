@@ -75,6 +75,7 @@ mod stragglers;
 mod study;
 pub mod survey;
 mod topology;
+mod weighting;
 pub mod worker_selection;
 
 pub use algorithm::AlgorithmSpec;

@@ -43,7 +43,7 @@ pub(super) fn check(
         format!("`{name}` has its own momentum or assumes plain SGD steps; leave the key out")
     })?;
     let weighted =
-        spec.topology.as_ref().is_some_and(|topology| topology.weighting == PeerWeighting::Examples);
+        spec.topology.as_ref().is_some_and(|topology| topology.weighting == Some(PeerWeighting::Examples));
     require(!weighted || method != MixingMethod::Tracking, "topology.weighting", || {
         format!("`{name}` tracks the mean gradient of the peers, expected \"peers\"")
     })?;
@@ -93,11 +93,17 @@ pub(super) fn check(
     Ok(Some(compressor))
 }
 
+/// Returns whether the run's gossip algorithm can weight the peers by their examples.
+pub(super) fn has_weighted_form(spec: &RunSpec) -> bool {
+    !spec.algorithm.is_custom()
+        && spec.mixing().is_ok_and(|mixing| mixing.config.method != MixingMethod::Tracking)
+}
+
 /// Rejects settings that are incompatible with a custom decentralised algorithm.
 pub(super) fn check_custom_algorithm(spec: &RunSpec, program: &PeerProgram) -> Result<(), SpecError> {
     let name = &program.name;
     let weighted =
-        spec.topology.as_ref().is_some_and(|topology| topology.weighting == PeerWeighting::Examples);
+        spec.topology.as_ref().is_some_and(|topology| topology.weighting == Some(PeerWeighting::Examples));
     require(!weighted, "topology.weighting", || {
         format!("`{name}` takes the mean of the peers, expected \"peers\"")
     })?;

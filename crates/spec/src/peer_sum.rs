@@ -77,7 +77,7 @@ pub(crate) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
             "`{name}` needs a path from every peer to every other, which this graph lacks; add edges, or use `full`"
         )
     })?;
-    require(section.weighting == PeerWeighting::default(), "topology.weighting", || {
+    require(section.weighting != Some(PeerWeighting::Examples), "topology.weighting", || {
         format!(
             "is for gossip algorithms; `{name}` weights the sites as it does with a coordinator, so remove the key"
         )

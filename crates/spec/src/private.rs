@@ -98,6 +98,23 @@ pub(crate) fn has_public_sizes(spec: &crate::RunSpec) -> bool {
     })
 }
 
+/// The largest δ of a run on real records. A mechanism with this δ may publish each record with that probability.
+const REAL_DELTA_MAX: f64 = 1e-3;
+
+/// Refuses a new run at real sites whose δ gives no useful guarantee. A stored run keeps the δ that was approved.
+///
+/// # Errors
+/// Fails if δ is above 0.001.
+pub fn check_real_delta(spec: &RunSpec) -> Result<(), SpecError> {
+    let delta = spec.privacy.as_ref().map_or(0.0, |privacy| privacy.delta());
+    require(delta <= REAL_DELTA_MAX, "privacy.delta", || {
+        format!(
+            "{delta} would allow the run to reveal records with that probability; expected at most {REAL_DELTA_MAX} outside a \
+             simulation, and well below one over the number of records, such as 1e-5"
+        )
+    })
+}
+
 /// Returns whether the sites of a DP-SGD run send their sizes as weights.
 pub fn weights_private_sites(spec: &crate::RunSpec) -> bool {
     has_public_sizes(spec)

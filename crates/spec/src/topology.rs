@@ -50,10 +50,10 @@ pub struct TopologySpec {
     /// for at most `cohort.rejoin_s`. The default extends to `cohort.rejoin_s` if that is longer. Default: 10.
     #[serde(default = "default_evict_after_s")]
     pub evict_after_s: f64,
-    /// Whether the training objective weights peers or examples equally. Default: `peers`.
-    #[serde(default, skip_serializing_if = "PeerWeighting::is_default")]
-    #[schemars(!skip_serializing_if)]
-    pub weighting: PeerWeighting,
+    /// Whether the training objective weights peers or examples equally. Default: `examples`, except with gradient
+    /// tracking, a custom algorithm or a privacy guarantee for whole sites.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub weighting: Option<PeerWeighting>,
     /// Parameters of the chosen topology.
     #[serde(flatten)]
     #[schemars(skip)]
@@ -74,22 +74,14 @@ pub enum BarrierSpec {
 }
 
 /// Whether the training objective weights peers or examples equally.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum PeerWeighting {
     /// Minimises the mean of the peers' losses.
-    #[default]
     Peers,
     /// Minimises the mean loss over all examples. Mixing and the final model weight each peer by its fraction of all
     /// examples. Peers therefore reveal their example counts to each other.
     Examples,
-}
-
-impl PeerWeighting {
-    #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]
-    fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
 }
 
 fn one() -> u64 {
@@ -210,7 +202,7 @@ pub(super) fn mixing(spec: &RunSpec) -> Result<MixingSpec, SpecError> {
         topology: Arc::clone(&topology),
         mode: chosen.row.mode,
         method: chosen.rule.method(),
-        weighted: section.weighting == PeerWeighting::Examples,
+        weighted: section.weighting == Some(PeerWeighting::Examples),
         barrier,
         seed: spec.seed,
         w_min: section.w_min,
@@ -293,7 +285,7 @@ impl TopologySpec {
             deadline_s: None,
             retry_ms: default_retry_ms(),
             evict_after_s: default_evict_after_s(),
-            weighting: PeerWeighting::default(),
+            weighting: None,
             params: gossip::Params::new(),
         }
     }

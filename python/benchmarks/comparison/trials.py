@@ -21,6 +21,12 @@ CHANCE = 10.0
 # How a simulation reports that its updates or weights left the representable range.
 DIVERGENCE = re.compile(r"quarantined|rejected|infinite or not a number")
 
+#: The algorithms whose papers weight all clients equally.
+UNIFORM = (
+    *("afedpd", "afedpdsam", "diloco", "fedadmm", "fedcm", "feddyn", "fedgamma", "fedlada", "fedlesam-d"),
+    *("fedlesam-s", "fedpd", "fedslr", "fedsmoo", "fedspeed", "mofedsam", "qfedavg", "scaffold"),
+)
+
 
 @dataclass(frozen=True)
 class Outcome:
@@ -64,7 +70,7 @@ class Simulator:
         out = self.folder / data.name
         out.mkdir(parents=True, exist_ok=True)
         file = out / "sweep.toml"
-        file.write_text("[sweep]\nsettings = [\n" + "".join(f"  {_toml(e)},\n" for e in entries.values()) + "]\n")
+        file.write_text("[sweep]\nsettings = [\n" + "".join(f"  {_toml(_as_published(e))},\n" for e in entries.values()) + "]\n")
         # A sweep with one trial creates no subfolder.
         target = out if len(entries) > 1 else out / labels[0]
         command: list[str | Path] = ["simulate", file, "--data", data, "--out", target]
@@ -98,7 +104,7 @@ class Simulator:
         out = self.folder / data.name / f"unlearning-{_label(settings)}"
         out.mkdir(parents=True, exist_ok=True)
         file = out / "unlearning.toml"
-        file.write_text("".join(f"{key} = {_toml(value)}\n" for key, value in settings.items()))
+        file.write_text("".join(f"{key} = {_toml(value)}\n" for key, value in _as_published(settings).items()))
         options = [f"--{flag}={value}" for flag, value in flags.items()]
         options += [f"--seeds={','.join(map(str, seeds))}", f"--threads={self.parallel}", "--device=cpu"]
         options.append("--reproducible-noise")
@@ -122,6 +128,14 @@ class Simulator:
         if ended.returncode != 0:
             raise ComparisonError(f"`starling {arguments[0]}` exited with {ended.returncode}: {ended.stderr}")
         return [json.loads(line) for line in ended.stdout.splitlines()]
+
+
+def _as_published(settings: Settings) -> Settings:
+    """Adds the key with which an algorithm weights all clients equally, if its paper does."""
+    if settings.get("mode") == "decentralised":
+        return {"topology.weighting": "peers", **settings}
+    kind = str(settings.get("algorithm.base", settings.get("algorithm.kind")))
+    return {"algorithm.weighting": "uniform", **settings} if kind in UNIFORM else settings
 
 
 def _label(settings: Settings) -> str:

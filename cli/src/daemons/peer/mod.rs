@@ -191,6 +191,9 @@ fn read_run(config: &node::Config) -> Result<spec::RunSpec, CommandError> {
     if let Some(earlier) = defaults.earlier_runs().find(|earlier| is_stored(earlier) && !is_stored(&spec)) {
         return Ok(earlier.clone());
     }
+    if !is_stored(&spec) {
+        spec::private::check_real_delta(&spec).map_err(|error| invalid(&config.run, &error))?;
+    }
     if let Some(note) = defaults.note() {
         output::note(note);
     }
@@ -346,6 +349,7 @@ fn with_start(
 fn propose(args: &ProposeArgs) -> Result<(), CommandError> {
     let settings = configure(&ConfigLayers::read(&args.config)?.flag("run", Some(&args.file)))?;
     let spec = with_start(args, &settings, read_run(&settings)?)?;
+    spec::private::check_real_delta(&spec).map_err(|error| invalid(&args.file, &error))?;
     let plan = RunPlan::compile(spec.clone(), Target::Peer).map_err(|error| invalid(&args.file, &error))?;
     plan.warnings().iter().for_each(|unused| output::note(format!("warning: {unused}")));
     let key = args.signing_key.as_deref().map(run::signing::load_key).transpose()?;

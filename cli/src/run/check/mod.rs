@@ -226,6 +226,9 @@ fn check(
     mut caveats: Caveats,
 ) -> Result<CheckReport, CommandError> {
     let mut plan = RunPlan::compile(run.spec.clone(), run.target)?;
+    if run.target != Target::Simulator {
+        spec::private::check_real_delta(&run.spec)?;
+    }
     if let Some(layout) = layout {
         plan = plan.with_layout(&layout.tensors)?;
     }

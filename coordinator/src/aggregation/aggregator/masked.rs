@@ -115,6 +115,7 @@ fn decode(
     let format = spec::secure::sum_format(spec, members);
     let (mut means, totals) =
         format.decode(&run.folds, &summed, integers, updates).map_err(|error| error.to_string())?;
+    algorithms::weighted::add_total(algorithm, &mut means, totals.examples);
     // Later updates may be small because the model has converged.
     if let Some(fold) = run.folds.first().filter(|_| round == 0)
         && let Some(error) = format.coarse_rounding(fold, totals.examples, updates)

@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 /// The registry entry of this algorithm.
 pub const RULE: Rule =
-    Rule { citation: "Sun et al., NeurIPS 2024, arXiv:2409.18915", ..Rule::new::<AFedPd>() };
+    Rule { citation: "Sun et al., NeurIPS 2024, arXiv:2409.18915", ..Rule::with_weighted_form::<AFedPd>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]

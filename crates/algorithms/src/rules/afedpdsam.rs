@@ -14,8 +14,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule =
-    Rule { citation: "Sun et al., NeurIPS 2024, arXiv:2409.18915", ..Rule::new::<AFedPdSam>() };
+pub const RULE: Rule = Rule {
+    citation: "Sun et al., NeurIPS 2024, arXiv:2409.18915",
+    ..Rule::with_weighted_form::<AFedPdSam>()
+};
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]

@@ -29,7 +29,8 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule = Rule { citation: "Douillard et al., 2023, arXiv:2311.08105", ..Rule::new::<DiLoCo>() };
+pub const RULE: Rule =
+    Rule { citation: "Douillard et al., 2023, arXiv:2311.08105", ..Rule::with_weighted_form::<DiLoCo>() };
 
 /// Fraction of its last prediction error that a worker corrects in each round.
 const PULL: f64 = 0.25;
@@ -51,15 +52,13 @@ pub struct DiLoCo {
     /// Whether workers train the next round while they upload and download. They then see the other workers' updates
     /// one round later.
     pub overlap: bool,
-    /// How updates are weighted: by number of examples (`examples`) or equally (`uniform`).
-    pub weighting: Weighting,
     /// Outer learning rate η_g.
     pub server_lr: f64,
 }
 
 impl Default for DiLoCo {
     fn default() -> Self {
-        Self { momentum: 0.9, overlap: false, weighting: Weighting::Uniform, server_lr: 0.7 }
+        Self { momentum: 0.9, overlap: false, server_lr: 0.7 }
     }
 }
 
@@ -109,7 +108,7 @@ impl<S: Scalar> Algorithm<S> for DiLoCo {
     }
 
     fn folds(&self) -> Vec<Fold> {
-        vec![delta_fold(self.weighting)]
+        vec![delta_fold(Weighting::Uniform)]
     }
 
     fn plan(&self, down: &Vectors<S>, state: &Vectors<S>) -> LocalPlan<S> {

@@ -26,8 +26,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule =
-    Rule { citation: "Wang, Marella and Anderson, CDC 2022, arXiv:2203.15104", ..Rule::new::<FedAdmm>() };
+pub const RULE: Rule = Rule {
+    citation: "Wang, Marella and Anderson, CDC 2022, arXiv:2203.15104",
+    ..Rule::with_weighted_form::<FedAdmm>()
+};
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]

@@ -16,7 +16,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule = Rule { citation: "Xu et al., 2021, arXiv:2106.10874", ..Rule::new::<FedCm>() };
+pub const RULE: Rule =
+    Rule { citation: "Xu et al., 2021, arXiv:2106.10874", ..Rule::with_weighted_form::<FedCm>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]

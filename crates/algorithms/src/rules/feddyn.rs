@@ -18,7 +18,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule = Rule { citation: "Acar et al., ICLR 2021, arXiv:2111.04263", ..Rule::new::<FedDyn>() };
+pub const RULE: Rule =
+    Rule { citation: "Acar et al., ICLR 2021, arXiv:2111.04263", ..Rule::with_weighted_form::<FedDyn>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 /// The registry entry of this algorithm.
 pub const RULE: Rule = Rule {
     citation: "Dai et al., IEEE TNNLS 2023, doi:10.1109/TNNLS.2023.3304453",
-    ..Rule::new::<FedGamma>()
+    ..Rule::with_weighted_form::<FedGamma>()
 };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.

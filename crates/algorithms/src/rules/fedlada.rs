@@ -21,7 +21,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule = Rule { citation: "Sun et al., 2023, arXiv:2308.00522", ..Rule::new::<FedLada>() };
+pub const RULE: Rule =
+    Rule { citation: "Sun et al., 2023, arXiv:2308.00522", ..Rule::with_weighted_form::<FedLada>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]

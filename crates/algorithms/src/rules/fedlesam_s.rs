@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
 pub const RULE: Rule =
-    Rule { citation: "Fan et al., ICML 2024, arXiv:2405.18890", ..Rule::new::<FedLesamS>() };
+    Rule { citation: "Fan et al., ICML 2024, arXiv:2405.18890", ..Rule::with_weighted_form::<FedLesamS>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]

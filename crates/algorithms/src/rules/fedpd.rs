@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
 pub const RULE: Rule =
-    Rule { citation: "Zhang et al., IEEE TSP 2021, arXiv:2005.11418", ..Rule::new::<FedPd>() };
+    Rule { citation: "Zhang et al., IEEE TSP 2021, arXiv:2005.11418", ..Rule::with_weighted_form::<FedPd>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]

@@ -36,8 +36,10 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule =
-    Rule { citation: "Huang, Shen, Sun, Lin and Tao, TMLR 2023, arXiv:2302.11051", ..Rule::new::<FedSlr>() };
+pub const RULE: Rule = Rule {
+    citation: "Huang, Shen, Sun, Lin and Tao, TMLR 2023, arXiv:2302.11051",
+    ..Rule::with_weighted_form::<FedSlr>()
+};
 
 /// Name of the server vector that holds the encoded factors.
 const FACTORS: &str = "w.factors";

@@ -26,7 +26,8 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule = Rule { citation: "Sun et al., ICML 2023, arXiv:2305.11584", ..Rule::new::<FedSmoo>() };
+pub const RULE: Rule =
+    Rule { citation: "Sun et al., ICML 2023, arXiv:2305.11584", ..Rule::with_weighted_form::<FedSmoo>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]

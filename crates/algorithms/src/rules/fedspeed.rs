@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
 pub const RULE: Rule =
-    Rule { citation: "Sun et al., ICLR 2023, arXiv:2302.10429", ..Rule::new::<FedSpeed>() };
+    Rule { citation: "Sun et al., ICLR 2023, arXiv:2302.10429", ..Rule::with_weighted_form::<FedSpeed>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]

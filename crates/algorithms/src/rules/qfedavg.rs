@@ -20,7 +20,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule = Rule { citation: "Li et al., ICLR 2020, arXiv:1905.10497", ..Rule::new::<QFedAvg>() };
+pub const RULE: Rule =
+    Rule { citation: "Li et al., ICLR 2020, arXiv:1905.10497", ..Rule::with_weighted_form::<QFedAvg>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]

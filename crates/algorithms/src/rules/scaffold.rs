@@ -15,8 +15,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule =
-    Rule { citation: "Karimireddy et al., ICML 2020, arXiv:1910.06378", ..Rule::new::<Scaffold>() };
+pub const RULE: Rule = Rule {
+    citation: "Karimireddy et al., ICML 2020, arXiv:1910.06378",
+    ..Rule::with_weighted_form::<Scaffold>()
+};
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]

@@ -13,6 +13,7 @@ mod own_rules;
 mod personal;
 mod state;
 mod subspace;
+mod weighted;
 
 // The generated files in `fixtures/written` import these from the crate root, as files in
 // `crates/algorithms/src/rules` do.

@@ -34,7 +34,7 @@ pub(super) fn with_kind(name: &str, mut table: Value) -> Value {
 
 pub(super) fn federated_algorithms(generator: &mut SchemaGenerator) -> Vec<Value> {
     use algorithms::rules;
-    kinds! { generator, rules, RULE;
+    let mut kinds = kinds! { generator, rules, RULE;
         /// A-FedPD: absent workers receive a virtual dual update from the mean of the participating workers, so that
         /// the duals do not drift from the model (Sun et al., "A-FedPD: Aligning Dual-Drift is All Federated
         /// Primal-Dual Learning Needs", 2024).
@@ -123,7 +123,15 @@ pub(super) fn federated_algorithms(generator: &mut SchemaGenerator) -> Vec<Value
         /// SCAFFOLD: control variates correct client drift (Karimireddy et al., "SCAFFOLD: Stochastic Controlled
         /// Averaging for Federated Learning", 2020, Algorithm 1, option II).
         scaffold::Scaffold,
+    };
+    let weighting = inline::<algorithms::weighted::WeightingKey>(generator);
+    for (kind, rule) in kinds.iter_mut().zip(rules::RULES) {
+        let defaults = (rule.defaults)();
+        if !defaults.contains_key("base") && kind["properties"].get(algorithms::weighted::KEY).is_none() {
+            merge(kind, &json!({ "properties": weighting["properties"] }));
+        }
     }
+    kinds
 }
 
 pub(super) fn decentralised_algorithms(generator: &mut SchemaGenerator) -> Vec<Value> {

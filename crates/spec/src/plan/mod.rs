@@ -240,9 +240,6 @@ impl RunPlan {
         let cause = match self.pipeline.aggregation() {
             Aggregation::Answers | Aggregation::Gossip | Aggregation::Scores => return None,
             _ if self.spec.algorithm.params.contains_key("weighting") => return None,
-            _ if self.pipeline.noise() == Some(Noise::Records) => {
-                "`dp_sgd` uses the sites' sizes only with `algorithm.weighting = \"examples\"`"
-            }
             _ if self.pipeline.is_private() => "the privacy guarantee bounds each site's influence",
             Aggregation::Robust(_) if self.pipeline.ignores_weights() => {
                 "the combiner ignores the sites' sizes"

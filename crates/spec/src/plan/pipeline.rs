@@ -159,7 +159,7 @@ impl Pipeline {
     }
 
     /// Returns whether the combiner treats all updates alike, whatever their weights.
-    pub(super) fn ignores_weights(self) -> bool {
+    pub fn ignores_weights(self) -> bool {
         use Combiner::{GeometricMedian, NormBounded, WeightedMean};
         self.combiner.is_some_and(|combiner| {
             !matches!(combiner, WeightedMean {} | NormBounded { .. } | GeometricMedian { .. })

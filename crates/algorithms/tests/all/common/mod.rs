@@ -254,7 +254,12 @@ impl<S: Mean> Federation<S> {
             sent.push(Sent { vectors: finished.upload, examples, steps, lr });
         }
         self.forgetful.clear();
-        let mean = S::means(self.algorithm.as_ref(), &sent, self.problem.w0.len());
+        let mut mean = S::means(self.algorithm.as_ref(), &sent, self.problem.w0.len());
+        algorithms::weighted::add_total(
+            self.algorithm.as_ref(),
+            &mut mean,
+            sent.iter().map(|it| it.examples).sum(),
+        );
         let metadata = RoundMetadata { included: cohort.len(), population, population_before: before };
         self.algorithm.apply(&mut self.server, &mean, &metadata);
         for &client in cohort {

@@ -1,0 +1,96 @@
+//! The default weighting of a new run: by examples, wherever the method has that form and the sizes are not secret.
+//!
+//! It is written into the run, because a stored run without the key has the weighting of its paper.
+
+use crate::{
+    RunSpec, SpecError, check::require, plan::Noise, private::has_public_sizes, topology::PeerWeighting,
+};
+use algorithms::{fold::Weighting, weighted::KEY};
+
+pub(crate) fn resolve_default(spec: &mut RunSpec) -> Result<(), SpecError> {
+    let pipeline = spec.pipeline();
+    let is_per_record = pipeline.noise() == Some(Noise::Records);
+    let trains =
+        spec.model.has_inputs() && !pipeline.is_evaluation() && !crate::external::computes_sums(spec);
+    // A guarantee for whole sites and a robust combiner both bound each site's influence.
+    if !trains || pipeline.is_private() && !is_per_record || pipeline.ignores_weights() {
+        return Ok(());
+    }
+    let mut weighted = spec.clone();
+    let (key, uniform) = if pipeline.is_gossip() {
+        let Some(section) = weighted.topology.as_mut().filter(|section| section.weighting.is_none()) else {
+            return Ok(());
+        };
+        section.weighting = Some(PeerWeighting::Examples);
+        if !crate::peer_algorithm::has_weighted_form(spec) {
+            return Ok(());
+        }
+        ("topology.weighting", "peers")
+    } else {
+        let is_uniform =
+            spec.make_algorithm()?.folds().iter().any(|fold| fold.weighting == Weighting::Uniform);
+        // A custom algorithm's class states its weighting, and `dp_sgd` sends sizes only if the key is present.
+        let needs_key = if is_uniform { !spec.algorithm.is_custom() } else { is_per_record };
+        if !needs_key || spec.algorithm.params.contains_key(KEY) {
+            return Ok(());
+        }
+        weighted.algorithm.params.insert(KEY.to_owned(), serde_json::json!(Weighting::Examples));
+        ("algorithm.weighting", "uniform")
+    };
+    require(!is_per_record || has_public_sizes(spec), key, || {
+        format!(
+            "`add_remove` hides the sites' sizes, so they cannot be weighted by examples; set `privacy.adjacency = \"zero_out\"`, \
+             or write `weighting = \"{uniform}\"` to give every site equal weight"
+        )
+    })?;
+    weighted.check()?;
+    *spec = weighted;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_run_is_weighted_by_examples_unless_sizes_are_secret_or_ignored() {
+        let private = |mechanism: &str, unit: &str, adjacency: &str| {
+            format!(
+                "privacy = {{ mechanism = '{mechanism}', unit = '{unit}', adjacency = '{adjacency}', clip_norm = 1.0, \
+                 epsilon = 2.0, delta = 1e-5, sampling.kind = 'everyone' }}"
+            )
+        };
+        let peers = |kind: &str, more: &str| {
+            format!(
+                "mode = 'decentralised'\nalgorithm.kind = '{kind}'\ntopology = {{ kind = 'full', nodes = 3{more} }}"
+            )
+        };
+        let hidden = private("dp_sgd", "record", "add_remove");
+        for (keys, is_written) in [
+            ("algorithm.kind = 'scaffold'".to_owned(), true),
+            ("algorithm = { kind = 'ditto', base = 'feddyn' }".to_owned(), true),
+            ("algorithm.kind = 'diloco'".to_owned(), true),
+            (peers("scaffold", ""), true),
+            (peers("dfedavg", ""), true),
+            (private("dp_sgd", "record", "zero_out"), true),
+            (String::new(), false),
+            ("algorithm = { kind = 'scaffold', weighting = 'uniform' }".to_owned(), false),
+            ("algorithm.kind = 'feddyn'\ncombiner.kind = 'median'".to_owned(), false),
+            (peers("dfedavg", ", weighting = 'peers'"), false),
+            (peers("gradient-tracking", ""), false),
+            (private("local_gaussian", "client", "replace_one"), false),
+            (format!("{hidden}\nalgorithm = {{ kind = 'fedavg', weighting = 'uniform' }}"), false),
+        ] {
+            let text = format!(
+                "name = 'r'\nrounds = 2\nmodel.kind = 'cnn'\ndata.name = 'd'\nlocal.steps = 1\n{keys}"
+            );
+            let spec = RunSpec::from_toml(&text).unwrap();
+            assert_eq!(spec.to_json().contains("\"weighting\":\"examples\""), is_written, "{keys}");
+            assert!(!RunSpec::from_stored_toml(&text).unwrap().to_json().contains("examples"), "{keys}");
+            assert_eq!(RunSpec::from_toml(&crate::project::to_run_file(&spec).unwrap()).unwrap(), spec);
+        }
+        let text =
+            format!("name = 'r'\nrounds = 2\nmodel.kind = 'cnn'\ndata.name = 'd'\nlocal.steps = 1\n{hidden}");
+        assert_eq!(RunSpec::from_toml(&text).unwrap_err().key, "algorithm.weighting");
+    }
+}
