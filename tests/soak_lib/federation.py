@@ -37,7 +37,7 @@ mechanism = "central_gaussian"
 clip_norm = 1.0
 clipping = "flat"
 noise_multiplier = 1.0
-delta = 1e-2
+delta = 1e-3
 sampling = { kind = "poisson", rate = 0.9 }""",
 }
 COHORTS = {"private": "min_workers = 1, population = 3", "masked": "min_workers = 3"}

@@ -18,7 +18,7 @@ model = { kind = 'linear' }
 data = { name = 'digits', partition = { kind = 'dirichlet', alpha = 0.3 } }
 local = { steps = 1, batch = 16, lr = 0.05 }
 evaluation = { every = 10 }
-topology = { kind = 'ring', nodes = 4, retry_ms = 300, evict_after_s = 60.0 }
+topology = { kind = 'ring', nodes = 4, weighting = 'peers', retry_ms = 300, evict_after_s = 60.0 }
 ";
 
 /// Returns the run file for a custom algorithm class, or for a built-in algorithm if the name is in lower

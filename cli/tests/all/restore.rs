@@ -19,7 +19,7 @@ mechanism = \"central_gaussian\"
 clip_norm = 1.0
 clipping = \"flat\"
 epsilon = 20
-delta = 1e-2
+delta = 1e-3
 sampling = { kind = \"poisson\", rate = 0.999 }
 stop = \"schedule\"
 ";

@@ -368,5 +368,8 @@ fn simulated_sites_negotiate_the_schema_of_real_workers() {
         "--json",
     ];
     let scores: serde_json::Value = serde_json::from_str(&starling(&folder, &evaluate).unwrap()).unwrap();
-    assert_eq!(scores["examples"], 20, "only the held-out rows are evaluated: {scores}");
+    assert_eq!(
+        scores["examples"], summary["summary"]["rows"]["held_out"],
+        "only the held-out rows are evaluated: {scores}"
+    );
 }

@@ -30,6 +30,8 @@ pub(super) async fn copy(
     let Some(record) = record.filter(|record| !record.is_placeholder() || file.is_some()) else {
         return Err(ErrorCode::State.status(run_by_id(service.fleet(), &id)?.summary.borrow().reason.clone()));
     };
+    // The file of a run from before 0.2.0 would now get other defaults.
+    let file = file.filter(|_| record.is_placeholder() || record.spec.with_stored_defaults() == record.spec);
     let file = file.map_or_else(|| to_run_file(&record.spec), Ok).map_err(invalid_spec)?;
     let keys = [
         ("name", request.name.as_deref()),

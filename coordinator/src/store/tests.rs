@@ -339,7 +339,7 @@ fn a_run_stores_its_initial_model_and_passes_it_on() {
     begin_run(store.blobs(), &mut record, first.clone()).unwrap();
     assert!(record.has_model() && !record.restored().needs_model);
     let names: Vec<&str> = record.vectors.keys().map(String::as_str).collect();
-    assert_eq!((names, record.length_of("buffers")), (vec!["buffers", "c", "w"], 1));
+    assert_eq!((names, record.length_of("buffers")), (vec!["buffers", "c", "examples", "w"], 1));
     store.save(&record, &[], None).unwrap();
     drop(store);
     let store = location.open();

@@ -47,6 +47,7 @@ pub(crate) fn build<S: Scalar>(
 
 /// Adds a round's total of examples to its weighted means, if the algorithm needs it.
 pub fn add_total<S: Scalar>(algorithm: &dyn Algorithm<S>, means: &mut Vectors<S>, examples: u64) {
+    // Allowed text match: the name of a vector.
     if algorithm.server_vectors().contains(&EXAMPLES) {
         means.entry(EXAMPLES.to_owned()).or_insert_with(|| Arc::new(vec![S::of(examples as f64)]));
     }
@@ -97,13 +98,14 @@ impl<S: Scalar> Algorithm<S> for Weighted<S> {
         let estimate = if updates >= workers { included } else { (size * workers).round().max(included) };
         let total = S::of(estimate);
         *server_vector(server, EXAMPLES) = vec![total, S::of(size), S::of(count)];
+        // The workers have trained with the vector as it was, so a smaller estimate applies only after the step.
+        let divisor = total.wide().max(before);
+        let [included, population, population_before] =
+            [included, divisor, before].map(|examples| examples as usize);
+        self.base.apply(server, mean, &RoundMetadata { included, population, population_before });
         for name in self.base.mirrored() {
-            scale(server_vector(server, name), S::of(before) / total);
+            scale(server_vector(server, name), S::of(divisor) / total);
         }
-        let total = total.wide() as usize;
-        let shares =
-            RoundMetadata { included: included as usize, population: total, population_before: total };
-        self.base.apply(server, mean, &shares);
     }
 
     fn is_elementwise(&self) -> bool {

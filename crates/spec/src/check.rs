@@ -69,6 +69,18 @@ impl RunSpec {
         Ok(self)
     }
 
+    /// Writes what the omitted keys of a stored run mean, so that it keeps that meaning as the file of a new run.
+    #[must_use]
+    pub fn with_stored_defaults(&self) -> Self {
+        let (mut spec, mut new) = (self.clone(), self.clone());
+        crate::held_out::resolve_default(&mut new);
+        if new.data.held_out != spec.data.held_out {
+            spec.data.held_out = Some(crate::held_out::rule_of_run(self));
+        }
+        crate::weighting::state_stored_default(&mut spec);
+        spec
+    }
+
     /// Like [`Self::from_toml`], for the file of a run that has already started. An omitted key keeps its stored meaning.
     pub fn from_stored_toml(text: &str) -> Result<Self, SpecError> {
         let mut spec = Self::parse_toml(text)?;

@@ -107,7 +107,7 @@ pub use schema::{ImageFit, ImageSize};
 pub use secure::SecureSpec;
 pub use stragglers::StragglerSpec;
 pub use study::{study, with_labels};
-pub use topology::{BarrierSpec, MixingSpec, TopologySpec};
+pub use topology::{BarrierSpec, MixingSpec, PeerWeighting, TopologySpec};
 
 /// The specification of a training run. `deploy/samples/run.toml` shows every key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]

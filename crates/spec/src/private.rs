@@ -106,7 +106,7 @@ const REAL_DELTA_MAX: f64 = 1e-3;
 /// # Errors
 /// Fails if δ is above 0.001.
 pub fn check_real_delta(spec: &RunSpec) -> Result<(), SpecError> {
-    let delta = spec.privacy.as_ref().map_or(0.0, |privacy| privacy.delta());
+    let delta = spec.privacy.as_ref().map_or(0.0, privacy::PrivacySpec::delta);
     require(delta <= REAL_DELTA_MAX, "privacy.delta", || {
         format!(
             "{delta} would allow the run to reveal records with that probability; expected at most {REAL_DELTA_MAX} outside a \

@@ -96,7 +96,7 @@ pub fn to_run_file(spec: &RunSpec) -> Result<String, SpecError> {
     }
     let invalid = |error: &dyn std::fmt::Display| SpecError::new("run file", error.to_string());
     // Parsing the text keeps the short decimal form of single-precision numbers.
-    let text = serde_json::to_string(spec).map_err(|error| invalid(&error))?;
+    let text = serde_json::to_string(&spec.with_stored_defaults()).map_err(|error| invalid(&error))?;
     let mut file: Value = serde_json::from_str(&text).map_err(|error| invalid(&error))?;
     crate::remove_training_keys(&mut file);
     remove_nulls(&mut file);

@@ -344,11 +344,11 @@ mod tests {
         assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);
         let mixing = spec.mixing().unwrap();
         assert_eq!((mixing.config.barrier, mixing.local.rho), (RoundBarrier::Bounded { rounds: 1 }, 0.05));
-        assert!(mixing.report(spec.rounds).accepted() && !mixing.config.weighted);
-        // The default is not serialised, so existing run files keep the same JSON.
-        assert!(!spec.to_json().contains("weighting"));
-        let weighted = format!("{GOOD}\nweighting = \"examples\"");
-        assert!(RunSpec::from_toml(&weighted).unwrap().mixing().unwrap().config.weighted);
+        assert!(mixing.report(spec.rounds).accepted() && mixing.config.weighted);
+        // A stored run keeps its bytes, and its equal weights.
+        let equal = format!("{GOOD}\nweighting = \"peers\"");
+        assert!(!RunSpec::from_stored_toml(&equal).unwrap().to_json().contains("weighting"));
+        assert!(!RunSpec::from_toml(&equal).unwrap().mixing().unwrap().config.weighted);
     }
 
     #[test]

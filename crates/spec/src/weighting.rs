@@ -2,9 +2,7 @@
 //!
 //! It is written into the run, because a stored run without the key has the weighting of its paper.
 
-use crate::{
-    RunSpec, SpecError, check::require, plan::Noise, private::has_public_sizes, topology::PeerWeighting,
-};
+use crate::{RunSpec, SpecError, plan::Noise, topology::PeerWeighting};
 use algorithms::{fold::Weighting, weighted::KEY};
 
 pub(crate) fn resolve_default(spec: &mut RunSpec) -> Result<(), SpecError> {
@@ -17,7 +15,7 @@ pub(crate) fn resolve_default(spec: &mut RunSpec) -> Result<(), SpecError> {
         return Ok(());
     }
     let mut weighted = spec.clone();
-    let (key, uniform) = if pipeline.is_gossip() {
+    if pipeline.is_gossip() {
         let Some(section) = weighted.topology.as_mut().filter(|section| section.weighting.is_none()) else {
             return Ok(());
         };
@@ -25,7 +23,6 @@ pub(crate) fn resolve_default(spec: &mut RunSpec) -> Result<(), SpecError> {
         if !crate::peer_algorithm::has_weighted_form(spec) {
             return Ok(());
         }
-        ("topology.weighting", "peers")
     } else {
         let is_uniform =
             spec.make_algorithm()?.folds().iter().any(|fold| fold.weighting == Weighting::Uniform);
@@ -35,17 +32,23 @@ pub(crate) fn resolve_default(spec: &mut RunSpec) -> Result<(), SpecError> {
             return Ok(());
         }
         weighted.algorithm.params.insert(KEY.to_owned(), serde_json::json!(Weighting::Examples));
-        ("algorithm.weighting", "uniform")
-    };
-    require(!is_per_record || has_public_sizes(spec), key, || {
-        format!(
-            "`add_remove` hides the sites' sizes, so they cannot be weighted by examples; set `privacy.adjacency = \"zero_out\"`, \
-             or write `weighting = \"{uniform}\"` to give every site equal weight"
-        )
-    })?;
+    }
     weighted.check()?;
     *spec = weighted;
     Ok(())
+}
+
+/// Writes the equal weights of a stored run, if a new run would need a key for them.
+pub(crate) fn state_stored_default(spec: &mut RunSpec) {
+    let mut new = spec.clone();
+    if resolve_default(&mut new).is_ok() && new == *spec {
+        return;
+    }
+    let is_gossip = spec.pipeline().is_gossip();
+    match spec.topology.as_mut().filter(|_| is_gossip) {
+        Some(section) => section.weighting = Some(PeerWeighting::Peers),
+        None => drop(spec.algorithm.params.insert(KEY.to_owned(), serde_json::json!(Weighting::Uniform))),
+    }
 }
 
 #[cfg(test)]
@@ -65,12 +68,11 @@ mod tests {
                 "mode = 'decentralised'\nalgorithm.kind = '{kind}'\ntopology = {{ kind = 'full', nodes = 3{more} }}"
             )
         };
-        let hidden = private("dp_sgd", "record", "add_remove");
         for (keys, is_written) in [
             ("algorithm.kind = 'scaffold'".to_owned(), true),
             ("algorithm = { kind = 'ditto', base = 'feddyn' }".to_owned(), true),
             ("algorithm.kind = 'diloco'".to_owned(), true),
-            (peers("scaffold", ""), true),
+            (peers("fedcm", ""), true),
             (peers("dfedavg", ""), true),
             (private("dp_sgd", "record", "zero_out"), true),
             (String::new(), false),
@@ -79,7 +81,6 @@ mod tests {
             (peers("dfedavg", ", weighting = 'peers'"), false),
             (peers("gradient-tracking", ""), false),
             (private("local_gaussian", "client", "replace_one"), false),
-            (format!("{hidden}\nalgorithm = {{ kind = 'fedavg', weighting = 'uniform' }}"), false),
         ] {
             let text = format!(
                 "name = 'r'\nrounds = 2\nmodel.kind = 'cnn'\ndata.name = 'd'\nlocal.steps = 1\n{keys}"
@@ -87,10 +88,9 @@ mod tests {
             let spec = RunSpec::from_toml(&text).unwrap();
             assert_eq!(spec.to_json().contains("\"weighting\":\"examples\""), is_written, "{keys}");
             assert!(!RunSpec::from_stored_toml(&text).unwrap().to_json().contains("examples"), "{keys}");
+            let stored = RunSpec::from_stored_toml(&text).unwrap().with_stored_defaults();
+            assert_eq!(stored.clone().with_new_defaults().unwrap(), stored, "{keys}");
             assert_eq!(RunSpec::from_toml(&crate::project::to_run_file(&spec).unwrap()).unwrap(), spec);
         }
-        let text =
-            format!("name = 'r'\nrounds = 2\nmodel.kind = 'cnn'\ndata.name = 'd'\nlocal.steps = 1\n{hidden}");
-        assert_eq!(RunSpec::from_toml(&text).unwrap_err().key, "algorithm.weighting");
     }
 }

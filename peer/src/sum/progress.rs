@@ -56,9 +56,6 @@ impl Absence {
 pub(super) struct RoundReport {
     pub(super) absent: BTreeMap<String, Absence>,
     pub(super) train_loss: Option<f64>,
-    /// The total weight of the updates, if the algorithm needs it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) examples: Option<u64>,
     pub(super) scores: Option<PooledMetrics>,
 }
 

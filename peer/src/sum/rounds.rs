@@ -13,7 +13,6 @@ use algorithms::{
     update_range::{
         EXAMPLES_MAX, VALUE_MAX, fits_fixed_point, largest_factor, outlier_reason, typical_magnitude,
     },
-    weighted,
 };
 use gossip::sum::{Names, Rounds};
 use proto::digest::Digest;
@@ -312,9 +311,6 @@ impl Rounds for SumRounds {
             let (total, weight) =
                 losses.fold((0.0, 0.0), |(total, weight), (loss, n)| (total + loss * n, weight + n));
             report.train_loss = Some(total / weight).filter(|loss| loss.is_finite());
-            let examples = sum.updates.values().flatten().map(|update| update.examples.max(1));
-            report.examples =
-                self.algorithm.server_vectors().contains(&weighted::EXAMPLES).then(|| examples.sum());
             if members.len() - report.absent.len() >= self.spec.required_updates() {
                 means = self.means(round, sum);
             }
@@ -344,11 +340,7 @@ impl Rounds for SumRounds {
         let included = members.iter().filter(|name| !report.absent.contains_key(*name)).count();
         let metadata = RoundMetadata { included, population: progress.population, population_before };
         let best = state.vectors.remove(BEST);
-        let mut means = means.clone();
-        if let Some(examples) = report.examples {
-            weighted::add_total(self.algorithm.as_ref(), &mut means, examples);
-        }
-        server_step(self.algorithm.as_ref(), spec.seed, round, &mut state.vectors, &means, &metadata);
+        server_step(self.algorithm.as_ref(), spec.seed, round, &mut state.vectors, means, &metadata);
         state.vectors.extend(best.map(|best| (BEST.to_owned(), best)));
         if progress.commit(spec, members, report, Digest::hash_vector(&state.vectors[MODEL])) {
             keep_best(state);

@@ -12,7 +12,7 @@ SITES = {"big": (5000, -1.8), "north": (150, 0.6), "south": (150, 0.6)}
 RUN = {"name": "r", "rounds": 40, "model.kind": "linear", "data.name": "t", "local": {"steps": 3, "lr": 0.2}}
 PEERS = {"mode": "decentralised", "topology": {"kind": "full", "nodes": 3}}
 DP_SGD = {
-    "data.variables": {"u.range": [-4, 4], "v.range": [-4, 4], "y": {"values": ["no", "yes"], "target": True}},
+    "data.variables": {"y": {"values": ["no", "yes"], "target": True}} | {name: {"range": [-4, 4]} for name in "uv"},
     "privacy": {"mechanism": "dp_sgd", "unit": "record", "adjacency": "zero_out", "clip_norm": 2.0},
     "privacy.run_epsilon": 8.0,
     "privacy.delta": 1e-5,
@@ -67,10 +67,8 @@ def test_real_sites_predict_the_pooled_risk(processes, on_path, configs, route):
     assert risk_ratio(processes, outcome) == pytest.approx(1, abs=0.2)
 
 
-def test_real_runs_refuse_a_large_delta_and_hidden_sizes_name_the_choice(processes, configs):
+def test_real_runs_refuse_a_large_delta(processes, configs):
     coordinator = Coordinator(processes, {})
     large = merged(RUN, DP_SGD, {"privacy.delta": 0.01})
     assert "privacy.delta" in coordinator.run(large).error
     assert simulate(processes, merged(large, {"rounds": 1}), "--data=sites").error is None
-    hidden = merged(RUN, DP_SGD, {"privacy.adjacency": "add_remove"})
-    assert 'weighting = "uniform"' in coordinator.run(hidden).error

@@ -129,9 +129,11 @@ def test_training_matches_edited_files_without_the_source_of_the_label(processes
     def edit(rows):
         return rows.assign(bili=np.sqrt(rows.bili), label=yes_no(rows.stage > 0)).drop(columns="stage")
 
-    ours = on_raw_files(processes, merged(LABELLED, NATURAL))
+    # Edited cells would hold out other rows.
+    same_rows = NATURAL | {"data.held_out": "every-tenth"}
+    ours = on_raw_files(processes, merged(LABELLED, same_rows))
     data = write(processes, "edited", lambda rows: edit(rows).query("age >= 30"))
-    edited = simulate(processes, merged(TRAINING, NATURAL), data)
+    edited = simulate(processes, merged(TRAINING, same_rows), data)
     assert np.array_equal(weights(ours), weights(edited))
     assert "same source as the label" in ours.messages
     new = sample(9)

@@ -40,7 +40,8 @@ def test_the_best_round_is_compared_with_the_best_round_alone(processes):
     write_table(processes.folder / "one.csv", 60, lambda a, b, noise: np.where(noise > 0, "ill", "well"))
     run = merged(NETWORK, {"rounds": 40, "model.hidden": [32], "local.steps": 50, "local.lr": 0.2})
     flags = "--data=one.csv", "--read=label=y", "--clients=1", "--compare"
-    outcome = simulate(processes, merged(run, {"evaluation.best": "loss"}), *flags)
+    # A split by content would be cross-validated.
+    outcome = simulate(processes, merged(run, {"evaluation.best": "loss", "data.held_out": "every-tenth"}), *flags)
     summary = outcome.summary
     loss = scores(summary["comparison"][0])["loss"]
     assert summary["best"]["value"] < 0.9 * outcome.rounds[-1]["eval_loss"]

@@ -239,9 +239,9 @@ def test_a_table_of_alternating_pairs_holds_out_both_classes_without_any_key(pro
     sites(processes, rows=1000, outcome=lambda a, b, noise: np.resize(["ill", "well"], len(a)))
     (exact,) = simulate_sites(processes, merged(RUN, {"rounds": 1})).models
     with safe_open(exact, "np") as file:
-        schema = {key: json.loads(file.metadata()["schema"])[key] for key in ("version", "label", "columns")}
+        schema = {key: json.loads(file.metadata()["schema"])[key] for key in ("version", "kind", "label", "columns")}
     privacy = {"mechanism": "dp_sgd", "unit": "record", "adjacency": "zero_out", "clip_norm": 1.0}
-    privacy |= {"noise_multiplier": 1.0, "delta": 1e-5, "sampling.kind": "everyone"}
+    privacy |= {"noise_multiplier": 1.0, "delta": 1e-5, "sampling": {"kind": "everyone"}}
     run = merged(RUN, {"evaluation": None}, {"privacy": privacy, "data.schema": schema} if is_private else {})
     outcome = simulate_sites(processes, run)
     assert outcome.error is None

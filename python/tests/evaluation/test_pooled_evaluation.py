@@ -162,7 +162,8 @@ def test_a_built_in_model_is_pooled_behind_a_relay_and_in_the_simulator(tmp_path
     simulated = outcome.rounds[outcome.summary["best"]["round"]]
     assert outcome.summary["federated"] == simulated["evaluation"] and "client_metrics" not in real.rounds[-1]
     auroc = simulated["evaluation"]["figures"]["auroc"]
-    assert (auroc["sites"], auroc["rows"], simulated["best"]["metric"]) == (3, 150, "auroc")
+    rows = outcome.summary["summary"]["rows"]["held_out"]
+    assert (auroc["sites"], auroc["rows"], simulated["best"]["metric"]) == (3, rows, "auroc")
 
 
 def test_peers_pool_the_scores_of_their_final_model(tmp_path, processes):

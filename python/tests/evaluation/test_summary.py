@@ -155,7 +155,9 @@ def test_rows_are_balanced_by_cause_and_column(place, processes):
     outcome = simulate_sites(processes, RUN) if place == "simulated" else Coordinator(processes, configs).run(RUN)
     summary = outcome.summary["summary"]
     left_out = [{"code": "missing_value", "column": "y", "rows": 300}]
-    assert summary["rows"] == {"read": 1200, "used": 810, "held_out": 90, "left_out": left_out}
+    held_out = summary["rows"]["held_out"]
+    assert summary["rows"] == {"read": 1200, "used": 900 - held_out, "held_out": held_out, "left_out": left_out}
+    assert 60 < held_out < 120
     assert codes(summary) == ["rows_dropped"]
 
 
@@ -375,7 +377,10 @@ def write_unequal_sites(processes):
 def test_the_simulator_compares_each_site_alone_federated_and_pooled(run, processes):
     write_unequal_sites(processes)
     comparison = simulate_sites(processes, run, "--compare").summary["comparison"]
-    assert {site["site"]: site["rows"] for site in comparison} == {"east": 25, "north": 300, "south": 300}
+    # Training holds out rows by their content, so that a small table is cross-validated.
+    rows = {"east": 250, "north": 3000, "south": 3000}
+    share = 1 if run is REGRESSION else 10
+    assert {site["site"]: site["rows"] * share for site in comparison} == rows
     for score in (score for site in comparison for score in site["scores"]):
         low, high = score["interval"]
         assert low < score["federated"] - score["alone"] < high

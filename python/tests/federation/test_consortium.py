@@ -100,8 +100,6 @@ def test_training_gives_the_pooled_model_or_names_the_cause(group, feature, plac
         # The site with shifted codes contributes no row, and names its unit as the cause.
         causes.remove(CAUSES[Difference.NUMERIC_CODES])
     if not outcome.error:
-        if Difference.SIZES in differences and feature == "dp_sgd":
-            causes.append("equal weight")
         if Difference.SIZES in differences and feature == "policy":
             assert re.search(r"practice.*policy\.min_records", outcome.messages)
             absent = ["practice"]

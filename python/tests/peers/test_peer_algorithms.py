@@ -67,7 +67,8 @@ def restart_when_paused(processes, name):
 
 
 def test_a_corrupt_site_is_rejected_and_then_quarantined(processes):
-    run = merged(RUN, {"vetting": {"max_norm": 10.0, "quarantine_after": 2}})
+    # With weights, the round in which the others learn of the quarantine would matter.
+    run = merged(RUN, {"vetting": {"max_norm": 10.0, "quarantine_after": 2}, "topology.weighting": "peers"})
     real, simulation = peers(processes).run(run), simulated(processes, run)
     assert_same_models(real, simulation)
     expected = TARGETS[:3].mean(0) * (1 - (1 - LR * 3 / 4) ** RUN["rounds"])

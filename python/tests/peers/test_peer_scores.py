@@ -53,7 +53,7 @@ def test_overfitting_is_reported_and_scores_are_shared_only_on_request(sites, is
         return np.where(1.4 * x + noise > 0, "yes", "no")
 
     tables = {name: write_table(sites.folder, name, 250, 20, classes) | {"policy.min_records": 5} for name in "ab"}
-    run = merged(OVERFITTED, {"evaluation.share_scores": True} if is_shared else {})
+    run = merged(OVERFITTED, {"data.held_out": "every-tenth"}, {"evaluation.share_scores": True} if is_shared else {})
     texts = [findings(summary, "warnings").get("below_best_round", "") for summary in finish(sites, run, tables)]
     # The few held-out rows of the second site are not enough evidence by themselves.
     assert "lower `rounds`" in texts[0] and ("this site's" in texts[0]) != is_shared

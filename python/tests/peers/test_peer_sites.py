@@ -157,10 +157,11 @@ def test_peers_negotiate_a_schema_and_pool_the_scores_that_policies_allow(sites)
     assert others == [first, first]
     assert all(ward in sites.model("abc").read_bytes() for ward in [b"heart", b"lung", b"skin", b"eye"])
     own = [sites.records(name, "worker", "results", "r")[-1] for name in "ab"]
+    counts = [site["predictions"] for site in own]
     for metric in "accuracy", "loss":
-        pooled = np.average([site["shared"][metric] for site in own], weights=[30, 12])
+        pooled = np.average([site["shared"][metric] for site in own], weights=counts)
         assert first["pooled"]["metrics"][metric] == pytest.approx(pooled)
-    assert first["pooled"]["predictions"] == 42 and "min_records" in first["pooled"]["withheld"]["c"]
+    assert first["pooled"]["predictions"] == sum(counts) and "min_records" in first["pooled"]["withheld"]["c"]
     kinds = {line["kind"] for line in sites.records("c", "worker", "history")}
     assert kinds == {"statistics", "step_counts", "update", "failure"}
     assert re.search(
@@ -229,7 +230,7 @@ def test_models_and_scores_go_only_to_allowed_identities_and_downloads_are_recor
 @pytest.mark.long
 def test_proposed_runs_need_approval_and_share_one_budget(sites):
     noise = privacy("dp_sgd", sampling={"kind": "poisson", "rate": 0.2})
-    run = merged(PAIR, {"privacy": noise, "local.steps": 4})
+    run = merged(PAIR, {"privacy": noise, "local.steps": 4, "topology.weighting": "peers"})
     sites.create(run, {"a": DIGITS, "b": {**DIGITS, "budgets.d": {"epsilon": 4.0, "delta": 1e-5}}})
     sites.start("ab")
     sites.result("a")

@@ -55,10 +55,10 @@ def test_three_runs_share_a_budget_and_a_refusal_says_what_fits(processes, holde
 
 
 def test_the_history_gives_the_enforced_total_at_the_owners_delta(processes):
-    assert Coordinator(processes, {"a": SITE | BUDGET}).run(costing(SUMMARY, 0.3, delta=0.1)).error is None
+    assert Coordinator(processes, {"a": SITE | BUDGET}).run(costing(SUMMARY, 0.3, delta=1e-3)).error is None
     last = json.loads(processes.run("starling", "worker", "history", "--json", "--config=a.toml").splitlines()[-1])
     assert last["delta"] == 1e-5
-    assert last["epsilon"] == ledger(processes, *AT_SITE)["budget"]["charged"] > 1.5
+    assert last["epsilon"] == ledger(processes, *AT_SITE)["budget"]["charged"] > 0.4
 
 
 def test_a_first_run_may_take_the_whole_budget_and_a_reset_allows_another_adjacency(processes):
@@ -245,7 +245,7 @@ def test_weights_keep_a_small_site_from_spoiling_dp_sgd(processes):
         ]["loss"]
 
     # A constant has a loss of 0.69, and the true model 0.52.
-    assert loss({}) < 0.62 < loss({"algorithm.weighting": None})
+    assert loss({"algorithm.weighting": None}) < 0.62 < loss({"algorithm.weighting": "uniform"})
     unknown_sizes = federation.run_file(merged(run, {"privacy.adjacency": "add_remove"}))
     assert "which hides the sizes" in starling(processes, "run", "check", unknown_sizes).stderr
 

@@ -99,7 +99,7 @@ def test_an_owner_caps_noised_runs_and_allows_exact_analyses(processes):
 def test_a_huge_epsilon_does_not_lift_the_minimum(processes):
     keys = site(processes, "a", visits(8), {"policy.trusts_coordinator": True, "policy.min_records": 10})
     coordinator = Coordinator(processes, {"a": keys})
-    for weak in [private(50), private(5, delta=0.5)]:
+    for weak in [private(50), private(9.5, delta=1e-3)]:
         assert "policy.max_exempt_epsilon" in coordinator.run(weak).error
     run = {"name": "m", "rounds": 1, "model.kind": "linear", "local.steps": 1, "data": private(1)["data"]}
     assert coordinator.run(merged(run, {"privacy": privacy("dp_sgd")})).error is None
@@ -141,7 +141,7 @@ def test_approval_and_history_name_the_same_columns_and_cost(processes):
 
     assert "does not limit this analysis" in approve(merged(MEANS))[0]
     # By the analytic Gaussian formula, a multiplier of 2 costs 1.993 at the owner's delta.
-    text, entry = approve(merged(private(1), {"privacy": {"noise_multiplier": 2.0, "delta": 0.1}}))
+    text, entry = approve(merged(private(1), {"privacy": {"noise_multiplier": 2.0, "delta": 1e-3}}))
     assert "each person: ε = 2 at δ = 1e-5" in text and "remaining budget" in text
     assert (entry["delta"], entry["budget"]) == (1e-5, 3) and 1.99 < entry["epsilon"] < 2.1
     assert 1.8 < entry["remaining"] < 2.1

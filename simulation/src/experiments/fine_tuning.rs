@@ -88,10 +88,14 @@ impl AppliedDefaults {
 /// Fails if `model.chat_template_file` or `model.fine_tuning_defaults` is invalid.
 pub fn complete(file: &mut Table, folder: &Path) -> Result<AppliedDefaults, SpecError> {
     let applied = complete_pretrained(file, folder)?;
-    let stored = toml::to_string(file).ok().and_then(|text| RunSpec::from_stored_toml(&text).ok());
+    let stored = as_stored(file);
     let stored_reading =
         stored.filter(|stored| validate(file).is_ok_and(|spec| spec != *stored)).map(Box::new);
     Ok(AppliedDefaults { stored_reading, ..applied })
+}
+
+fn as_stored(file: &Table) -> Option<RunSpec> {
+    RunSpec::from_stored_toml(&toml::to_string(file).ok()?).ok()
 }
 
 fn complete_pretrained(file: &mut Table, folder: &Path) -> Result<AppliedDefaults, SpecError> {
@@ -111,6 +115,7 @@ fn complete_pretrained(file: &mut Table, folder: &Path) -> Result<AppliedDefault
     }
     let Ok(spec) = validate(file) else { return Ok(applied) };
     let Some(model) = spec.external().and_then(ExternalModel::fine_tuning) else { return Ok(applied) };
+    let stored = as_stored(file).map(Box::new);
     if let Some(tokens) = model.task.default_max_tokens() {
         applied.offer(file, "model", "max_tokens", tokens as i64);
     }
@@ -122,10 +127,10 @@ fn complete_pretrained(file: &mut Table, folder: &Path) -> Result<AppliedDefault
     }
     // Noise would also change the layer that standardises.
     let before =
-        validate(file).ok().filter(|_| !spec.pipeline().is_private() && !spec.pipeline().is_evaluation());
+        as_stored(file).filter(|_| !spec.pipeline().is_private() && !spec.pipeline().is_evaluation());
     applied.unstandardised =
         before.filter(|_| applied.offer(file, "model", "standardise", true)).map(Box::new);
-    Ok(AppliedDefaults { without: Some(Box::new(spec)), ..applied })
+    Ok(AppliedDefaults { without: stored, ..applied })
 }
 
 fn invalid(key: &str, detail: String) -> SpecError {

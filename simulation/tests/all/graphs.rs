@@ -163,7 +163,8 @@ fn every_algorithm_conserves_mass_and_learns() {
 #[test]
 fn exact_graphs_reach_consensus_and_a_ring_does_not() {
     let distance = |algorithm: &str, topology: &str| {
-        let outcome = go(|_| (), RunSpec { rounds: 6, ..spec(algorithm, topology) });
+        let outcome =
+            go(|_| (), RunSpec { rounds: 6, ..spec(algorithm, &format!("{topology}\nweighting='peers'")) });
         let line = outcome.lines.last().expect("six rounds").clone();
         (line.consensus_distance.expect("a small model"), line.consensus_predicted)
     };

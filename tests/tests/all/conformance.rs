@@ -172,7 +172,8 @@ fn the_server_keeps_its_vectors_and_their_lengths() {
         let before = server.clone();
         algorithm.apply(&mut server, &means(algorithm, 5), &FACTS);
         assert_eq!(names(&server), names(&before), "{}", rule.name);
-        assert!(server.values().all(|vector| vector.len() == D), "{}", rule.name);
+        let has_length = |(name, vector): (&String, &Vector)| vector.len() == algorithm.length_of(name, D);
+        assert!(server.iter().all(has_length), "{}", rule.name);
         assert_ne!(server[MODEL], before[MODEL], "{}: a round that moves nothing", rule.name);
     });
 }

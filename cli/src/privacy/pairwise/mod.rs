@@ -122,7 +122,7 @@ pub(crate) fn main(args: &PairwiseArgs) -> Result<(), CommandError> {
     })?;
     if mixing.config.weighted {
         return Err(wrong(
-            &"`topology.weighting = \"examples\"` changes the mixing weights, which this analysis does not cover",
+            &"weighting by examples changes the mixing weights, which this analysis does not cover; run with `topology.weighting = \"peers\"`",
         ));
     }
     let is_known = matches!(mixing.config.method, MixingMethod::Average | MixingMethod::Momentum { .. });

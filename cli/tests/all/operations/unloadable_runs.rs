@@ -70,9 +70,11 @@ fn runs_that_cannot_be_loaded_are_listed_kept_and_deleted() {
     let mut broken = intact.clone();
     broken[0].length = 1 << 40;
     broken[1].spec.algorithm.kind = "of-the-future".to_owned();
-    // JSON stores this as null, which cannot be decoded as a number.
-    broken[2].spec.local.lr = f32::NAN;
-    broken[3].spec.local.lr = f32::NAN;
+    for record in &mut broken[2..] {
+        // A run without these keys stores NaN as null, which cannot be decoded as a number.
+        (record.spec.data.held_out, record.spec.share_result) = (None, None);
+        record.spec.local.lr = f32::NAN;
+    }
     for record in &broken {
         store.save(record, &[], None).unwrap();
     }

@@ -17,7 +17,7 @@ use proto::digest::Digest;
 use serde::Deserialize;
 use serde_json::Value;
 use site::config::custom_algorithms::{digest, peer_digest};
-use spec::{RunMode, RunSpec};
+use spec::{RunMode, RunSpec, held_out::HeldOutRule};
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
@@ -189,6 +189,17 @@ fn search(folder: &Path, depth: usize, found: &mut SearchResults) -> Result<(), 
     Ok(())
 }
 
+/// Leaves out the keys that Starling has written itself, so that only a user's choices tell runs apart.
+fn without_new_defaults(spec: &RunSpec) -> RunSpec {
+    let mut spec = spec.with_stored_defaults();
+    spec.algorithm.params.retain(|key, value| key != "weighting" || value != "examples");
+    spec.data.held_out.take_if(|rule| matches!(rule, HeldOutRule::Content | HeldOutRule::Position));
+    if let Some(section) = &mut spec.topology {
+        section.weighting.take_if(|weighting| *weighting == spec::PeerWeighting::Examples);
+    }
+    spec
+}
+
 fn read(folder: &Path) -> Result<FinishedRun, CommandError> {
     let damaged = |file: &str, error: &dyn std::fmt::Display| {
         CommandError::new(FailureCode::Data, format!("{}: {error}", folder.join(file).display()))
@@ -213,7 +224,7 @@ fn read(folder: &Path) -> Result<FinishedRun, CommandError> {
     let mut name = None;
     let mut data = BTreeMap::new();
     // Convert through text, so that an `f32` such as 0.1 keeps its short decimal form.
-    let text = serde_json::to_string(&spec).map_err(CommandError::internal)?;
+    let text = serde_json::to_string(&without_new_defaults(&spec)).map_err(CommandError::internal)?;
     let mut settings: Value = serde_json::from_str(&text).map_err(CommandError::internal)?;
     if let Some(settings) = settings.as_object_mut() {
         settings.remove("name");

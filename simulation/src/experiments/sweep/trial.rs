@@ -276,6 +276,9 @@ fn with_coordinator(
         serde_json::from_value::<algorithms::evaluation::EvaluationSummary>(summary["federated"].clone())
             .ok()
             .filter(|_| !last.as_ref().is_some_and(is_central));
+    // The summary's copy has no curves, and only the clients can score their own models.
+    let own = setup.spec.is_personalised().then(|| pooled_evaluation(&setup.folder, &outcome));
+    let federated = own.flatten().or(federated);
     let mut scores = last.and_then(|line| FinalScores::for_result(&setup.spec, line, federated.as_ref()));
     if let Some(scores) = scores.as_mut().filter(|_| last.as_ref().is_some_and(is_central)) {
         scores.confusion = outcome.evaluation.as_ref().and_then(|evaluation| evaluation.confusion.clone());
