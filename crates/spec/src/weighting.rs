@@ -77,7 +77,7 @@ mod tests {
             (private("dp_sgd", "record", "zero_out"), true),
             (String::new(), false),
             ("algorithm = { kind = 'scaffold', weighting = 'uniform' }".to_owned(), false),
-            ("algorithm.kind = 'feddyn'\ncombiner.kind = 'median'".to_owned(), false),
+            ("algorithm.kind = 'diloco'\ncombiner.kind = 'median'".to_owned(), false),
             (peers("dfedavg", ", weighting = 'peers'"), false),
             (peers("gradient-tracking", ""), false),
             (private("local_gaussian", "client", "replace_one"), false),
