@@ -2,7 +2,8 @@
 # start. Run all commands from the repository root.
 #
 # Start the federation, train a model and copy it to the host:
-#   docker compose -f deploy/docker-compose.yml up -d                      # dashboard: http://127.0.0.1:8080/
+#   docker compose -f deploy/docker-compose.yml up -d
+#   docker compose -f deploy/docker-compose.yml exec coordinator starling login --web    # a link to the dashboard
 #   docker compose -f deploy/docker-compose.yml exec coordinator starling run submit /etc/starling/run.toml --watch
 #   docker compose -f deploy/docker-compose.yml exec coordinator starling run export digits --to model.safetensors
 #   docker compose -f deploy/docker-compose.yml exec -T coordinator cat model.safetensors > model.safetensors
@@ -52,7 +53,9 @@ services:
     restart: unless-stopped
     stop_grace_period: 15s
     # The identity for operator commands that are run in this container.
-    environment: { STARLING_IDENTITY: /ca/operator.pem }
+    environment:
+      STARLING_IDENTITY: /ca/operator.pem
+      STARLING__DASHBOARD__PUBLIC_URL: "http://127.0.0.1:${STARLING_PAGE_PORT:-8080}/"
     ports: ["127.0.0.1:${STARLING_PORT:-7077}:7077", "127.0.0.1:${STARLING_PAGE_PORT:-8080}:8080"]
     volumes:
       - ./compose/coordinator.toml:/etc/starling/coordinator.toml:ro

@@ -60,7 +60,7 @@ groups:
         labels: { severity: warning }
         annotations: { summary: "Run {{ $labels.run }} failed. See `starling run list` for the cause." }
 
-      # A round with enough updates closes at its deadline. Asynchronous runs have no deadline, so an hour is assumed.
+      # A round with enough updates closes at its deadline. For a run without a deadline, an hour is assumed.
       - alert: StarlingRunStuck
         expr: time() - starling_round_deadline_timestamp_seconds > 60 or time() - (starling_round_opened_timestamp_seconds unless starling_round_deadline_timestamp_seconds) - 3600 > 0
         for: 1m

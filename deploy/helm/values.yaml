@@ -84,7 +84,7 @@ workers:
   affinity: {}
   podAnnotations: {}
   # Appended to worker.toml: top-level keys first, then sections for the site policy (docs/guides/site-policy.md) and
-  # data sets. If you override this value, keep a [policy] section.
+  # data sets.
   config: |
     [policy]
     runs = "all"

@@ -6,7 +6,7 @@
 #   docker compose exec coordinator-a starling run submit /etc/starling/run.toml --watch
 #   docker compose down -v                                                                     # deletes all data
 #
-# Only the leader serves the dashboard: http://127.0.0.1:8080/ or http://127.0.0.1:8081/.
+# Only the leader serves the dashboard. `exec coordinator-a starling login --web` prints a link to it.
 x-starling: &starling
   image: starling
   # The image is built locally and never pulled from a registry.
@@ -117,10 +117,16 @@ services:
 
   coordinator-a:
     <<: *coordinator
+    environment:
+      <<: *operator
+      STARLING__DASHBOARD__PUBLIC_URL: "http://127.0.0.1:${STARLING_PAGE_PORT:-8080}/"
     ports: ["127.0.0.1:${STARLING_PORT:-7077}:7077", "127.0.0.1:${STARLING_PAGE_PORT:-8080}:8080"]
 
   coordinator-b:
     <<: *coordinator
+    environment:
+      <<: *operator
+      STARLING__DASHBOARD__PUBLIC_URL: "http://127.0.0.1:${STARLING_PAGE_PORT_B:-8081}/"
     ports: ["127.0.0.1:${STARLING_PORT_B:-7078}:7077", "127.0.0.1:${STARLING_PAGE_PORT_B:-8081}:8080"]
 
   # Creates one join token for all workers, valid for 30 days. `up` replaces it once it is about to expire.

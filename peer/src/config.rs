@@ -34,7 +34,7 @@ pub fn site_config(settings: &Config) -> site::Config {
         device: settings.device,
         precision: settings.precision,
         describes_data: settings.describes_data.unwrap_or(true),
-        tells_scores: settings.tells_scores.unwrap_or(settings.policy.is_none()),
+        tells_scores: settings.tells_scores,
         ..site::Config::new(settings.name.clone())
     }
 }
@@ -47,7 +47,7 @@ pub fn review_config(settings: &Config) -> site::Config {
 /// Requires the owner's approval, unless the policy already limits runs to those of listed submitters.
 pub(crate) fn requiring_consent(mut site: site::Config) -> site::Config {
     if !site::consent::is_required(&site) {
-        site.policy = Some(SitePolicy { runs: AllowedRuns::Approved, ..site.effective_policy() });
+        site.policy.runs = AllowedRuns::Approved;
     }
     site
 }
@@ -63,7 +63,7 @@ pub(crate) fn bind_site(
     if let Some(model) = configured.external().filter(|_| !spec::pretrained::is_pretrained(configured))
         && offered.iter().any(|name| *name == model.name || name == ANY_MODEL)
     {
-        let mut policy = site.effective_policy();
+        let policy = &mut site.policy;
         let name = if offered.contains(&model.name) || policy.models.contains_key(&model.name) {
             &model.name
         } else {
@@ -75,7 +75,6 @@ pub(crate) fn bind_site(
             .or_default()
             .data
             .get_or_insert_with(|| configured.data.name.clone());
-        site.policy = Some(policy);
     }
     site.bind_models(offered)
 }
@@ -90,9 +89,7 @@ pub(crate) fn may_read_models(settings: &Config, caller: &Identity) -> bool {
         parse_reader(entry)
             .is_some_and(|(role, name)| role == caller.role && [&caller.name, "*"].contains(&name))
     };
-    let by_default = settings.policy.is_none() && caller.role == Role::Operator;
-    is_owner(settings, caller)
-        || settings.model_readers.as_ref().map_or(by_default, |readers| readers.iter().any(matches))
+    is_owner(settings, caller) || settings.model_readers.iter().any(matches)
 }
 
 fn parse_reader(entry: &str) -> Option<(Role, &str)> {
@@ -110,7 +107,7 @@ pub fn check_settings(settings: &Config) -> Result<(), ConfigError> {
             "no revocation list together with `members`; delete the member's entry instead".to_owned();
         return Err(ConfigError { key: "revoked", value: format!("`{}`", list.display()), expected });
     }
-    if let Some(entry) = settings.model_readers.iter().flatten().find(|entry| parse_reader(entry).is_none()) {
+    if let Some(entry) = settings.model_readers.iter().find(|entry| parse_reader(entry).is_none()) {
         let expected = "a role and a name, such as \"operator audit\" or \"peer *\"".to_owned();
         return Err(ConfigError { key: "model_readers", value: format!("{entry:?}"), expected });
     }
@@ -204,8 +201,8 @@ pub struct Config {
     pub members: Option<PathBuf>,
     /// The site owner's limits on runs, as for a worker. A run that another member proposes always needs the owner's
     /// approval or a listed submitter's signature.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub policy: Option<SitePolicy>,
+    #[serde(default, skip_serializing_if = "SitePolicy::is_default")]
+    pub policy: SitePolicy,
     /// Total privacy budget across all runs, by the name of a data set or of a custom model's ledger. Data with a budget
     /// is used only by private runs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -220,14 +217,12 @@ pub struct Config {
     /// Allows the peer to describe its tables and images to a run that has no schema. Defaults to true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub describes_data: Option<bool>,
-    /// Shows this site's loss and held-out scores in its status to members, operators and observers. Defaults to false
-    /// with `[policy]`, and true without it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tells_scores: Option<bool>,
-    /// Other identities that may download this peer's models, as `"ROLE NAME"` or `"ROLE *"`. Defaults to none with
-    /// `[policy]`, and `["operator *"]` without it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub model_readers: Option<Vec<String>>,
+    /// Shows this site's loss and held-out scores in its status to members, operators and observers. Defaults to false.
+    #[serde(default)]
+    pub tells_scores: bool,
+    /// Other identities that may download this peer's models, as `"ROLE NAME"` or `"ROLE *"`. Defaults to none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub model_readers: Vec<String>,
 }
 
 impl Config {

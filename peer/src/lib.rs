@@ -197,7 +197,7 @@ async fn run_until(
     check_settings(&config)?;
     runs::check_run(&spec)?;
     let offered: Vec<String> = trainer.offers().into_iter().map(|offer| offer.name).collect();
-    let site = config::bind_site(&config, &spec, &offered)?;
+    let site = config::bind_site(&config, &spec, &offered)?.with_unnamed_people();
     // The owner may have tightened the policy since the configured run finished.
     if !run_folder(&config.state_dir, &run_id(&spec)).join(final_model::RunResult::FILE).exists() {
         admission::check_run_on(Target::Peer, &site, &spec)

@@ -469,7 +469,7 @@ impl SiteJobs {
         report: ProgressCallback<'_>,
         work: impl FnOnce(ProgressCallback<'_>) -> Result<T, TrainError>,
     ) -> Result<T, TrainError> {
-        let (limit, started) = (self.run.site.effective_policy().round_seconds, Instant::now());
+        let (limit, started) = (self.run.site.policy.round_seconds, Instant::now());
         let exceeded = || limit.filter(|seconds| started.elapsed() > Duration::from_secs(seconds.get()));
         match (
             work(&mut |progress| {

@@ -48,7 +48,7 @@ pub(crate) struct StallWatch {
 pub(crate) fn training_timeout(spec: &RunSpec) -> Duration {
     let of_rounds =
         spec.topology.as_ref().and_then(|section| Some(section.deadline_s?.max(section.evict_after_s)));
-    Duration::from_secs(spec.cohort.deadline_s).min(of_rounds.map_or(Duration::MAX, Duration::from_secs_f64))
+    Duration::from_secs(spec.cohort.wait_s()).min(of_rounds.map_or(Duration::MAX, Duration::from_secs_f64))
 }
 
 impl StallWatch {

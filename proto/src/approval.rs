@@ -92,7 +92,7 @@ mod tests {
             (&format!("{TABLE}predicts='classes'\n"), TABLE, false),
             (TABLE, &measured.replace("rounds=2", "rounds=3"), false),
             (TABLE, &TABLE.replace("ward", "staff"), false),
-            (TABLE, &format!("{TABLE}[evaluation]\nfederated=true\n"), false),
+            (TABLE, &format!("{TABLE}[evaluation]\nfederated=false\n"), false),
             (&private, &format!("{private}{}", schema("ill")), false),
             (&private, TABLE, false),
             (&opened, CUSTOM, false),

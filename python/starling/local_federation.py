@@ -29,6 +29,8 @@ from starling.standard_error import final_error
 from starling.supervisor import start_supervised, stop
 from starling.wire import Connection, Json, Responder
 
+PROTECTIONS = {"policy", "budgets", "secure", "send_statistics", "describes_data"}
+TRIAL_POLICY = {"min_records": 1, "expressions": True, "site_variable": True, "score_histograms": True}
 # Seconds that the coordinator gets to start listening, and that a submission waits for the workers to connect.
 START_TIMEOUT = 60
 # Models in one process share global random generators, so they take turns.
@@ -149,7 +151,8 @@ class LocalFederation(Client):
                 launcher without a name, coordinator or state folder, which it receives through its environment.
             args: The arguments of the script.
             name: The worker's name. The default is `worker-1`, `worker-2` and so on.
-            config: More settings, with the structure of `worker.toml`. A script passes its own.
+            config: More settings, with the structure of `worker.toml`. A script passes its own. Without a policy,
+                a budget or masks, the worker accepts filters, has no minimum of records, and sends score histograms.
 
         Returns:
             The worker's name.
@@ -175,8 +178,11 @@ class LocalFederation(Client):
         if script is not None:
             self._start(name, [sys.executable, os.fspath(script), *map(str, args)], environment)
             return name
-        command = [find_binary("starling"), "worker", f"--config={self._write_config(name, config or {})}"]
-        policy = (config or {}).get("policy", {})
+        settings = dict(config or {})
+        if not settings.keys() & PROTECTIONS:
+            settings["policy"] = TRIAL_POLICY
+        command = [find_binary("starling"), "worker", f"--config={self._write_config(name, settings)}"]
+        policy = settings.get("policy", {})
         if "code" in policy or policy.get("runs") == "approved":
             self._reviewers.append(name)
         self._start(name, command, environment, model)

@@ -71,7 +71,7 @@ fn ledger<'a>(config: &'a Config, dataset: &'a str) -> String {
     if config.datasets.contains_key(dataset) {
         dataset.to_owned()
     } else {
-        config.effective_policy().ledger_of_model(dataset).to_owned()
+        config.policy.ledger_of_model(dataset).to_owned()
     }
 }
 
@@ -95,7 +95,7 @@ pub fn reason_to_declare(config: &Config, dataset: &str) -> Option<&'static str>
 /// Returns the entry that may leave the site, or why none may.
 fn admit(config: &Config, Draft { entry, people }: &Draft) -> Result<CatalogueEntry, CatalogueError> {
     let dataset = &entry.dataset;
-    let policy = config.effective_policy();
+    let policy = &config.policy;
     if !config.datasets.contains_key(dataset) && !config.models.contains_key(dataset) {
         let known = config
             .datasets
@@ -108,7 +108,7 @@ fn admit(config: &Config, Draft { entry, people }: &Draft) -> Result<CatalogueEn
             "this worker has no data set or model `{dataset}`; it has: {known}"
         )));
     }
-    let projects = projects::serving(&policy, dataset);
+    let projects = projects::serving(policy, dataset);
     if projects.as_ref().is_some_and(Vec::is_empty) {
         return Err(CatalogueError(format!(
             "no project may use `{dataset}`; add one to `[policy.projects]`"

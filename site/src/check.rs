@@ -114,11 +114,8 @@ pub(crate) fn public_cause(config: &Config, spec: &RunSpec) -> Option<PublicMess
 
 /// Reports a use of the built-in variable `site` that the owner does not allow. This needs only the header.
 pub fn site_variable_refusal(config: &Config, spec: &RunSpec) -> Option<CheckFinding> {
-    match super::expressions::check_site_variable(
-        &super::snapshots::redirected(config),
-        &config.effective_policy(),
-        spec,
-    ) {
+    match super::expressions::check_site_variable(&super::snapshots::redirected(config), &config.policy, spec)
+    {
         Err(JobError::Declined(_, why)) => Some(CheckFinding::failure("policy", &why)),
         _ => None,
     }
@@ -136,9 +133,8 @@ pub fn unchecked_declarations(plan: &RunPlan) -> Option<CheckFinding> {
 
 /// Reports size limits that apply to the total over all sites as unchecked. It reads no data.
 pub fn unchecked_pooled_limits(config: &Config, spec: &RunSpec) -> Option<CheckFinding> {
-    let is_pooled = spec.pipeline().is_analysis()
-        && spec.pipeline().is_masked()
-        && config.effective_policy().counts.is_pooled();
+    let is_pooled =
+        spec.pipeline().is_analysis() && spec.pipeline().is_masked() && config.policy.counts.is_pooled();
     let why =
         "the size limits apply to the total over all sites (`policy.counts`), which only the run computes";
     is_pooled.then(|| CheckFinding::unchecked("rows", why))

@@ -65,13 +65,13 @@ impl DataDescriber {
         let mut sources = if config.describes_data { config.datasets.clone() } else { BTreeMap::new() };
         sources.retain(|name, _| {
             !config.budgets.contains_key(name)
-                || config.effective_policy().exact_analysis_data.iter().any(|exact| exact == name)
+                || config.policy.exact_analysis_data.iter().any(|exact| exact == name)
         });
         Self {
             worker: config.name.clone(),
             sources,
             file: config.state_dir.join(FILE),
-            min_records: config.effective_policy().min_records,
+            min_records: config.policy.min_records,
             sends_profiles: super::facts::sends_profiles(config),
         }
     }

@@ -39,7 +39,7 @@ pub(crate) const PROFILE_SENT: &str = "Rounded counts and scales of each column,
 
 /// Returns whether a site's policy allows the full profile for the comparison of sites.
 pub fn sends_profiles(config: &Config) -> bool {
-    config.effective_policy().send_profiles
+    config.policy.send_profiles
 }
 
 /// The facts that a site may send for a run, before the minimum numbers of records are applied.
@@ -62,8 +62,7 @@ impl AllowedFacts {
         let private = pipeline.is_private().then_some(Reason::Private);
         let protected = private.or(pipeline.is_masked().then_some(Reason::Masked));
         let secrecy = protected.or(hides_failures);
-        let checks_rows =
-            matches!(config.effective_policy().checks, AllowedChecks::Run | AllowedChecks::Causes);
+        let checks_rows = matches!(config.policy.checks, AllowedChecks::Run | AllowedChecks::Causes);
         let hidden_notes = (if has_own_code(spec) { protected.or(hides_findings) } else { secrecy })
             .or((!checks_rows).then_some(Reason::PolicyChecks))
             .or((!spec::Cohort::for_run(spec).is_empty()).then_some(Reason::Expressions));

@@ -147,14 +147,14 @@ impl PendingDisclosure {
 impl DisclosureGateway {
     pub fn new(config: &Config, target: Target) -> Self {
         let log = Arc::new(Mutex::new(DisclosureLog::new(&config.state_dir)));
-        let policy = config.effective_policy().into();
+        let policy = config.policy.clone().into();
         Self { target, config: Arc::new(config.clone()), policy, log, checked: CheckedRuns::default() }
     }
 
     /// Returns a gateway that writes to the same record, but admits jobs under another configuration.
     #[must_use]
     pub fn with_config(&self, config: Arc<Config>) -> Self {
-        Self { policy: config.effective_policy().into(), config, ..self.clone() }
+        Self { policy: config.policy.clone().into(), config, ..self.clone() }
     }
 
     /// Admits a job or returns the refusal.

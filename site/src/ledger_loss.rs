@@ -160,7 +160,7 @@ pub fn describe(config_file: Option<&Path>, config: &Config) -> Vec<String> {
 
 /// Records the coordinator's latest run for each data set, and for each installed model under the key `model NAME`.
 pub fn record_charged_runs(config: &Config, runs: &BTreeMap<String, String>) -> Result<(), LedgerError> {
-    let (policy, before) = (config.effective_policy(), charged_runs(&config.state_dir)?);
+    let (policy, before) = (config.policy.clone(), charged_runs(&config.state_dir)?);
     let mut known = before.clone();
     for (key, run) in runs {
         let ledger =

@@ -143,7 +143,7 @@ impl PrivacyAccount {
 
 /// Rejects noise that is too weak to stand in for the site's minimum number of records.
 pub(crate) fn check_noise(config: &Config, plan: &PrivacyPlan) -> Result<(), LedgerError> {
-    let policy = config.effective_policy();
+    let policy = &config.policy;
     // Withholding a small class instead would reveal that it is small.
     if plan.numbers().evaluations().is_some_and(|event| !policy.is_evaluation_exempt(event)) {
         return Err(LedgerError::refused(

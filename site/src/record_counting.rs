@@ -9,7 +9,7 @@ use spec::{RunSpec, pretrained::is_pretrained};
 /// Describes how the records behind a custom model's update are counted, in one run or, for `None`, at this site in
 /// general. Returns `None` if that does not concern the run or the site.
 pub fn describe_record_counting(config: &Config, run: Option<&RunSpec>) -> Option<String> {
-    let policy = config.effective_policy();
+    let policy = &config.policy;
     let has_minimum = policy.min_records > 1 && !run.is_some_and(|spec| policy.is_exempt_by_noise(spec));
     let applies = match run {
         Some(spec) => may_run_own_loop(spec),
@@ -61,8 +61,12 @@ mod tests {
     #[test]
     fn a_site_is_notified_if_it_has_a_minimum_or_a_custom_model() {
         let describe = |keys| describe_record_counting(&site(keys), None);
-        assert_eq!(describe(""), None);
+        assert_eq!(describe("policy.min_records = 1"), None);
         assert!(describe("[policy]").unwrap().contains("min_records"));
-        assert!(!describe("model.m.command = ['python']").unwrap().contains("min_records"));
+        assert!(
+            !describe("policy.min_records = 1\nmodel.m.command = ['python']")
+                .unwrap()
+                .contains("min_records")
+        );
     }
 }

@@ -1,10 +1,7 @@
-//! Settings derived from a worker's configuration: the effective policy and the ledger that a run is charged
-//! to.
+//! Settings derived from a worker's configuration: the ledger that a run is charged to, and the data sets
+//! whose budget would not protect people.
 
-use crate::{
-    Config, ConfigError,
-    config::policy::{ANY_MODEL, SitePolicy},
-};
+use crate::{Config, ConfigError, config::policy::ANY_MODEL};
 use spec::{RunSpec, pretrained::is_pretrained};
 use std::collections::BTreeSet;
 use training::TrainerResources;
@@ -22,19 +19,6 @@ impl Config {
         }
     }
 
-    /// Returns the effective policy. Without a `[policy]` section this is the default policy, with no minimum
-    /// number of records unless `send_statistics` is false. Only a site without any protection accepts expressions.
-    pub fn effective_policy(&self) -> SitePolicy {
-        let without_section = || {
-            if !self.hides_failures() {
-                return SitePolicy::unrestricted();
-            }
-            let min_records = if self.describes_data { 1 } else { SitePolicy::default().min_records };
-            SitePolicy { min_records, ..SitePolicy::default() }
-        };
-        self.policy.clone().unwrap_or_else(without_section)
-    }
-
     /// Returns whether failures that may depend on the data are reported with one fixed message.
     pub fn hides_failures(&self) -> bool {
         !self.budgets.is_empty() || self.secure.is_some() || !self.describes_data
@@ -48,7 +32,7 @@ impl Config {
         else {
             return spec.data.name.clone();
         };
-        let policy = self.effective_policy();
+        let policy = &self.policy;
         let own = policy.ledger_of_model(&model.name);
         let is_named = policy.model(&model.name).is_some_and(|model| model.data.is_some());
         // If a custom model has no budget and the run names a data set with one, charge that data set.
@@ -59,14 +43,14 @@ impl Config {
     /// Returns the name of a run's ledger, if the ledger has a budget that applies to the run.
     pub fn budgeted_ledger(&self, spec: &RunSpec) -> Option<String> {
         let is_exact_analysis = spec.pipeline().is_analysis() && !spec.pipeline().is_private();
-        let is_exempt = is_exact_analysis
-            && self.effective_policy().exact_analysis_data.iter().any(|exact| exact == &spec.data.name);
+        let is_exempt =
+            is_exact_analysis && self.policy.exact_analysis_data.iter().any(|exact| exact == &spec.data.name);
         Some(self.ledger_name(spec)).filter(|name| self.budgets.contains_key(name) && !is_exempt)
     }
 
     /// Returns the names of all ledgers that this configuration can charge.
     pub fn ledger_names(&self) -> BTreeSet<String> {
-        let policy = self.effective_policy();
+        let policy = &self.policy;
         let models = self.models.keys().chain(policy.models.keys());
         let of_models = models.map(|model| policy.ledger_of_model(model).to_owned());
         let granted = policy.code.iter().flat_map(|code| code.access.data.keys().cloned());
@@ -79,7 +63,7 @@ impl Config {
     /// # Errors
     /// Fails if an entry matches nothing, because a misspelt name must not leave data unprotected.
     pub fn bind_models(mut self, offered: &[String]) -> Result<Self, ConfigError> {
-        let mut policy = self.effective_policy();
+        let mut policy = self.policy.clone();
         let has_unnamed = offered.iter().any(|name| name == ANY_MODEL);
         let unbound = policy.models.keys().find(|name| !offered.contains(name)).cloned();
         let first = unbound.filter(|_| has_unnamed && !policy.models.contains_key(ANY_MODEL));
@@ -94,10 +78,10 @@ impl Config {
         for name in offered {
             policy.models.entry(name.clone()).or_default();
         }
-        self.policy = Some(policy.clone());
+        self.policy = policy.clone();
         if let Some(unnamed) = policy.models.get_mut(ANY_MODEL).filter(|model| model.data.is_none()) {
             unnamed.data = self.unbound_budget();
-            self.policy = Some(policy);
+            self.policy = policy;
         }
         match self.unbound_budget() {
             None => Ok(self),
@@ -107,6 +91,23 @@ impl Config {
                 Err(ConfigError { key: "budgets", value: format!("for `{name}`"), expected })
             }
         }
+    }
+
+    /// Finds the data sets with a budget whose rows seem to repeat people that no `person` column names, and tells the owner.
+    /// Call it when the site starts, so that no run can influence the decision.
+    #[must_use]
+    pub fn with_unnamed_people(mut self) -> Self {
+        for (name, source) in self.datasets.iter().filter(|(name, _)| self.budgets.contains_key(*name)) {
+            let Some(column) = data::table::unexplained_repeats(source) else { continue };
+            let column = spec::escape_control_characters(&column);
+            tracing::warn!(
+                "this site declines runs on `{name}`: `{column}` seems to identify people with several rows, but the budget \
+                 would protect single rows; under [data.{name}], set `person = \"{column}\"`, or list the column in `exclude` \
+                 if it does not identify people, and restart"
+            );
+            self.unnamed_people.insert(name.clone());
+        }
+        self
     }
 
     /// Returns the first budget that no run would be charged to.
@@ -140,10 +141,10 @@ mod tests {
     }
 
     #[test]
-    fn the_minimum_is_five_with_a_policy_or_without_descriptions() {
-        let minimum = |text| bound(text, &[]).unwrap().effective_policy().min_records;
-        let texts = ["", "[policy]", "describes_data = false", "[policy]\nmin_records = 1"];
-        assert_eq!(texts.map(minimum), [1, 5, 5, 1]);
+    fn a_missing_policy_equals_an_empty_one() {
+        let config = bound("", &[]).unwrap();
+        assert_eq!(config, bound("[policy]", &[]).unwrap());
+        assert_eq!((config.policy.min_records, config.policy.expressions), (5, false));
     }
 
     #[test]
@@ -168,7 +169,7 @@ mod tests {
     #[test]
     fn limits_of_an_unnamed_model_hold_under_every_name() {
         let config = bound("policy.model.cnn.options = {}", &["*", "lstm"]).unwrap();
-        let policy = config.effective_policy();
+        let policy = &config.policy;
         assert!(policy.model("other").unwrap().options.is_some());
         assert!(policy.model("lstm").unwrap().options.is_none());
         assert_eq!(config.clone().bind_models(&["*".into(), "lstm".into()]), Ok(config));

@@ -23,8 +23,8 @@ use training::{
 };
 
 /// Advice for a private run without a schema. Private runs do not negotiate a schema with the workers.
-const PRIVATE_SCHEMA: &str = "A private run on tables needs `[data.schema]` in the run file: \
-                              `starling schema TABLE --template >> run.toml` adds one to fill in";
+const PRIVATE_SCHEMA: &str = "A private run on tables needs `[data.variables]` or `[data.schema]` in the run file: \
+                              `starling init run TABLE --target COLUMN --epsilon E` writes such a file";
 
 /// A cache key: the data set name, the text sequence length, and the run's schema and expressions.
 type DatasetCacheKey = (String, usize, String);

@@ -48,6 +48,8 @@ const BUDGET: &str = " = { epsilon = 3.0, delta = 1e-5 }  # the total of all run
 const ALL_RUNS: &str = "runs = \"all\"  # with \"approved\", each run waits for `starling worker approve`\n";
 const APPROVED_RUNS: &str = "runs = \"approved\"  # each new run waits for `starling worker approve`\n";
 const POOLED_SCORES: &str = "score_histograms = \"pooled\"  # evaluations send sums by class, or masked bins of at least min_records in total\n";
+const ALL_SCORES: &str =
+    "score_histograms = true  # evaluations send histograms, whose bins can hold a single record\n";
 const NO_SCORES: &str =
     "score_histograms = false  # only with noise, because a bin can hold a single record\n";
 const ANALYSES: &str = r#"analyses = ["describe", "glm", "cox", "kaplan-meier", "trees", "thresholds"]  # the statistics that may run
@@ -61,21 +63,20 @@ pub(crate) struct SiteSections {
 }
 
 impl SiteSections {
-    /// A preset also sets `person`, and `use` or `exclude`, in `datasets`. Without one, the policy is the one that the command has always written.
+    /// Also sets `person`, and `use` or `exclude`, in `datasets`.
     pub(crate) fn new(
         kind: SiteKind,
-        preset: Option<Preset>,
+        preset: Preset,
         datasets: &mut BTreeMap<String, DataSource>,
         review: Option<ReviewColumns>,
     ) -> Result<Self, CommandError> {
         let (mut text, mut notes, mut budgets) = (String::new(), Vec::new(), String::new());
         for (name, source) in datasets {
-            if preset.is_some_and(Preset::lists_columns) {
+            if preset.lists_columns() {
                 notes.extend(list_columns(source, review)?);
             } else {
-                notes.extend(protect_identifiers(source, preset.is_some()));
-                let doubtful = preset.map_or_default(|_| doubtful_columns(source));
-                notes.extend(doubtful.iter().map(|name| {
+                notes.extend(protect_identifiers(source, true));
+                notes.extend(doubtful_columns(source).iter().map(|name| {
                     format!("`{name}` has many different values; name it in `person` or `exclude` if they identify people")
                 }));
             }
@@ -92,29 +93,16 @@ impl SiteSections {
             ]);
         }
         let analyses = if kind == SiteKind::Worker { ANALYSES } else { "" };
-        let policy = match (preset, kind) {
-            (None, SiteKind::Peer) => String::new(),
-            (None, SiteKind::Worker) => format!("\n[policy]\n{ALL_RUNS}{MINIMUM}"),
-            (Some(Preset::Open), _) => format!("\n[policy]\n{ALL_RUNS}{MINIMUM}{PROFILES}{analyses}"),
-            (Some(Preset::Consortium), _) => {
+        let policy = match preset {
+            Preset::Open => format!("\n[policy]\n{ALL_RUNS}{ALL_SCORES}{MINIMUM}{PROFILES}{analyses}"),
+            Preset::Consortium => {
                 format!("\n[policy]\n{APPROVED_RUNS}{POOLED_SCORES}{MINIMUM}{PROFILES}{analyses}")
             }
-            (Some(Preset::Private), _) => {
+            Preset::Private => {
                 format!("\n[policy]\n{APPROVED_RUNS}{NO_SCORES}{MINIMUM}{analyses}\n[budgets]\n{budgets}")
             }
         };
         text += &policy;
-        let unprotected = match kind {
-            SiteKind::Worker => {
-                "any operator can start a run without your approval, and evaluations can show single records"
-            }
-            SiteKind::Peer => {
-                "an update can come from a single record, and every peer sees this site's scores"
-            }
-        };
-        notes.extend(preset.is_none().then(|| {
-            format!("warning: without --preset, {unprotected}; use `--preset consortium` for real data")
-        }));
         Ok(Self { text, notes })
     }
 }
@@ -200,7 +188,7 @@ fn protect_identifiers(source: &mut DataSource, may_change: bool) -> Vec<String>
     let (DataSource::Table(table), true) = (source, may_change) else {
         notes.extend((!found.is_empty() && !has_person).then(|| {
             format!(
-                "warning: {} may identify people, but minimums count rows; a preset sets `person`",
+                "warning: {} may identify people, but minimums count rows; set `person` if they do",
                 listed(&found)
             )
         }));

@@ -94,6 +94,7 @@ impl FleetPlan {
             threads: (cores / self.workers).max(1),
             datasets: BTreeMap::from([self.data.clone()]),
             share: Some(site::DataShard { index, of: self.workers }),
+            policy: site::config::policy::SitePolicy::for_demo(),
             ..site::Config::new(name)
         })
     }

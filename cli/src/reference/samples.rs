@@ -95,7 +95,7 @@ fn annotated_samples_have_every_key() {
     let secure = ::site::secure::SecureConfig::new(masks::FederationSecret([0; 32]));
     config.secure = Some(::site::secure::SecureConfig { known: Some("known.toml".into()), ..secure });
     let round_seconds = std::num::NonZeroU64::new(1);
-    config.policy = Some(::site::config::policy::SitePolicy { round_seconds, ..Default::default() });
+    config.policy = ::site::config::policy::SitePolicy { round_seconds, ..Default::default() };
     assert_explains("samples/worker.toml", &serde_json::to_value(config).unwrap(), &[]);
     let peer: ::peer::Config = ConfigLayers::read(&deploy("samples/peer.toml")).unwrap().extract().unwrap();
     assert_explains("samples/peer.toml", &serde_json::to_value(&peer).unwrap(), &["digits"]);

@@ -46,7 +46,7 @@ pub(crate) enum Resource<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Metrics,
-    /// A visitor of a dashboard without sign-in.
+    /// A visitor of a dashboard without `[tls]`.
     Visitor,
     Viewer,
     Analyst,
@@ -115,14 +115,9 @@ impl Caller {
         caller
     }
 
-    /// Returns a visitor of a dashboard without sign-in. With `is_open`, every gRPC call is allowed anyway.
-    pub(super) fn visitor(
-        peer: RemotePeer,
-        registry: &ProjectRegistry,
-        is_open: bool,
-        has_provider: bool,
-    ) -> Self {
-        let rank = if has_provider { Rank::Metrics } else { Rank::Visitor };
+    /// Returns a visitor of a dashboard who has not signed in. With `is_open`, every gRPC call is allowed anyway.
+    pub(super) fn visitor(peer: RemotePeer, registry: &ProjectRegistry, is_open: bool) -> Self {
+        let rank = if is_open { Rank::Visitor } else { Rank::Metrics };
         let default = registry.projects.get(DEFAULT).map(|project| (project, rank));
         Self {
             everywhere: is_open.then_some(rank),

@@ -208,8 +208,7 @@ impl AccessControl {
 
     /// Returns the caller of a dashboard that is served without TLS, until it signs in.
     pub(crate) fn dashboard_visitor(&self, address: SocketAddr) -> Caller {
-        let has_provider = self.sign_in.provider().is_some();
-        Caller::visitor(RemotePeer::new(address, None), &self.store.projects, self.is_open(), has_provider)
+        Caller::visitor(RemotePeer::new(address, None), &self.store.projects, self.is_open())
     }
 
     /// Records that the identity provider has authenticated a person in a browser, and returns the identity for the

@@ -83,8 +83,8 @@ pub struct DashboardConfig {
     /// The address and port to listen on.
     #[schemars(extend("format" = "socket-address"))]
     pub listen: SocketAddr,
-    /// Serves HTTPS with the certificate of `[tls]`, and admits only people who sign in or have a client
-    /// certificate. Otherwise anyone who can reach the address can read the project `default`, unless `[oidc]` is set. Default: false.
+    /// Serves HTTPS with the certificate of `[tls]`. Metrics and health then also need a sign-in or a client certificate.
+    /// Default: false.
     #[serde(default)]
     pub tls: bool,
     /// Allows unencrypted serving on an address other than loopback. Default: false.
@@ -105,8 +105,8 @@ pub enum DashboardConfigError {
     NoCertificate,
     /// The dashboard would be readable from other machines without authentication.
     #[error(
-        "dashboard.listen: {listen} can be reached from other machines, and anyone who reaches it could read the \
-         whole dashboard. Set `dashboard.tls = true`, listen on 127.0.0.1, or accept that with `dashboard.insecure = true` on a \
+        "dashboard.listen: {listen} can be reached from other machines, and its pages and sessions would not be \
+         encrypted. Set `dashboard.tls = true`, listen on 127.0.0.1, or accept that with `dashboard.insecure = true` on a \
          network that you trust"
     )]
     Exposed {

@@ -72,6 +72,7 @@ impl RoundMachine {
         self.phase = RunPhase::Evaluating;
         let round = self.open.round - 1;
         self.evaluation.begin(workers, round, &self.roster, out);
+        self.evaluation.watch(self.now);
         out.push(Action::Arm {
             token: MachineTimer::Evaluation { round },
             at: self.now + self.rules.evaluation_ms,
@@ -88,6 +89,12 @@ impl RoundMachine {
     /// Handles the deadline of an evaluation's step. Like a round, it asks the required workers again, and continues
     /// without the others.
     pub(super) fn evaluation_deadline(&mut self, round: u64, out: &mut Vec<Action>) {
+        let (awaited, silence_ms) = (self.evaluation.awaiting.iter(), self.rules.evaluation_silence_ms);
+        if self.evaluation.motions.working_until(awaited.map(String::as_str), silence_ms, self.now).is_some()
+        {
+            let at = self.now + self.rules.evaluation_ms;
+            return out.push(Action::Arm { token: MachineTimer::Evaluation { round }, at });
+        }
         self.evaluation.awaiting.retain(|worker| self.roster.is_required(worker));
         if self.evaluation.awaiting.is_empty() {
             return self.close_evaluation(out);

@@ -30,7 +30,7 @@ impl RoundAttempts<'_> {
         self.open.shortfalls = 0;
         let round = self.open.round;
         let cohort = self.open.names();
-        let deadline_s = self.rules.deadline_ms / 1_000;
+        let deadline_s = self.rules.timeout_s();
         out.push(Action::Publish(RunEvent::RoundOpened { round, cohort: cohort.clone(), deadline_s }));
         self.open.arm_deadline(self.now + self.rules.deadline_ms, out);
         self.open.motions.clear();
@@ -66,6 +66,17 @@ impl RoundAttempts<'_> {
             self.open.cohort.insert(worker.to_owned(), MemberState::Training);
             self.assign(worker, out);
         }
+    }
+
+    /// Moves the deadline of a round without a timeout if a member is still working. Returns whether it did.
+    pub(super) fn postpone_deadline(&mut self, out: &mut Vec<Action>) -> bool {
+        let training = self.open.cohort.iter().filter(|(_, member)| **member == MemberState::Training);
+        let training = training.map(|(worker, _)| worker.as_str());
+        let Some(until) = self.open.motions.working_until(training, self.rules.silence_ms, self.now) else {
+            return false;
+        };
+        self.open.arm_deadline(until.min(self.now + self.rules.deadline_ms), out);
+        true
     }
 
     /// Reports newly stalled workers and schedules the next stall check.
@@ -148,8 +159,9 @@ impl RoundAttempts<'_> {
             if is_counted || self.roster.is_quarantined(&worker) || !self.roster.is_connected(&worker) {
                 continue;
             }
-            // A stalled worker would ignore a repeated assignment, so cancel its job first.
-            if stuck.contains(&worker) {
+            // A stalled worker would ignore a repeated assignment, so cancel its job first. Without a timeout, it may
+            // still be working.
+            if stuck.contains(&worker) && self.rules.silence_ms.is_none() {
                 let worker = worker.clone();
                 let reason = AbandonReason::Deadline;
                 out.push(Action::Abandon { worker, round: self.open.round, reason });

@@ -10,7 +10,7 @@
 //! same round however long evaluation takes. An asynchronous run cannot wait, and stops as soon as the score
 //! is known.
 
-use super::{Action, roster::WorkerRoster};
+use super::{Action, Millis, roster::WorkerRoster, stragglers::ProgressTracker};
 use algorithms::evaluation::{
     ACCURACY, ClientSpread, Coverage, EarlyStopping, EvaluationDetails, EvaluationSummary, LOSS, MetricGoal,
     MetricPool, Metrics, ModelSelection, PROBABILITY_SUMS, PooledEvaluation, SelectionCriteria, UnscoredSite,
@@ -342,6 +342,11 @@ pub(super) struct EvaluationState {
     pub(super) sums: Option<Box<super::score_sums::ScoreSums>>,
     /// Workers whose reports are pending.
     pub(super) awaiting: BTreeSet<String>,
+    /// The progress of those workers, and when they were asked.
+    #[serde(skip)]
+    pub(super) motions: ProgressTracker,
+    #[serde(skip)]
+    pub(super) asked_at: Millis,
     /// The members that the latest evaluation could not ask.
     #[serde(skip)]
     unasked: BTreeSet<String>,
@@ -388,6 +393,15 @@ impl EvaluationState {
         self.unasked = &roster.members - &self.awaiting;
         for worker in self.awaiting.iter().filter(|worker| roster.is_connected(worker)) {
             out.push(Action::Evaluate { worker: worker.clone(), round });
+        }
+    }
+
+    /// Starts tracking the progress of the workers that have just been asked.
+    pub(super) fn watch(&mut self, now: Millis) {
+        self.asked_at = now;
+        self.motions.clear();
+        for worker in &self.awaiting {
+            self.motions.begin(worker, now);
         }
     }
 

@@ -208,6 +208,8 @@ impl RoundMachine {
             Event::Progress { worker, round, mark } => {
                 if self.awaits(&worker, round) {
                     self.open.motions.report(&worker, mark, self.now);
+                } else if self.phase == RunPhase::Evaluating && round == self.open.round - 1 {
+                    self.evaluation.motions.report(&worker, mark, self.now);
                 }
             }
             Event::Described { worker, text } => {
@@ -332,10 +334,11 @@ impl RoundMachine {
         self.open.opened_at
     }
 
-    /// Returns the current round's first deadline, or `None` in an asynchronous run, where each task has a
-    /// deadline.
+    /// Returns the current round's first deadline, or `None` without a timeout and in an asynchronous run, where each
+    /// task has a deadline.
     pub fn first_deadline(&self) -> Option<Millis> {
-        (!self.pace.is_buffered()).then(|| self.open.opened_at + self.rules.deadline_ms)
+        (!self.pace.is_buffered() && self.rules.silence_ms.is_none())
+            .then(|| self.open.opened_at + self.rules.deadline_ms)
     }
 
     /// Returns the members of the current round and their states.
@@ -540,7 +543,7 @@ impl RoundMachine {
                 {
                     if is_buffered {
                         self.change_tasks(out, |mut tasks| tasks.ask_refused());
-                    } else {
+                    } else if !self.attempts().postpone_deadline(out) {
                         self.deadline(out);
                     }
                 }

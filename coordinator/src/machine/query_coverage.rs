@@ -212,7 +212,9 @@ mod tests {
     const POISSON: &str = "{ sampler = { kind = 'poisson', probability = 0.4 } }";
 
     fn settings(keys: &str) -> MachineSettings {
-        let text = format!("name = 'r'\nrounds = 12\nmodel.kind = 'linear'\ndata.name = 'd'\n{keys}");
+        let text = format!(
+            "name = 'r'\nrounds = 12\nmodel.kind = 'linear'\ndata.name = 'd'\nevaluation.federated = false\n{keys}"
+        );
         // Only a private run can ask for Poisson sampling, but the state machine needs nothing else from it.
         let mut spec = RunSpec::from_toml(&text.replace(POISSON, "{}")).unwrap();
         if text.contains(POISSON) {

@@ -27,6 +27,12 @@ pub struct MachineSettings {
     pub min_workers: usize,
     /// Time from the opening of a round to its deadline.
     pub deadline_ms: Millis,
+    /// Set if rounds have no timeout. A deadline then passes only once the awaited workers have been silent for this long.
+    #[serde(skip)]
+    pub silence_ms: Option<Millis>,
+    /// Like `silence_ms`, for federated evaluations.
+    #[serde(skip)]
+    pub evaluation_silence_ms: Option<Millis>,
     /// The time without progress after which a connected worker counts as stalled.
     pub stuck_ms: Millis,
     /// How long the run waits for a disconnected worker.
@@ -63,6 +69,11 @@ pub struct MachineSettings {
 }
 
 impl MachineSettings {
+    /// Returns the timeout of a round in seconds, or 0 if it has none.
+    pub(super) fn timeout_s(&self) -> u64 {
+        if self.silence_ms.is_some() { 0 } else { self.deadline_ms / 1_000 }
+    }
+
     /// Returns the minimum number of updates to commit a round. This is 0 under secret sampling, where a
     /// round closes with however many arrived.
     pub(super) fn needed(&self) -> usize {
@@ -72,21 +83,24 @@ impl MachineSettings {
 
 impl From<&RunSpec> for MachineSettings {
     fn from(spec: &RunSpec) -> Self {
+        let silence_ms = spec::timeouts::silence_s(spec) * 1_000;
         Self {
+            silence_ms: spec.cohort.deadline_s.is_none().then_some(silence_ms),
+            evaluation_silence_ms: spec.evaluation.deadline_s.is_none().then_some(silence_ms),
             seed: spec.seed,
             rounds: spec.rounds,
             fraction: spec.cohort.fraction,
             size: spec.cohort.size,
             min_updates: spec.required_updates(),
             min_workers: spec.cohort.min_workers.max(spec.required_updates()),
-            deadline_ms: spec.cohort.deadline_s * 1_000,
-            stuck_ms: STALL_TIMEOUT_MS.min(spec.cohort.deadline_s * 500),
+            deadline_ms: spec.cohort.wait_s() * 1_000,
+            stuck_ms: STALL_TIMEOUT_MS.min(spec.cohort.wait_s() * 500),
             rejoin_ms: spec.cohort.rejoin_s * 1_000,
             quarantine_after: spec.vetting.quarantine_after,
             federated_every: if spec.evaluation.federated { spec.evaluation.every } else { 0 },
             evaluation_only: spec.pipeline().is_evaluation(),
             fixed_members: spec.pipeline().is_analysis(),
-            evaluation_ms: spec.evaluation.deadline_s * 1_000,
+            evaluation_ms: spec.evaluation.wait_s() * 1_000,
             noised: spec.has_central_noise(),
             rate: spec.secret_rate(),
             sampler: spec.cohort.sampler,

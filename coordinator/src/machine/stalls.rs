@@ -54,3 +54,19 @@ pub(crate) fn delaying_workers<'a>(
         Some((worker, cause))
     })
 }
+
+/// Returns the whole minutes for which a round or an evaluation has waited, if any, and the workers that it waits for. In a
+/// round, this reveals that they were sampled.
+pub(crate) fn long_wait(machine: &RoundMachine) -> Option<(u64, Box<dyn Iterator<Item = &String> + '_>)> {
+    let RoundMachine { phase, open, evaluation, pace, now, .. } = machine;
+    let training = open.cohort.iter().filter(|(_, member)| **member == MemberState::Training);
+    let (since, workers): (_, Box<dyn Iterator<Item = _>>) = match phase {
+        RunPhase::Training if !pace.is_buffered() => {
+            (open.opened_at, Box::new(training.map(|(worker, _)| worker)))
+        }
+        RunPhase::Evaluating => (evaluation.asked_at, Box::new(evaluation.awaiting.iter())),
+        _ => return None,
+    };
+    let minutes = now.saturating_sub(since) / 60_000;
+    (minutes > 0).then_some((minutes, workers))
+}

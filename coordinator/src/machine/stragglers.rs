@@ -57,6 +57,18 @@ impl ProgressTracker {
         self.motions.get(worker).is_some_and(|motion| now.saturating_sub(motion.at) >= stuck_ms)
     }
 
+    /// Returns when all of `workers` will have been silent for `silence_ms`, if that is after `now`.
+    pub(super) fn working_until<'a>(
+        &self,
+        workers: impl IntoIterator<Item = &'a str>,
+        silence_ms: Option<Millis>,
+        now: Millis,
+    ) -> Option<Millis> {
+        let silence_ms = silence_ms?;
+        let latest = workers.into_iter().filter_map(|worker| Some(self.motions.get(worker)?.at)).max()?;
+        Some(latest + silence_ms).filter(|until| *until > now)
+    }
+
     /// Returns whether a member was logged as stalled since its last progress.
     pub(super) fn is_reported(&self, worker: &str) -> bool {
         self.motions.get(worker).is_some_and(|motion| motion.named)

@@ -83,7 +83,7 @@ impl TaskScheduler<'_> {
         let cohort: Vec<String> = asked.cloned().collect();
         if !cohort.is_empty() {
             let round = self.open.round;
-            let deadline_s = self.rules.deadline_ms / 1_000;
+            let deadline_s = self.rules.timeout_s();
             self.out.insert(at, Action::Publish(RunEvent::RoundOpened { round, cohort, deadline_s }));
         }
         next
@@ -136,6 +136,12 @@ impl TaskScheduler<'_> {
     pub(super) fn expire(&mut self, worker: &str, version: u64) -> NextStep {
         let is_due = self.state.deadlines.get(worker).is_some_and(|due| self.now >= *due);
         if !is_due || !self.state.has_task(worker, version) || !self.open.is_awaited(worker) {
+            return NextStep::Wait;
+        }
+        let is_training = self.open.cohort.get(worker) == Some(&MemberState::Training);
+        if is_training && self.open.motions.working_until([worker], self.rules.silence_ms, self.now).is_some()
+        {
+            self.arm(worker);
             return NextStep::Wait;
         }
         let workers = vec![worker.to_owned()];

@@ -98,7 +98,9 @@ mod tests {
     #[test]
     fn submitting_a_run_without_evaluation_data_gives_a_warning() {
         let warning_for = |has_data: bool, keys: &str| {
-            let text = format!("name='r'\nrounds=9\nmodel={{kind='linear'}}\ndata={{name='ward'}}\n{keys}");
+            let text = format!(
+                "name='r'\nrounds=9\nmodel={{kind='linear'}}\ndata={{name='ward',partition.kind='iid'}}\n{keys}"
+            );
             no_evaluation_warning(&RunSpec::from_toml(&text).unwrap(), &Data(has_data))
         };
         let note = warning_for(false, "").unwrap();

@@ -2,11 +2,15 @@
 //! The run repeats these checks for workers that connect later.
 
 use crate::{
-    fleet::Fleet,
+    fleet::{
+        Fleet,
+        eligibility::{Ineligibility, check_offers},
+    },
+    machine::declines::SiteDeclines,
     run::{shard_conflicts, uses_shards},
 };
 use proto::{WRITE_PRIVATE_RUN, v1::RunAlert};
-use spec::{RunSpec, SpecError, nearest::nearest};
+use spec::{RunSpec, SpecError, nearest::nearest, plan::RunPlan, worker_selection::requires_all_sites};
 
 /// The most notes of each kind in the reply to a submission.
 const NOTES_MAX: usize = 10;
@@ -41,6 +45,20 @@ pub(super) fn check_connected_workers(fleet: &Fleet, spec: &RunSpec) -> Result<V
     let no_data = spec.pipeline().is_analysis().then(|| unoffered_dataset(fleet, spec)).flatten();
     let conflicts = conflicts.iter().take(NOTES_MAX).map(RunAlert::message);
     Ok(conflicts.chain(unmatched).chain(no_site).chain(no_data).collect())
+}
+
+/// Explains why the run will wait, if no connected site can take part, or if it needs one that cannot.
+pub(super) fn unable_sites(fleet: &Fleet, plan: &RunPlan) -> Option<String> {
+    let (mut unable, mut has_able) = (SiteDeclines::default(), false);
+    for (site, offers, _) in fleet.known_offers(plan).iter().filter(|(.., is_connected)| *is_connected) {
+        match check_offers(plan, offers) {
+            Ok(()) => has_able = true,
+            Err(Ineligibility::Lacks(why)) => unable.insert(site, &why),
+            Err(Ineligibility::Stranger) => {}
+        }
+    }
+    let waits = !unable.is_empty() && (!has_able || requires_all_sites(plan));
+    waits.then(|| format!("the run will wait, because {}", unable.describe("site", "cannot take part", "")))
 }
 
 /// Explains why connected sites that have the run's data set do not describe it.

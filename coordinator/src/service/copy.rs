@@ -31,7 +31,12 @@ pub(super) async fn copy(
         return Err(ErrorCode::State.status(run_by_id(service.fleet(), &id)?.summary.borrow().reason.clone()));
     };
     // The file of a run from before 0.2.0 would now get other defaults.
-    let file = file.filter(|_| record.is_placeholder() || record.spec.with_stored_defaults() == record.spec);
+    let is_current = |file: &String| {
+        let (stored, read) = (&record.spec, spec::RunSpec::from_toml(file));
+        stored.with_stored_defaults() == *stored
+            && read.is_ok_and(|read| read.evaluation == stored.evaluation)
+    };
+    let file = file.filter(|file| record.is_placeholder() || is_current(file));
     let file = file.map_or_else(|| to_run_file(&record.spec), Ok).map_err(invalid_spec)?;
     let keys = [
         ("name", request.name.as_deref()),

@@ -17,6 +17,7 @@ mod ledger;
 mod link_test;
 mod masked;
 mod operator;
+mod preferred_masks;
 mod projects;
 mod relay_sum;
 mod restart;

@@ -55,14 +55,16 @@ pub(super) fn store_failed(error: StoreError) -> Status {
     ErrorCode::Store.status(error.to_string())
 }
 
-/// Parses a run file, and checks that the caller may submit it to its project.
+/// Parses a run file, and checks that the caller may submit it to its project. Also returns a note about its masks.
 pub(super) async fn authorised_plan(
     parts: &RunContext,
     caller: &Caller,
     file: &str,
-) -> Result<RunPlan, Status> {
-    let spec = RunSpec::from_toml(file).map_err(invalid_spec)?;
+    is_signed: bool,
+) -> Result<(RunPlan, Option<String>), Status> {
+    let mut spec = RunSpec::from_toml(file).map_err(invalid_spec)?;
     let project = project_for(parts, caller, Action::Submit, spec::project::project(&spec)).await?;
+    let masks = super::preferred_masks::apply(parts, &mut spec, is_signed);
     project.check_run(&spec).map_err(invalid_spec)?;
     let limits_ledger = spec.privacy.as_ref().is_some_and(privacy::PrivacySpec::limits_ledger);
     if limits_ledger && !caller.may(Action::Administer, crate::access::Resource::Federation) {
@@ -71,7 +73,7 @@ pub(super) async fn authorised_plan(
         return Err(invalid_key("privacy.epsilon", why));
     }
     spec::private::check_real_delta(&spec).map_err(invalid_spec)?;
-    RunPlan::compile(spec, Target::Coordinator).map_err(invalid_spec)
+    Ok((RunPlan::compile(spec, Target::Coordinator).map_err(invalid_spec)?, masks))
 }
 
 /// Compares a run with the connected workers, and returns the notes for the submitter.
@@ -89,9 +91,10 @@ pub(crate) async fn validate(
     caller: &Caller,
     file: &str,
 ) -> Result<Vec<String>, Status> {
-    let plan = authorised_plan(&service.parts, caller, file).await?;
+    let (plan, masks) = authorised_plan(&service.parts, caller, file, false).await?;
     let spec = RunSpec::clone(plan.spec());
     let mut notes = check_workers(&service.parts, &spec)?;
+    notes.extend(masks.into_iter().chain(super::cohort_checks::unable_sites(service.fleet(), &plan)));
     check_run_limit(&service.parts, &spec)?;
     super::code::archive_for(service, caller, &spec).await?;
     let problems = blocking(&service.parts, move |parts| {
@@ -115,7 +118,7 @@ pub(super) async fn submit(
     if service.parts.stop.is_cancelled() {
         return Err(draining());
     }
-    let plan = authorised_plan(&service.parts, caller, file).await?;
+    let (plan, masks) = authorised_plan(&service.parts, caller, file, signature.is_some()).await?;
     let mut spec = RunSpec::clone(plan.spec());
     if let Some(signature) = &signature {
         check_submission(signature, &spec)?;
@@ -135,6 +138,7 @@ pub(super) async fn submit(
     // Projects change under the same lock.
     check_data_access(&service.parts, &spec)?;
     let mut notes = check_workers(&service.parts, &spec)?;
+    notes.extend(masks.into_iter().chain(super::cohort_checks::unable_sites(service.fleet(), &plan)));
     check_model_to_evaluate(&spec, &first)?;
     notes.extend(super::initial_model::check_schema_of_source(service.fleet(), &spec, &first)?);
     check_run_limit(&service.parts, &spec)?;

@@ -122,7 +122,7 @@ fn plan(
         replacement: None,
         absent: workers.iter().filter(|worker| !connected.contains(worker)).cloned().collect(),
         workers,
-        patience_s: record.spec.cohort.deadline_s,
+        patience_s: record.spec.cohort.wait_s(),
     };
     if wanted.dry_run {
         return Ok((retraining, None));

@@ -74,8 +74,6 @@ pub(super) async fn html_page(
     let filters: Vec<_> =
         FILTERS.iter().flat_map(|name| query.all(name).map(move |value| (*name, value))).collect();
     let mut additions = OverviewAdditions::default();
-    // With TLS or a provider, some runs may be hidden from an anonymous visitor.
-    additions.may_sign_in = !visitor.is_signed_in() && console.service.parts.config.tls.is_some();
     additions.summaries = part.items.iter().map(crate::fleet::RunHandle::result_summary).collect();
     additions.captions = part
         .items

@@ -172,7 +172,7 @@ fn rounds_table(metrics: &[RoundMetrics], evaluations: &RunEvaluations) -> Strin
         })
         .collect();
     let labels: Vec<String> = named.iter().copied().map(display_name).collect();
-    let mut heading = vec!["round", "accuracy", "worst 10 %", "loss", "train loss", "ε"];
+    let mut heading = vec!["round", "accuracy", "worst 10 %", "loss", "train loss", "total ε"];
     heading.extend(TRAFFIC_COLUMNS);
     heading.extend(labels.iter().map(String::as_str));
     let mut text = table::table(&heading, &rows);

@@ -114,7 +114,7 @@ pub fn line(event: &RunEvent) -> String {
             format!("round {round}: void, the model stays as it was: {reason}")
         }
         RunEvent::RoundOpened { round, cohort, deadline_s } if cohort.is_empty() => {
-            format!("round {round}: participants hidden for privacy, deadline {deadline_s} s")
+            format!("round {round}: participants hidden for privacy{}", deadline(*deadline_s))
         }
         RunEvent::RoundCommitted { round, participants, model_digest } => {
             let digest: String = model_digest.to_string().chars().take(12).collect();
@@ -140,14 +140,19 @@ pub fn is_routine(event: &RunEvent) -> bool {
     )
 }
 
+fn deadline(seconds: u64) -> String {
+    if seconds == 0 { String::new() } else { format!(", deadline {seconds} s") }
+}
+
 /// Formats an event that occurs within a round.
 fn round_line(event: &RunEvent) -> String {
     match event {
         RunEvent::RoundOpened { round, cohort, deadline_s } => {
             format!(
-                "round {round}: {} ({}), deadline {deadline_s} s",
+                "round {round}: {} ({}){}",
                 count(cohort.len(), "worker"),
-                names(cohort)
+                names(cohort),
+                deadline(*deadline_s)
             )
         }
         // A masked update reveals no example count, loss or duration.

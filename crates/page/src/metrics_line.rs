@@ -32,7 +32,7 @@ pub(crate) fn metrics_line(
     }
     parts.extend(omitted_note(record.eval_metrics.len(), SHOWN, "metrics"));
     parts.extend(record.train_loss.map(|loss| format!("train loss {loss:.4}")));
-    parts.extend(record.epsilon.map(|epsilon| format!("ε {epsilon:.4}")));
+    parts.extend(record.epsilon.map(|epsilon| format!("total ε {epsilon:.4}")));
     if record.best.as_ref().is_some_and(|best| best.round == record.round) {
         parts.push("best so far".to_owned());
     }

@@ -91,6 +91,8 @@ struct AnalysisFile {
     start_from: Option<String>,
     #[serde(default)]
     tags: Vec<String>,
+    #[serde(default)]
+    prefer_secure: bool,
 }
 
 /// The `[privacy]` section of an analysis.
@@ -111,7 +113,7 @@ struct AnalysisPrivacy {
     /// noise at every site grows in proportion. Default: 1.
     rows_per_person: Option<u32>,
     /// Whether the run measures the mean and spread of each numeric column with noise, within its ε. A range in
-    /// `[data.variables]` then only has to bound the values. Default: false, so that the range is also the scale.
+    /// `[data.variables]` then only has to bound the values. With false, it is also the scale. Default: true.
     survey: Option<bool>,
 }
 
@@ -166,6 +168,7 @@ impl AnalysisFile {
             share_result,
             start_from,
             tags,
+            prefer_secure,
             ..
         } = self;
         let study = || analyses.as_ref().map_or_else(|| Ok(analysis.clone().into()), Study::parse);
@@ -183,7 +186,12 @@ impl AnalysisFile {
             algorithm: AlgorithmSpec::default(),
             local: LocalSpec { steps: releases.map(|_| 1), ..LocalSpec::default() },
             cohort,
-            evaluation: EvaluationSpec { every: 0, central: false, ..EvaluationSpec::default() },
+            evaluation: EvaluationSpec {
+                every: 0,
+                central: false,
+                deadline_s: Some(crate::timeouts::EVALUATION_S),
+                ..EvaluationSpec::default()
+            },
             average: None,
             history: None,
             vetting: UpdateValidationSpec::default(),
@@ -203,6 +211,7 @@ impl AnalysisFile {
             share_result,
             start_from,
             tags,
+            prefer_secure,
             analyses,
         }
     }
@@ -267,6 +276,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
         share_result,
         start_from,
         tags,
+        prefer_secure,
         ..
     } = spec.clone();
     let file = AnalysisFile {
@@ -284,6 +294,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
         share_result,
         start_from,
         tags,
+        prefer_secure,
     };
     require(*spec == file.into_spec(settings.clone()), "analysis", || {
         "an analysis has no training settings; remove them".into()
@@ -558,7 +569,7 @@ mod tests {
     fn an_analysis_survives_the_wire_format() {
         for text in [GLM.to_owned(), format!("{PRIVATE}{SCHEMA}")] {
             let spec = RunSpec::from_toml(&text).unwrap();
-            assert_eq!(RunSpec::from_json(&spec.to_job_json()).unwrap(), spec);
+            assert_eq!(RunSpec::from_json(&spec.to_job_json()).unwrap(), spec.for_workers());
         }
     }
 

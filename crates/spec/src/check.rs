@@ -58,32 +58,26 @@ pub(super) fn require(holds: bool, key: &str, detail: impl FnOnce() -> String) -
 impl RunSpec {
     /// Parses and validates a TOML run file.
     pub fn from_toml(text: &str) -> Result<Self, SpecError> {
-        Self::parse_toml(text)?.with_new_defaults()
+        let spec = crate::defaults::complete(Self::parse_toml(text)?, &text.parse().unwrap_or_default())?;
+        crate::cohort::check_constants(&spec)?;
+        spec.with_new_defaults()
     }
 
-    /// Writes the defaults of a new run whose keys have another meaning if a stored run lacks them.
-    pub fn with_new_defaults(mut self) -> Result<Self, SpecError> {
-        crate::held_out::resolve_default(&mut self);
-        crate::personal::resolve_selection(&mut self)?;
-        crate::weighting::resolve_default(&mut self)?;
-        Ok(self)
+    /// Writes the defaults of a new run that do not depend on its file.
+    pub fn with_new_defaults(self) -> Result<Self, SpecError> {
+        crate::defaults::resolve(self)
     }
 
     /// Writes what the omitted keys of a stored run mean, so that it keeps that meaning as the file of a new run.
     #[must_use]
     pub fn with_stored_defaults(&self) -> Self {
-        let (mut spec, mut new) = (self.clone(), self.clone());
-        crate::held_out::resolve_default(&mut new);
-        if new.data.held_out != spec.data.held_out {
-            spec.data.held_out = Some(crate::held_out::rule_of_run(self));
-        }
-        crate::weighting::state_stored_default(&mut spec);
-        spec
+        crate::defaults::state_stored(self)
     }
 
     /// Like [`Self::from_toml`], for the file of a run that has already started. An omitted key keeps its stored meaning.
     pub fn from_stored_toml(text: &str) -> Result<Self, SpecError> {
-        let mut spec = Self::parse_toml(text)?;
+        let mut spec = Self::parse_toml(text)?.completed()?;
+        crate::timeouts::state_defaults(&mut spec);
         if let Some(section) = &mut spec.topology {
             // Releases before 0.2.0 did not store this value.
             section.weighting.take_if(|weighting| *weighting == crate::topology::PeerWeighting::Peers);
@@ -95,8 +89,7 @@ impl RunSpec {
         require(text.len() <= limits::SPEC_BYTES, "run file", || {
             format!("{} bytes, at most {} are read", text.len(), limits::SPEC_BYTES)
         })?;
-        let spec = crate::run_file::parse(text).map_err(|error| error.into_spec_error(text))?.completed()?;
-        crate::cohort::check_constants(&spec).map(|()| spec)
+        crate::run_file::parse(text).map_err(|error| error.into_spec_error(text))
     }
 
     /// Parses and validates a run specification in its JSON wire format.
@@ -335,7 +328,7 @@ fn check_cohort(spec: &RunSpec) -> Result<(), SpecError> {
     })?;
     check_sampler(spec)?;
     require(cohort.min_workers >= 1, "cohort.min_workers", || "expected at least 1".into())?;
-    require((1..=31_536_000).contains(&cohort.deadline_s), "cohort.deadline_s", || {
+    require((1..=31_536_000).contains(&cohort.wait_s()), "cohort.deadline_s", || {
         "expected 1 second to a year".into()
     })
 }

@@ -314,7 +314,7 @@ impl RunSpec {
     #[must_use]
     pub fn for_workers(&self) -> Self {
         let mut spec = crate::with_buffer_hashes(Self { history: None, download: None, ..self.clone() }, []);
-        spec.cohort.workers = None;
+        (spec.cohort.workers, spec.prefer_secure) = (None, false);
         spec.data.schema = spec.data.schema.take().map(schema::Schema::without_spellings);
         (spec.description, spec.tags, spec.share_result, spec.cohort.require_all) = Default::default();
         spec

@@ -28,6 +28,7 @@ pub mod cohort;
 mod combiner;
 mod compression;
 pub mod custom_loop;
+mod defaults;
 mod derived;
 
 mod evaluation_only;
@@ -74,6 +75,7 @@ mod stored_form;
 mod stragglers;
 mod study;
 pub mod survey;
+pub mod timeouts;
 mod topology;
 mod weighting;
 pub mod worker_selection;
@@ -106,7 +108,7 @@ pub use printable::escape_control_characters;
 pub use schema::{ImageFit, ImageSize};
 pub use secure::SecureSpec;
 pub use stragglers::StragglerSpec;
-pub use study::{study, with_labels};
+pub use study::{clusters_by_person, study, with_labels};
 pub use topology::{BarrierSpec, MixingSpec, PeerWeighting, TopologySpec};
 
 /// The specification of a training run. `deploy/samples/run.toml` shows every key.
@@ -217,6 +219,11 @@ pub struct RunSpec {
     /// Up to 50 named analyses of the same rows, each with the keys of `[analysis]`. Set either this key or `analysis`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub analyses: Option<analyses::study::Definitions>,
+    /// Adds `[secure]` at submission if the run has at least three sites, and all have joined with the masking secret. A signed
+    /// run is left as it is. Default: false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(!skip_serializing_if)]
+    pub prefer_secure: bool,
 }
 
 /// Where aggregation takes place.
@@ -261,17 +268,19 @@ pub struct CohortSpec {
     /// connected.
     pub population: Option<u64>,
     /// Minimum number of updates needed to commit a round. In a decentralised run, the quorum: peers pause while fewer
-    /// members can reach each other. An exact sum also needs a majority. Default: 1.
+    /// members can reach each other. An exact sum also needs a majority. Default: 1, or a majority in gossip.
     pub min_updates: usize,
     /// Number of eligible workers that must be connected before the first round starts. Default: 1.
     pub min_workers: usize,
     /// Round timeout in seconds. After it, the round closes with the updates received so far, if there are at
-    /// least `min_updates`. Peers wait this long for a member whose training makes no progress. Default: 600.
-    pub deadline_s: u64,
+    /// least `min_updates`. Peers wait this long for a member whose training makes no progress. Default: a round waits for
+    /// every site that is still working, and the other waits last 600 seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deadline_s: Option<u64>,
     /// Seconds that a round or an evaluation waits for a disconnected worker or peer to reconnect. Default: 30.
     pub rejoin_s: u64,
     /// Whether the run needs every expected site in every round and evaluation. It then waits for invited sites, for
-    /// approvals and for disconnected sites without a timeout. It is not sent to sites. Default: false.
+    /// approvals and for disconnected sites without a timeout. It is not sent to sites. Default: true for an analysis, otherwise false.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub require_all: Option<bool>,
 }
@@ -286,7 +295,7 @@ impl Default for CohortSpec {
             population: None,
             min_updates: 1,
             min_workers: 1,
-            deadline_s: 600,
+            deadline_s: None,
             rejoin_s: 30,
             require_all: None,
         }
@@ -304,7 +313,7 @@ pub struct EvaluationSpec {
     /// Evaluates on the coordinator's held-out set, if it has one for this dataset. Default: `true`.
     pub central: bool,
     /// Evaluates on the workers' held-out sets. Their sums are masked under `[secure]`, and noised under `dp_sgd`.
-    /// Default: `false`.
+    /// Default: true for a built-in model without `[privacy]`, `data.partition` and `central = true`, otherwise false.
     pub federated: bool,
     /// Evaluates the model given by `run submit --from` or `--weights`, without training it. Requires `rounds = 1`,
     /// and `federated` at a coordinator. Peers evaluate the model of `peer propose --from`, or their `weights`. Default: `false`.
@@ -314,7 +323,8 @@ pub struct EvaluationSpec {
     /// Makes workers also report a confusion matrix and the sums needed for AUROC, average precision and calibration.
     /// This reveals to the coordinator how many held-out examples of each class a worker has, and how
     /// they score. A Python model reports them whenever it returns scores and targets.
-    /// Requires `federated`, except between peers. Default: `false`.
+    /// Requires `federated`, except between peers. Default: true with `federated` for a built-in model without `[privacy]` and
+    /// `data.partition`, otherwise false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schemars(!skip_serializing_if)]
     pub details: bool,
@@ -333,10 +343,13 @@ pub struct EvaluationSpec {
     #[serde(skip_serializing_if = "is_zero")]
     #[schemars(!skip_serializing_if)]
     pub held_out_clients: f64,
-    /// Seconds that federated evaluation waits for the workers' results. Default: 120.
-    pub deadline_s: u64,
+    /// Seconds that federated evaluation waits for the workers' results. Default: it waits for every site that is still
+    /// working.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deadline_s: Option<u64>,
     /// Metric that selects the best round: a name such as `"loss"`, or a table such as `{ metric = "loss",
-    /// goal = "min" }`. Default: no best round is selected.
+    /// goal = "min" }`. With `"none"`, the last round is the result. Default: `"loss"` where `details` is on by default,
+    /// otherwise `"none"`.
     #[serde(
         skip_serializing_if = "Option::is_none",
         deserialize_with = "model_selection::deserialize_criterion"
@@ -357,7 +370,8 @@ pub struct EvaluationSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub classes: Option<usize>,
     /// For a decentralised run, lets the members send each other their scores during the run, which `best` and `stop` need.
-    /// With `dp_sgd`, they send noised scores. Default: members send only the final model's scores, and none in a private run.
+    /// With `dp_sgd`, they send noised scores. Otherwise members send only the final model's scores, and none in a private run.
+    /// Default: `federated` in an exact sum, and false in gossip.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub share_scores: Option<bool>,
 }
@@ -373,7 +387,7 @@ impl Default for EvaluationSpec {
             matched: false,
             tuned: 0,
             held_out_clients: 0.0,
-            deadline_s: 120,
+            deadline_s: None,
             best: None,
             stop: None,
             budget_share: None,

@@ -18,7 +18,8 @@ const BATCH_MAX: usize = 1_000_000;
 pub struct LocalSpec {
     /// Number of passes over the worker's data in each round. Ignored if `steps` is set. Default: 1.
     pub epochs: u32,
-    /// Exact number of local steps in each round. Overrides `epochs`.
+    /// Exact number of local steps in each round. Overrides `epochs`. Default: 10 for `linear` and `mlp`, unless the file
+    /// has `epochs`, `[privacy]` or `[data.partition]`.
     pub steps: Option<u32>,
     /// Mini-batch size, from 1 to 1,000,000 examples. Default: 50.
     pub batch: usize,

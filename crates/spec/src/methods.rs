@@ -1,8 +1,9 @@
 //! The methods paragraph of a report, which follows from the run file alone.
 
 use crate::RunSpec;
-use analyses::study::Definitions;
 use serde_json::{Map, Value};
+
+const SANDWICH: &str = "with sandwich standard errors";
 
 /// Describes how the analyses of a validated run were computed.
 pub(crate) fn paragraph(spec: &RunSpec, report: &analyses::Report) -> String {
@@ -25,13 +26,14 @@ pub(crate) fn paragraph(spec: &RunSpec, report: &analyses::Report) -> String {
     if crate::held_out::active_rule(spec).is_some() {
         sentences.push("Some rows were held out of each fit to evaluate it.".to_owned());
     }
-    let definitions = spec.analyses.clone().unwrap_or_else(|| {
-        let keys = serde_json::json!(spec.analysis).as_object().cloned().unwrap_or_default();
-        Definitions::from([(String::new(), keys)])
-    });
+    let definitions = crate::study::definitions(spec);
     // A meta-analysis can rule out the one-stage fit of its model.
     let results = report.parts.clone();
     let has_result = |name: &str| results.is_empty() || results.iter().any(|(other, _)| other == name);
+    let is_clustered = |name: &str| {
+        let result = results.iter().find(|(other, _)| other == name).map_or(report, |(_, part)| part);
+        result.table("fit").is_some_and(|fit| fit.columns.iter().any(|column| column == "people"))
+    };
     for (name, keys) in &definitions {
         let keys = AnalysisKeys(keys);
         let subject = if name.is_empty() {
@@ -43,7 +45,12 @@ pub(crate) fn paragraph(spec: &RunSpec, report: &analyses::Report) -> String {
         };
         let clauses: Vec<String> = [keys.method(spec.privacy.is_some())]
             .into_iter()
-            .chain(keys.options(spec.privacy.is_some()))
+            .chain(
+                keys.options(spec.privacy.is_some())
+                    .into_iter()
+                    .filter(|it| it != SANDWICH || !is_clustered(name)),
+            )
+            .chain(is_clustered(name).then(|| "with standard errors clustered by person".to_owned()))
             .collect();
         sentences.push(format!("{subject} {}.", clauses.join(", ")));
     }
@@ -177,7 +184,7 @@ impl AnalysisKeys<'_> {
             self.text("totals").map(|totals| format!("with {totals} as the number of trials")),
             self.text("weights").map(|weights| format!("weighted by {weights}")),
             self.propensity_weights(),
-            self.has_sandwich_errors().then(|| "with sandwich standard errors".to_owned()),
+            self.has_sandwich_errors().then(|| SANDWICH.to_owned()),
             inner("errors", "cluster").map(|cluster| format!("with standard errors clustered by {cluster}")),
             (!filters.is_empty()).then(|| format!("in the rows with `{}`", filters.join("` and `"))),
         ];
@@ -208,11 +215,13 @@ impl AnalysisKeys<'_> {
         ))
     }
 
-    /// They are the default with propensity weights, and with any weights in a Cox model.
     fn has_sandwich_errors(&self) -> bool {
-        let is_default = |weights: &Value| weights.is_object() || self.text("kind") == Some("cox");
-        self.0
-            .get("errors")
-            .map_or_else(|| self.0.get("weights").is_some_and(is_default), |errors| errors == "robust")
+        let errors = self.0.get("errors").filter(|errors| *errors != "person");
+        errors.map_or_else(|| is_robust_by_default(self.0), |errors| errors == "robust")
     }
+}
+
+/// Returns whether an analysis of independent rows has sandwich errors: with propensity weights, or any weights in a Cox model.
+pub(crate) fn is_robust_by_default(keys: &Map<String, Value>) -> bool {
+    keys.get("weights").is_some_and(|weights| weights.is_object() || keys["kind"] == "cox")
 }

@@ -144,8 +144,9 @@ mod tests {
 
     #[test]
     fn a_run_specifies_the_metric_that_selects_its_best_round() {
-        let text =
-            format!("{RUN}[evaluation]\nevery=3\nbest={{metric='loss'}}\nstop={{after=10,by=0.001}}\n");
+        let text = format!(
+            "{RUN}[evaluation]\ncentral=true\nevery=3\nbest={{metric='loss'}}\nstop={{after=10,by=0.001}}\n"
+        );
         let spec = RunSpec::from_toml(&text).unwrap();
         assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);
         let criteria = spec.criteria().unwrap();
@@ -159,7 +160,7 @@ mod tests {
             (criteria.best.goal(), criteria.every, spec.is_evaluated_centrally()),
             (MetricGoal::Min, 1, false)
         );
-        assert_eq!(RunSpec::from_toml(RUN).unwrap().criteria(), None);
+        assert_eq!(RunSpec::from_toml(&format!("{RUN}evaluation.best='none'")).unwrap().criteria(), None);
         let short = RunSpec::from_toml(&format!("{RUN}[evaluation]\nbest='mae'\n")).unwrap();
         assert_eq!(short.criteria().unwrap().best, BestMetric { metric: "mae".into(), goal: None });
         assert_eq!(RunSpec::from_json(&short.to_json()).unwrap(), short);
@@ -171,7 +172,7 @@ mod tests {
         let flat = RUN.replace("{kind='linear'}", "{kind='flat',parameters=3}");
         let private = format!("{RUN}{PRIVATE}");
         for (run, keys, want) in [
-            (RUN, "stop={after=3}", "evaluation.stop: early stopping needs a metric"),
+            (RUN, "best='none'\nstop={after=3}", "evaluation.stop: early stopping needs a metric"),
             (RUN, "best={metric='loss'}\nstop={after=0}", "`after` is 0"),
             (RUN, "best={metric='loss'}\nstop={after=1,by=-0.1}", "`by` is -0.1"),
             (RUN, "best={metric='loss'}\nstop={after=1,by=nan}", "evaluation.stop.by: invalid value: `nan`"),
@@ -187,7 +188,7 @@ mod tests {
             ),
             (RUN, "best=3", "evaluation.best: invalid type: integer `3`, expected a string or a table"),
             (RUN, "best={metric='loss'}\nevery=0", "no round is evaluated"),
-            (RUN, "best={metric='loss'}\ncentral=false", "no evaluation measures `loss`"),
+            (RUN, "best={metric='loss'}\ncentral=false\nfederated=false", "no evaluation measures `loss`"),
             (&own, "best={metric='f 1'}", "1 to 64 letters"),
             (&flat, "best={metric='loss'}", "`flat`"),
             (&private, "best={metric='loss'}\ncentral=false", "the privacy budget does not cover"),

@@ -93,10 +93,9 @@ pub(super) fn check(
     Ok(Some(compressor))
 }
 
-/// Returns whether the run's gossip algorithm can weight the peers by their examples.
-pub(super) fn has_weighted_form(spec: &RunSpec) -> bool {
-    !spec.algorithm.is_custom()
-        && spec.mixing().is_ok_and(|mixing| mixing.config.method != MixingMethod::Tracking)
+/// Returns whether the run's gossip algorithm tracks the peers' mean gradient, which cannot be weighted by examples.
+pub(super) fn tracks_gradients(spec: &RunSpec) -> bool {
+    spec.mixing().is_ok_and(|mixing| mixing.config.method == MixingMethod::Tracking)
 }
 
 /// Rejects settings that are incompatible with a custom decentralised algorithm.

@@ -138,8 +138,12 @@ mod tests {
     #[test]
     fn what_peers_cannot_follow_is_refused_by_key() {
         for (from, to, key) in [
-            ("share_scores=true,", "", "evaluation.best"),
-            ("share_scores=true,every=3,best='loss'", "federated=true", "evaluation.federated"),
+            ("share_scores=true", "share_scores=false", "evaluation.best"),
+            (
+                "share_scores=true,every=3,best='loss'",
+                "share_scores=false,federated=true",
+                "evaluation.federated",
+            ),
             ("fedadam", "scaffold", "algorithm.kind"),
             ("fedadam", "sgp", "evaluation.best"),
             ("nodes=4", "nodes=4,weighting='examples'", "topology.weighting"),

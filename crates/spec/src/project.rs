@@ -99,6 +99,7 @@ pub fn to_run_file(spec: &RunSpec) -> Result<String, SpecError> {
     let text = serde_json::to_string(&spec.with_stored_defaults()).map_err(|error| invalid(&error))?;
     let mut file: Value = serde_json::from_str(&text).map_err(|error| invalid(&error))?;
     crate::remove_training_keys(&mut file);
+    crate::defaults::state_in_file(spec, &mut file);
     remove_nulls(&mut file);
     toml::to_string(&file).map_err(|error| invalid(&error))
 }

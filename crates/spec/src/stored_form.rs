@@ -100,7 +100,7 @@ mod tests {
             let json = spec.to_job_json();
             assert!(json.contains(r#""where":["age > 7"]"#), "{json}");
             let received = RunSpec::from_json(&json).unwrap();
-            assert_eq!(received, spec);
+            assert_eq!(received, spec.for_workers());
             let plan = RunPlan::from_validated(received, Target::for_mode(spec.mode)).unwrap();
             assert_eq!(plan.data.filters, ["age > 7"]);
         }

@@ -67,8 +67,22 @@ pub(crate) fn with_survey(
 const BOTH_FORMS: &str =
     "a run file cannot have both [analysis] and [analyses.NAME]; give every analysis a name";
 
-fn placeholder() -> AnalysisSettings {
+pub(crate) fn placeholder() -> AnalysisSettings {
     AnalysisSettings::deserialize(&json!({ "kind": "describe" })).expect("all of its keys have defaults")
+}
+
+/// Returns the keys of each analysis, in either stored form.
+pub(crate) fn definitions(spec: &RunSpec) -> Definitions {
+    spec.analyses.clone().unwrap_or_else(|| {
+        let mut keys = json!(spec.analysis).as_object().cloned().unwrap_or_default();
+        keys.retain(|_, value| !value.is_null());
+        Definitions::from([(String::new(), keys)])
+    })
+}
+
+/// Returns whether a regression of the run clusters its errors by the sites' `person` columns.
+pub fn clusters_by_person(spec: &RunSpec) -> bool {
+    definitions(spec).values().any(|keys| keys.get("errors").is_some_and(|errors| errors == "person"))
 }
 
 /// Converts the sections of a run file to their stored form, and returns the value of `RunSpec::analysis`.

@@ -50,8 +50,8 @@ pub struct TopologySpec {
     /// for at most `cohort.rejoin_s`. The default extends to `cohort.rejoin_s` if that is longer. Default: 10.
     #[serde(default = "default_evict_after_s")]
     pub evict_after_s: f64,
-    /// Whether the training objective weights peers or examples equally. Default: `examples`, except with gradient
-    /// tracking, a custom algorithm or a privacy guarantee for whole sites.
+    /// Whether the training objective weights peers or examples equally. Default: `examples`, except with a custom
+    /// algorithm or a privacy guarantee for whole sites. Gradient tracking needs `peers`, which `[data.partition]` implies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weighting: Option<PeerWeighting>,
     /// Parameters of the chosen topology.
@@ -160,8 +160,14 @@ fn eviction_time(spec: &RunSpec, section: &TopologySpec) -> f64 {
 /// Returns the `[topology]` section of a decentralised run.
 pub(super) fn section(spec: &RunSpec) -> Result<&TopologySpec, SpecError> {
     let wrong = |key: &str, detail: String| Err(SpecError::new(key, detail));
-    let Some(section) = spec.topology.as_ref().filter(|_| spec.mode == RunMode::Decentralised) else {
+    if spec.mode != RunMode::Decentralised {
         return wrong("mode", "this run has a coordinator; peers need `decentralised` and [topology]".into());
+    }
+    let Some(section) = &spec.topology else {
+        return wrong(
+            "topology",
+            "peers need a [topology] section; add one with `kind = \"full\"` and `nodes`".into(),
+        );
     };
     if !(1..=1_024).contains(&section.nodes) {
         return wrong("topology.nodes", format!("{} is out of range, expected 1 to 1,024", section.nodes));

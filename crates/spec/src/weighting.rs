@@ -2,7 +2,10 @@
 //!
 //! It is written into the run, because a stored run without the key has the weighting of its paper.
 
-use crate::{RunSpec, SpecError, plan::Noise, topology::PeerWeighting};
+use crate::{
+    RunSpec, SpecError, check::require, peer_algorithm::tracks_gradients, plan::Noise,
+    topology::PeerWeighting,
+};
 use algorithms::{fold::Weighting, weighted::KEY};
 
 pub(crate) fn resolve_default(spec: &mut RunSpec) -> Result<(), SpecError> {
@@ -20,8 +23,18 @@ pub(crate) fn resolve_default(spec: &mut RunSpec) -> Result<(), SpecError> {
             return Ok(());
         };
         section.weighting = Some(PeerWeighting::Examples);
-        if !crate::peer_algorithm::has_weighted_form(spec) {
+        if spec.algorithm.is_custom() {
             return Ok(());
+        }
+        if tracks_gradients(spec) {
+            // A partition divides a benchmark, and the method's paper weights its parts equally.
+            return require(spec.data.partition.is_some(), "topology.weighting", || {
+                format!(
+                    "`{}` counts a small site as much as a large one, so its predictions differ from those of the pooled rows; \
+                     use another algorithm, such as `dfedavg`, or set the key to \"peers\" to accept equal weights",
+                    spec.algorithm.label()
+                )
+            });
         }
     } else {
         let is_uniform =
@@ -79,7 +92,8 @@ mod tests {
             ("algorithm = { kind = 'scaffold', weighting = 'uniform' }".to_owned(), false),
             ("algorithm.kind = 'diloco'\ncombiner.kind = 'median'".to_owned(), false),
             (peers("dfedavg", ", weighting = 'peers'"), false),
-            (peers("gradient-tracking", ""), false),
+            (peers("gradient-tracking", ", weighting = 'peers'"), false),
+            (peers("gradient-tracking", "") + "\ndata.partition.kind = 'iid'", false),
             (private("local_gaussian", "client", "replace_one"), false),
         ] {
             let text = format!(
@@ -91,6 +105,20 @@ mod tests {
             let stored = RunSpec::from_stored_toml(&text).unwrap().with_stored_defaults();
             assert_eq!(stored.clone().with_new_defaults().unwrap(), stored, "{keys}");
             assert_eq!(RunSpec::from_toml(&crate::project::to_run_file(&spec).unwrap()).unwrap(), spec);
+        }
+    }
+
+    #[test]
+    fn a_method_without_a_weighted_form_needs_the_key() {
+        for kind in ["gradient-tracking", "push-diging"] {
+            let text = format!(
+                "name='r'\nrounds=2\nmodel.kind='linear'\ndata.name='d'\nmode='decentralised'\nalgorithm.kind='{kind}'\n\
+                 topology={{kind='full',nodes=3}}"
+            );
+            let error = RunSpec::from_toml(&text).unwrap_err().to_string();
+            assert!(error.contains("topology.weighting") && error.contains("small site"), "{error}");
+            let stored = RunSpec::from_stored_toml(&text).unwrap().with_stored_defaults();
+            assert_eq!(stored.topology.unwrap().weighting, Some(PeerWeighting::Peers));
         }
     }
 }

@@ -97,7 +97,7 @@ mod tests {
 
     fn spec(cohort: &str) -> Result<RunSpec, SpecError> {
         RunSpec::from_toml(&format!(
-            "name='r'\nrounds=2\nmodel={{kind='linear'}}\ndata={{name='d'}}\n{cohort}"
+            "name='r'\nrounds=2\nmodel={{kind='linear'}}\ndata={{name='d'}}\nevaluation.federated=false\n{cohort}"
         ))
     }
 

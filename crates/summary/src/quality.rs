@@ -123,6 +123,9 @@ pub(crate) fn check_scores(
             );
         } else if spec.data.class_weights.is_empty() && !scores.has_one_class() {
             check_bias(summary, &scores, bias_advice);
+            if scores.lacks_classes_of_some_rows() {
+                summary.skip(Code::BiasedPredictions, "some sites sent no results by class");
+            }
         }
     }
     scores
@@ -327,7 +330,7 @@ fn bias_advice(spec: &RunSpec) -> String {
     let remedy = if spec.pipeline().is_peer_sum() {
         "a coordinator with `algorithm.kind = \"scaffold\"`"
     } else if spec.pipeline().is_gossip() {
-        "the graph `full` with `topology.weighting = \"examples\"`"
+        "`algorithm.kind = \"dfedavg\"` on the graph `full`, weighted by examples"
     } else {
         "`algorithm.kind = \"scaffold\"`"
     };

@@ -183,9 +183,13 @@ impl FinalScores {
     /// Returns whether the sites that sent results by class may have been selected by their few cases. A site without any
     /// passes `policy.min_records`, and one with a few does not.
     pub(crate) fn is_selected_by_outcome(&self) -> bool {
+        self.lacks_classes_of_some_rows() && self.rows_by_class().iter().any(|rows| *rows < MANY_CASES)
+    }
+
+    /// Returns whether some, but not all, of the scored rows are in the results by class.
+    pub(crate) fn lacks_classes_of_some_rows(&self) -> bool {
         let rows = self.rows_by_class();
-        self.rows.is_some_and(|all| rows.iter().sum::<u64>() < all)
-            && rows.iter().any(|rows| *rows < MANY_CASES)
+        !rows.is_empty() && self.rows.is_some_and(|all| rows.iter().sum::<u64>() < all)
     }
 
     pub(crate) fn has_one_class(&self) -> bool {

@@ -147,7 +147,7 @@ async fn measure(
     if site.spec.evaluation.every == 0 {
         return Err(absent());
     }
-    let mut watch = StallWatch::new(Duration::from_secs(site.spec.cohort.deadline_s), None);
+    let mut watch = StallWatch::new(Duration::from_secs(site.spec.cohort.wait_s()), None);
     let (heartbeat, job) =
         (watch.begin(Instant::now()), EvaluateJob { spec: Arc::clone(&site.spec), model, buffers: None });
     watch.note_awaited(Instant::now());

@@ -396,8 +396,7 @@ impl RunSetup<'_> {
         };
         let machine = context.machine(start)?.with_history(history);
         let participation = self.open_participation(&context, &machine);
-        let limit =
-            run.site.effective_policy().round_seconds.map(|seconds| Duration::from_secs(seconds.get()));
+        let limit = run.site.policy.round_seconds.map(|seconds| Duration::from_secs(seconds.get()));
         let watch = StallWatch::new(training_timeout(&spec), limit);
         let sharing = ScoreSharing::open(active, &site, &host.name)?;
         let training =

@@ -132,8 +132,7 @@ impl<'a> SumNode<'a> {
         );
         let machine =
             SumMachine::new(host.name.clone(), config, rounds.clone(), initial, stored, clock.now());
-        let limit =
-            run.site.effective_policy().round_seconds.map(|seconds| Duration::from_secs(seconds.get()));
+        let limit = run.site.policy.round_seconds.map(|seconds| Duration::from_secs(seconds.get()));
         let context = SiteContext {
             name: host.name.clone(),
             site: Arc::clone(&site),

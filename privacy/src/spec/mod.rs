@@ -242,7 +242,7 @@ struct RawSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rows_per_person: Option<u32>,
     /// Whether the run measures the mean and spread of each numeric column with noise, within its ε. A range in
-    /// `[data.variables]` then only has to bound the values. Default: false, so that the range is also the scale.
+    /// `[data.variables]` then only has to bound the values. With false, it is also the scale. Default: true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     survey: Option<bool>,
 }
@@ -436,6 +436,12 @@ impl PrivacySpec {
     /// Returns `survey`, if it is set.
     pub fn survey(&self) -> Option<bool> {
         self.survey
+    }
+
+    /// Sets `survey`.
+    #[must_use]
+    pub fn with_survey(self, survey: bool) -> Self {
+        Self { survey: Some(survey), ..self }
     }
 
     /// Returns the minimum number of noise shares needed to release a round.

@@ -58,7 +58,7 @@ pub enum RunEvent {
         round: u64,
         /// Workers that take part.
         cohort: Vec<String>,
-        /// Seconds until its deadline.
+        /// Seconds until its deadline, or 0 if it has none.
         deadline_s: u64,
     },
     /// An update was accepted for aggregation.

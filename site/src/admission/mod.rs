@@ -1,8 +1,9 @@
 //! Decides whether this worker accepts a job, before any record is used.
 //!
 //! The decision depends only on the run file, the worker's configuration, the site owner's approvals and, for
-//! custom code, the names of a table's columns. A refusal therefore reveals nothing about the site's records and can be
-//! sent in full. [`crate::budget`] checks afterwards whether enough privacy budget remains.
+//! custom code, the names of a table's columns. Under a budget, it also depends on whether the site found a column of
+//! repeated identifiers when it started. A refusal reveals nothing else about the site's records and can be sent in full.
+//! [`crate::budget`] checks afterwards whether enough privacy budget remains.
 
 mod scores;
 mod sums;
@@ -100,8 +101,8 @@ pub struct AdmittedJob {
 /// # Errors
 /// Returns the refusal from the first check that fails.
 pub fn admit(config: &Config, run: &RunId, spec: &RunSpec, kind: JobKind) -> Result<AdmittedJob, JobRefusal> {
-    let policy = config.effective_policy();
-    admit_on(config, &policy, run, &compile(spec, Target::Coordinator)?, kind)
+    let policy = &config.policy;
+    admit_on(config, policy, run, &compile(spec, Target::Coordinator)?, kind)
         .map_err(|(reason, message)| JobRefusal { reason, detail: message.text })
 }
 
@@ -136,9 +137,9 @@ fn check_job(
 
 /// Returns whether the site would do this kind of job in a run that it takes part in.
 pub(crate) fn allows_kind(config: &Config, spec: &RunSpec, kind: JobKind) -> bool {
-    let policy = config.effective_policy();
+    let policy = &config.policy;
     compile(spec, Target::for_mode(spec.mode))
-        .and_then(|plan| check_kind(config, &policy, &plan, kind))
+        .and_then(|plan| check_kind(config, policy, &plan, kind))
         .is_ok()
 }
 
@@ -190,7 +191,7 @@ pub fn check_run(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
 
 /// Like [`check_run`], for a worker or a peer.
 pub fn check_run_on(target: Target, config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
-    check_run_with(config, &config.effective_policy(), &compile(spec, target)?)
+    check_run_with(config, &config.policy, &compile(spec, target)?)
 }
 
 fn compile(spec: &RunSpec, target: Target) -> Result<RunPlan, JobRefusal> {
@@ -218,6 +219,14 @@ const RUN_CHECKS: &[RunCheck] = &[
     |_, policy, plan| plan.study().map_or(Ok(()), |study| check_kinds(policy, study)),
     |config, policy, plan| plan.study().map_or(Ok(()), |study| check_analysis(config, policy, plan, study)),
     |config, _, plan| super::code::check_run(config, plan),
+    |config, _, plan| {
+        require(!config.unnamed_people.contains(&plan.data.name), || {
+            format!(
+                "this site's owner must complete the configuration of `{}`; the site's log says how",
+                plan.data.name
+            )
+        })
+    },
     check_inputs,
     check_site_variable,
     |config, _, plan| {
@@ -459,7 +468,7 @@ fn check_initial_weights(config: &Config, spec: &RunSpec) -> Result<(), JobRefus
     // The initial weights of a pretrained model follow from the run's seed and the base, and never from records.
     let cause = match config.budgeted_ledger(spec).filter(|_| !is_pretrained(spec)) {
         Some(ledger) => format!("`{ledger}` has a privacy budget and they may depend on its records"),
-        None if config.effective_policy().initial_weights => return Ok(()),
+        None if config.policy.initial_weights => return Ok(()),
         None => "its owner has set `policy.initial_weights = false`".to_owned(),
     };
     let detail = format!(

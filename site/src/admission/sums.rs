@@ -19,7 +19,7 @@ pub(crate) fn check(config: &Config, spec: &RunSpec, model: &ExternalModel) -> R
         };
         // Binding a script's model fills the key with the model's own name.
         let is_named = config
-            .effective_policy()
+            .policy
             .model(&model.name)
             .is_some_and(|own| own.data.as_ref().is_some_and(|data| *data != model.name));
         let restricted =

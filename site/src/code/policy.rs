@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 /// Hides a file from delivered code. The caller must pass the configuration file, which can hold secrets.
 pub fn hide_from_code(config: &mut Config, file: &Path) {
-    if let Some(code) = config.policy.as_mut().and_then(|policy| policy.code.as_mut()) {
+    if let Some(code) = &mut config.policy.code {
         code.access.hide.push(file.to_owned());
     }
 }

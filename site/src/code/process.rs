@@ -153,8 +153,9 @@ impl CodeRunner {
             "this worker cannot write to its state directory".to_owned()
         })?;
         let job = self.real_job(run, spec, &log)?;
-        let limit = self.config.effective_policy().round_seconds.map_or(u64::MAX, std::num::NonZero::get);
-        let timeout = Duration::from_secs(spec.cohort.deadline_s.min(limit)).max(MIN_TIMEOUT);
+        let limit = self.config.policy.round_seconds.map_or(u64::MAX, std::num::NonZero::get);
+        let silence = spec.cohort.deadline_s.unwrap_or_else(|| spec::timeouts::silence_s(spec));
+        let timeout = Duration::from_secs(silence.min(limit)).max(MIN_TIMEOUT);
         let bundle = self.bundle(spec)?;
         self.confine(
             spec,
@@ -284,7 +285,7 @@ fn train_one_step(
     spec: &RunSpec,
     process: ModelProcess,
 ) -> Result<(), TrainError> {
-    let memory = crate::config::memory::limit_bytes(&config.effective_policy().memory)
+    let memory = crate::config::memory::limit_bytes(&config.policy.memory)
         .map_err(|error| TrainError::Model(error.to_string()))?;
     let mut trainer = ObjectiveTrainer::new("*", process.with_memory_limit(memory), config.name.as_str());
     let mut spec = spec.clone();

@@ -140,10 +140,12 @@ pub struct Config {
     /// updates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secure: Option<SecureConfig>,
-    /// The site owner's limits on runs. Without this section the defaults apply, except that there is no
-    /// minimum number of records while `send_statistics` is true.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub policy: Option<SitePolicy>,
+    /// The site owner's limits on runs. Without this section, each of its keys has its default.
+    #[serde(default, skip_serializing_if = "SitePolicy::is_default")]
+    pub policy: SitePolicy,
+    /// The data sets that [`Self::with_unnamed_people`] has found.
+    #[serde(skip)]
+    pub unnamed_people: std::collections::BTreeSet<String>,
     /// A program and its arguments, started without a shell when a run waits for your approval or ends. It reads one JSON
     /// object from standard input. Defaults to none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -215,7 +217,8 @@ impl Config {
             rules: AlgorithmPolicy::default(),
             share: None,
             secure: None,
-            policy: None,
+            policy: SitePolicy::default(),
+            unnamed_people: std::collections::BTreeSet::new(),
             hook: Vec::new(),
             console: false,
         }
@@ -253,7 +256,7 @@ impl Config {
         {
             return wrong("shard", format!("index {index} of {of}"), "an index below `of`");
         }
-        let exact = self.effective_policy().exact_analysis_data;
+        let exact = &self.policy.exact_analysis_data;
         if let Some(name) = exact.iter().find(|name| !self.datasets.contains_key(*name)) {
             return wrong("policy.exact_analysis_data", format!("`{name}`"), "names of `[data]` sections");
         }
@@ -296,7 +299,7 @@ impl Config {
             return wrong("data", format!("{} data sets", self.datasets.len()), &most);
         }
         check_final_model(self.final_model.as_deref())?;
-        self.policy.as_ref().map_or(Ok(()), SitePolicy::check)?;
+        self.policy.check()?;
         self.secure.as_ref().map_or(Ok(()), SecureConfig::check)
     }
 

@@ -48,8 +48,8 @@ const STORE_FAILED: &str = "this worker cannot read or write its owner's approva
 
 /// Returns whether the owner requires approval or a signature for any run.
 pub fn is_required(config: &Config) -> bool {
-    let policy = config.policy.as_ref();
-    policy.is_some_and(|policy| policy.runs == AllowedRuns::Approved || !policy.submitters.is_empty())
+    config.policy.runs == AllowedRuns::Approved
+        || !config.policy.submitters.is_empty()
         || CodePolicy::from_config(config).is_some()
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn referenced_code(config: &Config) -> Result<Vec<String>, StoreError
 
 /// Returns whether a run waits until the owner approves it, either for itself or for its code.
 fn needs_approval(config: &Config, spec: &RunSpec) -> bool {
-    config.effective_policy().runs == AllowedRuns::Approved || code::needs_review(config, spec)
+    config.policy.runs == AllowedRuns::Approved || code::needs_review(config, spec)
 }
 
 /// Decides whether the owner consents to a job of a run, and returns the listed key that has signed the run, if any.
@@ -175,8 +175,8 @@ fn decide_and_store(
     signature: Option<RunSignature>,
     origin: RequestOrigin,
 ) -> ConsentVerdict {
-    let policy = config.effective_policy();
-    let submitter = match verdict::check_signature(&policy, spec, signature.as_ref()) {
+    let policy = &config.policy;
+    let submitter = match verdict::check_signature(policy, spec, signature.as_ref()) {
         Ok(submitter) => submitter,
         Err(reason) => return ConsentVerdict::Refused(reason),
     };

@@ -73,8 +73,8 @@ impl RunOffers {
     fn answer(&mut self, offer: RunOffer) -> OfferAnswer {
         let RunOffer { run, spec, signature, version } = offer;
         let allowed = spec.map_err(refusal).and_then(|spec| {
-            let policy = self.config.effective_policy();
-            check_signature(&policy, &spec, signature.as_ref())?;
+            let policy = &self.config.policy;
+            check_signature(policy, &spec, signature.as_ref())?;
             admission::check_run(&self.config, &spec).map_err(|error| refusal(error.detail))?;
             // The owner is not asked about a run that exceeds the budget. A known run is checked at each job instead.
             if matches!(self.store.decision(&run), Ok(None))

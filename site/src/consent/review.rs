@@ -179,7 +179,7 @@ fn record_decision(
             let request = run
                 .and_then(|run| ConsentStore::unreviewed(&config.state_dir).request(&run))
                 .ok_or_else(|| ReviewError::Unknown(id.to_owned()))?;
-            let review = review(&config.effective_policy(), &request, ReviewState::Refused);
+            let review = review(&config.policy, &request, ReviewState::Refused);
             (request, review)
         }
     };
@@ -217,12 +217,12 @@ fn load(config: &Config) -> Result<Vec<(ConsentRequest, ConsentReview)>, ReviewE
     if !config.state_dir.is_dir() {
         return Err(ReviewError::NoStateDir(config.state_dir.clone()));
     }
-    let policy = config.effective_policy();
+    let policy = &config.policy;
     let store = ConsentStore::new(&config.state_dir);
     let decisions = store.decisions()?;
     let undecided = store.requests()?.into_iter().filter_map(|request| {
         // The list of submitters may have changed since the request was stored.
-        let submitter = check_signature(&policy, &request.spec.parsed, request.signature.as_ref()).ok()?;
+        let submitter = check_signature(policy, &request.spec.parsed, request.signature.as_ref()).ok()?;
         let decision = decisions.iter().find(|decision| decision.request.run == request.run);
         match decide(
             super::needs_approval(config, &request.spec.parsed),
@@ -237,7 +237,7 @@ fn load(config: &Config) -> Result<Vec<(ConsentRequest, ConsentReview)>, ReviewE
     });
     let past = decisions.iter().map(|decision| (decision.request.clone(), decided(decision.is_approved)));
     let with_review = |(request, state)| {
-        let review = review(&policy, &request, state);
+        let review = review(policy, &request, state);
         (request, review)
     };
     Ok(undecided.chain(past).map(with_review).collect())

@@ -13,19 +13,21 @@ pub(super) fn definitions(spec: &RunSpec) -> Vec<String> {
     let whole = |text: &str| escape(text, usize::MAX).replace("\\\"", "\"").replace("\\'", "'");
     let mut lines: Vec<String> =
         expressions::list(spec).iter().map(|text| format!("Expression: {}", whole(text))).collect();
-    for (name, keys) in serde_json::json!(spec)["analyses"].as_object().into_iter().flatten() {
-        let name = if name.is_empty() { String::new() } else { format!(" {}", quote(name)) };
-        lines.push(format!("Analysis{name}: {}", whole(&keys.to_string())));
-    }
     let file = serde_json::json!(spec);
     let is_set = |value: &serde_json::Value| {
         !value.is_null() && value.as_array().is_none_or(|items| !items.is_empty())
     };
-    // With `analyses`, this key only holds a placeholder.
-    let single = file["analysis"].as_object().filter(|_| file["analyses"].is_null());
-    let settings = single.into_iter().flatten().filter(|(_, value)| is_set(value));
-    let settings: Vec<String> = settings.map(|(key, value)| format!("{key} = {value}")).collect();
-    lines.extend((!settings.is_empty()).then(|| format!("Analysis: {}", whole(&settings.join(", ")))));
+    let describe = |name: &str, keys: &serde_json::Value| {
+        let settings = keys.as_object()?.iter().filter(|(_, value)| is_set(value));
+        let settings: Vec<String> = settings.map(|(key, value)| format!("{key} = {value}")).collect();
+        let name = if name.is_empty() { String::new() } else { format!(" {}", quote(name)) };
+        Some(format!("Analysis{name}: {}", whole(&settings.join(", "))))
+    };
+    match file["analyses"].as_object() {
+        // `analysis` then only holds a placeholder.
+        Some(analyses) => lines.extend(analyses.iter().filter_map(|(name, keys)| describe(name, keys))),
+        None => lines.extend(describe("", &file["analysis"])),
+    }
     lines
 }
 

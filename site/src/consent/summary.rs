@@ -302,7 +302,7 @@ fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>, wording: Wo
         return vec![scores(config, spec, wording)];
     }
 
-    let policy = config.effective_policy();
+    let policy = &config.policy;
     let ledger = config.budgeted_ledger(spec).unwrap_or_default();
     let budget = config.budgets.get(&ledger);
     let allows = |kind| allows_kind(config, spec, kind);
@@ -310,7 +310,7 @@ fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>, wording: Wo
         && spec.asks_for_schema()
         && allows(JobKind::Schema)
         && config.datasets.get(&spec.data.name).is_some_and(DataSource::negotiates_schema);
-    let mut lines = study::risks(&policy, spec, wording);
+    let mut lines = study::risks(policy, spec, wording);
     if is_described {
         lines.push(
             "Statistics, without noise: the number of records, the names of columns and classes, and sums over the \
@@ -401,7 +401,7 @@ fn peer_messages(config: &Config, spec: &RunSpec, wording: Wording) -> Vec<Strin
     }
     if !spec.pipeline().is_private() && allows_kind(config, spec, JobKind::Evaluation) {
         lines.push(format!("Scores of the final model on {} held-out records, without noise, to the other members: their number, loss and metrics.", wording.your));
-        let details = match config.effective_policy().score_histograms {
+        let details = match config.policy.score_histograms {
             ScorePolicy::Histograms => Some("histograms of the scores, in which a bin can hold one record"),
             ScorePolicy::Pooled => Some("sums of the probabilities"),
             _ => None,
@@ -527,7 +527,7 @@ fn guarantee(config: &Config, spec: &RunSpec, privacy: &PrivacySpec, wording: Wo
 
 fn scores(config: &Config, spec: &RunSpec, wording: Wording) -> String {
     let your = wording.your;
-    let policy = config.effective_policy().score_histograms;
+    let policy = config.policy.score_histograms;
     let may_have_scores = spec.evaluation.details || spec.external().is_some();
     let details = if policy == ScorePolicy::Pooled && may_have_scores {
         super::study::pooled_scores(spec)

@@ -107,12 +107,12 @@ fn stored_signature(
     run: &RunId,
     spec: &RunSpec,
 ) -> Result<Option<VerifiedSignature>, PublicMessage> {
-    let policy = config.effective_policy();
+    let policy = &config.policy;
     if policy.submitters.is_empty() {
         return Ok(None);
     }
     let signature = ConsentStore::new(&config.state_dir).request(run).and_then(|request| request.signature);
-    check_signature(&policy, spec, signature.as_ref())
+    check_signature(policy, spec, signature.as_ref())
 }
 
 /// Records a coordinator's job. Refuses a replay of a single-use signature, and a run that started from other weights

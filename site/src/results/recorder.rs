@@ -219,7 +219,7 @@ impl ResultRecorder {
         let Some(known) = self.current(&announced.run)? else { return Ok(None) };
         let spec = RunSpec::from_json(&known.spec)
             .map_err(|error| ResultsError::damaged(&self.folder(&announced.run).join(RECORD), error))?;
-        let limit = limit_bytes(&self.config.effective_policy().memory)
+        let limit = limit_bytes(&self.config.policy.memory)
             .map_err(|error| ResultsError::Mismatch(error.to_string()))?;
         if spec.pipeline().is_analysis() {
             let fits = announced.model.length.saturating_mul(4) <= limit.min(REPORT_BYTES);

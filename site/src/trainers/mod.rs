@@ -232,7 +232,7 @@ impl Trainers {
     /// # Errors
     /// Names the model and its problem.
     pub fn start(config: &Config, parent: Option<ParentProcess>) -> Result<Self, WorkerError> {
-        let policy = config.effective_policy();
+        let policy = &config.policy;
         let min_updates = config.secure.as_ref().map_or(0, |secure| secure.least);
         let record_limits = RecordLimits::new(policy.min_records, policy.rows_per_parameter, min_updates);
         let memory_limit =

@@ -302,7 +302,7 @@ fn observed_runs(config: &Config, round_history: &RoundHistory) -> Vec<v1::Heard
 }
 
 fn site_settings(config: &Config, headers: &AnnouncedHeaders) -> v1::SiteSettings {
-    let (policy, code_data) = (config.effective_policy(), site::code::readable_data(config));
+    let (policy, code_data) = (config.policy.clone(), site::code::readable_data(config));
     v1::SiteSettings {
         can_mask: config.secure.is_some(),
         needs_offers: consent::is_required(config),

@@ -129,7 +129,8 @@ async fn run_until(
 ) -> Result<(), WorkerError> {
     settings.check()?;
     let config = Config::clone(&settings)
-        .bind_models(&trainer.offers().into_iter().map(|offer| offer.name).collect::<Vec<_>>())?;
+        .bind_models(&trainer.offers().into_iter().map(|offer| offer.name).collect::<Vec<_>>())?
+        .with_unnamed_people();
     let states = ClientStateStore::open(&config.state_dir, &config.name)?;
     site::people::record(&config.state_dir, &config.datasets)?;
     let account = jobs::SharedAccount::new(PrivacyAccount::open(&config)?);

@@ -98,13 +98,13 @@ impl PeersPlan<'_> {
             until_done: false,
             final_model: None,
             members: None,
-            policy: None,
+            policy: ::site::config::policy::SitePolicy::for_demo(),
             budgets: BTreeMap::new(),
             device: engine::cuda::DeviceSelection::default(),
             precision: engine::cuda::Precision::default(),
             describes_data: None,
-            tells_scores: None,
-            model_readers: None,
+            tells_scores: true,
+            model_readers: vec!["operator *".to_owned()],
         })
     }
 }

@@ -62,9 +62,9 @@ pub(super) struct InitArgs {
     data: Vec<DataArg>,
     #[command(flatten)]
     reading: ReadOptionArgs,
-    /// Policy to write [default: none]
-    #[arg(long, value_enum)]
-    preset: Option<Preset>,
+    /// Policy to write
+    #[arg(long, value_enum, default_value = "consortium")]
+    preset: Preset,
 }
 
 #[derive(Debug, clap::Args)]
@@ -189,7 +189,7 @@ pub(super) fn init(args: &InitArgs) -> Result<(), CommandError> {
         sections.text += &section;
         sections.notes.push(note);
     }
-    for (name, source) in datasets.iter().filter(|_| args.preset == Some(Preset::Private)) {
+    for (name, source) in datasets.iter().filter(|_| args.preset == Preset::Private) {
         sections.notes.extend(second_budget_warning(&file, &config.state_dir, name, source));
     }
     sections.notes.extend(run_file_warning(args, &datasets));

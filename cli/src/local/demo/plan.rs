@@ -222,6 +222,7 @@ fn spec(
         combiner: None,
         attack: None,
         privacy: None,
+        prefer_secure: false,
     };
     let spec = spec.check().and_then(|()| spec.with_new_defaults());
     spec.map_err(|error| CommandError::usage(format!("this demo cannot work: {error}")))

@@ -46,7 +46,7 @@ pub(super) fn for_peers(text: String, peers: Option<usize>) -> String {
     let rewrite = |line: &str| match line.split([' ', '\n']).next() {
         // A declared column may have any name.
         _ if line.contains(" = {") => line.to_owned(),
-        Some("share_result") => "mode = \"decentralised\"\n".to_owned(),
+        Some("prefer_secure") => "mode = \"decentralised\"\n".to_owned(),
         Some("federated") => {
             "share_scores = true  # the sites see each other's scores during the run\n".to_owned()
         }
@@ -60,7 +60,7 @@ pub(super) fn for_peers(text: String, peers: Option<usize>) -> String {
                 peers / 2 + 1
             )
         }
-        Some("require_all" | "central") => String::new(),
+        Some("require_all" | "central" | "share_result") => String::new(),
         _ => line.to_owned(),
     };
     text.split_inclusive('\n').map(rewrite).collect()

@@ -41,9 +41,12 @@ impl PrivateRun {
         };
         let Declarations { mut variables, people, mut notes } = Declarations::new(data)?;
         let (columns, people) = (variables.len() as f64, 1 << people.ilog2());
+        // The survey also checks categories, but is the default only with a number.
+        let has_number = variables.iter().any(|(_, declaration)| declaration.contains_key("range"));
+        let survey = if has_number || model == ModelChoice::Trees { "" } else { "survey = true\n" };
         let guarantee = format!(
             "\n[privacy]\nrun_epsilon = {epsilon:?}  # the cost of this run at each site, with its survey and evaluation\n\
-             delta = {}\nsurvey = true  # measures each number's scale, so that its range only has to bound it\n",
+             delta = {}\n{survey}",
             if people < LARGE { "1e-5" } else { "1e-6" }
         );
         let (rounds, method) = if model == ModelChoice::Trees {
@@ -115,8 +118,7 @@ impl Descent {
         let Self { lr, clip_norm } = self;
         let model = if model == ModelChoice::Network { "\"mlp\"\nhidden = [16]" } else { "\"linear\"" };
         format!(
-            "\n[model]\nkind = {model}\n\n[algorithm]\nkind = \"fedavgm\"\n\
-             weighting = \"examples\"  # a small site has the most noise\n\n\
+            "\n[model]\nkind = {model}\n\n[algorithm]\nkind = \"fedavgm\"\n\n\
              [local]\nsteps = 1\nlr = {lr:?}\nschedule = {{ kind = \"cosine\" }}\n\n\
              [evaluation]\nfederated = true\ncentral = false\nevery = {ROUNDS}  # once, after the last round\n\
              budget_share = 0.4  # for the survey and the evaluation\n\

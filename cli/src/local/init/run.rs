@@ -65,7 +65,7 @@ pub(super) struct InitRunArgs {
     /// Writes a run with differential privacy for each record or person, which costs each site this ε
     #[arg(long, value_name = "E", value_parser = parse_epsilon)]
     epsilon: Option<f64>,
-    /// Masks each site's updates with secure aggregation, which needs three sites and their owners' secret
+    /// Requires secure aggregation, which needs three sites and their owners' secret [default: used if the sites can]
     #[arg(long)]
     secure: bool,
     /// Whether the sites train with a coordinator, or as peers without one
@@ -213,13 +213,23 @@ fn run_file(args: &InitRunArgs, data: &Inspection) -> Result<(String, Vec<String
     // A `key` column may name thousands of clients, which are not sites.
     let tables = if args.shared.data.is_dir() { data.sites } else { 1 };
     let sites = usize::from(args.sites).max(tables).max(if is_secure { SECURE_SITES } else { 1 });
+    let line = |applies: bool, text: &'static str| if applies { text } else { "" };
+    let has_best = matches!(model, ModelChoice::Network | ModelChoice::Linear) && args.epsilon.is_none();
+    let sharing = line(!has_best, "share_result = true  # the sites receive the model\n");
+    let masks = line(
+        !is_secure,
+        "prefer_secure = true  # masks the sites' sums if there are three or more, all with the secret\n",
+    );
+    let waiting = line(
+        model != ModelChoice::Trees,
+        "require_all = true  # and it waits for every other known site with this data set\n",
+    );
     let text = format!(
-        "{}{rounds}share_result = true  # the sites receive the model\n\n[data]\n{}{sections}\n[cohort]\n\
-         min_workers = {sites}  # the run starts when this many sites are connected\n\
-         require_all = true  # and it waits for every other known site with this data set\n{}",
+        "{}{rounds}{sharing}{masks}\n[data]\n{}{sections}\n[cohort]\n\
+         min_workers = {sites}  # the run starts when this many sites are connected\n{waiting}{}",
         entry("name", &*data.name),
         entry("name", &*data.name),
-        if is_secure { "\n[secure]  # the coordinator sees only sums over all sites\n" } else { "" }
+        line(is_secure, "\n[secure]  # the coordinator sees only sums over all sites\n")
     );
     Ok((text, notes))
 }
@@ -255,12 +265,12 @@ fn ordinary_run(model: ModelChoice, data: &Inspection) -> Result<(String, String
     if data.target.is_some() {
         let is_number = matches!(data.info, DataInfo::Quantity { .. });
         source.push(entry("predicts", if is_number { "number" } else { "classes" }));
-        source.push("held_out = \"content\"  # every model is scored on the same rows\n".to_owned());
     }
     let (rounds, method) = match (model, &data.target) {
         (ModelChoice::Trees, Some(target)) => {
             // On smaller tables, deeper trees overfit.
             let depth = if data.examples >= LARGE { "depth = 6\n" } else { "" };
+            source.push("held_out = \"content\"  # every model is scored on the same rows\n".to_owned());
             let outcome = entry("outcome", &**target);
             (String::new(), format!("\n[analysis]\nkind = \"trees\"\n{outcome}{TREES}{depth}"))
         }
@@ -337,10 +347,7 @@ fn training(choice: ModelChoice, data: &Inspection) -> Result<(String, String), 
     ));
     lines.extend(local.clip.map(|clip| format!("clip = {clip:?}\n")));
     lines.extend((local.weight_decay > 0.0).then(|| format!("weight_decay = {:.0e}\n", local.weight_decay)));
-    lines.push(format!(
-        "\n[evaluation]\nfederated = true\nevery = {every}\ndetails = true  # lets the summary compare the model with a constant\n\
-         best = \"loss\"  # keeps the round with the lowest held-out loss\n{stop}"
-    ));
+    lines.extend((every > 1).then(|| format!("\n[evaluation]\nevery = {every}\n{stop}")));
     Ok((format!("rounds = {rounds}\n"), lines.concat()))
 }
 

@@ -21,7 +21,7 @@ use std::{
 /// Writes the configuration of a worker for a site's data set.
 ///
 /// The file stays at the site. Columns that seem to be identifiers are listed in `exclude`, so that no run can use them.
-/// With a preset, one that identifies people with several rows becomes `person`. The presets `consortium` and `private`
+/// One that identifies people with several rows becomes `person`. The presets `consortium` and `private`
 /// list the columns that runs may use in `use`, and leave doubtful ones out. For folders of images or a table of texts, the
 /// file also allows pretrained models, and the download of the base model. --base makes any table one of texts.
 ///
@@ -44,7 +44,7 @@ pub(super) struct InitSiteArgs {
     /// Coordinator URL, or several separated by commas
     #[arg(long, value_name = "URL", default_value = "https://127.0.0.1:7077")]
     coordinator: String,
-    /// Policy to write [default: every run without approval, and no analyses]
+    /// Policy to write [default: consortium, or the invitation's]
     #[arg(long, value_enum)]
     preset: Option<Preset>,
     /// This site's invitation from `starling init federation`
@@ -82,7 +82,7 @@ pub(super) fn main(args: &InitSiteArgs) -> Result<(), CommandError> {
     if let Some(name) = args.shared.dataset.as_ref().or(terms.map(|terms| &terms.dataset)) {
         data.name = name.to_string();
     }
-    let preset = args.preset.or(terms.map(|terms| terms.preset));
+    let preset = args.preset.or(terms.map(|terms| terms.preset)).unwrap_or(Preset::Consortium);
     // Piped answers are those to the questions of `join`.
     let asks_about_columns = args.preset.is_none() && std::io::stdin().is_terminal();
     let review = asks_about_columns.then_some(questions::review_columns as ReviewColumns);
@@ -105,7 +105,10 @@ pub(super) fn main(args: &InitSiteArgs) -> Result<(), CommandError> {
     config.state_dir =
         std::path::absolute(kept.unwrap_or_else(|| format!("starling-{}", config.name).into()))
             .map_err(CommandError::usage)?;
-    if preset == Some(Preset::Private) {
+    notes.extend((args.preset.is_none() && terms.is_none()).then(|| {
+        "the policy is that of the preset `consortium`, so each run waits for your approval; --preset chooses another".to_owned()
+    }));
+    if preset == Preset::Private {
         notes.extend(second_budget_warning(&args.out, &config.state_dir, &data.name, &data.source));
     }
     let head = [
@@ -159,12 +162,12 @@ fn has_columns(data: &Inspection) -> bool {
 /// Returns the sections about the data and the policy, and notes on them.
 fn sections(
     data: &mut Inspection,
-    preset: Option<Preset>,
+    preset: Preset,
     review: Option<ReviewColumns>,
 ) -> Result<(String, Vec<String>), CommandError> {
     let mut source = data.source.clone();
     let mut notes = Vec::new();
-    if preset.is_some_and(Preset::lists_columns)
+    if preset.lists_columns()
         && let Some(guess) = data.doubtful_target().map_err(|error| unlistable(&error))?
     {
         let doubt = format!(
@@ -191,12 +194,7 @@ fn sections(
         .filter(|name| Some(*name) != source.person_column())
         .collect();
     if !excluded.is_empty() {
-        let advice = if preset.is_some() {
-            ""
-        } else {
-            "; if a person can have several rows, name the column in `person` instead"
-        };
-        notes.push(format!("excluded as likely identifiers: {}{advice}", excluded.join(", ")));
+        notes.push(format!("excluded as likely identifiers: {}", excluded.join(", ")));
     }
     if data.texts.is_some() {
         notes.extend(source.person_column().map(|person| {
@@ -205,7 +203,7 @@ fn sections(
                  `person`; keep one record for each person, and remove that key"
             )
         }));
-    } else if preset.is_some() && has_columns(data) && !data.is_target_open {
+    } else if has_columns(data) && !data.is_target_open {
         data.update(source);
     }
     notes.extend(sections.notes);

@@ -94,6 +94,7 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<Result
         spec::study(spec).is_some_and(|study| study.analyses().iter().any(|it| it.kind_name() == "validate"));
     let holds_out = args.compare || validates || summary::has_held_out_rows(&report);
     let shared_people = holds_out.then(|| data::table::split_people_warning(&source)).flatten();
+    let shared_people = shared_people.or_else(|| data::table::unclustered_people_warning(&source, spec));
     shared_people.iter().for_each(output::note);
     let facts = RunFacts {
         reader: Reader::Operator,

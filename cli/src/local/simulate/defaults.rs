@@ -3,7 +3,7 @@
 use super::SimulateArgs;
 use crate::terminal::output;
 use causes::CommandError;
-use simulation::experiments::sweep::SweepAxis;
+use simulation::experiments::sweep::{IMPLIED_PARTITION, SweepAxis};
 use toml::{Table, Value};
 
 /// The fewest sites among which secure aggregation works by default.
@@ -69,7 +69,7 @@ pub(super) fn split(
                 "splitting the data evenly at random; `--set data.partition.kind=natural` keeps its sites",
             );
         }
-        let iid = "data.partition.kind=iid".parse().map_err(CommandError::internal)?;
+        let iid = format!("simulation.{IMPLIED_PARTITION}=iid").parse().map_err(CommandError::internal)?;
         return if is_analysis {
             given
         } else {
@@ -93,7 +93,7 @@ pub(super) fn split(
     if !is_natural && count > 1 {
         note(count);
     }
-    let partition = format!("data.partition.kind={}", if is_natural { "natural" } else { "iid" });
+    let partition = format!("simulation.{IMPLIED_PARTITION}={}", if is_natural { "natural" } else { "iid" });
     let sets =
         args.sets.iter().cloned().chain([partition.parse().map_err(CommandError::internal)?]).collect();
     Ok((sets, args.clients.or((!is_natural && clients.is_none()).then_some(count))))

@@ -15,11 +15,11 @@ const MEANINGFUL_DELTA: f64 = 1e-3;
 
 /// Reports who may start runs, what each data set and custom model exposes, and what failures reveal.
 pub(super) fn check(report: &mut DoctorReport, config: &Config) {
-    let policy = config.effective_policy();
+    let policy = &config.policy;
     let proposers = "another peer can start a run here once you have approved it, or if `policy.submitters` has signed it";
     report.ok(
         "exposure to submitters",
-        if report.subject == "peer" { proposers.to_owned() } else { submitters(&policy) },
+        if report.subject == "peer" { proposers.to_owned() } else { submitters(policy) },
     );
     for name in config.datasets.keys() {
         report_exposure(
@@ -27,7 +27,7 @@ pub(super) fn check(report: &mut DoctorReport, config: &Config) {
             config,
             &format!("exposure of data `{name}`"),
             name,
-            exposure(config, &policy, name, Some(name)),
+            exposure(config, policy, name, Some(name)),
         );
     }
     check_shared_files(report, config);
@@ -38,7 +38,7 @@ pub(super) fn check(report: &mut DoctorReport, config: &Config) {
         let ledger = policy.ledger_of_model(name);
         let what = format!("exposure of model `{name}`");
         let detail =
-            format!("{} {}", exposure(config, &policy, ledger, None), model_inputs(config, &policy, name));
+            format!("{} {}", exposure(config, policy, ledger, None), model_inputs(config, policy, name));
         if config.budgets.is_empty() || config.budgets.contains_key(ledger) {
             report_exposure(report, config, &what, ledger, detail);
         } else {

@@ -245,7 +245,7 @@ fn check(
         && run.spec.data.schema.is_none()
     {
         caveats.assumptions.push(
-            "The coordinator knows the shape of the data. A private run on tables needs [data.schema]."
+            "The coordinator knows the shape of the data. A private run on tables needs [data.variables] or [data.schema]."
                 .into(),
         );
     }

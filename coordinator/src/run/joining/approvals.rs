@@ -75,7 +75,7 @@ impl RunApprovals {
             awaited: BTreeMap::new(),
             is_starting: record.members.is_empty() || record.has_ended(),
             deadline: None,
-            deadline_ms: cohort.deadline_s.saturating_mul(1_000),
+            deadline_ms: cohort.wait_s().saturating_mul(1_000),
             rejoin_ms: cohort.rejoin_s.saturating_mul(1_000),
         }
     }

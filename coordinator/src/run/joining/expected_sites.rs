@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const REFRESH_MS: Millis = 1_000;
 
 /// Returns the sites that a run selects, and that have an invitation but have never connected.
-fn invited_sites(parts: &RunContext, spec: &RunSpec) -> BTreeSet<String> {
+pub(crate) fn invited_sites(parts: &RunContext, spec: &RunSpec) -> BTreeSet<String> {
     let mut sites = parts.access.invited_sites();
     let selects = parts.fleet.projects.selection(spec);
     sites.retain(|site| selects(site) && !crate::fleet::last_seen::is_known(&parts.fleet, site));
@@ -97,7 +97,10 @@ pub(super) fn awaited_sites(actor: &RunActor) -> Option<String> {
     if !awaits_first_round(actor) || !requires_all_sites(&actor.shared.spec) {
         return None;
     }
-    let absent = expected_sites(actor).into_iter().filter(|site| !actor.machine.is_connected(site));
+    // The general reason names the sites that cannot take part, with the cause.
+    let is_absent =
+        |site: &String| !actor.machine.is_connected(site) && !actor.display.ineligible().contains_key(site);
+    let absent = expected_sites(actor).into_iter().filter(is_absent);
     let sites = list_workers(absent.map(|site| {
         if actor.invitations.sites.contains(&site) {
             format!("{site} (invited, but not joined yet)")

@@ -186,7 +186,9 @@ mod tests {
 
     #[test]
     fn shards_do_not_matter_to_a_run_that_does_not_use_them() {
-        let mut registry = ShardRegistry::new(&record(&PARTITIONED.replace(",partition={kind='iid'}", "")));
+        let mut registry = ShardRegistry::new(&record(
+            &PARTITIONED.replace(",partition={kind='iid'}}", "}\nevaluation.federated=false"),
+        ));
         for worker in ["a", "b"] {
             registry.claim(worker, shard(0, 2), false).unwrap();
         }

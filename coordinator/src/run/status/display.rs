@@ -163,7 +163,9 @@ impl RunDisplay {
 
     /// Records a worker's progress.
     pub(crate) fn note_progress(&mut self, worker: &str, progress: &Progress) {
-        self.progress.insert(worker.to_owned(), status::progress(progress));
+        if progress.phase() != proto::v1::Phase::Evaluating {
+            self.progress.insert(worker.to_owned(), status::progress(progress));
+        }
     }
 
     /// Clears all progress reports at the end of a round.

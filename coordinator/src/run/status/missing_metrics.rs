@@ -92,11 +92,15 @@ pub(crate) fn explain_federated(
                 "check whether training has diverged",
             ),
             MissingScores::NoReport if machine.is_connected(worker) => {
-                timeout = format!(
-                    "it did not answer within {} s, or was disconnected meanwhile",
-                    spec.evaluation.deadline_s
-                );
-                (timeout.as_str(), "if it is slow, raise `evaluation.timeout_s`")
+                let (seconds, remedy) = match spec.evaluation.deadline_s {
+                    Some(seconds) => (seconds, "if it is slow, raise `evaluation.timeout_s`"),
+                    None => (
+                        spec::timeouts::silence_s(spec),
+                        "if it is slow, set a longer `evaluation.timeout_s`",
+                    ),
+                };
+                timeout = format!("it did not answer within {seconds} s, or was disconnected meanwhile");
+                (timeout.as_str(), remedy)
             }
             MissingScores::NoReport => ("it was disconnected", "see `starling worker list`"),
         };

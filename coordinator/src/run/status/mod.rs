@@ -330,6 +330,7 @@ pub(crate) fn progress(progress: &v1::Progress) -> String {
         v1::Phase::Fetching => "fetching",
         v1::Phase::Training => "training",
         v1::Phase::Uploading => "uploading",
+        v1::Phase::Evaluating => "evaluating",
         v1::Phase::Unspecified => "working",
     };
     if progress.due == 0 {
@@ -340,7 +341,7 @@ pub(crate) fn progress(progress: &v1::Progress) -> String {
         v1::Phase::Fetching | v1::Phase::Uploading => {
             format!("{phase} {} of {}", table::bytes(progress.done), table::bytes(progress.due))
         }
-        v1::Phase::Training | v1::Phase::Unspecified => {
+        v1::Phase::Training | v1::Phase::Evaluating | v1::Phase::Unspecified => {
             format!("{} of {} steps", progress.done, progress.due)
         }
     }

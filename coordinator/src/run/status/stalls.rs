@@ -3,7 +3,7 @@
 use super::list_workers;
 use crate::machine::{
     RoundMachine, RunPhase,
-    stalls::{delaying_workers, disconnected_workers, is_gone, missing_workers},
+    stalls::{delaying_workers, disconnected_workers, is_gone, long_wait, missing_workers},
 };
 use proto::{alert::AlertKind, event::RunEvent, v1::RunAlert};
 use std::collections::BTreeSet;
@@ -36,8 +36,16 @@ impl StallTracker {
         alerts: &[RunAlert],
         hides_cohort: bool,
     ) -> Option<String> {
+        let waited = || {
+            let (minutes, workers) = long_wait(machine)?;
+            let (what, round) = match machine.phase() {
+                RunPhase::Evaluating => ("the evaluation of round", machine.round() - 1),
+                _ => ("round", machine.round()),
+            };
+            Some(format!("{what} {round} has waited {minutes} min for {}", list_workers(workers)?))
+        };
         if *machine.phase() != RunPhase::Training {
-            return None;
+            return waited();
         }
         let is_unexplained = |worker: &str| {
             let explains =
@@ -53,7 +61,9 @@ impl StallTracker {
             .chain(delaying_workers(machine, self.reported.iter()))
             .filter(|(worker, _)| is_unexplained(worker))
             .map(|(worker, cause)| format!("{worker} ({cause})"));
-        Some(format!("round {} waits for {}", machine.round(), list_workers(causes)?))
+        list_workers(causes)
+            .map(|causes| format!("round {} waits for {causes}", machine.round()))
+            .or_else(waited)
     }
 }
 
@@ -112,7 +122,7 @@ mod tests {
         };
         let waiting = "round 0 waits for c (disconnected)".to_owned();
         assert_eq!(shown("min_updates=2", lose("c")[..1].to_vec()), (waiting.clone(), 0));
-        assert_eq!(shown("min_updates=2", lose("c")), (String::new(), 0));
+        assert_eq!(shown("min_updates=2", lose("c")), ("round 0 has waited 1 min for a, b".to_owned(), 0));
         assert_eq!(shown("min_updates=3", lose("c")), (waiting, 1));
         let events = vec![
             Event::Declined {

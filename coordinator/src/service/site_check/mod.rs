@@ -48,7 +48,7 @@ pub(super) async fn check_sites(
     request: CheckSitesRequest,
 ) -> Result<SiteCheckReport, Status> {
     let CheckSitesRequest { spec, signature, timeout_s, requests_approval } = request;
-    let plan = authorised_plan(&service.parts, caller, &spec).await?;
+    let (plan, _) = authorised_plan(&service.parts, caller, &spec, false).await?;
     let spec = RunSpec::clone(plan.spec());
     if let Some(signature) = &signature {
         check_submission(signature, &spec)?;

@@ -81,8 +81,8 @@ pub(crate) struct CoxOptions {
     strata: Vec<String>,
     /// A column with each row's weight, which must not be negative.
     weights: Option<String>,
-    /// The standard errors: `"model"`, `"robust"` or `{ cluster = "COLUMN" }`. Each cluster must lie within one site.
-    /// The default is `"robust"` with `weights`, and otherwise `"model"`.
+    /// The standard errors: `"person"`, `"model"`, `"robust"` or `{ cluster = "COLUMN" }`. Each cluster must lie within one
+    /// site. Default: `"person"`. Unless a person has several rows, that equals `"robust"` with `weights`, and otherwise `"model"`.
     errors: Option<StandardErrors>,
     /// The default, `"site"`, stratifies by site. `"common"` compares rows across sites, in time intervals with at
     /// least `min_count` events. It needs `[secure]`.
@@ -144,7 +144,7 @@ fn apply_formula(formula: &Formula, keys: &mut Keys, options: &mut CoxOptions) -
     }
     if let Some(column) = formula.cluster() {
         let earlier = options.errors.replace(StandardErrors::Cluster(column.to_owned()));
-        if earlier.is_some_and(|errors| errors != StandardErrors::Robust) {
+        if earlier.is_some_and(|errors| ![StandardErrors::Robust, StandardErrors::Person].contains(&errors)) {
             return replaced("errors");
         }
     }
@@ -250,7 +250,7 @@ impl CoxMethod {
         }
         if let Some(name) = &self.options.weights {
             design.set_weights(context, name)?;
-            design.errors = StandardErrors::Robust;
+            (design.errors, design.has_sampling_weights) = (StandardErrors::Robust, true);
         }
         if let Some(errors) = &self.options.errors {
             design.errors = errors.clone();

@@ -6,8 +6,7 @@ use crate::{
     disclosure::Figure,
     formula::Quantity,
     regression::{
-        Derivatives, Design, Fit, Inference, Likelihood, Point, Residuals, RowBlock, Scale, SiteRows,
-        StandardErrors, Totals,
+        Derivatives, Design, Fit, Inference, Likelihood, Point, Residuals, RowBlock, Scale, SiteRows, Totals,
     },
     report::{Cell, Model},
     section::{Section, SectionContext},
@@ -354,9 +353,7 @@ impl Likelihood for GlmLikelihood {
         let Scale { centre, spread } = fit.totals.responses[0];
         let excess = (spread * spread - centre * (1.0 - centre)) * fit.totals.used.rows() as f64;
         let is_incidence = self.family == Family::Poisson && excess.abs() < 1e-3;
-        self.dispersion(fit) > Some(OVERDISPERSION)
-            && fit.design.errors == StandardErrors::Model
-            && !is_incidence
+        self.dispersion(fit) > Some(OVERDISPERSION) && fit.score_products.is_none() && !is_incidence
     }
 
     fn outline(&self, design: &Design) -> Report {

@@ -31,8 +31,10 @@ pub(crate) struct GlmOptions {
     offset: Option<String>,
     /// For logistic regression, a column with each row's number of trials. The outcome then counts the successes.
     totals: Option<String>,
-    /// The standard errors: `"model"`, `"robust"` or `{ cluster = "COLUMN" }`. Each cluster must lie within one site.
+    /// The standard errors: `"person"`, `"model"`, `"robust"` or `{ cluster = "COLUMN" }`. Each cluster must lie within one
+    /// site. Default: `"person"`, which equals `"model"` unless a person has several rows.
     #[serde(default)]
+    #[schemars(extend("default" = "person"))]
     errors: StandardErrors,
 }
 
@@ -135,7 +137,8 @@ impl GlmMethod {
         };
         model.offsets.extend(column("offset", &options.offset)?.map(Quantity::from));
         // Without options, the questions keep the form that unfinished stored analyses have.
-        let is_extended = *options != GlmOptions::default();
+        let plain = |errors| GlmOptions { errors, ..GlmOptions::default() };
+        let is_extended = ![StandardErrors::Model, StandardErrors::Person].map(plain).contains(options);
         if let Some(exposure) = likelihood.exposure.take_if(|_| is_extended) {
             model.offsets.push(Quantity::logarithm(&exposure, context)?);
         }
@@ -143,6 +146,7 @@ impl GlmMethod {
         design.sizes.extend(self.has_totals().then_some(1));
         if let Some(name) = self.weights() {
             design.set_weights(context, name)?;
+            design.has_sampling_weights = name == crate::propensity::COLUMN;
         }
         (design.errors, design.allows_refinement) = (options.errors.clone(), is_extended);
         Ok(Regression { design, likelihood, min_count: settings.min_count })

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The name of the column that holds the weights.
-const COLUMN: &str = "propensity weights";
+pub(crate) const COLUMN: &str = "propensity weights";
 
 /// Weights from a model of the treatment.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]

@@ -19,7 +19,8 @@ impl Fit<'_> {
     }
 
     pub(crate) fn clusters(&self) -> Option<u64> {
-        self.score_products.map(|products| products.clusters).filter(|&clusters| clusters > 0)
+        let is_clustered = *self.design.errors_for(self.totals) != super::StandardErrors::Robust;
+        self.score_products.map(|products| products.clusters).filter(|&clusters| is_clustered && clusters > 0)
     }
 
     /// Multiplies the covariance matrix of the fitted coefficients by a vector.

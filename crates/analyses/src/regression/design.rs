@@ -55,6 +55,7 @@ pub(crate) struct Effect {
 }
 
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the properties are independent of each other")]
 pub(crate) struct Design {
     pub(crate) columns: Vec<Column>,
     pub(crate) terms: Vec<Term>,
@@ -75,6 +76,8 @@ pub(crate) struct Design {
     pub(super) cells: Vec<Cells>,
     also_required: Vec<usize>,
     pub(crate) errors: StandardErrors,
+    /// Whether the weights need robust errors even if the rows are independent.
+    pub(crate) has_sampling_weights: bool,
     pub(crate) formula: Option<String>,
     /// Whether the model describes the mean of its first response. A Cox model does not.
     pub(super) models_mean: bool,

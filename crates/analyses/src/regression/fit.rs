@@ -96,8 +96,10 @@ impl Fit<'_> {
         kind: AnalysisKind,
         title: String,
         coefficients: Table,
-        statistics: Vec<(&str, Cell)>,
+        mut statistics: Vec<(&str, Cell)>,
     ) -> Report {
+        let people = self.clusters().filter(|_| self.design.errors == StandardErrors::Person);
+        statistics.extend(people.map(|people| ("people", Cell::count(people, self.min_count))));
         let mut report = Report::new(kind, title);
         report.rows_used = self.totals.used.cell(self.min_count);
         report.rows_left_out = self.totals.left_out.cell(self.min_count);
@@ -161,13 +163,30 @@ pub(crate) fn warn_of_few_clusters(report: &mut Report) {
 }
 
 impl Design {
+    /// Returns the estimator for rows with these totals.
+    pub(super) fn errors_for(&self, totals: &Totals) -> &StandardErrors {
+        if totals.used.repeats() > 0 { &self.errors } else { self.errors_without_repeats() }
+    }
+
+    pub(super) fn errors_without_repeats(&self) -> &StandardErrors {
+        match &self.errors {
+            StandardErrors::Person if self.has_sampling_weights => &StandardErrors::Robust,
+            StandardErrors::Person => &StandardErrors::Model,
+            errors => errors,
+        }
+    }
+
     pub(super) fn note_offsets_and_weights(&self, report: &mut Report) {
         report.notes.extend(self.offsets.iter().map(|offset| format!("Offset: {}.", offset.name)));
         report.notes.extend(self.weights.map(|index| format!("Weights: {}.", self.responses[index].name)));
     }
 
     pub(super) fn errors_note(&self, clusters: u64) -> Option<String> {
-        match &self.errors {
+        match if clusters > 0 { &self.errors } else { self.errors_without_repeats() } {
+            StandardErrors::Person => Some(format!(
+                "Some people have several rows, so standard errors are clustered by person ({clusters} people). Other \
+                 counts are of rows. A site whose owner names no `person` column counts each row as one person."
+            )),
             StandardErrors::Model => self.weights.map(|_| {
                 "The standard errors are not valid for sampling weights, which need `errors = \"robust\"`.".to_owned()
             }),

@@ -60,6 +60,11 @@ impl LocalModel {
             StandardErrors::Cluster(name) => Some(format!("Standard errors are clustered by {name}.")),
             _ => regression.design.errors_note(0),
         });
+        if regression.design.errors == StandardErrors::Person {
+            outline
+                .notes
+                .push("Where people have several rows, standard errors are clustered by person.".to_owned());
+        }
         // The site applies its own limits to the terms instead.
         (regression.min_count, regression.design.allows_empty_terms) = (1, true);
         let local = LocalRegression(regression);

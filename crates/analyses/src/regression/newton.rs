@@ -210,7 +210,7 @@ impl<L: Likelihood> Regression<L> {
             pearson,
             score_products: None,
         };
-        Ok(match self.design.errors {
+        Ok(match self.design.errors_for(&solution.totals) {
             StandardErrors::Model => Advance::Converged(Box::new(solution)),
             _ => ask(&Request::ScoreProducts(solution.point.clone()), &solution),
         })

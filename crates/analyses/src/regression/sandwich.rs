@@ -24,6 +24,8 @@ pub(crate) enum StandardErrors {
     Robust,
     /// By the sandwich estimator. A site's rows with the same value in this column form a cluster.
     Cluster(String),
+    /// Clustered by the sites' `person` columns if a person has several rows. Otherwise as for independent rows.
+    Person,
 }
 
 impl StandardErrors {
@@ -33,11 +35,14 @@ impl StandardErrors {
 
     /// Returns the cluster of each row, if the errors are clustered.
     pub(crate) fn identifiers<'a>(&self, rows: &'a Columns) -> Result<Option<&'a [u64]>, AnalysisError> {
+        if *self == Self::Person {
+            return Ok(rows.people().filter(|_| rows.has_repeated_people()));
+        }
         self.cluster().map(|column| rows.identifiers(column)).transpose()
     }
 
     pub(super) fn count_clusters(&self, rows: &Columns, complete: &[usize]) -> Option<u64> {
-        let identifiers = self.identifiers(rows).ok()??;
+        let identifiers = rows.identifiers(self.cluster()?).ok()?;
         Some(complete.iter().map(|&row| identifiers[row]).collect::<BTreeSet<_>>().len() as u64)
     }
 }
@@ -76,7 +81,9 @@ impl ScoreProducts {
             add(&totals.iter().map(NarrowSum::total).collect::<Vec<_>>());
         }
         sums.overflowed |= !fits;
-        Ok([sums.into_answer(), vec![clusters.len() as i64]].concat())
+        let is_one_row_each = site.design.errors == StandardErrors::Person && clusters.is_empty();
+        let count = if is_one_row_each { site.complete.len() } else { clusters.len() };
+        Ok([sums.into_answer(), vec![count as i64]].concat())
     }
 
     pub(super) fn read(sum: &[i64], point: &Point) -> Result<Self, AnalysisError> {

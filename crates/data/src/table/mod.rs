@@ -41,7 +41,8 @@ pub use diagnostics::problems::{
     TableProblem, check_declared_variables, declared_schema, with_declared_types,
 };
 pub use diagnostics::repeated_identifiers::{
-    IdentifierColumn, doubtful_columns, find_identifiers, split_people_warning, unnamed_person,
+    IdentifierColumn, doubtful_columns, find_identifiers, split_people_warning, unclustered_people_warning,
+    unexplained_repeats, unnamed_person,
 };
 pub use discovery::listing::{has_several_sites, skipped_files};
 pub use discovery::recognition::holds_json_records;

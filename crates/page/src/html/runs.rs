@@ -36,8 +36,6 @@ pub struct OverviewAdditions {
     pub filtered_url: Option<String>,
     /// Text below each run's name, in the order of the runs.
     pub captions: Vec<Html>,
-    /// Whether the visitor could see more runs after signing in.
-    pub may_sign_in: bool,
     /// The summary of each ended run's delivered model, in the order of the runs.
     pub summaries: Vec<Option<ResultSummary>>,
 }
@@ -72,8 +70,6 @@ pub fn overview_page(
             (pagination(additions.filtered_url.as_deref().unwrap_or("./"), runs.page, runs.pages))
         } @else if additions.filtered_url.is_some() {
             (empty("No run matches this search."))
-        } @else if additions.may_sign_in {
-            (empty("No public runs. Sign in to see the runs of your projects."))
         } @else {
             (empty("No runs yet. Submitted runs appear here."))
         }

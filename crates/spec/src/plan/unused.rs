@@ -8,6 +8,7 @@ use crate::{
     AttackKind, BarrierSpec, CohortSpec, DataSpec, EvaluationSpec, LocalSpec, MixingSpec, ModelSpec,
     PartitionSpec, RunSpec, SpecError, TopologySpec, UpdateValidationSpec,
     schema::{Schema, SchemaContent},
+    timeouts,
 };
 use algorithms::compress::Compressor;
 use gossip::{machine::RoundBarrier, report::MixingMode};
@@ -72,8 +73,8 @@ impl KeyReport {
         let defaults = json!({
             "data": DataSpec::default(),
             "local": LocalSpec { omitted_lr: crate::OmittedLr(false), ..LocalSpec::default() },
-            "cohort": CohortSpec::default(),
-            "evaluation": EvaluationSpec::default(),
+            "cohort": CohortSpec { deadline_s: Some(timeouts::WAIT_S), ..CohortSpec::default() },
+            "evaluation": EvaluationSpec { deadline_s: Some(timeouts::EVALUATION_S), ..EvaluationSpec::default() },
             "vetting": UpdateValidationSpec::default(),
             "topology": TopologySpec::new("", 0),
             "privacy": { "hidden_state": false, "stop": StopRule::default() },
@@ -135,7 +136,7 @@ pub(super) fn on_target(plan: &RunPlan) -> Vec<UnusedKey> {
     // This is never an error, so that `[privacy]` can be added to a generated file.
     let spec = plan.spec();
     let is_ignored = spec.analysis.is_some() && !crate::survey::has_survey(spec);
-    let reason = "a private analysis holds out rows only with `privacy.survey = true`";
+    let reason = "a private analysis holds out rows only with `privacy.survey`";
     report.add(spec.privacy.is_some() && is_ignored, &[crate::held_out::KEY], reason);
     if plan.target() == Target::Simulator {
         simulator(plan, &mut report);
@@ -192,6 +193,7 @@ fn report(plan: &RunPlan) -> KeyReport {
 }
 
 fn peer_sum(plan: &RunPlan, report: &mut KeyReport) {
+    report.add(plan.pipeline().has_peers(), &["prefer_secure"], "masks need a coordinator");
     let applies = plan.pipeline().is_peer_sum();
     let mixing = ["barrier", "lag", "w_min", "deadline_s", "retry_ms", "evict_after_s"];
     report.add_where(
@@ -382,11 +384,13 @@ fn simulator(plan: &RunPlan, report: &mut KeyReport) {
         ],
         "simulated clients never disconnect or lose a message",
     );
+    let (is_gossip, reason) = (plan.pipeline().is_gossip(), "simulated peers never disconnect or stall");
     report.add(
-        plan.pipeline().is_gossip(),
-        &["cohort.min_updates", "cohort.deadline_s"],
-        "simulated peers never disconnect or stall",
+        is_gossip && spec.cohort.min_updates != crate::defaults::majority(spec),
+        &["cohort.min_updates"],
+        reason,
     );
+    report.add(is_gossip, &["cohort.deadline_s"], reason);
     report.add(plan.pipeline().is_analysis(), &["cohort.deadline_s"], "a simulated analysis has no clock");
     report.add(true, &["project", "description", "tags"], "only a coordinator lists runs by it");
     report.add(spec.history.is_some(), &["history"], "only a coordinator keeps these checkpoints");

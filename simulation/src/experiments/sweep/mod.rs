@@ -24,7 +24,7 @@ pub use data::{DataArg, DatasetCache, LoadedDataset, pretrained_source};
 pub use devices::{DeviceArg, SelectedDevices};
 pub use host::SiteCode;
 pub use host::{BlackBoxModel, ProgressFactory, SweepHost, TrialProgress};
-pub use plan::{Seeds, Sweep, SweepAxis, Trial};
+pub use plan::{IMPLIED_PARTITION, Seeds, Sweep, SweepAxis, Trial};
 pub use runner::{SweepOutcome, check_complete, run};
 pub use status::trial_status;
 

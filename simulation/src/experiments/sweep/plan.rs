@@ -94,6 +94,10 @@ pub struct Trial {
     pub has_narrow_sums: bool,
 }
 
+/// The override under `[simulation]` for a run file without `data.partition`. Unlike that key, it leaves the run with the
+/// defaults that it has at real sites.
+pub const IMPLIED_PARTITION: &str = "implied_partition";
+
 /// A validated list of trials.
 #[derive(Debug)]
 pub struct Sweep {
@@ -426,7 +430,7 @@ fn finish(draft: TrialDraft, rules: &mut CustomAlgorithmLoader) -> Result<Trial,
     let Some(Value::Table(mut simulation)) = table.remove("simulation") else {
         return Err(at("simulation", "simulation: expected a table".into()));
     };
-    let clients = simulation.remove("clients");
+    let (clients, implied) = (simulation.remove("clients"), simulation.remove(IMPLIED_PARTITION));
     if let Some((unknown, _)) = simulation.into_iter().next() {
         let near = spec::nearest::nearest(&unknown, ["clients", "seeds"]);
         let hint = near.map_or_default(|near| format!(" (did you mean `{near}`?)"));
@@ -436,9 +440,25 @@ fn finish(draft: TrialDraft, rules: &mut CustomAlgorithmLoader) -> Result<Trial,
     let counted = clients.as_ref().map(parse_client_count).transpose();
     let counted = counted.map_err(|problem| at("simulation.clients", problem))?;
     rules.inline_formulas(&mut table).map_err(|failure| at("algorithm.rule", failure.message))?;
+    let data = |table: &mut Table, partition: Option<Value>| {
+        let data = table.get_mut("data").and_then(Value::as_table_mut).filter(|_| implied.is_some())?;
+        match partition {
+            Some(kind) => {
+                data.insert("partition".to_owned(), Table::from_iter([("kind".to_owned(), kind)]).into())
+            }
+            None => data.remove("partition"),
+        }
+    };
+    // Stored trials have the partition.
+    data(&mut table, implied.clone());
     let defaults = fine_tuning::complete(&mut table, rules.folder())
         .map_err(|error| at(&error.key, error.to_string()))?;
-    let spec = validate(&table).map_err(|error| KeyError { message: named(error.message), ..error })?;
+    let partition = data(&mut table, None);
+    let mut spec = validate(&table).map_err(|error| KeyError { message: named(error.message), ..error })?;
+    if let Some(partition) = partition {
+        spec.data.partition = partition.try_into().ok();
+        spec.check().map_err(|error| at(&error.key, error.to_string()))?;
+    }
     RunPlan::compile(spec.clone(), Target::Simulator).map_err(|error| at(&error.key, error.to_string()))?;
     let nodes = spec.topology.as_ref().map(|topology| topology.nodes);
     if let (Some(clients), Some(nodes)) = (counted, nodes.filter(|nodes| counted != Some(*nodes))) {
@@ -523,7 +543,7 @@ mod tests {
             ("[cohort]\ndeadline_s = 1\n[sweep]\nsettings = [{ cohort.timeout_s = 7 }]", &[]),
         ] {
             let trials = read(file, sets, None).unwrap();
-            assert_eq!((trials.len(), trials[0].spec.cohort.deadline_s), (1, 7), "{file}");
+            assert_eq!((trials.len(), trials[0].spec.cohort.deadline_s), (1, Some(7)), "{file}");
         }
         let trials = read("", &["update_validation.max_norm=1,2"], None).unwrap();
         assert_eq!(trials[1].spec.vetting.max_norm, Some(2.0));

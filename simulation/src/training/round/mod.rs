@@ -153,6 +153,8 @@ impl<'a, 'w> EventLoop<'a, 'w> {
         absent: &'a ExcludedClients,
     ) -> Self {
         let mut rules = MachineSettings::from(server.spec.as_ref());
+        // Simulated clients report no progress, and never stall.
+        rules.silence_ms = rules.silence_ms.map(|_| u64::from(u32::MAX) * 1_000);
         let mut restored = server.record.restored();
         // Masks are not generated, so no client has to send keys.
         restored.keyless.clear();

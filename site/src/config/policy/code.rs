@@ -30,7 +30,7 @@ impl<'de> Deserialize<'de> for CodePolicy {
 impl CodePolicy {
     /// Returns the site's settings, or `None` if its owner has not opted in.
     pub fn from_config(config: &Config) -> Option<Self> {
-        let code = config.policy.clone()?.code?;
+        let code = config.policy.code.clone()?;
         (code.access.accept != AcceptedCode::Rule(AcceptanceRule::Refused)).then_some(code)
     }
 

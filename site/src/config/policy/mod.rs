@@ -75,11 +75,10 @@ pub struct SitePolicy {
     /// Also declines if missing values alone cause that difference, as between a summary and a model of the complete rows.
     /// Defaults to true.
     pub compare_incomplete_rows: bool,
-    /// Accepts runs with filters, derived variables, formula terms or weights. Defaults to false, unless the site has no
-    /// policy, no budget and no `[secure]`, and describes its data.
+    /// Accepts runs with filters, derived variables, formula terms or weights. Defaults to false.
     pub expressions: bool,
     /// Accepts runs that use the built-in variable `site`, which reveals this site's own sums even under secure
-    /// aggregation. The default is as for `expressions`.
+    /// aggregation. Defaults to false.
     pub site_variable: bool,
     /// The rows to which `min_records` and `rows_per_parameter` apply in a masked analysis: `site` (the default), or `pooled`
     /// for all sites together. `pooled` trusts the coordinator and the other sites to report the totals honestly.
@@ -90,7 +89,7 @@ pub struct SitePolicy {
     /// Lets an evaluation send histograms of a classifier's scores by class, from which AUROC and calibration are pooled.
     /// A bin can hold a single record, so a reader who knows that record's inputs can learn its class. With `"pooled"`,
     /// the site sends only sums by class, or under masks a few bins whose `min_records` applies to all sites together.
-    /// Noised histograms within `max_exempt_epsilon` are always allowed. Defaults to true.
+    /// Noised histograms within `max_exempt_epsilon` are always allowed. Defaults to `"pooled"`.
     pub score_histograms: ScorePolicy,
     /// What `starling run check --sites` may examine and report: `settings`, `header`, `run` or `causes`. Defaults to `run`.
     pub checks: AllowedChecks,
@@ -129,7 +128,7 @@ impl Default for SitePolicy {
             site_variable: false,
             counts: CountScope::Site,
             rows_per_parameter: ROWS_PER_PARAMETER,
-            score_histograms: ScorePolicy::Histograms,
+            score_histograms: ScorePolicy::Pooled,
             checks: AllowedChecks::default(),
             send_profiles: false,
             code: None,
@@ -179,9 +178,14 @@ impl SitePolicy {
         limits
     }
 
-    /// Returns the policy of a site whose owner has set no protection at all.
-    pub(crate) fn unrestricted() -> Self {
-        Self { min_records: 1, expressions: true, site_variable: true, ..Self::default() }
+    /// Returns whether every key has its default.
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns the policy of a demo, whose sites are all on the user's machine.
+    pub fn for_demo() -> Self {
+        Self { min_records: 1, score_histograms: ScorePolicy::Histograms, ..Self::default() }
     }
 
     /// Validates the constraints that the types do not enforce.

@@ -90,7 +90,7 @@ impl AnalysedTables {
         let file = config.state_dir.join(FILE);
         Self {
             config: config.clone(),
-            policy: config.effective_policy(),
+            policy: config.policy.clone(),
             file,
             history: Box::new(history),
             loaded: BTreeMap::new(),

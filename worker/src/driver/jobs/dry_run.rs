@@ -65,8 +65,8 @@ fn with_own_schema(
 
 fn check_rows(config: &Config, run: &RunId, spec: &RunSpec, source: &DataSource) -> Result<(), JobError> {
     let failed = |error: data::DataError| JobError::from(training::TrainError::from(error));
-    let policy = config.effective_policy();
-    expressions::check_table(config, &policy, run, spec, false)?;
+    let policy = &config.policy;
+    expressions::check_table(config, policy, run, spec, false)?;
     let source = source.for_run(spec, Some(config.name.as_str())).map_err(failed)?;
     let Some(selection) = ColumnSelection::for_run(spec) else {
         data::check_declared_variables(&source, spec).map_err(failed)?;

@@ -115,7 +115,7 @@ impl Lane {
                 )
             };
             let other = needed(&other.spec).max((other.length as u64).saturating_mul(CUSTOM_MODEL_BYTES));
-            limit_bytes(&config.effective_policy().memory)
+            limit_bytes(&config.policy.memory)
                 .is_ok_and(|limit| other.saturating_add(needed(&analysis)) <= limit)
         });
         fits.await.unwrap_or(false)

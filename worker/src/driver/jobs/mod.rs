@@ -145,7 +145,7 @@ impl JobRunner {
             snapshots,
             gateway: DisclosureGateway::new(config, Target::Coordinator),
             lane: lanes::Lane::main(config),
-            policy: config.effective_policy(),
+            policy: config.policy.clone(),
             reported: BTreeSet::new(),
             sent_facts: BTreeMap::new(),
             described: BTreeSet::new(),
@@ -489,8 +489,9 @@ impl JobRunner {
         apply_policy: site::scores::ApplyPolicy<T>,
     ) -> Result<T, JobError> {
         let job = self.evaluation_job(order, permit, cancel).await?;
+        let reporter = self.line.reporter(&order.run, order.round, Phase::Evaluating, self.began);
         let scores = limits::with_time_limit(self.policy.round_seconds, cancel, |token| {
-            self.trainer.evaluate(permit.clone(), order.round, job, token, apply_policy)
+            self.trainer.evaluate(permit.clone(), order.round, job, reporter, token, apply_policy)
         })
         .await?;
         run_setup::report_findings(self, permit, cancel).await?;

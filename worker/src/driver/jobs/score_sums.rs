@@ -63,9 +63,10 @@ async fn pending_scores(
     let (sums, pooled, contents, spent) = if let Some(settings) = permit.plan.private_evaluation().cloned() {
         let job = runner.evaluation_job(order, permit, cancel).await?;
         let request = NoisedEvaluation { permit: permit.clone(), round, task, job, settings };
+        let reporter = runner.line.reporter(&order.run, round, proto::v1::Phase::Evaluating, runner.began);
         let ChargedSums { sums, spent, contents } =
             limits::with_time_limit(runner.policy.round_seconds, cancel, |token| {
-                runner.trainer.evaluate_with_noise(request, token)
+                runner.trainer.evaluate_with_noise(request, reporter, token)
             })
             .await?;
         super::run_setup::report_findings(runner, permit, cancel).await?;

@@ -168,10 +168,22 @@ pub(super) fn identifiers_in(tables: &SourceTables<'_>, keys: &TableOptions) -> 
 /// Returns the column that probably identifies people with several rows, if the choice of held-out rows ignores it.
 pub fn unnamed_person(source: &DataSource) -> Option<String> {
     let DataSource::Table(table) = source else { return None };
-    if table.test.is_some() || source.person_column().is_some() {
-        return None;
-    }
-    let column = find_identifiers(source).ok()?.into_iter().next().filter(|column| column.can_be_person)?;
+    table.test.is_none().then(|| repeated_person(source, &[]))?
+}
+
+/// Returns the column that probably identifies people with several rows, unless the owner has named or excluded it.
+pub fn unexplained_repeats(source: &DataSource) -> Option<String> {
+    let DataSource::Table(table) = source else { return None };
+    repeated_person(source, &table.keys.leave_out)
+}
+
+fn repeated_person(source: &DataSource, ignored: &[String]) -> Option<String> {
+    let (DataSource::Table(table), None) = (source, source.person_column()) else { return None };
+    let is_open = |column: &IdentifierColumn| {
+        !ignored.iter().any(|name| spec::schema::is_same_name(name, &column.name))
+    };
+    let column =
+        find_identifiers(source).ok()?.into_iter().find(is_open).filter(|column| column.can_be_person)?;
     // People who are clients are meant to be evaluated on their own rows.
     if table.keys.key.as_ref() == Some(&column.name) {
         return None;
@@ -202,6 +214,17 @@ pub fn split_people_warning(source: &DataSource) -> Option<Note> {
          rows and the scores may be too high: add `--read person={column}`"
     );
     Some(Note::warning(Code::TestOverlap, text).in_columns([name]))
+}
+
+/// Warns a command's user if a regression would treat one person's rows as independent.
+pub fn unclustered_people_warning(source: &DataSource, spec: &spec::RunSpec) -> Option<Note> {
+    let name = spec::clusters_by_person(spec).then(|| unexplained_repeats(source))??;
+    let column = spec::escape_control_characters(&name);
+    let text = format!(
+        "`{column}` seems to identify people with several rows, so the standard errors may be too small: add \
+         `--read person={column}`, or `errors = \"model\"` if the rows are independent"
+    );
+    Some(Note::warning(Code::DataSuspect, text).in_columns([name]))
 }
 
 /// Returns whether the owner has let runs use a column. A run's own declaration of its type does not count.

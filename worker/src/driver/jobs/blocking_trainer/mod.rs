@@ -368,11 +368,13 @@ impl BlockingTrainer {
         permit: JobPermit,
         round: u64,
         job: EvaluateJob,
+        reporter: ProgressReporter,
         cancel: CancellationToken,
         apply_policy: scores::ApplyPolicy<T>,
     ) -> Result<T, JobError> {
+        let (mut report, _clock) = without_counts(reporter, cancel);
         self.run_blocking(move |context| {
-            let report = &mut |_| check_cancelled(&cancel);
+            let report = &mut report;
             context.trainer.acquire().set_evaluated_round(round);
             let own = context.personal(&permit.run, &job)?;
             let (shared, details) =
@@ -388,10 +390,12 @@ impl BlockingTrainer {
     pub(super) async fn evaluate_with_noise(
         &mut self,
         request: NoisedEvaluation,
+        reporter: ProgressReporter,
         cancel: CancellationToken,
     ) -> Result<ChargedSums, JobError> {
+        let (mut report, _clock) = without_counts(reporter, cancel);
         self.run_blocking(move |JobContext { trainer, account, results, .. }| {
-            request.run(trainer.acquire(), &mut account.lock(), &mut |_| check_cancelled(&cancel), |exact| {
+            request.run(trainer.acquire(), &mut account.lock(), &mut report, |exact| {
                 let NoisedEvaluation { permit, job, round, .. } = &request;
                 results.record_evaluation(&permit.run, &job.spec, *round, &exact.into());
             })
@@ -483,6 +487,19 @@ fn log_state_error(settled: Result<(), JobError>) {
 /// charged twice, and masked uploads, of which two versions must never be in flight.
 fn must_persist_state(spec: &RunSpec, stateful: bool) -> bool {
     stateful || spec.has_local_noise() || spec.has_noise_shares() || spec.pipeline().is_masked()
+}
+
+/// Returns a progress callback whose reports show only that the job is running, for as long as the handle exists.
+fn without_counts(
+    mut reporter: ProgressReporter,
+    cancel: CancellationToken,
+) -> (impl FnMut(StepProgress) -> ControlFlow<()>, tokio_util::task::AbortOnDropHandle<()>) {
+    let clock = reporter.report_on_timer();
+    let report = move |_| {
+        reporter.report(0, 0);
+        check_cancelled(&cancel)
+    };
+    (report, clock)
 }
 
 fn check_cancelled(cancel: &CancellationToken) -> ControlFlow<()> {
