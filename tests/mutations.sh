@@ -82,7 +82,7 @@ mutant "substitutes are asked before the disk knows them" $machine/attempts.rs \
 mutant "a round is closed without those it counted" coordinator/src/aggregation/closing.rs \
     's/record.record_participants\(round, counted\);/record.record_participants(round, &[]);/' 'invariant: "(balance|nothing is lost)"'
 mutant "a round is closed without its newcomers" coordinator/src/aggregation/closing.rs \
-    's/server, means, facts\);/server, means, &RoundMetadata { population: facts.population_before, ..*facts });/' \
+    's/server, &totals, facts\);/server, &totals, &RoundMetadata { population: facts.population_before, ..*facts });/' \
     'invariant: "balance"'
 mutant "a client's round keeps the state that it began with" crates/training/src/prepare_upload.rs \
     's/payload: upload.clone\(\), read: upload, next \}/payload: upload.clone(), read: upload, next: state.clone() }/' 'invariant: "balance"'

@@ -51,7 +51,8 @@ for command in "${commands[@]}"; do
 done
 # shows WORD URL
 shows() { [[ $(curl --silent --noproxy '*' "$2") == *"$1"* ]]; }
-shows digits http://127.0.0.1:8080/ || fail "the page shows no run"
+! shows digits http://127.0.0.1:8080/ || fail "the page shows a run without a sign-in"
+[[ $(docker compose exec -T coordinator starling login --web) == *http://127.0.0.1:8080/sign-in* ]] || fail "no link"
 until shows digits 'http://127.0.0.1:9090/api/v1/query?query=starling_eval_accuracy'; do
   [ "$((tries += 1))" -lt 30 ] || fail "Prometheus knows no run"
   sleep 1

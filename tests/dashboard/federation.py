@@ -79,7 +79,7 @@ class Federation(Processes):
             "data.ward": {"kind": "table", "path": f"{site}.csv"},
             # `south` has fewer digits than its policy requires, so it declines every run on them.
             "data.digits": {"kind": "digits", "train": 3 if site == "south" else 100, "test": 10},
-            "policy": {"runs": "all", "min_records": 5},
+            "policy": {"runs": "all", "min_records": 5, "score_histograms": True},
         }
         self.start_daemon(site, "worker", config)
 

@@ -202,7 +202,7 @@ def test_a_report_draws_the_pooled_curves(federation: Federation, page: Page) ->
         area = sum((x1 - x0) * (y0 + y1) / 2 for (x0, y0), (x1, y1) in pairwise(rates))
         assert area == pytest.approx(curve["auroc"], abs=0.005)
     expect(page.locator(".calibration .interval")).to_have_count(len(curves["calibration"]))
-    assert [row["site"] for row in table(page, "sites")] == ["east", "north"]
+    assert [row["site"] for row in table(page, "best-sites")] == ["east", "north"]
     rounds = {row["site"]: row["rounds with an update"] for row in table(page, "participation")}
     assert rounds == {"east": "12", "north": "12", "south": "12"}
 

@@ -95,15 +95,16 @@ def test_without_a_provider_a_link_signs_one_browser_in(tmp_path: Path, page: Pa
         assert holder.sign_in(None).send("new-run").status == 200
 
 
-def test_an_open_dashboard_shows_only_the_default_project_and_stays_read_only(tmp_path: Path) -> None:
+def test_with_tls_a_visitor_sees_only_the_metrics_of_the_default_project(tmp_path: Path) -> None:
     with running(tmp_path) as consortium:
         consortium.start_coordinator()
         run_file = "name = 'a'\ndata.name = 'heart'\nanalysis.kind = 'describe'\nsecure = {}\ncohort.min_workers = 2\n"
         public, private = consortium.submit(run_file), consortium.submit(run_file, "--project=cardio")
         visitor = Client(consortium.url)
-        for path in ["", "runs.json", "compare", "metrics"]:
-            text = visitor.send(path).text
-            assert public in text and f'{private}"' not in text, path
-        assert [visitor.send(f"runs/{run}").status for run in [public, private]] == [200, 404]
+        metrics = visitor.send("metrics").text
+        assert public in metrics and f'{private}"' not in metrics
+        for path in ["", "runs.json", "compare", f"runs/{public}", f"runs/{private}"]:
+            reply = visitor.send(path)
+            assert reply.status == 403 and "starling login --web" in reply.text, path
         assert visitor.send(f"runs/{public}/download?file=report").status == 403
         assert visitor.send(f"runs/{public}/control", {"command": "cancel"}).status == 403

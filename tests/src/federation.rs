@@ -147,6 +147,7 @@ impl TestWorker {
         change: impl FnOnce(&mut site::Config),
     ) -> Self {
         let mut config = site::Config::new(name.parse().expect("a worker's name"));
+        config.policy = site::config::policy::SitePolicy::for_demo();
         config.coordinator = format!("http://{address}");
         config.state_dir = dir.join(name);
         config.rules.own = AllowedCustomAlgorithms::Any(BlanketDecision::Allowed);

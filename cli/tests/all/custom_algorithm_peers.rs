@@ -147,7 +147,7 @@ fn unsupported_settings_for_custom_peer_algorithms_are_refused() {
     for (algorithm, from, to, want) in [
         ("Tracking", "kind = \"ring\"", "kind = \"directed-ring\"", "`Tracking` needs symmetric ones"),
         ("Tracking", "lr = 0.05", "lr = 0.05\noptimizer = { kind = \"adam\" }", "gradients from plain steps"),
-        ("Halfway", "nodes = 4", "nodes = 4\nweighting = \"examples\"", "mean of the peers"),
+        ("Halfway", "\"peers\"", "\"examples\"", "mean of the peers"),
         ("Halfway", "kind = \"own\"", "kind = \"own\"\ntrsut = 0.5", "did you mean `trust`"),
         ("Halfway", "mode = \"decentralised\"", "mode = \"federated\"", "topologies belong"),
     ] {

@@ -164,8 +164,12 @@ fn two_sites_with_odd_names_train_together() {
         let out = format!("{name}.toml");
         init(
             &folder,
-            &[&["site"], &shared[..], &["--name", &name, "--out", &out, "--coordinator", &fleet.url()]]
-                .concat(),
+            &[
+                &["site"],
+                &shared[..],
+                &["--name", &name, "--out", &out, "--coordinator", &fleet.url(), "--preset=open"],
+            ]
+            .concat(),
         );
         init(&folder, &[&["run"], &shared[..], &["--sites", "2"]].concat());
         // The worker's state would otherwise be in the folder from which the tests run.

@@ -108,7 +108,7 @@ impl PeerFleet {
         let of = self.children.len();
         let config = format!(
             "name = \"{name}\"\nrun = \"{}\"\nlisten = \"{}\"\nbootstrap = [\"{}\", \"{}\"]\nidentity = \"{}\"\n\
-             state_dir = \"{}\"\nthreads = 1\n[share]\nindex = {index}\nof = {of}\n\
+             state_dir = \"{}\"\nthreads = 1\nmodel_readers = [\"operator *\"]\n[share]\nindex = {index}\nof = {of}\n\
              [data.digits]\nkind = \"digits\"\ntrain = 800\ntest = 160\nseed = 1\n{more}",
             text(&self.path("run.toml")),
             self.addresses[index],

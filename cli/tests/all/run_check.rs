@@ -217,9 +217,12 @@ fn the_check_counts_masked_evaluations() {
     let upload = found["upload"].as_u64().unwrap();
     assert!((33_000..50_000).contains(&upload), "{found}");
     assert_eq!((&found["count"], &found["total_upload"]), (&2.into(), &(8 * upload).into()));
-    let without_details = predict("evaluation.federated = true\nsecure = {}");
+    let without_details = predict("evaluation.details = false\nsecure = {}");
     assert!(without_details["upload"].as_u64().unwrap() < 1_000, "{without_details}");
-    assert!(predict("evaluation.federated = true").is_null() && predict("secure = {}").is_null());
+    assert!(
+        predict("evaluation.federated = true").is_null()
+            && predict("evaluation.federated = false\nsecure = {}").is_null()
+    );
 }
 
 #[test]

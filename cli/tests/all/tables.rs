@@ -273,7 +273,7 @@ fn a_private_run_with_a_schema_runs_at_sites_with_a_budget() {
     fs::write(&file, text.split("[data.schema]").next().unwrap()).unwrap();
     fleet.start();
     let refusal = fleet.run_json(&["run", "submit", file.to_str().unwrap()]).unwrap_err();
-    assert!(refusal.contains("`starling schema TABLE --template >> run.toml`"), "{refusal}");
+    assert!(refusal.contains("`starling init run TABLE --target COLUMN --epsilon E`"), "{refusal}");
     fs::write(&file, text).unwrap();
     let made = fleet.run_json(&["run", "submit", file.to_str().unwrap()]).unwrap();
     let run = made[0]["id"].as_str().unwrap();

@@ -57,6 +57,7 @@ impl InProcessWorkers {
             coordinator: url.to_owned(),
             state_dir: self.folder.join(name),
             threads: 1,
+            policy: site::config::policy::SitePolicy::for_demo(),
             ..site::Config::new(parsed)
         };
         if let Some(authority) = &self.authority {

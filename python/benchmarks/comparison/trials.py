@@ -70,7 +70,9 @@ class Simulator:
         out = self.folder / data.name
         out.mkdir(parents=True, exist_ok=True)
         file = out / "sweep.toml"
-        file.write_text("[sweep]\nsettings = [\n" + "".join(f"  {_toml(_as_published(e))},\n" for e in entries.values()) + "]\n")
+        file.write_text(
+            "[sweep]\nsettings = [\n" + "".join(f"  {_toml(_as_published(e))},\n" for e in entries.values()) + "]\n"
+        )
         # A sweep with one trial creates no subfolder.
         target = out if len(entries) > 1 else out / labels[0]
         command: list[str | Path] = ["simulate", file, "--data", data, "--out", target]

@@ -86,7 +86,12 @@ def test_a_pytorch_model_matches_plain_diloco(kind, overlap, tmp_path):
     data = [TensorDataset(*examples(size)) for size in (32, 48)]
     model = kind(build, cross_entropy, data.__getitem__)
     local = "\n".join(f"{key} = {value}" for key, value in LOCAL.items())
-    _, file = simulate(model, tmp_path, local, rest=f"[algorithm]\nkind = 'diloco'\nweighting = 'uniform'\noverlap = {json.dumps(overlap)}")
+    _, file = simulate(
+        model,
+        tmp_path,
+        local,
+        rest=f"[algorithm]\nkind = 'diloco'\nweighting = 'uniform'\noverlap = {json.dumps(overlap)}",
+    )
     trained = loaded(build(), file)
     assert_close(trained, diloco(build(), loss, overlap=overlap))
     assert 0 < trained[2].running_var.min() <= trained[2].running_var.max() < 0.9
@@ -100,7 +105,10 @@ def federate(model, workers, coordinator=None, **local):
             federation.add_worker(config=config)
         runs = [
             federation.watch(federation.submit({**settings, "rounds": rounds, "algorithm": algorithm}), timeout=120)
-            for rounds, algorithm in [(1, {"kind": "fedavg", "server_lr": 0.0}), (ROUNDS, {"kind": "diloco", "weighting": "uniform"})]
+            for rounds, algorithm in [
+                (1, {"kind": "fedavg", "server_lr": 0.0}),
+                (ROUNDS, {"kind": "diloco", "weighting": "uniform"}),
+            ]
         ]
         return [load_file(federation.export(run, f"{run.id}.safetensors")) for run in runs]
 

@@ -219,7 +219,9 @@ def test_a_federation_mixes_databases_and_files_and_leaks_no_sql(processes, serv
 
 def test_a_run_keeps_its_snapshot_and_a_new_run_sees_new_rows(processes):
     coordinator = Coordinator(processes, {"a": {"data": {"d": SQLITE}}})
-    run = merged(TRAINING, {"cohort.min_updates": 1, "local.batch": 1, "data.held_out": "every-tenth"})
+    run = merged(
+        TRAINING, {"cohort.min_updates": 1, "local": {"epochs": 1, "batch": 1}, "data.held_out": "every-tenth"}
+    )
     processes.run("starling", "run", "submit", write_toml(processes.folder / "run.toml", {**run, "rounds": 100000}))
 
     def steps(run="fit-1"):

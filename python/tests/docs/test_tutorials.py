@@ -237,7 +237,7 @@ def test_the_readme_has_under_1000_words():
 
 def test_the_cluster_example_of_the_readme_follows_the_compose_file():
     header = (ROOT / "deploy/docker-compose.yml").read_text()
-    assert [command in header for command in readme_commands("docker compose")] == [True, True]
+    assert [command in header for command in readme_commands("docker compose")] == [True] * 3
 
 
 def anchors(page):

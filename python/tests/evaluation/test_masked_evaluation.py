@@ -45,7 +45,7 @@ def test_python_models_with_different_metrics_stop_early_on_pooled_auroc(process
     evaluation = {"federated": True, "best": "auroc", "stop": {"after": 2}}
     with starling.LocalFederation() as federation:
         for index in range(5):
-            federation.add_worker(site(index), config={**config, "policy": {"min_records": 5}})
+            federation.add_worker(site(index), config={**config, "policy": {"score_histograms": True}})
         run = federation.watch(federation.submit(merged(MASKED, keys, {"evaluation": evaluation})), timeout=300)
     assert (run.details["best"]["round"], run.committed) == (3, 6)
     expected = binary_figures(np.concatenate(targets[:4]), np.concatenate([risks(index, 3) for index in range(4)]))

@@ -79,7 +79,9 @@ def site_model(processes, name, run, round_=None):
     file = processes.folder / f"{name}-{run}.safetensors"
 
     def has_arrived():
-        ended = starling(processes, "worker", "export", run, f"--config={name}.toml", "--out", file, "--force", "--json")
+        ended = starling(
+            processes, "worker", "export", run, f"--config={name}.toml", "--out", file, "--force", "--json"
+        )
         return not ended.returncode and round_ in (None, json.loads(ended.stdout)["round"])
 
     wait_until(has_arrived, "the site's model")
@@ -103,20 +105,22 @@ def same_weights(one, other):
 @pytest.mark.parametrize("route", ["simulator", "coordinator", "masked", "peers"])
 def test_scoring_the_exported_file_gives_the_reported_score(processes, route, seed):
     draw = random.Random(f"{route} {seed}")
-    selection = [{}, {"best": "loss"}, {"best": draw.choice(["loss", "auroc"]), "stop": {"after": 2}}][seed]
+    selection = [{"best": "none"}, {}, {"best": draw.choice(["loss", "auroc"]), "stop": {"after": 2}}][seed]
     evaluation = {**RUN["evaluation"], "every": draw.choice([1, 2]), **selection}
     run = merged(NETWORK, {"seed": draw.randrange(99), "evaluation": evaluation})
     configs = noisy_sites(processes, {"secure.secret": processes.new_secret()} if route == "masked" else None)
     if route == "simulator":
-        outcome = simulate(processes, merged(run, {"data.partition.kind": "natural"}), "--data=split", "--read=label=y")
+        # With a partition, no round is selected by default.
+        keys = {"data.partition.kind": "natural", "evaluation.best": selection.get("best", "loss")}
+        outcome = simulate(processes, merged(run, keys), "--data=split", "--read=label=y")
     elif route == "peers":
         outcome = Peers(processes, configs).run(merged(run, EXACT_SUM), agree=True)
     else:
         outcome = Coordinator(processes, configs).run(merged(run, {"secure": {} if route == "masked" else None}))
     summary = outcome.summary["summary"]
     assert_scored(processes, outcome.models[0], summary)
-    assert summary.get("best_round") == (summary["round"] if selection else None)
-    assert (summary["round"] < 11) == bool(selection) and summary["scored_rows"] == "held_out"
+    assert summary.get("best_round") == (summary["round"] if seed else None)
+    assert (summary["round"] < 11) == bool(seed) and summary["scored_rows"] == "held_out"
 
 
 def test_exports_sites_and_later_runs_get_the_best_round_unless_the_last_is_asked_for(processes):

@@ -19,7 +19,11 @@ from harness.settings import merged
 from harness.targets import Coordinator, simulate
 
 LAYERS = {"personalisation.tensors": ["fc3.*"]}
-KINDS = {"layers": LAYERS, "ditto": {"algorithm.kind": "ditto"}, "fedslr": {"algorithm.kind": "fedslr", "local.lr": 0.1}}
+KINDS = {
+    "layers": LAYERS,
+    "ditto": {"algorithm.kind": "ditto"},
+    "fedslr": {"algorithm.kind": "fedslr", "local.lr": 0.1},
+}
 
 
 @pytest.mark.parametrize(

@@ -54,8 +54,10 @@ def many_metrics(index):
 def test_every_display_labels_and_limits_hundreds_of_metrics(tmp_path):
     (address,) = free_addresses(1)
 
+    browser = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
+
     def fetch(path):
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/{path}") as reply:
+        with browser.open(f"http://{address}/{path}") as reply:
             return reply.read().decode()
 
     with starling.LocalFederation({"page": {"listen": address}}) as federation:
@@ -68,6 +70,8 @@ def test_every_display_labels_and_limits_hundreds_of_metrics(tmp_path):
         run = federation.submit(merged(settings, THREE))
         target = [run.id, f"--coordinator={federation.url}", f"--identity={federation.folder}/ca/operator.pem"]
         watched, shown = (run_binary(["run", command, *target]).decode() for command in ["watch", "show"])
+        page, token = json.loads(run_binary(["login", "--web", "--json", *target[1:]]))["url"].split("/sign-in?")
+        browser.open(urllib.request.Request(f"{page}/sign-in", token.encode(), {"Origin": page})).close()
         file = federation.export_report(run, tmp_path / "report.html")
         with pytest.raises(starling.StarlingError, match="--force"):
             federation.export_report(run, file)

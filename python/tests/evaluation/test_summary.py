@@ -184,7 +184,7 @@ def test_a_useless_model_is_a_warning(place, processes):
 
 
 def test_a_run_without_evaluation_says_so_and_sampling_is_no_warning(processes):
-    run = merged(RUN, {"evaluation": None, "rounds": 1, "cohort.size": 1})
+    run = merged(RUN, {"evaluation": None, "rounds": 1, "cohort.size": 1}, {"evaluation.federated": False})
     summary = Coordinator(processes, sites(processes)).run(run, "--strict").summary["summary"]
     assert (summary["sites"]["not_sampled"], codes(summary)) == (2, [])
     # These sites send no profiles, so nothing can show whether an input gives the outcome away.

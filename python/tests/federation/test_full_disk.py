@@ -168,7 +168,7 @@ class Logging(Mean):
         return super().fit(*arguments)
 
 os.dup2(os.open("/dev/full", os.O_WRONLY), 2)
-model = NumPy(lambda options: Logging(0, options))
+model = NumPy(lambda options: Logging(2, options))
 starling.work(model, name="a", coordinator=os.environ["STARLING_COORDINATOR"])
 """
 

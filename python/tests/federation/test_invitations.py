@@ -327,7 +327,8 @@ def test_a_check_names_an_absent_invitee_a_different_secret_and_a_revoked_site(f
     federation.processes.start("watch", "sh", "-c", f"cd {folder} && exec starling run watch {run} 2> watch.txt")
     watched = federation.folder / "analyst/watch.txt"
     wait_until(lambda: watched.exists() and "waits for west (invited" in watched.read_text(), "the watcher's note")
-    without = federation.submit(REGRESSION.format(name="without", shares="false", columns=["a"]))
+    text = REGRESSION.format(name="without", shares="false", columns=["a"])
+    without = federation.submit(text.replace("min_workers = 3", "min_workers = 3, require_all = false"))
     federation.approve(without)
     federation.notice("operator", without, "finished")
     assert "lacks 1 of 4 sites" in federation.run("analyst", "run", "list")

@@ -29,6 +29,8 @@ IID = {"data.partition.kind": "iid"}
 GOSSIP = {"mode": "decentralised", "algorithm.kind": "dfedavg", "topology": {"kind": "full", "nodes": 2}}
 ALTERNATE = {"model.lora.alternate": True, "local.weight_decay": 0.1}
 SITE = {"data.chats": {"kind": "table", "path": "chats.jsonl"}, "pretrained": {}}
+# What a run file without these keys meant in the releases that had no fine-tuning defaults.
+STORED = {"cohort.deadline_s": 600, "evaluation.deadline_s": 120}
 DATA = "--data=chats.jsonl", "--clients=3"
 
 
@@ -92,7 +94,8 @@ def test_defaults_fill_only_what_is_missing_and_allowed(processes, keys, optimiz
 
 def test_a_stored_simulation_keeps_its_settings_and_commit(processes):
     command = "starling", "simulate", write_toml(processes.folder / "run.toml", merged(RUN, IID)), *DATA, "--json"
-    first = json.loads(processes.run(*command, "--set=model.fine_tuning_defaults=false"))
+    stored = [f"--set={key}={value}" for key, value in STORED.items()]
+    first = json.loads(processes.run(*command, *stored, "--set=model.fine_tuning_defaults=false"))
     move_branch(processes, NEW)
     assert json.loads(processes.run(*command))["model_digest"] == first["model_digest"]
     assert commit_of(processes.folder / first["model_file"]) == OLD
@@ -114,7 +117,7 @@ def test_a_signed_run_keeps_its_commit_and_settings(processes):
     federation = Coordinator(processes, {"a": site, "b": site}, relay=True)
     run = merged(RUN, {"cohort.min_workers": 2})
     assert model_of(federation.run(run, "--signing-key=key"))
-    assert model_of(federation.run(merged(run, {"model.fine_tuning_defaults": False}), "--signing-key=key"))
+    assert model_of(federation.run(merged(run, STORED, {"model.fine_tuning_defaults": False}), "--signing-key=key"))
     move_branch(processes, NEW)
     longer = write_toml(processes.folder / "longer.toml", merged(run, {"rounds": 2}))
     for name in "tune-1", "tune-2":

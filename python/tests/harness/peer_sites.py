@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
 from harness.processes import PATIENCE, Processes, free_addresses, wait_until
-from harness.settings import Settings, write_toml
+from harness.settings import Settings, open_site, write_toml
 from harness.targets import peer_config, starling
 
 # Learns one number. It waits before each step while the file `hold` exists, and its third step may have a fault.
@@ -67,7 +67,8 @@ class PeerSites:
         for name, keys in sites.items():
             network = {"listen": self.addresses[name], "bootstrap": list(self.addresses.values())[:2]}
             (self.folder / name).mkdir()
-            write_toml(self.folder / name / "peer.toml", peer_config(name, network, keys))
+            config = peer_config(name, network, keys)
+            write_toml(self.folder / name / "peer.toml", config if "policy" in config else open_site("peer", config))
 
     def start(self, names: Iterable[str], *flags: object) -> None:
         """Starts peers without waiting for them."""

@@ -16,7 +16,7 @@ from functools import cache
 from pathlib import Path
 from typing import TypeVar
 
-from harness.settings import Settings, write_toml
+from harness.settings import Settings, open_site, write_toml
 
 # Seconds after which a process counts as hung. The slowest takes 40 s on a dedicated core, and tests share cores.
 PATIENCE = 400
@@ -68,7 +68,12 @@ class Processes:
         return process
 
     def start_daemon(self, name: str, role: str, config: Settings, *flags: object) -> subprocess.Popen[bytes]:
-        """Starts a coordinator, relay, worker or peer, whose configuration becomes `NAME.toml`."""
+        """Starts a coordinator, relay, worker or peer, whose configuration becomes `NAME.toml`.
+
+        A site without `policy` gets one that withholds nothing, so a test of the default policy gives an empty one.
+        """
+        if role in ("worker", "peer") and "policy" not in config:
+            config = open_site(role, config)
         return self.start(name, "starling", role, "--config", write_toml(self.folder / f"{name}.toml", config), *flags)
 
     def start_server(self, name: str, role: str, config: Settings, *flags: object) -> str:

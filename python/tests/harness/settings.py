@@ -56,6 +56,18 @@ def privacy(mechanism: str, **keys: Any) -> Settings:
     return merged(common, noise, specific.get(mechanism, {}), keys)
 
 
+def open_site(role: str, config: Settings) -> Settings:
+    """Adds a policy that withholds no more than the site's other keys imply."""
+    describes = config.get("send_statistics", config.get("describes_data", True))
+    is_open = describes and not config.keys() & {"budgets", "secure"}
+    policy = {"min_records": 1 if describes else 5, "score_histograms": True}
+    keys: Settings = {"policy": policy | {"expressions": is_open, "site_variable": is_open}}
+    if role == "peer":
+        keys["model_readers"] = ["operator *"]
+        keys |= {} if "tells_scores" in config else {"report_metrics": True}
+    return keys | config
+
+
 def is_analysis(run: Settings) -> bool:
     """Returns whether a run file has one or several analyses."""
     return "analysis" in run or "analyses" in run

@@ -74,7 +74,9 @@ def test_a_local_federation_shows_the_warnings_of_a_secure_run_that_trains_nothi
     idle = type("Idle", (Mean,), {"fit": lambda self, config: {"examples": 1}})
     with starling.LocalFederation() as federation:
         for site in range(3):
-            federation.add_worker(NumPy(idle(site, {})), config={"secure": {"secret": secret}})
+            federation.add_worker(
+                NumPy(idle(site, {})), config={"secure": {"secret": secret}, "policy": {"min_records": 1}}
+            )
         settings = {**SETTINGS, "rounds": 1, "evaluation": None, "secure": {}, "cohort": {"min_workers": 3}}
         federation.watch(federation.submit(settings), timeout=120)
     printed = capsys.readouterr().err

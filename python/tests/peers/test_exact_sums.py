@@ -63,7 +63,8 @@ def start_peers(sites, names):
     """Starts a peer for each table. The last one only dials out."""
     for name, address in zip(names, free_addresses(len(names)), strict=True):
         network = ("--listen" if name == names[-1] else "--address", address)
-        run(sites, "peer", "init", "--dir", name, "--name", name, "--data", f"d=sites/{name}.csv", *network)
+        site = "--dir", name, "--name", name, "--data", f"d=sites/{name}.csv", "--preset=open"
+        run(sites, "peer", "init", *site, *network)
     sites.start(names, "--threads", 1)
 
 

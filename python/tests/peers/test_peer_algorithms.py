@@ -159,7 +159,7 @@ def test_bf16_halves_the_traffic_as_predicted(kind, processes):
     full, half = (on_digits(processes, {"algorithm.kind": kind}, keys).summary for keys in ({}, BF16))
     assert half["bytes_up"] == pytest.approx(full["bytes_up"] / 2, rel=1e-3)
     assert half["consensus_loss"] == pytest.approx(full["consensus_loss"], rel=1e-3)
-    file = write_toml(processes.folder / "check.toml", merged(RUN, BF16, {"algorithm.kind": kind}))
+    file = write_toml(processes.folder / "check.toml", merged(RUN, BF16, IID, {"algorithm.kind": kind}))
     report = processes.run("starling", "run", "check", file, "--json", "--parameters", half["parameters"])
     assert json.loads(report)["traffic"]["total_upload"] == half["bytes_up"]
 
@@ -215,14 +215,14 @@ def test_a_custom_loop_gives_the_same_model_as_its_gradients(kind, on_path):
 
 
 def test_a_custom_loop_is_refused_before_peers_meet(processes):
-    lone = peers(processes, ["numpy"])
+    lone, equal = peers(processes, ["numpy"]), {"topology.weighting": "peers"}
     for kind, reason in {
         "gradient-tracking": "corrects each local step",
         "dfedsam": "with `rho`",
         "dfedavgm": "with `momentum`",
         "gossip-diloco": "keeps the state",
     }.items():
-        assert f"`{kind}` {reason}" in lone.run(merged(RUN, {"algorithm.kind": kind})).error
+        assert f"`{kind}` {reason}" in lone.run(merged(RUN, equal, {"algorithm.kind": kind})).error
 
 
 @pytest.mark.parametrize(("gossip", "federated"), [("dfedavg", "fedavg"), ("gossip-diloco", "diloco")])

@@ -53,9 +53,11 @@ class Machines:
     def init(self, flags):
         self.shared.write_text(RUN.format(len(flags)))
         for i, own in enumerate(flags):
-            self.run(f"peer init --name p{i} --dir p{i} {own}")
+            self.run(f"peer init --name p{i} --dir p{i} --preset open {own}")
             config = self.folder / f"p{i}/peer.toml"
-            config.write_text(config.read_text() + "threads = 1\n" + DIGITS.format(i))
+            config.write_text(
+                'threads = 1\nmodel_readers = ["operator admin"]\n' + config.read_text() + DIGITS.format(i)
+            )
         self.run("peer key --name admin --role operator --to admin.pem")
 
     def start(self, i, **environment):

@@ -180,7 +180,8 @@ def test_doctor_warns_about_a_budgeted_file_under_a_second_name(processes):
 
 def test_doctor_warns_if_earlier_charges_protect_rows(processes):
     keys = site(processes, "a", visits(20), BUDGET)
-    assert Coordinator(processes, {"a": merged(keys, {"data.ward.person": None})}).run(private(1)).error is None
+    rows = {"data.ward.person": None, "data.ward.exclude": ["patient"]}
+    assert Coordinator(processes, {"a": merged(keys, rows)}).run(private(1)).error is None
     config = processes.folder / "a.toml"
     assert "another `person`" not in starling(processes, "doctor", "--worker-config=a.toml").stdout
     config.write_text(config.read_text().replace('"label"', 'person = "patient", "label"'))

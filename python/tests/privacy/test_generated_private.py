@@ -127,7 +127,7 @@ def test_a_range_that_is_100_times_too_wide_costs_little(processes):
     run = generate(processes, "number")
     wide = {"year": [1000, 4000], "net income": [0, 4e7], "y": [0, 300_000]}
     widened = merged(run, {f"data.variables.{name}.range": ends for name, ends in wide.items()})
-    unsurveyed = merged(widened, {"privacy.survey": None})
+    unsurveyed = merged(widened, {"privacy.survey": False})
     usual, surveyed, plain = (
         skill(processes, simulate(processes, it, "--data=visits").models[0], "number")
         for it in (run, widened, unsurveyed)
@@ -158,6 +158,7 @@ def test_a_shuffled_outcome_is_reported(processes):
 def test_a_bias_from_clipping_names_the_norm(processes):
     run = merged(generate(processes, "two"), {"privacy.clip_norm": 0.05, "local.lr": 1.0, "privacy.run_epsilon": 30.0})
     run["data"]["variables"] = {name: run["data"]["variables"][name] for name in ("area", "y")}
+    run["privacy"]["survey"] = True
     assert "`privacy.clip_norm`" in warnings(simulate(processes, run, "--data=visits"))["biased_predictions"]
 
 
@@ -172,7 +173,7 @@ def test_understated_costs_are_reported_although_most_are_zero(processes):
 
 
 def test_a_diverged_private_model_is_reported_without_an_evaluation(processes):
-    changes = {"privacy.survey": None, "evaluation": {"central": False}, "local.lr": 3.0, "rounds": 5}
+    changes = {"privacy.survey": False, "evaluation": {"central": False}, "local.lr": 3.0, "rounds": 5}
     outcome = simulate(processes, merged(generate(processes, "number"), changes), "--data=visits")
     assert "no_better_than_constant" in warnings(outcome)
 

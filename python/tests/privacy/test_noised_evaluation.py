@@ -86,7 +86,7 @@ def test_people_count_once_and_little_noise_gives_the_pooled_figures(processes):
         visits = [f"{index},{row}\n" * (500 if index == 0 else 2) for index, row in enumerate([*rows, "1,unreadable"])]
         (processes.folder / f"{name}.csv").write_text(f"id,{header}\n" + "".join(visits))
         keys["data.d"] |= {"path": f"{name}.csv", "test": f"{name}.csv", "person": "id"}
-        keys["policy.max_exempt_epsilon"] = 1000.0
+        keys |= {"policy.max_exempt_epsilon": 1000.0, "policy.score_histograms": True}
     coordinator = Coordinator(processes, sites, relay=True)
     outcome = coordinator.run(NEARLY_EXACT)
     assert outcome.rounds[-1]["evaluation"]["figures"]["auroc"]["rows"] == pytest.approx(1500, abs=4)

@@ -210,10 +210,10 @@ def test_a_second_budget_for_one_table_is_reported(processes):
     assert "already have the privacy budget `visits`" in said and "a.toml" in said
 
 
-def test_without_a_preset_the_command_says_what_is_unprotected(processes):
+def test_without_a_preset_the_site_gets_consortium(processes):
     config, output = init_site(processes, "a")
-    assert config["policy"] == {"runs": "all", "min_records": 5}
-    assert "without --preset" in output and "`patient_id` (60 values in 480 rows)" in output
+    assert config["policy"] == init_site(processes, "b", "--preset=consortium")[0]["policy"]
+    assert config["data"]["visits"]["person"] == "patient_id" and "consortium" in output
 
 
 @pytest.mark.parametrize("preset", ["open", "consortium", "private"])
@@ -238,7 +238,7 @@ def test_doctor_warns_about_a_meaningless_budget(processes, epsilon, delta, leve
 
 def test_the_history_states_the_smallest_bin_that_left_the_site(processes):
     table = {"kind": "table", "path": write_visits(processes.folder, "a"), "label": "ill"}
-    coordinator = Coordinator(processes, {"a": {"data.visits": table, "policy.min_records": 5}})
+    coordinator = Coordinator(processes, {"a": {"data.visits": table, "policy.score_histograms": True}})
     assert coordinator.run(merged(TRAINING, {"evaluation": {"federated": True, "details": True}})).error is None
     assert '"smallest bin of the scores":1' in processes.run(
         "starling", "worker", "history", "--json", "--config=a.toml"

@@ -28,6 +28,8 @@ def top_level():
     first_hour = "python/tests/federation/test_invitations.py::test_owners_see_the_purpose_and_receive_the_analysis"
     yield Case("purpose", "A pilot", shown_by=first_hour, shown_in=(*served, *PEERS))
     yield Case("share_result", True, shown_by=first_hour, shown_in=served)
+    masks = "python/tests/federation/test_omitted_keys.py::test_a_generated_run_is_masked_if_it_can_be"
+    yield Case("prefer_secure", True, shown_by=masks, shown_in=served)
     recovery = "python/tests/peers/test_peer_recovery.py::"
     later = recovery + "test_a_proposal_continues_or_evaluates_an_earlier_run_with_its_schema"
     yield Case("start_from", "earlier", shown_by=later, shown_in=PEERS)
@@ -240,6 +242,13 @@ def algorithm():
     for names, keys in kinds.items():
         for kind in names.split():
             yield from table("algorithm", kind=kind, **keys)
+    corrected = (
+        "afedpd afedpdsam fedadmm fedcm feddyn fedgamma fedlada fedlesam-d fedlesam-s fedpd fedsmoo fedspeed mofedsam "
+        "qfedavg scaffold"
+    )
+    for kind in corrected.split():
+        yield from table("algorithm", kind=kind, weighting="uniform")
+    yield from table("algorithm", FEDERATED, kind="fedslr", weighting="uniform")
     yield from table("algorithm", {"topology.kind": "path"}, kind="relaysgd", **unrelaxed)
     yield Case("algorithm.form", "awc", {"local.steps": 1, "algorithm.kind": "dpsgd"}, fails=True)
     yield Case("algorithm.program", {}, {"algorithm": {"kind": "own", "rule": "rules.py:Near"}}, when="rule")
@@ -251,7 +260,8 @@ def algorithm():
             yield Case(key, case.value, given, when="gossip")
     for kind in "gradient-tracking", "push-diging", "qg-dsgdm", "relaysgd":
         for key in ["relax"] if kind in ("qg-dsgdm", "relaysgd") else gossip:
-            yield Case(f"algorithm.{key}", 0.5, {"algorithm.kind": kind, "topology.kind": "path"}, when="unsupported")
+            given = {"algorithm.kind": kind, "topology.kind": "path", "topology.weighting": "peers"}
+            yield Case(f"algorithm.{key}", 0.5, given, when="unsupported")
     for key in "momentum", "relax":
         yield Case(f"algorithm.{key}", 0.5, {"algorithm.kind": "gossip-diloco"}, when="unsupported")
     personal = {"lambda": 0.9, "personal_epochs": 2, "personal_steps": 1, "personal_lr": 0.3}

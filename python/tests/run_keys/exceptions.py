@@ -8,7 +8,7 @@ EXCEPTIONS = [
     (r"model\.name-external", r".*-simulator"),
     (r"data\.name", r"custom-simulator"),
     # These concern site owners. `init run` writes a file that is both simulated and submitted.
-    (r"purpose|share_result", r".*-simulator"),
+    (r"purpose|share_result|prefer_secure", r".*-simulator"),
     # An analysis scales its sums with these values, which affects only their rounding.
     (r"data\.schema\.columns\.0\.(mean|std|range)-number", r"analysis-.*"),
     # Sums are exact, so neither masks nor the random split among the sites change the result.

@@ -44,7 +44,8 @@ def test_a_default_model_is_calibrated_on_skewed_sites_and_keeps_the_spelling(pr
     assert ("--model trees" in said) == (model == "network")
     assert "  starling simulate run.toml --data sites\n" in said
     text = (processes.folder / "run.toml").read_text()
-    assert all(key in text for key in ["min_workers = 3", "require_all = true", "share_result = true"])
+    # The other key is the default of that kind of run.
+    assert "min_workers = 3" in text and ("share_result = true" if model == "trees" else "require_all = true") in text
     processes.run("starling", "simulate", "run.toml", "--data", "sites", "--out", "out", "--strict")
     assert "3 of 3 contributed" in (processes.folder / "out/report.html").read_text()
 

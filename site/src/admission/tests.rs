@@ -56,13 +56,13 @@ fn assert_verdict(config: &Config, spec: &RunSpec, kind: JobKind, expected: &str
 fn a_site_without_controls_admits_what_a_run_file_asks_for() {
     let spec = run(&format!("{ONE_RECORD}evaluation.federated = true"), "");
     for kind in [Schema, InitialWeights, Training, Evaluation] {
-        assert_verdict(&site(""), &spec, kind, "admitted");
+        assert_verdict(&site("policy.min_records = 1"), &spec, kind, "admitted");
     }
 }
 
 #[test]
 fn a_job_that_the_run_file_does_not_ask_for_is_refused() {
-    assert_verdict(&site(""), &run("", ""), Evaluation, "evaluation.federated");
+    assert_verdict(&site(""), &run("evaluation.federated = false", ""), Evaluation, "evaluation.federated");
     assert_verdict(&site(""), &run("", SCHEMA), Schema, "needs no statistics");
 }
 
@@ -181,7 +181,7 @@ fn noise_replaces_the_rules_for_small_counts_only_within_the_owners_budget() {
     let is_admitted = |more: &str| {
         let config: Config =
             toml::from_str(&format!("name='w'\npolicy.analyses=['describe']\n{more}")).unwrap();
-        check_analysis(&config, &config.effective_policy(), &spec, &settings.clone().into()).is_ok()
+        check_analysis(&config, &config.policy, &spec, &settings.clone().into()).is_ok()
     };
     let sites = ["", "budgets.ward={epsilon=3.0,delta=1e-5}", "policy.trusts_coordinator=true"];
     assert_eq!(sites.map(is_admitted), [false, true, true]);
@@ -213,7 +213,7 @@ fn enough_noise_replaces_the_limit_on_histograms_and_too_little_refuses_the_whol
 fn a_site_names_beforehand_what_it_will_withhold() {
     let withheld = |keys: &str, spec: &RunSpec| {
         let (config, plan) = (site(keys), compile(spec, Target::Coordinator).unwrap());
-        withheld_parts(&config, &config.effective_policy(), &plan).concat()
+        withheld_parts(&config, &config.policy, &plan).concat()
     };
     let detailed = run("evaluation = { federated = true, details = true }", "");
     assert!(withheld("policy.score_histograms = false", &detailed).contains("without results by class"));

@@ -25,7 +25,7 @@ fn run(id: &str) -> RunId {
 fn site(runs: AllowedRuns) -> (TempDir, Config) {
     let folder = tempfile::tempdir().unwrap();
     let text = "name='w'\n[data.ward]\nkind='table'\npath='ward.csv'\nleave_out=['patient']\n";
-    let policy = Some(SitePolicy { runs, ..SitePolicy::default() });
+    let policy = SitePolicy { runs, ..SitePolicy::default() };
     let config = Config { state_dir: folder.path().to_owned(), policy, ..toml::from_str(text).unwrap() };
     (folder, config)
 }
@@ -106,7 +106,7 @@ fn a_run_that_changes_after_it_was_shown_is_not_approved() {
 fn only_a_listed_signature_of_these_settings_is_accepted() {
     let (folder, mut config) = site(AllowedRuns::All);
     let [anna, eve] = ["anna", "eve"].map(|name| new_key(&folder, name));
-    config.policy.as_mut().unwrap().submitters = vec![anna.public().to_string()];
+    config.policy.submitters = vec![anna.public().to_string()];
     let mut offers = RunOffers::new(Arc::new(config.clone()));
     let longer = WARD.replace("rounds=3", "rounds=4");
     for (signature, expected) in [
@@ -127,7 +127,7 @@ fn only_a_listed_signature_of_these_settings_is_accepted() {
     check(&config, &run("ward-1"), &spec(&longer)).expect_err("the job differs from the offer");
 
     let mut without_anna = config.clone();
-    without_anna.policy.as_mut().unwrap().submitters = vec![eve.public().to_string()];
+    without_anna.policy.submitters = vec![eve.public().to_string()];
     check(&without_anna, &run("ward-1"), &completed).unwrap_err();
     refuse(&config, "ward-1").unwrap();
     assert!(check(&config, &run("ward-1"), &completed).unwrap_err().contains("has refused"));
@@ -277,7 +277,7 @@ fn sign_with(key: &SigningKey, terms: serde_json::Value) -> RunSignature {
 fn the_terms_of_a_signature_cannot_be_removed_changed_or_replayed() {
     let (folder, mut config) = site(AllowedRuns::All);
     let anna = new_key(&folder, "anna");
-    config.policy.as_mut().unwrap().submitters = vec![anna.public().to_string()];
+    config.policy.submitters = vec![anna.public().to_string()];
     let answer =
         |id, signature| offer(&mut RunOffers::new(Arc::new(config.clone())), id, WARD, Some(signature));
     assert_eq!(sign_with(&anna, serde_json::json!({})), sign(&anna, WARD), "the released form");
@@ -314,7 +314,7 @@ fn signed_job(
     kind: JobKind,
 ) -> Result<(), causes::PublicMessage> {
     let mut config = config.clone();
-    config.policy.as_mut().unwrap().submitters = vec![key.public().to_string()];
+    config.policy.submitters = vec![key.public().to_string()];
     let terms: proto::signature::SignatureTerms = serde_json::from_str(terms).unwrap();
     let signature = terms.sign(spec(text).to_json(), key.public().to_string(), |text| key.sign(text));
     offer(&mut RunOffers::new(Arc::new(config.clone())), "ward-1", text, Some(signature));

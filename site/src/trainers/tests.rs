@@ -47,7 +47,7 @@ fn start(folder: &Path) -> Trainers {
     let config = Config {
         models: [("m".to_owned(), command)].into(),
         datasets: [("digits".to_owned(), data::DataSource::Digits { train: 10, test: 2, seed: 0 })].into(),
-        policy: Some(SitePolicy { memory: "100 MB".to_owned(), ..SitePolicy::default() }),
+        policy: SitePolicy { memory: "100 MB".to_owned(), ..SitePolicy::default() },
         ..Config::new("w".parse().unwrap())
     };
     Trainers::start(&config, None).unwrap()

@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 fn require_approval(config: &mut Config) {
-    config.policy = Some(SitePolicy { runs: AllowedRuns::Approved, min_records: 1, ..SitePolicy::default() });
+    config.policy = SitePolicy { runs: AllowedRuns::Approved, min_records: 1, ..SitePolicy::default() };
 }
 
 fn toy() -> TrainerKind {

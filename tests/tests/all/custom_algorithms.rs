@@ -104,6 +104,7 @@ async fn a_worker_runs_what_its_owner_has_allowed() {
         let mut federation = TestFederation::start().await;
         let run = federation.operator.submit(&text).await;
         let mut config = site::Config::new("site".parse().expect("a name"));
+        config.policy = site::config::policy::SitePolicy::for_demo();
         config.coordinator = format!("http://{}", federation.coordinator.address);
         config.state_dir = federation.workers_dir().join("site");
         config.datasets.insert("digits".to_owned(), digits());

@@ -106,7 +106,7 @@ async fn an_upgraded_site_whose_owner_must_decide_is_no_longer_asked_to_upgrade(
     let run = federation.operator.submit(spec).await;
     wait_for_reason(&mut federation, &run, |reason| reason.contains("the upgrade of a")).await;
     federation.add_with("a", bowl(), |config| {
-        config.policy = Some(SitePolicy { runs: AllowedRuns::Approved, ..SitePolicy::default() });
+        config.policy = SitePolicy { runs: AllowedRuns::Approved, ..SitePolicy::default() };
     });
     wait_for_reason(&mut federation, &run, |reason| {
         reason.contains("approval") && !reason.contains("upgrade")

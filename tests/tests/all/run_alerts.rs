@@ -182,7 +182,7 @@ async fn a_waiting_run_names_the_run_that_occupies_its_worker_unless_that_cohort
 async fn withheld_scores_are_explained_once_as_far_as_each_policy_allows() {
     let mut federation = TestFederation::start().await;
     // Each worker has 80 training records and 20 held-out records in 10 classes.
-    let policy = |min_records| Some(SitePolicy { min_records, ..SitePolicy::default() });
+    let policy = |min_records| SitePolicy { min_records, ..SitePolicy::for_demo() };
     federation.add_with("guarded", engine(0, 3), |config| {
         (config.policy, config.describes_data) = (policy(30), false);
     });

@@ -74,6 +74,7 @@ impl Train for SeededNoiseTrainer {
 fn start_workers(address: SocketAddr, folder: &Path, prefix: &str) -> JoinSet<()> {
     let start = |index| {
         let mut config = site::Config::new(format!("{prefix}{}", client_name(index)).parse().unwrap());
+        config.policy = site::config::policy::SitePolicy::for_demo();
         config.coordinator = format!("http://{address}");
         config.state_dir = folder.join(client_name(index));
         config.datasets.insert("digits".to_owned(), digits());

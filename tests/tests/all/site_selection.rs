@@ -78,7 +78,7 @@ async fn an_evaluation_only_run_scores_the_given_model_and_takes_no_update() {
 async fn an_evaluation_only_run_without_any_scores_fails() {
     let (mut federation, model) = trained().await;
     federation.add_with("small", engine(0, 2), |config| {
-        config.policy = Some(SitePolicy { min_records: 1_000, ..SitePolicy::default() });
+        config.policy = SitePolicy { min_records: 1_000, ..SitePolicy::default() };
     });
     let spec = format!("{LINEAR}{ONLY}cohort={{workers=['small']}}");
     let run = federation.operator.submit_from(&spec, model).await.unwrap();

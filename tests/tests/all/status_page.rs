@@ -36,7 +36,7 @@ const PRIVATE: &str = "name='shown'\nrounds=6\n[model]\nkind='flat'\nparameters=
 fn plain(name: &str, rounds: u64) -> String {
     format!(
         "name='{name}'\nrounds={rounds}\n[model]\nkind='flat'\nparameters=100\n[data]\nname='digits'\n\
-         [cohort]\nmin_workers=2\nmin_updates=2\n"
+         [cohort]\nmin_workers=2\nmin_updates=2\ntimeout_s=600\n"
     )
 }
 

@@ -213,6 +213,7 @@ pub(crate) fn start_coordinator(sim: &mut Sim<'_>, config: coordinator::Config) 
 /// Returns the configuration of a worker with a stub trainer.
 pub(crate) fn worker_config(root: &Path, name: &str, url: &str) -> site::Config {
     let mut config = site::Config::new(name.parse().expect("a worker's name"));
+    config.policy = site::config::policy::SitePolicy::for_demo();
     url.clone_into(&mut config.coordinator);
     config.insecure = !config.is_encrypted();
     config.state_dir = root.join(name);

@@ -116,7 +116,9 @@ impl Workflow {
                 .insert("ward".to_owned(), toml::from_str("epsilon = 100.0\ndelta = 1e-5").unwrap());
         }
         let policy = self.policies[index];
-        config.policy = (!policy.is_empty()).then(|| toml::from_str(policy).unwrap());
+        if !policy.is_empty() {
+            config.policy = toml::from_str(policy).unwrap();
+        }
         config
     }
 

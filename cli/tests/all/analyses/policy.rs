@@ -95,7 +95,14 @@ fn two_sites_need_their_owners_consent_and_the_result_names_a_site_that_is_shut_
     fleet.start();
     wait_until("the site without the secret", || fleet.is_connected(2).then_some(()));
     let analyse = |fleet: &ProcessFleet, schema: &str| {
-        result(fleet, &submit_with_cohort(fleet, &format!("{GLM}[secure]\n{schema}"), "min_workers = 2"))
+        result(
+            fleet,
+            &submit_with_cohort(
+                fleet,
+                &format!("{GLM}[secure]\n{schema}"),
+                "min_workers = 2, require_all = false",
+            ),
+        )
     };
     for schema in ["", SCHEMA] {
         let error = analyse(&fleet, schema).unwrap_err();

@@ -76,7 +76,7 @@ fn ended_runs_keep_only_the_vectors_for_export_and_extension() {
     let momentum = |rounds: u32| {
         RUN.replace("rounds = 2", &format!("rounds = {rounds}"))
             .replace("'linear'", "'mlp'\nmodel.hidden = [100]")
-            + "algorithm.kind = 'fedavgm'\ndownload.kind = 'int8'\naverage.ema.decay = 0.5\n"
+            + "algorithm.kind = 'fedavgm'\ndownload.kind = 'int8'\naverage.ema.decay = 0.5\nevaluation.best = 'none'\n"
     };
     let undisturbed = finish(&fleet, &submit(&fleet, &momentum(3), &[]), 5);
     let run = submit(&fleet, &momentum(2), &[]);

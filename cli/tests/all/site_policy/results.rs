@@ -9,7 +9,7 @@ use std::{fmt::Write, fs};
 
 const RUN: &str = "name = 'r'\nrounds = 6\nmodel = { kind = 'mlp', hidden = [8] }\ndata.name = 't'\n\
     local = { batch = 16, lr = 0.1, epochs = 3 }\npersonal.tensors = ['fc2.*']\n\
-    evaluation = { federated = true, central = false, every = 6 }\n\
+    evaluation = { federated = true, central = false, details = false, every = 6 }\n\
     cohort = { min_workers = 3, min_updates = 2, rejoin_s = 1 }\n";
 
 /// Starts a fleet whose first site labels its rows in the opposite way to the others.

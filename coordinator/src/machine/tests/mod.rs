@@ -10,6 +10,7 @@ mod score_sums;
 mod secure;
 mod selection;
 mod snapshot;
+mod without_timeout;
 
 use super::*;
 use proto::v1::{DeclineReason, RejectReason};
@@ -25,6 +26,8 @@ pub(super) fn rules() -> MachineSettings {
         min_updates: 2,
         min_workers: 3,
         deadline_ms: 10_000,
+        silence_ms: None,
+        evaluation_silence_ms: None,
         stuck_ms: 4_000,
         rejoin_ms: 3_000,
         quarantine_after: 2,

@@ -18,8 +18,11 @@ use proto::{
 use spec::RunSpec;
 
 pub(crate) fn spec(more: &str) -> RunSpec {
-    RunSpec::from_toml(&format!("name = 'r'\nrounds = 9\nmodel.kind = 'linear'\ndata.name = 'd'\n{more}"))
-        .unwrap()
+    // These tests give each key of the evaluation themselves.
+    RunSpec::from_stored_toml(&format!(
+        "name = 'r'\nrounds = 9\nmodel.kind = 'linear'\ndata.name = 'd'\n{more}"
+    ))
+    .unwrap()
 }
 
 pub(crate) fn facts<'a>(participation: &Participation, outcome: Outcome<'a>) -> RunFacts<'a> {

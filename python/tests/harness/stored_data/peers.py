@@ -100,6 +100,11 @@ def _history(deployment: Deployment, group: str, stored: dict[str, int]) -> Sett
 
 def _resume_gossip(deployment: Deployment) -> Settings:
     stored = _stored_lines(deployment, "gossip")
+    for site in SITES:
+        # The changelog's step for an operator who exports the model.
+        config = deployment.folder / f"gossip/{site}/peer.toml"
+        if "model_readers" not in (text := config.read_text()):
+            config.write_text(f'model_readers = ["operator admin"]\n{text}')
     _start(deployment, "gossip")
     deployment.wait(
         lambda: all(_metrics(deployment, "gossip", site)[-1]["round"] == ROUNDS - 1 for site in SITES), "the last round"

@@ -75,7 +75,7 @@ async fn a_background_run_that_exceeds_the_time_limit_is_not_repeated() {
     let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(&coordinator, dir.path());
-    config.policy = Some(toml::from_str("round_seconds = 1").unwrap());
+    config.policy = toml::from_str("round_seconds = 1").unwrap();
     let worker = Worker::configured(config);
     let mut session = coordinator.session().await;
     session.send(assign(&coordinator, ENDLESS - 1, None, 0.5)).await;

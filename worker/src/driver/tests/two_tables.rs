@@ -328,8 +328,10 @@ impl Compared {
                 (0..model_length(&spec, &mut reference)).map(|at| scale * (at % scales.len()) as f32);
             let weights = Arc::new(weights.collect());
             let run = format!("r-{run}");
-            let (a, b) =
-                tokio::join!(first.answers(&run, &spec, &weights), second.answers(&run, &spec, &weights));
+            let (a, b) = tokio::join!(
+                Box::pin(first.answers(&run, &spec, &weights)),
+                Box::pin(second.answers(&run, &spec, &weights))
+            );
             assert_eq!(a, b, "{change}: {}", spec.to_json());
             let uploads = if spec.analysis.is_some() { &mut self.answers } else { &mut self.updates };
             *uploads += a.iter().filter(|answer| answer.starts_with("UploadHeader")).count();
