@@ -237,7 +237,8 @@ def _run(command: Sequence[str], quiet: bool, poll: Callable[[], None]) -> None:
         with _on_ctrl_c(lambda: None):
             child = _Child(command, quiet)
         while child.process.returncode is None:
-            with suppress(subprocess.TimeoutExpired):
+            # An interrupt inside `wait` can leave its lock held, and the next `wait` would then never return.
+            with _on_ctrl_c(lambda: None), suppress(subprocess.TimeoutExpired):
                 child.process.wait(POLL_INTERVAL)
             poll()
     except BaseException as error:
