@@ -154,7 +154,7 @@ impl FailureDetector {
             newest.into_iter().map(|(name, (_, address))| (name, address)).collect();
         // Gossip about third parties is unauthenticated, so prefer the address that a peer reported itself.
         for (name, address) in &mut live {
-            if let Some(known_address) = self.own_addresses.known().get(name) {
+            if let Some((_, known_address)) = self.own_addresses.known().get(name) {
                 *address = *known_address;
             }
         }

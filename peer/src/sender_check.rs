@@ -14,12 +14,13 @@ use std::{
 /// Length of a datagram's header: magic number, version and kind. The digest, if any, follows it.
 const HEAD: usize = 4;
 
-/// The address that each peer last reported for itself, by name. There is at most one entry per certificate.
+/// The generation and the address that each peer last reported for itself, by name. There is at most one entry per
+/// certificate.
 #[derive(Clone, Default)]
-pub(crate) struct SelfReportedAddresses(Arc<Mutex<BTreeMap<String, SocketAddr>>>);
+pub(crate) struct SelfReportedAddresses(Arc<Mutex<BTreeMap<String, (u64, SocketAddr)>>>);
 
 impl SelfReportedAddresses {
-    pub(crate) fn known(&self) -> MutexGuard<'_, BTreeMap<String, SocketAddr>> {
+    pub(crate) fn known(&self) -> MutexGuard<'_, BTreeMap<String, (u64, SocketAddr)>> {
         lock(&self.0)
     }
 
@@ -39,22 +40,24 @@ impl SelfReportedAddresses {
             return Ok(());
         }
         let ids = digest(datagram.get(HEAD..).unwrap_or_default()).map_err(damaged)?;
-        // If the peer appears several times, the sender is its latest generation.
-        let own = ids.iter().filter(|id| *id.node_id == *name).max_by_key(|id| id.generation_id);
-        match own.map(|id| id.gossip_advertise_addr) {
-            Some(known_address) if known_address == address => {
-                self.known().insert(name.to_owned(), address);
-                Ok(())
-            }
-            Some(known_address) => {
-                Err(GossipRejection::Elsewhere { name: name.to_owned(), told: known_address, address })
-            }
-            None => {
-                let mut names: Vec<String> = ids.iter().map(|id| format!("`{}`", id.node_id)).collect();
-                names.truncate(3);
-                Err(GossipRejection::Impostor { name: name.to_owned(), of: names.join(", ") })
-            }
+        // A peer also passes on what others claim about it, so a later generation elsewhere may be forged.
+        let own = ids.iter().filter(|id| *id.node_id == *name);
+        let Some(own) = own.max_by_key(|id| (id.gossip_advertise_addr == address, id.generation_id)) else {
+            let mut names: Vec<String> = ids.iter().map(|id| format!("`{}`", id.node_id)).collect();
+            names.truncate(3);
+            return Err(GossipRejection::Impostor { name: name.to_owned(), of: names.join(", ") });
+        };
+        let (claimed, mut known) = ((own.generation_id, own.gossip_advertise_addr), self.known());
+        // An earlier process of the peer may still be running. Only its successor's own word outranks it.
+        let is_successor = |(generation, at): &&(u64, SocketAddr)| {
+            *generation > claimed.0 && ids.contains(&ChitchatId::new(name, *generation, *at))
+        };
+        let (_, told) = *known.get(name).filter(is_successor).unwrap_or(&claimed);
+        if told != address {
+            return Err(GossipRejection::Elsewhere { name: name.to_owned(), told, address });
         }
+        known.insert(name.to_owned(), claimed);
+        Ok(())
     }
 }
 
@@ -116,16 +119,30 @@ mod tests {
         let own_addresses = SelfReportedAddresses::default();
         own_addresses.check("a", HERE.parse().unwrap(), &syn(&[("a", 2, HERE), ("b", 7, other)])).unwrap();
         let known = own_addresses.known().clone();
-        assert_eq!(known, BTreeMap::from([("a".to_owned(), HERE.parse().unwrap())]), "`b` has not spoken");
+        assert_eq!(
+            known,
+            BTreeMap::from([("a".to_owned(), (2, HERE.parse().unwrap()))]),
+            "`b` has not spoken"
+        );
         // The final message of an exchange and a rejection have no peer list to check.
         assert_eq!(check(&[0x53, 0xb0, 0, 3]), Ok(()));
+    }
+
+    #[test]
+    fn only_a_successor_that_has_spoken_itself_silences_a_peer() {
+        let (addresses, other) = (SelfReportedAddresses::default(), "127.0.0.1:7002");
+        let both = syn(&[("a", 9, other), ("a", 2, HERE)]);
+        assert_eq!(addresses.check("a", HERE.parse().unwrap(), &both), Ok(()));
+        assert_eq!(addresses.check("a", other.parse().unwrap(), &both), Ok(()));
+        let refused = addresses.check("a", HERE.parse().unwrap(), &both).unwrap_err();
+        assert!(matches!(refused, GossipRejection::Elsewhere { .. }), "{refused}");
     }
 
     #[test]
     fn a_sender_that_impersonates_another_is_refused() {
         let refused = check(&syn(&[("b", 2, HERE)])).unwrap_err();
         assert_eq!(refused, GossipRejection::Impostor { name: "a".into(), of: "`b`".into() });
-        let refused = check(&syn(&[("a", 9, "127.0.0.1:7002"), ("a", 2, HERE)])).unwrap_err();
+        let refused = check(&syn(&[("a", 9, "127.0.0.1:7002")])).unwrap_err();
         assert!(matches!(refused, GossipRejection::Elsewhere { .. }), "{refused}");
         assert!(matches!(check(&syn(&[])), Err(GossipRejection::Impostor { .. })));
         let whole = syn(&[("a", 2, HERE)]);
