@@ -33,6 +33,9 @@ pub(super) struct Association {
     scores: BTreeMap<String, BTreeMap<String, i16>>,
     /// Whether the input alone determines the outcome, or `None` if there are too few people to tell.
     pub(super) is_leak: Option<bool>,
+    /// Whether the scores determine a table of the input by the outcome that has a cell below the minimum.
+    #[serde(skip)]
+    has_small_cell: bool,
 }
 
 /// Returns whether a row is in the sample that bounds the work on a large table.
@@ -81,6 +84,8 @@ impl Association {
         let can_leak = x.len() >= MIN_LEAK_PAIRS && !outcomes.is_empty() && levels.len() <= MAX_LEVELS;
         Self {
             people: coarse(x.len() as u64),
+            has_small_cell: smallest_cell([(&x, &levels), (&y, &classes)])
+                .is_some_and(|people| people < minimum),
             scores: outcomes.iter().map(|(term, b)| ((*term).to_owned(), scores(b))).collect(),
             is_leak: is_gap_leak.or(can_leak.then(|| {
                 match (&inputs[..], levels.is_empty(), classes.is_empty()) {
@@ -96,10 +101,36 @@ impl Association {
         }
     }
 
+    /// Withholds the scores if they would reveal a small cell. One person changes a score by several steps.
+    pub(super) fn hide_small_cells(&mut self) {
+        if std::mem::take(&mut self.has_small_cell) {
+            self.scores.clear();
+        }
+    }
+
     /// Returns a score, or 0 if it is withheld.
     pub(super) fn score(&self, outcome: &str, input: &str) -> i64 {
         self.scores.get(outcome).and_then(|scores| scores.get(input)).map_or(0, |score| (*score).into())
     }
+}
+
+/// Returns the smallest cell of the table of two columns, given with their levels. Returns `None` if correlations do not
+/// determine that table, because a column is a number with more than two values.
+fn smallest_cell(columns: [(&[f64], &[&str]); 2]) -> Option<usize> {
+    let [rows, across] = columns.map(|(values, levels)| {
+        let (mut distinct, most) = (Vec::new(), if levels.is_empty() { 2 } else { MAX_TERMS });
+        let code = |value: &f64| {
+            let known = distinct.iter().position(|other| other == value);
+            distinct.extend(known.is_none().then_some(*value));
+            (distinct.len() <= most).then(|| known.unwrap_or(distinct.len() - 1))
+        };
+        let codes: Vec<usize> = values.iter().map(code).collect::<Option<_>>()?;
+        Some((codes, distinct.len()))
+    });
+    let ((rows, height), (across, width)) = rows.zip(across)?;
+    let mut cells = vec![0; height * width];
+    rows.iter().zip(across).for_each(|(row, column)| cells[row * width + column] += 1);
+    cells.into_iter().min()
 }
 
 /// Returns whether the class follows from whether the input is missing, as with a dose that only cases have.

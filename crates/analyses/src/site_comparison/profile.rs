@@ -134,6 +134,7 @@ impl ColumnProfile {
         self.present = self.present.filter(|count| *count > 0);
         self.varied = self.varied.filter(|count| *count > 0 || is_outcome && self.present.is_some());
         self.classes.retain(|_, count| *count > 0);
+        self.association.hide_small_cells();
         self
     }
 

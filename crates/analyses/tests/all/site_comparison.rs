@@ -370,3 +370,37 @@ fn without_its_owners_consent_a_site_sends_only_what_earlier_releases_send() {
         |sums: Vec<Vec<i64>>| sums.concat().into_iter().filter(|word| *word != 0).collect::<Vec<_>>();
     assert_eq!((text, nonzero(sums)), (basic, nonzero(basic_sums)));
 }
+
+#[test]
+fn an_unmasked_profile_has_no_correlation_that_gives_a_small_cell() {
+    let levels = |names: &[&str]| analyses::ColumnKind::Category {
+        levels: names.iter().map(|it| (*it).to_owned()).collect(),
+    };
+    let number = analyses::ColumnKind::Number { mean: 0.0, std: 1.0, unit: None };
+    // Each pair has the survivors and the deaths for one value of the input.
+    for (kind, table, is_sent) in [
+        (levels(&["0", "1"]), vec![[300, 86], [1, 13]], false),
+        (levels(&["0", "1"]), vec![[300, 86], [0, 13]], false),
+        (levels(&["0", "1"]), vec![[300, 86], [8, 13]], true),
+        (number.clone(), vec![[300, 86], [1, 13]], false),
+        (number, vec![[300, 86], [1, 13], [20, 20]], true),
+        // The other levels and the totals would give the small cell.
+        (levels(&["a", "b", "c"]), vec![[300, 86], [40, 40], [1, 13]], false),
+    ] {
+        let column = |name: &str, kind| analyses::Column { name: name.to_owned(), kind };
+        let columns = [column("hiv", kind), column("died", levels(&["0", "1"]))];
+        let (mut x, mut y) = (Vec::new(), Vec::new());
+        for (value, cells) in (0_u8..).zip(&table) {
+            for (class, people) in (0_u8..).zip(cells) {
+                x.resize(x.len() + people, f64::from(value));
+                y.resize(y.len() + people, f64::from(class));
+            }
+        }
+        let rows = Columns::from_numbers(&columns, vec![x, y]).unwrap();
+        let own = ColumnProfile::new(&columns, &rows, 0, Some(1), 5);
+        let has_scores =
+            |profile| serde_json::json!(profile)["association"]["scores"] != serde_json::json!({});
+        assert!(has_scores(own.clone()), "a masked sum keeps the scores of {table:?}");
+        assert_eq!(has_scores(own.without_zeros(false)), is_sent, "{table:?}");
+    }
+}
