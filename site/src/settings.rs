@@ -93,7 +93,7 @@ impl Config {
         }
     }
 
-    /// Finds the data sets with a budget whose rows seem to repeat people that no `person` column names, and tells the owner.
+    /// Finds the data sets with a budget whose rows seem to repeat people that no `person` column names, and warns the owner.
     /// Call it when the site starts, so that no run can influence the decision.
     #[must_use]
     pub fn with_unnamed_people(mut self) -> Self {

@@ -3,8 +3,6 @@
 use crate::RunSpec;
 use serde_json::{Map, Value};
 
-const SANDWICH: &str = "with sandwich standard errors";
-
 /// Describes how the analyses of a validated run were computed.
 pub(crate) fn paragraph(spec: &RunSpec, report: &analyses::Report) -> String {
     let protection = match (spec.privacy.is_some(), spec.secure.is_some()) {
@@ -45,12 +43,7 @@ pub(crate) fn paragraph(spec: &RunSpec, report: &analyses::Report) -> String {
         };
         let clauses: Vec<String> = [keys.method(spec.privacy.is_some())]
             .into_iter()
-            .chain(
-                keys.options(spec.privacy.is_some())
-                    .into_iter()
-                    .filter(|it| it != SANDWICH || !is_clustered(name)),
-            )
-            .chain(is_clustered(name).then(|| "with standard errors clustered by person".to_owned()))
+            .chain(keys.options(spec.privacy.is_some(), is_clustered(name)))
             .collect();
         sentences.push(format!("{subject} {}.", clauses.join(", ")));
     }
@@ -161,7 +154,7 @@ impl AnalysisKeys<'_> {
         }
     }
 
-    fn options(&self, is_private: bool) -> Vec<String> {
+    fn options(&self, is_private: bool, is_by_person: bool) -> Vec<String> {
         let inner = |key: &str, inner: &str| self.0.get(key)?.get(inner)?.as_str();
         let (filters, strata) = (self.texts("where"), self.texts("strata"));
         let groups = self.0.get("quantile_groups").and_then(Value::as_object).into_iter().flatten();
@@ -184,7 +177,8 @@ impl AnalysisKeys<'_> {
             self.text("totals").map(|totals| format!("with {totals} as the number of trials")),
             self.text("weights").map(|weights| format!("weighted by {weights}")),
             self.propensity_weights(),
-            self.has_sandwich_errors().then(|| SANDWICH.to_owned()),
+            (self.has_sandwich_errors() && !is_by_person).then(|| "with sandwich standard errors".to_owned()),
+            is_by_person.then(|| "with standard errors clustered by person".to_owned()),
             inner("errors", "cluster").map(|cluster| format!("with standard errors clustered by {cluster}")),
             (!filters.is_empty()).then(|| format!("in the rows with `{}`", filters.join("` and `"))),
         ];

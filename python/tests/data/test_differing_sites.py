@@ -256,7 +256,8 @@ def test_declarations_replace_the_schema_of_a_private_run(processes):
     private = {"privacy": privacy("dp_sgd"), "local.steps": 1, "data.variables": variables}
     assert "`target = true`" in train(processes, private).error
     schema = model_schema(train(processes, private, {"data.variables.ill.target": True}))
-    assert list(schema) == ["weight", "ill"] and 20 < schema["weight"]["mean"] < 140
+    clipped = pd.concat(map(table, "abc")).weight.clip(20, 140).mean()
+    assert list(schema) == ["weight", "ill"] and schema["weight"]["mean"] == pytest.approx(clipped, abs=6)
     unsurveyed = {"data.variables.ill.target": True, "privacy.survey": False}
     assert model_schema(train(processes, private, unsurveyed))["weight"]["mean"] == 80
     run = merged(analysis("describe", variables), {"privacy": {"epsilon": 5.0, "delta": 1e-5}})

@@ -63,6 +63,19 @@ def test_standard_errors_cluster_by_person_where_people_repeat(processes, visits
         assert " ".join(report["notes"]).count("clustered by person") == (2 if len(rows) > 300 else 0)
 
 
+def test_the_methods_of_a_weighted_cox_model_name_one_estimator(processes):
+    write_sites(processes, (8, 8, 8))
+    for path in (processes.folder / "sites").iterdir():
+        pd.read_csv(path).assign(died=lambda rows: rows.index % 2, w=lambda rows: 1 + rows.index % 3).to_csv(
+            path, index=False
+        )
+    cox = {"kind": "cox", "time": "sbp", "event": "died", "weights": "w"}
+    outcome = simulate(processes, merged(ANALYSIS, {"analysis": cox}), "--data=sites", "--read=person=patient_id")
+    assert outcome.error is None, outcome.error
+    text = outcome.models[0].read_text()
+    assert "with standard errors clustered by person" in text and "with sandwich" not in text
+
+
 def test_a_simulated_regression_warns_about_people_that_nothing_names(processes):
     write_sites(processes, (8, 8, 8))
     run = merged(ANALYSIS, {"analysis": {"kind": "glm", "family": "linear", "outcome": "sbp"}})
