@@ -86,6 +86,10 @@ fn with_evaluation(spec: &RunSpec, is_written: impl Fn(&str) -> bool) -> Option<
 
 /// Makes the file of a stored run give that run again when [`complete`] reads it.
 pub(crate) fn state_in_file(spec: &RunSpec, file: &mut Value) {
+    // No new run may lack the survey.
+    if lacks_survey(spec) {
+        file["privacy"]["survey"] = Value::Null;
+    }
     // Written steps would override the `local.epochs` that a user gives to a copy.
     if has_equal_steps_by_default(spec) && (spec.local.steps, spec.local.epochs) == (Some(EQUAL_STEPS), 1) {
         (file["local"]["steps"], file["local"]["epochs"]) = (Value::Null, Value::Null);
@@ -114,15 +118,23 @@ fn fill_errors(spec: &mut RunSpec, value: impl Fn(&Map<String, Value>) -> &'stat
     }
 }
 
-/// Returns whether a private run has declared ranges whose scales a survey could measure.
+/// Returns whether a private run has declared ranges whose scales a survey could measure, and no survey.
 fn lacks_survey(spec: &RunSpec) -> bool {
-    let declared = DeclaredVariables::from_spec(spec).to_schema(spec.analysis.is_some()).ok();
-    let is_open = spec.privacy.as_ref().is_some_and(|privacy| privacy.survey().is_none());
-    if !is_open || declared.is_none() || declared != spec.data.schema {
+    if spec.privacy.is_none() || crate::survey::has_survey(spec) {
         return false;
     }
+    // A written schema gives the scales itself. Only a regression and trees need more than those.
+    let declared = DeclaredVariables::from_spec(spec).to_schema(spec.analysis.is_some()).ok();
+    let has_only_ranges = declared.is_some() && declared == spec.data.schema;
     if let Some(study) = crate::study(spec) {
-        return study.with_survey(false).has_survey();
+        let has_model = study
+            .analyses()
+            .iter()
+            .any(|one| matches!(one.kind(), analyses::AnalysisKind::Glm | analyses::AnalysisKind::Trees));
+        return (has_only_ranges || has_model) && study.with_survey(false).has_survey();
+    }
+    if !has_only_ranges {
+        return false;
     }
     let mut surveyed = spec.clone();
     set_survey(&mut surveyed, true);
@@ -152,6 +164,12 @@ pub(crate) fn resolve(mut spec: RunSpec) -> Result<RunSpec, SpecError> {
     }
     fill_errors(&mut spec, |_| "person");
     if lacks_survey(&spec) {
+        let is_declined = spec.privacy.as_ref().is_some_and(|privacy| privacy.survey().is_some());
+        crate::check::require(!is_declined, "privacy.survey", || {
+            "a new private run always measures the scales of its declared ranges, because a wide range would otherwise spoil \
+             the result; remove the key"
+                .into()
+        })?;
         set_survey(&mut spec, true);
         spec.check()?;
     }
@@ -244,7 +262,11 @@ mod tests {
             assert!(new.to_json().contains(written) && !stored.to_json().contains(written), "{text}");
             for spec in [new, stored] {
                 let copy = RunSpec::from_toml(&crate::project::to_run_file(&spec).unwrap()).unwrap();
-                assert_eq!(copy, spec.with_stored_defaults(), "{text}");
+                if lacks_survey(&spec) {
+                    assert!(crate::survey::has_survey(&copy), "{text}");
+                } else {
+                    assert_eq!(copy, spec.with_stored_defaults(), "{text}");
+                }
                 assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);
             }
         }

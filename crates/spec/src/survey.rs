@@ -197,7 +197,9 @@ mod tests {
     fn a_survey_ends_even_if_it_finds_nothing() {
         let mut spec = RunSpec::from_toml(RUN).unwrap();
         assert!(is_pending(&RunSpec::from_json(&spec.to_job_json()).unwrap()));
-        assert!(!is_pending(&RunSpec::from_toml(&RUN.replace("survey=true", "survey=false")).unwrap()));
+        let declined = RUN.replace("survey=true", "survey=false");
+        assert!(!is_pending(&RunSpec::from_stored_toml(&declined).unwrap()));
+        assert_eq!(RunSpec::from_toml(&declined).unwrap_err().key, KEY);
         let empty = r#"{"rows":1.0,"scales":[null,null,null],"lacking":[],"is_unusable":false}"#.to_owned();
         let sent = [("a".to_owned(), empty), ("b".to_owned(), "[]".to_owned())];
         let Negotiation { schema, notes } = merge(&spec, sent.into()).unwrap();

@@ -242,7 +242,8 @@ struct RawSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rows_per_person: Option<u32>,
     /// Whether the run measures the mean and spread of each numeric column with noise, within its ε. A range in
-    /// `[data.variables]` then only has to bound the values. With false, it is also the scale. Default: true.
+    /// `[data.variables]` then only has to bound the values. A new run cannot turn it off. Default: true,
+    /// except for DP-SGD or a summary with `[data.schema]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     survey: Option<bool>,
 }

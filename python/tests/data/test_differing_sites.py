@@ -258,8 +258,6 @@ def test_declarations_replace_the_schema_of_a_private_run(processes):
     schema = model_schema(train(processes, private, {"data.variables.ill.target": True}))
     clipped = pd.concat(map(table, "abc")).weight.clip(20, 140).mean()
     assert list(schema) == ["weight", "ill"] and schema["weight"]["mean"] == pytest.approx(clipped, abs=6)
-    unsurveyed = {"data.variables.ill.target": True, "privacy.survey": False}
-    assert model_schema(train(processes, private, unsurveyed))["weight"]["mean"] == 80
     run = merged(analysis("describe", variables), {"privacy": {"epsilon": 5.0, "delta": 1e-5}})
     (warning,) = (note for note in report(simulate(processes, run, "--data=sites"))["notes"] if "Warning" in note)
     assert "values of `weight` are unreadable or outside" in warning  # One site has pounds.

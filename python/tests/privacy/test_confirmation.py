@@ -81,7 +81,8 @@ def test_a_resumed_analysis_reuses_the_answers_that_were_charged(processes, mask
     assert "b` declined" in sites.expect(run, state)["reason"]
     sites.query("run", "resume", run)
     sites.expect(run, "finished")
-    assert charges(sites) == [3] * 4
+    # The survey takes four rounds, and each tree one.
+    assert charges(sites) == [4 + 3] * 4
 
 
 @pytest.mark.long

@@ -127,12 +127,11 @@ def test_a_range_that_is_100_times_too_wide_costs_little(processes):
     run = generate(processes, "number")
     wide = {"year": [1000, 4000], "net income": [0, 4e7], "y": [0, 300_000]}
     widened = merged(run, {f"data.variables.{name}.range": ends for name, ends in wide.items()})
-    unsurveyed = merged(widened, {"privacy.survey": False})
-    usual, surveyed, plain = (
-        skill(processes, simulate(processes, it, "--data=visits").models[0], "number")
-        for it in (run, widened, unsurveyed)
+    usual, surveyed = (
+        skill(processes, simulate(processes, it, "--data=visits").models[0], "number") for it in (run, widened)
     )
-    assert surveyed > usual - 0.03 and plain < 0.1
+    assert surveyed > usual - 0.03
+    assert "privacy.survey" in simulate(processes, merged(widened, {"privacy.survey": False}), "--data=visits").error
 
 
 @pytest.mark.parametrize(("column", "text"), [("area", "values of `area` at"), ("y", "no usable `y`")])
@@ -173,7 +172,7 @@ def test_understated_costs_are_reported_although_most_are_zero(processes):
 
 
 def test_a_diverged_private_model_is_reported_without_an_evaluation(processes):
-    changes = {"privacy.survey": False, "evaluation": {"central": False}, "local.lr": 3.0, "rounds": 5}
+    changes = {"evaluation": {"central": False}, "local.lr": 3.0, "rounds": 5}
     outcome = simulate(processes, merged(generate(processes, "number"), changes), "--data=visits")
     assert "no_better_than_constant" in warnings(outcome)
 

@@ -82,9 +82,8 @@ def test_only_a_shuffled_outcome_is_a_warning(processes, outcome, analysis):
 
 def test_an_evaluation_that_does_not_happen_is_a_warning(processes):
     write_sites(processes, "binary")
-    for keys in {"privacy.survey": False}, {"privacy.run_epsilon": 0.008}:
-        run = merged(run_file("binary", TREES), keys)
-        assert "not_evaluated" in warnings(simulate(processes, run, "--data=d"))
+    run = merged(run_file("binary", TREES), {"privacy.run_epsilon": 0.008})
+    assert "not_evaluated" in warnings(simulate(processes, run, "--data=d"))
 
 
 @pytest.mark.parametrize(("analysis", "rounds"), [(TREES, 4 + 25 + 4), (MODELS[-1][1], 4 + 14 + 2)])

@@ -132,3 +132,18 @@ def test_a_target_with_whole_numbers_at_one_site_is_a_quantity(processes):
         rows.assign(dose=rows.b if seed else rows.index % 3).to_csv(processes.folder / f"sites/{name}.csv", index=False)
     processes.run("starling", "init", "run", "sites", "--target", "dose")
     assert 'predicts = "number"' in (processes.folder / "run.toml").read_text()
+
+
+def test_the_default_network_is_stable_with_inputs_far_from_their_mean(processes):
+    write_sites(processes.folder)
+    rows = pd.read_csv(processes.folder / "sites/north.csv")
+    rows.loc[:2, ["a", "b"]] = [[400, -400], [-400, 400], [400, 400]]
+    rows.to_csv(processes.folder / "sites/north.csv", index=False)
+    pooled = pd.concat(map(pd.read_csv, (processes.folder / "sites").iterdir()))
+    assert pooled.a.max() > 30 * pooled.a.std()
+    processes.run("starling", "init", "run", "sites", "--target", "relapse")
+    processes.run("starling", "simulate", "run.toml", "--data", "sites", "--out", "out")
+    losses = [
+        json.loads(line)["train_loss"] for line in (processes.folder / "out/metrics.jsonl").read_text().splitlines()
+    ]
+    assert max(losses[1:]) < losses[0] and min(losses) < 0.85 * losses[0]

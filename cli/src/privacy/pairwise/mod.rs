@@ -138,7 +138,7 @@ pub(crate) fn main(args: &PairwiseArgs) -> Result<(), CommandError> {
     let privacy = spec.privacy.as_ref().ok_or_else(|| wrong(&"it has no [privacy] section"))?;
     if !spec::survey::ranges(&spec).is_empty() {
         return Err(wrong(
-            &"`privacy.survey` reaches every peer, which these bounds do not cover; remove the key",
+            &"the survey of scales reaches every peer, which these bounds do not cover; give the scales in [data.schema] instead of [data.variables]",
         ));
     }
     let plan = privacy.plan(spec.peer_facts(1)).map_err(|error| wrong(&error))?;

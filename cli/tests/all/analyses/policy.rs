@@ -67,23 +67,23 @@ fn private_analyses_are_noised_and_charged_until_the_budget_is_spent() {
     let federated = analyse(&fleet, &trees).unwrap();
     fs::write(fleet.path("sites/worker-1.csv"), table(0..ROWS)).unwrap();
     for report in [federated, simulate(&fleet, &trees)] {
-        // The result states the cost of its own three releases, whatever the ledger held before.
+        // The result states the cost of its own four releases for the survey and three for the trees, whatever the ledger held before.
         let notes = report["notes"].to_string();
-        assert!(notes.contains("ε = 0.79") && notes.contains("δ = 1e-5"), "{notes}");
+        assert!(notes.contains("ε = 1.26") && notes.contains("δ = 1e-5"), "{notes}");
     }
     assert_fails(&fleet, &format!("{TREES}{}", private(1)), "budget");
 
     let releases = |ledger: &str| ledger.lines().filter(|line| line.contains("\"released\"")).count();
-    assert_eq!(releases(&fs::read_to_string(fleet.path("worker-1/ledger/ward.jsonl")).unwrap()), 2 + 3);
+    assert_eq!(releases(&fs::read_to_string(fleet.path("worker-1/ledger/ward.jsonl")).unwrap()), 2 + 7);
     let export = ["privacy", "ledger", "export", "ward", "--to", "ward.jsonl", "--coordinator", &fleet.url()];
     stdout(starling(&fleet, &export));
-    assert_eq!(releases(&fs::read_to_string(fleet.path("ward.jsonl")).unwrap()), 2 + 3);
+    assert_eq!(releases(&fs::read_to_string(fleet.path("ward.jsonl")).unwrap()), 2 + 7);
     let history = stdout(starling(&fleet, &["worker", "history", "--json", "--config", "worker-1.toml"]));
     let history: Vec<Value> = history.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert!(history.len() == 5 && history.iter().all(|line| line["kind"] == "answer"), "{history:?}");
+    assert!(history.len() == 9 && history.iter().all(|line| line["kind"] == "answer"), "{history:?}");
     let spent: Vec<f64> = history.iter().map(|line| line["epsilon"].as_f64().unwrap()).collect();
-    // Five Gaussian releases at multiplier 8 equal one at 8 / √5, whose ε at this δ is 1.05.
-    assert!(spent.is_sorted_by(|a, b| a < b) && (1.0..1.1).contains(&spent[4]), "{spent:?}");
+    // Nine Gaussian releases at multiplier 8 equal one at 8 / 3, whose ε at this δ is 1.45.
+    assert!(spent.is_sorted_by(|a, b| a < b) && (1.4..1.5).contains(&spent[8]), "{spent:?}");
 }
 
 #[test]

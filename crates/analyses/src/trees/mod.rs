@@ -44,11 +44,10 @@ pub struct TreesSettings {
     /// tree for each class. Default: 100.
     #[serde(default = "default_count")]
     pub count: u32,
-    /// The maximum depth of a tree, from 1 to 10. With `privacy.survey`, noise can lower it. Default: 4.
+    /// The maximum depth of a tree, from 1 to 10. With `[privacy]`, noise can lower it. Default: 4.
     #[serde(default = "default_depth")]
     pub depth: u32,
-    /// The learning rate: above 0 and at most 1. Default: 0.1, or 0.3 with `[privacy]`, or 4.5 / √`count` with
-    /// `privacy.survey`.
+    /// The learning rate: above 0 and at most 1. Default: 0.1, or 4.5 / √`count` with `[privacy]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rate: Option<f64>,
     /// The most bins of a numeric column, from 2 to 1,024. Default: 64.

@@ -1,4 +1,5 @@
-//! Boosted trees with record-level differential privacy (Maddock, Cormode, Wang, Maple and Jha 2022).
+//! Boosted trees with record-level differential privacy (Maddock, Cormode, Wang, Maple and Jha 2022), for stored runs
+//! without a survey.
 //!
 //! The splits are sampled from the run's seed, on bins that divide each declared range equally. Sites sum only the
 //! gradients and Hessians of each leaf, so a tree takes one round. Bins, initial margins and the number of rounds
