@@ -1,12 +1,12 @@
-//! Divides the rows of an analysis into the cells that its result shows: the levels of a column, the missing values of a
-//! summary, and both within each group of `by`.
+//! Divides the rows of an analysis into the cells that its result shows: the levels of a column, the rows with and without a
+//! value, and both within each group of `by`.
 
 use std::collections::BTreeMap;
 
 use algorithms::seed::{derive, hash_name};
 use serde::{Deserialize, Serialize};
 
-use super::{AnalysedPart, levels::AnalysedRun, selection::MAX_COMPARED};
+use super::{AnalysedPart, levels::AnalysedRun};
 use crate::{
     AnalysisKind, Columns, Context, Values,
     columns::{name_symbols, same_name},
@@ -14,41 +14,94 @@ use crate::{
     study::NamedAnalysis,
 };
 
+/// The form in which a result shows sums over cells.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum ResultForm {
+    #[default]
+    WithoutCells,
+    Summary,
+    Model,
+    Curves,
+}
+
 /// How an analysis arranges its result.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Layout {
-    /// Whether it counts the missing values of each column.
-    is_summary: bool,
-    /// The columns of its groups, and of the times of its survival curves.
+    pub(super) form: ResultForm,
+    pub(super) has_histograms: bool,
+    /// The column of its groups.
     pub(super) by: Option<usize>,
-    pub(super) time: Option<usize>,
     /// The text of its own `where`.
     pub(super) filters: String,
 }
 
 impl Layout {
     pub(super) fn new(analysis: &NamedAnalysis, context: &Context) -> Self {
+        let form = match analysis.kind() {
+            AnalysisKind::Describe => ResultForm::Summary,
+            AnalysisKind::Glm | AnalysisKind::Cox => ResultForm::Model,
+            AnalysisKind::KaplanMeier => ResultForm::Curves,
+            _ => ResultForm::WithoutCells,
+        };
         let named = analysis.method.named_columns();
-        let find = |key: &'static str| context.find(key, named.iter().find(|(own, _)| *own == key)?.1).ok();
-        let (is_summary, is_curve) =
-            (analysis.kind() == AnalysisKind::Describe, analysis.kind() == AnalysisKind::KaplanMeier);
+        let by =
+            named.iter().find(|(key, _)| *key == "by").and_then(|(key, name)| context.find(key, name).ok());
+        let has_groups = matches!(form, ResultForm::Summary | ResultForm::Curves);
         Self {
-            is_summary,
-            by: find("by").filter(|&by| (is_summary || is_curve) && !context.columns[by].levels().is_empty()),
-            time: find("time").filter(|_| is_curve),
+            form,
+            has_histograms: matches!(analysis.settings(), Some(crate::AnalysisSettings::Describe(summary)) if summary.bins > 0),
+            by: by.filter(|&by| has_groups && !context.columns[by].levels().is_empty()),
             filters: analysis.filters().join("\n"),
         }
     }
 }
 
-/// The cells of one column in one analysis.
+impl AnalysedPart {
+    /// Lists the columns whose cells the result shows, first over all rows and then within groups.
+    pub(super) fn shown_columns(&self) -> Vec<ShownColumn> {
+        let Layout { form, by, .. } = self.layout;
+        let overall = |&column: &usize| ShownColumn { column, by: None };
+        match form {
+            ResultForm::WithoutCells => Vec::new(),
+            ResultForm::Curves => by.iter().map(overall).collect(),
+            ResultForm::Model | ResultForm::Summary => {
+                let grouped = self.columns.iter().filter(|&&column| by.is_some_and(|by| by != column));
+                self.columns
+                    .iter()
+                    .map(overall)
+                    .chain(grouped.map(|&column| ShownColumn { column, by }))
+                    .collect()
+            }
+        }
+    }
+}
+
+/// A column of a result, over all rows or within the groups of `by`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ShownColumn {
+    pub(super) column: usize,
+    pub(super) by: Option<usize>,
+}
+
+/// What the rows of a cell have in a column.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum CellValue {
+    /// The level with this code, or the number 0 or 1 of a flag.
+    Level(usize),
+    Present,
+    Missing,
+    /// Any bin of a histogram. Its edges are not known when the sites compare their cells.
+    Bins,
+}
+
+/// One way to divide the rows of an analysis.
 pub(super) struct Cells {
     /// Identifies the column, its definition, the kind of cell and the groups in every run.
     pub(super) id: u64,
-    pub(super) column: usize,
-    is_checked: bool,
-    /// Identifies each cell that has rows in every run, because codes depend on the run's schema.
-    keys: Vec<u64>,
+    /// The values of the cells in each group.
+    pub(super) values: Vec<CellValue>,
+    /// Identifies each cell in every run, because codes depend on the run's schema. The values vary fastest.
+    pub(super) keys: Vec<u64>,
     /// The index in `keys` of each kept row that the analysis counts.
     of_row: Vec<Option<u32>>,
 }
@@ -56,8 +109,6 @@ pub(super) struct Cells {
 /// The sizes of the cells that have rows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CellCounts {
-    /// Whether these cells are a cohort, groups or derived levels, in which the site refuses a small difference.
-    pub(super) is_checked: bool,
     pub(super) sizes: BTreeMap<u64, Count>,
 }
 
@@ -67,27 +118,13 @@ impl CellCounts {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum CellKind {
-    Levels,
-    /// The rows with a value, and those without.
-    Presence,
-}
-
 impl AnalysedRun<'_> {
-    fn definition(&self, column: usize) -> Option<&str> {
-        let name = &self.columns[column].name;
-        self.derived.iter().find(|(own, _)| same_name(own, name)).map(|(_, text)| text.as_str())
-    }
-
     fn column_key(&self, column: usize) -> u64 {
-        let name = self.columns[column].name.to_lowercase();
+        let name = &self.columns[column].name;
+        let definition = self.derived.iter().find(|(own, _)| same_name(own, name));
+        let name = name.to_lowercase();
         let letters: String = name.chars().filter(|c| c.is_alphanumeric()).collect();
-        hash_name(&format!(
-            "{letters}{}\n{}",
-            name_symbols(&name),
-            self.definition(column).unwrap_or_default()
-        ))
+        hash_name(&format!("{letters}{}\n{}", name_symbols(&name), definition.map_or("", |(_, text)| text)))
     }
 
     /// Hashes the levels of a column. A numeric column has levels only if it is a 0/1 flag.
@@ -108,57 +145,51 @@ impl AnalysedRun<'_> {
 }
 
 impl Cells {
-    /// Lists the cells of one column at a time, so that memory does not grow with the number of columns.
-    pub(super) fn for_part(run: &AnalysedRun, part: &AnalysedPart) -> impl Iterator<Item = Self> {
-        let groupings = [None].into_iter().chain(part.layout.by.map(Some));
-        let columns = groupings.flat_map(|by| part.columns.iter().map(move |&column| (column, by)));
-        columns.filter(|&(column, by)| by != Some(column)).flat_map(move |(column, by)| {
-            let kinds =
-                [CellKind::Levels].into_iter().chain(part.layout.is_summary.then_some(CellKind::Presence));
-            kinds.filter_map(move |kind| Self::new(run, part, column, by, kind))
-        })
+    /// Returns the cells of a column's levels, if it has any, and those of its rows with and without a value.
+    pub(super) fn for_column(run: &AnalysedRun, part: &AnalysedPart, shown: ShownColumn) -> Vec<Self> {
+        let ShownColumn { column, by } = shown;
+        let (all, groups) = (run.rows.values(), by.map_or_else(|| vec![0], |by| run.level_keys(by)));
+        let divide =
+            |kind: u64, levels: &[u64], values: Vec<CellValue>, index: &dyn Fn(f64) -> Option<usize>| {
+                let cell = |row: usize| {
+                    let group = by.map_or(0.0, |by| all[by].get(row));
+                    let level =
+                        index(all[column].get(row)).filter(|_| part.is_used[row] && !group.is_nan())?;
+                    Some((group as usize * levels.len() + level) as u32)
+                };
+                let keys = groups.iter().flat_map(|&group| levels.iter().map(move |&level| [group, level]));
+                Self {
+                    id: derive(
+                        0,
+                        "cells",
+                        &[run.column_key(column), by.map_or(0, |by| run.column_key(by)), kind],
+                    ),
+                    values,
+                    keys: keys.map(|cell| derive(0, "cell", &cell)).collect(),
+                    of_row: (0..run.rows.rows()).map(cell).collect(),
+                }
+            };
+        let levels = run.level_keys(column);
+        let by_level = (!levels.is_empty()).then(|| {
+            let values = (0..levels.len()).map(CellValue::Level).collect();
+            divide(0, &levels, values, &|value| (!value.is_nan()).then_some(value as usize))
+        });
+        let presence = vec![CellValue::Present, CellValue::Missing];
+        by_level
+            .into_iter()
+            .chain([divide(1, &[0, 1], presence, &|value| Some(value.is_nan().into()))])
+            .collect()
     }
 
-    fn new(
-        run: &AnalysedRun,
-        part: &AnalysedPart,
-        column: usize,
-        by: Option<usize>,
-        kind: CellKind,
-    ) -> Option<Self> {
-        let values = run.rows.values();
-        let levels = if kind == CellKind::Levels { run.level_keys(column) } else { vec![0, 1] };
-        if levels.is_empty() {
-            return None;
-        }
-        let groups = by.map_or_else(|| vec![0], |by| run.level_keys(by));
-        let (mut indices, mut keys, mut has_missing) = (BTreeMap::new(), Vec::new(), false);
-        let index = |row: usize| {
-            let (value, group) = (values[column].get(row), by.map_or(0.0, |by| values[by].get(row)));
-            if !part.is_used[row] || group.is_nan() || kind == CellKind::Levels && value.is_nan() {
-                return None;
-            }
-            has_missing |= value.is_nan();
-            let level = if kind == CellKind::Levels { value as usize } else { usize::from(value.is_nan()) };
-            Some(*indices.entry([groups[group as usize], levels[level]]).or_insert_with_key(|cell| {
-                keys.push(derive(0, "cell", cell));
-                keys.len() as u32 - 1
-            }))
-        };
-        let of_row = (0..run.rows.rows()).map(index).collect();
-        let is_selected = part.layout.by == Some(column) || run.definition(column).is_some();
-        let is_checked = match kind {
-            CellKind::Levels => by.is_none() && is_selected && levels.len() <= MAX_COMPARED,
-            CellKind::Presence => !has_missing,
-        };
-        let parts = [run.column_key(column), by.map_or(0, |by| run.column_key(by)), kind as u64];
-        Some(Self { id: derive(0, "cells", &parts), column, is_checked, keys, of_row })
+    /// Identifies a cell among those of all columns.
+    pub(super) fn unique_key(&self, index: usize) -> u64 {
+        derive(self.id, "cell", &[self.keys[index]])
     }
 
     /// Counts the rows that match in each cell.
     pub(super) fn count(&self, rows: &Columns, matches: &dyn Fn(usize) -> bool) -> CellCounts {
         let cell = |row: usize| self.of_row[row].filter(|_| matches(row)).map(|index| index as usize);
         let sizes = self.keys.iter().copied().zip(rows.count_classes(self.keys.len(), cell));
-        CellCounts { is_checked: self.is_checked, sizes: sizes.collect() }
+        CellCounts { sizes: sizes.filter(|(_, size)| size.rows() > 0).collect() }
     }
 }

@@ -1,21 +1,13 @@
 //! Counts over all sites the people by which a masked analysis differs from earlier masked analyses.
 //!
-//! The sites remember different things, so they share no list of comparisons. Each adds its counts to a hash table, whose
-//! sum is part of the size round. A second word in each slot shows whether all counts in it belong to one comparison. A
-//! total that cannot be read is unknown, and the site's own count then decides.
+//! The counts are added in a [`CountTable`]. If a total is unknown, the site's own count decides.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::collections::BTreeMap;
 
 use algorithms::seed::{derive, hash_name};
 use serde::{Deserialize, Serialize};
 
-const SLOTS: usize = 1 << 14;
-/// The number of slots to which each count is added.
-const COPIES: u64 = 4;
-/// The words that the differences add to the answer of a size round.
-pub const DIFFERENCE_WORDS: usize = 2 * SLOTS;
-/// Those words are added modulo this number.
-pub const DIFFERENCE_MODULUS: i64 = 1 << 30;
+use super::CountTable;
 
 /// Who could learn what from a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,9 +71,8 @@ pub struct RunComparison {
     audience: Audience,
     /// No site has a higher minimum, so people need not be counted further.
     count_limit: u64,
-    /// The sum of all sites' [`Self::answer`]. While it is `None`, every difference that can be pooled passes.
-    totals: Option<Vec<i64>>,
-    counts: BTreeMap<u64, u64>,
+    /// While its totals are pending, every difference that can be pooled passes.
+    table: CountTable,
     is_undecided: bool,
 }
 
@@ -102,17 +93,6 @@ impl Audience {
     }
 }
 
-/// Returns the slots of a comparison, and its check value.
-fn slots(key: u64) -> (impl Iterator<Item = usize>, i64) {
-    let width = SLOTS as u64 / COPIES;
-    let slots = (0..COPIES).map(move |copy| (copy * width + derive(key, "slot", &[copy]) % width) as usize);
-    (slots, (derive(key, "check", &[]) % DIFFERENCE_MODULUS as u64) as i64)
-}
-
-fn words(slot: usize) -> Range<usize> {
-    2 * slot..2 * slot + 2
-}
-
 impl RunComparison {
     /// Starts a comparison by the site's own counts alone.
     pub fn local() -> Self {
@@ -125,8 +105,7 @@ impl RunComparison {
             run: hash_name(run),
             audience,
             count_limit,
-            totals,
-            counts: BTreeMap::new(),
+            table: CountTable::new(totals),
             is_undecided: false,
         }
     }
@@ -167,19 +146,8 @@ impl RunComparison {
         let has_result =
             rows.repeats.is_some_and(|own| own.0.iter().all(|one| one.audience != Audience::Check));
         let exposures = usize::from(exposes_site) + usize::from(was_exposed);
-        sites.map_or(self.totals.is_none(), |sites| sites == earlier_sites)
+        sites.map_or(self.table.is_pending(), |sites| sites == earlier_sites)
             && exposures <= usize::from(has_result)
-    }
-
-    fn total(&self, key: u64) -> Option<u64> {
-        let (totals, (slots, check)) = (self.totals.as_ref()?, slots(key));
-        let read = |slot| {
-            let &[count, checked] = totals.get(words(slot))? else { return None };
-            let count = count.rem_euclid(DIFFERENCE_MODULUS);
-            let is_pure = count * check % DIFFERENCE_MODULUS == checked.rem_euclid(DIFFERENCE_MODULUS);
-            is_pure.then_some(count as u64)
-        };
-        slots.filter_map(read).min()
     }
 
     /// Records that `people` at this site are in only one of `rows` and an `earlier` set, within the column `part` if the
@@ -210,11 +178,11 @@ impl RunComparison {
                 continue;
             }
             let key = derive(self.run, part, &[rows.item, release.run, release.item]);
-            self.counts.insert(key, people.min(self.count_limit(minimum)));
-            self.is_undecided |= is_small && self.totals.is_none();
-            verdict = verdict.and(match self.total(key) {
+            let total = self.table.pool(key, people.min(self.count_limit(minimum)));
+            self.is_undecided |= is_small && self.table.is_pending();
+            verdict = verdict.and(match total {
                 Some(total) if total < minimum => Err(SmallDifference::Pooled),
-                None if self.totals.is_some() => Err(SmallDifference::AtSite),
+                None if !self.table.is_pending() => Err(SmallDifference::AtSite),
                 _ => Ok(()),
             });
         }
@@ -241,16 +209,7 @@ impl RunComparison {
 
     /// Returns this site's words for the size round.
     pub fn answer(&self) -> Vec<i64> {
-        let mut answer = vec![0; DIFFERENCE_WORDS];
-        for (&key, &people) in &self.counts {
-            let ((slots, check), people) = (slots(key), people as i64 % DIFFERENCE_MODULUS);
-            for slot in slots {
-                for (word, term) in answer[words(slot)].iter_mut().zip([people, people * check]) {
-                    *word = (*word + term) % DIFFERENCE_MODULUS;
-                }
-            }
-        }
-        answer
+        self.table.answer()
     }
 }
 

@@ -1,34 +1,41 @@
-//! Finds a level or a count in which two analyses differ by only a few people, although their cohorts differ by more.
+//! Finds the cells in which two results differ by only a few people, although their cohorts differ by more.
 //!
-//! A regression gives the sums of each level, and a summary counts each category and the missing values. Refusing such a
-//! difference would refuse most sensitivity analyses, so the site only warns its owner.
-//!
-//! An analysis is stored as its rows and the size of each cell. The present run shows which cell each common row is in, so
-//! the difference follows without a set of rows for each level.
+//! A regression gives the sums of each level, and a summary counts each category and the missing values. Such a cell is hidden
+//! like a small count. If the sites pool their differences, the totals decide. Otherwise each site's own count does.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
-use algorithms::seed::hash_name;
+use algorithms::seed::{derive, hash_name};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AnalysedPart, Audit, SiteLimits,
-    cells::{CellCounts, Cells},
+    AnalysedPart, Audit, CountTable, SiteLimits,
+    cell_differences::{Basis, ComparedCell, Gap, levels_to_hide},
+    cells::{CellCounts, CellValue, Cells, ResultForm, ShownColumn},
+    hidden::HiddenCells,
     is_small,
-    row_set::RowSet,
 };
-use crate::{Column, Columns, count::Count, people::People, settings::quoted_list};
+use crate::{Column, Columns};
 
 /// The most analyses, rows of all their tables, and cells that a [`LevelHistory`] keeps.
 const REMEMBERED: usize = 64;
 const REMEMBERED_ROWS: usize = 1 << 26;
 const REMEMBERED_CELLS: usize = 1 << 18;
+/// Two analyses that differ by fewer than this many times the minimum rarely have a level without a small difference.
+const FEW_MINIMUMS: u64 = 4;
+/// Unless a run would be refused, a site leaves out at most one in this many rows.
+pub const ROWS_PER_LEFT_OUT: usize = 50;
 
 /// The present run at one site.
 #[derive(Debug)]
 pub struct AnalysedRun<'a> {
     /// The run's id.
     pub id: &'a str,
+    /// Identifies the run and its file at every site.
+    pub key: u64,
     /// The agreed columns.
     pub columns: &'a [Column],
     /// The rows that the filters keep.
@@ -39,8 +46,10 @@ pub struct AnalysedRun<'a> {
     pub filters: String,
     /// The definition of each derived variable.
     pub derived: BTreeMap<String, String>,
-    /// Whether the result shows only totals over all sites.
-    pub is_masked: bool,
+    /// The sites of a masked run, once they are known.
+    pub sites: &'a [String],
+    /// Whether the result shows this site's own sums.
+    pub exposes_site: bool,
 }
 
 /// The cells of the earlier analyses of one data set, oldest first. It must stay at the site.
@@ -53,200 +62,363 @@ struct Entry {
     basis: Basis,
     /// By [`Cells::id`].
     counts: BTreeMap<u64, CellCounts>,
-    curve: Option<Curve>,
+    /// Whether the result lacks the counts of missing values that a summary has.
+    #[serde(default)]
+    is_model: bool,
+    /// The results with these rows and cells. An earlier release has stored none.
+    #[serde(default)]
+    releases: Vec<Release>,
 }
 
-/// The rows of an analysis, and how they were chosen.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Basis {
-    rows: RowSet,
-    /// Hashes of the filters, and of the columns that a complete row needs.
-    filters: u64,
-    required: u64,
-    is_masked: bool,
+/// One result of an [`Entry`]. Its sets hold [`Cells::unique_key`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Release {
+    run: String,
+    /// Identifies the analysis and its run at every site.
+    id: u64,
+    /// Hashes of the names of the sites. It is empty for a run without masks.
+    sites: BTreeSet<u64>,
+    exposes_site: bool,
+    hidden: BTreeSet<u64>,
+    /// It is `None` unless all sites have pooled their differences.
+    scarce: Option<ScarceCells>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Curve {
-    time: String,
-    by: Option<String>,
-    /// Whether any group is small at this site, so that the pooled result may leave it out.
-    has_small_groups: bool,
+/// The cells that are small at one or more sites, and those that are empty at one or more.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct ScarceCells {
+    small: BTreeSet<u64>,
+    empty: BTreeSet<u64>,
 }
 
-/// One analysis of the present run.
-struct Present<'a> {
+impl Release {
+    /// Returns the gap that the sites cause which only this result has.
+    fn gap_of_own_sites(&self, other: &Self, cell: u64) -> Gap {
+        match &self.scarce {
+            _ if other.sites.is_empty() || self.sites.is_subset(&other.sites) => Gap::None,
+            Some(ScarceCells { small, empty }) if !small.contains(&cell) => {
+                if empty.contains(&cell) {
+                    Gap::None
+                } else {
+                    Gap::Large
+                }
+            }
+            _ => Gap::Small,
+        }
+    }
+}
+
+/// What the comparison of a run's cells has found at one site. Only `hidden` may leave it.
+#[derive(Debug, Clone)]
+pub struct CellFindings {
+    /// The cells that the result must hide.
+    pub hidden: HiddenCells,
+    /// Each analysis, earlier run and column whose small differences hiding covers, because the cohorts differ by more.
+    pub covered: BTreeSet<(usize, String, usize)>,
+    /// The positions of the few incomplete rows that cause hidden cells, for each pair of analyses.
+    pub behind_hidden: Vec<Vec<usize>>,
+    /// The positions of the incomplete rows that make a cohort differ slightly from an earlier one, for each pair.
+    pub behind_refusals: Vec<Vec<usize>>,
+    entries: Vec<Entry>,
+}
+
+/// Compares the analyses of one run with each other and with earlier ones.
+struct Comparer<'a> {
     run: &'a AnalysedRun<'a>,
-    basis: Basis,
-    /// The position of each kept row in the table.
-    positions: &'a [usize],
-    minimum: u64,
+    limits: &'a SiteLimits,
+    table: Option<&'a mut CountTable>,
 }
 
-impl Present<'_> {
-    fn has_same_table(&self, earlier: &Basis) -> bool {
-        self.basis.rows.table_rows() == earlier.rows.table_rows()
+/// A result with which an analysis is compared.
+struct Other<'a> {
+    entry: &'a Entry,
+    release: &'a Release,
+    /// The index of its analysis, if it belongs to the same run.
+    part: Option<usize>,
+    /// The people in only one of the two analyses, at all sites if that is known.
+    people: u64,
+    causes_hiding: bool,
+}
+
+impl Comparer<'_> {
+    fn minimum(&self) -> u64 {
+        self.limits.rules.min_count
     }
 
-    /// Returns whether any cell differs from that of an earlier analysis by a small number of people.
-    fn differs_slightly(&self, cells: &Cells, own: &CellCounts, earlier: &Entry) -> bool {
-        let (basis, minimum) = (&earlier.basis, self.minimum);
-        let Some(before) = earlier.counts.get(&cells.id) else { return false };
-        let has_same_definition =
-            (self.basis.filters, self.basis.required) == (basis.filters, basis.required);
-        // Equal counts under one definition also cover a table that was only sorted.
-        let is_repeat = own.sizes == before.sizes && (has_same_definition || self.basis.rows == basis.rows);
-        if is_repeat || own.is_checked && before.is_checked {
-            return false;
+    /// Adds a count of the comparison of two results to the size round, and returns its total. While that is pending, any
+    /// difference is assumed to be large.
+    fn pool(&mut self, [own, other]: [&Release; 2], item: u64, people: u64) -> Option<u64> {
+        let can_pool =
+            (!other.sites.is_empty() || other.run == own.run) && !(own.exposes_site && other.exposes_site);
+        let people = people.min(FEW_MINIMUMS * self.minimum());
+        let table = self.table.as_mut().filter(|_| can_pool)?;
+        let total = table.pool(derive(own.id, "difference", &[other.id, item]), people);
+        if table.is_pending() { Some(u64::MAX) } else { total }
+    }
+
+    /// Counts the cells of an analysis, and finds those that are scarce at any site.
+    fn entry(&mut self, part: &AnalysedPart) -> Entry {
+        let (run, minimum) = (self.run, self.minimum());
+        let id = derive(run.key, &part.name, &[]);
+        let (mut counts, mut stored, mut scarce) = (BTreeMap::new(), 0, ScarceCells::default());
+        for cells in part.shown_columns().into_iter().flat_map(|shown| Cells::for_column(run, part, shown)) {
+            let own = cells.count(run.rows, &|_| true);
+            if let Some(table) = &mut self.table {
+                for (index, &key) in cells.keys.iter().enumerate() {
+                    let (size, key) = (own.size(key), cells.unique_key(index));
+                    let mut is_anywhere =
+                        |name, is_here: bool| table.pool(derive(id, name, &[key]), is_here.into()) != Some(0);
+                    scarce.small.extend(is_anywhere("small", size.is_small(minimum)).then_some(key));
+                    scarce.empty.extend(is_anywhere("empty", size.rows() == 0).then_some(key));
+                }
+            }
+            if stored + own.sizes.len() <= REMEMBERED_CELLS {
+                stored += own.sizes.len();
+                counts.insert(cells.id, own);
+            }
         }
-        let keys = own.sizes.keys().chain(before.sizes.keys().filter(|key| !own.sizes.contains_key(key)));
-        let close: Vec<(u64, Count, Count)> = keys
-            .map(|&key| (key, own.size(key), before.size(key)))
-            .filter(|(_, now, then)| now.people().abs_diff(then.people()) < minimum)
-            .collect();
-        if close.is_empty() {
-            return false;
+        let pooling_sites = self.table.as_mut().and_then(|table| table.pool(derive(id, "sites", &[]), 1));
+        let release = Release {
+            run: run.id.to_owned(),
+            id,
+            sites: run.sites.iter().map(|site| hash_name(site)).collect(),
+            exposes_site: run.exposes_site,
+            hidden: BTreeSet::new(),
+            scarce: (pooling_sites == Some(run.sites.len() as u64)).then_some(scarce),
+        };
+        let is_model = part.layout.form != ResultForm::Summary;
+        Entry {
+            run: run.id.to_owned(),
+            basis: Basis::new(run, part),
+            counts,
+            is_model,
+            releases: vec![release],
         }
-        if !self.has_same_table(basis) {
-            // Positions no longer identify rows, and unrelated cohorts often have similar counts.
-            let most_rows = self.run.rows.people.iter().flat_map(People::rows).map(<[u32]>::len);
-            let most_rows = most_rows.max().unwrap_or(1) as u64;
-            return has_same_definition
-                && close.iter().any(|(_, now, then)| {
-                    let rows = now.rows().abs_diff(then.rows());
-                    is_small(rows, minimum)
-                        || (1..=most_rows * now.people().abs_diff(then.people())).contains(&rows)
-                });
-        }
-        if !self.basis.rows.overlaps(&basis.rows) {
-            return false;
-        }
-        let is_common = |row: usize| basis.rows.contains(self.positions[row]);
-        let common = cells.count(self.run.rows, &is_common);
-        let unchanged = self.run.audit.people.as_deref().map(|people| {
-            let changed = self.basis.rows.difference(&basis.rows);
-            let changed = (0..people.len()).filter(|&position| changed.contains(position));
-            let changed: BTreeSet<u64> = changed.map(|position| people[position]).collect();
-            cells.count(self.run.rows, &|row| !changed.contains(&people[self.positions[row]]))
-        });
-        close.into_iter().any(|(key, now, then)| {
-            let both = common.size(key);
-            let rows = then.rows().abs_diff(both.rows()) + now.rows() - both.rows();
-            // This is exact unless a person has rows in several cells, and otherwise an upper bound.
-            let people = unchanged.as_ref().map_or(rows, |unchanged| {
-                (then.people() + now.people()).saturating_sub(both.people() + unchanged.size(key).people())
+    }
+
+    /// Returns the lines of a column's cells, one for each group, with their gaps to `other`.
+    fn lines(
+        &mut self,
+        own: &Entry,
+        all: &[Cells],
+        other: &Other,
+        is_numeric: bool,
+    ) -> Vec<Vec<ComparedCell>> {
+        let (releases, minimum) = ([&own.releases[0], other.release], self.minimum());
+        let basis = &other.entry.basis;
+        let is_related = !own.basis.has_same_table(basis) || own.basis.rows.overlaps(&basis.rows);
+        let mut lines: Vec<Vec<ComparedCell>> = Vec::new();
+        for cells in all {
+            let counts = own.counts.get(&cells.id).zip(other.entry.counts.get(&cells.id));
+            let differences = counts.and_then(|(now, before)| {
+                own.basis.differences(self.run, cells, now, basis, before, minimum)
             });
-            // Subtracting the results of different people reveals nothing, however few they are.
-            let is_related = both.rows() > 0 || now.rows() == 0 || then.rows() == 0;
-            is_related && is_small(rows.min(people), minimum)
-        })
-    }
-
-    /// Returns the `by` of whichever curve may leave out a few people that the other curve includes.
-    fn omitted_groups<'c>(&self, own: &'c Curve, earlier: &'c Entry) -> Option<&'c str> {
-        let other = earlier.curve.as_ref().filter(|other| other.time == own.time && other.by != own.by)?;
-        let by = [own, other].into_iter().find(|curve| curve.has_small_groups)?.by.as_deref();
-        let changed = || self.basis.rows.difference(&earlier.basis.rows);
-        by.filter(|_| {
-            self.has_same_table(&earlier.basis)
-                && changed().count(self.run.audit.people.as_deref(), self.minimum) < self.minimum
-        })
-    }
-}
-
-impl Basis {
-    fn new(run: &AnalysedRun, part: &AnalysedPart, positions: &[usize]) -> Self {
-        let mut used = (0..positions.len()).filter(|&row| part.is_used[row]).map(|row| positions[row]);
-        let required =
-            part.required.iter().map(|&column| hash_name(&run.columns[column].name.to_lowercase()));
-        Self {
-            rows: RowSet::new(run.audit.is_kept.len(), &mut used),
-            filters: hash_name(&format!("{}\n{}", run.filters, part.layout.filters)),
-            required: required.fold(0, u64::wrapping_add),
-            is_masked: run.is_masked,
+            lines.resize(cells.keys.len() / cells.values.len(), Vec::new());
+            for (index, difference) in differences.into_iter().flatten().enumerate() {
+                let (value, key) = (cells.values[index % cells.values.len()], cells.unique_key(index));
+                let is_shown_by_both = match value {
+                    CellValue::Level(_) => true,
+                    // The rule for cohorts compares the rows of two models.
+                    CellValue::Present => is_numeric && !(own.is_model && other.entry.is_model),
+                    CellValue::Missing | CellValue::Bins => !own.is_model && !other.entry.is_model,
+                };
+                if !is_shown_by_both {
+                    continue;
+                }
+                let mut gap = difference.gap(self.pool(releases, key, difference.people), minimum);
+                if is_related {
+                    let [now, then] = releases;
+                    gap = gap.max(now.gap_of_own_sites(then, key)).max(then.gap_of_own_sites(now, key));
+                }
+                let was_hidden = other.release.hidden.contains(&key);
+                lines[index / cells.values.len()].push(ComparedCell { value, gap, was_hidden });
+            }
         }
+        lines
     }
-}
 
-impl Curve {
-    fn new(run: &AnalysedRun, part: &AnalysedPart, minimum: u64) -> Option<Self> {
-        let (time, by) = (part.layout.time?, part.layout.by);
-        let has_small_groups = by.is_some_and(|by| {
-            let group = |row: usize| part.is_used[row].then(|| run.rows.values()[by].get(row) as usize);
-            let sizes = run.rows.count_classes(run.columns[by].levels().len(), group);
-            sizes.into_iter().any(|size| size.is_small(minimum))
+    /// Lists the results with which the analysis `index` is compared. `none` stands for the unknown result of an old entry.
+    fn others<'e>(
+        &mut self,
+        index: usize,
+        own: &'e [Entry],
+        history: &'e [Entry],
+        none: &'e Release,
+    ) -> Vec<Other<'e>> {
+        let (basis, run) = (&own[index].basis, self.run);
+        let earlier = history.iter().flat_map(|entry| {
+            let unknown = (entry.releases.is_empty() && entry.run != run.id).then_some(none);
+            entry.releases.iter().chain(unknown).map(move |release| (entry, release, None))
         });
-        let name = |column: usize| run.columns[column].name.clone();
-        Some(Self { time: name(time), by: by.map(name), has_small_groups })
+        let present = own.iter().enumerate().map(|(part, entry)| (entry, &entry.releases[0], Some(part)));
+        let mut others = Vec::new();
+        for (entry, release, part) in earlier.chain(present) {
+            let by_missing_values =
+                entry.basis.filters == basis.filters && entry.basis.required != basis.required;
+            if release.id == own[index].releases[0].id || !self.limits.comparison.covers(by_missing_values) {
+                continue;
+            }
+            let limit = FEW_MINIMUMS * self.minimum();
+            let people = if basis.has_same_table(&entry.basis) {
+                basis.changed_rows(&entry.basis).count(run.audit.people.as_deref(), limit)
+            } else {
+                0
+            };
+            let people = self.pool([&own[index].releases[0], release], 0, people).unwrap_or(people);
+            others.push(Other { entry, release, part, people, causes_hiding: false });
+        }
+        others
+    }
+
+    /// Returns the positions of the rows in which two analyses differ, if missing values explain all of them.
+    fn incomplete_rows(&self, own: &Basis, other: &Basis) -> Option<Vec<usize>> {
+        own.has_same_table(other).then_some(())?;
+        let rows: Vec<usize> = own.changed_rows(other).members().collect();
+        let is_explained = own.filters == other.filters && own.required != other.required
+            || rows.iter().all(|&row| self.run.audit.is_incomplete[row]);
+        (!rows.is_empty() && is_explained).then_some(rows)
+    }
+
+    /// Flags the cells of one analysis. Returns the keys of those that are hidden.
+    fn compare(
+        &mut self,
+        index: usize,
+        own: &Entry,
+        mut others: Vec<Other>,
+        found: &mut CellFindings,
+    ) -> BTreeSet<u64> {
+        let (run, minimum) = (self.run, self.minimum());
+        let (parts, mut hidden_keys) = (run.audit.parts(), BTreeSet::new());
+        let is_compared = !others.is_empty();
+        // Within a run, the result that matters less hides the cell. Hiding a group hides most.
+        let rank = |index: usize, column: usize| {
+            let AnalysedPart { layout, required, .. } = &parts[index];
+            let is_model = layout.form == ResultForm::Model;
+            (
+                layout.by == Some(column),
+                is_model,
+                layout.filters.is_empty(),
+                Reverse(required.len()),
+                Reverse(index),
+            )
+        };
+        // A model also gives the variance between its levels, which is a second equation for the hidden ones.
+        let fewest = if parts[index].layout.form == ResultForm::Model { 3 } else { 2 };
+        for shown in parts[index].shown_columns().into_iter().filter(|_| is_compared) {
+            let ShownColumn { column, .. } = shown;
+            let (all, is_numeric) =
+                (Cells::for_column(run, &parts[index], shown), run.columns[column].levels().is_empty());
+            let has_histogram = parts[index].layout.has_histograms && is_numeric && shown.by.is_none();
+            let histogram = derive(all[all.len() - 1].id, "histogram", &[]);
+            for other in &mut others {
+                if other.part.is_some_and(|other| rank(other, column) < rank(index, column)) {
+                    continue;
+                }
+                let lines = self.lines(own, &all, other, is_numeric);
+                if !(own.is_model && other.entry.is_model)
+                    && other.people >= minimum
+                    && lines.iter().any(|line| !line.is_empty())
+                {
+                    found.covered.extend(
+                        [&other.entry.run, &other.release.run].map(|run| (index, run.clone(), column)),
+                    );
+                }
+                // Some bin of a histogram nearly always differs by a few people, if any people differ.
+                let has_other_people = lines
+                    .iter()
+                    .flatten()
+                    .any(|cell| cell.value == CellValue::Present && cell.gap != Gap::None);
+                if has_histogram
+                    && has_other_people
+                    && !other.entry.is_model
+                    && own.basis.has_same_table(&other.entry.basis)
+                    && !other.release.hidden.contains(&histogram)
+                {
+                    found.hidden.hide(index, shown, CellValue::Bins);
+                }
+                for line in lines {
+                    let is_exposed = |cell: &&ComparedCell| cell.gap == Gap::Small && !cell.was_hidden;
+                    let values = if is_numeric {
+                        line.iter().filter(is_exposed).map(|cell| cell.value).collect()
+                    } else {
+                        levels_to_hide(&line, fewest)
+                    };
+                    other.causes_hiding |= !values.is_empty();
+                    for value in values {
+                        found.hidden.hide(index, shown, value);
+                    }
+                }
+            }
+            hidden_keys.extend(
+                (!has_histogram || found.hidden.is_hidden(index, shown, CellValue::Bins))
+                    .then_some(histogram),
+            );
+            for cells in &all {
+                let is_hidden =
+                    |at: &usize| found.hidden.is_hidden(index, shown, cells.values[at % cells.values.len()]);
+                hidden_keys.extend((0..cells.keys.len()).filter(is_hidden).map(|at| cells.unique_key(at)));
+            }
+        }
+        let sites = &own.releases[0].sites;
+        for Other { entry, release, part, people, causes_hiding } in others {
+            found.hidden.has_other_sites |= causes_hiding
+                && [&release.sites, sites].iter().all(|sites| !sites.is_empty())
+                && release.sites != *sites;
+            if is_small(people, minimum) && part.is_none() {
+                found
+                    .covered
+                    .retain(|(own, run, _)| *own != index || *run != entry.run && *run != release.run);
+                found.behind_refusals.extend(self.incomplete_rows(&own.basis, &entry.basis));
+            }
+            if causes_hiding && people < FEW_MINIMUMS * minimum {
+                let most = (run.rows.rows() / ROWS_PER_LEFT_OUT).max(minimum as usize - 1);
+                let rows = self.incomplete_rows(&own.basis, &entry.basis);
+                found.behind_hidden.extend(rows.filter(|rows| rows.len() <= most));
+            }
+        }
+        hidden_keys
     }
 }
 
 impl LevelHistory {
-    /// Adds the analyses of a run. Returns the warnings for the site's owner, which must not leave the site.
-    pub fn add(&mut self, run: &AnalysedRun, limits: &SiteLimits) -> Vec<String> {
-        let (minimum, is_kept) = (limits.rules.min_count, &run.audit.is_kept);
-        let positions: Vec<usize> = (0..is_kept.len()).filter(|&position| is_kept[position]).collect();
-        let first_own = self.0.len();
-        // The columns with a small difference, by the index of the other analysis.
-        let mut found: BTreeMap<usize, BTreeSet<&str>> = BTreeMap::new();
-        let mut omitted = None;
-        for part in run.audit.parts() {
-            let basis = Basis::new(run, part, &positions);
-            let present = Present { run, basis, positions: &positions, minimum };
-            let basis = &present.basis;
-            let is_compared = |other: &Basis| {
-                minimum > 1
-                    && limits
-                        .comparison
-                        .covers(other.filters == basis.filters && other.required != basis.required)
-            };
-            let compared = || self.0.iter().enumerate().rev().filter(|(_, other)| is_compared(&other.basis));
-            // What another run has already released needs no second warning.
-            let repeated = || {
-                self.0.iter().filter(|other| {
-                    other.run != run.id
-                        && other.basis.rows == basis.rows
-                        && other.basis.is_masked == basis.is_masked
-                })
-            };
-            let (mut counts, mut stored) = (BTreeMap::new(), 0);
-            for cells in Cells::for_part(run, part) {
-                let own = cells.count(run.rows, &|_| true);
-                if !repeated().any(|other| other.counts.get(&cells.id) == Some(&own))
-                    && let Some((index, _)) =
-                        compared().find(|(_, other)| present.differs_slightly(&cells, &own, other))
-                {
-                    found.entry(index).or_default().insert(&run.columns[cells.column].name);
-                }
-                if stored + own.sizes.len() <= REMEMBERED_CELLS {
-                    stored += own.sizes.len();
-                    counts.insert(cells.id, own);
-                }
-            }
-            let curve = Curve::new(run, part, minimum);
-            if let Some(own) = curve.as_ref().filter(|_| repeated().all(|other| other.curve != curve)) {
-                let mut all = self.0.iter().enumerate().rev().filter(|_| limits.comparison.covers(false));
-                omitted = omitted.or_else(|| {
-                    all.find_map(|(index, other)| {
-                        Some((index, present.omitted_groups(own, other)?.to_owned()))
-                    })
-                });
-            }
-            if !self
-                .0
-                .iter()
-                .any(|other| (&other.basis, &other.counts, &other.curve) == (basis, &counts, &curve))
-            {
-                self.0.push(Entry { run: run.id.to_owned(), basis: present.basis, counts, curve });
-            }
+    /// Compares the cells of a run with each other and with earlier ones. `table` is that of a site that pools its differences.
+    pub fn compare(
+        &self,
+        run: &AnalysedRun,
+        limits: &SiteLimits,
+        table: Option<&mut CountTable>,
+    ) -> CellFindings {
+        let mut comparer = Comparer { run, limits, table };
+        let mut entries: Vec<Entry> = run.audit.parts().iter().map(|part| comparer.entry(part)).collect();
+        let mut found = CellFindings {
+            hidden: HiddenCells::for_parts(run.columns, run.audit.parts()),
+            covered: BTreeSet::new(),
+            behind_hidden: Vec::new(),
+            behind_refusals: Vec::new(),
+            entries: Vec::new(),
+        };
+        found.hidden.has_left_out_rows = !run.audit.left_out.is_empty();
+        let none = Release::default();
+        for index in (0..entries.len()).filter(|_| limits.rules.min_count > 1) {
+            let others = comparer.others(index, &entries, &self.0, &none);
+            entries[index].releases[0].hidden = comparer.compare(index, &entries[index], others, &mut found);
         }
-        let warnings = Warnings { entries: &self.0, first_own, run, minimum };
-        let texts = [warnings.levels(&found), omitted.map(|(index, by)| warnings.curves(index, &by))];
-        self.drop_oldest();
-        texts.into_iter().flatten().collect()
+        CellFindings { entries, ..found }
     }
 
-    fn drop_oldest(&mut self) {
+    /// Remembers the run of `findings`.
+    pub fn add(&mut self, findings: &CellFindings) {
+        for entry in &findings.entries {
+            let is_same = |other: &&mut Entry| {
+                (&other.basis, &other.counts, other.is_model) == (&entry.basis, &entry.counts, entry.is_model)
+                    && (1..REMEMBERED).contains(&other.releases.len())
+            };
+            match self.0.iter_mut().find(is_same) {
+                Some(known) if known.releases.contains(&entry.releases[0]) => {}
+                Some(known) => known.releases.extend(entry.releases.iter().cloned()),
+                None => self.0.push(entry.clone()),
+            }
+        }
         let (mut rows, mut cells) = (0, 0);
         let fits = |entry: &&Entry| {
             let has_room = rows < REMEMBERED_ROWS && cells < REMEMBERED_CELLS;
@@ -258,71 +430,3 @@ impl LevelHistory {
         self.0.drain(..self.0.len() - kept);
     }
 }
-
-/// Words the findings of one run.
-struct Warnings<'a> {
-    entries: &'a [Entry],
-    /// The index of the first entry that the run has added.
-    first_own: usize,
-    run: &'a AnalysedRun<'a>,
-    minimum: u64,
-}
-
-impl Warnings<'_> {
-    fn few(&self) -> String {
-        let unit = if self.run.audit.people.is_some() { "people" } else { "rows" };
-        format!("fewer than {} of this site's {unit}", self.minimum)
-    }
-
-    fn pair(&self, index: usize) -> String {
-        if index < self.first_own {
-            format!("this run and the earlier run `{}`", self.entries[index].run)
-        } else {
-            "two analyses of this run".to_owned()
-        }
-    }
-
-    fn levels(&self, found: &BTreeMap<usize, BTreeSet<&str>>) -> Option<String> {
-        let (&index, _) = found.range(..self.first_own).next_back().or(found.last_key_value())?;
-        let other = &self.entries[index];
-        let (mut columns, mut runs) = (BTreeSet::new(), BTreeSet::new());
-        for (&at, names) in found {
-            if self.entries[at].run == other.run {
-                columns.extend(names.iter().copied());
-            } else {
-                runs.insert(self.entries[at].run.as_str());
-            }
-        }
-        let is_changed = other.basis.rows.table_rows() != self.run.audit.is_kept.len();
-        Some(format!(
-            "{} differ by {} in a level or a count of {}{}. Comparing the results can reveal them{}.{} {NEXT_STEP}",
-            self.pair(index),
-            self.few(),
-            quoted_list(&columns),
-            if is_changed { " (a net change, since the table has changed)" } else { "" },
-            if self.run.is_masked || other.basis.is_masked {
-                ", unless the other sites add enough to that difference, which this site cannot see"
-            } else {
-                ""
-            },
-            if runs.is_empty() {
-                String::new()
-            } else {
-                format!(" Other columns differ as little from an analysis of {}.", quoted_list(&runs))
-            }
-        ))
-    }
-
-    fn curves(&self, index: usize, by: &str) -> String {
-        format!(
-            "{} have survival curves with and without `by = \"{by}\"`, and a group has {}. If it is also small over all \
-             sites, one result leaves it out, and comparing the curves reveals its times. {NEXT_STEP}",
-            self.pair(index),
-            self.few(),
-        )
-    }
-}
-
-/// The end of each warning about two results.
-const NEXT_STEP: &str = "Ask the analyst not to share both results. With `policy.runs = \"approved\"`, you can refuse \
-                             such a run before it starts";

@@ -5,9 +5,12 @@
 
 mod asked_sets;
 mod audit;
+mod cell_differences;
 mod cells;
+mod count_table;
 pub mod earlier_runs;
 mod figure;
+mod hidden;
 pub mod levels;
 mod limits;
 mod pooled;
@@ -15,8 +18,10 @@ mod row_set;
 mod selection;
 
 pub use audit::Audit;
+pub use count_table::CountTable;
 pub use figure::{Figure, Violation};
 pub(crate) use figure::{Series, Spread};
+pub use hidden::HiddenCells;
 pub use limits::{Comparison, CountScope, ROWS_PER_PARAMETER, SiteLimits};
 pub use pooled::SizeLayout;
 pub use row_set::CohortHistory;
