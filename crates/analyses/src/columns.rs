@@ -212,6 +212,11 @@ impl Columns {
         Self { exclusions, ..self }
     }
 
+    /// Records what the site's owner lets an evaluation and the comparison of sites send.
+    pub fn set_policy(&mut self, limits: &crate::disclosure::SiteLimits) {
+        (self.score_policy, self.withholds_profile) = (limits.scores, !limits.sends_profiles);
+    }
+
     /// Records what the site's owner lets an evaluation on these rows send.
     #[must_use]
     pub fn with_score_policy(self, score_policy: ScorePolicy) -> Self {

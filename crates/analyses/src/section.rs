@@ -31,12 +31,20 @@ pub(crate) struct SectionContext {
     schedule: Option<Schedule>,
     /// Whether a meta-analysis starts with summed fits, as some stored analyses do.
     pub(crate) sums_site_fits: bool,
+    /// Whether the site has answered a one-stage fit of the model of a meta-analysis.
+    pub(crate) is_after_one_stage: bool,
 }
 
 impl SectionContext {
     /// `name` is that in `[analyses.NAME]`, and is empty for `[analysis]`.
     pub(crate) fn new(name: &str, context: &Context) -> Self {
-        Self { context: context.clone(), section: Section::new(name), schedule: None, sums_site_fits: false }
+        Self {
+            context: context.clone(),
+            section: Section::new(name),
+            schedule: None,
+            sums_site_fits: false,
+            is_after_one_stage: false,
+        }
     }
 
     pub(crate) fn with_schedule(self, schedule: Option<Schedule>) -> Self {

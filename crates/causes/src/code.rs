@@ -66,6 +66,8 @@ codes! {
 
     // Specific declines.
 
+    /// A disclosure rule refuses a run, hides a part of its result, or leaves a few incomplete rows out.
+    DisclosureRule = "disclosure_rule" [];
     /// The job failed at a site that hides the causes of failures.
     Hidden = "hidden" ["this site cannot do the job; its owner finds the cause in the worker's log"];
     /// The header of the site's table does not fit the run. A site that hides failures reports this too.

@@ -69,6 +69,11 @@ impl Message {
         self
     }
 
+    /// Returns the kind of failure.
+    pub fn code(&self) -> Code {
+        self.code
+    }
+
     /// Returns the most detailed sentence, for the log of the site's owner.
     pub fn local_text(&self) -> String {
         render(self.code, &self.arguments.iter().collect::<Vec<_>>()).text

@@ -113,7 +113,8 @@ struct AnalysisPrivacy {
     /// noise at every site grows in proportion. Default: 1.
     rows_per_person: Option<u32>,
     /// Whether the run measures the mean and spread of each numeric column with noise, within its ε. A range in
-    /// `[data.variables]` then only has to bound the values. With false, it is also the scale. Default: true.
+    /// `[data.variables]` then only has to bound the values. A new run cannot turn it off. Default: true,
+    /// except for DP-SGD or a summary with `[data.schema]`.
     survey: Option<bool>,
 }
 
@@ -449,6 +450,12 @@ impl PlannedAnalysis {
         Ok(analyses::disclosure::SizeLayout::new(&study, &self.context, &*self.analysis, derived)?)
     }
 
+    /// Returns the flags that follow the first sums of an exact run, of which none is set. `spec` is the run that was planned.
+    pub fn hidden_cells(&self, spec: &RunSpec) -> Option<analyses::disclosure::HiddenCells> {
+        let study = crate::study(spec).filter(|_| self.context.privacy.is_none())?;
+        Some(analyses::disclosure::HiddenCells::new(&study, &self.context))
+    }
+
     /// Plans a run's analysis for interpreting the sums of `sites` answers. In a private run, each answer has the
     /// multiplier `noise`.
     ///
@@ -594,13 +601,12 @@ mod tests {
     }
 
     #[test]
-    fn only_a_survey_adds_rounds_for_itself_and_for_an_evaluation() {
+    fn the_survey_adds_rounds_for_itself_and_for_an_evaluation() {
         let with = |survey: &str, held_out: &str| {
             format!("{}{held_out}\n{SCHEMA}", PRIVATE.replace("1e-5", &format!("1e-5{survey}")))
         };
         let (survey, held_out) = (", survey = true", "held_out = 'content'");
-        for (text, rounds) in [(with("", held_out), 7), (with(survey, ""), 11), (with(survey, held_out), 12)]
-        {
+        for (text, rounds) in [(with("", ""), 11), (with(survey, ""), 11), (with(survey, held_out), 12)] {
             let spec = RunSpec::from_json(&RunSpec::from_toml(&text).unwrap().to_job_json()).unwrap();
             let plan = PlannedAnalysis::new(&spec).unwrap();
             assert_eq!([spec.rounds, plan.analysis.limits().rounds.into()], [rounds; 2]);
@@ -619,10 +625,10 @@ mod tests {
         );
         let spec = RunSpec::from_toml(&format!("{PRIVATE}{SCHEMA}")).unwrap();
         assert!(spec.charges_workers() && !spec.asks_for_schema());
-        assert_eq!(PlannedAnalysis::new(&spec).unwrap().round_limit, 7);
+        assert_eq!(PlannedAnalysis::new(&spec).unwrap().round_limit, 11);
         // A coordinator must not obtain more answers than the noise was calibrated for, or claim amplification.
         let sampled = spec.to_json().replace(r#"{"kind":"everyone"}"#, r#"{"kind":"poisson","rate":0.1}"#);
         assert_eq!(RunSpec::from_json(&sampled).unwrap_err().key, "privacy");
-        assert!(RunSpec::from_json(&RunSpec { rounds: 8, ..spec }.to_json()).is_err());
+        assert!(RunSpec::from_json(&RunSpec { rounds: 12, ..spec }.to_json()).is_err());
     }
 }

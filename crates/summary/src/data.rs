@@ -31,6 +31,7 @@ pub fn warning_code(note: &Note) -> Option<Code> {
             | Code::WeightsIgnored
             | Code::MeanForSum
             | Code::SharedPartition
+            | Code::DisclosureRule
             | Code::Unexplained),
         ) => Some(code),
         _ => Some(Code::DataSuspect),

@@ -33,18 +33,16 @@ impl Audit {
     /// Adds the subsets that a question selects, unless one differs slightly from other selected rows. Returns whether
     /// `figures` has any, so that the site must also compare them with earlier runs.
     pub fn add_asked_sets(&mut self, figures: &[Figure], limits: &SiteLimits) -> Result<bool, AnalysisError> {
-        let (mut positions, mut has_any) = (Vec::new(), false);
+        let mut has_any = false;
         for figure in figures {
             let (FigureKind::Subset(Some((_, members))), Some(required)) =
                 (&figure.kind, figure.asked_by.as_ref().and_then(|name| self.asked.required.get(name)))
             else {
                 continue;
             };
-            let is_kept = &self.is_kept;
-            if !std::mem::replace(&mut has_any, true) {
-                positions.extend((0..is_kept.len()).filter(|&row| is_kept[row]));
-            }
-            let rows = RowSet::new(is_kept.len(), &mut members.iter().map(|&row| positions[row as usize]));
+            has_any = true;
+            let rows =
+                RowSet::new(self.table_rows, &mut members.iter().map(|&row| self.positions[row as usize]));
             let set =
                 SelectedRows { name: figure.name.clone(), required: required.clone(), rows, group: None };
             let others = || self.sets.iter().chain(&self.asked.sets);
@@ -71,6 +69,7 @@ impl Audit {
         let mut audit = Self::default();
         audit.sets.clone_from(&self.asked.sets);
         audit.people.clone_from(&self.people);
+        audit.left_out.clone_from(&self.left_out);
         audit
     }
 }

@@ -21,8 +21,14 @@ pub struct Audit {
     pub(super) implicit_sets: Vec<SelectedRows>,
     /// The person of each row of the table.
     pub(super) people: Option<Vec<u64>>,
-    /// Whether the filters keep each row of the table.
-    pub(super) is_kept: Vec<bool>,
+    /// The number of rows before any filter.
+    pub(super) table_rows: usize,
+    /// The position in the table of each kept row.
+    pub(super) positions: Vec<usize>,
+    /// Whether each row of the table lacks a value that the run reads.
+    pub(super) is_incomplete: Vec<bool>,
+    /// The positions of the rows that the site leaves out of every result.
+    pub(super) left_out: Vec<usize>,
     parts: Vec<AnalysedPart>,
     pub(super) asked: super::asked_sets::AskedSets,
 }
@@ -34,21 +40,16 @@ impl Audit {
         context: &Context,
         analysis: &dyn Analysis,
         rows: &Columns,
-        mut selection: RowSelection,
+        selection: &RowSelection,
     ) -> Result<Self, AnalysisError> {
-        if selection.is_kept.is_empty() {
-            (selection.is_kept, selection.people) =
-                (vec![true; rows.rows()], rows.people().map(<[u64]>::to_vec));
-        }
-        let table = SelectedTable::new(&context.columns, rows.values(), &selection, study.min_count());
+        let table = SelectedTable::new(&context.columns, rows.values(), selection, study.min_count());
         if table.positions.len() != rows.rows() {
             return Err(AnalysisError::Rows(
                 "the table changed while it was read: submit the run again".to_owned(),
             ));
         }
-        let has_expressions = selection.is_kept.contains(&false)
-            || !selection.derived.is_empty()
-            || !study.expressions().is_empty();
+        let has_expressions =
+            selection.has_filtered_rows() || !selection.derived.is_empty() || !study.expressions().is_empty();
         let is_filtered: Vec<bool> =
             study.analyses().iter().map(|analysis| !analysis.filters().is_empty()).collect();
         let has_filters = is_filtered.contains(&true);
@@ -134,6 +135,7 @@ impl Audit {
             self.implicit_sets.push(analysed);
             exclusions.people = 0;
         }
+        self.sets.extend(table.derived_subgroups(&part));
         figures.push(exclusions);
         figures.extend(table.derived_figures(&part, subsets));
         self.groups.push((part.name.clone(), figures));
@@ -144,7 +146,7 @@ impl Audit {
         shared.extend(table.differences(&self.parts, &subsets));
         self.groups.push((String::new(), shared));
         self.sets.extend(subsets);
-        if table.selection.is_kept.contains(&false) {
+        if table.selection.has_filtered_rows() {
             self.sets.push(SelectedRows {
                 name: "filtered rows".to_owned(),
                 required: None,
@@ -152,7 +154,32 @@ impl Audit {
                 group: None,
             });
         }
-        Self { people: table.selection.people.clone(), is_kept: table.selection.is_kept.clone(), ..self }
+        let RowSelection { is_kept, people, left_out, .. } = table.selection;
+        Self {
+            people: people.clone(),
+            table_rows: is_kept.len(),
+            positions: table.positions.clone(),
+            is_incomplete: table.incomplete_rows(),
+            left_out: left_out.iter().copied().collect(),
+            ..self
+        }
+    }
+
+    /// Returns the positions of the rows of each small difference that breaks `limits`, if all of them are incomplete.
+    pub fn incomplete_differences(&self, limits: &SiteLimits) -> Vec<Vec<usize>> {
+        let figures = self.groups.iter().flat_map(|(_, figures)| figures);
+        let broken =
+            figures.filter(|figure| limits.check(figure).is_err()).map(|figure| figure.few_rows.clone());
+        broken.filter(|rows| !rows.is_empty() && rows.iter().all(|&row| self.is_incomplete[row])).collect()
+    }
+
+    /// Returns whether any analysis uses each row of the table.
+    pub fn used_rows(&self) -> Vec<bool> {
+        let mut is_used = vec![false; self.table_rows];
+        for (row, &position) in self.positions.iter().enumerate() {
+            is_used[position] = self.parts.iter().any(|part| part.is_used[row]);
+        }
+        is_used
     }
 
     /// Explains the first figure that breaks `limits`.
@@ -186,7 +213,7 @@ impl Audit {
     }
 }
 
-fn analysed_part(analysis: &NamedAnalysis, context: &Context, is_used: Vec<bool>) -> AnalysedPart {
+pub(super) fn analysed_part(analysis: &NamedAnalysis, context: &Context, is_used: Vec<bool>) -> AnalysedPart {
     let (method, forms) = (&analysis.method, column_forms(&*analysis.method, context));
     let find = |names: Vec<&str>| {
         let mut found: Vec<usize> = names

@@ -28,6 +28,8 @@ pub struct Figure {
     pub(super) pooled: Option<u64>,
     /// The name of the analysis, for a subset that follows from one of its questions.
     pub(super) asked_by: Option<String>,
+    /// The positions in the table of the rows of a small difference.
+    pub(super) few_rows: Vec<usize>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +70,15 @@ pub enum Violation {
 
 impl Figure {
     pub(super) fn new(name: impl Into<String>, people: u64, kind: FigureKind) -> Self {
-        Self { name: name.into(), people, kind, is_exposed: false, pooled: None, asked_by: None }
+        Self {
+            name: name.into(),
+            people,
+            kind,
+            is_exposed: false,
+            pooled: None,
+            asked_by: None,
+            few_rows: Vec::new(),
+        }
     }
 
     /// Describes a site's whole contribution, such as an update. It must reach the minimum even if it is masked.

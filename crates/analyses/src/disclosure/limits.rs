@@ -69,6 +69,7 @@ pub(super) fn comparison_key(by_missing_values: bool) -> &'static str {
 /// All limits that a site applies to the figures of one run.
 #[derive(Debug, Clone, Copy, PartialEq)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent keys of a policy")]
 pub struct SiteLimits {
     /// The minimum count, and whether it applies to the site's own answer.
     pub rules: SiteRules,
@@ -86,6 +87,8 @@ pub struct SiteLimits {
     pub scores: ScorePolicy,
     /// Whether the comparison of sites gets the full profile of the rows.
     pub sends_profiles: bool,
+    /// Whether a later run may show this site's own sums. The other sites' people then no longer count towards a difference.
+    pub may_expose_later: bool,
 }
 
 impl SiteLimits {
@@ -100,6 +103,7 @@ impl SiteLimits {
             comparison: Comparison::Off,
             scores: ScorePolicy::default(),
             sends_profiles: false,
+            may_expose_later: false,
         }
     }
 

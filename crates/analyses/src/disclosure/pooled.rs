@@ -32,7 +32,7 @@ impl SizeLayout {
             ..RowSelection::default()
         };
         let mut positions = BTreeMap::new();
-        let empty = Audit::for_study(study, context, analysis, &rows, selection)?;
+        let empty = Audit::for_study(study, context, analysis, &rows, &selection)?;
         for key in keys(&empty).into_iter().flatten() {
             let next = positions.len();
             positions.entry(key).or_insert(next);

@@ -38,6 +38,19 @@ impl RowSet {
         Self { words: self.words.iter().zip(&other.words).map(|(a, b)| a ^ b).collect(), ..*self }
     }
 
+    /// Returns the set without the rows at these positions.
+    pub(super) fn without(mut self, positions: &[usize]) -> Self {
+        for &row in positions.iter().filter(|row| **row < self.table_rows) {
+            self.words[row / 64] &= !(1 << (row % 64));
+        }
+        self
+    }
+
+    pub(super) fn members(&self) -> impl Iterator<Item = usize> {
+        let filled = self.words.iter().enumerate().filter(|(_, word)| **word != 0);
+        filled.flat_map(|(index, _)| 64 * index..64 * (index + 1)).filter(|row| self.contains(*row))
+    }
+
     pub(super) fn table_rows(&self) -> usize {
         self.table_rows
     }
@@ -60,8 +73,11 @@ impl RowSet {
             return self.words.iter().map(|word| u64::from(word.count_ones())).sum();
         };
         let mut seen = BTreeSet::new();
-        let members = people.iter().enumerate().filter(|(row, _)| self.contains(*row));
-        members.filter(|(_, person)| seen.insert(**person)).take(limit as usize).count() as u64
+        self.members()
+            .filter_map(|row| people.get(row))
+            .filter(|person| seen.insert(**person))
+            .take(limit as usize)
+            .count() as u64
     }
 }
 
@@ -121,6 +137,9 @@ struct Entry {
     set: SelectedRows,
     #[serde(default, skip_serializing_if = "Releases::is_empty")]
     releases: Releases,
+    /// The positions of the rows that the site had left out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    left_out: Vec<usize>,
 }
 
 /// A set of the present run, with its place in a [`CohortHistory`].
@@ -210,7 +229,9 @@ impl CohortHistory {
                 {
                     continue;
                 }
-                let count = set.rows.difference(&earlier.rows).count(people, comparison.count_limit(minimum));
+                let difference =
+                    set.rows.difference(&earlier.rows).without(&audit.left_out).without(&entry.left_out);
+                let count = difference.count(people, comparison.count_limit(minimum));
                 let verdict =
                     comparison.compare(rows, &entry.releases, "", count, is_small(count, minimum), minimum);
                 verdict.map_err(|rule| {
@@ -238,6 +259,7 @@ impl CohortHistory {
                     expressions,
                     set: set.clone(),
                     releases: comparison.first_release(item),
+                    left_out: audit.left_out.clone(),
                 }),
             }
         }

@@ -1,6 +1,6 @@
 //! Describes the rows that a run's filters, derived variables and formulas select, and how those sets differ.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use algorithms::seed::hash_name;
 
@@ -10,7 +10,7 @@ use super::{
     figure::{FigureKind, majority_candidate},
     row_set::{Group, RowSet, SelectedRows},
 };
-use crate::{Column, Values, columns::same_name};
+use crate::{Column, Columns, Values, columns::same_name, settings::quoted_list};
 
 /// The most subsets of one run that are compared with each other.
 pub(super) const MAX_COMPARED: usize = 256;
@@ -27,6 +27,82 @@ pub struct RowSelection {
     pub has_inputs: BTreeMap<String, Vec<bool>>,
     /// For each derived variable, whether it differs in each kept row from the input that it resembles most.
     pub derived: BTreeMap<String, Vec<bool>>,
+    /// For each row of the table, the number from 1 of the filter that excludes it, or 0. It is empty without filters.
+    pub excluded_by: Vec<u8>,
+    /// The positions of the rows that the site leaves out of every result. They are not kept, and no filter excludes them.
+    pub left_out: BTreeSet<usize>,
+}
+
+impl RowSelection {
+    /// Gives a run without expressions an entry for each of its `rows`.
+    #[must_use]
+    pub fn completed(mut self, rows: &Columns) -> Self {
+        if self.is_kept.is_empty() {
+            (self.is_kept, self.people) = (vec![true; rows.rows()], rows.people().map(<[u64]>::to_vec));
+        }
+        self
+    }
+
+    /// Returns the selection of a table that has only the rows at these positions, which are in ascending order.
+    #[must_use]
+    pub fn part(&self, positions: &[usize]) -> Self {
+        fn pick<T: Copy>(all: &[T], indices: &[usize]) -> Vec<T> {
+            indices.iter().filter_map(|&index| all.get(index).copied()).collect()
+        }
+        let kept = (0..self.is_kept.len()).filter(|&position| self.is_kept[position]).enumerate();
+        let kept: Vec<usize> = kept
+            .filter(|(_, position)| positions.binary_search(position).is_ok())
+            .map(|(row, _)| row)
+            .collect();
+        let each = |all: &BTreeMap<String, Vec<bool>>, indices| {
+            all.iter().map(|(name, rows)| (name.clone(), pick(rows, indices))).collect()
+        };
+        Self {
+            is_kept: pick(&self.is_kept, positions),
+            people: self.people.as_ref().map(|people| pick(people, positions)),
+            has_inputs: each(&self.has_inputs, positions),
+            derived: each(&self.derived, &kept),
+            excluded_by: pick(&self.excluded_by, positions),
+            left_out: BTreeSet::new(),
+        }
+    }
+
+    /// Leaves out the rows at these positions of the table. Returns the indices of the kept rows that remain.
+    pub fn leave_out(&mut self, positions: &BTreeSet<usize>) -> Vec<usize> {
+        let kept = (0..self.is_kept.len()).filter(|&position| self.is_kept[position]).enumerate();
+        let remaining: Vec<usize> =
+            kept.filter(|(_, position)| !positions.contains(position)).map(|(row, _)| row).collect();
+        for changes in self.derived.values_mut() {
+            *changes = remaining.iter().map(|&row| changes[row]).collect();
+        }
+        for &position in positions.range(..self.is_kept.len()) {
+            self.is_kept[position] = false;
+            self.left_out.insert(position);
+        }
+        remaining
+    }
+
+    /// Like [`Self::leave_out`], and returns what remains of the kept `rows` and of the counts of excluded rows.
+    pub fn leave_out_of(&mut self, rows: &Columns, positions: &BTreeSet<usize>) -> Columns {
+        let mut exclusions = rows.exclusions.clone();
+        for &position in positions.difference(&self.left_out) {
+            let filter =
+                self.excluded_by.get(position).and_then(|number| usize::from(*number).checked_sub(1));
+            if let Some(count) = filter.and_then(|filter| exclusions.get_mut(filter)) {
+                count.rows = count.rows.saturating_sub(1);
+                count.people = count.people.saturating_sub(1).max(count.rows.min(1));
+            }
+        }
+        rows.select_rows(&self.leave_out(positions)).with_exclusions(exclusions)
+    }
+
+    fn is_filtered(&self, position: usize) -> bool {
+        !self.is_kept[position] && !self.left_out.contains(&position)
+    }
+
+    pub(super) fn has_filtered_rows(&self) -> bool {
+        (0..self.is_kept.len()).any(|position| self.is_filtered(position))
+    }
 }
 
 /// The rows and columns that one analysis of a run uses.
@@ -77,7 +153,25 @@ impl<'a> SelectedTable<'a> {
     }
 
     fn difference(&self, name: impl Into<String>, rows: &RowSet, by_missing_values: bool) -> Figure {
-        self.figure(name, rows, FigureKind::Difference { by_missing_values })
+        let mut figure = self.figure(name, rows, FigureKind::Difference { by_missing_values });
+        if figure.people < self.count_limit {
+            figure.few_rows = rows.members().collect();
+        }
+        figure
+    }
+
+    /// Returns whether each row of the table lacks a value that the run reads.
+    pub(super) fn incomplete_rows(&self) -> Vec<bool> {
+        let mut is_incomplete = vec![false; self.selection.is_kept.len()];
+        for has_inputs in self.selection.has_inputs.values() {
+            is_incomplete.iter_mut().zip(has_inputs).for_each(|(lacks, has)| *lacks |= !has);
+        }
+        for column in 0..self.values.len() {
+            for (row, &position) in self.positions.iter().enumerate() {
+                is_incomplete[position] |= !self.has_value(column, row);
+            }
+        }
+        is_incomplete
     }
 
     pub(super) fn named(&self, part: &AnalysedPart, name: &str, rows: RowSet) -> SelectedRows {
@@ -113,8 +207,9 @@ impl<'a> SelectedTable<'a> {
     /// Describes the difference between the table's complete rows and those that an analysis uses.
     pub(super) fn exclusions(&self, part: &AnalysedPart) -> Figure {
         let is_kept = &self.selection.is_kept;
-        let mut filtered = (0..is_kept.len())
-            .filter(|&at| !is_kept[at] && part.required.iter().all(|&column| self.has_inputs(column, at)));
+        let mut filtered = (0..is_kept.len()).filter(|&at| {
+            self.selection.is_filtered(at) && part.required.iter().all(|&column| self.has_inputs(column, at))
+        });
         let undefined = self.set(&|row| !part.is_used[row] && self.is_complete(part, row));
         let excluded = RowSet::new(is_kept.len(), &mut filtered).difference(&undefined);
         self.difference("complete rows that the expressions exclude", &excluded, false)
@@ -163,6 +258,29 @@ impl<'a> SelectedTable<'a> {
             ));
         }
         figures
+    }
+
+    /// Returns the rows that each derived number selects by being undefined or constant in the others, as `CASE` does.
+    pub(super) fn derived_subgroups(&self, part: &AnalysedPart) -> Vec<SelectedRows> {
+        let subgroup = |&column: &usize| {
+            let (name, values) = (&self.columns[column].name, &self.values[column]);
+            self.derived(column).filter(|_| self.columns[column].levels().is_empty())?;
+            let rows = || (0..self.positions.len()).filter(|&row| part.is_used[row]);
+            let is_undefined =
+                |row: usize| !self.has_value(column, row) && self.has_inputs(column, self.positions[row]);
+            let usual = majority_candidate(rows().map(|row| values.get(row)));
+            let has_usual = 2 * rows().filter(|&row| values.get(row) == usual).count() > rows().count();
+            let is_flag =
+                rows().all(|row| !self.has_value(column, row) || matches!(values.get(row), 0.0 | 1.0));
+            (has_usual && !is_flag || rows().any(is_undefined)).then_some(())?;
+            let is_selected = |row| self.has_value(column, row) && !(has_usual && values.get(row) == usual);
+            Some(self.named(
+                part,
+                &format!("rows that `{name}` selects"),
+                self.set(&|row| part.is_used[row] && is_selected(row)),
+            ))
+        };
+        part.columns.iter().filter_map(subgroup).collect()
     }
 
     /// Adds the rows that the `where` of an analysis keeps, and those that it excludes, to `subsets`.
@@ -240,6 +358,14 @@ impl<'a> SelectedTable<'a> {
                 self.set(&|row| differs(row) && self.is_complete(a, row) && self.is_complete(b, row));
             let name = format!("rows that only one of the analyses `{}` and `{}` uses", a.name, b.name);
             figures.push(self.difference(format!("complete {name}"), &complete, false));
+            let needed_by_one = (0..self.columns.len())
+                .filter(|column| a.required.contains(column) != b.required.contains(column));
+            let columns = quoted_list(needed_by_one.map(|column| &self.columns[column].name));
+            let name = if columns.is_empty() {
+                name
+            } else {
+                format!("{name}, for a missing value in any of {columns}")
+            };
             figures.push(self.difference(name, &self.set(&differs), true));
         }
         figures.extend(pairs(subsets).map(|(a, b)| {

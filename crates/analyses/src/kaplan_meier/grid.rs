@@ -36,6 +36,36 @@ pub(crate) struct Counts {
     pub(crate) slots: Vec<Vec<Slot>>,
 }
 
+impl Counts {
+    /// Moves the rows of the small groups to the largest, if together they are too few to be left out. Returns that group.
+    fn merge_small_groups(&mut self, min_count: u64) -> Option<usize> {
+        let size = |slots: &Vec<Slot>| {
+            slots.iter().map(|slot| slot.events + slot.censored_at_end + slot.censored_inside).sum()
+        };
+        let sizes: Vec<Count> = self.slots.iter().map(size).collect();
+        let small: Vec<usize> = (0..sizes.len()).filter(|&group| sizes[group].is_small(min_count)).collect();
+        let together = Count::union(
+            small.iter().map(|&group| sizes[group]),
+            sizes.iter().any(|size| size.repeats() > 0),
+        );
+        let largest = (0..sizes.len()).max_by_key(|&group| sizes[group].people());
+        let largest = largest.filter(|group| together.is_small(min_count) && !small.contains(group))?;
+        for group in small {
+            let [from, to] = self.slots.get_disjoint_mut([group, largest]).ok()?;
+            for (from, to) in from.iter_mut().zip(to) {
+                to.events += std::mem::take(&mut from.events);
+                to.censored_at_end += std::mem::take(&mut from.censored_at_end);
+                to.censored_inside += std::mem::take(&mut from.censored_inside);
+                to.by_cause
+                    .iter_mut()
+                    .zip(&mut from.by_cause)
+                    .for_each(|(to, from)| *to += std::mem::take(from));
+            }
+        }
+        Some(largest)
+    }
+}
+
 const HEADER_WORDS: usize = 3;
 
 /// What distinguishes one kind of curve from another.
@@ -193,7 +223,17 @@ impl Analysis for CurveAnalysis {
             Slot { events, by_cause, censored_at_end: reader.tally(), censored_inside: reader.tally() }
         };
         let slots = self.groups.names.iter().map(|_| (0..grid.intervals() + 2).map(&mut read_slot).collect());
-        let counts = Counts { left_out, unlisted, rounded, slots: slots.collect() };
-        Ok(Step::Done(Box::new(self.estimator.report(self, grid, &counts)?)))
+        let mut counts = Counts { left_out, unlisted, rounded, slots: slots.collect() };
+        let min_count = self.settings.min_count;
+        let largest = counts.merge_small_groups(min_count);
+        let mut report = self.estimator.report(self, grid, &counts)?;
+        if let Some(largest) = largest {
+            report.warn(format!(
+                "groups with fewer than {min_count} rows are counted in `{}`, because a curve without `by` would otherwise \
+                 reveal them.",
+                self.groups.names[largest]
+            ));
+        }
+        Ok(Step::Done(Box::new(report)))
     }
 }

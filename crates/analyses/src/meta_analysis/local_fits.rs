@@ -52,8 +52,6 @@ pub(super) struct LocalFits {
     pub(super) model: LocalModel,
     /// Whether the analysis starts with summed fits, as some stored analyses do.
     pub(super) starts_summed: bool,
-    /// Whether this site has answered a one-stage fit of the model, and so cannot rule one out.
-    pub(super) is_after_one_stage: bool,
     pub(super) section: Section,
 }
 
@@ -222,7 +220,7 @@ impl LocalFits {
     fn own_centres(&self, site: &FittedCentres) -> Vec<Centre> {
         let mut centres = site.centres.clone();
         for status in centres.iter_mut().flat_map(|centre| &mut centre.terms) {
-            if self.is_after_one_stage && *status == TermStatus::Uncovered {
+            if self.summed.is_after_one_stage && *status == TermStatus::Uncovered {
                 *status = TermStatus::Protected;
             }
         }

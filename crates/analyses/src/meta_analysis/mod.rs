@@ -92,8 +92,6 @@ impl Procedure for MetaAnalysis {
             summed: site_fits::SiteFits::new(&self.settings, &*self.model, context)?,
             model: local_model_without(&*self.model, &of_model, &[self.settings.by()])?,
             starts_summed: context.sums_site_fits,
-            // The form for earlier releases also serves a site that has answered a one-stage fit.
-            is_after_one_stage: context.sums_site_fits,
             section: context.section.clone(),
         }))
     }

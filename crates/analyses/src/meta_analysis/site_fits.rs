@@ -22,6 +22,10 @@ use crate::{
 pub(super) const NO_ROWS: &str = "it has no complete rows";
 pub(super) const WITHHELD: &str =
     "its own estimates would describe too few people, or too few for each coefficient";
+const COMPLEMENTARY: &str =
+    "its estimates and the one-stage fit of an earlier run would reveal the sums of a withheld centre";
+/// The flag of a withheld centre, if its site has answered a one-stage fit. It exceeds the sum of all sites' plain flags.
+const NEEDS_COVER: i64 = 1 << 20;
 
 #[derive(Debug)]
 pub(super) struct SiteFits {
@@ -29,6 +33,8 @@ pub(super) struct SiteFits {
     pub(super) grouping: Grouping,
     fits: Parallel,
     min_count: u64,
+    /// Whether this site has answered a one-stage fit of the model, and so cannot rule one out.
+    pub(super) is_after_one_stage: bool,
     section: Section,
 }
 
@@ -57,6 +63,7 @@ impl SiteFits {
             grouping,
             fits,
             min_count: model.min_count(),
+            is_after_one_stage: context.is_after_one_stage,
             section: context.section.clone(),
         })
     }
@@ -157,7 +164,11 @@ impl Analysis for SiteFits {
         cache: &mut Cache,
     ) -> Result<Vec<i64>, AnalysisError> {
         let GroupedRows { tables, header, cache, .. } = cache.get_or_try_insert_with(|| self.divide(rows))?;
-        Ok([header.clone(), self.fits.answer(question, &|group| &tables[group], cache)?].concat())
+        let mut header = header.clone();
+        if self.is_after_one_stage {
+            header[1..].iter_mut().step_by(2).for_each(|is_withheld| *is_withheld *= NEEDS_COVER);
+        }
+        Ok([header, self.fits.answer(question, &|group| &tables[group], cache)?].concat())
     }
 
     fn step(&self, state: &State, sum: &[i64]) -> Result<Step, AnalysisError> {
@@ -180,6 +191,13 @@ impl Analysis for SiteFits {
                 }
             };
             excluded.push(ExcludedSite { site, reason, rows });
+        }
+        // Any fitted centre has enough people for every term, so the smallest hides the withheld sums in its own.
+        let size = |index: &usize| fitted[*index].1.rows_used.number().unwrap_or(0.0) as u64;
+        let needs_cover = header[1..].iter().step_by(2).any(|flag| *flag >= NEEDS_COVER);
+        if let Some(smallest) = (0..fitted.len()).min_by_key(size).filter(|_| needs_cover) {
+            let (site, _) = fitted.remove(smallest);
+            excluded.push(ExcludedSite { site, reason: COMPLEMENTARY.to_owned(), rows: Cell::Empty });
         }
         let events = fitted.iter().map(|(_, fit)| fit.table("fit")?.cell(0, "events").number());
         let events = match events.sum::<Option<f64>>() {

@@ -404,7 +404,8 @@ impl Study {
         form: Form,
     ) -> Result<Box<dyn Analysis>, StudyError> {
         let mut context = SectionContext::new(&analysis.name, context).with_schedule(analysis.schedule);
-        context.sums_site_fits = form != Form::Current;
+        (context.sums_site_fits, context.is_after_one_stage) =
+            (form != Form::Current, form == Form::Covering);
         let Some(projection) = projection::Projection::one_form(&*analysis.method, &context) else {
             return self.build_section(analysis, &context, form);
         };

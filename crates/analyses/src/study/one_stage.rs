@@ -11,7 +11,6 @@ use crate::{
     AnalysisError, AnalysisKind, Context, Question,
     columns::same_name,
     disclosure::{AnalysedPart, Audit, Figure},
-    settings::quoted_list,
 };
 
 /// The most fits of each sort that a site remembers for one data set.
@@ -27,7 +26,7 @@ pub(crate) fn uncovered_figure(section: &crate::section::Section) -> Figure {
     Figure::part(format!("terms that `{section}` withholds"), 0)
 }
 
-/// Signals to the site that the meta-analysis in `section` withholds the sums of a centre. No second site can cover those.
+/// Signals to the site that the meta-analysis in `section` withholds the sums of a centre.
 pub(crate) fn withheld_sums_figure(section: &crate::section::Section) -> Figure {
     Figure::part(format!("sums that `{section}` withholds"), 0)
 }
@@ -122,7 +121,6 @@ pub struct FitHistory {
 pub struct AskedFits {
     one_stage: Vec<Fit>,
     uncovered: Vec<Fit>,
-    withheld_sums: Vec<Fit>,
 }
 
 impl AskedFits {
@@ -136,9 +134,10 @@ impl AskedFits {
         let section = crate::section::Section::new;
         Self {
             one_stage: fits(&|analysis| analysis.is_one_stage_fit() && is_asked(&analysis.name)),
-            uncovered: fits(&|analysis| figures.contains(&uncovered_figure(&section(&analysis.name)))),
-            withheld_sums: fits(&|analysis| {
-                figures.contains(&withheld_sums_figure(&section(&analysis.name)))
+            uncovered: fits(&|analysis| {
+                let section = section(&analysis.name);
+                figures.contains(&uncovered_figure(&section))
+                    || figures.contains(&withheld_sums_figure(&section))
             }),
         }
     }
@@ -146,8 +145,7 @@ impl AskedFits {
 
 impl FitHistory {
     /// Records the fits of a question, and returns the form in which the site must answer it. After a one-stage fit, that
-    /// form asks a second site to cover the terms that this one withholds. Where none can, the second value is a warning for
-    /// the site's owner.
+    /// form asks a second site or centre to cover what this one withholds.
     ///
     /// # Errors
     /// Fails if a one-stage fit would reveal terms that the site has withheld.
@@ -156,7 +154,7 @@ impl FitHistory {
         question: &Question,
         asked: AskedFits,
         min_count: u64,
-    ) -> Result<(Question, Option<String>), AnalysisError> {
+    ) -> Result<Question, AnalysisError> {
         for fit in asked.one_stage {
             if let Some(Fit { run, .. }) = self.uncovered.iter().find(|other| fit.contains(other, min_count))
             {
@@ -175,20 +173,6 @@ impl FitHistory {
         } else {
             asked.uncovered.into_iter().for_each(|fit| fit.add_to(&mut self.uncovered));
         }
-        let mut warning = None;
-        for fit in asked.withheld_sums {
-            match self.one_stage.iter().find(|other| other.contains(&fit, min_count)) {
-                Some(Fit { run, .. }) => {
-                    warning = Some(format!(
-                        "this site withholds the sums of a small centre from the meta-analysis, but `{run}` has a regression \
-                         of the pooled rows with the columns {}. Subtracting the other centres from it gives the total of the \
-                         withheld sums. Ask the analyst not to share both results, and to merge small centres",
-                        quoted_list(fit.columns.iter().map(String::as_str))
-                    ));
-                }
-                None => fit.add_to(&mut self.uncovered),
-            }
-        }
-        Ok((question, warning))
+        Ok(question)
     }
 }

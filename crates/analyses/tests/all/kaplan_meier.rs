@@ -72,7 +72,8 @@ fn small_groups_and_groups_with_few_events_have_no_curve() {
     let report = table.run(&settings(Some("ward")));
     assert_eq!(report.curves.iter().map(|curve| &curve.group).collect::<Vec<_>>(), ["ward = a"]);
     assert_eq!(*report.tables[0].cell(1, "events"), Cell::Hidden);
-    assert_eq!((report.tables[0].rows.len(), &report.rows_left_out), (2, &Cell::Hidden));
+    assert_eq!((report.tables[0].rows.len(), &report.rows_left_out), (2, &Cell::Count(0)));
+    assert!(report.to_text().contains("are counted in `ward = a`"));
 }
 
 #[test]

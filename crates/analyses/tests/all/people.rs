@@ -40,7 +40,7 @@ fn a_group_needs_five_people_however_many_rows_it_has() {
             assert!(table.run(settings).to_text().contains("rare"));
             let report = run(&table, settings).unwrap();
             assert_eq!(report.to_text().contains("rare"), is_shown);
-            assert_eq!(report.rows_left_out == Cell::Hidden, !is_shown);
+            assert_eq!(report.rows_left_out == Cell::Hidden, !is_shown && *settings == grouped);
         }
         assert_eq!(
             table.build(&grouped).unwrap().check_site(&with_people(&table), &UNMASKED).is_ok(),
