@@ -9,24 +9,24 @@ use super::{
     data_description::{HISTORY_FILE, read, write},
     expressions,
 };
-use crate::{Config, config::policy::SitePolicy};
+use crate::Config;
 use algorithms::seed::hash_name;
 use analyses::{
     AnalysisKind, Column, ColumnKind, Columns, Values,
     disclosure::{
         SiteLimits,
         earlier_runs::{ComparedRows, Releases, RunComparison, SmallDifference, pooled_difference_refusal},
+        levels::CellFindings,
     },
 };
 use data::{DescriptionHistory, RowFingerprint};
-use proto::v1::DeclineReason;
 use serde::{Deserialize, Serialize};
 use spec::{
     RunSpec,
     names::RunId,
     schema::{normalise_name, normalise_value},
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use training::SiteAnalysis;
 
 /// File in the state directory. It is derived from the records, so it never leaves the site.
@@ -47,6 +47,9 @@ struct AnalysedRows {
     /// False if an earlier release stored this analysis, without its groups, levels and fits.
     #[serde(default)]
     has_levels: bool,
+    /// The earlier runs and the columns in which the result hides a small difference.
+    #[serde(skip)]
+    covered: BTreeSet<(String, String)>,
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -88,7 +91,14 @@ impl AnalysedRows {
             let analysed = AnalysedColumn { version, rows, values };
             (normalise_name(&column.name), analysed)
         });
-        Self { run, cohort, columns: columns.collect(), releases: Releases::default(), has_levels: true }
+        Self {
+            run,
+            cohort,
+            columns: columns.collect(),
+            releases: Releases::default(),
+            has_levels: true,
+            covered: BTreeSet::new(),
+        }
     }
 
     /// Fails if these values and those of an earlier analysis differ by 1 to `minimum` − 1 people in a column of both.
@@ -113,14 +123,16 @@ impl AnalysedRows {
             if !limits.comparison.covers(self.columns[name].version == earlier.columns[name].version) {
                 continue;
             }
-            let is_small = (1..minimum).contains(&people) && (is_close || are_all_small);
+            let is_small = (1..minimum).contains(&people)
+                && (is_close || are_all_small)
+                && !self.covered.contains(&(earlier.run.clone(), name.clone()));
             let verdict = comparison.compare(rows, &earlier.releases, name, people, is_small, minimum);
             verdict.map_err(|rule| {
                 let detail = match rule {
                     SmallDifference::AtSite => self.explain(earlier, name, limits, unit),
                     SmallDifference::Pooled => pooled_difference_refusal(&earlier.run, minimum, unit),
                 };
-                JobError::failed(DeclineReason::Data, detail)
+                JobError::disclosure(detail)
             })?;
         }
         Ok(())
@@ -213,8 +225,28 @@ fn analyses(run: &str, spec: &RunSpec, site: &SiteAnalysis) -> Vec<(u64, Analyse
     analyses.collect()
 }
 
+/// Explains that an exact run cannot be compared in full with analyses from before the worker's upgrade, if there are any.
+/// With `has_unnamed`, the site has analyses of which it knows only the table.
+pub fn uncompared_analyses(
+    config: &Config,
+    spec: &RunSpec,
+    site: &SiteAnalysis,
+    has_unnamed: bool,
+) -> Result<Option<String>, JobError> {
+    let earlier = match latest_before_upgrade(config, spec, site)? {
+        Some(run) => format!("analyses of the same columns, most recently `{run}`"),
+        None if has_unnamed => "analyses of this data set".to_owned(),
+        None => return Ok(None),
+    };
+    Ok(Some(format!(
+        "before its upgrade, this worker answered {earlier}. It did not store their groups, levels and fits, so it cannot \
+         tell whether comparing them with this run reveals a few people. Find those runs with `starling worker history`, \
+         and ask the analyst how they differ from this one"
+    )))
+}
+
 /// Returns the last run from before the worker's upgrade whose groups, levels or fit could matter to an exact run.
-pub(crate) fn latest_before_upgrade(
+fn latest_before_upgrade(
     config: &Config,
     spec: &RunSpec,
     site: &SiteAnalysis,
@@ -256,20 +288,25 @@ pub(crate) fn latest_before_upgrade(
 /// set, later runs are compared with it.
 pub fn compare_with_earlier(
     config: &Config,
-    policy: &SitePolicy,
     run: &RunId,
     spec: &RunSpec,
     site: &SiteAnalysis,
+    cells: &CellFindings,
     comparison: &mut RunComparison,
     remember: bool,
 ) -> Result<(), JobError> {
     let (columns, rows, dataset) = (&site.plan().context.columns, site.rows(), &spec.data.name);
+    let (policy, mut own) = (&config.policy, analyses(run.as_str(), spec, site));
     let limits = policy.limits(spec);
+    // Hiding does not keep this site's own sums from the coordinator.
+    for (part, run, column) in cells.covered.iter().filter(|_| limits.rules.allows_small_counts) {
+        own[*part].1.covered.insert((run.clone(), normalise_name(&columns[*column].name)));
+    }
     let file = config.state_dir.join(FILE);
     let mut history: AnalysisHistory = read(&file)?;
     let is_new = history.add(
         dataset,
-        analyses(run.as_str(), spec, site),
+        own,
         &limits,
         if rows.people().is_some() { "people" } else { "rows" },
         comparison,
@@ -302,7 +339,7 @@ fn check_descriptions(
                  would reveal the change (`policy.min_records`): wait until more rows have changed, or ask \
                  the site's owner about `policy.compare_analyses`"
             );
-            return Err(JobError::failed(DeclineReason::Data, detail));
+            return Err(JobError::disclosure(detail));
         }
     }
     Ok(())

@@ -76,6 +76,11 @@ impl DataDescriber {
         }
     }
 
+    /// Returns whether descriptions for training have profiles.
+    pub fn sends_profiles(&self) -> bool {
+        self.sends_profiles
+    }
+
     /// Lists the data sets that can be described. Reads text sources, because their characters determine
     /// whether they need a schema.
     pub fn names(&self) -> DescribableDatasets {
@@ -273,6 +278,20 @@ fn withhold_doubtful_names(description: &mut DataDescription) {
         sent.extend(table.reports.iter().map(spec::schema::ColumnReport::label));
     }
     description.columns.retain(|(name, _)| sent.contains(name) || !withheld.contains(name));
+}
+
+/// Returns whether the site has described a data set, or stored a description after an analysis.
+pub(crate) fn has_described(config: &Config, dataset: &str) -> Result<bool, TrainError> {
+    let stored = |name| read::<BTreeMap<String, serde_json::Value>>(&config.state_dir.join(name));
+    Ok(stored(FILE)?.contains_key(dataset) || stored(HISTORY_FILE)?.contains_key(dataset))
+}
+
+/// Forgets the stored sums of a data set, which include rows that are now left out. None of them has been sent.
+pub(crate) fn forget_sums(config: &Config, dataset: &str) -> Result<(), TrainError> {
+    let (file, _guard) = (config.state_dir.join(HISTORY_FILE), FILE_LOCK.lock());
+    let mut histories: BTreeMap<String, DescriptionHistory> = read(&file)?;
+    histories.get_mut(dataset).into_iter().for_each(DescriptionHistory::forget_sums);
+    write(&file, &histories)
 }
 
 pub fn read<T: Default + DeserializeOwned>(file: &Path) -> Result<T, TrainError> {

@@ -68,9 +68,12 @@ pub fn check_table(
         if let data::DataSource::Table(table) = source { table.keys.label.clone() } else { None };
     let label = owners_label.or_else(|| Some(spec.data.schema.as_ref()?.predicts().to_owned()));
     let label = Vec::from_iter(label.filter(|_| !spec.pipeline().is_analysis()));
-    let SelectedData { selection, derived, .. } =
-        SelectedData::read(source, spec, config.name.as_str(), &label).map_err(TrainError::from)?;
-    let audit = Audit::for_table(derived, &label, &selection, policy.min_records);
+    // Rows keep their positions, by which cohorts are compared.
+    let source = source.clone().leaving_out(None);
+    let mut data =
+        SelectedData::read(&source, spec, Some(config.name.as_str()), &label).map_err(TrainError::from)?;
+    data.leave_out(&super::left_out::positions(config, spec)?);
+    let audit = Audit::for_table(data.derived, &label, &data.selection, policy.min_records);
     audit.check(&policy.limits(spec)).map_err(|error| refusal(&error))?;
     compare_cohorts(config, policy, run, spec, &audit, &mut RunComparison::local(), remember)
 }
@@ -104,5 +107,5 @@ pub fn compare_cohorts(
 }
 
 fn refusal(error: &AnalysisError) -> JobError {
-    JobError::failed(DeclineReason::Data, error.to_string())
+    JobError::disclosure(error.to_string())
 }

@@ -181,6 +181,7 @@ impl DisclosureGateway {
             consent::record_job(&self.config, run, spec, round, kind)
                 .map_err(|why| JobError::Declined(DeclineReason::Privacy, why))?;
         }
+        permit.note_rows()?;
         Ok(JobPermit { submitter, ..permit })
     }
 
@@ -210,6 +211,9 @@ impl DisclosureGateway {
             permit.submitter = submitter.map(|key| key.to_string());
         }
         let names_causes = permit.policy.checks == AllowedChecks::Causes;
+        if depth == CheckDepth::Rows {
+            JobPermit { kind: JobKind::Schema, ..permit.clone() }.note_rows()?;
+        }
         permit.hides_failures = depth != CheckDepth::Rows || (permit.hides_failures && !names_causes);
         Ok((permit, findings, depth))
     }
@@ -297,6 +301,15 @@ impl DisclosureGateway {
 }
 
 impl JobPermit {
+    /// Records that the job may use every row, unless it sends only screened answers or a description without sums.
+    fn note_rows(&self) -> Result<(), JobError> {
+        let pipeline = self.plan.pipeline();
+        let is_exact = pipeline.is_analysis() && !pipeline.is_private();
+        let is_screened = is_exact && (self.kind == JobKind::Training || pipeline.is_masked());
+        super::left_out::note_job(&self.config, self.plan.spec(), is_screened)
+            .map_err(|error| JobError::declined(DeclineReason::State, error.without_cells()))
+    }
+
     /// Returns the initial weights that the run's signature names.
     pub fn signed_weights(&self) -> Result<Option<proto::signature::SignedWeights>, JobError> {
         consent::signed_weights(&self.config, &self.run, self.plan.spec())
@@ -461,7 +474,11 @@ impl JobPermit {
     /// Selects the arguments of a failure that the owner allows, and renders them. The result must still be released.
     pub fn public_failure(&self, reason: DeclineReason, failure: &Message) -> (DeclineReason, PublicMessage) {
         let cause = failure.local_text();
-        if self.hides_failures {
+        let has_noise =
+            self.plan.pipeline().is_private() || self.config.budgeted_ledger(self.plan.spec()).is_some();
+        let is_explained =
+            self.policy.explain_refusals && failure.code() == Code::DisclosureRule && !has_noise;
+        if self.hides_failures && !is_explained {
             tracing::warn!(run = %self.run, cause, "the job failed; the cause stays at this site");
             return hidden_failure();
         }

@@ -35,6 +35,11 @@ impl JobError {
         Self::Failed(reason, Message::from_text(general_code(reason), text))
     }
 
+    /// Creates the refusal of a disclosure rule. Its text names the rule and the columns, but no count and no value.
+    pub fn disclosure(text: String) -> Self {
+        Self::Failed(DeclineReason::Data, Message::from_text(Code::DisclosureRule, text))
+    }
+
     pub fn panicked(panic: impl std::fmt::Display) -> Self {
         Self::Failed(DeclineReason::Training, Message::new(Code::WorkerPanicked).public("panic", panic))
     }
@@ -50,6 +55,9 @@ impl JobError {
 
 impl From<TrainError> for JobError {
     fn from(error: TrainError) -> Self {
+        if let TrainError::Disclosure(text) = error {
+            return Self::disclosure(text);
+        }
         if let TrainError::Source { text, .. } = &error {
             // Log the full text locally only, because it may quote a cell.
             tracing::warn!("the data cannot be read: {text}");

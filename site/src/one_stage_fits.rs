@@ -18,8 +18,7 @@ use training::SiteAnalysis;
 /// File in the state directory with the history of each data set. It never leaves the site.
 const FILE: &str = "fits.json";
 
-/// Records the regressions that a question continues, and returns the form in which the site must answer it, with
-/// any warning for the owner.
+/// Records the regressions that a question continues, and returns the form in which the site must answer it.
 pub fn admit(
     config: &Config,
     policy: &SitePolicy,
@@ -27,10 +26,10 @@ pub fn admit(
     spec: &RunSpec,
     site: &mut SiteAnalysis,
     question: &Question,
-) -> Result<(Question, Option<String>), JobError> {
+) -> Result<Question, JobError> {
     let limits = policy.limits(spec);
     let is_compared = limits.comparison.covers(false) && !spec.pipeline().is_private();
-    let Some(study) = spec::study(spec).filter(|_| is_compared) else { return Ok((question.clone(), None)) };
+    let Some(study) = spec::study(spec).filter(|_| is_compared) else { return Ok(question.clone()) };
     let figures = if study.has_meta_analysis() { site.question_figures(question)? } else { Vec::new() };
     let asked = AskedFits::new(run.as_str(), &study, &site.plan().context, site.audit(), &figures);
     let file = config.state_dir.join(FILE);

@@ -41,13 +41,14 @@ const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 /// Returns the configuration that jobs read data with, in which each query is replaced by the current snapshot.
 pub fn redirected(config: &Config) -> Config {
     let [train, test] = TABLES.map(|table| config.state_dir.join(FOLDER).join(CURRENT).join(table));
-    let mut config = config.clone();
-    for source in config.datasets.values_mut() {
+    let mut reading = config.clone();
+    for (name, source) in &mut reading.datasets {
         if let Some(database) = DatabaseSource::from_source(source) {
             *source = database.snapshot_source(&train, &test);
         }
+        *source = source.clone().leaving_out(Some(super::left_out::file(config, name)));
     }
-    config
+    reading
 }
 
 /// What is stored next to a run's snapshot. It never leaves the site.

@@ -176,6 +176,9 @@ pub enum TrainError {
     /// The data set is missing on this worker or cannot be partitioned.
     #[error("{0}")]
     Data(String),
+    /// Answering would break a disclosure rule. The text names the rule and the columns, but no count and no value.
+    #[error("{0}")]
+    Disclosure(String),
     /// The data set cannot be read.
     #[error("{text}")]
     Source {

@@ -4,12 +4,15 @@
 use crate::{LocalNoise, TrainError};
 use analyses::{
     AnalysisError, AnalysisSettings, Cache, Columns, Question, SiteRules,
-    disclosure::{Audit, Figure, RowSelection, SiteLimits, SizeLayout},
+    disclosure::{
+        Audit, CountScope, Figure, RowSelection, SiteLimits, SizeLayout,
+        levels::{AnalysedRun, CellFindings, ROWS_PER_LEFT_OUT},
+    },
     study::NamedAnalysis,
 };
 use data::MemoryFootprint;
 use spec::{PlannedAnalysis, RunSpec};
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 /// Bytes per cell: its value, and its sort key or its bins.
 const CELL_BYTES: u64 = 20;
@@ -19,6 +22,8 @@ const ROW_BYTES: u64 = 48;
 const OUTPUT_BYTES: u64 = 32;
 /// Bytes per word of an answer, which is held as computed, as pending, as stored and as masked.
 const WORD_BYTES: u64 = 4 * 8;
+/// The most rows that a site leaves out of its table, as a multiple of its minimum.
+const LEFT_OUT_MINIMUMS: usize = 20;
 
 /// Estimates the peak memory of an analysis at a site, in bytes. Without a schema, the table is only described.
 pub(crate) fn estimate_memory(spec: &RunSpec, table: &MemoryFootprint) -> u64 {
@@ -62,7 +67,10 @@ pub struct SiteAnalysis {
     rows: Columns,
     cache: Cache,
     limits: SiteLimits,
+    selection: RowSelection,
     audit: Audit,
+    /// The incomplete rows behind each small difference that the last check has refused.
+    refused_rows: Vec<Vec<usize>>,
     /// Whether the rows have passed all limits, so that questions may be answered.
     is_cleared: bool,
     is_masked: bool,
@@ -86,7 +94,9 @@ impl SiteAnalysis {
             rows,
             cache: Cache::default(),
             limits: SiteLimits::new(*rules),
+            selection: RowSelection::default(),
             audit: Audit::default(),
+            refused_rows: Vec::new(),
             is_cleared: true,
             is_masked: false,
             has_asked_sets: false,
@@ -117,25 +127,27 @@ impl SiteAnalysis {
     pub fn open(
         spec: &RunSpec,
         plan: Arc<PlannedAnalysis>,
-        rows: Columns,
+        mut rows: Columns,
         selection: RowSelection,
         limits: SiteLimits,
     ) -> Result<Self, TrainError> {
+        let selection = selection.completed(&rows);
         // A private analysis has no figures, because no refusal may depend on single rows.
         let audit = match spec::study(spec).filter(|_| plan.context.privacy.is_none()) {
-            Some(study) => {
-                Audit::for_study(&study, &plan.context, &*plan.analysis, &rows, selection).map_err(failure)?
-            }
+            Some(study) => Audit::for_study(&study, &plan.context, &*plan.analysis, &rows, &selection)
+                .map_err(failure)?,
             None => Audit::default(),
         };
-        let rows = rows.with_score_policy(limits.scores).with_full_profile(limits.sends_profiles);
+        rows.set_policy(&limits);
         let is_masked = spec.pipeline().is_masked();
         Ok(Self {
             plan,
             rows,
             cache: Cache::default(),
             limits,
+            selection,
             audit,
+            refused_rows: Vec::new(),
             is_cleared: false,
             is_masked,
             has_asked_sets: false,
@@ -148,18 +160,100 @@ impl SiteAnalysis {
     /// Explains the first limit that the run would break.
     pub fn check(&mut self, pooled: PooledCounts<'_>) -> Result<(), TrainError> {
         self.is_cleared = false;
-        let applied = match pooled {
-            PooledCounts::Unavailable => Ok(()),
+        let mut assumed;
+        let audit = match pooled {
+            PooledCounts::Unavailable => &self.audit,
             PooledCounts::Pending(layout) => {
-                let mut assumed = self.audit.clone();
-                let applied = layout.apply(&vec![i64::MAX; layout.words()], &mut assumed);
-                return applied.and_then(|()| assumed.check(&self.limits)).map_err(failure);
+                assumed = self.audit.clone();
+                layout.apply(&vec![i64::MAX; layout.words()], &mut assumed).map_err(failure)?;
+                &assumed
             }
-            PooledCounts::Known(layout, totals) => layout.apply(totals, &mut self.audit),
+            PooledCounts::Known(layout, totals) => {
+                layout.apply(totals, &mut self.audit).map_err(failure)?;
+                &self.audit
+            }
         };
-        applied.and_then(|()| self.audit.check(&self.limits)).map_err(failure)?;
-        self.is_cleared = true;
+        self.refused_rows = audit.incomplete_differences(&self.limits);
+        audit.check(&self.limits).map_err(failure)?;
+        self.is_cleared = !matches!(pooled, PooledCounts::Pending(_));
         Ok(())
+    }
+
+    /// Returns the site's limits.
+    pub fn limits(&self) -> &SiteLimits {
+        &self.limits
+    }
+
+    /// Replaces the site's limits. Questions are answered only after the next [`Self::check`].
+    pub fn set_limits(&mut self, limits: SiteLimits) {
+        self.rows.set_policy(&limits);
+        (self.limits, self.is_cleared) = (limits, false);
+    }
+
+    /// Returns whether the run's result may show this site's own sums in spite of masks.
+    pub fn exposes_site(&self, spec: &RunSpec) -> bool {
+        spec::names_site(spec) || self.audit.exposes_site()
+    }
+
+    /// Describes the run `id` for the comparison of cells. `sites` are those of a masked run, once they are known.
+    pub fn analysed_run<'a>(&'a self, id: &'a str, spec: &RunSpec, sites: &'a [String]) -> AnalysedRun<'a> {
+        let cohort = spec::Cohort::for_run(spec);
+        AnalysedRun {
+            id,
+            key: algorithms::seed::hash_name(&format!("{id}\n{}", spec.to_json())),
+            columns: &self.plan.context.columns,
+            rows: &self.rows,
+            audit: &self.audit,
+            filters: cohort.filters().join("\n"),
+            derived: cohort.derived().iter().map(|(name, text)| (name.clone(), text.clone())).collect(),
+            sites,
+            exposes_site: self.exposes_site(spec),
+        }
+    }
+
+    /// Chooses the few incomplete rows to leave out, because they cause hidden cells, or a refusal if `is_refused`. Returns
+    /// their positions in the table. `are_unused` decides whether no earlier release has used some rows.
+    pub fn rows_to_leave_out(
+        &self,
+        cells: &CellFindings,
+        is_refused: bool,
+        are_unused: &mut dyn FnMut(&[usize]) -> bool,
+    ) -> BTreeSet<usize> {
+        let refused = self.refused_rows.iter().chain(&cells.behind_refusals).filter(|_| is_refused);
+        // Once this run has used them, these rows would rule out a meta-analysis or a validation by site.
+        let mut alone = self.limits;
+        alone.counts = CountScope::Site;
+        let mut later =
+            if self.limits.may_expose_later { self.audit.incomplete_differences(&alone) } else { Vec::new() };
+        let is_used = if later.is_empty() { Vec::new() } else { self.audit.used_rows() };
+        later.retain(|rows| {
+            rows.len() <= self.rows.rows() / ROWS_PER_LEFT_OUT && rows.iter().any(|&row| is_used[row])
+        });
+        let groups = refused.chain(&cells.behind_hidden).chain(&later).filter(|rows| are_unused(rows));
+        let rows: BTreeSet<usize> =
+            groups.flatten().filter(|row| !self.selection.left_out.contains(row)).copied().collect();
+        let most = LEFT_OUT_MINIMUMS * self.limits.rules.min_count as usize;
+        if self.selection.left_out.len() + rows.len() > most { BTreeSet::new() } else { rows }
+    }
+
+    /// Returns whether the site leaves out any row.
+    pub fn has_left_out_rows(&self) -> bool {
+        !self.selection.left_out.is_empty()
+    }
+
+    /// Returns whether the site leaves out the rows at all these positions of its table.
+    pub fn leaves_out(&self, positions: &BTreeSet<usize>) -> bool {
+        positions.is_subset(&self.selection.left_out)
+    }
+
+    /// Returns the site without the rows at these positions of its table.
+    ///
+    /// # Errors
+    /// Those of [`Self::open`].
+    pub fn without_rows(&self, spec: &RunSpec, positions: &BTreeSet<usize>) -> Result<Self, TrainError> {
+        let mut selection = self.selection.clone();
+        let rows = selection.leave_out_of(&self.rows, positions);
+        Self::open(spec, Arc::clone(&self.plan), rows, selection, self.limits)
     }
 
     /// Returns the site's rows.
@@ -231,6 +325,7 @@ impl SiteAnalysis {
 fn failure(error: AnalysisError) -> TrainError {
     match error {
         AnalysisError::Setting { .. } | AnalysisError::Message(_) => TrainError::Model(error.to_string()),
+        AnalysisError::Disclosure(text) => TrainError::Disclosure(text),
         _ => TrainError::Data(error.to_string()),
     }
 }

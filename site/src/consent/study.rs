@@ -84,7 +84,7 @@ pub(super) fn risks(policy: &SitePolicy, spec: &RunSpec, wording: Wording) -> Ve
         ),
         (
             policy.counts == analyses::disclosure::CountScope::PooledAcrossRuns && pipeline.is_analysis() && pipeline.is_masked() && !pipeline.is_private(),
-            "Masked counts of the people by which this run differs from earlier ones. Only the sites can read their totals."
+            "Masked counts of the people by which this run differs from earlier ones, and flags for rare levels. Only the sites can read their totals."
                 .to_owned(),
         ),
     ];

@@ -28,7 +28,9 @@ use update::PendingUpload;
 /// Maps a training error to a decline reason. Returns `None` for a cancellation, which is not reported.
 pub fn decline_reason(error: &TrainError) -> Option<DeclineReason> {
     match error {
-        TrainError::Data(_) | TrainError::Source { .. } => Some(DeclineReason::Data),
+        TrainError::Data(_) | TrainError::Disclosure(_) | TrainError::Source { .. } => {
+            Some(DeclineReason::Data)
+        }
         TrainError::Model(_) => Some(DeclineReason::Model),
         TrainError::Training(_) => Some(DeclineReason::Training),
         TrainError::Cancelled => None,

@@ -137,6 +137,12 @@ impl DescriptionHistory {
         ))
     }
 
+    /// Forgets the sums that later descriptions would repeat.
+    pub fn forget_sums(&mut self) {
+        self.columns.retain(|key, _| key.ends_with("/category"));
+        self.conditions.retain(|key, _| key.ends_with("/category"));
+    }
+
     /// Returns whether a numeric column differs by 1 to `minimum` − 1 people from a version whose sums were described.
     pub fn differs_slightly(
         &self,

@@ -25,6 +25,7 @@ pub mod diagnostics;
 pub(crate) mod discovery;
 mod error;
 mod formats;
+pub(crate) mod left_out;
 pub mod loading;
 mod options;
 mod parsing;
@@ -47,6 +48,7 @@ pub use diagnostics::repeated_identifiers::{
 pub use discovery::listing::{has_several_sites, skipped_files};
 pub use discovery::recognition::holds_json_records;
 pub use error::TableReadError;
+pub use left_out::{LeftOutRows, RowIdentities};
 pub use loading::load::TableDescriptions;
 pub use loading::numeric::csv_header_digest;
 pub use loading::predictions::{InferenceTable, PredictionCell, RawTable};

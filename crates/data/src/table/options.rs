@@ -32,6 +32,8 @@ pub struct RunOptions {
     pub(crate) is_by_position: bool,
     /// Whether every row gets a prediction, so that a row without values must keep its place.
     pub(crate) keeps_blank_rows: bool,
+    /// What happens to the rows that the site leaves out of every result.
+    pub(crate) rows: super::left_out::RowTreatment,
 }
 
 /// The keys `variables` and `sites`.

@@ -94,9 +94,13 @@ pub struct SitePolicy {
     /// What `starling run check --sites` may examine and report: `settings`, `header`, `run` or `causes`. Defaults to `run`.
     pub checks: AllowedChecks,
     /// Sends a rounded profile of each column, with its correlation with the outcome, so that a run can find a faulty outcome,
-    /// a leak or a repeated table. In training, it is part of the schema statistics, which are not masked. Defaults to false.
+    /// a leak or a repeated table. In training, it is part of the schema statistics. Masks cover it if the run has them. Defaults to false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub send_profiles: bool,
+    /// Tells the analyst which disclosure rule declines a run, in which analysis and column, even if the site hides the causes
+    /// of other failures. The message has no count and no value. Defaults to false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub explain_refusals: bool,
     /// Lets runs deliver code, which runs in a sandbox. Without this section, such runs are declined.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<CodePolicy>,
@@ -131,6 +135,7 @@ impl Default for SitePolicy {
             score_histograms: ScorePolicy::Pooled,
             checks: AllowedChecks::default(),
             send_profiles: false,
+            explain_refusals: false,
             code: None,
             signature_terms: Vec::new(),
             projects: None,
@@ -170,6 +175,7 @@ impl SitePolicy {
         if spec.pipeline().is_masked() && spec.pipeline().is_analysis() {
             limits.counts = self.counts;
         }
+        limits.may_expose_later = self.site_variable && limits.counts == CountScope::PooledAcrossRuns;
         limits.comparison = match (self.compare_analyses, self.compare_incomplete_rows) {
             (false, _) => Comparison::Off,
             (true, false) => Comparison::CompleteRows,
@@ -181,6 +187,21 @@ impl SitePolicy {
     /// Returns whether every key has its default.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Returns the policy that the preset `consortium` writes for a worker.
+    pub fn consortium() -> Self {
+        use AnalysisKind::{Cox, Describe, Glm, KaplanMeier, Thresholds, Trees};
+        Self {
+            runs: AllowedRuns::Approved,
+            analyses: vec![Describe, Glm, Cox, KaplanMeier, Trees, Thresholds],
+            expressions: true,
+            site_variable: true,
+            counts: CountScope::PooledAcrossRuns,
+            send_profiles: true,
+            explain_refusals: true,
+            ..Self::default()
+        }
     }
 
     /// Returns the policy of a demo, whose sites are all on the user's machine.

@@ -307,7 +307,7 @@ impl AnalysisTables {
     /// Summarises all cells of all rows, independently of any schema and of the order of rows.
     pub fn fingerprint(&self) -> RowFingerprint {
         RowFingerprint::from_hashes(
-            self.tables.iter().flat_map(|(_, _, sheet)| row_hashes(sheet, &self.keys)),
+            self.tables.iter().flat_map(|(_, _, sheet)| row_hashes(sheet, &self.keys, &|_| true)),
         )
     }
 
@@ -484,9 +484,13 @@ fn append(
 }
 
 /// Hashes each row. The result does not depend on the order of columns.
-fn row_hashes(sheet: &ParsedTable, keys: &TableOptions) -> Vec<u64> {
+pub(in crate::table) fn row_hashes(
+    sheet: &ParsedTable,
+    keys: &TableOptions,
+    is_hashed: &dyn Fn(&str) -> bool,
+) -> Vec<u64> {
     let mut hashes = vec![0_u64; sheet.len()];
-    for (index, name) in sheet.names().iter().enumerate() {
+    for (index, name) in sheet.names().iter().enumerate().filter(|(_, name)| is_hashed(name)) {
         let column = sheet.column(index);
         let salt = hash_bytes(normalise_name(name).as_bytes());
         // The hash must not depend on whether a run keeps the spelling of numbers.

@@ -27,6 +27,8 @@ pub struct SelectedData {
     pub selection: RowSelection,
     /// The derived variables in the kept rows, independently of any schema.
     pub derived: Vec<(Column, Values)>,
+    /// The site of each row of the table, in a simulation.
+    pub sites: Option<crate::dataset::KeyColumn>,
 }
 
 /// The cells of a column as numbers. NaN is a missing value, and a word is its index in `words`.
@@ -62,26 +64,26 @@ impl Cells {
 
 impl SelectedData {
     /// Reads the owner's `source` with and without a run's expressions, if it has any. `columns` are those of the run whose
-    /// missing values matter.
+    /// missing values matter. `worker` is `None` in a simulation.
     ///
     /// # Errors
     /// Fails if the table cannot be read for the run.
     pub fn read(
         source: &DataSource,
         spec: &RunSpec,
-        worker: &str,
+        worker: Option<&str>,
         columns: &[String],
     ) -> Result<Self, DataError> {
         let cohort = Cohort::for_run(spec);
-        let Self { mut selection, mut derived } = Self::default();
+        let Self { mut selection, mut derived, .. } = Self::default();
         if cohort.is_empty() {
-            return Ok(Self { selection, derived });
+            return Ok(Self::default());
         }
         let open = |source: DataSource| {
             let tables = AnalysisTables::open(&source)?;
             if spec.pipeline().is_analysis() { tables.with_test_rows(&source) } else { Ok(tables) }
         };
-        let filtered = open(source.for_run(spec, Some(worker))?)?;
+        let filtered = open(source.for_run(spec, worker)?)?;
         let excluded_by = filtered.cohort().excluded_by().to_vec();
         let kept = row_count(&filtered);
         let variables: Vec<_> = cohort
@@ -98,7 +100,7 @@ impl SelectedData {
         } else {
             excluded_by.iter().map(|filter| *filter == 0).collect()
         };
-        selection.people = table.people()?;
+        (selection.people, selection.excluded_by) = (table.people()?, excluded_by);
         if selection.is_kept.len() != row_count(&table) {
             let expected = "a table that stays the same during a run: submit the run again".to_owned();
             return Err(DataError::Config {
@@ -107,14 +109,14 @@ impl SelectedData {
                 expected,
             });
         }
-        for name in columns.iter().chain(cohort.derived().keys()) {
+        for name in columns.iter().chain(cohort.derived().keys()).cloned().chain(parsed.inputs()) {
             let mut has_inputs = vec![true; selection.is_kept.len()];
             for input in
-                parsed.sources(name).iter().filter_map(|input| Cells::read(&table, input, BTreeMap::new()))
+                parsed.sources(&name).iter().filter_map(|input| Cells::read(&table, input, BTreeMap::new()))
             {
                 has_inputs.iter_mut().zip(input.values).for_each(|(has, value)| *has &= !value.is_nan());
             }
-            selection.has_inputs.insert(name.clone(), has_inputs);
+            selection.has_inputs.insert(name, has_inputs);
         }
         for (name, Cells { values, words }) in variables {
             let changes = |input: &String| {
@@ -139,7 +141,15 @@ impl SelectedData {
             };
             derived.push((Column { name: name.clone(), kind }, Values::Numbers(values)));
         }
-        Ok(Self { selection, derived })
+        Ok(Self { selection, derived, sites: worker.is_none().then(|| table.sites()).transpose()? })
+    }
+
+    /// Leaves out the rows at these positions of the table.
+    pub fn leave_out(&mut self, positions: &std::collections::BTreeSet<usize>) {
+        let remaining = self.selection.leave_out(positions);
+        for (_, values) in &mut self.derived {
+            *values = Values::Numbers(remaining.iter().map(|&row| values.get(row)).collect());
+        }
     }
 }
 

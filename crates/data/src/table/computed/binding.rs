@@ -56,6 +56,16 @@ impl DataSource {
         self.bind(spec, None)
     }
 
+    /// Returns a source that leaves out the rows in `file`, or none.
+    #[must_use]
+    pub fn leaving_out(mut self, file: Option<std::path::PathBuf>) -> Self {
+        use crate::table::left_out::RowTreatment;
+        if let Self::Table(table) = &mut self {
+            table.keys.run.rows = file.map_or(RowTreatment::KeepAll, RowTreatment::Remove);
+        }
+        self
+    }
+
     /// Returns a source whose categories keep the spelling of numbers, as they do in every run.
     #[must_use]
     pub fn with_exact_codes(mut self) -> Self {

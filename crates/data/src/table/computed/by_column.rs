@@ -31,6 +31,7 @@ pub(in crate::table) struct ComputedColumns {
     pub(in crate::table) has_built_in_site: bool,
     /// Each row's fold, if the run has `data.held_out`.
     pub(in crate::table) folds: Option<Vec<u8>>,
+    pub(in crate::table) identities: crate::table::RowIdentities,
     pub(super) filtered: Option<FilteredRows>,
     pub(super) inputs: Vec<InputValues>,
 }
@@ -97,6 +98,7 @@ pub(in crate::table) fn apply(
     } else if keys.run.is_by_position {
         sheet.computed.folds = Some(crate::table::loading::folds::assign_by_position(sheet, keys)?);
     }
+    crate::table::left_out::apply(sheet, keys)?;
     let Some(plan) = TablePlan::new(sheet.names(), keys, name)? else {
         sheet.notes.extend(crate::table::diagnostics::declarations::warnings(sheet, keys));
         return Ok(());
@@ -346,6 +348,13 @@ fn drop_rows(
     sheet.notes.extend(notes.map(|(filter, count)| {
         causes::Note::remark(format!("`{}` excludes {}", filter.name, crate::error::plural(*count, "row")))
     }));
+    remove_rows(sheet, marks);
+    sheet.computed.filtered = Some(filtered);
+    Ok(())
+}
+
+/// Removes each row whose mark is not 0.
+pub(in crate::table) fn remove_rows(sheet: &mut ParsedTable, marks: &[u8]) {
     let (mut read, mut kept) = (0, 0);
     for part in &mut sheet.parts {
         let first = part.first_row.min(marks.len());
@@ -363,9 +372,7 @@ fn drop_rows(
     if let Some(folds) = &mut sheet.computed.folds {
         crate::table::parsing::packed::remove_marked(folds, marks);
     }
-    sheet.rows.len = counts[0];
-    sheet.computed.filtered = Some(filtered);
-    Ok(())
+    sheet.rows.len = memchr::memchr_iter(0, marks).count();
 }
 
 /// Builds a column in the form that parsing gives.

@@ -16,7 +16,7 @@ mod suspect_rows;
 
 pub(crate) use binding::RunBinding;
 pub use binding::with_cohort;
-pub(super) use by_column::{ComputedColumns, apply};
+pub(super) use by_column::{ComputedColumns, apply, remove_rows};
 pub(super) use by_record::{COMPUTED_NUMBER, RecordOutcome, RecordProgram};
 pub use cohort_rows::CohortRows;
 pub use hidden_variables::hidden_variables_warning;
